@@ -19,7 +19,6 @@ PARAMS_MAX = 1_000_000_000  # 12 bytes each are needed
 ENTRIES_MAX = 100_000  # a minute a round, at 10^7 parameters, for the keystreams of `cryptography` alone
 FIGURES = ("nodes", "updates_per_s", "events_per_s", "peak_mib", "growth_mib", "accuracy")  # of a simulation
 
-Progress = Callable[[str], None]
 Seconds = Annotated[float, typer.Option(min=1, max=3600, help="Most time until all have heard of all.")]
 IdleSeconds = Annotated[float, typer.Option("--idle-seconds", min=1, max=3600, help="How long they are watched at rest.")]
 
@@ -33,12 +32,12 @@ def transfer(
     as_json: AsJson = False,
     damage: Annotated[str, typer.Option("--damage", hidden=True)] = "",
 ) -> None:
-    """Move a model between two nodes, beside the bare libp2p stream, TLS and TCP.
+    """Move a model between two nodes, beside TLS and TCP.
 
     All on this machine, each way between two processes, in turns. Also round trips of a small frame, idle and during a transfer,
     and connection set-up. Exit status 1 when a transfer fails or a digest is wrong.
     """
-    from p2pnode.bench.transfer import MIB_MAX, measure
+    from p2pnode.bench.transfer import MIB_MAX, OURS, measure
 
     sizes = _numbers(mib, MIB_MAX, "sizes", "MiB")
 
@@ -49,17 +48,12 @@ def transfer(
             for size in document["sizes"] for name, way in size["ways"].items()
         ]  # fmt: skip
         screen.show_table(("MiB", "way", "MB/s", "least", "most", "cpu s/GB", "ours / this"), rows)
-        trips = [
-            [f"round trip, {name}, {when.replace('_', ' ')}", *_numbered(figures, 3, "p50_ms", "p99_ms")]
-            for name, trips in document["round_trip"].items() for when, figures in trips.items()
-        ]  # fmt: skip
-        trips += [
-            [f"connection set-up, {name}", *_numbered(figures, 1, "p50_ms", "p99_ms")]
-            for name, figures in document["connect"].items()
-        ]
+        times = {f"round trip, ours, {when.replace('_', ' ')}": one for when, one in document["round_trip"][OURS].items()}
+        times["connection set-up, ours"] = document["connect"][OURS]
+        trips = [[name, *_numbered(figures, 3, "p50_ms", "p99_ms")] for name, figures in times.items()]
         screen.show_table(("", "p50 ms", "p99 ms"), trips)
 
-    _report(as_json, lambda progress: asyncio.run(measure(sizes, repeat, progress, damage)), show)
+    _report(as_json, lambda: asyncio.run(measure(sizes, repeat, damage)), show)
 
 
 @group.command()
@@ -75,12 +69,14 @@ def hosts(
     """
     from p2pnode.bench.hosts import measure
 
-    _report(as_json, lambda progress: asyncio.run(measure(count, seconds, idle_s, progress)), _show_figures)
+    _report(as_json, lambda: asyncio.run(measure(count, seconds, idle_s)), _show_figures)
 
 
 @group.command()
 def daemons(
-    count: Annotated[int, typer.Option(min=2, max=36, help="How many daemons, each with a training process.")] = 20,
+    count: Annotated[
+        int, typer.Option(min=2, max=36, help="How many daemons, each with a training process.")
+    ] = 20,  # views hold 35
     seconds: Seconds = 120,
     idle_s: IdleSeconds = 20,
     as_json: AsJson = False,
@@ -91,7 +87,7 @@ def daemons(
     """
     from p2pnode.cli.bench_daemons import measure
 
-    _report(as_json, lambda progress: asyncio.run(measure(count, seconds, idle_s, progress)), _show_figures)
+    _report(as_json, lambda: asyncio.run(measure(count, seconds, idle_s)), _show_figures)
 
 
 @group.command()
@@ -120,7 +116,7 @@ def scalars(
         how = "extrapolated" if catching["extrapolated"] else "measured"
         screen.text(f"catch-up: {catching['entries']:,} entries in {catching['seconds']} s ({how})")
 
-    _report(as_json, lambda progress: run(params_each, entries_each, repeat, progress, catch_up=catch_up), show)
+    _report(as_json, lambda: run(params_each, entries_each, repeat, catch_up), show)
 
 
 @group.command()
@@ -143,16 +139,16 @@ def simulate(
         for name, ratio in (document["ratio_to_gossipy"] or {}).items():
             screen.text(f"{name}: {ratio} times as fast as gossipy")
 
-    _report(as_json, lambda progress: run(rounds, share, progress), show)
+    _report(as_json, lambda: run(rounds, share), show)
 
 
-def _report(as_json: bool, run: Callable[[Progress], Document], show: Callable[[Document, Screen], None]) -> NoReturn:
+def _report(as_json: bool, run: Callable[[], Document], show: Callable[[Document, Screen], None]) -> NoReturn:
     """Measure, and print the results: as a document, or by `show`. Ends the command, with status 1 unless all is `ok`."""
     from p2pnode.bench.children import BenchError
 
     screen = Screen(as_json)
     try:
-        document = run(screen.message)
+        document = run()
     except BenchError as error:
         screen.message(f"p2pnode: {error}")
         document, show = {"ok": False, "error": str(error)}, lambda document, screen: None

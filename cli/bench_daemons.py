@@ -7,29 +7,27 @@ process that it did not start.
 from __future__ import annotations
 
 import asyncio
-import statistics
 import tempfile
 import time
-from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
+from statistics import fmean
 
 import psutil
 
-from p2pnode.bench.children import BenchError, Document, Progress, bench_config
-from p2pnode.bench.hosts import IDLE_CPU_MAX, meet
+from p2pnode.bench.children import BenchError, Document, bench_config, progress
+from p2pnode.bench.hosts import IDLE_CPU_MAX, Seen, meet, memory_mib
 from p2pnode.cli.demo import start
-from p2pnode.cli.demo_nodes import DaemonEnded, DemoNode, stop
+from p2pnode.cli.demo_nodes import DaemonEnded, DemoNode, Team, refresh, stop
 from p2pnode.config.config import Config
 
-COUNT_MAX = 36  # a node's views hold 35 others
 STARTS_AT_ONCE = 4  # importing torch takes seconds of a core
 POLL_S = 0.5
 CALM_S_PER_NODE = 2.0  # after all have met: nodes without room for more peers soon ask only once a minute
 SETTLE_S_MAX = 60.0  # for the first round of training to end, on a busy machine; the next one is a day away
 
 
-async def measure(count: int, seconds: float, idle_s: float, progress: Progress) -> Document:
+async def measure(count: int, seconds: float, idle_s: float) -> Document:
     """Start `count` daemons, wait at most `seconds` until they know each other, let them calm down, and measure them idle.
 
     Raises BenchError, ConfigError.
@@ -43,7 +41,7 @@ async def measure(count: int, seconds: float, idle_s: float, progress: Progress)
             await start(team, STARTS_AT_ONCE)
             start_s = time.monotonic() - began
             progress("waiting until all know all")
-            connected_s, known_s = await meet(partial(_look, team, [0] * count), count, seconds)
+            connected_s, known_s, _ = await meet(partial(_look, team, [0] * count), seconds)
             await _wait_until_idle(team)
             progress(f"{calm_s:.0f} s to calm down, {idle_s:.0f} s of rest")
             await asyncio.sleep(calm_s)
@@ -69,26 +67,26 @@ def _config(number: int, count: int, folder: Path) -> Config:
     return bench_config(folder / name, name=name, shard_index=number, shard_count=count, threads=1, cycle_s=86_400)
 
 
-async def _look(team: Sequence[DemoNode], heard: list[int]) -> tuple[list[tuple[str, str]], int]:
-    """Return the links as pairs of ids, and the fewest peers that any daemon has ever known. `heard` keeps the number of each."""
-    await asyncio.gather(*(node.refresh() for node in team))
-    links = []
+async def _look(team: Team, heard: list[int]) -> list[Seen]:
+    """Return what each daemon sees. `heard` keeps the most peers that each has known."""
+    await refresh(team)
+    seen: list[Seen] = []
     for index, node in enumerate(team):
         node.check()
         active = [peer["peer_id"] for peer in node.status.get("peer_list", ()) if peer["active"]]
         heard[index] = max(heard[index], len(active) + node.status.get("peers_known", 0))
-        links += [(node.status["peer_id"], peer) for peer in active]
-    return links, min(heard)
+        seen.append((node.status.get("peer_id") or node.config.name, active, heard[index]))
+    return seen
 
 
-async def _wait_until_idle(team: Sequence[DemoNode]) -> None:
+async def _wait_until_idle(team: Team) -> None:
     """Wait until the first round of every daemon is over. Raises BenchError."""
     end = time.monotonic() + SETTLE_S_MAX
     while busy := [node.config.name for node in team if not _is_idle(node)]:
         if time.monotonic() > end:
             raise BenchError(f"{', '.join(busy)} did not come to rest within {SETTLE_S_MAX:.0f} s")
         await asyncio.sleep(POLL_S)
-        await asyncio.gather(*(node.refresh() for node in team))
+        await refresh(team)
 
 
 def _is_idle(node: DemoNode) -> bool:
@@ -96,27 +94,27 @@ def _is_idle(node: DemoNode) -> bool:
     return node.status.get("phase") == "resting" and all(fetch["parked"] for fetch in node.status.get("fetches", ()))
 
 
-async def _measure_idle(team: Sequence[DemoNode], idle_s: float) -> Document:
+async def _measure_idle(team: Team, idle_s: float) -> Document:
     """Measure memory, and processor time over `idle_s` seconds without any request."""
-    await asyncio.gather(*(node.refresh() for node in team))
+    await refresh(team)
     try:
-        processes = [[psutil.Process(pid) for pid in (node.status["pid"], node.status["trainer"]["pid"])] for node in team]
-        before, began = [_cpu_s(pair) for pair in processes], time.monotonic()
+        nodes = [psutil.Process(node.status["pid"]) for node in team]
+        trainers = [psutil.Process(node.status["trainer"]["pid"]) for node in team]
+        before, began = {process: _cpu_s(process) for process in nodes + trainers}, time.monotonic()
         await asyncio.sleep(idle_s)
-        took = time.monotonic() - began
-        used = [(node - b, trainer - t) for (node, trainer), (b, t) in zip(map(_cpu_s, processes), before, strict=True)]
-        memory = [[process.memory_info().rss / (1 << 20) for process in pair] for pair in processes]
+        percent = [100 * (_cpu_s(process) - used) / (time.monotonic() - began) for process, used in before.items()]
+        return {
+            "idle_cpu_percent_per_node": round(fmean(percent[: len(team)]), 3),
+            "idle_cpu_percent_most": round(max(percent[: len(team)]), 3),
+            "idle_cpu_percent_per_trainer": round(fmean(percent[len(team) :]), 3),
+            "mib_per_node": round(fmean(map(memory_mib, nodes)), 1),
+            "mib_per_node_with_trainer": round(sum(map(memory_mib, before)) / len(team), 1),
+        }
     except psutil.Error as error:
         raise BenchError(f"a process was gone before it was measured ({error})") from None
-    return {
-        "idle_cpu_percent_per_node": round(100 * statistics.mean(node for node, _ in used) / took, 3),
-        "idle_cpu_percent_most": round(100 * max(node for node, _ in used) / took, 3),
-        "idle_cpu_percent_per_trainer": round(100 * statistics.mean(trainer for _, trainer in used) / took, 3),
-        "mib_per_node": round(statistics.mean(node for node, _ in memory), 1),
-        "mib_per_node_with_trainer": round(statistics.mean(node + trainer for node, trainer in memory), 1),
-    }
 
 
-def _cpu_s(processes: Sequence[psutil.Process]) -> list[float]:
-    """Return the processor seconds that each process has used, all threads."""
-    return [times.user + times.system for times in (process.cpu_times() for process in processes)]
+def _cpu_s(process: psutil.Process) -> float:
+    """Return the processor seconds that a process has used, all threads."""
+    times = process.cpu_times()
+    return float(times.user + times.system)

@@ -13,7 +13,6 @@ import contextlib
 import json
 import os
 import signal
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -21,10 +20,11 @@ from pathlib import Path
 from statistics import fmean
 from typing import TYPE_CHECKING, Any, ClassVar
 
+from p2pnode.bench.children import spawn
 from p2pnode.cli.render import UNKNOWN, Document, Screen, count, number, percent, size, table
 from p2pnode.config.config import Config
 from p2pnode.config.invitation import OF_MODELS, PROTOCOLS
-from p2pnode.config.loading import child_environment, commented_toml
+from p2pnode.config.loading import commented_toml
 from p2pnode.control import ControlError, ask_async
 from p2pnode.errors import ConfigError, NotRunning
 from p2pnode.storage.folder import prepare_folder
@@ -63,22 +63,9 @@ class DemoNode:
         """
         prepare_folder(self.config.data_dir)
         (self.config.data_dir / "config.toml").write_text(commented_toml(self.config), "utf-8")
-        flags = [
-            "--data-dir",
-            str(self.config.data_dir),
-            "--until-stdin-closes",
-            "--json",
-            *(["--join", "-"] if invitation else []),
-        ]
+        flags = ["--data-dir", str(self.config.data_dir), "--until-stdin-closes", "--json"]
         with self.log.open("wb") as log:
-            self.process = await asyncio.create_subprocess_exec(
-                *(sys.executable, "-m", "p2pnode", "run", *flags),
-                stdin=asyncio.subprocess.PIPE,
-                stdout=asyncio.subprocess.PIPE,
-                stderr=log,
-                env=child_environment(),
-                start_new_session=True,
-            )
+            self.process = await spawn(log, "p2pnode", "run", *flags, *(["--join", "-"] if invitation else []))
         self.ended = asyncio.create_task(self.process.wait())
         assert self.process.stdin is not None
         assert self.process.stdout is not None
@@ -131,7 +118,15 @@ class DemoNode:
         return "; the end of its log:\n" + "\n".join(f"    {line}" for line in lines) if lines else ""
 
 
-async def stop(nodes: Sequence[DemoNode]) -> list[str]:
+Team = Sequence[DemoNode]
+
+
+async def refresh(team: Team) -> None:
+    """Update the status of all daemons."""
+    await asyncio.gather(*(node.refresh() for node in team))
+
+
+async def stop(nodes: Team) -> list[str]:
     """Stop all started daemons and their processes. Returns the names of those that had to be killed."""
     started = [(node.config.name, node.process, node.ended) for node in nodes if node.process and node.ended]
     for _, process, ended in started:
@@ -197,7 +192,6 @@ SCALAR_COLUMNS = ("state", "peers", "gradients", "bytes each", "sent", "received
 SPARSE_COLUMNS = ("state", "peers", "updates", "sent", "received", "test loss", "test accuracy", "alone", "bits")
 
 Status = Mapping[str, Any]
-Team = Sequence[DemoNode]
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
@@ -25,7 +24,6 @@ from p2pnode.training.messages import (
     Ready,
     Request,
     RestoreResult,
-    Result,
     SaveModel,
     Train,
     Trained,
@@ -35,14 +33,8 @@ from p2pnode.training.messages import (
 )
 
 
-@dataclass(frozen=True, slots=True)
-class _Model:
-    digest: Digest
-    leaves: tuple[bytes, ...]
-
-
 class RandomModelTrainer:
-    """A `Trainer` that trains nothing: `Train` ends when `release` is called, with the model that `make` has written."""
+    """A `Trainer` that trains nothing: `Train` ends when it is interrupted, with the model that `make` has written."""
 
     restarts, pid, trouble = 0, None, ""
 
@@ -50,10 +42,10 @@ class RandomModelTrainer:
         self._size = size
         self._folder = blobs
         self._data = bytearray(os.urandom(size))
-        self._leaves = leaves(memoryview(self._data))
+        self._leaves = tuple(leaves(memoryview(self._data)))
         self._made = 0
         self._released = asyncio.Event()
-        self._model = _Model(Digest(b""), ())
+        self._digest = Digest(b"")
 
     async def start(self) -> Ready:
         await self.make()
@@ -65,42 +57,30 @@ class RandomModelTrainer:
             samples=1,
             batch_size=1,
             device="none",
-            digest=self._model.digest,
-            leaves=self._model.leaves,
+            digest=self._digest,
+            leaves=self._leaves,
             steps=0,
         )
 
-    async def make(self, damage: bool = False) -> None:
-        """Write the next model into the blob folder; if `damage`, with a byte that doesn't match its digest."""
-        self._model = await asyncio.to_thread(self._write, damage)
-
-    def _write(self, damage: bool) -> _Model:
+    async def make(self, damage: bool = False) -> str:
+        """Write the next model into the blob folder, and return its digest; if `damage`, a byte doesn't match that."""
         self._made += 1
         self._data[:8] = self._made.to_bytes(8, "big")  # so that no two models are equal
-        self._leaves[0] = leaf(memoryview(self._data)[:CHUNK_BYTES])
-        model = _Model(Tree.of_leaves(self._leaves).digest, tuple(self._leaves))
-        if damage:
-            self._data[self._size // 2] ^= 1
-        (self._folder / model.digest.hex()).write_bytes(self._data)
-        return model
+        hashes = (leaf(memoryview(self._data)[:CHUNK_BYTES]), *self._leaves[1:])
+        digest = Tree.of_leaves(hashes).digest
+        self._data[self._size // 2] ^= damage
+        await asyncio.to_thread((self._folder / digest.hex()).write_bytes, self._data)
+        self._digest, self._leaves = digest, hashes
+        return digest.hex()
 
-    def release(self) -> None:
-        """End the training in progress."""
-        self._released.set()
-
-    async def ask(self, request: Request[Result]) -> Result:
-        answer: Any = await self._answer(request)
-        return answer  # type: ignore[no-any-return]
-
-    async def _answer(self, request: Request[Any]) -> Any:
-        model = self._model
+    async def ask(self, request: Request[Any]) -> Any:
         match request:
             case Train(steps):
                 await self._released.wait()
                 self._released.clear()
-                return Trained(self._model.digest, self._size, steps, 1.0, leaves=self._model.leaves, seconds=1.0)
+                return Trained(self._digest, self._size, steps, 1.0, leaves=self._leaves, seconds=1.0)
             case Merge(inputs=inputs):
-                return Merged(model.digest, self._size, True, tuple(one.digest for one in inputs), loss=1.0, leaves=model.leaves)
+                return Merged(self._digest, self._size, True, tuple(one.digest for one in inputs), loss=1.0, leaves=self._leaves)
             case EvaluateModel():
                 return Evaluation(test_loss=1.0, test_metric=None, alone_metric=None, samples=1, seconds=0.0)
             case WriteCheckpoint(path=path):
@@ -114,6 +94,7 @@ class RandomModelTrainer:
         raise TrainerError("a given model is no sum")
 
     def interrupt(self) -> None:
+        """End the training in progress."""
         self._released.set()
 
     async def stop(self) -> None:

@@ -12,16 +12,16 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections import Counter
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import networkx as nx
 import psutil
 
-from p2pnode.bench.children import BenchError, Child, Document, Progress, bench_config, send_answer, serve_commands
+from p2pnode.bench.children import BenchError, Child, Document, bench_config, progress, serve
 from p2pnode.bench.given_model import RandomModelTrainer
 from p2pnode.libp2p.transport import Libp2pTransport
 from p2pnode.node.node import Node
@@ -30,6 +30,8 @@ from p2pnode.transport.interface import Gate
 
 MODEL_BYTES = 4096
 SWITCH_S = 0.0002  # a thread that comes back from a socket waits so long for the interpreter, and there are hundreds of threads
+
+Seen = tuple[str, Sequence[str], int]  # a node's id, those of its active peers, and the number of peers that it has ever known
 
 
 class CountingTransport(Libp2pTransport):
@@ -42,75 +44,62 @@ class CountingTransport(Libp2pTransport):
         super().dial(peer, addresses)
 
 
-class NodeGroup:
-    """The nodes of this process, and the commands of the parent process."""
+async def serve_nodes(folder: Path, stack: AsyncExitStack) -> None:
+    """Run the parent's commands until stdin closes. The nodes end with `stack` at the latest."""
+    nodes: dict[Node, set[PeerId]] = {}  # each with the peers that it has ever known
+    transports: list[CountingTransport] = []
 
-    def __init__(self, folder: Path, stack: AsyncExitStack) -> None:
-        self._folder, self._stack = folder, stack
-        self._nodes: list[Node] = []
-        self._transports: list[CountingTransport] = []
-        self._heard: list[set[PeerId]] = []  # peers that each node has ever known
+    def transport(seed: bytes, gate: Gate) -> CountingTransport:
+        transports.append(CountingTransport(seed, gate=gate))
+        return transports[-1]
 
-    def _node(self, number: int, join: tuple[str, ...]) -> Node:
-        def transport(seed: bytes, gate: Gate) -> CountingTransport:
-            self._transports.append(CountingTransport(seed, gate=gate))
-            return self._transports[-1]
+    async def start(join: list[str]) -> list[str]:
+        """Start one more node. Returns its address."""
+        config = bench_config(folder / str(len(nodes)), join=join)
+        node = await stack.enter_async_context(
+            Node(config, transport=transport, trainer=partial(RandomModelTrainer, size=MODEL_BYTES))
+        )
+        nodes[node] = set()
+        return [node.addresses[0]]
 
-        config = bench_config(self._folder / str(number), join=join)
-        return Node(config, transport=transport, trainer=partial(RandomModelTrainer, size=MODEL_BYTES))
+    async def look() -> list[Seen]:
+        seen = []
+        for node, heard in nodes.items():
+            now = node._driver.snapshot()
+            heard.update(contact.peer for contact in now.known)
+            seen.append((node.peer_id, [peer_text(peer.peer) for peer in now.peers if peer.active], len(heard)))
+        return seen
 
-    async def start(self, count: int, first: int, join: list[str]) -> Document:
-        """Start `count` nodes, numbered from `first` on. The first starts alone, since it loads every module."""
-        leader = self._node(first, tuple(join))
-        await self._stack.enter_async_context(leader)
-        base = _memory_mib()
-        join = join or list(leader.addresses[:1])
-        self._nodes = [leader] + [self._node(first + number, tuple(join)) for number in range(1, count)]
-        for node in self._nodes[1:]:
-            await self._stack.enter_async_context(node)
-        self._heard = [set() for _ in self._nodes]
-        return {"base_mib": base, "join": join}
-
-    async def look(self) -> Document:
-        """Return the links as pairs of ids, and the fewest peers that any node has ever known."""
-        links = []
-        for node, heard in zip(self._nodes, self._heard, strict=True):
-            seen = node._driver.snapshot()
-            heard.update(contact.peer for contact in seen.known)
-            links += [(node.peer_id, peer_text(peer.peer)) for peer in seen.peers if peer.active]
-        return {"links": links, "heard_least": min(map(len, self._heard))}
-
-    async def idle(self, seconds: float) -> Document:
-        """Measure processor time, dials and bytes of `seconds` without any work, and memory, threads and files afterwards."""
-        gc.collect()
-        cpu, began, dials, sent = time.process_time(), time.perf_counter(), self._dials(), self._bytes_sent()
-        await asyncio.sleep(seconds)
-        node_seconds = (time.perf_counter() - began) * len(self._nodes)
+    def counts() -> Document:
+        """Return the sums over all nodes; bytes are those on the wire, with the overhead of Noise, Yamux and identify."""
         return {
-            "idle_cpu": (time.process_time() - cpu) / node_seconds,
-            "dials": (self._dials() - dials) / node_seconds,
-            "bytes_sent": (self._bytes_sent() - sent) / node_seconds,
-            "rss_mib": _memory_mib(),
-            "threads": threading.active_count(),
-            "open_files": psutil.Process().num_fds(),
-            "links": sum(len(node.status()["peer_list"]) for node in self._nodes),
+            "cpu": time.process_time(),
+            "dials": sum(one.dials for one in transports),
+            "bytes_sent": sum(one.total.wire_bytes_sent or 0 for one in transports),
         }
 
-    def _dials(self) -> int:
-        return sum(transport.dials for transport in self._transports)
+    async def idle(seconds: float) -> Document:
+        """Measure `counts` for each of `seconds` without any work, and memory, threads and files afterwards."""
+        gc.collect()
+        before, began = counts(), time.perf_counter()
+        await asyncio.sleep(seconds)
+        return {
+            **{name: (value - before[name]) / (time.perf_counter() - began) for name, value in counts().items()},
+            "mib": memory_mib(psutil.Process()),
+            "threads": threading.active_count(),
+            "open_files": psutil.Process().num_fds(),
+            "links": sum(len(node.status()["peer_list"]) for node in nodes),
+        }
 
-    def _bytes_sent(self) -> int:
-        """Return the wire bytes of all nodes, with the overhead of Noise, Yamux and identify."""
-        return sum(transport.total.wire_bytes_sent or 0 for transport in self._transports)
+    async def stop() -> None:
+        await asyncio.gather(*(node.stop() for node in nodes))
 
-    async def stop(self) -> Document:
-        """Stop all nodes at once."""
-        await asyncio.gather(*(node.stop() for node in self._nodes))
-        return {}
+    await serve(None, start, look, idle, stop)
 
 
-def _memory_mib() -> float:
-    return float(psutil.Process().memory_info().rss / (1 << 20))
+def memory_mib(process: psutil.Process) -> float:
+    """Return the resident memory of a process."""
+    return float(process.memory_info().rss / (1 << 20))
 
 
 async def main() -> None:
@@ -118,9 +107,7 @@ async def main() -> None:
     sys.setswitchinterval(SWITCH_S)
     with tempfile.TemporaryDirectory(prefix="p2pnode-bench-") as folder:
         async with AsyncExitStack() as stack:
-            group = NodeGroup(Path(folder), stack)
-            send_answer({})
-            await serve_commands({"start": group.start, "look": group.look, "idle": group.idle, "stop": group.stop})
+            await serve_nodes(Path(folder), stack)
 
 
 # --- crowd -------------------------------------------------------------------------------------------------------------
@@ -132,46 +119,38 @@ async def main() -> None:
 
 COUNT_EACH = 25  # nodes of one process: fifty keep its interpreter so busy that some time out
 IDLE_CPU_MAX = 0.01  # of a core, for an idle node (issue)
-START_S_EACH = 5.0  # for one node to start, on a busy machine
-STOP_S = 30.0
 POLL_S = 0.25  # between two calls of `look`
 
 
-async def measure(count: int, seconds: float, idle_s: float, progress: Progress) -> Document:
+async def measure(count: int, seconds: float, idle_s: float) -> Document:
     """Start `count` nodes, wait at most `seconds` until they know each other, measure them idle. Raises BenchError."""
     groups = [range(first, min(first + COUNT_EACH, count)) for first in range(0, count, COUNT_EACH)]
     async with AsyncExitStack() as stack:
-        children = []
-        for group in groups:
-            children.append(await Child.start(f"the process of nodes {group[0]} to {group[-1]}", "p2pnode.bench.hosts"))
-            stack.push_async_callback(children[-1].stop)
+        children = [
+            await Child.start(stack, f"the process of nodes {group[0]} to {group[-1]}", "p2pnode.bench.hosts") for group in groups
+        ]
         progress(f"starting {count} nodes in {len(groups)} process{'es' if len(groups) > 1 else ''}")
-        began, started, join = time.perf_counter(), [], list[str]()
+        began, base_mib, join = time.perf_counter(), [], list[str]()
         for child, group in zip(children, groups, strict=True):
-            started.append(await child.ask("start", 60 + START_S_EACH * len(group), count=len(group), first=group[0], join=join))
-            join = started[0]["join"]
+            for number in group:
+                address = await child.ask("start", join)
+                join = join or address
+                if number == group[0]:  # it has loaded every module
+                    base_mib.append(memory_mib(psutil.Process(child.process.pid)))
         start_s = time.perf_counter() - began
         progress("waiting until all have heard of all")
-        heard_least = 0
 
-        async def look() -> tuple[Iterable[Sequence[str]], int]:
-            nonlocal heard_least
-            looks = await asyncio.gather(*(child.ask("look") for child in children))
-            heard_least = min(look["heard_least"] for look in looks)
-            return [link for look in looks for link in look["links"]], heard_least
+        async def look() -> list[Seen]:
+            return [seen for child in children for seen in await child.ask("look")]
 
-        connected_s, all_heard_s = await meet(look, count, seconds)
+        connected_s, all_heard_s, heard_least = await meet(look, seconds)
         progress(f"{idle_s:.0f} s of idleness")
-        idle = await asyncio.gather(*(child.ask("idle", idle_s + 60, seconds=idle_s) for child in children))
-        await asyncio.gather(*(child.ask("stop", STOP_S) for child in children))
-
-    def mean(figure: str) -> float:
-        """Return the mean over all nodes."""
-        return float(sum(one[figure] * len(group) for one, group in zip(idle, groups, strict=True)) / count)
-
-    grown = sum(after["rss_mib"] - before["base_mib"] for after, before in zip(idle, started, strict=True))
+        total = Counter[str]()
+        for idle in await asyncio.gather(*(child.ask("idle", idle_s, seconds=idle_s + 60) for child in children)):
+            total.update(idle)
+        await asyncio.gather(*(child.ask("stop") for child in children))
     return {
-        "ok": mean("idle_cpu") <= IDLE_CPU_MAX,
+        "ok": total["cpu"] / count <= IDLE_CPU_MAX,
         "count": count,
         "processes": len(groups),
         "start_s": round(start_s, 1),
@@ -179,41 +158,37 @@ async def measure(count: int, seconds: float, idle_s: float, progress: Progress)
         "all_heard_s": all_heard_s,
         "heard_least": heard_least,
         "idle_s": idle_s,
-        "idle_cpu_percent_per_node": round(100 * mean("idle_cpu"), 3),
-        "dials_per_node_s": round(mean("dials"), 3),
-        "bytes_sent_per_node_s": round(mean("bytes_sent"), 1),
-        "first_node_mib": round(started[0]["base_mib"], 1),
-        "mib_per_node": round(grown / max(1, count - len(groups)), 2),
-        "threads": sum(one["threads"] for one in idle),
-        "open_files": sum(one["open_files"] for one in idle),
-        "links": sum(one["links"] for one in idle) // 2,
+        "idle_cpu_percent_per_node": round(100 * total["cpu"] / count, 3),
+        "dials_per_node_s": round(total["dials"] / count, 3),
+        "bytes_sent_per_node_s": round(total["bytes_sent"] / count, 1),
+        "first_node_mib": round(base_mib[0], 1),
+        "mib_per_node": round((total["mib"] - sum(base_mib)) / max(1, count - len(groups)), 2),
+        "threads": total["threads"],
+        "open_files": total["open_files"],
+        "links": total["links"] // 2,
     }
 
 
-async def meet(
-    look: Callable[[], Awaitable[tuple[Iterable[Sequence[str]], int]]], count: int, seconds: float
-) -> tuple[float, float | None]:
-    """Wait until all `count` nodes know each other, or `seconds` are over.
+async def meet(look: Callable[[], Awaitable[list[Seen]]], seconds: float) -> tuple[float, float | None, int]:
+    """Wait until all nodes know each other, or `seconds` are over. `look` returns what each node sees.
 
-    `look` returns the links as pairs of ids, and the fewest peers that any node has ever known. Returns the seconds until all
-    nodes were connected, and the seconds until all knew each other, None if they never did. Raises BenchError when the nodes
-    never were connected.
+    Returns the seconds until all nodes were connected; the seconds until all knew each other, None if they never did; and the
+    fewest peers that any node has ever known. Raises BenchError when the nodes never were connected.
     """
     began, connected_s = time.perf_counter(), None
     while True:
-        links, heard_least = await look()
-        now = round(time.perf_counter() - began, 1)
-        graph: Any = nx.from_edgelist(links)
-        if connected_s is None and len(graph) == count and nx.is_connected(graph):
+        nodes = await look()
+        now, heard_least = round(time.perf_counter() - began, 1), min(heard for _, _, heard in nodes)
+        if connected_s is None and nx.is_connected(nx.Graph({node: peers for node, peers, _ in nodes})):
             connected_s = now
-        if connected_s is not None and heard_least >= count - 1:
-            return connected_s, now
+        if connected_s is not None and heard_least >= len(nodes) - 1:
+            return connected_s, now, heard_least
         if now >= seconds:
             break
         await asyncio.sleep(POLL_S)
     if connected_s is None:
-        raise BenchError(f"{count} nodes were not one overlay within {seconds:.0f} s")
-    return connected_s, None
+        raise BenchError(f"{len(nodes)} nodes were not one overlay within {seconds:.0f} s")
+    return connected_s, None, heard_least
 
 
 if __name__ == "__main__":

@@ -11,7 +11,7 @@ import subprocess
 import sys
 from importlib.metadata import distributions
 
-from p2pnode.bench.children import BenchError, Document, Progress, machine
+from p2pnode.bench.children import BenchError, Document, machine, progress
 from p2pnode.config.loading import child_environment
 
 RUN_S_MAX = 3600.0  # a longer measurement counts as one that never ends
@@ -19,46 +19,38 @@ WORK = {"mlp": 100, "logreg": 1000}  # number of nodes for each kind of work
 FEWER = 4  # the second measurement has this many times fewer nodes, which gives the memory of each
 
 
-def run(rounds: int, share: float, progress: Progress) -> Document:
+def run(rounds: int, share: float) -> Document:
     """Measure `rounds` of each work, with a `share` of its nodes. Raises BenchError."""
     is_beside = any(one.name == "gossipy-dfl" for one in distributions())
     measured: dict[str, Document] = {}
     ratios: dict[str, float] = {}
     settled: dict[str, float] = {}
+    kib: dict[str, int] = {}  # that each further node takes, with its samples
     for work, usual in WORK.items():
         nodes = max(FEWER * 2, round(share * usual))
-        for side in ("faithful", *(["gossipy"] if is_beside else []), "fast"):
-            name = {"faithful": work, "fast": f"{work}_fast", "gossipy": f"{work}_gossipy"}[side]
-            progress(f"{nodes} nodes, {work}, {side}")
-            measured[name] = _measure(side, work, nodes, rounds)
-        progress(f"{nodes // FEWER} nodes, {work}, faithful")
-        measured[f"{work}_fewer"] = _measure("faithful", work, nodes // FEWER, rounds)
+        many = measured[work] = _measure("faithful", work, nodes, rounds)
+        for side in ("gossipy", "fast") if is_beside else ("fast",):
+            measured[f"{work}_{side}"] = _measure(side, work, nodes, rounds)
+        few = measured[f"{work}_fewer"] = _measure("faithful", work, nodes // FEWER, rounds)
+        kib[work] = int(1024 * (many["growth_mib"] - few["growth_mib"]) / (many["nodes"] - few["nodes"]))
         if is_beside:
             theirs = measured[f"{work}_gossipy"]["updates_per_s"]
             ratios |= {name: round(measured[name]["updates_per_s"] / theirs, 2) for name in (work, f"{work}_fast")}
-            settled[work] = round(measured[work]["settled_updates_per_s"] / theirs, 2)
+            settled[work] = round(many["settled_updates_per_s"] / theirs, 2)
     return {
         "ok": True,
         "ratio_to_gossipy": ratios or None,
         "settled_ratio_to_gossipy": settled or None,
-        "kib_per_node": {work: _kib_per_node(measured[work], measured[f"{work}_fewer"]) for work in WORK},
-        "models_per_node": {work: _models_per_node(measured[work], measured[f"{work}_fewer"]) for work in WORK},
+        "kib_per_node": kib,
+        "models_per_node": {work: round(kib[work] * 1024 / (4 * measured[work]["parameters"]), 1) for work in WORK},
         "runs": measured,
         "rounds": rounds,
         **machine(),
     }
 
 
-def _kib_per_node(many: Document, few: Document) -> int:
-    """Return the KiB that each further node takes, with its samples."""
-    return int(1024 * (many["growth_mib"] - few["growth_mib"]) / (many["nodes"] - few["nodes"]))
-
-
-def _models_per_node(many: Document, few: Document) -> float:
-    return round(float(_kib_per_node(many, few) * 1024 / (4 * many["parameters"])), 1)
-
-
 def _measure(side: str, work: str, nodes: int, rounds: int) -> Document:
+    progress(f"{nodes} nodes, {work}, {side}")
     command = [sys.executable, "-m", "p2pnode.simulations.benchmark", side, work, str(nodes), str(rounds)]
     try:
         done = subprocess.run(command, capture_output=True, text=True, env=child_environment(), timeout=RUN_S_MAX, check=False)

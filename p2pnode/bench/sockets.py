@@ -1,7 +1,8 @@
 """Moves bytes over a plain asyncio connection, TCP or TLS 1.3, for comparison.
 
-Owns both ends, `serve` and `fetch`, each a process of its own. The reader requests bytes with 8 bytes that hold their number, and
-receives them into a buffer of its own (`BufferedProtocol`), which is asyncio's fastest way.
+Owns both ends, each a process of its own, and the check that the bytes arrive as they were sent. The reader requests them with
+one byte, and receives them into a buffer of its own (`BufferedProtocol`), which is asyncio's fastest way. Buffers are allocated
+before the clock starts and checked after it has stopped, so that only the transfer is measured.
 """
 
 from __future__ import annotations
@@ -9,114 +10,99 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import datetime
+import os
 import ssl
 import sys
 import tempfile
 import time
-from pathlib import Path
+from hashlib import sha256
 
-from p2pnode.bench.children import MOVE_S_MAX, BenchError, Document, Payload, ReceiveBuffer, send_answer, serve_commands
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
 
-WRITE_BYTES = 1 << 20
-READ_BYTES = 1 << 20
+from p2pnode.bench.children import MOVE_S_MAX, BenchError, Document, serve, within
+
+PIECE_BYTES = 1 << 20  # of one write, and the most of one read
 
 
-def certificate(folder: Path) -> Path:
-    """Make a certificate that is valid for an hour. Returns a file with it and its key."""
-    from cryptography import x509
-    from cryptography.hazmat.primitives import hashes, serialization
-    from cryptography.hazmat.primitives.asymmetric import ec
-
+def tls_contexts() -> tuple[ssl.SSLContext, ssl.SSLContext]:
+    """Return the contexts of a server, with a certificate that is valid for an hour, and of a client."""
     key = ec.generate_private_key(ec.SECP256R1())
-    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "p2pnode bench")])
-    now = datetime.datetime.now(datetime.UTC)
-    builder = x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number())
-    builder = builder.not_valid_before(now - datetime.timedelta(hours=1)).not_valid_after(now + datetime.timedelta(hours=1))
-    path = folder / "bench.pem"
+    name, now = x509.Name.from_rfc4514_string("CN=p2pnode bench"), datetime.datetime.now(datetime.UTC)
+    builder = x509.CertificateBuilder(name, name, key.public_key(), 1, now, now + datetime.timedelta(hours=1))
     public = builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
     secret = key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
-    path.touch(0o600)
-    path.write_bytes(secret + public)
-    return path
-
-
-async def serve(tls: bool) -> None:
-    """Listen on a free port of 127.0.0.1 and send the requested bytes."""
-    payload = Payload()
-
-    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with contextlib.suppress(asyncio.IncompleteReadError, ConnectionError):
-            while True:
-                for piece in payload.pieces(await reader.readexactly(8), WRITE_BYTES):
-                    writer.write(piece)
-                    await writer.drain()
-        writer.close()
-
-    context = None
-    with tempfile.TemporaryDirectory() as folder:
-        if tls:
-            context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-            context.minimum_version = ssl.TLSVersion.TLSv1_3
-            context.load_cert_chain(certificate(Path(folder)))
-        server = await asyncio.start_server(answer, "127.0.0.1", 0, ssl=context)
-    send_answer({"where": [str(server.sockets[0].getsockname()[1]), "tls" if tls else ""]})
-    await serve_commands({"prepare": payload.prepare})
+    server, client = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    server.minimum_version = ssl.TLSVersion.TLSv1_3
+    with tempfile.NamedTemporaryFile(buffering=0) as file:
+        file.write(secret + public)
+        server.load_cert_chain(file.name)
+    client.check_hostname, client.verify_mode = False, ssl.CERT_NONE  # the server is ours, and only speed is measured
+    return server, client
 
 
 class Reader(asyncio.BufferedProtocol):
-    """Receives bytes directly into the `ReceiveBuffer`."""
+    """Receives bytes directly into `buffer`."""
 
-    def __init__(self) -> None:
-        self.received = ReceiveBuffer()
-        self._spare = bytearray(1)  # takes an unexpected byte, which `ReceiveBuffer.check` then reports
-        self.done: asyncio.Future[float] = asyncio.get_running_loop().create_future()
+    transport: asyncio.Transport
 
-    def expect(self, size: int) -> None:
-        """Make room for `size` bytes; `done` is set when they have arrived."""
-        self.received.prepare(size)
-        self.done = asyncio.get_running_loop().create_future()
+    def __init__(self, buffer: bytearray) -> None:
+        self._buffer, self._filled = memoryview(buffer), 0
+        self._done = asyncio.Event()
+
+    async def receive(self, digest: str) -> Document:
+        """Request the bytes, and measure their transfer. Raises BenchError unless exactly the sender's bytes arrive."""
+        self._filled = 0
+        self._done.clear()
+        began, cpu = time.perf_counter(), time.process_time()
+        self.transport.write(b"?")
+        async with within(MOVE_S_MAX, "the bytes didn't arrive"):
+            await self._done.wait()
+        measured = {"seconds": time.perf_counter() - began, "cpu": time.process_time() - cpu}
+        if self._filled != len(self._buffer):
+            raise BenchError(f"{self._filled} bytes came where {len(self._buffer)} were sent")
+        if sha256(self._buffer).hexdigest() != digest:
+            raise BenchError("what came isn't what was sent: the digests differ")
+        return measured
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        room = memoryview(self.received.buffer)[self.received.filled :][:READ_BYTES]
-        return room or memoryview(self._spare)  # an empty buffer would mean the end of the connection
+        return self._buffer[self._filled :][:PIECE_BYTES] or memoryview(bytearray(1))  # an empty one would end the connection
 
     def buffer_updated(self, nbytes: int) -> None:
-        self.received.filled += nbytes
-        if self.received.filled == len(self.received.buffer) and not self.done.done():
-            self.done.set_result(time.perf_counter())
+        self._filled += nbytes
+        if self._filled >= len(self._buffer):
+            self._done.set()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        if not self.done.done():
-            self.done.set_exception(BenchError("the connection broke"))
+        self._done.set()  # `receive` reports the missing bytes
 
 
-async def fetch(port: int, tls: bool) -> None:
-    """Connect to `serve` and run the parent's commands."""
-    context = None
-    if tls:
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # the server is ours, and only speed is measured
-    transport, reader = await asyncio.get_running_loop().create_connection(Reader, "127.0.0.1", port, ssl=context)
+async def main(size: int, tls: bool) -> None:
+    """Listen on a free port of 127.0.0.1. Send `size` random bytes at each request, or join another process and read its."""
+    data = bytearray(os.urandom(size))
+    reader = Reader(data)
+    as_server, as_client = tls_contexts() if tls else (None, None)
 
-    async def move(size: int, digest: str) -> Document:
-        reader.expect(size)
-        cpu, began = time.process_time(), time.perf_counter()
-        transport.write(size.to_bytes(8, "big"))
-        async with asyncio.timeout(MOVE_S_MAX):
-            ended = await reader.done
-        cpu = time.process_time() - cpu
-        reader.received.check(digest)
-        return {"seconds": ended - began, "cpu": cpu}
+    async def answer(requests: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with contextlib.closing(writer), contextlib.suppress(ConnectionError):
+            while await requests.read(1):
+                for start in range(0, size, PIECE_BYTES):
+                    writer.write(memoryview(data)[start : start + PIECE_BYTES])
+                    await writer.drain()
 
-    send_answer({})
-    await serve_commands({"move": move})
-    reader.done.cancel()
-    transport.close()
+    async def join(port: int) -> None:
+        reader.transport, _ = await asyncio.get_running_loop().create_connection(lambda: reader, "127.0.0.1", port, ssl=as_client)
+
+    async def make(damage: bool) -> str:
+        """Return the digest of the bytes; if `damage`, flip a bit afterwards."""
+        digest = sha256(data).hexdigest()
+        data[size // 2] ^= damage
+        return digest
+
+    server = await asyncio.start_server(answer, "127.0.0.1", 0, ssl=as_server)
+    await serve(server.sockets[0].getsockname()[1], join, make, reader.receive)
 
 
 if __name__ == "__main__":
-    match sys.argv[1:]:
-        case ["serve", kind]:
-            asyncio.run(serve(kind == "tls"))
-        case ["fetch", port, kind]:
-            asyncio.run(fetch(int(port), kind == "tls"))
+    asyncio.run(main(int(sys.argv[1]), sys.argv[2] == "tls"))

@@ -46,7 +46,7 @@ CODE_FROM_TEXT = frozenset({"eval", "exec", "compile", "__import__"})
 CODE_WORDS = re.compile(rf"\b({'|'.join(CODE_FROM_TEXT)}|load|allow_pickle)\b")  # a file without them needs no closer look
 MODULE_IN_QUOTES = re.compile(r"""["'](protocols|p2pnode|cli|simulations|tests)\.[\w.]+(:\w+)?["']""")  # nor one without any
 TENSOR_FILES = re.compile(r"protocols/(encoding|merging|sparse|spsa)/.*")
-LIBP2P_FILES = re.compile(r"p2pnode/(libp2p/.*|config/multiaddr\.py|bench/stock_libp2p\.py)")
+LIBP2P_FILES = re.compile(r"p2pnode/(libp2p/.*|config/multiaddr\.py)")
 
 # Packages, the lowest first: each imports only from lines above its own. What lies at the top of a room goes by the room's name.
 FLOORS = (

@@ -7,14 +7,13 @@ import json
 import pytest
 
 from p2pnode.bench import scalars
-from p2pnode.bench.children import BenchError, Payload, ReceiveBuffer
 from p2pnode.cli.render import ExitStatus
 from tests.support.commands import command
 from tests.support.processes import alive, descendants, running
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.long  # measures for a while, with processes of its own
-WAYS = {"ours", "libp2p_stream", "tls", "tcp"}
+WAYS = {"ours", "tls", "tcp"}
 
 
 def test_transfer_measures_every_way_in_one_run() -> None:
@@ -28,13 +27,11 @@ def test_transfer_measures_every_way_in_one_run() -> None:
         for way in size["ways"].values():
             assert 0 < way["min"] <= way["mb_per_s"] <= way["max"]
             assert way["cpu_s_per_gb"] > 0
-        assert 0 < size["ratio_to_tcp"] < size["ratio_to_libp2p_stream"] < 5
+        assert 0 < size["ratio_to_tcp"] < 5
         assert 0 < size["ratio_to_tls"] < 5
-    for way in ("ours", "libp2p_stream"):
-        for when in ("idle", "during_bulk"):
-            trips = document["round_trip"][way][when]
-            assert 0 < trips["p50_ms"] <= trips["p99_ms"]
-    assert document["connect"]["libp2p_stream"]["p50_ms"] > 250, "the stock package sleeps so long; has it been mended?"
+    for when in ("idle", "during_bulk"):
+        trips = document["round_trip"]["ours"][when]
+        assert 0 < trips["p50_ms"] <= trips["p99_ms"]
     assert 0 < document["connect"]["ours"]["p50_ms"] < 200
 
 
@@ -48,17 +45,11 @@ def test_a_damaged_byte_is_noticed() -> None:
     assert f"p2pnode: {document['error']}" in done.stderr
 
 
-async def test_a_damaged_byte_is_noticed_where_no_node_looks() -> None:
-    """The other ways all end in this."""
-    payload, received = Payload(), ReceiveBuffer()
-    for damage in (False, True):
-        digest = (await payload.prepare(1000, damage))["digest"]
-        received.prepare(1000)
-        assert received.add(payload.data)
-        if not damage:
-            received.check(digest)
-    with pytest.raises(BenchError, match="the digests differ"):
-        received.check(digest)
+def test_a_damaged_byte_is_noticed_where_no_node_looks() -> None:
+    """Both other ways end in the same check."""
+    done = command("bench", "transfer", "--mib", "1", "--repeat", "1", "--json", "--damage", "tls")
+    assert done.returncode == ExitStatus.FAILED
+    assert json.loads(done.stdout)["error"] == "tls, 1 MiB: tls 2: what came isn't what was sent: the digests differ"
 
 
 def test_its_processes_end_with_it() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import random
 import struct
 import time
@@ -12,14 +13,19 @@ from typing import Any
 import pytest
 import trio
 import trio.lowlevel
-from libp2p.abc import INetStream
+from libp2p import new_host
+from libp2p.abc import IHost, INetStream
+from libp2p.crypto.ed25519 import create_new_key_pair
+from libp2p.crypto.x25519 import create_new_key_pair as create_noise_key_pair
 from libp2p.custom_types import TProtocol
 from libp2p.io.exceptions import IOException
 from libp2p.network.stream.exceptions import StreamError
 from libp2p.peer.peerinfo import PeerInfo
-from libp2p.stream_muxer.yamux.yamux import TYPE_DATA, YAMUX_HEADER_FORMAT, YamuxStream
+from libp2p.security.noise.transport import PROTOCOL_ID as NOISE_ID
+from libp2p.security.noise.transport import Transport as NoiseTransport
+from libp2p.stream_muxer.yamux.yamux import PROTOCOL_ID as YAMUX_ID
+from libp2p.stream_muxer.yamux.yamux import TYPE_DATA, YAMUX_HEADER_FORMAT, Yamux, YamuxStream
 
-from p2pnode.bench.stock_libp2p import stock_host
 from p2pnode.libp2p.host.yamux import (
     FRAME_BYTES,
     FRAMES_AT_ONCE,
@@ -97,6 +103,13 @@ def test_bytes_of_all_sizes_arrive_in_both_directions_at_once(monkeypatch: pytes
             await both_ways(one, connection)
 
     run(test)
+
+
+def stock_host() -> IHost:
+    """A host from the package's own parts: TCP, Noise, Yamux."""
+    keys = create_new_key_pair(os.urandom(32))
+    noise = NoiseTransport(keys, noise_privkey=create_noise_key_pair().private_key)
+    return new_host(key_pair=keys, sec_opt={NOISE_ID: noise}, muxer_opt={TProtocol(YAMUX_ID): Yamux})
 
 
 def test_a_stock_host_reads_what_we_write_and_writes_what_we_read() -> None:

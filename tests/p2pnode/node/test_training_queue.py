@@ -34,7 +34,7 @@ class LargeModelTrainer(RandomModelTrainer):
         self._size = LARGE_BYTES  # as it says, though it holds less
         self.now, self.rounds = 0.0, list[int]()
 
-    async def _answer(self, request: Request[Any]) -> Any:
+    async def ask(self, request: Request[Any]) -> Any:
         if isinstance(request, Train):
             steps = request.steps
             self.rounds.append(steps)
@@ -42,7 +42,7 @@ class LargeModelTrainer(RandomModelTrainer):
             return Trained(Digest(b"own"), LARGE_BYTES, steps, 1.0, seconds=1.0, learning_s=steps * STEP_S)
         if isinstance(request, Merge):
             self.now += MERGE_S
-        return await super()._answer(request)
+        return await super().ask(request)
 
 
 async def queue_of(
@@ -63,10 +63,10 @@ async def queue_of(
 class FailingTrainer(RandomModelTrainer):
     """Can't learn, but can write its model."""
 
-    async def _answer(self, request: Request[Any]) -> Any:
+    async def ask(self, request: Request[Any]) -> Any:
         if isinstance(request, Train):
             raise TrainerError("the task's own bug")
-        return await super()._answer(request)
+        return await super().ask(request)
 
 
 async def test_a_model_is_written_at_once_while_learning_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -85,8 +85,8 @@ async def test_a_model_is_written_at_once_while_learning_fails(tmp_path: Path, m
 class SlowToEnd(RandomModelTrainer):
     """Needs a moment to hand over its model, once it is told to."""
 
-    async def _answer(self, request: Request[Any]) -> Any:
-        result = await super()._answer(request)
+    async def ask(self, request: Request[Any]) -> Any:
+        result = await super().ask(request)
         if isinstance(request, Train):
             await asyncio.sleep(0.3)
         return result
@@ -108,12 +108,12 @@ async def test_a_large_model_that_was_never_handed_over_gets_the_time_for_it_at_
 class SlowSteps(RandomModelTrainer):
     """Hands in entries; on its processor a step of its model takes long, and one that has begun is ended."""
 
-    async def _answer(self, request: Request[Any]) -> Any:
+    async def ask(self, request: Request[Any]) -> Any:
         if not isinstance(request, TrainLocally):
-            return await super()._answer(request)
+            return await super().ask(request)
         await asyncio.sleep(0.2)
         if request.first:
-            await super()._answer(Train(1))
+            await super().ask(Train(1))
             await asyncio.sleep(0.3)
         return TrainedLocally(request.first, b"entry", 1.0, 0.2, steps=request.first + 1)
 
