@@ -68,7 +68,8 @@ class RandomModelTrainer:
         self._data[:8] = self._made.to_bytes(8, "big")  # so that no two models are equal
         hashes = (leaf(memoryview(self._data)[:CHUNK_BYTES]), *self._leaves[1:])
         digest = Tree.of_leaves(hashes).digest
-        self._data[self._size // 2] ^= damage
+        if damage:
+            self._data[self._size // 2] ^= 1
         await asyncio.to_thread((self._folder / digest.hex()).write_bytes, self._data)
         self._digest, self._leaves = digest, hashes
         return digest.hex()

@@ -13,7 +13,7 @@ import tempfile
 import threading
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
@@ -31,7 +31,7 @@ from p2pnode.transport.interface import Gate
 MODEL_BYTES = 4096
 SWITCH_S = 0.0002  # a thread that comes back from a socket waits so long for the interpreter, and there are hundreds of threads
 
-Seen = tuple[str, Sequence[str], int]  # a node's id, those of its active peers, and the number of peers that it has ever known
+Seen = tuple[str, list[str], int]  # a node's id, those of its active peers, and the number of peers that it has ever known
 
 
 class CountingTransport(Libp2pTransport):
@@ -179,7 +179,7 @@ async def meet(look: Callable[[], Awaitable[list[Seen]]], seconds: float) -> tup
     while True:
         nodes = await look()
         now, heard_least = round(time.perf_counter() - began, 1), min(heard for _, _, heard in nodes)
-        if connected_s is None and nx.is_connected(nx.Graph({node: peers for node, peers, _ in nodes})):
+        if connected_s is None and nx.is_connected(nx.from_dict_of_lists({node: peers for node, peers, _ in nodes})):
             connected_s = now
         if connected_s is not None and heard_least >= len(nodes) - 1:
             return connected_s, now, heard_least

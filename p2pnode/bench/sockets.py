@@ -97,7 +97,8 @@ async def main(size: int, tls: bool) -> None:
     async def make(damage: bool) -> str:
         """Return the digest of the bytes; if `damage`, flip a bit afterwards."""
         digest = sha256(data).hexdigest()
-        data[size // 2] ^= damage
+        if damage:
+            data[size // 2] ^= 1
         return digest
 
     server = await asyncio.start_server(answer, "127.0.0.1", 0, ssl=as_server)
