@@ -101,7 +101,7 @@ def allow(
 
     Prints the string that its `p2pnode run --join` takes. There is no secret in it: the peer id is what lets it in.
     """
-    document = request(data_dir, config, ctx, {"do": "allow", "peer": peer})
+    document = request({"do": "allow", "peer": peer}, data_dir, config, ctx)
     message = f"{peer} may come in with `p2pnode run --join` and this string, which is no secret"
     Screen(as_json).answer(document, document["join"], message)
 
@@ -128,14 +128,14 @@ def ban(
     """
     screen = Screen(as_json)
     if all_invited is None:
-        others = request(data_dir, config, ctx, {"do": "came_with", "peer": peer})["came_with"]
+        others = request({"do": "came_with", "peer": peer}, data_dir, config, ctx)["came_with"]
         if others:
             names = {one["peer_id"]: one["name"] for one in _roster(data_folder(data_dir, file=config))}
             listed = ", ".join(names.get(one, one) for one in others)
             screen.message(f"joined with the same invitation, or were invited by those: {listed}")
         asks = bool(others) and sys.stdin.isatty() and not as_json
         all_invited = asks and typer.confirm(f"Ban {counted(len(others), 'other')} as well?", err=True)
-    document = request(data_dir, config, ctx, {"do": "ban", "peer": peer, "all_invited": all_invited})
+    document = request({"do": "ban", "peer": peer, "all_invited": all_invited}, data_dir, config, ctx)
     when = " when the daemon runs" if "at_rest" in document else ""
     screen.answer(document, message=f"banned: {', '.join(document['banned'])}; members hear of it{when}")
 
@@ -155,13 +155,13 @@ def invite(
     if (found := _LIFE.fullmatch(expires.strip().lower())) is None:
         raise ConfigError(f"--expires is '{expires}', which is no time; write 30min, 12h, 7d or 4w")
     seconds = float(found[1]) * _UNITS[found[2]]
-    document = request(data_dir, config, None, {"do": "invite", "seconds": seconds, "uses": uses})
+    document = request({"do": "invite", "seconds": seconds, "uses": uses}, data_dir, config)
     nowhere = "" if document["addresses"] else "; it names no address, because the node has never listened: give one as well"
     message = f"for `p2pnode run --join`, within {duration(seconds)}, for {counted(uses, 'node')}; keep it secret{nowhere}"
     Screen(as_json).answer(document, document["invitation"], message)
 
 
-def request(data_dir: Path | None, file: Path | None, ctx: typer.Context | None, asked: Document) -> Document:
+def request(asked: Document, data_dir: Path | None, file: Path | None = None, ctx: typer.Context | None = None) -> Document:
     """Have the daemon carry out what is `asked`, or do it on the data folder when no daemon runs. Raises ConfigError.
 
     The flags of the group `peers` apply to its commands too.

@@ -14,7 +14,7 @@ import shutil
 import signal
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any
@@ -32,11 +32,13 @@ from p2pnode.cli.demo_nodes import (
     DaemonEnded,
     DemoNode,
     DemoTarget,
-    StatusDisplay,
+    Team,
     kill_now,
+    refresh,
+    status_display,
     stop,
 )
-from p2pnode.cli.options import Dashboard
+from p2pnode.cli.options import AsJson, Dashboard
 from p2pnode.cli.render import Document, ExitStatus, Screen
 from p2pnode.config.config import DEFAULT_MERGE, MERGE_RULES, Config
 from p2pnode.config.invitation import AUTO, FOUNDED, OF_MODELS, PROTOCOLS
@@ -100,7 +102,7 @@ def demo(
         typer.Option(help="What they exchange: sparse, models, modest or scalars. auto: models if --merge is given."),
     ] = AUTO,
     merge: Annotated[str, typer.Option(help=f"Merge rule for models: {', '.join(MERGE_RULES)}.")] = DEFAULT_MERGE,
-    as_json: Annotated[bool, typer.Option("--json", help="One JSON document on stdout.")] = False,
+    as_json: AsJson = False,
     keep: Annotated[Path | None, typer.Option(help="Keep the nodes' data folders here.", metavar="DIR")] = None,
     dashboard: Dashboard = None,
 ) -> None:
@@ -170,7 +172,7 @@ async def _run(plan: Plan, screen: Screen, keep: Path | None, dashboard: str | N
     return document, ExitStatus.OK if document["ok"] else ExitStatus.FAILED
 
 
-def _handle_signals(learning: asyncio.Task[float], team: Sequence[DemoNode], screen: Screen) -> None:
+def _handle_signals(learning: asyncio.Task[float], team: Team, screen: Screen) -> None:
     """Stop the nodes cleanly on Ctrl-C, SIGTERM or a closed terminal, and kill them on a second signal."""
 
     def interrupt() -> None:
@@ -184,7 +186,7 @@ def _handle_signals(learning: asyncio.Task[float], team: Sequence[DemoNode], scr
         asyncio.get_running_loop().add_signal_handler(number, interrupt)
 
 
-async def _learn_watched(plan: Plan, screen: Screen, team: Sequence[DemoNode], began: float, address: str) -> float:
+async def _learn_watched(plan: Plan, screen: Screen, team: Team, began: float, address: str) -> float:
     """Do as `_learn`, with a page that shows all nodes. Nodes and page stay until a signal comes."""
     from p2pnode.dashboard.daemons import Daemons
     from p2pnode.dashboard.server import Address
@@ -200,7 +202,7 @@ async def _learn_watched(plan: Plan, screen: Screen, team: Sequence[DemoNode], b
         return seconds
 
 
-async def _learn(plan: Plan, screen: Screen, team: Sequence[DemoNode], began: float) -> float:
+async def _learn(plan: Plan, screen: Screen, team: Team, began: float) -> float:
     """Watch the nodes until the demo is finished or its time is over. Returns the seconds since `began`.
 
     Raises DaemonEnded or ConfigError.
@@ -208,22 +210,22 @@ async def _learn(plan: Plan, screen: Screen, team: Sequence[DemoNode], began: fl
     starting = asyncio.create_task(start(team))
     try:
         headline = f"{plan.nodes} nodes {plan.target.headline}"
-        with contextlib.closing(StatusDisplay(screen, headline, plan.target.columns)) as display:
+        with status_display(screen, headline, plan.target.columns) as show:
             while True:
                 seconds = time.monotonic() - began
                 over = seconds >= plan.seconds or plan.target.finished(team)
-                display.show(seconds, {node.config.name: node.status for node in team}, last=over)
+                show(team, seconds, over)
                 if over:
                     return seconds
                 await _next_look(starting, team, min(POLL_S, plan.seconds - seconds))
                 await plan.target.steer(team, seconds, plan.seconds)
-                await asyncio.gather(*(node.refresh() for node in team))
+                await refresh(team)
     finally:
         starting.cancel()
         await asyncio.gather(starting, return_exceptions=True)
 
 
-async def _next_look(starting: asyncio.Task[None], team: Sequence[DemoNode], seconds: float) -> None:
+async def _next_look(starting: asyncio.Task[None], team: Team, seconds: float) -> None:
     """Wait `seconds`, or until a daemon ends. Raises DaemonEnded or ConfigError for a daemon that has ended."""
     was_starting = not starting.done()
     awaited = [starting] * was_starting + [node.ended for node in team if node.ended]
@@ -234,7 +236,7 @@ async def _next_look(starting: asyncio.Task[None], team: Sequence[DemoNode], sec
         starting.result()
 
 
-async def start(team: Sequence[DemoNode], at_once: int = NODES_MAX) -> None:
+async def start(team: Team, at_once: int = NODES_MAX) -> None:
     """Start all daemons, `at_once` at a time, because importing torch takes longest.
 
     All join the first daemon, with its invitation unless the swarm is open. Raises DaemonEnded or ConfigError.
@@ -266,8 +268,7 @@ def _folder(keep: Path | None) -> Iterator[Path]:
         else:
             folder = keep.absolute()
             folder.mkdir(parents=True, exist_ok=True)
-            (folder / ".writable").touch()
-            (folder / ".writable").unlink()
+            tempfile.TemporaryFile(dir=folder).close()
     except OSError as error:
         raise ConfigError(f"can't write to {keep or tempfile.gettempdir()} ({error.strerror}); choose another --keep") from None
     try:
@@ -277,7 +278,7 @@ def _folder(keep: Path | None) -> Iterator[Path]:
             shutil.rmtree(folder, ignore_errors=True)
 
 
-def _document(plan: Plan, team: Sequence[DemoNode], seconds: float, failure: str | None) -> Document:
+def _document(plan: Plan, team: Team, seconds: float, failure: str | None) -> Document:
     """Return the demo's answer; figures that a node never reported are null."""
     nodes = [
         {"name": node.config.name, **{key: _rounded(node.status.get(key)) for key in plan.target.node_keys}} for node in team

@@ -13,12 +13,12 @@ import contextlib
 import json
 import os
 import signal
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from statistics import fmean
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 
 from p2pnode.bench.children import spawn
 from p2pnode.cli.render import UNKNOWN, Document, Screen, count, number, percent, size, table
@@ -28,9 +28,6 @@ from p2pnode.config.loading import commented_toml
 from p2pnode.control import ControlError, ask_async
 from p2pnode.errors import ConfigError, NotRunning
 from p2pnode.storage.folder import prepare_folder
-
-if TYPE_CHECKING:
-    from rich.live import Live
 
 START_S_MAX = 300.0  # for a daemon to print its address: a language model on a busy machine; if it ends, that is noticed at once
 ENDING_S_MAX = 1.0  # between the end of a daemon's control socket and the end of its process
@@ -136,23 +133,17 @@ async def stop(nodes: Team) -> list[str]:
     if started:
         await asyncio.wait([ended for _, _, ended in started], timeout=STOP_S_MAX)
     killed = [name for name, _, ended in started if not ended.done()]
-    for _, process, _ in started:
-        _kill_group(process)
+    kill_now(nodes)
     await asyncio.gather(*(ended for _, _, ended in started))
     return killed
 
 
-def _kill_group(process: asyncio.subprocess.Process) -> None:
-    """Kill the rest of the process group that we created: the daemon and its training process."""
-    with contextlib.suppress(ProcessLookupError, PermissionError):  # macOS says EPERM for a group of zombies
-        os.killpg(process.pid, signal.SIGKILL)
-
-
-def kill_now(nodes: Sequence[DemoNode]) -> None:
-    """Kill all daemons at once, after a second Ctrl-C."""
+def kill_now(nodes: Team) -> None:
+    """Kill the rest of each process group that we created: the daemon and its training process."""
     for node in nodes:
         if node.process:
-            _kill_group(node.process)
+            with contextlib.suppress(ProcessLookupError, PermissionError):  # macOS says EPERM for a group of zombies
+                os.killpg(node.process.pid, signal.SIGKILL)
 
 
 TARGET_ACCURACY = 0.93  # every node reaches it by exchanging, none alone (`p2pnode demo`)
@@ -220,15 +211,14 @@ class AccuracyTarget:
 
     def finished(self, team: Team) -> bool:
         """Tell whether the target is reached, and the accuracy of each node alone is known."""
-        return self.reached(team) and all(node.status.get("alone_accuracy") is not None for node in team)
+        return self.reached(team) and None not in _each(team, "alone_accuracy")
 
     def reached(self, team: Team) -> bool:
         return not self._missed_by(team)
 
     def _missed_by(self, team: Team) -> list[str]:
         """Return the nodes that are below the target, or reached it without merging a model."""
-        reached = [(node.status.get("test_accuracy") or 0.0) >= self.target and node.status.get("merges") for node in team]
-        return [node.config.name for node, ok in zip(team, reached, strict=True) if not ok]
+        return [node.config.name for node in team if _accuracy(node) < self.target or not node.status.get("merges")]
 
     def figures(self, team: Team) -> Document:
         return {"merge": self.merge, "target_accuracy": self.target}
@@ -286,25 +276,22 @@ class CommonModelTarget:
     def _learned(self, team: Team, *, more: bool = False) -> bool:
         """Tell whether the model is good enough; with `more`, whether it exceeds that by a margin."""
         if self.accuracy is None:
-            return self._loss_drop(team) >= self.margin * (MARGIN_FACTOR if more else 1)
+            before, after = self._losses(team)
+            return before is not None and after is not None and before - after >= self.margin * (MARGIN_FACTOR if more else 1)
         wanted = min(1.0, self.accuracy + ACCURACY_MARGIN * more)
-        known = not more or all(node.status.get("alone_accuracy") is not None for node in team)
-        return known and all((node.status.get("test_accuracy") or 0.0) >= wanted for node in team)
+        known = not more or None not in _each(team, "alone_accuracy")
+        return known and all(_accuracy(node) >= wanted for node in team)
 
     @staticmethod
     def _digests_equal(team: Team) -> bool:
-        return all(len({node.status.get(key) for node in team}) == 1 for key in ("state_digest", "ledger_digest"))
+        return all(len(set(_each(team, key))) == 1 for key in ("state_digest", "ledger_digest"))
 
     @staticmethod
     def _losses(team: Team) -> tuple[float | None, float | None]:
         """Return the mean test loss over the nodes, at the start and now."""
-        said = [[loss for node in team if (loss := node.status.get(key)) is not None] for key in ("start_loss", "test_loss")]
+        said = _known(team, "start_loss"), _known(team, "test_loss")
         before, after = (fmean(losses) if len(losses) == len(team) else None for losses in said)
         return before, after
-
-    def _loss_drop(self, team: Team) -> float:
-        before, after = self._losses(team)
-        return float("-inf") if before is None or after is None else before - after
 
     def figures(self, team: Team) -> Document:
         before, after = self._losses(team)
@@ -313,12 +300,11 @@ class CommonModelTarget:
 
     def verdict(self, team: Team, seconds: float, seconds_max: float) -> str:
         if self.accuracy is not None and not self._learned(team):
-            missed = [node.config.name for node in team if (node.status.get("test_accuracy") or 0.0) < self.accuracy]
+            missed = [node.config.name for node in team if _accuracy(node) < self.accuracy]
             return f"{', '.join(missed)} did not reach {percent(self.accuracy)} by exchanging within {seconds_max:.0f} s"
         before, after = self._losses(team)
         losses = f"the mean test loss went from {number(before)} to {number(after)}"
-        accuracies = [node.status.get("test_accuracy") for node in team]
-        if known := [accuracy for accuracy in accuracies if accuracy is not None]:
+        if known := _known(team, "test_accuracy"):
             losses += f", and the accuracy is {percent(fmean(known))}"
         if not self.finished(team):
             return f"the {len(team)} nodes did not come to the same state within {seconds_max:.0f} s; {losses}"
@@ -326,7 +312,7 @@ class CommonModelTarget:
         if not self.reached(team):
             return f"{losses}, and not down by {number(self.margin, 2)}, though all hold the same {entries} entries"
         if self.accuracy is not None:
-            sent = max(node.status.get("bytes_sent") or 0 for node in team)
+            sent = max(_known(team, "bytes_sent"), default=0)
             reached = f"all {len(team)} nodes reached {percent(self.accuracy)} in {seconds:.0f} s by exchanging"
             return f"{reached}: one model, the same bits everywhere, for at most {size(sent)} sent by each{_alone(team)}"
         same = f"all {len(team)} nodes hold the same {entries} entries and the same bits ({digest})"
@@ -336,9 +322,22 @@ class CommonModelTarget:
 DemoTarget = AccuracyTarget | CommonModelTarget
 
 
+def _each(team: Team, key: str) -> list[Any]:
+    """Return a figure of each node; None where the node hasn't reported it."""
+    return [node.status.get(key) for node in team]
+
+
+def _known(team: Team, key: str) -> list[float]:
+    return [value for value in _each(team, key) if value is not None]
+
+
+def _accuracy(node: DemoNode) -> float:
+    return node.status.get("test_accuracy") or 0.0
+
+
 def _alone(team: Team) -> str:
     """Say how well the best and the worst node learned alone."""
-    known = [node.status["alone_accuracy"] for node in team if node.status.get("alone_accuracy") is not None]
+    known = _known(team, "alone_accuracy")
     return f"; alone, on its own data, the best has {percent(max(known))}, the worst {percent(min(known))}" if known else ""
 
 
@@ -361,40 +360,38 @@ def cells(columns: Sequence[str], status: Status) -> tuple[str, ...]:
     return tuple(write(status.get(key)) for key, write in (FIGURES[column] for column in columns))
 
 
-class StatusDisplay:
-    """Shows the nodes' statuses until `close`."""
+@contextlib.contextmanager
+def status_display(screen: Screen, headline: str, columns: Sequence[str]) -> Iterator[Callable[[Team, float, bool], None]]:
+    """Yield a function that shows the nodes, given the seconds since the start and whether this is the end.
 
-    def __init__(self, screen: Screen, headline: str, columns: Sequence[str]) -> None:
-        self._screen, self._headline, self._columns = screen, headline, columns
-        self._live: Live | None = None
-        self._next_lines = LINES_EVERY_S
-        if screen.animated:
-            from rich.live import Live
+    It redraws a table on a terminal. Elsewhere it prints lines, every `LINES_EVERY_S` and at the end.
+    """
+    due = LINES_EVERY_S
 
-            self._live = Live(console=screen.console(), auto_refresh=False, redirect_stdout=False, redirect_stderr=False)
-            self._live.start()
-        else:
-            print(headline, file=screen.live_stream, flush=True)
+    def redraw(team: Team, seconds: float, last: bool) -> None:
+        rows = [(node.config.name, *cells(columns, node.status)) for node in team]
+        live.update(table(("node", *columns), rows, f"{headline}  {seconds:.0f} s"), refresh=True)
 
-    def show(self, seconds: float, statuses: Mapping[str, Status], last: bool = False) -> None:
-        """Show the statuses `seconds` after the start: at once on a terminal, else every `LINES_EVERY_S` and at the end."""
-        if self._live:
-            rows = [(name, *cells(self._columns, status)) for name, status in statuses.items()]
-            self._live.update(table(("node", *self._columns), rows, f"{self._headline}  {seconds:.0f} s"), refresh=True)
-        elif last or seconds >= self._next_lines:
-            self._next_lines = seconds + LINES_EVERY_S
-            lines = []
-            for name, status in statuses.items():
-                state, *figures = cells(self._columns, status)
-                if state != "starting":
-                    said = ", ".join(f"{column} {cell}" for column, cell in zip(self._columns[1:], figures, strict=True))
-                    lines.append(f"{name}: {state}, {said}")
-            if waiting := len(statuses) - len(lines):
-                lines.append(f"{waiting} nodes are starting")
-            for text in lines:
-                print(f"{seconds:4.0f} s  {text}", file=self._screen.live_stream, flush=True)
+    def print_lines(team: Team, seconds: float, last: bool) -> None:
+        nonlocal due
+        if seconds < due and not last:
+            return
+        due, lines = seconds + LINES_EVERY_S, []
+        for node in team:
+            state, *figures = cells(columns, node.status)
+            if state != "starting":
+                said = ", ".join(f"{column} {cell}" for column, cell in zip(columns[1:], figures, strict=True))
+                lines.append(f"{node.config.name}: {state}, {said}")
+        if waiting := len(team) - len(lines):
+            lines.append(f"{waiting} nodes are starting")
+        for text in lines:
+            print(f"{seconds:4.0f} s  {text}", file=screen.live_stream, flush=True)
 
-    def close(self) -> None:
-        """Give the terminal back."""
-        if self._live:
-            self._live.stop()
+    if screen.animated:
+        from rich.live import Live
+
+        with Live(console=screen.console(), auto_refresh=False, redirect_stdout=False, redirect_stderr=False) as live:
+            yield redraw
+    else:
+        print(headline, file=screen.live_stream, flush=True)
+        yield print_lines

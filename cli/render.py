@@ -66,7 +66,8 @@ class Screen:
 
     def document(self, document: Mapping[str, Any]) -> None:
         """Print the answer as one JSON document; infinities and NaN become null, since JSON has neither."""
-        print(json.dumps(_finite(document), ensure_ascii=False, allow_nan=False), file=self.stdout, flush=True)
+        finite = json.loads(json.dumps(document), parse_constant=lambda _: None)
+        self.text(json.dumps(finite, ensure_ascii=False))
 
     def text(self, text: str) -> None:
         """Print the answer as plain text."""
@@ -138,8 +139,8 @@ def table(columns: Sequence[str], rows: Iterable[Sequence[str]], title: str | No
 
 def plain(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> list[str]:
     """Return the table as lines of aligned text."""
-    grid = [list(columns), *(list(row) for row in rows)]
-    widths = [max(len(row[index]) for row in grid) for index in range(len(columns))]
+    grid = [columns, *rows]
+    widths = [max(map(len, column)) for column in zip(*grid, strict=False)]
     return ["  ".join([row[0].ljust(widths[0]), *map(str.rjust, row[1:], widths[1:])]).rstrip() for row in grid]
 
 
@@ -178,14 +179,3 @@ def duration(seconds: float | None) -> str:
     parts = [(days, "d"), (hours, "h"), (minutes, "min"), (rest, "s")]
     shown = [f"{amount} {unit}" for amount, unit in parts if amount][:2]
     return " ".join(shown) or "0 s"
-
-
-def _finite(value: Any) -> Any:
-    match value:
-        case float() if value != value or value in (float("inf"), float("-inf")):
-            return None
-        case Mapping():
-            return {key: _finite(item) for key, item in value.items()}
-        case list() | tuple():
-            return [_finite(item) for item in value]
-    return value

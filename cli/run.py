@@ -21,7 +21,7 @@ import socket
 import threading
 import time
 import tomllib
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import fields, replace
 from functools import partial
@@ -295,10 +295,15 @@ def _changed_settings(config: Config) -> dict[str, str]:
 
 def dropped_settings(config: Config) -> list[str]:
     """Return the settings of the last run that this run leaves at their defaults, as lines of a config file."""
-    previous: dict[str, str] = {}
+    return _last_run(config.data_dir, _changed_settings(config))
+
+
+def _last_run(folder: Path, but: Container[str] = ()) -> list[str]:
+    """Return the settings of the last run in `folder`, `but` some, as lines of a config file."""
     with suppress(OSError, ValueError, TypeError):
-        previous = dict(json.loads((config.data_dir / LAST_RUN_FILE).read_text("utf-8")))
-    return [f"{name} = {value}" for name, value in previous.items() if name not in _changed_settings(config)]
+        last = dict(json.loads((folder / LAST_RUN_FILE).read_bytes()))
+        return [f"{name} = {value}" for name, value in last.items() if name not in but]
+    return []
 
 
 def save_run_settings(config: Config) -> None:
@@ -393,9 +398,8 @@ def renew(
 def _settings_of(folder: Path, file: Path | None) -> Config:
     """Return the settings of the last run in `folder`, from its config file and its flags."""
     given = Document()
-    with suppress(OSError, ValueError):
-        last = json.loads((folder / LAST_RUN_FILE).read_text("utf-8"))
-        given = tomllib.loads("\n".join(f"{name} = {value}" for name, value in last.items()))
+    with suppress(ValueError):
+        given = tomllib.loads("\n".join(_last_run(folder)))
     return load({**given, "data_dir": folder}, file=file)
 
 
@@ -406,7 +410,7 @@ def _write(settings: Config) -> None:
 
 def _invitation_of(peer: str, folder: Path) -> str:
     """Return the invitation of a member that has founded the swarm anew. Raises ConfigError if it has sent none."""
-    renewals = request(folder, None, None, {"do": "renewals"})["renewals"]
+    renewals = request({"do": "renewals"}, folder)["renewals"]
     found = next((one["invitation"] for one in renewals if one["by"] == peer), None)
     if found is None:
         by = ", ".join(one["by"] for one in renewals) or "nobody"
@@ -420,7 +424,7 @@ def invite_members(node: Node) -> None:
     try:
         told = json.loads(path.read_bytes())
         invitation = node.admission.invite(uses=USES_MAX)
-        answer = request(Path(told["folder"]), None, None, {"do": "renew", "invitation": invitation, "without": told["without"]})
+        answer = request({"do": "renew", "invitation": invitation, "without": told["without"]}, Path(told["folder"]))
         if "at_rest" in answer:
             start = command("run", Path(told["folder"]))
             log.warning("the members of the old swarm hear of this one when the old node runs again: %s", start)

@@ -6,7 +6,7 @@ another version leaves out are shown as unknown.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from datetime import datetime
 from pathlib import Path
 from typing import Any
@@ -22,7 +22,7 @@ DIGEST_SHOWN = 16  # hex digits
 MEMBER_COLUMNS = ("member", "id", "age", "test", "links", "version", "heard")
 BRIEF_COLUMNS = ("  peer", "via", "for", "round trip", "last exchange", "score", "sent", "received", "address")
 
-Lines = list[tuple[str, str]]
+Lines = Iterator[tuple[str, str]]  # labels and texts
 
 
 def screen(document: Document, folder: Path) -> list[str]:
@@ -30,7 +30,7 @@ def screen(document: Document, folder: Path) -> list[str]:
     if document.get("state") == "starting":  # it has read neither its keys nor its model
         up = duration(document.get("uptime_s"))
         return [f"node  process {document.get('pid')}, starting for {up}", f"task  {document.get('task')}"]
-    head, tail = _node(document, folder), _health(document, folder)
+    head, tail = list(_node(document, folder)), list(_health(document, folder))
     width = max(len(label) for label, _ in (*head, *tail))
     upper, lower = ([f"{label.ljust(width)}  {value}" for label, value in lines] for lines in (head, tail))
     room = max(PEERS_MIN, SCREEN_LINES - len(upper) - len(lower) - 2)  # the table's head, and "… more"
@@ -38,7 +38,7 @@ def screen(document: Document, folder: Path) -> list[str]:
 
 
 def _node(document: Document, folder: Path) -> Lines:
-    """Return the state of the node, with what it has learned."""
+    """Yield the state of the node, with what it has learned."""
 
     def get(key: str) -> Any:
         value = document.get(key)
@@ -51,43 +51,53 @@ def _node(document: Document, folder: Path) -> Lines:
         BANNED: "a member can let this machine in again",
     }
     access = ways.get(get("access"), f"others join by {command('invite', folder)}")
-    return [
-        ("node", f"{get('name')} ({get('peer_id')}), process {get('pid')}, {state}, up {duration(field('uptime_s'))}"),
-        ("swarm", f"{get('swarm')}, task {get('task')}"),
-        ("access", f"{get('access')}: {access}"),
-        ("address", str(get("join"))),
-        *_reach(field("nat") or {}),
-        *_refused(document),
-        *_in_use(field("identity_in_use_s")),
-        *_learning(document),
-        _metric(document),
-        *([("DATA", str(field("trouble")))] if field("trouble") else []),
-        ("loss", f"test {number(field('test_loss'))}, train {number(field('train_loss'))}{_speed(field('samples_per_second'))}"),
-        ("traffic", f"{size(field('bytes_sent'))} sent, {size(field('bytes_received'))} received{_budget(field('budget'))}"),
-        *_rates(field("rates")),
-        *_hours(field("active")),
-        *_fetching(field("fetches") or []),
-        ("peers", f"{count(field('peers'))} active, {count(field('peers_known'))} more known"),
-    ]  # fmt: skip
+    yield "node", f"{get('name')} ({get('peer_id')}), process {get('pid')}, {state}, up {duration(field('uptime_s'))}"
+    yield "swarm", f"{get('swarm')}, task {get('task')}"
+    yield "access", f"{get('access')}: {access}"
+    yield "address", str(get("join"))
+    if nat := field("nat"):
+        yield "reach", _reach(nat)
+    if (refusals := field("refusals")) and not field("peers"):
+        yield "refused", f"{duration(refusals[0].get('seconds_ago'))} ago: {refusals[0].get('reason')}"
+    if (met := field("identity_in_use_s")) is not None:  # since peers met another node with the same identity
+        yield (
+            "IDENTITY",
+            f"another running node had it too {duration(met)} ago: was the data folder copied? If both run, stop one",
+        )
+    yield from _learning(document)
+    yield _metric(document)
+    if trouble := field("trouble"):
+        yield "DATA", trouble
+    speed = field("samples_per_second")  # ledger modes don't measure it
+    pace = "" if speed is None else f" at {number(speed, 0)} samples per second"
+    yield "loss", f"test {number(field('test_loss'))}, train {number(field('train_loss'))}{pace}"
+    yield "traffic", f"{size(field('bytes_sent'))} sent, {size(field('bytes_received'))} received{_budget(field('budget'))}"
+    if held := [f"{name} {size(rate)}/s" for name, rate in (field("rates") or {}).items() if rate]:
+        yield "held to", ", ".join(held)
+    if active := field("active"):
+        now = "rests" if active.get("resting") else "takes part"
+        yield "active", f"{active.get('hours')}; {now} until {active.get('until')}"
+    if fetches := field("fetches"):
+        yield "fetching", _fetching(fetches)
+    yield "peers", f"{count(field('peers'))} active, {count(field('peers_known'))} more known"
 
 
 def _learning(document: Document) -> Lines:
-    """Return the progress of training: in models, in gradients, or both."""
-    field, lines = document.get, []
+    """Yield the progress of training: in models, in gradients, or both."""
+    field = document.get
     if field("protocol") not in ("scalars", "sparse"):
-        lines = [
-            ("age", f"{count(field('age'))} local updates seen, {count(field('steps'))} of them here"),
-            ("merges", f"{count(field('merges'))}, {count(field('merges_refused'))} refused"),
-        ]
+        yield "age", f"{count(field('age'))} local updates seen, {count(field('steps'))} of them here"
+        yield "merges", f"{count(field('merges'))}, {count(field('merges_refused'))} refused"
     if part := field("participation"):
         rounds = f"trained for {count(part.get('trained'))}, aggregated {count(part.get('aggregated'))}"
         activity = "resting" if (field("active") or {}).get("resting") else part.get("activity")
-        lines.append(("round", f"{count(part.get('round'))}: {activity}; {rounds}"))
-    return lines + (_gradients(document, scalars) if (scalars := field("ledger")) else [])
+        yield "round", f"{count(part.get('round'))}: {activity}; {rounds}"
+    if scalars := field("ledger"):
+        yield from _gradients(document, scalars)
 
 
 def _gradients(document: Document, scalars: Document) -> Lines:
-    """Return the number of gradients or sparse updates, their authors, and the digest of the resulting parameters."""
+    """Yield the number of gradients or sparse updates, their authors, and the digest of the resulting parameters."""
     kind, made, learns = (
         ("updates", "made", "learning") if document.get("protocol") == "sparse" else ("gradients", "measured", "measuring")
     )
@@ -106,30 +116,24 @@ def _gradients(document: Document, scalars: Document) -> Lines:
     elif scalars.get("settled"):
         state += ", has all that peers have"
     bits = [f"{name} {str(document.get(f'{name}_digest') or UNKNOWN)[:DIGEST_SHOWN]}" for name in ("state", "ledger")]
-    return [
-        (kind, f"{', '.join(parts)}; {each}"),
-        ("bits", f"{', '.join(bits)}; {state}"),
-    ]
+    yield kind, f"{', '.join(parts)}; {each}"
+    yield "bits", f"{', '.join(bits)}; {state}"
 
 
 def _alarms(scalars: Document) -> Lines:
-    """Return the states that need a person's attention."""
-    lines = []
+    """Yield the states that need a person's attention."""
     if held_back := scalars.get("held_back"):
-        lines.append(("held back", f"what this node learns isn't handed in now: {held_back}"))
+        yield "held back", f"what this node learns isn't handed in now: {held_back}"
     if believed := scalars.get("believed"):
-        lines.append(
-            (
-                "trust",
-                f"each of {believed} members can spoil the model; a swarm founded with --set byzantine_max=2 bears two liars",
-            )
+        yield (
+            "trust",
+            f"each of {believed} members can spoil the model; a swarm founded with --set byzantine_max=2 bears two liars",
         )
     if diverged := scalars.get("diverged"):
-        lines.append(("DIVERGED", f"{diverged} times a peer with the same gradients had other bits: a bug or broken hardware"))
+        yield "DIVERGED", f"{diverged} times a peer with the same gradients had other bits: a bug or broken hardware"
     if forked := scalars.get("forked"):
         names = ", ".join(str(peer)[-ID_END:] for peer in forked)
-        lines.append(("forked", f"{names} signed two things at one step, as a machine does that was put back while it ran"))
-    return lines
+        yield "forked", f"{names} signed two things at one step, as a machine does that was put back while it ran"
 
 
 def _metric(document: Document) -> tuple[str, str]:
@@ -142,27 +146,8 @@ def _metric(document: Document) -> tuple[str, str]:
     return name, f"test {shown(document.get(f'test_{kind}'))}{ago}{own}, alone {shown(document.get(f'alone_{kind}'))}"
 
 
-def _refused(document: Document) -> Lines:
-    """Return the last refusal of a node without peers."""
-    refusals = document.get("refusals")
-    if document.get("peers") or not refusals:
-        return []
-    last = refusals[0]
-    return [("refused", f"{duration(last.get('seconds_ago'))} ago: {last.get('reason')}")]
-
-
-def _in_use(seconds: float | None) -> Lines:
-    """Warn if peers lately met another node with the same identity. `seconds`: since then."""
-    if seconds is None:
-        return []
-    text = f"another running node had it too {duration(seconds)} ago: was the data folder copied? If both run, stop one"
-    return [("IDENTITY", text)]
-
-
-def _reach(nat: Document) -> Lines:
+def _reach(nat: Document) -> str:
     """Say how peers can reach this node, as far as helpers have found out."""
-    if not nat:
-        return []
     words = {"public": "public: others can dial us", "private": "private: behind a router or firewall"}
     parts = [words.get(str(nat.get("reachability")), "unknown: no helper has tried to dial us")]
     if seen := nat.get("seen_as"):
@@ -171,23 +156,16 @@ def _reach(nat: Document) -> Lines:
         parts.append(f"let in by the router at {address}")
     if relays := nat.get("relays"):
         parts.append(f"reached by {len(relays)} relay{'s' if len(relays) > 1 else ''}")
-    return [("reach", ", ".join(parts))]
+    return ", ".join(parts)
 
 
-def _fetching(fetches: list[Document]) -> Lines:
+def _fetching(fetches: list[Document]) -> str:
     """Return the models that are being fetched."""
-    if not fetches:
-        return []
     done, total = (sum(one.get(key) or 0 for one in fetches) for key in ("chunks", "chunks_total"))
     sources = {peer for one in fetches for peer in one.get("sources") or ()}
     parked = sum(bool(one.get("parked")) for one in fetches)
     waiting = f", {parked} waiting for a peer that has the rest" if parked else ""
-    return [("fetching", f"{len(fetches)} models, {done} of {total} pieces, from {len(sources)} peers{waiting}")]
-
-
-def _speed(samples_per_second: float | None) -> str:
-    """Format the speed; empty in ledger modes, which don't measure it."""
-    return "" if samples_per_second is None else f" at {number(samples_per_second, 0)} samples per second"
+    return f"{len(fetches)} models, {done} of {total} pieces, from {len(sources)} peers{waiting}"
 
 
 def _budget(budget: Document | None) -> str:
@@ -198,40 +176,23 @@ def _budget(budget: Document | None) -> str:
     return f"; budget {size(budget.get('used'))} of {size(budget.get('limit'))} today{words.get(str(budget.get('state')), '')}"
 
 
-def _hours(active: Document | None) -> Lines:
-    """Return the hours in which the node takes part, unless it always does."""
-    if not active:
-        return []
-    now = "rests" if active.get("resting") else "takes part"
-    return [("active", f"{active.get('hours')}; {now} until {active.get('until')}")]
-
-
-def _rates(rates: Document | None) -> Lines:
-    """Return the rate limits, if any."""
-    held = [f"{name} {size(rate)}/s" for name, rate in (rates or {}).items() if rate]
-    return [("held to", ", ".join(held))] if held else []
-
-
 def _health(document: Document, folder: Path) -> Lines:
-    """Return the state of each part of the node, and how it finds peers."""
-    faults = sorted((document.get("faults") or {}).items(), key=lambda item: (-item[1], item[0]))
-    return [
-        *(("by " + str(source.get("source")), _source(source)) for source in document.get("discovery") or ()),
-        ("training", _state(document.get("trainer"))),
-        ("storage", _state(document.get("store"))),
-        *(
-            ("metrics", f"{one.get('sink')}: {f'failing, {error}' if (error := one.get('error')) else 'ok'}")
-            for one in document.get("metrics") or ()
-        ),
-        *_checkpoint(document),
-        *(
-            ("HARMFUL", f"merges are refused because of a peer's models; {command(f'peers ban {peer}', folder)} shuts it out")
-            for peer in document.get("harmful") or ()
-        ),
-        *([("IGNORED", str(ignored.get("text")))] if (ignored := document.get("ignored")) else []),
-        *_alarms(document.get("ledger") or {}),
-        *((f"fault ×{times}", reason) for reason, times in faults),
-    ]
+    """Yield the state of each part of the node, and how it finds peers."""
+    for source in document.get("discovery") or ():
+        yield f"by {source.get('source')}", _source(source)
+    yield "training", _state(document.get("trainer"))
+    yield "storage", _state(document.get("store"))
+    for one in document.get("metrics") or ():
+        yield "metrics", f"{one.get('sink')}: {f'failing, {error}' if (error := one.get('error')) else 'ok'}"
+    if saved := _checkpoint(document):
+        yield "checkpoint", saved
+    for peer in document.get("harmful") or ():
+        yield "HARMFUL", f"merges are refused because of a peer's models; {command(f'peers ban {peer}', folder)} shuts it out"
+    if ignored := document.get("ignored"):
+        yield "IGNORED", str(ignored.get("text"))
+    yield from _alarms(document.get("ledger") or {})
+    for reason, times in sorted((document.get("faults") or {}).items(), key=lambda item: (-item[1], item[0])):
+        yield f"fault ×{times}", reason
 
 
 def _source(source: Document) -> str:
@@ -246,7 +207,7 @@ def _source(source: Document) -> str:
     return "; ".join(parts)
 
 
-def _checkpoint(document: Document) -> Lines:
+def _checkpoint(document: Document) -> str:
     """Return the age of the last checkpoint, and the disk space of checkpoints and of everything else."""
     last, carried = document.get("checkpoint") or {}, (document.get("outbox") or {}).get("models")
     parts = []
@@ -257,7 +218,7 @@ def _checkpoint(document: Document) -> Lines:
         parts.append(f"{count(carried)} models carried for others")
     if written := document.get("bytes_written"):
         parts.append(f"{size(written)} written to disk since the start")
-    return [("checkpoint", "; ".join(parts))] if parts else []
+    return "; ".join(parts)
 
 
 def _state(parts: Document | None) -> str:
