@@ -28,7 +28,6 @@ import zlib
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache
-from itertools import pairwise
 from pathlib import Path
 
 import numpy as np
@@ -99,12 +98,8 @@ def _download(url: str, path: Path, sha256: str, packed: bool) -> None:
     log.info("downloading %s", url)
     with tempfile.NamedTemporaryFile(dir=path.parent, prefix=".", suffix=".part") as temporary:
         with urllib.request.urlopen(url, timeout=DOWNLOAD_GAP_S_MAX) as response:  # noqa: S310 - from our own tables
-            size = 0
-            while piece := response.read(1 << 16):
-                size += len(piece)
-                if size > DOWNLOAD_BYTES_MAX:
-                    raise OSError(f"{url} is larger than {DOWNLOAD_BYTES_MAX} bytes")
-                temporary.write(piece)
+            if temporary.write(response.read(DOWNLOAD_BYTES_MAX + 1)) > DOWNLOAD_BYTES_MAX:
+                raise OSError(f"{url} is larger than {DOWNLOAD_BYTES_MAX} bytes")
         temporary.flush()
         _checked(Path(temporary.name), sha256, packed)
         os.link(temporary.name, path)
@@ -168,20 +163,12 @@ def mnist_images() -> Images:
 
 def fashion_mnist(shard: Shard) -> Task:
     """Make the task: this shard of Fashion-MNIST, all test images, an MLP 784-128-64-10."""
-    return image_task(fashion_mnist_images(), shard, mlp(784, 128, 64, 10), rate=0.1, schedule=falling)
+    return image_task(fashion_mnist_images(), shard, rate=0.1, schedule=falling)
 
 
 def mnist(shard: Shard) -> Task:
     """Make the task: this shard of MNIST's 8,000 images, 2,000 test images, an MLP 784-128-64-10."""
-    return image_task(mnist_images(), shard, mlp(784, 128, 64, 10), rate=0.05)
-
-
-def mlp(*sizes: int) -> nn.Sequential:
-    """Return linear layers of these sizes with ReLU between them."""
-    layers: list[nn.Module] = []
-    for inputs, outputs in pairwise(sizes):
-        layers += [nn.Linear(inputs, outputs), nn.ReLU()]
-    return nn.Sequential(*layers[:-1])
+    return image_task(mnist_images(), shard, rate=0.05)
 
 
 def falling(age: int) -> float:
@@ -193,13 +180,11 @@ def falling(age: int) -> float:
     return max(0.1, 1 / (1 + age / 100))
 
 
-def image_task(
-    images: Images, shard: Shard, model: nn.Module, rate: float, schedule: Callable[[int], float] | None = None
-) -> Task:
-    """Make a task of `model` on this shard of `images`: SGD with momentum 0.9 at learning rate `rate` times `schedule(age)`."""
+def image_task(images: Images, shard: Shard, rate: float, schedule: Callable[[int], float] | None = None) -> Task:
+    """Make an MLP's task on this shard of `images`: SGD with momentum 0.9 at learning rate `rate` times `schedule(age)`."""
     mine = torch.from_numpy(shard.split(images.train_labels.numpy()))
     return Task(
-        model=model,
+        model=nn.Sequential(nn.Linear(784, 128), nn.ReLU(), nn.Linear(128, 64), nn.ReLU(), nn.Linear(64, 10)),
         train_data=(images.train_images[mine], images.train_labels[mine]),
         test_data=(images.test_images, images.test_labels),
         loss=BalancedCrossEntropy(images.train_labels[mine]),

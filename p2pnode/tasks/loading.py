@@ -53,7 +53,7 @@ def load_task(spec: str | TaskFunction) -> TaskFunction:
             raise ConfigError(f"task '{spec}': {place} has no '{name}'{_nearest(name, vars(found))}; name a function in it.")
         found = getattr(found, part)
     if not callable(found):
-        raise ConfigError(f"task '{spec}': '{name}' is {_kind(found)}, not a function; name a function of one shard.")
+        raise ConfigError(f"task '{spec}': '{name}' is a {type(found).__name__}, not a function; name a function of one shard.")
     return found  # type: ignore[no-any-return]
 
 
@@ -82,7 +82,10 @@ def spec_of(task: str | TaskFunction) -> str:
         return f"{Path(place).expanduser().absolute()}:{name}" if colon and place.endswith(".py") else task
     module, name = getattr(task, "__module__", "") or "", getattr(task, "__qualname__", "")
     where = _module_address(module) if module and name else None
-    if where is None or not _is_found(task, module, name):
+    found: object = sys.modules.get(module)
+    for part in name.split("."):
+        found = getattr(found, part, None)
+    if where is None or found is not task:
         raise ConfigError(
             f"the training process can't find task {name or task!r} by name; move it to the top level of a module or file."
         )
@@ -236,10 +239,6 @@ def _nearest(name: str, names: Iterable[str]) -> str:
     return f" (did you mean '{near[0]}'?)" if near else ""
 
 
-def _kind(thing: object) -> str:
-    return f"a {type(thing).__name__}"
-
-
 def _module_address(module: str) -> str | None:
     """Return the part of a task's text before the colon; None when another process can't import `module`."""
     if module != "__main__":
@@ -249,10 +248,3 @@ def _module_address(module: str) -> str | None:
         return main.__spec__.name
     file = getattr(main, "__file__", None)
     return str(Path(file).absolute()) if file and file.endswith(".py") and Path(file).is_file() else None
-
-
-def _is_found(task: object, module: str, name: str) -> bool:
-    found: object = sys.modules.get(module)
-    for part in name.split("."):
-        found = getattr(found, part, None)
-    return found is task

@@ -206,7 +206,7 @@ def _pair(found: Any, what: str) -> tuple[Any, Any]:
 
 def _odd_ones(indices: Sequence[int], samples: Sequence[Any]) -> dict[int, str]:
     """Return samples of another shape than nearly all others, with their faults. Empty where lengths just differ."""
-    shapes = [tuple(tuple(np.shape(value)) for value in leaves(sample)) for sample in samples]
+    shapes = list(map(_shapes, samples))
     [(usual, count)] = Counter(shapes).most_common(1)
     if count == len(shapes) or count < USUAL_SHARE_MIN * len(shapes):
         return {}
@@ -217,18 +217,21 @@ def _odd_ones(indices: Sequence[int], samples: Sequence[Any]) -> dict[int, str]:
     }
 
 
+def _shapes(sample: Any) -> tuple[tuple[int, ...], ...]:
+    return tuple(tuple(np.shape(value)) for value in leaves(sample))
+
+
 def _listed(shapes: tuple[tuple[int, ...], ...]) -> str:
     return " and ".join(map(str, shapes))
 
 
 def _why_uneven(indices: Sequence[int], samples: Sequence[Any]) -> str:
     """Return which two samples can't be in one tensor; empty when their shapes aren't the reason."""
-    first = [tuple(np.shape(value)) for value in leaves(samples[0])]
     for index, sample in zip(indices, samples, strict=True):
-        for shape, value in zip(first, leaves(sample), strict=False):
-            if tuple(np.shape(value)) != shape:
+        for first, shape in zip(_shapes(samples[0]), _shapes(sample), strict=False):
+            if shape != first:
                 return (
-                    f"samples {indices[0]} and {index} have shapes {shape} and {tuple(np.shape(value))}, which fit no batch; pad "
+                    f"samples {indices[0]} and {index} have shapes {first} and {shape}, which fit no batch; pad "
                     "them to one length, in the Dataset or in a collate that Task is given"
                 )
     return ""

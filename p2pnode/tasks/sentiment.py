@@ -5,7 +5,7 @@ on every node, though two machines may compute a sentence differently: so the he
 
 Only the topmost of MiniLM's six blocks and a linear head are trained, 1.8 million parameters. The other blocks are run once for
 each sentence of a shard, which makes a probe six times as cheap, and none of their parameters is exchanged. The first head needs
-no label: it is the difference between two sentences (`made_head`).
+no label: it is the difference between two sentences (`made_head` in its test makes it).
 
 Data: sentence polarity dataset 1.0, Pang and Lee, ACL 2005: 5,331 sentences of praise, 5,331 of blame, from film reviews; a tenth
 of each is for testing, chosen at random, always the same.
@@ -21,7 +21,7 @@ import numpy as np
 import torch
 from safetensors.torch import load
 from torch import Tensor, nn
-from torch.nn.functional import normalize, pad
+from torch.nn.functional import pad
 from torch.utils.data import Dataset
 
 from p2pnode.protocols.spsa.recipe import Recipe
@@ -32,8 +32,6 @@ from p2pnode.tasks.task import Shard, Task
 
 TEST_SAMPLES = 1066
 SPLIT_SEED = 0
-PRAISE, BLAME = "a great movie .", "a terrible movie ."  # whose difference is the first head
-HEAD_SCALE = 4.0  # of its logits, where the untrained loss is lowest; measured at 2, 4, 6, 10
 HEAD_UNIT = 2.0**-7  # of its integers
 HEAD_GAIN = 4.0  # along a direction the head moves so many times as far as the block, and learns its square times as fast
 # At 5e-4 four nodes ended worse than they began after 4,000 entries (docs/figures/README.md): noise grows with the rate times the
@@ -108,13 +106,6 @@ def sentiment(shard: Shard) -> Task:
         batch_size=64,
         scalars=SCALARS,
     )
-
-
-def made_head() -> Tensor:
-    """Return the first head, as in `sentiment.safetensors`: the difference between praise and blame, (384,) int8 of HEAD_UNIT."""
-    with torch.no_grad():
-        praise, blame = normalize(mean(_language_model()(tokenise([PRAISE, BLAME]))))
-    return torch.round((praise - blame) * (HEAD_SCALE / 2 / HEAD_UNIT)).to(torch.int8)
 
 
 @cache

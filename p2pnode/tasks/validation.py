@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from itertools import chain
 from typing import Any
@@ -22,7 +22,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.spsa.recipe import Recipe
-from p2pnode.tasks.evaluation import PRECISIONS, autocast, evaluation_batch, useless_samples
+from p2pnode.tasks.evaluation import PRECISIONS, autocast, device_of, evaluation_batch, useless_samples
 from p2pnode.tasks.hints import hint_for
 from p2pnode.tasks.samples import SampleError, Samples, leaves, outputs_for, tensors_in
 from p2pnode.tasks.sharing import shared_schema
@@ -71,7 +71,8 @@ def _check(task: Task, first_order: bool, is_known: bool) -> None:
     _check_numbers(task)
     for field in ("train_data", "test_data"):
         _check_data(field, getattr(task, field))
-    _try_once(task, first_order)
+    _try_losses(task, "train_data", "test_data")
+    _try_optimizer(task, first_order)
     try:
         tensors.state_of(task.model)
     except tensors.ModelError as error:  # tensors that peers don't get must be saved in checkpoints too
@@ -177,33 +178,18 @@ def _wrong_dataset(data: object) -> str | None:
     return None if len(data) else "is empty; give samples and their targets"
 
 
-def _try_once(task: Task, first_order: bool) -> None:
-    """Make one forward pass and one loss for each kind of data, and an optimizer that is discarded."""
-    _try_losses(task, "train_data", "test_data")
-    parameters = [p for p in task.model.parameters() if p.requires_grad]
-    if not parameters:
-        raise ConfigError("the model has no parameters to train; are all frozen, or its layers in a plain list?")
-    if first_order:
-        _try_optimizer(task, parameters)
-
-
 def _try_losses(task: Task, *fields: str) -> None:
     """Make one forward pass and one loss for each of these data, in evaluation mode."""
     was_training = task.model.training
     task.model.eval()
     try:
         for field in fields:
-            _try_loss(field, task)
+            samples, size = Samples.of(task, field, device_of(task.model)), evaluation_batch(task)
+            indices = _tried(getattr(task, field), len(samples))
+            for at in range(0, len(indices), size):
+                _try_batch(field, task, samples, indices[at : at + size])
     finally:
         task.model.train(was_training)
-
-
-def _try_loss(field: str, task: Task) -> None:
-    device = next((p.device for p in task.model.parameters()), torch.device("cpu"))
-    samples, size = Samples.of(task, field, device), evaluation_batch(task)
-    indices = _tried(getattr(task, field), len(samples))
-    for at in range(0, len(indices), size):
-        _try_batch(field, task, samples, indices[at : at + size])
 
 
 def _try_batch(field: str, task: Task, samples: Samples, indices: list[int]) -> None:
@@ -261,15 +247,18 @@ def _tried(data: object, count: int) -> list[int]:
     return found
 
 
-def _try_optimizer(task: Task, parameters: Iterable[nn.Parameter]) -> None:
+def _try_optimizer(task: Task, first_order: bool) -> None:
+    """Check that there is something to train; if `first_order`, make an optimizer that is discarded."""
+    parameters = [p for p in task.model.parameters() if p.requires_grad]
+    if not parameters:
+        raise ConfigError("the model has no parameters to train; are all frozen, or its layers in a plain list?")
+    if not first_order:
+        return
     try:
         optimizer = task.optimizer(parameters)
     except Exception as error:
         raise ConfigError(f"optimizer failed {failure_location(error)}; correct it.") from error
     if not isinstance(optimizer, torch.optim.Optimizer):
-        hint = " alone, whose hooks step its schedulers, or give Task a schedule" if _has_scheduler(optimizer) else ""
+        has_scheduler = any(isinstance(part, LRScheduler) for part in leaves(optimizer))
+        hint = " alone, whose hooks step its schedulers, or give Task a schedule" if has_scheduler else ""
         raise ConfigError(f"optimizer returns {type(optimizer).__name__}; return a torch.optim.Optimizer{hint}.")
-
-
-def _has_scheduler(value: object) -> bool:
-    return any(isinstance(part, LRScheduler) for part in leaves(value))

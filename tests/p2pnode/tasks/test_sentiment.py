@@ -20,7 +20,7 @@ from p2pnode.tasks import minilm, sentiment
 from p2pnode.tasks.loading import make
 from p2pnode.tasks.minilm import PADDING, TOKENS_MAX, mean, pretrained, tokenise
 from p2pnode.tasks.samples import Samples
-from p2pnode.tasks.sentiment import Sentences, Top, made_head
+from p2pnode.tasks.sentiment import Sentences, Top
 from p2pnode.tasks.task import Shard, Task
 
 PRAISE = "an utterly charming film , warm and wise ."
@@ -101,6 +101,14 @@ def test_without_a_network_one_sentence_says_what_to_do(tmp_path: Path, monkeypa
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
     with pytest.raises(ConfigError, match=r"can't be downloaded .*; connect to the internet once, or copy the folder"):
         pretrained()
+
+
+def made_head() -> torch.Tensor:
+    """The first head, as in `sentiment.safetensors`: the difference between praise and blame, (384,) int8 of HEAD_UNIT."""
+    scale = 4.0  # of its logits, where the untrained loss is lowest; measured at 2, 4, 6, 10
+    with torch.no_grad():
+        praise, blame = torch.nn.functional.normalize(mean(pretrained()(tokenise(["a great movie .", "a terrible movie ."]))))
+    return torch.round((praise - blame) * (scale / 2 / sentiment.HEAD_UNIT)).to(torch.int8)
 
 
 @with_model
