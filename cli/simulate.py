@@ -15,7 +15,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, redirect_stdout, suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict
 from itertools import product
 from pathlib import Path
 from statistics import mean, median, stdev
@@ -27,11 +27,12 @@ from p2pnode.cli.options import RAY, Dashboard, check_writable
 from p2pnode.cli.plot import COLOURS, check_file, picture
 from p2pnode.cli.render import UNKNOWN, Document, ExitStatus, Screen, count, counted, number, percent, progress_lines, size
 from p2pnode.errors import ConfigError
+from p2pnode.protocols.records import frozen
 
 if TYPE_CHECKING:
     from p2pnode.simulations.result import Point, Result
     from p2pnode.simulations.scenarios.scenario import Scenario
-    from p2pnode.simulations.simulation import Elsewhere
+    from p2pnode.simulations.simulation import Elsewhere, Watcher
 
 # --- split view --------------------------------------------------------------------------------------------------------
 # Shows how a scenario's samples are divided among nodes, for `p2pnode simulate --show-split`: a line a node, a block a class.
@@ -44,32 +45,49 @@ NODES_SHOWN = 40
 CLASSES_SHOWN = 50
 LEGEND_MAX = 20  # classes; more have no names in a picture
 
-Split = list[tuple[int, dict[int, int]]]  # for each node: the number of samples, and the number of each class
 
+def _show_split(screen: Screen, scenario: Scenario, plot: Path | None) -> None:
+    """Print how the samples are divided among the nodes, and draw it into `plot`."""
+    from p2pnode.simulations.environment.world import World
+    from p2pnode.simulations.training.learners import Learners
 
-def show_split(screen: Screen, split: Split, about: Document) -> None:
-    """Print the split. `about`: further keys of the document."""
+    learners = Learners(scenario, World(scenario.seed), scenario.nodes)
+    sizes = [learners.samples(node) for node in range(scenario.nodes)]
+    held = [learners.classes(node) for node in range(scenario.nodes)]  # samples of each class
+    classes = sorted(set[int]().union(*held))
     if screen.as_json:
-        nodes = [{"samples": samples, "classes": {str(one): many for one, many in held.items()}} for samples, held in split]
-        screen.document({**about, "nodes": nodes})
+        nodes = [{"samples": samples, "classes": its} for samples, its in zip(sizes, held, strict=True)]
+        screen.document({"scenario": scenario.name, "seed": scenario.seed, "split": scenario.split, "nodes": nodes})
+    else:
+        shown = classes[:CLASSES_SHOWN]
+        title = f"classes {shown[0]} to {shown[-1]}" if shown else "classes unknown"
+        rows = [(f"n{node}", count(sizes[node]), _blocks(its, shown)) for node, its in enumerate(held[:NODES_SHOWN])]
+        screen.show_table(("node", "samples", title), rows)
+        each = f", {number(mean(map(len, held)), 1)} of {len(classes)} classes on average" if classes else ""
+        screen.text(
+            f"{count(len(sizes))} nodes with {count(min(sizes))} to {count(max(sizes))} samples (median {median(sizes):g}){each}"
+        )
+    if plot is None:
         return
-    classes = sorted({one for _, held in split for one in held})
-    shown = classes[:CLASSES_SHOWN]
-    title = f"classes {shown[0]} to {shown[-1]}" if shown else "classes unknown"
-    rows = [(f"n{node}", count(samples), _blocks(held, shown)) for node, (samples, held) in enumerate(split[:NODES_SHOWN])]
-    screen.show_table(("node", "samples", title), rows)
-    screen.text(_sizes(split, len(classes)))
+    with picture(plot, f"{scenario.name}: {scenario.task}", "node") as axes:  # a bar for each node, a colour for each class
+        from matplotlib import pyplot
+
+        if not classes:
+            axes.bar(range(len(sizes)), sizes, color=COLOURS[0])
+        below = [0] * len(sizes)
+        for index, one in enumerate(classes):
+            parts = [its.get(one, 0) for its in held]
+            colour = pyplot.get_cmap("turbo")((index + 0.5) / len(classes))
+            axes.bar(range(len(sizes)), parts, bottom=below, color=colour, label=str(one), width=0.9)
+            below = [low + part for low, part in zip(below, parts, strict=True)]
+        axes.set_ylabel("training samples")
+        if 1 < len(classes) <= LEGEND_MAX:
+            axes.legend(frameon=False, title="class", loc="center left", bbox_to_anchor=(1, 0.5))
 
 
 def _blocks(held: dict[int, int], classes: list[int]) -> str:
     most = max(held.values(), default=1)
     return "".join(BLOCKS[(held[one] * len(BLOCKS) - 1) // most] if one in held else "·" for one in classes)
-
-
-def _sizes(split: Split, classes: int) -> str:
-    sizes = [samples for samples, _ in split]
-    held = f", {number(mean(len(held) for _, held in split), 1)} of {classes} classes on average" if classes else ""
-    return f"{count(len(split))} nodes with {count(min(sizes))} to {count(max(sizes))} samples (median {median(sizes):g}){held}"
 
 
 NEVER = 1 << 60
@@ -120,19 +138,26 @@ def simulate(
 
     screen, asked = Screen(as_json), Asked(scenario, changes or [], seed, compare or [], seeds, plot, out, ray)
     one = "--dashboard" if dashboard is not None else "--baselines" if with_baselines else "--show-split" if show_split else ""
-    if one and (wrong := asked.of_several(plots=not show_split)):
+    of_several = {"--compare": compare, "--seeds": seeds, "--plot": not show_split and plot, "--out": out, "--ray": ray}
+    if one and (wrong := [flag for flag, given in of_several.items() if given]):
         raise ConfigError(f"{one} is for one run on this machine; leave {' and '.join(wrong)} out.")
+    if plot is not None:
+        check_file(plot)
+    if out is not None:
+        from p2pnode.simulations.result import check_table
+
+        check_table(out)
+        check_writable(out)
     try:
-        asked.check_files()
         with redirect_stdout(screen.stderr):  # keeps what a task prints out of the answer
-            status = _one_run(screen, asked, dashboard, with_baselines=with_baselines) if one else _runs(screen, asked)
+            ok = _one_run(screen, asked, dashboard, with_baselines=with_baselines) if one else _runs(screen, asked)
     except ProcessLost as error:
         screen.message(str(error))
-        status = ExitStatus.FAILED
-    raise typer.Exit(status)
+        ok = False
+    raise typer.Exit(ExitStatus.OK if ok else ExitStatus.FAILED)
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Asked:
     """Options of the command: what to run, and where results go."""
 
@@ -145,72 +170,51 @@ class Asked:
     out: Path | None
     ray: str | None
 
-    def of_several(self, *, plots: bool) -> list[str]:
-        """Return the given flags that need several runs."""
-        flags = {"--compare": self.compare, "--seeds": self.seeds, "--plot": plots and self.plot}
-        flags |= {"--out": self.out, "--ray": self.ray}
-        return [flag for flag, given in flags.items() if given]
-
-    def check_files(self) -> None:
-        """Raise ConfigError for files that couldn't be written."""
-        from p2pnode.simulations.result import check_table
-
-        if self.plot is not None:
-            check_file(self.plot)
-        if self.out is not None:
-            check_table(self.out)
-            check_writable(self.out)
+    @property
+    def every_seed(self) -> range:
+        """Range that starts at `--seed`, or at 1, and is as long as `--seeds` says."""
+        first = 1 if self.seed is None else self.seed
+        return range(first, first + (self.seeds or 0))
 
     def varied(self) -> dict[str, list[str]]:
         """Return the keys with several values, and these values, from the `[sweep]` and the flags. Raises ConfigError."""
         from p2pnode.simulations.scenarios.scenario import sweep_of
 
         found = sweep_of(self.source) | dict(map(_values, self.compare))
-        if self.seeds is not None and (found or self.plot is not None or self.out is not None):
-            first = 1 if self.seed is None else self.seed
-            return {**found, "seed": [str(seed) for seed in range(first, first + self.seeds)]}
+        if self.seeds and (found or self.plot or self.out):
+            return {**found, "seed": [str(seed) for seed in self.every_seed]}
         if self.seed is not None and "seed" in found:
             raise ConfigError("seed has several values already; leave --seed out.")
         return found
 
 
-def _one_run(screen: Screen, asked: Asked, dashboard: str | None, *, with_baselines: bool) -> ExitStatus:
-    """Show the page, the baselines or the split of one run. The scenario's `[sweep]` is left out."""
+def _one_run(screen: Screen, asked: Asked, dashboard: str | None, *, with_baselines: bool) -> bool:
+    """Show the page, the baselines or the split of one run. The scenario's `[sweep]` is left out.
+
+    Returns whether every check held, as the other kinds of runs below do.
+    """
     from p2pnode.simulations.scenarios.scenario import load
 
     scenario = load(asked.source, asked.changes, asked.seed)
     if dashboard is not None:
         return _watched(screen, scenario, dashboard)
     if not with_baselines:
-        return _split(screen, scenario, asked.plot)
+        _show_split(screen, scenario, asked.plot)
+        return True
     result = _run_here(screen, scenario)
     _show_baselines(screen, result)
-    return ExitStatus.OK if result.ok else ExitStatus.FAILED
+    return result.ok
 
 
-def _split(screen: Screen, scenario: Scenario, plot: Path | None) -> ExitStatus:
-    """Show how the samples are divided among the nodes."""
-    from p2pnode.simulations.environment.world import World
-    from p2pnode.simulations.training.learners import Learners
-
-    learners = Learners(scenario, World(scenario.seed), scenario.nodes)
-    split = [(learners.samples(node), learners.classes(node)) for node in range(scenario.nodes)]
-    show_split(screen, split, {"scenario": scenario.name, "seed": scenario.seed, "split": scenario.split})
-    if plot is not None:
-        _draw_split(split, f"{scenario.name}: {scenario.task}", plot)
-    return ExitStatus.OK
-
-
-def _runs(screen: Screen, asked: Asked) -> ExitStatus:
+def _runs(screen: Screen, asked: Asked) -> bool:
     """Run the scenario, or every combination of values; print the results, and write the files asked for."""
     from p2pnode.simulations.result import write_table
     from p2pnode.simulations.scenarios.scenario import load
     from p2pnode.simulations.seeds import DIED, run_all, trainers_on
 
     varied = asked.varied()
-    if asked.seeds is not None and not varied:
-        first = 1 if asked.seed is None else asked.seed
-        return simulate_seeds(screen, asked.source, asked.changes, range(first, first + asked.seeds), asked.ray)
+    if asked.seeds and not varied:
+        return _seeds(screen, asked)
     results: dict[str, Result] = {}
     if varied:
         variants = [[f"{key}={value}" for key, value in zip(varied, one, strict=True)] for one in product(*varied.values())]
@@ -218,11 +222,11 @@ def _runs(screen: Screen, asked: Asked) -> ExitStatus:
         scenarios = [load(asked.source, [*asked.changes, *variant], seed) for variant in variants]
         with _progress(screen, len(variants), "runs") as progress:
             found = run_all(scenarios, progress=progress, ray=asked.ray)
-        for variant, result in zip(variants, found, strict=True):
+        for label, result in zip(map(" ".join, variants), found, strict=True):
             if result is None:
-                screen.message(f"{' '.join(variant)}: {DIED}")
+                screen.message(f"{label}: {DIED}")
             else:
-                results[" ".join(variant)] = result
+                results[label] = result
     else:
         scenario = load(asked.source, asked.changes, asked.seed)
         with nullcontext() if asked.ray is None else trainers_on(asked.ray) as elsewhere:
@@ -234,32 +238,31 @@ def _runs(screen: Screen, asked: Asked) -> ExitStatus:
             write_table(list(results.values()), list(varied), asked.out)
         if asked.plot is not None:
             _draw(_by_seeds(results), asked.plot)
-    return ExitStatus.OK if all(result is not None and result.ok for result in found) else ExitStatus.FAILED
+    return all(result and result.ok for result in found)
 
 
-def _run_here(screen: Screen, scenario: Scenario, elsewhere: Elsewhere | None = None) -> Result:
+def _run_here(screen: Screen, scenario: Scenario, elsewhere: Elsewhere | None = None, watch: Watcher | None = None) -> Result:
     from p2pnode.simulations.simulation import compare_with_faultless  # loads torch: only after the flags are checked
 
     with _progress(screen, scenario.seconds, "virtual s", f"{scenario.name}: ") as progress:
-        return compare_with_faultless(scenario, progress, elsewhere=elsewhere)
+        return compare_with_faultless(scenario, progress, watch, elsewhere)
 
 
-def _watched(screen: Screen, scenario: Scenario, address: str) -> ExitStatus:
+def _watched(screen: Screen, scenario: Scenario, address: str) -> bool:
     """Run one scenario while a page shows it, and keep the page until Ctrl-C."""
     from p2pnode.dashboard.feed import Film
     from p2pnode.dashboard.server import Address, beside
-    from p2pnode.simulations.simulation import about, compare_with_faultless, picture
+    from p2pnode.simulations.simulation import about, picture
 
     film = Film(about(scenario))
     with beside(film, Address.parse(address)) as url:
         screen.message(f"watch it at {url}")
-        with _progress(screen, scenario.seconds, "virtual s", f"{scenario.name}: ") as progress:
-            result = compare_with_faultless(scenario, progress, lambda simulation: film.feed.show(picture(simulation)))
+        result = _run_here(screen, scenario, watch=lambda simulation: film.feed.show(picture(simulation)))
         _show_results(screen, {scenario.name: result}, several=False)
         screen.message("the page stays until Ctrl-C")
         with suppress(KeyboardInterrupt):
             threading.Event().wait()
-    return ExitStatus.OK if result.ok else ExitStatus.FAILED
+    return result.ok
 
 
 def _values(compare: str) -> tuple[str, list[str]]:
@@ -454,58 +457,47 @@ def _exchanged(result: Result) -> str:
     return f"{counted(ledgers.entries, 'gradient')}{paid} ({count(ledgers.lost)} lost, {ended} at the end)"
 
 
-def simulate_seeds(screen: Screen, scenario: str, changes: Sequence[str], seeds: range, ray: str | None = None) -> ExitStatus:
+def _seeds(screen: Screen, asked: Asked) -> bool:
     """Run all seeds and print the results. Raises ConfigError."""
     from p2pnode.simulations.seeds import repeat_command, run_seeds
 
-    began = time.perf_counter()
+    began, seeds = time.perf_counter(), asked.every_seed
     with _progress(screen, len(seeds), "seeds") as progress:
-        runs = run_seeds(scenario, changes, seeds, progress=progress, ray=ray)
+        runs = run_seeds(asked.source, asked.changes, seeds, progress=progress, ray=asked.ray)
     failed = [one for one in runs if one["violations"]]
     for one in failed:
-        one["repeat"] = repeat_command(scenario, changes, one["seed"])
-    document = _seeds_document(scenario, seeds, runs, time.perf_counter() - began)
-    screen.document(document) if screen.as_json else screen.text(_seeds_summary(document))
-    for one in failed:
-        screen.message(f"seed {one['seed']}: {one['violations'][0]}; repeat it with: {one['repeat']}")
-    return ExitStatus.FAILED if failed else ExitStatus.OK
-
-
-def _seeds_document(scenario: str, seeds: range, runs: list[Document], seconds: float) -> Document:
-    happened: Counter[str] = Counter()
+        one["repeat"] = repeat_command(asked.source, asked.changes, one["seed"])
+    happened = Counter[str]()
     for one in runs:
-        happened.update(one.get("happened", {}))
-    return {
-        "scenario": scenario,
+        happened.update(one.get("happened"))
+    document = {
+        "scenario": asked.source,
         "first": seeds[0],
         "seeds": len(seeds),
-        "failed": sum(1 for one in runs if one["violations"]),
+        "failed": len(failed),
         "violations": sum(len(one["violations"]) for one in runs),
         "virtual_seconds": sum(one.get("virtual_seconds", 0.0) for one in runs),
-        "wall_seconds": round(seconds, 3),
+        "wall_seconds": round(time.perf_counter() - began, 3),
         "events": sum(one.get("events", 0) for one in runs),
         "happened": dict(sorted(happened.items())),
         "runs": runs,
     }
+    screen.document(document) if screen.as_json else screen.text(_seeds_summary(document))
+    for one in failed:
+        screen.message(f"seed {one['seed']}: {one['violations'][0]}; repeat it with: {one['repeat']}")
+    return not failed
 
 
 def _seeds_summary(document: Document) -> str:
-    wrong = ", ".join(f"{many} {kind}" for kind, many in document["happened"].items())
+    wrong, learned = ", ".join(f"{many} {kind}" for kind, many in document["happened"].items()), ""
+    if ended := [one for one in document["runs"] if one.get("end")]:
+        values = [one["end"]["accuracy_mean"] for one in ended]
+        learned = f"; {ended[0]['metric']} at the end {_with_error(values, is_share=ended[0]['is_share'])}"
     return (
         f"{document['scenario']}: {count(document['failed'])} of {counted(document['seeds'], 'seed')} failed, "
         f"{counted(document['violations'], 'violation')}; {document['virtual_seconds']:g} virtual s in "
-        f"{document['wall_seconds']:.1f} s, {counted(document['events'], 'event')}; {wrong or 'nothing went wrong'}"
-        f"{_learned(document['runs'])}"
+        f"{document['wall_seconds']:.1f} s, {counted(document['events'], 'event')}; {wrong or 'nothing went wrong'}{learned}"
     )
-
-
-def _learned(runs: list[Document]) -> str:
-    """Summarize the results of the seeds that ended."""
-    ended = [one for one in runs if one.get("end")]
-    if not ended:
-        return ""
-    values = [one["end"]["accuracy_mean"] for one in ended]
-    return f"; {ended[0]['metric']} at the end {_with_error(values, is_share=ended[0]['is_share'])}"
 
 
 # --- pictures -----------------------------------------------------------------------------------------------------------
@@ -539,22 +531,3 @@ def _draw(runs: Mapping[str, Sequence[Result]], path: Path) -> None:
         axes.grid(alpha=0.25)
         if len(runs) > 1:
             axes.legend(frameon=False, loc="best")
-
-
-def _draw_split(split: Split, title: str, path: Path) -> None:
-    """Draw the split: a bar for each node, as long as it has samples, in a colour for each class."""
-    with picture(path, title, "node") as axes:
-        from matplotlib import pyplot
-
-        classes = sorted({one for _, held in split for one in held})
-        if not classes:
-            axes.bar(range(len(split)), [samples for samples, _ in split], color=COLOURS[0])
-        below = [0] * len(split)
-        for index, one in enumerate(classes):
-            sizes = [held.get(one, 0) for _, held in split]
-            colour = pyplot.get_cmap("turbo")((index + 0.5) / len(classes))
-            axes.bar(range(len(split)), sizes, bottom=below, color=colour, label=str(one), width=0.9)
-            below = [low + size for low, size in zip(below, sizes, strict=True)]
-        axes.set_ylabel("training samples")
-        if 1 < len(classes) <= LEGEND_MAX:
-            axes.legend(frameon=False, title="class", loc="center left", bbox_to_anchor=(1, 0.5))
