@@ -15,6 +15,7 @@ import math
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import fields, replace
+from functools import partial
 from hashlib import sha256
 from itertools import pairwise
 from statistics import mean
@@ -32,7 +33,8 @@ from p2pnode.simulations.environment.network import neighbours
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.result import Point, Result
 from p2pnode.simulations.scenarios.scenario import Faults, Scenario
-from p2pnode.simulations.training.fleet import Fleet, by_row
+from p2pnode.simulations.training.data import cloned
+from p2pnode.simulations.training.fleet import Fleet, by_row, picked
 from p2pnode.simulations.training.learners import Learners
 from p2pnode.simulations.training.trainers import Wanted, averaged, merge_together
 
@@ -78,8 +80,8 @@ class FastSimulation:
         self._nodes = [_Node() for _ in range(scenario.nodes)]
         self._names = [PeerId(sha256(b"%d" % index).digest()) for index in range(scenario.nodes)]
         self._speeds = [1 + scenario.speed_spread * self._random.uniform(-1, 1) for _ in self._nodes]
-        self._offered = {name: value.clone() for name, value in fleet.state.items()}  # each node's model as last learned
-        self._shown = {name: value.clone() for name, value in fleet.state.items()}  # each node's model as last merged
+        self._offered = cloned(fleet.state)  # each node's model as last learned
+        self._shown = cloned(fleet.state)  # each node's model as last merged
         self._last = {spec.name: fleet.state[spec.name].clone() for spec in averaged(self.learners) if scenario.merge_momentum}
         self._neighbours, self._neighbours_until = graph or [], math.inf if graph else 0.0
         self._trace = sha256()
@@ -132,16 +134,19 @@ class FastSimulation:
         for row in rows:
             node = self._nodes[row]
             fleet.ask(row, node.todo, node.age)
-            node.steps, node.learned, node.age = node.steps + node.todo, node.learned + node.todo, node.age + node.todo
+            node.steps += node.todo
+            node.learned += node.todo
+            node.age += node.todo
         for row in rows:
-            self.learners.trained(row, lambda row=row: {name: value[row] for name, value in self._offered.items()})  # type: ignore[misc]
+            self.learners.trained(row, partial(picked, self._offered, row))
         for name, value in fleet.state.items():
             self._offered[name][rows] = value[rows]
         self._rounds += len(rows)
         for row in rows:
             node = self._nodes[row]
             node.version, node.todo, node.due = node.version + 1, 0, max(node.next_round, node.due)
-            partners = self._partners(row)
+            known = self._neighbours[row]
+            partners = self._random.sample(known, min(len(known), self._scenario.fan_out))
             for other in {*partners, *node.asked_by}:
                 self._hand_over(row, other)
             node.asked_by.clear()
@@ -188,7 +193,8 @@ class FastSimulation:
         kept = merge_together(self.learners, self._offered, merges)
         for one, good in zip(merges, kept, strict=True):
             self._trace.update(np.array([one.row, *one.authors, good]).tobytes())
-            self._merges, self._refused = self._merges + good, self._refused + (not good)
+            self._merges += good
+            self._refused += not good
             if good:
                 node, ages = self._nodes[one.row], [self._nodes[author].age for author in one.authors]
                 node.has_merged = (True, node.has_merged[1])
@@ -213,24 +219,17 @@ class FastSimulation:
         self._neighbours_until = now + self._limits.swap_s
         count = len(self._nodes)
         known: list[set[int]] = [set() for _ in self._nodes]
-        for _ in range(-(-self._limits.active_view_max // 2)):
+        for _ in range(0, self._limits.active_view_max, 2):
             ring = self._random.sample(range(count), count)
             for one, other in pairwise([*ring, ring[0]] if count > 1 else ()):
                 known[one].add(other)
                 known[other].add(one)
         self._neighbours = [sorted(one) for one in known]
 
-    def _partners(self, row: int) -> list[int]:
-        known = self._neighbours[row]
-        return self._random.sample(known, min(len(known), self._scenario.fan_out))
-
     # --- result -------------------------------------------------------------------------------------------------------
 
     def _evaluate(self, now: float) -> None:
-        models = [
-            self._fleet.row(row) if node.todo else {name: value[row] for name, value in self._shown.items()}
-            for row, node in enumerate(self._nodes)
-        ]
+        models = [self._fleet.row(row) if node.todo else picked(self._shown, row) for row, node in enumerate(self._nodes)]
         found = self.learners.accuracies(models)
         steps = sum(node.steps for node in self._nodes) / len(self._nodes)
         self._series.append(Point(now, self._bytes, steps, sum(found) / len(found), min(found), max(found)))
@@ -264,10 +263,7 @@ class FastSimulation:
 
 def _check(scenario: Scenario) -> None:
     """Raise ConfigError for keys that only a faithful run has."""
-    usual = Faults()
-    odd = [
-        one.name for one in fields(Faults) if one.name not in UNHEARD and getattr(scenario, one.name) != getattr(usual, one.name)
-    ]
+    odd = [one.name for one in fields(Faults) if one.name not in UNHEARD and getattr(scenario, one.name) != one.default]
     if scenario.protocol != "models":
         odd.append("protocol")
     if odd:
@@ -300,11 +296,14 @@ def baselines(scenario: Scenario, steps: int, *, lower_is_better: bool = False) 
     whole = replace(
         calm, nodes=1, bootstraps=1, split="labels", alpha=0.0, node_samples=samples, topology="overlay", repair=False
     )
-    for name, one, exchange in ((ALONE, calm, None), (SERVER, calm, _average), (POOLED, whole, None)):
+    for name, one in ((ALONE, calm), (SERVER, calm), (POOLED, whole)):
         other = replace(one, seed=one.seed + 1)
-        found = {factor: mean(point.accuracy_mean for point in _learn(other, steps, exchange, factor)) for factor in LR_FACTORS}
+        found = {
+            factor: mean(point.accuracy_mean for point in _learn(other, steps, factor, averages=name == SERVER))
+            for factor in LR_FACTORS
+        }
         factor = (min if lower_is_better else max)(found, key=found.__getitem__)
-        yield name, factor, _learn(one, steps, exchange, factor)
+        yield name, factor, _learn(one, steps, factor, averages=name == SERVER)
 
 
 def at_steps(series: Sequence[Point], steps: float) -> Point | None:
@@ -317,36 +316,31 @@ def at_steps(series: Sequence[Point], steps: float) -> Point | None:
     return None
 
 
-def _learn(scenario: Scenario, steps: int, exchange: Callable[[Learners, int], int] | None, lr_factor: float) -> list[Point]:
-    """Train all nodes for `steps`, and call `exchange` after every `local_steps` of them; it returns the bytes sent."""
+def _learn(scenario: Scenario, steps: int, lr_factor: float, *, averages: bool) -> list[Point]:
+    """Train all nodes for `steps`. `averages`: after every `local_steps` of them a server gives all the mean of their models."""
     learners = Learners(scenario, World(scenario.seed), scenario.nodes, lr_factor=lr_factor)
-    nodes = range(scenario.nodes)
-    series, done, sent = [_tested(learners, scenario, 0, 0)], 0, 0
+    fleet, nodes = learners.fleet, range(scenario.nodes)
+    done = sent = 0
+
+    def tested() -> Point:
+        found = learners.accuracies([fleet.row(node) for node in nodes])
+        return Point(done * scenario.step_s, sent, done, sum(found) / len(found), min(found), max(found))
+
+    series = [tested()]
     while done < steps:
         count = min(scenario.local_steps, steps - done)
         for node in nodes:
-            learners.fleet.ask(node, count, done)
+            fleet.ask(node, count, done)
         for node in nodes:
-            learners.fleet.trained(node)
+            fleet.trained(node)
         done += count
-        sent += 0 if exchange is None else exchange(learners, scenario.nodes)
+        if averages and len(nodes) > 1:
+            blobs = [learners.blob(node) for node in nodes]
+            (weight, first), *others = [(learners.samples(node), learners.decode(blobs[node])) for node in nodes]
+            merged = rule_named("FedAvg").merge(learners.schema, first, weight, others)
+            for node in nodes:
+                fleet.put(node, merged)
+            sent += 2 * sum(map(len, blobs))  # to the server and back
         if done // scenario.local_steps % ROUNDS_UNTESTED == 0 or done == steps:
-            series.append(_tested(learners, scenario, done, sent))
+            series.append(tested())
     return series
-
-
-def _average(learners: Learners, nodes: int) -> int:
-    """Give every node the mean of all models. Returns the bytes to the server and back."""
-    blobs = [learners.blob(node) for node in range(nodes)]
-    first, *others = [(float(learners.samples(node)), learners.decode(blob)) for node, blob in enumerate(blobs)]
-    if not others:
-        return 0
-    merged = rule_named("FedAvg").merge(learners.schema, first[1], first[0], others)
-    for node in range(nodes):
-        learners.fleet.put(node, merged)
-    return 2 * sum(map(len, blobs))
-
-
-def _tested(learners: Learners, scenario: Scenario, steps: int, sent: int) -> Point:
-    found = learners.accuracies([learners.fleet.row(node) for node in range(scenario.nodes)])
-    return Point(steps * scenario.step_s, sent, steps, sum(found) / len(found), min(found), max(found))

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import csv
 import importlib.util
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from collections.abc import Sequence
+from dataclasses import asdict, field
 from pathlib import Path
 from statistics import mean, stdev
 from typing import Any
 
 from p2pnode.errors import ConfigError
+from p2pnode.protocols.records import frozen
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.swarm.checks import LedgerResult
 from p2pnode.simulations.training.zeroth_order import Member
@@ -22,7 +23,7 @@ from p2pnode.simulations.training.zeroth_order import Member
 Document = dict[str, Any]  # one JSON object
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Point:
     """The swarm at virtual second `t`: frame bytes sent so far, local steps per node so far, test accuracy over live nodes."""
 
@@ -35,7 +36,7 @@ class Point:
     trigger: float | None = None  # with a backdoor: the share of images with its trigger that it works on, mean over nodes
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Result:
     """The result of a run. `violations`: sentences, `swarm.checks.VIOLATIONS_MAX` at most; `isolated`: node numbers."""
 
@@ -119,7 +120,9 @@ def check_table(path: Path) -> None:
 
 def write_table(results: Sequence[Result], keys: Sequence[str], path: Path) -> None:
     """Write the series of all runs. `keys`: of the scenario, in columns of their own beside the seed."""
-    lines = list(_lines(results, list(dict.fromkeys([*keys, "seed"]))))
+    lines = [
+        {key: _value(result, key) for key in [*keys, "seed"]} | asdict(point) for result in results for point in result.series
+    ]
     if path.suffix.lower() == ".csv":
         with path.open("w", newline="", encoding="utf-8") as file:
             writer = csv.DictWriter(file, list(lines[0]))
@@ -130,12 +133,6 @@ def write_table(results: Sequence[Result], keys: Sequence[str], path: Path) -> N
     from pyarrow import parquet
 
     parquet.write_table(pyarrow.Table.from_pylist(lines), path)
-
-
-def _lines(results: Sequence[Result], keys: Sequence[str]) -> Iterator[Mapping[str, Any]]:
-    for result in results:
-        varied = {key: _value(result, key) for key in keys}
-        yield from ({**varied, **asdict(point)} for point in result.series)
 
 
 def _value(result: Result, key: str) -> Any:

@@ -1,7 +1,7 @@
 """Runs one scenario in virtual time: builds nodes, network and faults from it, and plays it to the end.
 
-Owns only this assembly. Decisions are made elsewhere: exchanges by the cores, the network's behaviour by the rules, faults by the
-nemesis, and violations by the checks.
+Owns this assembly, and the measurements of a run. Decisions are made elsewhere: exchanges by the cores, the network's
+behaviour by the rules, faults by the nemesis, and violations by the checks.
 
 A run whose faults end before it does is compared with the same run without faults (`compare_with_faultless`): its models must end
 about as close to each other.
@@ -12,8 +12,7 @@ from __future__ import annotations
 import gc
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -26,7 +25,6 @@ from p2pnode.protocols.encoding.tensors import Schema, State
 from p2pnode.protocols.gossip.mode import GossipStatus
 from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.merging.aligned import chain_of, match, reordered
-from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.simulations.environment.disk import Library
 from p2pnode.simulations.environment.network import Network, Rules, components, neighbours
 from p2pnode.simulations.environment.world import World
@@ -34,177 +32,13 @@ from p2pnode.simulations.fast import FastSimulation
 from p2pnode.simulations.faults.nemesis import FaultKind, Nemesis, cut_off, partition_order, schedule
 from p2pnode.simulations.result import Document, Point, Result
 from p2pnode.simulations.scenarios.scenario import Scenario
-from p2pnode.simulations.swarm.checks import CHECK_S, FRAMING_BYTES, Checks, LedgerChecks, LedgerResult
+from p2pnode.simulations.swarm.checks import CHECK_S, FRAMING_BYTES, Checks
 from p2pnode.simulations.swarm.swarm import Environment, Swarm
 from p2pnode.simulations.training.learners import SWARM, Learners
 from p2pnode.simulations.training.trainers import Trainers, TrainersHere, check_divisible
-from p2pnode.simulations.training.zeroth_order import LedgerModel
 
 BAN_S = 0.1  # between two counts of the entries that poisoners have published
 SPREAD_SHARE = 3  # distances between models are averaged over the last third of the healed phase
-
-
-class Measuring:
-    """Measurements of one run. The wall clock starts when this is created."""
-
-    def __init__(self, environment: Environment, swarm: Swarm) -> None:
-        self._scenario, self._environment, self._swarm = environment.scenario, environment, swarm
-        self._began = time.perf_counter()
-        self._series: list[Point] = []
-        self.accuracies: dict[int, float] = {}  # of each node, when it was last measured
-        self.evaluated_at = 0.0
-        self._settled: float | None = None  # when all ledgers were first equal after the pause
-        self._spreads: list[float] = []  # one for each sample in the last third of the healed phase
-        self._healing_since: float | None = None  # when the network was last whole again, or the disaster happened
-        self._last_split: float | None = None  # the last sample since then with an isolated node or a split overlay
-
-    def start_healing(self) -> None:
-        """Note that the overlay can recover from now on: a disaster is over, or a partition has ended."""
-        self._healing_since, self._last_split = self._environment.world.now, None
-
-    def sample(self) -> None:
-        """Sample every node: check its tables, and whether all ledgers are equal."""
-        environment, swarm = self._environment, self._swarm
-        now = environment.world.now
-        if swarm.ledgers is not None and swarm.quiet and not self._settled:
-            equal = len({ledger.ledger for _, seen in swarm.living() if (ledger := seen.of(LedgerStatus))}) == 1
-            self._settled = now if equal else None
-        for node, seen in swarm.living():
-            environment.checks.check_snapshot(node.index, seen)
-            environment.checks.table(node.index, "links", environment.network.links_of(node), environment.limits.links_max)
-        if self._scenario.heal_s and now > self._scenario.seconds - self._scenario.heal_s / SPREAD_SHARE:
-            models = [node.model() for node in swarm.alive]
-            self._spreads.append(
-                spread(in_one_order(environment.learners.schema, models) if self._scenario.islands > 1 else models)
-            )
-        if self._healing_since is not None and self._components() > 1:
-            self._last_split = now
-
-    def evaluate(self) -> None:
-        """Add a point to the series, unless there is one for this moment."""
-        learners, now = self._environment.learners, self._environment.world.now
-        living = [node for node in self._swarm.alive if learners.lie_of(node.index) is None]
-        if not living or (self._series and self._series[-1].t == now):
-            return
-        if self._swarm.ledgers is None:
-            scores = self._environment.trainers.test([(node.index, node.shown) for node in living])
-        else:
-            scores = [(score, None) for score in learners.accuracies([node.model() for node in living])]
-        accuracies, backdoored = [score for score, _ in scores], [share for _, share in scores if share is not None]
-        self.evaluated_at = now
-        self.accuracies |= {node.index: accuracy for node, accuracy in zip(living, accuracies, strict=True)}
-        steps = sum(_steps(seen) for _, seen in self._swarm.living()) / len(self._swarm.alive)
-        mean = sum(accuracies) / len(accuracies)
-        trigger = sum(backdoored) / len(backdoored) if backdoored else None
-        self._series.append(Point(now, self._environment.network.bytes, steps, mean, min(accuracies), max(accuracies), trigger))
-
-    def result(self, happened: Mapping[str, int]) -> Result:
-        """Return the result of the run, after the final checks. `happened`: how often each fault happened."""
-        environment, scenario, swarm = self._environment, self._scenario, self._swarm
-        world, network = environment.world, environment.network
-        living = len(swarm.alive)
-        alone = [
-            node.index for node, seen in swarm.living() if world.now - node.born >= scenario.grace_s and not seen.active_count
-        ]
-        parts = self._components()
-        self._check_final_state(living, alone, parts)
-        ending = None if swarm.ledgers is None else self._ending(swarm.ledgers)
-        faults, gossips = Counter[str](), list[GossipStatus]()
-        for index, node in swarm.nodes.items():
-            seen = node.core.snapshot(world.now)
-            faults.update(seen.faults)
-            if index not in swarm.byzantine and (gossip := seen.of(GossipStatus)):
-                gossips.append(gossip)
-        return Result(
-            scenario=scenario,
-            trace_hash=world.trace_hash,
-            virtual_seconds=world.now,
-            wall_seconds=round(time.perf_counter() - self._began, 3),
-            nodes=living,
-            parameters=environment.learners.parameters,
-            events=world.events,
-            messages=network.messages,
-            bytes=network.bytes,
-            lost=network.lost,
-            dropped=network.dropped,
-            merges=sum(gossip.merges for gossip in gossips),
-            merges_refused=sum(gossip.merges_refused for gossip in gossips),
-            joined=len(swarm.nodes) - scenario.nodes,
-            left=len(swarm.leaving),
-            isolated=alone,
-            components=parts,
-            rejoined_s=self._rejoined(),
-            spread=round(sum(self._spreads) / len(self._spreads), 6) if self._spreads else None,
-            happened=dict(sorted(happened.items())),
-            faults=dict(sorted(faults.items())),
-            violations=environment.checks.sentences,
-            series=list(self._series),
-            **environment.learners.measure,
-            ledger=ending,
-            members=environment.learners.members(self._ledger_models()) if scenario.compare_members else [],
-        )
-
-    def _rejoined(self) -> float | None:
-        """Return the seconds from the end of the fault until the overlay was connected, with every node in it, and stayed so."""
-        if self._healing_since is None or (
-            self._last_split is not None and self._last_split > self._environment.world.now - CHECK_S
-        ):
-            return None
-        return 0.0 if self._last_split is None else self._last_split + CHECK_S - self._healing_since
-
-    def _check_final_state(self, living: int, alone: list[int], parts: int) -> None:
-        """Check L1, L4 and the target accuracy. The last node of a swarm needs no peer."""
-        scenario, checks = self._scenario, self._environment.checks
-        for index in alone if living > 1 and scenario.must_be_connected else ():
-            checks.violated(index, "L1", "ends without an active peer")
-        if parts - len(alone) > 1 and scenario.must_be_connected:
-            checks.violated(None, "L1", f"the overlay ends in {parts} parts")
-        if scenario.heal_s:
-            self._tables()
-        accuracy = self._series[-1].accuracy_mean if self._series else 0.0
-        if scenario.target_accuracy and accuracy < scenario.target_accuracy:
-            checks.violated(None, "promise", f"mean accuracy ends at {accuracy:.3f}, below {scenario.target_accuracy}")
-
-    def _tables(self) -> None:
-        """Check L4: after healing no node holds useless blobs, and honest nodes no longer avoid each other."""
-        checks, limits = self._environment.checks, self._environment.limits
-        honest = {node.peer for node in self._swarm.alive}
-        for node, seen in self._swarm.living():
-            node.check_leftovers(seen)
-            if grey := [one for one in seen.peers if one.peer in honest and one.score >= limits.penalty_graylist]:
-                checks.violated(node.index, "L4", f"still shuns {len(grey)} honest nodes")
-
-    def _ending(self, ledgers: LedgerChecks) -> LedgerResult:
-        """Return the result of ledger mode; check L2 if the scenario has a pause at the end."""
-        network, pause = self._environment.network, self._scenario.seconds - self._scenario.quiet_s
-        models = self._ledger_models()
-        seen = [ledger for _, snapshot in self._swarm.living() if (ledger := snapshot.of(LedgerStatus))]
-        ending = ledgers.end(models, seen, None if self._settled is None else self._settled - pause)
-        if self._scenario.quiet_s:
-            ledgers.promise(ending)
-        paid = [node.core.snapshot(self._environment.world.now).of(LedgerStatus) for node in self._swarm.nodes.values()]
-        crossed = sum(one.link_entries for one in paid if one is not None) / 2  # entries, once for each link; both ends count it
-        if not crossed:
-            return ending
-        wire = network.bytes + network.messages * FRAMING_BYTES
-        each = round(network.bytes / crossed, 3)
-        return replace(ending, bytes_per_gradient=each, bytes_per_gradient_wire=round(wire / crossed, 3))
-
-    def _ledger_models(self) -> dict[int, LedgerModel]:
-        return {node.index: node.ledger_jobs.model for node in self._swarm.alive if node.ledger_jobs is not None}
-
-    def _components(self) -> int:
-        """Return the number of parts in the graph of active links, without parts whose nodes are all younger than `grace_s`."""
-        living = self._swarm.alive
-        number = {node.peer: node.index for node in living}
-        links = [
-            (node.index, number[status.peer])
-            for node, seen in self._swarm.living()
-            for status in seen.peers
-            if status.active and status.peer in number
-        ]
-        old = [node.index for node in living if self._environment.world.now - node.born >= self._scenario.grace_s]
-        return components(sorted(number.values()), links, old)
 
 
 def _steps(seen: Snapshot) -> int:
@@ -242,55 +76,57 @@ class Simulation:
     def __init__(self, scenario: Scenario, elsewhere: Elsewhere | None = None) -> None:
         """`elsewhere`: trains the nodes in other processes."""
         self.scenario = scenario
-        self.world = World(scenario.seed)
-        faults = schedule(scenario, self.world.randomness("nemesis"))
-        identities = scenario.nodes + sum(1 for one in faults if one.kind is FaultKind.JOIN)
-        self.graph = neighbours(scenario.topology, scenario.nodes, scenario.degree, self.world.seed("topology"))
+        world = self.world = World(scenario.seed)
+        faults = schedule(scenario, world.randomness("nemesis"))
+        identities = scenario.nodes + sum(one.kind is FaultKind.JOIN for one in faults)
+        self.graph = neighbours(scenario.topology, scenario.nodes, scenario.degree, world.seed("topology"))
         limits = scenario.protocol_limits()
-        self.learners = Learners(scenario, self.world, identities if elsewhere is None else 1)
-        trainers = TrainersHere(self.learners) if elsewhere is None else elsewhere(scenario, identities, self.learners)
+        learners = self.learners = Learners(scenario, world, identities if elsewhere is None else 1)
+        trainers = TrainersHere(learners) if elsewhere is None else elsewhere(scenario, identities, learners)
         self.rules = Rules()
         latency_s = (scenario.latency_ms_min / 1000, scenario.latency_ms_max / 1000)
-        self.network = Network(self.world, self.rules, latency_s, scenario.bandwidth_mbit, scenario.dial_timeout_s)
-        scope = swarm_digest(SWARM) + self.learners.digest
-        self.checks = Checks(
-            self.world, limits, scope, self.learners.model_bytes_max, overlay=self.graph is None or scenario.repair
-        )
-        self.environment = Environment(
-            scenario, self.world, self.network, self.learners, trainers, self.checks, Library(), limits
-        )
-        self.swarm = Swarm(self.environment, self.graph, identities)
-        self.nodes = self.swarm.nodes
-        self.measured = Measuring(self.environment, self.swarm)
-        self._nemesis = Nemesis(self.environment, self.rules, self.swarm, faults, self.measured.start_healing)
-        self._plan(self._nemesis)
+        self.network = Network(world, self.rules, latency_s, scenario.bandwidth_mbit, scenario.dial_timeout_s)
+        scope = swarm_digest(SWARM) + learners.digest
+        self.checks = Checks(world, limits, scope, learners.model_bytes_max, overlay=self.graph is None or scenario.repair)
+        self.environment = Environment(scenario, world, self.network, learners, trainers, self.checks, Library(), limits)
+        swarm = self.swarm = Swarm(self.environment, self.graph, identities)
+        self.nodes = swarm.nodes
+        self._nemesis = Nemesis(self.environment, swarm, faults, self._start_healing)
+
+        self._began = time.perf_counter()
+        self.series: list[Point] = []
+        self.accuracies: dict[int, float] = {}  # of each node, when it was last measured
+        self._settled_s: float | None = None  # from the pause until all ledgers were first equal
+        self._spreads: list[float] = []  # one for each sample in the last third of the healed phase
+        self._healing_since: float | None = None  # when the network was last whole again, or the disaster happened
+        self._last_split: float | None = None  # the last sample since then with an isolated node or a split overlay
+
+        starts = world.randomness("starts")
+        for index in range(scenario.nodes):
+            at = starts.uniform(0, scenario.start_s)
+            world.at(0.0 if index in scenario.bootstrap_nodes else at, partial(swarm.start, index))
+        self._nemesis.plan()
+        world.at(swarm.quiet_at, swarm.pause)
+        self._every(scenario.evaluate_s, self._evaluate)
+        if scenario.ban_entries:
+            self._every(BAN_S, swarm.ban_poisoners)
+        self._every(CHECK_S, self._sample)
 
     def run(self, progress: Progress | None = None, watch: Watcher | None = None) -> Result:
         """Run to the end. `progress` is called with the virtual time, `SLICES` times."""
-        with garbage_seldom_collected():
+        thresholds = gc.get_threshold()
+        gc.set_threshold(OBJECTS)  # Python's usual collections take a tenth of a run, and nodes make hardly any cycles
+        try:
             for part in range(1, SLICES + 1):
                 self.world.run(self.scenario.seconds * part / SLICES)
                 if progress is not None:
                     progress(self.world.now)
                 if watch is not None:
                     watch(self)
-            self.measured.evaluate()
-            return self.measured.result(self._nemesis.happened)
-
-    def _plan(self, nemesis: Nemesis) -> None:
-        """Schedule everything that is known before the run."""
-        scenario, world, swarm = self.scenario, self.world, self.swarm
-        starts = world.randomness("starts")
-        for index in range(scenario.nodes):
-            at = starts.uniform(0, scenario.start_s)
-            world.at(0.0 if index in scenario.bootstrap_nodes else at, partial(swarm.start, index))
-        nemesis.plan()
-        if scenario.quiet_s and swarm.ledgers is not None:
-            world.at(scenario.seconds - scenario.quiet_s, swarm.pause)
-        self._every(scenario.evaluate_s, self.measured.evaluate)
-        if scenario.ban_entries:
-            self._every(BAN_S, swarm.ban_poisoners)
-        self._every(CHECK_S, self.measured.sample)
+            self._evaluate()
+            return self._result()
+        finally:
+            gc.set_threshold(*thresholds)
 
     def _every(self, seconds: float, action: Callable[[], None]) -> None:
         def again() -> None:
@@ -299,16 +135,143 @@ class Simulation:
 
         self.world.at(0.0, again)
 
+    # --- measurements -------------------------------------------------------------------------------------------------
 
-@contextmanager
-def garbage_seldom_collected() -> Iterator[None]:
-    """Collect garbage rarely: Python's usual collections take a tenth of a run, and nodes make hardly any cycles."""
-    before = gc.get_threshold()
-    gc.set_threshold(OBJECTS, *before[1:])
-    try:
-        yield
-    finally:
-        gc.set_threshold(*before)
+    def _start_healing(self) -> None:
+        """Note that the overlay can recover from now on: a disaster is over, or a partition has ended."""
+        self._healing_since, self._last_split = self.world.now, None
+
+    def _sample(self) -> None:
+        """Sample every node: check its tables, and whether all ledgers are equal."""
+        scenario, swarm, now = self.scenario, self.swarm, self.world.now
+        ledgers = set()
+        for node, seen in swarm.living():
+            self.checks.check_snapshot(node.index, seen)
+            self.checks.table(node.index, "links", self.network.links_of(node), self.environment.limits.links_max)
+            if ledger := seen.of(LedgerStatus):
+                ledgers.add(ledger.ledger)
+        if now >= swarm.quiet_at and self._settled_s is None and len(ledgers) == 1:
+            self._settled_s = now - swarm.quiet_at
+        if scenario.heal_s and now > scenario.seconds - scenario.heal_s / SPREAD_SHARE:
+            models = [node.model() for node in swarm.alive]
+            self._spreads.append(spread(in_one_order(self.learners.schema, models) if scenario.islands > 1 else models))
+        if self._healing_since is not None and self._components() > 1:
+            self._last_split = now
+
+    def _evaluate(self) -> None:
+        """Add a point to the series, unless there is one for this moment."""
+        swarm, now = self.swarm, self.world.now
+        living = [node for node in swarm.alive if self.learners.lie_of(node.index) is None]
+        if not living or (self.series and self.series[-1].t == now):
+            return
+        if swarm.ledgers is None:
+            scores = self.environment.trainers.test([(node.index, node.shown) for node in living])
+        else:
+            scores = [(score, None) for score in self.learners.accuracies([node.model() for node in living])]
+        accuracies, backdoored = [score for score, _ in scores], [share for _, share in scores if share is not None]
+        self.accuracies |= {node.index: accuracy for node, accuracy in zip(living, accuracies, strict=True)}
+        steps = sum(_steps(seen) for _, seen in swarm.living()) / len(swarm.alive)
+        mean = sum(accuracies) / len(accuracies)
+        trigger = sum(backdoored) / len(backdoored) if backdoored else None
+        self.series.append(Point(now, self.network.bytes, steps, mean, min(accuracies), max(accuracies), trigger))
+
+    def _result(self) -> Result:
+        """Return the result of the run, after the final checks."""
+        scenario, swarm, world, network = self.scenario, self.swarm, self.world, self.network
+        alone = [
+            node.index for node, seen in swarm.living() if world.now - node.born >= scenario.grace_s and not seen.active_count
+        ]
+        parts = self._components()
+        self._check_final_state(alone, parts)
+        faults, gossips = Counter[str](), list[GossipStatus]()
+        crossed = 0.0  # entries, once for each link
+        for index, node in self.nodes.items():
+            seen = node.core.snapshot(world.now)
+            faults.update(seen.faults)
+            if index not in swarm.byzantine and (gossip := seen.of(GossipStatus)):
+                gossips.append(gossip)
+            if ledger := seen.of(LedgerStatus):
+                crossed += ledger.link_entries / 2  # both ends count it
+        models = {node.index: node.ledger_jobs.model for node in swarm.alive if node.ledger_jobs is not None}
+        ending = None
+        if swarm.ledgers is not None:
+            ledgers = [ledger for _, seen in swarm.living() if (ledger := seen.of(LedgerStatus))]
+            ending = swarm.ledgers.end(models, ledgers, self._settled_s)
+            if scenario.quiet_s:
+                swarm.ledgers.promise(ending)
+            if crossed:
+                each, wire = (round((network.bytes + more) / crossed, 3) for more in (0, network.messages * FRAMING_BYTES))
+                ending = replace(ending, bytes_per_gradient=each, bytes_per_gradient_wire=wire)
+        return Result(
+            scenario=scenario,
+            trace_hash=world.trace_hash,
+            virtual_seconds=world.now,
+            wall_seconds=round(time.perf_counter() - self._began, 3),
+            nodes=len(swarm.alive),
+            parameters=self.learners.parameters,
+            events=world.events,
+            messages=network.messages,
+            bytes=network.bytes,
+            lost=network.lost,
+            dropped=network.dropped,
+            merges=sum(gossip.merges for gossip in gossips),
+            merges_refused=sum(gossip.merges_refused for gossip in gossips),
+            joined=len(self.nodes) - scenario.nodes,
+            left=len(swarm.leaving),
+            isolated=alone,
+            components=parts,
+            rejoined_s=self._rejoined(),
+            spread=round(sum(self._spreads) / len(self._spreads), 6) if self._spreads else None,
+            happened=dict(sorted(self._nemesis.happened.items())),
+            faults=dict(sorted(faults.items())),
+            violations=self.checks.sentences,
+            series=self.series,
+            **self.learners.measure,
+            ledger=ending,
+            members=self.learners.members(models) if scenario.compare_members else [],
+        )
+
+    def _rejoined(self) -> float | None:
+        """Return the seconds from the end of the fault until the overlay was connected, with every node in it, and stayed so."""
+        since, split = self._healing_since, self._last_split
+        if since is None or (split is not None and split > self.world.now - CHECK_S):
+            return None
+        return 0.0 if split is None else split + CHECK_S - since
+
+    def _check_final_state(self, alone: list[int], parts: int) -> None:
+        """Check L1, L4 and the target accuracy. The last node of a swarm needs no peer.
+
+        L4: after healing no node holds useless blobs, and honest nodes no longer avoid each other.
+        """
+        scenario, violated = self.scenario, self.checks.violated
+        honest = {node.peer for node in self.swarm.alive}
+        if scenario.must_be_connected and len(honest) > 1:
+            for index in alone:
+                violated(index, "L1", "ends without an active peer")
+            if parts - len(alone) > 1:
+                violated(None, "L1", f"the overlay ends in {parts} parts")
+        for node, seen in self.swarm.living() if scenario.heal_s else ():
+            node.check_leftovers(seen)
+            if grey := [
+                one for one in seen.peers if one.peer in honest and one.score >= self.environment.limits.penalty_graylist
+            ]:
+                violated(node.index, "L4", f"still shuns {len(grey)} honest nodes")
+        accuracy = self.series[-1].accuracy_mean if self.series else 0.0
+        if scenario.target_accuracy and accuracy < scenario.target_accuracy:
+            violated(None, "promise", f"mean accuracy ends at {accuracy:.3f}, below {scenario.target_accuracy}")
+
+    def _components(self) -> int:
+        """Return the number of parts in the graph of active links, without parts whose nodes are all younger than `grace_s`."""
+        living = self.swarm.alive
+        number = {node.peer: node.index for node in living}
+        links = [
+            (node.index, number[status.peer])
+            for node, seen in self.swarm.living()
+            for status in seen.peers
+            if status.active and status.peer in number
+        ]
+        old = [node.index for node in living if self.world.now - node.born >= self.scenario.grace_s]
+        return components([*number.values()], links, old)
 
 
 def run(
@@ -387,22 +350,22 @@ def picture(simulation: Simulation) -> Document:
     seen = {index: node.core.snapshot(now) for index, node in sorted(nodes.items()) if node.alive}
     number = {nodes[index].peer: index for index in seen}
     split = any(ends is not None and begins <= now < ends for _, begins, ends in _incidents(simulation.scenario))
-    links = sorted(
-        {
-            (min(index, other), max(index, other))
-            for index, snapshot in seen.items()
-            for peer in snapshot.peers
-            if peer.active and (other := number.get(peer.peer)) is not None
-        }
-    )
+    peers = [(index, number[peer.peer], peer) for index, one in seen.items() for peer in one.peers if peer.peer in number]
+    links = sorted({(min(index, other), max(index, other)) for index, other, peer in peers if peer.active})
+    slice_s = simulation.scenario.seconds / SLICES
+    merges = [  # since the last picture, as pairs of receiver and author
+        [str(index), str(other)]
+        for index, other, peer in peers
+        if peer.last_merged_s is not None and peer.last_merged_s < slice_s
+    ]
     cut = {link for link in links if split and sides.get(link[0]) != sides.get(link[1])}  # both ends may still see it as up
     return {
         "time": round(now, 3),
-        "tested": simulation.measured.evaluated_at,
+        "tested": simulation.series[-1].t if simulation.series else 0.0,
         "bytes": simulation.network.bytes,
         "nodes": [_node(simulation, index, seen.get(index), sides.get(index)) for index in sorted(nodes)],
         "links": [{"ends": [str(one) for one in link], **({"cut": True} if link in cut else {})} for link in links],
-        "merges": _merges(seen, number, simulation.scenario.seconds / SLICES)[:MERGES_MAX],
+        "merges": merges[:MERGES_MAX],
         "split": split or None,
         "findings": [{"level": "fail", "text": text, "next": ""} for text in simulation.checks.sentences],
     }
@@ -419,19 +382,9 @@ def _sides(simulation: Simulation) -> dict[int, int]:
     return {index: int(index in part) for index in range(identities)}
 
 
-def _merges(seen: Mapping[int, Snapshot], number: Mapping[PeerId, int], slice_s: float) -> list[list[str]]:
-    """Return the merges since the last picture, as pairs of receiver and author."""
-    return [
-        [str(index), str(number[peer.peer])]
-        for index, snapshot in seen.items()
-        for peer in snapshot.peers
-        if peer.last_merged_s is not None and peer.last_merged_s < slice_s and peer.peer in number
-    ]
-
-
 def _node(simulation: Simulation, index: int, seen: Snapshot | None, side: int | None) -> Document:
     ledger = None if seen is None else seen.of(LedgerStatus)
-    accuracy, metric = simulation.measured.accuracies.get(index), simulation.learners.metric
+    accuracy, metric = simulation.accuracies.get(index), simulation.learners.metric
     shown = {
         "id": str(index),
         "name": f"n{index}",

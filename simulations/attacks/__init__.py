@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -28,6 +28,7 @@ from torch import Tensor
 
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.encoding.tensors import State
+from p2pnode.protocols.records import frozen
 from p2pnode.protocols.registry import check_name
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.messages import Offer
@@ -98,7 +99,7 @@ Z = 1.5  # standard deviations between ALIE's model and the mean
 STRENGTHS = (1, 3, 10)  # tried by the adaptive attack: distances from the honest models' mean, in units of their mean distance
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Known:
     """Knowledge of a liar when it makes a model.
 
@@ -124,7 +125,7 @@ def none(known: Known) -> State:
 
 def flip(known: Known) -> State:
     """Return the model times -1."""
-    return _each(lambda learned: -learned, known.learned)
+    return _each(torch.neg, known.learned)
 
 
 def flip10(known: Known) -> State:
@@ -154,8 +155,7 @@ def noise(known: Known) -> State:
 
 def alie(known: Known) -> State:
     """Return honest models' mean less 1.5 standard deviations (*A little is enough*, Baruch et al. 2019, arXiv 1902.06156)."""
-    mean, spread = _moments(known)
-    return _each(lambda mean, spread: mean - Z * spread, mean, spread)
+    return _each(lambda mean, spread: mean - Z * spread, *_moments(known))
 
 
 def ipm(known: Known) -> State:
@@ -226,19 +226,17 @@ ATTACKS: Mapping[str, Any] = {**MODELS, **DATA, **CLAIMS}
 
 
 class Attack:
-    """The functions of the attack called `text`; those of one kind are applied one after the other. Raises as `check_attack`."""
+    """The functions of the attack called `text`; those of one kind are applied one after the other.
+
+    Raises ValueError that lists the attacks, unless `text` is an attack, or several joined by `+`.
+    """
 
     def __init__(self, text: str) -> None:
-        check_attack(text)
         names = text.split("+")
+        for name in names:
+            check_name("attack", ATTACKS, name)
         self.data = [DATA[name] for name in names if name in DATA]
         self.claims = [CLAIMS[name] for name in names if name in CLAIMS]
         self.models = [MODELS[name] for name in names if name in MODELS]
         if not self.data and not self.models:
             self.models = [zeros]
-
-
-def check_attack(text: str) -> None:
-    """Raise ValueError that lists the attacks, unless `text` is an attack, or several joined by `+`."""
-    for name in text.split("+"):
-        check_name("attack", ATTACKS, name)

@@ -13,15 +13,14 @@ from __future__ import annotations
 import os
 import struct
 import tempfile
-from collections import deque
-from collections.abc import Callable, Iterator
+from collections import defaultdict, deque
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from random import Random
-from typing import Protocol
 from weakref import WeakValueDictionary, ref
 
 from p2pnode.protocols.api.saved_state import NOTHING, SavedState, aged, unpacked
-from p2pnode.protocols.transfer.transfers import blob_frames
+from p2pnode.protocols.records import frozen
 from p2pnode.protocols.wire.entries import EquivocationProof, PrefixHash, SavedLedger, SignedBatch
 from p2pnode.protocols.wire.identity import LogId
 from p2pnode.protocols.wire.limits import Limits
@@ -43,12 +42,12 @@ class Spool:
 
     def __init__(self) -> None:
         self._file = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115 - open for as long as this lives
-        self._free: dict[int, list[int]] = {}  # by size
+        self._free = defaultdict[int, list[int]](list)  # by size
         self._end = 0
 
     def write(self, data: bytes) -> int:
         """Write these bytes; return their place."""
-        free = self._free.get(len(data))
+        free = self._free[len(data)]
         place = free.pop() if free else self._end
         self._end = max(self._end, place + len(data))
         assert os.pwrite(self._file.fileno(), data, place) == len(data), "a regular file takes all, or raises"
@@ -60,7 +59,7 @@ class Spool:
 
     def free(self, place: int, size: int) -> None:
         """Free a place for other bytes of the same size."""
-        self._free.setdefault(size, []).append(place)
+        self._free[size].append(place)
 
     def __del__(self) -> None:
         self._file.close()
@@ -91,10 +90,6 @@ class Blob:
         """Merkle tree of the model's chunks."""
         return self._tree or Tree.of_leaves([self.digest])
 
-    def frames(self, first: int, count: int) -> Iterator[bytes]:
-        """Return the chunk frames `first` to `first + count - 1`."""
-        return blob_frames(self.digest, self.data, self.tree, first, count)
-
     def has(self, data: Buffer, at: int) -> bool:
         """Tell whether the model has these bytes at offset `at`."""
         if self._data is not None:
@@ -121,23 +116,21 @@ class Library(WeakValueDictionary[Digest, Blob]):
 
     def __init__(self) -> None:
         super().__init__()
-        self._newest: deque[ref[Blob]] = deque()  # models in memory, and some that no node holds any more
-        self._sizes: deque[int] = deque()
+        self._newest: deque[tuple[ref[Blob], int]] = deque()  # models in memory with their sizes; no node holds some of them
         self._bytes = 0
         self._spool: Spool | None = None
 
     def add(self, data: bytes, tree: Tree) -> Blob:
         """Return the blob of these bytes, an existing one if there is any."""
-        known = self.get(tree.digest)
-        if known is not None:
+        if known := self.get(tree.digest):
             return known
         blob = self[tree.digest] = Blob(data, tree)
-        self._newest.append(ref(blob))
-        self._sizes.append(blob.size)
+        self._newest.append((ref(blob), blob.size))
         self._bytes += blob.size
         while self._bytes > MEMORY_BYTES and len(self._newest) > 1:
-            self._bytes -= self._sizes.popleft()
-            if (oldest := self._newest.popleft()()) is not None:
+            held, size = self._newest.popleft()
+            self._bytes -= size
+            if oldest := held():
                 self._spool = self._spool or Spool()
                 oldest.put_aside(self._spool)
         return blob
@@ -158,7 +151,7 @@ class Pieces:
     @property
     def whole(self) -> bool:
         """True if all pieces are here."""
-        return sum(len(piece) for piece in self.at.values()) == self.size
+        return sum(map(len, self.at.values())) == self.size
 
     def blob(self, digest: Digest, library: Library) -> Blob:
         """Join the pieces, or return the equal blob of another node. Raises ValueError when they don't match `digest`."""
@@ -177,13 +170,7 @@ MARK = struct.Struct(">40sQ32s")  # log, count, chain
 MARKS = struct.Struct(">I")
 
 
-class Owner(Protocol):
-    """The node that writes, as the disk sees it."""
-
-    alive: bool
-
-
-@dataclass(frozen=True, slots=True)
+@frozen
 class Checkpoint:
     """A whole node at virtual second `at`: its model, and the state of its core.
 
@@ -216,15 +203,14 @@ class Disk:
 
     # --- writing ------------------------------------------------------------------------------------------------------
 
-    def write(self, world: World, seconds: float, owner: Owner, change: Callable[[], None]) -> None:
-        """Make `change` durable after `seconds`, if `owner` is still up then."""
+    def write(self, world: World, seconds: float, change: Callable[[], None]) -> None:
+        """Make `change` durable after `seconds`, unless the process ends before."""
         self._writing.append(change)
 
         def synced() -> None:
             if change in self._writing:
                 self._writing.remove(change)
-                if owner.alive:
-                    change()
+                change()
 
         world.at(max(world.now, self.full_until) + seconds, synced)
 
@@ -252,10 +238,9 @@ class Disk:
 
     def saved_ledger(self) -> SavedLedger:
         """Return the saved ledger for a restarting core in ledger mode."""
-        if not self.snapshot:
-            return SavedLedger((), tuple(self.runs.values()), tuple(self.proofs))
-        named = (Tree.of(self.snapshot).digest, len(self.snapshot))
-        return SavedLedger(opened(self.snapshot)[0], tuple(self.runs.values()), tuple(self.proofs), named)
+        cut = opened(self.snapshot)[0] if self.snapshot else ()
+        named = (Tree.of(self.snapshot).digest, len(self.snapshot)) if self.snapshot else None
+        return SavedLedger(cut, tuple(self.runs.values()), tuple(self.proofs), named)
 
     def saved_state(self, now: float, limits: Limits) -> SavedState:
         """Return the core state of the newest checkpoint, aged by the time since then, without models that are missing here."""

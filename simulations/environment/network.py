@@ -112,12 +112,7 @@ def delayed(slow: Container[int], seconds: float) -> Rule:
 def hold_until(time: float, nodes: Container[int]) -> Rule:
     """Hold everything from and to `nodes` until `time`."""
 
-    def rule(packet: Packet) -> Verdict:
-        if packet.now < time and (packet.source in nodes or packet.target in nodes):
-            return Verdict(delay_s=time - packet.now)
-        return PASS
-
-    return rule
+    return lambda packet: delayed(nodes, time - packet.now)(packet) if packet.now < time else PASS
 
 
 def partition(half: Container[int]) -> Rule:
@@ -159,6 +154,10 @@ class _LinkEnd:
     arrives_control: float = 0.0
     arrives_bulk: float = 0.0
 
+    @property
+    def is_open(self) -> bool:
+        return self.state is _State.UP and not self.closing
+
 
 @dataclass(slots=True)
 class _Link:
@@ -169,15 +168,16 @@ class _Link:
         one, other = self.ends.values()
         return other if one.machine.index == index else one
 
-    @property
-    def over(self) -> bool:
-        return all(end.state is _State.DOWN for end in self.ends.values())
-
 
 @dataclass(slots=True)
 class _Uplink:
     control_free: float = 0.0
     bulk_free: float = 0.0
+
+
+def _tell(machine: Machine, event: Event) -> None:
+    if machine.alive:
+        machine.handle(event)
 
 
 def address_of(index: int, peer: PeerId) -> str:
@@ -191,7 +191,7 @@ class Network:
     def __init__(
         self, world: World, rules: Rules, latency_s: tuple[float, float], bandwidth_mbit: float, dial_timeout_s: float
     ) -> None:
-        self._world, self._rules = world, rules
+        self._world, self.rules = world, rules
         self._latency_s, self._bytes_per_s = latency_s, bandwidth_mbit * 1e6 / 8
         self._dial_timeout_s = dial_timeout_s
         self._index: dict[PeerId, int] = {}
@@ -214,48 +214,42 @@ class Network:
 
     def dial(self, source: Machine, peer: PeerId | None, addresses: tuple[str, ...]) -> None:
         """Open a link. Ends in `PeerUp` on both sides, or in `DialFailed`."""
-        target = self._named(peer, addresses)
-        fail = partial(self._fail, source, peer, addresses)
+        world = self._world
+
+        def fail(seconds: float, reason: str) -> None:
+            world.after(seconds, partial(_tell, source, DialFailed(peer, addresses, reason)))
+
+        target = next((one for one in map(self._addresses.get, addresses) if one and peer in (None, one.peer)), None)
         if target is None or target is source:
-            self._world.at(self._world.now, partial(fail, "nobody has this address"))
+            fail(0.0, "nobody has this address")
             return
-        latency = self._latency(source.index, target.index)
-        outcome = self._rules.apply(Packet(Kind.DIAL, source.index, target.index, self._world.now))
-        if outcome.dropped:
-            self._world.after(self._dial_timeout_s, partial(fail, "timed out"))
-            return
-        arrival = self._world.now + HANDSHAKE_LATENCIES * latency + outcome.delay_s
-        self._world.at(arrival, partial(self._dialled, source, target, peer, addresses, latency))
+        latency = world.randomness("latency", *sorted((source.index, target.index))).uniform(*self._latency_s)
 
-    def _named(self, peer: PeerId | None, addresses: tuple[str, ...]) -> Machine | None:
-        """Return the first machine that one of `addresses` names, if it is the expected peer."""
-        for address in addresses:
-            machine = self._addresses.get(address)
-            if machine is not None and peer in (None, machine.peer):
-                return machine
-        return None
-
-    def _dialled(self, source: Machine, target: Machine, peer: PeerId | None, addresses: tuple[str, ...], latency: float) -> None:
-        """Handle a dial that has reached `target`."""
-        if not source.alive:
-            return
-        fail = partial(self._fail, source, peer, addresses)
-        if not target.alive:
-            silent = target.index in self._vanished
-            wait, reason = (self._dial_timeout_s, "timed out") if silent else (latency, "refused")
-            self._world.after(wait, partial(fail, reason))
-            return
-        link = self._links[source.index].get(target.index)
-        if link is not None:
-            ours, theirs = link.ends[source.index], link.ends[target.index]
-            if ours.state is _State.DOWN and theirs.state is _State.UP:
-                self._bring_down(link, theirs, "replaced by a new link")  # we have closed it, and the other side doesn't know yet
-            elif ours.state is _State.DOWN or peer is None:
-                self._world.after(latency, partial(fail, "there is a link already"))
+        def arrive() -> None:
+            if not source.alive:
                 return
-            else:
-                return  # the other side has dialled too: the PeerUp of its link answers this dial
-        self._open(source, target, addresses[0], latency)
+            if not target.alive:
+                if target.index in self._vanished:
+                    fail(self._dial_timeout_s, "timed out")
+                else:
+                    fail(latency, "refused")
+                return
+            if link := self._links[source.index].get(target.index):
+                ours, theirs = link.ends[source.index], link.ends[target.index]
+                if ours.state is _State.DOWN and theirs.state is _State.UP:
+                    self._bring_down(link, theirs, "replaced by a new link")  # the other side doesn't know that we closed it
+                elif ours.state is _State.DOWN or peer is None:
+                    fail(latency, "there is a link already")
+                    return
+                else:
+                    return  # the other side has dialled too: the PeerUp of its link answers this dial
+            self._open(source, target, addresses[0], latency)
+
+        outcome = self.rules.apply(Packet(Kind.DIAL, source.index, target.index, world.now))
+        if outcome.dropped:
+            fail(self._dial_timeout_s, "timed out")
+        else:
+            world.at(world.now + HANDSHAKE_LATENCIES * latency + outcome.delay_s, arrive)
 
     def _open(self, source: Machine, target: Machine, address: str, latency: float) -> None:
         near, far = _LinkEnd(source), _LinkEnd(target, _State.UP)
@@ -270,30 +264,23 @@ class Network:
             end.state = _State.UP
             end.machine.handle(event)
 
-    def _fail(self, source: Machine, peer: PeerId | None, addresses: tuple[str, ...], reason: str) -> None:
-        if source.alive:
-            source.handle(DialFailed(peer, addresses, reason))
-
     # --- frames -------------------------------------------------------------------------------------------------------
 
     def send(self, source: Machine, peer: PeerId, data: bytes, *, bulk: bool = False) -> None:
         """Send one frame. `bulk`: a chunk, which control frames may overtake."""
         link = self._link(source, peer)
-        end = None if link is None else link.ends[source.index]
-        if link is None or end is None or end.state is not _State.UP or end.closing:
-            self.dropped += 1  # the link closed while the core was handling an event
+        departure = self._departure(source.index, len(data), bulk) if link else None
+        if link is None or departure is None:
+            self.dropped += 1  # the link closed while the core was handling an event, or the uplink is full
             return
-        departure = self._departure(source.index, len(data), bulk)
-        if departure is None:
-            self.dropped += 1
-            return
+        end = link.ends[source.index]
         self.messages += 1
         self.bytes += len(data)
         end.leaves = max(end.leaves, departure)
         far = link.other(source.index)
         outcome = PASS  # without rules no packet is made, since there would be as many as events
-        if self._rules.in_force:
-            outcome = self._rules.apply(Packet(Kind.FRAME, source.index, far.machine.index, self._world.now))
+        if self.rules.in_force:
+            outcome = self.rules.apply(Packet(Kind.FRAME, source.index, far.machine.index, self._world.now))
         if outcome.dropped:
             self.lost += 1
             return
@@ -304,23 +291,22 @@ class Network:
             arrival = far.arrives_bulk = max(arrival, far.arrives_bulk)
         else:
             arrival = far.arrives_control = max(arrival, far.arrives_control)
-        self._world.at(arrival, partial(self._deliver, far, source.peer, data))
+        deliver = partial(self._deliver, far, source.peer, data)
+        self._world.at(arrival, deliver)
         if outcome.duplicate_after_s is not None:
-            self._world.at(arrival + outcome.duplicate_after_s, partial(self._deliver, far, source.peer, data))
+            self._world.at(arrival + outcome.duplicate_after_s, deliver)
 
     def _departure(self, index: int, size: int, bulk: bool) -> float | None:
         """Return when the last byte leaves the uplink; None when too much is waiting for it."""
         bytes_per_s = self._bytes_per_s * self.shares.get(index, 1.0)
         uplink, now, takes = self._uplinks[index], self._world.now, size / bytes_per_s
-        if not bulk:
-            uplink.control_free = max(uplink.control_free, now) + takes
-            uplink.bulk_free = max(uplink.bulk_free, now) + takes
-            return uplink.control_free
-        waiting = max(0.0, uplink.bulk_free - now) * bytes_per_s
-        if waiting + size > QUEUE_BYTES_MAX:
+        if bulk and max(0.0, uplink.bulk_free - now) * bytes_per_s + size > QUEUE_BYTES_MAX:
             return None
         uplink.bulk_free = max(uplink.bulk_free, now) + takes
-        return uplink.bulk_free
+        if bulk:
+            return uplink.bulk_free
+        uplink.control_free = max(uplink.control_free, now) + takes
+        return uplink.control_free
 
     def _deliver(self, end: _LinkEnd, sender: PeerId, data: bytes) -> None:
         if end.state is _State.UP and end.machine.alive:
@@ -330,8 +316,7 @@ class Network:
 
     def hang_up(self, source: Machine, peer: PeerId, reason: str) -> None:
         """Close the link after its queued frames are sent; both ends get `PeerDown`."""
-        link = self._link(source, peer)
-        if link is not None and link.ends[source.index].state is _State.UP and not link.ends[source.index].closing:
+        if link := self._link(source, peer):
             end, now = link.ends[source.index], self._world.now
             end.closing = True
             flushed = min(max(now, end.leaves), now + FLUSH_S_MAX)
@@ -340,7 +325,7 @@ class Network:
     def cut(self, one: int, other: int) -> None:
         """Break the link between two nodes, with all frames on their way; both get `PeerDown` at once."""
         link = self._links[one][other]
-        for end in list(link.ends.values()):
+        for end in link.ends.values():
             self._bring_down(link, end, "link cut")
 
     def _close(self, link: _Link, end: _LinkEnd, reason: str) -> None:
@@ -349,21 +334,18 @@ class Network:
             return
         self._bring_down(link, end, reason)
         index, far, now = end.machine.index, link.other(end.machine.index), self._world.now
-        outcome = self._rules.apply(Packet(Kind.CLOSE, index, far.machine.index, now))
+        outcome = self.rules.apply(Packet(Kind.CLOSE, index, far.machine.index, now))
         if not outcome.dropped:
             arrival = max(now + link.latency_s + outcome.delay_s, far.arrives_control, far.arrives_bulk)
             self._world.at(arrival, partial(self._bring_down, link, far, "closed by the peer"))
 
     def _bring_down(self, link: _Link, end: _LinkEnd, reason: str) -> None:
         was, end.state = end.state, _State.DOWN
-        self._forget_if_closed(link)
-        if was is _State.UP and end.machine.alive:
-            end.machine.handle(PeerDown(link.other(end.machine.index).machine.peer, reason))
-
-    def _forget_if_closed(self, link: _Link) -> None:
-        first, second = link.ends
-        if link.over and self._links[first].get(second) is link:
-            del self._links[first][second], self._links[second][first]
+        index, far = end.machine.index, link.other(end.machine.index)
+        if far.state is _State.DOWN and self._links[index].get(far.machine.index) is link:
+            del self._links[index][far.machine.index], self._links[far.machine.index][index]
+        if was is _State.UP:
+            _tell(end.machine, PeerDown(far.machine.peer, reason))
 
     def stop(self, machine: Machine, *, silent: bool) -> None:
         """Close all links of `machine`, which is no longer `alive`. `silent`: its power failed, so no peer is told."""
@@ -387,15 +369,12 @@ class Network:
 
     def links_of(self, machine: Machine) -> int:
         """Return the number of links that `machine` sees as up and hasn't closed."""
-        ends = (link.ends[machine.index] for link in self._links[machine.index].values())
-        return sum(1 for end in ends if end.state is _State.UP and not end.closing)
+        return sum(link.ends[machine.index].is_open for link in self._links[machine.index].values())
 
     def _link(self, source: Machine, peer: PeerId) -> _Link | None:
-        index = self._index.get(peer)
-        return None if index is None else self._links[source.index].get(index)
-
-    def _latency(self, one: int, other: int) -> float:
-        return self._world.randomness("latency", min(one, other), max(one, other)).uniform(*self._latency_s)
+        """Return the link to `peer`, if it is open at `source`."""
+        link = self._links[source.index].get(self._index.get(peer, -1))
+        return link if link and link.ends[source.index].is_open else None
 
 
 # --- topology ----------------------------------------------------------------------------------------------------------
@@ -415,29 +394,23 @@ def neighbours(kind: str, nodes: int, degree: int, seed: int) -> list[list[int]]
     """
     if kind == "overlay":
         return None
+    graphs: dict[str, Callable[[int], Any]] = {
+        "fully_connected": lambda seed: nx.complete_graph(nodes),
+        "ring": lambda seed: nx.cycle_graph(nodes),
+        "k_regular": partial(nx.random_regular_graph, degree, nodes),
+        "erdos_renyi": lambda seed: nx.gnp_random_graph(nodes, min(1.0, degree / (nodes - 1)), seed),
+        "barabasi_albert": partial(nx.barabasi_albert_graph, nodes, degree),
+    }
     for draw in range(DRAWS_MAX):
-        graph = _draw(kind, nodes, degree, (seed + draw) % 2**32)
+        try:
+            graph = graphs[kind]((seed + draw) % 2**32)
+        except nx.NetworkXError as error:
+            raise ConfigError(
+                f"no graph {kind} of {nodes} nodes with degree {degree}: {error}; change degree or nodes."
+            ) from None
         if nx.is_connected(graph):
             return [sorted(graph.neighbors(node)) for node in range(nodes)]
     raise ConfigError(f"{DRAWS_MAX} graphs of {kind} with {nodes} nodes and degree {degree} had parts apart; raise degree.")
-
-
-def _draw(kind: str, nodes: int, degree: int, seed: int) -> Any:
-    try:
-        match kind:
-            case "fully_connected":
-                return nx.complete_graph(nodes)
-            case "ring":
-                return nx.cycle_graph(nodes)
-            case "k_regular":
-                return nx.random_regular_graph(degree, nodes, seed=seed)
-            case "erdos_renyi":
-                return nx.gnp_random_graph(nodes, min(1.0, degree / (nodes - 1)), seed=seed)
-            case "barabasi_albert":
-                return nx.barabasi_albert_graph(nodes, degree, seed=seed)
-    except nx.NetworkXError as error:
-        raise ConfigError(f"no graph {kind} of {nodes} nodes with degree {degree}: {error}; change degree or nodes.") from None
-    raise ConfigError(f"there is no topology '{kind}'.")
 
 
 def components(nodes: Sequence[int], links: Iterable[tuple[int, int]], counted: Sequence[int]) -> int:

@@ -14,9 +14,9 @@ import random
 import re
 import struct
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import astuple
 from functools import cache
 from hashlib import blake2b, sha256
-from typing import Any
 
 from p2pnode.protocols.api.events import Event, Frame
 from p2pnode.protocols.membership.roster import Roster
@@ -114,21 +114,10 @@ class World:
 def _trace_bytes(event: Event) -> bytes:
     """Return the bytes of an event for the trace. Chunk data is left out for speed: the digest in the frame's head covers it."""
     if type(event) is not Frame:
-        return repr((tag_of(type(event).__name__), *_values(event))).encode()
+        return repr((tag_of(type(event).__name__), *astuple(event))).encode()
     data = event.data
     shown = data[:CHUNK_HEAD_BYTES] if len(data) > CHUNK_HEAD_BYTES and data[1] == Chunk.TYPE else data
     return b"Frame" + event.peer + struct.pack(">I", len(data)) + shown
-
-
-def _values(data: Any) -> tuple[Any, ...]:
-    """Return the values of a dataclass in order, including those of nested dataclasses."""
-    return tuple([_plain(getattr(data, name)) for name in data.__match_args__])
-
-
-def _plain(value: Any) -> Any:
-    if isinstance(value, tuple):
-        return tuple(_plain(one) for one in value)
-    return _values(value) if hasattr(value, "__dataclass_fields__") else value
 
 
 # --- signatures --------------------------------------------------------------------------------------------------------

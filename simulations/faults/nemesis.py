@@ -13,9 +13,9 @@ import math
 from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Callable, Container, Sequence
-from dataclasses import dataclass
 from enum import Enum
 from functools import partial
+from itertools import count
 from pathlib import Path
 from random import Random
 from typing import NamedTuple
@@ -23,13 +23,13 @@ from typing import NamedTuple
 import numpy as np
 
 from p2pnode.errors import ConfigError
+from p2pnode.protocols.records import frozen
 from p2pnode.simulations.environment.network import (
     DROP,
     PASS,
     Kind,
     Packet,
     Rule,
-    Rules,
     Verdict,
     delayed,
     duplicated,
@@ -40,7 +40,7 @@ from p2pnode.simulations.environment.network import (
 )
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.scenarios.scenario import Scenario
-from p2pnode.simulations.swarm.swarm import Environment, Swarm, grey
+from p2pnode.simulations.swarm.swarm import Environment, Swarm
 
 # --- link faults -------------------------------------------------------------------------------------------------------
 # Faults of links: loss, duplicates, reordering, latency spikes, blocked and slow uplinks, slow nodes.
@@ -81,18 +81,15 @@ def read_contacts(path: Path, nodes: int) -> list[Contact]:
 
 def only_contacts(contacts: list[Contact]) -> Rule:
     """Drop everything except between two nodes that have a contact."""
-    starts: defaultdict[tuple[int, int], list[float]] = defaultdict(list)
-    ends: defaultdict[tuple[int, int], list[float]] = defaultdict(list)
-    for contact in contacts:
-        pair = (min(contact.one, contact.other), max(contact.one, contact.other))
-        starts[pair].append(contact.start)
-        until = contact.start + contact.duration
-        ends[pair].append(max(until, ends[pair][-1]) if ends[pair] else until)
+    spans = defaultdict[frozenset[int], list[tuple[float, float]]](lambda: [(0.0, 0.0)])  # starts, with the latest end so far
+    for start, one, other, duration in contacts:
+        theirs = spans[frozenset((one, other))]
+        theirs.append((start, max(start + duration, theirs[-1][1])))
 
     def rule(packet: Packet) -> Verdict:
-        pair = (min(packet.source, packet.target), max(packet.source, packet.target))
-        at = bisect_right(starts[pair], packet.now) if pair in starts else 0
-        return PASS if at and packet.now < ends[pair][at - 1] else DROP
+        theirs = spans[frozenset((packet.source, packet.target))]
+        _, end = theirs[bisect_right(theirs, (packet.now, math.inf)) - 1]
+        return PASS if packet.now < end else DROP
 
     return rule
 
@@ -116,19 +113,10 @@ def bridged(half: Container[int], bridge: int) -> Rule:
     return lambda packet: PASS if bridge in (packet.source, packet.target) else parted(packet)
 
 
-def separate_islands(scenario: Scenario) -> Rule:
-    """Drop everything between islands."""
-    return lambda packet: PASS if scenario.island(packet.source) == scenario.island(packet.target) else DROP
-
-
 def cut_off(shape: str, order: list[int]) -> frozenset[int]:
     """Return the nodes on one side of a partition of this shape; `order`: all nodes in random order."""
-    match shape:
-        case "lopsided":
-            return frozenset(order[: max(1, round(len(order) * LOPSIDED_SHARE))])
-        case "one":
-            return frozenset(order[:1])
-    return frozenset(order[: len(order) // 2])
+    sizes = {"lopsided": max(1, round(len(order) * LOPSIDED_SHARE)), "one": 1}
+    return frozenset(order[: sizes.get(shape, len(order) // 2)])
 
 
 def partition_of_shape(shape: str, order: list[int]) -> Rule:
@@ -149,39 +137,10 @@ def partition_order(world: World, identities: int) -> list[int]:
     return order
 
 
-def plan_partition(scenario: Scenario, world: World, rules: Rules, identities: int) -> None:
-    """Schedule the scenario's partition. Nodes that join later belong to a side by their number."""
-    order = partition_order(world, identities)
-
-    def part() -> None:
-        rule = partition_of_shape(scenario.partition_shape, order)
-        end = world.now + scenario.partition_for_s
-        if scenario.partition_shape == "flapping":
-            _flap(world, rules, rule, scenario.flap_s, end)
-        else:
-            world.at(end, rules.add(rule))
-
-    world.at(scenario.partition_s, part)
-
-
-def _flap(world: World, rules: Rules, rule: Rule, turn_s: float, end: float) -> None:
-    """Apply the rule every other `turn_s`, until `end`."""
-
-    def fall() -> None:
-        if world.now < end:
-            world.at(min(world.now + turn_s, end), rules.add(rule))
-            world.after(2 * turn_s, fall)
-
-    fall()
-
-
 def random_times(per_minute: float, until: float, randomness: Random) -> list[float]:
     """Return random times up to `until`, in order, with a mean of `per_minute` a minute."""
     found, now = [], 0.0
-    while per_minute > 0:
-        now += randomness.expovariate(per_minute / MINUTE_S)
-        if now >= until:
-            break
+    while per_minute > 0 and (now := now + randomness.expovariate(per_minute / MINUTE_S)) < until:
         found.append(now)
     return found
 
@@ -196,29 +155,19 @@ def nights(scenario: Scenario, randomness: Random, until: float) -> list[tuple[f
     """Return the nights of one node up to `until`, as (from, to) in order. Every node begins switched on."""
     if scenario.on_share == 1:
         return []
-    spans = _by_day(scenario, randomness, until) if scenario.day_s else _by_chance(scenario, randomness, until)
-    whole = [(start, min(end, until)) for start, end in spans if start > 0]
-    return [(start, end) for start, end in whole if end - start >= OFF_S_MIN]
-
-
-def _by_chance(scenario: Scenario, randomness: Random, until: float) -> list[tuple[float, float]]:
-    off_s = scenario.on_s * (1 - scenario.on_share) / scenario.on_share
-    spans, now = [], scenario.start_s
-    while now < until:
-        start = now + randomness.expovariate(1 / scenario.on_s)
-        now = start + max(OFF_S_MIN, randomness.expovariate(1 / off_s))
-        spans.append((start, now))
-    return spans
-
-
-def _by_day(scenario: Scenario, randomness: Random, until: float) -> list[tuple[float, float]]:
-    evening = randomness.random() * scenario.day_s
-    night_s = (1 - scenario.on_share) * scenario.day_s
     spans = []
-    while evening < until:
-        spans.append((evening, evening + night_s))
-        evening += scenario.day_s
-    return spans
+    if scenario.day_s:
+        evening = randomness.random() * scenario.day_s
+        while evening < until:
+            spans.append((evening, min(evening + (1 - scenario.on_share) * scenario.day_s, until)))
+            evening += scenario.day_s
+    else:
+        morning, off_s = scenario.start_s, scenario.on_s * (1 - scenario.on_share) / scenario.on_share
+        while morning < until:
+            evening = morning + randomness.expovariate(1 / scenario.on_s)
+            morning = evening + max(OFF_S_MIN, randomness.expovariate(1 / off_s))
+            spans.append((evening, min(morning, until)))
+    return [(start, end) for start, end in spans if start > 0 and end - start >= OFF_S_MIN]
 
 
 MINUTE_S = 60.0
@@ -231,13 +180,12 @@ class FaultKind(Enum):
     VANISH = "vanish"  # a node loses power
     JOIN = "join"  # a new node starts
     CUT = "cut"  # a link breaks, with all frames on their way
-    SLEEP = "sleep"  # a node is switched off, with or without a goodbye
     DISASTER = "disaster"  # many nodes lose power at once, for good
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class ScheduledFault:
-    """One fault at virtual second `at`. `node`: its victim; None: drawn among those that are up.
+    """One fault at virtual second `at`. Its victim is drawn among the nodes that are up.
 
     `returns_at`: when the victim restarts from its disk; infinite: never.
     """
@@ -245,7 +193,6 @@ class ScheduledFault:
     at: float
     kind: FaultKind
     returns_at: float = math.inf
-    node: int | None = None
 
 
 def schedule(scenario: Scenario, randomness: Random) -> list[ScheduledFault]:
@@ -255,44 +202,29 @@ def schedule(scenario: Scenario, randomness: Random) -> list[ScheduledFault]:
     """
     until = scenario.seconds - scenario.heal_s
     faults: list[ScheduledFault] = []
-    minute, owed_leave, owed_join = 0, 0.0, 0.0
-    while minute * MINUTE_S < until:
+    owed_leave = owed_join = 0.0
+    for minute in range(math.ceil(until / MINUTE_S)):
         owed_leave += scenario.leave_per_minute * scenario.nodes
         owed_join += scenario.join_per_minute * scenario.nodes
         for _ in range(int(owed_leave)):
             kind = FaultKind.VANISH if randomness.random() < scenario.crash_share else FaultKind.LEAVE
             at = (minute + randomness.random()) * MINUTE_S
-            faults.append(ScheduledFault(at, kind, _back(scenario, kind, at, until, randomness)))
+            back = math.inf
+            if kind is FaultKind.VANISH and scenario.return_s:  # before faults end, so that all have the same time to recover
+                back = min(at + scenario.return_s * randomness.uniform(0.5, 1.5), until)
+            faults.append(ScheduledFault(at, kind, back))
         faults.extend(ScheduledFault((minute + randomness.random()) * MINUTE_S, FaultKind.JOIN) for _ in range(int(owed_join)))
         owed_leave, owed_join = owed_leave % 1, owed_join % 1
-        minute += 1
     faults.extend(
         ScheduledFault(scenario.gone_s + one // scenario.gone_per_minute * MINUTE_S, FaultKind.VANISH)
         for one in range(round(scenario.gone * scenario.nodes))
     )
-    faults.extend(ScheduledFault(scenario.flash_s, FaultKind.JOIN) for _ in range(scenario.flash_crowd))
+    faults += [ScheduledFault(scenario.flash_s, FaultKind.JOIN)] * scenario.flash_crowd
     if scenario.loss_fraction:
         faults.append(ScheduledFault(scenario.disaster_s, FaultKind.DISASTER))
     cuts = int(scenario.cuts_per_minute * scenario.nodes * until / MINUTE_S)
     faults.extend(ScheduledFault(randomness.random() * until, FaultKind.CUT) for _ in range(cuts))
     return sorted((one for one in faults if one.at < until), key=lambda one: one.at)
-
-
-def sleeps(scenario: Scenario, world: World) -> list[ScheduledFault]:
-    """Return the nights of each initial node; byzantine nodes have none."""
-    until = scenario.seconds - scenario.heal_s
-    return [
-        ScheduledFault(start, FaultKind.SLEEP, end if end < scenario.seconds else math.inf, who)
-        for who in range(scenario.honest_nodes)
-        for start, end in nights(scenario, world.randomness("nights", who), until)
-    ]
-
-
-def _back(scenario: Scenario, kind: FaultKind, at: float, until: float, randomness: Random) -> float:
-    """Return when a node that loses power at `at` restarts: before faults end, so that all have the same time to recover."""
-    if kind is not FaultKind.VANISH or not scenario.return_s:
-        return math.inf
-    return min(at + scenario.return_s * randomness.uniform(0.5, 1.5), max(at, until))
 
 
 class Nemesis:
@@ -301,7 +233,6 @@ class Nemesis:
     def __init__(
         self,
         environment: Environment,
-        rules: Rules,
         swarm: Swarm,
         faults: Sequence[ScheduledFault],
         on_healing: Callable[[], None],
@@ -310,7 +241,7 @@ class Nemesis:
         self._harmed = on_healing
         self.happened: Counter[str] = Counter()
         scenario, world = environment.scenario, environment.world
-        self._scenario, self._world, self._network, self._rules = scenario, world, environment.network, rules
+        self._scenario, self._world, self._network, self._rules = scenario, world, environment.network, environment.network.rules
         self._swarm, self._schedule = swarm, faults
         self._until = scenario.seconds - scenario.heal_s
         self._honest = [one for one in range(swarm.identities) if one not in swarm.byzantine]
@@ -320,59 +251,75 @@ class Nemesis:
 
     def plan(self) -> None:
         """Schedule all faults."""
-        joiner = self._scenario.nodes
-        for one in [*self._schedule, *sleeps(self._scenario, self._world)]:
+        scenario, world = self._scenario, self._world
+        joiners = count(scenario.nodes)
+        for one in self._schedule:
             match one.kind:
                 case FaultKind.JOIN:
-                    self._world.at(one.at, partial(self._swarm.start, joiner))
-                    joiner += 1
+                    world.at(one.at, partial(self._swarm.start, next(joiners)))
                 case FaultKind.CUT:
-                    self._world.at(one.at, self._cut)
+                    world.at(one.at, self._cut)
                 case FaultKind.DISASTER:
-                    self._world.at(one.at, self._disaster)
-                case FaultKind.LEAVE | FaultKind.VANISH | FaultKind.SLEEP:
-                    self._world.at(one.at, partial(self._stop_node, one))
+                    world.at(one.at, self._disaster)
+                case FaultKind.LEAVE | FaultKind.VANISH:
+                    world.at(one.at, partial(self._stop_node, one))
+        for index in range(scenario.honest_nodes):
+            for start, end in nights(scenario, world.randomness("nights", index), self._until):
+                world.at(start, partial(self._sleep, index, end if end < scenario.seconds else math.inf))
         self._plan_parts()
         self._plan_link_faults()
         self._plan_node_faults()
 
     def _plan_parts(self) -> None:
-        """Schedule partitions, contacts and islands."""
+        """Schedule partitions, contacts and islands. Nodes that join later belong to a side by their number."""
         scenario, world = self._scenario, self._world
         if scenario.partition_for_s:
-            plan_partition(scenario, world, self._rules, self._swarm.identities)
-            world.at(scenario.partition_s + scenario.partition_for_s, self._harmed)
+            rule = partition_of_shape(scenario.partition_shape, partition_order(world, self._swarm.identities))
+            turn_s = scenario.flap_s if scenario.partition_shape == "flapping" else scenario.partition_for_s
+            end = scenario.partition_s + scenario.partition_for_s
+
+            def part() -> None:  # for every other turn, until the end
+                if world.now < end:
+                    world.at(min(world.now + turn_s, end), self._rules.add(rule))
+                    world.after(2 * turn_s, part)
+
+            world.at(scenario.partition_s, part)
+            world.at(end, self._harmed)
         if scenario.contacts:
             contacts = read_contacts(Path(scenario.contacts), scenario.nodes)
             self._rules.add(only_contacts(contacts))
             for one in contacts:
                 world.at(one.start, partial(self._swarm.introduce, one.one, one.other))
         if scenario.islands > 1:
-            join = self._rules.add(separate_islands(scenario))
+            join = self._rules.add(
+                lambda packet: PASS if scenario.island(packet.source) == scenario.island(packet.target) else DROP
+            )
             if scenario.islands_until_s:
                 world.at(scenario.islands_until_s, join)
                 world.at(scenario.islands_until_s, self._harmed)
 
     def _stop_node(self, one: ScheduledFault) -> None:
-        """Stop the named node, or a random one that is neither bootstrap nor byzantine."""
-        removable = self._swarm.removable() if one.node is None else [one.node] * self._swarm.is_up(one.node)
-        if removable:
-            index = self._victims.choice(removable) if one.node is None else one.node
+        """Stop a random node that is neither bootstrap nor byzantine."""
+        safe = self._scenario.bootstrap_nodes
+        if removable := [node.index for node in self._swarm.alive if node.index not in safe]:
             self.happened[one.kind.value] += 1
-            silent = one.kind is FaultKind.VANISH or (
-                one.kind is FaultKind.SLEEP and self._nights.random() < self._scenario.crash_share
-            )
-            self._swarm.stop_node(index, one.returns_at, silent=silent)
+            self._swarm.stop_node(self._victims.choice(removable), one.returns_at, silent=one.kind is FaultKind.VANISH)
+
+    def _sleep(self, index: int, back: float) -> None:
+        """Switch a node off for a night, with or without a goodbye."""
+        if self._swarm.is_up(index):
+            self.happened["sleep"] += 1
+            self._swarm.stop_node(index, back, silent=self._nights.random() < self._scenario.crash_share)
 
     def _disaster(self) -> None:
         """Have a share of the nodes lose power for good."""
         swarm, scenario = self._swarm, self._scenario
-        removable = [index for index in swarm.nodes if swarm.is_up(index) and index not in swarm.byzantine]
+        removable = [index for index in self._honest if swarm.is_up(index)]
         many = round(scenario.loss_fraction * len(removable))
         if scenario.disaster_victims == "linked":
-            victims = sorted(removable, key=lambda index: (-swarm.links(index), index))[:many]
+            victims = sorted(removable, key=swarm.links, reverse=True)[:many]
         else:
-            victims = self._world.randomness("disaster").sample(sorted(removable), many)
+            victims = self._world.randomness("disaster").sample(removable, many)
         for index in victims:
             swarm.stop_node(index, math.inf, silent=True)
         self._harmed()
@@ -385,60 +332,42 @@ class Nemesis:
     # --- links --------------------------------------------------------------------------------------------------------
 
     def _plan_link_faults(self) -> None:
-        scenario, world = self._scenario, self._world
-        if scenario.loss:
-            self._add_until_healing(loss(scenario.loss, world.randomness("loss")))
-        if scenario.duplicate:
-            self._add_until_healing(duplicated(scenario.duplicate, scenario.reorder_s, world.randomness("duplicate")))
-        if scenario.reorder:
-            self._add_until_healing(reordered(scenario.reorder, scenario.reorder_s, world.randomness("reorder")))
-        if scenario.slow_share and scenario.slow_ms:
-            self._add_until_healing(delayed(grey(scenario, world, self._swarm.identities), scenario.slow_ms / 1000))
-        self._spikes(world.randomness("spikes"))
-        self._clogs(world.randomness("clogs"))
-        if scenario.bandwidth_low < 1:
-            self._vary_bandwidth(world.randomness("bandwidth"))
+        scenario, world, nodes = self._scenario, self._world, range(self._swarm.identities)
+        for is_set, rule in (
+            (scenario.loss, loss(scenario.loss, world.randomness("loss"))),
+            (scenario.duplicate, duplicated(scenario.duplicate, scenario.reorder_s, world.randomness("duplicate"))),
+            (scenario.reorder, reordered(scenario.reorder, scenario.reorder_s, world.randomness("reorder"))),
+            (scenario.slow_share and scenario.slow_ms, delayed(self._swarm.grey, scenario.slow_ms / 1000)),
+        ):
+            if is_set:
+                world.at(self._until if scenario.heal_s else math.inf, self._rules.add(rule))
+        spikes, clogs, bandwidths = map(world.randomness, ("spikes", "clogs", "bandwidth"))
+        for at in random_times(scenario.spike_per_minute * len(nodes), self._until, spikes):
+            self._add_between(at, at + SPIKE_S, delayed([spikes.choice(nodes)], scenario.spike_s), "spikes")
+        for at in random_times(scenario.clog_per_minute, self._until, clogs):
+            for node in clogs.sample(nodes, len(nodes) // 2):
+                start = at + clogs.uniform(0, scenario.clog_s)
+                end = min(self._until, at + scenario.clog_s + clogs.uniform(0, scenario.clog_s))
+                if start < end:
+                    self._add_between(start, end, hold_until(end, [node]), "clogs")
 
-    def _add_until_healing(self, rule: Rule) -> None:
-        lift = self._rules.add(rule)
-        if self._scenario.heal_s:
-            self._world.at(self._until, lift)
+        def vary_bandwidths() -> None:
+            self._network.shares = {}
+            if world.now < self._until:
+                self._network.shares = {node: bandwidths.uniform(scenario.bandwidth_low, 1) for node in nodes}
+                world.at(min(world.now + BANDWIDTH_S, self._until), vary_bandwidths)
+
+        if scenario.bandwidth_low < 1:
+            world.at(0.0, vary_bandwidths)
 
     def _add_between(self, start: float, end: float, rule: Rule, kind: str) -> None:
         """Put `rule` in force from `start` to `end`, or until faults end."""
 
         def begin() -> None:
             self.happened[kind] += 1
-            self._world.at(min(end, max(self._until, start)), self._rules.add(rule))
+            self._world.at(min(end, self._until), self._rules.add(rule))
 
         self._world.at(start, begin)
-
-    def _spikes(self, randomness: Random) -> None:
-        scenario = self._scenario
-        for at in random_times(scenario.spike_per_minute * self._swarm.identities, self._until, randomness):
-            rule = delayed((randomness.randrange(self._swarm.identities),), scenario.spike_s)
-            self._add_between(at, at + SPIKE_S, rule, "spikes")
-
-    def _clogs(self, randomness: Random) -> None:
-        scenario = self._scenario
-        for at in random_times(scenario.clog_per_minute, self._until, randomness):
-            for node in randomness.sample(range(self._swarm.identities), self._swarm.identities // 2):
-                start = at + randomness.uniform(0, scenario.clog_s)
-                end = min(self._until, at + scenario.clog_s + randomness.uniform(0, scenario.clog_s))
-                if start < end:
-                    self._add_between(start, end, hold_until(end, (node,)), "clogs")
-
-    def _vary_bandwidth(self, randomness: Random) -> None:
-        """Draw each node's bandwidth again from time to time."""
-
-        def again() -> None:
-            over = self._world.now >= self._until
-            for node in range(self._swarm.identities):
-                self._network.shares[node] = 1.0 if over else randomness.uniform(self._scenario.bandwidth_low, 1)
-            if not over:
-                self._world.at(min(self._world.now + BANDWIDTH_S, self._until), again)
-
-        self._world.at(0.0, again)
 
     # --- nodes --------------------------------------------------------------------------------------------------------
 
@@ -453,15 +382,15 @@ class Nemesis:
     def _schedule_often(self, kind: str, per_minute: float, seconds: float, act: Callable[[int, float], None]) -> None:
         """Call `act(node, until)` at random times, `per_minute` per node, each for 0.5 to 1.5 times `seconds`."""
         randomness = self._world.randomness(kind)
-        for at in random_times(per_minute * len(self._honest), self._until, randomness):
-            node, length = randomness.choice(self._honest), seconds * randomness.uniform(0.5, 1.5)
-            self._world.at(at, partial(self._happen, kind, act, node, length))
 
-    def _happen(self, kind: str, act: Callable[[int, float], None], node: int, seconds: float) -> None:
-        if self._swarm.is_up(node):
-            self.happened[kind] += 1
-            now = self._world.now
-            act(node, min(now + seconds, max(self._until, now)))
+        def happen(node: int, until: float) -> None:
+            if self._swarm.is_up(node):
+                self.happened[kind] += 1
+                act(node, until)
+
+        for at in random_times(per_minute * len(self._honest), self._until, randomness):
+            node, end = randomness.choice(self._honest), at + seconds * randomness.uniform(0.5, 1.5)
+            self._world.at(at, partial(happen, node, min(end, self._until)))
 
     def _pause(self, index: int, until: float) -> None:
         node = self._swarm.nodes[index]

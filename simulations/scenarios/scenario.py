@@ -12,7 +12,7 @@ import json
 import math
 import tomllib
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import MISSING, Field, asdict, dataclass, field, fields, replace
+from dataclasses import Field, asdict, field, fields, replace
 from itertools import pairwise
 from pathlib import Path
 from random import Random
@@ -23,8 +23,9 @@ from p2pnode.protocols.encoding import ENCODINGS, PLAIN
 from p2pnode.protocols.learning_mode import ModeSettings
 from p2pnode.protocols.merging import RULES
 from p2pnode.protocols.modes import PROTOCOLS, settings_of, users_of
+from p2pnode.protocols.records import frozen
 from p2pnode.protocols.wire.limits import LAPTOP, Limits
-from p2pnode.simulations.attacks import check_attack
+from p2pnode.simulations.attacks import Attack
 from p2pnode.simulations.environment.world import seed_of
 from p2pnode.tasks.partition import SPLITS
 
@@ -100,7 +101,7 @@ WANTED = {
 }  # fmt: skip
 
 
-def within(default: float | int, low: float = 0, high: float = 1e7) -> Any:
+def within(default: float, low: float = 0, high: float = 1e7) -> Any:
     """Make a numeric key from `low` to `high`."""
     return field(default=default, metadata={"low": low, "high": high})
 
@@ -134,21 +135,16 @@ def check_range(known: Field[Any], value: Any) -> None:
     if "low" in known.metadata:
         low, high = known.metadata["low"], known.metadata["high"]
         if not (math.isfinite(value) and low <= value <= high):
-            assert known.default is not MISSING
             raise ConfigError(f"scenario key {known.name} is {value}; give one from {low:g} to {high:g}.")
     words = known.metadata.get("words", (value,))
     if value not in words:
-        raise ConfigError(f"there is no {known.name} '{value}'{nearest(value, words)}; take one of {listed(words)}.")
-
-
-def listed(words: Iterable[str]) -> str:
-    """Return the words as a readable list; the empty one is "" in TOML."""
-    return ", ".join(word or '""' for word in words)
+        listed = ", ".join(word or '""' for word in words)  # the empty one as TOML writes it
+        raise ConfigError(f"there is no {known.name} '{value}'{nearest(value, words)}; take one of {listed}.")
 
 
 def nearest(name: str, names: Iterable[str]) -> str:
     """Return a suggestion for a misspelt name, or nothing."""
-    near = difflib.get_close_matches(name, list(names), n=1)
+    near = difflib.get_close_matches(name, names, n=1)
     return f" (did you mean '{near[0]}'?)" if near else ""
 
 
@@ -156,7 +152,7 @@ LIES = ("opposite", "opposite8", "noise8", "sly")
 ODD = ("shifted", "inverted", "unnormalised", "random", *LIES)
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Faults:
     """Keys of faults. Times in virtual seconds."""
 
@@ -257,17 +253,6 @@ class Faults:
     liars: float = within(0.1, 0, 0.9)  # share of the first `nodes`, the last of them; results are of all others
 
 
-def _inconsistent_faults(faults: Faults) -> str | None:
-    """Return why keys contradict each other, as a sentence that says what to do; None when they don't."""
-    if faults.loss_fraction and not faults.disaster_s:
-        return "loss_fraction needs the moment of the disaster; set disaster_s."
-    if faults.disjoint_classes and faults.islands == 1:
-        return "disjoint_classes is for islands; set islands=2 or more, or leave it out."
-    if faults.day_s and faults.on_share == 1:
-        return "with day_s a node is on for a share of each day; set on_share below 1."
-    return None
-
-
 SHIPPED = Path(__file__).parent
 REGRESSIONS = SHIPPED / "regressions.toml"  # not a scenario, but seeds of scenarios
 
@@ -277,7 +262,7 @@ TOPOLOGIES = ("overlay", "fully_connected", "ring", "k_regular", "erdos_renyi", 
 SHIFTS = ("", "rotated", "inverted")  # simulations/training/data.py
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Scenario(Faults):
     """One run. Times in virtual seconds; `seed` decides everything random."""
 
@@ -369,8 +354,7 @@ class Scenario(Faults):
     def __post_init__(self) -> None:
         for known in fields(self):
             check_range(known, getattr(self, known.name))
-        wrong = _inconsistent(self)
-        if wrong:
+        if wrong := _inconsistent(self):
             raise ConfigError(wrong)
         self.protocol_limits()
 
@@ -395,6 +379,11 @@ class Scenario(Faults):
         """Number of honest nodes among the first `nodes`; the others are the last ones."""
         liars = round(self.liars * self.nodes) if self.attack else 0
         return self.nodes - self.garblers - self.equivocators - liars
+
+    @property
+    def poisoning(self) -> range:
+        """Nodes that publish the opposite of what they learned."""
+        return range(self.honest_nodes - self.poisoners, self.honest_nodes)
 
     def is_odd(self, index: int) -> bool:
         """Tell whether a node is one of the odd members."""
@@ -430,23 +419,22 @@ class Scenario(Faults):
     @property
     def values(self) -> Values:
         """All keys, from which `build` makes this scenario again, also in another process."""
-        return {**asdict(self), "limits": dict(self.limits), "hidden": list(self.hidden)}
+        return {**asdict(self), "hidden": list(self.hidden)}
 
     def mode(self, code: str) -> ModeSettings:
         """Return the settings of the mode that nodes learn in. `code`: the recipe's, where there is one."""
-        keys = {known.name: getattr(self, known.name) for known in fields(self)}
-        return settings_of(self.protocol, keys | {"code": code, "self_weight": self.self_weight or None})
+        return settings_of(self.protocol, self.values | {"code": code, "self_weight": self.self_weight or None})
 
     def protocol_limits(self) -> Limits:
         """Return the default limits with this scenario's changes. Raises ConfigError for unknown or inconsistent ones."""
-        names = {known.name: type(getattr(LAPTOP, known.name)) for known in fields(Limits)}
+        names = [known.name for known in fields(Limits)]
         changed: Values = {}
         for key, value in self.limits.items():
             if key not in names:
                 raise ConfigError(f"there is no limit '{key}'{nearest(key, names)}; protocols/wire/limits.py lists them.")
             if isinstance(value, bool) or not isinstance(value, int | float):
                 raise ConfigError(f"limit {key} is {value!r}; give a number.")
-            changed[key] = names[key](value)
+            changed[key] = type(getattr(LAPTOP, key))(value)
         try:
             return replace(LAPTOP, **changed)
         except ValueError as error:
@@ -464,8 +452,11 @@ def load(source: str, changes: Iterable[str] = (), seed: int | None = None) -> S
         _set(changed, change)
     if seed is not None:
         changed["seed"] = seed
-    if {**values, **changed}.get("draw") == "swarm":
-        found = _drawn({**values, **changed})
+    if (values | changed).get("draw") == "swarm":
+        undrawn = build(values | changed | {"draw": ""})
+        if not 0 < undrawn.heal_s < undrawn.seconds:
+            raise ConfigError("drawn faults must end before the run does; set heal_s above 0 and below seconds.")
+        found = drawn(undrawn.seed, undrawn.seconds, undrawn.heal_s)
         mine = {"seconds", "heal_s"}  # a change of one of them keeps both
         values |= {key: value for key, value in found.items() if key not in mine or not mine & changed.keys()}
     if (mode := PROTOCOLS.get(str(changed.get("protocol")))) and not mode.with_models and "encoding" not in changed:
@@ -497,14 +488,6 @@ def _read(path: Path) -> Values:
         raise ConfigError(f"scenario {path} can't be read: {error}; give a TOML file.") from None
     except tomllib.TOMLDecodeError as error:
         raise ConfigError(f"scenario {path} isn't TOML: {error}; correct it there.") from None
-
-
-def _drawn(values: Values) -> Values:
-    """Return the faults that the scenario's seed draws. Raises ConfigError when the scenario is invalid."""
-    undrawn = build({**values, "draw": ""})
-    if not 0 < undrawn.heal_s < undrawn.seconds:
-        raise ConfigError("drawn faults must end before the run does; set heal_s above 0 and below seconds.")
-    return drawn(undrawn.seed, undrawn.seconds, undrawn.heal_s)
 
 
 def build(values: Values) -> Scenario:
@@ -552,8 +535,12 @@ def _set(values: Values, change: str) -> None:
 
 
 def _inconsistent(scenario: Scenario) -> str | None:
-    if unknown := _unknown_attack(scenario):
-        return unknown
+    """Return why keys contradict each other, as a sentence that says what to do; None when they don't."""
+    try:
+        if scenario.attack:
+            Attack(scenario.attack)
+    except ValueError as error:
+        return f"{error}; several are joined by +."
     churns = scenario.leave_per_minute or scenario.join_per_minute
     if churns and scenario.topology != "overlay" and not scenario.repair:
         return "nodes that come and go need an overlay that repairs itself; set topology=overlay or repair=true, or no churn."
@@ -587,13 +574,10 @@ def _inconsistent(scenario: Scenario) -> str | None:
         return "all nodes would be odd; lower odd_members."
     if scenario.poisoners and not scenario.with_ledger:
         return "poisoners write into a ledger; set protocol to sparse or scalars, or an attack in their place."
-    return _inconsistent_faults(scenario)
-
-
-def _unknown_attack(scenario: Scenario) -> str | None:
-    try:
-        if scenario.attack:
-            check_attack(scenario.attack)
-    except ValueError as error:
-        return f"{error}; several are joined by +."
+    if scenario.loss_fraction and not scenario.disaster_s:
+        return "loss_fraction needs the moment of the disaster; set disaster_s."
+    if scenario.disjoint_classes and scenario.islands == 1:
+        return "disjoint_classes is for islands; set islands=2 or more, or leave it out."
+    if scenario.day_s and scenario.on_share == 1:
+        return "with day_s a node is on for a share of each day; set on_share below 1."
     return None

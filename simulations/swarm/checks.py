@@ -12,7 +12,7 @@ are checked at every event; S4 at every event for the driver's tables, and every
 from __future__ import annotations
 
 import traceback
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
@@ -25,6 +25,7 @@ from p2pnode.protocols.gossip.mode import GossipStatus
 from p2pnode.protocols.ledger.log_table import join_counts
 from p2pnode.protocols.ledger.messages import SignedBatches
 from p2pnode.protocols.ledger.status import LedgerStatus
+from p2pnode.protocols.records import frozen
 from p2pnode.protocols.wire.codec import check_offer, decode
 from p2pnode.protocols.wire.entries import EntryCode, EntryRange, SavedLedger, SignedBatch
 from p2pnode.protocols.wire.identity import LogId, PeerId, author_of, is_past, peer_text
@@ -42,9 +43,6 @@ OFFERS_SHARED = 2048  # frames, of the latest
 NO = b"\xc2"  # as msgpack has it
 
 
-_Offered = tuple[SignedOffer, float]  # an offer, and when its author sent it
-
-
 @dataclass(slots=True)
 class _Record:
     """Record of one node: offers it got, models it published and merged."""
@@ -52,7 +50,6 @@ class _Record:
     offers: dict[bytes, float] = field(default_factory=dict)  # frames, with the time when each came last; the latest is last
     merged: dict[tuple[PeerId, int], None] = field(default_factory=dict)  # in order
     published: dict[int, Digest] = field(default_factory=dict)
-    said: bytes = b""  # the node's last offer that was read, as it travels
 
 
 class Checks:
@@ -60,7 +57,7 @@ class Checks:
 
     def __init__(self, world: World, limits: Limits, scope: bytes, size_max: int, *, overlay: bool) -> None:
         self._world, self._limits, self.scope, self._size_max, self._overlay = world, limits, scope, size_max, overlay
-        self._records: defaultdict[int, _Record] = defaultdict(_Record)  # by node
+        self._records = defaultdict[int, _Record](_Record)  # by node
         self._once = lru_cache(OFFERS_SHARED)(bytes)  # keeps a frame in memory once, though several nodes get it
         self._read = lru_cache(OFFERS_SHARED)(partial(decode, limits=limits))  # and decodes it once
         self.signatures = Signatures()
@@ -102,9 +99,8 @@ class Checks:
             self.ledgers.after(who, peer, effects)
         for effect in effects:
             match effect:
-                case Send(data=data):
-                    if data[1] == SignedOffer.TYPE:
-                        self._publishes(who, peer, data)
+                case Send(data=data) if data[1] == SignedOffer.TYPE:
+                    self._publishes(who, peer, data)
                 case Merge(inputs=inputs):
                     for one in inputs:
                         self._merges(who, one.digest)
@@ -158,41 +154,27 @@ class Checks:
         if len(offers) > OFFERS_KEPT:
             del offers[next(iter(offers))]
 
-    def _offered(self, record: _Record, digest: Digest) -> _Offered | None:
-        """Return the newest offer of this model that isn't merged yet; if all are merged, the newest."""
+    def _offered(self, record: _Record, digest: Digest) -> tuple[SignedOffer, float] | None:
+        """Return the newest offer of this model that isn't merged yet, else the newest; and when its author sent it."""
         newest = None
         for data, at in reversed(record.offers.items()):
-            told = self._told(at, data) if data.find(digest) >= 0 else None
-            if told is None or told[0].offer.digest != digest:
+            try:
+                message = self._read(data) if bytes(digest) in data else None
+            except RemoteError:
                 continue
-            if (told[0].offer.author, told[0].offer.sequence) not in record.merged:
-                return told
-            newest = newest or told
+            signed, age_s = (message.signed, message.age_s) if isinstance(message, ForwardedOffer) else (message, 0)
+            if isinstance(signed, SignedOffer) and signed.offer.digest == digest:
+                if (signed.offer.author, signed.offer.sequence) not in record.merged:
+                    return signed, at - age_s
+                newest = newest or (signed, at - age_s)
         return newest
 
-    def _told(self, at: float, data: bytes) -> _Offered | None:
-        """Return the offer in a frame; None if the frame is invalid."""
-        try:
-            message = self._read(data)
-        except RemoteError:
-            return None
-        match message:
-            case ForwardedOffer(signed, age_s):
-                return signed, at - age_s
-            case SignedOffer():
-                return message, at
-        return None
-
     def _publishes(self, who: int, peer: PeerId, data: bytes) -> None:
-        record = self._records[who]
-        if data[:-1] == record.said:  # the last byte asks for an offer in return; the rest is the same for several peers
-            return
-        record.said = data[:-1]
-        message = self._read(data[:-1] + NO)
+        message = self._read(data[:-1] + NO)  # the last byte asks for an offer in return; the rest is the same for several peers
         if not isinstance(message, SignedOffer) or message.offer.author != peer:
             return
         offer = message.offer
-        if record.published.setdefault(offer.sequence, offer.digest) != offer.digest:
+        if self._records[who].published.setdefault(offer.sequence, offer.digest) != offer.digest:
             self.violated(who, "S3", f"says two things under sequence number {offer.sequence}")
 
     def _merges(self, who: int, digest: Digest) -> None:
@@ -203,7 +185,9 @@ class Checks:
             return
         signed, at = told
         offer = signed.offer
-        if not self._signed(signed):
+        try:
+            check_offer(signed, self.scope, self.signatures.verify)
+        except RemoteError:
             self.violated(who, "S1", f"merges {digest.hex()[:8]}, whose offer has a wrong signature")
         if not 0 < offer.size <= self._size_max:
             self.violated(who, "S1", f"merges {digest.hex()[:8]} of {offer.size} bytes; a model has at most {self._size_max}")
@@ -212,13 +196,6 @@ class Checks:
         if (offer.author, offer.sequence) in record.merged:
             self.violated(who, "S2", f"merges sequence number {offer.sequence} of one author twice")
         record.merged[offer.author, offer.sequence] = None
-
-    def _signed(self, signed: SignedOffer) -> bool:
-        try:
-            check_offer(signed, self.scope, self.signatures.verify)
-        except RemoteError:
-            return False
-        return True
 
 
 # --- Checks the invariants of ledger mode while a simulation runs, and after healing (S3, S4, S6, L2) ---
@@ -234,7 +211,7 @@ class Checks:
 FRAMING_BYTES = 30  # per frame on a real link: Noise 18 (length and tag), Yamux 12
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class LedgerResult:
     """The result of a run in ledger mode, over the honest nodes that are up at its end.
 
@@ -254,23 +231,16 @@ class LedgerResult:
     bytes_per_gradient_wire: float | None = None
 
 
-@dataclass(slots=True)
-class _LogRecord:
-    """Entries of one log. `codes`: from step 0 on; `forked`: the first step with two versions."""
-
-    codes: bytearray = field(default_factory=bytearray)
-    forked: int | None = None
-
-
 class LedgerChecks:
     """Checks of one run in ledger mode. `byzantine`: authors that may publish anything."""
 
     def __init__(self, checks: Checks, limits: Limits, code: EntryCode, byzantine: frozenset[PeerId]) -> None:
         self._checks, self._limits, self._code, self._byzantine = checks, limits, code, byzantine
         self._width = code.entry_bytes
-        self._records: defaultdict[LogId, _LogRecord] = defaultdict(_LogRecord)
+        self._codes = defaultdict[LogId, bytearray](bytearray)  # the entries of each log, from step 0 on
+        self._forked: dict[LogId, int] = {}  # the first step with two versions
         self._seen: set[tuple[LogId, int, bytes]] = set()
-        self._held: defaultdict[int, dict[LogId, int]] = defaultdict(dict)  # number of entries of each log that a node has
+        self._held = defaultdict[int, dict[LogId, int]](dict)  # number of entries of each log that a node has
         self._states: dict[str, tuple[str, int]] = {}
 
     # --- events -------------------------------------------------------------------------------------------------------
@@ -321,18 +291,18 @@ class LedgerChecks:
         if key in self._seen:
             return
         self._seen.add(key)
-        record, width = self._records[run.log], self._width
+        record, width = self._codes[run.log], self._width
         codes = self._code.unpack(run.payload, run.count)
-        known = record.codes[run.first * width : run.first * width + len(codes)]
+        known = record[run.first * width : run.first * width + len(codes)]
         if known != codes[: len(known)]:
             step = run.first + next(i for i, (a, b) in enumerate(zip(known, codes, strict=False)) if a != b) // width
-            record.forked = step if record.forked is None else min(step, record.forked)
+            self._forked[run.log] = min(step, self._forked.get(run.log, step))
             if author_of(run.log) not in self._byzantine:
                 self._checks.violated(who, "S3", f"two entries are known of step {step} of {peer_text(author_of(run.log))}")
-        elif len(record.codes) < run.first * width:
+        elif len(record) < run.first * width:
             self._checks.violated(who, "S3", f"a gap before step {run.first} of {peer_text(author_of(run.log))}")
         else:
-            record.codes += codes[len(known) :]
+            record += codes[len(known) :]
 
     # --- the end ------------------------------------------------------------------------------------------------------
 
@@ -360,28 +330,26 @@ class LedgerChecks:
 
     def lost(self, models: Mapping[int, LedgerModel]) -> tuple[int, int]:
         """Return the number of entries of honest authors, and how many of them are missing in some node's sum."""
-        most: dict[LogId, int] = {}  # by honest log: every node must have as many as any of them has
+        held = Counter[LogId]()
         for who in models:
-            for log, count in self._held[who].items():
-                if author_of(log) not in self._byzantine:
-                    most[log] = max(most.get(log, 0), count)
-        short: dict[LogId, int] = {}
+            held |= Counter(self._held[who])
+        most = {log: count for log, count in held.items() if author_of(log) not in self._byzantine}  # every node must have these
+        short = Counter[LogId]()
         for model in models.values():
-            for log, count in join_counts(most, model.sum.counts).items():
-                short[log] = max(short.get(log, 0), count - model.sum.counts.get(log, 0))
-        return sum(most.values()), sum(short.values())
+            short |= Counter(join_counts(most, model.sum.counts)) - Counter(model.sum.counts)
+        return sum(most.values()), short.total()
 
     def add_up(self, who: int, model: LedgerModel) -> None:
         """Check S6 from scratch: the sum of node `who` must be that of the recorded entries."""
         counts, width = model.sum.counts, self._width
-        if any(record.forked is not None and counts.get(author, 0) > record.forked for author, record in self._records.items()):
+        if any(counts.get(log, 0) > step for log, step in self._forked.items()):
             return  # a fork below a cut: only the cut tells which of the two versions counts
-        known = {log: counts.get(log, len(record.codes) // width) for log, record in self._records.items()}
+        known = {log: counts.get(log, len(codes) // width) for log, codes in self._codes.items()}
         joined = join_counts(known, counts)
         if any(joined.get(log) != count for log, count in counts.items() if is_past(log)):
             return  # an entry of a joined log came too late for some nodes: only the cut tells how many count
         whole = {log: count for log, count in known.items() if log in counts or log not in joined}
-        spans = [EntryRange(log, 0, bytes(self._records[log].codes[: count * width])) for log, count in whole.items()]
+        spans = [EntryRange(log, 0, bytes(self._codes[log][: count * width])) for log, count in whole.items()]
         if sum(len(span.codes) for span in spans) != sum(counts.values()) * width:
             self._checks.violated(who, "S6", "has entries in its sum that no node has")
         elif model.digest_of(spans) != model.sum.digest:

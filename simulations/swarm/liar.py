@@ -49,31 +49,21 @@ GARBAGE_BYTES_MAX = 400
 FAR = 1 << 47  # a step that no author has reached
 
 
-class ByzantineNode:
-    """Wraps a core, and changes the ledger entries of its own that it sends."""
-
-    def __init__(self, core: Core, identity: Identity, limits: Limits, tamper: Tampering) -> None:
-        self._core, self._me, self._limits, self._tamper = core, identity.peer, limits, tamper
-
-    def handle(self, event: Event, now: float) -> list[Effect]:
-        """Handle an event, and return the core's effects with changed entries of its own."""
-        done: list[Effect] = []
-        for effect in self._core.handle(event, now):
-            if isinstance(effect, Send) and effect.data[1] == SignedBatches.TYPE and bytes(self._me) in effect.data:
-                done.extend(Send(effect.peer, data) for data in self._tampered(effect.peer, effect.data))
-            else:
-                done.append(effect)
-        return done
-
-    def _tampered(self, peer: PeerId, data: bytes) -> list[bytes]:
-        message = decode(data, self._limits)
+def handle_falsely(core: Core, me: PeerId, limits: Limits, tamper: Tampering, event: Event, now: float) -> list[Effect]:
+    """Have a core handle an event, and return its effects with changed ledger entries of its own."""
+    done: list[Effect] = []
+    for effect in core.handle(event, now):
+        if not (isinstance(effect, Send) and effect.data[1] == SignedBatches.TYPE and bytes(me) in effect.data):
+            done.append(effect)
+            continue
+        message = decode(effect.data, limits)
         assert isinstance(message, SignedBatches), "as its type says"
-        others = tuple(run for run in message.runs if author_of(run.log) != self._me)
-        frames = [encode(SignedBatches(others, message.part))] if others else []
+        if others := tuple(run for run in message.runs if author_of(run.log) != me):
+            done.append(Send(effect.peer, encode(SignedBatches(others, message.part))))
         for run in message.runs:
-            if author_of(run.log) == self._me:
-                frames.extend(self._tamper(peer, run, message.part))
-        return frames
+            if author_of(run.log) == me:
+                done += [Send(effect.peer, data) for data in tamper(effect.peer, run, message.part)]
+    return done
 
 
 def equivocation(identity: Identity, scope: bytes, recipe: Recipe) -> Tampering:
@@ -102,13 +92,9 @@ def garbage(identity: Identity, scope: bytes, recipe: Recipe, randomness: Random
         meaningless = (nonsense * count)[: len(payload)]
         wild = (np.full(count, 1e30, ">f4").tobytes() * 4)[: len(payload)]
         noise = randomness.randbytes(randomness.randrange(GARBAGE_BYTES_MAX))
-        lies = [
-            sign_batch(identity, scope, first, count, meaningless, start),
-            sign_batch(identity, scope, first, count, wild, start),
-            sign_batch(identity, scope, first, count, payload * 2, start),
-            sign_batch(identity, scope, FAR, count, payload, start),
-            SignedBatch(run.log, first, count, payload, bytes(SIGNATURE_BYTES)),
-        ]
+        wrong = ((first, meaningless), (first, wild), (first, payload * 2), (FAR, payload))
+        lies = [sign_batch(identity, scope, step, count, codes, start) for step, codes in wrong]
+        lies.append(replace(run, signature=bytes(SIGNATURE_BYTES)))
         frames = [*(encode(SignedBatches((lie,), part)) for lie in lies), bytes((VERSION, SignedBatches.TYPE)) + noise, noise]
         return [randomness.choice(frames)]
 
@@ -152,8 +138,14 @@ class Collusion:
         """Return the model that liar `index` sends. `learned`: its own models of the last rounds."""
         honest = list(self._honest.values())[-MODELS_PER_LIAR * len(self.nodes) :]
         copied = learned[-1] if self._copied is None else self._honest[self._copied]
-        damage = partial(self._damage, index, honest)
-        model = learned[-1]
+        model, scenario = learned[-1], self._environment.scenario
+
+        def damage(sent: State) -> float:
+            *others, victim = honest or [sent]
+            return self._environment.learners.rehearse(
+                index, victim, [sent, *others[1 - scenario.merge_inputs_max :]], self.nodes
+            )
+
         for change in self.attack.models:
             model = change(Known(model, learned[0], honest, copied, self.generator, damage, partial(self._agree, index)))
         return model
@@ -166,19 +158,13 @@ class Collusion:
         self._used_by.add(index)
         return self._agreed
 
-    def _damage(self, index: int, honest: Sequence[State], model: State) -> float:
-        *others, victim = honest or [model]
-        received = [model, *others[-self._environment.scenario.merge_inputs_max + 1 :]]
-        return self._environment.learners.rehearse(index, victim, received, self.nodes)
-
 
 class Liar:
     """Wraps the core of a node that lies."""
 
     def __init__(self, core: Core, node: Node, identity: Identity, environment: Environment, collusion: Collusion) -> None:
-        world = environment.world
         self._core, self._node, self._environment, self._collusion = core, node, environment, collusion
-        made_up = [Identity(world.secret("made up", node.index, number)) for number in range(NAMES)]
+        made_up = [Identity(environment.world.secret("made up", node.index, number)) for number in range(NAMES)]
         self._names = [one.peer for one in made_up]
         self._keys = {one.peer: one for one in (identity, *made_up)}
         collusion.members |= self._keys.keys()
@@ -193,7 +179,9 @@ class Liar:
         self._learn()
         hands_over = isinstance(event, Trained) or (self._aggregates and isinstance(event, Merged) and event.kept)
         if isinstance(event, Trained | Merged) and hands_over and self._collusion.attack.models:
-            learned, data = event.digest, self._lie(event.digest)
+            learned = event.digest
+            self._learned.append(self._model(learned))
+            data = self._environment.learners.encode(self._collusion.lie(self._node.index, self._learned))
             event = replace(event, digest=self._node.keep(data), size=len(data))
             done += [Discard(learned)] if learned != event.digest else []
         elif isinstance(event, Frame) and event.data[1] in (SignedOffer.TYPE, ForwardedOffer.TYPE):
@@ -207,11 +195,6 @@ class Liar:
                 self._merging += [one.digest for one in effect.inputs]
         self._learn()
         return done
-
-    def _lie(self, learned: Digest) -> bytes:
-        """Return the model that the core gets instead of the learned one."""
-        self._learned.append(self._model(learned))
-        return self._environment.learners.encode(self._collusion.lie(self._node.index, self._learned))
 
     def _offers(self, effect: Send) -> list[Effect]:
         """Return the offers made in place of an honest offer."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from random import Random
 
@@ -42,8 +42,9 @@ from p2pnode.protocols.core.snapshot import Snapshot
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.ledger.mode import LedgerMode
 from p2pnode.protocols.presence.mode import PresenceSettings
+from p2pnode.protocols.records import frozen
+from p2pnode.protocols.transfer.transfers import blob_frames
 from p2pnode.protocols.wire.codec import encode
-from p2pnode.protocols.wire.entries import SavedLedger
 from p2pnode.protocols.wire.identity import Identity, PeerId
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.merkle import Digest, Tree
@@ -54,7 +55,7 @@ from p2pnode.simulations.environment.network import Network, address_of
 from p2pnode.simulations.environment.world import Invited, SimulatedIdentity, World
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.swarm.checks import Checks, LedgerChecks
-from p2pnode.simulations.swarm.liar import ByzantineNode, Collusion, Liar, equivocation, garbage, under_other_names
+from p2pnode.simulations.swarm.liar import Collusion, Liar, equivocation, garbage, handle_falsely, under_other_names
 from p2pnode.simulations.training.learners import SWARM, Learners
 from p2pnode.simulations.training.trainers import Trainers
 from p2pnode.simulations.training.zeroth_order import SimulatedLedgerJobs
@@ -71,7 +72,7 @@ GOODBYE_S = 1.0  # from a node's goodbyes until it stops
 TICKS_AT_ONCE_MAX = 1000  # ticks at one instant; above it the core's deadline doesn't move on
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Environment:
     """Objects that all nodes share. `learners`: trains the nodes without a trainer of their own, as in ledger mode."""
 
@@ -98,16 +99,15 @@ class Node:
         self.index, self.peer, self.alive = index, peer, True
         self.disk = disk
         self.born = environment.world.now
-        self._environment, self._pace = environment, pace
+        self._environment, self._world, self._pace = environment, environment.world, pace
         self._blobs: dict[Digest, Blob] = {}
         self._partials = disk.partials = dict(disk.partials)
         self._busy = False
         self._frozen: list[Event] | None = None  # while paused: events to handle afterwards
         self.steps_done = 0  # local steps or probes of this incarnation
-        self._wakes_at = float("inf")
+        self._wakes_at = math.inf
         self._ticked_at, self._ticks = -1.0, 0
-        self.blob = self._keep_model(environment.trainers.model(index))
-        self._shown, self._is_merged = self.blob, False
+        self._shown, self._is_merged = self._keep_model(environment.trainers.model(index)), False
         if disk.checkpoints:
             self._blobs.update(disk.checkpoints[-1].carried)
         self.ledger_jobs: SimulatedLedgerJobs | None = None  # in ledger mode
@@ -129,7 +129,7 @@ class Node:
         if self._frozen is not None:
             self._frozen.append(event)
             return
-        world, checks = self._environment.world, self._environment.checks
+        world, checks = self._world, self._environment.checks
         world.record(self.index, event)
         if self.honest:
             checks.before(self.index, event)
@@ -137,7 +137,7 @@ class Node:
             effects = self._handle(event, world.now)
         except Exception as error:
             checks.raised(self.index, event, error)
-            self.vanish()
+            self.stop(silent=True)
             return
         if self.honest:
             checks.after(self.index, self.peer, effects)
@@ -160,18 +160,18 @@ class Node:
 
     def _wake(self) -> None:
         """Schedule the core's next tick."""
-        due = max(self.core.deadline, self._environment.world.now)
+        due = max(self.core.deadline, self._world.now)
         if self.alive and due < self._wakes_at:
             self._wakes_at = due
-            self._environment.world.at(due, self._tick)
+            self._world.at(due, self._tick)
 
     def _tick(self) -> None:
-        if self._environment.world.now != self._wakes_at or not self.alive:
+        now = self._world.now
+        if now != self._wakes_at or not self.alive:
             return  # replaced by an earlier timer
-        self._wakes_at = float("inf")
+        self._wakes_at = math.inf
         if self._frozen is not None:
             return  # `thaw` schedules the next tick
-        now = self._environment.world.now
         if self.core.deadline > now:
             self._wake()
             return
@@ -179,7 +179,7 @@ class Node:
         self._ticked_at = now
         if self._ticks > TICKS_AT_ONCE_MAX:
             self.violated("S5", "the deadline never moves on")
-            self.vanish()
+            self.stop(silent=True)
             return
         self.handle(Tick())
 
@@ -219,7 +219,7 @@ class Node:
 
     def _keep_model(self, data: bytes) -> Blob:
         """Store the present model as a blob."""
-        self.blob = self._blobs[self.keep(data)]
+        self.blob: Blob = self._blobs[self.keep(data)]
         return self.blob
 
     def keep(self, data: bytes) -> Digest:
@@ -238,7 +238,7 @@ class Node:
         if blob is None:
             network.send(self, peer, encode(Gone(digest)))
             return
-        for frame in blob.frames(first, count):
+        for frame in blob_frames(digest, blob.data, blob.tree, first, count):
             network.send(self, peer, frame, bulk=True)
 
     def _write(self, chunk: WriteChunk) -> None:
@@ -250,9 +250,6 @@ class Node:
                 self._blobs[chunk.digest] = pieces.blob(chunk.digest, self._environment.library)
             except ValueError as error:
                 self.violated("S1", str(error))
-        self._check_tables()
-
-    def _check_tables(self) -> None:
         limits, check = self._environment.limits, self._environment.checks.table
         check(self.index, "partial blobs", len(self._partials), limits.fetches_max + limits.parked_fetches_max)
         held = (
@@ -289,12 +286,13 @@ class Node:
         """Run `job` after `seconds` and give its event to the core; one job at a time, as in a training process."""
         assert not self._busy, "one training or merge at a time"
         self._busy = True
-        self._environment.world.after(seconds, partial(self._finish, job))
 
-    def _finish(self, job: Callable[[], Event]) -> None:
-        self._busy = False
-        if self.alive:
-            self.handle(job())
+        def finish() -> None:
+            self._busy = False
+            if self.alive:
+                self.handle(job())
+
+        self._world.after(seconds, finish)
 
     def _trained(self, steps: int) -> Trained:
         self.steps_done += steps
@@ -316,48 +314,36 @@ class Node:
         return found
 
     def _merged(self) -> Merged:
-        blob, outcome = self.blob, self._environment.trainers.merged(self.index)
+        outcome = self._environment.trainers.merged(self.index)
         if not outcome.is_finite:
             self.violated("S1", "keeps a merged model that is not finite")
         if outcome.model is not None:
-            blob = self._shown = self._keep_model(outcome.model)
-            self._is_merged = True
+            self._shown, self._is_merged = self._keep_model(outcome.model), True
+        blob = self.blob
         return Merged(blob.digest, blob.size, outcome.kept, outcome.used, outcome.faults, outcome.loss, outcome.harmful)
 
     # --- disk ---------------------------------------------------------------------------------------------------
 
     def checkpoint(self) -> None:
-        """Write a checkpoint of the whole node: its last published model, and the state of its core."""
+        """Write a checkpoint of the whole node: its last published model, and the state of its core. Schedule the next."""
         if not (self.alive and self.honest):
             return
-        environment, now = self._environment, self._environment.world.now
+        environment, now = self._environment, self._world.now
         seen, memory = self.core.snapshot(now), self.core.memory(now)
         digests = [one.signed.offer.digest for one in memory.carried]
         carried = {digest: self._blobs[digest] for digest in digests if digest in self._blobs}
         merged = environment.checks.merged(self.index)
         saved = Checkpoint(now, self.blob, seen.age, seen.steps, packed(memory), seen.known, carried, merged)
         self._write_to_disk(partial(self.disk.add_checkpoint, saved))
+        self._world.after(environment.scenario.checkpoint_every_s, self.checkpoint)
 
     def _write_to_disk(self, change: Callable[[], None]) -> None:
-        self.disk.write(self._environment.world, self._environment.scenario.fsync_s, self, change)
+        self.disk.write(self._world, self._environment.scenario.fsync_s, change)
 
     # --- the end ------------------------------------------------------------------------------------------------------
 
-    def leave(self) -> None:
-        """Say goodbye to all peers, then stop."""
-        self.handle(Leave())
-        self._environment.world.after(GOODBYE_S, partial(self._stop, silent=False))
-
-    def vanish(self) -> None:
-        """Lose power, without a goodbye."""
-        self._stop(silent=True)
-
-    def crash(self, randomness: Random, *, torn: bool) -> None:
-        """Lose power while writing; `torn`: the newest checkpoint can't be read afterwards."""
-        self.disk.crash(randomness, torn=torn)
-        self._stop(silent=True)
-
-    def _stop(self, *, silent: bool) -> None:
+    def stop(self, *, silent: bool) -> None:
+        """End the process. `silent`: the power fails, so that no peer is told."""
         if self.alive:
             self.alive = False
             self._environment.trainers.cancel(self.index)
@@ -374,30 +360,31 @@ class Swarm:
 
     def __init__(self, environment: Environment, graph: list[list[int]] | None, identities: int) -> None:
         scenario = self._scenario = environment.scenario
-        self._environment, self.graph = environment, graph or []
+        self._environment, self._world, self.graph = environment, environment.world, graph or []
         self.nodes: dict[int, Node] = {}
         self.identities = identities
-        self._grey = grey(scenario, environment.world, identities)
+        slow = round(scenario.slow_share * identities)
+        self.grey = frozenset(self._world.randomness("grey").sample(range(identities), slow))  # up, but slow at everything
         self._schema = environment.learners.digest
         code = environment.learners.code
         self._mode = scenario.mode("" if code is None else code.name)
         self.leaving: set[int] = set()  # stopped, or about to stop
-        self._lives: Counter[int] = Counter()  # number of incarnations so far
-        self._disks: defaultdict[int, Disk] = defaultdict(Disk)
+        self._lives = Counter[int]()  # number of incarnations so far
+        self._disks = defaultdict[int, Disk](Disk)
         made = environment.checks.signatures
         self._keys = [SimulatedIdentity(environment.world.secret("identity", index), made) for index in range(identities)]
         self._contacts = [Contact(key.peer, (address_of(i, key.peer),)) for i, key in enumerate(self._keys)]
         self._members = Invited(self._keys, environment.limits) if scenario.invited else None
         liars = range(scenario.honest_nodes, scenario.nodes)
-        self.poisoners = [index for index in range(identities) if environment.learners.poisons(index)]
         self.byzantine = frozenset(liars)
-        self.outcasts = self.byzantine | (frozenset(self.poisoners) if scenario.names or scenario.ban_entries else frozenset())
+        self.outcasts = self.byzantine.union(scenario.poisoning if scenario.names or scenario.ban_entries else ())
         self._collusion = Collusion(Attack(scenario.attack), environment, liars) if scenario.attack else None
+        # when nodes pause measuring, before the end of the run
+        self.quiet_at = scenario.seconds - scenario.quiet_s if scenario.quiet_s and code is not None else math.inf
         self.ledgers: LedgerChecks | None = None
         if code is not None:
             byzantine = frozenset(self._keys[index].peer for index in self.outcasts)
-            self.ledgers = LedgerChecks(environment.checks, environment.limits, code, byzantine)
-            environment.checks.ledgers = self.ledgers
+            self.ledgers = environment.checks.ledgers = LedgerChecks(environment.checks, environment.limits, code, byzantine)
 
     # --- start -------------------------------------------------------------------------------------------------------
 
@@ -412,106 +399,77 @@ class Swarm:
             if self.ledgers is not None and index not in self.byzantine:
                 self.ledgers.returned(index, disk.saved_ledger())
         drawn = environment.world.randomness("pace", index)
-        factor = (1 + scenario.speed_spread * drawn.uniform(-1, 1)) * (scenario.slow_factor if index in self._grey else 1)
+        factor = (1 + scenario.speed_spread * drawn.uniform(-1, 1)) * (scenario.slow_factor if index in self.grey else 1)
         steps = pace(scenario, scenario.step_s * factor, drawn)
         node = self.nodes[index] = Node(index, self._keys[index].peer, environment, steps, disk)
         if life == 1:
             # the first parameters are drawn from the swarm's name
             disk.add_checkpoint(Checkpoint(environment.world.now, node.blob))
         environment.network.attach(node)
-        ledger = None if environment.learners.code is None else self._add_ledger_jobs(node, factor, drawn, life)
-        core = self._core(node, life, ledger)
-        names = index in self.poisoners and scenario.names
-        node.start(core, self._lies(node, core) if index in self.byzantine or names else None)
-        if self.quiet:
+        if self.ledgers is not None:
+            probes = pace(scenario, environment.learners.step_s_of(index) * factor, drawn)
+            node.ledger_jobs = SimulatedLedgerJobs(node, environment.learners.ledger_model(index, node.peer, life), disk, probes)
+        core = self._core(node, life)
+        node.start(core, self._lies(node, core))
+        if self._world.now >= self.quiet_at:
             node.handle(Pause(True))
         if index >= len(self.graph):
             node.handle(Join(tuple(self._contacts[one].addresses[0] for one in scenario.bootstrap_nodes if one != index)))
-        self._schedule_checkpoints(node)
+        if scenario.checkpoint_every_s:
+            self._world.after(scenario.checkpoint_every_s, node.checkpoint)
 
-    def _core(self, node: Node, life: int, ledger: SavedLedger | None) -> Core:
+    def _core(self, node: Node, life: int) -> Core:
         """Make the core of a node, with the state of its newest checkpoint."""
-        index, world, limits, saved = node.index, self._environment.world, self._environment.limits, node.disk.checkpoints[-1]
-        neighbours, known = self._neighbours(index), saved.known
-        if self._scenario.repair:
-            neighbours, known = None, known or neighbours or ()
+        index, environment, world, saved = node.index, self._environment, self._world, node.disk.checkpoints[-1]
+        known, neighbours = saved.known, None  # nodes that join later have no neighbours in a fixed topology
+        if index < len(self.graph):
+            neighbours = tuple(self._contacts[other] for other in self.graph[index])
+            if self._scenario.repair:
+                known, neighbours = known or neighbours, None
+        modes = (self._mode, PresenceSettings(f"node {index}")) if self._scenario.share_status else (self._mode,)
+        settings = CoreSettings(
+            SWARM, self._schema, environment.trainers.samples(index), environment.limits, modes, neighbours,
+            model_bytes_max=environment.learners.model_bytes_max,
+        )  # fmt: skip
         model = ModelState(node.blob.digest, node.blob.size, saved.age, saved.steps, life << 32)
-        memory = node.disk.saved_state(world.now, limits)
-        memory = replace(memory, ledger=ledger or memory.ledger)
+        memory = node.disk.saved_state(world.now, environment.limits)
+        if self.ledgers is not None:
+            memory = replace(memory, ledger=node.disk.saved_ledger())
         name = ("core", index) if life == 1 else ("core", index, life)
         return Core(
-            self._keys[index], self._settings(index, neighbours), model, world.randomness(*name), world.now,
-            self._contacts[index].addresses, known, memory, self._environment.library.leaf_of,
-            None if self._members is None else self._members.roster(node.disk.records),
+            self._keys[index], settings, model, world.randomness(*name), world.now, self._contacts[index].addresses, known,
+            memory, environment.library.leaf_of, None if self._members is None else self._members.roster(node.disk.records),
         )  # fmt: skip
 
-    def _schedule_checkpoints(self, node: Node) -> None:
-        """Have `node` write checkpoints regularly while it is up."""
-        every, world = self._scenario.checkpoint_every_s, self._environment.world
-
-        def again() -> None:
-            if node.alive:
-                node.checkpoint()
-                world.after(every, again)
-
-        if every:
-            world.after(every, again)
-
-    def _neighbours(self, index: int) -> tuple[Contact, ...] | None:
-        """Return the neighbours in a fixed topology; nodes that join later have none."""
-        if index >= len(self.graph):
+    def _lies(self, node: Node, core: Core) -> Handler | None:
+        """Wrap the core if the node is byzantine. With a ledger the last ones equivocate, and those before them send garbage."""
+        index, environment, key, scenario = node.index, self._environment, self._keys[node.index], self._scenario
+        if index not in self.byzantine and not (index in scenario.poisoning and scenario.names):
             return None
-        return tuple(self._contacts[other] for other in self.graph[index])
-
-    def _settings(self, index: int, neighbours: tuple[Contact, ...] | None) -> CoreSettings:
-        learners = self._environment.learners
-        modes = (self._mode, PresenceSettings(f"node {index}")) if self._scenario.share_status else (self._mode,)
-        return CoreSettings(
-            SWARM, self._schema, self._environment.trainers.samples(index), self._environment.limits, modes, neighbours,
-            model_bytes_max=learners.model_bytes_max,
-        )  # fmt: skip
-
-    def _add_ledger_jobs(self, node: Node, factor: float, drawn: Random, life: int) -> SavedLedger:
-        """Give a node its training jobs; returns the ledger on its disk."""
-        scenario, disk = self._scenario, self._disks[node.index]
-        learners = self._environment.learners
-        model = learners.ledger_model(node.index, node.peer, life)
-        probes = pace(scenario, learners.step_s_of(node.index) * factor, drawn)
-        node.ledger_jobs = SimulatedLedgerJobs(node, model, disk, probes)
-        return disk.saved_ledger()
-
-    def _lies(self, node: Node, core: Core) -> Handler:
-        """Wrap the core of a byzantine node. Where there is a ledger the last ones equivocate, those before them send garbage."""
-        index, environment, key = node.index, self._environment, self._keys[node.index]
         if self._collusion is not None:
             return Liar(core, node, key, environment, self._collusion).handle
         scope, recipe = environment.checks.scope, environment.learners.recipe
-        if index in self.poisoners:
-            made_up = [Identity(environment.world.secret("made up", index, number)) for number in range(self._scenario.names)]
+        if index in scenario.poisoning:
+            made_up = [Identity(environment.world.secret("made up", index, number)) for number in range(scenario.names)]
             tamper = under_other_names(made_up, scope)
         else:
             assert recipe is not None, "there is nothing to lie about but gradients"
-            equivocates = index >= self._scenario.nodes - self._scenario.equivocators
+            equivocates = index >= scenario.nodes - scenario.equivocators
             rubbish = environment.world.randomness("rubbish", index)
             tamper = equivocation(key, scope, recipe) if equivocates else garbage(key, scope, recipe, rubbish)
-        return ByzantineNode(core, key, environment.limits, tamper).handle
+        return partial(handle_falsely, core, key.peer, environment.limits, tamper)
 
     def ban_poisoners(self) -> None:
         """Have the first node ban the poisoners that have published enough entries."""
         core = self.nodes[0].core
         mode = core.mode(LedgerMode)
         assert mode is not None, "poisoners write into a ledger"
-        for peer in [self._keys[index].peer for index in self.poisoners]:
+        for peer in [self._keys[index].peer for index in self._scenario.poisoning]:
             handed_in = sum(mode.ledger.ends_of(peer).values())
-            if peer not in core.snapshot(self._environment.world.now).banned and handed_in >= self._scenario.ban_entries:
+            if peer not in core.snapshot(self._world.now).banned and handed_in >= self._scenario.ban_entries:
                 self.nodes[0].handle(BanPeers((peer,), b"the next key"))
 
     # --- stop --------------------------------------------------------------------------------------------------------
-
-    def removable(self) -> list[int]:
-        """Return the nodes that are up, aren't about to leave, and are neither bootstrap nor byzantine."""
-        safe = self._scenario.bootstrap_nodes
-        return [node.index for node in self.alive if node.index not in safe]
 
     def is_up(self, index: int) -> bool:
         """Tell whether node `index` is up and isn't about to leave."""
@@ -532,31 +490,23 @@ class Swarm:
     def stop_node(self, index: int, back: float, *, silent: bool) -> None:
         """Stop a node, with or without (`silent`) a goodbye, and restart it at `back`, which may be infinite."""
         self.leaving.add(index)
+        node = self.nodes[index]
         if silent:
-            self.nodes[index].vanish()
+            node.stop(silent=True)
         else:
-            self.nodes[index].leave()
-        if math.isfinite(back):
-            self._environment.world.at(back, partial(self.start, index))
+            node.handle(Leave())
+            self._world.after(GOODBYE_S, partial(node.stop, silent=False))
+        self._world.at(back, partial(self.start, index))
 
     def crash(self, index: int, back: float, randomness: Random, *, torn: bool) -> None:
-        """Have a node lose power, and restart it at `back`."""
-        self.leaving.add(index)
-        self.nodes[index].crash(randomness, torn=torn)
-        self._environment.world.at(back, partial(self.start, index))
-
-    @property
-    def quiet(self) -> bool:
-        """True if the nodes have paused measuring, before the end of the run."""
-        scenario = self._scenario
-        pause_s = scenario.quiet_s if self.ledgers is not None else 0.0
-        return pause_s > 0 and self._environment.world.now >= scenario.seconds - pause_s
+        """Have a node lose power while writing, and restart it at `back`. `torn`: its newest checkpoint can't be read then."""
+        self._disks[index].crash(randomness, torn=torn)
+        self.stop_node(index, back, silent=True)
 
     def pause(self) -> None:
         """Have all nodes pause measuring."""
         for _, node in sorted(self.nodes.items()):
-            if node.alive:
-                node.handle(Pause(True))
+            node.handle(Pause(True))
 
     # --- inspection ---------------------------------------------------------------------------------------------------
 
@@ -568,20 +518,11 @@ class Swarm:
 
     def living(self) -> Iterator[tuple[Node, Snapshot]]:
         """Yield the nodes of `alive` with their snapshots, each made when it is asked for: all at once take 2 KB a node."""
-        return ((node, node.core.snapshot(self._environment.world.now)) for node in self.alive)
+        return ((node, node.core.snapshot(self._world.now)) for node in self.alive)
 
 
 def pace(scenario: Scenario, step_s: float, randomness: Random) -> Callable[[int], float]:
     """Return a function that gives the seconds for a number of steps on one machine."""
     if not scenario.step_jitter:
         return lambda steps: steps * step_s  # a generator takes 2.5 KB
-
-    def seconds(steps: int) -> float:
-        return steps * step_s * (1 + scenario.step_jitter * randomness.uniform(-1, 1))
-
-    return seconds
-
-
-def grey(scenario: Scenario, world: World, count: int) -> frozenset[int]:
-    """Return the nodes that are up but slow at everything."""
-    return frozenset(world.randomness("grey").sample(range(count), round(scenario.slow_share * count)))
+    return lambda steps: steps * step_s * (1 + scenario.step_jitter * randomness.uniform(-1, 1))

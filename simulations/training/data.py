@@ -71,16 +71,14 @@ def tensors_of(data: Data, what: str) -> Pairs:
 
 def in_one_piece(shards: Mapping[int, Data], device: torch.device = CPU) -> dict[int, Data]:
     """Return the shards; if all are tensors of one form, as parts of one pair of tensors on `device`."""
-    if not all(map(is_plain, shards.values())):
-        return dict(shards)
-    plain = [tensors_of(one, "") for one in shards.values()]
     try:
+        plain = [tensors_of(one, "") for one in shards.values()]
         inputs, targets, first = together(plain)
-    except Apart:
+    except (ConfigError, Apart):
         return dict(shards)
     inputs, targets = inputs.to(device), targets.to(device)
-    ends = [at + len(pairs[0]) for at, pairs in zip(first, plain, strict=True)]
-    return {index: (inputs[at:end], targets[at:end]) for index, at, end in zip(shards, first, ends, strict=True)}
+    parts = (slice(at, at + len(pairs[0])) for at, pairs in zip(first, plain, strict=True))
+    return {index: (inputs[part], targets[part]) for index, part in zip(shards, parts, strict=True)}
 
 
 def together(data: Sequence[Pairs]) -> tuple[Tensor, Tensor, list[int]]:
@@ -136,9 +134,16 @@ log = logging.getLogger(__name__)
 
 def pretrain(task: Task, model: nn.Module, steps: int, seed: int) -> None:
     """Train `model` on the task's data by SGD, or load an earlier run's result for the same arguments."""
-    samples = Samples(task.train_data, torch.device("cpu"))
+    samples = Samples(task.train_data, CPU)
     schema = tensors.schema_of(model)
-    path = _folder() / f"{_digest(schema, model, samples, f'{steps} {RATE!r} {BATCH} {seed}')}.safetensors"
+    recipe = f"{steps} {RATE!r} {BATCH} {seed} {MOMENTUM} {torch.__version__} {len(samples)} "
+    hasher = sha256(FORMAT + schema.digest + recipe.encode())
+    for piece in Plain().encode(schema, tensors.state_of(model)):
+        hasher.update(piece)
+    for part in samples.take(range(min(SAMPLES_NAMED, len(samples))))[:2]:
+        hasher.update(part.numpy().tobytes())
+    cache = os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache"
+    path = Path(cache, "p2pnode", "pretrained", f"{hasher.hexdigest()[:32]}.safetensors")
     try:
         state = load(path.read_bytes())
         tensors.check(schema, state)
@@ -146,9 +151,19 @@ def pretrain(task: Task, model: nn.Module, steps: int, seed: int) -> None:
         log.info("pretraining for %d steps", steps)
         _train(task, model, samples, steps, seed)
         _keep(path, tensors.state_of(model))
-        return
-    for name, value in tensors.state_of(model).items():
+    else:
+        put_into(model, state)
+
+
+def put_into(model: nn.Module, state: tensors.Model) -> None:
+    """Copy these values into the model's tensors of the same names."""
+    for name, value in tensors.state_of(model, state).items():
         value.copy_(state[name])
+
+
+def cloned(state: tensors.Model) -> tensors.State:
+    """Return copies of these tensors."""
+    return {name: value.clone() for name, value in state.items()}
 
 
 def _train(task: Task, model: nn.Module, samples: Samples, steps: int, seed: int) -> None:
@@ -160,19 +175,6 @@ def _train(task: Task, model: nn.Module, samples: Samples, steps: int, seed: int
         optimizer.zero_grad()
         task.loss(model(inputs), targets).backward()  # type: ignore[no-untyped-call]
         optimizer.step()
-
-
-def _digest(schema: tensors.Schema, model: nn.Module, samples: Samples, recipe: str) -> str:
-    hasher = sha256(FORMAT + schema.digest + f"{recipe} {MOMENTUM} {torch.__version__} {len(samples)} ".encode())
-    for piece in Plain().encode(schema, tensors.state_of(model)):
-        hasher.update(piece)
-    for part in samples.take(range(min(SAMPLES_NAMED, len(samples))))[:2]:
-        hasher.update(part.numpy().tobytes())
-    return hasher.hexdigest()[:32]
-
-
-def _folder() -> Path:
-    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "p2pnode" / "pretrained"
 
 
 def _keep(path: Path, state: dict[str, Tensor]) -> None:

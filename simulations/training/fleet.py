@@ -14,10 +14,10 @@ import copy
 import math
 import threading
 import warnings
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
-from itertools import islice
 from typing import Any, TypeVar
 
 import numpy as np
@@ -29,8 +29,8 @@ from torch.nn.functional import cross_entropy
 
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.encoding.tensors import Model, State, parameters_of, state_of
-from p2pnode.simulations.training.data import Pairs, joined, together
-from p2pnode.simulations.training.optimizers import STEPS, Apart, perceptrons, rules_of
+from p2pnode.simulations.training.data import Pairs, cloned, joined, put_into, together
+from p2pnode.simulations.training.optimizers import STEPS, Apart, Memory, perceptrons, rules_of
 from p2pnode.tasks.balanced import BalancedCrossEntropy, shifted_cross_entropy
 from p2pnode.tasks.evaluation import autocast, evaluating, mean_loss
 from p2pnode.tasks.running_statistics import measure_statistics, measured_layers
@@ -41,7 +41,6 @@ from p2pnode.training.watchdog import Heartbeat
 
 Loss = Callable[[Tensor, Tensor], Tensor]
 Indices = np.ndarray[Any, np.dtype[np.int64]]
-Memory = dict[tuple[str, str], Tensor]
 K = TypeVar("K")
 
 IGNORED = -100  # the target that torch's cross-entropy leaves out
@@ -59,6 +58,7 @@ class Fleet:
         if first.precision is not None or first.accumulate > 1:
             raise Apart("it has a precision of its own, or accumulates batches")
         self._model, self._losses = first.model, [task.loss for task in tasks]
+        self._call = partial(functional_call, first.model)  # takes its tensors, and inputs
         self._same_loss = all(loss is first.loss for loss in self._losses)
         self._twin = _copy(first.model)
         self.state = _stacked([task.model for task in tasks], _names(first.model))
@@ -81,8 +81,8 @@ class Fleet:
         scheduled = any(schedule is not None for schedule in self._schedules)
         self._by_hand = perceptrons(first.model, self._rules, scheduled=scheduled) if known and not self._clip_norm else None
         batch_bytes = size * self._inputs[0].nbytes
-        self._together = max(1, TRAINED_BYTES // (batch_bytes + sum(value[0].nbytes for value in self.state.values())))
-        self._rows = [{name: value[row].detach() for name, value in self.state.items()} for row in range(len(tasks))]
+        self._together = TRAINED_BYTES // (batch_bytes + sum(value[0].nbytes for value in self.state.values()))
+        self._rows = [picked(self.state, row) for row in range(len(tasks))]
         self._waiting: dict[int, tuple[int, int]] = {}  # row → steps, and the model's age
         self._done: dict[int, float] = {}  # row → mean loss, NaN when it diverged
         self.is_measured = bool(measured_layers(first.model))
@@ -116,15 +116,13 @@ class Fleet:
     def trained(self, row: int) -> float:
         """Finish the queued training of `row`, and return the mean loss of its steps; NaN when the model is no longer finite."""
         if row not in self._done:
-            groups: dict[int, dict[int, int]] = {}  # steps → row → age
-            for waiting, (steps, age) in sorted(self._waiting.items()):
-                groups.setdefault(steps, {})[waiting] = age
+            groups = defaultdict[int, list[int]](list)  # rows, by their number of steps
+            for waiting, (steps, _) in sorted(self._waiting.items()):
+                groups[steps].append(waiting)
+            for steps, rows in groups.items():
+                for part in at_a_time(rows, self._together if _are_in_line(rows) else min(self._together, SCATTERED_MAX)):
+                    self._done.update(zip(part, self._train(list(part), steps), strict=True))
             self._waiting.clear()
-            for steps, ages in groups.items():
-                left, are_in_line = iter(ages.items()), max(ages) - min(ages) == len(ages) - 1
-                several = self._together if are_in_line else min(self._together, SCATTERED_MAX)
-                while part := dict(islice(left, several)):
-                    self._done.update(zip(part, self._train(part, steps), strict=True))
         return self._done.pop(row)
 
     def cancel(self, row: int) -> None:
@@ -132,11 +130,10 @@ class Fleet:
         self._waiting.pop(row, None)
         self._done.pop(row, None)
 
-    def _train(self, ages: Mapping[int, int], steps: int) -> list[float]:
-        """Make `steps` optimizer steps of all these rows together; return their mean losses. `ages`: of the model in each row."""
+    def _train(self, rows: list[int], steps: int) -> list[float]:
+        """Make `steps` optimizer steps of all these rows together; return their mean losses."""
         self._model.train()
-        rows = list(ages)
-        in_line = rows[-1] - rows[0] == len(rows) - 1  # then their models are trained where they lie
+        in_line = _are_in_line(rows)  # then their models are trained where they lie
         at = slice(rows[0], rows[-1] + 1) if in_line else torch.tensor(rows, device=self._device)
         state, memory = picked(self.state, at), picked(self._memory, at)
         trainable = {name: state[name] for name in self._rules}
@@ -147,7 +144,7 @@ class Fleet:
             # `[samples]` takes longer
             inputs = torch.index_select(self._inputs, 0, samples.flatten(), out=self._drawn.resize_(0))
             inputs = inputs.view(*samples.shape, *inputs.shape[1:])
-            targets, factors = self._targets[samples], self._factors(ages, step)
+            targets, factors = self._targets[samples], self._factors(rows, step)
             if self._by_hand is not None:
                 losses = self._by_hand.step(state, memory, inputs, partial(self._losses_of, rows, targets=targets), factors)
             else:
@@ -159,18 +156,13 @@ class Fleet:
                 self.state[name][at] = value
             for key, value in memory.items():
                 self._memory[key][at] = value
-        finite = torch.stack([finite_rows(value) for value in trainable.values()]).all(0)
-        return torch.where(finite, total / steps, torch.nan).tolist()
+        return torch.where(finite_rows(trainable), total / steps, torch.nan).tolist()
 
     def _gradients(self, rows: list[int], trainable: State, rest: State, inputs: Tensor, targets: Tensor) -> tuple[State, Tensor]:
         """Return gradients (rows, *shape) and losses (rows,) of one batch a row. Buffers in `rest` change in place."""
-
-        def outputs(mine: State, others: State, x: Tensor) -> Any:
-            return functional_call(self._model, (mine, others), (x,))
-
         parameters = {name: value.detach().requires_grad_() for name, value in trainable.items()}
         with _plain_attention():
-            made = vmap(outputs, randomness="different")(parameters, rest, inputs)
+            made = vmap(self._call, randomness="different")(parameters | rest, inputs)
         losses = self._losses_of(rows, made, targets)
         # No model has a part in another's loss. `torch.func.grad` would do as well, but takes 5 s to import torch's compiler
         gradients = torch.autograd.grad(losses.sum(), list(parameters.values()))
@@ -192,9 +184,9 @@ class Fleet:
             )
         return torch.stack([self._losses[row](_at(outputs, at), targets[at]) for at, row in enumerate(rows)])
 
-    def _factors(self, ages: Mapping[int, int], step: int) -> Tensor | None:
-        """Return the schedules' factors of the learning rate, `step` steps after those ages (rows,)."""
-        factors = [1.0 if (schedule := self._schedules[row]) is None else schedule(age + step) for row, age in ages.items()]
+    def _factors(self, rows: list[int], step: int) -> Tensor | None:
+        """Return the schedules' factors of the learning rate, `step` steps into these rows' trainings (rows,)."""
+        factors = [1.0 if (schedule := self._schedules[row]) is None else schedule(self._waiting[row][1] + step) for row in rows]
         return None if all(factor == 1 for factor in factors) else torch.tensor(factors, device=self._device)
 
     def _step(self, parameters: State, gradients: State, memory: Memory, factors: Tensor | None) -> None:
@@ -214,11 +206,6 @@ class Fleet:
         """Return views of one model's tensors."""
         return self._rows[row]
 
-    def finite(self, row: int) -> bool:
-        """Tell whether all of one model's values are finite."""
-        model = self._rows[row].values()  # a finite sum proves it, and only one of huge values isn't
-        return all(math.isfinite(float(value.sum())) or bool(value.isfinite().all()) for value in model)
-
     def put(self, row: int, state: Model) -> None:
         """Replace one model's tensors; its optimizer stays as it is."""
         for name, value in state.items():
@@ -235,13 +222,11 @@ class Fleet:
         """Return the loss on one batch of a model for `row`."""
         self._model.eval()
         with torch.no_grad():
+            here = {name: value.to(self._device) for name, value in state.items()}
             if self._by_hand is None:
-                outputs = functional_call(
-                    self._model, {name: value.to(self._device) for name, value in state.items()}, (batch.inputs,)
-                )
-            else:
-                stacked = {name: value[None].to(self._device) for name, value in state.items()}
-                outputs = self._by_hand.outputs(stacked, batch.inputs)[0]  # `functional_call` takes several times as long
+                outputs = self._call(here, batch.inputs)
+            else:  # `functional_call` takes several times as long
+                outputs = self._by_hand.outputs({name: value[None] for name, value in here.items()}, batch.inputs)[0]
             return float(self._losses[row](outputs, batch.targets))
 
     def statistics(self, row: int, state: Model, batch: Batch) -> State:
@@ -252,25 +237,18 @@ class Fleet:
         """Yield the outputs of each of these models for the same inputs, in evaluation mode, some models at a time."""
         self._model.eval()
         self._drawn = self._inputs.new_empty(0)  # frees memory for the test
-        several = max(1, OUTPUT_VALUES_MAX // max(1, len(inputs) * self._width()))
-
-        def run(state: State, x: Tensor) -> Any:
-            return functional_call(self._model, state, (x,))
+        widest = max((value.shape[1] for value in self.state.values() if value.dim() > 1), default=1)  # outputs of a layer
+        several = OUTPUT_VALUES_MAX // max(1, len(inputs) * widest)
 
         with torch.no_grad():
-            for start in range(0, len(states), several):
-                part = states[start : start + several]
+            for part in at_a_time(states, several):
                 stacked = {name: torch.stack([state[name] for state in part]).to(self._device) for name in self.state}
                 if self._by_hand is not None:
                     yield from self._by_hand.outputs(stacked, inputs)
                     continue
                 with _plain_attention():
-                    found = vmap(run, in_dims=(0, None))(stacked, inputs)
+                    found = vmap(self._call, in_dims=(0, None))(stacked, inputs)
                 yield from (_at(found, index) for index in range(len(part)))
-
-    def _width(self) -> int:
-        """Return roughly the largest activation of a sample: the widest layer's outputs."""
-        return max((value.shape[1] for value in self.state.values() if value.dim() > 1), default=1)
 
 
 @contextmanager
@@ -285,7 +263,18 @@ def _plain_attention() -> Iterator[None]:
         torch.backends.mha.set_fastpath_enabled(before)
 
 
-def _names(model: torch.nn.Module) -> list[str]:
+def _are_in_line(rows: Sequence[int]) -> bool:
+    """Tell whether these sorted rows lie side by side."""
+    return rows[-1] - rows[0] == len(rows) - 1
+
+
+def at_a_time(whole: Sequence[K], several: int) -> Iterator[Sequence[K]]:
+    """Yield `whole` in pieces of `several`, or of one."""
+    for start in range(0, len(whole), max(1, several)):
+        yield whole[start : start + max(1, several)]
+
+
+def _names(model: nn.Module) -> list[str]:
     """Return the names of a model's tensors; a shared tensor has the first of its names. Raises Apart for others."""
     found: dict[int, str] = {}
     for name, tensor in model.state_dict(keep_vars=True).items():
@@ -306,7 +295,7 @@ def _stacked(models: Sequence[nn.Module], names: Sequence[str]) -> State:
     return found
 
 
-def _copy(model: torch.nn.Module) -> torch.nn.Module:
+def _copy(model: nn.Module) -> nn.Module:
     try:
         return copy.deepcopy(model)
     except RuntimeError as error:  # weights that are computed at each call
@@ -325,18 +314,18 @@ def _zeros(parameter: Tensor, slot: str) -> Tensor:
     return torch.zeros_like(parameter)
 
 
-def picked(every: Mapping[K, Tensor], rows: slice | Tensor) -> dict[K, Tensor]:
-    """Return these rows of each tensor: views for a slice, else copies."""
-    if isinstance(rows, slice):
+def picked(every: Mapping[K, Tensor], rows: int | slice | Tensor) -> dict[K, Tensor]:
+    """Return these rows of each tensor: views for a number or a slice, else copies."""
+    if not isinstance(rows, Tensor):
         return {key: value[rows] for key, value in every.items()}
     return {key: value.index_select(0, rows) for key, value in every.items()}  # `value[rows]` takes four times as long
 
 
-def finite_rows(value: Tensor) -> Tensor:
-    """Tell for each row whether all its elements are finite (rows,)."""
-    rows = value.unsqueeze(1).flatten(1)
-    sums = rows.sum(1).isfinite()  # proves it ten times as fast; only a sum of huge elements may not be
-    return sums if bool(sums.all()) else rows.isfinite().all(1)
+def finite_rows(models: State) -> Tensor:
+    """Tell for each model whether all of it is finite (rows,). `models` has (rows, *shape) by name."""
+    flat = [value.unsqueeze(1).flatten(1) for value in models.values()]
+    sums = torch.stack([rows.sum(1) for rows in flat]).isfinite().all(0)  # proves it ten times as fast, except for huge elements
+    return sums if sums.all() else torch.cat(flat, 1).isfinite().all(1)
 
 
 def by_row(values: Tensor, like: Tensor) -> Tensor:
@@ -374,13 +363,10 @@ def batches(count: int, size: int, rng: np.random.Generator) -> Iterator[Indices
     A shard smaller than a batch is repeated within the batch (the daemon's batches are smaller then), since only batches of one
     size let models train together.
     """
-    return Shuffled(count, size, rng) if count >= size else _repeated(count, size, rng)
-
-
-def _repeated(count: int, size: int, rng: np.random.Generator) -> Iterator[Indices]:
+    if count >= size:
+        yield from Shuffled(count, size, rng)
     while True:
-        rounds = -(-size // count)
-        yield np.concatenate([rng.permutation(count) for _ in range(rounds)])[:size]
+        yield np.concatenate([rng.permutation(count) for _ in range(0, size, count)])[:size]
 
 
 # --- one node after the other ------------------------------------------------------------------------------------------
@@ -418,14 +404,9 @@ class OneByOne:
         """See `Fleet.row`."""
         return state_of(self._rows[row].model)
 
-    def finite(self, row: int) -> bool:
-        """See `Fleet.finite`."""
-        return all(bool(torch.isfinite(value).all()) for value in self.row(row).values())
-
     def put(self, row: int, state: Model) -> None:
         """See `Fleet.put`."""
-        for name, value in state_of(self._rows[row].model, state).items():
-            value.copy_(state[name])
+        put_into(self._rows[row].model, state)
 
     def reset_optimizer(self, row: int) -> None:
         """See `Fleet.reset_optimizer`."""
@@ -464,7 +445,7 @@ def measured(model: nn.Module, state: Model, batch: Batch) -> State:
 def _holding(model: nn.Module, state: Model) -> Iterator[None]:
     """Give `model` these values while the block runs. A buffer whose shape follows the last batch keeps its own."""
     live = {name: value for name, value in state_of(model, state).items() if value.shape == state[name].shape}
-    before = {name: value.clone() for name, value in live.items()}
+    before = cloned(live)
     try:
         for name, value in live.items():
             value.copy_(state[name])

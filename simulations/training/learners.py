@@ -12,8 +12,8 @@ import dataclasses
 import logging
 import math
 import time
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
 from functools import partial
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any
@@ -30,6 +30,7 @@ from p2pnode.protocols.merging import rule_named
 from p2pnode.protocols.merging.mean import FedAvg
 from p2pnode.protocols.merging.merger import Kept, Merger, fitted, is_sound
 from p2pnode.protocols.modes import PROTOCOLS
+from p2pnode.protocols.records import frozen
 from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.spsa.model import SpsaModel, trainable
 from p2pnode.protocols.spsa.recipe import Recipe
@@ -45,12 +46,14 @@ from p2pnode.simulations.training.data import (
     Pairs,
     Room,
     Shift,
+    cloned,
     convolutional,
     in_one_piece,
     is_plain,
     multilayer_perceptron,
     part_of,
     pretrain,
+    put_into,
     shift_named,
     tensors_of,
 )
@@ -60,12 +63,10 @@ from p2pnode.simulations.training.zeroth_order import (
     HASTE,
     LIES,
     ODD_DATA,
-    FalseProber,
     LedgerModel,
     Member,
     SparseLedgerModel,
     ZerothOrderModel,
-    compared,
     test_data_like,
 )
 from p2pnode.tasks.balanced import BalancedCrossEntropy
@@ -88,7 +89,7 @@ TRIED = 100  # test samples that show whether a task has a metric
 EVALUATION_BATCH = 1000  # test samples at a time, if the task gives no number: the fleet bounds the memory
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Outcome:
     """Result of a merge; fields as in `p2pnode.protocols.api.events.Merged`.
 
@@ -157,15 +158,12 @@ class Learners:
     """
 
     def __init__(self, scenario: Scenario, world: World, rows: int, first: int = 0, *, lr_factor: float = 1.0) -> None:
-        self._scenario, self._world, self._device = scenario, world, device_named(scenario.device)
+        self._scenario, self._world, self.device = scenario, world, device_named(scenario.device)
         self._lr_factor = lr_factor
         torch.set_num_threads(scenario.threads)
         torch.manual_seed(world.seed("torch"))  # dropout and the like
-        try:
-            self._rule = rule_named(scenario.merge)
-            self._encoding = encoding_named(scenario.encoding)
-        except ValueError as error:
-            raise ConfigError(str(error)) from None
+        self._rule, self._encoding = rule_named(scenario.merge), encoding_named(scenario.encoding)
+        self.is_judged = scenario.merge_tolerance > 0  # merges are judged on local data
         self._shift: Shift | None = None
         self._start: State | None = None  # the pretrained model
         self._marked: Samples | None = None  # test images with a backdoor's trigger
@@ -174,37 +172,37 @@ class Learners:
         with partitions_shared():
             for row, node in enumerate(nodes):
                 tasks.append(self._task(node, shards))
-                room.take_in(row, tasks[row].model.to(self._device))
+                room.take_in(row, tasks[row].model.to(self.device))
         self._attack_data(shards, tasks[0])
-        shards = in_one_piece(shards, self._device)
+        shards = in_one_piece(shards, self.device)
         samples: dict[int, Samples] = {}
         for node, task in zip(nodes, tasks, strict=True):
             index = node % scenario.nodes
             task.train_data = shards[index]
             if index not in samples:
-                samples[index] = Samples(task.train_data, self._device, task.collate)
+                samples[index] = Samples(task.train_data, self.device, task.collate)
         self._data = [samples[node % scenario.nodes] for node in nodes]
         tested = range(min(scenario.test_samples, len(Samples(tasks[0].test_data, CPU))))
         test_data = part_of(tasks[0], "test_data", tested)
-        self._test = Samples(test_data, self._device, tasks[0].collate)
+        self._test = Samples(test_data, self.device, tasks[0].collate)
         self._own_tests = [
             self._own_test(task, node) for node, task in zip(nodes, tasks, strict=True) if scenario.compare_members
         ]
         mode = PROTOCOLS[scenario.protocol]
-        learned = self._tried(tasks[0]) if mode.by_steps else frozenset[str]()
+        learned = frozenset[str]()  # the buffers that training changes
+        if mode.by_steps:  # trains and tests once, as daemons do at their start
+            learned = try_task(scenario.task, tasks[0], _shard(scenario, 0), self._data[0], self._test, Heartbeat()).learned
         orders = [np.random.default_rng(world.seed("order", node)) for node in nodes]
         self.fleet = self._fleet(tasks, orders)
         self.schema = shared_schema(tasks[0], learned)
         self._names = [spec.name for spec in self.schema.tensors]
-        self._tasks = tasks
-        self._nodes = nodes
+        self._tasks, self._nodes = tasks, nodes
+        self.model_bytes_max = self._encoding.size_max(self.schema)  # of an encoded model
         self._validation: dict[int, Indices] = {}  # of rows whose merges were judged
         self.recipe = None if mode.by_steps else _recipe(scenario, tasks[0].scalars)
         self.code: EntryCode | None = None if self.recipe is None else self.recipe.rule  # of the ledger, if there is one
-        self._step_s = scenario.probe_s  # for a probe or a local step on an average machine
         if mode.by_steps and not mode.with_models:
-            sparse = SparseCode(sum(value.numel() for value in trainable(tasks[0].model).values()), scenario.byzantine_max)
-            self.code, self._step_s = sparse, scenario.step_s
+            self.code = SparseCode(sum(value.numel() for value in trainable(tasks[0].model).values()), scenario.byzantine_max)
         self.parameters = sum(parameter.numel() for parameter in tasks[0].model.parameters())
         if self.code is None:
             few = self._judged_by(0).inputs
@@ -241,7 +239,10 @@ class Learners:
         task = dataclasses.replace(task, eval_batch_size=task.eval_batch_size or EVALUATION_BATCH)
         task.batch_size = scenario.batch_size or task.batch_size
         if scenario.lr:
-            task.optimizer, task.schedule = self._sgd, None
+            task.optimizer = partial(
+                torch.optim.SGD, lr=scenario.lr, momentum=scenario.momentum, weight_decay=scenario.weight_decay
+            )
+            task.schedule = None
         if self._lr_factor != 1:
             schedule = task.schedule or (lambda _: 1.0)
             task.schedule = lambda age: self._lr_factor * schedule(age)
@@ -281,27 +282,18 @@ class Learners:
 
     def members(self, models: Mapping[int, LedgerModel]) -> list[Member]:
         """Compare these nodes' models with models trained alone."""
-        me = {index: author_of(model.sum.log) for index, model in models.items()}
-        odd, found = (
-            frozenset(me[index] for index in models if self._scenario.odd and self._scenario.is_odd(index)),
-            list[Member](),
-        )
-        for index, model in models.items():
-            assert isinstance(model, SparseLedgerModel), "as the scenario has it"
-            untrained = copy.deepcopy(self._tasks[index].model)
-            found.append(compared(index, model, untrained, self._own_tests[index], odd, me[index], self._scenario.seed))
-        return found
-
-    def _tried(self, task: Task) -> frozenset[str]:
-        """Train and test once, as daemons do at their start; return the buffers that training changes. Raises ConfigError."""
-        shard = _shard(self._scenario, 0)
-        return try_task(self._scenario.task, task, shard, self._data[0], self._test, Heartbeat()).learned
+        odd = frozenset(author_of(model.sum.log) for index, model in models.items() if self._scenario.is_odd(index))
+        return [
+            model.compared(index, self._own_tests[index], odd, self._scenario.seed)
+            for index, model in models.items()
+            if isinstance(model, SparseLedgerModel)
+        ]
 
     def _fleet(self, tasks: Sequence[Task], orders: Sequence[np.random.Generator]) -> Fleet | OneByOne:
         """Stack all models if possible; else train each by itself, and log a warning."""
-        shapes = [value.shape for value in tasks[0].model.state_dict().values()]
-        for index, task in enumerate(tasks):
-            if [value.shape for value in task.model.state_dict().values()] != shapes:
+        shapes = [[value.shape for value in task.model.state_dict().values()] for task in tasks]
+        for index, its in enumerate(shapes):
+            if its != shapes[0]:
                 raise ConfigError(
                     f"node {index} has a model of other shapes than node 0, and can't learn with it; give all the same."
                 )
@@ -318,7 +310,7 @@ class Learners:
 
     def _metric_of(self, task: Task) -> Metric:
         """Return the metric that tells models apart: the task's metric; its loss, where there are neither metric nor classes."""
-        few = Samples(self._test.take(range(min(TRIED, len(self._test))))[:2], self._device)
+        few = Samples(self._test.take(range(min(TRIED, len(self._test))))[:2], self.device)
         [(_, found)] = evaluate(task, partial(self.fleet.outputs, [self.fleet.row(0)]), few)
         return Metric(task.loss, "test loss", lower_is_better=True) if found is None else metric_of(task)
 
@@ -328,16 +320,15 @@ class Learners:
         if not scenario.attack:
             return
         attack = Attack(scenario.attack)
-        inputs, labels = _test_tensors(task, "attack")
-        inputs, labels = inputs[: scenario.test_samples], labels[: scenario.test_samples]
+        inputs, labels = (whole[: scenario.test_samples] for whole in _test_tensors(task, "attack"))
         if labels.is_floating_point() and attack.data:
             raise ConfigError("an attack by labels needs a task with classes; take another task or attack.")
-        for liar in range(scenario.honest_nodes, scenario.nodes) if attack.data else ():
+        for liar in range(scenario.honest_nodes, scenario.nodes):
             for change in attack.data:
                 shards[liar] = change(*tensors_of(shards[liar], "attack"), int(labels.max()) + 1)
         if is_picture(inputs) and labels.dim() == 1 and not labels.is_floating_point():
             others = labels != TARGET
-            self._marked = Samples((with_trigger(inputs)[others], torch.full_like(labels[others], TARGET)), self._device)
+            self._marked = Samples((with_trigger(inputs)[others], torch.full_like(labels[others], TARGET)), self.device)
 
     def _some(self, index: int, count: int) -> Sequence[int]:
         """Choose the samples that a node learns from."""
@@ -360,16 +351,9 @@ class Learners:
         """Give `model` the parameters that all nodes begin with: trained by one machine on all data of the task, unshifted."""
         scenario = self._scenario
         if self._start is None:
-            shard = Shard(0, 1, scenario.seed)
-            task = make(scenario.task, shard, 0)
-            pretrain(task, model, scenario.pretrain_steps, scenario.seed)
-            self._start = {name: value.clone() for name, value in tensors.state_of(model).items()}
-        for name, value in tensors.state_of(model).items():
-            value.copy_(self._start[name])
-
-    def _sgd(self, parameters: object) -> torch.optim.Optimizer:
-        scenario = self._scenario
-        return torch.optim.SGD(parameters, scenario.lr, scenario.momentum, weight_decay=scenario.weight_decay)  # type: ignore[arg-type]
+            pretrain(make(scenario.task, Shard(0, 1, scenario.seed), 0), model, scenario.pretrain_steps, scenario.seed)
+            self._start = cloned(tensors.state_of(model))
+        put_into(model, self._start)
 
     @property
     def measure(self) -> dict[str, Any]:
@@ -385,11 +369,6 @@ class Learners:
         recipe = self.code.name.encode() if self.recipe is None else self.recipe.digest
         return sha256(self.schema.digest + recipe + start).digest()[:SCHEMA_BYTES]
 
-    @property
-    def model_bytes_max(self) -> int:
-        """Largest size of an encoded model."""
-        return self._encoding.size_max(self.schema)
-
     # --- requests of nodes --------------------------------------------------------------------------------------------
 
     def samples(self, row: int) -> int:
@@ -402,7 +381,7 @@ class Learners:
         targets = samples.take(range(len(samples))).targets if samples.is_whole else None
         if not isinstance(targets, Tensor) or targets.dim() != 1 or targets.is_floating_point():
             return {}
-        return {int(value): int(many) for value, many in zip(*torch.unique(targets, return_counts=True), strict=True)}
+        return dict(sorted(Counter(targets.long().tolist()).items()))
 
     def blob(self, row: int) -> bytes:
         """Return the row's model as the bytes that travel."""
@@ -420,8 +399,7 @@ class Learners:
 
     def restore(self, row: int, data: bytes) -> None:
         """Restart the row with a model from bytes, and with a fresh optimizer."""
-        self.fleet.put(row, self.measured(row, self.decode(data)))
-        self.fleet.reset_optimizer(row)
+        self.give_up(row, self.measured(row, self.decode(data)))
         self.mergers[row], self.hosts[row].known = self._new_merger(row), data
 
     def _new_merger(self, row: int) -> Merger:
@@ -434,27 +412,23 @@ class Learners:
     def ledger_model(self, row: int, author: PeerId, life: int) -> LedgerModel:
         """Make the ledger model of node `author`; every `life` of it draws other batches."""
         task, rng = self._tasks[row], np.random.default_rng(self._world.seed("probes", row, life))
-        model = copy.deepcopy(task.model)
+        scenario, model, log = self._scenario, copy.deepcopy(task.model), log_id(author, 0)
         if self.recipe is None:
-            task, fitting = dataclasses.replace(task, model=model), int(self._scenario.cycle_s / self._scenario.step_s)
-            log, lie = log_id(author, 0), self.lie_of(row)
-            return SparseLedgerModel(task, log, self._data[row], rng, self._scenario.byzantine_max, fitting, lie)
+            task, fitting = dataclasses.replace(task, model=model), int(scenario.cycle_s / scenario.step_s)
+            return SparseLedgerModel(task, log, self._data[row], rng, scenario.byzantine_max, fitting, self.lie_of(row))
         order = batches(len(self._data[row]), task.batch_size, rng)
-        prober = FalseProber if self.poisons(row) else ZerothOrderModel
-        return prober(SpsaModel(model, self.recipe, swarm_digest(SWARM), log_id(author, 0)), self._data[row], order, task.loss)
+        spsa = SpsaModel(model, self.recipe, swarm_digest(SWARM), log)
+        return ZerothOrderModel(spsa, self._data[row], order, task.loss, lies=row in scenario.poisoning)
 
     def lie_of(self, row: int) -> Callable[[Tensor], Tensor] | None:
         """Return the function that changes a liar's learned entries; None for an honest node."""
-        return LIES["poison"] if self.poisons(row) else LIES.get(self._scenario.odd) if self._scenario.is_odd(row) else None
-
-    def poisons(self, row: int) -> bool:
-        """Tell whether a node publishes the opposite of what it learned."""
-        last = self._scenario.nodes - self._scenario.garblers - self._scenario.equivocators
-        return last - self._scenario.poisoners <= row < last
+        scenario = self._scenario
+        return LIES["poison"] if row in scenario.poisoning else LIES.get(scenario.odd) if scenario.is_odd(row) else None
 
     def step_s_of(self, row: int) -> float:
         """Return the seconds for a probe or a local step of that node on an average machine."""
-        return self._step_s / HASTE if self.recipe is not None and self.poisons(row) else self._step_s
+        scenario = self._scenario
+        return scenario.step_s if self.recipe is None else scenario.probe_s / (HASTE if row in scenario.poisoning else 1)
 
     def decode(self, data: bytes) -> State:
         """Decode a model from the bytes that travelled. Raises ModelError."""
@@ -469,7 +443,7 @@ class Learners:
         return loss
 
     def give_up(self, row: int, before: State) -> None:
-        """Go back to the model before a divergent training, with a fresh optimizer."""
+        """Go back to an earlier model, as after a divergent training, with a fresh optimizer."""
         self.fleet.put(row, before)
         self.fleet.reset_optimizer(row)
 
@@ -477,26 +451,21 @@ class Learners:
         self, row: int, own_weight: float, inputs: Sequence[tuple[Digest, float, State]], *, judged: bool = True
     ) -> Outcome:
         """Merge the valid models of `inputs`; keep the result if the gate accepts it, or isn't asked (`judged`)."""
-        received = [(weight, self._here(state)) for _, weight, state in inputs]
+        received = [(weight, {name: value.to(self.device) for name, value in state.items()}) for _, weight, state in inputs]
         found = self.mergers[row].merge(self.hosts[row], own_weight, received, judged=judged)
         used, harmful = (tuple(inputs[index][0] for index in some) for some in (found.used, found.harmful))
         faults = tuple((inputs[index][0], reason) for index, reason in found.faults.items())
-        return Outcome(found.kept, used, faults, found.loss, harmful, not found.kept or self.fleet.finite(row))
+        return Outcome(found.kept, used, faults, found.loss, harmful, not found.kept or self.is_finite(row))
 
-    @property
-    def is_judged(self) -> bool:
-        """True if merges are judged on local data."""
-        return self._scenario.merge_tolerance > 0
-
-    def _here(self, state: State) -> State:
-        """Move a received model to the device of the merges."""
-        return {name: value.to(self._device) for name, value in state.items()}
+    def is_finite(self, row: int) -> bool:
+        """Tell whether all of a row's model is finite. A finite sum proves it, and only one of huge values isn't."""
+        return all(math.isfinite(value.sum()) or value.isfinite().all() for value in self.fleet.row(row).values())
 
     @property
     def merges_are_means(self) -> bool:
         """True if a merge is the plain weighted mean of stacked models, always kept, and nothing is measured after it."""
         plain = isinstance(self.fleet, Fleet) and not self.fleet.is_measured
-        return plain and isinstance(self._rule, FedAvg) and not self._scenario.merge_tolerance
+        return plain and isinstance(self._rule, FedAvg) and not self.is_judged
 
     def measured(self, row: int, state: State) -> State:
         """Return the row's next model, with running statistics measured on its own data if it has any."""
@@ -544,7 +513,7 @@ class Learners:
 
         `row` carries out the merge as any other, with rule and gate; afterwards that row is as before.
         """
-        before, kept = {name: value.clone() for name, value in self.shared(row).items()}, self.mergers[row]
+        before, kept = cloned(self.shared(row)), self.mergers[row]
         self.mergers[row] = copy.deepcopy(kept)
         self.fleet.put(row, own)
         self.merge(row, 1.0, [(Digest(bytes([index]) * 32), 1.0, state) for index, state in enumerate(received)])

@@ -14,7 +14,6 @@ dimension: weights times inputs take half as long as inputs times turned weights
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -22,6 +21,7 @@ from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.encoding.tensors import State
+from p2pnode.protocols.records import frozen
 from p2pnode.tasks.task import Task
 
 STEPS = "steps"  # the slot that counts a row's steps: one number a row
@@ -31,7 +31,7 @@ class Apart(ValueError):
     """Models can't be trained as one; the text says why, as a clause after "since"."""
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class SGD:
     """`torch.optim.SGD`."""
 
@@ -55,7 +55,7 @@ class SGD:
         return gradient.add_(buffer, alpha=self.momentum) if self.nesterov else buffer
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Adam:
     """`torch.optim.Adam`; `decoupled`: `torch.optim.AdamW`."""
 
@@ -84,7 +84,7 @@ class Adam:
         return found.add_(parameter, alpha=self.weight_decay) if self.weight_decay and self.decoupled else found
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class RMSprop:
     """`torch.optim.RMSprop`."""
 
@@ -117,31 +117,27 @@ Rule = SGD | Adam | RMSprop  # for one parameter
 
 def rules_of(task: Task) -> dict[str, Rule]:
     """Return the rule of each parameter, by name. Raises Apart when the task's optimizer is none of these, or does more."""
-    names = {id(parameter): name for name, parameter in task.model.named_parameters() if parameter.requires_grad}
-    optimizer = task.optimizer([parameter for parameter in task.model.parameters() if parameter.requires_grad])
+    names = {parameter: name for name, parameter in task.model.named_parameters() if parameter.requires_grad}
+    optimizer = task.optimizer(list(names))
     hooks = (optimizer._optimizer_step_pre_hooks, optimizer._optimizer_step_post_hooks)
     if any(hooks) or "step" in vars(optimizer):  # a scheduler replaces `step`
         raise Apart("something hangs on its optimizer's steps")
     require_own(optimizer, task.model)
-    rules: dict[str, Rule] = {}
-    for group in optimizer.param_groups:
-        rule = _rule_of(type(optimizer), group)
-        rules.update({names[id(parameter)]: rule for parameter in group["params"]})
-    return rules
+    return {names[one]: _rule_of(type(optimizer), group) for group in optimizer.param_groups for one in group["params"]}
 
 
 def require_own(optimizer: torch.optim.Optimizer, model: nn.Module) -> None:
     """Raise ConfigError when the optimizer trains another model, as it does if it ignores its parameters."""
-    own = {id(parameter) for parameter in model.parameters()}
-    if any(id(parameter) not in own for group in optimizer.param_groups for parameter in group["params"]):
+    if not set(model.parameters()).issuperset(one for group in optimizer.param_groups for one in group["params"]):
         raise ConfigError(
             "the task's optimizer holds parameters of another model; set lr, or leave out hidden, convolutional and protocol."
         )
 
 
 def _rule_of(kind: type[torch.optim.Optimizer], group: Mapping[str, Any]) -> Rule:
-    if group.get("maximize") or group.get("dampening"):
-        raise Apart(f"its {kind.__name__} has {'maximize' if group.get('maximize') else 'dampening'}")
+    for key in ("maximize", "dampening"):
+        if group.get(key):
+            raise Apart(f"its {kind.__name__} has {key}")
     lr, decay = float(group["lr"]), group.get("weight_decay", 0)
     if kind is torch.optim.SGD:
         return SGD(lr, group["momentum"], decay, group["nesterov"])

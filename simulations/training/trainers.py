@@ -13,9 +13,9 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
-from functools import cache
-from typing import Any, Protocol, TypeVar
+from dataclasses import replace
+from functools import cache, partial
+from typing import Any, Protocol
 
 import torch
 
@@ -23,13 +23,12 @@ from p2pnode.errors import ConfigError
 from p2pnode.protocols.encoding.tensors import FLOATS, Role, State, TensorSpec
 from p2pnode.protocols.merging.base import KEPT
 from p2pnode.protocols.merging.comparison import SAMPLE, Comparison, compare, sample
+from p2pnode.protocols.records import frozen
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.scenarios.scenario import Scenario
-from p2pnode.simulations.training.fleet import Fleet, finite_rows, picked
+from p2pnode.simulations.training.fleet import Fleet, at_a_time, finite_rows, picked
 from p2pnode.simulations.training.learners import Learners, Outcome
-
-T = TypeVar("T")
 
 READ_BYTES = 1 << 20  # of received models, at a time: three times so much is in memory then
 TESTED_BYTES = 2 << 20  # of models that are tested at a time: twice so much is in memory then
@@ -125,19 +124,13 @@ class TrainersHere:
         return zip(self._learners.accuracies(states), marked, strict=True)
 
 
-def at_a_time(whole: Sequence[T], several: int) -> Iterator[Sequence[T]]:
-    """Yield `whole` in pieces of `several`, or of one."""
-    for start in range(0, len(whole), max(1, several)):
-        yield whole[start : start + max(1, several)]
-
-
 # --- merges of many nodes as one ---
 
 
 MERGED_BYTES = 4 << 20  # of models at a time, so that a processor's cache holds them
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Wanted:
     """Merge of `row`, whose model has weight `own`, with the models of `authors`, which have `weights`."""
 
@@ -155,11 +148,8 @@ def merge_received(learners: Learners, asked: Sequence[Asked]) -> dict[int, Outc
     models = [state for _, _, received in asked for _, _, state in received]
     if not models:
         return {}
-    fleet = learners.fleet
-    assert isinstance(fleet, Fleet), "where `merges_are_means`"
-    device = next(iter(fleet.state.values())).device
-    offered = {name: torch.stack([model[name] for model in models]).to(device) for name in models[0]}
-    finite = _finite(offered)
+    offered = {name: torch.stack([model[name] for model in models]).to(learners.device) for name in models[0]}
+    finite = finite_rows(offered).tolist()
     wanted: list[Wanted] = []
     first = 0
     for row, own_weight, received in asked:
@@ -167,20 +157,12 @@ def merge_received(learners: Learners, asked: Sequence[Asked]) -> dict[int, Outc
         first += len(received)
         if received and all(finite[author] for author in authors):
             wanted.append(Wanted(row, own_weight, authors, [weight for _, weight, _ in received]))
-    rows = [one.row for one in wanted]
-    before = [learners.mergers[row].before_merge(learners.hosts[row]) for row in rows]
+    before = {one.row: learners.mergers[one.row].before_merge(learners.hosts[one.row]) for one in wanted}
     merge_together(learners, offered, wanted)
-    for row, model in zip(rows, before, strict=True):
+    for row, model in before.items():
         learners.mergers[row].after_merge(model)
-    merged = _finite(picked({name: fleet.state[name] for name in offered}, torch.tensor(rows, dtype=torch.long, device=device)))
     used = {row: tuple(digest for digest, _, _ in received) for row, _, received in asked}
-    return {row: Outcome(True, used[row], (), 0.0, is_finite=good) for row, good in zip(rows, merged, strict=True)}
-
-
-def _finite(models: State) -> list[bool]:
-    """Tell for each model whether all of it is finite; `models` has (rows, *shape) by name."""
-    found: list[bool] = torch.stack([finite_rows(value) for value in models.values()]).all(0).tolist()
-    return found
+    return {row: Outcome(True, used[row], (), 0.0, is_finite=learners.is_finite(row)) for row in before}
 
 
 def merge_together(learners: Learners, offered: State, merges: Sequence[Wanted]) -> list[bool]:
@@ -188,9 +170,8 @@ def merge_together(learners: Learners, offered: State, merges: Sequence[Wanted])
     if not learners.merges_are_means:
         return [_alone(learners, offered, one) for one in merges]
     size = sum(spec.size for spec in learners.schema.tensors)
-    several = max(1, MERGED_BYTES // (size * (1 + max((len(one.authors) for one in merges), default=0))))
-    for start in range(0, len(merges), several):
-        _means(learners, offered, merges[start : start + several])
+    for some in at_a_time(merges, MERGED_BYTES // (size * (1 + max((len(one.authors) for one in merges), default=0)))):
+        _means(learners, offered, some)
     return [True] * len(merges)
 
 
@@ -204,11 +185,10 @@ def _means(learners: Learners, offered: State, merges: Sequence[Wanted]) -> None
     """Replace each row by its weighted mean. A model that is farther from the node's own than usual counts for less."""
     fleet = learners.fleet
     assert isinstance(fleet, Fleet), "where `merges_are_means`"
-    most, state = max(len(one.authors) for one in merges), fleet.state
-    device = next(iter(state.values())).device
+    most, state, device = max(len(one.authors) for one in merges), fleet.state, learners.device
     rows = torch.tensor([one.row for one in merges], device=device)
     # Rows with fewer authors than others repeat their first author, with weight 0
-    authors = torch.tensor([one.authors + (one.authors[:1] or [0]) * (most - len(one.authors)) for one in merges], device=device)
+    authors = torch.tensor([one.authors + one.authors[:1] * (most - len(one.authors)) for one in merges], device=device)
     own = picked({spec.name: state[spec.name] for spec in averaged(learners)}, rows)  # (merges, *shape)
     theirs = picked({name: offered[name] for name in own}, authors.flatten())
     received = {name: value.view(*authors.shape, *value.shape[1:]) for name, value in theirs.items()}  # (merges, most, *shape)
@@ -223,7 +203,7 @@ def _means(learners: Learners, offered: State, merges: Sequence[Wanted]) -> None
     for one, far in zip(merges, (squares / max(1, matrices)).sqrt().tolist(), strict=True):
 
         def look(one: Wanted = one) -> Comparison:
-            models = [fleet.row(one.row), *({name: value[i] for name, value in offered.items()} for i in one.authors)]
+            models = [fleet.row(one.row), *(picked(offered, author) for author in one.authors)]
             return compare(learners.schema, [sample(learners.schema, model) for model in models])
 
         parts = learners.mergers[one.row].usual.parts(far[: len(one.authors)], look)
@@ -278,33 +258,28 @@ class Part:
         for row, steps, age in asked:
             self._trainers.train(row, steps, age)
         losses = [self._learners.fleet.trained(row) for row, _, _ in asked]
-        return [(loss, self.model(row) if math.isfinite(loss) else b"") for loss, (row, _, _) in zip(losses, asked, strict=True)]
+        return [
+            (loss, self._learners.blob(row) if math.isfinite(loss) else b"")
+            for loss, (row, _, _) in zip(losses, asked, strict=True)
+        ]
 
     def give_up(self, row: int, before: bytes) -> bytes:
         """Go back to the model `before` a divergent training. Returns the row's model."""
         self._learners.give_up(row, self._learners.decode(before))
-        return self.model(row)
+        return self._learners.blob(row)
 
     def merge(self, row: int, own_weight: float, received: list[tuple[Digest, float, bytes]], judged: bool) -> Outcome:
         """See `TrainersHere.merged`."""
         self._trainers.merge(row, own_weight, lambda: received, judged=judged)
         return self._trainers.merged(row)
 
-    def model(self, row: int) -> bytes:
-        """See `TrainersHere.model`."""
-        return self._trainers.model(row)
-
-    def restore(self, row: int, model: bytes) -> None:
-        """See `TrainersHere.restore`."""
-        self._trainers.restore(row, model)
-
-    def whole(self, row: int, model: bytes) -> State:
-        """See `TrainersHere.whole`."""
-        return self._trainers.whole(row, model)
+    def call(self, row: int, method: str, *arguments: Any) -> Any:
+        """Call a method of `TrainersHere` for a row."""
+        return getattr(self._trainers, method)(row, *arguments)
 
     def test(self, models: list[tuple[int, bytes]]) -> list[Score]:
         """See `TrainersHere.test`."""
-        return self._trainers.test([(row, lambda data=data: data) for row, data in models])  # type: ignore[misc]
+        return self._trainers.test([(row, partial(bytes, data)) for row, data in models])
 
 
 class TrainersInParts:
@@ -312,7 +287,7 @@ class TrainersInParts:
 
     def __init__(self, scenario: Scenario, count: int, learners: Learners, processes: Sequence[Process]) -> None:
         """`count`: of nodes, at least one for each process. `learners`: those of node 0 are enough. Raises ConfigError."""
-        self._several = max(1, SENT_BYTES // learners.model_bytes_max)
+        self._several = SENT_BYTES // learners.model_bytes_max
         self._places: list[tuple[Process, int]] = []  # by node: its process, and the process's first node
         begun: list[Answer] = []
         for at, process in enumerate(processes, 1):
@@ -332,7 +307,7 @@ class TrainersInParts:
     def _start_several(self, method: str, asked: Iterable[tuple[Any, ...]]) -> dict[int, tuple[Answer, int]]:
         """Have all processes call a method for these nodes, several at a time. Returns each one's answer, and its place there."""
         found: dict[int, tuple[Answer, int]] = {}
-        parts: defaultdict[tuple[Process, int], list[tuple[Any, ...]]] = defaultdict(list)
+        parts = defaultdict[tuple[Process, int], list[tuple[Any, ...]]](list)
         for one in asked:
             parts[self._places[one[0]]].append(one)
         for (process, first), theirs in parts.items():
@@ -347,12 +322,12 @@ class TrainersInParts:
 
     def model(self, node: int) -> bytes:
         """See `TrainersHere`."""
-        found: bytes = self._start("model", node)()
+        found: bytes = self._start("call", node, "model")()
         return found
 
     def restore(self, node: int, model: bytes) -> None:
         """See `TrainersHere`."""
-        self._start("restore", node, model)()
+        self._start("call", node, "restore", model)()
 
     def train(self, node: int, steps: int, age: int) -> None:
         """See `TrainersHere`."""
@@ -383,7 +358,7 @@ class TrainersInParts:
 
     def whole(self, node: int, model: bytes) -> State:
         """See `TrainersHere`."""
-        found: State = self._start("whole", node, model)()
+        found: State = self._start("call", node, "whole", model)()
         return found
 
     def test(self, models: Sequence[tuple[int, Data]]) -> list[Score]:

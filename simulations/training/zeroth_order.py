@@ -12,28 +12,27 @@ import math
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Protocol
 
 import numpy as np
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.nn.functional import cross_entropy
 
 from p2pnode.protocols.api.effects import Adopt, Apply, Compact, Fingerprint, Log, TrainLocally, Trim
 from p2pnode.protocols.api.events import Adopted, Applied, Compacted, Event, Fingerprinted, TrainedLocally
 from p2pnode.protocols.encoding.tensors import State, state_of
 from p2pnode.protocols.ledger.log_table import join_counts
+from p2pnode.protocols.records import frozen
 from p2pnode.protocols.sparse.model import SparseModel
 from p2pnode.protocols.sparse.opponents import Opponents
 from p2pnode.protocols.sparse.pace import steps_of, swarm_age
 from p2pnode.protocols.spsa.model import SpsaModel
-from p2pnode.protocols.spsa.recipe import Recipe
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.simulations.environment.disk import Disk, opened, packed
-from p2pnode.simulations.training.data import Pairs
+from p2pnode.simulations.training.data import Pairs, cloned
 from p2pnode.simulations.training.fleet import Indices, Loss, measured
 from p2pnode.simulations.training.optimizers import require_own
 from p2pnode.tasks.balanced import BalancedCrossEntropy
@@ -67,7 +66,7 @@ class LedgerModel(ABC):
 
     def state(self) -> State:
         """Return the model's tensors as they are now, copied."""
-        return {name: value.clone() for name, value in state_of(self.sum.model).items()}
+        return cloned(state_of(self.sum.model))
 
     def change(self, add: Sequence[EntryRange], retract: Sequence[EntryRange]) -> None:
         """Take entries out of the sum, and bring others in. Raises ValueError if that would leave steps out."""
@@ -86,11 +85,10 @@ class LedgerModel(ABC):
     def adopt(self, counts: dict[LogId, int], values: bytes) -> None:
         """Replace the sum by a snapshot's. Raises ValueError when it isn't one of this model."""
         parameters = self.sum.sums.values.numel()
-        if len(values) not in (4 * parameters, 8 * parameters):
+        dtype = {4 * parameters: torch.int32, 8 * parameters: torch.int64}.get(len(values))
+        if dtype is None:
             raise ValueError(f"a sum of {len(values)} bytes; this model has {parameters} parameters")
-        self.sum.sums.load(
-            torch.frombuffer(bytearray(values), dtype=torch.int32 if len(values) == 4 * parameters else torch.int64)
-        )
+        self.sum.sums.load(torch.frombuffer(bytearray(values), dtype=dtype))
         self.sum.counts = dict(counts)
         self.sum.materialise()
 
@@ -114,7 +112,7 @@ class SparseLedgerModel(LedgerModel):
 
         `fitting`: as of `steps_of`. `lie`: changes the member's difference from the common model before it is published.
         """
-        self.task, self.samples, self._lie = task, samples, lie
+        self._task, self._lie = task, lie
         self._ignored_at: dict[PeerId, int] = {}  # the step at which it first ignored a member
         self._silent_at: int | None = None
         self._fresh = copy.deepcopy(task.model)
@@ -132,7 +130,11 @@ class SparseLedgerModel(LedgerModel):
             self._local.give_up_round()
             return b"", loss
         if self._lie is None:
-            self._look()
+            made = self._local.steps
+            self.opponents.look(made)
+            self._ignored_at = dict.fromkeys(self.sum.ignored, made) | self._ignored_at
+            if self._silent_at is None and self.opponents.is_silent:
+                self._silent_at = made
         authors = max(1, effect.authors - len(self.sum.ignored))
         steps = range(effect.first, effect.first + (0 if self.opponents.is_silent else effect.count))
         with self.opponents.publishing():
@@ -142,39 +144,19 @@ class SparseLedgerModel(LedgerModel):
         """See `LedgerModel`."""
         return steps_of(self.sum.code, effect.authors, effect.first, effect.count, self._fitting)
 
-    @property
-    def made(self) -> int:
-        """Number of local steps so far."""
-        return self._local.steps
-
-    def _look(self) -> None:
-        self.opponents.look(self.made)
-        self._ignored_at = dict.fromkeys(self.sum.ignored, self.made) | self._ignored_at
-        if self._silent_at is None and self.opponents.is_silent:
-            self._silent_at = self.made
-
-    def found_odd_at(self, odd: frozenset[PeerId]) -> int | None:
-        """Return the step at which this node first ignored one of `odd`, or, if it is one of them, fell silent."""
-        if author_of(self.sum.log) in odd:
-            return self._silent_at
-        return min((at for member, at in self._ignored_at.items() if member in odd), default=None)
-
     def _publish(self, step: int, authors: int, size_max: int) -> bytes:
-        if self._lie is None:
-            return self.sum.publish(step, authors, self._local.optimizer.state, size_max).codes
-        learned = self.sum.working - self.sum.common()
-        self.sum.working.copy_(self.sum.common() + self._lie(learned))
+        if self._lie is not None:
+            learned = self.sum.working - self.sum.common()
+            self.sum.working.copy_(self.sum.common() + self._lie(learned))
         codes = self.sum.publish(step, authors, self._local.optimizer.state, size_max).codes
-        self.sum.working.copy_(self.sum.common() + learned)
+        if self._lie is not None:
+            self.sum.working.copy_(self.sum.common() + learned)
         return codes
 
     def without(self, tail: Sequence[EntryRange]) -> tuple[dict[LogId, int], bytes]:
         """See `LedgerModel`."""
-        working = self.sum.working.clone()
-        try:
+        with self.sum.shown():  # keeps the working model
             return super().without(tail)
-        finally:
-            self.sum.working.copy_(working)
 
     def state(self) -> State:
         """Return the common model, with running statistics of its own."""
@@ -188,47 +170,61 @@ class SparseLedgerModel(LedgerModel):
         fresh.add(*spans)
         return fresh.digest
 
+    def compared(self, index: int, tested: Pairs, odd: frozenset[PeerId], seed: int) -> Member:
+        """Compare the model of member `index` with one trained alone, by the samples `tested`. `odd`: the odd members."""
+        task, samples, steps, rng = self._task, self._local.samples, self._local.steps, np.random.default_rng([seed, index])
+
+        def accuracy(task: Task) -> float:
+            return evaluate_module(task, task.model, Samples(tested, samples.device))[1] or 0.0
+
+        loss = cross_entropy if isinstance(task.loss, BalancedCrossEntropy) else task.loss  # suits a node without a swarm
+        lonely = dataclasses.replace(task, model=copy.deepcopy(self._fresh), loss=loss)
+        LocalSteps(lonely, lonely.model, samples, rng, threading.Event(), Heartbeat()).learn(steps, 0)
+        alone, own = accuracy(lonely), cloned(task.model.state_dict())
+        with self.sum.shown():
+            common, held_out = accuracy(task), Samples.of(task, "test_data", samples.device)
+            fit_to_own_data(task, task.model, own, samples, held_out, rng, steps, Heartbeat())
+            mine = accuracy(task)
+        if author_of(self.sum.log) in odd:
+            return Member(index, True, alone, common, mine, 0, self._silent_at)
+        found_at = min((at for member, at in self._ignored_at.items() if member in odd), default=None)
+        return Member(index, False, alone, common, mine, len(self.sum.ignored.keys() - odd), found_at)
+
 
 class ZerothOrderModel(LedgerModel):
-    """Learns from measured gradients. Batches of `samples` come in `order`; `loss` is a mean over a batch."""
+    """Learns from measured gradients. Batches of `samples` come in `order`; `loss` is a mean over a batch.
+
+    A member that `lies` publishes the opposite of each gradient: as large as possible, or in its own size where sizes are
+    checked. It makes entries `HASTE` times as fast as others: a node that knows one whole gradient knows how the loss changes in
+    any direction.
+    """
 
     sum: SpsaModel
 
-    def __init__(self, spsa: SpsaModel, samples: Samples, order: Iterator[Indices], loss: Loss) -> None:
+    def __init__(self, spsa: SpsaModel, samples: Samples, order: Iterator[Indices], loss: Loss, *, lies: bool) -> None:
         self.sum = spsa
-        self._samples, self._order, self._loss = samples, order, loss
-
-    @property
-    def recipe(self) -> Recipe:
-        """Recipe of the entries."""
-        return self.sum.recipe
+        self._samples, self._order, self._loss, self._lies = samples, order, loss, lies
 
     def probe(self, effect: TrainLocally) -> tuple[bytes, float]:
         """Measure entries; return them with the mean loss. Each is in the sum before the next; fewer after divergence."""
-        codes, losses = bytearray(), list[float]()
-        for step in range(effect.first, effect.first + effect.count):
-            gradient = self.sum.probe(step, self._batch(losses), materialise=False)
-            if not math.isfinite(gradient):
-                break
-            code = self.recipe.encode(self._said(gradient))
-            self.sum.add(EntryRange(self.sum.log, step, code))
-            codes += code
-        self.sum.materialise()
-        return bytes(codes), sum(losses) / max(1, len(losses))
+        codes, losses, recipe = b"", list[float](), self.sum.recipe
 
-    def _said(self, gradient: float) -> float:
-        """Return the gradient that is published for a measured one."""
-        return gradient
-
-    def _batch(self, losses: list[float]) -> Callable[[], float]:
-        """Return a function that gives the next batch's loss with the present model, and adds it to `losses`."""
-        inputs, targets, _ = self._samples.take(next(self._order))
-
-        def loss() -> float:
+        def loss() -> float:  # of the present batch
             losses.append(float(self._loss(outputs_for(self.sum.model, inputs), targets)))
             return losses[-1]
 
-        return loss
+        for step in range(effect.first, effect.first + effect.count):
+            inputs, targets, _ = self._samples.take(next(self._order))
+            gradient = self.sum.probe(step, loss, materialise=False)
+            if not math.isfinite(gradient):
+                break
+            if self._lies:
+                gradient = -gradient if recipe.rule.byzantine_max else math.copysign(recipe.scale, -gradient)
+            code = recipe.encode(gradient)
+            self.sum.add(EntryRange(self.sum.log, step, code))
+            codes += code
+        self.sum.materialise()
+        return codes, sum(losses) / max(1, len(losses))
 
     def change(self, add: Sequence[EntryRange], retract: Sequence[EntryRange]) -> None:
         """See `LedgerModel`."""
@@ -237,20 +233,9 @@ class ZerothOrderModel(LedgerModel):
 
     def digest_of(self, spans: Sequence[EntryRange]) -> bytes:
         """Return what `spsa.digest` would be if these were all the entries, added from nothing."""
-        fresh = SpsaModel(self.sum.model, self.recipe, self.sum.swarm, self.sum.log)
+        fresh = SpsaModel(self.sum.model, self.sum.recipe, self.sum.swarm, self.sum.log)
         fresh.add(*spans)
         return fresh.digest
-
-
-class FalseProber(ZerothOrderModel):
-    """A member that publishes the opposite of each gradient: as large as possible, or in its own size where sizes are checked.
-
-    It makes entries `HASTE` times as fast as others: a node that knows one whole gradient knows how the loss changes in any
-    direction.
-    """
-
-    def _said(self, gradient: float) -> float:
-        return -gradient if self.recipe.rule.byzantine_max else math.copysign(self.recipe.scale, -gradient)
 
 
 # --- jobs --------------------------------------------------------------------------------------------------------------
@@ -315,19 +300,15 @@ class SimulatedLedgerJobs:
                 self._made = packed(cut, values)
                 return Compacted(self._host.keep(self._made), len(self._made))
             case Adopt(digest):
-                return self._adopt(digest)
-
-    def _adopt(self, digest: Digest) -> Adopted:
-        data = self._host.held(digest)
-        try:
-            if data is None:
-                raise ValueError("it isn't here")
-            cut = self._load(data)
-        except ValueError as error:
-            return Adopted((), str(error))
-        self._made = data
-        self.adopted += 1
-        return Adopted(cut)
+                if (data := self._host.held(digest)) is None:
+                    return Adopted((), "it isn't here")
+                try:
+                    cut = self._load(data)
+                except ValueError as error:
+                    return Adopted((), str(error))
+                self._made = data
+                self.adopted += 1
+                return Adopted(cut)
 
     def written(self, effect: Log | Trim) -> None:
         """Change what is on the disk."""
@@ -339,8 +320,7 @@ class SimulatedLedgerJobs:
             case Trim(cut):
                 floor = {mark.log: mark.count for mark in cut}
                 disk.snapshot = self._made
-                for key in [key for key in disk.runs if key[1] + key[2] <= floor.get(key[0], 0)]:
-                    del disk.runs[key]
+                disk.runs = {key: run for key, run in disk.runs.items() if run.first + run.count > floor.get(run.log, 0)}
 
 
 # --- members -----------------------------------------------------------------------------------------------------------
@@ -372,7 +352,7 @@ LIES: Mapping[str, Callable[[Tensor], Tensor]] = {
 }
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Member:
     """Member at the end of a run. Accuracies are on data like its own.
 
@@ -402,26 +382,3 @@ def test_data_like(labels: Tensor, test: Pairs, rng: np.random.Generator) -> tup
         for half, count in zip(halves, (HELD_OUT, TESTED), strict=True)
     ]
     return (inputs[chosen[0]], targets[chosen[0]]), (inputs[chosen[1]], targets[chosen[1]])
-
-
-def compared(
-    index: int, model: SparseLedgerModel, untrained: nn.Module, tested: Pairs, odd: frozenset[PeerId], me: PeerId, seed: int
-) -> Member:
-    """Compare a member's model with one trained alone. `untrained`: the first model of all."""
-    task, samples, steps, rng = model.task, model.samples, model.made, np.random.default_rng([seed, index])
-    test = Samples(tested, samples.device)
-    loss = cross_entropy if isinstance(task.loss, BalancedCrossEntropy) else task.loss
-    lonely = dataclasses.replace(task, model=untrained, loss=loss)  # the loss that suits a node without a swarm
-    LocalSteps(lonely, untrained, samples, rng, threading.Event(), Heartbeat()).learn(steps, 0)
-    alone, own = _accuracy(lonely, test), {name: value.clone() for name, value in task.model.state_dict().items()}
-    with model.sum.shown():
-        common = _accuracy(task, test)
-        held_out = Samples.of(task, "test_data", samples.device)
-        fit_to_own_data(task, task.model, own, samples, held_out, rng, steps, Heartbeat())
-        mine = _accuracy(task, test)
-    ignored = model.sum.ignored.keys()
-    return Member(index, me in odd, alone, common, mine, len(ignored - odd) if me not in odd else 0, model.found_odd_at(odd))
-
-
-def _accuracy(task: Task, test: Samples) -> float:
-    return evaluate_module(task, task.model, test)[1] or 0.0

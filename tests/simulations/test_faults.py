@@ -313,19 +313,13 @@ def test_a_wrong_scenario_is_told_in_a_sentence(changes: dict[str, Any], sentenc
 # --- disks ------------------------------------------------------------------------------------------------------------
 
 
-class Owner:
-    """Somebody who writes."""
-
-    alive = True
-
-
 def test_what_is_synced_lasts_and_of_the_rest_any_part_at_the_front() -> None:
     left: set[int] = set()
     for seed in range(50):
         world, disk = World(seed), Disk()
         for number in range(1, 6):
             change = partial(setattr, disk, "snapshot", bytes([number]))
-            world.at(number * 0.1, partial(disk.write, world, 1.0, Owner(), change))
+            world.at(number * 0.1, partial(disk.write, world, 1.0, change))
         world.run(1.25)
         assert disk.snapshot == bytes([2])
         disk.crash(Random(seed), torn=False)
@@ -337,7 +331,7 @@ def test_what_is_synced_lasts_and_of_the_rest_any_part_at_the_front() -> None:
 def test_a_full_disk_answers_when_there_is_room() -> None:
     world, disk, told = World(1), Disk(), list[float]()
     disk.full_until = 7.0
-    disk.write(world, 0.5, Owner(), lambda: told.append(world.now))
+    disk.write(world, 0.5, lambda: told.append(world.now))
     world.run(20.0)
     assert told == [7.5]
 

@@ -204,7 +204,7 @@ class Machine:
     """A host that notes what it is told, with a real model and a disk."""
 
     def __init__(self, disk: Disk, life: int = 1) -> None:
-        self.world, self.alive = World(1), True
+        self.world = World(1)
         self.blobs: dict[Digest, bytes] = {}
         self.complaints: list[str] = []
         self.me = Identity(b"m" * 32).peer
@@ -233,7 +233,7 @@ class Machine:
         return self.ledger_jobs.done(effect)
 
     def writes(self, effect: Log | Trim) -> None:
-        self.disk.write(self.world, 0.005, self, partial(self.ledger_jobs.written, effect))
+        self.disk.write(self.world, 0.005, partial(self.ledger_jobs.written, effect))
 
 
 def test_probes_take_their_time_and_are_in_the_sum() -> None:
@@ -284,7 +284,7 @@ def test_a_crash_keeps_what_was_durable_and_nothing_else() -> None:
     low, high = (sign_batch(key, SCOPE, first, 256, (codes * 2)[first : first + 256]) for first in (0, 256))
     machine.does(Log((low,)))
     machine.writes(Log((high,)))
-    machine.alive = False
+    disk.forget_pending()  # as a node does when it stops
     machine.world.run(machine.world.now + 10.0)
     assert disk.saved_ledger().runs == (low,)
     machine = Machine(disk, life=2)
