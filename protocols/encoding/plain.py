@@ -69,8 +69,6 @@ class Plain:
 def _tensor(spec: TensorSpec, piece: memoryview) -> Tensor:
     if not spec.size:
         return torch.empty(spec.shape, dtype=spec.dtype)
-    if piece.readonly and spec.dtype != torch.bool:
-        return torch.frombuffer(bytearray(piece), dtype=spec.dtype).view(spec.shape)
     raw = torch.frombuffer(bytearray(piece) if piece.readonly else piece, dtype=torch.uint8)
     if raw.data_ptr() % spec.dtype.itemsize:
         raw = raw.clone()  # a view into the middle of another buffer: vector instructions may need it aligned

@@ -227,8 +227,6 @@ def check(schema: Schema, state: Model) -> None:
 
 def check_names(schema: Schema, state: Collection[str]) -> None:
     """Raise ModelError unless `state` has a tensor for each name of the schema and no other."""
-    if list(state) == [spec.name for spec in schema.tensors]:
-        return  # the usual case; the rest finds the words for an error
     names = {spec.name for spec in schema.tensors}
     for problem, found in (("lacks", names.difference(state)), ("has unknown", set(state).difference(names))):
         if found:
@@ -246,14 +244,6 @@ def check_forms(schema: Schema, state: Model) -> None:
 
 def check_form(spec: TensorSpec, value: object) -> None:
     """Raise ModelError unless `value` is a plain tensor of the right shape and dtype. Reads no element."""
-    if (
-        type(value) is Tensor
-        and value.shape == spec.shape
-        and value.dtype is spec.dtype in SENT
-        and value.layout is torch.strided
-        and not value.is_meta
-    ):
-        return  # the usual case; the rest finds the words for an error
     if not isinstance(value, Tensor):
         raise ModelError(f"'{spec.name}' is {type(value).__name__}, not a tensor")
     _require_plain(spec.name, value)

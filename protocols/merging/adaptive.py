@@ -34,9 +34,9 @@ from torch import Tensor
 
 from p2pnode.protocols.encoding.tensors import Model, Role, Schema, State, TensorSpec, check, check_forms, check_names
 from p2pnode.protocols.merging.aligned import Chain, Order, chain_if_any, match, moves, reordered
-from p2pnode.protocols.merging.base import BadInput, Received, blaming, merge_tensors, running_shares, shares
+from p2pnode.protocols.merging.base import BadInput, Received, blaming, merge_tensors, running_shares, shares, steps_to_mean
 from p2pnode.protocols.merging.comparison import Comparison, Sample, compare, is_blank, sample
-from p2pnode.protocols.merging.mean import Spread, VarianceCorrected, mean_of, moments, move_to_mean, stretch
+from p2pnode.protocols.merging.mean import Spread, VarianceCorrected, moments, move_to_mean, stretch
 from p2pnode.protocols.records import frozen
 
 # Correlation, mean over layers. Measured after 400 steps, MLP 784-128-64-10: 1.000 among nodes that merge at each step, 0.00 to
@@ -80,7 +80,7 @@ class Adaptive:
         found = compare(schema, samples)
         kept = []
         for index, (_, model) in enumerate(received):
-            if float(found.agreement[0, index + 1]) < OPPOSED or is_blank(schema, own, samples[0], model, samples[index + 1]):
+            if float(found.agreement[0, index + 1]) < OPPOSED or is_blank(schema, own, model, samples[index + 1]):
                 with blaming(index):
                     check(schema, model)
             else:
@@ -140,10 +140,8 @@ def _approach(schema: Schema, own: Model, own_weight: float, received: Received,
     The variance, at first that of the models that agree, moves by the same fraction of the way.
     """
     weights = [weight for weight, _ in received]
-    near_weights = [weight for index, weight in enumerate(weights) if index not in far]
-    near_steps = running_shares(own_weight, near_weights) if near_weights else ()
-    first, *others = (weights[index] for index in sorted(far))
-    far_steps = (1.0, *running_shares(first, others)) if others else (1.0,)
+    near_steps = steps_to_mean([own_weight, *(weight for index, weight in enumerate(weights) if index not in far)])[1:]
+    far_steps = steps_to_mean([weights[index] for index in sorted(far)])
     far_share = math.fsum(share for index, share in enumerate(shares([*weights, own_weight])) if index in far)
     kept = min(1.0, (1 - far_share) / KEPT_SHARE)
     step = far_share * STEP / max(STEP, kept * max(far.values()))  # the most distant of them decides
@@ -156,7 +154,7 @@ def _approach(schema: Schema, own: Model, own_weight: float, received: Received,
         for index, share in enumerate(followed if is_stretched else ()):
             measured[index] = (far_spread if index in far else near_spread).measuring(share, theirs[index])
         here = move_to_mean(mine, near_steps, [one for index, one in enumerate(measured) if index not in far])
-        there = mean_of(here, far_steps, [measured[index] for index in sorted(far)])
+        there = move_to_mean(torch.zeros_like(here), far_steps, [measured[index] for index in sorted(far)])
         moved = here.lerp_(there, step)
         if not is_stretched:
             return moved
@@ -175,18 +173,12 @@ def _settled(chain: Chain, merged: State, orders: Sequence[Sequence[Order]]) -> 
     """
     if not chain.widths:
         return merged
-    ranks = [
-        _rank(chain, merged, torch.arange(chain.widths[0])),
-        *(_rank(chain, merged, one[0]) for one in map(_inverse, orders)),
-    ]
+    choices = [[torch.argsort(order) for order in one] for one in orders]  # from the own order to that of each model
+    ranks = [_rank(chain, merged, order) for order in (torch.arange(chain.widths[0]), *(one[0] for one in choices))]
     best = ranks.index(max(ranks))
     if ranks[best] > ranks[0] + ALIKE * math.sqrt(chain.widths[0]):
-        return dict(reordered(chain, merged, _inverse(orders[best - 1])))
+        return dict(reordered(chain, merged, choices[best - 1]))
     return merged  # also where weights are so large that ranks are NaN
-
-
-def _inverse(orders: Sequence[Order]) -> list[Order]:
-    return [torch.argsort(order) for order in orders]
 
 
 def _rank(chain: Chain, model: Model, order: Order) -> float:

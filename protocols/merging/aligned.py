@@ -69,18 +69,10 @@ def assign(scores: Scores) -> Places:
 
     Where that would take more than `STEPS_PER_ROW_MAX` steps a row, the remaining rows take the remaining columns.
     """
-    size = len(scores)
-    if not size or _is_best(scores, np.arange(size)):
-        return np.arange(size)
+    prices = scores.diagonal() / 2
+    if (scores <= prices[:, None] + prices).all():  # proves the present order best, as for nearly equal models' inner products
+        return np.arange(len(scores))
     return _Search(-scores).run()
-
-
-def _is_best(scores: Scores, places: Places) -> bool:
-    """Tell whether half of each pair's score as prices proves `places` optimal, as for nearly equal models' inner products."""
-    prices = scores[np.arange(len(scores)), places] / 2
-    back = np.empty_like(prices)
-    back[places] = prices
-    return bool((scores <= prices[:, None] + back).all())
 
 
 class _Search:
@@ -101,8 +93,7 @@ class _Search:
             if self.steps_left <= 0:
                 break
             self._augment(int(row))
-        free = np.flatnonzero(self.places < 0)
-        self.places[free] = np.flatnonzero(np.bincount(self.places[self.places >= 0], minlength=len(self.places)) == 0)
+        self.places[self.places < 0] = np.flatnonzero(self.holders < 0)
         return self.places
 
     def _bid(self) -> None:
@@ -200,35 +191,24 @@ class Chain:
         return tuple(axis for axis in self.axes if axis.name == name)
 
 
-@frozen
-class _Layer:
-    name: str
-    tensors: tuple[TensorSpec, ...]
-
-    @property
-    def weight(self) -> TensorSpec | None:
-        """Return the weight matrix, if it isn't a layer of vectors."""
-        return next((spec for spec in self.tensors if len(spec.shape) > 1), None)
-
-
 @lru_cache(maxsize=8)
 def chain_of(schema: Schema) -> Chain:
     """Return the chain of a schema. Raise NotAChain."""
-    layers = [_plain(name, specs) for name, specs in _grouped(schema)]
-    links = [layer for layer in layers if layer.weight is not None]
+    layers = [(_matrix(name, specs), specs) for name, specs in _grouped(schema).items()]
+    links = [matrix for matrix, _ in layers if matrix is not None]
     if not links:
         raise NotAChain("there is no layer with a weight matrix")
-    widths = [_shape(layer)[0] for layer in links]
+    widths = [link.shape[0] for link in links]
     spreads = [_spread(one, next_) for one, next_ in pairwise(links)]
     axes: list[Axis] = []
     at = -1  # the hidden layer whose units come out of the last link
-    for layer in layers:
-        if layer.weight is not None:
+    for matrix, specs in layers:
+        if matrix is not None:
             if at >= 0:
-                axes.append(Axis(layer.weight.name, 1, at, spreads[at]))
+                axes.append(Axis(matrix.name, 1, at, spreads[at]))
             at += 1
         if 0 <= at < len(links) - 1:
-            axes += _outputs(layer, at, widths[at], spreads[at])
+            axes += _outputs(specs, matrix, at, widths[at], spreads[at])
     return Chain(tuple(widths[:-1]), tuple(axes))
 
 
@@ -292,17 +272,17 @@ def moves(order: Order) -> bool:
     return not torch.equal(order, torch.arange(len(order)))
 
 
-def _grouped(schema: Schema) -> Iterator[tuple[str, list[TensorSpec]]]:
-    """Yield layers in the order of the schema, each with its tensors, without integers that belong to no unit."""
+def _grouped(schema: Schema) -> dict[str, list[TensorSpec]]:
+    """Return layers in the order of the schema, each with its tensors, without integers that belong to no unit."""
     groups: dict[str, list[TensorSpec]] = {}
     for spec in schema.tensors:
         if spec.role is not Role.INTEGER or spec.numel > 1:
             groups.setdefault(spec.name.rpartition(".")[0], []).append(spec)
-    yield from groups.items()
+    return groups
 
 
-def _plain(name: str, specs: Sequence[TensorSpec]) -> _Layer:
-    """Return a linear layer, a convolution, or a layer of vectors. Raise NotAChain for any other."""
+def _matrix(name: str, specs: Sequence[TensorSpec]) -> TensorSpec | None:
+    """Return the weight matrix of a linear layer or convolution; None for a layer of vectors. Raise NotAChain for any other."""
     leaves = {spec.name.rpartition(".")[2] for spec in specs}
     matrices = [spec for spec in specs if len(spec.shape) > 1]
     if any(word in name.lower() for word in BRANCHED):
@@ -311,30 +291,25 @@ def _plain(name: str, specs: Sequence[TensorSpec]) -> _Layer:
         raise NotAChain(f"'{name}' is no linear layer, convolution or normalisation")
     if matrices and (leaves - {"weight", "bias"} or matrices[0].role is not Role.WEIGHT or len(matrices) > 1):
         raise NotAChain(f"'{name}' is no linear layer or convolution")
-    return _Layer(name, tuple(specs))
+    return matrices[0] if matrices else None
 
 
-def _shape(layer: _Layer) -> tuple[int, ...]:
-    assert layer.weight is not None, "only of links"
-    return layer.weight.shape
-
-
-def _spread(one: _Layer, following: _Layer) -> int:
+def _spread(one: TensorSpec, following: TensorSpec) -> int:
     """Return how many inputs of `following` each output of `one` feeds. Raise NotAChain unless flattening explains it."""
-    (out, *kernel), (_, inputs, *others) = _shape(one)[:1] + _shape(one)[2:], _shape(following)
+    (out, _, *kernel), (_, inputs, *others) = one.shape, following.shape
     if not out or not inputs or inputs % out or (inputs != out and (not kernel or others)):
         raise NotAChain(f"'{following.name}' doesn't take what '{one.name}' puts out")
     return inputs // out
 
 
-def _outputs(layer: _Layer, at: int, width: int, spread: int) -> Iterator[Axis]:
+def _outputs(specs: Sequence[TensorSpec], matrix: TensorSpec | None, at: int, width: int, spread: int) -> Iterator[Axis]:
     """Yield the axes of a layer's tensors that run over its outputs, the units of hidden layer `at`. Raise NotAChain."""
-    for spec in layer.tensors:
+    for spec in specs:
         if len(spec.shape) > 1 or spec.numel == width:
             yield Axis(spec.name, 0, at)
-        elif layer.weight is None and spread > 1 and spec.numel == width * spread:
+        elif matrix is None and spread > 1 and spec.numel == width * spread:
             yield Axis(spec.name, 0, at, spread)
-        elif spec.numel != 1 or layer.weight is not None:
+        elif spec.numel != 1 or matrix is not None:
             raise NotAChain(f"'{spec.name}' has {spec.numel} values for {width} units")
 
 
@@ -413,7 +388,7 @@ class _Matcher:
             return False
         axes = [axis for axis in self._chain.axes if axis.layer == layer and axis.name in self._specs]
         pairs = [self._alike(axis) for axis in axes if not (forward and axis.dim)]
-        scores = torch.stack(pairs).sum(0).cpu().to(torch.float64).numpy() if len(pairs) > 1 else pairs[0].cpu().double().numpy()
+        scores = torch.stack(pairs).sum(0).cpu().double().numpy()
         if not np.isfinite(scores).all():
             return False  # an unsound model, which the merge refuses
         if layer in self._scores and np.array_equal(scores, self._scores[layer]):

@@ -11,7 +11,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Sequence
-from types import TracebackType
+from contextlib import contextmanager
+from fractions import Fraction
+from itertools import accumulate
 from typing import Protocol
 
 import torch
@@ -85,7 +87,7 @@ def shares(weights: Sequence[float]) -> tuple[float, ...]:
     """Scale weights to a sum of one. Raise ValueError unless all are positive and finite."""
     exact = _exact(weights)
     total = sum(exact)
-    return tuple(weight / total for weight in exact)
+    return tuple(float(weight / total) for weight in exact)
 
 
 def running_shares(own_weight: float, weights: Sequence[float]) -> tuple[float, ...]:
@@ -96,22 +98,21 @@ def running_shares(own_weight: float, weights: Sequence[float]) -> tuple[float, 
     """
     if not weights:
         raise ValueError("a merge needs at least one received model")
-    total, *rest = _exact([own_weight, *weights])
-    steps = []
-    for weight in rest:
-        total += weight
-        steps.append(weight / total)
-    return tuple(steps)
+    return steps_to_mean([own_weight, *weights])[1:]
 
 
-def _exact(weights: Sequence[float]) -> list[int]:
-    """Return whole numbers in the same proportions, which neither overflow nor vanish at any scale."""
+def steps_to_mean(weights: Sequence[float]) -> tuple[float, ...]:
+    """Return each model's share in the mean of all models up to it; the first is 1. Errors as `shares`."""
+    exact = _exact(weights)
+    return tuple(float(weight / total) for weight, total in zip(exact, accumulate(exact), strict=True))
+
+
+def _exact(weights: Sequence[float]) -> list[Fraction]:
+    """Return the weights as fractions, which neither overflow nor vanish at any scale."""
     for weight in weights:
         if not (math.isfinite(weight) and weight > 0):
             raise ValueError(f"a weight must be a positive finite number, not {weight!r}")
-    ratios = [float(weight).as_integer_ratio() for weight in weights]
-    common = max((below for _, below in ratios), default=1)  # all are powers of two
-    return [above * (common // below) for above, below in ratios]
+    return [Fraction(float(weight)) for weight in weights]
 
 
 def _merge_tensor(spec: TensorSpec, own: Model, received: Sequence[Model], combine: Combine) -> Tensor:
@@ -143,20 +144,10 @@ def _theirs(spec: TensorSpec, index: int, model: Model, device: torch.device) ->
         yield block
 
 
-class blaming:
-    """Raise BadInput for received model `index` in place of a ModelError.
-
-    A class, since it is entered for each tensor of each model, and `contextmanager` takes several times as long.
-    """
-
-    __slots__ = ("_index",)
-
-    def __init__(self, index: int) -> None:
-        self._index = index
-
-    def __enter__(self) -> None:
-        pass
-
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        if isinstance(error, ModelError):
-            raise BadInput(self._index, str(error)) from None
+@contextmanager
+def blaming(index: int) -> Iterator[None]:
+    """Raise BadInput for received model `index` in place of a ModelError."""
+    try:
+        yield
+    except ModelError as error:
+        raise BadInput(index, str(error)) from None

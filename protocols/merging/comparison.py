@@ -6,14 +6,14 @@ Owns the estimate, for comparisons before a merge. Must never read more of a mod
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Sequence
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from p2pnode.protocols.encoding.tensors import Model, Role, Schema, TensorSpec, blocks, check_form
+from p2pnode.protocols.encoding.tensors import LazyModel, Model, Role, Schema, TensorSpec, blocks, check_form
 from p2pnode.protocols.records import frozen
 
 SAMPLE = 1 << 13  # elements read of each matrix: a correlation to within 0.011, and one or a few pages of a file
@@ -39,38 +39,22 @@ def _matrices(schema: Schema) -> list[TensorSpec]:
     return [spec for spec in schema.tensors if spec.role is Role.WEIGHT and len(spec.shape) > 1 and spec.numel]
 
 
-class Sampled(Mapping[str, Tensor]):
+class Sampled(LazyModel):
     """Model whose `sample` is taken once and cached. The model mustn't change meanwhile."""
 
-    __slots__ = ("_model", "_sample")
-
     def __init__(self, model: Model) -> None:
-        self._model = model
-        self._sample: Sample | None = None
-
-    def __getitem__(self, name: str) -> Tensor:
-        return self._model[name]
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(self._model)
-
-    def __len__(self) -> int:
-        return len(self._model)
-
-    def sample(self, schema: Schema) -> Sample:
-        """See `sample`; always of the same schema."""
-        if self._sample is None:
-            self._sample = _sample(schema, self._model)
-        return self._sample
+        super().__init__(model, model.__getitem__)
+        self.sample: Sample = ()
 
 
 def sample(schema: Schema, model: Model) -> Sample:
     """Return the part of a model that `compare` needs. Raise ModelError when a matrix hasn't the schema's form."""
-    return model.sample(schema) if isinstance(model, Sampled) else _sample(schema, model)
-
-
-def _sample(schema: Schema, model: Model) -> Sample:
-    return tuple(first_elements(spec, model).numpy() for spec in _matrices(schema))
+    if isinstance(model, Sampled) and model.sample:
+        return model.sample
+    found = tuple(first_elements(spec, model).numpy() for spec in _matrices(schema))
+    if isinstance(model, Sampled):
+        model.sample = found
+    return found
 
 
 def first_elements(spec: TensorSpec, model: Model) -> Tensor:
@@ -116,13 +100,8 @@ def distances(schema: Schema, mine: Sample, samples: Sequence[Sample]) -> list[f
     return found
 
 
-def agreement(schema: Schema, one: Model, other: Model) -> float:
-    """Return the `Comparison.agreement` of two models. Errors as `sample`."""
-    return float(compare(schema, [sample(schema, one), sample(schema, other)]).agreement[0, 1])
-
-
-def is_blank(schema: Schema, own: Model, mine: Sample, model: Model, theirs: Sample) -> bool:
-    """Tell whether `model` has a constant matrix where `own` has learned something. `mine`, `theirs`: samples of the two."""
+def is_blank(schema: Schema, own: Model, model: Model, theirs: Sample) -> bool:
+    """Tell whether `model` has a constant matrix where `own` has learned something. `theirs`: the sample of `model`."""
     return any(
         bool((there == there[0]).all()) and _is_flat(model[spec.name]) and not _is_flat(own[spec.name])
         for spec, there in zip(_matrices(schema), theirs, strict=True)

@@ -33,7 +33,7 @@ import torch
 from torch import Tensor
 
 from p2pnode.protocols.encoding.tensors import Model, Role, Schema, State, TensorSpec, blocks
-from p2pnode.protocols.merging.base import Received, merge_tensors, running_shares, shares
+from p2pnode.protocols.merging.base import Received, merge_tensors, running_shares, shares, steps_to_mean
 from p2pnode.protocols.records import frozen
 
 
@@ -77,26 +77,14 @@ class DecDiff:
         """See `MergeRule.merge`."""
         weights = [weight for weight, _ in received]
         running_shares(own_weight, weights)  # refuses invalid weights
-        steps = (1.0, *running_shares(weights[0], weights[1:])) if weights[1:] else shares(weights)
+        steps = steps_to_mean(weights)
 
         def combine(_: TensorSpec, mine: Tensor, theirs: Sequence[Iterator[Tensor]]) -> Tensor:
-            apart = mean_of(mine, steps, theirs).sub_(mine)
+            apart = move_to_mean(torch.zeros_like(mine), steps, theirs).sub_(mine)
             distance = float(torch.linalg.vector_norm(apart, dtype=torch.float64))
             return mine.add_(apart, alpha=1 / (distance + 1))  # nearly all the way if that is short, by 1 if it is long
 
         return merge_tensors(schema, own, [model for _, model in received], combine)
-
-
-def mean_of(like: Tensor, steps: Sequence[float], theirs: Sequence[Iterator[Tensor]]) -> Tensor:
-    """Return the mean of `theirs` in a new tensor, shaped as `like`. `steps`: each share in the mean up to it, the first 1."""
-    mean = torch.empty_like(like)
-    for step, stream in zip(steps, theirs, strict=True):
-        for there, here in zip(stream, blocks(mean), strict=True):
-            if step == 1:
-                here.copy_(there)
-            else:
-                here.lerp_(there, step)
-    return mean
 
 
 Target = Literal["received", "median"]

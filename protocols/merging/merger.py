@@ -51,7 +51,7 @@ from typing import Protocol
 
 import torch
 
-from p2pnode.protocols.encoding.tensors import FLOATS, Model, ModelError, Schema, State, check
+from p2pnode.protocols.encoding.tensors import Model, ModelError, Schema, State, check
 from p2pnode.protocols.merging.adaptive import AGREE_MIN, Adaptive
 from p2pnode.protocols.merging.aligned import Aligned, holds
 from p2pnode.protocols.merging.base import KEPT, BadInput, MergeRule, Received
@@ -304,7 +304,7 @@ def _is_elsewhere(schema: Schema, model: Model, other: Model) -> bool:
     """Tell whether a merge has reordered hidden units, or adopted a model that began elsewhere."""
     away = size = 0.0
     for spec in schema.tensors:
-        if spec.role not in KEPT and spec.dtype in FLOATS:
+        if spec.role not in KEPT:
             here, there = model[spec.name].float(), other[spec.name].to(model[spec.name].device).float()
             away, size = away + float((here - there).square().sum()), size + float(there.square().sum())
     return away > ELSEWHERE * size
@@ -314,7 +314,7 @@ def _move(schema: Schema, model: State, other: Callable[[], Model], part: float)
     """Move `model` a `part` of the way towards `other`."""
     there = other()
     for spec in schema.tensors:
-        if spec.role not in KEPT and spec.dtype in FLOATS:
+        if spec.role not in KEPT:
             here = model[spec.name]
             here.add_(there[spec.name].to(here.device) - here, alpha=part)
 

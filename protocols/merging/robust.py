@@ -119,7 +119,6 @@ class TrimmedMean:
 
     def merge(self, schema: Schema, own: Model, own_weight: float, received: Received) -> State:
         """See `MergeRule.merge`."""
-        running_shares(own_weight, [weight for weight, _ in received])
         models = len(received) + 1
         trimmed = max(liars_borne(models), 1 if models > 2 else 0)
 
@@ -130,7 +129,7 @@ class TrimmedMean:
                 here.copy_(low + (ranked - low).mean(0))  # so that equal values give that value
             return mine
 
-        return merge_tensors(schema, own, [model for _, model in received], combine)
+        return merge_tensors(schema, own, _without_weights(own_weight, received), combine)
 
 
 @frozen
@@ -187,18 +186,17 @@ class WithoutFarthest:
         if len(received) < 3:
             return self.inner.merge(schema, own, own_weight, received)
         apart = distances(schema, own, [model for _, model in received])[0, 1:].tolist()
-        *kept, out = smallest(apart, len(apart), ordered=False)
+        kept = smallest(apart, len(apart) - 1)
+        (out,) = set(range(len(apart))).difference(kept)
         with blaming(out):
             check(schema, received[out][1])
-        return self.inner.merge(schema, own, own_weight, [received[index] for index in sorted(kept)])
+        return self.inner.merge(schema, own, own_weight, [received[index] for index in kept])
 
 
-def smallest(values: Sequence[float], count: int, first: int = 0, *, ordered: bool = True) -> list[int]:
-    """Return the indices (from `first` on) of the smallest values, in their own order or, if not `ordered`, smallest first."""
-    chosen = sorted(range(len(values)), key=lambda index: (math.inf if math.isnan(values[index]) else values[index], index))[
-        :count
-    ]
-    return [first + index for index in (sorted(chosen) if ordered else chosen)]
+def smallest(values: Sequence[float], count: int, first: int = 0) -> list[int]:
+    """Return the indices (from `first` on) of the smallest values, in their own order."""
+    ranked = sorted((math.inf if math.isnan(value) else value, index) for index, value in enumerate(values, first))
+    return sorted(index for _, index in ranked[:count])
 
 
 def kept_of(received: int) -> int:
@@ -212,10 +210,7 @@ def mean_of_chosen(schema: Schema, own: Model, received: Sequence[Model], chosen
     first = 2 if 0 in chosen else 1
     steps = [1 / (first + index) for index in range(len(others))]
 
-    def combine(_: TensorSpec, mine: Tensor, theirs: Sequence[Iterator[Tensor]]) -> Tensor:
-        return move_to_mean(mine, steps, [theirs[index] for index in others])
-
-    return merge_tensors(schema, own, received, combine)
+    return merge_tensors(schema, own, received, lambda _, mine, theirs: move_to_mean(mine, steps, [theirs[at] for at in others]))
 
 
 PASSES = 10  # of least squares; the weights hardly change after five

@@ -20,8 +20,9 @@ import copy
 import math
 import re
 import struct
+from abc import abstractmethod
+from fractions import Fraction
 from functools import cache
-from typing import Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -42,20 +43,8 @@ BOUNDED = re.compile(r"(.+)-([1-9]\d?)", re.ASCII)
 LOG_BLOCK = 256  # entries between two links of a log's chain: an eighth of a byte each; part of the protocol
 
 
-class Code(EntryCode, Protocol):
-    """Encoding of gradients. `byzantine_max`: as of `SizedCode`."""
-
-    byzantine_max: int
-
-    def encode(self, gradient: float, scale: float) -> bytes:
-        """Return the entry nearest to `gradient`, which is clipped to `scale`. Raises ValueError unless it is finite."""
-
-    def integers(self, codes: bytes) -> Integers:
-        """Return the value of each entry, from -UNIT to UNIT. `codes` are valid entries, as `encode` and `unpack` return them."""
-
-
-class _Sized:
-    """Sizes and limits for the gate, common to all codes here: see `ledger.log_table.SizedCode`."""
+class Code(EntryCode):
+    """Encoding of gradients, with the sizes and limits for the gate: see `ledger.log_table.SizedCode`."""
 
     log_block = LOG_BLOCK
     byzantine_max = 0
@@ -63,9 +52,13 @@ class _Sized:
     size_max = 1 + (1 << SIZE_BITS)
     size_min = FREE * size_max
 
+    @abstractmethod
+    def encode(self, gradient: float, scale: float) -> bytes:
+        """Return the entry nearest to `gradient`, which is clipped to `scale`. Raises ValueError unless it is finite."""
+
+    @abstractmethod
     def integers(self, codes: bytes) -> Integers:
-        """Return the same as of `Code`."""
-        raise NotImplementedError
+        """Return the value of each entry, from -UNIT to UNIT. `codes` are valid entries, as `encode` and `unpack` return them."""
 
     def pack(self, codes: bytes) -> bytes:
         """Return the entries as they are; only `sign` packs them closer."""
@@ -77,7 +70,7 @@ class _Sized:
         return sizes
 
 
-class _Bytewise(_Sized):
+class _Bytewise(Code):
     """Code of one byte, of which some values are invalid: the common part of `linear` and `log`."""
 
     entry_bytes = 1
@@ -101,7 +94,7 @@ class Linear(_Bytewise):
     """Code with gradient = q * scale / 127, q a signed byte; -128 is invalid."""
 
     def __init__(self) -> None:
-        worth = {q & 0xFF: _divided(q * UNIT, LINEAR_STEPS) for q in range(-LINEAR_STEPS, LINEAR_STEPS + 1)}
+        worth = {q & 0xFF: round(Fraction(q * UNIT, LINEAR_STEPS)) for q in range(-LINEAR_STEPS, LINEAR_STEPS + 1)}
         super().__init__("linear", worth)
 
     def encode(self, gradient: float, scale: float) -> bytes:
@@ -126,7 +119,7 @@ class Logarithmic(_Bytewise):
         return bytes([k | NEGATIVE if relative < 0 else k])
 
 
-class Sign(_Sized):
+class Sign(Code):
     """Code with gradient = ±scale: one bit, 1 for +, eight entries a byte, the first in the lowest bit. Of zero the sign is +."""
 
     name = "sign"
@@ -148,7 +141,7 @@ class Sign(_Sized):
         return np.unpackbits(np.frombuffer(payload, np.uint8), bitorder="little")[:count].tobytes()
 
 
-class Float32(_Sized):
+class Float32(Code):
     """Code with gradient / scale as four bytes, big-endian, from -1 to 1; zero has no sign."""
 
     name = "float32"
@@ -190,12 +183,6 @@ def _relative(gradient: float, scale: float) -> float:
     return max(-1.0, min(gradient / scale, 1.0))
 
 
-def _divided(number: int, by: int) -> int:
-    """Return the nearest integer, halves away from zero, so that it is the same for both signs."""
-    size = (2 * abs(number) + by) // (2 * by)
-    return size if number >= 0 else -size
-
-
 def power_of_two(eighths: int) -> int:
     """Return 2^(eighths / 8) to the nearest integer, by integers alone: the floor of an eighth root is three square roots."""
     doubled = math.isqrt(math.isqrt(math.isqrt(1 << eighths + 8)))
@@ -207,6 +194,4 @@ def _check_length(name: str, payload: bytes, count: int, expected: int) -> None:
         raise ValueError(f"{len(payload)} bytes aren't {count} entries of '{name}'")
 
 
-CODES: dict[str, Linear | Logarithmic | Sign | Float32] = {
-    code.name: code for code in (Linear(), Logarithmic(), Sign(), Float32())
-}
+CODES: dict[str, Code] = {code.name: code for code in (Linear(), Logarithmic(), Sign(), Float32())}

@@ -36,8 +36,6 @@ WEIGHT_MAX = (1 << 31) - 1  # the largest int32
 LEVEL_BITS = 16  # of a schedule, from 0 to 1
 FLOOR = (1 << LEVEL_BITS) // 10  # the final level of schedules
 COSINE_POINTS = 256  # linear between them: off by less than 2e-5, about one level
-_PI_BITS = 120
-_PI = 0x3243F6A8885A308D313198A2E037073  # pi * 2^_PI_BITS
 
 N = TypeVar("N", int, Integers)
 
@@ -120,10 +118,6 @@ class Recipe:
         """Return the entry for `gradient`. Raises ValueError unless it is finite."""
         return self.rule.encode(gradient, self.scale)
 
-    def weight(self, step: int, code: bytes) -> int:
-        """Return the number that the entry `code` of an author's step `step` adds to the sum, times the direction."""
-        return int(self.weights(step, code)[0])
-
     def weights(self, first: int, codes: bytes) -> Integers:
         """Return the weights of consecutive entries of one author, from step `first` on."""
         integers = self.rule.integers(codes)
@@ -154,19 +148,6 @@ def _rounded(number: N, bits: int) -> N:
     return number + (1 << bits - 1) >> bits
 
 
-def _cosine(point: int) -> int:
-    """Return (1 + cos(pi * point / COSINE_POINTS)) / 2, times 2^LEVEL_BITS.
-
-    Its Taylor series is computed in integers, the same on every machine.
-    """
-    one = 1 << _PI_BITS
-    angle = _PI * point // COSINE_POINTS
-    total, term, n = 0, one, 0
-    while term:
-        total += term if n % 4 == 0 else -term
-        n += 2
-        term = (term * angle >> _PI_BITS) * angle // ((n - 1) * n) >> _PI_BITS
-    return int(_rounded((one + total) << LEVEL_BITS, _PI_BITS + 1))
-
-
-_COSINE = np.array([_cosine(point) for point in range(COSINE_POINTS + 1)], np.int64)
+# (1 + cos) / 2, times 2^LEVEL_BITS. No value is within 1e-3 of a half, so every machine's cosine rounds to the same integers.
+_HEIGHTS = (1 + np.cos(np.linspace(0, np.pi, COSINE_POINTS + 1))) * (1 << LEVEL_BITS - 1)
+_COSINE = np.rint(_HEIGHTS).astype(np.int64)

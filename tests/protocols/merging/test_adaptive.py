@@ -15,13 +15,17 @@ from p2pnode.protocols.merging import adaptive
 from p2pnode.protocols.merging.adaptive import AGREE_MIN, KEPT_SHARE, STEP, Adaptive
 from p2pnode.protocols.merging.aligned import Aligned, Chain, Order, chain_of, match, reordered
 from p2pnode.protocols.merging.base import BadInput
-from p2pnode.protocols.merging.comparison import SAMPLE, agreement
+from p2pnode.protocols.merging.comparison import SAMPLE, compare, sample
 from p2pnode.protocols.merging.mean import DecDiff, FedAvg, VarianceCorrected
 from p2pnode.protocols.merging.merger import fitted, unmatched
 from tests.support.networks import Residual, made, mlp, network, outputs_of
 
 examples = settings(deadline=None, max_examples=15)
 State = dict[str, Tensor]
+
+
+def agreement(schema: Schema, one: Model, other: Model) -> float:
+    return float(compare(schema, [sample(schema, one), sample(schema, other)]).agreement[0, 1])
 
 
 def near(state: State, seed: int, noise: float = 0.02) -> State:

@@ -85,7 +85,7 @@ def test_parameters_are_base_plus_sum_rounded_once(dtype: torch.dtype, device: s
         for i, code in enumerate(span.codes):
             packed = torch.from_numpy(direction_bits(direction_key(SWARM, span.log, span.first + i), 0, count))
             ones = (packed[:, None] >> torch.arange(8) & 1).reshape(-1)[:count].long()
-            total += RECIPE.weight(span.first + i, bytes([code])) * (2 * ones - 1)
+            total += int(RECIPE.weights(span.first + i, bytes([code]))[0]) * (2 * ones - 1)
     assert total.equal(one.sums.values.cpu().long())
     wide = torch.float64 if dtype == torch.float64 else torch.float32
     first, names = 0, ["embedding.weight", "norm.weight", "norm.bias", "scale", "turned", "head.bias"]

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pnode.protocols.spsa.codes import CODES
-from p2pnode.protocols.spsa.recipe import FLOOR, HORIZON_MAX, LEVEL_BITS, Recipe
+from p2pnode.protocols.spsa.recipe import _HEIGHTS, FLOOR, HORIZON_MAX, LEVEL_BITS, Recipe
 
 PLAIN = Recipe(lr=1e-3, epsilon=1e-3, scale=10.0)
 SCHEDULED = {name: Recipe(lr=1e-3, epsilon=1e-3, scale=10.0, schedule=name, horizon=1000) for name in ("linear", "cosine")}
@@ -61,7 +61,7 @@ def test_the_digest_is_of_what_the_recipe_means() -> None:
 def test_the_integers_never_change() -> None:
     """Golden: a swarm goes on for years, over many versions of this program."""
     assert PLAIN.digest.hex()[:16] == "00ef7d2d35a99576"
-    assert [PLAIN.amount, PLAIN.peak, PLAIN.weight(0, LARGEST)] == [16777, 42949673, -167772]
+    assert [PLAIN.amount, PLAIN.peak, int(PLAIN.weights(0, LARGEST)[0])] == [16777, 42949673, -167772]
     found = {name: [int(w) for w in recipe.weights(0, LARGEST * 1201)[::300]] for name, recipe in SCHEDULED.items()}
     assert found == {
         "linear": [-167772, -122476, -77176, -31877, -16776],
@@ -74,8 +74,8 @@ def test_an_entry_weighs_what_sgd_would_move(code: str, lr: float, scale: float,
     recipe = Recipe(lr=lr, epsilon=1e-3, scale=scale, code=code)
     entry = recipe.encode(gradient)
     meant = -lr * scale * int(recipe.rule.integers(entry)[0]) / 2**23
-    assert recipe.weight(step, entry) * 2.0**-recipe.shift == pytest.approx(meant, rel=1e-2, abs=2.0**-recipe.shift)
-    assert -(1 << 31) < recipe.weight(step, entry) < 1 << 31
+    assert int(recipe.weights(step, entry)[0]) * 2.0**-recipe.shift == pytest.approx(meant, rel=1e-2, abs=2.0**-recipe.shift)
+    assert -(1 << 31) < int(recipe.weights(step, entry)[0]) < 1 << 31
 
 
 @given(st.sampled_from(["linear", "cosine"]), st.integers(1, HORIZON_MAX), st.integers(0, HORIZON_MAX), st.integers(1, 20))
@@ -86,14 +86,16 @@ def test_schedules_fall_from_one_to_the_floor(name: str, horizon: int, first: in
     along = [min((first + i) / horizon, 1) for i in range(count)]
     shares = [1 - x if name == "linear" else (1 + math.cos(math.pi * x)) / 2 for x in along]
     low = FLOOR / (1 << LEVEL_BITS)
-    peak = -PLAIN.weight(0, LARGEST)
+    peak = -int(PLAIN.weights(0, LARGEST)[0])
     assert weights == pytest.approx([peak * (low + (1 - low) * share) for share in shares], rel=1e-3)
-    assert [recipe.weight(first + i, LARGEST) for i in range(count)] == [-w for w in weights]  # one by one as all at once
+    assert [int(recipe.weights(first + i, LARGEST)[0]) for i in range(count)] == [
+        -w for w in weights
+    ]  # one by one as all at once
 
 
 def test_a_step_beyond_every_horizon_weighs_the_floor() -> None:
     for recipe in SCHEDULED.values():
-        assert recipe.weight((1 << 64) - 1, LARGEST) == recipe.weight(1000, LARGEST) == -16776
+        assert int(recipe.weights((1 << 64) - 1, LARGEST)[0]) == int(recipe.weights(1000, LARGEST)[0]) == -16776
 
 
 def test_the_largest_recipe_does_not_overflow() -> None:
@@ -102,3 +104,7 @@ def test_the_largest_recipe_does_not_overflow() -> None:
     assert weights == pytest.approx([-127.99 * 2**24, 127.99 * 2**24, -127.99 * 2**24], rel=1e-6)
     small = Recipe(lr=127.99, epsilon=100.0, scale=1.0, schedule="linear", horizon=1)
     assert small.weights(0, LARGEST * 3).tolist() == pytest.approx([-127.99 * 2**24, *2 * [-12.799 * 2**24]], rel=1e-4)
+
+
+def test_no_cosine_is_near_a_half_so_all_machines_round_alike() -> None:
+    assert abs(_HEIGHTS % 1 - 0.5).min() > 1e-3
