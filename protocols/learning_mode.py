@@ -6,7 +6,7 @@ points. It passes each mode a `ModeContext` at birth, then peers, messages and a
 docs/examples/extensions/random_walk.py is a small one.
 
 Owns these types and no logic. A mode must never wait, read a clock, or keep a turn. It raises a fault of the sender as
-`RemoteError` from `on_message`, and keeps faults of others (an author, not the peer that forwarded it) for `take_faults`.
+`RemoteError` from `on_message`, and adds faults of others (an author, not the peer that forwarded it) to `Turn.faults`.
 """
 
 from __future__ import annotations
@@ -18,7 +18,6 @@ from p2pnode.protocols.api.events import Event
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.saved_state import ModelState, SavedState
 from p2pnode.protocols.api.turn import Randomness, Turn
-from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.membership.isolation import IsolationTimer
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.records import frozen
@@ -26,8 +25,6 @@ from p2pnode.protocols.transfer.transfers import BlobRefs, BlobServer, Transfers
 from p2pnode.protocols.wire.identity import Identity, PeerId
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.messages import Message
-
-Faults = list[tuple[PeerId, RemoteError]]  # peers, and what they did
 
 
 @frozen
@@ -112,10 +109,6 @@ class LearningMode(Protocol):
 
     def on_event(self, event: Event, turn: Turn) -> None:
         """Process one of `events`."""
-
-    def take_faults(self) -> Faults:
-        """Return the faults of peers other than the sender, found since the last call."""
-        return []
 
     def leave(self, turn: Turn) -> None:
         """Send the last messages before the node leaves. Afterwards only `save` and `status` are called."""

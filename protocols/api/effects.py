@@ -9,28 +9,14 @@ from __future__ import annotations
 from dataclasses import field
 from enum import Enum
 
-from p2pnode.protocols.api.jobs import (
+from p2pnode.protocols.api.jobs import (  # isort: skip
     Adopt as Adopt,
-)
-from p2pnode.protocols.api.jobs import (
     Apply as Apply,
-)
-from p2pnode.protocols.api.jobs import (
     Compact as Compact,
-)
-from p2pnode.protocols.api.jobs import (
     Fingerprint as Fingerprint,
-)
-from p2pnode.protocols.api.jobs import (
     Input as Input,
-)
-from p2pnode.protocols.api.jobs import (
     Merge as Merge,
-)
-from p2pnode.protocols.api.jobs import (
     Train as Train,
-)
-from p2pnode.protocols.api.jobs import (
     TrainLocally as TrainLocally,
 )
 from p2pnode.protocols.records import frozen

@@ -8,25 +8,13 @@ from __future__ import annotations
 
 from dataclasses import field
 
-from p2pnode.protocols.api.jobs import (
+from p2pnode.protocols.api.jobs import (  # isort: skip
     Adopted as Adopted,
-)
-from p2pnode.protocols.api.jobs import (
     Applied as Applied,
-)
-from p2pnode.protocols.api.jobs import (
     Compacted as Compacted,
-)
-from p2pnode.protocols.api.jobs import (
     Fingerprinted as Fingerprinted,
-)
-from p2pnode.protocols.api.jobs import (
     Merged as Merged,
-)
-from p2pnode.protocols.api.jobs import (
     Trained as Trained,
-)
-from p2pnode.protocols.api.jobs import (
     TrainedLocally as TrainedLocally,
 )
 from p2pnode.protocols.records import frozen

@@ -12,23 +12,20 @@ was chosen for a merge counts as merged from then on, so none that is in the che
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass, field, replace
-from typing import Any
-
-import msgpack
+from typing import Annotated, NamedTuple
 
 from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.records import frozen
 from p2pnode.protocols.wire.entries import SavedLedger
-from p2pnode.protocols.wire.identity import KEY_BYTES, SIGNATURE_BYTES, PeerId
+from p2pnode.protocols.wire.fields import Amount, Cap, Layout, pack
+from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.merkle import Digest, chunk_count
-from p2pnode.protocols.wire.messages import SignedOffer
+from p2pnode.protocols.wire.messages import OfferBody, Signature, SignedOffer
 
 MEMORY_BYTES_MAX = 1 << 20  # four tables at LAPTOP's limits come to 300 KB
 VERSION = 1
-TABLES = 4
 
 
 @dataclass(slots=True)
@@ -104,20 +101,11 @@ NOTHING = SavedState()
 
 
 def packed(memory: SavedState) -> bytes:
-    """Encode `memory`: at most `MEMORY_BYTES_MAX` bytes for that of a core within its limits."""
-    return bytes(
-        msgpack.packb(
-            [
-                VERSION,
-                [[signed.body, signed.signature] for signed in memory.merged],
-                [[peer, points] for peer, points in memory.scores],
-                [_offered(one) for one in memory.carried],
-                [[*_offered(one), _bits(one.chunks)] for one in memory.partials],
-                memory.apart_s,
-            ],
-            use_bin_type=True,
-        )
-    )
+    """Encode `memory` as a `_Memory`: at most `MEMORY_BYTES_MAX` bytes for that of a core within its limits."""
+    merged = [(signed.body, signed.signature) for signed in memory.merged]
+    carried = [(one.signed.body, one.signed.signature, one.age_s) for one in memory.carried]
+    partials = [(one.signed.body, one.signed.signature, one.age_s, _bits(one.chunks)) for one in memory.partials]
+    return pack((VERSION, merged, memory.scores, carried, partials, memory.apart_s))
 
 
 def unpacked(data: bytes, limits: Limits) -> SavedState:
@@ -125,36 +113,64 @@ def unpacked(data: bytes, limits: Limits) -> SavedState:
     if len(data) > MEMORY_BYTES_MAX:
         raise ValueError(f"a memory of {len(data)} bytes")
     try:
-        version, merged, scores, carried, partials, apart_s = _tables(data)
-        if _exact(version, int, "a version") != VERSION:
-            raise ValueError(f"a memory of version {version!r}")
+        read = Layout(_Memory).unpack(data, limits)
+        if read.version != VERSION:
+            raise ValueError(f"a memory of version {read.version}")
         return SavedState(
-            tuple(
-                _signed(body, signature, limits) for body, signature in (_row(row, 2) for row in merged[-limits.authors_max :])
-            ),
-            tuple(
-                (PeerId(_sized(peer, KEY_BYTES, "a peer id")), _seconds(points))
-                for peer, points in (_row(row, 2) for row in scores)
-            )[-limits.scores_max :],
-            tuple(_carried(row, limits) for row in carried)[-limits.carry_models_max :],
-            tuple(_partial(row, limits) for row in partials)[-limits.parked_fetches_max :],
-            _seconds(apart_s),
+            tuple(row.signed(limits) for row in read.merged[-limits.authors_max :]),
+            read.scores[-limits.scores_max :],
+            tuple(Carried(row.signed(limits), row.age_s) for row in read.carried)[-limits.carry_models_max :],
+            tuple(row.partial(limits) for row in read.partials)[-limits.parked_fetches_max :],
+            read.apart_s,
         )
     except RemoteError as fault:
         raise ValueError(f"damaged memory: {fault.reason}") from None
 
 
-# --- inside ---------------------------------------------------------------------------------------------------------------
+# --- on the disk ----------------------------------------------------------------------------------------------------------
+
+_ANY_SIZE = Cap(MEMORY_BYTES_MAX)
 
 
-def _tables(data: bytes) -> list[Any]:
-    try:
-        value = msgpack.unpackb(data, raw=False, max_map_len=0, max_ext_len=0, max_str_len=0)
-    except Exception as error:  # msgpack raises a dozen kinds, all for damaged bytes
-        raise ValueError(f"damaged memory ({type(error).__name__})") from None
-    if type(value) is not list or len(value) != TABLES + 2 or any(type(table) is not list for table in value[1:-1]):
-        raise ValueError("damaged memory: not its tables")
-    return value
+class _Score(NamedTuple):
+    peer: PeerId
+    points: Amount
+
+
+@frozen
+class _OfferRow:
+    body: OfferBody
+    signature: Signature
+
+    def signed(self, limits: Limits) -> SignedOffer:
+        return SignedOffer.parse(self.body, self.signature, False, limits)
+
+
+@frozen
+class _CarriedRow(_OfferRow):
+    age_s: Amount
+
+
+@frozen
+class _PartialRow(_CarriedRow):
+    bitmap: Annotated[bytes, _ANY_SIZE]
+
+    def partial(self, limits: Limits) -> Partial:
+        signed = self.signed(limits)
+        chunks = tuple(8 * at + bit for at, byte in enumerate(self.bitmap) for bit in range(8) if byte >> bit & 1)
+        if chunks and chunks[-1] >= chunk_count(signed.offer.size):
+            raise ValueError("damaged memory: a chunk beyond the end of its model")
+        return Partial(signed, self.age_s, chunks)
+
+
+@frozen
+class _Memory:
+    version: int
+    merged: Annotated[tuple[_OfferRow, ...], _ANY_SIZE]
+    scores: Annotated[tuple[_Score, ...], _ANY_SIZE]
+    carried: Annotated[tuple[_CarriedRow, ...], _ANY_SIZE]
+    partials: Annotated[tuple[_PartialRow, ...], _ANY_SIZE]
+    apart_s: Amount
 
 
 def _bits(chunks: tuple[int, ...]) -> bytes:
@@ -163,55 +179,3 @@ def _bits(chunks: tuple[int, ...]) -> bytes:
     for index in chunks:
         bitmap[index // 8] |= 1 << index % 8
     return bytes(bitmap)
-
-
-def _chunks(bitmap: bytes, count: int) -> tuple[int, ...]:
-    found = tuple(8 * at + bit for at, byte in enumerate(bitmap) for bit in range(8) if byte >> bit & 1)
-    if found and found[-1] >= count:
-        raise ValueError("damaged memory: a chunk beyond the end of its model")
-    return found
-
-
-def _row(value: Any, fields: int) -> list[Any]:
-    if len(_exact(value, list, "a row")) != fields:
-        raise ValueError("damaged memory: a row of the wrong length")
-    return list(value)
-
-
-def _exact(value: Any, kind: type, what: str) -> Any:
-    if type(value) is not kind:
-        raise ValueError(f"damaged memory: {type(value).__name__} for {what}")
-    return value
-
-
-def _sized(value: Any, size: int, what: str) -> bytes:
-    if len(_exact(value, bytes, what)) != size:
-        raise ValueError(f"damaged memory: {what} of the wrong length")
-    return bytes(value)
-
-
-def _seconds(value: Any) -> float:
-    number: float = _exact(value, float, "an amount")
-    if not (math.isfinite(number) and number >= 0):
-        raise ValueError("damaged memory: an amount that is none")
-    return number
-
-
-def _offered(one: Carried | Partial) -> list[Any]:
-    return [one.signed.body, one.signed.signature, one.age_s]
-
-
-def _signed(body: Any, signature: Any, limits: Limits) -> SignedOffer:
-    return SignedOffer.parse(_exact(body, bytes, "an offer"), _sized(signature, SIGNATURE_BYTES, "a signature"), False, limits)
-
-
-def _carried(row: Any, limits: Limits) -> Carried:
-    body, signature, age_s = _row(row, 3)
-    return Carried(_signed(body, signature, limits), _seconds(age_s))
-
-
-def _partial(row: Any, limits: Limits) -> Partial:
-    *offered, bitmap = _row(row, 4)
-    one = _carried(offered, limits)
-    chunks = _chunks(_exact(bitmap, bytes, "chunks"), chunk_count(one.signed.offer.size))
-    return Partial(one.signed, one.age_s, chunks)

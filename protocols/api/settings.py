@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import field
-from functools import lru_cache
 from hashlib import sha256
 
 from p2pnode.protocols.records import frozen
@@ -11,7 +10,6 @@ from p2pnode.protocols.wire.limits import LAPTOP, Limits
 from p2pnode.protocols.wire.messages import SCHEMA_BYTES, SWARM_BYTES, Contact
 
 
-@lru_cache(maxsize=8)
 def swarm_digest(name: str) -> bytes:
     """Return the digest of a swarm's name that is sent to peers: 16 bytes."""
     return sha256(b"p2pnode/1 swarm\x00" + name.encode()).digest()[:SWARM_BYTES]

@@ -17,8 +17,6 @@ K = TypeVar("K", bound=Hashable)
 class TokenBucket:
     """Bucket of `burst` tokens, full at first, that gets `per_s` new ones a second."""
 
-    __slots__ = ("_burst", "_counted", "per_s", "tokens")
-
     def __init__(self, per_s: float, burst: float) -> None:
         self.per_s, self._burst = per_s, burst
         self.tokens, self._counted = burst, 0.0

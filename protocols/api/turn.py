@@ -12,6 +12,7 @@ from collections.abc import MutableSequence, Sequence
 from typing import Any, Protocol, TypeVar
 
 from p2pnode.protocols.api.effects import Effect, Kind, Report, Send
+from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.wire.codec import encode
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.messages import Message
@@ -20,11 +21,10 @@ from p2pnode.protocols.wire.messages import Message
 class Turn:
     """Current time (seconds of the driver's monotonic clock) and a growing list of effects."""
 
-    __slots__ = ("effects", "now")
-
     def __init__(self, now: float) -> None:
         self.now = now
         self.effects: list[Effect] = []
+        self.faults: list[tuple[PeerId, RemoteError]] = []  # of others than the sender: the core counts them
 
     def add(self, effect: Effect) -> None:
         """Ask the driver for an effect."""

@@ -14,7 +14,6 @@ accepted.
 from __future__ import annotations
 
 from dataclasses import replace
-from functools import lru_cache
 from typing import TypeVar
 
 from p2pnode.protocols.api.effects import Discard, Effect, Kind
@@ -80,12 +79,6 @@ REASONS_MAX = 64  # distinct fault reasons counted; ours are a few dozen fixed t
 M = TypeVar("M")
 
 
-@lru_cache(maxsize=64)
-def _union(*types: frozenset[type]) -> frozenset[type]:
-    """Return the union of these types: one set for all nodes of a process that learn in the same modes."""
-    return frozenset[type]().union(*types)
-
-
 class Core:
     """Core of one participant. Never reads a clock, a socket, a file or global randomness."""
 
@@ -112,7 +105,8 @@ class Core:
         self._settings, self._limits = settings, limits
         self._links: dict[PeerId, Link] = {}
         self._scores = PeerScores(limits)
-        self._scores.restore(saved.scores, now)
+        for peer, points in saved.scores:  # they don't fade while a node is off, since it doesn't know for how long it was
+            self._scores.penalise(peer, points, now)
         self._refs = BlobRefs()
         self._transfers = Transfers(limits, self._refs, leaf_of)
         self._server = BlobServer(limits, self._refs)
@@ -137,22 +131,18 @@ class Core:
         self._left_over = [digest for digest in saved.blobs if digest not in self._refs]
         self._faults: dict[str, int] = {}
         self._leaving = False
-        self._not_about_peers = _union(frozenset({Tick}), *(mode.events for mode in self._modes))
+        self._not_about_peers = {Tick}.union(*(mode.events for mode in self._modes))
         # Messages that have bounds of their own, besides those on control frames; and those that change nothing between peers
-        self._self_limited = _union(frozenset({Chunk, Want}), *(mode.self_limited for mode in self._modes))
-        self._about_models = _union(frozenset({Chunk, Want, Gone, Ping}), *(mode.messages for mode in self._modes))
+        self._self_limited = {Chunk, Want}.union(*(mode.self_limited for mode in self._modes))
+        self._about_models = {Chunk, Want, Gone, Ping}.union(*(mode.messages for mode in self._modes))
         self._about_peers = True  # the present event may cause work for peers earlier than planned
-        self._peers_due = self._deadline = now
+        self._peers_due = now
+        self.deadline = now  # time (seconds) at or after which to call `handle(Tick(), t)`; infinite when nothing is due
 
     def _sayable(self, addresses: tuple[str, ...]) -> tuple[str, ...]:
         """Return the addresses that peers accept; they would penalise us for others."""
         good = [one for one in addresses if len(one) <= self._limits.address_bytes_max and is_multiaddr(one)]
         return tuple(good[: self._limits.addresses_max])
-
-    @property
-    def deadline(self) -> float:
-        """Time (seconds) at or after which to call `handle(Tick(), t)`; infinite when nothing is due."""
-        return self._deadline
 
     @property
     def needs_peers(self) -> bool:
@@ -162,7 +152,7 @@ class Core:
     def handle(self, event: Event, now: float) -> list[Effect]:
         """Process `event` at `now` (seconds, never decreasing). Returns the effects to carry out, in order."""
         turn = Turn(now)
-        late_s = now - self._deadline
+        late_s = now - self.deadline
         if late_s > self._limits.late_tick_s:
             self._membership.failure_detector.on_late_tick(late_s, now)
             self._transfers.slept(late_s)
@@ -172,11 +162,11 @@ class Core:
         self._dispatch(event, turn)
         if self._about_peers:
             self._isolation.look(self._short, turn.now)
-        self._deadline = self._next_deadline(now)
-        if now >= self._deadline:
+        self.deadline = self._next_deadline(now)
+        if now >= self.deadline:
             self._about_peers = now >= self._peers_due
             self._tick(turn)
-            self._deadline = self._next_deadline(now)
+            self.deadline = self._next_deadline(now)
         return turn.effects
 
     def _dispatch(self, event: Event, turn: Turn) -> None:
@@ -192,10 +182,12 @@ class Core:
             case IdentityShared(peer):
                 if peer in self._membership.active:
                     turn.send(peer, IdentityInUse())
-            case DialFailed(peer, _, _) if peer is not None:
-                self._membership.on_dial_failed(peer, turn.now)
+            case DialFailed(peer):
+                if peer is not None:
+                    self._membership.on_dial_failed(peer, turn.now)
             case Join(addresses):
-                self._membership.join(addresses)
+                for address in addresses:
+                    self._membership.address_book.add_address(address)
             case Reachable(addresses):
                 self._membership.on_addresses_changed(self._sayable(addresses), turn)
             case Leave():
@@ -213,8 +205,6 @@ class Core:
                 self._roster.allow(peer)
                 if peer in self._links:
                     self._welcome(self._links[peer], turn)
-            case DialFailed():
-                pass
             case _ if not self._leaving:  # after leaving, no peer is connected
                 self._ask_modes(event, turn)
 
@@ -256,7 +246,7 @@ class Core:
                 uninvited = not self._roster.is_welcome(link.peer)
                 refusal = SHUT_OUT if link.peer in self._roster.barred else UNINVITED
                 why = refusal if uninvited else "neither of us keeps the other as an active peer"
-                self._handshake.hang_up(link, Goodbye.FAULT if uninvited else Goodbye.IDLE, why, turn)
+                self._membership.close(link, Goodbye.FAULT if uninvited else Goodbye.IDLE, why, turn)
                 self._membership.on_link_refused(link, turn.now)
         self._membership.tick(turn)
         self._isolation.look(self._short, turn.now)
@@ -278,20 +268,26 @@ class Core:
 
     def _on_up(self, link: Link, turn: Turn) -> None:
         assert link.peer not in self._links, "the driver reports one link a peer at a time"
-        if self._leaving:
-            self._handshake.turn_away(link, Goodbye.LEAVING, "this node is leaving", turn)
-        elif link.peer in self._roster.barred and not self._roster.roster.may_appeal(link.peer):
-            self._handshake.turn_away(link, Goodbye.FAULT, SHUT_OUT, turn)
-        elif self._scores.graylisted(link.peer, turn.now):
-            self._handshake.turn_away(link, Goodbye.FAULT, self._scores.why(link.peer), turn)
-        elif objection := next(filter(None, (mode.objection(link.peer) for mode in self._modes)), ""):
-            self._handshake.turn_away(link, Goodbye.FAULT, objection, turn)
-        elif not self._membership.has_room_for(link):
-            self._handshake.turn_away(link, Goodbye.VIEW_FULL, "too many links", turn)
+        if refusal := self._refusal(link, turn.now):
+            self._membership.on_link_refused(link, turn.now)
+            self._membership.close(link, *refusal, turn)
         else:
             self._links[link.peer] = link
             self._membership.dialler.answered(link.peer)
             self._handshake.hello(link, turn)
+
+    def _refusal(self, link: Link, now: float) -> tuple[Goodbye, str] | None:
+        """Return the reason to close a link that has just come up; None where it may stay."""
+        if self._leaving:
+            return Goodbye.LEAVING, "this node is leaving"
+        if link.peer in self._roster.barred and not self._roster.roster.may_appeal(link.peer):
+            return Goodbye.FAULT, SHUT_OUT
+        if self._scores.graylisted(link.peer, now):
+            return Goodbye.FAULT, self._scores.why(link.peer)
+        for mode in self._modes:
+            if objection := mode.objection(link.peer):
+                return Goodbye.FAULT, objection
+        return None if self._membership.has_room_for(link) else (Goodbye.VIEW_FULL, "too many links")
 
     def _on_down(self, peer: PeerId, turn: Turn) -> None:
         link = self._links.pop(peer, None)
@@ -307,7 +303,7 @@ class Core:
             mode.leave(turn)
         self._leaving = True
         for link in [link for link in self._links.values() if link.state is not State.CLOSING]:
-            self._handshake.hang_up(link, Goodbye.LEAVING, "this node is leaving", turn)
+            self._membership.close(link, Goodbye.LEAVING, "this node is leaving", turn)
 
     def _enforce(self, turn: Turn) -> None:
         """Drop the state and links of banned peers, if members have changed."""
@@ -320,7 +316,7 @@ class Core:
                 mode.exclude(peer, turn)
             link = self._links.get(peer)
             if link is not None and link.state is not State.CLOSING:
-                self._handshake.hang_up(link, Goodbye.FAULT, SHUT_OUT, turn)
+                self._membership.close(link, Goodbye.FAULT, SHUT_OUT, turn)
         for link in list(self._links.values()):
             self._welcome(link, turn)
         for mode in self._modes:
@@ -423,9 +419,8 @@ class Core:
 
     def _blame_others(self, turn: Turn) -> None:
         """Count faults of authors that modes have found, whichever peer forwarded them."""
-        for mode in self._modes:
-            for author, fault in mode.take_faults():
-                self._blame(author, fault, turn)
+        while turn.faults:
+            self._blame(*turn.faults.pop(0), turn)
 
     def _blame(self, peer: PeerId, fault: RemoteError, turn: Turn) -> None:
         """Count a fault, and hang up if the peer has too many penalty points."""
@@ -437,7 +432,7 @@ class Core:
         link = self._links.get(peer)
         if link is not None and link.state is not State.CLOSING and self._scores.graylisted(peer, turn.now):
             self._membership.give_up(peer, turn.now, refused=False)
-            self._handshake.hang_up(link, Goodbye.FAULT, self._scores.why(peer), turn)
+            self._membership.close(link, Goodbye.FAULT, self._scores.why(peer), turn)
 
     # --- status -------------------------------------------------------------------------------------------------------
 
@@ -463,8 +458,8 @@ class Core:
             fetches=len(transfers.fetching),
             parked=len(transfers.parked),
             fetching=(
-                *(fetch_status(one, parked=False) for one in transfers.fetches),
-                *(fetch_status(one, parked=True) for one in transfers.waiting),
+                *(fetch_status(one, parked=False) for one in transfers.fetching.values()),
+                *(fetch_status(one, parked=True) for one in transfers.parked.values()),
             ),
             blobs_held=len(self._refs),
             chunks_late=transfers.late,

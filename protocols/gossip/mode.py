@@ -29,7 +29,7 @@ from p2pnode.protocols.gossip.offers import (
 from p2pnode.protocols.gossip.rounds import Phase, Rounds
 from p2pnode.protocols.gossip.settings import GossipSettings
 from p2pnode.protocols.gossip.store_and_forward import StoreAndForward
-from p2pnode.protocols.learning_mode import Faults, LearningMode, ModeContext
+from p2pnode.protocols.learning_mode import LearningMode, ModeContext
 from p2pnode.protocols.records import frozen
 from p2pnode.protocols.wire.codec import check_offer
 from p2pnode.protocols.wire.identity import PeerId
@@ -82,7 +82,6 @@ class GossipMode(LearningMode):
         self._store_and_forward = StoreAndForward(context)
         self._fetcher = ModelFetcher(context, self._merged, self._store_and_forward, settings.merge_inputs_max)
         self._rounds = Rounds(settings, context, self._fetcher, self._store_and_forward)
-        self._faults: Faults = []
         self._leaving = False
         self._restore(context.saved, context.now)
 
@@ -104,7 +103,8 @@ class GossipMode(LearningMode):
 
     def exclude(self, peer: PeerId, turn: Turn) -> None:
         """Stop merging and carrying the peer's models."""
-        self._fetcher.exclude(peer, turn)
+        self._fetcher.candidates.pop(peer, None)
+        self._fetcher.drop(peer, turn)
         self._store_and_forward.exclude(peer, turn)
         self._rounds.own.harm.pop(peer, None)
         self._rounds.ages.exclude(peer)
@@ -151,15 +151,6 @@ class GossipMode(LearningMode):
                 self._rounds.paused = self._fetcher.paused = paused
                 self.tick(turn)
 
-    def take_faults(self) -> Faults:
-        """Return and clear the authors of bad models, and of two under one number."""
-        own = self._rounds.own
-        if not (own.faults or self._faults):
-            return []  # the usual case, and this runs after each event
-        found = own.faults + self._faults
-        own.faults, self._faults = [], []
-        return found
-
     def _on_offer(self, link: Link, signed: SignedOffer, age_s: float, turn: Turn) -> None:
         """Record an offer, if it is new. Raise RemoteError when its author didn't sign it."""
         offer = signed.offer
@@ -170,10 +161,11 @@ class GossipMode(LearningMode):
             check_offer(signed, self._context.scope, self._context.identity.verify)
         self._store_and_forward.offered(link.peer, offer)
         if equivocates:
-            self._faults.append((offer.author, RemoteError(EQUIVOCATED, PENALTY_EQUIVOCATED)))
+            turn.faults.append((offer.author, RemoteError(EQUIVOCATED, PENALTY_EQUIVOCATED)))
             self._merged.record_equivocation(signed)
             self._store_and_forward.exclude(offer.author, turn)
-            self._fetcher.drop_up_to(offer.author, offer.sequence, turn)
+            self._fetcher.drop(offer.author, turn, offer.sequence)
+            self._fetcher.pull(turn)
         elif news:
             self._merged.signed(offer)
             link.offers += 1
@@ -202,8 +194,8 @@ class GossipMode(LearningMode):
         """Return the phase and the counts."""
         rounds, own, fetcher = self._rounds, self._rounds.own, self._fetcher
         return GossipStatus(
-            rounds.phase, own.merges, own.merges_refused, fetcher.ready, fetcher.offers_known, len(self._store_and_forward),
-            own.harm.harmful, rounds.paused,
+            rounds.phase, own.merges, own.merges_refused, len(fetcher.ready), len(fetcher.candidates),
+            len(self._store_and_forward), own.harm.harmful, rounds.paused,
         )  # fmt: skip
 
     def save(self, state: SavedState, now: float) -> SavedState:

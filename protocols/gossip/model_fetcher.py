@@ -80,8 +80,8 @@ class ModelFetcher:
         self._patience_s = self._limits.offer_age_s_max  # for an offer to wait for its fetch, and a model for its merge
         self.paused = False  # begin no fetch
         self.merging_bytes = 0  # of the models being merged now
-        self._candidates = OfferTable(self._limits)
-        self._ready: dict[PeerId, KnownOffer] = {}  # by author: complete, waiting for the next merge
+        self.candidates = OfferTable(self._limits)  # not fetched yet
+        self.ready: dict[PeerId, KnownOffer] = {}  # by author: complete, waiting for the next merge
         self._chosen_at, self._between_s = context.now, 0.0  # time of the last merge; seconds since the one before
         self._fetch_s = 0.0  # duration of a fetch, smoothed
         self.deadline = math.inf  # when to call `pull` again (seconds)
@@ -90,78 +90,71 @@ class ModelFetcher:
 
     def is_news(self, offer: Offer) -> bool:
         """Tell whether `offer` is newer than all of its author's models that were merged or are ready."""
-        ready = self._ready.get(offer.author)
+        ready = self.ready.get(offer.author)
         return offer.sequence > max(self._merged.newest(offer.author), -1 if ready is None else ready.offer.sequence)
 
     def consider(self, told: KnownOffer, turn: Turn) -> None:
         """Record a new offer with valid signatures, and fetch its model if there is room."""
-        peer, offer, fetching, parked = told.sources[0], told.offer, self._fetching, self._parked
-        if offer.digest in fetching:
-            self._transfers.add_sources(offer.digest, [peer], turn)
-        elif offer.digest in parked:
-            parked[offer.digest].add(peer)
-        else:
-            self._candidates.note(told)
+        peer, offer = told.sources[0], told.offer
+        if not self._add_source(offer.digest, peer, turn):
+            self.candidates.note(told)
             if peer == offer.author:  # it probably has the older model too, which others may deliver slowly
-                for digest in [digest for digest, begun in fetching.items() if begun.offer.author == peer]:
+                for digest in [digest for digest, begun in self._fetching.items() if begun.offer.author == peer]:
                     self._transfers.add_sources(digest, [peer], turn)
         self.pull(turn)
 
-    def drop_up_to(self, author: PeerId, sequence: int, turn: Turn) -> None:
-        """Drop the author's models up to this sequence number."""
-        if author in self._ready and self._ready[author].offer.sequence <= sequence:
-            self._server.stop_serving(self._ready.pop(author).offer.digest, turn)
-        for digest, begun in [*self._fetching.items(), *self._parked.items()]:
-            if begun.offer.author == author and begun.offer.sequence <= sequence:
+    def drop(self, author: PeerId, turn: Turn, up_to: float = math.inf) -> None:
+        """Drop the author's models, fetched or not, up to this sequence number."""
+        if author in self.ready and self.ready[author].offer.sequence <= up_to:
+            self._release(author, turn)
+        for digest, begun in (self._fetching | self._parked).items():
+            if begun.offer.author == author and begun.offer.sequence <= up_to:
                 self._transfers.forget(digest, turn)
-        self.pull(turn)
+
+    def _release(self, author: PeerId, turn: Turn) -> None:
+        self._server.stop_serving(self.ready.pop(author).offer.digest, turn)
 
     # --- fetching -----------------------------------------------------------------------------------------------------
 
     @property
     def _fetching(self) -> dict[Digest, KnownOffer]:
         """Return the models that are being fetched, the oldest fetch first."""
-        return _models(self._transfers.fetches)
+        return _models(self._transfers.fetching.values())
 
     @property
     def _parked(self) -> dict[Digest, KnownOffer]:
         """Return the partial models that wait for a source."""
-        return _models(self._transfers.waiting)
+        return _models(self._transfers.parked.values())
 
     def pull(self, turn: Turn) -> None:
         """Start fetches as long as there is room: first those already begun, then models of random distinct authors."""
         self.deadline = math.inf
         parked = self._transfers.parked
-        if not self._candidates and not parked:
-            return
         if self._full and not (parked or self._transfers.fetching):
             return  # the usual case: no room until the next merge
-        self._candidates.keep(lambda one: self._fresh(one, turn.now) and self.is_news(one.offer))
-        if not self._candidates and not parked:
+        self.candidates.keep(lambda one: self._fresh(one, turn.now) and self.is_news(one.offer))
+        if not self.candidates and not parked:
             return
-        if parked:
-            for digest in [d for d, c in self._parked.items() if self._stale(c, turn.now) or not self.is_news(c.offer)]:
+        for digest, known in self._parked.items():
+            if self._stale(known, turn.now) or not self.is_news(known.offer):
                 self._transfers.forget(digest, turn)
         if not self._server.bulk or self.paused:
             return
-        if parked:
-            for digest in [d for d, c in self._parked.items() if c.sources]:
-                self._resume(digest, turn)
+        for digest in [d for d, c in self._parked.items() if c.sources]:
+            self._resume(digest, turn)
         self._renew(turn)
         self._make_way(turn)
         authors = self._timely(turn.now)
         busy = self._busy()
         for author in authors:
-            candidate = self._candidates.get(author)
-            if author in busy or candidate is None or self._full:
-                continue
-            self._take(candidate, turn)
+            if author not in busy and not self._full:
+                self._take(self.candidates[author], turn)
 
     def _timely(self, now: float) -> list[PeerId]:
         """Return the authors to fetch from now, shuffled: those with new offers, then, near the next merge, the others."""
-        authors = [author for author in self._candidates if author not in self._ready]
+        authors = [author for author in self.candidates if author not in self.ready]
         self._randomness.shuffle(authors)
-        fresh = [author for author in authors if self._candidates[author].at >= self._chosen_at]
+        fresh = [author for author in authors if self.candidates[author].at >= self._chosen_at]
         older = [author for author in authors if author not in fresh]
         fetch_at = self._chosen_at + self._between_s - LEAD * self._fetch_s
         if not older or now >= fetch_at:
@@ -184,22 +177,21 @@ class ModelFetcher:
         if self._transfers.place_free:
             return
         busy = self._busy()
-        waiting = [author for author in self._candidates if author not in self._ready and author not in busy]
+        waiting = [known for author, known in self.candidates.items() if author not in self.ready and author not in busy]
         digest = self._transfers.overlong(turn.now)
         if waiting and digest is not None:
             self._set_aside(digest, turn)
         alone = self._transfers.alone
-        offered = [candidate for author in waiting if (candidate := self._candidates.get(author)) is not None]
-        others = [candidate for candidate in offered if candidate.sources != [alone]]
+        others = [candidate for candidate in waiting if candidate.sources != [alone]]
         if alone is not None and others and self._fetching:
             self._set_aside(next(reversed(self._fetching)), turn)
             self._take(self._randomness.choice(others), turn)
 
     def _renew(self, turn: Turn) -> None:
         """Park a fetch that others deliver slowly, when its author is back with a newer model."""
-        for fetch in list(self._transfers.fetches):
+        for fetch in list(self._transfers.fetching.values()):
             begun = _models([fetch]).get(fetch.digest)
-            newer = None if begun is None else self._candidates.get(begun.offer.author)
+            newer = None if begun is None else self.candidates.get(begun.offer.author)
             if newer is None or turn.now < fetch.begun + self._limits.chunk_gap_s_max:
                 continue
             if newer.offer.author in newer.sources and newer.offer.author not in fetch.sources:
@@ -226,7 +218,7 @@ class ModelFetcher:
 
     @property
     def _full(self) -> bool:
-        return len(self._ready) >= self._ready_max or len(self._ready) + len(self._fetching) >= self._ready_max
+        return len(self.ready) >= self._ready_max or len(self.ready) + len(self._fetching) >= self._ready_max
 
     def _take(self, candidate: KnownOffer, turn: Turn) -> None:
         offer, parked = candidate.offer, self._parked.get(candidate.offer.digest)
@@ -239,11 +231,11 @@ class ModelFetcher:
         elif offer.digest in self._transfers:
             return  # another mode fetches it: it may be offered again afterwards
         elif offer.digest in self._refs:
-            self._candidates.pop(offer.author, None)
+            self.candidates.pop(offer.author, None)
             self._keep(candidate, turn)
             self._store_and_forward.take(candidate, turn)
         elif self._transfers.room_for(offer.size, self._whole_bytes):
-            self._candidates.pop(offer.author, None)
+            self.candidates.pop(offer.author, None)
             stale = candidate.at - candidate.age_s + self._limits.carry_s_max
             for peer in (peer for peer, link in self._active.items() if offer.digest in link.haves):
                 candidate.add(peer)
@@ -254,13 +246,13 @@ class ModelFetcher:
         """Resume a parked fetch, unless there is no room, or another model of the author is ready or being fetched."""
         candidate = self._parked[digest]
         author = candidate.offer.author
-        if self._full or not self._transfers.place_free or author in self._busy() or author in self._ready:
+        if self._full or not self._transfers.place_free or author in self._busy() or author in self.ready:
             return
         self._transfers.resume(digest, candidate.sources, turn)
 
     @property
     def _whole_bytes(self) -> int:
-        return self.merging_bytes + sum(ready.offer.size for ready in self._ready.values())
+        return self.merging_bytes + sum(ready.offer.size for ready in self.ready.values())
 
     # --- progress of fetches ------------------------------------------------------------------------------------------
 
@@ -268,10 +260,10 @@ class ModelFetcher:
         """Keep a complete, verified model for the next merge."""
         self._fetch_s += (took_s - self._fetch_s) / (4 if self._fetch_s else 1)
         if self.is_news(fetched.offer):  # else it was parked, a newer model came first, and then its last chunk
-            if (older := self._ready.pop(fetched.offer.author, None)) is not None:
-                self._server.stop_serving(older.offer.digest, turn)
-            elif len(self._ready) >= self._ready_max:  # it was parked, and others took its place
-                self._server.stop_serving(self._ready.pop(next(iter(self._ready))).offer.digest, turn)
+            if fetched.offer.author in self.ready:
+                self._release(fetched.offer.author, turn)
+            elif len(self.ready) >= self._ready_max:  # it was parked, and others took its place
+                self._release(next(iter(self.ready)), turn)
             self._keep(fetched, turn)
         self._store_and_forward.take(fetched, turn)
         self._refs.release(fetched.offer.digest, turn)  # the fetch's own reference
@@ -282,9 +274,9 @@ class ModelFetcher:
     def _keep(self, fetched: KnownOffer, turn: Turn) -> None:
         """Keep a complete model for a merge, and serve it: others may be fetching it, too."""
         offer = fetched.offer
-        assert offer.author not in self._ready, "one model of an author at a time"
+        assert offer.author not in self.ready, "one model of an author at a time"
         fetched.since = turn.now
-        self._ready[offer.author] = fetched
+        self.ready[offer.author] = fetched
         self._server.serve(offer.digest, offer.size, turn.now)
 
     def _tell(self, link: Link, offer: Offer, turn: Turn) -> None:
@@ -295,24 +287,28 @@ class ModelFetcher:
     def on_have(self, link: Link, digest: Digest, turn: Turn) -> None:
         """Record that a peer has this model, as one more source. No fetch begins because of it."""
         remember(link.haves, digest, None, self._limits.haves_max)
-        parked = self._parked.get(digest)
-        if digest in self._fetching and self._server.bulk:
-            self._transfers.add_sources(digest, [link.peer], turn)
-        elif parked is not None:
-            parked.add(link.peer)
+        if self._add_source(digest, link.peer, turn):
+            self.pull(turn)
+
+    def _add_source(self, digest: Digest, peer: PeerId, turn: Turn) -> bool:
+        """Add `peer` to the sources of a model that is being fetched, or parked. Return False where it is neither."""
+        if digest in self._fetching:
+            self._transfers.add_sources(digest, [peer], turn)
+        elif parked := self._parked.get(digest):
+            parked.add(peer)
         else:
-            return
-        self.pull(turn)
+            return False
+        return True
 
     def on_gone(self, link: Link, digest: Digest, turn: Turn) -> None:
         """Remove a source that no longer has the model."""
         link.haves.pop(digest, None)
-        self._candidates.lost(link.peer, digest)
+        self.candidates.lost(link.peer, digest)
         self.pull(turn)
 
     def peer_lost(self, peer: PeerId, turn: Turn) -> None:
         """Forget offers that only this peer could deliver, and use the room."""
-        self._candidates.lost(peer)
+        self.candidates.lost(peer)
         for candidate in self._parked.values():
             if peer in candidate.sources:
                 candidate.sources.remove(peer)
@@ -320,19 +316,12 @@ class ModelFetcher:
 
     def greet(self, link: Link, turn: Turn) -> None:
         """Tell an active peer which models are here, and resume fetches that its broken link interrupted."""
-        peer = link.peer
-        here = {ready.offer.digest: ready.offer for ready in self._ready.values()}
+        here = {ready.offer.digest: ready.offer for ready in self.ready.values()}
         here |= {offer.digest: offer for offer in self._store_and_forward.offers}
         for offer in list(here.values())[: self._limits.haves_max]:
             self._tell(link, offer, turn)
-        parked = self._parked
-        known = [digest for digest in self._transfers.came_back(peer) if digest in parked or digest in self._fetching]
-        for digest in known:
-            if digest in parked:
-                parked[digest].add(peer)
-            else:
-                self._transfers.add_sources(digest, [peer], turn)
-        if known:
+        resumed = [self._add_source(digest, link.peer, turn) for digest in self._transfers.came_back(link.peer)]
+        if any(resumed):
             self.pull(turn)
 
     def on_metered(self, turn: Turn) -> None:
@@ -343,35 +332,17 @@ class ModelFetcher:
         for digest in list(self._fetching):
             self._set_aside(digest, turn)
 
-    def exclude(self, author: PeerId, turn: Turn) -> None:
-        """Drop all offers and models of `author`."""
-        self._candidates.pop(author, None)
-        for digest in [digest for digest, begun in {**self._fetching, **self._parked}.items() if begun.offer.author == author]:
-            self._transfers.forget(digest, turn)
-        if author in self._ready:
-            self._server.stop_serving(self._ready.pop(author).offer.digest, turn)
-
     # --- merging ------------------------------------------------------------------------------------------------------
-
-    @property
-    def ready(self) -> int:
-        """Return the number of models that wait for the next merge."""
-        return len(self._ready)
-
-    @property
-    def offers_known(self) -> int:
-        """Return the number of offers not fetched yet."""
-        return len(self._candidates)
 
     def choose(self, own: Digest, most: int, turn: Turn) -> tuple[Offer, ...]:
         """Choose models for this merge, `most` of them: no content twice, nor the own one."""
         seen = {own}
-        for author, ready in list(self._ready.items()):
+        for author, ready in list(self.ready.items()):
             if ready.offer.digest in seen or not self._fresh(ready, turn.now):
                 self._use(author)
                 self._server.stop_serving(ready.offer.digest, turn)
             seen.add(ready.offer.digest)
-        authors = self._randomness.sample([*self._ready], min(len(self._ready), most))
+        authors = self._randomness.sample([*self.ready], min(len(self.ready), most))
         self._between_s, self._chosen_at = turn.now - self._chosen_at, turn.now
         # During a very long round models may wait longer
         self._patience_s = min(self._limits.carry_s_max, max(self._limits.offer_age_s_max, ROUNDS_FRESH * self._between_s))
@@ -381,7 +352,7 @@ class ModelFetcher:
 
     def _use(self, author: PeerId) -> Offer:
         """Take a ready model out. From now on its version counts as merged, since it may be offered again during the merge."""
-        ready = self._ready.pop(author)
+        ready = self.ready.pop(author)
         self._merged.merged(ready.signed)
         return ready.offer
 
@@ -395,7 +366,7 @@ class ModelFetcher:
 
     def restore_ready(self, carried: Carried, now: float) -> None:
         """Restore a carried model, in case it wasn't merged before the restart."""
-        if self.is_news(carried.signed.offer) and len(self._ready) < self._ready_max:
+        if self.is_news(carried.signed.offer) and len(self.ready) < self._ready_max:
             self._keep(_remembered(carried, now), Turn(now))
 
     def restore_partial(self, partial: Partial, now: float) -> None:
@@ -409,7 +380,7 @@ class ModelFetcher:
     def partials(self, now: float) -> tuple[Partial, ...]:
         """Return all partial models, the longest parked first."""
         found: list[Partial] = []
-        for fetch in (*self._transfers.waiting, *self._transfers.fetches):
+        for fetch in (*self._transfers.parked.values(), *self._transfers.fetching.values()):
             if isinstance(fetch.requester, ModelRequest) and fetch.here:
                 known = fetch.requester.known
                 found.append(Partial(known.signed, known.age(now), fetch.verified))

@@ -35,7 +35,7 @@ from p2pnode.protocols.api.events import Merged, Trained
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.errors import RemoteError
-from p2pnode.protocols.learning_mode import Faults, ModeContext
+from p2pnode.protocols.learning_mode import ModeContext
 from p2pnode.protocols.wire.codec import check_offer, sign_offer
 from p2pnode.protocols.wire.fields import UINT_MAX
 from p2pnode.protocols.wire.identity import PeerId
@@ -139,8 +139,6 @@ def check_claims(offer: Offer, context: ModeContext) -> None:
 class MergedVersions:
     """Newest versions given to a merge, and signed digests, by author."""
 
-    __slots__ = ("_limits", "_merged", "_signed", "numbers_signed")
-
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
         self._merged: dict[PeerId, SignedOffer] = {}
@@ -214,9 +212,6 @@ class MergedVersions:
         for signed in heard:
             self.merged(signed)
 
-    def __len__(self) -> int:
-        return len(self._merged)
-
 
 def go_above(context: ModeContext, link: Link, signed: SignedOffer, turn: Turn) -> None:
     """Number this node's next models above its own offer that a peer returned. Raise RemoteError for a forged one."""
@@ -267,13 +262,12 @@ class HarmCounts(dict[PeerId, int]):
 
 
 class LearnedModel:
-    """Model of one node. `merges`: those that were kept. `faults`: authors whose models were bad."""
+    """Model of one node. `merges`: those that were kept."""
 
     def __init__(self, context: ModeContext) -> None:
         self._context, self._model = context, context.model
         self._samples = context.samples  # may grow
         self.merges = self.merges_refused = 0
-        self.faults: Faults = []
         self.harm = HarmCounts(context.limits)
 
     def _replace(self, digest: Digest, size: int, turn: Turn) -> None:
@@ -316,7 +310,7 @@ class LearnedModel:
         faults = dict(event.faults)
         for offer in inputs:
             if offer.digest in faults:
-                self.faults.append((offer.author, RemoteError(f"model refused: {faults[offer.digest]}", PENALTY_BAD_MODEL)))
+                turn.faults.append((offer.author, RemoteError(f"model refused: {faults[offer.digest]}", PENALTY_BAD_MODEL)))
             if offer.digest in event.harmful and self.harm.spoiled(offer.author):
                 turn.report(Kind.HARMFUL, offer.author, "merges are refused because of its models")
         self._replace(event.digest, event.size, turn)

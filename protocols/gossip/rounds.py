@@ -91,16 +91,11 @@ class Rounds:
 
     def tick(self, turn: Turn) -> None:
         """Begin the next round when it is time."""
-        if self.phase is Phase.RESTING and not self.paused and turn.now >= self._next_round:
+        if turn.now >= self.deadline:
             # Nodes that start together mustn't offer together for ever: then all models in a merge are a round old
             self._next_round = turn.now + self._pace_s * (1 if self._step_s else self._context.randomness.random())
             if self._settings.never_rests or not self._merge_ready(turn):
                 self._train(turn)
-
-    def _steps(self) -> int:
-        """Return the local steps of the next round."""
-        fitting = round(self._pace_s / self._step_s) if self._step_s else 0
-        return round_steps(self._settings.local_steps, self._model.age, fitting)
 
     @property
     def _pace_s(self) -> float:
@@ -130,9 +125,10 @@ class Rounds:
         partners = list(self._active.values())
         for link in self._context.randomness.sample(partners, min(len(partners), self._settings.fan_out)):
             self.offer_to(link, turn, pull=True)
-        for link in [link for link in partners if link.awaits_offer]:
-            link.awaits_offer = False
-            self.offer_to(link, turn, pull=False)
+        for link in partners:
+            if link.awaits_offer:
+                link.awaits_offer = False
+                self.offer_to(link, turn, pull=False)
 
     def on_merged(self, event: Merged, turn: Turn) -> None:
         """Take over the result of a merge, kept or not."""
@@ -156,7 +152,8 @@ class Rounds:
     def _train(self, turn: Turn) -> None:
         """Start the next local steps."""
         self.phase, self._training_began = Phase.TRAINING, turn.now
-        turn.add(Train(self._steps(), self._model.age))
+        fitting = round(self._pace_s / self._step_s) if self._step_s else 0
+        turn.add(Train(round_steps(self._settings.local_steps, self._model.age, fitting), self._model.age))
 
     def _merge_ready(self, turn: Turn) -> bool:
         """Start a merge of the models that are ready. Return False where there are none."""

@@ -71,28 +71,22 @@ class StoreAndForward:
         carried = CarriedModel(fetched.signed, turn.now, age_s)
         for peer in fetched.sources:
             self._has(carried, peer)
-        if known is not None:
-            self._drop(offer.author, turn)
+        self.exclude(offer.author, turn)
         self._add(carried)
         while len(self._models) > self._limits.carry_models_max or self._bytes > self._limits.carry_bytes_max:
-            self._drop(next(iter(self._models)), turn)
+            self.exclude(next(iter(self._models)), turn)
 
     def drop(self, digest: Digest, turn: Turn) -> None:
         """Drop a bad model, so that no peer gets it here."""
         for author in [author for author, carried in self._models.items() if carried.offer.digest == digest]:
-            self._drop(author, turn)
-
-    def exclude(self, author: PeerId, turn: Turn) -> None:
-        """Drop the model of `author`."""
-        if author in self._models:
-            self._drop(author, turn)
+            self.exclude(author, turn)
 
     def tick(self, turn: Turn) -> None:
         """Drop models that were under way too long. Compare the same sum as `deadline`, or rounding could cause endless calls."""
         if turn.now < self.deadline:
             return
         for author in [author for author, carried in self._models.items() if turn.now >= self._stale(carried)]:
-            self._drop(author, turn)
+            self.exclude(author, turn)
 
     def _stale(self, carried: CarriedModel) -> float:
         """Return when a model has been under way too long (seconds)."""
@@ -181,11 +175,12 @@ class StoreAndForward:
         self.deadline = min(self.deadline, self._stale(carried))
         self._server.serve(carried.offer.digest, carried.offer.size, carried.at)
 
-    def _drop(self, author: PeerId, turn: Turn) -> None:
-        gone = self._models.pop(author)
-        if self._stale(gone) <= self.deadline:
-            self.deadline = min(map(self._stale, self._models.values()), default=float("inf"))
-        self._server.stop_serving(gone.offer.digest, turn)
+    def exclude(self, author: PeerId, turn: Turn) -> None:
+        """Drop the model of `author`, if one is carried."""
+        if gone := self._models.pop(author, None):
+            if self._stale(gone) <= self.deadline:
+                self.deadline = min(map(self._stale, self._models.values()), default=float("inf"))
+            self._server.stop_serving(gone.offer.digest, turn)
 
     @property
     def _bytes(self) -> int:

@@ -20,7 +20,7 @@ costs at most a request in vain.
 
 from __future__ import annotations
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from enum import Enum
 from hashlib import sha256
@@ -54,8 +54,6 @@ class AuthorLog:
 
     `barred`: the author is banned, and entries from this step on don't count, unless they are compacted. None: all count.
     """
-
-    __slots__ = ("_block", "_chains", "_codes", "_runs", "_sizes", "_void", "_width", "barred", "base", "ended", "id", "start")
 
     def __init__(self, scope: bytes, log: LogId, width: int, block: int, sizes: Sizes) -> None:
         """Create an empty log. `width`: bytes of an entry. `block`: entries between two kept links. `scope`: of signatures."""
@@ -217,25 +215,15 @@ class AuthorLog:
         if count is not None:
             self._drop_void()
 
-    def compact(self, count: int) -> None:
-        """Drop the entries below `count`, which are in a snapshot. ValueError as of `chain_at`."""
-        self._rebase(count, self.chain_at(count))
-
     def adopt(self, mark: PrefixHash) -> None:
         """Begin at `mark`, which may be of another branch than ours, and keep our entries above it. ValueError below our base."""
         if mark.count < self.base:
             raise ValueError(f"a snapshot at {mark.count} of a log that begins at {self.base}")
-        if mark.count <= self.count:
-            self.chain_at(mark.count)
-        self._rebase(mark.count, mark.chain)
+        self.base, self._chains = mark.count, [mark.chain]
+        self._runs = [run for run in self._runs if run.last > mark.count]
+        self._shed()
         if self.void is not None:
             self._drop_void()
-
-    def _rebase(self, count: int, chain: bytes) -> None:
-        self._chains = [chain]
-        self._runs = [run for run in self._runs if run.last > count]
-        self.base = count
-        self._shed()
 
     def _shed(self) -> None:
         """Drop the entries below both the base and the first batch."""
@@ -262,14 +250,8 @@ def first_difference(one: bytes, other: bytes, first: int, width: int) -> int | 
     """Return the first step at which two equally long sequences of entries, both from step `first` on, differ; None if equal."""
     if one == other:
         return None
-    low, high = 0, len(one) // width  # they are equal before `low` and differ before `high`
-    while high - low > 1:
-        middle = (low + high) // 2
-        if one[low * width : middle * width] == other[low * width : middle * width]:
-            low = middle
-        else:
-            high = middle
-    return first + low
+    ends = range(width, len(one), width)  # of all entries but the last
+    return first + bisect_left(ends, True, key=lambda end: one[:end] != other[:end])
 
 
 OVERHEAD_BYTES = 256  # of a waiting batch in memory, about
@@ -280,8 +262,6 @@ class EarlyRuns:
 
     The oldest are dropped first. Holds only batches that their author signed. Idea: the reassembly queue of TCP.
     """
-
-    __slots__ = ("_bytes_max", "_firsts", "_runs", "held")
 
     def __init__(self, bytes_max: int) -> None:
         self._runs: dict[tuple[LogId, int], SignedBatch] = {}
@@ -296,7 +276,7 @@ class EarlyRuns:
         """Keep a batch whose signature has been verified."""
         self._runs[run.log, run.first] = run
         self._firsts.setdefault(run.log, set()).add(run.first)
-        self.held += _size(run)
+        self.held += OVERHEAD_BYTES + len(run.payload)
         while self.held > self._bytes_max:
             self.pop(*next(iter(self._runs)))
 
@@ -308,15 +288,11 @@ class EarlyRuns:
         """Remove and return the batch that begins at step `first`; None if there is none."""
         run = self._runs.pop((log, first), None)
         if run is not None:
-            self.held -= _size(run)
+            self.held -= OVERHEAD_BYTES + len(run.payload)
             self._firsts[log].discard(first)
             if not self._firsts[log]:
                 del self._firsts[log]
         return run
-
-
-def _size(run: SignedBatch) -> int:
-    return OVERHEAD_BYTES + len(run.payload)
 
 
 class Compared(Enum):

@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from p2pnode.protocols.api.effects import Kind
@@ -81,15 +81,9 @@ class Broadcast:
             elif tag not in peer_state.announced:
                 peer_state.announced[tag] = peer_state.to_announce[tag] = None
 
-    def on_peer_active(self, peer_state: PeerLedgerState) -> None:
-        """Push our own batches to a peer that has become active."""
-        peer_state.urgent = True
+    def push_own(self, peer_state: PeerLedgerState) -> None:
+        """Push the batches of our present log to a peer from now on."""
         peer_state.eager[self._ledger.tag(self._ledger.own_log)] = None
-
-    def on_new_log(self) -> None:
-        """Push the batches of our new log to all peers."""
-        for peer_state in self._peer_states.values():
-            peer_state.eager[self._ledger.tag(self._ledger.own_log)] = None
 
     def recompare_all(self) -> None:
         """Compare with all peers anew: their entries above our new base aren't known, those of our own log least of all."""
@@ -115,11 +109,6 @@ class Broadcast:
                 peer_state.pruned[tag] = turn.now
                 peer_state.to_prune[tag] = None
                 peer_state.eager.pop(tag, None)
-
-    def on_prune(self, peer_state: PeerLedgerState, tags: Iterable[bytes]) -> None:
-        """Push no more batches of these authors: the peer gets them sooner from others."""
-        for tag in tags:
-            peer_state.eager.pop(tag, None)
 
     def send_pending(self, turn: Turn) -> None:
         """Send what this turn has queued for each peer."""
@@ -252,15 +241,11 @@ class Broadcast:
             ours = self.count(self._ledger.own_log)
             tag = self._ledger.tag(self._ledger.own_log)
             peer_state.notes(tag, ours, ours, self._limits)  # no vector will tell that the peer has them
-        elif summary.entries < self._ledger.entries or (
-            summary.entries == self._ledger.entries and summary.ledger < self._ledger.digest
-        ):
+        elif (summary.entries, summary.ledger) < (self._ledger.entries, self._ledger.digest):
             self._send_all_versions(peer_state, turn)
 
     def _compare_states(self, peer_state: PeerLedgerState, summary: LedgerSummary, turn: Turn) -> None:
         """Report another state for the same ledger: one of the two machines is at fault, and it can't be told which."""
-        if summary.fingerprinted == bytes(16):
-            return
         for ledger, state in self._fingerprints:
             found = (peer_state.link.peer, ledger)
             if ledger == summary.fingerprinted and state != summary.state and found != self._strange:
@@ -279,14 +264,10 @@ class Broadcast:
             peer_state.vector_at, peer_state.entry_bytes = turn.now, 0.0
             self.send_versions(peer_state, rows, turn, answer=False)
 
-    def send_versions(self, peer_state: PeerLedgerState, rows: Iterable[AuthorSummary], turn: Turn, *, answer: bool) -> None:
-        """Send our number of entries of these authors."""
-        left = tuple(rows)
-        while True:
-            some, left = left[:ROWS_MAX], left[ROWS_MAX:]
-            turn.send(peer_state.link.peer, VersionVector(some, bool(left), answer))
-            if not left:
-                return
+    def send_versions(self, peer_state: PeerLedgerState, rows: Sequence[AuthorSummary], turn: Turn, *, answer: bool) -> None:
+        """Send our number of entries of these authors, in one part at least."""
+        for at in range(0, len(rows) or 1, ROWS_MAX):
+            turn.send(peer_state.link.peer, VersionVector(tuple(rows[at : at + ROWS_MAX]), at + ROWS_MAX < len(rows), answer))
 
     def on_vector(self, peer_state: PeerLedgerState, vector: VersionVector, turn: Turn) -> bool:
         """Compare a peer's rows with our ledger. Returns whether only its snapshot helps us."""

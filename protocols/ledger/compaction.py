@@ -171,8 +171,13 @@ class Compaction:
         return self._ledger.held >= self._limits.ledger_bytes_max // FULL_SHARE and self.above > 0
 
     @property
+    def _lacking(self) -> set[PeerId]:
+        """Peers that wait for a snapshot."""
+        return {peer for peer, one in self._peer_states.items() if one.lacks_snapshot}
+
+    @property
     def _may_begin(self) -> bool:
-        wanted = self.above > 0 and any(one.lacks_snapshot for one in self._peer_states.values())
+        wanted = self.above > 0 and bool(self._lacking)
         return self._done and (self.above >= self._limits.cut_entries_min or self._full or wanted)
 
     def _begin_epoch(self, epoch: int, now: float) -> None:
@@ -207,8 +212,7 @@ class Compaction:
         voters, tag = self._honest(self._participants.within(self._limits.gone_s_max, now)), self._ledger.tag
         if self._done or len(self._tags) < 2 or 2 * sum(tag(one) in self._tags for one in voters) <= len(voters):
             return False
-        lacking = {peer for peer, one in self._peer_states.items() if one.lacks_snapshot}
-        present = self._honest(self._participants.within(self._limits.away_s_max, now) | self._peer_states.keys()) - lacking
+        present = self._honest(self._participants.within(self._limits.away_s_max, now) | self._peer_states.keys()) - self._lacking
         return self._full or all(tag(one) in self._tags for one in present)
 
     def _cut_at(self, frontier: Mapping[LogId, int]) -> tuple[PrefixHash, ...]:
@@ -217,15 +221,11 @@ class Compaction:
         wanted = {log: min(count, counts.get(log, 0)) for log, count in frontier.items()}
         gain = sum(max(0, count - bases.get(log, 0)) for log, count in wanted.items())
         least = min(self._limits.cut_entries_min // GAIN_SHARE, self.above // 2)
-        if any(one.lacks_snapshot for one in self._peer_states.values()):  # even with little gain: they get our snapshot
+        if self._lacking:  # even with little gain: they get our snapshot
             least, gain = 1, gain + sum(past.log not in bases for past in self.pasts.values())
         return self._ledger.cut_at(wanted) if gain >= least > 0 else ()
 
     # --- frontiers of peers -----------------------------------------------------------------------------------------------
-
-    def on_peer_active(self, peer_state: PeerLedgerState) -> None:
-        """Mark the frontier as new for a peer that has become active."""
-        peer_state.frontier_stale = bool(self._tags)
 
     def _positions(self) -> list[LogPosition]:
         positions = []
@@ -247,13 +247,13 @@ class Compaction:
         self._contribute(turn.now)
         if theirs.epoch != self.epoch or not self._tags:
             return
-        if len(self._tags | dict.fromkeys(theirs.contributors)) > self._limits.frontier_contributors_max:
+        tags = self._tags | dict.fromkeys(theirs.contributors)
+        if len(tags) > self._limits.frontier_contributors_max:
             return
         known = {log: one for one in theirs.positions if (log := self._ledger.name_of(one.tag)) is not None}
         merged = {log: self._common_count(log, count, known[log]) for log, count in self._frontier.items() if log in known}
         merged = {log: count for log, count in merged.items() if count}
         pasts = self._common_pasts({author_of(log): (log, one) for log, one in known.items() if is_past(log)})
-        tags = self._tags | dict.fromkeys(theirs.contributors)
         if len(tags) > len(self._tags) or (merged, pasts) != (self._frontier, self.pasts):
             self._frontier, self.pasts, self._tags = merged, pasts, tags
             self._changed(turn.now)
@@ -264,8 +264,8 @@ class Compaction:
         """Return, for each author, the older of two joined logs, if we have the same one. If it is ours, the peer notices."""
         found = {}
         for author, ours in self.pasts.items():
-            log, place = theirs.get(author, (None, None))
-            if log is not None and place is not None:
+            if author in theirs:
+                log, place = theirs[author]
                 older = self._ledger.past_at(log, self.ours) if log < ours.log else ours
                 same = older is not None and (older.count, older.chain[:HEAD_BYTES]) == (place.count, place.head)
                 if older is not None and (same or log > ours.log):
@@ -302,19 +302,20 @@ class SnapshotSync(Requester):
         self.wanted: Digest | None = None
         self._asked: dict[PeerId, SnapshotOffer | None] = {}  # peers that were asked, and their offers
         self._tries = 0  # requests left
-        self._choose_at = math.inf
-        self._fetching: SnapshotOffer | None = None
+        self.deadline = math.inf  # when `tick` chooses among the offers
+        self._fetching: Digest | None = None  # until it is adopted
+        self._size = 0  # of that snapshot
         self._sources: list[PeerId] = []  # peers that have it
         self._had_at = -math.inf  # last time that an active peer had it
         self._bad: dict[Digest, None] = {}
 
     # --- ours -------------------------------------------------------------------------------------------------------------
 
-    def serve(self, digest: Digest, size: int, now: float, turn: Turn | None = None) -> None:
-        """Serve this snapshot from now on, and release the last one (`turn`: needed if there may be one)."""
+    def serve(self, digest: Digest, size: int, turn: Turn) -> None:
+        """Serve this snapshot from now on, and release the last one."""
         old, self.ours = self.ours, SnapshotOffer(digest, size, sum(mark.count for mark in self._ledger.cut))
-        self._server.serve(digest, size, now)
-        if old is not None and turn is not None:
+        self._server.serve(digest, size, turn.now)
+        if old is not None:
             self._server.stop_serving(old.digest, turn)
 
     def discard(self, digest: Digest, turn: Turn) -> None:
@@ -340,44 +341,37 @@ class SnapshotSync(Requester):
         return self.busy or bool(self._asked)
 
     def request_snapshot(self, turn: Turn) -> None:
-        """Ask all active peers for snapshots, since a peer has compacted entries that we lack."""
-        if not self.busy:
-            self._begin(turn)
-
-    def _begin(self, turn: Turn) -> None:
-        if self._asked:
-            return
-        self._tries = TRIES_MAX
-        self._ask(turn)
+        """Ask all active peers for snapshots, unless their answers are awaited."""
+        if not self._asked:
+            self._tries = TRIES_MAX
+            self._ask(turn)
 
     def _ask(self, turn: Turn) -> None:
         self._tries -= 1
-        self._choose_at = turn.now + self._limits.snapshot_wait_s
+        self.deadline = turn.now + self._limits.snapshot_wait_s
         self._asked = dict.fromkeys(self._peer_states)
         for peer in self._peer_states:
             turn.send(peer, SnapshotRequest())
 
     def on_offer(self, link: Link, offer: SnapshotOffer, turn: Turn) -> None:
         """Take a peer's offer as a vote, and as a further source of the snapshot being fetched."""
-        if self._fetching is not None and offer.digest == self._fetching.digest and link.peer in self._peer_states:
+        if offer.digest == self._fetching and link.peer in self._peer_states:
             if link.peer not in self._sources:
                 self._sources.append(link.peer)
-            self._join(link.peer, turn)
+            self._join(offer.digest, link.peer, turn)
         if link.peer not in self._asked or offer.size > self._limits.model_bytes_max or offer.digest in self._bad:
             return
         self._asked[link.peer] = offer
         if all(self._asked.values()):
-            self._choose_at = turn.now
+            self.deadline = turn.now
             self._choose(turn)
 
     def on_gone(self, peer: PeerId, digest: Digest) -> None:
         """Drop a source that no longer has the snapshot."""
-        if self._fetching is not None and digest == self._fetching.digest and peer in self._sources:
+        if digest == self._fetching and peer in self._sources:
             self._sources.remove(peer)
 
-    def _join(self, peer: PeerId, turn: Turn) -> None:
-        assert self._fetching is not None, "only what is being fetched is joined"
-        digest = self._fetching.digest
+    def _join(self, digest: Digest, peer: PeerId, turn: Turn) -> None:
         if digest in self._transfers.fetching:
             self._transfers.add_sources(digest, [peer], turn)
         elif digest in self._transfers.parked and self._transfers.place_free:
@@ -386,11 +380,10 @@ class SnapshotSync(Requester):
     def _choose(self, turn: Turn) -> None:
         """Fetch the snapshot that most peers offer. Without enough offers ask again, a few times at most."""
         offers = {peer: offer for peer, offer in self._asked.items() if offer is not None and peer in self._peer_states}
-        votes = Counter((offer.digest, offer.size) for offer in offers.values())
-        entries = {(offer.digest, offer.size): offer.entries for offer in (*offers.values(), *filter(None, (self.ours,)))}
-        if self.ours is not None:
-            votes[self.ours.digest, self.ours.size] += 1
-        asked, self._asked, self._choose_at = len(self._asked), {}, math.inf
+        every = [*offers.values(), *filter(None, [self.ours])]
+        votes = Counter((offer.digest, offer.size) for offer in every)
+        entries = {(offer.digest, offer.size): offer.entries for offer in every}
+        asked, self._asked, self.deadline = len(self._asked), {}, math.inf
         best = max(votes, key=lambda one: (votes[one], entries[one], one), default=None)
         # More than half of the votes are enough; after the last request two, as cuts may differ for a while
         if best is None or (2 * votes[best] <= asked and (self._tries or votes[best] < 2)):
@@ -399,10 +392,10 @@ class SnapshotSync(Requester):
             return
         digest, size = best
         if self._fetching is not None:  # parked: its sources have gone, unless one has just offered it again
-            if self._fetching.digest in (digest, *self._transfers.fetching):
+            if self._fetching in (digest, *self._transfers.fetching):
                 return
-            if self._fetching.digest in self._transfers.parked:
-                self._transfers.forget(self._fetching.digest, turn)
+            if self._fetching in self._transfers.parked:
+                self._transfers.forget(self._fetching, turn)
             self._fetching = None
         sources = [peer for peer, offer in offers.items() if (offer.digest, offer.size) == best]
         if self.ours is not None and digest == self.ours.digest:
@@ -411,15 +404,15 @@ class SnapshotSync(Requester):
             return  # being fetched for another mode, or not available at present
         if digest in self._refs:
             self._refs.keep(digest)
-            self._fetching, self.wanted = offers[sources[0]], digest
+            self._fetching, self._size, self.wanted = digest, size, digest
         elif self._server.bulk and self._transfers.room_for(size, 0):
-            self._fetching, self._sources = offers[sources[0]], sources
+            self._fetching, self._size, self._sources = digest, size, sources
             self._transfers.fetch(digest, size, self, sources, turn.now + self._limits.snapshot_fetch_s_max, 0, turn)
 
     def on_fetched(self, turn: Turn) -> None:
         """Have the fetched snapshot adopted."""
         assert self._fetching is not None, "a snapshot that nobody asked for"
-        self.wanted = self._fetching.digest
+        self.wanted = self._fetching
         self._arrived(turn)
 
     def on_given_up(self) -> None:
@@ -434,21 +427,21 @@ class SnapshotSync(Requester):
         if self._fetching is None:  # ours has been put back
             self.wanted = None
             return
-        offer, self._fetching = self._fetching, None
+        digest, self._fetching = self._fetching, None
         self.wanted = self.ours.digest if replaced and reason and self.ours is not None else None
         if not reason:
-            self.serve(offer.digest, offer.size, turn.now, turn)
+            self.serve(digest, self._size, turn)
         else:
-            remember(self._bad, offer.digest, None, BAD_MAX)
+            remember(self._bad, digest, None, BAD_MAX)
             turn.report(Kind.TRANSFER_FAILED, None, f"a snapshot wasn't adopted: {reason}")
-        self._refs.release(offer.digest, turn)
+        self._refs.release(digest, turn)
 
     # --- time -------------------------------------------------------------------------------------------------------------
 
     def greet(self, peer_state: PeerLedgerState, turn: Turn) -> None:
         """Resume the fetch from a peer that is active again."""
-        if self._fetching is not None and self._fetching.digest in self._transfers.came_back(peer_state.link.peer):
-            self._join(peer_state.link.peer, turn)
+        if self._fetching is not None and self._fetching in self._transfers.came_back(peer_state.link.peer):
+            self._join(self._fetching, peer_state.link.peer, turn)
 
     def tick(self, turn: Turn) -> None:
         """Choose among the offers when it is time; resume a parked fetch when a peer has the rest."""
@@ -458,13 +451,8 @@ class SnapshotSync(Requester):
                 self._had_at = turn.now
             elif turn.now >= self._had_at + self._limits.snapshot_again_s:
                 self._had_at = turn.now
-                self._begin(turn)
-            for peer in here if self._fetching.digest in self._transfers.parked else ():
-                self._join(peer, turn)
-        if turn.now >= self._choose_at:
+                self.request_snapshot(turn)
+            for peer in here if self._fetching in self._transfers.parked else ():
+                self._join(self._fetching, peer, turn)
+        if turn.now >= self.deadline:
             self._choose(turn)
-
-    @property
-    def deadline(self) -> float:
-        """Earliest time at which `tick` has something to do."""
-        return self._choose_at

@@ -59,7 +59,7 @@ from p2pnode.protocols.ledger.author_log import (
     compare,
 )
 from p2pnode.protocols.ledger.equivocation import check_batch, disputed_step, sign_batch, unpack_batch
-from p2pnode.protocols.ledger.log_table import LOGS_KEPT, Gate, LogTable
+from p2pnode.protocols.ledger.log_table import DIGEST_BYTES, LOGS_KEPT, Gate, LogTable, SizedCode
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.records import frozen
 from p2pnode.protocols.wire.entries import AuthorSummary, EntryCode, EntryRange, EquivocationProof, PrefixHash, SignedBatch
@@ -80,7 +80,6 @@ from p2pnode.protocols.wire.limits import Limits
 EVERYBODY = Roster()
 
 
-DIGEST_BYTES = 16
 LOGS_MAX = 512  # of one author between two cuts: a node that restarts every minute must not fill the table for all (guess)
 OWN_SHARE = 1 / 16  # of the room for entries is kept for our own, which are never refused (guess)
 
@@ -126,7 +125,7 @@ class Ledger(LogTable):
         """
         super().__init__(scope, code, limits, log_id(author, start))
         self._verify = verify
-        self._gate = Gate.of(code)
+        self._gate = Gate(code) if isinstance(code, SizedCode) and code.byzantine_max else None  # None: no author may lie
         self._members, self._me = members, author
         self._counted: tuple[int, dict[LogId, int]] = (-1, {})  # as counted by the gate, and the number of changes at that time
         self._proofs: dict[LogId, EquivocationProof] = {}
@@ -160,12 +159,12 @@ class Ledger(LogTable):
     @property
     def proofs(self) -> tuple[EquivocationProof, ...]:
         """One proof for each log that ended by a fork, sorted by log."""
-        return tuple(self._proofs[log] for log in sorted(self._proofs))
+        return tuple(self._proofs[log] for log in self.ended)
 
     @property
     def proofs_digest(self) -> bytes:
         """Hash of the forked logs and their disputed steps (16 bytes): two nodes with the same needn't exchange proofs."""
-        parts = (log + self._disputed[log].to_bytes(8, "big") for log in sorted(self._proofs))
+        parts = (log + self._disputed[log].to_bytes(8, "big") for log in self.ended)
         return sha256(b"".join(parts)).digest()[:DIGEST_BYTES]
 
     @property
@@ -176,12 +175,12 @@ class Ledger(LogTable):
     @property
     def own_entries(self) -> int:
         """Number of our own entries, of all our starts, unpublished ones too."""
-        return sum(self[log].valid for log in self.logs_of(author_of(self.own_log)))
+        return sum(self[log].valid for log in self.logs_of(self._me))
 
     @property
     def used_up(self) -> bool:
         """Tell whether this node has so many logs above the last cut that other nodes take no more of them."""
-        return sum(log != self.own_log for log in self.logs_of(author_of(self.own_log))) >= LOGS_MAX
+        return sum(log != self.own_log for log in self.logs_of(self._me)) >= LOGS_MAX
 
     @property
     def unpublished(self) -> int:
@@ -193,19 +192,16 @@ class Ledger(LogTable):
         return {name: log.count for name, log in self.items() if log.count}
 
     def counted(self) -> dict[LogId, int]:
-        """Return the number of those entries that are in the sum: all, unless the code's entries may have to wait (`Gate`)."""
+        """Return the number of those entries that are in the sum: all, unless they may have to wait (`Gate`). Read only."""
         if self._gate is None:
             return self.counts()
-        return {log: count for log, count in self._passed(self._gate).items() if count}
-
-    def _passed(self, gate: Gate) -> dict[LogId, int]:
         if self._counted[0] != self.changes:
-            self._counted = self.changes, gate.counts(self)
+            self._counted = self.changes, {log: count for log, count in self._gate.counts(self).items() if count}
         return self._counted[1]
 
     def summed(self) -> dict[LogId, int]:
         """Return the same with our unpublished entries, which are in the sum as soon as they are made."""
-        counts, own = self.counted(), self.get(self.own_log)
+        counts, own = self.counted().copy(), self.get(self.own_log)
         if own is not None and own.valid > own.count == counts.get(self.own_log, 0):
             counts[self.own_log] = own.valid
         return counts
@@ -214,7 +210,7 @@ class Ledger(LogTable):
         """Tell whether the entry at step `first` of a log is taken, if it leaves no gap: few of a liar's may wait."""
         if is_past(log) or self.is_over(log):
             return False
-        return self._gate is None or log == self.own_log or self._gate.takes(first, self._passed(self._gate).get(log, 0))
+        return self._gate is None or log == self.own_log or self._gate.takes(first, self.counted().get(log, 0))
 
     def next_early(self, log: LogId) -> int | None:
         """Return the first step held of a log after a gap; None where there is none."""
@@ -299,9 +295,7 @@ class Ledger(LogTable):
         check_batch(run, self._scope, self._verify)
         if step is not None:
             return self._condemn(step, EquivocationProof(self._run(log, next(log.batches_from(step))), run))
-        if not self.takes(run.log, run.first):
-            return NOTHING
-        if not self._may_come(run.log, last - log.end, now):
+        if not self.takes(run.log, run.first) or not self._may_come(run.log, last - log.end, now):
             return NOTHING
         return self._extend(run, codes)
 
@@ -369,8 +363,6 @@ class Ledger(LogTable):
         if name != self.own_log:
             return Change(retract=(EntryRange(name, first, codes),) if codes else ())
         assert first == log.total, "one job at a time"
-        if not codes:
-            return NOTHING
         with self.changing(self.own_log):
             log.append(codes)
         return NOTHING
@@ -419,7 +411,7 @@ class Ledger(LogTable):
         """
         agreed = [past for past in pasts if self.past_at(past.log, counts) == past]  # else a proof has come meanwhile
         back, joined = list[EntryRange](), self._join(cut, agreed)
-        for name in [name for past in agreed for name in self.logs_of(author_of(past.log)) if name <= past.log]:
+        for name in [name for past in agreed for name in self.logs_up_to(past.log)]:
             if self[name].valid > (count := counts.get(name, 0)):
                 with self.changing(name) as log:
                     back += log.span(max(count, log.base), log.valid)
@@ -460,9 +452,7 @@ class Ledger(LogTable):
 
     def _extend(self, run: SignedBatch, codes: bytes) -> Change:
         """Take a verified batch that leaves no gap."""
-        back: tuple[EntryRange, ...] = ()
-        if run.log == self.own_log:
-            back = self._begin_log()
+        back = self._begin_log() if run.log == self.own_log else ()
         with self.changing(run.log) as log:
             was = log.valid
             log.extend(run.first, codes, run.signature)
@@ -479,9 +469,9 @@ class Ledger(LogTable):
             with self.changing(self.own_log) as log:
                 unsaid = log.span(log.end, log.total) if log.void is None else ()
                 log.forget_unpublished()
-        me, chosen = author_of(self.own_log), int.from_bytes(sha256(self.own_log + ours).digest()[:2], "big")
-        newest = start_of(max([self.own_log, *self.logs_of(me)]))
-        self.own_log = log_id(me, ((newest >> START_BITS) + 1 << START_BITS) + chosen)
+        chosen = int.from_bytes(sha256(self.own_log + ours).digest()[:2], "big")
+        newest = start_of(max([self.own_log, *self.logs_of(self._me)]))
+        self.own_log = log_id(self._me, ((newest >> START_BITS) + 1 << START_BITS) + chosen)
         return unsaid
 
     def _knows(self, log: LogId, step: int) -> bool:
@@ -516,9 +506,8 @@ class Ledger(LogTable):
         try:
             self.adopt(marks)
             for proof in proofs:
-                if not (self._is_signed(proof.one) and self._is_signed(proof.other)):
-                    continue
-                self._condemn(disputed_step(proof, self._code, self._limits), proof)
+                if self._is_signed(proof.one) and self._is_signed(proof.other):
+                    self._condemn(disputed_step(proof, self._code, self._limits), proof)
             for run in sorted(filter(self._is_signed, runs), key=lambda run: (run.log, run.first, -run.count)):
                 codes = unpack_batch(run, self._code, self._limits)
                 if self.is_over(run.log):

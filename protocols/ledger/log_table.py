@@ -28,7 +28,7 @@ Source: measured in the simulator, ALGORITHM.md; the idea of a bound from others
 from __future__ import annotations
 
 from array import array
-from bisect import bisect_left, bisect_right, insort
+from bisect import bisect_right, insort
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -78,11 +78,6 @@ class Gate:
         self._code = code
         self._seen: dict[LogId, _Seen] = {}
         self.room, self.bound = code.count_min, code.size_min
-
-    @classmethod
-    def of(cls, code: EntryCode) -> Gate | None:
-        """Return the gate for entries of that code; None for a code without liars."""
-        return cls(code) if isinstance(code, SizedCode) and code.byzantine_max else None
 
     def gone(self, codes: bytes, before: int) -> list[int]:
         """Return the sum of an author's sizes after each of these entries; `before`: the sum before them."""
@@ -168,7 +163,6 @@ def join_counts(counts: Mapping[LogId, int], logs: Iterable[LogId]) -> dict[LogI
 
 AUTHOR_BYTES = 13  # of a tag; the rest is the number of the log's start
 DIGEST_BYTES = 16
-PLACE_BYTES = KEY_BYTES + 8 + HEAD_BYTES
 START_MAX = (1 << 55) - (1 << 40)  # of a log that others may still follow
 
 
@@ -187,9 +181,9 @@ class LogTable(dict[LogId, AuthorLog]):
         self._pasts: dict[PeerId, LogId] = {}  # newest joined log of each author: older logs take no more entries
         self._rows: dict[LogId, AuthorSummary] = {}
         self._marks: dict[LogId, PrefixHash] = {}
-        self._stale: set[PeerId] = set()  # authors whose place in `_covered` isn't up to date
-        self._ranked: list[PeerId] = []  # authors with entries, sorted
-        self._covered = bytearray()  # the digest's input: `PLACE_BYTES` for each of them, in this order
+        self._stale: set[PeerId] = set()  # authors whose place isn't up to date
+        self._ranked: list[PeerId] = []  # authors, sorted
+        self._places: dict[PeerId, bytes] = {}  # the part of each in the digest's input
         self._digest: bytes | None = None
 
     def _end_of(self, log: LogId) -> int | None:
@@ -251,6 +245,10 @@ class LogTable(dict[LogId, AuthorLog]):
         """Return the logs of an author that are here, in the order of their starts."""
         return self._by_author.get(author, ())
 
+    def logs_up_to(self, newest: LogId) -> list[LogId]:
+        """Return those logs of its author that are no later than `newest`."""
+        return [log for log in self.logs_of(author_of(newest)) if log <= newest]
+
     def _row(self, log: AuthorLog) -> AuthorSummary:
         """Summarise a log as a row of a version vector."""
         found = self._rows.get(log.id)
@@ -271,7 +269,7 @@ class LogTable(dict[LogId, AuthorLog]):
 
         `at`: the number of entries of each log. None: all that are here.
         """
-        logs = [log for log in self.logs_of(author_of(newest)) if log <= past_id(newest)]
+        logs = self.logs_up_to(past_id(newest))
         if at is None:
             marks = [self._mark(log) for log in logs if self[log].count]
         else:
@@ -291,29 +289,23 @@ class LogTable(dict[LogId, AuthorLog]):
         """Hash over the joined logs of each author that has entries (16 bytes)."""
         if self._digest is None:
             for author in self._stale:
-                self._place(author)
+                if author not in self._places:
+                    insort(self._ranked, author)
+                found = self.past(self.logs_of(author)[-1])
+                self._places[author] = b"" if found is None else author + found.count.to_bytes(8) + found.chain[:HEAD_BYTES]
             self._stale.clear()
-            self._digest = sha256(self._covered).digest()[:DIGEST_BYTES]
+            self._digest = sha256(b"".join([self._places[author] for author in self._ranked])).digest()[:DIGEST_BYTES]
         return self._digest
-
-    def _place(self, author: PeerId) -> None:
-        """Update an author's place in the digest's input: to hash the rest again is quick, to gather it anew wouldn't be."""
-        logs, rank = self.logs_of(author), bisect_left(self._ranked, author)
-        known = self._ranked[rank : rank + 1] == [author]
-        found = self.past(logs[-1]) if logs else None
-        place = b"" if found is None else author + found.count.to_bytes(8, "big") + found.chain[:HEAD_BYTES]
-        self._covered[rank * PLACE_BYTES : (rank + known) * PLACE_BYTES] = place
-        self._ranked[rank : rank + known] = [author] if place else []
 
     # --- cuts ---------------------------------------------------------------------------------------------------------------
 
     def prefix_at(self, log: LogId, count: int) -> PrefixHash:
         """Return the prefix hash of a log after `count` entries. ValueError unless we have it above our base."""
-        if is_past(log) and log not in self and (found := self.past(log)) is not None and found.count == count:
+        if log in self:
+            return self[log].mark(count)
+        if is_past(log) and (found := self.past(log)) is not None and found.count == count:
             return found
-        if log not in self:
-            raise ValueError("a mark of a log of which we have nothing")
-        return self[log].mark(count)
+        raise ValueError("a mark of a log of which we have nothing")
 
     def cut_at(self, counts: Mapping[LogId, int]) -> tuple[PrefixHash, ...]:
         """Return the cut at these counts, sorted by log; at our base where `counts` is lower. ValueError as `prefix_at`."""
@@ -329,12 +321,7 @@ class LogTable(dict[LogId, AuthorLog]):
         for mark in rising:
             if self.prefix_at(mark.log, mark.count) != mark:
                 raise ValueError(f"a cut at {mark.count} that isn't of our entries")
-        for mark in rising:
-            if is_past(mark.log):
-                self._replace(mark)
-            else:
-                with self.changing(mark.log) as log:
-                    log.compact(mark.count)
+        self._begin_at(rising)
 
     def old(self, at: Mapping[LogId, int]) -> dict[PeerId, PrefixHash]:
         """Return the joined old logs of each author that has any: all but the newest `LOGS_KEPT`, at these counts."""
@@ -350,16 +337,15 @@ class LogTable(dict[LogId, AuthorLog]):
         """Return the cut with these joined logs in place of their parts, which take no more entries from now on."""
         at = {mark.log: mark for mark in cut}
         for past in pasts:
-            for log in self.logs_of(author_of(past.log)):
-                if log <= past.log:
-                    at.pop(log, None)
+            for log in self.logs_up_to(past.log):
+                at.pop(log, None)
             at[past.log], self._pasts[author_of(past.log)] = past, past.log
         return tuple(at[log] for log in sorted(at))
 
     def _replace(self, past: PrefixHash) -> None:
         """Replace logs by the joined prefix hash that stands for them."""
         author = author_of(past.log)
-        for name in [log for log in self.logs_of(author) if log <= past.log]:
+        for name in self.logs_up_to(past.log):
             log = self.pop(name)
             self.held -= log.held
             self.entries -= log.count
@@ -388,7 +374,7 @@ class LogTable(dict[LogId, AuthorLog]):
         return ""
 
     def _begin_at(self, cut: Sequence[PrefixHash]) -> None:
-        """Begin at a cut without a `refusal`."""
+        """Begin at a cut of our own entries, or at one without a `refusal`."""
         for mark in cut:
             if is_past(mark.log):
                 self._replace(mark)

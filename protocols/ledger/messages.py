@@ -30,13 +30,13 @@ ENTRY_BYTES_MAX = 5_248  # of a single sparse update (`sparse.code`); two of the
 BATCH_OVERHEAD_BYTES = LOG_ID_BYTES + 6 + 2 + 2 + SIGNATURE_BYTES
 BATCHES_HEADER_BYTES = HEADER_BYTES + 1  # of a frame of batches: version, type, part
 
-_SUMMARY = struct.Struct(">16sHI16s16s16sB")
-_ROW = struct.Struct(f">{TAG_BYTES}sHIHI16s")
-_WANT = struct.Struct(f">{TAG_BYTES}sHIHI")
-_BATCH = struct.Struct(f">{LOG_ID_BYTES}sHIHH")
+_SUMMARY = struct.Struct(">16s6s16s16s16sB")
+_ROW = struct.Struct(f">{TAG_BYTES}s6s6s16s")
+_WANT = struct.Struct(f">{TAG_BYTES}s6s6s")
+_BATCH = struct.Struct(f">{LOG_ID_BYTES}s6sHH")
 _TAG = struct.Struct(f"{TAG_BYTES}s")
-_POSITION = struct.Struct(f">{TAG_BYTES}sHI16s")
-_FRONTIER = struct.Struct(">HIH")
+_POSITION = struct.Struct(f">{TAG_BYTES}s6s16s")
+_FRONTIER = struct.Struct(">6sH")
 _OFFER = struct.Struct(">32sQQ")
 _MORE, _ANSWER = 1, 2
 
@@ -57,15 +57,15 @@ class LedgerSummary(Message):
     graft: bool
 
     def pack(self) -> Iterable[Buffer]:
-        yield _SUMMARY.pack(self.ledger, *_split(self.entries), self.proofs, self.fingerprinted, self.state, self.graft)
+        yield _SUMMARY.pack(self.ledger, self.entries.to_bytes(6), self.proofs, self.fingerprinted, self.state, self.graft)
 
     @classmethod
     def unpack(cls, data: memoryview, limits: Limits) -> Self:
         _exactly(data, _SUMMARY.size, "ledger summary")
-        ledger, high, low, proofs, fingerprinted, state, graft = _SUMMARY.unpack(data)
+        ledger, entries, proofs, fingerprinted, state, graft = _SUMMARY.unpack(data)
         if graft > 1:
             raise malformed("ledger summary with an unknown flag")
-        return cls(ledger, _whole(high, low), proofs, fingerprinted, state, bool(graft))
+        return cls(ledger, int.from_bytes(entries), proofs, fingerprinted, state, bool(graft))
 
 
 @message(17)
@@ -82,14 +82,14 @@ class VersionVector(Message):
     def pack(self) -> Iterable[Buffer]:
         yield bytes((_MORE * self.more | _ANSWER * self.answer,))
         for row in self.rows:
-            yield _ROW.pack(row.tag, *_split(row.base), *_split(row.count), row.head)
+            yield _ROW.pack(row.tag, row.base.to_bytes(6), row.count.to_bytes(6), row.head)
 
     @classmethod
     def unpack(cls, data: memoryview, limits: Limits) -> Self:
         flags = _flags(data, _MORE | _ANSWER, "version vector")
         rows: list[AuthorSummary] = []
-        for tag, base_high, base_low, high, low, head in _items(data[1:], _ROW, ROWS_MAX, "version vector"):
-            row = AuthorSummary(tag, _whole(base_high, base_low), _whole(high, low), head)
+        for tag, base, count, head in _items(data[1:], _ROW, ROWS_MAX, "version vector"):
+            row = AuthorSummary(tag, int.from_bytes(base), int.from_bytes(count), head)
             if row.base > row.count:
                 raise malformed("version vector with a base above its count")
             if rows and row.tag <= rows[-1].tag:
@@ -105,12 +105,12 @@ class BatchRequest(Message):
     wants: tuple[tuple[bytes, int, int], ...]
 
     def pack(self) -> Iterable[Buffer]:
-        return (_WANT.pack(tag, *_split(first), *_split(last)) for tag, first, last in self.wants)
+        return (_WANT.pack(tag, first.to_bytes(6), last.to_bytes(6)) for tag, first, last in self.wants)
 
     @classmethod
     def unpack(cls, data: memoryview, limits: Limits) -> Self:
         found = _items(data, _WANT, limits.ask_items_max, "batch request", least=1)
-        return cls(tuple((tag, _whole(high, low), _whole(above, rest)) for tag, high, low, above, rest in found))
+        return cls(tuple((tag, int.from_bytes(first), int.from_bytes(last)) for tag, first, last in found))
 
 
 class Part(IntEnum):
@@ -195,22 +195,23 @@ class StableFrontier(Message):
     positions: tuple[LogPosition, ...]
 
     def pack(self) -> Iterable[Buffer]:
-        yield _FRONTIER.pack(*_split(self.epoch), len(self.contributors))
+        yield _FRONTIER.pack(self.epoch.to_bytes(6), len(self.contributors))
         yield from self.contributors
         for place in self.positions:
-            yield _POSITION.pack(place.tag, *_split(place.count), place.head)
+            yield _POSITION.pack(place.tag, place.count.to_bytes(6), place.head)
 
     @classmethod
     def unpack(cls, data: memoryview, limits: Limits) -> Self:
         if len(data) < _FRONTIER.size:
             raise malformed("frontier shorter than its header")
-        high, low, count = _FRONTIER.unpack_from(data)
+        epoch, count = _FRONTIER.unpack_from(data)
         end = _FRONTIER.size + count * TAG_BYTES
         if not 1 <= count <= limits.frontier_contributors_max or end > len(data):
             raise malformed("frontier with an impossible number of contributors")
         tags = tuple(tag for (tag,) in _TAG.iter_unpack(data[_FRONTIER.size : end]))
-        positions = _items(data[end:], _POSITION, limits.frontier_positions_max, "frontier")
-        return cls(_whole(high, low), tags, tuple(LogPosition(tag, _whole(*count), head) for tag, *count, head in positions))
+        found = _items(data[end:], _POSITION, limits.frontier_positions_max, "frontier")
+        positions = tuple(LogPosition(tag, int.from_bytes(count), head) for tag, count, head in found)
+        return cls(int.from_bytes(epoch), tags, positions)
 
 
 @message(23)
@@ -284,7 +285,7 @@ def split_into_frames(runs: Iterable[SignedBatch], limits: Limits) -> Iterator[t
 
 
 def _pack_batch(batch: SignedBatch) -> tuple[Buffer, ...]:
-    head = _BATCH.pack(batch.log, *_split(batch.first), batch.count, len(batch.payload))
+    head = _BATCH.pack(batch.log, batch.first.to_bytes(6), batch.count, len(batch.payload))
     return head, batch.payload, batch.signature
 
 
@@ -292,8 +293,8 @@ def _unpack_batch(data: memoryview, at: int, limits: Limits) -> tuple[SignedBatc
     """Return the batch at byte `at`, and its end."""
     if len(data) - at < BATCH_OVERHEAD_BYTES:
         raise malformed("batch shorter than its overhead")
-    author, high, low, count, size = _BATCH.unpack_from(data, at)
-    first, start = _whole(high, low), at + _BATCH.size
+    author, step, count, size = _BATCH.unpack_from(data, at)
+    first, start = int.from_bytes(step), at + _BATCH.size
     end = start + size + SIGNATURE_BYTES
     if not 1 <= count <= limits.run_entries_max or first + count > COUNT_MAX:
         raise malformed("batch of an impossible length or place")
@@ -301,15 +302,6 @@ def _unpack_batch(data: memoryview, at: int, limits: Limits) -> tuple[SignedBatc
         raise malformed("batch with a payload of an impossible size")
     payload, signature = bytes(data[start : start + size]), bytes(data[start + size : end])
     return SignedBatch(LogId(author), first, count, payload, signature), end
-
-
-def _split(number: int) -> tuple[int, int]:
-    """Split a number of six bytes into its upper two and lower four."""
-    return number >> 32, number & 0xFFFFFFFF
-
-
-def _whole(high: int, low: int) -> int:
-    return high << 32 | low
 
 
 def _exactly(data: memoryview, size: int, what: str) -> None:

@@ -23,7 +23,7 @@ from p2pnode.protocols.api.events import Adopted, Applied, Compacted, Event, Fin
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.errors import RemoteError
-from p2pnode.protocols.learning_mode import Faults, LearningMode, ModeContext
+from p2pnode.protocols.learning_mode import LearningMode, ModeContext
 from p2pnode.protocols.ledger.broadcast import Broadcast
 from p2pnode.protocols.ledger.compaction import Compaction, Participants, SnapshotSync
 from p2pnode.protocols.ledger.ledger import LOGS_MAX, Change, Ledger
@@ -94,9 +94,8 @@ class LedgerMode(LearningMode):
         self.compaction = Compaction(self.ledger, me, limits, self.peer_states, self.participants, context.members, now)
         self.snapshots = SnapshotSync(self.ledger, context, self.peer_states, self._after)
         if restored.snapshot is not None:
-            self.snapshots.serve(*restored.snapshot, now)
+            self.snapshots.serve(*restored.snapshot, Turn(now))
         self.link_entries = 0  # the sum over new entries of the number of active peers: the denominator of bytes per gradient
-        self._faults: Faults = []
         self._own_log = self.ledger.own_log  # the log whose batches peers are pushed
         self._unpublished_since = now
         self._said_at = float("-inf")  # when we last signed entries of ours
@@ -147,7 +146,7 @@ class LedgerMode(LearningMode):
         else:
             self.compaction.on_new_base()
             turn.add(Trim(cut))
-            self.snapshots.serve(event.digest, event.size, turn.now, turn)
+            self.snapshots.serve(event.digest, event.size, turn)
             self.broadcast.on_fingerprint(*_fingerprint_of(cut, event.digest))
 
     def _on_adopted(self, event: Adopted, turn: Turn) -> None:
@@ -177,8 +176,7 @@ class LedgerMode(LearningMode):
         self._forget_inactive()
         if link.peer not in self.peer_states:
             peer_state = self.peer_states[link.peer] = new_peer_state(link, self._limits, turn.now)
-            self.broadcast.on_peer_active(peer_state)
-            self.compaction.on_peer_active(peer_state)
+            self.broadcast.push_own(peer_state)
             self.snapshots.greet(peer_state, turn)
             self.broadcast.tick(turn)
 
@@ -192,7 +190,7 @@ class LedgerMode(LearningMode):
             if self._active.get(peer) is not peer_state.link:
                 del self.peer_states[peer]
                 self.broadcast.on_peer_lost(peer_state)
-                self.repair.on_peer_lost(peer_state)
+                self.repair.abandon_request(peer_state)
 
     # --- messages ---------------------------------------------------------------------------------------------------------
 
@@ -220,11 +218,6 @@ class LedgerMode(LearningMode):
         finally:
             self._after(turn)
 
-    def take_faults(self) -> Faults:
-        """Return new faults of authors whose logs forked again and again, and forget them."""
-        found, self._faults = self._faults, []
-        return found
-
     def _on_message_from(self, peer_state: PeerLedgerState, message: Message, turn: Turn) -> None:
         match message:
             case LedgerSummary():
@@ -232,13 +225,15 @@ class LedgerMode(LearningMode):
             case VersionVector():
                 if self.broadcast.on_vector(peer_state, message, turn):
                     self.compaction.await_snapshot(turn.now)
-                    self.snapshots.request_snapshot(turn)
+                    if not self.snapshots.busy:
+                        self.snapshots.request_snapshot(turn)
             case BatchRequest():
                 self.repair.on_request(peer_state, message, turn)
             case SignedBatches():
                 self._on_batches(peer_state, message, turn)
             case Prune(tags):
-                self.broadcast.on_prune(peer_state, tags)
+                for tag in tags:  # it gets their batches sooner from others
+                    peer_state.eager.pop(tag, None)
             case Pong(token):
                 peer_state.line.on_pong(token, turn.now)
             case StableFrontier():
@@ -274,7 +269,7 @@ class LedgerMode(LearningMode):
             self._to_prove.append(change.proof)
             author = author_of(change.proof.one.log)
             if self.ledger.forks(author) >= FORKS_MAX:
-                self._faults.append((author, RemoteError(FORKED, PENALTY_FORK)))
+                turn.faults.append((author, RemoteError(FORKED, PENALTY_FORK)))
             self.broadcast.broadcast_proof(Equivocation(change.proof), source, turn)
 
     def _after(self, turn: Turn) -> None:
@@ -304,7 +299,8 @@ class LedgerMode(LearningMode):
         """Sign and push our entries, when they fill a batch or have waited long enough."""
         if self._own_log != self.ledger.own_log:
             self._own_log = self.ledger.own_log
-            self.broadcast.on_new_log()
+            for peer_state in self.peer_states.values():
+                self.broadcast.push_own(peer_state)
         count, size = self.ledger.unpublished, self._settings.run_entries
         now_or_never = leaving or self.jobs.paused or turn.now >= self._unpublished_since + self._settings.run_s
         if not now_or_never:
@@ -312,11 +308,8 @@ class LedgerMode(LearningMode):
         if not count:
             return
         first = self.ledger.next_step - self.ledger.unpublished
-        for run in self.ledger.sign(self._identity, first + count, size):
-            self.link_entries += run.count * len(self.peer_states)
-            self._to_log.append(run)
-            self.broadcast.push_to_peers(run, None)
-            self.participants.note(self._identity.peer, turn.now)
+        self._take(Change(runs=self.ledger.sign(self._identity, first + count, size)), None, turn)
+        self.link_entries += count * len(self.peer_states)
         self._unpublished_since = self._said_at = turn.now
 
     # --- time -------------------------------------------------------------------------------------------------------------
@@ -348,10 +341,8 @@ class LedgerMode(LearningMode):
 
     def _held_back(self, now: float) -> str:
         """Return the reason why our entries aren't published; empty where all is well or they have waited less than a minute."""
-        if reason := self._not_learning(now):
+        if reason := self._not_learning(now) or self._no_room:
             return reason
-        if self._no_room:
-            return self._no_room
         if self.jobs.paused or now < max(self._born, self._said_at) + SILENT_S_MAX:
             return ""
         if self._passes_others_on(now):

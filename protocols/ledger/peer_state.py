@@ -37,8 +37,6 @@ class Line:
     Source: TCP Vegas (Brakmo, Peterson 1995), LEDBAT (RFC 6817); why by steps: Chiu, Jain 1989.
     """
 
-    __slots__ = ("_after", "_asked", "_given_up", "_quickest_s", "_token", "_under_way", "queued", "short", "took_s", "window")
-
     def __init__(self) -> None:
         self.window = WINDOW_FIRST
         self._under_way = self._after = 0  # bytes in flight (estimate); those of them sent after the last ping
@@ -137,7 +135,7 @@ class PeerLedgerState:
     pushes: TokenBucket  # frames of new entries to it
     asks: TokenBucket  # requests to it
     answers: TokenBucket  # requests, and parts of vectors, from it that are answered
-    met_s: float = 0.0  # from the link's coming up to its being active: about a round trip
+    met_s: float  # from the link's coming up to its being active: about a round trip
     theirs: dict[bytes, int] = field(default_factory=dict)  # its number of entries of each author, as far as we know
     ahead: dict[bytes, None] = field(default_factory=dict)  # authors of whom it has, or had, more than we
     eager: dict[bytes, None] = field(default_factory=dict)  # authors whose batches it is pushed: ours, and those it has requested
@@ -153,7 +151,7 @@ class PeerLedgerState:
     heard: LedgerSummary | None = None  # its last summary
     said: LedgerSummary | None = None  # the last summary sent to it
     said_at: float = NEVER
-    urgent: bool = False  # send it a summary at once
+    urgent: bool = True  # send it a summary at once
     graft: bool = False  # and ask it to push us the batches of all authors again
     vector_at: float = NEVER
     entry_bytes: float = 0.0  # of batches on this link since the last vector
@@ -174,7 +172,7 @@ class PeerLedgerState:
     beyond: dict[bytes, int] = field(default_factory=dict)  # authors of whom it has compacted entries that we lack, and its base
     # cuts
     lacks_snapshot: bool = False  # it has requested a snapshot, and contributes to no cut before it has it
-    frontier_stale: bool = False
+    frontier_stale: bool = True  # it may not know our frontier
     frontier_sent_at: float = NEVER
 
     @property
@@ -182,6 +180,11 @@ class PeerLedgerState:
         """Seconds that an answer took lately, with the queue before it."""
         measured_s = self.link.round_trip_s
         return max(self.line.took_s, min(self.met_s, MET_S_MAX) if measured_s is None else measured_s)
+
+    @property
+    def has_more(self) -> bool:
+        """Tell whether there may be entries to request from it."""
+        return bool(self.ahead or self.forked or self.orphans)
 
     def notes(self, tag: bytes, count: int, ours: int, limits: Limits) -> None:
         """Record that the peer has `count` entries of an author; `ours`: the number that we have."""

@@ -55,11 +55,7 @@ class RangeRepair:
     def request_missing(self, turn: Turn) -> None:
         """Ask every peer that has entries we lack and owes us no answer."""
         for peer_state in self._peer_states.values():
-            if (
-                peer_state.asked
-                or turn.now < peer_state.ask_at
-                or not (peer_state.ahead or peer_state.forked or peer_state.orphans)
-            ):
+            if peer_state.asked or turn.now < peer_state.ask_at or not peer_state.has_more:
                 continue
             wants, peer_state.ask_at = self._missing_from(peer_state, turn.now)
             if not wants:
@@ -216,16 +212,13 @@ class RangeRepair:
         """Give up answers that are overdue, so that other peers are asked."""
         for peer_state in self._peer_states.values():
             if peer_state.asked and turn.now >= peer_state.patience:
-                self._abandon_request(peer_state)
+                self.abandon_request(peer_state)
                 peer_state.misses = min(peer_state.misses + 1, MISSES_MAX)
                 peer_state.ask_at = turn.now if len(self._peer_states) == 1 else turn.now + self._limits.ask_patience_s / 4
         self.request_missing(turn)
 
-    def on_peer_lost(self, peer_state: PeerLedgerState) -> None:
-        """Give up the request to a peer that is no longer active."""
-        self._abandon_request(peer_state)
-
-    def _abandon_request(self, peer_state: PeerLedgerState) -> None:
+    def abandon_request(self, peer_state: PeerLedgerState) -> None:
+        """Give up the request to a peer, so that others are asked."""
         for tag in peer_state.asked:
             self._asked.pop(tag, None)
         peer_state.asked = {}
@@ -237,7 +230,7 @@ class RangeRepair:
         for peer_state in self._peer_states.values():
             if peer_state.asked:
                 times.append(peer_state.patience)
-            elif (peer_state.ahead or peer_state.forked or peer_state.orphans) and peer_state.ask_at != NEVER:
+            elif peer_state.has_more and peer_state.ask_at != NEVER:
                 times.append(peer_state.ask_at)
         return min(times)
 
@@ -271,11 +264,9 @@ class RangeRepair:
             left -= sum(map(batch_bytes, runs))
             full = full or bool(runs and runs[-1].first + runs[-1].count < min(last, self._broadcast.count(log)))
         if compacted:
-            self._broadcast.send_versions(peer_state, (compacted[tag] for tag in sorted(compacted)), turn, answer=True)
+            self._broadcast.send_versions(peer_state, [compacted[tag] for tag in sorted(compacted)], turn, answer=True)
         line.short |= full
-        groups = list(split_into_frames(found, self._limits))[: self._limits.answer_frames_max]
-        for group in groups[:-1]:
+        *groups, final = list(split_into_frames(found, self._limits))[: self._limits.answer_frames_max] or [()]
+        for group in groups:
             self._broadcast.send_batches(peer_state, SignedBatches(group, Part.ANSWER), turn)
-        self._broadcast.send_batches(
-            peer_state, SignedBatches(groups[-1] if groups else (), Part.FULL if full else Part.END), turn
-        )
+        self._broadcast.send_batches(peer_state, SignedBatches(final, Part.FULL if full else Part.END), turn)

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
-from enum import Enum
 
 from p2pnode.protocols.api.effects import Adopt, Apply, Compact, Fingerprint, TrainLocally
 from p2pnode.protocols.api.turn import Turn
@@ -25,16 +24,7 @@ from p2pnode.protocols.wire.identity import LogId
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.merkle import Digest
 
-
-class Job(Enum):
-    """Present job of the training process."""
-
-    RESTING = "resting"
-    APPLYING = "applying"
-    PROBING = "probing"
-    HASHING = "hashing"
-    COMPACTING = "compacting"
-    ADOPTING = "adopting"
+Job = Adopt | Apply | Compact | Fingerprint | TrainLocally
 
 
 class SumJobs:
@@ -52,7 +42,7 @@ class SumJobs:
         """`width`: bytes of an entry."""
         self._ledger, self._settings, self._limits, self._width = ledger, settings, limits, width
         self._participants, self.authors = participants, 1  # number of participants as of the last probe
-        self.job = Job.RESTING
+        self._job: Job | None = None  # the one that awaits its answer
         self.paused = self.held = False
         self.quiet = False  # learn, but make no entries now
         self.rounds = 0  # completed probe jobs
@@ -80,7 +70,7 @@ class SumJobs:
     @property
     def ready(self) -> bool:
         """Tell whether the sum equals the ledger, and no job is running."""
-        return self.job is Job.RESTING and not self._retract and not self.pending
+        return self._job is None and not self._retract and not self.pending
 
     def retract(self, spans: Iterable[EntryRange]) -> None:
         """Take back those of these void entries that are in the sum."""
@@ -93,49 +83,48 @@ class SumJobs:
 
     def step(self, turn: Turn) -> None:
         """Ask for the next job, if the last one is done."""
-        if self.job is not Job.RESTING:
+        if self._job is not None:
             return
-        if turn.now >= self._files_after:
+        if files := not self.waits(turn.now):
             self._files_after = -math.inf
-        files = not self.waits(turn.now)
         if self.adopt is not None and files:
-            self._ask(Job.ADOPTING, Adopt(self.adopt), turn)
+            self._ask(Adopt(self.adopt), turn)
         elif self._retract:
             self._apply(turn)
         elif files and self._cut_ready:
-            self._ask(Job.COMPACTING, Compact(self.cut, self._tail()), turn)
+            self._ask(Compact(self.cut, self._tail()), turn)
         elif self._probe_next and self._may_probe(turn.now):
             self._probe(turn)
         elif self.pending:
             self._apply(turn)
         elif turn.now >= self._fingerprint_at:
             self._fingerprinting = self._ledger.digest
-            self._ask(Job.HASHING, Fingerprint(), turn)
+            self._ask(Fingerprint(), turn)
         elif self._may_probe(turn.now):
             self._probe(turn)
 
     @property
     def deadline(self) -> float:
         """Earliest time at which `step` has something to do, if no event comes before."""
-        if self.job is not Job.RESTING:
+        if self._job is not None:
             return math.inf
-        times = [math.inf]
+        times = [self._fingerprint_at]
         if self._files_after != -math.inf:
             times.append(self._files_after)
         if not self.paused and not self.held:
             times.append(self._next_round)
-        return min(*times, self._fingerprint_at)
+        return min(times)
 
     # --- answers ----------------------------------------------------------------------------------------------------------
 
     def on_applied(self) -> None:
         """Note that entries have been applied to the sum."""
-        self._done(Job.APPLYING)
+        self._done(Apply)
         self._probe_next = True
 
     def on_trained(self, first: int, codes: bytes) -> LogId:
         """Note that entries of ours are made, and in the sum. Returns their log."""
-        self._done(Job.PROBING)
+        self._done(TrainLocally)
         self.rounds += 1
         self._probe_next = False
         self._counts[self._probed] = first + len(codes) // self._width
@@ -143,22 +132,21 @@ class SumJobs:
 
     def on_fingerprinted(self, state: bytes, now: float) -> None:
         """Keep the hash of the sum."""
-        self._done(Job.HASHING)
+        self._done(Fingerprint)
         self.fingerprinted, self.state = self._fingerprinting, state
         self._next_fingerprint = now + self._limits.fingerprint_s
         self._next_fingerprint_paused = now + self._limits.fingerprint_paused_s
 
     def on_compacted(self) -> tuple[PrefixHash, ...]:
         """Note that the snapshot is durable. Returns its cut."""
-        self._done(Job.COMPACTING)
+        self._done(Compact)
         cut, self.cut = self.cut, ()
         self._counts = join_counts(self._counts, [mark.log for mark in cut])
         return cut
 
     def put_off(self, now: float) -> None:
         """Ask again later for a snapshot that can't be written to our disk now; learning goes on."""
-        assert self.job in (Job.COMPACTING, Job.ADOPTING), "an answer that nobody asked for"
-        self.job = Job.RESTING
+        self._done(Compact, Adopt)
         self._files_after = now + self._limits.snapshot_again_s
 
     def waits(self, now: float) -> bool:
@@ -167,7 +155,7 @@ class SumJobs:
 
     def on_adopted(self, cut: tuple[PrefixHash, ...]) -> None:
         """Begin at the cut of an adopted snapshot. An empty `cut`: the sum is unchanged."""
-        self._done(Job.ADOPTING)
+        self._done(Adopt)
         self.adopt = None
         self._probe_next = False  # our entries above the cut go back into the sum first
         if cut:
@@ -177,20 +165,20 @@ class SumJobs:
 
     # --- inside -----------------------------------------------------------------------------------------------------------
 
-    def _done(self, job: Job) -> None:
-        assert self.job is job, f"an answer to {job.value}, which nobody asked for"
-        self.job = Job.RESTING
+    def _done(self, *kinds: type[Job]) -> None:
+        assert isinstance(self._job, kinds), f"an answer to {kinds}, which nobody asked for"
+        self._job = None
 
-    def _ask(self, job: Job, effect: Adopt | Apply | Compact | Fingerprint | TrainLocally, turn: Turn) -> None:
-        self.job = job
-        turn.add(effect)
+    def _ask(self, job: Job, turn: Turn) -> None:
+        self._job = job
+        turn.add(job)
 
     def _apply(self, turn: Turn) -> None:
         spans = self._ledger.ranges_after(self._counts)
         for span in spans:
             self._counts[span.log] = span.first + len(span.codes) // self._width
         retract, self._retract = tuple(self._retract), []
-        self._ask(Job.APPLYING, Apply(spans, retract), turn)
+        self._ask(Apply(spans, retract), turn)
 
     def _probe(self, turn: Turn) -> None:
         taken_s = self._settings.local_steps / self._limits.entries_per_s_max  # peers limit the entries of one author per second
@@ -202,7 +190,7 @@ class SumJobs:
             self.authors = len(self._participants.within(self._limits.gone_s_max, turn.now))
             self._probed = self._ledger.own_log
             effect = TrainLocally(self._ledger.next_step, count, size_max // max(1, count), self.authors, self._probed)
-            self._ask(Job.PROBING, effect, turn)
+            self._ask(effect, turn)
 
     def _may_probe(self, now: float) -> bool:
         return not self.paused and not self.held and now >= self._next_round

@@ -16,7 +16,7 @@ forgets the entry that is due first, which at worst means one dial too early.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Container, Iterable, Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass
 from functools import reduce
 
@@ -53,44 +53,25 @@ class _Wait:
 class DialBackoff:
     """Dials in flight, within their limit, and the waiting time of each peer."""
 
-    __slots__ = ("_in_flight", "_limits", "_randomness", "_waits")
-
     def __init__(self, limits: Limits, randomness: Randomness) -> None:
         self._limits, self._randomness = limits, randomness
-        self._in_flight: dict[PeerId, float] = {}  # with their start (seconds)
+        self.in_flight: dict[PeerId, float] = {}  # with their start (seconds)
         self._waits: dict[PeerId, _Wait] = {}
-
-    @property
-    def in_flight(self) -> Collection[float]:
-        """Return when each unanswered dial was started (seconds)."""
-        return self._in_flight.values()
 
     @property
     def free(self) -> int:
         """Return how many more dials may be started at once."""
-        return self._limits.dials_max - len(self._in_flight)
+        return self._limits.dials_max - len(self.in_flight)
 
     def hopeless(self, target: PeerId, now: float) -> bool:
         """Tell whether a dial to `target` is pointless even without backoff: one is in flight, or it refused lately."""
         wait = self._waits.get(target)
-        return target in self._in_flight or (wait is not None and wait.refused and now < wait.until)
+        return target in self.in_flight or (wait is not None and wait.refused and now < wait.until)
 
     def failures(self, target: PeerId) -> int:
         """Return how many dials in a row `target` left unanswered. An answer that there is no room is no failure."""
         wait = self._waits.get(target)
         return wait.failures if wait else 0
-
-    def reachable(self, targets: Iterable[PeerId]) -> list[PeerId]:
-        """Return the targets without `failures`."""
-        waits = self._waits
-        return [target for target in targets if target not in waits or not waits[target].failures]
-
-    def worst(self, targets: Iterable[PeerId]) -> tuple[int, list[PeerId]]:
-        """Return the highest number of `failures` among the targets, and the targets with that number."""
-        waits, names = self._waits, list(targets)
-        failures = [waits[target].failures if target in waits else 0 for target in names]
-        most = max(failures)
-        return most, [target for target, count in zip(names, failures, strict=True) if count == most] if most else names
 
     def ready(self, target: PeerId, now: float, *, alone: bool) -> bool:
         """Tell whether `target` may be dialled now; sooner when this node is `alone`."""
@@ -98,30 +79,21 @@ class DialBackoff:
 
     def next_at(self, target: PeerId, *, alone: bool) -> float:
         """Return when `target` may be dialled at the earliest (0: at once); infinite while a dial is in flight."""
-        if target in self._in_flight:
+        if target in self.in_flight:
             return float("inf")
         wait = self._waits.get(target)
         if wait is None:
             return 0.0
         return min(wait.until, wait.alone) if alone else wait.until
 
-    def first_at(self, targets: Iterable[PeerId], *, alone: bool) -> float:
-        """Return when the first of `targets` may be dialled (0: at once); infinite without any."""
-        first = float("inf")
-        for target in targets:
-            first = min(first, self.next_at(target, alone=alone))
-            if not first:
-                break  # the usual case, while some contacts were never dialled
-        return first
-
     def dial(self, contact: Contact, turn: Turn) -> None:
         """Ask the driver for a link to `contact`; call only when `ready`."""
-        self._in_flight[contact.peer] = turn.now
+        self.in_flight[contact.peer] = turn.now
         turn.add(Dial(contact.peer, contact.addresses))
 
     def answered(self, target: PeerId) -> None:
         """Record a link to `target`, dialled by either side. The backoff stays until `succeeded`."""
-        self._in_flight.pop(target, None)
+        self.in_flight.pop(target, None)
 
     def succeeded(self, target: PeerId) -> None:
         """Forget the failures of `target`."""
@@ -137,12 +109,12 @@ class DialBackoff:
 
     def refused(self, target: PeerId, now: float) -> None:
         """Record that `target` belongs to another swarm or schema: don't dial it for long."""
-        self._in_flight.pop(target, None)
+        self.in_flight.pop(target, None)
         until = now + self._limits.refused_s
         self._wait(target, _Wait(1, 1, until, until, refused=True))
 
     def _back_off(self, target: PeerId, failures: int, now: float) -> None:
-        self._in_flight.pop(target, None)
+        self.in_flight.pop(target, None)
         known = self._waits.get(target)
         tries = known.tries if known else 0
         wait_s = min(self._limits.redial_s_max, self._limits.redial_s_min * 2**tries)
@@ -153,8 +125,7 @@ class DialBackoff:
     def _wait(self, target: PeerId, wait: _Wait) -> None:
         self._waits[target] = wait
         if len(self._waits) > self._limits.contacts_known_max:
-            first = min([one.until for one in self._waits.values()])
-            del self._waits[min([one for one, wait in self._waits.items() if wait.until == first])]
+            del self._waits[min(self._waits, key=lambda peer: (self._waits[peer].until, peer))]
 
 
 class AddressBook:
@@ -210,10 +181,10 @@ class AddressBook:
             return
         self.passive.pop(contact.peer, None)
         if len(self.passive) >= self._limits.passive_view_max:
-            failures, worst = self._dialler.worst(self.passive)
-            gone = self._randomness.choice(worst)
+            most = max(map(self._dialler.failures, self.passive))
+            gone = self._randomness.choice([peer for peer in self.passive if self._dialler.failures(peer) == most])
             out = self.passive.pop(gone)
-            if failures and gone in self._met and gone not in self.lost:
+            if most and gone in self._met and gone not in self.lost:
                 self._add_lost(out, now)
         self.passive[contact.peer] = contact
 
@@ -242,8 +213,7 @@ class AddressBook:
     def on_active(self, peer: PeerId) -> None:
         """Take a new active peer out of the passive view and the lost."""
         self.remember_active(peer)
-        self.passive.pop(peer, None)
-        self.lost.pop(peer, None)
+        self.forget(peer)
 
     def add_lost_peer(self, contact: Contact, now: float) -> None:
         """Keep an active peer that is gone without a goodbye."""
@@ -286,7 +256,7 @@ class AddressBook:
     def sample_for_shuffle(self, to: PeerId, addresses: tuple[str, ...]) -> tuple[Contact, ...]:
         """Return contacts for a shuffle: this node, and some of its active and passive view."""
         active = [link for peer, link in self._active.items() if peer != to and link.addresses]
-        passive = [self.passive[peer] for peer in self._dialler.reachable(self.passive) if peer != to]
+        passive = [contact for peer, contact in self.passive.items() if peer != to and not self._dialler.failures(peer)]
         mine = [Contact(self._me, addresses)] if addresses else []
         some = [link.contact for link in self._randomness.sample(active, min(len(active), self._limits.shuffle_active_max))]
         more = self._randomness.sample(passive, min(len(passive), self._limits.shuffle_passive_max))

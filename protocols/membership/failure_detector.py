@@ -39,14 +39,11 @@ DOUBT_MAX = 2  # highest health score that silence alone can cause
 class FailureDetector:
     """Probes of the links in `active` (Membership's table, read only), and this node's own health score."""
 
-    __slots__ = ("_active", "_limits", "_randomness", "_since", "_unanswered", "_woke", "health", "round_trips")
-
     def __init__(self, limits: Limits, randomness: Randomness, active: Mapping[PeerId, Link]) -> None:
         self._limits, self._randomness, self._active = limits, randomness, active
         self.round_trips = RoundTrips(limits)
         self.health = 0  # 0: well; health_score_max: this node is very slow
         self._since = 0.0  # when it last changed
-        self._unanswered = False  # some active link may have lost a probe: mostly none has, and `suspects` is called often
         self._woke = float("-inf")  # when this node's timer was last late
 
     @property
@@ -61,11 +58,7 @@ class FailureDetector:
     @property
     def suspects(self) -> list[Link]:
         """Return the links of suspected peers."""
-        if not self._unanswered:
-            return []
-        silent = [link for link in self._active.values() if link.probes_lost]
-        self._unanswered = bool(silent)
-        return [link for link in silent if self.suspected(link)]
+        return [link for link in self._active.values() if link.probes_lost and self.suspected(link)]
 
     def watch(self, link: Link) -> None:
         """Start from the round trip measured on an earlier link, if a new active peer has one."""
@@ -76,20 +69,13 @@ class FailureDetector:
     @property
     def deadline(self) -> float:
         """Return when the first of the active links must be checked (seconds); infinite without any."""
-        quiet_s = self._limits.probe_s * (1.0 + self.health)
-        times = [  # runs after each event: `next_check_at` inlined for the usual case
-            link.heard + quiet_s if link.probe_sent is None and link.round_trip_s is not None else self.next_check_at(link)
-            for link in self._active.values()
-        ]
-        return min(times, default=float("inf"))
+        return min(map(self.next_check_at, self._active.values()), default=float("inf"))
 
     def next_check_at(self, link: Link) -> float:
         """Return when `link` must be checked next (seconds)."""
         if link.probe_sent is None:  # the usual case
-            quiet = link.heard + self._limits.probe_s * (1.0 + self.health)
-            if link.round_trip_s is not None:
-                return quiet
-            return quiet if link.pings else min(quiet, link.since + self._limits.measure_s)
+            quiet = link.heard + self._limits.probe_s * self.stretch
+            return quiet if link.round_trip_s is not None or link.pings else min(quiet, link.since + self._limits.measure_s)
         wait_s = self.round_trips.timeout_s(link.peer)
         if link.probes_lost >= self._limits.probe_retries_max:
             wait_s = max(wait_s, self._limits.suspect_s)
@@ -106,14 +92,11 @@ class FailureDetector:
             if others and not any(other.heard > link.probe_sent for other in others) and self.health < DOUBT_MAX:
                 self._doubt_ourselves(turn.now)
             link.probes_lost += 1
-            self._unanswered = True
             if link.probes_lost > self._limits.probe_retries_max:
                 return False
         token = self._randomness.getrandbits(32)
         link.probe_sent, link.slept_s = turn.now, 0.0
-        link.pings[token] = turn.now
-        while len(link.pings) > self._limits.probe_retries_max + 1:
-            del link.pings[next(iter(link.pings))]
+        remember(link.pings, token, turn.now, self._limits.probe_retries_max + 1)
         turn.send(link.peer, Ping(token))
         return True
 

@@ -86,28 +86,12 @@ class Handshake:
         """Refuse a peer, and report `why` here and there. `told`: text for the peer, in place of that in `REFUSALS`."""
         self._tell_refusal(link, why, turn)
         self._members.give_up(link.peer, turn.now, refused=True)
-        self.hang_up(link, reason, told or REFUSALS[reason], turn)
+        self._members.close(link, reason, told or REFUSALS[reason], turn)
 
     def _tell_refusal(self, link: Link, why: str, turn: Turn) -> None:
         link.refusal_told = True
         text = f"peer {peer_text(link.peer)} refused by swarm '{self._settings.swarm}': {why}"
         turn.report(Kind.REFUSED, link.peer, text)
-
-    def turn_away(self, link: Link, reason: Goodbye, text: str, turn: Turn) -> None:
-        """Close a link that has just come up, and keep no state of it."""
-        self._members.on_link_refused(link, turn.now)
-        self._say_bye(link, reason, text, turn)
-
-    def hang_up(self, link: Link, reason: Goodbye, text: str, turn: Turn) -> None:
-        """Close a link that was in use."""
-        self._members.mark_closing(link, text, turn)
-        self._say_bye(link, reason, text, turn)
-
-    def _say_bye(self, link: Link, reason: Goodbye, text: str, turn: Turn) -> None:
-        """Send a goodbye and close the link. Peers get the beginning of a long `text`."""
-        said = text.encode()[: self._settings.limits.text_bytes_max].decode(errors="ignore")
-        turn.send(link.peer, Bye(reason, said))
-        turn.add(Hangup(link.peer, text))
 
     def on_bye(self, link: Link, bye: Bye, turn: Turn) -> None:
         """Handle a peer's goodbye."""

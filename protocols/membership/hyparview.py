@@ -33,9 +33,9 @@ from p2pnode.protocols.api.turn import Randomness, Turn
 from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.membership.address_book import AddressBook, DialBackoff
 from p2pnode.protocols.membership.failure_detector import FailureDetector
-from p2pnode.protocols.wire.identity import PeerId, peer_text
+from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import Limits
-from p2pnode.protocols.wire.messages import Bye, Contact, ForwardJoin, Goodbye, Neighbour, NeighbourReply, Shuffle
+from p2pnode.protocols.wire.messages import Bye, Contact, ForwardJoin, Goodbye, Neighbour, NeighbourReply, Shuffle, cut_text
 
 TRIPS_BETWEEN = 20.0  # round trips between two exchanges that aren't urgent: slow links have better uses (guess)
 
@@ -65,27 +65,17 @@ class Membership:
         self.failure_detector = FailureDetector(limits, randomness, self.active)
         self.address_book = AddressBook(me, limits, randomness, self.dialler, self.active, barred)
         self.address_book.restore(contacts, now)
+        self.passive = self.address_book.passive  # contacts worth a dial
         self._fixed = None if fixed is None else {c.peer: c for c in fixed if c.peer != me}
         self._walks = TokenBucket(limits.walks_per_s_max, limits.walks_burst_max)
-        never = math.inf
         self._shuffled_at = -math.inf  # when this node last sent a shuffle
         self._next_shuffle = now + limits.shuffle_s * randomness.uniform(0.2, 1.0)
-        self._next_rotation = never if fixed is not None else now + limits.swap_s * randomness.uniform(0.2, 1.0)
-        self._next_redial = never if fixed is not None else now + limits.reach_s * randomness.uniform(0.2, 1.0)
+        self._next_rotation = math.inf if fixed is not None else now + limits.swap_s * randomness.uniform(0.2, 1.0)
+        self._next_redial = math.inf if fixed is not None else now + limits.reach_s * randomness.uniform(0.2, 1.0)
         self._forced_dials: dict[PeerId, None] = {}  # peers dialled although the view is full
         self._next_fill, self._fill_wait_s = now, limits.redial_s_min  # for places above `active_view_min`
 
-    @property
-    def passive(self) -> dict[PeerId, Contact]:
-        """Return the contacts worth a dial."""
-        return self.address_book.passive
-
     # --- events of the core -------------------------------------------------------------------------------------------
-
-    def join(self, addresses: Sequence[str]) -> None:
-        """Add addresses of possible members, from a user or from discovery. Those that name a peer are kept as seeds."""
-        for address in addresses:
-            self.address_book.add_address(address)
 
     def on_addresses_changed(self, addresses: tuple[str, ...], turn: Turn) -> None:
         """Tell active peers the new addresses of this node by a shuffle; they tell others."""
@@ -118,7 +108,7 @@ class Membership:
             if peer in self._fixed:
                 self._add_active(link, turn)
             else:
-                self._close(link, Goodbye.VIEW_FULL, "this node has a fixed set of neighbours", turn)
+                self.close(link, Goodbye.VIEW_FULL, "this node has a fixed set of neighbours", turn)
         elif link.dialled:
             link.neighbour_asked = True
             urgent = found or self._responsive_count < self._limits.active_view_min or peer in self._forced_dials
@@ -191,7 +181,7 @@ class Membership:
         elif link.peer not in self.active:
             self.address_book.keep(link.contact, turn.now)
             self.dialler.declined(link.peer, turn.now)
-            self._close(link, Goodbye.IDLE, "no room on your side", turn)
+            self.close(link, Goodbye.IDLE, "no room on your side", turn)
 
     def on_forward_join(self, link: Link, walk: ForwardJoin, turn: Turn) -> None:
         """Pass on an introduction, and dial the newcomer if there is room."""
@@ -267,7 +257,8 @@ class Membership:
         earliest = 0.0 if self._needs_peers else self._next_fill
         if earliest >= soonest or (earliest := max(earliest, self._next_dial_at())) >= soonest:
             return soonest  # before any dial: this runs after each event, so contacts are searched only if it matters
-        first = self.dialler.first_at(self._dial_candidates(), alone=not self._responsive_count)
+        alone = not self._responsive_count
+        first = min((self.dialler.next_at(peer, alone=alone) for peer in self._dial_candidates()), default=math.inf)
         return min(soonest, max(earliest, first))
 
     # --- inside -------------------------------------------------------------------------------------------------------
@@ -313,7 +304,7 @@ class Membership:
         suspected = self.failure_detector.suspected(link)
         if reason is Goodbye.VIEW_FULL:
             self._shuffle_unhurried(link, turn, last=True)
-        self._close(link, reason, why, turn)
+        self.close(link, reason, why, turn)
         if suspected:
             self.address_book.add_lost_peer(link.contact, turn.now)
             self.dialler.failed(link.peer, turn.now)
@@ -322,9 +313,10 @@ class Membership:
             self.address_book.keep(link.contact, turn.now)
             self.dialler.declined(link.peer, turn.now)
 
-    def _close(self, link: Link, reason: Goodbye, why: str, turn: Turn) -> None:
+    def close(self, link: Link, reason: Goodbye, why: str, turn: Turn) -> None:
+        """Send a goodbye and close the link. The peer gets the beginning of a long text."""
         self.mark_closing(link, why, turn)
-        turn.send(link.peer, Bye(reason, why))
+        turn.send(link.peer, Bye(reason, cut_text(why, self._limits.text_bytes_max)))
         turn.add(Hangup(link.peer, why))
 
     def _shuffle_unhurried(self, link: Link, turn: Turn, *, last: bool = False) -> None:
@@ -388,7 +380,7 @@ class Membership:
         """Return the deadline of each pending dial or request that may lead to an active peer (seconds)."""
         others = [link for peer, link in self._links.items() if link.dialled and peer not in self.active]
         asked = (link.since for link in others if link.neighbour_asked or link.state is State.GREETING)
-        return [since + self._limits.ask_s for since in chain(self.dialler.in_flight, asked)]
+        return [since + self._limits.ask_s for since in chain(self.dialler.in_flight.values(), asked)]
 
     def _next_dial_at(self) -> float:
         """Return when another dial may be started, given a candidate (seconds; 0: now; infinite: after another event)."""
@@ -431,6 +423,3 @@ class Membership:
         self.address_book.add_hearsay(contact, turn.now)
         if self.dialler.ready(contact.peer, turn.now, alone=not self._responsive_count) and contact.addresses:
             self.dialler.dial(self.passive.get(contact.peer, contact), turn)
-
-    def __repr__(self) -> str:
-        return f"Membership({peer_text(self._me)[-6:]}, active={len(self.active)}, passive={len(self.passive)})"

@@ -14,8 +14,6 @@ FOREVER = float("inf")
 class IsolationTimer:
     """Timer of this node's last isolation. Times are seconds of the driver's clock."""
 
-    __slots__ = ("_from", "_least_s", "_since", "_until")
-
     def __init__(self, limits: Limits, since: float) -> None:
         """Begin without peers: short of them since `since`."""
         self._least_s = limits.apart_s_min

@@ -8,7 +8,6 @@ retention"). They are never gossiped, so no peer can smear another. The table is
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
 
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import Limits
@@ -18,8 +17,6 @@ _FORGOTTEN = 0.5  # points below which a peer is as good as new
 
 class PeerScores:
     """Peer scores of one node."""
-
-    __slots__ = ("_limits", "_points")
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
@@ -54,17 +51,9 @@ class PeerScores:
         counted = ((peer, self.points(peer, now)) for peer in self._points)
         return tuple((peer, points) for peer, points in counted if points >= _FORGOTTEN)
 
-    def restore(self, points: Iterable[tuple[PeerId, float]], now: float) -> None:
-        """Add saved points, as of `now`. They don't fade while a node is off, since it doesn't know for how long it was."""
-        for peer, amount in points:
-            self.penalise(peer, amount, now)
-
     def _forget(self, now: float) -> None:
         ranked = sorted(self._points, key=lambda peer: (self.points(peer, now), peer))
         surplus = len(ranked) - self._limits.scores_max
         for place, peer in enumerate(ranked):
             if place < surplus or self.points(peer, now) < _FORGOTTEN:
                 del self._points[peer]
-
-    def __len__(self) -> int:
-        return len(self._points)

@@ -19,7 +19,7 @@ from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.membership.record_exchange import RecordExchange
 from p2pnode.protocols.membership.roster import Roster, Told
 from p2pnode.protocols.wire.identity import Identity, PeerId
-from p2pnode.protocols.wire.limits import Limits
+from p2pnode.protocols.wire.limits import Limits, remember
 from p2pnode.protocols.wire.members import KINDS, LAYOUTS, Admission, Invite, mark_of
 from p2pnode.protocols.wire.messages import MARK_BYTES, RecordKind, RecordMarks, Records, SignedRecord
 
@@ -53,10 +53,7 @@ class RosterSync:
 
     def allow(self, peer: PeerId) -> None:
         """Let `peer` talk to this node in spite of a ban. Its entries and models still don't count."""
-        self._allowed.pop(peer, None)
-        self._allowed[peer] = None
-        if len(self._allowed) > self._limits.bans_max:
-            del self._allowed[next(iter(self._allowed))]
+        remember(self._allowed, peer, None, self._limits.bans_max)
         self._bar()
 
     def admit(self, member: PeerId, invite: Invite, ticket: bytes, at: float, turn: Turn) -> None:
@@ -85,23 +82,23 @@ class RosterSync:
 
     def on_marks(self, link: Link, message: RecordMarks, turn: Turn) -> None:
         """Answer a peer that tells the marks of its records."""
-        if message.kind in self._exchanges and self._is_first(link, message):
+        if message.kind in self._exchanges and self._is_first(link, message.kind):
             self._exchanges[message.kind].answer(link.peer, message.marks, turn)
 
     def on_records(self, link: Link, message: Records, turn: Turn) -> None:
         """Take a peer's records, and send those it asks for. Raise RemoteError for a false one; those before it count."""
         if message.kind not in self._exchanges:
             return
-        if message.wanted and self._is_first(link, message):
+        if message.wanted and self._is_first(link, message.kind):
             self._exchanges[message.kind].send_wanted(link.peer, message.wanted, turn)
         for _ in message.records[PER_FRAME::PER_FRAME]:
             link.charge(turn.now, self._limits)
         self._take(message.kind, message.records, link, turn)
 
-    def _is_first(self, link: Link, message: RecordMarks | Records) -> bool:
+    def _is_first(self, link: Link, kind: RecordKind) -> bool:
         """Tell whether this link asks for the first time. Each link gets up to 250 kB once, which is all that it lacks."""
-        is_first = message.kind not in link.compared
-        link.compared[message.kind] = None
+        is_first = kind not in link.compared
+        link.compared[kind] = None
         return is_first
 
     def _take(self, kind: RecordKind, records: Iterable[SignedRecord], source: Link | None, turn: Turn) -> None:

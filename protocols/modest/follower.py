@@ -9,7 +9,7 @@ never decide when a round begins or ends: that is `follower`'s and `aggregator`'
 
 **Waiting times:** until a node replaces an aggregator, leaves a round, or follows a failed aggregator again.
 
-Owns these times, in seconds of the driver's clock. Must never act on them: its callers do.
+Owns these times, in seconds of the driver's clock.
 """
 
 from __future__ import annotations
@@ -21,12 +21,14 @@ from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.learning_mode import ModeContext
-from p2pnode.protocols.modest.models import OwnModel, Passing, Relay
+from p2pnode.protocols.modest.models import OwnModel, Passing
 from p2pnode.protocols.modest.rounds import (
     ALL,
     NUMBERS,
     OVERDUE,
     PATIENCE,
+    ROUND,
+    STANDING,
     Joining,
     ModestSettings,
     Round,
@@ -38,8 +40,6 @@ from p2pnode.protocols.modest.rounds import (
     is_later,
     outranks,
     place,
-    read_round,
-    read_standing,
     successors,
 )
 from p2pnode.protocols.wire.identity import PeerId
@@ -51,8 +51,8 @@ from p2pnode.protocols.wire.messages import ForwardedOffer, Message, Offer, Sign
 class Routes:
     """Messages of one node on these routes."""
 
-    def __init__(self, context: ModeContext, settings: ModestSettings, relay: Relay, own: OwnModel) -> None:
-        self._context, self._settings, self._limits, self._relay, self._own = context, settings, context.limits, relay, own
+    def __init__(self, context: ModeContext, settings: ModestSettings, own: OwnModel) -> None:
+        self._context, self._settings, self._limits, self._relay, self._own = context, settings, context.limits, own.relay, own
         self._me = context.identity.peer
 
     def seek(self, here: RoundState, digest: Digest, seeker: PeerId | None, turn: Turn) -> None:
@@ -167,6 +167,13 @@ SWIFT_S = 0.25  # round trip to a peer; up to this the usual times are enough, o
 LET_DOWN = 10.0  # an aggregator that failed is ignored for this many times the time it cost: a tenth is lost at most
 
 
+PENALTY_BAD_ROUND = 40.0  # signed, but impossible
+HEIRS = 2  # successors that fetch the result at once: the aggregator and one successor may fail before the next round
+AHEAD_MAX = 1 << 32  # rounds; more than a swarm has in years. Without a limit a few lies could wrap the round numbers around
+
+Follow = Callable[[Round, SignedRound, PeerId | None, Turn], None]  # takes a round that counts from now on. None: this node's own
+
+
 def slowness(links: Iterable[Link], limits: Limits) -> float:
     """Return the factor on waiting times for slow links, from the median measured round trip. 1 without a measurement.
 
@@ -176,11 +183,13 @@ def slowness(links: Iterable[Link], limits: Limits) -> float:
     return min(max(1.0, trips[len(trips) // 2] / SWIFT_S), limits.answer_s_max / limits.answer_s) if trips else 1.0
 
 
-class Waiting:
-    """Waiting times of the node `me`."""
+class Follower:
+    """Follower of rounds, with its waiting times. `follow` is called with each round that counts."""
 
-    def __init__(self, me: PeerId, settings: ModestSettings, limits: Limits, own: OwnModel, relay: Relay) -> None:
-        self._me, self._settings, self._limits, self._own, self._relay = me, settings, limits, own, relay
+    def __init__(self, context: ModeContext, settings: ModestSettings, own: OwnModel, routes: Routes, follow: Follow) -> None:
+        self._context, self._settings, self._limits, self._me = context, settings, context.limits, context.identity.peer
+        self._own, self._relay, self._routes, self.follow = own, own.relay, routes, follow
+        self._early: tuple[Round, SignedRound, PeerId] | None = None  # a later round, and the peer that announced it too early
         self._usual_s = 0.0  # time between the last two rounds
         self._watches = False  # this node trained in the round before, and watches the present one
         self._told_at = -math.inf  # when a peer last announced a round with another number
@@ -266,25 +275,7 @@ class Waiting:
             until = now + max(self._limits.rest_silence_s, LET_DOWN * (now - before.began))
             remember(self._let_down, before.round.aggregator, until, self._limits.trainers_max)
 
-    def avoids(self, aggregator: PeerId, now: float) -> bool:
-        """Tell whether to ignore an aggregator that recently fell silent in a round of this node: it may do so on purpose."""
-        return now < self._let_down.get(aggregator, -math.inf)
-
-
-PENALTY_BAD_ROUND = 40.0  # signed, but impossible
-HEIRS = 2  # successors that fetch the result at once: the aggregator and one successor may fail before the next round
-AHEAD_MAX = 1 << 32  # rounds; more than a swarm has in years. Without a limit a few lies could wrap the round numbers around
-
-Follow = Callable[[Round, SignedRound, PeerId | None, Turn], None]  # takes a round that counts from now on. None: this node's own
-
-
-class Follower:
-    """Follower of other nodes' rounds. `follow` is called with each round that counts."""
-
-    def __init__(self, context: ModeContext, own: OwnModel, routes: Routes, times: Waiting, follow: Follow) -> None:
-        self._context, self._limits, self._own, self._routes, self._times = context, context.limits, own, routes, times
-        self._follow = follow
-        self._early: tuple[Round, SignedRound, PeerId] | None = None  # a later round, and the peer that announced it too early
+    # --- announcements and heartbeats -----------------------------------------------------------------------------------
 
     def on_round(self, here: RoundState | None, link: Link, signed: SignedRound, turn: Turn) -> None:
         """Handle a round announced by a peer. Raise RemoteError when its aggregator didn't sign it, or it is impossible."""
@@ -294,11 +285,11 @@ class Follower:
             if was_cut_off:
                 self._routes.attach(here, turn)
             return
-        one = read_round(signed, self._limits)
+        one = ROUND.unpack(signed.body, self._limits)
         if one.aggregator not in self._context.members or self._own.shuns(one.aggregator, one.base):
             return
-        if self._times.avoids(one.aggregator, turn.now):
-            return
+        if turn.now < self._let_down.get(one.aggregator, -math.inf):
+            return  # it recently fell silent in a round of this node, perhaps on purpose
         if here is not None and not outranks(one, here.round):
             if is_later(here.round.number, one.number):
                 self._routes.say(link.peer, here.signed, turn)  # the peer missed rounds
@@ -308,29 +299,29 @@ class Follower:
         if not 0 < one.size <= self._context.model_bytes_max or one.age > self._limits.age_max:
             raise RemoteError("round from a model that can't be", PENALTY_BAD_ROUND)
         check_signed(signed, one.aggregator, self._context.scope, self._context.identity.verify)
-        if here is not None and turn.now < self._times.stays_until(here, one):
+        if here is not None and turn.now < self.stays_until(here, one):
             if self._early is None or outranks(one, self._early[0]):
                 self._early = one, signed, link.peer
         else:
-            self._follow(one, signed, link.peer, turn)
+            self.follow(one, signed, link.peer, turn)
 
     def early_at(self, here: RoundState) -> float:
         """Return when to follow the round that was announced too early (seconds). Infinite: none counts."""
         if self._early is None or not outranks(self._early[0], here.round):
             return math.inf
-        return self._times.stays_until(here, self._early[0])
+        return self.stays_until(here, self._early[0])
 
     def follow_early(self, here: RoundState, turn: Turn) -> bool:
         """Follow the round that was announced too early, if it is time. Return True if so."""
         if self._early is None or turn.now < self.early_at(here):
             return False
         (one, signed, teller), self._early = self._early, None
-        self._follow(one, signed, teller, turn)
+        self.follow(one, signed, teller, turn)
         return True
 
     def on_standing(self, here: RoundState, link: Link, signed: SignedStanding, turn: Turn, *, paused: bool) -> None:
         """Handle a heartbeat, which may name a result. Raise RemoteError when the aggregator didn't sign it."""
-        standing = read_standing(signed, self._limits)
+        standing = STANDING.unpack(signed.body, self._limits)
         if here.mine or standing.round != here.id or standing.beat <= here.beat:
             return
         check_signed(signed, here.round.aggregator, self._context.scope, self._context.identity.verify)
@@ -341,10 +332,10 @@ class Follower:
                 self._routes.say(peer, signed, turn)
         if here.model is None and len(standing.model) == DIGEST_BYTES:
             here.model, here.share, here.inputs = Digest(standing.model), max(1, standing.share), standing.inputs
-            here.moved = self._times.earliest(turn.now)
-            order, me = successors(here.model, standing.inputs), self._context.identity.peer
+            here.moved = self.earliest(turn.now)
+            order, me = successors(here.model, standing.inputs), self._me
             if me in order and not paused:
-                here.turn_at = self._times.earliest(turn.now) + order.index(me) * self._times.turn_s(here)
+                here.turn_at = self.earliest(turn.now) + order.index(me) * self.turn_s(here)
                 here.comes_first = me == order[0]
                 if me in order[:HEIRS]:
                     self._routes.seek(here, here.model, None, turn)  # so that it is stored when the next round may begin

@@ -41,8 +41,8 @@ from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.gossip.mode import GossipStatus, Participation
 from p2pnode.protocols.gossip.offers import go_above
 from p2pnode.protocols.gossip.rounds import Phase
-from p2pnode.protocols.learning_mode import Faults, LearningMode, ModeContext
-from p2pnode.protocols.modest.follower import Follow, Follower, Routes, Waiting, slowness
+from p2pnode.protocols.learning_mode import LearningMode, ModeContext
+from p2pnode.protocols.modest.follower import Follower, Routes, slowness
 from p2pnode.protocols.modest.models import Job, OwnModel, Passing, Relay
 from p2pnode.protocols.modest.rounds import (
     ALL,
@@ -73,23 +73,13 @@ WIDER_MAX = 8  # highest factor by which a share grows when too few members answ
 
 
 class Aggregator:
-    """Aggregator of one node. `follow` is called with each round that it begins."""
+    """Aggregator of one node. `follower` follows each round that it begins."""
 
-    def __init__(
-        self,
-        context: ModeContext,
-        settings: ModestSettings,
-        relay: Relay,
-        own: OwnModel,
-        routes: Routes,
-        times: Waiting,
-        follow: Follow,
-    ) -> None:
-        self._context, self._settings, self._limits, self._relay = context, settings, context.limits, relay
-        self._own, self._routes, self._times, self._follow = own, routes, times, follow
-        self.alone_at = (
-            context.now + context.randomness.uniform(1, 2) * context.limits.answer_s
-        )  # when to begin a first round, if no peer announces one
+    def __init__(self, context: ModeContext, settings: ModestSettings, own: OwnModel, routes: Routes, follower: Follower) -> None:
+        self._context, self._settings, self._limits, self._relay = context, settings, context.limits, own.relay
+        self._own, self._routes, self._follower = own, routes, follower
+        # when to begin a first round, if no peer announces one
+        self.alone_at = context.now + context.randomness.uniform(1, 2) * context.limits.answer_s
         self.wants_own = False  # begin a round from the own model once no job runs on it
         self.aggregated = 0  # rounds
 
@@ -105,7 +95,7 @@ class Aggregator:
             number, attempt = number + 1, 0
         offer, number, me = base.offer, number % NUMBERS, self._context.identity
         one = Round(me.peer, number, attempt, share, offer.digest, offer.size, offer.age, grown(history, number, tag))
-        self._follow(one, sign_round(me, self._context.scope, one), None, turn)
+        self._follower.follow(one, sign_round(me, self._context.scope, one), None, turn)
 
     def begin_first(self, turn: Turn) -> None:
         """Begin the first round, since no peer has announced one."""
@@ -135,13 +125,10 @@ class Aggregator:
             self.wants_own = True
             here.wait_again(turn.now)
 
-    def begin_from_own(self, here: RoundState | None, turn: Turn) -> None:
+    def begin_from_own(self, here: RoundState, turn: Turn) -> None:
         """Begin a round from the own model, for want of a result of the last one."""
         self.wants_own, own = False, self._own.publish(turn)
-        if here is None:
-            self._begin(None, own, 1, 0, first_share(self._settings.trainers), turn)
-        else:
-            self._begin(here, own, here.round.number, here.round.attempt + 1, here.round.share, turn)
+        self._begin(here, own, here.round.number, here.round.attempt + 1, here.round.share, turn)
 
     def _widened(self, here: RoundState, turn: Turn) -> bool:
         """Call more members for the same round if too few answered, and return True. Models under way still count."""
@@ -187,11 +174,11 @@ class Aggregator:
         """Publish the own model as the result of the round, and tell the trainers."""
         self.aggregated += 1
         here.inputs, here.model = inputs, self._own.publish(turn).offer.digest
-        joined = 1 + min(len(here.trainers), 1 + UNHEARD * len(here.inputs))
+        joined = 1 + min(len(here.trainers), 1 + UNHEARD * len(inputs))
         here.share = next_share(here.round.share, joined, self._settings.trainers)
-        last_s = len(here.inputs) * self._times.turn_s(here)  # the aggregator begins the next round last, if no trainer does
-        here.turn_at = self._times.earliest(turn.now) + last_s
-        self._beat(here, here.inputs, turn)
+        last_s = len(inputs) * self._follower.turn_s(here)  # the aggregator begins the next round last, if no trainer does
+        here.turn_at = self._follower.earliest(turn.now) + last_s
+        self._beat(here, inputs, turn)
 
     def _beat(self, here: RoundState, inputs: tuple[Contribution, ...], turn: Turn) -> None:
         """Send the trainers a heartbeat with the state of the round."""
@@ -242,11 +229,10 @@ class ModestMode(LearningMode):
         self._context, self._limits = context, context.limits
         self._relay = Relay(context, settings.trainers, self._on_here)
         self._own = OwnModel(context, self._relay)
-        self._routes = Routes(context, settings, self._relay, self._own)
-        self._times = Waiting(context.identity.peer, settings, self._limits, self._own, self._relay)
-        self._follower = Follower(context, self._own, self._routes, self._times, self._follow)
+        self._routes = Routes(context, settings, self._own)
+        self._follower = Follower(context, settings, self._own, self._routes, self._follow)
+        self._aggregator = Aggregator(context, settings, self._own, self._routes, self._follower)
         self._settings, self._me = settings, context.identity.peer
-        self._aggregator = Aggregator(context, settings, self._relay, self._own, self._routes, self._times, self._follow)
         self._round: RoundState | None = None
         self._paused = False
 
@@ -262,13 +248,13 @@ class ModestMode(LearningMode):
         here.slow = slowness(self._context.active.values(), self._limits)
         here.answers_until = turn.now + self._limits.answer_s * here.slow * (not here.answered)
         self._round = here
-        self._times.followed(one, before, turn.now, told=teller is not None)
+        self._follower.followed(one, before, turn.now, told=teller is not None)
         for peer in self._context.active:
             if peer != teller:
                 self._routes.say(peer, signed, turn)
         if before is not None and before.round.base != one.base:
             needed = {one.base, *(other.offer.digest for other in self._own.merging)}
-            self._relay.keep_only(needed, turn)
+            self._relay.drop(lambda offer: offer.digest not in needed, turn)
         if self._own.trained and self._own.base == one.base:  # trained in an earlier attempt
             here.ready_at = turn.now
         here.mine = teller is None
@@ -285,13 +271,13 @@ class ModestMode(LearningMode):
         missed = (one.number - (own.origin.last if own.origin else 0)) % NUMBERS
         here.looks = here.trains or (able and missed >= self._settings.rest_rounds)
         if here.trains:
-            here.expects(turn.now, self._context.limits)
+            here.expects(turn.now, self._limits)
         if here.trains and here.parent is not None:
             self._routes.say(here.parent, Joining(here.id, self._me), turn)
             if own.offered is not None and own.trained and own.base == one.base:  # trained in an earlier attempt
                 self._relay.offer(here.parent, own.offered, turn)
         if here.looks:
-            here.again_at = turn.now + self._context.limits.again_s
+            here.again_at = turn.now + self._limits.again_s
             self._routes.seek(here, one.base, None, turn)
 
     def _train(self, here: RoundState, turn: Turn) -> bool:
@@ -317,10 +303,10 @@ class ModestMode(LearningMode):
         here, own = self._round, self._own
         if own.job is not None or self._paused:
             return
-        if self._aggregator.wants_own:
-            self._aggregator.begin_from_own(here, turn)
-        elif here is None:
+        if here is None:
             own.offered = own.offered or own.publish(turn)
+        elif self._aggregator.wants_own:
+            self._aggregator.begin_from_own(here, turn)
         elif self._train(here, turn) and here.mine:
             self._aggregator.aggregate(here, turn)
 
@@ -373,7 +359,7 @@ class ModestMode(LearningMode):
         if here is None:  # publish the own model at once, lest others have to fetch the initial model, which all share
             return self._aggregator.alone_at if self._own.offered else self._context.now
         return min(
-            self._times.silent_at(here),
+            self._follower.silent_at(here),
             here.turn_at,
             here.again_at,
             here.way_at,
@@ -404,7 +390,7 @@ class ModestMode(LearningMode):
             here.turn_at, here.our_turn = math.inf, True
             self._aggregator.begin_next(here, turn)
             return
-        if turn.now >= self._times.silent_at(here):
+        if turn.now >= self._follower.silent_at(here):
             self._aggregator.take_over(here, turn)
         self._work(turn)
         if self._round is here and turn.now >= here.turn_at:  # the round is over, and no other node could begin the next
@@ -418,17 +404,15 @@ class ModestMode(LearningMode):
         match message:
             case SignedRound():
                 self._follower.on_round(here, link, message, turn)
-            case Joining():
-                if here is not None:
-                    self._routes.joined(here, link, message, turn)
-            case SignedStanding():
-                if here is not None:
-                    self._follower.on_standing(here, link, message, turn, paused=self._paused)
-                    self._aggregator.begin_next(here, turn)
+            case Joining() if here is not None:
+                self._routes.joined(here, link, message, turn)
+            case SignedStanding() if here is not None:
+                self._follower.on_standing(here, link, message, turn, paused=self._paused)
+                self._aggregator.begin_next(here, turn)
             case Seek(digest):
                 if here is not None and digest in (here.round.base, here.model, *(one.digest for one in here.inputs)):
                     self._routes.seek(here, digest, link.peer, turn)
-            case SignedOffer(offer) if offer.author == self._context.identity.peer:
+            case SignedOffer(offer) if offer.author == self._me:
                 go_above(self._context, link, message, turn)
             case SignedOffer() | ForwardedOffer():
                 if here is not None:
@@ -463,17 +447,12 @@ class ModestMode(LearningMode):
 
     def exclude(self, peer: PeerId, turn: Turn) -> None:
         """Stop merging and relaying the peer's models, and following its rounds."""
-        self._relay.exclude(peer, turn)
+        self._relay.drop(lambda offer: offer.author == peer, turn)
         self._own.harm.pop(peer, None)
         if self._round is not None and self._round.round.aggregator == peer:
             self._round.heard = self._round.moved = -math.inf
 
     # --- looking in -----------------------------------------------------------------------------------------------------
-
-    def take_faults(self) -> Faults:
-        """Return and clear the authors of bad models."""
-        found, self._own.faults = self._own.faults, []
-        return found
 
     def save(self, state: SavedState, now: float) -> SavedState:
         """Add the versions that were merged to `state`."""

@@ -14,7 +14,7 @@ offer two models under one number. `ModestMode` and `Aggregator` decide when.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import Enum
 
@@ -23,7 +23,7 @@ from p2pnode.protocols.api.events import Merged, Trained
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.errors import RemoteError
-from p2pnode.protocols.gossip.offers import PENALTY_BAD_OFFER, LearnedModel, MergedVersions, check_claims
+from p2pnode.protocols.gossip.offers import PENALTY_BAD_OFFER, LearnedModel, MergedVersions, OfferUnderWay, check_claims
 from p2pnode.protocols.learning_mode import ModeContext
 from p2pnode.protocols.modest.rounds import ALL, Branch, Contribution, Round, contains, place
 from p2pnode.protocols.transfer.fetch import Requester
@@ -35,24 +35,16 @@ from p2pnode.protocols.wire.messages import ForwardedOffer, Offer, SignedOffer
 ROOM_KEPT = 3  # places for the model that a round begins from, its result, and the own model
 
 
-@dataclass(slots=True, eq=False)
-class Passing(Requester):
-    """Model that is stored or being fetched, and the requester of its fetch. `age_s`: its time under way at `since`.
+@dataclass(slots=True)
+class Passing(OfferUnderWay, Requester):
+    """Model that is stored or being fetched, and the requester of its fetch.
 
     A parked fetch waits for the next peer that offers the model.
     """
 
     relay: Relay
-    signed: SignedOffer
-    age_s: float
-    since: float
     sources: dict[PeerId, None]
     here: bool = False
-
-    @property
-    def offer(self) -> Offer:
-        """Return the offer that its author signed."""
-        return self.signed.offer
 
     def on_fetched(self, turn: Turn) -> None:
         self.relay.fetched(self, turn)
@@ -76,9 +68,6 @@ class Relay:
         self.room = max(context.limits.passing_models_max, trainers + ROOM_KEPT)
         self._models: dict[Digest, Passing] = {}
 
-    def __len__(self) -> int:
-        return len(self._models)
-
     def here(self, digest: Digest) -> Passing | None:
         """Return the model of this digest if it is complete, else None."""
         found = self._models.get(digest)
@@ -100,7 +89,7 @@ class Relay:
 
         `needed`: the round can't go on without it. Other models leave room for it.
         """
-        signed, age_s = _parts(message)
+        signed, age_s = (message.signed, message.age_s) if isinstance(message, ForwardedOffer) else (message, 0)
         offer, here = signed.offer, self._context
         known = self._models.get(offer.digest)
         if known is None:
@@ -112,7 +101,7 @@ class Relay:
                 raise RemoteError("offer of another author's model as its own", PENALTY_BAD_OFFER)
             check_claims(offer, here)
             check_offer(signed, here.scope, here.identity.verify)
-            known = Passing(self, signed, age_s, turn.now, {})
+            known = Passing(signed, turn.now, age_s, self, {})
             self._models[offer.digest] = known
             link.offers += 1
             if offer.digest in here.refs and offer.digest not in here.transfers:
@@ -127,9 +116,9 @@ class Relay:
 
     def add_own(self, signed: SignedOffer, turn: Turn) -> Passing:
         """Add a model of this node, which is complete."""
-        one = Passing(self, signed, 0.0, turn.now, {})
-        if (older := self._models.get(signed.offer.digest)) is not None:
-            self.drop(older.offer.digest, turn)
+        one = Passing(signed, turn.now, 0.0, self, {})
+        if signed.offer.digest in self._models:
+            self._forget(signed.offer.digest, turn)
         self._models[signed.offer.digest] = one
         self._keep(one, turn)
         return one
@@ -142,7 +131,7 @@ class Relay:
         if author == self._context.identity.peer:
             turn.send(peer, one.signed)
         elif peer != author:
-            turn.send(peer, ForwardedOffer(one.signed, int(one.age_s + turn.now - one.since)))
+            turn.send(peer, ForwardedOffer(one.signed, int(one.age(turn.now))))
 
     # --- fetching -----------------------------------------------------------------------------------------------------
 
@@ -163,7 +152,7 @@ class Relay:
 
     @property
     def _whole_bytes(self) -> int:
-        return sum(one.offer.size for one in self._models.values() if one.here)
+        return sum(one.offer.size for one in self.whole)
 
     def fetched(self, one: Passing, turn: Turn) -> None:
         """Keep a model that is complete and verified."""
@@ -190,7 +179,7 @@ class Relay:
         one.here = True
         self._context.server.serve(one.offer.digest, one.offer.size, turn.now)
 
-    def drop(self, digest: Digest, turn: Turn) -> None:
+    def _forget(self, digest: Digest, turn: Turn) -> None:
         """Forget a model, complete or not."""
         one = self._models.pop(digest)
         if one.here:
@@ -198,23 +187,11 @@ class Relay:
         elif digest in self._context.transfers:
             self._context.transfers.forget(digest, turn)
 
-    def keep_only(self, needed: Container[Digest], turn: Turn) -> None:
-        """Drop all models but the `needed` ones."""
-        for digest in [digest for digest in self._models if digest not in needed]:
-            self.drop(digest, turn)
-
-    def exclude(self, author: PeerId, turn: Turn) -> None:
-        """Drop all models of `author`."""
+    def drop(self, unwanted: Callable[[Offer], bool], turn: Turn) -> None:
+        """Drop all models with an `unwanted` offer."""
         for digest, one in list(self._models.items()):
-            if one.offer.author == author:
-                self.drop(digest, turn)
-
-
-def _parts(message: SignedOffer | ForwardedOffer) -> tuple[SignedOffer, float]:
-    """Return the signed offer, and for how long it has been under way (seconds)."""
-    if isinstance(message, ForwardedOffer):
-        return message.signed, float(message.age_s)
-    return message, 0.0
+            if unwanted(one.offer):
+                self._forget(digest, turn)
 
 
 # Own weight where the round's model already has all that the own model knows. Not zero: a model farther away than usual counts
@@ -241,7 +218,7 @@ class OwnModel(LearnedModel):
 
     def __init__(self, context: ModeContext, relay: Relay) -> None:
         super().__init__(context)
-        self._relay = relay
+        self.relay = relay
         self.merged = MergedVersions(context.limits)
         self.merged.restore(context.saved.merged)
         self.job: Job | None = None
@@ -297,7 +274,7 @@ class OwnModel(LearnedModel):
 
     def publish(self, turn: Turn) -> Passing:
         """Offer the own model under a new sequence number."""
-        self.offered = self._relay.add_own(self.sign_offer(pull=False), turn)
+        self.offered = self.relay.add_own(self.sign_offer(pull=False), turn)
         return self.offered
 
     # --- driver events --------------------------------------------------------------------------------------------------

@@ -112,7 +112,7 @@ class Standing:
     inputs: Annotated[tuple[Contribution, ...], Cap(lambda limits: limits.trainers_max)]
 
 
-_ROUND, _STANDING = Layout(Round), Layout(Standing)
+ROUND, STANDING = Layout(Round), Layout(Standing)  # decoders of signed bodies
 
 
 @message(30)
@@ -157,20 +157,10 @@ def sign_round(identity: Identity, scope: bytes, one: Round) -> SignedRound:
     return SignedRound(body, identity.sign(CONTEXT + scope, body))
 
 
-def read_round(signed: SignedRound, limits: Limits) -> Round:
-    """Parse a round, without checking its signature. Raise RemoteError when it is malformed."""
-    return _ROUND.unpack(signed.body, limits)
-
-
 def sign_standing(identity: Identity, scope: bytes, one: Standing) -> SignedStanding:
     """Sign the state of a round, as `sign_round` does."""
     body = pack(one)
     return SignedStanding(body, identity.sign(CONTEXT + scope, body))
-
-
-def read_standing(signed: SignedStanding, limits: Limits) -> Standing:
-    """Parse the state of a round, without checking its signature. Raise RemoteError when it is malformed."""
-    return _STANDING.unpack(signed.body, limits)
 
 
 def check_signed(signed: SignedRound | SignedStanding, aggregator: PeerId, scope: bytes, verify: Verify) -> None:

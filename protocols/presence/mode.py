@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import math
 import struct
+from collections import defaultdict
 from dataclasses import dataclass
 from typing import Annotated, ClassVar
 
@@ -27,7 +28,7 @@ from p2pnode.protocols.records import frozen
 from p2pnode.protocols.wire.codec import check_record, sign_record
 from p2pnode.protocols.wire.fields import Cap, Layout
 from p2pnode.protocols.wire.identity import PeerId
-from p2pnode.protocols.wire.messages import Message, RecordKind, RecordMarks, Records, SignedRecord
+from p2pnode.protocols.wire.messages import Message, RecordKind, RecordMarks, Records, SignedRecord, cut_text
 
 NAME_BYTES_MAX, METRIC_BYTES_MAX, VERSION_BYTES_MAX = 32, 24, 16
 LINKS_MAX = 8
@@ -116,12 +117,12 @@ class PresenceMode(LearningMode):
     def __init__(self, settings: PresenceSettings, context: ModeContext) -> None:
         self._context, self._limits = context, context.limits
         self._about = PresenceSettings(
-            _cut(settings.name, NAME_BYTES_MAX),
-            _cut(settings.metric, METRIC_BYTES_MAX),
-            _cut(settings.version, VERSION_BYTES_MAX),
+            cut_text(settings.name, NAME_BYTES_MAX),
+            cut_text(settings.metric, METRIC_BYTES_MAX),
+            cut_text(settings.version, VERSION_BYTES_MAX),
         )
         self._records: dict[PeerId, _Record] = {}  # of others
-        self._sides: dict[PeerId, _Side] = {}
+        self._sides = defaultdict[PeerId, _Side](_Side)
         self._tested = Tested(0, None)
         self._exchange = RecordExchange(RecordKind.PRESENCE, TAG_BYTES, self._held)
         self._number = 0  # of our last record
@@ -168,16 +169,13 @@ class PresenceMode(LearningMode):
         for author in [author for author, one in self._records.items() if turn.now - one.since >= one.presence.lasts_s]:
             del self._records[author]
         self._next = turn.now + self._exchange_s
-        if peers := [peer for peer in self._context.active if self._side(peer).asked < SILENT_MAX]:
+        if peers := [peer for peer in self._context.active if self._sides[peer].asked < SILENT_MAX]:
             self._ask(self._context.randomness.choice(peers), turn)
 
     def _ask(self, peer: PeerId, turn: Turn) -> None:
         self._renew(turn.now)
-        self._side(peer).asked += 1
+        self._sides[peer].asked += 1
         self._exchange.ask(peer, turn)
-
-    def _side(self, peer: PeerId) -> _Side:
-        return self._sides.setdefault(peer, _Side())
 
     def _held(self, peer: PeerId) -> dict[bytes, Held]:
         every = (*self._records.items(), (self._context.identity.peer, self._own))
@@ -205,7 +203,7 @@ class PresenceMode(LearningMode):
 
     def on_message(self, link: Link, message: Message, turn: Turn) -> None:
         """Answer a digest, or take records. Raises RemoteError for a record that its author didn't sign."""
-        side = self._side(link.peer)
+        side = self._sides[link.peer]
         asked, side.asked = side.asked, 0
         match message:
             case RecordMarks(RecordKind.PRESENCE, marks) if turn.now - side.answered >= self._limits.presence_s_min / 2:
@@ -250,9 +248,6 @@ class PresenceMode(LearningMode):
         peers = {_tag(peer): peer for peer in (self._context.identity.peer, *self._context.active, *self._records)}
         return PresenceStatus(tuple(_member(one.presence, one.since, peers) for _, one in sorted(self._records.items())))
 
-    def __len__(self) -> int:
-        return len(self._records)
-
 
 def _tag(peer: PeerId) -> bytes:
     return peer[:TAG_BYTES]
@@ -265,8 +260,3 @@ def _member(one: Presence, since: float, peers: dict[bytes, PeerId]) -> Member:
     value = struct.unpack(">f", one.value)[0] if len(one.value) == struct.calcsize(">f") else math.nan
     known = value if math.isfinite(value) else None
     return Member(one.author, one.name, one.age, one.metric, known, one.version, links, since)
-
-
-def _cut(text: str, size: int) -> str:
-    """Return `text` cut to `size` bytes of UTF-8."""
-    return text.encode()[:size].decode(errors="ignore")

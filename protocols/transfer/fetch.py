@@ -99,11 +99,6 @@ class Source:
         """Return the number of chunks on their way from it."""
         return len(self.asked) + self.late
 
-    @property
-    def debt_s(self) -> float:
-        """Return how long these chunks will take at its pace (seconds)."""
-        return self.owes * (self.pace_s or 0.0)
-
 
 class Requester(Protocol):
     """Base of requesters of blobs. `Transfers` keeps each beside its fetch and reports the outcome: no other table is needed."""
@@ -126,11 +121,6 @@ class Requester(Protocol):
 
 class Fetch:
     """State of the fetch of one blob of `size` bytes. `stale`: when the blob becomes useless. `begun`: last start (seconds)."""
-
-    __slots__ = (
-        "_limits", "_quota", "_states", "again", "begun", "chunks", "digest", "former", "here", "requester", "size", "sources",
-        "stale",
-    )  # fmt: skip
 
     def __init__(self, digest: Digest, size: int, requester: Requester, stale: float, begun: float, limits: Limits) -> None:
         self.digest, self.size, self.requester = digest, size, requester
@@ -233,17 +223,14 @@ class Fetch:
         """Record chunk `index` from `peer`. Other sources asked for it will send it late."""
         self.sources[peer].delivers(now)
         self.sources[peer].asked.remove(index)
-        self._keep(index)
+        self.keep(index)
 
     def wants(self, index: int) -> bool:
         """Tell whether chunk `index` exists and isn't here."""
         return index < self.chunks and self._states[index] != _HERE
 
-    def take_unasked(self, index: int) -> None:
-        """Record chunk `index` from a peer that is no source any more."""
-        self._keep(index)
-
-    def _keep(self, index: int) -> None:
+    def keep(self, index: int) -> None:
+        """Record chunk `index`, also from a peer that is no source any more."""
         self._states[index] = _HERE
         self.here += 1
         for source in self.sources.values():
@@ -325,8 +312,9 @@ class Fetch:
         best: tuple[float, list[int]] = (float("inf"), [])
         for source in self.sources.values():
             owed = [index for index in sorted(source.asked) if sum(index in other.asked for other in self.sources.values()) == 1]
-            slow = idle.pace_s is not None and source.pace_s is not None and source.pace_s > 2 * idle.pace_s
-            due = source.heard if slow and source.debt_s > patience_s else source.heard + patience_s
+            pace_s = source.pace_s or 0.0
+            slow = idle.pace_s is not None and pace_s > 2 * idle.pace_s and source.owes * pace_s > patience_s
+            due = source.heard if slow else source.heard + patience_s
             if owed and due < best[0]:
                 best = due, owed[len(owed) // 2 :]
         return best

@@ -152,9 +152,6 @@ class BlobServer:
             remember(self._reading, peer, (want.digest, until), self._limits.serve_readers_max)
         turn.add(SendBlob(peer, want.digest, want.first, want.count))
 
-    def __len__(self) -> int:
-        return len(self._items)
-
 
 PENALTY_BAD_CHUNK = 50.0  # bytes that don't belong to the digest: broken memory, or a lie
 PENALTY_UNASKED_CHUNK = 10.0
@@ -174,54 +171,34 @@ class Transfers:
 
     def __init__(self, limits: Limits, refs: BlobRefs, leaf_of: ChunkHash = chunk_hash) -> None:
         self._limits, self._refs, self._leaf_of = limits, refs, leaf_of
-        self._fetches: dict[Digest, Fetch] = {}
-        self._parked: dict[Digest, Fetch] = {}  # oldest first
+        self.fetching: dict[Digest, Fetch] = {}  # in progress; read only for others, as is `parked`
+        self.parked: dict[Digest, Fetch] = {}  # waiting for a source, oldest first
         self._expected: dict[tuple[PeerId, Digest], int] = {}  # chunks that may still come, though they aren't needed any more
         self._lines: dict[PeerId, Line] = {}  # of all sources whose links are up
         self._doubts: dict[tuple[PeerId, Digest], float] = {}  # silent sources, and when that becomes a fault
         self.late = self.again = 0  # `again`: chunks asked of a second source because the first was slow
 
-    @property
-    def fetching(self) -> tuple[Digest, ...]:
-        """Return the digests that are being fetched."""
-        return tuple(self._fetches)
-
-    @property
-    def parked(self) -> tuple[Digest, ...]:
-        """Return the digests that wait for a source, oldest first."""
-        return tuple(self._parked)
-
     def __contains__(self, digest: Digest) -> bool:
         """Tell whether this blob is fetched or parked, for any requester: it isn't complete then."""
-        return digest in self._fetches or digest in self._parked
-
-    @property
-    def fetches(self) -> Iterable[Fetch]:
-        """Return the fetches in progress; read only."""
-        return self._fetches.values()
-
-    @property
-    def waiting(self) -> Iterable[Fetch]:
-        """Return the parked fetches; read only."""
-        return self._parked.values()
+        return digest in self.fetching or digest in self.parked
 
     # --- starting and stopping ----------------------------------------------------------------------------------------
 
     def room_for(self, size: int, whole_bytes: int) -> bool:
         """Tell whether a fetch of `size` bytes may start beside `whole_bytes` of complete blobs that wait for a merge."""
-        reserved = whole_bytes + sum(fetch.size for fetch in self._fetches.values())
+        reserved = whole_bytes + sum(fetch.size for fetch in self.fetching.values())
         return self.place_free and reserved + size <= self._limits.fetch_bytes_max
 
     @property
     def place_free(self) -> bool:
         """Tell whether one more fetch may be in progress. A parked one has its bytes reserved already."""
-        return len(self._fetches) < self._limits.fetches_max
+        return len(self.fetching) < self._limits.fetches_max
 
     @property
     def alone(self) -> PeerId | None:
         """Return the peer that is the only source of all fetches while no place is free. None with a single place."""
-        sources = {peer for fetch in self._fetches.values() for peer in fetch.sources}
-        return sources.pop() if len(sources) == 1 < len(self._fetches) and not self.place_free else None
+        sources = {peer for fetch in self.fetching.values() for peer in fetch.sources}
+        return sources.pop() if len(sources) == 1 < len(self.fetching) and not self.place_free else None
 
     def fetch(
         self, digest: Digest, size: int, requester: Requester, sources: list[PeerId], stale: float, whole_bytes: int, turn: Turn
@@ -229,31 +206,31 @@ class Transfers:
         """Start to fetch a blob that is useless from `stale` on; call only with `room_for` it and at least one source."""
         assert digest not in self, "one fetch a digest"
         self._refs.keep(digest)
-        self._fetches[digest] = Fetch(digest, size, requester, stale, turn.now, self._limits)
-        while self._parked and self._reserved + whole_bytes > self._limits.fetch_bytes_max:
+        self.fetching[digest] = Fetch(digest, size, requester, stale, turn.now, self._limits)
+        while self.parked and self._reserved + whole_bytes > self._limits.fetch_bytes_max:
             self._drop_oldest("a half-fetched model made room for a fresh one", turn)
         self.add_sources(digest, sources, turn)
 
     def resume(self, digest: Digest, sources: list[PeerId], turn: Turn) -> None:
         """Continue a parked fetch; call only when there is a `place_free` and at least one source."""
-        self._fetches[digest] = self._parked.pop(digest)
-        self._fetches[digest].begun = turn.now
+        self.fetching[digest] = self.parked.pop(digest)
+        self.fetching[digest].begun = turn.now
         self.add_sources(digest, sources, turn)
 
     def add_sources(self, digest: Digest, peers: Iterable[PeerId], turn: Turn) -> None:
         """Add sources of a blob that is being fetched."""
-        fetch = self._fetches[digest]
+        fetch = self.fetching[digest]
         for peer in peers:
-            fetch.join(peer, turn.now, self._line(peer, turn.now))
+            fetch.join(peer, turn.now, self._lines.setdefault(peer, Line(turn.now)))
         self._ask(fetch, turn)
 
     def came_back(self, peer: PeerId) -> tuple[Digest, ...]:
         """Return the partial blobs that `peer` was a source of until its link broke."""
-        return tuple(one.digest for one in (*self._fetches.values(), *self._parked.values()) if one.here and peer in one.former)
+        return tuple(one.digest for one in (*self.fetching.values(), *self.parked.values()) if one.here and peer in one.former)
 
     def set_aside(self, digest: Digest, turn: Turn) -> tuple[PeerId, ...]:
         """Park a fetch. Return the sources that could continue it."""
-        fetch = self._fetches[digest]
+        fetch = self.fetching[digest]
         sources = tuple(fetch.sources)
         for peer in sources:
             self._lose(fetch, peer, may_return=True)
@@ -262,27 +239,30 @@ class Transfers:
 
     def overlong(self, now: float) -> Digest | None:
         """Return the longest fetch in progress, if it has taken longer than an offer may wait."""
-        longest = min(self._fetches.values(), key=lambda fetch: fetch.begun, default=None)
+        longest = min(self.fetching.values(), key=lambda fetch: fetch.begun, default=None)
         return None if longest is None or now < longest.begun + self._limits.offer_age_s_max else longest.digest
 
     def restore(self, offer: Offer, requester: Requester, chunks: tuple[int, ...], stale: float, now: float) -> None:
         """Park a fetch whose saved chunks are on the disk, if there is room. Its author may have the rest."""
         room = self._reserved + offer.size <= self._limits.fetch_bytes_max
-        if not chunks or not room or len(self._parked) >= self._limits.parked_fetches_max:
+        if not chunks or not room or len(self.parked) >= self._limits.parked_fetches_max:
             return
         fetch = Fetch(offer.digest, offer.size, requester, stale, now, self._limits)
         fetch.restore(chunks)
         fetch.join(offer.author, now, Line(now))
         fetch.part(offer.author, may_return=True)
         self._refs.keep(offer.digest)
-        self._parked[offer.digest] = fetch
+        self.parked[offer.digest] = fetch
 
     def forget(self, digest: Digest, turn: Turn) -> None:
         """Drop a fetch, parked or in progress."""
-        fetch = self._parked.pop(digest, None) or self._fetches.pop(digest)
+        self._end(digest)
+        self._refs.release(digest, turn)
+
+    def _end(self, digest: Digest) -> None:
+        fetch = self.parked.pop(digest, None) or self.fetching.pop(digest)
         for peer in list(fetch.sources):
             self._lose(fetch, peer)
-        self._refs.release(digest, turn)
 
     # --- messages -----------------------------------------------------------------------------------------------------
 
@@ -291,12 +271,12 @@ class Transfers:
         whole = self._take(link, chunk, turn)
         if whole is not None:
             whole.requester.on_fetched(turn)
-        elif chunk.digest in self._parked:
-            self._parked[chunk.digest].requester.on_chunk_while_parked(link.peer, turn)
+        elif chunk.digest in self.parked:
+            self.parked[chunk.digest].requester.on_chunk_while_parked(link.peer, turn)
 
     def _take(self, link: Link, chunk: Chunk, turn: Turn) -> Fetch | None:
         """Verify and keep one chunk. Return the fetch when it is complete. Raise RemoteError for a bad or unrequested chunk."""
-        peer, fetch = link.peer, self._fetches.get(chunk.digest) or self._parked.get(chunk.digest)
+        peer, fetch = link.peer, self.fetching.get(chunk.digest) or self.parked.get(chunk.digest)
         source = None if fetch is None else fetch.sources.get(peer)
         waited_for = source is not None and chunk.index in source.asked
         if not waited_for:
@@ -314,30 +294,27 @@ class Transfers:
         if waited_for:
             fetch.take(peer, chunk.index, turn.now)
             self._expect(peer, fetch.digest, REPEATS_MAX)
-            self._line(peer, turn.now).round_trip_s = link.round_trip_s or 0.0
+            fetch.sources[peer].line.round_trip_s = link.round_trip_s or 0.0
         else:
-            fetch.take_unasked(chunk.index)
+            fetch.keep(chunk.index)
         turn.add(WriteChunk(fetch.digest, fetch.size, chunk.index * CHUNK_BYTES, chunk.data, node))
         if fetch.whole:
-            self._fetches.pop(fetch.digest, None)
-            self._parked.pop(fetch.digest, None)
-            for other in list(fetch.sources):
-                self._lose(fetch, other)
+            self._end(fetch.digest)
             return fetch
-        if fetch.digest in self._fetches:
+        if fetch.digest in self.fetching:
             self._ask(fetch, turn)
         return None
 
     def on_gone(self, peer: PeerId, digest: Digest, turn: Turn) -> None:
         """Remove a source that no longer has the blob. That is an answer, though perhaps a late one."""
         self._doubts.pop((peer, digest), None)
-        fetch = self._fetches.get(digest)
+        fetch = self.fetching.get(digest)
         if fetch is not None and peer in fetch.sources:
             self._forsake(fetch, peer, turn)
 
     def peer_lost(self, peer: PeerId, turn: Turn) -> None:
         """Remove `peer` as a source of all blobs: its link is gone, with all chunks under way."""
-        for fetch in list(self._fetches.values()):
+        for fetch in list(self.fetching.values()):
             if peer in fetch.sources:
                 fetch.broken(peer)
                 self._ask(fetch, turn)
@@ -354,7 +331,7 @@ class Transfers:
         A fast source that is silent for some seconds is replaced or waited for, and not blamed: its chunks may still come.
         """
         stalled: list[PeerId] = []
-        for fetch in list(self._fetches.values()):
+        for fetch in list(self.fetching.values()):
             if turn.now >= fetch.until:
                 self._give_up(fetch, "a model took too long", turn)
                 continue
@@ -369,7 +346,7 @@ class Transfers:
         for key in [key for key, due in self._doubts.items() if turn.now >= due]:
             del self._doubts[key]
             stalled.append(key[0])
-        for fetch in [one for one in self._parked.values() if turn.now >= one.stale]:
+        for fetch in [one for one in self.parked.values() if turn.now >= one.stale]:
             self._give_up(fetch, "no peer had the rest of a model", turn)
         return stalled
 
@@ -377,7 +354,7 @@ class Transfers:
         """Extend all times by `seconds` in which this node slept: no source was silent, and no fetch could progress."""
         for line in self._lines.values():
             line.heard += seconds
-        for fetch in self._fetches.values():
+        for fetch in self.fetching.values():
             fetch.begun += seconds
             for source in fetch.sources.values():
                 source.heard += seconds
@@ -386,18 +363,16 @@ class Transfers:
     @property
     def deadline(self) -> float:
         """Return when `tick` has something to do at the earliest (seconds)."""
-        if not (self._fetches or self._parked or self._doubts):
-            return float("inf")  # the usual case, and this runs after each event
-        times = [fetch.deadline for fetch in self._fetches.values()]
-        times += [fetch.stale for fetch in self._parked.values()]
+        times = [fetch.deadline for fetch in self.fetching.values()]
+        times += [fetch.stale for fetch in self.parked.values()]
         times += self._doubts.values()
-        return min(times)
+        return min(times, default=float("inf"))
 
     # --- inside -------------------------------------------------------------------------------------------------------
 
     @property
     def _reserved(self) -> int:
-        return sum(fetch.size for fetch in (*self._fetches.values(), *self._parked.values()))
+        return sum(fetch.size for fetch in (*self.fetching.values(), *self.parked.values()))
 
     def _ask(self, fetch: Fetch, turn: Turn) -> None:
         """Send requests to every source that has too few. Park a fetch without sources."""
@@ -414,30 +389,25 @@ class Transfers:
     def _forsake(self, fetch: Fetch, peer: PeerId, turn: Turn) -> None:
         """Go on without `peer`. A parked fetch sends no requests."""
         self._lose(fetch, peer)
-        if fetch.digest in self._fetches:
+        if fetch.digest in self.fetching:
             self._ask(fetch, turn)
 
     def _lose(self, fetch: Fetch, peer: PeerId, *, may_return: bool = False) -> None:
         """Remove `peer` as a source. Its link is up, so the chunks that it owes may still come."""
         self._expect(peer, fetch.digest, fetch.part(peer, may_return=may_return))
 
-    def _line(self, peer: PeerId, now: float) -> Line:
-        if peer not in self._lines:
-            self._lines[peer] = Line(now)
-        return self._lines[peer]
-
     def _park(self, fetch: Fetch, turn: Turn) -> None:
         """Park a fetch without sources. Give it up if it has neither a chunk nor a former source."""
         if not fetch.here and not fetch.former:
             self._give_up(fetch, "no source left for a model", turn)
             return
-        self._parked[fetch.digest] = self._fetches.pop(fetch.digest)
+        self.parked[fetch.digest] = self.fetching.pop(fetch.digest)
         fetch.requester.on_parked()
-        if len(self._parked) > self._limits.parked_fetches_max:
+        if len(self.parked) > self._limits.parked_fetches_max:
             self._drop_oldest("too many half-fetched models wait for a source", turn)
 
     def _drop_oldest(self, why: str, turn: Turn) -> None:
-        self._give_up(next(iter(self._parked.values())), why, turn)
+        self._give_up(next(iter(self.parked.values())), why, turn)
 
     def _give_up(self, fetch: Fetch, why: str, turn: Turn) -> None:
         self.forget(fetch.digest, turn)
@@ -452,7 +422,7 @@ class Transfers:
 
     def _unasked(self, peer: PeerId, digest: Digest, turn: Turn) -> None:
         """Record a chunk that isn't needed. Raise RemoteError unless it is merely late."""
-        fetch = self._fetches.get(digest)
+        fetch = self.fetching.get(digest)
         if fetch is None or not fetch.take_late(peer, turn.now):  # settle its debt first, or it would seem to owe for ever
             left = self._expected.pop((peer, digest), 0)
             if not left:
@@ -462,5 +432,5 @@ class Transfers:
         back = self._doubts.pop((peer, digest), None) is not None
         if fetch is not None:
             if back:
-                fetch.join(peer, turn.now, self._line(peer, turn.now))
+                fetch.join(peer, turn.now, self._lines.setdefault(peer, Line(turn.now)))
             self._ask(fetch, turn)

@@ -9,12 +9,12 @@ Caps, because msgpack's defaults let a frame of 64 KiB allocate tens of MiB. Arr
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import IntEnum
 from functools import lru_cache
 from operator import pos
-from typing import Annotated, Any, Generic, TypeVar, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Generic, NewType, TypeVar, get_args, get_origin, get_type_hints
 
 import msgpack
 
@@ -32,6 +32,7 @@ SHARED = "shared"
 SHARED_MAX = 1 << 12  # shared values kept: those of some rounds in a process with 1,000 nodes, a megabyte
 
 T = TypeVar("T")
+Amount = NewType("Amount", float)  # finite and not negative; for the disk only, since no float travels
 Most = int | Callable[[Limits], int]
 Reader = Callable[[Any, Limits], Any]
 
@@ -66,21 +67,19 @@ def _values(record: Any) -> list[Any]:
 class Layout(Generic[T]):
     """Decoder of a dataclass, or a NamedTuple, from one msgpack array of its fields."""
 
-    __slots__ = ("_caps", "_last", "_name", "_read")
-
     def __init__(self, record: type[T]) -> None:
         """Raise TypeError when a field has a type that can't be encoded, or no cap."""
         field = _record(record.__name__, record)
         self._name, self._read = record.__name__, field.read
         every = list(_with_parts(field))
-        self._caps = [_highest(one.most for one in every if one.plain is plain) for plain in (tuple, bytes, str)]
+        self._caps = [[one.most for one in every if one.plain is plain] for plain in (tuple, bytes, str)]
         self._last: tuple[Limits | None, int, int, int] = (None, 0, 0, 0)  # the last limits, and the caps by them
 
     def unpack(self, data: Buffer, limits: Limits) -> T:
         """Return the record in `data`. Raises RemoteError when there is none, or further bytes."""
         known, arrays, blobs, texts = self._last
         if limits is not known:
-            arrays, blobs, texts = (_at(cap, limits) for cap in self._caps)
+            arrays, blobs, texts = (max((_at(cap, limits) for cap in caps), default=0) for caps in self._caps)
             self._last = limits, arrays, blobs, texts
         try:
             value = msgpack.unpackb(
@@ -153,6 +152,8 @@ def _unshared(name: str, hint: Any, notes: Sequence[Any]) -> _Field:
         return _choice(name, hint)
     if hasattr(hint, "__match_args__"):
         return _record(name, hint)
+    if hint is Amount:
+        return _Field(float, 0, _checked(name, float, Cap(1 << 1024), pos))
     cap = next((note for note in notes if isinstance(note, Cap)), _BYTES.get(hint))
     if hint in (bool, int):
         cap = cap or Cap(UINT_MAX)
@@ -171,14 +172,13 @@ def _unshared(name: str, hint: Any, notes: Sequence[Any]) -> _Field:
 def _checked(name: str, plain: type, cap: Cap, size: Callable[[Any], int]) -> Reader:
     """Return a reader that accepts only values of exactly this type, within the cap."""
     least, most = cap.least, cap.most
-    fixed = most if isinstance(most, int) else None
 
     def read(value: Any, limits: Limits) -> Any:
-        if type(value) is plain and least <= size(value) <= (_at(most, limits) if fixed is None else fixed):
-            return value
         if type(value) is not plain:
             raise malformed(f"{name} that is {type(value).__name__} instead of {plain.__name__}")
-        raise malformed(f"{name} of {size(value)}, not {least} to {_at(most, limits)}")
+        if not least <= size(value) <= _at(most, limits):
+            raise malformed(f"{name} of {size(value)}, not {least} to {_at(most, limits)}")
+        return value
 
     return read
 
@@ -215,13 +215,10 @@ def _items(name: str, item: _Field, cap: Cap) -> _Field:
 def _record(name: str, record: Any) -> _Field:
     hints = get_type_hints(record, include_extras=True)
     parts = tuple(_field(f"{record.__name__}.{part}", hints[part]) for part in record.__match_args__)
-    count, readers = len(parts), [part.read for part in parts]
-    check = _checked(name, tuple, exactly(count), len)
+    check = _checked(name, tuple, exactly(len(parts)), len)
 
     def read(value: Any, limits: Limits) -> Any:
-        if type(value) is not tuple or len(value) != count:
-            check(value, limits)  # raises the error with its text
-        return record(*[reader(one, limits) for reader, one in zip(readers, value, strict=False)])
+        return record(*[part.read(one, limits) for part, one in zip(parts, check(value, limits), strict=True)])
 
     return _Field(tuple, len(parts), read, parts)
 
@@ -230,14 +227,6 @@ def _with_parts(field: _Field) -> Iterator[_Field]:
     yield field
     for part in field.parts:
         yield from _with_parts(part)
-
-
-def _highest(caps: Iterable[Most]) -> Most:
-    """Return the highest of these caps: a number where all of them are."""
-    every = list(caps)
-    known = max((cap for cap in every if isinstance(cap, int)), default=0)
-    others = [cap for cap in every if not isinstance(cap, int)]
-    return known if not others else lambda limits: max(known, *(cap(limits) for cap in others))
 
 
 def _at(most: Most, limits: Limits) -> int:

@@ -84,6 +84,11 @@ def message(number: int) -> Callable[[type[M]], type[M]]:
     return declare
 
 
+def cut_text(text: str, size: int) -> str:
+    """Return `text` cut to `size` bytes of UTF-8."""
+    return text.encode()[:size].decode(errors="ignore")
+
+
 def is_multiaddr(text: str) -> bool:
     """Tell whether peers take `text` for a multiaddr, as far as its characters go."""
     return text.startswith("/") and text.isascii() and text.isprintable()
@@ -203,14 +208,17 @@ class Offer:
     size: int
 
 
+OfferBody = Annotated[bytes, Cap(OFFER_BYTES_MAX)]
+
+
 class _OfferFrame(NamedTuple):
-    body: Annotated[bytes, Cap(OFFER_BYTES_MAX)]
+    body: OfferBody
     signature: Signature
     pull: bool
 
 
 class _ForwardedFrame(NamedTuple):
-    body: Annotated[bytes, Cap(OFFER_BYTES_MAX)]
+    body: OfferBody
     signature: Signature
     age_s: int
 

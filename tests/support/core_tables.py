@@ -14,7 +14,7 @@ def tables(core: Core) -> dict[str, tuple[int, int]]:
     """Every table that a stranger can grow: how full it is, and its bound."""
     limits, members, transfers = core._limits, core._membership, core._transfers
     roster, dialler = core._roster, members.dialler
-    fetches, parked = list(transfers.fetches), list(transfers.waiting)
+    fetches, parked = list(transfers.fetching.values()), list(transfers.parked.values())
     held = limits.fetches_max + limits.parked_fetches_max + 2 * limits.models_ready_max + limits.serve_models_max + 2
     held += limits.carry_models_max
     per_link = limits.links_max + limits.fetches_max
@@ -31,12 +31,12 @@ def tables(core: Core) -> dict[str, tuple[int, int]]:
         "pings": (max((len(link.pings) for link in core._links.values()), default=0), limits.probe_retries_max + 1),
         "in flight": (len(dialler.in_flight), limits.dials_max),
         "waits": (len(dialler._waits), limits.contacts_known_max),
-        "scores": (len(core._scores), limits.scores_max),
+        "scores": (len(core._scores._points), limits.scores_max),
         "faults": (len(core._faults), 65),
-        "fetches": (len(transfers._fetches), limits.fetches_max),
-        "parked": (len(transfers._parked), limits.parked_fetches_max),
+        "fetches": (len(fetches), limits.fetches_max),
+        "parked": (len(parked), limits.parked_fetches_max),
         "expected": (len(transfers._expected), limits.late_fetches_max),
-        "served": (len(core._server), limits.serve_models_max),
+        "served": (len(core._server._items), limits.serve_models_max),
         "lent": (
             len(core._server._shared),
             max(2 * limits.models_ready_max + limits.carry_models_max, limits.passing_models_max),
@@ -71,14 +71,14 @@ def gossip_tables(core: Core) -> dict[str, tuple[int, int]]:
     if gossip is None:
         return {}
     fetcher, carried = gossip._fetcher, list(gossip._store_and_forward._models.values())
-    fetch_bytes = sum(one.size for one in (*core._transfers.fetches, *core._transfers.waiting))
-    sources = [len(one.sources) for one in fetcher._candidates.values()]
+    fetch_bytes = sum(one.size for one in (*core._transfers.fetching.values(), *core._transfers.parked.values()))
+    sources = [len(one.sources) for one in fetcher.candidates.values()]
     return {
-        "candidates": (len(fetcher._candidates), limits.offers_max),
+        "candidates": (len(fetcher.candidates), limits.offers_max),
         "candidate sources": (max(sources, default=0), limits.links_max + limits.fetches_max),
-        "ready": (len(fetcher._ready), limits.models_ready_max),
+        "ready": (len(fetcher.ready), limits.models_ready_max),
         "fetched and being fetched": (fetch_bytes + fetcher._whole_bytes, limits.fetch_bytes_max),
-        "merged": (len(gossip._merged), limits.authors_max),
+        "merged": (len(gossip._merged.saved), limits.authors_max),
         "signed numbers": (gossip._merged.numbers_signed, limits.authors_max),
         "harm": (len(gossip._rounds.own.harm), limits.scores_max),
         "carried": (len(carried), limits.carry_models_max),
@@ -124,7 +124,6 @@ def ledger_tables(core: Core) -> dict[str, tuple[int, int]]:
         "contributors": (len(scalars.compaction._tags), limits.frontier_contributors_max),
         "snapshot questions": (len(scalars.snapshots._asked), limits.links_max),
         "bad snapshots": (len(scalars.snapshots._bad), 8),
-        "guilty": (len(scalars._faults), 0),
     }
 
 
@@ -135,11 +134,11 @@ def modest_tables(core: Core) -> dict[str, tuple[int, int]]:
         return {}
     here = modest._round
     return {
-        "passing": (len(modest._relay), modest._relay.room),
+        "passing": (len(modest._relay._models), modest._relay.room),
         "trainers": (0 if here is None else len(here.trainers), limits.trainers_max),
         "tellers": (0 if here is None else len(here.tellers), limits.links_max),
         "sought": (0 if here is None else len(here.seekers), 2 + limits.trainers_max),
-        "merged in rounds": (len(modest._own.merged), limits.authors_max),
+        "merged in rounds": (len(modest._own.merged.saved), limits.authors_max),
         "harm in rounds": (len(modest._own.harm), limits.scores_max),
     }
 

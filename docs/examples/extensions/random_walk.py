@@ -38,7 +38,6 @@ from p2pnode.protocols.gossip.offers import MergedVersions
 from p2pnode.protocols.learning_mode import LearningMode, ModeContext
 from p2pnode.protocols.transfer.fetch import Requester
 from p2pnode.protocols.wire.codec import check_offer, sign_offer
-from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import Message, Offer, SignedOffer
 
@@ -67,7 +66,6 @@ class RandomWalk(LearningMode, Requester):
         self._merged.restore(context.saved.merged)
         self._visitor: SignedOffer | None = None  # of the foreign model
         self._visitor_here = False  # in full
-        self._faults: list[tuple[PeerId, RemoteError]] = []
         self._merges = 0
 
     # --- a round: train, hand the model over, merge the visitor -------------------------------------------------------
@@ -90,7 +88,7 @@ class RandomWalk(LearningMode, Requester):
                 else:
                     self.deadline = turn.now + self._context.limits.round_s_min
             case Merged(digest, size, kept, _, faults, _) if self._visitor is not None:
-                self._faults += [(self._visitor.offer.author, RemoteError(reason, PENALTY_BAD_MODEL)) for _, reason in faults]
+                turn.faults += [(self._visitor.offer.author, RemoteError(reason, PENALTY_BAD_MODEL)) for _, reason in faults]
                 self._merges += kept
                 self._replace(digest, size, turn)
                 self._context.refs.release(self._visitor.offer.digest, turn)
@@ -130,10 +128,6 @@ class RandomWalk(LearningMode, Requester):
         self._visitor = None
 
     # --- what else a core tells and asks ------------------------------------------------------------------------------
-
-    def take_faults(self) -> list[tuple[PeerId, RemoteError]]:
-        found, self._faults = self._faults, []
-        return found
 
     def save(self, state: SavedState, now: float) -> SavedState:
         return replace(state, merged=self._merged.saved)

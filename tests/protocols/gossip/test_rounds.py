@@ -340,7 +340,7 @@ def test_stale_offers_are_forgotten_and_authors_too() -> None:
         bench.offer(1, offer_of(author, 1))
         bench.chunk(1, (author, 1))
         bench.round(author)
-        assert len(gossip_mode(bench.core)._merged) <= 3
+        assert len(gossip_mode(bench.core)._merged.saved) <= 3
 
 
 def test_cycles_keep_their_distance_and_settings_are_checked() -> None:
@@ -392,7 +392,7 @@ def test_one_peer_can_not_push_everybody_else_out_of_the_table() -> None:
     for liar in range(1000, 1200):
         bench.offer(1, offer_of(liar, 1), after=0.1)
     assert bench.gossip.offers_known <= LAPTOP.offers_max
-    assert identity(50).peer in gossip_mode(bench.core)._fetcher._candidates, "the one with most offers makes room"
+    assert identity(50).peer in gossip_mode(bench.core)._fetcher.candidates, "the one with most offers makes room"
 
 
 def test_sources_come_and_go() -> None:

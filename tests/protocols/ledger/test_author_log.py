@@ -71,7 +71,7 @@ def test_heads_depend_on_entries_and_not_on_runs(width: int) -> None:
 
 def test_heads_above_a_cut_stay_what_they_were() -> None:
     log, whole = log_of((0, 250), (250, 700), (700, 1100)), log_of((0, 1100))
-    log.compact(512)
+    log.adopt(log.mark(512))
     assert [log.head(n) for n in range(512, 1101)] == [whole.head(n) for n in range(512, 1101)]
     assert log.chain_at(1024) == whole.chain_at(1024)
     for count in (511, 1101):
@@ -116,7 +116,7 @@ def test_a_run_that_holds_others_takes_their_place() -> None:
 
 def test_a_run_across_the_cut_stays_whole() -> None:
     log = log_of((0, 200), (200, 300), (300, 400))
-    log.compact(256)
+    log.adopt(log.mark(256))
     assert (log.base, log.start, log.end) == (256, 200, 400)
     assert ranges(log, 256) == [(200, 300), (300, 400)]
     assert log.codes(200, 400) == CODES[200:400]
@@ -154,7 +154,7 @@ def test_a_conviction_ends_the_log_at_a_block() -> None:
 
 def test_what_is_compacted_stays_after_a_conviction() -> None:
     log = log_of((0, 900))
-    log.compact(512)
+    log.adopt(log.mark(512))
     log.condemn(10)
     assert (log.base, log.count, log.limit) == (512, 512, 512)
     log.adopt(PrefixHash(ME, 768, b"c" * 32))
@@ -183,7 +183,7 @@ def test_a_snapshot_of_another_log_goes_on_from_there() -> None:
 def test_memory_is_given_back() -> None:
     log = log_of(*((first, first + 100) for first in range(0, 1100, 100)))
     full = log.held
-    log.compact(1024)
+    log.adopt(log.mark(1024))
     assert log.held < full - 1000
     log.condemn(0)
     log.adopt(PrefixHash(ME, 2048, b"c" * 32))

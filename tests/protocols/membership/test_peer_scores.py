@@ -50,7 +50,7 @@ def test_the_table_is_bounded_and_the_guilty_are_remembered() -> None:
     scores.penalise(A, 100.0, 0.0)
     for number in range(100, 1100):
         scores.penalise(identity(number).peer, 1.0 + number % 7, 0.0)
-        assert len(scores) <= 10
+        assert len(scores._points) <= 10
     assert scores.graylisted(A, 0.0)
     for number in range(2000, 2011):
         scores.penalise(identity(number).peer, 5.0, 100 * LAPTOP.penalty_half_life_s)

@@ -15,6 +15,8 @@ from p2pnode.protocols.modest.rounds import (
     ATTEMPTS_MAX,
     NUMBERS,
     OVERDUE,
+    ROUND,
+    STANDING,
     Branch,
     Contribution,
     Joining,
@@ -27,8 +29,6 @@ from p2pnode.protocols.modest.rounds import (
     Standing,
     is_later,
     place,
-    read_round,
-    read_standing,
     sign_round,
     sign_standing,
 )
@@ -97,7 +97,7 @@ class Driven(Bench):
                 alive = Standing(standing.round, int(self.now * 100), standing.model, standing.share, standing.inputs)
                 self.answers(self.say(LIAR, sign_standing(identity(LIAR), SCOPE, alive)))
         signed = [one for one in self.said(FRIEND, self.all[seen:]) if isinstance(one, SignedRound)]
-        return [one for one in (read_round(one, LAPTOP) for one in signed) if one.aggregator == ME]
+        return [one for one in (ROUND.unpack(one.body, LAPTOP) for one in signed) if one.aggregator == ME]
 
     def contribute(self, *names: str, age: int) -> list[fx.Merge]:
         """The friend takes part in this node's next round with these models, all of one number. Returns what is merged."""
@@ -226,7 +226,7 @@ def test_who_comes_late_is_told_what_went_into_a_result() -> None:
     bench.live(1)
     bench.befriend(3)
     bench.say(3, Joining(bench.here.id, identity(FRIEND).peer))
-    (told_it,) = (read_standing(one, LAPTOP) for one in bench.said(3) if isinstance(one, SignedStanding))
+    (told_it,) = (STANDING.unpack(one.body, LAPTOP) for one in bench.said(3) if isinstance(one, SignedStanding))
     assert told_it.model == bench.here.model
     assert [one.digest for one in told_it.inputs] == [digest_of("one")]
 

@@ -18,6 +18,7 @@ from p2pnode.protocols.modest.mode import Activity, ModestMode
 from p2pnode.protocols.modest.models import REPLACED
 from p2pnode.protocols.modest.rounds import (
     ALL,
+    ROUND,
     Branch,
     Contribution,
     Joining,
@@ -29,7 +30,6 @@ from p2pnode.protocols.modest.rounds import (
     grown,
     next_share,
     place,
-    read_round,
     sign_round,
     successors,
 )
@@ -181,7 +181,7 @@ def test_an_aggregator_behind_slow_lines_is_not_taken_for_dead(monkeypatch: pyte
         before = max(rounds(swarm))
         swarm.run(120)
         said = [decode(one.data, LAPTOP) for _, _, one in swarm.trace if isinstance(one, fx.Send)]
-        found = {read_round(one, LAPTOP) for one in said if isinstance(one, SignedRound)}
+        found = {ROUND.unpack(one.body, LAPTOP) for one in said if isinstance(one, SignedRound)}
         assert max(rounds(swarm)) - before >= 3
         assert len({one.aggregator for one in found}) >= 3, "who aggregated last isn't always the first to go on"
         begun += len(found)

@@ -290,7 +290,7 @@ class Sources:
                     self.asked[peer] += want.count
                 case fx.WriteChunk(_, _, offset):
                     self.written[offset // CHUNK_BYTES] += 1
-        for fetch in self.transfers.fetches:
+        for fetch in self.transfers.fetching.values():
             assert all(len(source.asked) <= self.limits.window_chunks for source in fetch.sources.values())
 
     def offer(self, peers: list[PeerId]) -> None:
@@ -328,7 +328,7 @@ class Sources:
     def lose(self, peer: PeerId, *, cut: bool) -> None:
         """Its link breaks, or it has the blob no more (and what it has sent still comes)."""
         turn = Turn(self.now)
-        self.lost += sum(len(fetch.sources[peer].asked) for fetch in self.transfers.fetches if peer in fetch.sources)
+        self.lost += sum(len(fetch.sources[peer].asked) for fetch in self.transfers.fetching.values() if peer in fetch.sources)
         if cut:
             self.owed[peer].clear()
             self.transfers.peer_lost(peer, turn)
@@ -341,7 +341,7 @@ class Sources:
         end = self.now + seconds
         while self.transfers.fetching and self.transfers.deadline <= end:
             self.now, turn = self.transfers.deadline, Turn(self.transfers.deadline)
-            silent = [(p, len(f.sources[p].asked)) for f in self.transfers.fetches for p in f.silent(self.now)]
+            silent = [(p, len(f.sources[p].asked)) for f in self.transfers.fetching.values() for p in f.silent(self.now)]
             stalled = self.transfers.tick(turn)
             self.silent |= {peer for peer, _ in silent}
             assert set(stalled) <= self.silent, "nobody is blamed who wasn't silent"
@@ -353,8 +353,8 @@ class Sources:
     def pause(self) -> None:
         """The meter has run out; everybody is asked again later."""
         turn = Turn(self.now)
-        self.lost += sum(len(source.asked) for fetch in self.transfers.fetches for source in fetch.sources.values())
-        for digest in self.transfers.fetching:
+        self.lost += sum(len(source.asked) for fetch in self.transfers.fetching.values() for source in fetch.sources.values())
+        for digest in list(self.transfers.fetching):
             self.transfers.set_aside(digest, turn)
         self.take(turn)
 
