@@ -83,20 +83,21 @@ class Pacer:
 
 @dataclass(slots=True)
 class Traffic:
-    """Counts for one link, or for all links since the start. Bytes are the frames' content; wire bytes, where known, all."""
+    """Counts for one link, or for all links since the start. Bytes are the frames' content; wire bytes, in totals only, all."""
 
-    frames_sent: int = 0
-    frames_received: int = 0
     frames_dropped: int = 0  # control frames that a full queue dropped for newer ones
     bytes_sent: int = 0
     bytes_received: int = 0
-    wire_bytes_sent: int | None = None
-    wire_bytes_received: int | None = None
+    wire_bytes_sent: int = 0
+    wire_bytes_received: int = 0
+
+    @property
+    def wire_bytes(self) -> int:
+        """Wire bytes of both directions."""
+        return self.wire_bytes_sent + self.wire_bytes_received
 
     def add(self, link: Traffic) -> None:
         """Add the counts of a link, which have no wire bytes."""
-        self.frames_sent += link.frames_sent
-        self.frames_received += link.frames_received
         self.frames_dropped += link.frames_dropped
         self.bytes_sent += link.bytes_sent
         self.bytes_received += link.bytes_received
@@ -105,26 +106,24 @@ class Traffic:
 class TrafficCounter:
     """Counts one transport's wire bytes, and says which frames may still cross: both directions' pacers, and the quota.
 
-    `closed_links`: the traffic of links that are closed.
+    `past`: all wire bytes, and the frames of links that are closed.
     """
 
     def __init__(self, rates: Rates) -> None:
-        self.bytes_sent = 0
-        self.bytes_received = 0
-        self.closed_links = Traffic()
+        self.past = Traffic()
         self.up, self.down = (Pacer(rate or math.inf) for rate in (rates.upload, rates.download))
         self.flow = Flow.ALL
         self._quota = ByteQuota(sys.maxsize, sys.maxsize)
 
     def sent(self, size: int, now: float) -> bool:
         """Count `size` bytes; returns whether `flow` changed."""
-        self.bytes_sent += size
+        self.past.wire_bytes_sent += size
         self.up.spend(size, now)
         return self._update_flow()
 
     def received(self, size: int, now: float) -> bool:
         """Count `size` bytes; returns whether `flow` changed."""
-        self.bytes_received += size
+        self.past.wire_bytes_received += size
         self.down.spend(size, now)
         return self._update_flow()
 
@@ -135,13 +134,13 @@ class TrafficCounter:
 
     def total(self, links: Iterable[Traffic]) -> Traffic:
         """Return the traffic since the start, of closed links and of the open `links`."""
-        total = replace(self.closed_links, wire_bytes_sent=self.bytes_sent, wire_bytes_received=self.bytes_received)
+        total = replace(self.past)
         for link in links:
             total.add(link)
         return total
 
     def _update_flow(self) -> bool:
-        before, self.flow = self.flow, self._quota.flow(self.bytes_sent + self.bytes_received)
+        before, self.flow = self.flow, self._quota.flow(self.past.wire_bytes)
         return self.flow is not before
 
 
@@ -242,6 +241,7 @@ OnEvent = Callable[[TransportEvent], None]
 ALREADY_CONNECTED = "already connected"
 ALREADY_DIALLING = "already dialling"
 CIRCUIT = "/p2p-circuit"  # in an address: through a relay
+LOOPBACK = ("/ip4/127.", "/ip6/::1/")  # at the beginning of an address: of this machine
 OURSELVES = "that is ourselves"
 NO_ANSWER = "no answer in time"
 HUNG_UP = "the peer hung up"
@@ -440,17 +440,16 @@ def why_no_dial(
     plan: DialPlan, limits: TransportLimits, gate: Gate, ourselves: PeerId, links: Container[PeerId], dials: Collection[PeerId]
 ) -> str:
     """Return why a dial can't begin, '' when it can. `links`, `dials`: peers that have one."""
-    match plan.peer:
-        case None:
-            return plan.reason
-        case peer if peer == ourselves:
-            return OURSELVES
-        case peer if not gate.allows(peer):
-            return BANNED
-        case peer if peer in links:
-            return ALREADY_CONNECTED
-        case peer if peer in dials:
-            return ALREADY_DIALLING
+    if plan.peer is None:
+        return plan.reason
+    if plan.peer == ourselves:
+        return OURSELVES
+    if not gate.allows(plan.peer):
+        return BANNED
+    if plan.peer in links:
+        return ALREADY_CONNECTED
+    if plan.peer in dials:
+        return ALREADY_DIALLING
     return plan.reason if len(dials) < limits.dials_max else "too many dials at once"
 
 

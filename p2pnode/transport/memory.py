@@ -48,7 +48,6 @@ class _LinkEnd:
     """One side of a link between two memory transports."""
 
     owner: MemoryTransport
-    dialled: bool
     control: deque[bytes] = field(default_factory=deque)
     bulk: deque[bytes] = field(default_factory=deque)
     bulk_bytes: int = 0
@@ -69,33 +68,16 @@ class MemoryNetwork:
     """
 
     def __init__(self) -> None:
-        self._hosts: list[MemoryTransport] = []
-        self._frozen: set[MemoryTransport] = set()
-
-    def join(self, transport: MemoryTransport) -> int:
-        """Add `transport`; returns the number in its address."""
-        self._hosts.append(transport)
-        return len(self._hosts) - 1
-
-    def find(self, address: str) -> MemoryTransport | None:
-        """Return the transport at `/memory/<n>`, if it listens."""
-        number = address.removeprefix("/memory/")
-        if not address.startswith("/memory/") or not number.isdecimal() or int(number) >= len(self._hosts):
-            return None
-        host = self._hosts[int(number)]
-        return host if host.listening and not host.closed else None
+        self.hosts: dict[str, MemoryTransport] = {}  # by address
 
     def freeze(self, peer: PeerId) -> None:
         """Make `peer` stop reading and answering; its links stay."""
-        self._frozen.update(host for host in self._hosts if host.peer == peer)
-
-    def frozen(self, host: MemoryTransport) -> bool:
-        """Tell whether `host` is frozen."""
-        return host in self._frozen
+        for host in self.hosts.values():
+            host.frozen |= host.peer == peer
 
     def kill(self, peer: PeerId) -> None:
         """Make `peer` disappear without a goodbye: others see broken links, and its own driver gets no event."""
-        for host in self._hosts:
+        for host in self.hosts.values():
             if host.peer == peer:
                 host.vanish("connection lost")
 
@@ -113,10 +95,11 @@ class MemoryTransport(Transport):
     ) -> None:
         self.peer = Identity(identity_seed).peer
         self._gate = gate or OpenGate()
-        self.listening = False
+        self.listening = self.frozen = False
         self._network = network
         self._limits = limits or TransportLimits()
-        self._number = network.join(self)
+        self._address = f"/memory/{len(network.hosts)}"
+        network.hosts[self._address] = self
         self._links: dict[PeerId, _LinkEnd] = {}
         self._dials: dict[PeerId, tuple[tuple[str, ...], asyncio.TimerHandle]] = {}
         self._counter = TrafficCounter(rates or Rates())
@@ -124,7 +107,7 @@ class MemoryTransport(Transport):
         self._loop: asyncio.AbstractEventLoop | None = None
 
     async def start(self, on_event: OnEvent) -> None:
-        if self._on_event is not None or self._loop is not None:
+        if self._loop is not None:
             raise ConfigError("this transport was started before: make a new one")
         self._loop = asyncio.get_running_loop()
         self._on_event = on_event
@@ -138,7 +121,7 @@ class MemoryTransport(Transport):
         if self.closed and target.peer is not None:
             reason = NOTHING_LEFT
         if reason or target.peer is None:
-            self._loop.call_soon(self._emit, DialFailed(target.peer or peer, addresses, reason))
+            self._loop.call_soon(self._emit, DialFailed(target.peer, addresses, reason))
             return
         timer = self._loop.call_later(self._limits.dial_s_max, self._dial_failed, target.peer, NO_ANSWER)
         self._dials[target.peer] = (addresses, timer)
@@ -152,11 +135,13 @@ class MemoryTransport(Transport):
     def _connect(self, peer: PeerId, addresses: tuple[str, ...]) -> None:
         if not self.listening or peer not in self._dials:
             return
-        found = [host for address in addresses if (host := self._network.find(address)) is not None]
+        found = [
+            host for address in addresses if (host := self._network.hosts.get(address)) and host.listening and not host.closed
+        ]
         remote = next((host for host in found if host.peer == peer), None)
         if remote is None:
             self._dial_failed(peer, "another peer answers there" if found else "nobody listens there")
-        elif self._network.frozen(remote):
+        elif remote.frozen:
             return  # no answer: the dial ends at its deadline
         elif reason := self._why_not_admitted(remote):
             self._dial_failed(peer, reason)
@@ -177,7 +162,7 @@ class MemoryTransport(Transport):
         return self._gate.verify_reply(remote.peer, answer)
 
     def _link(self, remote: MemoryTransport) -> None:
-        ours, theirs = _LinkEnd(self, True), _LinkEnd(remote, False)
+        ours, theirs = _LinkEnd(self), _LinkEnd(remote)
         ours.other, theirs.other = theirs, ours
         for end in (ours, theirs):
             host, other = end.owner, end.other.owner
@@ -186,8 +171,8 @@ class MemoryTransport(Transport):
             if (dial := host._dials.pop(other.peer, None)) is not None:
                 dial[1].cancel()
             host._links[other.peer] = end
-        for end in (theirs, ours):
-            end.owner._emit(PeerUp(end.other.owner.peer, f"/memory/{end.other.owner._number}", end.dialled))
+        remote._emit(PeerUp(self.peer, self._address, False))
+        self._emit(PeerUp(remote.peer, remote._address, True))
 
     def send(self, peer: PeerId, frame: bytes, *, bulk: bool = False) -> bool:
         check_frame(frame, bulk, self._limits)
@@ -229,12 +214,18 @@ class MemoryTransport(Transport):
             self._close_link(end, end.closing, HUNG_UP)
 
     def _stands_still(self, end: _LinkEnd) -> bool:
-        return not end.up or self._network.frozen(self) or self._network.frozen(end.other.owner)
+        return not end.up or self.frozen or end.other.owner.frozen
 
     def _deliver(self, end: _LinkEnd, frame: bytes, *, bulk: bool) -> None:
-        end.traffic.frames_sent += 1
         end.traffic.bytes_sent += len(frame)
-        end.other.owner._receive(end.other, frame, bulk)
+        remote = end.other.owner
+        try:
+            check_frame(frame, bulk, remote._limits)
+        except ValueError as error:
+            self._close_link(end.other, str(error), "connection lost")
+            return
+        end.other.traffic.bytes_received += len(frame)
+        remote._emit(Frame(self.peer, frame))
 
     def _move_piece(self, end: _LinkEnd, size: int) -> None:
         """Move `size` bytes of the first bulk frame; deliver the frame when it is complete."""
@@ -295,16 +286,6 @@ class MemoryTransport(Transport):
         """True when the quota is used up, so that nothing may cross."""
         return self._counter.flow is Flow.NOTHING
 
-    def _receive(self, end: _LinkEnd, frame: bytes, bulk: bool) -> None:
-        try:
-            check_frame(frame, bulk, self._limits)
-        except ValueError as error:
-            self._close_link(end, str(error), "connection lost")
-            return
-        end.traffic.frames_received += 1
-        end.traffic.bytes_received += len(frame)
-        self._emit(Frame(end.other.owner.peer, frame))
-
     def hangup(self, peer: PeerId, reason: str) -> None:
         end = self._links.get(peer)
         if end is None or end.closing is not None or self._loop is None:
@@ -320,7 +301,7 @@ class MemoryTransport(Transport):
                 side.up = False
                 peer = side.other.owner.peer
                 del side.owner._links[peer]
-                side.owner._counter.closed_links.add(side.traffic)
+                side.owner._counter.past.add(side.traffic)
                 side.owner._emit(PeerDown(peer, why))
 
     def vanish(self, reason: str) -> None:
@@ -338,7 +319,7 @@ class MemoryTransport(Transport):
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        return (f"/memory/{self._number}/p2p/{peer_text(self.peer)}",) if self.listening else ()
+        return (f"{self._address}/p2p/{peer_text(self.peer)}",) if self.listening else ()
 
     def traffic(self) -> dict[PeerId, Traffic]:
         return {peer: replace(end.traffic) for peer, end in self._links.items()}

@@ -335,8 +335,8 @@ async def test_traffic_counts_per_link_and_in_all(world: World) -> None:
     await one.next(Frame)
     await asyncio.sleep(0.05)  # a frame is counted as sent once it is written, which may be after it arrived
     counted = one.transport.traffic()[two.peer]
-    assert (counted.frames_sent, counted.bytes_sent, counted.frames_received, counted.bytes_received) == (2, 1010, 1, 5)
-    assert two.transport.traffic()[one.peer].frames_received == 2
+    assert (counted.bytes_sent, counted.bytes_received) == (1010, 5)
+    assert two.transport.traffic()[one.peer].bytes_received == 1010
     one.transport.hangup(two.peer, "enough")
     await one.next(PeerDown)
     assert one.transport.traffic() == {}
