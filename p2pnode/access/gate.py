@@ -1,8 +1,8 @@
 """Admission to an invited swarm: its gate, with all the state that it decides by.
 
 Owns the decision, and its state while the node runs: keys, and the peers that a person allowed here. The roster has members and
-bans. The gate's methods must never wait, raise, log or touch a file: transports call them in threads of their own. State is
-immutable and swapped whole; `changed` is called with each change, in the thread where it happened, so that it can be saved.
+bans. The gate's methods must never wait, raise, log or touch a file: transports call them in threads of their own. Each part of
+the state is swapped whole; `changed` is called with each change, in the thread where it happened, so that it can be saved.
 
 A banned peer is refused, unless a person allowed it here by peer id. Another peer is let in if it
 - proves **all** the keys we have: a banned peer lacks one, under any peer id;
@@ -69,13 +69,6 @@ class Change:
     record: Recorded | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class _State:
-    keyring: Keyring
-    invitation: Invitation | None  # with a secret
-    allowed: frozenset[PeerId]
-
-
 class OpenAccess(OpenGate):
     """Gate of an open swarm, as a person has chosen: every peer may join."""
 
@@ -112,49 +105,44 @@ class Access:
         clock: Callable[[], float] = time.time,
     ) -> None:
         self.identity, self.peer, self.roster, self.join = identity, identity.peer, roster, join
-        self.changed: Callable[[Change], None] = _ignore
-        self.admitted: Callable[[PeerId, Invite, bytes], None] = _ignore_admission
+        self.changed: Callable[[Change], object] = lambda change: None
+        self.admitted: Callable[[PeerId, Invite, bytes], object] = lambda peer, invite, ticket: None
         self._named, self._clock, self._lock = frozenset(named), clock, threading.Lock()
         invitation = invitation or keyring.invitation
-        self._state = _State(keyring, invitation if invitation is not None and invitation.secret else None, allowed)
+        self.keyring, self._allowed = keyring, allowed
+        self._invitation = invitation if invitation is not None and invitation.secret else None
 
     # --- properties -----------------------------------------------------------------------------------------------------
 
     @property
-    def keyring(self) -> Keyring:
-        """Keyring as it is now."""
-        return self._state.keyring
-
-    @property
     def swarm(self) -> str:
         """Name of the swarm."""
-        return self._state.keyring.swarm
+        return self.keyring.swarm
 
     @property
     def exchange(self) -> Exchange:
         """Protocol and settings that the members exchange by."""
-        return self._state.keyring.exchange
+        return self.keyring.exchange
 
     def settle(self, exchange: Exchange) -> None:
         """Replace what the members exchange. The caller saves it."""
         with self._lock:
-            self._state = replace(self._state, keyring=replace(self._state.keyring, exchange=exchange))
+            self.keyring = replace(self.keyring, exchange=exchange)
 
     @property
     def tag(self) -> str:
         """Part of our protocols' names."""
-        return self._state.keyring.tag
+        return self.keyring.tag
 
     @property
     def rendezvous(self) -> bytes:
         """Key under which members look for each other in public directories."""
-        return self._state.keyring.rendezvous
+        return self.keyring.rendezvous
 
     @property
     def status(self) -> str:
         """State for people: a member, invited, or waiting for an invitation."""
-        state = self._state
-        return INVITED if state.keyring.keys else JOINING if state.invitation else WAITING
+        return INVITED if self.keyring.keys else JOINING if self._invitation else WAITING
 
     @property
     def is_alone(self) -> bool:
@@ -164,40 +152,39 @@ class Access:
     @property
     def unused_invitation(self) -> Invitation | None:
         """Invitation, with its secret, that this node has and still needs."""
-        return None if self.peer in self.roster.members else self._state.invitation
+        return None if self.peer in self.roster.members else self._invitation
 
     @property
     def allowed(self) -> tuple[PeerId, ...]:
         """Peers that a person let in by peer id, in order."""
-        return tuple(sorted(self._state.allowed))
+        return tuple(sorted(self._allowed))
 
     # --- the gate -------------------------------------------------------------------------------------------------------
 
     def allows(self, peer: PeerId) -> bool:
         """Return False for a banned peer, unless a person allowed it here."""
-        return peer not in self.roster.banned or peer in self._state.allowed or self.roster.may_appeal(peer)
+        return peer not in self.roster.banned or peer in self._allowed or self.roster.may_appeal(peer)
 
     def credentials(self, peer: PeerId) -> bytes:
         """Return a proof under each key, and one under our invitation."""
-        state, ours = self._state, None
-        if (one := state.invitation) is not None:
+        ours = None
+        if (one := self._invitation) is not None:
             ours = _Invited(one.invite, one.secret, sign_ticket(one.seed, one.swarm_id, self.peer, peer))
-        return self._message(state, DIALLER, peer, ours, ())
+        return self._message(self.keyring, DIALLER, peer, ours, ())
 
     def verify(self, peer: PeerId, credentials: bytes) -> bytes | None:
         """Return the answer that lets `peer` in, or None to refuse it, which tells it nothing."""
-        state, said = self._state, _parse(credentials)
-        if said is None or not state.keyring.keys or not self.allows(peer):
+        keyring, said = self.keyring, _parse(credentials)
+        if said is None or not keyring.keys or not self.allows(peer):
             return None
-        proved, is_member = self._proved(state, said, DIALLER, peer), peer in self.roster.members
-        invited = self._invitation_behind(state, said, peer)
+        has_all, is_member = self._proves_all(keyring, said, DIALLER, peer), peer in self.roster.members
+        invited = self._invitation_behind(keyring, said, peer)
         appeals = self.roster.may_appeal(peer)  # it gets no keys, and the core hears its bans only
-        if not (proved == len(state.keyring.keys) or is_member or invited or peer in state.allowed or appeals):
+        if not (has_all or is_member or invited or peer in self._allowed or appeals):
             return None
-        if not (is_member or peer in self.roster.banned) and (invited or peer in state.allowed):
+        if not (is_member or peer in self.roster.banned) and (invited or peer in self._allowed):
             self.admitted(peer, *((invited.invite, invited.ticket) if invited else self._own_invite(peer)))
-        has_all = proved == len(state.keyring.keys) or peer in self.roster.banned
-        return self._message(state, LISTENER, peer, invited, () if has_all else state.keyring.keys)
+        return self._message(keyring, LISTENER, peer, invited, () if has_all or peer in self.roster.banned else keyring.keys)
 
     def _own_invite(self, peer: PeerId) -> tuple[Invite, bytes]:
         """Sign an invitation, and its ticket, for a peer that a person allowed here."""
@@ -206,15 +193,15 @@ class Access:
 
     def verify_reply(self, peer: PeerId, reply: bytes) -> str:
         """Return '' when `peer` proved to be a member, after taking the keys it gave us; else the reason to refuse it."""
-        state, said = self._state, _parse(reply)
+        keyring, said = self.keyring, _parse(reply)
         if said is None:
             return "the peer's answer makes no sense"
         if not self.allows(peer):
             return "that peer is shut out"
-        keys, proved = state.keyring.keys, self._proved(state, said, LISTENER, peer)
-        if keys and proved == len(keys):
+        keys = keyring.keys
+        if keys and self._proves_all(keyring, said, LISTENER, peer):
             good = said.keys if len({*keys, *said.keys}) <= KEYS_MAX else ()  # no peer can push out a key of ours
-        elif self._made_our_invitation(state, said, peer) or (not keys and peer in self._named):
+        elif self._made_our_invitation(keyring, said, peer) or (not keys and peer in self._named):
             good = said.keys
         elif peer in self.roster.members:
             good = ()
@@ -225,9 +212,8 @@ class Access:
         self._learn(good)
         return ""
 
-    def _message(self, state: _State, role: bytes, peer: PeerId, ours: _Invited | None, keys: tuple[Key, ...]) -> bytes:
+    def _message(self, keyring: Keyring, role: bytes, peer: PeerId, ours: _Invited | None, keys: tuple[Key, ...]) -> bytes:
         """Return our message: proofs under our keys, a proof under an invitation's secret, and keys to give away."""
-        keyring = state.keyring
         proofs = [key.id + keyring.prove(key.value, role, self.peer, peer) for key in reversed(keyring.keys)]
         invited = b"\x00"
         if ours is not None:
@@ -239,16 +225,15 @@ class Access:
         assert len(words) <= GATE_BYTES_MAX, "KEYS_MAX keys fit"
         return words
 
-    def _proved(self, state: _State, said: _GateMessage, role: bytes, peer: PeerId) -> int:
-        """Return how many of our keys `peer` has proved to know."""
-        keyring, proofs = state.keyring, dict(said.proofs)
-        return sum(keyring.proves(key.value, role, peer, self.peer, proofs[key.id]) for key in keyring.keys if key.id in proofs)
+    def _proves_all(self, keyring: Keyring, said: _GateMessage, role: bytes, peer: PeerId) -> bool:
+        """Tell whether `peer` has proved to know each of our keys."""
+        return all(keyring.proves(key.value, role, peer, self.peer, said.proofs.get(key.id, b"")) for key in keyring.keys)
 
-    def _invitation_behind(self, state: _State, said: _GateMessage, peer: PeerId) -> _Invited | None:
+    def _invitation_behind(self, keyring: Keyring, said: _GateMessage, peer: PeerId) -> _Invited | None:
         """Return the invitation that `peer` proved to have, if a member made it with our keys and it is still valid."""
         if said.invited is None or said.invited.invite.expires + SKEW_S_MAX < self._clock():
             return None
-        keyring, one = state.keyring, said.invited.invite
+        one = said.invited.invite
         secret = keyring.secret(one.id, one.expires)
         if not keyring.proves(secret, DIALLER, peer, self.peer, said.invited.proof):
             return None
@@ -261,15 +246,15 @@ class Access:
             return None
         return _Invited(one, secret, said.invited.ticket)
 
-    def _made_our_invitation(self, state: _State, said: _GateMessage, peer: PeerId) -> bool:
+    def _made_our_invitation(self, keyring: Keyring, said: _GateMessage, peer: PeerId) -> bool:
         """Tell whether `peer` knows the secret of the invitation that we have.
 
         Once we have keys, only its maker is trusted: members that were banned since may know the secret of an old invitation.
         """
-        ours = state.invitation
-        if ours is None or said.invited is None or (state.keyring.keys and peer not in self._named):
+        ours = self._invitation
+        if ours is None or said.invited is None or (keyring.keys and peer not in self._named):
             return False
-        return state.keyring.proves(ours.secret, LISTENER, peer, self.peer, said.invited.proof)
+        return keyring.proves(ours.secret, LISTENER, peer, self.peer, said.invited.proof)
 
     # --- changes --------------------------------------------------------------------------------------------------------
 
@@ -279,22 +264,22 @@ class Access:
             key = Key.decode(secret)
         except ValueError:
             return
-        keys = self._state.keyring.keys
+        keys = self.keyring.keys
         if not keys or key.epoch <= keys[-1].epoch + EPOCH_JUMP_MAX:  # else no member made it
             self._learn((key,))
 
     def allow(self, peer: PeerId) -> None:
         """Let `peer` in here from now on, whatever it proves, even if it is banned."""
         with self._lock:
-            if len(self._state.allowed) >= ALLOWED_MAX:
+            if len(self._allowed) >= ALLOWED_MAX:
                 return
-            self._state = replace(self._state, allowed=self._state.allowed | {peer})
+            self._allowed |= {peer}
         self.changed(Change(allowed=peer))
 
     def disallow(self, peer: PeerId) -> None:
         """End an `allow`."""
         with self._lock:
-            self._state = replace(self._state, allowed=self._state.allowed - {peer})
+            self._allowed -= {peer}
         self.changed(Change(disallowed=peer))
 
     def recorded(self, record: Recorded) -> None:
@@ -304,24 +289,16 @@ class Access:
             self.add_key(ban.secret)
         if isinstance(record.said, Admission) and record.said.member == self.peer and self.keyring.invitation is not None:
             with self._lock:  # the invitation is used, with a secret or without
-                self._state = replace(self._state, keyring=replace(self._state.keyring, invitation=None), invitation=None)
+                self.keyring, self._invitation = replace(self.keyring, invitation=None), None
             self.changed(Change(keyring=self.keyring))
 
     def _learn(self, keys: tuple[Key, ...]) -> None:
         with self._lock:
-            keyring = self._state.keyring.plus(keys)
-            if keyring == self._state.keyring:
+            keyring = self.keyring.plus(keys)
+            if keyring == self.keyring:
                 return
-            self._state = replace(self._state, keyring=keyring)
+            self.keyring = keyring
         self.changed(Change(keyring=keyring))
-
-
-def _ignore(change: Change) -> None:
-    """Do nothing, until a caller sets `changed`."""
-
-
-def _ignore_admission(peer: PeerId, invite: Invite, ticket: bytes) -> None:
-    """Do nothing, until there is a core that signs the admission."""
 
 
 # --- messages at the gate -------------------------------------------------------------------------------------------------
@@ -347,7 +324,7 @@ class _InvitationProof:
 class _GateMessage:
     """Message of the other side: proofs by key id, a proof under an invitation's secret, keys for us."""
 
-    proofs: tuple[tuple[bytes, bytes], ...]
+    proofs: dict[bytes, bytes]
     invited: _InvitationProof | None
     keys: tuple[Key, ...]
 
@@ -378,7 +355,7 @@ def _read(words: bytes) -> _GateMessage:
 
     if take(1)[0] != VERSION:
         raise ValueError("another version")
-    proofs = tuple((take(KEY_ID_BYTES), take(PROOF_BYTES)) for _ in range(number(KEYS_MAX)))
+    proofs = {take(KEY_ID_BYTES): take(PROOF_BYTES) for _ in range(number(KEYS_MAX))}
     invited = None
     if number(1):
         by, key, uses = PeerId(take(PEER_BYTES)), take(INVITATION_KEY_BYTES), int.from_bytes(take(USES_BYTES), "big")

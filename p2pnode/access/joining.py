@@ -44,6 +44,7 @@ from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.members import USES_MAX, founding
 from p2pnode.protocols.wire.messages import RecordKind
 from p2pnode.storage.store import Store
+from p2pnode.transport.interface import LOOPBACK
 
 NOTE = "addresses"  # the store's key for our last addresses
 
@@ -76,7 +77,10 @@ def join_or_found(config: Config, store: Store, founds: str = FOUNDED) -> Access
     if config.swarm not in (DEFAULT_SWARM, ring.swarm):
         raise ConfigError(f"{store.folder} belongs to swarm '{ring.swarm}', not '{config.swarm}'; leave --swarm out or choose "
                           "another --data-dir")  # fmt: skip
-    if (exchange := _said(config, ring.exchange)) != ring.exchange:  # the user's choice, for later invitations too
+    known = Exchange(ring.exchange.protocol, config.byzantine_max or ring.exchange.byzantine_max)
+    if (
+        exchange := known if config.protocol == AUTO else config.exchange()
+    ) != ring.exchange:  # the user's choice, for later invitations too
         ring = replace(ring, exchange=exchange)
         _save(store, ring)
     every = [*invitations, *([ring.invitation] if ring.invitation else [])]
@@ -90,11 +94,6 @@ def roster_of(store: Store, ring: Keyring) -> Roster:
     """Return the saved members of a swarm. The founder's own record needn't be saved."""
     records = [(RecordKind.ADMISSION, founding(Identity(store.seed), ring.founded))] if ring.founded else []
     return Roster(ring.swarm_id, [*records, *store.records()])
-
-
-def _said(config: Config, known: Exchange) -> Exchange:
-    """Return what the swarm exchanges by `config`; if that leaves it open, by `known`."""
-    return config.exchange() if config.protocol != AUTO else Exchange(known.protocol, config.byzantine_max or known.byzantine_max)
 
 
 def addresses_of(text: str, access: Access | OpenAccess | None) -> tuple[str, ...]:
@@ -221,9 +220,8 @@ def address_string(access: Access, addresses: Sequence[str]) -> str:
 def _given(addresses: Sequence[str]) -> tuple[str, ...]:
     """Return our addresses without their /p2p/ end: those hard to reach come last, loopback only if there is no other."""
     bare = [address.rpartition("/p2p/")[0] for address in addresses]
-    near = ("/ip4/127.", "/ip6/::1/")
     home = ("/ip4/10.", "/ip4/192.168.", "/ip4/172.", "/ip4/169.254.", "/ip6/fe80:", "/ip6/fd")
-    far = [address for address in bare if not address.startswith(near)]
+    far = [address for address in bare if not address.startswith(LOOPBACK)]
     return tuple(sorted(far or bare, key=lambda address: address.startswith(home)))
 
 
@@ -238,16 +236,13 @@ def offline_access(config: Config) -> Iterator[tuple[Access, tuple[str, ...]]]:
     if config.open or not (config.data_dir / keyring.FILE).exists():
         raise NotRunning(f"no daemon runs in {config.data_dir}, and none has founded or joined a swarm there; start one with "
                          f"{command('run', config.data_dir)}")  # fmt: skip
-    store = Store(config.data_dir)
-    try:
+    with contextlib.closing(Store(config.data_dir)) as store:
         ring = keyring.load(config.data_dir)
         assert ring is not None
         access = Access(Identity(store.seed), ring, roster_of(store, ring), store.allowed())
         access.roster.ends = store.ledger.ends_of
-        access.changed = lambda change: save_change(store, access, change)
+        access.changed = partial(save_change, store, access)
         yield access, tuple(json.loads(store.note(NOTE) or "[]"))
-    finally:
-        store.close()
 
 
 def peer_named(text: str, ourselves: PeerId) -> PeerId:
@@ -332,13 +327,11 @@ class Admission:
 
     @property
     def _gate(self) -> Access:
-        match self._access:
-            case OpenAccess():
-                raise ConfigError("this swarm is open: anybody comes in, under any name; start it without --open to decide who")
-            case gate if not gate.keyring.keys:
-                raise ConfigError("this node isn't let in itself yet; try again when it has met a member")
-            case gate:
-                return gate
+        if isinstance(self._access, OpenAccess):
+            raise ConfigError("this swarm is open: anybody comes in, under any name; start it without --open to decide who")
+        if not self._access.keyring.keys:
+            raise ConfigError("this node isn't let in itself yet; try again when it has met a member")
+        return self._access
 
     def do(self, request: dict[str, Any]) -> dict[str, Any]:
         """Carry out a request of the control API. Raises ConfigError."""

@@ -222,7 +222,7 @@ def test_another_swarm_and_nonsense_stay_out(clock: Clock) -> None:
     assert alice.tag != eve.tag
     assert alice.rendezvous != eve.rendezvous
     assert alice.verify(eve.peer, eve.credentials(alice.peer)) is None
-    assert "doesn't prove" in eve.verify_reply(alice.peer, alice._message(alice._state, keyring.LISTENER, eve.peer, None, ()))
+    assert "doesn't prove" in eve.verify_reply(alice.peer, alice._message(alice.keyring, keyring.LISTENER, eve.peer, None, ()))
     same_id = gate(eve.identity, Keyring("greenhouse", alice.keyring.swarm_id, eve.keyring.keys), clock)
     assert same_id.tag == alice.tag
     assert not meet(same_id, alice)
@@ -339,7 +339,7 @@ def test_a_banned_peer_pushes_no_key_out(clock: Clock) -> None:
     alice, bob, eve = members(clock, 3)
     secret = ban(alice, eve.peer)
     flood = tuple(Key(9 + n, bytes([n]) * 16) for n in range(KEYS_MAX))
-    words = eve._message(eve._state, keyring.LISTENER, bob.peer, None, flood)
+    words = eve._message(eve.keyring, keyring.LISTENER, bob.peer, None, flood)
     bob.verify_reply(eve.peer, words)  # it hasn't heard of the ban
     assert len(bob.keyring.keys) == 1, "so many at once are none"
     assert meet(bob, alice)
@@ -489,7 +489,7 @@ def test_no_key_is_ever_shown(clock: Clock) -> None:
     told: list[Change] = []
     alice.changed = told.append
     ban(alice, some_peer())
-    for shown in (alice.keyring, bob.keyring, alice._state, alice.keyring.keys, alice, bob._state, alice.roster.banned, told):
+    for shown in (alice.keyring, bob.keyring, vars(alice), alice.keyring.keys, alice, vars(bob), alice.roster.banned, told):
         for secret in secrets:
             assert secret.hex() not in repr(shown)
             assert repr(secret)[2:-1] not in repr(shown)
