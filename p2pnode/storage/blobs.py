@@ -3,8 +3,7 @@
 Owns the folder `blobs`: models of the trainer (to be served) and of peers (to be merged), until the core discards them. Only
 partly fetched models outlive the process: `<digest>.leaves` has the hashes of the verified chunks of `<digest>.part`, and after a
 restart a chunk counts if it still has its hash. Carried models come back from the outbox. Never holds a model in memory: chunks
-go to a file, and are read from it. Never takes more than `bytes_max` from peers, and never overwrites a file that has another
-name.
+go to a file, and are read from it. Never takes more than `bytes_max` from peers.
 """
 
 from __future__ import annotations
@@ -22,16 +21,12 @@ from p2pnode.protocols.wire.merkle import leaf as leaf_of
 from p2pnode.protocols.wire.messages import Chunk
 from p2pnode.storage import durable
 
-SPARES_MAX = 2  # files of discarded blobs that are overwritten: new pages cost up to ten times as much as old ones (measured)
-
-
 _PART, _LEAVES = ".part", ".leaves"
 _NO_LEAF = bytes(DIGEST_BYTES)
 
 
 @dataclass(slots=True)
 class _Partial:
-    path: Path
     size: int
     leaves: dict[int, bytes | None] = field(default_factory=dict)  # by offset
 
@@ -42,11 +37,9 @@ class Blobs:
     def __init__(self, folder: Path, bytes_max: int) -> None:
         self.folder = folder
         self._bytes_max = bytes_max
-        self._trees: dict[Digest, Tree] = {}  # of our own models
-        self._lent: dict[Digest, Tree] = {}  # of those in `_whole`, for other peers to fetch
+        self._trees: dict[Digest, Tree] = {}  # of the blobs that peers can fetch: our own, and those that came with their leaves
         self._partial: dict[Digest, _Partial] = {}
         self._whole: dict[Digest, int] = {}  # fetched from peers, with their sizes
-        self._spares: list[tuple[Path, int]] = []  # files to be reused by a blob of the same size
 
     def clear(self, keep: Collection[Digest] = ()) -> None:
         """Make the folder, and remove all files but the partly fetched blobs of `keep`. Raises OSError."""
@@ -55,7 +48,6 @@ class Blobs:
         for path in self.folder.iterdir():
             if path.name not in names:
                 path.unlink()
-        self._spares.clear()
 
     @property
     def halves(self) -> tuple[Digest, ...]:
@@ -81,7 +73,7 @@ class Blobs:
             part.unlink(missing_ok=True)
             noted.unlink(missing_ok=True)
             return ()
-        self._partial[digest] = _Partial(part, size, leaves)
+        self._partial[digest] = _Partial(size, leaves)
         return tuple(offset // CHUNK_BYTES for offset in leaves)
 
     def adopt(self, digest: Digest, size: int, source: Path) -> bool:
@@ -99,7 +91,7 @@ class Blobs:
             return False
         self.path(digest).unlink(missing_ok=True)
         os.link(source, self.path(digest))
-        self._whole[digest], self._lent[digest] = size, tree
+        self._whole[digest], self._trees[digest] = size, tree
         return True
 
     def path(self, digest: Digest) -> Path:
@@ -116,12 +108,15 @@ class Blobs:
 
         Raises OSError, also when the space for peers' blobs is used up.
         """
-        if digest in self._trees or digest in self._whole:
+        if self.has(digest):
             return
-        partial = self._partial.get(digest)
-        if partial is None:
-            partial = self._partial[digest] = self._begin(digest, size)
-        _put(partial.path, data, offset)
+        if digest not in self._partial:
+            if self.bytes_held + size > self._bytes_max:
+                raise OSError(errno.ENOSPC, "the blobs of peers take up all the space they may")
+            self._leaves(digest).unlink(missing_ok=True)  # of an earlier fetch
+            self._partial[digest] = _Partial(size)
+        partial = self._partial[digest]
+        _put(self._part(digest), data, offset)
         partial.leaves[offset] = leaf
         if len(partial.leaves) == chunk_count(size):
             self._complete(digest, partial)
@@ -129,13 +124,13 @@ class Blobs:
             _put(self._leaves(digest), leaf, offset // CHUNK_BYTES * DIGEST_BYTES)
 
     def _complete(self, digest: Digest, partial: _Partial) -> None:
-        partial.path.rename(self.path(digest))
+        self._part(digest).rename(self.path(digest))
         self._leaves(digest).unlink(missing_ok=True)
         del self._partial[digest]
         self._whole[digest] = partial.size
         leaves = [one for _, one in sorted(partial.leaves.items()) if one is not None]
         if len(leaves) == len(partial.leaves):
-            self._lent[digest] = Tree.of_leaves(leaves)
+            self._trees[digest] = Tree.of_leaves(leaves)
 
     def _part(self, digest: Digest) -> Path:
         return self.path(digest).with_suffix(_PART)
@@ -143,26 +138,10 @@ class Blobs:
     def _leaves(self, digest: Digest) -> Path:
         return self.path(digest).with_suffix(_LEAVES)
 
-    def _begin(self, digest: Digest, size: int) -> _Partial:
-        """Reserve room for a blob, in a spare file of its size if there is one: every byte of it will be overwritten."""
-        fit = next((spare for spare in self._spares if spare[1] == size), None)
-        while self.bytes_held + (0 if fit else size) > self._bytes_max and self._spares and not fit:
-            self._spares.pop()[0].unlink(missing_ok=True)
-        if self.bytes_held + (0 if fit else size) > self._bytes_max:
-            raise OSError(errno.ENOSPC, "the blobs of peers take up all the space they may")
-        path = self._part(digest)
-        self._leaves(digest).unlink(missing_ok=True)  # of an earlier fetch
-        if fit is not None:
-            self._spares.remove(fit)
-            with suppress(FileNotFoundError):
-                fit[0].rename(path)
-        return _Partial(path, size)
-
     @property
     def bytes_held(self) -> int:
-        """Bytes that blobs of peers take up or have reserved, spare files among them."""
-        partial = sum(partial.size for partial in self._partial.values())
-        return sum(self._whole.values()) + partial + sum(size for _, size in self._spares)
+        """Bytes that blobs of peers take up or have reserved."""
+        return sum(self._whole.values()) + sum(partial.size for partial in self._partial.values())
 
     def has(self, digest: Digest) -> bool:
         """Tell whether the whole blob is here."""
@@ -178,7 +157,7 @@ class Blobs:
     @contextmanager
     def frames(self, digest: Digest, first: int, count: int) -> Iterator[Iterator[bytes] | None]:
         """Yield an iterator of a whole blob's chunk frames, made one by one; None when the blob is gone."""
-        tree = self._trees.get(digest) or self._lent.get(digest)
+        tree = self._trees.get(digest)
         if tree is None or not (path := self.path(digest)).exists():
             yield None
             return
@@ -192,19 +171,10 @@ class Blobs:
     def discard(self, digest: Digest) -> None:
         """Forget a blob, whole or partial. Raises OSError."""
         self._trees.pop(digest, None)
-        self._lent.pop(digest, None)
-        size = self._whole.pop(digest, 0)
-        partial = self._partial.pop(digest, None)
-        path = partial.path if partial else self.path(digest)
-        if partial:
-            self._leaves(digest).unlink(missing_ok=True)
-        if not size or len(self._spares) >= SPARES_MAX or _is_linked(path):
+        self._whole.pop(digest, None)
+        self._partial.pop(digest, None)
+        for path in (self.path(digest), self._part(digest), self._leaves(digest)):
             path.unlink(missing_ok=True)
-            return
-        spare = path.with_suffix(".spare")
-        with suppress(FileNotFoundError):
-            path.rename(spare)
-            self._spares.append((spare, size))
 
 
 def _put(path: Path, data: Buffer, offset: int) -> None:
@@ -214,11 +184,3 @@ def _put(path: Path, data: Buffer, offset: int) -> None:
         durable.put(fd, data, offset)
     finally:
         os.close(fd)
-
-
-def _is_linked(path: Path) -> bool:
-    """Tell whether the file has another name, such as in the outbox: then it must not be overwritten."""
-    try:
-        return path.stat().st_nlink > 1
-    except OSError:
-        return True

@@ -8,7 +8,6 @@ put aside.
 
 from __future__ import annotations
 
-import contextlib
 import json
 import shutil
 from collections.abc import Iterable, Iterator
@@ -76,8 +75,7 @@ class BestModel:
 
 def export_best(folder: Path, out: Path) -> int:
     """Copy the best model of the node in `folder` to `out`; return its bytes. Raises FileNotFoundError without one, OSError."""
-    source = folder / BEST_FILE
-    with source.open("rb") as file, replacing(out) as temporary, temporary.open("wb") as copy:
+    with (folder / BEST_FILE).open("rb") as file, replacing(out) as temporary, temporary.open("wb") as copy:
         shutil.copyfileobj(file, copy)
     return out.stat().st_size
 
@@ -119,7 +117,7 @@ class Checkpoints:
             if not one.exists():
                 durable.make_folder(one, FOLDER_MODE)
                 durable.sync_folder(folder)
-        self._number = max((0, *(_number(path) for path in self.folder.iterdir())))
+        self._number = max(map(_number, self.folder.iterdir()), default=0)
         self.newest = next(self._sound(), None)
         if self._unreadable:
             last = self.newest
@@ -127,7 +125,7 @@ class Checkpoints:
                 f"goes on from checkpoint {last.number} (after {last.steps:,} steps)" if last else "starts anew: none can be read"
             )
             warnings.append(f"learning {now}")
-        with contextlib.suppress(OSError):
+        with suppress(OSError):
             self._tidy()
 
     @property
@@ -150,12 +148,12 @@ class Checkpoints:
         try:
             durable.write_whole(self._note(checkpoint.number), add_checksum(FOLDER, json.dumps(facts)))
         except OSError:
-            with contextlib.suppress(OSError):  # else it takes up the room that the disk lacks
+            with suppress(OSError):  # else it takes up the room that the disk lacks
                 durable.unlink(self._note(checkpoint.number))
                 durable.unlink(self.path(checkpoint.number))
             raise
         self.newest = checkpoint
-        with contextlib.suppress(OSError):  # leftover files do no harm; the next commit tries again
+        with suppress(OSError):  # leftover files do no harm; the next commit tries again
             self._tidy()
 
     # --- the outbox -----------------------------------------------------------------------------------------------------
@@ -195,12 +193,12 @@ class Checkpoints:
                 said += f"; it was put aside as {aside.name}"
             self._remarks.append(said)
             self._unreadable += 1
-            with contextlib.suppress(OSError):
+            with suppress(OSError):
                 durable.unlink(self._note(number))
 
     def _tidy(self) -> None:
         """Remove the files of checkpoints that don't count any more, or never did."""
-        counting = sorted(_number(path) for path in self.folder.glob(f"*{_NOTE}"))[-KEPT:]
+        counting = sorted(map(_number, self.folder.glob(f"*{_NOTE}")))[-KEPT:]
         counting += [self.newest.number] if self.newest else []
         keep = {path.name for number in counting for path in (self.path(number), self._note(number))}
         for path in self.folder.iterdir():

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import itertools
 import os
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from hashlib import blake2b
 from pathlib import Path
@@ -19,37 +19,25 @@ from pathlib import Path
 # --- checksums ---------------------------------------------------------------------------------------------------------
 # Checksums: a short hash beside all data that is read back from a disk, so that a flipped bit is noticed.
 #
-# Owns the checksums of table rows and of small files. They help against accidents only: a user who can write to the data folder
-# can make checksums. They don't tell which bit has flipped; damaged data isn't used.
+# Owns the checksums of small files. They help against accidents only: a user who can write to the data folder can make
+# checksums. They don't tell which bit has flipped; damaged data isn't used.
 
 
 CHECKSUM_BYTES = 8  # one damage in 2^64 goes unnoticed
 
-Value = bytes | str | int | float | None
 
-
-def checksum_of(kind: str, values: Sequence[Value]) -> bytes:
-    """Return the checksum of `values`, in this order and of these types. `kind`: makes a row invalid in another table."""
+def checksum_of(kind: str, value: bytes | str) -> bytes:
+    """Return the checksum of `value`, and of its type. `kind`: makes it invalid in a file of another kind."""
     hasher = blake2b(digest_size=CHECKSUM_BYTES)
-    for value in (kind, *values):
-        match value:
-            case bytes():
-                name, data = b"b", value
-            case str():
-                name, data = b"s", value.encode("utf-8", "surrogatepass")
-            case int():
-                name, data = b"i", str(value).encode()
-            case float():
-                name, data = b"f", value.hex().encode()
-            case _:
-                name, data = b"n", b""
+    for part in (kind, value):
+        name, data = (b"b", part) if isinstance(part, bytes) else (b"s", part.encode("utf-8", "surrogatepass"))
         hasher.update(name + len(data).to_bytes(8, "big") + data)
     return hasher.digest()
 
 
 def add_checksum(kind: str, text: str) -> bytes:
     """Return a small file's content: `text` (without a newline at its end), and its checksum on a line of its own."""
-    return f"{text}\n{checksum_of(kind, [text]).hex()}\n".encode()
+    return f"{text}\n{checksum_of(kind, text).hex()}\n".encode()
 
 
 def remove_checksum(kind: str, data: bytes) -> str:
@@ -120,11 +108,7 @@ def sync_file(path: Path) -> None:
 
 def sync_folder(folder: Path) -> None:
     """Make renames, new and removed names in `folder` durable. Raises OSError."""
-    fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        sync(fd)
-    finally:
-        os.close(fd)
+    sync_file(folder)
 
 
 def temporary_of(target: Path) -> Path:

@@ -19,7 +19,6 @@ from pathlib import Path
 from p2pnode.config.config import command
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.wire.identity import KEY_BYTES, Identity, peer_text
-from p2pnode.storage import durable
 from p2pnode.storage.durable import CHECKSUM_BYTES, FILE_MODE, checksum_of, write_whole
 
 FOLDER_MODE = 0o700
@@ -27,7 +26,6 @@ KEY_FILE = "identity.key"
 KEY_FILE_BYTES = KEY_BYTES + CHECKSUM_BYTES
 LOCK_FILE = "lock"
 log = logging.getLogger(__name__)
-SIGNED_FILE = "signed"  # see `ledger`
 LOCK_BYTES_MAX = 32  # a process id, for people
 SOCKET_PATH_BYTES_MAX = 103  # sun_path of the BSDs less the final zero; Linux has 107
 
@@ -74,7 +72,6 @@ def load_seed(folder: Path) -> bytes:
     path = folder / KEY_FILE
     try:
         if not path.exists():
-            durable.unlink(folder / SIGNED_FILE)  # another identity signed that
             write_seed(path, secrets.token_bytes(KEY_BYTES))
         mode, data = path.stat().st_mode, path.read_bytes()
     except OSError as error:
@@ -92,14 +89,14 @@ def seed_in(data: bytes) -> bytes:
     if len(data) != KEY_FILE_BYTES:
         raise ValueError(f"has {len(data)} bytes instead of {KEY_FILE_BYTES}")
     seed, checksum = data[:KEY_BYTES], data[KEY_BYTES:]
-    if checksum != checksum_of(KEY_FILE, [seed]):
+    if checksum != checksum_of(KEY_FILE, seed):
         raise ValueError("is damaged: its checksum is wrong")
     return seed
 
 
 def write_seed(path: Path, seed: bytes) -> None:
     """Write a key file, whole or not at all. Raises OSError."""
-    write_whole(path, seed + checksum_of(KEY_FILE, [seed]))
+    write_whole(path, seed + checksum_of(KEY_FILE, seed))
 
 
 def peer_id(folder: Path) -> str:
@@ -146,7 +143,5 @@ class Lock:
             os.pwrite(self._fd, b"%d\n" % os.getpid(), 0)
 
     def release(self) -> None:
-        """Release the lock. The file stays: removing it would let two holders lock two files of one name."""
-        if self._fd >= 0:
-            os.close(self._fd)
-            self._fd = -1
+        """Release the lock, once. The file stays: removing it would let two holders lock two files of one name."""
+        os.close(self._fd)

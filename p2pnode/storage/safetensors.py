@@ -53,18 +53,16 @@ def write_tensors(
     `beat` is called after each piece.
     """
     ordered = sorted(entries, key=lambda entry: -ITEM_BYTES[entry.dtype])
-    hasher, size = sha256(), 0
+    hasher = sha256()
 
     def pieces() -> Iterator[Buffer]:
-        nonlocal size
         for piece in _pieces(ordered, metadata):
             hasher.update(piece)
-            size += len(piece)
             yield piece
             beat()
 
     write_whole(path, pieces())
-    return hasher.digest(), size
+    return hasher.digest(), path.stat().st_size
 
 
 def header_of(entries: Iterable[Entry], metadata: Mapping[str, str] | None = None) -> bytes:

@@ -6,15 +6,14 @@ aside and reported, never deleted. Calls block on the disk: the driver makes the
 
 from __future__ import annotations
 
-import contextlib
 import json
 import logging
 import sqlite3
 import struct
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
-from dataclasses import dataclass
+from contextlib import ExitStack, closing, suppress
+from itertools import starmap
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -26,7 +25,6 @@ from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import Contact, RecordKind, SignedRecord
 from p2pnode.storage import durable
 from p2pnode.storage.checkpoints import Checkpoints
-from p2pnode.storage.durable import unlink
 from p2pnode.storage.folder import Lock, load_seed, prepare_folder
 from p2pnode.transport.interface import CIRCUIT
 
@@ -70,8 +68,8 @@ TABLES: Mapping[str, str] = {
 TAKEN_OVER = ("records", "allowed", "notes")  # from a damaged file: peers don't have all of these
 # errors of a statement while the file itself is sound: from the disk, or from another process
 _PASSING = {
-    *(sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED, sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR, sqlite3.SQLITE_READONLY),
-    *(sqlite3.SQLITE_PERM, sqlite3.SQLITE_CANTOPEN),
+    sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED, sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR, sqlite3.SQLITE_READONLY,
+    sqlite3.SQLITE_PERM, sqlite3.SQLITE_CANTOPEN,
 }  # fmt: skip
 
 Row = tuple[Any, ...]
@@ -153,9 +151,9 @@ def _replace(path: Path, why: str) -> str:
             durable.link(_beside(path, suffix), _beside(aside, suffix))
     for suffix in ("", "-journal", "-wal", "-shm"):
         durable.unlink(_beside(new, suffix))
-    with contextlib.closing(_connect(new)) as db, db:
+    with closing(_connect(new)) as db, db:
         for table, row in legible:
-            with contextlib.suppress(sqlite3.IntegrityError, sqlite3.OperationalError):  # it isn't a valid row of this table
+            with suppress(sqlite3.IntegrityError, sqlite3.OperationalError):  # it isn't a valid row of this table
                 insert(db, table, *row)
     for suffix in ("-wal", "-shm"):  # first: the old log must never meet the new database
         durable.unlink(_beside(path, suffix))
@@ -173,7 +171,7 @@ def _beside(path: Path, suffix: str) -> Path:
 def _legible(path: Path, table: str, lost: list[str]) -> Iterator[Row]:
     """Yield the rows of one table in a damaged database, up to the damage; add the table to `lost` if there is any."""
     try:
-        with contextlib.closing(sqlite3.connect(path, timeout=BUSY_S_MAX)) as db:
+        with closing(sqlite3.connect(path, timeout=BUSY_S_MAX)) as db:
             yield from db.execute(f"SELECT * FROM {table}")  # noqa: S608 - a table of ours
     except (sqlite3.Error, OverflowError, MemoryError):
         lost.append(table)
@@ -191,6 +189,16 @@ def snapshot_path(folder: Path, digest: bytes) -> Path:
     return folder / f"{SNAPSHOT_PREFIX}{digest.hex()[:32]}.safetensors"
 
 
+def packed_cut(cut: Iterable[PrefixHash]) -> bytes:
+    """Return the marks of a cut as the database and snapshots have them."""
+    return b"".join(MARK.pack(mark.log, mark.count, mark.chain) for mark in cut)
+
+
+def cut_in(data: durable.Buffer) -> tuple[PrefixHash, ...]:
+    """Return the marks in a result of `packed_cut`."""
+    return tuple(starmap(PrefixHash, MARK.iter_unpack(data)))
+
+
 class LedgerStore:
     """Tables of the ledger in an open database."""
 
@@ -203,37 +211,34 @@ class LedgerStore:
 
     def load(self, scope: bytes) -> SavedLedger:
         """Return the saved ledger of `scope` (swarm and schema). Raises ConfigError when another ledger is here."""
-        row = next(iter(rows(self._db, "ledger")), None)
-        if row is None:
+        if not rows(self._db, "ledger"):
             with self._db:
                 insert(self._db, "ledger", 1, scope, None, None, b"")
-        elif row[1] != scope:
+        [(_, saved_scope, digest, size, cut)] = rows(self._db, "ledger")
+        if saved_scope != scope:
             raise ConfigError(
                 f"the ledger in {self._folder} is of another swarm, task or recipe; go back to that one or choose another "
                 "--data-dir"
             )
-        self.scope = scope
+        self.scope, self._counts = scope, digest
         runs = rows(self._db, "runs", "ORDER BY author, first")
-        cut = MARK.iter_unpack(row[4]) if row else ()
         proofs = rows(self._db, "proofs", "ORDER BY signature")
         restored = SavedLedger(
-            cut=tuple(PrefixHash(LogId(log), count, chain) for log, count, chain in cut),
-            runs=tuple(SignedBatch(LogId(log), *rest) for log, *rest in runs),
-            proofs=tuple(
-                EquivocationProof(SignedBatch(LogId(row[0]), *row[1:5]), SignedBatch(LogId(row[0]), *row[5:])) for row in proofs
-            ),
-            snapshot=None if row is None or row[2] is None else (Digest(row[2]), row[3]),
+            cut=cut_in(cut),
+            runs=tuple(starmap(SignedBatch, runs)),
+            proofs=tuple(EquivocationProof(SignedBatch(*row[:5]), SignedBatch(row[0], *row[5:])) for row in proofs),
+            snapshot=None if digest is None else (digest, size),
         )
-        self._counts = restored.snapshot[0] if restored.snapshot else None
-        if self._counts is not None:  # else the database may have been lost, and a copy of it may come back
-            for path in {*self._folder.glob(f"{SNAPSHOT_PREFIX}*")} - {snapshot_path(self._folder, self._counts)}:
-                unlink(path)
+        if digest is not None:  # else the database may have been lost, and a copy of it may come back
+            for path in {*self._folder.glob(f"{SNAPSHOT_PREFIX}*")} - {snapshot_path(self._folder, digest)}:
+                durable.unlink(path)
         return restored
 
     def ends_of(self, author: PeerId) -> dict[LogId, int]:
         """Return how many entries of each log of an author are here."""
-        row = next(iter(rows(self._db, "ledger")), None)
-        ends = {LogId(log): count for log, count, _ in (MARK.iter_unpack(row[4]) if row else ()) if author_of(log) == author}
+        ends = {
+            mark.log: mark.count for *_, cut in rows(self._db, "ledger") for mark in cut_in(cut) if author_of(mark.log) == author
+        }
         for log, first, count, *_ in rows(self._db, "runs", "WHERE substr(author, 1, 32) = ?", (author,)):
             ends[log] = max(ends.get(log, 0), first + count)
         return ends
@@ -242,15 +247,14 @@ class LedgerStore:
 
     def log(self, batch: Sequence[Log]) -> None:
         """Write `batch` in one transaction; it is durable on return. Raises sqlite3.Error or OSError when it is not."""
-        runs = [run for log in batch for run in log.runs]
-        proofs = [proof for log in batch for proof in log.proofs]
         with self._db:
-            for run in runs:
-                insert(self._db, "runs", *_row(run))
-                self._forget_covered(run)
-            for proof in proofs:  # the latest proof names the earliest step, and other peers need no more
-                self._db.execute("DELETE FROM proofs WHERE author = ?", (proof.one.log,))
-                insert(self._db, "proofs", *_row(proof.one), *_row(proof.other)[1:])
+            for effect in batch:
+                for run in effect.runs:
+                    insert(self._db, "runs", *_row(run))
+                    self._forget_covered(run)
+                for proof in effect.proofs:  # the latest proof names the earliest step, and other peers need no more
+                    self._db.execute("DELETE FROM proofs WHERE author = ?", (proof.one.log,))
+                    insert(self._db, "proofs", *_row(proof.one), *_row(proof.other)[1:])
 
     def _forget_covered(self, run: SignedBatch) -> None:
         """Delete signed runs between `run` and the first that reaches it, as `Log.extend` does: else overlaps would grow."""
@@ -268,8 +272,7 @@ class LedgerStore:
     def trim(self, cut: tuple[PrefixHash, ...], snapshot: Snapshot) -> None:
         """Have `snapshot` stand for everything below `cut` from now on. Raises sqlite3.Error when that isn't durable."""
         with self._db:
-            packed = b"".join(MARK.pack(mark.log, mark.count, mark.chain) for mark in cut)
-            insert(self._db, "ledger", 1, self.scope, *snapshot, packed)
+            insert(self._db, "ledger", 1, self.scope, *snapshot, packed_cut(cut))
             self._db.executemany(
                 "DELETE FROM runs WHERE author = ? AND first + count <= ?", [(mark.log, mark.count) for mark in cut]
             )
@@ -278,7 +281,7 @@ class LedgerStore:
         before, self._counts = self._counts, snapshot[0]
         if before not in (None, snapshot[0]):
             with suppress(OSError):  # the next start tries again
-                unlink(snapshot_path(self._folder, before))
+                durable.unlink(snapshot_path(self._folder, before))
 
 
 def _row(run: SignedBatch) -> tuple[LogId, int, int, bytes, bytes]:
@@ -291,42 +294,25 @@ RECORDS_MAX = 8192  # of the members: several times the valid ones
 PEERS_MAX = 256  # remembered between runs: as many as a core's table of contacts
 
 
-@dataclass(frozen=True, slots=True)
-class PeerContact:
-    """Last contact with a peer: `address`; `via`: direct or relayed; `at`: wall clock, seconds."""
-
-    peer: PeerId
-    address: str
-    via: str
-    at: float
-
-
 class Store:
     """Open data folder of one node. Raises ConfigError when it can't be used."""
 
     def __init__(self, folder: Path) -> None:
         prepare_folder(folder)
         self.folder = folder
-        self._closed = False
         self._told = 0  # warnings that were logged
         self.warnings: list[str] = []  # about the state that was found, for people
-        self._lock = Lock(folder)
-        try:
-            self.seed = load_seed(folder)
-            fresh = not (folder / STATE_FILE).exists()
-            self._db = open_state(folder, self.warnings)
+        with ExitStack() as opened:
+            opened.callback(Lock(folder).release)
             try:
+                self.seed = load_seed(folder)
+                fresh = not (folder / STATE_FILE).exists()
+                self._db = opened.enter_context(closing(open_state(folder, self.warnings)))
                 self.checkpoints = Checkpoints(folder, self.warnings)
-                self.ledger = LedgerStore(self._db, folder)
-            except BaseException:
-                self._db.close()
-                raise
-        except OSError as error:
-            self._lock.release()
-            raise ConfigError(f"{folder} can't be used ({error}); free the disk or choose another --data-dir") from None
-        except BaseException:
-            self._lock.release()
-            raise
+            except OSError as error:
+                raise ConfigError(f"{folder} can't be used ({error}); free the disk or choose another --data-dir") from None
+            self._opened = opened.pop_all()
+        self.ledger = LedgerStore(self._db, folder)
         if fresh and self.checkpoints.newest:
             self.warnings.append(f"{STATE_FILE} is lost, and with it remembered peers, bans and the ledger")
 
@@ -337,26 +323,21 @@ class Store:
         found = rows(self._db, "peers", "ORDER BY reached DESC, seen DESC, peer")
         return tuple(Contact(PeerId(peer), tuple(json.loads(addresses))) for peer, addresses, *_ in found)
 
-    def reached(self) -> tuple[PeerContact, ...]:
-        """Return when and how peers were last reached, the latest first, without those that never were."""
-        found = rows(self._db, "peers", "WHERE reached > 0 ORDER BY reached DESC, peer")
-        return tuple(PeerContact(PeerId(peer), address, via, at) for peer, _, _, address, via, at in found)
-
     def remember(self, contacts: Iterable[Contact], links: Mapping[PeerId, str] | None = None) -> None:
         """Save the addresses of peers, the latest `PEERS_MAX` of them. Raises sqlite3.Error.
 
         `links`: the connected peers and their addresses.
         """
         now, links = time.time(), links or {}
-        before = {one.peer: one for one in self.reached()}
+        before = {peer: how for peer, _, _, *how in rows(self._db, "peers")}  # of the last link: address, via, time
         with self._db:
             for contact in contacts:
                 if not contact.addresses:
                     continue
-                how = before.get(contact.peer, PeerContact(contact.peer, "", "", 0.0))
+                how = before.get(contact.peer, ["", "", 0.0])
                 if address := links.get(contact.peer):
-                    how = PeerContact(contact.peer, address, "relayed" if CIRCUIT in address else "direct", now)
-                insert(self._db, "peers", contact.peer, json.dumps(contact.addresses), now, how.address, how.via, how.at)
+                    how = [address, "relayed" if CIRCUIT in address else "direct", now]
+                insert(self._db, "peers", contact.peer, json.dumps(contact.addresses), now, *how)
             self._db.execute(
                 "DELETE FROM peers WHERE peer NOT IN (SELECT peer FROM peers ORDER BY reached DESC, seen DESC, peer LIMIT ?)",
                 (PEERS_MAX,),
@@ -391,8 +372,7 @@ class Store:
 
     def note(self, key: str) -> str | None:
         """Return the text under `key`, kept between runs; None if there is none."""
-        row = next(iter(rows(self._db, "notes", "WHERE key = ?", (key,))), None)
-        return None if row is None else str(row[1])
+        return next((value for _, value in rows(self._db, "notes", "WHERE key = ?", (key,))), None)
 
     def put_note(self, key: str, value: str) -> None:
         """Save a short text under `key`. Raises sqlite3.Error."""
@@ -409,10 +389,4 @@ class Store:
 
     def close(self) -> None:
         """Close everything and release the folder. May be called twice."""
-        if self._closed:
-            return
-        self._closed = True
-        try:
-            self._db.close()
-        finally:
-            self._lock.release()
+        self._opened.close()

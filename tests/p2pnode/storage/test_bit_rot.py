@@ -111,7 +111,7 @@ def view(folder: Path) -> tuple[View, list[str]]:
             "seed": {store.seed},
             "keys": set(ring.keys) if ring else set(),
             "peers": set(store.peers()),
-            "reached": {(one.peer, one.address, one.via) for one in store.reached()},
+            "reached": set(store._db.execute("SELECT peer, address, via FROM peers WHERE reached > 0")),
             "notes": {store.note("listen port")},
             "banned": set(roster.banned),
             "members": set(roster.members),

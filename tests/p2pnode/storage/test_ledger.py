@@ -19,7 +19,7 @@ from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.storage.store import LedgerStore, Store
 from tests.support.ledger_store import SCOPE, reopened, run_of, wrote
 from tests.support.ledger_store import folder as folder
-from tests.support.waiting import COME_S
+from tests.support.waiting import COME_S, until
 
 OTHER, LATER = (log_id(Identity(b"o" * 32).peer, start << 32) for start in (1, 9))
 SNAPSHOT = (Digest(b"n" * 32), 1000)
@@ -102,10 +102,12 @@ async def test_what_comes_within_a_minute_is_written_together(folder: Path, monk
     async with asyncio.timeout(COME_S):
         await writer.settle()
     assert store.written == [[0, 1, 2, 3, 4], "trim", [256, 257, 258]]
+    work.cancel()
+    await asyncio.gather(work, return_exceptions=True)
     monkeypatch.setattr(disk_writer, "WAIT_S", 0.01)
+    work = asyncio.create_task(writer.run())
     writer.log(Log((run_of(OTHER, 259, 1),)))
-    async with asyncio.timeout(COME_S):
-        await writer._idle.wait()
+    await until(lambda: store.written[-1] == [259])
     work.cancel()
     await asyncio.gather(work, return_exceptions=True)
     await records.close()

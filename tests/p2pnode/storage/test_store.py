@@ -104,7 +104,7 @@ def test_when_and_how_a_peer_was_last_reached_outlives_its_silence(folder: Path)
     store.remember(everybody)
     store.close()
     store = Store(folder)
-    assert [(one.peer, one.address, one.via) for one in store.reached()] == [
+    assert store._db.execute("SELECT peer, address, via FROM peers WHERE reached > 0 ORDER BY reached DESC").fetchall() == [
         (far, relay, "relayed"),
         (near, "/ip4/192.0.2.1/tcp/1", "direct"),
     ]
@@ -205,27 +205,19 @@ def test_a_fetched_blob_is_served_as_our_own(tmp_path: Path) -> None:
         assert made is None
 
 
-def test_the_file_of_a_discarded_blob_is_written_over_by_the_next(tmp_path: Path) -> None:
+def test_a_discarded_blob_leaves_no_file_and_takes_no_room(tmp_path: Path) -> None:
     blobs = Blobs(tmp_path / "b", 3 * CHUNK_BYTES)
     blobs.clear()
-    size = CHUNK_BYTES + 1
-    first, second, third = (Digest(bytes([n]) * 32) for n in (1, 2, 3))
-
-    def fetch(digest: Digest, content: bytes) -> int:
-        blobs.write(digest, size, CHUNK_BYTES, content[CHUNK_BYTES:])
-        assert not blobs.has(digest)
-        blobs.write(digest, size, 0, content[:CHUNK_BYTES])
-        assert blobs.path(digest).read_bytes() == content
-        return blobs.path(digest).stat().st_ino
-
-    inode = fetch(first, b"x" * size)
-    blobs.discard(first)
-    assert blobs.bytes_held == size, "a spare file counts"
-    assert fetch(second, b"y" * size) == inode
-    blobs.discard(second)
-    blobs.write(third, 2 * CHUNK_BYTES, 0, b"z" * CHUNK_BYTES)  # of another size, and both don't fit
-    assert [path.name for path in (tmp_path / "b").iterdir()] == [f"{third.hex()}.part"]
+    content, whole, half = b"x" * (CHUNK_BYTES + 1), Digest(b"1" * 32), Digest(b"2" * 32)
+    blobs.write(whole, len(content), CHUNK_BYTES, content[CHUNK_BYTES:])
+    assert not blobs.has(whole)
+    blobs.write(whole, len(content), 0, content[:CHUNK_BYTES])
+    assert blobs.path(whole).read_bytes() == content
+    blobs.discard(whole)
+    blobs.write(half, 2 * CHUNK_BYTES, 0, content[:CHUNK_BYTES], bytes(32))  # both wouldn't fit
     assert blobs.bytes_held == 2 * CHUNK_BYTES
+    blobs.discard(half)
+    assert (blobs.bytes_held, list((tmp_path / "b").iterdir())) == (0, [])
 
 
 def test_blobs_of_peers_stay_within_their_bound(tmp_path: Path) -> None:
