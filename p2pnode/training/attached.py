@@ -19,6 +19,7 @@ from typing import Any
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.ledger.settings import entry_code
 from p2pnode.storage.folder import socket_address
+from p2pnode.training.child import Turns
 from p2pnode.training.codec import LENGTH_BYTES, answer_in, request_frame, words_in
 from p2pnode.training.messages import (
     Apply,
@@ -79,7 +80,7 @@ class AttachedLoop:
         self._last: Path | None = None  # the model that was handed over last; None: the checkpoint is newer
         self._steps = 0  # of that model or checkpoint
         self._code = ""  # of entries, in ledger mode
-        self._turn, self._work, self._told_to_finish = asyncio.Lock(), set[asyncio.Task[Any]](), False
+        self._turns, self._told_to_finish = Turns(), False
 
     @property
     def trouble(self) -> str:
@@ -103,7 +104,7 @@ class AttachedLoop:
         else:
             self._server = await asyncio.start_unix_server(self._welcome, sock=_listener(self._blobs.parent))
             log.info("waiting for a training loop: p2pnode.join(model, data_dir=%r)", str(self._blobs.parent))
-        ready: Ready = await self._carry_out(None)
+        ready: Ready = await self._turns.take(self._persist(None))
         self._code = ready.code
         return ready
 
@@ -116,35 +117,27 @@ class AttachedLoop:
 
     async def ask(self, request: Request[Result]) -> Result:
         """See `Trainer.ask`."""
-        result: Result = await self._carry_out(request)
+        result: Result = await self._turns.take(self._persist(request))
         return result
-
-    async def _carry_out(self, request: Request[Any] | None) -> Any:
-        task = asyncio.create_task(self._persist(request))
-        self._work.add(task)
-        task.add_done_callback(self._work.discard)
-        task.add_done_callback(lambda done: done.cancelled() or done.exception())  # seen, even if the caller is gone
-        return await asyncio.shield(task)  # a cancelled caller must not leave half a conversation behind
 
     async def _persist(self, request: Request[Any] | None) -> Any:
         """Return the answer to `request`, from the present loop or a later one. None: return the first loop's `Ready`."""
-        async with self._turn:
-            while True:
-                try:
-                    if self._streams is None:
-                        ready = await self._begin()
-                        if request is None:
-                            return ready
-                    assert request is not None, "a trainer is started once"
-                    answer = await self._converse(request)
-                except (OSError, asyncio.IncompleteReadError):
-                    self._hang_up()
-                    if not self._stays:
-                        raise TrainerError("the training loop has ended") from None
-                    log.info("the training loop has ended; the node waits for the next one")
-                else:
-                    self._note(request, answer)
-                    return answer
+        while True:
+            try:
+                if self._streams is None:
+                    ready = await self._begin()
+                    if request is None:
+                        return ready
+                assert request is not None, "a trainer is started once"
+                answer = await self._converse(request)
+            except (OSError, asyncio.IncompleteReadError):
+                self._hang_up()
+                if not self._stays:
+                    raise TrainerError("the training loop has ended") from None
+                log.info("the training loop has ended; the node waits for the next one")
+            else:
+                self._note(request, answer)
+                return answer
 
     async def _begin(self) -> Ready:
         """Wait for the next loop, and give it the model of the last."""
@@ -168,9 +161,11 @@ class AttachedLoop:
         assert self._streams is not None, "a loop has come"
         reader, writer = self._streams
         writer.write(request_frame(request))
-        while (words := words_in(await reader.readexactly(await _length(reader))))[0] == "beat":
-            pass
-        return answer_in(request, words[:-1], TrainerError)
+        while True:
+            size = int.from_bytes(await reader.readexactly(LENGTH_BYTES), "big")
+            words = words_in(await reader.readexactly(size))
+            if words[0] != "beat":
+                return answer_in(request, words[:-1], TrainerError)
 
     def _note(self, request: Request[Any] | None, answer: object) -> None:
         """Remember the model and the steps that the next loop goes on from."""
@@ -211,14 +206,9 @@ class AttachedLoop:
                 (self._blobs.parent / LOOP_SOCKET).unlink(missing_ok=True)
         self._hang_up()
         self._arrivals.put_nowait(None)
-        if self._work:
-            await asyncio.wait(self._work)
+        await self._turns.finish()
 
     def _hang_up(self) -> None:
         streams, self._streams = self._streams, None
         if streams is not None:
             streams[1].close()
-
-
-async def _length(reader: asyncio.StreamReader) -> int:
-    return int.from_bytes(await reader.readexactly(LENGTH_BYTES), "big")

@@ -17,6 +17,7 @@ import site
 import socket
 import sys
 import tempfile
+from collections.abc import Awaitable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from importlib.util import find_spec
@@ -40,6 +41,31 @@ _PACKAGE_ROOT = Path(__file__).resolve().parents[2]
 
 class CrashError(Exception):
     """Death of the child, or its report that it will end."""
+
+
+class Turns:
+    """Conversations with a trainer, one after the other. A cancelled caller doesn't leave half a conversation behind."""
+
+    def __init__(self) -> None:
+        self._lock, self._tasks = asyncio.Lock(), set[asyncio.Task[Any]]()
+
+    async def take(self, work: Awaitable[Result]) -> Result:
+        """Return the result of `work`, which begins after all earlier work and runs to its end."""
+
+        async def in_turn() -> Result:
+            async with self._lock:
+                return await work
+
+        task = asyncio.create_task(in_turn())
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(lambda done: done.cancelled() or done.exception())  # seen, even if the caller is gone
+        return await asyncio.shield(task)
+
+    async def finish(self) -> None:
+        """Wait for the end of all work."""
+        if self._tasks:
+            await asyncio.wait(self._tasks)
 
 
 @dataclass(slots=True)
@@ -112,15 +138,13 @@ class Child:
         while True:
             first = kind not in self.heard
             match await self._frame(hang_detector.seconds(kind, first=first)):
-                case ["beat", float() as seconds]:
-                    hang_detector.note(kind, seconds, first=first)
                 case [*answer, float() as seconds]:
                     hang_detector.note(kind, seconds, first=first)
                     self.heard.add(kind)
-                    return answer
+                    if answer != ["beat"]:
+                        return answer
                 case other:
                     raise CrashError(f"it says {str(other)[:40]}, which is no answer")
-            self.heard.add(kind)
 
     async def _frame(self, patience_s: float) -> list[Any]:
         """Return the next frame. Raises CrashError after `patience_s` seconds of silence in which this process was awake."""

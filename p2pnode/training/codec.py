@@ -26,6 +26,7 @@ LENGTH_BYTES = 4
 FRAME_BYTES_MAX = 1 << 26  # leaf hashes of a 2 GiB model are 256 KiB, a traceback less
 FAILURES = {"config": ConfigError, "disk": DiskError}  # failures that aren't the trainer's fault
 
+_hints = cache(get_type_hints)
 _KINDS = {kind.__name__: kind for kind in REQUESTS}
 _RESULTS = {kind: get_args(kind.__orig_bases__[0])[0] for kind in REQUESTS}  # type: ignore[attr-defined]  # the type in the brackets
 
@@ -81,11 +82,6 @@ def _plain(value: Any) -> Any:
 
 def _fields(data: Any) -> list[Any]:
     return [getattr(data, field.name) for field in dataclasses.fields(data)]
-
-
-@cache
-def _hints(kind: type) -> dict[str, Any]:
-    return get_type_hints(kind)
 
 
 def _made(kind: Any, data: Any) -> Any:

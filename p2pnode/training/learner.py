@@ -14,7 +14,7 @@ import math
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -65,6 +65,7 @@ from p2pnode.training.messages import (
     TrainLocally,
 )
 from p2pnode.training.model_files import (
+    FROM_ONE_MODEL,
     CheckpointFile,
     Inputs,
     OfferedModel,
@@ -73,7 +74,6 @@ from p2pnode.training.model_files import (
     generators,
     load,
     load_blob,
-    load_checkpoint,
     merge_files,
     open_saved,
     partial,
@@ -139,12 +139,16 @@ class Learner:
         self.isolated_baseline = self._isolated_baseline(model) if settings.measure_alone and first_order else None
         handed = load_blob(model, self.schema, self.encoding, at)
         saved = open_saved(settings, self.schema, self.warnings, needed=handed is None)
-        steps = load_checkpoint(model, settings, saved) if handed is None or at is None else at[1]
-        if handed is not None:
+        steps = 0
+        if handed is not None and at is not None:
+            steps = at[1]
             if saved is not None:
                 saved.into({name: live for name, live in tensors.state_of(model).items() if name not in self.names}, "model")
             measure_statistics(model, self.validation)
-        self.local = self._local_steps_of(self.task, model, steps)
+        elif saved is not None and settings.protocol not in FROM_ONE_MODEL:
+            steps = saved.steps
+            saved.into(tensors.state_of(model), "model")
+        self.local = self._local_steps_of(self.task, steps)
         self._merged_home: State = {}  # tensors of the last merged model that peers don't get (`Merger.last`)
         torch.manual_seed(int(_random(settings, 5, steps).integers(1 << 62)))  # dropout and the like
         self._searched_tests = False
@@ -152,18 +156,23 @@ class Learner:
         self.sparse: SparseLearner | None = None
         self.code, self.agreed = "", with_encoding(self.schema.digest, self.encoding.name)
         beat = self.heartbeat.beat
-        self.host = TaskModel(self.task, self.local, self.schema, self.encoding, blobs, self.validation, beat, handed)
-        self.ledger = None if settings.protocol == "models" else self._use_ledger(model, samples)
+        self.host = TaskModel(self.local, self.schema, self.encoding, blobs, self.validation, beat, handed)
+        self.ledger = None if settings.protocol == "models" else self._use_ledger(model)
         if saved is not None:
-            self._resume_training_state(saved, needed=handed is None)
+            try:
+                self._load_training_state(saved)
+            except ConfigError as error:
+                if handed is None:
+                    raise
+                self.warnings.append(str(error))
 
     @property
     def tree(self) -> Tree:
         """Merkle tree of the model that peers get."""
         return self.host.offered.tree
 
-    def _local_steps_of(self, task: Task, model: nn.Module, steps: int) -> LocalSteps:
-        made = LocalSteps(task, model, self.samples, _random(self.settings, 3, steps), self.interrupt, self.heartbeat)
+    def _local_steps_of(self, task: Task, steps: int) -> LocalSteps:
+        made = LocalSteps(task, task.model, self.samples, _random(self.settings, 3, steps), self.interrupt, self.heartbeat)
         made.steps = steps
         return made
 
@@ -173,7 +182,7 @@ class Learner:
         twin = make(settings.task, replace(self.shard), settings.init_seed)
         placed(twin, self.device)
         load(twin.model, tensors.state_of(model))
-        return self._local_steps_of(twin, twin.model, 0)
+        return self._local_steps_of(twin, 0)
 
     def _validation_batches(self, model: nn.Module) -> tuple[list[Batch], float]:
         """Return batches of local samples to judge merged models by, as large as the task allows, and the loss of `model`."""
@@ -188,7 +197,7 @@ class Learner:
             samples.left_out |= useless
             indices = samples.kept(indices)
 
-    def _use_ledger(self, model: nn.Module, samples: Samples) -> SumLearner:
+    def _use_ledger(self, model: nn.Module) -> SumLearner:
         """Define the common parameters, from now on, as those of the model that was just written plus a sum of entries."""
         settings, beat = self.settings, self.heartbeat.beat
         if settings.protocol == "sparse":
@@ -208,7 +217,7 @@ class Learner:
         driver.rebase(self.host.handed_over()())  # a mapping of the file: in memory it would be a second model
         self.code = driver.recipe.code
         self.agreed = agreed_digest(self.schema, driver.recipe.digest, driver.live, self.tree.digest)
-        return ZerothOrderLearner(self.task, driver, samples, scope_of(settings.swarm, self.agreed), self.blobs, beat)
+        return ZerothOrderLearner(self.task, driver, self.samples, scope_of(settings.swarm, self.agreed), self.blobs, beat)
 
     def ready(self) -> Ready:
         """Return the answer to `Start`."""
@@ -272,9 +281,24 @@ class Learner:
 
     def evaluate(self) -> Evaluation:
         """Return test loss and metric. The copy that never merges first catches up with the node's local steps."""
-        own = evaluate_module(self.task, self.local.model, self.test, self.heartbeat.beat)[1] if self.sparse else None
+        beat, model = self.heartbeat.beat, self.local.model
+        own = evaluate_module(self.task, model, self.test, beat)[1] if self.sparse else None
+        complaints: list[str] = []
         with self._shown_model():
-            return replace(self._evaluate(), own_metric=own)
+            began = time.perf_counter()
+            loss, metric = evaluate_module(self.task, model, self.test, beat, complaints.append)
+            if not math.isfinite(loss) and not self._searched_tests:
+                self._searched_tests = True  # once: if all losses are infinite, the model is at fault
+                self.test.left_out = useless_samples(self.task, model, self.test, range(len(self.test)), beat)
+                loss, metric = evaluate_module(self.task, model, self.test, beat)
+            alone, baseline = None, self.isolated_baseline
+            if baseline is not None:
+                if baseline.steps < self.local.steps:
+                    baseline.learn(self.local.steps - baseline.steps, baseline.steps)
+                if baseline.steps == self.local.steps:  # else it was interrupted: no figure is better than an unfair one
+                    alone = evaluate_module(self.task, baseline.model, self.test, beat)[1]
+            tested, trouble = len(self.test) - len(self.test.left_out), self.test.trouble or "".join(complaints[:1])
+            return Evaluation(loss, metric, alone, tested, time.perf_counter() - began, trouble, own)
 
     def _state_at_home(self) -> State:
         """Return copies of all tensors that peers don't get: trained ones and buffers."""
@@ -288,7 +312,7 @@ class Learner:
         return None if last is None else {**last(), **self._merged_home}
 
     @contextmanager
-    def _shown_model(self) -> Iterator[None]:
+    def _shown_model(self) -> Iterator[ExitStack]:
         """Show the model for people in this context: the last merged one, or the common one where a working model is trained."""
         model, last = self.local.model, self._last_merged()
         with ExitStack() as shown:
@@ -299,44 +323,23 @@ class Learner:
                 shown.enter_context(self.sparse.model.shown())
                 shown.callback(remember(statistics_of(model)))
                 measure_statistics(model, self.validation)
-            yield
-
-    def _evaluate(self) -> Evaluation:
-        began, beat, model = time.perf_counter(), self.heartbeat.beat, self.local.model
-        complaints: list[str] = []
-        loss, metric = evaluate_module(self.task, model, self.test, beat, complaints.append)
-        if not math.isfinite(loss) and not self._searched_tests:
-            self._searched_tests = True  # once: if all losses are infinite, the model is at fault
-            self.test.left_out = useless_samples(self.task, model, self.test, range(len(self.test)), beat)
-            loss, metric = evaluate_module(self.task, model, self.test, beat)
-        alone, baseline = None, self.isolated_baseline
-        if baseline is not None:
-            if baseline.steps < self.local.steps:
-                baseline.learn(self.local.steps - baseline.steps, baseline.steps)
-            if baseline.steps == self.local.steps:  # else it was interrupted: no figure is better than an unfair one
-                alone = evaluate_module(self.task, baseline.model, self.test, beat)[1]
-        tested = len(self.test) - len(self.test.left_out)
-        return Evaluation(loss, metric, alone, tested, time.perf_counter() - began, self.test.trouble or "".join(complaints[:1]))
+            yield shown
 
     def save(self, path: Path, metadata: dict[str, str], *, for_me: bool = False) -> None:
         """See `SaveModel`. Raises ConfigError."""
-        own = {"steps": str(self.local.steps), "schema": self.schema.digest.hex()}
-        working = copied(self.local.model) if for_me else {}
-        nothing = nullcontext(dict[str, str]())
-        with self._shown_model(), self._fitted_to_own_data(working) if for_me else nothing as told:
-            save_model(self.local.model, path, {**metadata, **own, **told})
-
-    @contextmanager
-    def _fitted_to_own_data(self, working: State) -> Iterator[dict[str, str]]:
-        """Replace the common model in this context by the best one for this node. Yields the metadata about that choice."""
-        model, beat, common = self.local.model, self.heartbeat, copied(self.local.model)
-        rng = _random(self.settings, 7, self.local.steps)
-        try:
-            name, loss, metric = fit_to_own_data(self.task, model, working, self.samples, self.test, rng, self.local.steps, beat)
-            told = ("test_loss", loss) if metric is None else (metric_of(self.task).name, metric)
-            yield {"chosen": name, "metric": told[0], "value": str(told[1])}
-        finally:
-            load(model, common)
+        model, steps = self.local.model, self.local.steps
+        told = {**metadata, "steps": str(steps), "schema": self.schema.digest.hex()}
+        working = copied(model) if for_me else {}
+        with self._shown_model() as afterwards:
+            if for_me:
+                afterwards.callback(load, model, copied(model))
+                rng = _random(self.settings, 7, steps)
+                name, loss, metric = fit_to_own_data(
+                    self.task, model, working, self.samples, self.test, rng, steps, self.heartbeat
+                )
+                by, value = ("test_loss", loss) if metric is None else (metric_of(self.task).name, metric)
+                told |= {"chosen": name, "metric": by, "value": str(value)}
+            save_model(model, path, told)
 
     # --- checkpoints ------------------------------------------------------------------------------------------------------
 
@@ -358,16 +361,9 @@ class Learner:
         digest, size = write_checkpoint(path, whole, state, {**metadata, **own}, self.heartbeat.beat)
         return CheckpointResult(digest, size, self.local.steps, time.perf_counter() - began, tuple(warnings))
 
-    def _resume_training_state(self, saved: CheckpointFile, *, needed: bool) -> None:
-        """Restore the other training state, if it is of this model. Raises ConfigError if `needed`, else adds a warning."""
-        try:
-            self._load_training_state(saved, saved.state)
-        except ConfigError as error:
-            if needed:
-                raise
-            self.warnings.append(str(error))
-
-    def _load_training_state(self, saved: CheckpointFile, state: dict[str, Any]) -> None:
+    def _load_training_state(self, saved: CheckpointFile) -> None:
+        """Restore the other training state, if it is of this model. Raises ConfigError."""
+        state = saved.state
         if self.sparse is not None:  # the working model; `restore` checks whether it is of the restored sum
             saved.into(tensors.state_of(self.local.model), "model")
             self.local.steps = saved.steps
@@ -400,7 +396,6 @@ class TaskModel:
 
     def __init__(
         self,
-        task: Task,
         local: LocalSteps,
         schema: Schema,
         encoding: Encoding,
@@ -410,11 +405,10 @@ class TaskModel:
         known: Tree | None,
     ) -> None:
         """Offer the model as a file. Raises DiskError."""
-        self.local, self.validation, self._task = local, validation, task
-        self._beat = beat
+        self.local, self.validation, self._task, self._beat = local, validation, local.task, beat
         self.names = frozenset(spec.name for spec in schema.tensors)  # of the tensors that peers get
         self.home = self._kept_at_home()
-        self._undo: tuple[State, State, Callable[[], None]] = State(), State(), lambda: None
+        self._undo = ExitStack()  # takes the last merged model back
         try:
             self.offered = OfferedModel(schema, encoding, blobs, self.shared(), known)
         except OSError as error:
@@ -452,30 +446,29 @@ class TaskModel:
     # --- judging ----------------------------------------------------------------------------------------------------------
 
     def replace(self, merged: State) -> tuple[float, float]:
-        """See `ModelHost`. The two are swapped tensor by tensor, so that going back is exact and costs no third copy."""
+        """See `ModelHost`."""
         present = mean_loss(self._task, self.local.model, self.validation)
-        live = tensors.state_of(self.local.model, merged)
-        self._undo = live, merged, remember(statistics_of(self.local.model))
-        swap(live, merged)
+        self._undo = self._swapped_in(merged)
         return self._loss_with_others_numbers(), present
 
     def take_back(self) -> None:
         """See `ModelHost`."""
-        live, merged, restore_statistics = self._undo
-        swap(live, merged, backwards=True)
-        restore_statistics()
+        self._undo.close()
 
     def loss_of(self, model: Model) -> float:
         """See `ModelHost`. Uses the running statistics that the model would have here."""
         state = {name: model[name].to(self.local.samples.device, copy=True) for name in model}
-        live, restore_statistics = tensors.state_of(self.local.model, state), remember(statistics_of(self.local.model))
         self._beat()  # several models are tried one after the other, and each may be large
-        swap(live, state)
-        try:
+        with self._swapped_in(state):
             return self._loss_with_others_numbers()
-        finally:
-            swap(live, state, backwards=True)
-            restore_statistics()
+
+    def _swapped_in(self, state: State) -> ExitStack:
+        """Put `state` into the model until the result is closed. Swapped tensor by tensor: exact, and without a third copy."""
+        live, undo = tensors.state_of(self.local.model, state), ExitStack()
+        undo.callback(remember(statistics_of(self.local.model)))
+        swap(live, state)
+        undo.callback(swap, live, state, backwards=True)
+        return undo
 
     def _loss_with_others_numbers(self) -> float:
         """Return the present model's loss on local data, with statistics measured for it; NaN if the task raises an error.

@@ -21,21 +21,20 @@ import mmap
 import random
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from itertools import starmap
 from pathlib import Path
 from typing import Any, Protocol, cast
 
 import numpy as np
 import torch
 from safetensors import SafetensorError, safe_open
-from safetensors.torch import save_file
 from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError, DiskError
 from p2pnode.protocols.encoding.base import Encoding
-from p2pnode.protocols.encoding.tensors import Buffer, Model, Schema, named_tensors, parameters_of, raw_bytes, state_of
+from p2pnode.protocols.encoding.tensors import Buffer, Model, Schema, State, named_tensors, parameters_of, raw_bytes, state_of
 from p2pnode.protocols.merging.merger import Kept, Merger, ModelHost
 from p2pnode.protocols.wire.merkle import Digest, Tree
-from p2pnode.storage.durable import replacing
 from p2pnode.storage.safetensors import Entry, write_tensors
 from p2pnode.training.messages import Input, Merged, TrainerSettings
 
@@ -53,9 +52,8 @@ def save_model(model: nn.Module, path: Path, metadata: dict[str, str]) -> None:
 def write_model(state: Mapping[str, Tensor], path: Path, metadata: dict[str, str]) -> None:
     """Write tensors as safetensors: durable at `path`, or nothing changed. Raises ConfigError."""
     try:
-        with replacing(path) as temporary:
-            save_file(dict(_apart(state)), temporary, metadata)
-    except (OSError, SafetensorError) as error:
+        write_tensors(path, starmap(_entry, state.items()), metadata)
+    except OSError as error:
         raise ConfigError(f"the model can't be written to {path}: {error}; give a path that can be written.") from None
 
 
@@ -92,18 +90,7 @@ def map_blob(path: Path) -> memoryview:
         return memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY))
 
 
-def _apart(state: Mapping[str, Tensor]) -> Iterator[tuple[str, Tensor]]:
-    """Yield each tensor in host memory of its own, copied only if it is tied to another: a saved model isn't held twice."""
-    seen: set[int] = set()
-    for name, value in state.items():
-        plain = value.cpu().contiguous()
-        place = plain.untyped_storage().data_ptr()
-        yield name, plain.clone() if place in seen else plain
-        seen.add(place)
-
-
 Inputs = Sequence[tuple[Digest, Path, float]]  # each a file and its weight
-Received = tuple[Digest, float, Model]  # a peer's model with its weight
 
 
 def files_of(inputs: Sequence[Input], blobs: Path) -> Inputs:
@@ -134,23 +121,17 @@ class OfferedModel:
     def __init__(self, schema: Schema, encoding: Encoding, blobs: Path, model: Model, known: Tree | None = None) -> None:
         """Write `model` unless `known` has it. Raises OSError."""
         self._schema, self._encoding, self.folder = schema, encoding, blobs
-        if known is None:
-            self.write(model)
-        else:
-            self.tree, self.size = known, self.path_of(known).stat().st_size
+        self.write(model, known)
 
-    def path_of(self, tree: Tree) -> Path:
-        """Return the path of a blob."""
-        return self.folder / tree.digest.hex()
-
-    def write(self, model: Model) -> None:
+    def write(self, model: Model, known: Tree | None = None) -> None:
         """Replace the offered model by `model`. Raises OSError; then the earlier one stays."""
-        tree = write_blob(self.folder, self._encoding.encode(self._schema, model))
-        self.tree, self.size = tree, self.path_of(tree).stat().st_size
+        tree = known or write_blob(self.folder, self._encoding.encode(self._schema, model))
+        path = self.folder / tree.digest.hex()
+        self.tree, self._path, self.size = tree, path, path.stat().st_size
 
     def reader(self) -> Kept:
         """Return a function that decodes the present model. It works after the file is gone: the mapping stays."""
-        blob = map_blob(self.path_of(self.tree))
+        blob = map_blob(self._path)
         return lambda: self._encoding.decode(self._schema, blob)
 
 
@@ -172,9 +153,16 @@ def merge_files(
     judged: bool,
 ) -> Merged:
     """Merge the valid models of `inputs` into the host's model, as `Merger.merge` does. No input is changed."""
-    received, faults = _read(merger.schema, encoding, inputs, beat)
-    digests = [digest for digest, _, _ in received]
-    found = merger.merge(host, own_weight, [(weight, model) for _, weight, model in received], judged=judged)
+    digests, models, faults = [], [], []
+    for digest, path, weight in inputs:
+        try:
+            models.append((weight, HeartbeatModel(encoding.decode(merger.schema, map_blob(path)), beat)))
+            digests.append(digest)
+        except FileNotFoundError:
+            continue  # lost on our side, no peer's fault
+        except ValueError as error:  # ModelError is one; so is mmap's error for an empty file
+            faults.append((digest, str(error)))
+    found = merger.merge(host, own_weight, models, judged=judged)
     faults += [(digests[index], reason) for index, reason in found.faults.items()]
     used, harmful = (tuple(digests[index] for index in some) for some in (found.used, found.harmful))
     write_error = found.write_error and f"the merged model can't be written to {host.offered.folder}: {found.write_error}"
@@ -186,22 +174,6 @@ def merge_files(
         leaves=host.offered.tree.levels[0],
         write_error=write_error,
     )
-
-
-def _read(
-    schema: Schema, encoding: Encoding, inputs: Inputs, beat: Callable[[], None]
-) -> tuple[list[Received], list[tuple[Digest, str]]]:
-    """Return the inputs that are models of `schema`, as views into their files, and the faults of the others."""
-    received: list[Received] = []
-    faults: list[tuple[Digest, str]] = []
-    for digest, path, weight in inputs:
-        try:
-            received.append((digest, weight, HeartbeatModel(encoding.decode(schema, map_blob(path)), beat)))
-        except FileNotFoundError:
-            continue  # lost on our side, no peer's fault
-        except ValueError as error:  # ModelError is one; so is mmap's error for an empty file
-            faults.append((digest, str(error)))
-    return received, faults
 
 
 # --- checkpoints --------------------------------------------------------------------------------------------------------
@@ -216,6 +188,7 @@ _DTYPES = {
     torch.float64: "F64", torch.float32: "F32", torch.float16: "F16", torch.bfloat16: "BF16",
     torch.int64: "I64", torch.int32: "I32", torch.int16: "I16", torch.int8: "I8",
     torch.uint64: "U64", torch.uint32: "U32", torch.uint16: "U16", torch.uint8: "U8", torch.bool: "BOOL",
+    torch.complex64: "C64",
 }  # fmt: skip
 
 
@@ -277,16 +250,13 @@ def write_checkpoint(
     """
     texts = {**metadata, "form": FORM, "state": json.dumps(state, separators=(",", ":"))}
     try:
-        return write_tensors(path, [_entry(name, value) for name, value in tensors.items()], texts, beat)
+        return write_tensors(path, starmap(_entry, tensors.items()), texts, beat)
     except OSError as error:
         raise DiskError(f"the checkpoint can't be written to {path.parent}: {error}; make room there.") from None
 
 
 def _entry(name: str, value: Tensor) -> Entry:
-    def data() -> Buffer:
-        return raw_bytes(value)
-
-    return Entry(name, _DTYPES[value.dtype], tuple(value.shape), data)
+    return Entry(name, _DTYPES[value.dtype], tuple(value.shape), lambda: raw_bytes(value))
 
 
 # --- reading -------------------------------------------------------------------------------------------------------------
@@ -382,7 +352,6 @@ def put_back_generators(file: CheckpointFile, tree: Json, device: torch.device, 
         raise file.unreadable(f"a generator's state is damaged ({error})") from None
 
 
-State = dict[str, Tensor]
 FROM_ONE_MODEL = ("scalars", "sparse")  # protocols in which all nodes start from one model, and the ledger has the rest
 
 
@@ -415,14 +384,6 @@ def load_blob(model: nn.Module, schema: Schema, encoding: Encoding, at: tuple[Pa
         return None
     load(model, encoding.decode(schema, data))
     return tree
-
-
-def load_checkpoint(model: nn.Module, settings: TrainerSettings, saved: CheckpointFile | None) -> int:
-    """Load the checkpoint's model into `model`, and return its steps. Raises ConfigError."""
-    if saved is None or settings.protocol in FROM_ONE_MODEL:
-        return 0
-    saved.into(state_of(model), "model")
-    return saved.steps
 
 
 def copied(model: nn.Module) -> State:

@@ -80,14 +80,11 @@ class Connection:
 
     def fail(self, error: BaseException) -> None:
         """Report why the last request has no result. Errors that no user can mend end this process: the node starts another."""
-        match error:
-            case DiskError():
-                self._send(["failed", "disk", str(error), self.heartbeat.silent_s])
-            case ConfigError():
-                self._send(["failed", "config", str(error), self.heartbeat.silent_s])
-            case _:
-                self._send(["failed", "crash", "".join(traceback.format_exception(error)), self.heartbeat.silent_s])
-                os._exit(1)
+        if isinstance(error, ConfigError):
+            self._send(["failed", "disk" if isinstance(error, DiskError) else "config", str(error), self.heartbeat.silent_s])
+        else:
+            self._send(["failed", "crash", "".join(traceback.format_exception(error)), self.heartbeat.silent_s])
+            os._exit(1)
 
     def close(self) -> None:
         """Hang up."""

@@ -27,7 +27,7 @@ from hashlib import sha256
 from itertools import pairwise
 from pathlib import Path
 from threading import Event
-from typing import Any, BinaryIO
+from typing import Any
 
 import numpy as np
 import torch
@@ -40,12 +40,12 @@ from p2pnode.protocols.ledger.log_table import join_counts
 from p2pnode.protocols.sparse.model import SparseModel
 from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.protocols.spsa.sums import fits_int32
-from p2pnode.protocols.wire.entries import CHAIN_BYTES, EntryRange, PrefixHash
-from p2pnode.protocols.wire.identity import LOG_ID_BYTES, LogId
+from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
+from p2pnode.protocols.wire.identity import LogId
 from p2pnode.protocols.wire.merkle import Digest, Tree
 from p2pnode.storage.durable import Buffer, rename, sync_file, sync_folder, unlink, write_whole
 from p2pnode.storage.safetensors import Entry, header_of
-from p2pnode.storage.store import SNAPSHOT_PREFIX, snapshot_path
+from p2pnode.storage.store import MARK, SNAPSHOT_PREFIX, cut_in, packed_cut, snapshot_path
 from p2pnode.training.messages import (
     Adopt,
     Adopted,
@@ -65,8 +65,7 @@ from p2pnode.training.model_files import map_blob, write_blob
 
 CHECKPOINT_FILE = "sum.safetensors"
 SCOPE_BYTES = 16
-COUNT_BYTES = 8
-MARK_BYTES = LOG_ID_BYTES + COUNT_BYTES + CHAIN_BYTES
+MARK_BYTES = MARK.size
 MARKS_MAX = 1 << 16  # sixteen times what a ledger of limits 'laptop' keeps; bounds the header that we build for a stranger's file
 WRITE_BLOCK = 1 << 20  # elements at a time on their way from a device to the file
 
@@ -110,7 +109,7 @@ def write_sum(path: Path, layout: Layout, marks: Sequence[PrefixHash], values: T
         for first in range(0, values.numel(), WRITE_BLOCK):
             yield values[first : first + WRITE_BLOCK].cpu().numpy().data
         yield layout.scope
-        yield b"".join(mark.log + mark.count.to_bytes(COUNT_BYTES, "big") + mark.chain for mark in ordered)
+        yield packed_cut(ordered)
 
     write_whole(path, pieces())
 
@@ -126,40 +125,26 @@ def read_sum(path: Path, layout: Layout) -> SumFile:
         for dtype in (torch.int32, torch.int64):
             sums_bytes = dtype.itemsize * layout.count
             count, rest = divmod(size - 8 - length - sums_bytes - SCOPE_BYTES, MARK_BYTES)
-            if not rest and 0 <= count <= MARKS_MAX and _begins_with(file, layout.header(count, dtype.itemsize), 8 + length):
-                break
+            if not rest and 0 <= count <= MARKS_MAX:
+                header = layout.header(count, dtype.itemsize)
+                if os.pread(file.fileno(), len(header), 0) == header:  # it begins with its own length
+                    break
         else:
             raise SumFileError("it isn't a sum of this model")
         data = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY))
     start, end = 8 + length, 8 + length + sums_bytes
     if data[end : end + SCOPE_BYTES] != layout.scope:
         raise SumFileError("it is of another swarm, model or recipe")
-    marks = tuple(_marks(bytes(data[end + SCOPE_BYTES :])))
-    _check_marks(marks)
-    values = torch.frombuffer(data[start:end], dtype=dtype)
-    if dtype == torch.int64 and fits_int32(values):
-        raise SumFileError("its numbers would fit in half the bytes")
-    return SumFile(marks, values)
-
-
-def _begins_with(file: BinaryIO, header: bytes, length: int) -> bool:
-    file.seek(0)
-    return len(header) == length and file.read(length) == header
-
-
-def _marks(data: bytes) -> Iterator[PrefixHash]:
-    for at in range(0, len(data), MARK_BYTES):
-        author, rest = data[at : at + LOG_ID_BYTES], data[at + LOG_ID_BYTES : at + MARK_BYTES]
-        yield PrefixHash(LogId(author), int.from_bytes(rest[:COUNT_BYTES], "big"), rest[COUNT_BYTES:])
-
-
-def _check_marks(marks: Sequence[PrefixHash]) -> None:
-    authors = [mark.log for mark in marks]
-    if any(one >= other for one, other in pairwise(authors)):
+    marks = cut_in(data[end + SCOPE_BYTES :])
+    if any(one.log >= other.log for one, other in pairwise(marks)):
         raise SumFileError("its authors aren't in order, each once")
     for mark in marks:
         if not 0 < mark.count <= STEPS_MAX:
             raise SumFileError(f"{mark.count} entries of an author can't be a place in a log")
+    values = torch.frombuffer(data[start:end], dtype=dtype)
+    if dtype == torch.int64 and fits_int32(values):
+        raise SumFileError("its numbers would fit in half the bytes")
+    return SumFile(marks, values)
 
 
 CHECKPOINT_WORK_S = 120.0  # of applying entries: the most that is lost when a node is stopped while it catches up (guess)
@@ -182,6 +167,7 @@ class SumLearner:
         self.layout = Layout({name: tuple(value.shape) for name, value in model.live.items()}, scope)
         self.saved: dict[str, Any] | None = None  # the result of `position` in an earlier process
         self._unsaved_s = 0.0
+        self._new, self._checkpoint = self.folder / NEW_FILE, self.folder / CHECKPOINT_FILE
 
     @property
     def digest(self) -> bytes:
@@ -239,7 +225,7 @@ class SumLearner:
         checksum = self._checksum()  # in the place of chains, which only the core knows
         marks = [PrefixHash(author, count, checksum) for author, count in self._summed.counts.items()]
         with _writing(self.folder):
-            write_sum(self.folder / CHECKPOINT_FILE, self.layout, marks, self._summed.sums.narrow())
+            write_sum(self._checkpoint, self.layout, marks, self._summed.sums.narrow())
 
     def _checksum(self) -> bytes:
         """Return a checksum of the sum and of the counts of its entries: it reveals a flipped bit in either."""
@@ -252,15 +238,13 @@ class SumLearner:
         `ends`: how far the entries of each author go that will be applied afterwards. Raises ConfigError.
         """
         warnings: list[str] = []
-        kept, made = None, None
-        if snapshot is not None:
-            kept, made = self._open(snapshot)
+        kept, made = (None, None) if snapshot is None else self._open(snapshot)
         self._load(kept)
         saved = self._open_checkpoint(dict(self._summed.counts), ends, warnings)
         if saved is not None:
             self._load(saved)
             if any(mark.chain != self._checksum() for mark in saved.marks):
-                warnings.append(f"{self.folder / CHECKPOINT_FILE} is damaged: entries are applied again")
+                warnings.append(f"{self._checkpoint} is damaged: entries are applied again")
                 self._load(kept)
         self._summed.materialise()
         return RestoreResult(made, tuple(warnings))
@@ -277,8 +261,10 @@ class SumLearner:
             below = {mark.log: mark.count for mark in cut}
             assert join_counts(self._summed.counts, below) == below, "the tail is all above the cut"
             with _writing(self.folder):
-                write_sum(self.folder / NEW_FILE, self.layout, cut, self._summed.sums.narrow())
-                made = self._keep(self.folder / NEW_FILE)
+                write_sum(self._new, self.layout, cut, self._summed.sums.narrow())
+                made = _described(self._new)
+                self._name_new(made.digest)
+                self._share_as_blob(made.digest)
             self._summed.counts = below
             return made
         finally:
@@ -291,14 +277,13 @@ class SumLearner:
         except (OSError, SumFileError) as error:
             return Adopted((), str(error))
         with _writing(self.folder):
-            temporary = self.folder / NEW_FILE
             try:
-                shutil.copyfile(path, temporary)  # not a link: files of fetched blobs are overwritten
-                sync_file(temporary)
-                unlink(self.folder / CHECKPOINT_FILE)  # it may have entries that the snapshot's author never had
-                self._rename_to_digest(digest, temporary)
+                shutil.copyfile(path, self._new)
+                sync_file(self._new)
+                unlink(self._checkpoint)  # it may have entries that the snapshot's author never had
+                self._name_new(digest)
             finally:
-                temporary.unlink(missing_ok=True)  # half a file takes up room on a full disk
+                unlink(self._new)  # half a file takes up room on a full disk
         self._load(file)
         self._summed.materialise()
         return Adopted(file.marks, "")
@@ -307,20 +292,19 @@ class SumLearner:
         """Open our own snapshot of that digest, and offer it to peers as a blob."""
         path = snapshot_path(self.folder, digest)
         try:
-            file, data = read_sum(path, self.layout), map_blob(path)
-            tree = Tree.of(data)
-            if tree.digest != digest:
+            file, made = read_sum(path, self.layout), _described(path)
+            if made.digest != digest:
                 raise SumFileError("it is damaged")
-            self._share_as_blob(path, digest)
+            self._share_as_blob(digest)
         except (OSError, SumFileError) as error:
             raise ConfigError(
                 f"the snapshot {path} can't be used ({error}); put a copy of it back, or begin again with a new data folder."
             ) from None
-        return file, Compacted(digest, len(data), leaves=tree.levels[0])
+        return file, made
 
     def _open_checkpoint(self, least: Mapping[LogId, int], ends: Mapping[LogId, int], warnings: list[str]) -> SumFile | None:
         """Return the checkpoint if it has all of the snapshot and nothing that is no longer in the ledger; else None."""
-        path = self.folder / CHECKPOINT_FILE
+        path = self._checkpoint
         try:
             file = read_sum(path, self.layout)
         except FileNotFoundError:
@@ -343,28 +327,27 @@ class SumLearner:
         self._summed.sums.load(None if file is None else file.values)
         self._summed.counts = {} if file is None else {mark.log: mark.count for mark in file.marks}
 
-    def _keep(self, new: Path) -> Compacted:
-        data = map_blob(new)
-        tree = Tree.of(data)
-        self._rename_to_digest(tree.digest, new)
-        self._share_as_blob(snapshot_path(self.folder, tree.digest), tree.digest)
-        return Compacted(tree.digest, len(data), leaves=tree.levels[0])
-
-    def _rename_to_digest(self, digest: Digest, new: Path) -> None:
-        """Rename the file `new` to its final name. Raises OSError."""
-        path = snapshot_path(self.folder, digest)
-        rename(new, path)
+    def _name_new(self, digest: Digest) -> None:
+        """Give the new snapshot its final name. Raises OSError."""
+        rename(self._new, snapshot_path(self.folder, digest))
         sync_folder(self.folder)
 
-    def _share_as_blob(self, path: Path, digest: Digest) -> None:
+    def _share_as_blob(self, digest: Digest) -> None:
         """Make a snapshot a blob too. Raises OSError."""
-        blob = self.blobs / digest.hex()
+        path, blob = snapshot_path(self.folder, digest), self.blobs / digest.hex()
         if blob.exists():
             return
         try:
             os.link(path, blob)
         except OSError:  # another file system, or one without links
             write_blob(self.blobs, [map_blob(path)])
+
+
+def _described(snapshot: Path) -> Compacted:
+    """Return digest, size and leaves of a snapshot."""
+    data = map_blob(snapshot)
+    tree = Tree.of(data)
+    return Compacted(tree.digest, len(data), leaves=tree.levels[0])
 
 
 def agreed_digest(schema: Schema, recipe: bytes, names: Iterable[str], base: Digest | None) -> bytes:

@@ -16,7 +16,6 @@ that a child needs.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import os
 import sys
@@ -27,14 +26,14 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.ledger.settings import entry_code
 from p2pnode.protocols.wire.identity import LogId
 from p2pnode.storage.durable import temporary_of
 from p2pnode.training import PROGRAMS
-from p2pnode.training.child import Child, CrashError
+from p2pnode.training.child import Child, CrashError, Turns
 from p2pnode.training.messages import (
     Adopted,
     Applied,
@@ -68,8 +67,6 @@ log = logging.getLogger(__name__)
 CRASHES_MAX = 5  # in a row, during one request: more are no accident (guess)
 CRASHES_S = 600.0  # as many within this time are no accident either, though it learns in between (guess)
 
-Answer = TypeVar("Answer")
-
 
 class TrainingProcess:
     """Trainer in a process of its own. `blobs`: the folder for its models, each named by its digest in hex.
@@ -82,15 +79,14 @@ class TrainingProcess:
         self._settings, self._blobs, self._program = settings, blobs, program
         self._modules = tuple(folder or os.getcwd() for folder in sys.path if isinstance(folder, str))
         self._child: Child | None = None
-        self._last: Ready | None = None  # the model a new child starts from
+        self._last: Ready | None = None  # with the digest and steps of the model that a new child starts from
         self._history: History | None = None
         self._reached: dict[LogId, int] | None = None  # number of each author's entries in the sum; None: all of them
         self._is_new = False  # the child replaced another, and got no entries since
         self._checkpoints = [settings.resume] if settings.resume else []  # the newest first: it may never be committed
         self._hang_detector = HangDetector()
         self._warned: set[str] = set()
-        self._turn = asyncio.Lock()
-        self._work: set[asyncio.Task[Any]] = set()
+        self._turns = Turns()
         self._stopped = False
         self.restarts = 0  # children that replaced a dead one
         self._crashes: deque[float] = deque(maxlen=CRASHES_MAX)  # times of the last crashes
@@ -110,7 +106,7 @@ class TrainingProcess:
 
     async def start(self) -> Ready:
         """Start the process and the task. Raises ConfigError with the child's sentence when the task is bad."""
-        return await self._carry_out("start", self._replace)
+        return await self._turns.take(self._persist("start", self._replace))
 
     async def ask(self, request: Request[Result]) -> Result:
         """Return the answer to one request. Starts a child if there is none."""
@@ -130,7 +126,7 @@ class TrainingProcess:
         Raises ConfigError when the snapshot is gone or damaged.
         """
         self._history = history
-        return await self._carry_out("restore", self._restore_anew)
+        return await self._turns.take(self._persist("restore", self._restore_anew))
 
     def interrupt(self) -> None:
         """End training after the present step, now and from now on: a caller waits for the model."""
@@ -141,8 +137,7 @@ class TrainingProcess:
         """End the process for good, even during work. Pending requests get a TrainerError."""
         self._stopped = True
         await self._drop()
-        if self._work:
-            await asyncio.wait(self._work)
+        await self._turns.finish()
 
     @property
     def _entry_bytes(self) -> int:
@@ -153,36 +148,24 @@ class TrainingProcess:
 
     async def _answer(self, request: Request[Result]) -> Result:
         path = request.path if isinstance(request, WriteCheckpoint | SaveModel) else None
-        return await self._carry_out(type(request).__name__, partial(self._try, request), path)
+        return await self._turns.take(self._persist(type(request).__name__, partial(self._try, request), path))
 
-    async def _carry_out(self, name: str, work: Callable[[], Awaitable[Answer]], path: Path | None = None) -> Answer:
-        """Run `work` when it is its turn, again after each crash. `path`: a file that it writes."""
-        task = asyncio.create_task(self._persist(name, work, path))
-        self._work.add(task)
-        task.add_done_callback(self._forget)
-        return await asyncio.shield(task)  # a cancelled caller must not leave half a conversation behind
-
-    def _forget(self, task: asyncio.Task[Any]) -> None:
-        self._work.discard(task)
-        if not task.cancelled():
-            task.exception()  # marks the exception as seen: the caller may be gone
-
-    async def _persist(self, name: str, work: Callable[[], Awaitable[Answer]], path: Path | None) -> Answer:
-        async with self._turn:
-            for crash in range(1, CRASHES_MAX + 1):
-                try:
-                    return await work()
-                except CrashError as error:
-                    await self._drop()
-                    self._remove_half_written(path)
-                    if self._stopped:
-                        raise TrainerError("the trainer was stopped") from None
-                    last, before = str(error), self._crash_text
-                    self._crashes.append(time.monotonic())
-                    self._crash_text = last
-                    shown = f"as before: {last_line(last)}" if last == before else last  # no traceback twice
-                    log.warning("training process crashed (%d of %d) during %s: %s", crash, CRASHES_MAX, name, shown)
-            raise TrainerError(f"the training process crashed {CRASHES_MAX} times in a row; the last time {last}")
+    async def _persist(self, name: str, work: Callable[[], Awaitable[Result]], path: Path | None = None) -> Result:
+        """Run `work`, again after each crash. `path`: a file that it writes."""
+        for crash in range(1, CRASHES_MAX + 1):
+            try:
+                return await work()
+            except CrashError as error:
+                await self._drop()
+                self._remove_half_written(path)
+                if self._stopped:
+                    raise TrainerError("the trainer was stopped") from None
+                last, before = str(error), self._crash_text
+                self._crashes.append(time.monotonic())
+                self._crash_text = last
+                shown = f"as before: {last_line(last)}" if last == before else last  # no traceback twice
+                log.warning("training process crashed (%d of %d) during %s: %s", crash, CRASHES_MAX, name, shown)
+        raise TrainerError(f"the training process crashed {CRASHES_MAX} times in a row; the last time {last}")
 
     def _remove_half_written(self, path: Path | None) -> None:
         """Remove the unfinished files of a child that died while writing."""
@@ -204,23 +187,22 @@ class TrainingProcess:
             self._is_new = False
         if self._child is None:
             await self._replace()
-        result = await self._running.ask(request, self._hang_detector)
+        result = await self._ask(request)
         self._note(request, result)
         return result
 
-    @property
-    def _running(self) -> Child:
+    async def _ask(self, request: Request[Result]) -> Result:
         assert self._child is not None, "it was launched"
-        return self._child
+        return await self._child.ask(request, self._hang_detector)
 
     def _note(self, request: Request[Any], result: object) -> None:
         """Remember the state that a new child needs."""
         assert self._last is not None, "a child that answers was started"
         match result:
-            case Trained(digest=digest, size=size, leaves=leaves, steps=steps):
-                self._last = replace(self._last, digest=digest, size=size, leaves=leaves, steps=self._last.steps + steps)
-            case Merged(digest=digest, size=size, leaves=leaves):
-                self._last = replace(self._last, digest=digest, size=size, leaves=leaves)
+            case Trained(digest=digest, steps=steps):
+                self._last = replace(self._last, digest=digest, steps=self._last.steps + steps)
+            case Merged(digest=digest):
+                self._last = replace(self._last, digest=digest)
             case TrainedLocally(first=first, codes=codes) if self._reached is not None and isinstance(request, TrainLocally):
                 self._reached[LogId(request.log)] = first + len(codes) // self._entry_bytes
             case Adopted(cut=cut) if cut:
@@ -253,8 +235,11 @@ class TrainingProcess:
         if self._stopped:  # while the child was being born
             await self._drop()
             raise TrainerError("the trainer was stopped")
+        kept = [*filter(os.path.exists, self._checkpoints), *self._checkpoints]
+        settings = replace(self._settings, resume=kept[0] if kept else None)
+        last = None if self._last is None else (self._blobs / self._last.digest.hex(), self._last.steps)
         try:
-            ready = await self._child.ask(self._beginning(), self._hang_detector)
+            ready = await self._ask(Start(settings, self._blobs, self._modules, last))
         except ConfigError:
             await self._drop()
             raise
@@ -263,13 +248,6 @@ class TrainingProcess:
         self._last = ready
         self._warn_once(ready.warnings)
         return ready
-
-    def _beginning(self) -> Start:
-        """Return the first request for a child."""
-        kept = [*filter(os.path.exists, self._checkpoints), *self._checkpoints]
-        settings = replace(self._settings, resume=kept[0] if kept else None)
-        last = None if self._last is None else (self._blobs / self._last.digest.hex(), self._last.steps)
-        return Start(settings, self._blobs, self._modules, last)
 
     async def _restore_anew(self) -> RestoreResult:
         if self._child is None:
@@ -284,9 +262,9 @@ class TrainingProcess:
             spans = up_to(spans, self._reached, self._entry_bytes)
         try:
             reached = ends(spans, self._entry_bytes)
-            result = await self._running.ask(RestoreSum(snapshot, tuple(reached.items())), self._hang_detector)
+            result = await self._ask(RestoreSum(snapshot, tuple(reached.items())))
             for part in in_parts(spans, self._entry_bytes):
-                await self._running.ask(Apply(part), self._hang_detector)
+                await self._ask(Apply(part))
         except ConfigError:
             await self._drop()  # it must not go on with another sum
             raise

@@ -12,7 +12,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -124,13 +124,12 @@ def _try_test(name: str, task: Task, test: Samples) -> float | None:
 def _restored(model: nn.Module) -> Iterator[None]:
     """Restore the tensors of `model` at the end of this context: the same objects with the same values."""
     was_training = model.training
-    held = [(layer._parameters, layer._buffers) for layer in model.modules()]
     before = [
         (place, name, value, value.detach().clone())
-        for parameters, buffers in held
-        for place in (parameters, buffers)
+        for layer in model.modules()
+        for place in (layer._parameters, layer._buffers)
         for name, value in place.items()
-        if value is not None and (value.requires_grad or place is buffers or value.nbytes <= FROZEN_BYTES_MAX)
+        if value is not None and (value.requires_grad or place is layer._buffers or value.nbytes <= FROZEN_BYTES_MAX)
     ]
     try:
         yield
@@ -142,16 +141,13 @@ def _restored(model: nn.Module) -> Iterator[None]:
         model.train(was_training)
 
 
-@contextmanager
-def _same_random_numbers(shard: Shard) -> Iterator[None]:
-    """Restore Python's, numpy's and the shard's generators at the end of this context."""
-    drawn, of_python, of_numpy = shard.rng.bit_generator.state, random.getstate(), np.random.get_state()
-    try:
-        yield
-    finally:
-        shard.rng.bit_generator.state = drawn
-        random.setstate(of_python)
-        np.random.set_state(of_numpy)
+def _same_random_numbers(shard: Shard) -> ExitStack:
+    """Return a context that restores Python's, numpy's and the shard's generators at its end."""
+    undo, drawn = ExitStack(), shard.rng.bit_generator
+    undo.callback(setattr, drawn, "state", drawn.state)
+    undo.callback(random.setstate, random.getstate())
+    undo.callback(np.random.set_state, np.random.get_state())
+    return undo
 
 
 def _float_buffers(model: nn.Module) -> dict[str, Tensor]:
