@@ -7,7 +7,6 @@ part is on the caller's stack, so a failure half-way leaves nothing behind.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import importlib
 import logging
 import random
@@ -23,7 +22,7 @@ from functools import partial
 from hashlib import sha256
 from pathlib import Path
 from threading import Thread
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from p2pnode.access import keyring
 from p2pnode.access.gate import WAITING, Access, OpenAccess
@@ -54,8 +53,7 @@ from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.modes import PROTOCOLS, settings_of
 from p2pnode.protocols.presence.mode import PresenceSettings
 from p2pnode.protocols.wire.entries import SavedLedger
-from p2pnode.protocols.wire.identity import START_BITS, Identity, PeerId, peer_text
-from p2pnode.protocols.wire.members import Invite
+from p2pnode.protocols.wire.identity import START_BITS, Identity, peer_text
 from p2pnode.storage.blobs import Blobs
 from p2pnode.storage.checkpoints import BestModel
 from p2pnode.storage.store import STATE_FILE, Store
@@ -65,9 +63,6 @@ from p2pnode.training.attached import OWN_LOOP, AttachedLoop
 from p2pnode.training.messages import Ready, Trainer, TrainerError, TrainerSettings, last_line
 from p2pnode.training.supervisor import TrainingProcess
 from p2pnode.transport.interface import Gate, OnEvent, Transport, TransportLimits
-
-if TYPE_CHECKING:
-    from p2pnode.libp2p.transport import Libp2pTransport
 
 log = logging.getLogger(__name__)
 
@@ -123,11 +118,10 @@ async def build_node(
     former = keyring.load(store.folder)
     access = join_or_found(config, store, FOUNDED_BY_LOOPS if task == OWN_LOOP else FOUNDED)
     # from here on `undo_join` must follow a failure
-    access_writer = AccessWriter(records, access, driver.spawn) if isinstance(access, Access) else None
-    if isinstance(access, Access):
-        access.admitted = partial(_post_admission, asyncio.get_running_loop(), driver)
+    access_writer = _follow(access, records, driver) if isinstance(access, Access) else None
     _look_for_members(access, addresses, identity)
-    may_choose = task != OWN_LOOP and config.protocol == AUTO and _founds_anything(access)
+    founds = isinstance(access, Access) and access.is_alone and access.exchange.protocol == FOUNDED
+    may_choose = founds and task != OWN_LOOP and config.protocol == AUTO  # its task may still choose another protocol
     config = _settled(config, access, store, former)
     info = NodeInfo(config.name or peer_text(identity.peer)[-8:], peer_text(identity.peer), config.swarm, config.data_dir)
     trainer = new_trainer(trainer_settings(config, task, store, may_choose=may_choose), blobs.folder)
@@ -162,12 +156,12 @@ async def build_node(
     memory = replace(memory, ledger=restored or memory.ledger)
     core = _core(config, info, identity, store, access.roster, ready, transport, rng, memory, never_rests=task == OWN_LOOP)
     ledger_jobs = _ledger_jobs(core, trainer, blobs, driver, restored, ready.steps)
-    checkpoints = CheckpointWriter(
-        records, blobs, ready.schema_digest.hex(), driver.snapshot, lambda: core.memory(time.monotonic()), memory.carried
-    )
-    post_event, best = driver.post_event, _best_model(store, ready)
-    jobs = TrainingQueue(config, trainer, ready, blobs, checkpoints, post_event, driver.snapshot, ledger_jobs, best)
-    history = _history(info, ready, stack)
+    schema = ready.schema_digest.hex()
+    checkpoints = CheckpointWriter(records, blobs, schema, driver.snapshot, lambda: core.memory(time.monotonic()), memory.carried)
+    best = BestModel(store.folder, ready.metric, lower_is_better=ready.lower_is_better, schema=schema)
+    jobs = TrainingQueue(config, trainer, ready, blobs, checkpoints, driver.post_event, driver.snapshot, ledger_jobs, best)
+    history = HistoryWriter(info, is_share=ready.is_share)
+    stack.push_async_callback(history.write)
     if access_writer is not None:
         stack.push_async_callback(access_writer.settle)  # not after a failed start: see `undo_join`
     return Components(
@@ -177,19 +171,11 @@ async def build_node(
     )  # fmt: skip
 
 
-def _post_admission(loop: asyncio.AbstractEventLoop, driver: CoreDriver, peer: PeerId, invite: Invite, ticket: bytes) -> None:
-    """Tell the core, from a transport's thread, that `peer` has proved an invitation."""
-    loop.call_soon_threadsafe(driver.on_transport_event, Admit(peer, invite, ticket, time.time()))
-
-
-def _best_model(store: Store, ready: Ready) -> BestModel:
-    return BestModel(store.folder, ready.metric, lower_is_better=ready.lower_is_better, schema=ready.schema_digest.hex())
-
-
-def _history(info: NodeInfo, ready: Ready, stack: AsyncExitStack) -> HistoryWriter:
-    writer = HistoryWriter(info, is_share=ready.is_share)
-    stack.push_async_callback(writer.write)
-    return writer
+def _follow(access: Access, records: DiskWriter, driver: CoreDriver) -> AccessWriter:
+    """Have the core told, from a transport's thread, of each peer that proves an invitation. Return the writer of changes."""
+    tell = asyncio.get_running_loop().call_soon_threadsafe
+    access.admitted = lambda peer, invite, ticket: tell(driver.on_transport_event, Admit(peer, invite, ticket, time.time()))
+    return AccessWriter(records, access, driver.spawn)
 
 
 def _settled(config: Config, access: Access | OpenAccess, store: Store, former: keyring.Keyring | None) -> Config:
@@ -199,12 +185,6 @@ def _settled(config: Config, access: Access | OpenAccess, store: Store, former: 
     except ConfigError:
         undo_join(store, former, access)
         raise
-
-
-def _founds_anything(access: Access | OpenAccess) -> bool:
-    """Tell whether this node alone founds a swarm of the default protocol: its task may still choose another protocol."""
-    founded = isinstance(access, Access) and access.is_alone
-    return founded and access.exchange.protocol == FOUNDED
 
 
 def _with_models(config: Config, access: Access | OpenAccess, store: Store) -> Config:
@@ -336,19 +316,19 @@ async def start_transport(
             raise
         transport = await _libp2p(config, store, config.listen, gate, on_event)  # if this fails too, the port wasn't the reason
         log.info("the port of the last run isn't free (%s); another one is used", error)
-    if usual != config.listen or _ANY_PORT.search(" ".join(config.listen)):
-        _note_port(store, transport)
+    found = _PORT.search(next(iter(transport.local_addresses), ""))  # not a router's port, nor a relay's
+    if found is not None and found[1] != port and _ANY_PORT.search(" ".join(config.listen)):
+        with suppress(sqlite3.Error):
+            store.put_note(_NOTE, found[1])
     return transport
 
 
-async def _libp2p(config: Config, store: Store, listen: tuple[str, ...], gate: Gate, on_event: OnEvent) -> Libp2pTransport:
+async def _libp2p(config: Config, store: Store, listen: tuple[str, ...], gate: Gate, on_event: OnEvent) -> Transport:
     await _loaded("p2pnode.libp2p.transport")
     from p2pnode.libp2p.transport import Libp2pTransport, Reachability
 
-    rates = config.rates
-    limits = limits_for(rates)
     reachability = Reachability(config.announce, config.via, config.relay, config.upnp)
-    transport = Libp2pTransport(store.seed, listen, reachability, limits=limits, gate=gate, rates=rates)
+    transport = Libp2pTransport(store.seed, listen, reachability, limits=limits_for(config.rates), gate=gate, rates=config.rates)
     await transport.start(on_event)
     return transport
 
@@ -378,13 +358,6 @@ def limits_for(rates: Rates) -> TransportLimits:
         return limits
     queue = max(2 * limits.bulk_frame_bytes_max, min(limits.bulk_queue_bytes_max, int(rates.upload * QUEUE_S)))
     return replace(limits, bulk_queue_bytes_max=queue)
-
-
-def _note_port(store: Store, transport: Libp2pTransport) -> None:
-    found = _PORT.search(next(iter(transport.local_addresses), ""))  # not a router's port, nor a relay's
-    if found is not None and found[1] != store.note(_NOTE):
-        with contextlib.suppress(sqlite3.Error):
-            store.put_note(_NOTE, found[1])
 
 
 # --- the core -----------------------------------------------------------------------------------------------------------

@@ -120,7 +120,12 @@ def _digests(carried: Iterable[Carried]) -> frozenset[Digest]:
 
 def recover(store: Store, blobs: Blobs, limits: Limits) -> SavedState:
     """Return the memory in the newest checkpoint; remove all other files from `blobs`. Raises OSError."""
-    memory = _remembered(store, limits)
+    memory, newest = NOTHING, store.checkpoints.newest
+    if newest is not None and newest.memory:
+        try:
+            memory = aged(unpacked(newest.memory, limits), time.time() - newest.created)
+        except ValueError as error:  # of another version: its checksum is right
+            store.warnings.append(f"what the last checkpoint remembers of peers can't be read ({error}); it is forgotten")
     blobs.clear(keep=[one.signed.offer.digest for one in memory.partials])
     return memory
 
@@ -128,18 +133,6 @@ def recover(store: Store, blobs: Blobs, limits: Limits) -> SavedState:
 def verified(store: Store, blobs: Blobs, memory: SavedState) -> SavedState:
     """Return `memory` without the models and chunks whose bytes `blobs` lacks."""
     return replace(memory, carried=tuple(_carried(store, blobs, memory)), partials=tuple(_partials(blobs, memory)))
-
-
-def _remembered(store: Store, limits: Limits) -> SavedState:
-    newest = store.checkpoints.newest
-    if newest is None or not newest.memory:
-        return NOTHING
-    try:
-        memory = unpacked(newest.memory, limits)
-    except ValueError as error:  # of another version: its checksum is right
-        store.warnings.append(f"what the last checkpoint remembers of peers can't be read ({error}); it is forgotten")
-        return NOTHING
-    return aged(memory, time.time() - newest.created)
 
 
 def _carried(store: Store, blobs: Blobs, memory: SavedState) -> Iterator[Carried]:

@@ -161,10 +161,7 @@ class DataBudget:
 
     @property
     def _crossed(self) -> int:
-        total = self._transport.total
-        assert total.wire_bytes_sent is not None
-        assert total.wire_bytes_received is not None
-        return total.wire_bytes_sent + total.wire_bytes_received
+        return self._transport.total.wire_bytes
 
     def rest(self, resting: bool) -> None:
         """Stop all traffic while the node rests; afterwards allow what the budget allows."""

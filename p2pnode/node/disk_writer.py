@@ -78,9 +78,8 @@ class DiskWriter:
 
     async def remember(self, contacts: tuple[Contact, ...], links: Mapping[PeerId, str], addresses: tuple[str, ...]) -> None:
         """Save the addresses of peers, and our own. Ignores disk errors: other writes report them."""
-        now = dict(links)
         with suppress(*DISK_ERRORS):
-            await self.do(lambda: self.store.remember(contacts, now))
+            await self.do(partial(self.store.remember, contacts, dict(links)))
             await self.do(lambda: note_addresses(self.store, addresses))
 
     async def close(self) -> None:
@@ -97,14 +96,13 @@ async def _opened(disk: ThreadPoolExecutor, folder: Path) -> Store:
     """Return the store of `folder`. Waits for room on a full disk if the folder has a store already: its model would be lost."""
     wait_s = RETRY_S_MIN
     while True:
+        opening = disk.submit(Store, folder)
         try:
-            opening = disk.submit(Store, folder)
-            try:
-                return await asyncio.wrap_future(opening)
-            except asyncio.CancelledError:  # a thread can't be cancelled: the folder would stay locked while this process lives
-                with suppress(Exception):
-                    (await asyncio.wrap_future(opening)).close()
-                raise
+            return await asyncio.wrap_future(opening)
+        except asyncio.CancelledError:  # a thread can't be cancelled: the folder would stay locked while this process lives
+            with suppress(Exception):
+                (await asyncio.wrap_future(opening)).close()
+            raise
         except InUseError:
             raise
         except ConfigError as error:
@@ -128,19 +126,16 @@ class AccessWriter:
 
     def __init__(self, disk: DiskWriter, access: Access, spawn: Callable[[Coroutine[Any, Any, None]], None]) -> None:
         self._disk, self._access, self._spawn = disk, access, spawn
-        self._loop, self._turn = asyncio.get_running_loop(), asyncio.Lock()
+        self._turn = asyncio.Lock()
         self._waiting: deque[Change] = deque()  # not durable yet
-        access.changed = self._on_change
+        loop = asyncio.get_running_loop()
+        access.changed = lambda change: loop.call_soon_threadsafe(self._put, change)  # called in any thread
 
     async def settle(self) -> None:
         """Write all pending changes, within `SETTLE_S_MAX` seconds."""
         with suppress(TimeoutError):
             async with asyncio.timeout(SETTLE_S_MAX):
                 await self._write()
-
-    def _on_change(self, change: Change) -> None:
-        """Queue a change; called in any thread."""
-        self._loop.call_soon_threadsafe(self._put, change)
 
     def _put(self, change: Change) -> None:
         if change.keyring is not None and change.keyring.invitation is None:
@@ -168,51 +163,35 @@ class LedgerWriter:
 
     def __init__(self, records: DiskWriter, store: LedgerStore) -> None:
         self._records, self._store = records, store
-        self._waiting: deque[Log | tuple[Trim, Snapshot]] = deque()
-        self._something, self._hurry, self._idle = asyncio.Event(), asyncio.Event(), asyncio.Event()
-        self._idle.set()
+        self._waiting: deque[Callable[[], None]] = deque()  # writes that aren't durable yet
+        self._batch: list[Log] = []  # of the last of them, while more logs may join it
+        self._hurry, self._turn = asyncio.Event(), asyncio.Lock()
 
     def log(self, effect: Log) -> None:
         """Write the effect within a minute."""
-        self._put(effect)
+        if not self._batch:
+            self._waiting.append(partial(self._store.log, self._batch))
+        self._batch.append(effect)
 
     def trim(self, effect: Trim, snapshot: Snapshot) -> None:
         """Write the effect at once, after all earlier ones. `snapshot`: stands for the entries below the cut from then on."""
-        self._put((effect, snapshot))
+        self._batch = []
+        self._waiting.append(partial(self._store.trim, effect.cut, snapshot))
         self._hurry.set()
 
     async def settle(self) -> None:
         """Write all earlier effects."""
-        if not self._idle.is_set():
-            self._hurry.set()
-            await self._idle.wait()
-
-    def _put(self, work: Log | tuple[Trim, Snapshot]) -> None:
-        self._waiting.append(work)
-        self._something.set()
-        self._idle.clear()
+        async with self._turn:
+            while self._waiting:
+                self._batch = []
+                await self._records.retry_until_written(self._waiting[0])
+                self._waiting.popleft()
 
     async def run(self) -> None:
         """Write until cancelled."""
         while True:
-            await self._something.wait()
-            self._something.clear()
             with suppress(TimeoutError):
                 async with asyncio.timeout(WAIT_S):
                     await self._hurry.wait()
-            while self._waiting:
-                await self._write()
             self._hurry.clear()
-            self._idle.set()
-
-    async def _write(self) -> None:
-        """Write a trim, or all logs up to the next one."""
-        if isinstance(self._waiting[0], tuple):
-            trim, snapshot = self._waiting.popleft()  # type: ignore[misc]
-            await self._records.retry_until_written(lambda: self._store.trim(trim.cut, snapshot))
-            return
-        batch: list[Log] = []
-        while self._waiting and isinstance(effect := self._waiting[0], Log):
-            batch.append(effect)
-            self._waiting.popleft()
-        await self._records.retry_until_written(lambda: self._store.log(batch))
+            await self.settle()

@@ -11,9 +11,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
+from logging import DEBUG, ERROR, INFO, WARNING
 from typing import Any
 
 from p2pnode.access.gate import Access, OpenAccess
@@ -28,6 +30,7 @@ from p2pnode.node.history_writer import HistoryWriter
 from p2pnode.node.training_queue import TrainingQueue
 from p2pnode.node.uploads import Uploads
 from p2pnode.protocols.api import effects as fx
+from p2pnode.protocols.api.effects import Kind
 from p2pnode.protocols.api.events import DialFailed, Event, Frame, Join, PeerDown, PeerUp, Tick
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.core.snapshot import Snapshot
@@ -47,6 +50,23 @@ ERROR_PAUSE_S = 1.0  # after an internal error, before the core gets the next ti
 IN_USE_S = 600.0  # how long a report that our identity runs elsewhere holds; a later one is logged again
 COPIED_FOLDER = "its data folder was copied: stop one of the two, and start it with a new --data-dir"
 REFUSALS_MAX = 64  # remembered peers that refused us
+LINES = {  # of the log, for the core's reports
+    Kind.REFUSED: (WARNING, "%(text)s"),
+    Kind.JOINED: (INFO, "peer %(peer)s joined at %(address)s"),
+    Kind.OTHER_CLASSES: (WARNING, "peer %(peer)s %(text)s; do both mean the same by each number?"),
+    Kind.LEFT: (INFO, "peer %(peer)s left: %(text)s"),
+    Kind.OUTDATED: (
+        WARNING,
+        "peer %(peer)s says that %(text)s: its clock went back, or another machine has its identity; its models get higher "
+        "numbers",
+    ),
+    Kind.MERGED: (DEBUG, "merged with %(text)s"),
+    Kind.FORKED: (WARNING, "peer %(peer)s signed two things at one step: %(text)s"),
+    Kind.DIVERGED: (ERROR, "the model differs from that of peer %(peer)s after the same gradients: %(text)s"),
+    Kind.HARMFUL: (WARNING, "%(text)s: peer %(peer)s; to shut it out: p2pnode peers ban %(peer)s"),
+    Kind.MERGE_REFUSED: (INFO, "merge refused: %(text)s, of %(authors)s"),
+    Kind.TRANSFER_FAILED: (INFO, "transfer failed: %(text)s"),
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +109,7 @@ class CoreDriver:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
         self._hold = 0.0  # until then the core gets no tick
-        self._identity_in_use_at: float | None = None  # when a peer last reported another running node with our identity
+        self._identity_in_use_at = -math.inf  # when a peer last reported another running node with our identity
         self._told_of_itself = False  # logged already that another node may run with our identity
         self.refusals: dict[PeerId, tuple[str, float]] = {}  # why peers refuse a link, and when they last did
         self._unconnected = asyncio.Event()
@@ -116,23 +136,23 @@ class CoreDriver:
 
     def identity_in_use_s(self, now: float) -> float | None:
         """Return the seconds since a peer reported another running node with our identity; None if none did lately."""
-        ago = None if self._identity_in_use_at is None else now - self._identity_in_use_at
-        return None if ago is None or ago > IN_USE_S else round(ago, 3)
+        ago = now - self._identity_in_use_at
+        return None if ago > IN_USE_S else round(ago, 3)
 
     def _note_identity_in_use(self, peer: PeerId) -> None:
         now, before = time.monotonic(), self._identity_in_use_at
         self._identity_in_use_at = now
-        if before is None or now - before > IN_USE_S:
+        if now - before > IN_USE_S:
             log.error("another running node has this node's identity, says %s; %s", peer_text(peer), COPIED_FOLDER)
 
     def _note_report(self, report: fx.Report) -> None:
         """Remember peers that refuse a link, until they become active peers, and reports that our identity runs elsewhere."""
         match report:
-            case fx.Report(fx.Kind.REFUSED, bytes() as peer, text):
+            case fx.Report(Kind.REFUSED, bytes() as peer, text):
                 self._refused(peer, text)
-            case fx.Report(fx.Kind.JOINED, bytes() as peer):
+            case fx.Report(Kind.JOINED, bytes() as peer):
                 self.refusals.pop(peer, None)
-            case fx.Report(fx.Kind.COPIED, bytes() as peer):
+            case fx.Report(Kind.COPIED, bytes() as peer):
                 self._note_identity_in_use(peer)
 
     def _refused(self, peer: PeerId, why: str) -> None:
@@ -193,7 +213,7 @@ class CoreDriver:
                 return
             self._timer.cancel()
             self._timer = None
-        if deadline != float("inf"):
+        if deadline != math.inf:
             self._timer_at = deadline
             self._timer = asyncio.get_running_loop().call_later(max(0.0, deadline - time.monotonic()), self._on_timer, parts)
 
@@ -285,9 +305,10 @@ class CoreDriver:
 
     def add_addresses(self, addresses: tuple[str, ...]) -> None:
         """Send the core addresses at which members may be."""
-        parts = self._parts
-        own = [] if parts is None else [a for a in addresses if a.endswith(f"/p2p/{peer_text(parts.identity.peer)}")]
-        if parts is not None and not self._told_of_itself and (elsewhere := set(own) - set(parts.transport.addresses)):
+        if (parts := self._parts) is None:
+            return
+        own = {address for address in addresses if address.endswith(f"/p2p/{peer_text(parts.identity.peer)}")}
+        if not self._told_of_itself and (elsewhere := own - set(parts.transport.addresses)):
             self._told_of_itself = True
             log.warning(
                 "%s is to be joined, and is this node's own identity; if a node runs there, %s", min(elsewhere), COPIED_FOLDER
@@ -318,31 +339,8 @@ class CoreDriver:
 def log_report(report: fx.Report, address: str) -> None:
     """Log a report in one line. A peer's fault has the shape that fail2ban reads; text that a peer may have chosen is quoted."""
     peer = peer_text(report.peer) if report.peer is not None else "-"
-    match report.kind:
-        case fx.Kind.PEER_FAULT:
-            peer_fault(peer, address, report.text, report.penalty)
-        case fx.Kind.REFUSED:
-            peers_log.warning("%s", report.text)
-        case fx.Kind.JOINED:
-            peers_log.info("peer %s joined at %s", peer, address)
-        case fx.Kind.OTHER_CLASSES:
-            peers_log.warning("peer %s %s; do both mean the same by each number?", peer, report.text)
-        case fx.Kind.LEFT:
-            peers_log.info("peer %s left: %s", peer, report.text)
-        case fx.Kind.OUTDATED:
-            peers_log.warning(
-                "peer %s says that %s: its clock went back, or another machine has its identity; its models get higher numbers",
-                peer, report.text,
-            )  # fmt: skip
-        case fx.Kind.MERGED:
-            peers_log.debug("merged with %s", report.text)
-        case fx.Kind.FORKED:
-            peers_log.warning("peer %s signed two things at one step: %s", peer, report.text)
-        case fx.Kind.DIVERGED:
-            peers_log.error("the model differs from that of peer %s after the same gradients: %s", peer, report.text)
-        case fx.Kind.HARMFUL:
-            peers_log.warning("%s: peer %s; to shut it out: p2pnode peers ban %s", report.text, peer, peer)
-        case fx.Kind.MERGE_REFUSED:
-            peers_log.info("merge refused: %s, of %s", report.text, ", ".join(map(peer_text, report.authors)))
-        case fx.Kind.TRANSFER_FAILED:
-            peers_log.info("transfer failed: %s", report.text)
+    if report.kind is Kind.PEER_FAULT:
+        peer_fault(peer, address, report.text, report.penalty)
+    elif report.kind in LINES:
+        authors = ", ".join(map(peer_text, report.authors))
+        peers_log.log(*LINES[report.kind], {"peer": peer, "address": address, "text": report.text, "authors": authors})

@@ -11,7 +11,7 @@ import asyncio
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -119,9 +119,8 @@ class HistoryWriter:
             self._note("refused", {"from": _names(report.authors), "reason": report.text})
             self._news.set()
 
-    def came_in(self, authors: Iterable[PeerId]) -> None:
+    def came_in(self, authors: Collection[PeerId]) -> None:
         """Note the `authors` whose work was merged into our model."""
-        authors = tuple(authors)
         self._learning_log.came_in(authors)
         self._authors |= dict.fromkeys(authors)
         if self._authors:

@@ -50,10 +50,7 @@ class LedgerJobs:
         self._trainer, self._blobs, self._post_event, self._entries = trainer, blobs, post_event, entries
         self.snapshot = self._newest = snapshot
         self._in_vain = 0  # probes in a row that made no entry
-        self.train_loss: float | None = None  # the mean of the losses in the last probe
-        self.steps = steps  # local optimizer steps, where entries are made from them
-        self.samples, self.trouble = 0, ""  # samples to learn from, and what is wrong with others, as of the last probe
-        self.ignored: Ignored | None = None  # as of the last probe
+        self.made = TrainedLocally(0, b"", math.nan, 0.0, steps)  # the result of the last probe
         self.merges = 0  # times that entries of others were added to the model
 
     async def restore(self) -> None:
@@ -71,7 +68,7 @@ class LedgerJobs:
         Raises TrainerError, ConfigError.
         """
         try:
-            await self._do(job)
+            done: LedgerEvent = await self._trainer.ask(job)  # type: ignore[arg-type]  # each has its own
         except DiskError as error:
             if isinstance(job, Compact):
                 self._post_event(Compacted(Digest(b""), 0, str(error)))
@@ -80,19 +77,11 @@ class LedgerJobs:
             else:
                 raise
             return str(error)
-        diverges = isinstance(job, TrainLocally) and self._in_vain >= PROBES_IN_VAIN
-        return why_in_vain(self.trouble) if diverges else ""
-
-    async def _do(self, job: LedgerJob) -> None:
-        done: LedgerEvent = await self._trainer.ask(job)  # type: ignore[arg-type]  # each has its own
         match done:
-            case TrainedLocally(codes=codes, loss=loss):
-                self.train_loss = loss if math.isfinite(loss) else None
-                self.steps, self.samples, self.trouble = done.steps, done.samples, done.trouble
-                self._note_ignored(done.ignored)
-                is_silent = (isinstance(job, TrainLocally) and not job.count) or (
-                    done.ignored is not None and done.ignored.is_alone
-                )
+            case TrainedLocally(codes=codes, ignored=ignored) if isinstance(job, TrainLocally):
+                self._log_change(self.made.ignored, ignored)
+                self.made = done
+                is_silent = not job.count or (ignored is not None and ignored.is_alone)
                 self._in_vain = 0 if codes or is_silent else self._in_vain + 1
             case Applied():
                 self.merges += bool(isinstance(job, Apply) and job.add)
@@ -104,9 +93,10 @@ class LedgerJobs:
         self._post_event(done)
         if isinstance(done, Compacted | Adopted):
             self._remove_refused_snapshot()
+        diverges = isinstance(job, TrainLocally) and self._in_vain >= PROBES_IN_VAIN
+        return why_in_vain(self.made.trouble) if diverges else ""
 
-    def _note_ignored(self, ignored: Ignored | None) -> None:
-        before, self.ignored = self.ignored, ignored
+    def _log_change(self, before: Ignored | None, ignored: Ignored | None) -> None:
         if ignored is not None and (before is None or ignored.members != before.members):
             log.warning("%s", said_of(ignored, self._name_of))
         elif ignored is None and before is not None:

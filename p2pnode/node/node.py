@@ -11,10 +11,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
 from pathlib import Path
-from types import TracebackType
 from typing import Any, Self
 
 from p2pnode.access.joining import Admission, addresses_of
@@ -27,7 +26,7 @@ from p2pnode.node.status import NodeReport, ReportStream, figures_of, measuremen
 from p2pnode.protocols.api.events import Leave, Pause, PauseModels, Tested
 from p2pnode.protocols.api.settings import swarm_digest
 from p2pnode.protocols.ledger.status import LedgerStatus
-from p2pnode.protocols.wire.identity import PeerId, peer_from_text, peer_text
+from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.storage import checkpoints
 from p2pnode.tasks.loading import spec_of
 from p2pnode.tasks.task import TaskFunction
@@ -80,7 +79,7 @@ class Node:
         await self.start()
         return self
 
-    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, tb: TracebackType | None) -> None:
+    async def __aexit__(self, *error: object) -> None:
         await self.stop()
 
     async def start(self) -> None:
@@ -208,7 +207,7 @@ class Node:
             return
         try:
             async with asyncio.timeout(parts.jobs.save_s_max):
-                await parts.jobs.checkpoint()
+                await parts.jobs.save()
         except Exception as error:
             log.error("the last checkpoint failed: %s", str(error) or "the training process takes too long")
 
@@ -284,9 +283,25 @@ class Node:
         """Trace the dial to each address, or to the known join addresses when none is given
         (`p2pnode.transport.dial_trace.DialTrace`).
 
-        Raises ConfigError for an invalid request.
+        Dials with this node's key and its rules of admission. Connected peers are left alone: they would take a trace for this
+        node dialling anew, and drop the link. Raises ConfigError for an invalid request.
         """
-        return await walk_as(self._running, self._driver.links, addresses or await self._addresses.find())
+        parts, addresses = self._running, (addresses or await self._addresses.find())[:ADDRESSES_MAX]
+        if not all(isinstance(address, str) for address in addresses):
+            raise ConfigError("'probe' takes addresses as texts")
+        from p2pnode.libp2p.probe import ProbeIdentity, probe  # heavy, and loaded already where the transport is libp2p
+
+        linked = set(map(peer_text, self._driver.links))
+        traces = {
+            address: DialTrace(address, place.peer, connected=True)
+            for address in addresses
+            if (place := parse_dial_target(address)) and place.peer in linked
+        }
+        if free := [address for address in addresses if address not in traces]:
+            swarm, schema = swarm_digest(parts.config.swarm), parts.ready.schema_digest
+            identity = ProbeIdentity(parts.records.store.seed, swarm, schema, parts.access, bounds=parts.config.bounds)
+            traces |= zip(free, await probe(identity, free), strict=True)
+        return [traces[address].document() for address in addresses]
 
     async def export(self, path: Path | str, *, for_me: bool = False) -> None:
         """Write the model as safetensors; the last saved one if the training process is down.
@@ -297,7 +312,7 @@ class Node:
         """
         parts = self._running
         if not (trouble := parts.trainer.trouble):
-            await parts.jobs.export(Path(path), for_me=for_me)
+            await parts.jobs.save(Path(path), for_me=for_me)
             return
         if for_me:
             raise ConfigError(f"the model can't be fitted to your data now: {trouble}")
@@ -308,7 +323,7 @@ class Node:
 
     async def checkpoint(self) -> None:
         """Make a checkpoint now. Raises ConfigError, TrainerError, OSError, sqlite3.Error."""
-        await self._running.jobs.checkpoint()
+        await self._running.jobs.save()
 
     async def reports(self) -> AsyncIterator[NodeReport]:
         """Yield a report after each test of the model, until the node stops; a slow reader misses the oldest."""
@@ -331,35 +346,3 @@ class Node:
 def _has_model_to_save(parts: Components) -> bool:
     """Return False if the training process is down and nothing was learned since the last checkpoint."""
     return not parts.trainer.trouble or parts.jobs.unsaved_steps > 0
-
-
-# --- dial traces --------------------------------------------------------------------------------------------------------
-# Made with the node's key and its rules of admission. Connected peers are left alone: they would take a trace for the node
-# dialling anew, and drop the link.
-
-
-async def walk_as(parts: Components, connected: Collection[PeerId], addresses: Sequence[Any]) -> list[dict[str, Any]]:
-    """Return the trace to each address, as documents, in their order. Raises ConfigError for an invalid request."""
-    addresses = addresses[:ADDRESSES_MAX]
-    if not all(isinstance(address, str) for address in addresses):
-        raise ConfigError("'probe' takes addresses as texts")
-    from p2pnode.libp2p.probe import ProbeIdentity, probe  # heavy, and loaded already where the transport is libp2p
-
-    free = [address for address in addresses if _peer(address) not in connected]
-    swarm = swarm_digest(parts.config.swarm)
-    identity = ProbeIdentity(parts.records.store.seed, swarm, parts.ready.schema_digest, parts.access, bounds=parts.config.bounds)
-    traces = dict(zip(free, await probe(identity, free) if free else (), strict=True))
-    return [traces.get(address, _linked(address)).document() for address in addresses]
-
-
-def _peer(address: str) -> PeerId | None:
-    place = parse_dial_target(address)
-    try:
-        return peer_from_text(place.peer) if place else None
-    except ValueError:
-        return None
-
-
-def _linked(address: str) -> DialTrace:
-    place = parse_dial_target(address)
-    return DialTrace(address, place.peer if place else "", connected=True)

@@ -9,10 +9,9 @@ Owns the new folder until its node runs. Must never change the old one. Imports 
 
 from __future__ import annotations
 
-import contextlib
 import tempfile
 import time
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -50,7 +49,7 @@ def found_anew(old: Path, settings: Config) -> Config:
     with suppress(keyring.OldSwarm):
         if (ring := keyring.load(old)) is not None:
             settings = replace(settings, swarm=ring.swarm, **ring.exchange._asdict())
-    with tempfile.TemporaryDirectory() as scratch, contextlib.closing(Store(settings.data_dir)) as store:
+    with tempfile.TemporaryDirectory() as scratch, closing(Store(settings.data_dir)) as store:
         model = Path(scratch) / "model.safetensors"
         _export(old, model)
         try:

@@ -30,10 +30,9 @@ from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.membership.roster_sync import SHUT_OUT
 from p2pnode.protocols.presence.mode import LINKS_MAX, Member, PresenceStatus
 from p2pnode.protocols.wire.identity import PeerId, peer_text
-from p2pnode.transport.interface import CIRCUIT, Traffic
+from p2pnode.transport.interface import CIRCUIT, LOOPBACK, Traffic
 
 READER_REPORTS_MAX = 16  # waiting for one reader; the oldest are dropped
-_NO_TRAFFIC = Traffic()
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +92,7 @@ def report_of(parts: Components, uptime_s: float) -> NodeReport:
     gossip, ledger, entries = seen.of(GossipStatus) or GossipStatus(), seen.of(LedgerStatus), parts.jobs.ledger_jobs
     age, steps, merges = seen.age, seen.steps, gossip.merges
     if ledger is not None:  # the work of others comes as entries, and the number of steps behind these is an estimate
-        age, steps, merges = entries.steps + ledger.updates, entries.steps, entries.merges
+        age, steps, merges = entries.made.steps + ledger.updates, entries.made.steps, entries.merges
     accuracies = (figures.test_metric, figures.alone_metric) if parts.ready.is_share else (None, None)
     return NodeReport(
         age, steps, merges, seen.active_count, figures.train_loss, figures.test_loss, *accuracies,
@@ -182,7 +181,7 @@ def _running_status(parts: Components, driver: CoreDriver, report: NodeReport) -
         "paused": gossip.paused or bool((ledger := seen.of(LedgerStatus)) and ledger.paused),
         "sequence": seen.sequence,
         "merges_refused": gossip.merges_refused,
-        "ignored": _ignored(parts.jobs.ledger_jobs.ignored, seen),
+        "ignored": _ignored(parts.jobs.ledger_jobs.made.ignored, seen),
         "harmful": [peer_text(peer) for peer in gossip.harmful],
         "bytes_written": _bytes_written(parts),
         "fetches": [_fetch_row(one) for one in seen.fetching],
@@ -211,7 +210,7 @@ def _running_status(parts: Components, driver: CoreDriver, report: NodeReport) -
         "checkpoint": parts.checkpoints.status(),
         "outbox": {"models": parts.checkpoints.carried},
         "metrics": parts.metrics.status(),
-        "discovery": [*parts.discovery.status(now), _told_by_peers(seen)],
+        "discovery": [*parts.discovery.status(now), _told_by_peers(seen.passive_count)],
         "nat": parts.transport.nat_status() or None,
     }
 
@@ -293,9 +292,8 @@ def _fetch_row(fetch: FetchStatus) -> dict[str, Any]:
     return {**asdict(fetch), "digest": fetch.digest.hex(), "sources": [peer_text(peer) for peer in fetch.sources]}
 
 
-def _told_by_peers(seen: Snapshot) -> dict[str, Any]:
+def _told_by_peers(known: int) -> dict[str, Any]:
     """Return the core's own discovery source, contacts from other members, in the shape of the other sources."""
-    known = seen.passive_count
     success = 0.0 if known else None
     return {"source": "peers", "listens": True, "found": known, "error": None, "last_success_s": success, "next_try_s": None}
 
@@ -303,9 +301,9 @@ def _told_by_peers(seen: Snapshot) -> dict[str, Any]:
 def _peer_list(parts: Components, seen: Snapshot, now: float) -> list[dict[str, Any]]:
     """Return a row for every link, active peers first. The core pings only silent links; the kernel knows other round trips."""
     rows, traffic, round_trips = [], parts.transport.traffic(), parts.transport.round_trips()
-    ignored = parts.jobs.ledger_jobs.ignored
+    ignored = parts.jobs.ledger_jobs.made.ignored
     for peer in sorted(seen.peers, key=lambda p: (not p.active, p.since)):
-        moved = traffic.get(peer.peer, _NO_TRAFFIC)
+        moved = traffic.get(peer.peer, Traffic())
         exchanges = [one for one in (peer.last_fetched_s, peer.last_served_s, peer.last_merged_s) if one is not None]
         rows.append(
             {
@@ -338,8 +336,7 @@ def _rounded(distance: float | None) -> float | None:
 
 def best_address(addresses: tuple[str, ...]) -> str | None:
     """Return the address to paste elsewhere: the first that isn't a loopback address, else the first."""
-    near = ("/ip4/127.", "/ip6/::1/")
-    return next((address for address in addresses if not address.startswith(near)), addresses[0] if addresses else None)
+    return min(addresses, key=lambda address: address.startswith(LOOPBACK), default=None)
 
 
 FRIENDS_MAX = 5  # members that trust each other: a larger swarm had better been founded with `byzantine_max` (guess)
@@ -350,7 +347,9 @@ def scalar_status(parts: Components, seen: LedgerStatus | None) -> dict[str, Any
     """Return the part of the status document about gradients. JSON types only."""
     if seen is None or parts.ledger_writer is None:
         return {"ledger": None, **dict.fromkeys(HEADLINES)}
-    moved = link_bytes(parts)
+    # All but the headers of TCP and IP: handshakes, encryption, multiplexing, probes, membership, snapshots, models.
+    moved = parts.transport.total.wire_bytes
+    trusts_all = not (parts.config.mode.by_steps or parts.config.byzantine_max)  # then each author could spoil the common model
     return {
         "ledger_entries": seen.entries,
         "ledger_digest": seen.ledger,
@@ -374,23 +373,6 @@ def scalar_status(parts: Components, seen: LedgerStatus | None) -> dict[str, Any
             "settled": seen.settled,
             "paused": seen.paused,
             "tested": parts.jobs.metrics.tested,
-            "believed": believed(parts.config, seen.authors),
+            "believed": seen.authors if trusts_all and seen.authors > FRIENDS_MAX else 0,
         },
     }
-
-
-def believed(config: Config, authors: int) -> int:
-    """Return the number of authors that could each spoil the common model, if there are more than `FRIENDS_MAX`; else 0."""
-    return authors if not (config.mode.by_steps or config.byzantine_max) and authors > FRIENDS_MAX else 0
-
-
-def link_bytes(parts: Components) -> int:
-    """Return the bytes of all sockets, both ways: divided by `link_entries` they are bytes per gradient.
-
-    Everything counts but the headers of TCP and IP: handshakes, encryption, multiplexing, probes, membership, snapshots, and
-    models where they are exchanged too.
-    """
-    total = parts.transport.total
-    if total.wire_bytes_sent is None or total.wire_bytes_received is None:
-        return total.bytes_sent + total.bytes_received
-    return total.wire_bytes_sent + total.wire_bytes_received

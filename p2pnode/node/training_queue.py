@@ -150,18 +150,11 @@ class TrainingQueue:
         self._resting = resting
         self._stirred.set()
 
-    async def export(self, path: Path, *, for_me: bool = False) -> None:
-        """Write the model after the present job. `for_me`: as of `SaveModel`.
+    async def save(self, path: Path | None = None, *, for_me: bool = False) -> None:
+        """Write the model to `path` after the present job; without a path, make a checkpoint. `for_me`: as of `SaveModel`.
 
-        Raises ConfigError when `path` can't be written, TrainerError.
+        Raises ConfigError when `path` can't be written, TrainerError; for a checkpoint also OSError, sqlite3.Error.
         """
-        await self._save(path, for_me=for_me)
-
-    async def checkpoint(self) -> None:
-        """Make a checkpoint after the present job. Raises ConfigError, TrainerError, OSError, sqlite3.Error."""
-        await self._save(None)
-
-    async def _save(self, path: Path | None, *, for_me: bool = False) -> None:
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._unwritten.add(done)
         try:
@@ -191,9 +184,8 @@ class TrainingQueue:
             self._idle.clear()
             if isinstance(job, Train | TrainLocally):
                 await self._until_rested()
-            if isinstance(job, Train | TrainLocally) and not self._closing:
-                # before local steps, not after them: a model is at its best once others are merged into it
-                await self._evaluate_and_checkpoint_if_due()
+                if not self._closing:  # before local steps, not after them: a model is at its best once others are merged into it
+                    await self._evaluate_and_checkpoint_if_due()
             if isinstance(job, _Save):
                 await self._write(job)
             elif job is not None and not self._closing:
@@ -253,8 +245,9 @@ class TrainingQueue:
             try:
                 await self._do(job)
             except Exception as error:  # any failure: a node goes on learning when it is over
-                if isinstance(job, Merge) and isinstance(error, TrainerError):
-                    self._give_up(job, error)
+                if isinstance(job, Merge) and isinstance(error, TrainerError):  # other models may still merge
+                    log.error("a merge of %d models failed and isn't tried again: %s", len(job.inputs), error)
+                    self._post_event(Merged(*self._last_model, kept=False, used=(), faults=(), loss=math.nan))
                     return
                 if self._closing:
                     return
@@ -301,11 +294,6 @@ class TrainingQueue:
         if not job.done.done():
             job.done.set_result(None) if error is None else job.done.set_exception(error)
 
-    def _give_up(self, job: Merge, error: TrainerError) -> None:
-        """Give up a merge that has ended every training process: other models may merge."""
-        log.error("a merge of %d models failed and isn't tried again: %s", len(job.inputs), error)
-        self._post_event(Merged(*self._last_model, kept=False, used=(), faults=(), loss=math.nan))
-
     async def _do(self, job: Job) -> None:
         self.metrics.tested = self.metrics.tested and isinstance(job, Fingerprint | Compact)
         match job:
@@ -316,15 +304,15 @@ class TrainingQueue:
             case _Restore():
                 await self.ledger_jobs.restore()
             case _:
-                began, steps = time.monotonic(), self.ledger_jobs.steps
+                began, steps = time.monotonic(), self.ledger_jobs.made.steps
                 self._note_failure(type(job).__name__, await self.ledger_jobs.do(job))
                 self.spent_s["learning" if isinstance(job, TrainLocally) else "exchanging"] += time.monotonic() - began
                 if isinstance(job, TrainLocally):
-                    made = self.ledger_jobs.steps - steps if steps else job.count
-                    self._entry_step_s = (time.monotonic() - began) / max(1, made)
-                    self.metrics.train_loss = self.ledger_jobs.train_loss
-                    self.metrics.samples = self.ledger_jobs.samples or self.metrics.samples
-                    self._note_trouble(self.ledger_jobs.trouble)
+                    made = self.ledger_jobs.made
+                    self._entry_step_s = (time.monotonic() - began) / max(1, made.steps - steps if steps else job.count)
+                    self.metrics.train_loss = _finite(made.loss)
+                    self.metrics.samples = made.samples or self.metrics.samples
+                    self._note_trouble(made.trouble)
                     self.unsaved_steps += job.count
 
     def _note_failure(self, kind: str, why: str) -> None:
@@ -360,10 +348,9 @@ class TrainingQueue:
         self._note_failure("Train", result.write_error)
         if not result.write_error:
             self._failures.pop("Merge", None)  # there is room again, and without peers no merge would clear the failure
+            self.metrics.samples_per_second = result.steps * self._batch_size / result.seconds if result.seconds > 0 else None
         self.unsaved_steps += result.steps
         self.metrics.train_loss = _finite(result.loss)
-        if not result.write_error:
-            self.metrics.samples_per_second = result.steps * self._batch_size / result.seconds if result.seconds > 0 else None
         self._post_event(replace(result, steps=0) if diverged else result)
 
     def _note_trouble(self, trouble: str) -> None:
@@ -399,7 +386,8 @@ class TrainingQueue:
             self._evaluate_at = self._due_again(began, self._config.evaluate_every_s, share, took_s)
             self._evaluate_idle_at = began + self._config.evaluate_every_s
             began = time.monotonic()
-        if self._checkpoint_due(began):
+        enough = 0 < self._config.checkpoint_every_steps <= self.unsaved_steps
+        if began >= self._checkpoint_after and (enough or began >= self._checkpoint_at):
             try:
                 await self._make_checkpoint()
             except Exception as error:
@@ -454,10 +442,6 @@ class TrainingQueue:
     def _pause_s(self, size: int) -> float:
         """Return the seconds to wait after a file of `size` bytes, to spare the disk. Those of small boards wear out sooner."""
         return min(CHECKPOINT_S_MAX, size / WEAR_BYTES_PER_S * (2 if self._config.limits == "edge" else 1))
-
-    def _checkpoint_due(self, now: float) -> bool:
-        enough = 0 < self._config.checkpoint_every_steps <= self.unsaved_steps
-        return now >= self._checkpoint_after and (enough or now >= self._checkpoint_at)
 
     async def _make_checkpoint(self) -> None:
         """Make a checkpoint. On an error, raise it and try again soon, later each time."""

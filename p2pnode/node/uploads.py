@@ -39,7 +39,7 @@ class Uploads:
         self._seats: dict[PeerId, float] = {}  # peers that are served while uploads are slow, and when each last was
         self._waiting: dict[PeerId, deque[SendBlob]] = {}
         self.dropped = 0  # requests beyond `WAITING_MAX`
-        transport.on_bulk_room(self._room)
+        transport.on_bulk_room(self._serve)
 
     def add(self, effect: SendBlob) -> None:
         """Send the chunks that fit now; the rest waits until the transport has room."""
@@ -67,22 +67,14 @@ class Uploads:
         self._seats[effect.peer] = now
         return True
 
-    def _room(self, peer: PeerId) -> None:
-        if peer in self._waiting:
-            self._serve(peer)
-
-    @property
-    def waiting(self) -> bool:
-        """Tell whether a request waits for room."""
-        return bool(self._waiting)
-
     def forget(self, peer: PeerId) -> None:
         """Drop the requests of `peer`, whose link is closing or gone."""
         self._waiting.pop(peer, None)
         self._seats.pop(peer, None)
 
     def _serve(self, peer: PeerId) -> None:
-        queue = self._waiting[peer]
+        if (queue := self._waiting.get(peer)) is None:
+            return
         while queue:
             rest = self._send(queue[0])
             if rest is not None:

@@ -108,7 +108,7 @@ async def test_a_model_is_written_though_nothing_can_be_learnt(tmp_path: Path, m
     await asyncio.sleep(0.05)
     try:
         async with asyncio.timeout(COME_S):
-            await jobs.export(tmp_path / "out.safetensors")
+            await jobs.save(tmp_path / "out.safetensors")
         assert jobs.state == "failing: the data is gone"
     finally:
         running.cancel()

@@ -77,7 +77,7 @@ async def test_a_model_is_written_at_once_while_learning_fails(tmp_path: Path, m
     jobs.put(Train(2, 0))
     async with asyncio.timeout(30):
         for _ in range(2):  # the first may come before the pause
-            await jobs.export(tmp_path / "model.safetensors")
+            await jobs.save(tmp_path / "model.safetensors")
         assert await jobs.finish(), "nor does the end of the node wait for it"
     running.cancel()
 

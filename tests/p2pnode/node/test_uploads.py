@@ -28,9 +28,9 @@ async def test_what_a_full_queue_refuses_is_sent_later_in_order(link: tuple[Uplo
     uploads.add(SendBlob(theirs.peer, tree.digest, 0, 8))
     uploads.add(SendBlob(theirs.peer, tree.digest, 8, 4))
     uploads.add(SendBlob(theirs.peer, Digest(b"?" * 32), 0, 4))
-    assert uploads.waiting, "it doesn't fit at once"
+    assert uploads._waiting, "it doesn't fit at once"
     await settle()
-    assert not uploads.waiting, "the transport tells of room"
+    assert not uploads._waiting, "the transport tells of room"
     chunks = [message for message in reader.messages if isinstance(message, Chunk)]
     assert [chunk.index for chunk in chunks] == list(range(CHUNKS))
     assert Gone(Digest(b"?" * 32)) in reader.messages
@@ -43,7 +43,7 @@ async def test_wants_that_wait_are_bounded_and_die_with_the_link(link: tuple[Upl
         uploads.add(SendBlob(theirs.peer, tree.digest, 0, CHUNKS))
     assert uploads.dropped == 5
     uploads.forget(theirs.peer)
-    assert not uploads.waiting
+    assert not uploads._waiting
 
 
 async def test_where_uploads_are_slow_few_are_served_at_a_time(link: tuple[Uploads, MemoryTransport, Reader, Tree]) -> None:
