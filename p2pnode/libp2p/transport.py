@@ -13,7 +13,6 @@ import itertools
 import logging
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import TypeVar
 
 from libp2p.utils.address_validation import expand_wildcard_address
 from multiaddr import Multiaddr
@@ -24,14 +23,14 @@ from p2pnode.errors import ConfigError
 from p2pnode.libp2p.host.host import yamux_of
 from p2pnode.libp2p.host.listener import ByteMeter
 from p2pnode.libp2p.host.trio_thread import BridgeClosed, Mailbox, TrioThread
-from p2pnode.libp2p.links.dialer import BulkRoom, CannotListen, Event
+from p2pnode.libp2p.links.dialer import Event
 from p2pnode.libp2p.links.engine import Engine
 from p2pnode.libp2p.links.link import Link
 from p2pnode.libp2p.services.autonat import AutoNat, HolePuncher
 from p2pnode.libp2p.services.dht import Dht
 from p2pnode.libp2p.services.relay import RelayClient, RelayServer
 from p2pnode.libp2p.services.upnp import PortMapping
-from p2pnode.protocols.api.events import DialFailed, Frame, PeerDown, PeerUp, Reachable
+from p2pnode.protocols.api.events import Frame, PeerDown, PeerUp, Reachable
 from p2pnode.protocols.wire.identity import Identity, PeerId, peer_from_text, peer_text
 from p2pnode.transport.interface import (
     EXAMPLE,
@@ -44,8 +43,6 @@ from p2pnode.transport.interface import (
     Transport,
     TransportLimits,
     check_frame,
-    explain_bind_error,
-    plan_dial,
     provide_files,
 )
 
@@ -56,7 +53,6 @@ STOP_S_MAX = 4.5  # send queued frames (2 s), close connections and host (1 s ea
 WILDCARDS = ("/ip4/0.0.0.0/", "/ip6/::/")
 
 _threads = itertools.count(1)
-T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 
@@ -98,11 +94,9 @@ class Libp2pTransport(Transport):
         self._announce = [_announce_address(text, self.peer) for text in reachability.announce]
         self._upnp = reachability.upnp
         self._thread = TrioThread(f"libp2p-{next(_threads)}")
-        self._events: Mailbox[Event] = Mailbox(self._wake_asyncio, self._on_trio_event)
-        self._calls: Mailbox[Callable[[], None]] = Mailbox(self._thread.post, lambda call: call())
-        self._engine = Engine(
-            identity_seed, self._limits, gate or OpenGate(), ByteMeter(rates), self._events.post, self._calls.post
-        )
+        self._events, self._calls = Mailbox(self._wake_asyncio), Mailbox(self._thread.post)  # from trio, and to it
+        emit = lambda item: self._events.post(self._on_trio_event, item)  # noqa: E731
+        self._engine = Engine(identity_seed, self._limits, gate or OpenGate(), ByteMeter(rates), emit, self._calls.post)
         self._add_services(reachability, rates)
         self._mapping: PortMapping | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -117,21 +111,24 @@ class Libp2pTransport(Transport):
         self._loop = asyncio.get_running_loop()
         self._on_event = on_event
         try:
-            await self._start_engine(self._loop)
+            await self._start_engine()
         except BaseException:  # also when the caller was cancelled
             await self.stop()
             raise
 
-    async def _start_engine(self, loop: asyncio.AbstractEventLoop) -> None:
+    async def _start_engine(self) -> None:
         await self._thread.start()
-        self._engine_task = loop.create_task(self._thread.call(self._engine.serve, self._listen))
-        listening = loop.create_task(self._thread.call(self._engine.listening.wait))
+        self._engine_task = asyncio.create_task(self._thread.call(self._engine.serve, self._listen))
+        listening = asyncio.create_task(self._thread.call(self._engine.listening.wait))
         try:
             await asyncio.wait((listening, self._engine_task), timeout=START_S_MAX, return_when=asyncio.FIRST_COMPLETED)
         finally:
             listening.cancel()
         if not self._engine.listening.is_set():
-            self._raise_start_error()
+            failure = self._engine_task.exception() if self._engine_task.done() else None
+            if isinstance(failure, ConfigError):
+                raise failure
+            raise ConfigError("libp2p did not start: run again with LIBP2P_DEBUG=DEBUG to see why") from failure
         self._addresses = self._addresses or self._with_peer_id(self._direct_addresses())
         self._map_port()
         if self._via:
@@ -160,22 +157,15 @@ class Libp2pTransport(Transport):
             for address in self._engine.listen_addresses
             if (parts := str(address).split("/"))[1] == "ip4" and parts[2][:4] != "127."
         ]
-        if not self._upnp or not bound or self._announce or self._loop is None:
+        if not self._upnp or not bound or self._announce:
             return
 
         def mapped(address: str) -> None:
-            self._calls.post(lambda: self._nat.set_mapped_address(address))
+            with contextlib.suppress(BridgeClosed):
+                self._thread.post(self._nat.set_mapped_address, address)
 
-        self._mapping = PortMapping(int(bound[0][4]), _in_loop(self._loop, mapped))
+        self._mapping = PortMapping(int(bound[0][4]), mapped)
         self._mapping.start()
-
-    def _raise_start_error(self) -> None:
-        """Raise a ConfigError that says why the first host didn't start."""
-        assert self._engine_task is not None
-        failure = self._engine_task.exception() if self._engine_task.done() else None
-        if isinstance(failure, CannotListen):
-            raise ConfigError(": ".join(explain_bind_error(failure.address, failure.error))) from failure
-        raise ConfigError("libp2p did not start: run again with LIBP2P_DEBUG=DEBUG to see why") from failure
 
     @property
     def local_addresses(self) -> tuple[str, ...]:
@@ -204,31 +194,28 @@ class Libp2pTransport(Transport):
         assert self._loop is not None
         self._loop.call_soon_threadsafe(drain)
 
+    def _on_bulk_room(self, peer: PeerId) -> None:
+        if self._bulk_room_callback is not None and peer in self._links:
+            self._bulk_room_callback(peer)
+
     def _on_trio_event(self, item: Event) -> None:
         """Handle an event from the trio side, in the loop's thread."""
         match item.event:
             case PeerUp(peer):
                 assert item.link is not None
                 self._links[peer] = item.link
-                item.link.bulk.on_room = lambda: self._events.post(Event(BulkRoom(peer)))
-            case BulkRoom(peer):
-                if self._bulk_room_callback is not None and peer in self._links:
-                    self._bulk_room_callback(peer)
-                return
+                item.link.bulk.on_room = lambda: self._events.post(self._on_bulk_room, peer)
             case Reachable(addresses) if self._on_event is not None:
                 self._addresses = addresses
             case PeerDown(peer):
-                self._engine.meter.counter.closed_links.add(self._links.pop(peer).traffic())
+                self._engine.meter.counter.past.add(self._links.pop(peer).traffic())
         self._emit(item.event)
         if item.received is not None and isinstance(item.event, Frame):
             item.received.taken(len(item.event.data))
 
     def dial(self, peer: PeerId | None, addresses: tuple[str, ...]) -> None:
-        if self._on_event is None:
-            return
-        target = plan_dial(peer, addresses, self._limits)
-        failure = DialFailed(target.peer or peer, addresses, "")
-        self._calls.post(lambda: self._engine.dial(target, failure))
+        if self._on_event is not None:
+            self._calls.post(self._engine.dial, peer, addresses)
 
     def send(self, peer: PeerId, frame: bytes, *, bulk: bool = False) -> bool:
         check_frame(frame, bulk, self._limits)
@@ -248,7 +235,7 @@ class Libp2pTransport(Transport):
         link = self._links.get(peer)
         if link is not None and not link.closing:
             link.closing = True
-            self._calls.post(lambda: link.close(reason))
+            self._calls.post(link.close, reason)
 
     async def stop(self) -> None:
         self._on_event = None
@@ -292,18 +279,7 @@ class Libp2pTransport(Transport):
     def set_quota(self, quota: ByteQuota, changed: Callable[[Flow], None]) -> None:
         if self._loop is None:
             return
-        meter, tell = self._engine.meter, _in_loop(self._loop, changed)
-        self._calls.post(lambda: meter.set_quota(quota, tell))
-
-
-def _in_loop(loop: asyncio.AbstractEventLoop, function: Callable[[T], object]) -> Callable[[T], None]:
-    """Wrap `function` for other threads: it is called in the loop's thread, unless the loop is closed."""
-
-    def call(value: T) -> None:
-        with contextlib.suppress(RuntimeError):
-            loop.call_soon_threadsafe(function, value)
-
-    return call
+        self._calls.post(self._engine.set_quota, quota, lambda flow: self._events.post(changed, flow))
 
 
 def _listen_address(text: str) -> Multiaddr:

@@ -22,10 +22,13 @@ LIMITS = TransportLimits()
 LOOPBACK = Multiaddr("/ip4/127.0.0.1/tcp/0")
 ECHO = TProtocol("/test/echo")
 
+# a host without an engine gives no connection a link: pending ones may stay
+WITHOUT_LINKS = TransportLimits(pending_bytes_max=1 << 60, link_setup_s_max=86_400)
+
 
 @asynccontextmanager
 async def host(number: int, limits: TransportLimits = LIMITS) -> AsyncIterator[SafeHost]:
-    made = make_host(seed(number), SafeTCP(), limits)
+    made = make_host(seed(number), SafeTCP(WITHOUT_LINKS), limits)
     async with running(made, [LOOPBACK]):
         yield made
 

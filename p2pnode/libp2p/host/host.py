@@ -412,9 +412,7 @@ async def open_stream(connection: SwarmConn, protocol: TProtocol, seconds: float
 
 async def read_message(stream: INetStream, kind: type[M], bytes_max: int = MESSAGE_BYTES_MAX) -> M:
     """Read a message with its length before it. Raises FAULTS; the deadline is the caller's."""
-    message = kind()
-    message.ParseFromString(await read_varint_prefixed_bytes_limited(stream, bytes_max))
-    return message
+    return kind.FromString(await read_varint_prefixed_bytes_limited(stream, bytes_max))
 
 
 async def write_message(stream: INetStream, message: Message) -> None:

@@ -27,8 +27,7 @@ import math
 import socket
 import struct
 from collections import Counter
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -86,7 +85,6 @@ class ByteMeter:
         self.announced_rates = (self.rates.upload, self.rates.download)  # sent in our hello
         self.link_bytes_max = 1 << 30  # in flight on one link: by so much a link may exceed the quota
         self._on_flow: Callable[[Flow], None] = lambda flow: None
-        self._subscribers: set[Callable[[Flow], None]] = set()
         self._bulk_allowed = trio.Event()
         self._bulk_allowed.set()
 
@@ -116,18 +114,7 @@ class ByteMeter:
             self._bulk_allowed.set()
         elif self._bulk_allowed.is_set():
             self._bulk_allowed = trio.Event()
-        for callback in list(self._subscribers):
-            callback(self.counter.flow)
         self._on_flow(self.counter.flow)
-
-    @contextmanager
-    def subscribed(self, callback: Callable[[Flow], None]) -> Iterator[None]:
-        """Inside this block, `callback` is called whenever the quota changes what may cross."""
-        self._subscribers.add(callback)
-        try:
-            yield
-        finally:
-            self._subscribers.discard(callback)
 
     @property
     def exhausted(self) -> bool:
@@ -263,12 +250,8 @@ class InboundConnection:
 class InboundLimiter:
     """Keeps the table of inbound connections, and decides which new ones to accept. Call all methods in the trio thread."""
 
-    def __init__(
-        self, limits: TransportLimits, clock: Callable[[], float] = trio.current_time, *, pending_unlimited: bool = False
-    ) -> None:
+    def __init__(self, limits: TransportLimits, clock: Callable[[], float] = trio.current_time) -> None:
         self.limits = limits
-        self.pending_bytes_max = math.inf if pending_unlimited else limits.pending_bytes_max
-        self._pending_s_max = math.inf if pending_unlimited else limits.handshake_s_max + limits.link_setup_s_max
         self._clock = clock
         self._connections: dict[InboundConnection, None] = {}  # oldest first
         self._linked_addresses: dict[str, None] = {}  # the latest last
@@ -299,7 +282,7 @@ class InboundLimiter:
         elif not self._make_room(new, self.pending_count < limits.pending_connections_max and len(self) < limits.connections_max):
             new.fault("too many connections")
         else:
-            new.scope.deadline = now + self._pending_s_max
+            new.scope.deadline = now + limits.handshake_s_max + limits.link_setup_s_max
             self._connections[new] = None
             return new
         return None
@@ -361,10 +344,8 @@ class CountingStream(TrioTCPStream):
         super().__init__(stream)
         self.inbound = inbound
         self._tcp = tcp
-        if inbound is None:
-            self._cached_remote_address = stream.socket.getpeername()[:2]  # IPv6 has four parts, which the package doesn't expect
-        else:
-            self._cached_remote_address = inbound.remote
+        # an IPv6 address has four parts, which the package doesn't expect
+        self._cached_remote_address = inbound.remote if inbound else stream.socket.getpeername()[:2]
         set_keepalive(stream.socket, tcp.limits.keepalive_s_max)
 
     async def read(self, n: int | None = None) -> bytes:
@@ -383,7 +364,7 @@ class CountingStream(TrioTCPStream):
             return b""
         if self.inbound is not None and self.inbound.pending:
             self.inbound.received += len(data)
-            if self.inbound.received > self._tcp.limiter.pending_bytes_max:
+            if self.inbound.received > self._tcp.limits.pending_bytes_max:
                 self.inbound.fault("sends too much without having a link")
                 await self.close()
                 return b""
@@ -490,15 +471,12 @@ def reset_socket(sock: Any) -> None:
 
 
 class SafeTCP(TCP):
-    """The TCP transport of a host: it counts bytes, owns the ports it listens on, and limits inbound connections.
-
-    `limits` None: for a host without an engine, where no connection ever gets a link; then pending ones may stay.
-    """
+    """The TCP transport of a host: it counts bytes, owns the ports it listens on, and limits inbound connections."""
 
     def __init__(self, limits: TransportLimits | None = None, meter: ByteMeter | None = None) -> None:
         super().__init__()
         self.limits = limits or TransportLimits()
-        self.limiter = InboundLimiter(self.limits, pending_unlimited=limits is None)
+        self.limiter = InboundLimiter(self.limits)
         self.meter = meter or ByteMeter()
         self.listen_error: tuple[str, OSError] | None = None
 

@@ -18,7 +18,8 @@ import threading
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Generic, TypeVar, TypeVarTuple
+from functools import partial
+from typing import TypeVar, TypeVarTuple
 
 import trio
 
@@ -34,22 +35,21 @@ class BridgeClosed(RuntimeError):
     """The trio thread has stopped, or stopped before a call was finished."""
 
 
-class Mailbox(Generic[T]):
-    """Passes messages from one thread to another, in order; a burst wakes the reader once.
+class Mailbox:
+    """Passes calls from one thread to another, in order; a burst wakes the reader once.
 
     `wake(drain)` must have `drain` called soon in the reader's thread. One thread posts, one thread reads. An exception of
-    `handle` is logged, and the next message is handled.
+    a call is logged, and the next call is made.
     """
 
-    def __init__(self, wake: Callable[[Callable[[], None]], None], handle: Callable[[T], None]) -> None:
+    def __init__(self, wake: Callable[[Callable[[], None]], None]) -> None:
         self._wake = wake
-        self._handle = handle
-        self._messages: deque[T] = deque()
+        self._messages: deque[Callable[[], object]] = deque()
         self._scheduled = False
 
-    def post(self, message: T) -> None:
-        """Queue a message. Never waits, never raises: when the reader has stopped, messages are dropped."""
-        self._messages.append(message)
+    def post(self, function: Callable[[*Ts], object], *args: *Ts) -> None:
+        """Queue the call `function(*args)`. Never waits, never raises: when the reader has stopped, calls are dropped."""
+        self._messages.append(partial(function, *args))
         if not self._scheduled:
             self._schedule()
 
@@ -65,7 +65,7 @@ class Mailbox(Generic[T]):
         self._scheduled = False
         for _ in range(len(self._messages)):
             try:
-                self._handle(self._messages.popleft())
+                self._messages.popleft()()
             except Exception:
                 log.exception("a message across the bridge was not handled")
         if self._messages and not self._scheduled:
@@ -79,7 +79,6 @@ class TrioThread:
         self._name = name
         self._token: trio.lowlevel.TrioToken | None = None
         self._nursery: trio.Nursery | None = None
-        self._stop: trio.Event | None = None
         self._thread: threading.Thread | None = None
         self._ready: concurrent.futures.Future[None] = concurrent.futures.Future()
         self._done: concurrent.futures.Future[None] = concurrent.futures.Future()
@@ -106,11 +105,9 @@ class TrioThread:
 
     async def _main(self) -> None:
         self._token = trio.lowlevel.current_trio_token()
-        self._stop = trio.Event()
         async with trio.open_nursery() as self._nursery:
             self._ready.set_result(None)
-            await self._stop.wait()
-            self._nursery.cancel_scope.cancel()
+            await trio.sleep_forever()
 
     def post(self, function: Callable[[*Ts], object], *args: *Ts) -> None:
         """Have `function(*args)` called in the trio thread. Exceptions are logged. Raises BridgeClosed when trio doesn't run."""
@@ -177,10 +174,10 @@ class TrioThread:
             return
         async with asyncio.timeout(seconds):  # `stop` may be called while a cancelled `start` is still under way
             await asyncio.wait((asyncio.wrap_future(self._ready),))
-        if self._stop is None:
+        if self._nursery is None:
             return  # trio never ran
         with suppress(BridgeClosed):
-            self.post(self._stop.set)
+            self.post(self._nursery.cancel_scope.cancel)
         async with asyncio.timeout(seconds):
             await asyncio.shield(asyncio.wrap_future(self._done))
         self._thread.join(seconds)

@@ -106,10 +106,8 @@ class NoiseSession(SecureSession):
 
     async def read_exactly(self, size: int) -> bytes:
         """Read exactly `size` bytes. Raises IncompleteReadError at the end of the connection."""
-        first = self.take_decrypted(size)
-        if len(first) == size:
-            return bytes(first)
-        parts, missing = [first], size - len(first)
+        parts = [self.take_decrypted(size)]
+        missing = size - len(parts[0])
         while missing:
             if not await self.decrypt_next():
                 raise IncompleteReadError(f"the connection ended {missing} bytes early", size, size - missing)
@@ -125,31 +123,18 @@ class NoiseSession(SecureSession):
 
     async def decrypt_next(self) -> bool:
         """Decrypt the next message, when all decrypted bytes are taken. Returns False at the end of the connection."""
-        while not self._decrypt_message(self._encrypted, self._encrypted_at):
-            rest = self._encrypted[self._encrypted_at :]
+        while True:
+            encrypted, at = self._encrypted, self._encrypted_at
+            begin = at + SIZE_NOISE_MESSAGE_LEN
+            end = begin + int.from_bytes(encrypted[at:begin], "big")
+            if end <= len(encrypted):
+                self._encrypted_at = end
+                self._decrypted, self._decrypted_at = self._noise.decrypt(encrypted[begin:end]), 0
+                return True
             came = await self.raw.read(RECV_BYTES)
             if not came:
                 return False
-            if rest:  # the beginning of a message: join only that message, not everything received
-                length = int.from_bytes((rest + came[:SIZE_NOISE_MESSAGE_LEN])[:SIZE_NOISE_MESSAGE_LEN], "big")
-                missing = SIZE_NOISE_MESSAGE_LEN + length - len(rest)
-                whole = self._decrypt_message(rest + came[:missing], 0)
-                self._encrypted, self._encrypted_at = (came, missing) if whole else (rest + came, 0)
-                if whole:
-                    return True
-            else:
-                self._encrypted, self._encrypted_at = came, 0
-        return True
-
-    def _decrypt_message(self, encrypted: bytes, at: int) -> bool:
-        """Decrypt the message that begins at `at`, if it is complete."""
-        begin = at + SIZE_NOISE_MESSAGE_LEN
-        end = begin + int.from_bytes(encrypted[at:begin], "big")
-        if not begin <= len(encrypted) >= end:
-            return False
-        self._encrypted_at = end
-        self._decrypted, self._decrypted_at = self._noise.decrypt(encrypted[begin:end]), 0
-        return True
+            self._encrypted, self._encrypted_at = encrypted[at:] + came, 0
 
     async def write(self, data: bytes) -> None:
         """Send all of `data` with one write, as several Noise messages if need be."""
@@ -169,15 +154,14 @@ class SafeStream(YamuxStream):
     conn: SafeYamux
     _credit: int
     _credit_event: trio.Event
-    _received_callback: Callable[[int], None] | None
+    _received_callback: Callable[[int], None]
     _bytes_received: int  # the window grows only for streams that receive something
     _window_growth: Callable[[int, float], int] | None  # for a rate-limited window: growth in bytes at this round trip (s)
 
     def on_received(self, size: int) -> None:
         """Count `size` received bytes."""
         self._bytes_received += size
-        if self._received_callback is not None:
-            self._received_callback(size)
+        self._received_callback(size)
 
     @classmethod
     def adopt(cls, stream: YamuxStream) -> None:
@@ -186,7 +170,7 @@ class SafeStream(YamuxStream):
         stream.__class__ = cls
         assert isinstance(stream, SafeStream)
         stream._credit_event = trio.Event()
-        stream._received_callback, stream._bytes_received, stream._window_growth = None, 0, None
+        stream._received_callback, stream._bytes_received, stream._window_growth = lambda size: None, 0, None
         stream.send_window = credit
 
     @property
@@ -276,18 +260,17 @@ class _BoundedBuffer(bytearray):
     """Bytes that a stream has received and its reader hasn't taken yet."""
 
     def __init__(self, stream: YamuxStream) -> None:
+        assert isinstance(stream, SafeStream)
         super().__init__()
         self._stream = stream
 
     def extend(self, data: Any) -> None:
         conn = self._stream.conn
-        assert isinstance(conn, SafeYamux)
         if len(data) > self._stream.recv_window:
             raise conn.limit_exceeded(f"sent {len(data)} bytes where {self._stream.recv_window} were granted")
         if len(data) + sum(map(len, conn.stream_buffers.values())) > conn.limits.connection_bytes_max:
             raise conn.limit_exceeded(f"has more than {conn.limits.connection_bytes_max} unread bytes under way")
         super().extend(data)
-        assert isinstance(self._stream, SafeStream)
         self._stream.on_received(len(data))
 
 
@@ -486,9 +469,3 @@ async def write_stream(stream: NetStream, data: bytes) -> None:
         await stream.muxed_stream.write(data)
     except MuxedStreamError as error:
         raise StreamReset(str(error)) from None
-
-
-def frame_bytes_now(stream: NetStream) -> int:
-    """Return the number of bytes that leave in one frame at present."""
-    assert isinstance(stream.muxed_stream, SafeStream)
-    return stream.muxed_stream.conn.frame_bytes

@@ -1,6 +1,6 @@
 """Dials the addresses of a peer: several in parallel, and none too often.
 
-Owns the order in time of one dial's attempts, the backoff of an address after a failure, and the number of sockets that dial.
+Owns the order in time of one dial's attempts, and the backoff of an address after a failure.
 Must never choose addresses by the peer expected there: made-up contacts name any peer, and the address of a third party.
 
 **Happy eyeballs.** Attempts run in parallel, each a little after the one before it, or at once when all before it have failed. So
@@ -32,12 +32,10 @@ from libp2p.network.connection.swarm_connection import SwarmConn
 from libp2p.network.stream.net_stream import NetStream
 from libp2p.peer.id import ID
 from libp2p.protocol_muxer.exceptions import MultiselectClientError
-from multiaddr import Multiaddr
 
-from p2pnode.libp2p.host.host import FAULTS, SafeHost, causes, circuit_of, connect, disconnect, reason_of, yamux_of
+from p2pnode.libp2p.host.host import SafeHost, causes, circuit_of, disconnect, reason_of, yamux_of
 from p2pnode.libp2p.host.listener import InboundLimiter, multiaddr_text
 from p2pnode.libp2p.links.link import FrameReader, Link, ReceiveQueue
-from p2pnode.protocols.api.events import DialFailed, Frame, IdentityShared, PeerDown, PeerUp, Reachable
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.transport.fault_log import peer_fault
 from p2pnode.transport.interface import (
@@ -46,9 +44,11 @@ from p2pnode.transport.interface import (
     GATE_BYTES_MAX,
     IDENTITY_IN_USE,
     LINK_REFUSED,
+    LOOPBACK,
     NO_ANSWER,
     NOT_LET_IN,
     Gate,
+    TransportEvent,
     TransportLimits,
 )
 
@@ -157,27 +157,11 @@ def log_fault(connection: SwarmConn, reason: str) -> None:
     peer_fault(str(connection.muxed_conn.peer_id), remote_address(connection), reason)
 
 
-class CannotListen(Exception):
-    """Binding `address` failed with `error`."""
-
-    def __init__(self, address: str, error: OSError) -> None:
-        super().__init__(f"{address}: {error}")
-        self.address = address
-        self.error = error
-
-
-@dataclass(frozen=True, slots=True)
-class BulkRoom:
-    """Event: the bulk queue for `peer`, which had refused a frame, is half empty."""
-
-    peer: PeerId
-
-
 @dataclass(slots=True)
 class Event:
     """An event for the asyncio side, with the link it belongs to, and for a frame the queue that counts it."""
 
-    event: PeerUp | PeerDown | IdentityShared | DialFailed | Frame | Reachable | BulkRoom
+    event: TransportEvent
     link: Link | None = None
     received: ReceiveQueue | None = None
 
@@ -203,7 +187,6 @@ class InboundStreams:
 
 
 RELAY_STAGGERS = 4
-LOOPBACK = ("/ip4/127.", "/ip6/::1/")
 
 TimedAddress = tuple[str, float]  # an address and its timeout (s)
 
@@ -215,9 +198,6 @@ class AddressBackoff:
         self._limits = limits
         self._clock = clock
         self._until: dict[str, float] = {}
-
-    def __len__(self) -> int:
-        return len(self._until)
 
     def ready(self, timeouts: Sequence[TimedAddress]) -> list[TimedAddress]:
         """Leave out the addresses that are in backoff."""
@@ -244,28 +224,6 @@ class AddressBackoff:
 def _host_of(address: str) -> str:
     """Return the host in /ip4/<host>/tcp/…; any text is allowed."""
     return "/".join(address.split("/")[:3])
-
-
-class Dialer:
-    """Dials single addresses, directly or through a relay; limits the sockets that dial, and applies the backoff."""
-
-    def __init__(self, limits: TransportLimits) -> None:
-        self.backoff = AddressBackoff(limits)
-        self._sockets = trio.CapacityLimiter(limits.dials_max)  # several may belong to one dial
-
-    async def connect(self, host: SafeHost, peer: ID, address: str, seconds: float, dial_circuit: CircuitDialer) -> SwarmConn:
-        """Connect to `peer` at `address`. Raises one of FAULTS when no peer or another peer answers there."""
-        async with self._sockets:
-            try:
-                with trio.fail_after(seconds):
-                    if CIRCUIT in address:
-                        return await dial_circuit(address, peer)
-                    connection = await connect(host, Multiaddr(address), peer)
-            except FAULTS:
-                self.backoff.failed(address)
-                raise
-        self.backoff.reached(address)
-        return connection
 
 
 async def happy_eyeballs(

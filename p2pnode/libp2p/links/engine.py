@@ -23,7 +23,8 @@ import functools
 import logging
 import os
 import weakref
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 
 import trio
 from libp2p.network.connection.swarm_connection import SwarmConn
@@ -31,17 +32,17 @@ from libp2p.network.stream.net_stream import NetStream
 from libp2p.peer.id import ID
 from multiaddr import Multiaddr
 
-from p2pnode.libp2p.host.host import FAULTS, SafeHost, make_host, open_stream, running
+from p2pnode.errors import ConfigError
+from p2pnode.libp2p.host.host import FAULTS, SafeHost, connect, make_host, open_stream, running
 from p2pnode.libp2p.host.listener import ByteMeter, SafeTCP
 from p2pnode.libp2p.links.dialer import (
     ACCEPTED,
     IN_USE,
     INSTANCE_BYTES,
     REFUSED,
+    AddressBackoff,
     BadHello,
-    CannotListen,
     CircuitDialer,
-    Dialer,
     Dialling,
     Event,
     Hello,
@@ -55,18 +56,22 @@ from p2pnode.libp2p.links.dialer import (
     remote_address,
     request_link,
 )
-from p2pnode.libp2p.links.link import FrameReader, Link, LinkContext, ReceiveQueue
+from p2pnode.libp2p.links.link import FrameReader, Link, ReceiveQueue, WakeSoon
 from p2pnode.protocols.api.events import DialFailed, Frame, IdentityShared, PeerDown, PeerUp
 from p2pnode.protocols.wire.identity import Identity, PeerId, peer_from_text, peer_text
 from p2pnode.transport.interface import (
     ALREADY_DIALLING,
     BACKING_OFF,
+    CIRCUIT,
     NO_ANSWER,
     NOTHING_LEFT,
-    DialPlan,
+    ByteQuota,
+    Flow,
     Gate,
     TransportLimits,
     address_timeouts,
+    explain_bind_error,
+    plan_dial,
     why_no_dial,
 )
 
@@ -89,7 +94,7 @@ class Engine:
         gate: Gate,
         meter: ByteMeter,
         emit: Callable[[Event], None],
-        wake_soon: Callable[[Callable[[], None]], None],
+        wake_soon: WakeSoon,
     ) -> None:
         self.peer = Identity(seed).peer
         self.meter = meter
@@ -103,14 +108,15 @@ class Engine:
         self._seed = seed
         self._limits = limits
         self.emit = emit
-        self._link_context = LinkContext(limits, meter, wake_soon)
+        self._new_link = functools.partial(Link, limits, meter, wake_soon, self._on_frame)
         self._nursery: trio.Nursery
         self._stopping = trio.Event()
         self.listen_addresses: list[Multiaddr] = []
         self.listening = trio.Event()
         self._links: dict[PeerId, Link] = {}
         self._dials: dict[PeerId, Dialling] = {}
-        self._dialer = Dialer(limits)
+        self._backoff = AddressBackoff(limits)
+        self._sockets = trio.CapacityLimiter(limits.dials_max)  # that dial: several may belong to one dial
         self._inbound_streams: weakref.WeakKeyDictionary[SwarmConn, InboundStreams] = weakref.WeakKeyDictionary()
         self._instance = os.urandom(INSTANCE_BYTES)
         self._last_dial_number = 0  # dials to all peers are counted together
@@ -120,13 +126,13 @@ class Engine:
     async def serve(self, listen: list[Multiaddr]) -> None:
         """Run a host until `stop`. When the package stops it by a failure, start another one on the same ports.
 
-        Sets `listening` once the addresses are bound. Raises CannotListen if the first host couldn't bind.
+        Sets `listening` once the addresses are bound. Raises ConfigError if the first host couldn't bind.
         """
         async with trio.open_nursery() as self._nursery:
             failure = await self._run_host(listen)
             while failure is None and not self._stopping.is_set():
                 log.warning("the libp2p host failed; another one takes its place")
-                for link in list(self._links.values()):
+                for link in self.links():
                     link.abort("the libp2p host failed")
                 with trio.move_on_after(RESTART_S):
                     await self._stopping.wait()
@@ -136,20 +142,21 @@ class Engine:
         if failure is not None:
             raise failure
 
-    async def _run_host(self, listen: list[Multiaddr]) -> CannotListen | None:
+    async def _run_host(self, listen: list[Multiaddr]) -> ConfigError | None:
         """Run one host until `stop`, or until it fails. Returns an exception if it couldn't listen."""
         host = make_host(self._seed, self.tcp, self._limits)
         for protocol, handler in ((self._control, self._on_control), (self._bulk, self._on_bulk)):
             host.serve(protocol, handler, listed=not self._gate.tag)
-        network = host.get_network()
         self.connections.begin(host, self._nursery)
         self.host = host
         self.tcp.listen_error = None
         try:
             async with running(host, listen):
                 if self.tcp.listen_error is not None:
-                    return CannotListen(*self.tcp.listen_error)
-                self.listen_addresses = [address for listener in network.listeners.values() for address in listener.get_addrs()]
+                    return ConfigError(": ".join(explain_bind_error(*self.tcp.listen_error)))
+                self.listen_addresses = [
+                    address for listener in host.swarm.listeners.values() for address in listener.get_addrs()
+                ]
                 self.listening.set()
                 async with trio.open_nursery() as beside:
                     for service in self.services:
@@ -168,7 +175,7 @@ class Engine:
             log.exception("%s failed", service)
 
     async def _say_goodbye(self) -> None:
-        links = list(self._links.values())
+        links = self.links()
         for link in links:
             link.close("we stopped")
         for link in links:
@@ -180,25 +187,25 @@ class Engine:
 
     # --- dials ---
 
-    def dial(self, plan: DialPlan, failure: DialFailed) -> None:
-        """Begin a dial. If it fails, `failure` is emitted, with the reason filled in."""
+    def dial(self, peer: PeerId | None, addresses: tuple[str, ...]) -> None:
+        """Begin a dial, as `Transport.dial` says."""
+        plan = plan_dial(peer, addresses, self._limits)
         reason = why_no_dial(plan, self._limits, self._gate, self.peer, self._links, self._dials)
         if self.meter.exhausted and plan.peer is not None:
             reason = NOTHING_LEFT
         if reason or plan.peer is None:
-            self.emit(Event(DialFailed(failure.peer, failure.addresses, reason)))
+            self.emit(Event(DialFailed(plan.peer, addresses, reason)))
             return
-        self._nursery.start_soon(self._dial, plan.peer, plan.addresses, failure, self._begin(plan.peer))
+        self._nursery.start_soon(self._dial, plan.peer, plan.addresses, addresses, self._begin(plan.peer))
 
-    async def _dial(self, peer: PeerId, addresses: tuple[str, ...], failure: DialFailed, dialling: Dialling) -> None:
-        async def attempts() -> str:
-            timeouts = self._dialer.backoff.ready(address_timeouts(addresses, self._limits))
+    async def _dial(self, peer: PeerId, usable: tuple[str, ...], given: tuple[str, ...], dialling: Dialling) -> None:
+        reason = NO_ANSWER
+        with self._until_done(peer, dialling):
+            timeouts = self._backoff.ready(address_timeouts(usable, self._limits))
             attempt = functools.partial(self._attempt, peer, dialling)
-            return await happy_eyeballs(attempt, timeouts, self._limits.dial_stagger_s) if timeouts else BACKING_OFF
-
-        reason = await self._finish(peer, dialling, attempts)
+            reason = await happy_eyeballs(attempt, timeouts, self._limits.dial_stagger_s) if timeouts else BACKING_OFF
         if reason and not dialling.superseded:
-            self.emit(Event(DialFailed(peer, failure.addresses, reason)))
+            self.emit(Event(DialFailed(peer, given, reason)))
 
     async def upgrade_link(self, peer: PeerId, address: str, connection: SwarmConn) -> str:
         """Replace the relayed link to `peer` by one over `connection`, which we opened. Returns '', or why this failed."""
@@ -206,24 +213,39 @@ class Engine:
             self.connections.close_soon(connection)
             return ALREADY_DIALLING
         dialling = self._begin(peer)
-        return await self._finish(peer, dialling, functools.partial(self._attempt, peer, dialling, address, 0, connection))
+        with self._until_done(peer, dialling):
+            return await self._attempt(peer, dialling, address, 0, connection)
+        return NO_ANSWER
 
     def _begin(self, peer: PeerId) -> Dialling:
         self._last_dial_number += 1
         dialling = self._dials[peer] = Dialling(self._last_dial_number)
         return dialling
 
-    async def _finish(self, peer: PeerId, dialling: Dialling, work: Callable[[], Awaitable[str]]) -> str:
-        """Do the work of a dial, within `dial_s_max`. Returns '', or why there is no link."""
-        reason = NO_ANSWER
+    @contextmanager
+    def _until_done(self, peer: PeerId, dialling: Dialling) -> Iterator[None]:
+        """Run the work of a dial in this block, which is left early after `dial_s_max`, or when the dial is superseded."""
         dialling.scope.deadline = trio.current_time() + self._limits.dial_s_max
         try:
             with dialling.scope:
-                reason = await work()
+                yield
         finally:
             del self._dials[peer]
             dialling.done.set()
-        return reason
+
+    async def _connect(self, peer: ID, address: str, seconds: float) -> SwarmConn:
+        """Connect to `peer` at `address`. Raises one of FAULTS when no peer or another peer answers there."""
+        async with self._sockets:
+            try:
+                with trio.fail_after(seconds):
+                    if CIRCUIT in address:
+                        return await self.dial_circuit(address, peer)
+                    connection = await connect(self.host, Multiaddr(address), peer)
+            except FAULTS:
+                self._backoff.failed(address)
+                raise
+        self._backoff.reached(address)
+        return connection
 
     async def _attempt(
         self, peer: PeerId, dialling: Dialling, address: str, seconds: float, connection: SwarmConn | None = None
@@ -232,8 +254,7 @@ class Engine:
         reason = NO_ANSWER
         try:
             if connection is None:
-                named = ID.from_base58(peer_text(peer))
-                connection = await self._dialer.connect(self.host, named, address, seconds, self.dial_circuit)
+                connection = await self._connect(ID.from_base58(peer_text(peer)), address, seconds)
             self.connections.mark_linked(connection)
             async with dialling.turn:
                 dialling.hello_sent = False
@@ -257,7 +278,7 @@ class Engine:
         hello = Hello(self._instance, dialling.number, self._gate.credentials(peer), *self.meter.announced_rates)
         remote = await request_link(control, reader, hello, self._gate, peer)
         address = f"{address}/p2p/{peer_text(peer)}"
-        link = Link(peer, address, reader, bulk, self._link_context)
+        link = self._new_link(peer, address, reader, bulk)
         while (relayed := self._links.get(peer)) is not None:  # this dial is an upgrade
             relayed.abort("a direct link takes its place")
             await relayed.done.wait()
@@ -310,7 +331,7 @@ class Engine:
             dialling.superseded = True
             dialling.scope.cancel()
         self.tcp.limiter.mark_in_use(stream.get_remote_address())
-        link = Link(peer, address, reader, inbound.bulk, self._link_context)
+        link = self._new_link(peer, address, reader, inbound.bulk)
         link.replaced_instances = replaced
         answer = Hello(self._instance, self._last_dial_number, reply, *self.meter.announced_rates)
         self._start_link(link, hello, ACCEPTED + answer.encode(), dialled=False)
@@ -354,7 +375,7 @@ class Engine:
     async def _run_link(self, link: Link, preamble: bytes) -> None:
         reason = "we stopped"
         try:
-            reason = await link.run(preamble, self._on_frame)
+            reason = await link.run(preamble)
         finally:
             del self._links[link.peer]
             self.emit(Event(PeerDown(link.peer, reason), link))
@@ -363,6 +384,16 @@ class Engine:
 
     def _on_frame(self, link: Link, frame: bytes, received: ReceiveQueue) -> None:
         self.emit(Event(Frame(link.peer, frame), link, received))
+
+    def set_quota(self, quota: ByteQuota, changed: Callable[[Flow], None]) -> None:
+        """Limit the wire bytes, as `Transport.set_quota` says. `changed` is called in the trio thread."""
+
+        def on_flow(flow: Flow) -> None:
+            for link in self.links():
+                link.on_flow(flow)
+            changed(flow)
+
+        self.meter.set_quota(quota, on_flow)
 
     def links(self) -> list[Link]:
         """Return all open links."""

@@ -15,7 +15,8 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import replace
+from functools import partial
 
 import trio
 from libp2p.io.exceptions import IOException
@@ -23,8 +24,9 @@ from libp2p.network.connection.swarm_connection import SwarmConn
 from libp2p.network.stream.exceptions import StreamEOF
 from libp2p.network.stream.net_stream import NetStream
 
+from p2pnode.libp2p.host.host import yamux_of
 from p2pnode.libp2p.host.listener import ByteMeter, LinkShaper
-from p2pnode.libp2p.host.yamux import FRAME_BYTES, LONG_FRAME_BYTES, SafeStream, frame_bytes_now, read_stream, write_stream
+from p2pnode.libp2p.host.yamux import FRAME_BYTES, LONG_FRAME_BYTES, SafeStream, read_stream, write_stream
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.transport.interface import HUNG_UP, NO_MORE_BULK, NOTHING_LEFT, Flow, Traffic, TransportLimits
 
@@ -35,6 +37,8 @@ PIECE_BYTES = FRAME_BYTES  # 64 KiB would make two Noise messages of each piece,
 
 BULK_RECENT_S = 10.0  # a transfer whose last bytes crossed so recently may still go on: a peer answers a want within seconds
 
+WakeSoon = Callable[[Callable[[], None]], None]
+
 log = logging.getLogger(__name__)
 
 
@@ -43,14 +47,13 @@ class FrameTooLong(Exception):
 
 
 class FrameReader:
-    """Reads whole frames from a stream, and copies each byte once. `shaper`: limits the rate of reading, if given."""
+    """Reads whole frames from a stream. `shaper`: limits the rate of reading, if given."""
 
     def __init__(self, stream: NetStream, shaper: LinkShaper | None = None) -> None:
         self.stream = stream
         self._shaper = shaper
         self._scope = trio.CancelScope()  # with the deadline of the frame that is being read
-        self._pieces: deque[memoryview] = deque()
-        self._size = 0
+        self._unread = bytearray()
 
     async def _fill(self) -> None:
         data = await read_stream(
@@ -60,27 +63,19 @@ class FrameReader:
             self._shaper.finished_read(len(data), self._scope)
         if not data:
             raise StreamEOF
-        self._pieces.append(memoryview(data))
-        self._size += len(data)
+        self._unread += data
 
     async def exactly(self, size: int) -> bytes:
         """Read exactly `size` bytes. Raises StreamEOF or another IOException."""
-        while self._size < size:
+        while len(self._unread) < size:
             await self._fill()
-        self._size -= size
-        parts: list[memoryview] = []
-        while size:
-            piece = self._pieces.popleft()
-            if len(piece) > size:
-                self._pieces.appendleft(piece[size:])
-                piece = piece[:size]
-            parts.append(piece)
-            size -= len(piece)
-        return b"".join(parts)
+        data = bytes(memoryview(self._unread)[:size])
+        del self._unread[:size]
+        return data
 
     async def frame(self, cap: int, seconds: float) -> bytes:
         """Read the next frame: no limit until its first byte, then `seconds`. Raises FrameTooLong, TooSlowError."""
-        if not self._size:
+        if not self._unread:
             await self._fill()
         with trio.fail_after(seconds) as self._scope:
             size = int.from_bytes(await self.exactly(LENGTH_BYTES), "big")
@@ -92,7 +87,7 @@ class FrameReader:
 class SendQueue:
     """Frames that wait to be written. Call `put` and `put_dropping` on the asyncio side, the rest on the trio side."""
 
-    def __init__(self, wake_soon: Callable[[Callable[[], None]], None]) -> None:
+    def __init__(self, wake_soon: WakeSoon) -> None:
         self._wake_soon = wake_soon
         self._frames: deque[bytes] = deque()
         self._bytes_in = 0  # written by the asyncio side only
@@ -167,10 +162,9 @@ class SendQueue:
 class ReceiveQueue:
     """Counts frames that were read from one stream and not yet taken by the driver; makes the reader wait above a limit."""
 
-    def __init__(self, bytes_max: int, wake_soon: Callable[[Callable[[], None]], None]) -> None:
-        self.frames_taken = 0  # only the asyncio side writes the first three
-        self.bytes_taken = 0
-        self._cost_taken = 0
+    def __init__(self, bytes_max: int, wake_soon: WakeSoon, traffic: Traffic) -> None:
+        self._traffic = traffic
+        self._cost_taken = 0  # only the asyncio side writes this, and the received bytes in `traffic`
         self._bytes_max = bytes_max
         self._cost_read = 0  # only the trio side writes these two
         self._blocked = False
@@ -179,8 +173,7 @@ class ReceiveQueue:
 
     def taken(self, size: int) -> None:
         """Count a frame of `size` bytes that the driver has taken (asyncio side)."""
-        self.frames_taken += 1
-        self.bytes_taken += size
+        self._traffic.bytes_received += size
         self._cost_taken += size + FRAME_COST_BYTES
         if self._blocked:
             self._wake_soon(self._make_room)
@@ -199,20 +192,23 @@ class ReceiveQueue:
             self._blocked = False
 
 
-@dataclass(frozen=True, slots=True)
-class LinkContext:
-    """Objects that all links of an engine share. `wake_soon(f)` has `f` called in the trio thread."""
-
-    limits: TransportLimits
-    meter: ByteMeter
-    wake_soon: Callable[[Callable[[], None]], None]
-
-
 class Link:
-    """An open link to a peer. `run` carries its frames, on the trio side. `control`: has read the hello, and perhaps more."""
+    """An open link to a peer. `run` carries its frames, on the trio side. `control`: has read the hello, and perhaps more.
 
-    def __init__(self, peer: PeerId, address: str, control: FrameReader, bulk: NetStream, context: LinkContext) -> None:
-        limits, meter, wake_soon = context.limits, context.meter, context.wake_soon
+    `wake_soon(f)` has `f` called in the trio thread. `on_frame` gets each frame that is read, with the queue that counts it.
+    """
+
+    def __init__(
+        self,
+        limits: TransportLimits,
+        meter: ByteMeter,
+        wake_soon: WakeSoon,
+        on_frame: Callable[[Link, bytes, ReceiveQueue], None],
+        peer: PeerId,
+        address: str,
+        control: FrameReader,
+        bulk: NetStream,
+    ) -> None:
         self.peer = peer
         self.address = address
         assert bulk.swarm_conn is not None
@@ -225,45 +221,29 @@ class Link:
         self.control = SendQueue(wake_soon)
         self.bulk = SendQueue(wake_soon)
         self.closing = False  # written by the asyncio side: no more frames are taken
-        self._preamble = b""
-        self._receive_queues = (
-            ReceiveQueue(limits.receive_queue_bytes_max, wake_soon),
-            ReceiveQueue(limits.receive_queue_bytes_max, wake_soon),
-        )
-        self._meter = meter
+        self._wake_soon, self._on_frame = wake_soon, on_frame
         self._shaper = LinkShaper(meter, limits, LONG_FRAME_BYTES, READ_BYTES)
-        self._streams = (
-            (control.stream, self.control, control),
-            (bulk, self.bulk, FrameReader(bulk, self._shaper)),
-        )
+        self._control_reader, self._bulk_stream = control, bulk
         self._limits = limits
         self._scope = trio.CancelScope()
         self._reason = ""
         self._closing_politely = False
-        self._ended_streams = 0
-        self._stream_ended = trio.Event()
-        self._frames_sent = 0
-        self._bytes_sent = 0
+        self._one_stream_ended = False
+        self._traffic = Traffic()
 
     def traffic(self) -> Traffic:
-        """Return the counts of frames and bytes that crossed this link (callable on any side)."""
-        return Traffic(
-            frames_sent=self._frames_sent,
-            frames_received=sum(received.frames_taken for received in self._receive_queues),
-            frames_dropped=self.control.dropped,
-            bytes_sent=self._bytes_sent,
-            bytes_received=sum(received.bytes_taken for received in self._receive_queues),
-        )
+        """Return the counts of this link (callable on any side)."""
+        return replace(self._traffic, frames_dropped=self.control.dropped)
 
     def apply_peer_rates(self, upload: int, download: int) -> None:
         """Adapt windows, pieces and deadlines to the rates in the peer's hello. Call it before any bulk crosses."""
-        stream = self._streams[1][0].muxed_stream
+        stream = self._bulk_stream.muxed_stream
         assert isinstance(stream, SafeStream)
         stream.set_first_windows(
             *self._shaper.apply_peer_rates(upload, download), self._shaper.received, self._shaper.window_growth
         )
 
-    def _on_flow(self, flow: Flow) -> None:
+    def on_flow(self, flow: Flow) -> None:
         """Close the link when the quota stops its frames. After recent bulk, more of the same transfer would come."""
         if flow is Flow.NOTHING:
             self.abort(NOTHING_LEFT)
@@ -283,21 +263,16 @@ class Link:
         self.control.wake()
         self.bulk.wake()
 
-    async def run(self, preamble: bytes, on_frame: Callable[[Link, bytes, ReceiveQueue], None]) -> str:
+    async def run(self, preamble: bytes) -> str:
         """Carry frames until the link closes; returns the reason. `preamble` is written before the first control frame."""
-        self._preamble = preamble
-        caps = (
-            (self._limits.control_frame_bytes_max, self._limits.control_read_s_max),
-            (self._limits.bulk_frame_bytes_max, self._shaper.read_s),
-        )
-        with self._scope, self._meter.subscribed(self._on_flow):
+        limits, control, bulk = self._limits, self._control_reader, FrameReader(self._bulk_stream, self._shaper)
+        with self._scope:
             async with trio.open_nursery() as nursery:
-                for (stream, queue, reader), received, (cap, seconds) in zip(
-                    self._streams, self._receive_queues, caps, strict=True
-                ):
-                    nursery.start_soon(self._guard, self._read, reader, received, cap, seconds, on_frame)
-                    nursery.start_soon(self._guard, self._write, stream, queue)
-                nursery.start_soon(self._watch_stream_ends)
+                start = partial(nursery.start_soon, self._guard)
+                start(self._read, control, limits.control_frame_bytes_max, limits.control_read_s_max)
+                start(self._write, control.stream, self.control, preamble)
+                start(self._read, bulk, limits.bulk_frame_bytes_max, self._shaper.read_s)
+                start(self._write, bulk.stream, self.bulk)
         return self._reason or HUNG_UP
 
     async def _guard(self, work: Callable[..., object], *args: object) -> None:
@@ -314,46 +289,33 @@ class Link:
             log.exception("a link failed")
             self.abort("internal error")
 
-    async def _read(
-        self,
-        reader: FrameReader,
-        received: ReceiveQueue,
-        cap: int,
-        seconds: float,
-        on_frame: Callable[[Link, bytes, ReceiveQueue], None],
-    ) -> None:
+    async def _read(self, reader: FrameReader, cap: int, seconds: float) -> None:
+        """Read frames. Close the link when the peer has closed both streams, or `hangup_s_max` after the first."""
+        received = ReceiveQueue(self._limits.receive_queue_bytes_max, self._wake_soon, self._traffic)
         try:
             while True:
                 frame = await reader.frame(cap, seconds)
-                on_frame(self, frame, received)
+                self._on_frame(self, frame, received)
                 await received.add(len(frame))
         except StreamEOF:
             if self.connection.muxed_conn.is_closed:
                 raise  # the connection broke: the package ends its streams as if the peer had closed them
-            self._ended_streams += 1
-            self._stream_ended.set()
-
-    async def _watch_stream_ends(self) -> None:
-        """Close the link when the peer has closed both streams, or only one and the other doesn't follow soon."""
-        await self._stream_ended.wait()
-        with trio.move_on_after(self._limits.hangup_s_max):
-            while self._ended_streams < len(self._streams):
-                self._stream_ended = trio.Event()
-                await self._stream_ended.wait()
+        if not self._one_stream_ended:
+            self._one_stream_ended = True
+            await trio.sleep(self._limits.hangup_s_max)
         self.abort(HUNG_UP)
 
-    async def _write(self, stream: NetStream, queue: SendQueue) -> None:
-        if queue is self.control:
-            await self._write_all(stream, [self._preamble])
+    async def _write(self, stream: NetStream, queue: SendQueue, preamble: bytes = b"") -> None:
+        await self._write_all(stream, [preamble])
         while True:
             frames = queue.take()
-            if frames and queue is self.bulk:
-                await self._write_bulk(stream, _pieces(frames, min(self._shaper.write_bytes, frame_bytes_now(stream))))
-            elif frames:
-                await self._write_all(stream, _pieces(frames))
             if frames:
-                self._frames_sent += len(frames)
-                self._bytes_sent += sum(map(len, frames))
+                if queue is self.bulk:
+                    size = min(self._shaper.write_bytes, yamux_of(self.connection).frame_bytes)
+                    await self._write_bulk(stream, _pieces(frames, size))
+                else:
+                    await self._write_all(stream, _pieces(frames))
+                self._traffic.bytes_sent += sum(map(len, frames))
             elif self._closing_politely:
                 await stream.close_write()
                 return
@@ -374,12 +336,6 @@ class Link:
 
 
 def _pieces(frames: list[bytes], size: int = PIECE_BYTES) -> Iterator[bytes]:
-    """Put frames and their lengths into pieces of `size` bytes. Of a long frame, only the first piece is copied."""
-    head = len(frames[0]).to_bytes(LENGTH_BYTES, "big") + frames[0][: size - LENGTH_BYTES]
-    rest = memoryview(frames[0])[size - LENGTH_BYTES :]
-    if len(frames) > 1:
-        head = b"".join(part for frame in frames for part in (len(frame).to_bytes(LENGTH_BYTES, "big"), frame))
-        head, rest = head[:size], memoryview(head)[size:]
-    yield head
-    for start in range(0, len(rest), size):
-        yield rest[start : start + size]  # type: ignore[misc]  # `write_stream` takes any buffer
+    """Put frames and their lengths into pieces of `size` bytes."""
+    data = b"".join(part for frame in frames for part in (len(frame).to_bytes(LENGTH_BYTES, "big"), frame))
+    return (data[start : start + size] for start in range(0, len(data), size))

@@ -70,6 +70,7 @@ class Helper:
     reachable: str = ""  # the address at which it has dialled us
     verdict: bool | None = None  # whether it could dial us; None: not tried yet
     reserved: bool = False
+    tried: bool = False
     failures: int = 0
     error: str = "not tried yet"
     next_dial_back_at: float = 0.0
@@ -96,7 +97,6 @@ class AutoNat:
         self.helpers_tried = trio.Event()  # set when every helper of `via` was tried once
         self._engine, self._relay_client, self._serves = engine, relays, serves
         self._helpers = [Helper(address, configured=True) for address in via[:HELPERS_MAX]]
-        self._tried: set[str] = set()
         self._reserving = trio.Lock()  # one helper at a time checks whether we need another reservation
         self._asked_members: weakref.WeakSet[Link] = weakref.WeakSet()  # links to members that were asked whether they relay
         self._announced: tuple[str, ...] | None = None  # None: the transport knows the first addresses itself
@@ -236,8 +236,8 @@ class AutoNat:
     # --- announced addresses ---
 
     def _mark_tried(self, helper: Helper) -> None:
-        self._tried.add(helper.address)
-        if all(one.address in self._tried for one in self._helpers):
+        helper.tried = True
+        if all(one.tried for one in self._helpers):
             self.helpers_tried.set()
         self._announce()
 

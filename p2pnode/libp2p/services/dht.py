@@ -93,9 +93,6 @@ class Providers:
         self._peers_by_key: dict[bytes, set[ID]] = {}
         self._network_counts = Counter[str]()
 
-    def __len__(self) -> int:
-        return len(self._records)
-
     def add(self, key: bytes, provider: ProviderRecord, network: str, now: float) -> bool:
         """Store or renew a record. Returns False when there is no room."""
         self._forget_old(now)
@@ -259,7 +256,7 @@ class Dht:
     def __init__(self, engine: Engine, helpers: Sequence[str], addresses: Callable[[], Sequence[str]], *, serves: bool) -> None:
         self.limits = KadLimits()
         self._engine, self._addresses = engine, addresses
-        self._helpers = _group_by_peer(helpers)
+        self._id, self._helpers = ID.from_base58(peer_text(engine.peer)), _group_by_peer(helpers)
         self.server = DhtServer(self.limits, self._helpers, random.Random()) if serves else None
 
     async def run(self) -> None:
@@ -269,7 +266,7 @@ class Dht:
 
     async def meet(self, rendezvous: bytes) -> tuple[str, ...]:
         """Announce us under `rendezvous`, and return the others' multiaddrs, with /p2p/. Raises OSError if no helper answers."""
-        lookup = Lookup(dht_key(rendezvous), self._helpers, ID.from_base58(peer_text(self._engine.peer)))
+        lookup = Lookup(dht_key(rendezvous), self._helpers, self._id)
         with trio.move_on_after(LOOKUP_S_MAX):
             while servers := lookup.next():
                 async with trio.open_nursery() as nursery:
@@ -306,22 +303,18 @@ class Dht:
                 announcement.providerPeers.add(id=ours.peer.to_bytes(), addrs=ours.addresses)
                 await write_message(stream, announcement)
             await write_message(stream, Message(type=Message.GET_PROVIDERS, key=key))
-            return await self._read_answer(stream)
+            for _ in range(2):  # some servers echo the announcement first
+                answer = await read_message(stream, Message, self.limits.answer_bytes_max)
+                if answer.type == Message.GET_PROVIDERS:
+                    return answer
+            raise ValueError("an answer to another question")
         finally:
             with shielded(), suppress(*FAULTS):
                 await stream.reset()
 
-    async def _read_answer(self, stream: NetStream) -> Message:
-        """Read the answer to our request; some servers echo the announcement first."""
-        for _ in range(2):
-            answer = await read_message(stream, Message, self.limits.answer_bytes_max)
-            if answer.type == Message.GET_PROVIDERS:
-                return answer
-        raise ValueError("an answer to another question")
-
     def _ourselves(self) -> ProviderRecord:
         raws = [raw for address in self._addresses() if 0 < len(raw := _encode_address(address)) <= self.limits.address_bytes_max]
-        return ProviderRecord(ID.from_base58(peer_text(self._engine.peer)), tuple(raws[: self.limits.addresses_max]))
+        return ProviderRecord(self._id, tuple(raws[: self.limits.addresses_max]))
 
     @asynccontextmanager
     async def _connect(self, address: Multiaddr, peer: ID) -> AsyncIterator[SwarmConn]:

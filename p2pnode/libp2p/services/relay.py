@@ -19,6 +19,7 @@ import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, TypeVar
 
 import trio
@@ -85,6 +86,11 @@ class RelayLimits:
     dial_back_addresses_max: int = 4  # tried per request
     networks_remembered_max: int = 1024  # client networks whose last dial-back request is remembered
 
+    @property
+    def announced(self) -> Limit:
+        """Limits of a circuit, as its peers are told."""
+        return Limit(duration=int(self.circuit_s_max), data=self.circuit_bytes_max)
+
 
 @dataclass(slots=True)
 class HeldReservation:
@@ -93,24 +99,6 @@ class HeldReservation:
     connection: SwarmConn
     network: str
     expires_at: float
-
-
-class CircuitBudget:
-    """Limits the bytes, the rate and the idle time of one circuit, both directions together."""
-
-    def __init__(self, limits: RelayLimits, idle: trio.CancelScope) -> None:
-        self._limits, self._idle = limits, idle
-        self._left = limits.circuit_bytes_max
-        self._pacer = Pacer(limits.circuit_bytes_per_s, limits.circuit_burst_s)
-        self.spend(0)
-
-    def spend(self, size: int) -> float:
-        """Count `size` relayed bytes. Returns the seconds to wait before the next; below 0: the circuit must end."""
-        now = trio.current_time()
-        self._idle.deadline = now + self._limits.circuit_idle_s_max
-        self._left -= size
-        wait_s = self._pacer.spend(size, now)
-        return -1.0 if self._left < 0 else wait_s
 
 
 class RelayServer:
@@ -175,11 +163,10 @@ class RelayServer:
                 self._nursery.start_soon(disconnect, held.connection)
             self._reservations[peer] = held = HeldReservation(connection, network, expires_at)
             self._nursery.start_soon(self._hold_reservation, peer, held)
-        bounds = Limit(duration=int(limits.circuit_s_max), data=limits.circuit_bytes_max)
         expire = int(limits.reservation_s + time.time())
         ours = [Multiaddr(address).to_bytes() for address in self._addresses()]
         answer = HopMessage(
-            type=HopMessage.STATUS, status=Status.OK, reservation=Reservation(expire=expire, addrs=ours), limit=bounds
+            type=HopMessage.STATUS, status=Status.OK, reservation=Reservation(expire=expire, addrs=ours), limit=limits.announced
         )
         await write_message(stream, answer)
 
@@ -213,18 +200,17 @@ class RelayServer:
 
     async def _open_circuit(self, stream: NetStream, source: ID, held: HeldReservation) -> None:
         limits = self.limits
-        bounds = Limit(duration=int(limits.circuit_s_max), data=limits.circuit_bytes_max)
         to_target: NetStream | None = None
         try:
             with trio.fail_after(limits.message_s_max):
                 to_target = await open_stream(held.connection, STOP, limits.message_s_max)
-                wanted = StopMessage(type=StopMessage.CONNECT, peer=PeerId(id=source.to_bytes()), limit=bounds)
+                wanted = StopMessage(type=StopMessage.CONNECT, peer=PeerId(id=source.to_bytes()), limit=limits.announced)
                 await write_message(to_target, wanted)
                 answer = await read_message(to_target, StopMessage)
             if answer.status != Status.OK:
                 await _refuse(stream, Status.CONNECTION_FAILED)
                 return
-            await write_message(stream, HopMessage(type=HopMessage.STATUS, status=Status.OK, limit=bounds))
+            await write_message(stream, HopMessage(type=HopMessage.STATUS, status=Status.OK, limit=limits.announced))
             await self._forward(stream, to_target)
         except FAULTS:
             with trio.move_on_after(1.0):
@@ -235,29 +221,34 @@ class RelayServer:
                     await to_target.reset()
 
     async def _forward(self, one: NetStream, other: NetStream) -> None:
-        """Forward bytes in both directions until one end closes, or a limit is reached."""
-        with trio.move_on_after(self.limits.circuit_s_max), trio.CancelScope() as idle:
-            budget = CircuitBudget(self.limits, idle)
+        """Forward bytes in both directions until one end closes, or a limit is reached. Both count towards the same limits."""
+        limits = self.limits
+        left, pacer = limits.circuit_bytes_max, Pacer(limits.circuit_bytes_per_s, limits.circuit_burst_s)
+
+        async def one_way(read: NetStream, write: NetStream) -> None:
+            nonlocal left
+            try:
+                while data := await read.read(PIECE_BYTES):
+                    now, size = trio.current_time(), len(data)
+                    idle.deadline = now + limits.circuit_idle_s_max
+                    left -= size
+                    if left < 0:
+                        break
+                    wait_s = pacer.spend(size, now)
+                    await write.write(data)
+                    self.bytes_relayed += size
+                    await trio.sleep(max(wait_s, self._pacer.spend(size, trio.current_time())))
+            except FAULTS:
+                log.debug("a circuit ends", exc_info=True)
+            idle.cancel()
+
+        with trio.move_on_after(limits.circuit_s_max), trio.move_on_after(limits.circuit_idle_s_max) as idle:
             async with trio.open_nursery() as nursery:
-                for read, write in ((one, other), (other, one)):
-                    nursery.start_soon(self._forward_one_way, read, write, budget, nursery.cancel_scope)
+                nursery.start_soon(one_way, one, other)
+                nursery.start_soon(one_way, other, one)
         for stream in (one, other):
             with shielded():
                 await stream.reset()
-
-    async def _forward_one_way(self, read: NetStream, write: NetStream, budget: CircuitBudget, circuit: trio.CancelScope) -> None:
-        try:
-            while True:
-                data = await read.read(PIECE_BYTES)
-                wait_s = budget.spend(len(data))
-                if wait_s < 0 or not data:
-                    break
-                await write.write(data)
-                self.bytes_relayed += len(data)
-                await trio.sleep(max(wait_s, self._pacer.spend(len(data), trio.current_time())))
-        except FAULTS:
-            log.debug("a circuit ends", exc_info=True)
-        circuit.cancel()
 
     # --- dial-backs ---
 
@@ -410,10 +401,15 @@ class RelayClient:
                     await disconnect(shared.connection)
 
     async def _dial(self, address: str, peer: ID) -> SwarmConn:
-        raw, from_dial_port = await self._connect_tcp(Multiaddr(address))
-        connection = await self._engine.host.swarm.upgrade_outbound_raw_conn(raw, peer)
-        if not from_dial_port:
-            return connection
+        """Connect from `dial_port`, and note where the relay sees us; from any port if TIME_WAIT blocks that one."""
+        dial, swarm = partial(dial_from, self._engine.tcp, Multiaddr(address)), self._engine.host.swarm
+        try:
+            raw = await dial(self.dial_port())
+        except OSError as error:
+            if error.errno not in (errno.EADDRNOTAVAIL, errno.EADDRINUSE):
+                raise
+            return await swarm.upgrade_outbound_raw_conn(await dial(0), peer)
+        connection = await swarm.upgrade_outbound_raw_conn(raw, peer)
         try:
             with self._engine.connections.hold(connection):
                 seen = await observed_endpoint(connection)
@@ -426,15 +422,6 @@ class RelayClient:
         if seen is not None:
             self.observed_endpoints[peer] = seen
         return connection
-
-    async def _connect_tcp(self, address: Multiaddr) -> tuple[RawConnection, bool]:
-        """Connect by TCP. Returns the connection, and whether it leaves from `dial_port`, which TIME_WAIT may block."""
-        try:
-            return await dial_from(self._engine.tcp, address, self.dial_port()), True
-        except OSError as error:
-            if error.errno not in (errno.EADDRNOTAVAIL, errno.EADDRINUSE):
-                raise
-        return await dial_from(self._engine.tcp, address, 0), False
 
     def dial_port(self) -> int:
         """Return the local port for dialling relays and punching holes. An idle socket holds it. Raises RelayUnavailable."""

@@ -105,18 +105,20 @@ class PortMapping:
 
 
 class Asker:
-    """Asks the router, in a process of its own, until `stop` is set. Arguments: see `PortMapping` and `DISCOVER_MS`."""
+    """Asks the router, in a process of its own, until standard input ends. Arguments: see `PortMapping` and `DISCOVER_MS`."""
 
     def __init__(self, interface: str, url: str, port: int, discover_ms: int) -> None:
-        self.stop = threading.Event()
+        self._stop = threading.Event()
         self._interface, self._url, self._port, self._discover_ms = interface, url, port, discover_ms
         self._external_port = 0
 
     def run(self, renew_s: float, retry_s: float) -> None:
         """Keep the port mapped, and print the address ('' for none) and the state as a line of JSON, each time."""
+        signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is the node's, which then ends our input
+        threading.Thread(target=self._end_with_input, daemon=True).start()
         router: Any = None
         address = ""
-        while not self.stop.is_set():
+        while not self._stop.is_set():
             _limit_process()
             try:
                 router = router or self._find()
@@ -124,10 +126,17 @@ class Asker:
             except Exception as error:  # miniupnpc raises nothing else
                 router, address, state = None, "", str(error)
             print(json.dumps([address, state]), flush=True)
-            self.stop.wait(renew_s if address else retry_s)
+            self._stop.wait(renew_s if address else retry_s)
         if router is not None and address:
             with suppress(Exception):  # as above; the router forgets the mapping by itself
                 router.deleteportmapping(self._external_port, "TCP")
+
+    def _end_with_input(self) -> None:
+        """Stop asking when standard input ends, and end the process `STOP_S_MAX` later."""
+        sys.stdin.read()
+        self._stop.set()
+        time.sleep(STOP_S_MAX)
+        os._exit(1)  # miniupnpc may wait for the router for ever
 
     def _find(self) -> Any:
         """Find the router. Raises Exception."""
@@ -193,20 +202,6 @@ def _limit_process() -> None:
     resource.setrlimit(resource.RLIMIT_DATA, (DATA_BYTES_MAX, resource.getrlimit(resource.RLIMIT_DATA)[1]))
 
 
-def main(interface: str, url: str, port: int, discover_ms: int, renew_s: float, retry_s: float) -> None:
-    """Run an `Asker` until standard input ends, and for `STOP_S_MAX` at most from then on."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is the node's, which then ends our input
-    asker = Asker(interface, url, port, discover_ms)
-
-    def end_with_input() -> None:
-        sys.stdin.read()
-        asker.stop.set()
-        time.sleep(STOP_S_MAX)
-        os._exit(1)  # miniupnpc may wait for the router for ever
-
-    threading.Thread(target=end_with_input, daemon=True).start()
-    asker.run(renew_s, retry_s)
-
-
 if __name__ == "__main__":
-    main(*json.loads(sys.argv[1]))
+    *arguments, renew_s, retry_s = json.loads(sys.argv[1])
+    Asker(*arguments).run(renew_s, retry_s)

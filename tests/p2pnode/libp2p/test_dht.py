@@ -337,7 +337,7 @@ async def test_strangers_at_a_helper_neither_block_nor_fill_it(nodes: Nodes, kin
                 break
             except OSError:
                 await asyncio.sleep(0.2)
-    assert len(dht.providers) <= 1, "only the one who spoke for itself"
+    assert len(dht.providers._records) <= 1, "only the one who spoke for itself"
     await until(lambda: dht._streams == 0)
 
 
@@ -346,18 +346,18 @@ def test_records_are_bounded_by_key_by_guest_and_in_all_and_they_end() -> None:
     kept = Providers(limits, random.Random(1))
     for number in range(30):
         assert kept.add(b"k", ProviderRecord(peer(number), (ADDRESS,)), "a", 0.0), "a guest's own oldest makes room"
-    assert len(kept) == 10
+    assert len(kept._records) == 10
     assert {one.peer for one in kept.get(b"k", 1.0)} == {peer(number) for number in range(20, 30)}
     taken = [kept.add(b"k", ProviderRecord(peer(100 + number), (ADDRESS,)), f"g{number}", 0.0) for number in range(30)]
     assert sum(taken) == 10
     assert len(kept.get(b"k", 1.0)) == 20
     for number in range(200):
         kept.add(number.to_bytes(2, "big"), ProviderRecord(peer(number), (ADDRESS,)), f"h{number}", 50.0)
-    assert len(kept) == 50
+    assert len(kept._records) == 50
     assert kept.add(b"k", ProviderRecord(peer(25), (ADDRESS,)), "a", 90.0), "who is there may say so again"
     assert len(kept.get(b"k", 120.0)) == 1
     assert kept.get(b"k", 200.0) == []
-    assert len(kept) == 0
+    assert len(kept._records) == 0
     assert not kept._peers_by_key
     assert not kept._network_counts
 
@@ -371,7 +371,7 @@ def test_no_message_breaks_a_helper(raw: bytes, kind: int) -> None:
         message.ParseFromString(raw)
         message.type = kind  # type: ignore[assignment]
         helper.answer(message, peer(1), "guest", 0.0)
-    assert len(helper.providers) <= 1
+    assert len(helper.providers._records) <= 1
 
 
 def test_a_walk_is_bounded_and_goes_towards_the_key() -> None:

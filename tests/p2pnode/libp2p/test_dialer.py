@@ -33,7 +33,7 @@ def test_an_address_that_failed_rests_whoever_is_said_to_live_there() -> None:
     assert ready(backoff, HERE) == []
     clock.now += 0.2
     assert ready(backoff, HERE) == [HERE]
-    assert len(backoff) == 0
+    assert len(backoff._until) == 0
 
 
 def test_an_address_that_answers_needs_no_rest() -> None:
@@ -70,7 +70,7 @@ def test_the_books_hold_what_rests_and_no_more() -> None:
     for number in range(10_000):
         clock.now += 0.01
         backoff.failed(f"/ip4/10.{number // 250}.{number % 250}.1/tcp/1")
-    assert len(backoff) <= LIMITS.address_backoff_s / 0.01 + 1
+    assert len(backoff._until) <= LIMITS.address_backoff_s / 0.01 + 1
 
 
 class Attempts:

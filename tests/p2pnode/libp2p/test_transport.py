@@ -17,7 +17,6 @@ from multiaddr import Multiaddr
 
 from p2pnode.errors import ConfigError
 from p2pnode.libp2p.host.host import connect
-from p2pnode.libp2p.host.trio_thread import Mailbox
 from p2pnode.libp2p.links.dialer import Event, protocols
 from p2pnode.libp2p.links.link import FRAME_COST_BYTES
 from p2pnode.libp2p.transport import Libp2pTransport, Reachability
@@ -129,13 +128,14 @@ async def test_both_ip_versions_at_once(world: Libp2pWorld) -> None:
 
 async def test_a_busy_driver_stops_the_sender_and_holds_a_bounded_amount(world: Libp2pWorld) -> None:
     one, two = await world.pair()
-    box: Mailbox[Event] = inner(two)._events
+    box = inner(two)._events
     most = 0
     for _ in range(4):
         while one.transport.send(two.peer, CHUNK, bulk=True):
             pass
         time.sleep(0.3)  # noqa: ASYNC251  (the loop is busy: this is the point; both trio threads go on)
-        held = sum(len(item.event.data) for item in list(box._messages) if isinstance(item.event, Frame))
+        items = [item for call in list(box._messages) for item in call.args if isinstance(item, Event)]
+        held = sum(len(item.event.data) for item in items if isinstance(item.event, Frame))
         most = max(most, held)
         await asyncio.sleep(0)
     assert most > 0

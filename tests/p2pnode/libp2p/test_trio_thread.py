@@ -188,10 +188,9 @@ async def test_messages_to_trio_and_back_keep_their_order_and_wake_once_a_burst(
         if len(got) == 5000:
             full.set()
 
-    back: Mailbox[int] = Mailbox(to_loop, take)
-    out: Mailbox[int] = Mailbox(to_trio, back.post)
+    back, out = Mailbox(to_loop), Mailbox(to_trio)
     for number in range(5000):
-        out.post(number)
+        out.post(back.post, take, number)
     async with asyncio.timeout(COME_S):
         await full.wait()
     assert got == list(range(5000))
@@ -202,10 +201,10 @@ async def test_messages_to_trio_and_back_keep_their_order_and_wake_once_a_burst(
 async def test_a_message_that_fails_is_logged_and_the_next_is_handled(caplog: pytest.LogCaptureFixture) -> None:
     loop = asyncio.get_running_loop()
     got: list[float] = []
-    box: Mailbox[int] = Mailbox(loop.call_soon_threadsafe, lambda number: got.append(1 / number))
+    box = Mailbox(loop.call_soon_threadsafe)
     with caplog.at_level(logging.ERROR):
         for number in (1, 0, 2):
-            box.post(number)
+            box.post(lambda number: got.append(1 / number), number)
         await asyncio.sleep(0.02)
     assert got == [1.0, 0.5]
     assert "ZeroDivisionError" in caplog.text
@@ -215,12 +214,12 @@ async def test_posting_to_one_who_has_gone_is_nothing() -> None:
     thread = TrioThread("gone")
     await thread.start()
     await thread.stop(5)
-    box: Mailbox[int] = Mailbox(thread.post, print)
-    box.post(1)
+    box = Mailbox(thread.post)
+    box.post(print, 1)
     loop = asyncio.new_event_loop()
     loop.close()
-    closed: Mailbox[int] = Mailbox(loop.call_soon_threadsafe, print)
-    closed.post(1)
+    closed = Mailbox(loop.call_soon_threadsafe)
+    closed.post(print, 1)
     assert not closed._messages
 
 
