@@ -182,6 +182,7 @@ def _running_status(parts: Components, driver: CoreDriver, report: NodeReport) -
         "paused": gossip.paused or bool((ledger := seen.of(LedgerStatus)) and ledger.paused),
         "sequence": seen.sequence,
         "merges_refused": gossip.merges_refused,
+        "merged_with": [name_of(seen, peer) for peer in driver.merged_with],
         "ignored": _ignored(parts.jobs.ledger_jobs.ignored, seen),
         "harmful": [peer_text(peer) for peer in gossip.harmful],
         "bytes_written": _bytes_written(parts),

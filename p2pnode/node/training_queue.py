@@ -28,7 +28,7 @@ from p2pnode.protocols.api.events import Event, Merged
 from p2pnode.protocols.core.snapshot import Snapshot
 from p2pnode.storage.blobs import Blobs
 from p2pnode.storage.checkpoints import BestModel
-from p2pnode.training.messages import EvaluateModel, Ready, SaveModel, Trainer, TrainerError, WriteCheckpoint, last_line
+from p2pnode.training.messages import EvaluateModel, Ready, SaveModel, Trainer, TrainerError, WriteCheckpoint, last_line, level_of
 
 log = logging.getLogger(__name__)
 
@@ -259,7 +259,7 @@ class TrainingQueue:
                 if self._closing:
                     return
                 self._failures[ANY_JOB] = last_line(error)
-                log.error("training fails and is tried again in %.0f s: %s", wait_s, error)
+                log.log(level_of(error), "training fails and is tried again in %.0f s: %s", wait_s, error)
                 await self._wait(wait_s)
                 if self._closing:
                     return
@@ -303,7 +303,7 @@ class TrainingQueue:
 
     def _give_up(self, job: Merge, error: TrainerError) -> None:
         """Give up a merge that has ended every training process: other models may merge."""
-        log.error("a merge of %d models failed and isn't tried again: %s", len(job.inputs), error)
+        log.log(level_of(error), "a merge of %d models failed and isn't tried again: %s", len(job.inputs), error)
         self._post_event(Merged(*self._last_model, kept=False, used=(), faults=(), loss=math.nan))
 
     async def _do(self, job: Job) -> None:
@@ -394,7 +394,7 @@ class TrainingQueue:
                 took_s = await self._evaluate()
                 await self._keep_if_best()
             except Exception as error:
-                log.error("the model can't be tested: %s", str(error) or repr(error))
+                log.log(level_of(error), "the model can't be tested: %s", str(error) or repr(error))
             share = 1.0 if self._config.measure_alone else UPKEEP_SHARE_MAX  # training the copy is part of the test
             self._evaluate_at = self._due_again(began, self._config.evaluate_every_s, share, took_s)
             self._evaluate_idle_at = began + self._config.evaluate_every_s
@@ -403,7 +403,7 @@ class TrainingQueue:
             try:
                 await self._make_checkpoint()
             except Exception as error:
-                log.error("the checkpoint failed, and the one before stays: %s", error)
+                log.log(level_of(error), "the checkpoint failed, and the one before stays: %s", error)
 
     @staticmethod
     def _due_again(began: float, every_s: float, share: float, took_s: float | None = None) -> float:
@@ -439,7 +439,7 @@ class TrainingQueue:
             await self._trainer.ask(SaveModel(self.best.path, self._metadata() | self.best.told(score)))
         except (ConfigError, TrainerError) as error:
             if self.best.state == "ok":
-                log.error("the best model can't be kept, and is tried again after the next test: %s", error)
+                log.log(level_of(error), "the best model can't be kept, and is tried again after the next test: %s", error)
             self.best.state = f"failing: {error}"
         else:
             self.best.state, self.best.score = "ok", score

@@ -29,8 +29,9 @@ class LoopCallback:
         invitation: str | None = None,
         data_dir: str | Path | None = None,
         config: Mapping[str, object] | None = None,
+        resume: bool = True,
     ) -> None:
-        self._samples = samples
+        self._samples, self._resume = samples, resume
         self._begin = partial(join, swarm=swarm, invitation=invitation, data_dir=data_dir, config=config)
         self.swarm: Swarm | None = None
         self._own: dict[str, Tensor] | None = None  # the trained model, while the merged one is in its place
@@ -40,7 +41,7 @@ class LoopCallback:
         data = getattr(loader, "dataset", None)
         samples = self._samples or (len(data) if isinstance(data, Sized) else None)
         self._own = None  # it may be of a run that an exception has ended
-        self.swarm = self._begin(model, samples=samples, resume=resume)
+        self.swarm = self._begin(model, samples=samples, resume=resume and self._resume)
 
     def _show_merged(self) -> None:
         """Put the merged model in the place of the trained one, unless it is there."""

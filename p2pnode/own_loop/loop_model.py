@@ -7,14 +7,17 @@ Another thread hands in work, and waits. A step without work takes microseconds.
 from __future__ import annotations
 
 import copy
+import logging
 import math
 import os
+import signal
+import sys
 import threading
 import warnings
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 
 import torch
@@ -23,6 +26,7 @@ from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
 from p2pnode.errors import ConfigError
+from p2pnode.own_loop.master_weights import Masters, are_current, find_masters
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.tensors import Model, State, is_sharded
 from p2pnode.tasks.evaluation import outputs_of
@@ -33,8 +37,37 @@ LOSSES_KEPT = 50  # of the last steps: a merge is judged by them
 LOOKS_MAX = 10  # steps in which its inputs are looked for: never before the first, when people copy, script and compile models
 INPUTS_KEPT = 32  # samples, to compare models by: with 8, honest members sometimes seem wrong (measured)
 RANKS_EVERY = 10  # steps between two checks for work, which all processes must make together
+UNDONE_MAX = 5  # changes in a row that the next step has undone: then the user is told
+SAMPLED = 256  # values of a change that are checked after the next step
 
 Answer = TypeVar("Answer")
+
+log = logging.getLogger(__name__)
+
+
+def say(line: str) -> None:
+    """Tell the user of a change to their model: in the log, and once on stderr whatever the settings of logging."""
+    log.info("p2pnode: %s", line)
+    shown = any(getattr(one, "stream", None) is sys.stderr and one.level <= logging.INFO for one in logging.root.handlers)
+    if not (shown and log.isEnabledFor(logging.INFO)):
+        with suppress(AttributeError, OSError, ValueError):  # a program may have no stderr, or a closed one
+            sys.stderr.write(f"p2pnode: {line}\n")
+
+
+@contextmanager
+def _interrupt_deferred() -> Iterator[None]:
+    """Hold Ctrl-C back until the end of the block: a notebook goes on after it, and must not have half a merge."""
+    if threading.current_thread() is not threading.main_thread() or not callable(signal.getsignal(signal.SIGINT)):
+        yield
+        return
+    caught: list[int] = []
+    handler = signal.signal(signal.SIGINT, lambda number, frame: caught.append(number))
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGINT, handler)
+        if caught:
+            signal.raise_signal(signal.SIGINT)
 
 
 class _FirstInputs:
@@ -128,6 +161,9 @@ class LoopModel:
         self._first = _FirstInputs()
         self._look: RemovableHandle | None = None
         self._looks = 0
+        self._masters: Masters = []
+        self._changes = self._undone = 0  # all changes; the last ones in a row that didn't last
+        self._sample: tuple[Tensor, Tensor, Tensor] | None = None  # of the last change: a view, its values before and after
 
     # --- in the loop's thread -----------------------------------------------------------------------------------------------
 
@@ -143,13 +179,16 @@ class LoopModel:
             self._looks += 1
             with suppress(RuntimeError):  # a scripted module doesn't take this hook
                 self._look = self.model.register_forward_pre_hook(self._first, with_kwargs=True)
+        if self._sample is not None:
+            self._check_that_it_lasted(*self._sample)
         if loss is not None:
             self._losses.append(loss.detach() if isinstance(loss, Tensor) else loss)
         if self.ranks is not None:
             if self.steps % RANKS_EVERY == 0:
                 self._work_together(self.ranks)
         elif self.steps >= self._due or (self._job is not None and self.hurry.is_set()):
-            self._work()
+            with _interrupt_deferred():
+                self._work()
 
     def twin(self) -> Callable[[Model], object] | None:
         """Copy the model, between steps. Return a function that computes the copy's outputs for the loop's first inputs.
@@ -211,8 +250,11 @@ class LoopModel:
                 if name in state and state[name].shape == value.shape:
                     value.copy_(state[name])
 
-    def put(self, state: State | None) -> bool:
-        """Put `state` into the model; in a job of several processes, the first one's into all. Return False if there is none."""
+    def put(self, state: State | None, *, lasting: bool = True) -> bool:
+        """Put `state` into the model; in a job of several processes, the first one's into all. Return False if there is none.
+
+        `lasting`: training goes on from it, so the optimizer's master weights get it too.
+        """
         if self._has_other_layers():
             return False
         if self.ranks is None:
@@ -221,11 +263,30 @@ class LoopModel:
             pairs = self.ranks.share(state, self._live())
         else:
             return False
+        if self.ranks is None and state is None:
+            return False
         live = self._live()
-        with torch.no_grad():
-            for name, value in pairs:
-                live[name].data.copy_(placed_like(value, live[name]))
-        return self.ranks is not None or state is not None
+        masters = self._current_masters(live) if lasting else []
+        for name, value in pairs:
+            live[name].data.copy_(placed_like(value, live[name]))
+        for name, master in masters:
+            master.copy_(live[name].detach())
+        return True
+
+    def _current_masters(self, live: State) -> Masters:
+        """Return the optimizer's master weights. They are searched ever more rarely: optimizers are made late, or replaced."""
+        self._changes += 1
+        is_due = self._changes.bit_count() == 1 or self._undone == 1
+        if not (self.ranks and self.ranks.sharded) and (is_due or not are_current(self._masters, live)):
+            self._masters = find_masters(self.model, live)
+        return self._masters
+
+    def _check_that_it_lasted(self, now: Tensor, before: Tensor, after: Tensor) -> None:
+        """Count the last change as undone if one step has brought the model nearly back."""
+        self._sample = None
+        self._undone = self._undone + 1 if (now - before).norm() < (after - before).norm() / 4 else 0
+        if self._undone == UNDONE_MAX:
+            say("each step undoes what peers have added; if your optimizer keeps copies of the weights, update them after step")
 
     def _live(self) -> State:
         return tensors.state_of(self.model, self.names)
@@ -279,18 +340,28 @@ class LoopModel:
         live = self._live()
         fits = self.device.type == "cpu"  # on a GPU a new copy is quicker
         self._before = {name: room[name].copy_(live[name]) if fits and name in room else live[name].clone() for name in live}
+        masters = self._current_masters(live)
         try:
             for name, value in change:
                 live[name].data.add_(placed_like(value, live[name]))  # a loop may have a graph for another backward pass (GANs)
-        except BaseException:  # Ctrl-C: apply all of it or nothing
+            for name, master in masters:  # in their own precision, since their last bits hold the smallest updates
+                master.add_(live[name].to(master)).sub_(self._before[name].to(master))
+                live[name].data.copy_(master)
+        except BaseException:  # apply all of it or nothing
             self._go_back()
             raise
+        name = max(live, key=lambda one: live[one].numel())
+        if not is_sharded(live[name]) and live[name].is_contiguous():
+            now, before = (one.detach().reshape(-1)[:: one.numel() // SAMPLED + 1] for one in (live[name], self._before[name]))
+            self._sample = now, before.clone(), now.clone()
 
     @torch.no_grad()
     def _go_back(self) -> None:
         for name, value in self._live().items():
             value.data.copy_(self._before[name])
-        self._before = {}
+        for name, master in self._masters:
+            master.copy_(self._before[name])
+        self._before, self._sample = {}, None
 
     # --- for another thread ---------------------------------------------------------------------------------------------------
 

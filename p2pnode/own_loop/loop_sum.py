@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from p2pnode.errors import ConfigError
-from p2pnode.own_loop.loop_model import LoopModel
+from p2pnode.own_loop.loop_model import LoopModel, say
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.tensors import Schema, State
 from p2pnode.protocols.sparse.model import SECOND_MOMENTS, OptimizerState, SparseModel
@@ -217,7 +217,8 @@ class _LoopSteps:
         working = self._sparse.working
         if self._diverged:
             whole = _parts(self._sparse, working)
-            self._between_steps(lambda: self.loop.ended or self.loop.put(whole))
+            if self._between_steps(lambda: not self.loop.ended and self.loop.put(whole)):
+                say("your model isn't finite any more; it continues from the swarm's common model")
         elif not torch.equal(working, self._seen):
             change = _parts(self._sparse, working - self._seen)
             self._between_steps(lambda: self.loop.add(change, {}))
@@ -228,15 +229,10 @@ class _LoopSteps:
         self.has_seen()
 
     def _between_steps(self, work: Callable[[], Answer], at: float = 0) -> Answer:
-        """Have the loop do `work`, again after a person's interrupt, as by a notebook's stop. Raises RuntimeError on failure."""
+        """Have the loop do `work`, without the lock. Raises RuntimeError on failure."""
         self._lock.release()
         try:
-            while True:
-                try:
-                    return self.loop.between_steps(work, at)
-                except RuntimeError as error:
-                    if self.loop.ended or isinstance(error.__cause__, Exception):
-                        raise
+            return self.loop.between_steps(work, at)
         finally:
             self._lock.acquire()
 

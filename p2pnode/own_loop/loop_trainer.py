@@ -34,6 +34,7 @@ from p2pnode.protocols.merging.base import MergeRule
 from p2pnode.protocols.merging.merger import Kept, Merger, fitted, unmatched
 from p2pnode.tasks.classes import names_in_config
 from p2pnode.training.messages import (
+    Apply,
     CheckpointResult,
     EntryRequest,
     EvaluateModel,
@@ -77,7 +78,8 @@ class LoopTrainer:
 
     `resume`: go on from the model in the node's folder. `resumed`: that model, if there is one, and `steps`, its steps, which the
     loop is to take over. `began`: done after the first answer to the node, or its failure. `known`: the model that peers know.
-    `test`: the loop's last measurements, by name. `on_alone`: called when nothing was merged for long.
+    `test`: the loop's last measurements, by name. `on_alone`: called when nothing was merged for long. `on_merge`: called after
+    the work of peers came into the model, with whether it stayed. `resumed_at`: when `resumed` was saved, in Unix seconds.
     """
 
     def __init__(
@@ -91,6 +93,9 @@ class LoopTrainer:
         self._first_loss, self._last_loss = math.nan, 0.0
         self._round = self._rounds = 0  # steps between the last two hand-overs; number of hand-overs
         self.on_alone: Callable[[], None] = lambda: None
+        self.on_merge: Callable[[bool], None] = lambda kept: None
+        self._unsaid: bool | None = None  # for `on_merge`, which waits until the node has handled the merge
+        self.resumed_at: float | None = None
         self._home = loop.home()  # the tensors that peers never get
         self._merger: Merger | None = None  # once there was a merge
         self._candidate: State = {}  # a merge's result, while it is judged
@@ -140,6 +145,9 @@ class LoopTrainer:
 
     def answer(self, request: Request[Any]) -> Any:
         """Return the result that `request` declares. Raises ConfigError, DiskError."""
+        if (kept := self._unsaid) is not None:
+            self._unsaid = None
+            self.on_merge(kept)
         if self._sum is not None and isinstance(request, EntryRequest):
             return self._answer_by_sum(self._sum, request)
         match request:
@@ -188,6 +196,9 @@ class LoopTrainer:
         settings = request.settings
         self._blobs, self._encoding = request.blobs, encoding_named(settled(settings.encoding, settings.protocol))
         self._settings = settings
+        with suppress(OSError):
+            file = request.last[0] if request.last else settings.resume
+            self.resumed_at = file.stat().st_mtime if file else None
         if settings.protocol != "models":
             return self._start_sum(settings)
         try:
@@ -252,6 +263,8 @@ class LoopTrainer:
 
     def _answer_by_sum(self, entries: LoopSum, request: EntryRequest) -> Any:
         result = entries.answer(request)
+        if isinstance(request, Apply) and self.restored.done():
+            self._unsaid = True
         if entries.restored and not self.restored.done():
             if self._resume or not entries.alone:  # an older model would undo the work of others since then
                 self._take_up(entries)
@@ -377,13 +390,14 @@ class LoopTrainer:
         """See `ModelHost`."""
         if self._is_added:
             self._loop.between_steps(self._loop.take_back)
+            self._unsaid = False
 
     def keep(self) -> None:
         """See `ModelHost`."""
         self.offered.write(self._candidate)
         self._loop.keep()
         self._note(self._candidate, self.steps)
-        self._merged = self._candidate, self._loop.steps
+        self._merged, self._unsaid = (self._candidate, self._loop.steps), True
 
     def loss_of(self, model: Model) -> float:
         """See `ModelHost`. Always NaN: a loop has no data to test a model on."""

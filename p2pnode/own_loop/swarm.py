@@ -6,9 +6,9 @@ Owns that interface. The loop never waits for the network: models of peers are m
 from __future__ import annotations
 
 import atexit
-import logging
 import os
 import threading
+import time
 import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -23,13 +23,11 @@ from p2pnode.config.config import default_data_dir
 from p2pnode.config.invitation import decode, is_invitation, read_join
 from p2pnode.control import ControlError, ask
 from p2pnode.errors import ConfigError, NotRunning
-from p2pnode.own_loop.loop_model import LoopModel, Ranks
+from p2pnode.own_loop.loop_model import LoopModel, Ranks, say
 from p2pnode.own_loop.loop_trainer import LoopTrainer
 from p2pnode.own_loop.node_process import STOP_S_MAX, NodeProcess
 from p2pnode.protocols.encoding import tensors
 from p2pnode.training.service import Connection
-
-log = logging.getLogger(__name__)
 
 
 def join(
@@ -49,7 +47,8 @@ def join(
     on: identity, swarm, model and age; a daemon that runs there (`p2pnode run --task own-loop`) is the node. `resume`: the model
     goes on from there, too; False if you have just loaded a checkpoint of your own. `config`: any keys of the config file.
 
-    In a job of several processes (`torchrun`) all of them call this, and every other method, at the same step.
+    Changes to the model are said on stderr. In a job of several processes (`torchrun`) all of them call this, and every other
+    method, at the same step.
     """
     if not isinstance(model, nn.Module):
         raise ConfigError(f"join takes the model that your loop trains, a torch.nn.Module, not {type(model).__name__}.")
@@ -112,6 +111,7 @@ class Swarm:
     ) -> None:
         self.model, self.folder, self.report, self._invitation = model, folder, dict[str, float](), invitation
         self._took_part = self._ended = False
+        self._merges = 0  # that were kept
         trained = frozenset(name for name, value in tensors.parameters_of(model).items() if value.requires_grad)
         if not trained:
             raise ConfigError("nothing in the model requires a gradient: there is nothing to exchange.")
@@ -140,14 +140,17 @@ class Swarm:
         self._loop.put(resumed)
         self._loop.put_home(self._trainer.resumed_home if self._trainer else {})
         self._loop.steps = steps if self._ranks is None else self._ranks.agree(steps)
-        if resumed is not None:  # a warning, so that it is seen where logging isn't configured
-            log.warning(
-                "p2pnode: the model continues from step %s, as saved in %s (resume=False starts anew)", f"{steps:,}", folder
-            )
+        if self._trainer is not None and resumed is not None and any(not torch.equal(resumed[n], first[n]) for n in resumed):
+            at, new_fold = self._trainer.resumed_at, "a new fold needs a swarm of its own, with another name or data_dir"
+            if resume and at is not None:
+                when = time.strftime("%H:%M" if time.time() - at < 12 * 3600 else "%Y-%m-%d %H:%M", time.localtime(at))
+                say(f"continues from step {steps:,} of {when} in {folder} (resume=False starts anew; {new_fold})")
+            else:
+                say(f"continues from the swarm's common model, not from your weights ({new_fold})")
 
     def _begin(self, node: NodeProcess, trainer: LoopTrainer, swarm: str) -> None:
         """Answer the node from now on, and wait until it takes part."""
-        trainer.on_alone = self._warn_if_refused
+        trainer.on_alone, trainer.on_merge = self._warn_if_refused, self._say_merge
         self._serving = threading.Thread(target=trainer.serve, name="p2pnode-merges", daemon=True)
         self._serving.start()
         try:
@@ -192,7 +195,7 @@ class Swarm:
         parameters = tensors.parameters_of(self.model).items()
         frozen = {name for name, value in parameters if not value.requires_grad and name not in self._loop.names}
         before = {name: value.detach().clone() for name, value in tensors.named_tensors(self.model) if name not in frozen}
-        self._put_merged()
+        self._put_merged(lasting=False)
         return before
 
     def show_own(self, before: tensors.State) -> None:
@@ -241,8 +244,8 @@ class Swarm:
         """Put the last merged model into `model`, unless it is to `keep` its own; save, and say goodbye."""
         if not self._ended:
             try:
-                if not keep:
-                    self._put_merged()
+                if not keep and self._put_merged(lasting=True) and self._trainer is not None:
+                    say("left the swarm; the model is now the last merged one")
             finally:
                 self._part(together=True)
 
@@ -270,16 +273,26 @@ class Swarm:
         else:
             self.abandon()
 
-    def _put_merged(self) -> None:
-        """Put the merged model into `model`, unless much was learned since: then the loop's own is better."""
-        self._loop.put(self._trainer.newest() if self._trainer is not None else None)
+    def _put_merged(self, *, lasting: bool) -> bool:
+        """Put the merged model into `model`. Return False if much was learned since: then the loop's own is better."""
+        return self._loop.put(self._trainer.newest() if self._trainer is not None else None, lasting=lasting)
+
+    def _say_merge(self, kept: bool) -> None:
+        """Tell the user of each merge that was taken back, and of the 1st, 2nd, 4th, 8th… that was kept."""
+        self._merges += kept
+        if not kept or self._merges.bit_count() == 1:
+            names: list[str] = []
+            with suppress(ControlError, NotRunning, TimeoutError):
+                names = self.status().get("merged_with") or []
+            who = ", ".join(names) or "a peer"
+            say(f"merged with {who} (merge {self._merges})" if kept else f"took back a merge with {who}: the loss rose")
 
     def _warn_if_refused(self) -> None:
         """Warn if peers refuse this node, which happens when they have another model: users don't read the node's log."""
         with suppress(ControlError, NotRunning, TimeoutError):
             status = self.status()
             if not status.get("peers") and (refusals := status.get("refusals")):
-                warnings.warn(f"this loop learns alone; a peer refused it: {refusals[0]['reason']}", stacklevel=1)
+                warnings.warn(f"this loop learns alone, since a link to a peer failed: {refusals[0]['reason']}", stacklevel=1)
 
     def _on_end(self) -> None:
         """Report the node's end, if the loop goes on."""

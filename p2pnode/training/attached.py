@@ -26,6 +26,7 @@ from p2pnode.training.messages import (
     Fingerprint,
     History,
     Interrupt,
+    LoopEnded,
     Merged,
     Ready,
     Request,
@@ -140,7 +141,7 @@ class AttachedLoop:
                 except (OSError, asyncio.IncompleteReadError):
                     self._hang_up()
                     if not self._stays:
-                        raise TrainerError("the training loop has ended") from None
+                        raise LoopEnded("the training loop has ended; the next one continues from the last checkpoint") from None
                     log.info("the training loop has ended; the node waits for the next one")
                 else:
                     self._note(request, answer)
@@ -151,7 +152,7 @@ class AttachedLoop:
         while True:
             self._streams = None if self._told_to_finish and self._arrivals.empty() else await self._arrivals.get()
             if self._streams is None:
-                raise TrainerError(NO_LOOP)
+                raise LoopEnded(NO_LOOP if self._stays else "the training loop has ended without leaving the swarm")
             try:
                 last = None if self._last is None else (self._last, self._steps)
                 ready: Ready = await self._converse(Start(self._settings, self._blobs, last=last))

@@ -9,6 +9,7 @@ Models don't travel in messages: they are files in the folder of blobs (`Start.b
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -268,6 +269,15 @@ def up_to(spans: Iterable[EntryRange], limits: Mapping[LogId, int], size: int) -
 
 class TrainerError(Exception):
     """Failure of the trainer to do what was asked; the text has its last traceback."""
+
+
+class LoopEnded(TrainerError):
+    """End of the user's loop during a request, as by `kill -9`. The node has no fault."""
+
+
+def level_of(error: BaseException) -> int:
+    """Return the level at which the failure of a request is logged."""
+    return logging.INFO if isinstance(error, LoopEnded) else logging.ERROR
 
 
 def last_line(error: object) -> str:
