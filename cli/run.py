@@ -11,6 +11,7 @@ that nobody reads, or a terminal after Ctrl-S, would stop the whole node.
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import json
 import logging
 import os
@@ -18,6 +19,7 @@ import queue
 import shlex
 import signal
 import socket
+import stat
 import threading
 import time
 import tomllib
@@ -222,7 +224,10 @@ def _try_to_announce(node: Node, screen: Screen) -> None:
 
 
 def _announce(node: Node, screen: Screen) -> None:
-    """Print how others join, the only answer of `run`. An invitation needs a terminal or `--json`: logs have many readers."""
+    """Print how others join, the only answer of `run`.
+
+    Logs have many readers, so an invitation needs a terminal, `--json`, or a file of its own (`p2pnode run > join.txt`).
+    """
     status = node.status()
     is_open = status["access"] == OPEN
     join = status["join"] if is_open else node.admission.invitation
@@ -231,11 +236,18 @@ def _announce(node: Node, screen: Screen) -> None:
     elif is_open:
         swarm = "" if node.config.swarm == DEFAULT_SWARM else f"--swarm {shlex.quote(node.config.swarm)} "
         screen.text(f"p2pnode run --open {swarm}--join {join}")
-    elif join is not None and screen.stdout.isatty():
+    elif join is not None and (screen.stdout.isatty() or _is_own_file(screen.stdout.fileno())):
         screen.text(f"p2pnode run --join {join}")
     else:
         when = "" if join else ", once a member has admitted this node"
         screen.text(f"{command('invite', node.config.data_dir)} prints an invitation for others{when}")
+
+
+def _is_own_file(fd: int) -> bool:
+    """Tell whether `fd` is a file that was opened anew, and isn't the log. Containers and services have pipes, or one file."""
+    found = os.fstat(fd)
+    is_appended = fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_APPEND
+    return stat.S_ISREG(found.st_mode) and not is_appended and not os.path.samestat(found, os.fstat(2))
 
 
 def _log_to_stderr(level: str) -> None:

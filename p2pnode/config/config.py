@@ -102,7 +102,8 @@ class Config:
     )
     listen: tuple[str, ...] = _key(
         ("/ip4/0.0.0.0/tcp/0",),
-        "Multiaddrs to listen on; /ip4/127.0.0.1/tcp/0 keeps other machines out. Port 0: a free one, kept over restarts.",
+        "Multiaddrs to listen on; /ip4/127.0.0.1/tcp/0 keeps other machines out. Port 0: a free one, kept over restarts. "
+        "The default includes IPv6 on a machine without a route for IPv4.",
         empty=False,
     )
     announce: tuple[str, ...] = _key((), "Multiaddrs to tell others instead of those we listen on (behind a forwarded port).")

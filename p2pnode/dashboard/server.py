@@ -10,10 +10,10 @@ The news are server-sent events (WHATWG HTML, 9.2), read by `fetch`, because `Ev
 from __future__ import annotations
 
 import asyncio
-import gzip
 import hmac
 import json
 import logging
+import re
 import secrets
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping
@@ -25,8 +25,8 @@ from urllib.parse import urlsplit
 
 from aiohttp import web
 
+from p2pnode.config.multiaddr import outward
 from p2pnode.dashboard.feed import Feed
-from p2pnode.doctor.machine import outward
 from p2pnode.errors import ConfigError
 from p2pnode.web import REQUEST_S_MAX, BoundedServer, in_thread, is_loopback, names_this_machine
 
@@ -55,10 +55,10 @@ class Source(Protocol):
 
 
 def files() -> dict[str, tuple[str, bytes]]:
-    """Return the page's files: type and compressed content by path."""
+    """Return the page's files: type and content by path."""
     folder = resources.files("p2pnode.dashboard").joinpath("page")
     listed = {one.name: one.read_bytes() for one in folder.iterdir() if one.name.rpartition(".")[2] in TYPES}
-    found = {f"/{name}": (TYPES[name.rpartition(".")[2]], gzip.compress(data, 9, mtime=0)) for name, data in listed.items()}
+    found = {f"/{name}": (TYPES[name.rpartition(".")[2]], data) for name, data in listed.items()}
     return {**found, "/": found["/index.html"]}
 
 
@@ -210,7 +210,10 @@ class Dashboard:
         if found is None:
             return _sentence(404, "there is only one page here: /")
         kind, data = found
-        return web.Response(body=data, content_type=kind, charset="utf-8", headers={"Content-Encoding": "gzip"})
+        response = web.Response(body=data, content_type=kind, charset="utf-8")
+        if re.search(r"\bgzip\b(?!\s*;\s*q=0(?![.\d]*[1-9]))", request.headers.get("Accept-Encoding", ""), re.IGNORECASE):
+            response.enable_compression(web.ContentCoding.gzip)  # aiohttp's own choice overlooks "gzip;q=0"
+        return response
 
     async def _do(self, request: web.Request) -> web.StreamResponse:
         try:

@@ -163,6 +163,10 @@ class ShortPackets(asyncio.DatagramProtocol):
         if len(data) <= PACKET_BYTES_MAX and self._senders.take(addr[0], time.monotonic(), len(data)):
             self._zeroconf.datagram_received(data, addr)
 
+    def error_received(self, exc: Exception) -> None:
+        """Note a failed send, as after a change of the network; zeroconf would log a traceback. `Mdns` follows the change."""
+        log.debug("multicast DNS can't send: %s", exc)
+
 
 class MdnsBrowser:
     """Instances of our service that were heard in one session, with their addresses."""
@@ -254,8 +258,9 @@ async def _open(interfaces: Sequence[str]) -> AsyncIterator[AsyncZeroconf]:
         raise MdnsError(_why(error, interfaces)) from error
     try:
         await zeroconf.zeroconf.async_wait_for_start()
-        for reader in zeroconf.zeroconf.engine.readers:
-            reader.transport.set_protocol(ShortPackets(cast(asyncio.DatagramProtocol, reader.transport.get_protocol())))
+        engine = zeroconf.zeroconf.engine
+        for transport in {one.transport for one in (*engine.readers, *engine.senders)}:
+            transport.set_protocol(ShortPackets(cast(asyncio.DatagramProtocol, transport.get_protocol())))
         yield zeroconf
     finally:
         await asyncio.create_task(zeroconf.async_close())  # when a cancelled task closes it directly, its sockets may stay open

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import fcntl
 import json
 import logging
 import secrets
@@ -26,13 +25,13 @@ from p2pnode.config.config import Config
 from p2pnode.config.invitation import Invitation, check_time, date, decode
 from p2pnode.control import ControlError, ask_async
 from p2pnode.doctor import machine, peers, running
-from p2pnode.doctor.finding import Finding, fail, ok, unknown, warn
+from p2pnode.doctor.finding import Finding, Level, fail, ok, unknown, warn
 from p2pnode.errors import ConfigError, NotRunning
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.identity import KEY_BYTES, Identity, PeerId, peer_from_text, peer_text
 from p2pnode.storage.checkpoints import FOLDER, noted_in
-from p2pnode.storage.folder import KEY_FILE, LOCK_FILE, seed_in
-from p2pnode.transport.dial_trace import ADDRESSES_MAX, PROBE_S_MAX, DialTrace
+from p2pnode.storage.folder import KEY_FILE, holder_of, seed_in
+from p2pnode.transport.dial_trace import ADDRESSES_MAX, PROBE_S_MAX, DialTrace, Step
 from p2pnode.transport.interface import Gate, OpenGate, TransportLimits
 
 STATUS_S_MAX = 10.0  # a daemon under load answers in a second or two
@@ -53,6 +52,7 @@ class Case:
     given: tuple[str, ...] = ()
     status: dict[str, Any] | None = None
     held: bool = False  # a daemon has locked the folder, whether it answers or not
+    echoed: bool = False  # full-sized packets have come back from a peer
     keyring: Keyring | None = None
     findings: list[Finding] = field(default_factory=list)
 
@@ -101,6 +101,23 @@ async def _examine(case: Case) -> None:
     elif not case.held:
         case.findings += _check_sources(case, targets)
     case.findings += [*helpers, *walks]
+    case.findings += _untested(case)
+
+
+def _untested(case: Case) -> Iterator[Finding]:
+    """List what wasn't tested, if no check has failed although the node has no peer or has merged nothing."""
+    status = case.status or {}
+    if any(one.level is Level.FAIL for one in case.findings) or (status.get("peers") and status.get("merges")):
+        return
+    tested = {
+        "the way to a peer, with full-sized packets": case.echoed,
+        "whether other machines can dial this node": (status.get("nat") or {}).get("reachability") == "public",
+        "whether the task trains": status.get("steps"),
+        "the state, settings and data of the other nodes": False,
+    }
+    text = "; ".join(what for what, was in tested.items() if not was)
+    advice = "run `p2pnode doctor INVITATION` on another member's machine with this node's invitation, and the reverse"
+    yield unknown("untested", f"not tested: {text}", advice)
 
 
 async def _run(id: str, check: Awaitable[list[Finding]] | Iterator[Finding], seconds: float = SMALL_S_MAX) -> list[Finding]:
@@ -121,13 +138,14 @@ async def _run(id: str, check: Awaitable[list[Finding]] | Iterator[Finding], sec
 
 
 async def _ask_daemon(case: Case) -> None:
-    case.held, holder = _holder(case.folder)
+    holder = holder_of(case.folder)
+    case.held = bool(holder)
     try:
         case.status = await ask_async(case.folder, {"do": "status"}, STATUS_S_MAX)
     except NotRunning:
         if case.held:
             text = f"process {holder} holds {case.folder}, but answers no questions"
-            advice = f"it is starting, or it hangs: wait a minute, then end it with `kill {holder}`"
+            advice = f"it is starting, hangs, or has lost its control socket: wait a minute, then end it with `kill {holder}`"
             case.findings.append(fail("daemon", text, advice))
         else:
             case.findings.append(ok("daemon", "no daemon runs on this folder; looking without one"))
@@ -140,19 +158,6 @@ async def _ask_daemon(case: Case) -> None:
         state = case.status.get("state")
         text = f"the daemon runs (process {case.status.get('pid')}, {state})"
         case.findings.append(ok("daemon", text))
-
-
-def _holder(folder: Path) -> tuple[bool, str]:
-    """Tell whether a process has locked the folder, and its id. Changes nothing."""
-    try:
-        with (folder / LOCK_FILE).open("rb") as file:
-            try:
-                fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-            except OSError:
-                return True, file.read(32).decode("ascii", "replace").strip() or "?"
-    except OSError:
-        pass
-    return False, ""
 
 
 def _check_swarm(case: Case) -> Iterable[Finding]:
@@ -185,7 +190,7 @@ async def _walk(case: Case, targets: Targets) -> list[Finding]:
     if case.held and case.status is None:  # its peers would take the probe for that daemon dialling again
         return [unknown("peer", "no peer was dialled, because the daemon of this folder doesn't answer")]
     traces, swarm = await _traces(case, targets)
-    now = time.time()
+    now, case.echoed = time.time(), any(Step.ECHO.value in trace.passed for trace in traces)
     return [finding for trace in traces for finding in (peers.of_peer(trace, swarm), *peers.of_clocks(trace, now))]
 
 
@@ -198,7 +203,7 @@ async def _walk_to_helpers(case: Case) -> list[Finding]:
 
 
 async def _traces(case: Case, targets: Targets) -> tuple[list[DialTrace], str]:
-    """Return the trace to each target, and our swarm's name. Without targets, a running daemon probes its own seed addresses."""
+    """Return the trace to each target, and our swarm's name. Without targets, a running daemon probes those that it knows."""
     addresses = list(targets.addresses[:ADDRESSES_MAX])
     if case.status is not None:
         answer = await ask_async(case.folder, {"do": "probe", "addresses": addresses}, WALK_S_MAX)
@@ -209,13 +214,6 @@ async def _traces(case: Case, targets: Targets) -> tuple[list[DialTrace], str]:
     seed, gate, swarm = credentials(case.folder, case.config, case.keyring, targets)
     identity = ProbeIdentity(seed, swarm_digest(swarm), saved_schema(case.folder), gate, bounds=case.config.bounds)
     return await probe(identity, addresses), swarm
-
-
-# --- stopped nodes --------------------------------------------------------------------------------------------------------
-# Reads what a stopped node left in its folder: its key, its swarm's keys, its last peers, and the schema of its model.
-#
-# Owns this reading, so that the doctor can dial peers as this node would. Changes nothing, not even a database's journal: the
-# files are opened read-only.
 
 
 # --- invitations -------------------------------------------------------------------------------------------------------
@@ -276,6 +274,13 @@ def _check(invitation: Invitation, ring: Keyring | None, now: float) -> Iterator
         return
     until = f", until {date(invitation.expires)}" if invitation.secret else ""
     yield ok("invitation", f"{name} is whole and good{until}")
+
+
+# --- stopped nodes --------------------------------------------------------------------------------------------------------
+# Reads what a stopped node left in its folder: its key, its swarm's keys, its last peers, and the schema of its model.
+#
+# Owns this reading, so that the doctor can dial peers as this node would. Changes nothing, not even a database's journal: the
+# files are opened read-only.
 
 
 REMEMBERED_MAX = 4  # peers of earlier runs that are probed when no address was given

@@ -23,7 +23,7 @@ from typing import Any
 
 from p2pnode.access.keyring import RENDEZVOUS_BYTES
 from p2pnode.config.config import Config, command
-from p2pnode.config.multiaddr import endpoint, packed
+from p2pnode.config.multiaddr import endpoint, outward, packed, with_ipv6
 from p2pnode.doctor.finding import Finding, fail, ok, unknown, warn
 from p2pnode.protocols.wire.identity import KEY_BYTES, PeerId
 from p2pnode.storage.durable import FILE_MODE
@@ -211,6 +211,11 @@ def _is_ours(address: str) -> bool:
     return True
 
 
+def is_own_network_address(address: str) -> bool:
+    """Tell whether a multiaddr has an IP address of this machine other than loopback."""
+    return (where := where_of(address)) is not None and _kind(where[0]) != "loopback" and _is_ours(address)
+
+
 async def _answers(address: str) -> Finding:
     where = where_of(address)
     assert where is not None
@@ -275,7 +280,7 @@ async def check_mdns(config: Config, status: dict[str, Any] | None = None) -> li
         return [ok("mdns", "discovery in the local network is switched off (mdns = false)")]
     from p2pnode.discovery.mdns import Mdns, MdnsError
 
-    ips = [outward(where[0]) for address in config.listen if (where := where_of(address))]
+    ips = [outward(where[0]) for address in with_ipv6(config.listen) if (where := where_of(address))]
     addresses = [f"/ip{ipaddress.ip_address(ip).version}/{ip}/tcp/0" for ip in ips if _kind(ip) != "loopback"]
     if not addresses:
         text = "this node has no address in a local network, so nodes nearby aren't found by themselves"
@@ -296,7 +301,7 @@ def check_reach(config: Config, status: dict[str, Any] | None, targets: Sequence
     if config.announce:
         yield ok("reach", f"this node announces {', '.join(config.announce)} instead of its listen addresses")
         return
-    addresses = list((status or {}).get("addresses") or config.listen)  # a daemon that is starting has none yet
+    addresses = list((status or {}).get("addresses") or with_ipv6(config.listen))  # a daemon that is starting has none yet
     ips = list(dict.fromkeys(outward(where[0]) for address in addresses if (where := where_of(address))))
     away = next((target for target in targets if _kind_of_target(target) != "loopback"), None)
     kinds = {_kind(ip) for ip in ips}
@@ -319,20 +324,6 @@ def _kind(ip: str) -> str:
     if one.is_loopback:
         return "loopback"
     return "global" if one.is_global else "private"
-
-
-def outward(ip: str) -> str:
-    """Return the IP address behind a listen address: for a wildcard, the address of the default route, or loopback."""
-    nobody = {"0.0.0.0": (socket.AF_INET, "192.0.2.1"), "::": (socket.AF_INET6, "2001:db8::1")}.get(ip)  # noqa: S104 - compared
-    if nobody is None:
-        return ip
-    family, documentation = nobody  # addresses for documentation, which no machine has
-    try:
-        with socket.socket(family, socket.SOCK_DGRAM) as one:
-            one.connect((documentation, 9))  # sends nothing: it only asks the routing table
-            return str(one.getsockname()[0])
-    except OSError:
-        return "127.0.0.1" if family == socket.AF_INET else "::1"
 
 
 def _kind_of_target(target: str) -> str:

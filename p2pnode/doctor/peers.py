@@ -10,6 +10,7 @@ from collections.abc import Iterator
 
 from p2pnode.config.invitation import SKEW_S_MAX
 from p2pnode.doctor.finding import Finding, Level, fail, ok, warn
+from p2pnode.doctor.machine import is_own_network_address
 from p2pnode.transport.dial_trace import DialTrace, Fault, Step, parse_dial_target
 
 HOP = "/libp2p/circuit/relay/0.2.0/hop"  # circuit relay v2: every relay lists this protocol
@@ -20,14 +21,14 @@ Words = tuple[Level, str, str]
 
 def of_peer(trace: DialTrace, swarm: str) -> Finding:
     """Return the finding about a member's address."""
-    if trace.connected:
-        return ok("peer", f"our daemon is connected to {_short(trace.peer)} ({trace.address})", trace.address)
+    packets = "; full-sized packets come back" if Step.ECHO.value in trace.passed else ""
+    if trace.connected and trace.fault != Fault.LARGE_PACKETS:  # it may have dialled us, from behind a router
+        return ok("peer", f"our daemon is connected to {_short(trace.peer)} ({trace.address}){packets}", trace.address)
     if trace.ok:
         schema = "same schema" if trace.schema_compared else "schema not compared: this node has no saved model yet"
         ping = "" if trace.ping_ms is None else f", {trace.ping_ms:.0f} ms away"
-        return ok(
-            "peer", f"{_short(trace.peer)} answers at {_at(trace)}{ping}: same swarm, same protocol, {schema}", trace.address
-        )
+        text = f"{_short(trace.peer)} answers at {_at(trace)}{ping}: same swarm, same protocol, {schema}{packets}"
+        return ok("peer", text, trace.address)
     level, text, advice = _words(trace, swarm)
     return Finding("peer", level, text, advice, trace.address)
 
@@ -110,8 +111,17 @@ WORDS: dict[Fault, tuple[str, str]] = {
     ),
     Fault.OTHER_PEER: (
         "another peer answers at {at}: {detail} instead of {peer}",
-        "the address is old or the key was replaced: paste the line that the other node prints now; if this node itself "
-        "answers there, both machines have this address (containers): set `announce` on the other one",
+        "the address is old or the key was replaced: paste the line that the other node prints now",
+    ),
+    Fault.OWN_ADDRESS: (
+        "{at} is this machine's own address, and {peer} doesn't answer here",
+        "if that node runs on another machine with the same address, as containers do, set `announce` there to an address "
+        "that this machine reaches, and ask for a new invitation; else start it",
+    ),
+    Fault.LARGE_PACKETS: (
+        "small packets reach {who}, but large packets vanish on the way, so no model crosses",
+        "a tunnel or router on the way has a small MTU: lower this machine's (`ip link set dev DEVICE mtu 576`), or run "
+        "`sysctl net.ipv4.tcp_mtu_probing=1` on both machines",
     ),
     Fault.NO_YAMUX: ("{at} is a libp2p node that offers no Yamux", f"turn Yamux on at that node; {_PORT}"),
     Fault.NO_RELAY: ("the relay at {at} answers, but opens no circuit ({detail})", "is the peer behind it running?"),
@@ -163,6 +173,8 @@ PASSING = (Fault.OURSELVES, Fault.LINK_REFUSED, Fault.DISMISSED)  # the way to t
 def _words(trace: DialTrace, swarm: str) -> Words:
     """Return the level of a failed probe, its meaning, and what to do."""
     fault = next((one for one in Fault if one == trace.fault), Fault.BROKEN)
+    if fault is Fault.REFUSED and is_own_network_address(trace.address):
+        fault = Fault.OWN_ADDRESS
     text, advice = WORDS.get(fault) or BROKEN.get(trace.failed, ("the connection to {who} fails ({detail})", _LOG))
     if fault is Fault.OTHER_SWARM and trace.failed == Step.PROTOCOL:
         text, advice = NO_MEMBER

@@ -66,7 +66,7 @@ def _check_peers(status: dict[str, Any]) -> Iterator[Finding]:
     elif peers == 0 and uptime > ALONE_S:
         yield warn("peers", "no peer is connected", "the other findings say why; if none does, name a peer with --join")
     for refusal in (status.get("refusals") or ())[:REFUSALS_MAX]:
-        text = f"{refusal.get('peer_id')} refused a link {refusal.get('seconds_ago') or 0:.0f} s ago: {refusal.get('reason')}"
+        text = f"a link to {refusal.get('peer_id')} failed {refusal.get('seconds_ago') or 0:.0f} s ago: {refusal.get('reason')}"
         yield warn("peers", text, "docs/refusals.md has a line on each reason", str(refusal.get("peer_id")))
     for reason, times in sorted((status.get("faults") or {}).items()):
         yield warn("faults", f"{times} faults of peers: {reason}", "update the peers that the log names (PEER_FAULT)")

@@ -1,9 +1,9 @@
-"""Probes one peer, step by step, and says where and why it fails: name, TCP, Noise, Yamux, our protocol, the gate, the hello.
+"""Probes one peer, step by step, and says where and why it fails: name, TCP, Noise, large packets, protocol, gate, hello.
 
 Owns the connections it opens, and closes every one. Each step and the whole probe have deadlines, so it never hangs. Never keeps
-a link. Must never probe a peer that our daemon has a link to: the peer would take the probe for our node dialling again, and drop
-the link. The peer learns no more than from an ordinary dial. If swarm, schema or version differ, it also gets our hello, so that
-its log names the mismatch too.
+a link. Must never ask a peer for a link if our daemon has one: the peer would take the probe for our node dialling again, and
+drop that link. The peer learns no more than from an ordinary dial. If swarm, schema or version differ, it also gets our hello, so
+that its log names the mismatch too.
 
 Idea: iroh-doctor; the steps are those of `libp2p/links/engine.py`, one at a time.
 """
@@ -50,7 +50,16 @@ from p2pnode.libp2p.host.host import (
 )
 from p2pnode.libp2p.host.listener import SafeTCP
 from p2pnode.libp2p.host.trio_thread import TrioThread
-from p2pnode.libp2p.links.dialer import INSTANCE_BYTES, Hello, LinkRefused, protocols, request_link
+from p2pnode.libp2p.links.dialer import (
+    ECHO_BYTES,
+    INSTANCE_BYTES,
+    Hello,
+    LinkRefused,
+    echo_protocol,
+    other_peer,
+    protocols,
+    request_link,
+)
 from p2pnode.libp2p.links.link import LENGTH_BYTES, FrameReader
 from p2pnode.libp2p.services.relay import RelayUnavailable, open_circuit
 from p2pnode.protocols.encoding import different_encodings
@@ -144,6 +153,7 @@ _TIMEOUT_FAULTS = {  # the fault when a step takes too long; BROKEN for the othe
     Step.CONNECT: Fault.SILENT,
     Step.HANDSHAKE: Fault.NO_REPLY,
     Step.RELAY: Fault.NO_RELAY,
+    Step.ECHO: Fault.LARGE_PACKETS,
     Step.HELLO: Fault.NO_HELLO,
 }
 
@@ -154,7 +164,10 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class ProbeIdentity:
-    """Our key, and what a member must send. `schema` None: ours isn't known, so it isn't compared."""
+    """Our key, and what a member must send. `schema` None: ours isn't known, so it isn't compared.
+
+    `is_linked`: our daemon has a link to the peer. Then `seed` is a temporary key, and the probe asks for no link.
+    """
 
     seed: bytes
     swarm: bytes
@@ -162,6 +175,7 @@ class ProbeIdentity:
     gate: Gate = OPEN
     limits: TransportLimits = LIMITS
     bounds: Limits = LAPTOP
+    is_linked: bool = False
 
 
 async def probe(identity: ProbeIdentity, addresses: Sequence[str]) -> list[DialTrace]:
@@ -239,7 +253,10 @@ class _AddressProbe:
             with self._step_of(Step.RELAY, RELAY_S_MAX):
                 raw = await self._open_circuit(connection, target)
             connection = await self._secure(raw, target.peer, None)
+        await self._echo(connection)
         await self._ping_and_identify(connection)
+        if self._identity.is_linked:
+            return
         with self._step_of(Step.PROTOCOL):
             control = await self._open_our_streams(connection)
         reader = FrameReader(control)
@@ -279,8 +296,9 @@ class _AddressProbe:
         except FAULTS as error:
             if isinstance(error.__cause__, MuxerUpgradeFailure):
                 raise ProbeFailed(Fault.NO_YAMUX, reason_of(error)) from error
-            if other := _other_peer(error):
-                raise ProbeFailed(Fault.OTHER_PEER, other) from error
+            if other := other_peer(error):
+                is_ours = other == self._host.get_id().to_base58()
+                raise ProbeFailed(Fault.OWN_ADDRESS if is_ours else Fault.OTHER_PEER, other) from error
             raise (await identify_server(server, error) if server else ProbeFailed(Fault.BROKEN, reason_of(error))) from error
         self._connections.append(connection)
         return connection
@@ -293,6 +311,17 @@ class _AddressProbe:
             raise ProbeFailed(Fault.NO_RELAY, "it doesn't serve as a relay") from error
         except RelayUnavailable as error:
             raise ProbeFailed(Fault.NO_RELAY, str(error)) from error
+
+    async def _echo(self, connection: SwarmConn) -> None:
+        """Send full-sized packets and wait for their echo, if the peer is a node of our swarm."""
+        self._step = Step.PROTOCOL
+        try:
+            stream = await open_stream(connection, echo_protocol(self._identity.gate.tag), STEP_S_MAX)
+        except MultiselectClientError:
+            return
+        with self._step_of(Step.ECHO):
+            await stream.write(bytes(ECHO_BYTES))
+            await FrameReader(stream).exactly(ECHO_BYTES)
 
     async def _ping_and_identify(self, connection: SwarmConn) -> None:
         """Ping the peer and ask for its identify answer. The probe goes on when this fails."""
@@ -367,12 +396,6 @@ class _AddressProbe:
         with suppress(*FAULTS), trio.move_on_after(REFUSAL_S_MAX):
             await _send_frame(control, encode(CoreHello(self._identity.swarm, self._identity.schema or bytes(SCHEMA_BYTES), ())))
             await reader.frame(self._identity.limits.control_frame_bytes_max, REFUSAL_S_MAX)
-
-
-def _other_peer(error: BaseException) -> str:
-    """Return the peer id that Noise found instead of the expected one, '' if the failure had another reason."""
-    found = re.search(r"(?:remote_peer_id_from_pubkey=|mismatch: expected \S+, got )(\w+)", " ".join(map(str, causes(error))))
-    return found[1] if found else ""
 
 
 def _signed_at(envelope: bytes, connection: SwarmConn) -> float | None:

@@ -15,10 +15,10 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import TypeVar
 
-from libp2p.utils.address_validation import expand_wildcard_address
 from multiaddr import Multiaddr
 from multiaddr.exceptions import Error as MultiaddrError
 
+from p2pnode.config.multiaddr import network_ips
 from p2pnode.config.units import Rates
 from p2pnode.errors import ConfigError
 from p2pnode.libp2p.host.host import yamux_of
@@ -188,8 +188,8 @@ class Libp2pTransport(Transport):
 
     def _own_addresses(self) -> tuple[str, ...]:
         """Return the addresses we listen on; for 0.0.0.0 and :: those of this machine, or loopback where it has no other."""
-        every = [str(address) for one in self._engine.listen_addresses for address in expand_wildcard_address(one)]
-        found = [address for address in every if not address.startswith(WILDCARDS)]
+        every = [str(address) for address in self._engine.listen_addresses]
+        found = [address for one in every for address in _expanded(one)]
         loopback = [address.replace("/0.0.0.0/", "/127.0.0.1/").replace("/::/", "/::1/") for address in every]
         return tuple(dict.fromkeys(found or loopback))
 
@@ -294,6 +294,12 @@ class Libp2pTransport(Transport):
             return
         meter, tell = self._engine.meter, _in_loop(self._loop, changed)
         self._calls.post(lambda: meter.set_quota(quota, tell))
+
+
+def _expanded(address: str) -> list[str]:
+    """Return `address`, or for a wildcard the same with each network address of this machine."""
+    _, family, _, rest = address.split("/", 3)
+    return [f"/{family}/{ip}/{rest}" for ip in network_ips(int(family[-1]))] if address.startswith(WILDCARDS) else [address]
 
 
 def _in_loop(loop: asyncio.AbstractEventLoop, function: Callable[[T], object]) -> Callable[[T], None]:

@@ -13,6 +13,7 @@ import logging
 import random
 import re
 import secrets
+import socket
 import sqlite3
 import time
 from collections.abc import Callable
@@ -30,6 +31,7 @@ from p2pnode.access.gate import WAITING, Access, OpenAccess
 from p2pnode.access.joining import join_or_found, settle, undo_join
 from p2pnode.config.config import DEFAULT_TRAINER, Config
 from p2pnode.config.invitation import AUTO, FOUNDED, FOUNDED_BY_LOOPS, OF_MODELS
+from p2pnode.config.multiaddr import EVERY_IPV6, network_ips, with_ipv6
 from p2pnode.config.units import Rates, format_size
 from p2pnode.discovery.runner import Discovery, NodeContext, StaticAddresses, sources_of
 from p2pnode.errors import ConfigError
@@ -327,18 +329,26 @@ async def start_transport(
         given = factory(store.seed, gate)
         await given.start(on_event)
         return given
-    port = store.note(_NOTE) or "0"
-    usual = tuple(_ANY_PORT.sub(rf"/\1/{port}", address) for address in config.listen)
+    listen = with_ipv6(config.listen)
+    port = store.note(_NOTE) or ("0" if listen == config.listen else _free_port())  # one port for IPv4 and IPv6
+    usual = tuple(_ANY_PORT.sub(rf"/\1/{port}", address) for address in listen)
     try:
         transport = await _libp2p(config, store, usual, gate, on_event)
     except ConfigError as error:
-        if usual == config.listen:
+        if usual == listen:
             raise
-        transport = await _libp2p(config, store, config.listen, gate, on_event)  # if this fails too, the port wasn't the reason
+        transport = await _libp2p(config, store, listen, gate, on_event)  # if this fails too, the port wasn't the reason
         log.info("the port of the last run isn't free (%s); another one is used", error)
-    if usual != config.listen or _ANY_PORT.search(" ".join(config.listen)):
+    if _ANY_PORT.search(" ".join(listen)):
         _note_port(store, transport)
+    if all(address.startswith("/ip4/0.0.0.0/") for address in listen) and network_ips(6) and not network_ips(4):
+        log.warning("no other machine can reach this node, since this one has only IPv6; listen on %s", EVERY_IPV6)
     return transport
+
+
+def _free_port() -> str:
+    with socket.create_server(("", 0)) as any_port:
+        return str(any_port.getsockname()[1])
 
 
 async def _libp2p(config: Config, store: Store, listen: tuple[str, ...], gate: Gate, on_event: OnEvent) -> Libp2pTransport:

@@ -36,8 +36,8 @@ from p2pnode.protocols.wire.identity import Identity, PeerId, author_of, peer_te
 from p2pnode.protocols.wire.members import Admission, Ban, Renewal
 from p2pnode.storage.blobs import Blobs
 from p2pnode.training.messages import Ready, Trainer
-from p2pnode.transport.fault_log import peer_fault
-from p2pnode.transport.interface import IDENTITY_IN_USE, NOT_LET_IN, Transport
+from p2pnode.transport.fault_log import peer_fault, until_woken
+from p2pnode.transport.interface import IDENTITY_IN_USE, NO_SUCH_NAME, NOT_LET_IN, OWN_ADDRESS, Transport
 
 log = logging.getLogger(__name__)
 peers_log = logging.getLogger("p2pnode.peers")
@@ -91,7 +91,8 @@ class CoreDriver:
         self._hold = 0.0  # until then the core gets no tick
         self._identity_in_use_at: float | None = None  # when a peer last reported another running node with our identity
         self._told_of_itself = False  # logged already that another node may run with our identity
-        self.refusals: dict[PeerId, tuple[str, float]] = {}  # why peers refuse a link, and when they last did
+        self.refusals: dict[PeerId, tuple[str, float]] = {}  # lasting reasons why peers give no link, with the last time
+        self.merged_with: tuple[PeerId, ...] = ()  # authors of the last merge, kept or not
         self._unconnected = asyncio.Event()
         self._tasks: set[asyncio.Task[Any]] = set()
 
@@ -132,6 +133,8 @@ class CoreDriver:
                 self._refused(peer, text)
             case fx.Report(fx.Kind.JOINED, bytes() as peer):
                 self.refusals.pop(peer, None)
+            case fx.Report(fx.Kind.MERGED | fx.Kind.MERGE_REFUSED):
+                self.merged_with = report.authors
             case fx.Report(fx.Kind.COPIED, bytes() as peer):
                 self._note_identity_in_use(peer)
 
@@ -160,10 +163,13 @@ class CoreDriver:
                 self.links[peer] = address
             case PeerDown(peer):
                 parts.uploads.forget(peer)
-            case DialFailed(bytes() as peer, _, reason) if reason == NOT_LET_IN:
-                if peer not in self.refusals:
-                    log.warning("%s doesn't let this node in: %s", peer_text(peer), refusal_hint(parts.access))
-                self._refused(peer, f"{reason}: {refusal_hint(parts.access)}")
+            case DialFailed(bytes() as peer, _, reason) if reason in (NOT_LET_IN, NO_SUCH_NAME, OWN_ADDRESS):
+                hint = refusal_hint(parts.access)
+                if peer not in self.refusals and reason == NOT_LET_IN:
+                    log.warning("%s doesn't let this node in: %s", peer_text(peer), hint)
+                elif peer not in self.refusals:
+                    log.warning("%s can't be dialled: %s", peer_text(peer), reason)
+                self._refused(peer, f"{reason}: {hint}" if reason == NOT_LET_IN else reason)
             case DialFailed(bytes() as peer, _, reason) if reason == IDENTITY_IN_USE:
                 self._note_identity_in_use(peer)
         wanted: list[fx.Effect] = []
@@ -224,7 +230,8 @@ class CoreDriver:
                 parts.uploads.forget(peer)
                 parts.transport.hangup(peer, reason)
             case fx.Apply(add):
-                parts.history.came_in({author_of(span.log) for span in add} - {parts.identity.peer})
+                self.merged_with = tuple(sorted({author_of(span.log) for span in add} - {parts.identity.peer}))
+                parts.history.came_in(self.merged_with)
                 parts.jobs.put(effect)
             case fx.Train() | fx.Merge() | fx.TrainLocally() | fx.Fingerprint() | fx.Compact() | fx.Adopt():
                 parts.jobs.put(effect)
@@ -293,6 +300,13 @@ class CoreDriver:
                 "%s is to be joined, and is this node's own identity; if a node runs there, %s", min(elsewhere), COPIED_FOLDER
             )
         self.post_event(Join(addresses))
+
+    async def reconnect_after_sleep(self, transport: Transport) -> None:
+        """Close all links whenever this machine wakes up, since peers have given them up. The core dials anew."""
+        while True:
+            log.info("this machine slept or stood still for %.0f s; its links are made anew", await until_woken())
+            for peer in list(self.links):
+                transport.hangup(peer, "this machine slept")
 
     async def until_unconnected(self) -> None:
         """Wait until no peer is connected."""

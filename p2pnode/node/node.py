@@ -10,9 +10,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import time
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
+from dataclasses import replace
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
@@ -32,8 +34,8 @@ from p2pnode.storage import checkpoints
 from p2pnode.tasks.loading import spec_of
 from p2pnode.tasks.task import TaskFunction
 from p2pnode.training import is_trainer
-from p2pnode.training.messages import Trainer, TrainerSettings
-from p2pnode.transport.dial_trace import ADDRESSES_MAX, DialTrace, parse_dial_target
+from p2pnode.training.messages import Trainer, TrainerSettings, level_of
+from p2pnode.transport.dial_trace import ADDRESSES_MAX, parse_dial_target
 
 log = logging.getLogger(__name__)
 
@@ -111,7 +113,7 @@ class Node:
             parts.active_hours.run(),  # first: a node that rests from the start must begin nothing
             parts.jobs.run(self._publish), parts.discovery.run(), parts.data_budget.run(), self._save_contacts_for_ever(parts),
             parts.metrics.run(lambda: measurements(parts, self.report(), driver.errors)),
-            parts.history.run(lambda: figures_of(parts, self.report())),
+            parts.history.run(lambda: figures_of(parts, self.report())), driver.reconnect_after_sleep(parts.transport),
         ):  # fmt: skip
             driver.spawn(work)
         self.admission.restore()
@@ -210,7 +212,7 @@ class Node:
             async with asyncio.timeout(parts.jobs.save_s_max):
                 await parts.jobs.checkpoint()
         except Exception as error:
-            log.error("the last checkpoint failed: %s", str(error) or "the training process takes too long")
+            log.log(level_of(error), "the last checkpoint failed: %s", str(error) or "the training process takes too long")
 
     # --- contacts and reports -------------------------------------------------------------------------------------------
 
@@ -281,12 +283,16 @@ class Node:
         return paused
 
     async def walk(self, addresses: Sequence[str]) -> list[dict[str, Any]]:
-        """Trace the dial to each address, or to the known join addresses when none is given
-        (`p2pnode.transport.dial_trace.DialTrace`).
+        """Trace the dial to each address (`DialTrace`). Raises ConfigError for an invalid request.
 
-        Raises ConfigError for an invalid request.
+        Without addresses, trace the dials to the known join addresses and to the connected peers.
         """
-        return await walk_as(self._running, self._driver.links, addresses or await self._addresses.find())
+        if not addresses:
+            addresses = [*await self._addresses.find()]
+            named = set(map(_peer, addresses))
+            peers = [one for one in self._driver.snapshot().peers if one.peer not in named]
+            addresses += [address for one in peers for address in one.addresses[:1] if _peer(address) == one.peer]
+        return await walk_as(self._running, self._driver.links, addresses)
 
     async def export(self, path: Path | str, *, for_me: bool = False) -> None:
         """Write the model as safetensors; the last saved one if the training process is down.
@@ -334,7 +340,7 @@ def _has_model_to_save(parts: Components) -> bool:
 
 
 # --- dial traces --------------------------------------------------------------------------------------------------------
-# Made with the node's key and its rules of admission. Connected peers are left alone: they would take a trace for the node
+# Made with the node's key and its rules of admission. Connected peers aren't asked for a link: they would take that for the node
 # dialling anew, and drop the link.
 
 
@@ -345,11 +351,15 @@ async def walk_as(parts: Components, connected: Collection[PeerId], addresses: S
         raise ConfigError("'probe' takes addresses as texts")
     from p2pnode.libp2p.probe import ProbeIdentity, probe  # heavy, and loaded already where the transport is libp2p
 
-    free = [address for address in addresses if _peer(address) not in connected]
     swarm = swarm_digest(parts.config.swarm)
     identity = ProbeIdentity(parts.records.store.seed, swarm, parts.ready.schema_digest, parts.access, bounds=parts.config.bounds)
-    traces = dict(zip(free, await probe(identity, free) if free else (), strict=True))
-    return [traces.get(address, _linked(address)).document() for address in addresses]
+    linked = [address for address in addresses if _peer(address) in connected]
+    free, others = await asyncio.gather(
+        probe(identity, [address for address in addresses if address not in linked]),
+        probe(replace(identity, seed=os.urandom(len(identity.seed)), is_linked=True), linked),
+    )
+    traces = {trace.address: trace for trace in (*free, *(replace(trace, connected=True) for trace in others))}
+    return [traces[address].document() for address in addresses]
 
 
 def _peer(address: str) -> PeerId | None:
@@ -358,8 +368,3 @@ def _peer(address: str) -> PeerId | None:
         return peer_from_text(place.peer) if place else None
     except ValueError:
         return None
-
-
-def _linked(address: str) -> DialTrace:
-    place = parse_dial_target(address)
-    return DialTrace(address, place.peer if place else "", connected=True)

@@ -113,7 +113,7 @@ def holder_of(folder: Path) -> str:
         try:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except BlockingIOError:
-            return file.read(LOCK_BYTES_MAX).decode("ascii", "replace").strip()
+            return file.read(LOCK_BYTES_MAX).decode("ascii", "replace").strip() or "?"
     return ""
 
 

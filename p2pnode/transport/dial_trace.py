@@ -25,6 +25,7 @@ class Step(StrEnum):
     CONNECT = "connect"
     HANDSHAKE = "handshake"
     RELAY = "relay"
+    ECHO = "echo"
     PROTOCOL = "protocol"
     ADMISSION = "admission"
     HELLO = "hello"
@@ -46,6 +47,8 @@ class Fault(StrEnum):
     NO_LIBP2P = "no_libp2p"  # another kind of server
     NO_NOISE = "no_noise"
     OTHER_PEER = "other_peer"
+    OWN_ADDRESS = "own_address"  # this node answers in the peer's place
+    LARGE_PACKETS = "large_packets"  # small packets cross, and full-sized ones don't
     BROKEN = "broken"  # the handshake or the connection failed
     NO_YAMUX = "no_yamux"
     NO_RELAY = "no_relay"  # the relay opens no circuit
@@ -74,7 +77,8 @@ class DialTrace:
     """Result of the probe of one address. `passed`: the successful steps; `fault`: '' when all were.
 
     `ping_ms`: round trip of a libp2p ping; `agent`, `protocols`: the peer's identify answer; `record_at`: when the peer signed
-    its record, by its own clock, in Unix seconds; `connected`: our daemon has a link to this peer, so nothing was probed.
+    its record, by its own clock, in Unix seconds; `connected`: our daemon has a link to this peer, so only the way there was
+    probed.
     """
 
     address: str

@@ -76,6 +76,7 @@ async def member(
     gate: Callable[[Identity], Gate] = lambda identity: OpenGate(),
     heard: list[bytes] | None = None,
     seed: bytes = b"",
+    listen: str = "/ip4/127.0.0.1/tcp/0",
     **reachability: Any,
 ) -> AsyncIterator[str]:
     """A libp2p node with our protocols that greets with this frame; its best address. `heard`: the frames that it got."""
@@ -88,7 +89,7 @@ async def member(
             heard.append(event.data)
             transport.hangup(event.peer, "said enough")
 
-    transport = Libp2pTransport(seed, reachability=Reachability(**reachability), gate=gate(Identity(seed)))
+    transport = Libp2pTransport(seed, [listen], reachability=Reachability(**reachability), gate=gate(Identity(seed)))
     await transport.start(on_event)
     try:
         yield next((address for address in transport.addresses if CIRCUIT in address), transport.addresses[0])

@@ -56,7 +56,7 @@ from libp2p.host.basic_host import BasicHost
 from libp2p.host.ping import ID as PING
 from libp2p.host.ping import _handle_ping
 from libp2p.identity.identify_push.identify_push import ID_PUSH
-from libp2p.io.exceptions import IOException
+from libp2p.io.exceptions import IncompleteReadError, IOException
 from libp2p.network.auto_connector import AutoConnector
 from libp2p.network.config import ConnectionConfig, RetryConfig
 from libp2p.network.connection import swarm_connection
@@ -270,7 +270,8 @@ class SafeSwarm(Swarm):
         try:
             muxed = await super().upgrade_inbound_raw_conn(raw_conn, maddr)
         except Exception as error:
-            if inbound is not None:
+            has_left = isinstance(causes(error)[-1], IncompleteReadError)  # as a dialler does that expected another peer here
+            if inbound is not None and not has_left:
                 reason = reason_of(error)
                 inbound.handshake_failed(HANDSHAKE_TIMEOUT if "timeout" in reason else f"bad handshake: {reason}"[:200])
             raise

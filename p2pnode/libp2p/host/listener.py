@@ -28,7 +28,7 @@ import socket
 import struct
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -36,6 +36,7 @@ import trio
 from libp2p.abc import IRawConnection
 from libp2p.io.exceptions import ConnectionClosedError, IOException
 from libp2p.io.trio import TrioTCPStream
+from libp2p.network.connection.raw_connection import RawConnection
 from libp2p.transport.exceptions import OpenConnectionError
 from libp2p.transport.tcp.tcp import TCP, TCPListener
 from multiaddr import Multiaddr
@@ -414,6 +415,11 @@ def set_keepalive(sock: Any, seconds: float) -> None:
         log.debug("this connection has no keepalive", exc_info=True)
 
 
+# Tunnels and PPPoE links often drop packets of 1,500 bytes without a word. With this maximum segment size, which holds for both
+# directions, packets have at most 1,280 bytes: the least that IPv6 and QUIC require of a path. Headers take 0.6 % more.
+SEGMENT_BYTES_MAX = 1220
+
+
 class SafeListener(TCPListener):
     """Listens on a port of its own (the package shares ports), and serves the connections that the limiter accepts."""
 
@@ -435,6 +441,9 @@ class SafeListener(TCPListener):
             await self._spawn_background_task()
         assert self._nursery is not None
         for listener in listeners:
+            if not ipaddress.ip_address(host).is_loopback:
+                with suppress(OSError):  # macOS takes it only on connected sockets
+                    listener.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, SEGMENT_BYTES_MAX)
             self._nursery.start_soon(self._accept, listener)
 
     async def _accept(self, listener: trio.SocketListener) -> None:
@@ -503,18 +512,23 @@ class SafeTCP(TCP):
         self.listen_error: tuple[str, OSError] | None = None
 
     async def dial(self, maddr: Multiaddr) -> IRawConnection:
-        """Connect to `maddr`. Raises OpenConnectionError, TooSlowError."""
+        """Connect to `maddr`. Raises OpenConnectionError, TooSlowError.
+
+        The system resolves names, so /etc/hosts and `.local` count; the package would ask DNS servers only.
+        """
         if self.meter.exhausted:
             raise OpenConnectionError(NOTHING_LEFT)
-        with trio.fail_after(self.limits.tcp_connect_s_max):
-            raw: Any = await super().dial(maddr)
+        host, port = str(maddr).split("/")[2:5:2]
         try:
-            raw.stream = CountingStream(raw.stream.stream, self)
+            with trio.fail_after(self.limits.tcp_connect_s_max):
+                stream = await trio.open_tcp_stream(host, int(port))
+        except (OSError, ValueError) as error:
+            raise OpenConnectionError(f"no connection to {maddr}") from error
+        try:
+            return RawConnection(CountingStream(stream, self), True)
         except OSError as error:  # the connection has ended already
-            await raw.close()
+            await trio.aclose_forcefully(stream)
             raise OpenConnectionError(f"the connection to {maddr} broke: {error}") from error
-        connection: IRawConnection = raw
-        return connection
 
     def create_listener(self, handler_function: Any) -> TCPListener:
         """Make a `SafeListener`, which the swarm then starts."""

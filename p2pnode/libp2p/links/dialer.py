@@ -17,6 +17,8 @@ Source: RFC 8305 (happy eyeballs), §5.
 
 from __future__ import annotations
 
+import re
+import socket
 import struct
 import weakref
 from collections import Counter
@@ -34,7 +36,7 @@ from libp2p.peer.id import ID
 from libp2p.protocol_muxer.exceptions import MultiselectClientError
 from multiaddr import Multiaddr
 
-from p2pnode.libp2p.host.host import FAULTS, SafeHost, causes, circuit_of, connect, disconnect, reason_of, yamux_of
+from p2pnode.libp2p.host.host import ANSWER_S_MAX, FAULTS, SafeHost, causes, circuit_of, connect, disconnect, reason_of, yamux_of
 from p2pnode.libp2p.host.listener import InboundLimiter, multiaddr_text
 from p2pnode.libp2p.links.link import FrameReader, Link, ReceiveQueue
 from p2pnode.protocols.api.events import DialFailed, Frame, IdentityShared, PeerDown, PeerUp, Reachable
@@ -47,7 +49,9 @@ from p2pnode.transport.interface import (
     IDENTITY_IN_USE,
     LINK_REFUSED,
     NO_ANSWER,
+    NO_SUCH_NAME,
     NOT_LET_IN,
+    OWN_ADDRESS,
     Gate,
     TransportLimits,
 )
@@ -67,6 +71,7 @@ from p2pnode.transport.interface import (
 ACCEPTED, REFUSED, IN_USE = b"\x01", b"\x00", b"\x02"  # in use: the dialler's identity, by another process that has a link
 INSTANCE_BYTES = 16
 HEAD = struct.Struct(f">{INSTANCE_BYTES}sQIIH")  # all of a hello before the bytes for the gate
+ECHO_BYTES = 3000  # fills two packets on Ethernet
 RATE_MAX = 2**32 - 1  # 4 GB/s: no limit in practice
 
 
@@ -119,20 +124,38 @@ async def request_link(control: NetStream, reader: FrameReader, hello: Hello, ga
     return answer
 
 
+def echo_protocol(tag: str) -> TProtocol:
+    """Return the name of the protocol that sends `ECHO_BYTES` back, in a swarm with this tag."""
+    return TProtocol(protocols(tag)[0].removesuffix("control") + "echo")
+
+
+async def answer_echo(stream: NetStream, connection: SwarmConn) -> None:
+    """Send a peer's bytes back, so that its `doctor` can test full-sized packets in both directions. Raises FAULTS."""
+    with trio.fail_after(ANSWER_S_MAX):
+        await stream.write(await FrameReader(stream).exactly(ECHO_BYTES))
+
+
 def protocols(tag: str) -> tuple[TProtocol, TProtocol]:
     """Return the names of the control and the bulk protocol in a swarm with this tag ('' when it is open)."""
     base = f"/p2pnode/1/{tag}" if tag else "/p2pnode/1"
     return TProtocol(f"{base}/control"), TProtocol(f"{base}/bulk")
 
 
-def explain(error: BaseException) -> str:
-    """Make one short reason from the package's chain of exceptions."""
+def other_peer(error: BaseException) -> str:
+    """Return the peer id that Noise found instead of the expected one; '' if the failure had another reason."""
+    found = re.search(r"(?:remote_peer_id_from_pubkey=|mismatch: expected \S+, got )(\w+)", " ".join(map(str, causes(error))))
+    return found[1] if found else ""
+
+
+def explain(error: BaseException, ourselves: str = "") -> str:
+    """Make one short reason from the package's chain of exceptions. `ourselves`: this node's peer id."""
     chain = causes(error)
-    texts = " ".join(str(link).lower() for link in chain)
     if any(isinstance(link, trio.TooSlowError) for link in chain):
         return NO_ANSWER
-    if "mismatch" in texts or "does not correspond" in texts:  # Noise found another key than the one we asked for
-        return "another peer answers there"
+    if isinstance(chain[-1], socket.gaierror):
+        return NO_SUCH_NAME
+    if other := other_peer(error):
+        return OWN_ADDRESS if other == ourselves else "another peer answers there"
     if isinstance(error, MultiselectClientError):
         return ANOTHER_PROTOCOL
     return reason_of(error)[:200]

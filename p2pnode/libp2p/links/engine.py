@@ -47,6 +47,8 @@ from p2pnode.libp2p.links.dialer import (
     Hello,
     IdleConnections,
     InboundStreams,
+    answer_echo,
+    echo_protocol,
     explain,
     happy_eyeballs,
     log_fault,
@@ -141,6 +143,7 @@ class Engine:
         host = make_host(self._seed, self.tcp, self._limits)
         for protocol, handler in ((self._control, self._on_control), (self._bulk, self._on_bulk)):
             host.serve(protocol, handler, listed=not self._gate.tag)
+        host.serve(echo_protocol(self._gate.tag), answer_echo)
         network = host.get_network()
         self.connections.begin(host, self._nursery)
         self.host = host
@@ -149,7 +152,8 @@ class Engine:
             async with running(host, listen):
                 if self.tcp.listen_error is not None:
                     return CannotListen(*self.tcp.listen_error)
-                self.listen_addresses = [address for listener in network.listeners.values() for address in listener.get_addrs()]
+                listeners = (network.listeners[text] for text in dict.fromkeys(map(str, listen)))  # in the given order
+                self.listen_addresses = [address for listener in listeners for address in listener.get_addrs()]
                 self.listening.set()
                 async with trio.open_nursery() as beside:
                     for service in self.services:
@@ -240,7 +244,7 @@ class Engine:
                 await self._shake_hands(connection, peer, address, dialling)
             reason = ""
         except FAULTS as error:
-            reason = explain(error)
+            reason = explain(error, peer_text(self.peer))
         except Exception:
             log.exception("a dial failed")
             reason = "internal error"

@@ -71,11 +71,19 @@ async def test_every_answer_forbids_foreign_pages_and_foreign_content(page: Page
             assert "aiohttp" not in answer.headers["Server"]
 
 
-def test_the_page_needs_nothing_from_elsewhere() -> None:
-    import gzip
+@pytest.mark.parametrize(
+    ("accepted", "encoding"),
+    [("gzip, br", "gzip"), ("gzip;q=0.5", "gzip"), ("identity", None), ("gzip;q=0, br", None), ("", None)],
+)
+async def test_files_are_compressed_only_for_clients_that_accept_it(page: Page, accepted: str, encoding: str | None) -> None:
+    async with page.client.get(page.root + "/main.js", headers={"Accept-Encoding": accepted}) as answer:
+        assert answer.headers.get("Content-Encoding") == encoding
+        assert await answer.read() == files()["/main.js"][1]
 
+
+def test_the_page_needs_nothing_from_elsewhere() -> None:
     for path, (_, data) in files().items():
-        text = gzip.decompress(data).decode()
+        text = data.decode()
         assert not re.findall(r"https?://(?!www\.w3\.org/2000/svg)[^\s\"']+", text), path
 
 
