@@ -21,6 +21,7 @@ from __future__ import annotations
 import hashlib
 import os
 import re
+import struct
 import unicodedata
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
@@ -89,6 +90,7 @@ LIFE_S_MAX = 366 * 24 * 3600
 WORDS_MAX = 10  # of which some may not belong to an invitation: 1,024 choices take 30 ms
 FILE_BYTES_MAX = 1 << 16  # of a file that an invitation is read from: a long mail
 _HAS_SECRET = 1
+_SECRET_PART = struct.Struct(f">{SEED_BYTES}s{SECRET_BYTES}sH{SIGNATURE_BYTES}s")  # seed, secret, uses, signature
 _NEWER = "the invitation was made by a newer p2pnode; install that version"
 _ESCAPES = re.compile(r"\\[nrt]|[%=][0-9A-F]{2}|\x1b\[[\d;]*[A-Za-z]")  # line ends and colours, as programs write them
 
@@ -136,7 +138,7 @@ def encode(invitation: Invitation) -> str:
         + invitation.swarm_id
     )
     if invitation.secret:
-        head += invitation.seed + invitation.secret + invitation.uses.to_bytes(USES_BYTES, "big") + invitation.signature
+        head += _SECRET_PART.pack(invitation.seed, invitation.secret, invitation.uses, invitation.signature)
     head += bytes([len(name)]) + name + invitation.peer
     body = head + _addresses(invitation.addresses, BINARY_BYTES_MAX - len(head) - 1 - CHECKSUM_BYTES)
     return PREFIX + base58.b58encode(body + _checksum(body)).decode("ascii")
@@ -253,8 +255,7 @@ def _read(body: bytes) -> Invitation:
     expires, swarm_id = int.from_bytes(take(EXPIRY_BYTES), "big"), take(SWARM_ID_BYTES)
     seed, secret, uses, signature = b"", b"", 0, b""
     if flags & _HAS_SECRET:
-        seed, secret, uses = take(SEED_BYTES), take(SECRET_BYTES), int.from_bytes(take(USES_BYTES), "big")
-        signature = take(SIGNATURE_BYTES)
+        seed, secret, uses, signature = _SECRET_PART.unpack(take(_SECRET_PART.size))
     swarm = take(take(1)[0]).decode()
     peer = PeerId(take(KEY_BYTES))
     addresses = tuple(unpacked(take(take(1)[0])) for _ in range(take(1)[0]))

@@ -46,7 +46,7 @@ log = logging.getLogger(__name__)
 
 
 def say(line: str) -> None:
-    """Tell the user of a change to their model: in the log, and once on stderr whatever the settings of logging."""
+    """Tell the user of a change to their model or node: in the log, and once on stderr whatever the settings of logging."""
     log.info("p2pnode: %s", line)
     shown = any(getattr(one, "stream", None) is sys.stderr and one.level <= logging.INFO for one in logging.root.handlers)
     if not (shown and log.isEnabledFor(logging.INFO)):

@@ -84,7 +84,7 @@ class LoopSum:
             self._steps.give()
         except RuntimeError as error:
             if not self._steps.loop.ended:
-                log.warning("updates of peers couldn't be added to your model (%s); it is tried again", error)
+                say(f"updates of peers couldn't be added to your model ({error}); it is tried again")
 
     @property
     def alone(self) -> bool:

@@ -6,7 +6,6 @@ Owns that process, and the socket by which the two find each other.
 from __future__ import annotations
 
 import json
-import logging
 import os
 import socket
 import subprocess
@@ -17,6 +16,7 @@ from pathlib import Path
 
 from p2pnode.control import ControlError, ask
 from p2pnode.errors import ConfigError, NotRunning
+from p2pnode.own_loop.loop_model import say
 from p2pnode.storage.folder import prepare_folder, socket_address
 from p2pnode.training.attached import LOOP_SOCKET, OWN_LOOP
 from p2pnode.training.child import interpreter, our_environment
@@ -24,8 +24,6 @@ from p2pnode.training.child import interpreter, our_environment
 LOG_FILE = "node.log"  # in the data folder: the node's log
 LAST_WORDS = "p2pnode: "  # begins the line in which a command reports its failure
 STOP_S_MAX = 60.0
-
-log = logging.getLogger(__name__)
 
 
 class NodeProcess:
@@ -77,11 +75,11 @@ class NodeProcess:
         return (said or lines or ["no reason given"])[-1]
 
     def on_end(self) -> None:
-        """Log that the node has hung up, though the loop goes on."""
+        """Say that the node has hung up, though the loop goes on."""
         if self._process is None:
-            log.error("the daemon in %s has ended; your loop goes on alone", self._folder)
+            say(f"the daemon in {self._folder} has ended; your loop goes on alone")
         else:
-            log.error("the node has ended, and %s says why; your loop goes on alone", self._folder / LOG_FILE)
+            say(f"the node has ended, and {self._folder / LOG_FILE} says why; your loop goes on alone")
 
     def part(self) -> None:
         """Have the last model saved. A node that we started ends; it saves and says goodbye first."""
