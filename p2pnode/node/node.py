@@ -10,9 +10,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Self
 
@@ -31,8 +33,8 @@ from p2pnode.storage import checkpoints
 from p2pnode.tasks.loading import spec_of
 from p2pnode.tasks.task import TaskFunction
 from p2pnode.training import is_trainer
-from p2pnode.training.messages import Trainer, TrainerSettings
-from p2pnode.transport.dial_trace import ADDRESSES_MAX, DialTrace, parse_dial_target
+from p2pnode.training.messages import Trainer, TrainerSettings, level_of
+from p2pnode.transport.dial_trace import ADDRESSES_MAX, parse_dial_target
 
 log = logging.getLogger(__name__)
 
@@ -110,7 +112,7 @@ class Node:
             parts.active_hours.run(),  # first: a node that rests from the start must begin nothing
             parts.jobs.run(self._publish), parts.discovery.run(), parts.data_budget.run(), self._save_contacts_for_ever(parts),
             parts.metrics.run(lambda: measurements(parts, self.report(), driver.errors)),
-            parts.history.run(lambda: figures_of(parts, self.report())),
+            parts.history.run(lambda: figures_of(parts, self.report())), driver.reconnect_after_sleep(parts.transport),
         ):  # fmt: skip
             driver.spawn(work)
         self.admission.restore()
@@ -209,7 +211,7 @@ class Node:
             async with asyncio.timeout(parts.jobs.save_s_max):
                 await parts.jobs.save()
         except Exception as error:
-            log.error("the last checkpoint failed: %s", str(error) or "the training process takes too long")
+            log.log(level_of(error), "the last checkpoint failed: %s", str(error) or "the training process takes too long")
 
     # --- contacts and reports -------------------------------------------------------------------------------------------
 
@@ -280,27 +282,30 @@ class Node:
         return paused
 
     async def walk(self, addresses: Sequence[str]) -> list[dict[str, Any]]:
-        """Trace the dial to each address, or to the known join addresses when none is given
-        (`p2pnode.transport.dial_trace.DialTrace`).
+        """Trace the dial to each address (`DialTrace`). Raises ConfigError for an invalid request.
 
-        Dials with this node's key and its rules of admission. Connected peers are left alone: they would take a trace for this
-        node dialling anew, and drop the link. Raises ConfigError for an invalid request.
+        Without addresses, trace the dials to the known join addresses and to the connected peers. Connected peers aren't asked
+        for a link: they would take that for this node dialling anew, and drop the link.
         """
-        parts, addresses = self._running, (addresses or await self._addresses.find())[:ADDRESSES_MAX]
+        parts = self._running
+        if not addresses:
+            known = [*await self._addresses.find()]
+            others = {peer_text(one.peer): one.addresses[:1] for one in self._driver.snapshot().peers}
+            told = [address for peer in others.keys() - map(_peer_at, known) for address in others[peer]]
+            addresses = known + sorted(address for address in told if _peer_at(address) in others)
+        addresses = addresses[:ADDRESSES_MAX]
         if not all(isinstance(address, str) for address in addresses):
             raise ConfigError("'probe' takes addresses as texts")
         from p2pnode.libp2p.probe import ProbeIdentity, probe  # heavy, and loaded already where the transport is libp2p
 
-        linked = set(map(peer_text, self._driver.links))
-        traces = {
-            address: DialTrace(address, place.peer, connected=True)
-            for address in addresses
-            if (place := parse_dial_target(address)) and place.peer in linked
-        }
-        if free := [address for address in addresses if address not in traces]:
-            swarm, schema = swarm_digest(parts.config.swarm), parts.ready.schema_digest
-            identity = ProbeIdentity(parts.records.store.seed, swarm, schema, parts.access, bounds=parts.config.bounds)
-            traces |= zip(free, await probe(identity, free), strict=True)
+        swarm, schema = swarm_digest(parts.config.swarm), parts.ready.schema_digest
+        identity = ProbeIdentity(parts.records.store.seed, swarm, schema, parts.access, bounds=parts.config.bounds)
+        linked = [address for address in addresses if _peer_at(address) in map(peer_text, self._driver.links)]
+        free, connected = await asyncio.gather(
+            probe(identity, [address for address in addresses if address not in linked]),
+            probe(replace(identity, seed=os.urandom(len(identity.seed)), is_linked=True), linked),
+        )
+        traces = {trace.address: trace for trace in (*free, *(replace(trace, connected=True) for trace in connected))}
         return [traces[address].document() for address in addresses]
 
     async def export(self, path: Path | str, *, for_me: bool = False) -> None:
@@ -346,3 +351,8 @@ class Node:
 def _has_model_to_save(parts: Components) -> bool:
     """Return False if the training process is down and nothing was learned since the last checkpoint."""
     return not parts.trainer.trouble or parts.jobs.unsaved_steps > 0
+
+
+def _peer_at(address: str) -> str:
+    place = parse_dial_target(address)
+    return place.peer if place else ""
