@@ -27,13 +27,14 @@ from p2pnode.config.multiaddr import endpoint, outward, packed, with_ipv6
 from p2pnode.doctor.finding import Finding, fail, ok, unknown, warn
 from p2pnode.protocols.wire.identity import KEY_BYTES, PeerId
 from p2pnode.storage.durable import FILE_MODE
-from p2pnode.storage.folder import FOLDER_MODE, KEY_FILE, seed_in
+from p2pnode.storage.folder import FOLDER_MODE, KEY_FILE, LOOPS, seed_in
 from p2pnode.transport.dial_trace import parse_dial_target
 from p2pnode.transport.interface import CIRCUIT, TransportLimits, explain_bind_error, files_needed
 
 DISK_BYTES_FAIL = 64 << 20  # with less room, the state or a model of some size can't be written
 DISK_BYTES_WARN = 1 << 30  # peers' models wait here, four times the largest one at most
 RELEASED = 1_767_225_600.0  # 2026-01-01, the year in which this program was written: an earlier clock is wrong
+LOOPS_MAX = 5  # folders of training loops that are named
 FUTURE_S = 3600.0  # a file of ours with a later time shows that the clock was set back
 
 _OTHERS = stat.S_IRWXG | stat.S_IRWXO
@@ -64,6 +65,8 @@ def check_folder(folder: Path) -> Iterator[Finding]:
         yield fail("folder", f"{folder} can't be written", f"run `chmod {FOLDER_MODE:o} {folder}`", str(folder))
     else:
         yield ok("folder", f"the data folder {folder} is closed to others", str(folder))
+    for loop in sorted(folder.glob(f"{LOOPS}/*/{KEY_FILE}"))[:LOOPS_MAX]:
+        yield unknown("loop", f"a training loop has a node of its own in {loop.parent}", command("doctor", loop.parent))
     for name in _SECRETS:
         yield from _check_secret(folder / name)
 

@@ -25,6 +25,9 @@ def check_running(status: dict[str, Any]) -> Iterator[Finding]:
     if ignored := status.get("ignored"):
         advice = "compare with them how classes are numbered and how data is prepared; once that is mended, all count again"
         yield warn("members", str(ignored.get("text")).removesuffix("."), advice)
+    if harmful := status.get("harmful"):
+        text = f"merges are refused because of the models of {', '.join(harmful)}"
+        yield warn("members", text, "compare with them how classes are numbered and how data is prepared; or `p2pnode peers ban`")
     yield from _check_ledger(status.get("ledger") or {})
 
 
@@ -65,6 +68,8 @@ def _check_peers(status: dict[str, Any]) -> Iterator[Finding]:
         yield ok("peers", f"connected to {peers} active peer{'s' if peers > 1 else ''}")
     elif peers == 0 and uptime > ALONE_S:
         yield warn("peers", "no peer is connected", "the other findings say why; if none does, name a peer with --join")
+    elif peers == 0:
+        yield unknown("peers", f"no peer is connected yet, {uptime:.0f} s after the start", "look again in a minute")
     for refusal in (status.get("refusals") or ())[:REFUSALS_MAX]:
         text = f"a link to {refusal.get('peer_id')} failed {refusal.get('seconds_ago') or 0:.0f} s ago: {refusal.get('reason')}"
         yield warn("peers", text, "docs/refusals.md has a line on each reason", str(refusal.get("peer_id")))

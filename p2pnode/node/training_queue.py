@@ -28,7 +28,17 @@ from p2pnode.protocols.api.events import Event, Merged
 from p2pnode.protocols.core.snapshot import Snapshot
 from p2pnode.storage.blobs import Blobs
 from p2pnode.storage.checkpoints import BestModel
-from p2pnode.training.messages import EvaluateModel, Ready, SaveModel, Trainer, TrainerError, WriteCheckpoint, last_line, level_of
+from p2pnode.training.messages import (
+    EvaluateModel,
+    LoopEnded,
+    Ready,
+    SaveModel,
+    Trainer,
+    TrainerError,
+    WriteCheckpoint,
+    last_line,
+    level_of,
+)
 
 log = logging.getLogger(__name__)
 
@@ -252,7 +262,8 @@ class TrainingQueue:
                 if self._closing:
                     return
                 self._failures[ANY_JOB] = last_line(error)
-                log.log(level_of(error), "training fails and is tried again in %.0f s: %s", wait_s, error)
+                again = "" if isinstance(error, LoopEnded) else f"training fails and is tried again in {wait_s:.0f} s: "
+                log.log(level_of(error), "%s%s", again, error)
                 await self._wait(wait_s)
                 if self._closing:
                     return

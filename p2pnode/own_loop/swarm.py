@@ -10,6 +10,7 @@ import os
 import threading
 import time
 import warnings
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -19,7 +20,7 @@ from typing import Any, Self
 import torch
 from torch import Tensor, nn
 
-from p2pnode.config.config import default_data_dir
+from p2pnode.config.config import command, default_data_dir
 from p2pnode.config.invitation import decode, is_invitation, read_join
 from p2pnode.control import ControlError, ask
 from p2pnode.errors import ConfigError, NotRunning
@@ -27,7 +28,11 @@ from p2pnode.own_loop.loop_model import LoopModel, Ranks, say
 from p2pnode.own_loop.loop_trainer import LoopTrainer
 from p2pnode.own_loop.node_process import STOP_S_MAX, NodeProcess
 from p2pnode.protocols.encoding import tensors
+from p2pnode.storage.folder import LOOPS, prepare_folder
 from p2pnode.training.service import Connection
+
+SAID_MAX = 8  # merges that are taken back and said one by one; a peer with other labels causes two a second
+NEW_FOLD = "a new fold needs a swarm of its own: another name, and another data_dir if you give one"
 
 
 def join(
@@ -65,7 +70,9 @@ def join(
         swarm = decode(invitation).swarm if is_invitation(invitation) else swarm
     if not data_dir and (os.sep in swarm or swarm.startswith(".")):
         raise ConfigError(f"swarm '{swarm}' can't name a folder; give a data_dir.")
-    folder = Path(data_dir).expanduser().absolute() if data_dir else default_data_dir() / "loops" / swarm
+    folder = Path(data_dir).expanduser().absolute() if data_dir else default_data_dir() / LOOPS / swarm
+    if not data_dir and not default_data_dir().exists():
+        prepare_folder(default_data_dir())  # else others could enter it, and `p2pnode run` would refuse it
     if (former := _joined.get(folder)) is not None:  # a notebook's cell was run again
         former.close(keep=True)
     _joined[folder] = Swarm(model, swarm, count, invitation, folder, keys, resume=resume)
@@ -111,7 +118,7 @@ class Swarm:
     ) -> None:
         self.model, self.folder, self.report, self._invitation = model, folder, dict[str, float](), invitation
         self._took_part = self._ended = False
-        self._merges = 0  # that were kept
+        self._merges = Counter[bool]()  # by whether they were kept
         trained = frozenset(name for name, value in tensors.parameters_of(model).items() if value.requires_grad)
         if not trained:
             raise ConfigError("nothing in the model requires a gradient: there is nothing to exchange.")
@@ -140,13 +147,19 @@ class Swarm:
         self._loop.put(resumed)
         self._loop.put_home(self._trainer.resumed_home if self._trainer else {})
         self._loop.steps = steps if self._ranks is None else self._ranks.agree(steps)
-        if self._trainer is not None and resumed is not None and any(not torch.equal(resumed[n], first[n]) for n in resumed):
-            at, new_fold = self._trainer.resumed_at, "a new fold needs a swarm of its own, with another name or data_dir"
-            if resume and at is not None:
-                when = time.strftime("%H:%M" if time.time() - at < 12 * 3600 else "%Y-%m-%d %H:%M", time.localtime(at))
-                say(f"continues from step {steps:,} of {when} in {folder} (resume=False starts anew; {new_fold})")
-            else:
-                say(f"continues from the swarm's common model, not from your weights ({new_fold})")
+        if self._trainer is not None:
+            has_changed = resumed is not None and not all(torch.equal(value, first[name]) for name, value in resumed.items())
+            self._say_start(self._trainer.resumed_at, resume=resume, has_changed=has_changed)
+
+    def _say_start(self, saved_at: float | None, *, resume: bool, has_changed: bool) -> None:
+        """Tell the user where the model begins. `saved_at`: the time of the folder's last model, if it has one."""
+        if has_changed and resume and saved_at is not None:
+            when = time.strftime("%H:%M" if time.time() - saved_at < 12 * 3600 else "%Y-%m-%d %H:%M", time.localtime(saved_at))
+            say(f"continues from step {self.steps:,} of {when} in {self.folder} (resume=False starts anew; {NEW_FOLD})")
+        elif has_changed:
+            say(f"continues from the swarm's common model, not from your weights ({NEW_FOLD})")
+        elif saved_at is not None and not resume:
+            say(f"starts from your weights, but peers may bring back what the last run has learned ({NEW_FOLD})")
 
     def _begin(self, node: NodeProcess, trainer: LoopTrainer, swarm: str) -> None:
         """Answer the node from now on, and wait until it takes part."""
@@ -244,8 +257,9 @@ class Swarm:
         """Put the last merged model into `model`, unless it is to `keep` its own; save, and say goodbye."""
         if not self._ended:
             try:
-                if not keep and self._put_merged(lasting=True) and self._trainer is not None:
-                    say("left the swarm; the model is now the last merged one")
+                is_merged = not keep and self._put_merged(lasting=True)
+                if self._trainer is not None and (is_merged or self._merges):
+                    say(f"left the swarm; the model {'is now the last merged one' if is_merged else 'stays as your loop has it'}")
             finally:
                 self._part(together=True)
 
@@ -278,14 +292,16 @@ class Swarm:
         return self._loop.put(self._trainer.newest() if self._trainer is not None else None, lasting=lasting)
 
     def _say_merge(self, kept: bool) -> None:
-        """Tell the user of each merge that was taken back, and of the 1st, 2nd, 4th, 8th… that was kept."""
-        self._merges += kept
-        if not kept or self._merges.bit_count() == 1:
-            names: list[str] = []
+        """Tell the user of the 1st, 2nd, 4th, 8th… merge that was kept, and of those taken back, of which the first 8 all."""
+        self._merges[kept] += 1
+        number, names = self._merges[kept], list[str]()
+        if number.bit_count() == 1 or (not kept and number < SAID_MAX):
             with suppress(ControlError, NotRunning, TimeoutError):
                 names = self.status().get("merged_with") or []
             who = ", ".join(names) or "a peer"
-            say(f"merged with {who} (merge {self._merges})" if kept else f"took back a merge with {who}: the loss rose")
+            often = f" ({number} times by now; see {command('doctor', self.folder)})" if number >= SAID_MAX else ""
+            if not self._ended:
+                say(f"merged with {who} (merge {number})" if kept else f"took back a merge with {who}: the loss rose{often}")
 
     def _warn_if_refused(self) -> None:
         """Warn if peers refuse this node, which happens when they have another model: users don't read the node's log."""
@@ -293,6 +309,8 @@ class Swarm:
             status = self.status()
             if not status.get("peers") and (refusals := status.get("refusals")):
                 warnings.warn(f"this loop learns alone, since a link to a peer failed: {refusals[0]['reason']}", stacklevel=1)
+            elif not status.get("peers") and self._invitation is not None:
+                say(f"no peer answers yet, so this loop learns alone; {command('doctor', self.folder)} says why")
 
     def _on_end(self) -> None:
         """Report the node's end, if the loop goes on."""

@@ -25,6 +25,7 @@ FOLDER_MODE = 0o700
 KEY_FILE = "identity.key"
 KEY_FILE_BYTES = KEY_BYTES + CHECKSUM_BYTES
 LOCK_FILE = "lock"
+LOOPS = "loops"  # in the default data folder: the folders of training loops that name none, by swarm
 log = logging.getLogger(__name__)
 LOCK_BYTES_MAX = 32  # a process id, for people
 SOCKET_PATH_BYTES_MAX = 103  # sun_path of the BSDs less the final zero; Linux has 107

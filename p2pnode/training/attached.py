@@ -134,7 +134,7 @@ class AttachedLoop:
             except (OSError, asyncio.IncompleteReadError):
                 self._hang_up()
                 if not self._stays:
-                    raise LoopEnded("the training loop has ended; the next one continues from the last checkpoint") from None
+                    raise LoopEnded("the training loop has ended; steps since the last checkpoint are lost") from None
                 log.info("the training loop has ended; the node waits for the next one")
             else:
                 self._note(request, answer)

@@ -212,7 +212,7 @@ def test_what_a_daemon_says_of_its_parts() -> None:
     """The state of a trainer that always fails is what `test_node.py` sees; making one here would take a minute."""
     status = {
         "trainer": {"state": "failing: RuntimeError: never", "restarts": 4}, "store": {"state": "failing: disk full"},
-        "peers": 0, "uptime_s": 100.0, "faults": {"forged offer": 2}, "errors": 1,
+        "peers": 0, "uptime_s": 100.0, "faults": {"forged offer": 2}, "errors": 1, "harmful": ["12D3KooWodd"],
         "discovery": [{"source": "mdns", "error": "OSError: no route"}], "budget": {"state": "spent", "until": "midnight"},
         "active": {"hours": "08:00-18:00", "resting": True, "until": "08:00"},
         "ledger": {"held_back": "others are slower", "diverged": 2, "forked": ["12D3KooWliar"]},
@@ -223,6 +223,7 @@ def test_what_a_daemon_says_of_its_parts() -> None:
     says(named(findings, "storage"), Level.FAIL, "the node's state can't be written", "disk full")
     says(named(findings, "peers"), Level.WARN, "no peer is connected")
     says(named(findings, "faults"), Level.WARN, "forged offer")
+    says(named(findings, "members"), Level.WARN, "12D3KooWodd")
     says(named(findings, "errors"), Level.WARN, "1 internal errors")
     says(named(findings, "discovery"), Level.WARN, "by mdns fails", "no route")
     says(named(findings, "budget"), Level.WARN, "nothing crosses until midnight")

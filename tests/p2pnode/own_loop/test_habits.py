@@ -101,6 +101,8 @@ def test_a_cell_that_is_interrupted_and_run_again(protocol: str, tmp_path: Path,
     )
     assert re.match(line, capsys.readouterr().err)
     assert "ERROR" not in (tmp_path / "n" / "node.log").read_text()
+    p2pnode.join(network(), data_dir=tmp_path / "n", config=config, resume=False).close()
+    assert capsys.readouterr().err.startswith("p2pnode: starts from your weights, but peers may bring back")
 
 
 @pytest.mark.long
