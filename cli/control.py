@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 import re
-import select
 import sys
 import time
 from contextlib import suppress
@@ -223,15 +222,17 @@ def stop(data_dir: DataDir = None, config: ConfigFile = None, as_json: AsJson = 
 
 
 def _has_ended(pid: int, seconds: float) -> bool:
-    """Tell whether process `pid` ends within `seconds`. Waits for the kernel, without polling."""
-    try:
-        process = os.pidfd_open(pid)
-    except ProcessLookupError:
-        return True
-    try:
-        return bool(select.select([process], [], [], seconds)[0])
-    finally:
-        os.close(process)
+    """Tell whether process `pid` ends within `seconds`. It has ended even if its parent hasn't noticed yet."""
+    import psutil  # no other command needs it
+
+    end = time.monotonic() + seconds
+    with suppress(psutil.NoSuchProcess):
+        process = psutil.Process(pid)
+        while process.status() != psutil.STATUS_ZOMBIE:
+            if time.monotonic() > end:
+                return False
+            time.sleep(0.02)
+    return True
 
 
 def _last_saved(folder: Path) -> float:

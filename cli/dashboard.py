@@ -100,7 +100,7 @@ def page_beside(folder: Path, address: str | None) -> Iterator[Callable[[], None
     started: list[subprocess.Popen[bytes]] = []
 
     def start() -> None:
-        words = (sys.executable, "-m", "p2pnode", "dashboard", str(folder), "--listen", address, "--until-stdin-closes")
+        words = (sys.executable, "-P", "-m", "p2pnode", "dashboard", str(folder), "--listen", address, "--until-stdin-closes")
         page = subprocess.Popen(words, stdin=subprocess.PIPE, stdout=2, start_new_session=True, env=child_environment())
         started.append(page)
         threading.Thread(target=_tell_of_the_end, args=(page,), name="dashboard", daemon=True).start()

@@ -20,7 +20,7 @@ from typing import NoReturn
 
 from p2pnode.cli.argv import hide_invitations
 from p2pnode.cli.render import ExitStatus
-from p2pnode.errors import ConfigError, redact
+from p2pnode.errors import NO_WINDOWS, ConfigError, redact
 
 THREADS_S = 2.0  # for a task's threads to finish their work
 _SIGNALS = (signal.SIGINT, signal.SIGTERM)
@@ -29,6 +29,9 @@ _SIGNALS = (signal.SIGINT, signal.SIGTERM)
 def main() -> NoReturn:
     """Run the command line. Always ends in `sys.exit` with an `ExitStatus`."""
     _mend_streams()
+    if sys.platform == "win32":
+        print(f"p2pnode: {NO_WINDOWS}", file=sys.stderr)
+        sys.exit(ExitStatus.BAD_INPUT)
     handled = [number for number in _SIGNALS if signal.getsignal(number) is not signal.SIG_IGN]  # ignored in a script's `&`
     for number in handled:
         signal.signal(number, _exit_at_once)

@@ -115,7 +115,7 @@ def _short(value: float) -> str:
 def check_file(path: Path) -> None:
     """Raise ConfigError when no picture could be drawn to `path`. Called before long work."""
     if importlib.util.find_spec("matplotlib") is None:
-        raise ConfigError("a picture needs matplotlib; in p2pnode's folder: pip install -c constraints.txt matplotlib")
+        raise ConfigError("a picture needs matplotlib; run: pip install matplotlib")
     if path.suffix.lower() not in FILES:
         raise ConfigError(f"a picture is a {', '.join(FILES)}, not {path.name}; choose another name")
     check_writable(path)

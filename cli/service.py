@@ -41,6 +41,8 @@ def install(user: ForUser = False, data_dir: DataDir = None, as_json: AsJson = F
     The machine's service runs as a user without rights and keeps its data in /var/lib/p2pnode. Run `p2pnode init` on that folder
     first, unless the defaults will do.
     """
+    if sys.platform != "linux":
+        raise ConfigError("services need Linux with systemd; on macOS, have launchd start `p2pnode run`")
     folder = _folder(user, data_dir)
     path = _units(user) / UNIT
     if not user:

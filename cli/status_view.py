@@ -152,8 +152,10 @@ def _reach(nat: Document) -> str:
     parts = [words.get(str(nat.get("reachability")), "unknown: no helper has tried to dial us")]
     if seen := nat.get("seen_as"):
         parts.append(f"seen as {', '.join(seen[:2])}")
-    if address := (nat.get("upnp") or {}).get("address"):
+    if address := (upnp := nat.get("upnp") or {}).get("address"):
         parts.append(f"let in by the router at {address}")
+    elif "wasn't asked" in upnp.get("state", ""):
+        parts.append(upnp["state"])
     if relays := nat.get("relays"):
         parts.append(f"reached by {len(relays)} relay{'s' if len(relays) > 1 else ''}")
     return ", ".join(parts)

@@ -5,6 +5,7 @@ Owns the list and the options that all share. Does no work itself; `cli/main.py`
 
 from __future__ import annotations
 
+import platform
 from typing import Annotated
 
 import typer
@@ -29,18 +30,19 @@ app = typer.Typer(
 
 def _version(wanted: bool) -> None:
     if wanted:
-        from importlib.metadata import PackageNotFoundError, version
+        from p2pnode.libp2p import VERSION
+        from p2pnode.node.status import installed_version
 
-        try:
-            print(f"p2pnode {version('p2pnode')}")
-        except PackageNotFoundError:
-            print("p2pnode, not installed: run from its source")
+        ours, torch = installed_version() or "from its source", installed_version("torch")
+        print(f"p2pnode {ours} (torch {torch}, libp2p {VERSION}, Python {platform.python_version()})")
         raise typer.Exit
 
 
 @app.callback()
 def _options(
-    version: Annotated[bool, typer.Option("--version", help="Print the version.", callback=_version, is_eager=True)] = False,
+    version: Annotated[
+        bool, typer.Option("--version", help="Print the versions of p2pnode, torch and libp2p.", callback=_version, is_eager=True)
+    ] = False,
 ) -> None:
     pass
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import importlib
 import logging
+import sys
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -54,6 +55,10 @@ def __getattr__(name: str) -> Any:
     home = _HOMES.get(name)
     if home is None:
         raise AttributeError(f"module 'p2pnode' has no attribute '{name}'")
+    if sys.platform == "win32" and name in ("join", "Node"):
+        from p2pnode.errors import NO_WINDOWS, ConfigError
+
+        raise ConfigError(f"p2pnode has no node here: {NO_WINDOWS}")
     return getattr(importlib.import_module(home), name)
 
 

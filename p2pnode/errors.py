@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import re
 
+NO_WINDOWS = "it runs on Linux and macOS; on Windows, install it in WSL 2 (`wsl --install`)"
+
 _BETWEEN = r"[^0-9A-Za-z\0]*"
 _PREFIX = f"(?i:{_BETWEEN.join('p2pnode')}){_BETWEEN}"
 BEGINNING = re.compile(f"{_PREFIX}([1-9])")  # of an invitation, as it comes by mail or from a phone

@@ -165,7 +165,7 @@ def _figures(kind: str, nodes: int, updates: float, run_s: float, accuracy: floa
 
 
 def _peak_mib() -> float:
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / (1 << 20 if sys.platform == "darwin" else 1 << 10)
 
 
 def main(side: str, kind: str, nodes: str, rounds: str) -> None:

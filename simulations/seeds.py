@@ -84,7 +84,8 @@ def run_all(
     runs them in place of this machine. Raises ConfigError when one can't be run as written.
     """
     with ExitStack() as stack:
-        cores = len(os.sched_getaffinity(0)) if ray is None else stack.enter_context(_connected(ray))
+        here = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+        cores = here if ray is None else stack.enter_context(_connected(ray))
         count = min(len(scenarios), workers or cores)
         pool = stack.enter_context(ThreadPoolExecutor(count))
         idle: queue.SimpleQueue[_Process | _RayWorker] = queue.SimpleQueue()

@@ -85,6 +85,7 @@ async def spawn(log: IO[bytes], module: str, *args: str) -> asyncio.subprocess.P
     """Run `python -m module args`, with pipes for stdin and stdout, and with stderr in `log`."""
     return await asyncio.create_subprocess_exec(
         sys.executable,
+        "-P",
         "-m",
         module,
         *args,

@@ -31,7 +31,7 @@ CATCH_UP_SAMPLE = 2 * GROUP  # entries measured when all would take too long
 CATCH_UP_S_MAX = 90.0
 OURS, PLAIN, REFERENCE, BOUND, LIBRARY = "compiled", "bitslices", "reference", "keystream", "library_keystream"
 WAYS = {
-    OURS: "ours, with the extra `fast`: AES and carry-save adders in registers, compiled by numba",
+    OURS: "ours, with the extra `numba`: AES and carry-save adders in registers, compiled by numba",
     PLAIN: "ours, without it: carry-save adders in numpy over keystreams of `cryptography`",
     REFERENCE: "as MeZO and Just One Byte do: for each entry, seed a generator, torch.randn of all parameters, add_ it",
     BOUND: "the bits of all directions made and dropped, as `compiled` makes them: what no way of adding them can beat",

@@ -51,7 +51,7 @@ def run(rounds: int, share: float) -> Document:
 
 def _measure(side: str, work: str, nodes: int, rounds: int) -> Document:
     progress(f"{nodes} nodes, {work}, {side}")
-    command = [sys.executable, "-m", "p2pnode.simulations.benchmark", side, work, str(nodes), str(rounds)]
+    command = [sys.executable, "-P", "-m", "p2pnode.simulations.benchmark", side, work, str(nodes), str(rounds)]
     try:
         done = subprocess.run(command, capture_output=True, text=True, env=child_environment(), timeout=RUN_S_MAX, check=False)
     except subprocess.TimeoutExpired:

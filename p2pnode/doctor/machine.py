@@ -10,6 +10,7 @@ import contextlib
 import errno
 import ipaddress
 import os
+import resource
 import secrets
 import shutil
 import socket
@@ -143,12 +144,14 @@ def check_descriptors(pid: int | None, limits: TransportLimits) -> Iterator[Find
 
 def _descriptors_of(pid: int | None) -> int | None:
     """Return the most files that process `pid` may open, or a daemon started here; None when the system doesn't tell."""
-    import resource
-
-    try:
-        # a daemon raises its own limit up to the hard one
-        limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1] if pid is None else resource.prlimit(pid, resource.RLIMIT_NOFILE)[0]
-    except (OSError, AttributeError):  # the process has ended, or the system can't tell
+    if pid is None:
+        limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]  # a daemon raises its own limit up to the hard one
+    elif sys.platform == "linux":
+        try:
+            limit = resource.prlimit(pid, resource.RLIMIT_NOFILE)[0]
+        except OSError:  # the process has ended
+            return None
+    else:
         return None
     return sys.maxsize if limit == resource.RLIM_INFINITY else limit
 

@@ -228,10 +228,10 @@ def _bytes_written(parts: Components) -> int | None:
     return None if written < 0 else written
 
 
-def installed_version() -> str:
-    """Return the version of p2pnode; empty where it runs from its source."""
+def installed_version(package: str = "p2pnode") -> str:
+    """Return the version of a package; empty where it runs from its source."""
     try:
-        return version("p2pnode")
+        return version(package)
     except PackageNotFoundError:
         return ""
 

@@ -9,8 +9,10 @@ Systems Are Not Created Equal", OSDI 2014.
 
 from __future__ import annotations
 
+import fcntl
 import itertools
 import os
+import sys
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from hashlib import blake2b
@@ -72,6 +74,9 @@ def put(fd: int, data: Buffer, offset: int) -> None:
 def sync(fd: int) -> None:
     """Make a file's content durable, or, with a folder's descriptor, the names in it. Raises OSError."""
     os.fsync(fd)
+    if sys.platform == "darwin":  # its fsync leaves the data in the disk's own cache
+        with suppress(OSError):  # some file systems can't do more
+            fcntl.fcntl(fd, fcntl.F_FULLFSYNC)
 
 
 def rename(source: Path, target: Path) -> None:

@@ -13,6 +13,7 @@ import os
 import secrets
 import stat
 import sys
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -50,18 +51,21 @@ def prepare_folder(folder: Path) -> None:
 
 @contextlib.contextmanager
 def socket_address(folder: Path, name: str) -> Iterator[str]:
-    """Yield a path to the socket `name` in the folder that fits into a socket address. Raises ConfigError when there is none."""
+    """Yield a path to the socket `name` in the folder that fits into a socket address. Raises OSError."""
     path = folder / name
     if len(os.fsencode(path)) <= SOCKET_PATH_BYTES_MAX:
         yield str(path)
         return
-    if not sys.platform.startswith("linux"):
-        raise ConfigError(f"the path {folder} is too long for a unix socket; choose a shorter --data-dir")
-    fd = os.open(folder, os.O_PATH | os.O_DIRECTORY)
-    try:
-        yield f"/proc/self/fd/{fd}/{name}"
-    finally:
-        os.close(fd)
+    if sys.platform == "linux":
+        fd = os.open(folder, os.O_PATH | os.O_DIRECTORY)
+        try:
+            yield f"/proc/self/fd/{fd}/{name}"
+        finally:
+            os.close(fd)
+    else:
+        with tempfile.TemporaryDirectory(dir="/tmp") as short:  # only its owner can enter it
+            os.symlink(folder.absolute(), f"{short}/folder")
+            yield f"{short}/folder/{name}"
 
 
 def _unusable(folder: Path, error: OSError) -> ConfigError:

@@ -113,6 +113,7 @@ def _connect(path: Path) -> sqlite3.Connection:
         _check(db, path)
         db.execute("PRAGMA journal_mode = WAL")
         db.execute("PRAGMA synchronous = FULL")
+        db.execute("PRAGMA fullfsync = ON")  # on macOS
     except BaseException as error:
         db.close()
         if isinstance(error, OverflowError | MemoryError | UnicodeDecodeError) or (

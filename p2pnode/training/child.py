@@ -93,7 +93,7 @@ class Child:
         trace = tempfile.TemporaryFile(dir=folder)  # noqa: SIM115 - it lives as long as the child
         try:
             process = await asyncio.create_subprocess_exec(
-                *(interpreter(), "-m", program),
+                *(interpreter(), "-P", "-m", program),
                 *(str(number) for number in (theirs.fileno(), os.getpid(), trace.fileno())),
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=2,  # a user's print must not corrupt what the parent prints

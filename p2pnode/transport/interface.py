@@ -15,6 +15,7 @@ from __future__ import annotations
 import errno
 import logging
 import math
+import resource
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Container, Iterable
@@ -496,10 +497,6 @@ def files_needed(limits: TransportLimits) -> int:
 
 def provide_files(limits: TransportLimits) -> None:
     """Raise the soft limit on open files if it is too low. Raises ConfigError when the hard limit is too low."""
-    try:
-        import resource
-    except ImportError:  # Windows has no such limit
-        return
     need = files_needed(limits)
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY or soft >= need:

@@ -1,6 +1,6 @@
 """Addition of many weighted directions at once, compiled: AES and carry-save adders over 2048 parameters at a time, in registers.
 
-Owns the same arithmetic as `add_numpy`, by numba (the extra `fast`). Importing it takes a second. Its first use on a machine
+Owns the same arithmetic as `add_numpy`, by numba (the extra `numba`). Importing it takes a second. Its first use on a machine
 takes some seconds of compiling, which numba caches beside the source or in its own folder; `sums` decides when that pays. Raises
 ImportError without numba, with numba's compiler disabled, or on a processor without x86's AES instructions. Must never give other
 bits than `add_numpy`.

@@ -226,9 +226,8 @@ def test_the_command_compares_draws_and_says_what_failed(
 
 
 def test_a_plot_without_matplotlib_says_how_to_get_it(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """By the lock: pip's resolver, let loose on p2pnode's extras, takes a release of fastecdsa that wants a C compiler."""
     monkeypatch.setattr("importlib.util.find_spec", lambda name: None)
-    with pytest.raises(ConfigError, match=r"pip install -c constraints\.txt matplotlib"):
+    with pytest.raises(ConfigError, match=r"pip install matplotlib"):
         check_file(tmp_path / "curves.png")
 
 

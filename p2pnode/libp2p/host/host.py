@@ -85,11 +85,11 @@ from multiaddr import Multiaddr
 from multiaddr.exceptions import Error as MultiaddrError
 from noise.connection import NoiseConnection
 
+from p2pnode.libp2p import VERSION
 from p2pnode.libp2p.host.listener import HANDSHAKE_TIMEOUT, InboundConnection, SafeTCP
 from p2pnode.libp2p.host.yamux import NoiseSession, SafeYamux
 from p2pnode.transport.interface import TransportLimits
 
-VERSION = "0.8.1"
 assert libp2p.__version__ == VERSION, f"p2pnode's corrections fit libp2p {VERSION}, not {libp2p.__version__}: see constraints.txt"
 
 NEGOTIATION_LINES_MAX = 32  # of one negotiation: each names a protocol, and clients know a few versions of one

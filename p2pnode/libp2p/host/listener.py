@@ -26,6 +26,7 @@ import logging
 import math
 import socket
 import struct
+import sys
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
@@ -387,7 +388,8 @@ class CountingStream(TrioTCPStream):
 
 def set_keepalive(sock: Any, seconds: float) -> None:
     """Have the kernel break a connection when the remote host acknowledges nothing for `seconds`: it is gone without a FIN."""
-    options = {"TCP_KEEPIDLE": seconds / 2, "TCP_KEEPINTVL": seconds / 8, "TCP_KEEPCNT": 4, "TCP_USER_TIMEOUT": seconds * 1000}
+    idle = "TCP_KEEPALIVE" if sys.platform == "darwin" else "TCP_KEEPIDLE"
+    options = {idle: seconds / 2, "TCP_KEEPINTVL": seconds / 8, "TCP_KEEPCNT": 4, "TCP_USER_TIMEOUT": seconds * 1000}
     try:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for name, value in options.items():

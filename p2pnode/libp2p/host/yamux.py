@@ -399,7 +399,8 @@ class SafeYamux(Yamux):
         if not sys.platform.startswith("linux"):
             return None
         try:
-            sock: socket.socket = self.session.raw.stream.stream.socket  # type: ignore[attr-defined]  # a SafeTCP connection
+            raw: Any = self.session.raw  # a SafeTCP connection
+            sock: socket.socket = raw.stream.stream.socket
             info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, at + 4)
         except (AttributeError, OSError):  # a relayed connection, or closed
             return None

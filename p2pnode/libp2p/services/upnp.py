@@ -4,7 +4,7 @@ Owns the state of the mapping, and a process of its own that asks the router. Th
 removed at the end. Must never keep a node from starting or stopping: a router without UPnP, or one that refuses or hangs, is a
 state. Never announces an address that isn't public: behind two routers no peer could dial it.
 
-The library is miniupnpc, which libp2p depends on. Any machine in the local network can answer it as a router, and it reads an
+The library is miniupnpc, which is optional. Any machine in the local network can answer it as a router, and it reads an
 answer of any length: 4 GB crash its process. So it runs in a process of its own, with limited memory and processor time. It ends
 when its standard input does. libp2p's own `UpnpManager` isn't used: its mappings never expire, so a killed node leaves them in
 the router for ever; it assumes that the external port is the one it asked for, and logs tracebacks without a router.
@@ -16,6 +16,7 @@ import ipaddress
 import json
 import logging
 import os
+import resource
 import signal
 import socket
 import subprocess
@@ -24,9 +25,8 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from importlib.util import find_spec
 from typing import Any
-
-import miniupnpc
 
 LEASE_S = 3600  # the router removes the mapping itself when we are killed
 RENEW_S = 1200.0  # a third of the lease
@@ -55,20 +55,24 @@ class PortMapping:
         self.address = ""
         self._on_address = on_address
         arguments = json.dumps([interface, url, port, DISCOVER_MS, RENEW_S, RETRY_S])
-        self._command = (sys.executable, "-m", __name__, arguments)
+        self._command = (sys.executable, "-P", "-m", __name__, arguments)
         self._process: subprocess.Popen[str] | None = None
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name="upnp", daemon=True)
 
     def start(self) -> None:
         """Start the thread, and return at once."""
-        self._thread.start()
+        if find_spec("miniupnpc") is None:
+            self._set("", "the router wasn't asked, since miniupnpc is missing: pip install 'p2pnode[upnp]'")
+        else:
+            self._thread.start()
 
     def stop(self) -> None:
         """Remove the mapping. Blocks for `STOP_S_MAX` at most."""
         self._stop.set()
         self._end_input()
-        self._thread.join(STOP_S_MAX)
+        if self._thread.is_alive():
+            self._thread.join(STOP_S_MAX)
 
     def status(self) -> dict[str, object]:
         """Return the state as JSON types."""
@@ -140,6 +144,8 @@ class Asker:
 
     def _find(self) -> Any:
         """Find the router. Raises Exception."""
+        import miniupnpc
+
         if not self._url:
             self._check_network()
         options = {"multicastif": self._interface} if self._interface else {}
@@ -193,13 +199,10 @@ class Asker:
 
 def _limit_process() -> None:
     """Limit the memory of this process, and its processor time from now on. Beyond them the system ends it."""
-    try:
-        import resource
-    except ImportError:  # Windows has no such limits
-        return
     used, hard = int(time.process_time()), resource.getrlimit(resource.RLIMIT_CPU)[1]
     resource.setrlimit(resource.RLIMIT_CPU, (used + CPU_S_MAX, hard))
-    resource.setrlimit(resource.RLIMIT_DATA, (DATA_BYTES_MAX, resource.getrlimit(resource.RLIMIT_DATA)[1]))
+    with suppress(ValueError):  # macOS takes no such limit
+        resource.setrlimit(resource.RLIMIT_DATA, (DATA_BYTES_MAX, resource.getrlimit(resource.RLIMIT_DATA)[1]))
 
 
 if __name__ == "__main__":

@@ -38,7 +38,7 @@ def by_compiled(values: Tensor, keys: Sequence[bytes], weights: NDArray[np.int64
     """The compiled way, where there is one."""
     add = compiled_way()
     if add is None:
-        pytest.skip("no numba here (the extra `fast`), or no AES instructions that it knows")
+        pytest.skip("no numba here (the extra `numba`), or no AES instructions that it knows")
     add(values.numpy(), keys, weights)
 
 
@@ -253,7 +253,7 @@ def test_without_instructions_that_the_compiled_way_knows(tmp_path: Path) -> Non
 @pytest.mark.parametrize("features", ["+sse2,+ssse3,+aes", "+sse2,+ssse3,+avx,+avx2,+aes,+vaes"], ids=["AES", "AVX2 and VAES"])
 def test_older_processors_give_the_same_bits(features: str, tmp_path: Path) -> None:
     if compiled_way() is None:
-        pytest.skip("no numba here (the extra `fast`), or no AES instructions that it knows")
+        pytest.skip("no numba here (the extra `numba`), or no AES instructions that it knows")
     from p2pnode.protocols.spsa.add_numba import FEATURES
 
     if not set(features.split(",")) <= FEATURES:
