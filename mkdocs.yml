@@ -17,6 +17,7 @@ not_in_nav: |
 nav:
   - README.md
   - Guides:
+      - docs/installing.md
       - docs/first-hour.md
       - docs/your-own-model.md
       - docs/networks.md
