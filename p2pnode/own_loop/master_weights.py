@@ -30,7 +30,8 @@ def find_masters(model: nn.Module, live: State) -> Masters:
     Takes some 0.1 s, since it looks at all objects of the process.
     """
     own = {value.data_ptr() for value in model.parameters() if type(value) is nn.Parameter}
-    optimizers = [_tensors_by_place(one) for one in gc.get_objects() if issubclass(type(one), Optimizer)]
+    instances = gc.get_referrers(*_with_subclasses(Optimizer))  # `get_objects` would spoil tuples that other threads are making
+    optimizers = [_tensors_by_place(one) for one in instances if issubclass(type(one), Optimizer)]
     ours = [one for one in optimizers if any(value.data_ptr() in own for place in one.values() for value in place)]
     narrowest = min(value.element_size() for value in live.values())
     found: Masters = []
@@ -46,6 +47,10 @@ def find_masters(model: nn.Module, live: State) -> Masters:
 def are_current(masters: Masters, live: State) -> bool:
     """Tell whether the copies still have the model's values, judged by their first ones."""
     return all(_head(copy, live[name].dtype) == _head(live[name], live[name].dtype) for name, copy in masters)
+
+
+def _with_subclasses(kind: type) -> list[type]:
+    return [kind, *(one for subclass in kind.__subclasses__() for one in _with_subclasses(subclass))]
 
 
 def _tensors_by_place(optimizer: Optimizer) -> dict[str, list[Tensor]]:
