@@ -30,7 +30,7 @@ app = typer.Typer(
 
 def _version(wanted: bool) -> None:
     if wanted:
-        from p2pnode.libp2p import VERSION
+        from p2pnode.libp2p.host import VERSION
         from p2pnode.node.status import installed_version
 
         ours, torch = installed_version() or "from its source", installed_version("torch")

@@ -2,5 +2,3 @@
 
 The only package that imports libp2p and trio.
 """
-
-VERSION = "0.8.1"  # of py-libp2p: `host/` corrects exactly this one, and the released wheel contains it

@@ -2,3 +2,5 @@
 
 Owns every departure from the package. Knows nothing of links or frames.
 """
+
+VERSION = "0.8.1"  # of py-libp2p: this package corrects exactly this one, and the released wheel contains it

@@ -85,7 +85,7 @@ from multiaddr import Multiaddr
 from multiaddr.exceptions import Error as MultiaddrError
 from noise.connection import NoiseConnection
 
-from p2pnode.libp2p import VERSION
+from p2pnode.libp2p.host import VERSION
 from p2pnode.libp2p.host.listener import HANDSHAKE_TIMEOUT, InboundConnection, SafeTCP
 from p2pnode.libp2p.host.yamux import NoiseSession, SafeYamux
 from p2pnode.transport.interface import TransportLimits
