@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import copy
 import gc
+import threading
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
@@ -113,3 +115,58 @@ def test_copies_that_no_optimizer_holds_are_named(capsys: pytest.CaptureFixture[
         model.load_state_dict(hidden)
         loop.step(1.0)
     assert capsys.readouterr().err.count("p2pnode: each step undoes what peers have added") == 1
+
+
+def test_masters_in_two_places_get_a_merge_once() -> None:
+    model, loop = looped(torch.float16)
+    optimizer = SGD([value.detach().float() for value in model.parameters()])
+    vars(optimizer)["masters"] = optimizer.param_groups[0]["params"]
+    before, change = loop.copy(), changes(loop)
+    loop.add(change, {})
+    assert same(loop.copy(), {name: before[name] + change[name] for name in before})
+
+
+def test_an_equal_model_in_the_same_optimizer_stays_as_it_is() -> None:
+    model, loop = looped(torch.float32)
+    twin, before = copy.deepcopy(model), loop.copy()
+    _optimizer = SGD([*model.parameters(), *twin.parameters()])
+    loop.add(changes(loop), {})
+    assert same(dict(twin.state_dict()), before)
+
+
+def test_slow_weights_that_agree_in_their_first_values_undo_no_training() -> None:
+    model = nn.Embedding(3, 4, padding_idx=0)
+    loop, optimizer = LoopModel(model, frozenset({"weight"})), SGD(model.parameters())
+    optimizer.state[model.weight]["slow"] = model.weight.detach().clone()
+    for _ in range(2):
+        loop.add(changes(loop), {})
+    learned = model.weight.data[1:].add_(5).clone()
+    loop.add(changes(loop), {})
+    assert torch.equal(model.weight[1:], learned + 1)
+
+
+def test_equal_layers_get_their_own_masters_in_any_order() -> None:
+    model, loop = looped(torch.float16)
+    optimizer, resumed = InState(model), {name: torch.randn_like(value) for name, value in loop.copy().items()}
+    optimizer.param_groups[0]["params"].reverse()
+    optimizer.step()
+    loop.put(resumed)
+    optimizer.step()
+    assert same(loop.copy(), resumed)
+
+
+def test_the_search_leaves_other_threads_alone() -> None:
+    (_, loop), done = looped(torch.float32), threading.Event()
+
+    def build() -> None:
+        while not done.is_set():
+            tuple(number for number in range(1000))
+
+    with ThreadPoolExecutor(1) as beside:
+        building = beside.submit(build)
+        try:
+            for _ in range(2):
+                loop.add(changes(loop), {})
+        finally:
+            done.set()
+        building.result()
