@@ -26,6 +26,10 @@ class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
 
     _steps = 0  # optimizer steps done, so that a batch with accumulated gradients doesn't count as a step
 
+    def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
+        """Become the first callback, so that weights which others put into the model stay, such as averaged ones."""
+        trainer.callbacks = sorted(trainer.callbacks, key=lambda one: one is not self)
+
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Join the swarm. Raises ConfigError, one sentence, when that fails. A fit with `ckpt_path` keeps that model."""
         self._steps = trainer.global_step
@@ -67,8 +71,6 @@ class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Leave the swarm with the merged model, or with the averaged one if another callback averages weights."""
         is_averaged = any(isinstance(one, AVERAGING) for one in trainer.callbacks)
-        if is_averaged:  # it was put there by now, or will be
-            self._own = None
         self._show_own()
         if self.swarm is not None:
             self.swarm.close(keep=is_averaged)

@@ -5,7 +5,7 @@ Owns the trained model while the merged one is in its place. Each trainer's own 
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sized
+from collections.abc import Collection, Mapping, Sized
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -13,6 +13,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from p2pnode.own_loop.swarm import Swarm, join
+from p2pnode.protocols.encoding.tensors import parameters_of
 
 
 class LoopCallback:
@@ -35,6 +36,7 @@ class LoopCallback:
         self._begin = partial(join, swarm=swarm, invitation=invitation, data_dir=data_dir, config=config)
         self.swarm: Swarm | None = None
         self._own: dict[str, Tensor] | None = None  # the trained model, while the merged one is in its place
+        self._shown: list[float] = []  # sums of the merged parameters, to notice changes by others
 
     def _join(self, model: nn.Module, loader: Any, *, resume: bool) -> None:
         """Join with `model`, trained on the data of `loader` (a DataLoader, or None). Raises ConfigError, one sentence."""
@@ -47,9 +49,15 @@ class LoopCallback:
         """Put the merged model in the place of the trained one, unless it is there."""
         if self.swarm is not None and self._own is None:
             self._own = self.swarm.show_merged()
+            self._shown = _sums(self.swarm.model, self._own)
 
     def _show_own(self) -> None:
-        """Put the trained model back."""
+        """Put the trained model back, unless another callback has changed the weights meanwhile."""
         if self.swarm is not None and self._own is not None:
-            self.swarm.show_own(self._own)
+            if _sums(self.swarm.model, self._own) == self._shown:
+                self.swarm.show_own(self._own)
             self._own = None
+
+
+def _sums(model: nn.Module, names: Collection[str]) -> list[float]:
+    return [float(value.detach().real.float().sum()) for name, value in parameters_of(model).items() if name in names]

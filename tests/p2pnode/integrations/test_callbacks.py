@@ -16,18 +16,18 @@ ALONE = {"listen": ["/ip4/127.0.0.1/tcp/0"], "mdns": False, "upnp": False}
 
 @pytest.mark.long
 @pytest.mark.filterwarnings("ignore")
-@pytest.mark.parametrize("is_last", [True, False], ids=["ours last", "ours first"])
-def test_lightnings_averaged_weights_are_the_result(is_last: bool, tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_own", [True, False], ids=["by hand", "SWA"])
+def test_lightnings_averaged_weights_are_the_result(is_own: bool, tmp_path: Path) -> None:
     lightning = pytest.importorskip("lightning.pytorch", reason="pip install --no-deps -r constraints-frameworks.txt")
     from p2pnode.integrations.lightning import SwarmCallback
 
     class Net(lightning.LightningModule):  # type: ignore[misc, name-defined]
         def __init__(self) -> None:
             super().__init__()
-            self.layer = nn.Linear(8, 3)
+            self.layer, self.norm = nn.Linear(8, 3), nn.BatchNorm1d(3)  # SWA ends with an epoch for the statistics
 
         def training_step(self, batch: Any, index: int) -> Tensor:
-            return nn.functional.cross_entropy(self.layer(batch[0]), batch[1])
+            return nn.functional.cross_entropy(self.norm(self.layer(batch[0])), batch[1])
 
         def configure_optimizers(self) -> torch.optim.Optimizer:
             return torch.optim.SGD(self.parameters(), 0.5)
@@ -42,12 +42,18 @@ def test_lightnings_averaged_weights_are_the_result(is_last: bool, tmp_path: Pat
         lightning.Trainer(max_epochs=4, accelerator="cpu", callbacks=list(callbacks), **quiet).fit(net, data)
         return net.layer.weight.detach().clone()
 
+    class Halves(lightning.Callback):  # type: ignore[misc, name-defined]
+        def on_train_end(self, trainer: Any, net: Net) -> None:
+            net.layer.weight.data /= 2
+
+        on_train_epoch_end = on_train_end
+
     def averaging() -> Any:
-        return lightning.callbacks.StochasticWeightAveraging(swa_lrs=0.1, swa_epoch_start=2)
+        return Halves() if is_own else lightning.callbacks.StochasticWeightAveraging(swa_lrs=0.1, swa_epoch_start=2)
 
     averaged, ours = fitted(averaging()), SwarmCallback("averaged", data_dir=tmp_path / "node", config=ALONE)
     assert not torch.allclose(averaged, fitted(), atol=1e-3)
-    found = fitted(*((averaging(), ours) if is_last else (ours, averaging())))
+    found = fitted(averaging(), ours)
     assert torch.allclose(found, averaged, atol=1e-4)
 
 
