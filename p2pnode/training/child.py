@@ -183,9 +183,9 @@ class Child:
 def interpreter() -> str:
     """Return the Python that runs child processes. Raises ConfigError in a program that would start itself."""
     name = Path(sys.executable or "").name
-    if not re.match("python|pypy|graalpy", name, re.IGNORECASE):
+    if getattr(sys, "frozen", False) or not re.match("python|pypy|graalpy", name, re.IGNORECASE):
         raise ConfigError(f"this program ('{name}') contains its own Python, so it can't start the node; set sys.executable to a "
-                          "Python that has p2pnode, before you join")  # fmt: skip
+                          "Python that has p2pnode, and sys.frozen to False, before you join")  # fmt: skip
     return sys.executable
 
 

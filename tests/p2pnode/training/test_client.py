@@ -340,3 +340,6 @@ def test_a_program_that_contains_python_is_not_started_as_its_own_child(program:
         interpreter()
     monkeypatch.setattr(sys, "executable", "/opt/app/bin/python3.12")
     assert interpreter() == "/opt/app/bin/python3.12"
+    monkeypatch.setattr(sys, "frozen", True, raising=False)
+    with pytest.raises(ConfigError, match="contains its own Python"):
+        interpreter()
