@@ -20,11 +20,10 @@ from typing import Any, Self
 from p2pnode.config.config import command
 from p2pnode.errors import ConfigError, NotRunning
 from p2pnode.storage.durable import is_full
-from p2pnode.storage.folder import holder_of, socket_address
+from p2pnode.storage.folder import SOCKET_FILE, holder_of, socket_address
 
 log = logging.getLogger(__name__)
 
-SOCKET_FILE = "control.sock"
 REQUEST_BYTES_MAX = 16 * 1024  # a path or an address; no honest request comes near
 RESPONSE_BYTES_MAX = 4 << 20  # a status with a few hundred peers is under 100 KiB
 REQUEST_S_MAX = 5.0  # for a request to arrive: it is one write on one machine

@@ -15,13 +15,13 @@ from pathlib import Path
 from typing import Any
 
 from p2pnode.config.config import command
-from p2pnode.control import SOCKET_FILE, ControlError, ask_async
+from p2pnode.control import ControlError, ask_async
 from p2pnode.dashboard.feed import Feed
 from p2pnode.doctor.finding import Level
 from p2pnode.doctor.running import check_running
 from p2pnode.errors import ConfigError, NotRunning
 from p2pnode.history.files import Reader, folders_with
-from p2pnode.storage.folder import KEY_FILE
+from p2pnode.storage.folder import KEY_FILE, SOCKET_FILE
 
 # --- scene -------------------------------------------------------------------------------------------------------------
 # Makes one picture from the statuses of nodes: members, links and findings.

@@ -27,7 +27,7 @@ from p2pnode.config.multiaddr import endpoint, outward, packed, with_ipv6
 from p2pnode.doctor.finding import Finding, fail, ok, unknown, warn
 from p2pnode.protocols.wire.identity import KEY_BYTES, PeerId
 from p2pnode.storage.durable import FILE_MODE
-from p2pnode.storage.folder import FOLDER_MODE, KEY_FILE, seed_in
+from p2pnode.storage.folder import FOLDER_MODE, KEY_FILE, NO_MODES, seed_in
 from p2pnode.transport.dial_trace import parse_dial_target
 from p2pnode.transport.interface import CIRCUIT, TransportLimits, explain_bind_error, files_needed
 
@@ -56,7 +56,7 @@ def check_folder(folder: Path) -> Iterator[Finding]:
         yield fail("folder", f"{folder} belongs to another user", f"run as that user, or `chown -R $USER {folder}`", str(folder))
     elif found.st_mode & _OTHERS:
         text = f"other users can {_rights(found.st_mode)} the data folder {folder}"
-        yield fail("folder", text, f"run `chmod {FOLDER_MODE:o} {folder}`", str(folder))
+        yield fail("folder", text, f"run `chmod {FOLDER_MODE:o} {folder}` or choose another --data-dir ({NO_MODES})", str(folder))
     elif os.statvfs(folder).f_flag & os.ST_RDONLY:
         text = f"the disk of {folder} can only be read"
         yield fail("folder", text, "mount it for writing, or choose another --data-dir", str(folder))

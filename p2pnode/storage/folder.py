@@ -11,6 +11,7 @@ import fcntl
 import logging
 import os
 import secrets
+import socket
 import stat
 import sys
 from collections.abc import Iterator
@@ -23,9 +24,11 @@ from p2pnode.storage import durable
 from p2pnode.storage.durable import CHECKSUM_BYTES, FILE_MODE, checksum_of, write_whole
 
 FOLDER_MODE = 0o700
+NO_MODES = "on another disk, if chmod changes nothing"
 KEY_FILE = "identity.key"
 KEY_FILE_BYTES = KEY_BYTES + CHECKSUM_BYTES
 LOCK_FILE = "lock"
+SOCKET_FILE = "control.sock"
 log = logging.getLogger(__name__)
 SIGNED_FILE = "signed"  # see `ledger`
 LOCK_BYTES_MAX = 32  # a process id, for people
@@ -46,7 +49,8 @@ def prepare_folder(folder: Path) -> None:
             raise ConfigError(f"the file system of {folder} keeps no access rights, so others could read the node's key; choose "
                               "a --data-dir on another disk")  # fmt: skip
         may = "write in" if mode & (stat.S_IWGRP | stat.S_IWOTH) else "look into"
-        raise ConfigError(f"others may {may} the data folder {folder}; run `chmod 700 {folder}` or choose another --data-dir")
+        raise ConfigError(f"others may {may} the data folder {folder}; run `chmod 700 {folder}` or choose another --data-dir "
+                          f"({NO_MODES})")  # fmt: skip
 
 
 @contextlib.contextmanager
@@ -117,6 +121,12 @@ def holder_of(folder: Path) -> str:
     return ""
 
 
+def _listens(folder: Path) -> bool:
+    with socket.socket(socket.AF_UNIX) as client, socket_address(folder, SOCKET_FILE) as address:
+        client.setblocking(False)
+        return client.connect_ex(address) == 0
+
+
 class InUseError(ConfigError):
     """Error for a data folder that another process holds."""
 
@@ -132,14 +142,14 @@ class Lock:
             raise _unusable(folder, error) from None
         try:
             fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            holder = os.pread(self._fd, LOCK_BYTES_MAX, 0).decode("ascii", "replace").strip() or "unknown"
-            os.close(self._fd)
-            raise InUseError(
-                f"the data folder {folder} is in use by process {holder}; stop it ({command('stop', folder)}) or choose "
-                "another --data-dir"
-            ) from None
-        except OSError as error:  # Lustre and some network and FUSE file systems
+        except OSError as error:  # Lustre and some network and FUSE file systems have no locks
+            if isinstance(error, BlockingIOError) or _listens(folder):
+                holder = os.pread(self._fd, LOCK_BYTES_MAX, 0).decode("ascii", "replace").strip() or "unknown"
+                os.close(self._fd)
+                raise InUseError(
+                    f"the data folder {folder} is in use by process {holder}; stop it ({command('stop', folder)}) or choose "
+                    "another --data-dir"
+                ) from None
             log.warning("the file system of %s has no locks (%s); run one node only in this folder", folder, error.strerror)
         with contextlib.suppress(OSError):  # only for people; a full disk must not keep a node from starting
             os.ftruncate(self._fd, 0)

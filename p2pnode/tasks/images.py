@@ -26,6 +26,7 @@ import urllib.error
 import urllib.request
 import zlib
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
@@ -64,7 +65,8 @@ def content_of(name: str, url: str, sha256: str, *, packed: bool) -> bytes:
         if not path.is_file():
             path.parent.mkdir(parents=True, exist_ok=True)
             with (path.parent / ".lock").open("w") as lock:
-                fcntl.flock(lock, fcntl.LOCK_EX)  # nodes that start together download it once
+                with suppress(OSError):  # some file systems have no locks
+                    fcntl.flock(lock, fcntl.LOCK_EX)  # nodes that start together download it once
                 if not path.is_file():
                     _download(url, path, sha256, packed)
     except OSError as error:

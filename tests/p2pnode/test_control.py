@@ -10,9 +10,10 @@ from typing import Any
 
 import pytest
 
-from p2pnode.control import CLIENTS_MAX, REQUEST_BYTES_MAX, SOCKET_FILE, ControlError, ControlServer, ask, ask_async
+from p2pnode.control import CLIENTS_MAX, REQUEST_BYTES_MAX, ControlError, ControlServer, ask, ask_async
 from p2pnode.errors import ConfigError, NotRunning
 from p2pnode.storage import durable
+from p2pnode.storage.folder import SOCKET_FILE
 from tests.support.waiting import COME_S
 
 

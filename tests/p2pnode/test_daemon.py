@@ -15,9 +15,10 @@ from typing import Any
 import pytest
 
 from p2pnode.config.invitation import decode
-from p2pnode.control import SOCKET_FILE, ControlError, ask
+from p2pnode.control import ControlError, ask
 from p2pnode.errors import NotRunning
 from p2pnode.protocols.wire.identity import Identity, peer_text
+from p2pnode.storage.folder import SOCKET_FILE
 from tests.support.daemons import AUDIT, CODE_FROM_DATA, START_S, STOP_S, Daemon, close_all
 
 

@@ -18,14 +18,14 @@ import pytest
 
 import p2pnode.node.training_queue
 from p2pnode import Config, ConfigError, Node
-from p2pnode.control import SOCKET_FILE, ControlServer
+from p2pnode.control import ControlServer
 from p2pnode.daemon import _until_told
 from p2pnode.node.checkpointing import CheckpointWriter
 from p2pnode.node.uploads import Uploads
 from p2pnode.protocols.api.effects import SendBlob, Train
 from p2pnode.protocols.api.events import Tick
 from p2pnode.protocols.wire.messages import Chunk, Gone
-from p2pnode.storage.folder import Lock
+from p2pnode.storage.folder import SOCKET_FILE, Lock
 from p2pnode.training.messages import Request, SaveModel, TrainerError, TrainerSettings
 from p2pnode.training.supervisor import TrainingProcess
 from p2pnode.transport.interface import Transport

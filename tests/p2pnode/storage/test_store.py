@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import random
+import socket
 import sqlite3
 import stat
 import subprocess
@@ -22,7 +23,7 @@ from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Digest, Tree, chunk_count, leaves
 from p2pnode.protocols.wire.messages import Chunk, Contact
 from p2pnode.storage.blobs import Blobs
-from p2pnode.storage.folder import KEY_FILE, LOCK_FILE
+from p2pnode.storage.folder import KEY_FILE, LOCK_FILE, SOCKET_FILE, socket_address
 from p2pnode.storage.store import PEERS_MAX, STATE_FILE, Store
 from tests.support.core import verify_chunk
 from tests.support.store_scenario import admission, checkpoint
@@ -257,6 +258,12 @@ def test_a_file_system_without_locks_is_used_with_a_warning(
     monkeypatch.setattr("fcntl.flock", flock)
     Store(folder).close()
     assert "has no locks (Function not implemented); run one node only in this folder" in caplog.text
+    with socket.socket(socket.AF_UNIX) as running, socket_address(folder, SOCKET_FILE) as address:
+        running.bind(address)
+        running.listen()
+        with pytest.raises(ConfigError, match="in use by process"):
+            Store(folder)
+    Store(folder).close()  # the socket of a node that has died
 
 
 def test_a_node_without_its_control_socket_is_named(folder: Path) -> None:
