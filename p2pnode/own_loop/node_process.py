@@ -53,8 +53,11 @@ class NodeProcess:
     def wait_until_ready(self, began: Future[None], swarm: str) -> None:
         """Wait until the node takes part. `began`: done when it knows our model. Raises ConfigError with the node's sentence."""
         if self._process is None:
+            try:
+                its_swarm = ask(self._folder, {"do": "status"})["swarm"]
+            except TimeoutError as error:  # a suspended daemon still takes connections
+                raise ConfigError(f"{error}.") from None
             began.result()
-            its_swarm = ask(self._folder, {"do": "status"})["swarm"]
             if swarm not in ("default", its_swarm):
                 raise ConfigError(f"the daemon that runs in {self._folder} is in swarm '{its_swarm}', not '{swarm}'.")
             return

@@ -158,11 +158,16 @@ def state_of(module: nn.Module, names: Collection[str] | None = None) -> State:
 
 
 def named_tensors(module: nn.Module) -> Iterator[tuple[str, Tensor]]:
-    """Yield the tensors of `state_dict` by schema name, tied ones under each of their names, without modules' extra state."""
+    """Yield the tensors of `state_dict` by schema name, tied ones under each of their names, without modules' extra state.
+
+    Parameters are always the live ones: LoRA scripts replace `state_dict` by a method that drops or copies some.
+    """
     wrappers = _wrappers(module)
-    for name, value in type(module).state_dict(module).items():  # LoRA scripts replace the method of their model
+    state = {_plain_name(name, wrappers): value for name, value in type(module).state_dict(module).items()}
+    state |= {name: value.detach() for name, value in parameters_of(module).items() if not is_lazy(value)}
+    for name, value in state.items():
         if isinstance(value, Tensor) and name.rpartition(".")[2] != "_extra_state":
-            yield _plain_name(name, wrappers), value
+            yield name, value
 
 
 def parameters_of(module: nn.Module) -> dict[str, nn.Parameter]:
@@ -314,9 +319,9 @@ def _wrappers(module: nn.Module) -> list[str]:
     """Return the names by which wrappers hold their modules, the innermost first."""
     found = []
     for name, layer in module.named_modules(remove_duplicate=False):
-        child = "_orig_mod" if "_orig_mod" in layer._modules else "module" if isinstance(layer, WRAPPERS) else ""
-        if child:
-            found.append(f"{name}.{child}" if name else child)
+        for child in ("module",) if isinstance(layer, WRAPPERS) else ("_orig_mod", "_checkpoint_wrapped_module"):
+            if child in layer._modules:
+                found.append(f"{name}.{child}" if name else child)
     return found[::-1]
 
 

@@ -5,22 +5,31 @@ from __future__ import annotations
 import logging
 import re
 import signal
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import partial
 from itertools import count
 from pathlib import Path
 from types import FrameType
+from typing import Any
 
 import pytest
 import torch
 from torch import nn
+from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
 import p2pnode
+from p2pnode.control import ask
+from p2pnode.errors import ConfigError
+from p2pnode.own_loop import node_process
 from p2pnode.own_loop.loop_model import LoopModel, say
-from p2pnode.storage.folder import holder_of
+from p2pnode.protocols.encoding.tensors import parameters_of
+from p2pnode.storage.folder import SOCKET_FILE, holder_of, socket_address
+from p2pnode.training.attached import LOOP_SOCKET
 from tests.p2pnode.own_loop.test_swarm import ALONE, network, trained
 from tests.support.processes import environment
 from tests.support.waiting import wait_for
@@ -130,3 +139,29 @@ def test_a_killed_loop_is_no_error_of_its_node(tmp_path: Path) -> None:
     log = (tmp_path / "n" / "node.log").read_text()
     assert "the training loop has ended" in log
     assert "ERROR" not in log
+
+
+class SavesCopies(nn.Linear):
+    def state_dict(self, *_: Any, **__: Any) -> Any:
+        return {"weight": self.weight.detach().clone()}
+
+
+@pytest.mark.parametrize("layer", [SavesCopies(2, 2), checkpoint_wrapper(nn.Linear(2, 2))], ids=["copies", "checkpointing"])
+def test_merges_reach_all_parameters_whatever_state_dict_returns(layer: nn.Module) -> None:
+    for model in (layer, nn.Sequential(layer)):
+        loop = LoopModel(model, frozenset(parameters_of(model)))
+        loop.add({name: -value for name, value in loop.copy().items()}, {})
+        assert not any(value.any() for value in model.parameters())
+        for value in model.parameters():
+            nn.init.ones_(value)
+
+
+def test_a_suspended_daemon_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(node_process, "ask", partial(ask, timeout=0.05))
+    with socket.socket(socket.AF_UNIX) as loops, socket.socket(socket.AF_UNIX) as control:
+        for silent, name in ((loops, LOOP_SOCKET), (control, SOCKET_FILE)):
+            with socket_address(tmp_path, name) as address:
+                silent.bind(address)
+            silent.listen()
+        with pytest.raises(ConfigError, match="doesn't answer"):
+            p2pnode.join(network(), data_dir=tmp_path)
