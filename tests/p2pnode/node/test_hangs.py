@@ -18,14 +18,14 @@ import pytest
 
 import p2pnode.node.training_queue
 from p2pnode import Config, ConfigError, Node
-from p2pnode.control import SOCKET_FILE, ControlServer
+from p2pnode.control import ControlServer
 from p2pnode.daemon import _until_told
 from p2pnode.node.checkpointing import CheckpointWriter
 from p2pnode.node.uploads import Uploads
 from p2pnode.protocols.api.effects import SendBlob, Train
 from p2pnode.protocols.api.events import Tick
 from p2pnode.protocols.wire.messages import Chunk, Gone
-from p2pnode.storage.folder import Lock
+from p2pnode.storage.folder import SOCKET_FILE, Lock
 from p2pnode.training.messages import Request, SaveModel, TrainerError, TrainerSettings
 from p2pnode.training.supervisor import TrainingProcess
 from p2pnode.transport.interface import Transport
@@ -265,7 +265,7 @@ async def test_a_core_that_fails_all_the_time_leaves_time_for_others(make: Make,
     async with make("a") as node:
         core = type(node._parts.core)  # type: ignore[union-attr]
         with monkeypatch.context() as patch:
-            patch.setattr(core, "deadline", property(lambda self: 0.0))
+            patch.setattr(core, "deadline", property(lambda self: 0.0), raising=False)
             patch.setattr(core, "handle", lambda self, event, now: 1 / 0)
             node._driver.post_event(Tick())
             errors = node.status()["errors"]
