@@ -36,7 +36,9 @@ def main() -> NoReturn:
     for number in handled:
         signal.signal(number, _exit_at_once)
     hide_invitations()
-    from p2pnode.cli.verbs import app  # takes a second on a small machine, long enough for a Ctrl-C
+    from p2pnode.cli.verbs import application
+
+    app = application("".join(sys.argv[1:2]))  # takes a second on a small machine, long enough for a Ctrl-C
 
     for number in handled:
         signal.signal(number, signal.default_int_handler)  # SIGTERM ends a command as Ctrl-C does, with its clean-up

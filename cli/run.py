@@ -32,14 +32,13 @@ from typing import TYPE_CHECKING, Annotated, Any, get_type_hints
 
 import typer
 
-from p2pnode.access.gate import OPEN
 from p2pnode.cli.argv import read_invitations
 from p2pnode.cli.control import peer_called, request
 from p2pnode.cli.dashboard import page_beside
 from p2pnode.cli.options import AsJson, ConfigFile, Dashboard, DataDir
 from p2pnode.cli.render import Document, Screen, counted
 from p2pnode.config.config import DEFAULT_SWARM, Config, check_peer, command, key_of
-from p2pnode.config.invitation import USES_MAX
+from p2pnode.config.invitation import OPEN, USES_MAX
 from p2pnode.config.loading import CONFIG_FILE, commented_toml, data_folder, load, parse, toml_value
 from p2pnode.errors import ConfigError, NotRunning, redact
 from p2pnode.storage.durable import FILE_MODE, write_whole

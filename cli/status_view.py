@@ -11,9 +11,9 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from p2pnode.access.gate import BANNED, OPEN
 from p2pnode.cli.render import UNKNOWN, Document, count, duration, number, percent, plain, size
 from p2pnode.config.config import command
+from p2pnode.config.invitation import BANNED, OPEN
 
 SCREEN_LINES = 24  # of an ordinary terminal: `status` fits into it, whatever the number of peers
 PEERS_MIN = 2  # peers shown by `status`, whatever the length of the rest

@@ -5,27 +5,45 @@ Owns the list and the options that all share. Does no work itself; `cli/main.py`
 
 from __future__ import annotations
 
+import importlib
 import platform
 from typing import Annotated
 
 import typer
 
-from p2pnode.cli import bench, check, control, dashboard, demo, doctor, plot, run, service, simulate
 from p2pnode.cli.options import AddressesOptional
 from p2pnode.cli.render import ExitStatus
 
-app = typer.Typer(
-    name="p2pnode",
-    help="Peer-to-peer gossip learning: every node trains on its own data and learns from its peers. No server.",
-    epilog="Exit statuses: "
-    + ", ".join(f"{status.value} {status.name.lower().replace('_', ' ')}" for status in ExitStatus)
-    + ".",
-    no_args_is_help=True,
-    add_completion=False,
-    rich_markup_mode=None,
-    pretty_exceptions_enable=False,
-    context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110},
-)
+# Commands in the order of the help, each with its module in `cli/`; a group of commands is called `group` there
+COMMANDS = {
+    "demo": "demo", "init": "run", "run": "run", "check": "check", "invite": "control", "status": "control", "pause": "control",
+    "resume": "control", "stop": "control", "renew": "run", "export": "control", "plot": "plot", "dashboard": "dashboard",
+    "doctor": "doctor", "simulate": "simulate",
+}  # fmt: skip
+GROUPS = {"peers": "control", "service": "service", "bench": "bench"}
+
+
+def application(wanted: str = "") -> typer.Typer:
+    """Return the application with the command `wanted` alone, which spares the imports of the others; if unknown, with all."""
+    app = typer.Typer(
+        name="p2pnode",
+        help="Peer-to-peer gossip learning: every node trains on its own data and learns from its peers. No server.",
+        epilog="Exit statuses: " + ", ".join(f"{one.value} {one.name.lower().replace('_', ' ')}" for one in ExitStatus) + ".",
+        callback=_options,
+        no_args_is_help=True,
+        add_completion=False,
+        rich_markup_mode=None,
+        pretty_exceptions_enable=False,
+        context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110},
+    )
+    every = COMMANDS | GROUPS
+    for name in [wanted] if wanted in every else every:
+        module = importlib.import_module(f"p2pnode.cli.{every[name]}")
+        if name in GROUPS:
+            app.add_typer(module.group, name=name)
+        else:
+            app.command(cls=AddressesOptional)(getattr(module, name))
+    return app
 
 
 def _version(wanted: bool) -> None:
@@ -38,19 +56,9 @@ def _version(wanted: bool) -> None:
         raise typer.Exit
 
 
-@app.callback()
 def _options(
     version: Annotated[
         bool, typer.Option("--version", help="Print the versions of p2pnode, torch and libp2p.", callback=_version, is_eager=True)
     ] = False,
 ) -> None:
     pass
-
-
-for verb in (
-    *(demo.demo, run.init, run.run, check.check, control.invite, control.status, control.pause, control.resume, control.stop),
-    *(run.renew, control.export, plot.plot, dashboard.dashboard, doctor.doctor, simulate.simulate),
-):
-    app.command(cls=AddressesOptional)(verb)
-for name, group in (("peers", control.group), ("service", service.group), ("bench", bench.group)):
-    app.add_typer(group, name=name)

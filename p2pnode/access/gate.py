@@ -36,7 +36,7 @@ from p2pnode.access.keyring import (
     Keyring,
     rendezvous,
 )
-from p2pnode.config.invitation import EXPIRY_BYTES, OF_MODELS, SEED_BYTES, SKEW_S_MAX, USES_BYTES, Exchange, Invitation
+from p2pnode.config.invitation import EXPIRY_BYTES, OF_MODELS, OPEN, SEED_BYTES, SKEW_S_MAX, USES_BYTES, Exchange, Invitation
 from p2pnode.protocols.api.effects import Recorded
 from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.membership.roster import Roster
@@ -55,8 +55,7 @@ from p2pnode.transport.interface import GATE_BYTES_MAX, OpenGate
 
 VERSION = 1
 ALLOWED_MAX = 1024  # people type these
-OPEN, INVITED, JOINING, WAITING = "open", "invited", "invited, not let in yet", "waiting for an invitation"
-BANNED = "banned by the members"
+INVITED, JOINING, WAITING = "invited", "invited, not let in yet", "waiting for an invitation"
 
 
 @dataclass(frozen=True, slots=True)

@@ -69,6 +69,7 @@ class Exchange(NamedTuple):
 
 
 OF_MODELS = Exchange("models")
+OPEN, BANNED = "open", "banned by the members"  # values of `access` in a status; `access/gate.py` has the others
 
 
 PREFIX = "p2pnode1"

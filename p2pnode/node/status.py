@@ -19,8 +19,8 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Any
 
-from p2pnode.access.gate import BANNED
 from p2pnode.config.config import Config
+from p2pnode.config.invitation import BANNED
 from p2pnode.node.driver import Components, CoreDriver
 from p2pnode.node.ledger_jobs import said_of
 from p2pnode.protocols.api.jobs import Ignored

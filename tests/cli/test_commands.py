@@ -71,7 +71,7 @@ def test_exit_statuses_are_documented() -> None:
 
 def test_every_verb_and_flag_is_documented() -> None:
     page = (ROOT / "docs/reference-cli.md").read_text("utf-8")
-    group = typer.main.get_command(verbs.app)
+    group = typer.main.get_command(verbs.application())
     known = dict(group.commands)  # type: ignore[attr-defined]
     known |= {f"{name} {sub}": verb for name, above in known.items() for sub, verb in getattr(above, "commands", {}).items()}
     for name, verb in known.items():
@@ -79,6 +79,16 @@ def test_every_verb_and_flag_is_documented() -> None:
         for parameter in verb.params:
             for flag in parameter.opts if not getattr(parameter, "hidden", False) else ():
                 assert not flag.startswith("--") or flag in page, f"docs/reference-cli.md doesn't mention `{name} {flag}`"
+
+
+def test_status_loads_no_other_command_and_no_part_of_a_node(tmp_path: Path) -> None:
+    words = [sys.executable, "-X", "importtime", "-m", "p2pnode", "status", "--data-dir", str(tmp_path)]
+    done = subprocess.run(words, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert done.returncode == render.ExitStatus.NOT_RUNNING
+    assert "p2pnode.cli.status_view" in done.stderr
+    assert not re.findall(
+        r"\| +(p2pnode\.(?:access|node|bench|transport|cli\.dashboard)\S*|numpy|multiaddr|rich)$", done.stderr, re.M
+    )
 
 
 def test_help_is_cheap() -> None:

@@ -113,6 +113,6 @@ def _command_lines() -> list[list[str]]:
 def test_the_command_lines_of_deploy_are_ones_that_p2pnode_knows() -> None:
     lines = _command_lines()
     assert len(lines) == 6, "unit, health check, image, and three nodes"
-    verb: Any = typer.main.get_command(verbs.app)
+    verb: Any = typer.main.get_command(verbs.application())
     for name, *flags in lines:
         verb.commands[name].make_context(name, list(flags))  # raises for a flag that there isn't

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from p2pnode.access.gate import OPEN
 from p2pnode.cli import status_view
+from p2pnode.config.invitation import OPEN
 
 NEVER_TRIED = {"source": "mdns", "found": 0, "error": None, "last_success_s": None, "next_try_s": None, "listens": True}
 WORKS = {

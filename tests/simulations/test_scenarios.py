@@ -233,7 +233,7 @@ def test_a_plot_without_matplotlib_says_how_to_get_it(monkeypatch: pytest.Monkey
 
 def test_a_long_run_says_now_and_then_how_far_it_is(scenario_file: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(render, "PROGRESS_S", 0.0)
-    done = CliRunner().invoke(verbs.app, ["simulate", scenario_file, "--json"])
+    done = CliRunner().invoke(verbs.application(), ["simulate", scenario_file, "--json"])
     assert done.exit_code == 0, done.output
     assert json.loads(done.stdout)["scenario"] == "small", "the answer stays alone"
     assert "small: 3 of 6 virtual s\n" in done.stderr

@@ -19,10 +19,11 @@ from pathlib import Path
 import pytest
 import typer.main
 
-from p2pnode.cli import main
+from p2pnode.cli import main, verbs
 from tests.support.processes import ROOT, environment
 
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+verbs.application = cache(verbs.application)
 typer.main.get_command = cache(typer.main.get_command)  # else each call makes all verbs anew, which takes longer than most do
 
 

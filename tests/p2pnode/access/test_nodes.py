@@ -13,11 +13,11 @@ from typing import Any
 import pytest
 
 from p2pnode import Config, ConfigError, Node
-from p2pnode.access.gate import BANNED, INVITED, JOINING, WAITING, Access
+from p2pnode.access.gate import INVITED, JOINING, WAITING, Access
 from p2pnode.access.joining import do_offline
 from p2pnode.access.keyring import load
 from p2pnode.bench.given_model import RandomModelTrainer
-from p2pnode.config.invitation import Exchange, decode, encode
+from p2pnode.config.invitation import BANNED, Exchange, decode, encode
 from p2pnode.errors import redact
 from p2pnode.protocols.wire.identity import Identity, peer_text
 from p2pnode.storage.folder import peer_id, prepare_folder
