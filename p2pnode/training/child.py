@@ -68,6 +68,10 @@ class Turns:
             await asyncio.wait(self._tasks)
 
 
+# Torch gets new memory for each step's large gradients. In huge pages that takes a sixth less of a step (docs/measure_node.py)
+HUGE_PAGES = "/sys/kernel/mm/transparent_hugepage"
+
+
 @dataclass(slots=True)
 class Child:
     """Process with the socket to it; one request at a time. `trace`: the file for its stack when it hangs or crashes."""
@@ -89,6 +93,8 @@ class Child:
         if getattr(sys.modules["__main__"].__spec__, "name", None) == program:
             raise ConfigError("the task's file starts a node when it is imported; put that part under if __name__ == '__main__'.")
         environment = our_environment() | {"OMP_NUM_THREADS": str(threads), "MKL_NUM_THREADS": str(threads)}
+        if os.path.exists(HUGE_PAGES):  # noqa: ASYNC240 - the kernel answers
+            environment.setdefault("THP_MEM_ALLOC_ENABLE", "1")
         ours, theirs = socket.socketpair()
         trace = tempfile.TemporaryFile(dir=folder)  # noqa: SIM115 - it lives as long as the child
         try:

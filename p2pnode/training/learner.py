@@ -281,11 +281,10 @@ class Learner:
 
     def evaluate(self) -> Evaluation:
         """Return test loss and metric. The copy that never merges first catches up with the node's local steps."""
-        beat, model = self.heartbeat.beat, self.local.model
+        beat, model, began = self.heartbeat.beat, self.local.model, time.perf_counter()
         own = evaluate_module(self.task, model, self.test, beat)[1] if self.sparse else None
         complaints: list[str] = []
         with self._shown_model():
-            began = time.perf_counter()
             loss, metric = evaluate_module(self.task, model, self.test, beat, complaints.append)
             if not math.isfinite(loss) and not self._searched_tests:
                 self._searched_tests = True  # once: if all losses are infinite, the model is at fault

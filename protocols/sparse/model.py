@@ -21,10 +21,10 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.nn.functional import pad
 
 from p2pnode.protocols.encoding.tensors import blocks
-from p2pnode.protocols.sparse.code import SparseCode
+from p2pnode.protocols.sparse.code import PLACE, SLICE, SparseCode
+from p2pnode.protocols.spsa.codes import Integers
 from p2pnode.protocols.spsa.model import STATE_BYTES, EntrySum, trainable
 from p2pnode.protocols.spsa.sums import Sums
 from p2pnode.protocols.wire.entries import EntryRange
@@ -35,6 +35,7 @@ UNIT = 2.0**-24
 AUTHORS_SHARE = 2
 SHARE_MAX = 0.5  # except for a single author: four nodes that publish all forget at a high learning rate (0.61 for 0.95)
 
+GROUP = 8  # scores that `_largest` first judges by their maximum: the square root of the usual density
 NEAR, SHRUNK = 0.99, 0.9  # of the bound: above the first an entry is shrunk, to the second; a level may be 9 % more
 SECOND_MOMENTS = ("exp_avg_sq", "square_avg", "sum")  # names of the second moments in Adam and its variants, RMSprop and Adagrad
 
@@ -89,7 +90,7 @@ class SparseModel(EntrySum):
 
     def everybodys(self, first: int = 0, last: int | None = None) -> Tensor:
         """Return the parameters from `first` to before `last` of base and sum: the same bits on all nodes."""
-        return self.base[first:last] + self.sums.values[first:last].to(torch.float32).mul_(UNIT)
+        return self.sums.values[first:last].to(torch.float32).mul_(UNIT).add_(self.base[first:last])
 
     def beyond(self, places: Tensor) -> Tensor:
         """Return how far the working model is from the common one at these places."""
@@ -115,21 +116,29 @@ class SparseModel(EntrySum):
     @property
     def is_finite(self) -> bool:
         """Tell whether every parameter of the working model is a finite number."""
-        return all(bool(part.isfinite().all()) for part in blocks(self.working))
+        return bool(torch.stack(self.working.aminmax()).isfinite().all())
 
     def materialise(self) -> None:
         """Set the working model to the common one; the difference is lost."""
-        self.working.copy_(self.common())
+        for first in range(0, len(self.working), SLICE):
+            self.working[first : first + SLICE] = self.common(first, first + SLICE)
 
     @contextmanager
     def shown(self, values: Tensor | None = None) -> Iterator[None]:
-        """Set the parameters to the common model's, or to `values`, inside the `with` block."""
-        working = self.working.clone()
-        self.working.copy_(self.common() if values is None else values)
+        """Set the parameters to the common model's, or to `values`, inside the `with` block. Borrows `values` meanwhile."""
+        other = self.common() if values is None else values
+        self._swap(other)
         try:
             yield
         finally:
-            self.working.copy_(working)
+            self._swap(other)
+
+    def _swap(self, other: Tensor) -> None:
+        """Exchange the values of the working model and `other`, without a third copy."""
+        for ours, theirs in zip(blocks(self.working), blocks(other), strict=True):
+            before = ours.clone()
+            ours.copy_(theirs)
+            theirs.copy_(before)
 
     @contextmanager
     def replacing_sum(self) -> Iterator[None]:
@@ -171,14 +180,11 @@ class SparseModel(EntrySum):
         """
         code, share = self.code, share_of(authors)
         first, last = code.slice_of(step)
-        room = code.blocks * code.block - code.length
-        wanted = pad((self.working[first:last] - self.common(first, last)) * (share / UNIT), (0, room)).view(code.blocks, -1)
-        felt = self._felt(first, last, state or {})
-        scores = wanted.abs() if felt is None else wanted.abs() * pad(felt, (0, room)).view(code.blocks, -1)
-        scores.view(-1)[code.length :] = -1.0  # padding
-        largest = np.argpartition(scores.cpu().numpy(), -code.kept, axis=1)[:, -code.kept :]  # half the time of topk
-        places = torch.from_numpy(np.sort(largest, axis=1)).to(self.device)
-        values, most = wanted.gather(1, places), self.code.value_max
+        learned, felt = self.common(first, last), self._felt(first, last, state or {})
+        torch.sub(self.working[first:last], learned, out=learned)
+        places = torch.from_numpy(_largest(learned.abs() if felt is None else felt.mul_(learned).abs_(), code)).to(self.device)
+        starts = torch.arange(0, code.length, code.block, device=self.device)
+        values, most = learned[places + starts[:, None]] * (share / UNIT), code.value_max
         self.excess = float(values.abs().max()) / most
         values = values.clamp(-most, most)
         codes = self._encode(places, values)
@@ -211,12 +217,30 @@ class SparseModel(EntrySum):
                     return None
                 found.append(moment.reshape(-1)[max(0, first - at) : last - at])
             at += value.numel()
-        return torch.cat(found).sqrt()
+        return torch.cat(found).float().sqrt_()
 
 
 def share_of(authors: int) -> float:
     """Return the share of its difference that each of so many authors publishes."""
     return 1.0 if authors == 1 else min(SHARE_MAX, max(AUTHORS_SHARE / authors, authors**-0.5 / 2))
+
+
+def _largest(scores: Tensor, code: SparseCode) -> Integers:
+    """Return for each block the places of its `kept` largest scores, ascending. `scores`: float32 of a slice, not negative.
+
+    Such floats have the order of their bits, so a score with its place in the lowest 12 bits is one integer. The largest scores
+    lie in the groups with the largest maxima: searching only those takes a fifth of the time.
+    """
+    size, kept = min(GROUP, code.block // code.kept), code.kept
+    groups = -(-code.block // size)
+    bits = np.full(code.blocks * code.block, -1, np.int32)  # padding is never chosen
+    np.bitwise_and(scores.cpu().numpy().view(np.int32), 0x7FFFFFFF - PLACE, out=bits[: code.length])
+    keys = np.full((code.blocks, size * groups), -1, np.int32)
+    np.bitwise_or(bits.reshape(code.blocks, -1), np.arange(code.block, dtype=np.int32), out=keys[:, : code.block])
+    grouped = keys.reshape(code.blocks, size, groups)
+    best = (np.partition(grouped.max(1), -kept)[:, -kept:] & PLACE) % groups
+    candidates = np.take_along_axis(grouped, best[:, None, :], 2).reshape(code.blocks, -1)
+    return np.sort(np.partition(candidates, -kept)[:, -kept:] & PLACE).astype(np.int64)
 
 
 def _level(sizes: Tensor, chosen: Tensor) -> Tensor:

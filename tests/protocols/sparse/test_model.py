@@ -9,7 +9,8 @@ import pytest
 import torch
 from torch import nn
 
-from p2pnode.protocols.sparse.model import UNIT, SparseModel, share_of
+from p2pnode.protocols.sparse.code import SparseCode
+from p2pnode.protocols.sparse.model import UNIT, SparseModel, _largest, share_of
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId
 
@@ -139,3 +140,13 @@ def test_a_sum_never_wraps_to_the_other_sign() -> None:
     one.retract(far)
     one.retract(back)
     assert one.digest == start
+
+
+@pytest.mark.parametrize("parameters", [1, 7, 100, 4810, 10_001, 300_007])
+def test_the_largest_scores_of_each_block_are_chosen(parameters: int) -> None:
+    code = SparseCode(parameters)
+    scores = (torch.rand(code.length) * (torch.rand(code.length) > 0.5)).half().float()  # no bits where the places go
+    places = torch.from_numpy(_largest(scores, code))
+    for block, chosen in zip(scores.split(code.block), places, strict=True):
+        assert (chosen.diff() > 0).all()
+        assert torch.equal(block[chosen].sort().values, block.topk(code.kept).values.flip(0))
