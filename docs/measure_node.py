@@ -4,8 +4,9 @@
 
 Two daemons with default settings and one thread each learn together. After a warm-up, the processor time of one training process
 is divided by its steps, and compared with that of a plain loop. Memory is the PSS of a daemon and its training process: the
-median and the largest of two looks a second. The plain loop runs twice at once, so that it shares libraries and caches as the
-nodes do. Prints one JSON document. Further arguments go to `p2pnode run`.
+median and the largest of five looks a second. The plain loop runs twice at once, so that it shares libraries and caches as the
+nodes do. The accuracy is that of the common model after these steps. Prints one JSON document. Further arguments go to `p2pnode
+run`.
 """
 
 from __future__ import annotations
@@ -29,7 +30,8 @@ if TYPE_CHECKING:
     from p2pnode import Shard, Task
 
 TASKS = {"digits": "digits", "small": "fashion-mnist", "large": f"{__file__}:large"}
-SECONDS = {"digits": 20.0, "small": 30.0, "large": 90.0}
+STEPS = {"digits": 900, "small": 3000, "large": 300}  # of a node, while the model still improves
+PLAIN_S = {"digits": 4.0, "small": 6.0, "large": 20.0}
 QUIET = ("--listen", "/ip4/127.0.0.1/tcp/0", "--set", "mdns=false", "--set", "threads=1", "--shard-count", "2", "--json")
 
 
@@ -42,9 +44,9 @@ def large(shard: Shard) -> Task:
     from p2pnode.tasks.images import fashion_mnist_images
 
     found = fashion_mnist_images()
-    train, test = (
-        (images[::step].clone(), labels[::step].clone()) for (images, labels), step in zip(found, (20, 5), strict=True)
-    )
+    train = found.train_images[:3000].clone(), found.train_labels[:3000].clone()
+    test = found.test_images[:2000].clone(), found.test_labels[:2000].clone()
+    del found
     fashion_mnist_images.cache_clear()
     mine = shard.split(train[1])
     model = nn.Sequential(nn.Linear(784, 4620), nn.ReLU(), nn.Linear(4620, 4620), nn.ReLU(), nn.Linear(4620, 10))
@@ -82,7 +84,7 @@ def memory(processes: Sequence[psutil.Process], done: Callable[[], bool]) -> dic
     looks: list[float] = []
     while not done():
         looks.append(sum(one.memory_full_info().pss for one in processes) / 2**20)
-        time.sleep(0.5)
+        time.sleep(0.2)
     return {"mib": round(median(looks)), "most_mib": round(max(looks))}
 
 
@@ -98,7 +100,7 @@ def of_plain_loop(name: str) -> dict[str, Any]:
     with ExitStack() as stack:
         ours, _ = (started(stack, __file__, "plain", name) for _ in range(2))
         first = [ours.stdout.readline() for _ in range(4)][-1].split()
-        end = time.monotonic() + SECONDS[name] / 3
+        end = time.monotonic() + PLAIN_S[name]
         used = memory([psutil.Process(ours.pid)], lambda: time.monotonic() > end)
         ours.kill()
         last = ours.stdout.readlines()[-1].split()
@@ -113,20 +115,27 @@ def of_node(name: str, flags: Sequence[str]) -> dict[str, Any]:
         invitation = json.loads(founder.stdout.readline())["join"]
         daemon = psutil.Process(founder.pid)
         start_s = cpu_s(daemon)
-        started(stack, *run, "--data-dir", f"{place}/b", "--shard-index", "1", "--join", invitation)
-        while (status := ask(folder, {"do": "status"}, 60))["merges"] < 3:
-            time.sleep(0.5)
-        trainer = psutil.Process(status["trainer"]["pid"])
+        ask(folder, {"do": "pause"})
+        started(stack, *run, "--data-dir", f"{place}/b", "--shard-index", "1", "--join", invitation).stdout.readline()
+        ask(folder, {"do": "resume"})
 
-        def at_end_of_round() -> tuple[dict[str, Any], list[float]]:
-            steps = ask(folder, {"do": "status"}, 60)["steps"]
-            while (now := ask(folder, {"do": "status"}, 60))["steps"] == steps:
-                time.sleep(0.1)
-            return now, [cpu_s(trainer), cpu_s(daemon), time.monotonic(), now["steps"], now["bytes_sent"]]
+        def status_when(is_true: Callable[[dict[str, Any]], bool], look_s: float = 0.05) -> dict[str, Any]:
+            while not is_true(status := ask(folder, {"do": "status"}, 60)):
+                time.sleep(look_s)
+            return status
 
-        _, before = at_end_of_round()
-        used = memory([daemon, trainer], lambda: time.monotonic() > before[2] + SECONDS[name])
-        status, after = at_end_of_round()
+        def counters(status: dict[str, Any]) -> list[float]:
+            return [cpu_s(trainer), cpu_s(daemon), time.monotonic(), status["steps"], status["bytes_sent"]]
+
+        first = status_when(lambda now: now["merges"])
+        trainer = psutil.Process(first["trainer"]["pid"])
+        before = counters(status_when(lambda now: now["steps"] > first["steps"]))
+        used = memory([daemon, trainer], lambda: ask(folder, {"do": "status"}, 60)["steps"] >= STEPS[name])
+        after = counters(ask(folder, {"do": "status"}, 60))
+        for one in (folder, Path(place, "b")):
+            ask(one, {"do": "pause"})
+        paused = time.monotonic()
+        status = status_when(lambda now: now["tested_s"] < time.monotonic() - paused - 1.5, 0.5)
     training_s, daemon_s, wall_s, steps, sent = (one - other for one, other in zip(after, before, strict=True))
     each = {"step_ms": training_s, "daemon_ms": daemon_s, "wall_ms": wall_s}
     facts = {key: status[key] for key in ("parameters", "steps", "test_accuracy")}

@@ -26,6 +26,7 @@ from p2pnode.protocols.wire.merkle import CHUNK_BYTES
 
 T = TypeVar("T")
 
+CYCLE_S = 0.5
 TEXT_CHARACTERS_MAX = 256  # longest value of a text key; also the longest multiaddr that peers accept
 LIST_ITEMS_MAX = 64  # longest list; people don't type more bootstraps
 BUDGET_MIN = 10_000_000  # bytes a day: one idle link alone takes 7 MB of probes and shuffles (measured: 77 bytes/s)
@@ -174,7 +175,11 @@ class Config:
     fan_out: int = _key(2, "Peers that each new model is offered to. Guess.", low=1, high=32)
     merge_inputs_max: int = _key(4, "Models of peers in one merge. Guess.", low=1, high=64)
     cycle_s: float = _key(
-        0.5, "Least seconds from one round of training and exchange to the next; more saves traffic. Guess.", low=0, high=86_400
+        CYCLE_S,
+        "Least seconds from one round of training and exchange to the next; more saves traffic. At the default, sparse updates "
+        "don't wait while the test loss falls and all members keep up. Guess.",
+        low=0,
+        high=86_400,
     )
     merge_tolerance: float = _key(
         1.5, "How bad a merge may be on local data: 1.5 lets it undo half of what was learned since the start.", low=0
@@ -196,7 +201,7 @@ class Config:
     measure_alone: bool = _key(False, "Also train a copy without exchange, to show what peers are worth. Doubles the work.")
     evaluate_every_s: float = _key(
         10.0,
-        "Seconds between two tests of the model; without measure_alone they take at most a tenth of the time.",
+        "Seconds between two tests of the model; without measure_alone they take at most 3 % of the time.",
         low=0.1,
         high=86_400,
     )

@@ -2,7 +2,7 @@
 
 Owns the order of work and its failures. One job runs at a time, because each changes the model or reads it. The core gets a job's
 result before the next job begins, so metadata saved with a model is true of that model. Never gives up: a trainer that fails is a
-state, and the job is tried again, later each time. Never lets tests or checkpoints take more than a tenth of the time. Never lets
+state, and the job is tried again, later each time. Never lets tests or checkpoints take much of the time. Never lets
 a full disk stop learning: a failed write is reported, and tried again.
 """
 
@@ -18,16 +18,17 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from p2pnode.config.config import Config
+from p2pnode.config.config import CYCLE_S, Config
 from p2pnode.errors import ConfigError
 from p2pnode.node.checkpointing import CheckpointWriter
 from p2pnode.node.ledger_jobs import LedgerJob, LedgerJobs, why_in_vain
 from p2pnode.node.round_length import RoundLength
 from p2pnode.protocols.api.effects import Compact, Fingerprint, Merge, Train, TrainLocally
-from p2pnode.protocols.api.events import Event, Merged
+from p2pnode.protocols.api.events import Event, Hurry, Merged
 from p2pnode.protocols.core.snapshot import Snapshot
 from p2pnode.storage.blobs import Blobs
 from p2pnode.storage.checkpoints import BestModel
+from p2pnode.training.attached import OWN_LOOP
 from p2pnode.training.messages import (
     EvaluateModel,
     LoopEnded,
@@ -42,7 +43,10 @@ from p2pnode.training.messages import (
 
 log = logging.getLogger(__name__)
 
-UPKEEP_SHARE_MAX = 0.1  # of the time for tests, and as much for checkpoints (guess)
+UPKEEP_SHARE_MAX = 0.1  # of the time for checkpoints (guess)
+TESTS_SHARE_MAX = 0.03  # of the time for tests: with 0.1 they were the largest cost of a large model (docs/measure_node.py)
+HURRY_STEPS = 300  # after a start; then a node hurries up to twice the steps at which its test loss last fell …
+HURRY_GAIN = 0.01  # … by this share: less is chance (guess)
 IDLE_S = 2.0  # after so long without a job, a test delays nothing (guess)
 RETRY_S_MIN = 2.0  # after the trainer has given up (it has started several processes by then), or the disk has failed
 RETRY_S_MAX = 60.0
@@ -143,6 +147,7 @@ class TrainingQueue:
         self._length = RoundLength()
         self._entry_step_s = 0.0  # of a local step in the last round of entries
         self._checkpoint_s = 0.0  # of the last one
+        self._first_steps, self._lowest_loss, self._hurry_until = ready.steps, math.inf, 0  # the last: local steps; 0: no hurry
         self.metrics = ModelMetrics()
         self.checkpoint_state = "not yet"
 
@@ -325,6 +330,8 @@ class TrainingQueue:
                     self.metrics.samples = made.samples or self.metrics.samples
                     self._note_trouble(made.trouble)
                     self.unsaved_steps += job.count
+                    if 0 < self._hurry_until <= made.steps:  # a test decides whether it goes on
+                        self._evaluate_at = 0.0
 
     def _note_failure(self, kind: str, why: str) -> None:
         """Note that a job of this `kind` was done, except for the failure `why`, if any."""
@@ -393,7 +400,7 @@ class TrainingQueue:
                 await self._keep_if_best()
             except Exception as error:
                 log.log(level_of(error), "the model can't be tested: %s", str(error) or repr(error))
-            share = 1.0 if self._config.measure_alone else UPKEEP_SHARE_MAX  # training the copy is part of the test
+            share = 1.0 if self._config.measure_alone else TESTS_SHARE_MAX  # training the copy is part of the test
             self._evaluate_at = self._due_again(began, self._config.evaluate_every_s, share, took_s)
             self._evaluate_idle_at = began + self._config.evaluate_every_s
             began = time.monotonic()
@@ -424,7 +431,18 @@ class TrainingQueue:
         if metrics.start_loss is None:
             metrics.start_loss = metrics.test_loss
         self._on_evaluated()
+        if self._config.protocol == "sparse" and self._config.cycle_s == CYCLE_S and self._config.task != OWN_LOOP:
+            self._set_pace(result.test_loss)
         return result.seconds
+
+    def _set_pace(self, loss: float) -> None:
+        """Have rounds follow each other without waiting while the test loss falls. Afterwards they would only cost traffic."""
+        steps = self.ledger_jobs.made.steps
+        if loss < self._lowest_loss - HURRY_GAIN * abs(loss):
+            self._lowest_loss, self._hurry_until = loss, steps + max(HURRY_STEPS, steps - self._first_steps)
+        elif steps >= self._hurry_until:
+            self._hurry_until = 0
+        self._post_event(Hurry(self._hurry_until > 0))
 
     async def _keep_if_best(self) -> None:
         """Save the model that was just tested as the best one, if it is better. May take as much time as checkpoints."""

@@ -136,6 +136,13 @@ class Pause:
 
 
 @frozen
+class Hurry:
+    """News that the model improves (`on`), or no longer does. Meanwhile rounds begin as soon as all members keep up."""
+
+    on: bool
+
+
+@frozen
 class Tested:
     """Test result of the model: the `value` of the task's metric, None where there is none. `age`: local updates it has seen."""
 
@@ -150,7 +157,7 @@ class PauseModels:
     paused: bool
 
 
-LedgerEvent = TrainedLocally | Applied | Fingerprinted | Compacted | Adopted | Pause
+LedgerEvent = TrainedLocally | Applied | Fingerprinted | Compacted | Adopted | Pause | Hurry
 
 Event = (
     PeerUp | PeerDown | IdentityShared | DialFailed | Frame | Tick | Trained | Merged

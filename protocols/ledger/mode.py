@@ -19,7 +19,17 @@ from hashlib import sha256
 from typing import get_args
 
 from p2pnode.protocols.api.effects import Log, Trim
-from p2pnode.protocols.api.events import Adopted, Applied, Compacted, Event, Fingerprinted, LedgerEvent, Pause, TrainedLocally
+from p2pnode.protocols.api.events import (
+    Adopted,
+    Applied,
+    Compacted,
+    Event,
+    Fingerprinted,
+    Hurry,
+    LedgerEvent,
+    Pause,
+    TrainedLocally,
+)
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.errors import RemoteError
@@ -108,7 +118,7 @@ class LedgerMode(LearningMode):
     # --- events -----------------------------------------------------------------------------------------------------------
 
     def on_event(self, event: Event, turn: Turn) -> None:
-        """Process the answer to a job, or a pause that a person has asked for."""
+        """Process the answer to a job, or a change of pace."""
         match event:
             case TrainedLocally():
                 self._on_trained(event, turn)
@@ -123,6 +133,8 @@ class LedgerMode(LearningMode):
                 self._on_adopted(event, turn)
             case Pause(paused):
                 self.jobs.paused = self.broadcast.idle = paused
+            case Hurry(on):
+                self.jobs.hurries = on
         self._after(turn)
 
     def _on_trained(self, event: TrainedLocally, turn: Turn) -> None:

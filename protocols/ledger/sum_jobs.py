@@ -24,6 +24,8 @@ from p2pnode.protocols.wire.identity import LogId
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.merkle import Digest
 
+CREDIT_MAX = 2  # rounds ahead of the slowest member: one is on its way while the next is made
+
 Job = Adopt | Apply | Compact | Fingerprint | TrainLocally
 
 
@@ -55,7 +57,9 @@ class SumJobs:
         self._probed = ledger.own_log  # the log of the entries being made
         self._retract: list[EntryRange] = []
         self._probe_next = False
-        self._next_round = now
+        self.hurries = False  # the model improves, so rounds may begin before `cycle_s` is over
+        self._earliest = self._latest = self._wave_at = now  # bounds of the next round's start; when the last credit was earned
+        self._credit = CREDIT_MAX  # rounds that may begin early
         self._next_fingerprint = now + limits.fingerprint_s
         self._next_fingerprint_paused = now
         self._files_after = -math.inf  # no snapshot job before this time
@@ -83,6 +87,8 @@ class SumJobs:
 
     def step(self, turn: Turn) -> None:
         """Ask for the next job, if the last one is done."""
+        if self.hurries:
+            self._count_waves(turn.now)
         if self._job is not None:
             return
         if files := not self.waits(turn.now):
@@ -182,7 +188,9 @@ class SumJobs:
 
     def _probe(self, turn: Turn) -> None:
         taken_s = self._settings.local_steps / self._limits.entries_per_s_max  # peers limit the entries of one author per second
-        self._next_round = turn.now + max(self._settings.cycle_s, self._limits.round_s_min, taken_s)
+        self._earliest = turn.now + max(taken_s, 1 / self._limits.pushes_per_s_max)
+        self._latest = turn.now + max(self._settings.cycle_s, self._limits.round_s_min, taken_s)
+        self._credit = max(-1, self._credit - 1)
         more, size_max = self._ledger.allowance()
         count = 0 if self.quiet else max(0, min(more, self._settings.local_steps))
         if count or self._settings.steps_alone:
@@ -191,6 +199,19 @@ class SumJobs:
             self._probed = self._ledger.own_log
             effect = TrainLocally(self._ledger.next_step, count, size_max // max(1, count), self.authors, self._probed)
             self._ask(effect, turn)
+
+    def _count_waves(self, now: float) -> None:
+        """Earn an early round each time that all recent authors have sent an entry.
+
+        So the slowest member or link sets the pace, down to `cycle_s`, and a hurry gives no member's data more weight.
+        Idea: TCP's self-clocking (Jacobson 1988).
+        """
+        if not any(now - self._limits.company_s < at <= self._wave_at for at in self._participants.heard.values()):
+            self._wave_at, self._credit = now, min(CREDIT_MAX, self._credit + 1)
+
+    @property
+    def _next_round(self) -> float:
+        return self._earliest if self.hurries and self._credit > 0 else self._latest
 
     def _may_probe(self, now: float) -> bool:
         return not self.paused and not self.held and now >= self._next_round

@@ -166,6 +166,7 @@ class Limits:
     waiting_runs_max: int = 1024  # new batches that wait for the line to one peer; it requests the rest (guess)
     lag_entries_max: int = 4096  # a node that lacks more than this fetches them before it probes (guess: a few rounds of a swarm)
     lag_s_max: float = 60.0  # but not for longer (guess)
+    company_s: float = 60.0  # an author silent for longer doesn't keep others from hurrying (guess)
     fingerprint_s: float = 60.0  # the sum is hashed so often: a pass over it, so far below a thousandth of the time
     fingerprint_paused_s: float = 1.0  # and so often at most while nothing is measured, so that people see nodes agree
 

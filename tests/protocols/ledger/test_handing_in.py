@@ -144,3 +144,26 @@ def test_a_network_that_stood_still_for_a_while_silences_nobody_for_much_longer(
     before = swarm.own_entries()
     swarm.run(3 * cycle_s)
     assert all(now > then for now, then in zip(swarm.own_entries(), before, strict=True)), swarm.own_entries()
+
+
+def rounds_in(swarm: SparseSwarm, seconds: float) -> list[int]:
+    before = swarm.own_entries()
+    swarm.run(seconds)
+    return [now - then for now, then in zip(swarm.own_entries(), before, strict=True)]
+
+
+def test_members_hurry_together_and_never_ahead_of_a_slow_one() -> None:
+    swarm = swarm_that_learned(3, cycle_s=1.0)
+    swarm.pause(False)
+    for number in (0, 1):
+        swarm.at(swarm.now, number, ev.Hurry(True))
+    ours, _, slow = rounds_in(swarm, 20)
+    assert 19 <= slow <= ours <= slow + 4
+    swarm.at(swarm.now, 2, ev.Hurry(True))
+    assert min(rounds_in(swarm, 20)) > 5 * slow
+    swarm.at(swarm.now, 2, ev.Pause(True))
+    assert rounds_in(swarm, 20)[0] <= 25, "a silent member may be behind a slow link"
+    swarm.run(LAPTOP.company_s)
+    assert rounds_in(swarm, 5)[0] > 5 * 5, "it has left"
+    swarm.at(swarm.now, 0, ev.Hurry(False))
+    assert rounds_in(swarm, 20)[0] <= 22
