@@ -23,7 +23,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.own_loop.loop_model import LoopModel, say
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.tensors import Schema, State
-from p2pnode.protocols.sparse.model import SECOND_MOMENTS, OptimizerState, SparseModel
+from p2pnode.protocols.sparse.model import SECOND_MOMENTS, OptimizerState, SparseModel, is_adapter
 from p2pnode.protocols.sparse.opponents import Comparison
 from p2pnode.protocols.wire.identity import PeerId, author_of, log_id
 from p2pnode.protocols.wire.merkle import Digest
@@ -53,7 +53,9 @@ class LoopSum:
         if loop.ranks is not None:
             raise ConfigError("a job of several processes exchanges whole models; leave protocol at models.")
         try:
-            self._model = SparseModel(_module_of(first), log_id(PeerId(settings.author), 0), settings.byzantine_max)
+            self._model = SparseModel(
+                _module_of(first), log_id(PeerId(settings.author), 0), settings.byzantine_max, adapter=is_adapter(loop.model)
+            )
         except ValueError as error:
             raise ConfigError(f"your model can't learn by sparse updates: {error}.") from None
         self.code = self._model.code.name

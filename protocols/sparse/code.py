@@ -11,6 +11,9 @@ shorter. In each block `kept` values are sent; each is ±LEVELS[low] or ±LEVELS
 about 6 / ∛*P*. An author keeps the rest for its next entries. Honest entries rarely come near that limit, and an entry whose
 values are all at the limit costs no accuracy (measured: docs/figures/sparse-updates.md).
 
+**An adapter** gets dense entries of shorter slices. They hold 4,096 values at most, as sparse entries do, so the same limits fit.
+Their largest value is lowered until an entry changes no more in all than a sparse entry of that model (docs/figures/adapters.md).
+
 In memory, and for hashes: for each block low and high (a byte each), then `kept` places of two bytes, little-endian: the place in
 bits 0 to 11, ascending; bit 12 high; bit 13 negative. On the wire: all low and high bytes, then a stream of bits, the most
 significant first: the gaps between places as Rice codes (all quotients in ones and a zero each, then all remainders of `rice`
@@ -34,36 +37,43 @@ SLICE = 1 << 18  # parameters in one entry at most: it fits a frame whatever the
 BLOCK = 1 << 12  # parameters with two levels of their own
 DENSITY, DENSITY_SMALL = 64, 16  # one in so many is sent; more of a small model, whose signatures cost as much as its values
 SMALL = 10_000  # parameters
+DENSITY_ADAPTER = 4  # measured: docs/figures/adapters.md
+ADAPTER_VALUES_MAX = 1 << 20  # in a round of entries, some 700 kB: larger adapters are sparser (guess)
 LEVELS = np.array([power_of_two(eighth) for eighth in range(212)], np.int32)  # 2^(c / 8), in units of 2^-24: 6e-8 to 5.2
 HIGH, NEGATIVE, PLACE = 1 << 12, 1 << 13, BLOCK - 1
 PREFIX = "sparse-"
-NAME = re.compile(PREFIX + r"([1-9]\d{0,11})(?:-([1-9]\d?))?", re.ASCII)
+NAME = re.compile(PREFIX + r"([1-9]\d{0,11})(?:-([1-9]\d?)|(-1in\d+))?", re.ASCII)
 ROUNDS_MIN = 8  # so many of an author's entries for the whole model always have room (guess)
 MOVED_MIN = 0.0003  # mean change of a parameter that an author may always make: a start (measured)
 
 
 class SparseCode:
-    """Code of entries for a model of `parameters` trained parameters, the only number that the form depends on.
+    """Code of entries for a model of `parameters` trained parameters.
 
-    `byzantine_max`: the largest number of lying authors (`ledger.log_table.Gate`).
+    `byzantine_max`: the largest number of lying authors (`ledger.log_table.Gate`). `adapter`: entries are dense, except with
+    `byzantine_max`, whose bounds were measured with sparse entries.
     """
 
     log_block = 16  # entries between two links of a log's chain: an author needs minutes for so many
     size_max = 0  # authors make theirs as large as the gate allows
 
-    def __init__(self, parameters: int, byzantine_max: int = 0) -> None:
+    def __init__(self, parameters: int, byzantine_max: int = 0, *, adapter: bool = False) -> None:
         self.parameters, self.byzantine_max = parameters, byzantine_max
-        self.slices = -(-parameters // SLICE)
+        density = max(DENSITY_ADAPTER, 1 << ((parameters - 1) // ADAPTER_VALUES_MAX).bit_length())
+        dense = adapter and not byzantine_max and density < DENSITY
+        self.slices = -(-parameters // (SLICE // DENSITY * density if dense else SLICE))
         self.length = -(-parameters // self.slices)
         self.blocks = -(-self.length // BLOCK)
         self.block = -(-self.length // self.blocks)
-        self.kept = max(1, round(self.block / (DENSITY if parameters >= SMALL else DENSITY_SMALL)))
+        self.kept = max(1, round(self.block / (density if dense else DENSITY if parameters >= SMALL else DENSITY_SMALL)))
         self.values = self.blocks * self.kept
         self.levels = len(LEVELS) - 8 * parameters.bit_length() // 3  # number of levels that entries may use: up to 6 / cbrt(P)
+        if dense:  # a level less for each 2^(1/8) times as many values
+            self.levels -= ((self.values**8 - 1) // SparseCode(parameters).values ** 8).bit_length()
         self.value_max = int(LEVELS[self.levels - 1])  # of an entry, in units of 2^-24
         self.entry_bytes = self.blocks * (2 + 2 * self.kept)
         self.rice = max(0, int(math.log2(max(1.0, math.log(2) * self.block / self.kept))))
-        self.name = f"{PREFIX}{parameters}" + (f"-{byzantine_max}" if byzantine_max else "")
+        self.name = f"{PREFIX}{parameters}" + (f"-{byzantine_max}" if byzantine_max else f"-1in{density}" if dense else "")
         self.count_min = ROUNDS_MIN * self.slices
         self.size_min = math.ceil(MOVED_MIN * (1 << 24) * self.length)
         self._starts = self.block * np.arange(self.blocks)
@@ -73,9 +83,10 @@ class SparseCode:
     def named(name: str) -> SparseCode:
         """Return the code of that name. Raises ValueError when there is none."""
         found = NAME.fullmatch(name)
-        if not found:
+        code = found and SparseCode(int(found[1]), int(found[2] or 0), adapter=bool(found[3]))
+        if not code or code.name != name:
             raise ValueError(f"there is no code '{name}'")
-        return SparseCode(int(found[1]), int(found[2] or 0))
+        return code
 
     def slice_of(self, step: int) -> tuple[int, int]:
         """Return the range of parameters that an author's entry `step` covers: the first, and the end."""

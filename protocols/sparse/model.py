@@ -45,18 +45,19 @@ OptimizerState = Mapping[Any, Any]  # by parameter, as torch's optimizers have i
 class SparseModel(EntrySum):
     """Working model, sum and base of one node. The base is `model` as it is now. Not safe for two threads.
 
-    `log`: of the entries that are made here; `byzantine_max`: as of `SparseCode`. The trained parameters of `model` become parts
-    of one tensor, `working`.
+    `log`: of the entries that are made here; `byzantine_max`: as of `SparseCode`. `adapter`: `model` is the trained part of an
+    adapter, without the frozen part. The trained parameters of `model` become parts of one tensor, `working`.
     """
 
-    def __init__(self, model: nn.Module, log: LogId, byzantine_max: int = 0) -> None:
+    def __init__(self, model: nn.Module, log: LogId, byzantine_max: int = 0, *, adapter: bool = False) -> None:
         """Raise ValueError when nothing can be trained, or not in float32."""
         self.live = trainable(model)
         if not self.live:
             raise ValueError("the model has no parameters to train")
         if other := next((name for name, value in self.live.items() if value.dtype != torch.float32), None):
             raise ValueError(f"'{other}' is {self.live[other].dtype}; sparse updates are of float32 parameters")
-        self.code = SparseCode(sum(value.numel() for value in self.live.values()), byzantine_max)
+        parameters = sum(value.numel() for value in self.live.values())
+        self.code = SparseCode(parameters, byzantine_max, adapter=adapter or is_adapter(model))
         super().__init__(self.code.entry_bytes)
         self.model, self.log, self.device = model, log, next(iter(self.live.values())).device
         self.excess = 0.0  # largest value wanted in the last entry, as a multiple of the largest allowed
@@ -218,6 +219,11 @@ class SparseModel(EntrySum):
                 found.append(moment.reshape(-1)[max(0, first - at) : last - at])
             at += value.numel()
         return torch.cat(found).float().sqrt_()
+
+
+def is_adapter(model: nn.Module) -> bool:
+    """Tell whether the frozen parameters of `model` outnumber the trained ones."""
+    return sum(-value.numel() if value.requires_grad else value.numel() for value in model.parameters()) > 0
 
 
 def share_of(authors: int) -> float:

@@ -32,6 +32,7 @@ from p2pnode.protocols.merging.merger import Kept, Merger, fitted, is_sound
 from p2pnode.protocols.modes import PROTOCOLS
 from p2pnode.protocols.records import frozen
 from p2pnode.protocols.sparse.code import SparseCode
+from p2pnode.protocols.sparse.model import is_adapter
 from p2pnode.protocols.spsa.model import SpsaModel, trainable
 from p2pnode.protocols.spsa.recipe import Recipe
 from p2pnode.protocols.wire.entries import EntryCode
@@ -202,7 +203,8 @@ class Learners:
         self.recipe = None if mode.by_steps else _recipe(scenario, tasks[0].scalars)
         self.code: EntryCode | None = None if self.recipe is None else self.recipe.rule  # of the ledger, if there is one
         if mode.by_steps and not mode.with_models:
-            self.code = SparseCode(sum(value.numel() for value in trainable(tasks[0].model).values()), scenario.byzantine_max)
+            trained = sum(value.numel() for value in trainable(tasks[0].model).values())
+            self.code = SparseCode(trained, scenario.byzantine_max, adapter=is_adapter(tasks[0].model))
         self.parameters = sum(parameter.numel() for parameter in tasks[0].model.parameters())
         if self.code is None:
             few = self._judged_by(0).inputs

@@ -166,7 +166,7 @@ class SparseLedgerModel(LedgerModel):
         return found | measured(self.sum.model, found, samples.take(range(min(VALIDATION_SAMPLES_MAX, len(samples)))))
 
     def digest_of(self, spans: Sequence[EntryRange]) -> bytes:
-        fresh = SparseModel(copy.deepcopy(self._fresh), self.sum.log)
+        fresh = SparseModel(copy.deepcopy(self._fresh), self.sum.log, self.sum.code.byzantine_max)
         fresh.add(*spans)
         return fresh.digest
 

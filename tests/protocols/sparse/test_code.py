@@ -13,6 +13,7 @@ from p2pnode.protocols.ledger.messages import BATCH_OVERHEAD_BYTES, ENTRY_BYTES_
 from p2pnode.protocols.ledger.settings import entry_code
 from p2pnode.protocols.sparse.code import BLOCK, LEVELS, SLICE, SparseCode
 from p2pnode.protocols.wire.limits import LAPTOP
+from p2pnode.training.messages import PART_BYTES_MAX
 
 SIZES = [1, 17, 4096, 4097, 9_999, 10_000, 25_450, SLICE, SLICE + 1, 1_775_234]
 # of the entry that `drawn` makes of 25,450 parameters with seed 0: two machines that disagree about it end with other models
@@ -114,3 +115,24 @@ def test_what_isnt_an_entry_is_refused() -> None:
 def test_one_entry_changes_little_and_the_less_the_larger_the_model() -> None:
     most = [SparseCode(parameters).value_max * 2.0**-24 for parameters in (100, 4_810, 207_178, 993_760, 25_000_000)]
     assert most == pytest.approx([1.09, 0.27, 0.081, 0.054, 0.017], rel=0.05)
+
+
+@pytest.mark.parametrize("parameters", [*SIZES, 16_384, 110_592, 2_400_000, 1 << 22, (1 << 22) + 1, 12_345_678, 1 << 25])
+def test_dense_entries_are_no_larger_than_the_largest_sparse_and_change_no_more(parameters: int) -> None:
+    dense, sparse = SparseCode(parameters, adapter=True), SparseCode(parameters)
+    entry = drawn(dense, 0)
+    assert SparseCode.named(dense.name).unpack(dense.pack(entry), 1) == entry
+    assert dense.name != sparse.name
+    assert dense.payload_bytes_max <= ENTRY_BYTES_MAX
+    assert dense.entry_bytes <= SparseCode(SLICE).entry_bytes <= PART_BYTES_MAX
+    assert dense.values * dense.value_max <= 1.0001 * sparse.values * sparse.value_max  # levels are rounded
+    assert dense.value_max <= sparse.value_max
+
+
+def test_large_adapters_are_sparser_and_swarms_with_liars_stay_sparse() -> None:
+    names = [SparseCode(parameters, adapter=True).name for parameters in (110_592, 4_000_000, 5_000_000, 40_000_000)]
+    assert names == ["sparse-110592-1in4", "sparse-4000000-1in4", "sparse-5000000-1in8", "sparse-40000000"]
+    assert vars(SparseCode(110_592, 2, adapter=True)).items() >= {"name": "sparse-110592-2", "kept": 64}.items()
+    for name in ("sparse-110592-1in8", "sparse-110592-2-1in4", "sparse-40000000-1in64"):
+        with pytest.raises(ValueError, match="no code"):
+            entry_code(name)

@@ -142,9 +142,19 @@ def test_a_sum_never_wraps_to_the_other_sign() -> None:
     assert one.digest == start
 
 
+def test_an_adapter_has_the_same_dense_code_with_and_without_its_frozen_part() -> None:
+    def code_with(frozen: int) -> str:
+        model = torch.nn.Sequential(torch.nn.Linear(frozen, 10).requires_grad_(False), torch.nn.Linear(10, 10))
+        return SparseModel(model, AUTHORS[0]).code.name
+
+    assert code_with(10) == "sparse-110"
+    assert code_with(11) == SparseModel(torch.nn.Linear(10, 10), AUTHORS[0], adapter=True).code.name == "sparse-110-1in4"
+
+
+@pytest.mark.parametrize("adapter", [False, True])
 @pytest.mark.parametrize("parameters", [1, 7, 100, 4810, 10_001, 300_007])
-def test_the_largest_scores_of_each_block_are_chosen(parameters: int) -> None:
-    code = SparseCode(parameters)
+def test_the_largest_scores_of_each_block_are_chosen(parameters: int, adapter: bool) -> None:
+    code = SparseCode(parameters, adapter=adapter)
     scores = (torch.rand(code.length) * (torch.rand(code.length) > 0.5)).half().float()  # no bits where the places go
     places = torch.from_numpy(_largest(scores, code))
     for block, chosen in zip(scores.split(code.block), places, strict=True):
