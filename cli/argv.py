@@ -20,6 +20,7 @@ from p2pnode.errors import BEGINNING, ConfigError, redact
 _SECRET = re.compile(  # with the next arguments, up to a flag or an address; a folder "p2pnode-1" is none
     BEGINNING.pattern + r"(?=[1-9A-HJ-NP-Za-km-z]{4})([^\0]+(?:\0(?![-/])[^\0]+)*)"
 )
+_FILE = re.compile(r"\.[a-z]{2,8}$")  # as follows the invitation of `tune`
 _ARG_START, _ARG_END = 45, 46  # indexes in /proc/self/stat, counted from 0 after the command's name
 
 
@@ -28,12 +29,16 @@ def hide_invitations() -> None:
     words = [re.sub(r"^-?[–—]-?(?=\w)", "--", word) for word in sys.argv]  # phones and documents write a dash for --
     sys.argv[:] = words[:1]
     for word in words[1:]:
-        if redact(sys.argv[-1]) != sys.argv[-1] and not word.startswith(("-", "/")):
+        if redact(sys.argv[-1]) != sys.argv[-1] and not word.startswith(("-", "/")) and not _FILE.search(word):
             sys.argv[-1] += f" {word}"  # a shell has split what was pasted
         else:
             sys.argv.append(word)
     for index, argument in enumerate(sys.argv):
-        is_join = argument.startswith(("--join=", "join=")) or sys.argv[index - 1] == "--join" or sys.argv[1:2] == ["doctor"]
+        is_join = (
+            argument.startswith(("--join=", "join="))
+            or sys.argv[index - 1] == "--join"
+            or sys.argv[1:2] in (["doctor"], ["tune"])
+        )
         if index and not is_join and redact(argument) != argument:
             sys.argv[index] = BEGINNING.split(argument)[0] + "p2pnode1…"  # else the error about a wrong argument would quote it
     if sys.platform.startswith("linux") and any(map(_SECRET.search, words)):

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import sys
 import time
 from contextlib import suppress
@@ -25,9 +26,11 @@ from p2pnode.config.invitation import USES
 from p2pnode.config.loading import data_folder, load
 from p2pnode.control import ask
 from p2pnode.errors import ConfigError, NotRunning
+from p2pnode.storage.folder import ADAPTER_FILE
 from p2pnode.storage.safetensors import read_header
 
 STOP_S_MAX = 10.0  # a clean stop of a small model takes 5 s at most; a large one's takes as long as the daemon says
+PEFT_WEIGHTS = "adapter_model.safetensors"
 EXPORT_S_MAX = 130.0  # the daemon itself gives up after 120 s (control.WORK_S_MAX), and says why
 WATCH_S = 2.0  # between two questions to the daemon
 
@@ -243,7 +246,7 @@ def _last_saved(folder: Path) -> float:
 
 
 def export(
-    out: Annotated[Path, typer.Argument(metavar="OUT.safetensors", help="File to write.")],
+    out: Annotated[Path, typer.Argument(metavar="OUT.safetensors", help="File to write; for a PEFT adapter, a folder.")],
     data_dir: DataDir = None,
     config: ConfigFile = None,
     best: Annotated[
@@ -261,6 +264,11 @@ def export(
     folder, path = data_folder(data_dir, file=config), out.expanduser().absolute()
     if best and for_me:
         raise ConfigError("--best and --for-me name two models; give one of them")
+    is_adapter = (folder / ADAPTER_FILE).exists()
+    if is_adapter and path.suffix != ".safetensors":
+        with suppress(OSError):  # the next check says it
+            path.mkdir(exist_ok=True)
+        path /= PEFT_WEIGHTS
     if path.is_dir() or not path.parent.is_dir() or not os.access(path.parent, os.W_OK):
         raise ConfigError(f"can't write {path}; give the path of a file in a folder you may write to")
     if path.exists() and not _replaceable(path):
@@ -279,7 +287,13 @@ def export(
         which = f"of three models, {told['chosen']} does best on your test data: {told['metric']} {float(told['value']):.4g}"
         message = f"{which}\n{message}"
         document |= {"chosen": told["chosen"], "metric": told["metric"], "value": float(told["value"])}
-    Screen(as_json).answer(document, message=f'{message}  model.load_state_dict(load_file("{path}"){strict})')
+    message += f'  model.load_state_dict(load_file("{path}"){strict})'
+    if is_adapter and path.name == PEFT_WEIGHTS:
+        shutil.copyfile(folder / ADAPTER_FILE, path.with_name(ADAPTER_FILE))
+        message += f'\nor, with the base model:\n  PeftModel.from_pretrained(base, "{path.parent}")'
+    elif is_adapter:
+        message += "\nPEFT reads a folder: give its name, without .safetensors"
+    Screen(as_json).answer(document, message=message)
 
 
 def _replaceable(path: Path) -> bool:

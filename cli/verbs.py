@@ -18,7 +18,7 @@ from p2pnode.cli.render import ExitStatus
 COMMANDS = {
     "demo": "demo", "init": "run", "run": "run", "check": "check", "invite": "control", "status": "control", "pause": "control",
     "resume": "control", "stop": "control", "renew": "run", "export": "control", "plot": "plot", "dashboard": "dashboard",
-    "doctor": "doctor", "simulate": "simulate",
+    "doctor": "doctor", "tune": "tune", "simulate": "simulate",
 }  # fmt: skip
 GROUPS = {"peers": "control", "service": "service", "bench": "bench"}
 

@@ -46,7 +46,7 @@ from p2pnode.protocols.wire.members import USES_MAX as USES_MAX
 
 
 AUTO = "auto"
-FOUNDED, FOUNDED_BY_LOOPS = "sparse", "models"  # by default; with a user's own loop the nodes don't begin with one model
+FOUNDED = "sparse"  # by default, where the model suits it
 
 
 class Exchange(NamedTuple):

@@ -14,7 +14,7 @@ import errno
 import logging
 import os
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
@@ -55,10 +55,10 @@ from p2pnode.libp2p.links.dialer import (
     INSTANCE_BYTES,
     Hello,
     LinkRefused,
-    echo_protocol,
     other_peer,
     protocols,
     request_link,
+    side_protocol,
 )
 from p2pnode.libp2p.links.link import LENGTH_BYTES, FrameReader
 from p2pnode.libp2p.services.relay import RelayUnavailable, open_circuit
@@ -167,6 +167,7 @@ class ProbeIdentity:
     """Our key, and what a member must send. `schema` None: ours isn't known, so it isn't compared.
 
     `is_linked`: our daemon has a link to the peer. Then `seed` is a temporary key, and the probe asks for no link.
+    `instead_of_link`: the only use of a connection, with deadlines of its own; when it returns True, all probes end.
     """
 
     seed: bytes
@@ -176,6 +177,7 @@ class ProbeIdentity:
     limits: TransportLimits = LIMITS
     bounds: Limits = LAPTOP
     is_linked: bool = False
+    instead_of_link: Callable[[SwarmConn], Awaitable[bool]] | None = None
 
 
 async def probe(identity: ProbeIdentity, addresses: Sequence[str]) -> list[DialTrace]:
@@ -194,7 +196,7 @@ async def _probe_all(identity: ProbeIdentity, addresses: tuple[str, ...]) -> lis
     probes = [_AddressProbe(identity, host, tcp, address) for address in addresses]
     async with running(host, []), trio.open_nursery() as nursery:
         for one in probes:
-            nursery.start_soon(one.run)
+            nursery.start_soon(one.run, nursery.cancel_scope)
     return [one.trace for one in probes]
 
 
@@ -207,10 +209,15 @@ class _AddressProbe:
         self._step = Step.ADDRESS
         self._connections: list[SwarmConn] = []
 
-    async def run(self) -> None:
+    async def run(self, all_probes: trio.CancelScope) -> None:
+        use = self._identity.instead_of_link
         try:
             with trio.fail_after(PROBE_S_MAX):
-                await self._take_steps()
+                connection, target = await self._connect()
+                if use is None:
+                    await self._examine(connection, target)
+            if use is not None and await use(connection):
+                all_probes.cancel()
         except ProbeFailed as end:
             self._failed(end.fault, end.detail)
         except trio.TooSlowError:
@@ -235,7 +242,7 @@ class _AddressProbe:
             yield
         self.trace.passed += (step.value,)
 
-    async def _take_steps(self) -> None:
+    async def _connect(self) -> tuple[SwarmConn, DialTarget]:
         with self._step_of(Step.ADDRESS):
             target = self._parse_address()
         with self._step_of(Step.NAME):
@@ -253,6 +260,9 @@ class _AddressProbe:
             with self._step_of(Step.RELAY, RELAY_S_MAX):
                 raw = await self._open_circuit(connection, target)
             connection = await self._secure(raw, target.peer, None)
+        return connection, target
+
+    async def _examine(self, connection: SwarmConn, target: DialTarget) -> None:
         await self._echo(connection)
         await self._ping_and_identify(connection)
         if self._identity.is_linked:
@@ -316,7 +326,7 @@ class _AddressProbe:
         """Send full-sized packets and wait for their echo, if the peer is a node of our swarm."""
         self._step = Step.PROTOCOL
         try:
-            stream = await open_stream(connection, echo_protocol(self._identity.gate.tag), STEP_S_MAX)
+            stream = await open_stream(connection, side_protocol(self._identity.gate.tag, "echo"), STEP_S_MAX)
         except MultiselectClientError:
             return
         with self._step_of(Step.ECHO):

@@ -13,6 +13,8 @@ import itertools
 import logging
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
 
 from multiaddr import Multiaddr
 from multiaddr.exceptions import Error as MultiaddrError
@@ -20,6 +22,7 @@ from multiaddr.exceptions import Error as MultiaddrError
 from p2pnode.config.multiaddr import network_ips
 from p2pnode.config.units import Rates
 from p2pnode.errors import ConfigError
+from p2pnode.libp2p.first_weights import serve_first_weights
 from p2pnode.libp2p.host.host import yamux_of
 from p2pnode.libp2p.host.listener import ByteMeter
 from p2pnode.libp2p.host.trio_thread import BridgeClosed, Mailbox, TrioThread
@@ -74,7 +77,8 @@ class Reachability:
 class Libp2pTransport(Transport):
     """Links over libp2p. `identity_seed`: the 32 bytes of the Ed25519 key; `gate` None: every peer may have a link.
 
-    `listen`: /ip4/…/tcp/… or /ip6/…/tcp/…, port 0 for any free one.
+    `listen`: /ip4/…/tcp/… or /ip6/…/tcp/…, port 0 for any free one. `folder`: the data folder, with the first weights for
+    newcomers.
     """
 
     def __init__(
@@ -86,6 +90,7 @@ class Libp2pTransport(Transport):
         limits: TransportLimits | None = None,
         gate: Gate | None = None,
         rates: Rates | None = None,
+        folder: Path | None = None,
     ) -> None:
         reachability, rates = reachability or Reachability(), rates or Rates()
         self.peer = Identity(identity_seed).peer
@@ -98,6 +103,8 @@ class Libp2pTransport(Transport):
         emit = lambda item: self._events.post(self._on_trio_event, item)  # noqa: E731
         self._engine = Engine(identity_seed, self._limits, gate or OpenGate(), ByteMeter(rates), emit, self._calls.post)
         self._add_services(reachability, rates)
+        if folder is not None and gate is not None and gate.tag:
+            self._engine.services.append(partial(serve_first_weights, self._engine, gate, folder))
         self._mapping: PortMapping | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._engine_task: asyncio.Task[None] | None = None

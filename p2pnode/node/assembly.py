@@ -15,7 +15,7 @@ import secrets
 import socket
 import sqlite3
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
 from dataclasses import dataclass, fields, replace
@@ -28,8 +28,9 @@ from typing import Any
 from p2pnode.access import keyring
 from p2pnode.access.gate import WAITING, Access, OpenAccess
 from p2pnode.access.joining import join_or_found, settle, undo_join
+from p2pnode.access.keyring import Keyring
 from p2pnode.config.config import DEFAULT_TRAINER, Config
-from p2pnode.config.invitation import AUTO, FOUNDED, FOUNDED_BY_LOOPS, OF_MODELS
+from p2pnode.config.invitation import AUTO, FOUNDED, OF_MODELS
 from p2pnode.config.multiaddr import EVERY_IPV6, network_ips, with_ipv6
 from p2pnode.config.units import Rates, format_size
 from p2pnode.discovery.runner import Discovery, NodeContext, StaticAddresses, sources_of
@@ -58,12 +59,14 @@ from p2pnode.protocols.wire.entries import SavedLedger
 from p2pnode.protocols.wire.identity import START_BITS, Identity, peer_text
 from p2pnode.storage.blobs import Blobs
 from p2pnode.storage.checkpoints import BestModel
+from p2pnode.storage.folder import FOUNDERS_FILE
 from p2pnode.storage.store import STATE_FILE, Store
 from p2pnode.tasks.loading import place_and_name
 from p2pnode.training import program_named
 from p2pnode.training.attached import OWN_LOOP, AttachedLoop
 from p2pnode.training.messages import Ready, Trainer, TrainerError, TrainerSettings, last_line
 from p2pnode.training.supervisor import TrainingProcess
+from p2pnode.transport.dial_trace import ADDRESSES_MAX
 from p2pnode.transport.interface import Gate, OnEvent, Transport, TransportLimits
 
 log = logging.getLogger(__name__)
@@ -118,17 +121,18 @@ async def build_node(
     memory = await _recover(store, blobs, config)
     stack.callback(_empty_quietly, blobs)
     former = keyring.load(store.folder)
-    access = join_or_found(config, store, FOUNDED_BY_LOOPS if task == OWN_LOOP else FOUNDED)
+    waits_for_loops = task == OWN_LOOP and overrides.trainer is None  # between two loops nobody would add entries
+    access = join_or_found(config, store, OF_MODELS.protocol if waits_for_loops else FOUNDED)
     # from here on `undo_join` must follow a failure
     access_writer = _follow(access, records, driver) if isinstance(access, Access) else None
     _look_for_members(access, addresses, identity)
     founds = isinstance(access, Access) and access.is_alone and access.exchange.protocol == FOUNDED
-    may_choose = founds and task != OWN_LOOP and config.protocol == AUTO  # its task may still choose another protocol
+    may_choose = founds and not waits_for_loops and config.protocol == AUTO  # its task may still choose another protocol
     config = _settled(config, access, store, former)
     info = NodeInfo(config.name or peer_text(identity.peer)[-8:], peer_text(identity.peer), config.swarm, config.data_dir)
-    trainer = new_trainer(trainer_settings(config, task, store, may_choose=may_choose), blobs.folder)
-    stack.push_async_callback(trainer.stop)
-    starting = asyncio.create_task(trainer.start())
+    make_trainer = partial(new_trainer, trainer_settings(config, task, store, may_choose=may_choose), blobs.folder)
+    fetch = partial(_fetch_first_weights, config, store, access if overrides.transport is None else None, former)
+    starting = asyncio.create_task(_start_trainer(make_trainer, fetch, stack, is_loop=task == OWN_LOOP))
     try:
         metrics = MetricsRecorder(config.metrics, info)
         stack.push_async_callback(metrics.stop)
@@ -139,7 +143,7 @@ async def build_node(
         stack.push_async_callback(data_budget.save)
         stack.push_async_callback(transport.stop)  # before the count is saved for the last time
         memory = await asyncio.to_thread(verified, store, blobs, memory)  # while the training process starts
-        ready = await starting
+        trainer, ready = await starting
         if may_choose and PROTOCOLS[ready.protocol].with_models:
             config = _with_models(config, access, store)
         _check_size(config, ready.size_max)
@@ -173,6 +177,39 @@ async def build_node(
     )  # fmt: skip
 
 
+async def _start_trainer(
+    make: Callable[[], Trainer], fetch: Callable[[], Awaitable[bool]], stack: AsyncExitStack, *, is_loop: bool
+) -> tuple[Trainer, Ready]:
+    """Start a trainer at the swarm's first weights. A loop has written its own by now; a task writes them when it starts."""
+    stack.push_async_callback((trainer := make()).stop)
+    if is_loop:
+        await fetch()
+    ready = await trainer.start()
+    if not is_loop and await fetch():
+        await trainer.stop()
+        stack.push_async_callback((trainer := make()).stop)
+        ready = await trainer.start()
+    return trainer, ready
+
+
+async def _fetch_first_weights(config: Config, store: Store, access: Access | OpenAccess | None, former: Keyring | None) -> bool:
+    """Ask the member that invited this node for the swarm's first weights, until one has answered. Tell whether they differ."""
+    if not isinstance(access, Access):
+        return False
+    if former is None or former.swarm_id != access.keyring.swarm_id:
+        (store.folder / FOUNDERS_FILE).unlink(missing_ok=True)
+    if not access.join or access.keyring.founded or (store.folder / FOUNDERS_FILE).exists():
+        return False
+    await _loaded("p2pnode.libp2p.transport")
+    from p2pnode.libp2p.first_weights import fetch_first_weights
+    from p2pnode.libp2p.probe import ProbeIdentity
+
+    identity = ProbeIdentity(store.seed, b"", gate=access, bounds=config.bounds)
+    if differ := await fetch_first_weights(identity, access.join[:ADDRESSES_MAX], store.folder):
+        log.info("the swarm began with other weights than this node's; it takes them over if they fit its model")
+    return differ
+
+
 def _follow(access: Access, records: DiskWriter, driver: CoreDriver) -> AccessWriter:
     """Have the core told, from a transport's thread, of each peer that proves an invitation. Return the writer of changes."""
     tell = asyncio.get_running_loop().call_soon_threadsafe
@@ -180,7 +217,7 @@ def _follow(access: Access, records: DiskWriter, driver: CoreDriver) -> AccessWr
     return AccessWriter(records, access, driver.spawn)
 
 
-def _settled(config: Config, access: Access | OpenAccess, store: Store, former: keyring.Keyring | None) -> Config:
+def _settled(config: Config, access: Access | OpenAccess, store: Store, former: Keyring | None) -> Config:
     """Return the config with the swarm's name and what it exchanges. Raises ConfigError for a key without effect there."""
     try:
         return replace(config, swarm=access.swarm, **access.exchange._asdict())
@@ -272,6 +309,7 @@ def trainer_settings(config: Config, task: str, store: Store, *, may_choose: boo
         author=Identity(store.seed).peer,
         byzantine_max=config.byzantine_max,
         cycle_s=config.cycle_s,
+        is_invited=not config.open,
     )
 
 
@@ -338,7 +376,9 @@ async def _libp2p(config: Config, store: Store, listen: tuple[str, ...], gate: G
     from p2pnode.libp2p.transport import Libp2pTransport, Reachability
 
     reachability = Reachability(config.announce, config.via, config.relay, config.upnp)
-    transport = Libp2pTransport(store.seed, listen, reachability, limits=limits_for(config.rates), gate=gate, rates=config.rates)
+    transport = Libp2pTransport(
+        store.seed, listen, reachability, limits=limits_for(config.rates), gate=gate, rates=config.rates, folder=store.folder
+    )
     await transport.start(on_event)
     return transport
 

@@ -29,10 +29,11 @@ from p2pnode.errors import ConfigError
 from p2pnode.own_loop.master_weights import Masters, are_current, find_masters
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.tensors import Model, State, is_sharded
+from p2pnode.protocols.sparse.model import is_adapter
 from p2pnode.tasks.evaluation import outputs_of
 from p2pnode.tasks.samples import each_tensor
 
-NOTHING, ADD, TAKE_BACK = range(3)
+NOTHING, ADD, TAKE_BACK, REPLACE = range(4)
 LOSSES_KEPT = 50  # of the last steps: a merge is judged by them
 LOOKS_MAX = 10  # steps in which its inputs are looked for: never before the first, when people copy, script and compile models
 INPUTS_KEPT = 32  # samples, to compare models by: with 8, honest members sometimes seem wrong (measured)
@@ -157,6 +158,9 @@ class LoopModel:
         self._order: tuple[int, State | None] = NOTHING, None  # for all processes: the kind of change, and its tensors
         self._before: State = {}  # the model before the last change
         self._shapes = {name: value.shape for name, value in tensors.parameters_of(model).items() if name in names}
+        # adapters in half precision, as those of a 4-bit model, are exchanged in float32: peers' may be in either
+        halves = {name: value.dtype for name, value in self._live().items() if value.dtype in (torch.float16, torch.bfloat16)}
+        self.halves = halves if is_adapter(model) else {}
         self._warned = False
         self._first = _FirstInputs()
         self._look: RemovableHandle | None = None
@@ -190,15 +194,23 @@ class LoopModel:
             with _interrupt_deferred():
                 self._work()
 
+    def idle(self) -> None:
+        """Do the waiting work without a step, however many steps it waits for. Only in a job of one process."""
+        if self.ranks is not None:
+            raise ConfigError("a job of several processes exchanges only in its steps.")
+        with _interrupt_deferred():
+            self._work()
+
     def twin(self) -> Callable[[Model], object] | None:
-        """Copy the model, between steps. Return a function that computes the copy's outputs for the loop's first inputs.
+        """Copy the trained part, between steps. Return a function that computes the copy's outputs for the loop's first inputs.
 
         It takes other values for the tensors, and runs in any thread. None without inputs, or if the model can't be copied.
         """
         if self._first.inputs is None:
             return None
+        frozen = {id(value): value for name, value in tensors.parameters_of(self.model).items() if name not in self.names}
         try:
-            return outputs_of(copy.deepcopy(self.model), self._first.inputs)
+            return outputs_of(copy.deepcopy(self.model, frozen), self._first.inputs)
         except Exception:  # a model may hold anything: a lock, a file, a state with its graph
             return None
 
@@ -231,7 +243,9 @@ class LoopModel:
         room = room or {}
         with torch.no_grad():
             return {
-                name: room[name].copy_(value) if name in room else tensors.whole(value).to("cpu", copy=True)
+                name: room[name].copy_(value)
+                if name in room
+                else tensors.whole(value).to("cpu", self.halves.get(name) and torch.float32, copy=True)
                 for name, value in self._live().items()
             }
 
@@ -334,6 +348,8 @@ class LoopModel:
             self._add(ranks.share(change, self._live()), {})
         elif order == TAKE_BACK:
             self._go_back()
+        elif order == REPLACE:
+            self.put(change)
 
     @torch.no_grad()
     def _add(self, change: Iterable[tuple[str, Tensor]], room: State) -> None:
@@ -380,6 +396,13 @@ class LoopModel:
             self._order = ADD, change
         elif not self.ended:
             self._add(change.items(), room)
+
+    def replace(self, state: State) -> None:
+        """Put `state` into the model, between steps."""
+        if self.ranks is not None:
+            self._order = REPLACE, state
+        elif not self.ended:
+            self.put(state)
 
     def take_back(self) -> None:
         """Restore the model before the last change, between steps, to the bit; work since then is lost."""

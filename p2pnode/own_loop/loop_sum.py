@@ -50,8 +50,6 @@ class LoopSum:
         loss: Callable[[], float], beat: Callable[[], None],
     ) -> None:  # fmt: skip
         """Set up the sum. Raises ConfigError."""
-        if loop.ranks is not None:
-            raise ConfigError("a job of several processes exchanges whole models; leave protocol at models.")
         try:
             self._model = SparseModel(
                 _module_of(first), log_id(PeerId(settings.author), 0), settings.byzantine_max, adapter=is_adapter(loop.model)
@@ -185,9 +183,9 @@ class _LoopSteps:
             lambda: (self.loop.copy(), self.loop.home(), self.loop.steps, self._loss()), due
         )
         self._round, self.steps = made - self.steps, made
-        for name, value in self._sparse.live.items():
-            value.copy_(state[name])
-        self.has_seen()
+        rest = self._sparse.working - self._seen if self.loop.halves else 0.0
+        self._seen = torch.cat([state[name].reshape(-1) for name in self._sparse.live])
+        torch.add(self._seen, rest, out=self._sparse.working)
         return loss if math.isfinite(loss) else 0.0  # the model is checked for NaN anyway
 
     def give_up_round(self) -> None:
@@ -212,15 +210,20 @@ class _LoopSteps:
 
     def has_seen(self) -> None:
         """Note that the loop has the working model."""
-        self._seen = self._sparse.working.clone()
+        self._seen = self._as_the_loop_holds_it()
+
+    def _as_the_loop_holds_it(self) -> Tensor:
+        """Copy the working model, rounded to the loop's precision. The rest stays in the working model until it adds up."""
+        halves = self.loop.halves
+        return torch.cat([value.to(halves.get(name)).float().reshape(-1) for name, value in self._sparse.live.items()])
 
     def give(self) -> None:
         """Add the changes by entries since the last copy to the loop's model."""
-        working = self._sparse.working
+        working = self._as_the_loop_holds_it()
         if self._diverged:
             whole = _parts(self._sparse, working)
-            if self._between_steps(lambda: not self.loop.ended and self.loop.put(whole)):
-                say("your model isn't finite any more; it continues from the swarm's common model")
+            self._between_steps(lambda: self.loop.replace(whole))
+            say("your model isn't finite any more; it continues from the swarm's common model")
         elif not torch.equal(working, self._seen):
             change = _parts(self._sparse, working - self._seen)
             self._between_steps(lambda: self.loop.add(change, {}))

@@ -18,6 +18,7 @@ import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -32,7 +33,9 @@ from p2pnode.protocols.encoding.tensors import Model, Schema, State
 from p2pnode.protocols.merging import rule_named
 from p2pnode.protocols.merging.base import MergeRule
 from p2pnode.protocols.merging.merger import Kept, Merger, fitted, unmatched
+from p2pnode.storage.folder import FIRST_FILE, FOUNDERS_FILE
 from p2pnode.tasks.classes import names_in_config
+from p2pnode.tasks.running_statistics import measured_layers
 from p2pnode.training.messages import (
     Apply,
     CheckpointResult,
@@ -58,7 +61,9 @@ from p2pnode.training.model_files import (
     files_of,
     map_blob,
     merge_files,
+    read_first,
     write_checkpoint,
+    write_first,
     write_model,
 )
 from p2pnode.training.service import Connection
@@ -67,7 +72,6 @@ NO_MOMENTUM = 0.0  # it brought loops nothing, and moves a parameter beyond the 
 JUDGING_STEPS = 5  # after a merge, before it counts
 CHANGE_MAX = 10.0  # times the model's norm: models that began apart differ by 1.4 of it, older ones have grown (guess)
 NEW_STEPS = 200  # a younger model has nothing to lose, and may have begun at zero (guess)
-FIRST_FILE = "first.safetensors"  # in the data folder, with sparse updates: the weights that all members began with
 LONELY_ROUNDS = 10  # without a merge: then the user is warned
 
 log = logging.getLogger(__name__)
@@ -194,13 +198,21 @@ class LoopTrainer:
     def _start(self, request: Start) -> Ready:
         """Go on from the model of an earlier loop."""
         settings = request.settings
+        if settings.protocol == "auto":
+            is_float32 = all(spec.dtype == torch.float32 for spec in self._schema.tensors)
+            suits = is_float32 and not any(value.is_complex() for value in self._loop.model.parameters())
+            settings = replace(settings, protocol="sparse" if suits and not measured_layers(self._loop.model) else "models")
         self._blobs, self._encoding = request.blobs, encoding_named(settled(settings.encoding, settings.protocol))
         self._settings = settings
         with suppress(OSError):
             file = request.last[0] if request.last else settings.resume
             self.resumed_at = file.stat().st_mtime if file else None
+        founders = read_first(self._blobs.parent / FOUNDERS_FILE, self._schema)
         if settings.protocol != "models":
-            return self._start_sum(settings)
+            return self._start_sum(settings, founders)
+        if settings.is_invited and self.resumed_at is None:
+            self.resumed = founders if self._resume else None
+            write_first(self._blobs.parent, self._loop.model, self._schema, founders or self.known)
         try:
             if not self._resume:
                 self.steps = request.last[1] if request.last else CheckpointFile(settings.resume).steps if settings.resume else 0
@@ -226,21 +238,20 @@ class LoopTrainer:
         self._note(self.resumed or self.known, self.steps)
         return self._ready(with_encoding(self._schema.digest, self._encoding.name))
 
-    def _start_sum(self, settings: TrainerSettings) -> Ready:
+    def _start_sum(self, settings: TrainerSettings, founders: State | None) -> Ready:
         """Begin with the swarm's first model; later work comes as entries."""
         if settings.protocol != "sparse":
             raise ConfigError("a loop of your own exchanges models or sparse updates; set protocol to one of these.")
-        path, beat = self._blobs.parent / FIRST_FILE, self._connection.heartbeat.beat
-        known = self._first_of(path, settings.swarm.hex())
-        first = known or self.known
+        folder, beat = self._blobs.parent, self._connection.heartbeat.beat
+        kept = read_first(folder / FIRST_FILE, self._schema)  # a later loop may begin with other weights
+        if kept is None and settings.resume is not None and (folder / FIRST_FILE).exists():
+            raise ConfigError(f"the model that {folder} holds has other layers than yours; name another data_dir.")
+        first = founders or kept or self.known
         self.offered = OfferedModel(self._schema, self._encoding, self._blobs, first)
         self._saved = None if settings.resume is None else CheckpointFile(settings.resume)
         self.steps = self._loop.steps = self._saved.steps if self._saved else 0
         made = LoopSum(self._loop, self._schema, first, self.offered.tree.digest, settings, self._blobs, self._loss, beat)
-        if known is None:
-            whole = {f"model.{name}": value for name, value in first.items()}
-            own = {"steps": "0", "schema": self._schema.digest.hex()}
-            write_checkpoint(path, whole, {"swarm": settings.swarm.hex()}, own, beat)
+        write_first(folder, self._loop.model, self._schema, first)
         self._sum = made
         return self._ready(made.agreed, made.code)
 
@@ -250,16 +261,9 @@ class LoopTrainer:
         return Ready(
             agreed, offered.size, self._encoding.size_max(schema), sum(spec.numel for spec in schema.tensors), self._samples, 1,
             str(self._loop.device), offered.tree.digest, offered.tree.levels[0], self.steps, code,
-            outline=(*schema.outline, f"{ENTRIES} {code}") if code else schema.outline, classes=names_in_config(self._loop.model),
+            outline=(*schema.outline, f"{ENTRIES} {code}") if code else schema.outline, protocol=self._settings.protocol,
+            classes=names_in_config(self._loop.model),
         )  # fmt: skip
-
-    def _first_of(self, path: Path, swarm: str) -> State | None:
-        """Return the swarm's first model, as saved by this folder's first loop: a later loop may begin with other weights."""
-        if not path.exists() or (kept := CheckpointFile(path)).state.get("swarm") != swarm:
-            return None
-        if not kept.fits(self._schema, "model"):
-            raise ConfigError(f"the model that {path.parent} holds has other layers than yours; name another data_dir.")
-        return {name: kept.tensor(f"model.{name}").clone() for name in self.known}
 
     def _answer_by_sum(self, entries: LoopSum, request: EntryRequest) -> Any:
         result = entries.answer(request)

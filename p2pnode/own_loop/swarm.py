@@ -13,6 +13,7 @@ import warnings
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
@@ -28,9 +29,11 @@ from p2pnode.own_loop.loop_model import LoopModel, Ranks, say
 from p2pnode.own_loop.loop_trainer import LoopTrainer
 from p2pnode.own_loop.node_process import STOP_S_MAX, NodeProcess
 from p2pnode.protocols.encoding import tensors
-from p2pnode.storage.folder import LOOPS, prepare_folder
+from p2pnode.storage.folder import FIRST_FILE, LOOPS, prepare_folder
+from p2pnode.training.model_files import write_first
 from p2pnode.training.service import Connection
 
+IDLE_S = 0.02  # between two looks for work while a loop makes no steps
 SAID_MAX = 8  # merges that are taken back and said one by one; a peer with other labels causes two a second
 NEW_FOLD = "a new fold needs a swarm of its own: another name, and another data_dir if you give one"
 
@@ -129,10 +132,14 @@ class Swarm:
             raise ConfigError(f"{error}.") from None
         self._loop = LoopModel(model, trained, self._ranks)
         first = self._loop.copy()  # by all processes, where each holds a part
+        schema = replace(schema, tensors=tuple(replace(spec, dtype=first[spec.name].dtype) for spec in schema.tensors))
         self._node: NodeProcess | None = None
         self._trainer: LoopTrainer | None = None
         if self._ranks is None or self._ranks.leads:
             try:
+                if invitation is not None and not (folder / FIRST_FILE).exists():  # the node compares them with the swarm's
+                    prepare_folder(folder)
+                    write_first(folder, model, schema, first)
                 self._node = node = NodeProcess(folder, swarm, invitation, config)
                 connection = Connection(node.socket, self._on_end)
                 self._trainer = LoopTrainer(connection, self._loop, schema, samples, first, resume=resume)
@@ -157,7 +164,7 @@ class Swarm:
             when = time.strftime("%H:%M" if time.time() - saved_at < 12 * 3600 else "%Y-%m-%d %H:%M", time.localtime(saved_at))
             say(f"continues from step {self.steps:,} of {when} in {self.folder} (resume=False starts anew; {NEW_FOLD})")
         elif has_changed:
-            say(f"continues from the swarm's common model, not from your weights ({NEW_FOLD})")
+            say(f"begins with the swarm's weights, not with yours ({NEW_FOLD})")
         elif saved_at is not None and not resume:
             say(f"starts from your weights, but peers may bring back what the last run has learned ({NEW_FOLD})")
 
@@ -188,6 +195,13 @@ class Swarm:
     def step(self, loss: Tensor | float | None = None) -> None:
         """Count one more optimizer step, with this loss. Never waits for the network; exchanges models when that is due."""
         self._loop.step(loss)
+
+    def idle(self, seconds: float) -> None:
+        """Exchange for so long without steps, as after the last one: what was learned goes out, and peers' work comes in."""
+        end = time.monotonic() + seconds
+        while time.monotonic() < end:
+            self._loop.idle()
+            time.sleep(IDLE_S)
 
     @contextmanager
     def merged(self) -> Iterator[dict[str, float]]:

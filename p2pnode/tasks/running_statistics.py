@@ -36,12 +36,11 @@ def statistics_of(model: nn.Module) -> Iterator[Tensor]:
 
 def measured_layers(model: nn.Module) -> list[_NormBase]:
     """Return the layers whose statistics follow the data while `model` is trained."""
-    was_training = model.training
+    modes = [(layer, layer.training) for layer in model.modules()]
     model.train()
-    found = [
-        layer for layer in model.modules() if isinstance(layer, _NormBase) and layer.training and layer.running_mean is not None
-    ]
-    model.train(was_training)
+    found = [layer for layer, _ in modes if isinstance(layer, _NormBase) and layer.training and layer.running_mean is not None]
+    for layer, was_training in modes:
+        layer.training = was_training
     return found
 
 

@@ -14,7 +14,7 @@ import math
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -34,6 +34,7 @@ from p2pnode.protocols.merging.merger import Kept, Merger, fitted, is_sound
 from p2pnode.protocols.sparse.model import SparseModel
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.protocols.wire.merkle import Tree
+from p2pnode.storage.folder import FOUNDERS_FILE
 from p2pnode.storage.safetensors import COMPLEX
 from p2pnode.tasks.classes import class_names
 from p2pnode.tasks.evaluation import (
@@ -78,8 +79,10 @@ from p2pnode.training.model_files import (
     open_saved,
     partial,
     put_back_generators,
+    read_first,
     save_model,
     write_checkpoint,
+    write_first,
 )
 from p2pnode.training.personal import fit_to_own_data
 from p2pnode.training.sparse import SparseLearner, suits_sparse
@@ -130,6 +133,8 @@ class Learner:
         tried = try_task(*known) if first_order else None
         self.schema = shared_schema(self.task, tried.learned if tried else (), base)
         self.names = frozenset(spec.name for spec in self.schema.tensors)  # of the tensors that peers get
+        if settings.is_invited:
+            self._begin_as_the_founder(model)
         self.validation, untrained_loss = self._validation_batches(model)
         if settings.protocol == "models":
             outputs = outputs_of(model, self.validation[0].inputs)
@@ -170,6 +175,13 @@ class Learner:
     def tree(self) -> Tree:
         """Merkle tree of the model that peers get."""
         return self.host.offered.tree
+
+    def _begin_as_the_founder(self, model: nn.Module) -> None:
+        """Put the swarm's first weights into `model` if a member has sent them, and keep them for newcomers."""
+        folder = self.blobs.parent
+        load(model, read_first(folder / FOUNDERS_FILE, self.schema) or {})
+        with suppress(DiskError):  # a node learns with a full disk too
+            write_first(folder, model, self.schema, tensors.state_of(model, self.names))
 
     def _local_steps_of(self, task: Task, steps: int) -> LocalSteps:
         made = LocalSteps(task, task.model, self.samples, _random(self.settings, 3, steps), self.interrupt, self.heartbeat)

@@ -79,6 +79,7 @@ class TrainerSettings:
     author: bytes = b""
     byzantine_max: int = 0
     cycle_s: float = 0.0
+    is_invited: bool = False  # then the first weights lie beside the folder of blobs: `model_files.first_weights`
 
 
 @dataclass(frozen=True, slots=True)

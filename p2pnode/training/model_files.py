@@ -32,9 +32,22 @@ from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError, DiskError
 from p2pnode.protocols.encoding.base import Encoding
-from p2pnode.protocols.encoding.tensors import Buffer, Model, Schema, State, named_tensors, parameters_of, raw_bytes, state_of
+from p2pnode.protocols.encoding.tensors import (
+    Buffer,
+    Model,
+    ModelError,
+    Schema,
+    State,
+    check,
+    named_tensors,
+    parameters_of,
+    raw_bytes,
+    state_of,
+)
 from p2pnode.protocols.merging.merger import Kept, Merger, ModelHost
 from p2pnode.protocols.wire.merkle import Digest, Tree
+from p2pnode.storage.durable import write_whole
+from p2pnode.storage.folder import ADAPTER_FILE, FIRST_FILE
 from p2pnode.storage.safetensors import Entry, write_tensors
 from p2pnode.training.messages import Input, Merged, TrainerSettings
 
@@ -350,6 +363,32 @@ def put_back_generators(file: CheckpointFile, tree: Json, device: torch.device, 
             torch.cuda.set_rng_state(file.tensor("rng.cuda"), device)
     except (KeyError, TypeError, ValueError, RuntimeError) as error:
         raise file.unreadable(f"a generator's state is damaged ({error})") from None
+
+
+def read_first(path: Path, schema: Schema) -> State | None:
+    """Return the first weights in a file, which may be a peer's; None unless they are a valid model of `schema`."""
+    with suppress(ConfigError, ModelError):
+        if (file := CheckpointFile(path)).fits(schema, "model"):
+            state = {spec.name: file.tensor(f"model.{spec.name}") for spec in schema.tensors}
+            check(schema, state)
+            return state
+    return None
+
+
+def write_first(folder: Path, model: nn.Module, schema: Schema, state: State) -> None:
+    """Write the weights that this node begins with, unless they are there, and the config of a PEFT adapter. Raises DiskError.
+
+    Equal weights give equal bytes, so a newcomer that has them fetches nothing.
+    """
+    config = next(iter(getattr(model, "peft_config", {}).values()), None)
+    adapter = "" if config is None else json.dumps(config.to_dict(), indent=1, sort_keys=True, default=sorted)
+    kept = read_first(folder / FIRST_FILE, schema)
+    if kept is None or not all(torch.equal(value, state[name].cpu()) for name, value in kept.items()):
+        whole = {f"model.{name}": value for name, value in state.items()}
+        write_checkpoint(folder / FIRST_FILE, whole, {}, {"schema": schema.digest.hex(), "adapter": adapter}, lambda: None)
+    if adapter:
+        with suppress(OSError):  # only `export` needs it
+            write_whole(folder / ADAPTER_FILE, adapter.encode())
 
 
 FROM_ONE_MODEL = ("scalars", "sparse")  # protocols in which all nodes start from one model, and the ledger has the rest

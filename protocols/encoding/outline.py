@@ -56,8 +56,8 @@ def difference(ours: Sequence[str], theirs: str) -> str:
             continue
         if name == FROZEN:
             return (
-                "its frozen parameters are others than ours; start both from the same pretrained weights in the same precision "
-                "(float16 or bfloat16, say), and from the same torch.manual_seed where some of them are new"
+                "its frozen parameters are others than ours; start both from the same pretrained weights, in the same precision "
+                "if they have 4 or 8 bits, and from the same torch.manual_seed where some of them are new"
             )
         if name not in mine:
             return f"it has a tensor {name[:SHOWN_MAX]!r} ({shape[:SHOWN_MAX]}), ours hasn't"
@@ -69,7 +69,7 @@ def difference(ours: Sequence[str], theirs: str) -> str:
     if int(count) != len(ours):
         return f"it has {int(count)} tensors, ours {len(ours)}"
     if len(lines) == len(set(map(_kind, ours))):
-        return "all its tensors are like ours, but it began with other weights or learns by another recipe"
+        return "all its tensors are like ours, but it began with other weights or learns by another recipe; restart the newcomer"
     return "they differ in one of the first layers"
 
 

@@ -188,7 +188,10 @@ def whole(value: Tensor) -> Tensor:
 
 
 def frozen_digest(module: nn.Module) -> bytes:
-    """Return 16 bytes of SHA-256 over the values of all parameters that don't require a gradient; empty without any.
+    """Return 16 bytes that name the parameters that don't require a gradient, in any float precision; empty without any.
+
+    Rounding changes no sign, and hardly the sum of all sizes. Any other training changes some signs of a large model. So the
+    digest covers names, shapes, signs, and that sum to 2 %. Of quantised parameters it covers the bytes.
 
     Buffers aren't included: computed ones (the sines of positions) differ in the last bit between processors. Nor are the
     originals that PEFT keeps of layers it trains anew: they compute nothing, and a new head is drawn at random. Where the model
@@ -200,11 +203,16 @@ def frozen_digest(module: nn.Module) -> bytes:
     }
     if not frozen:
         return b""
-    hasher = sha256(b"p2pnode frozen 1")
+    hasher, total = sha256(b"p2pnode frozen 2"), 0.0
     for name, value in frozen.items():
-        hasher.update(f"{name} {tuple(value.shape)} {_dtype_name(value.dtype)}\n".encode())
+        hasher.update(f"{name} {tuple(value.shape)}\n".encode())
         for block in blocks(whole(value)):
-            hasher.update(raw_bytes(block))
+            if block.is_floating_point() and block.element_size() > 1:
+                hasher.update(np.packbits(block.signbit().cpu().numpy()).data)
+                total += float(block.float().abs().nan_to_num(0.0, 0.0).sum())
+            else:
+                hasher.update(raw_bytes(block))
+    hasher.update(str(round(32 * math.log2(1 + total))).encode())
     return hasher.digest()[:DIGEST_BYTES]
 
 

@@ -95,7 +95,7 @@ FLOORS = (
     ("p2pnode.libp2p", "simulations.swarm"),
     ("p2pnode.node", "p2pnode.doctor", "simulations.faults"),
     ("p2pnode.daemon", "p2pnode.dashboard", "p2pnode.own_loop", "p2pnode.bench", "simulations"),
-    ("p2pnode.integrations.lightning", "p2pnode.integrations.transformers"),
+    ("p2pnode.integrations.lightning", "p2pnode.integrations.transformers", "p2pnode.tuning"),
     ("cli",),
     ("p2pnode",),
 )

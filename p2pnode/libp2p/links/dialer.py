@@ -124,9 +124,9 @@ async def request_link(control: NetStream, reader: FrameReader, hello: Hello, ga
     return answer
 
 
-def echo_protocol(tag: str) -> TProtocol:
-    """Return the name of the protocol that sends `ECHO_BYTES` back, in a swarm with this tag."""
-    return TProtocol(protocols(tag)[0].removesuffix("control") + "echo")
+def side_protocol(tag: str, name: str) -> TProtocol:
+    """Return the name of a protocol that needs no link, in a swarm with this tag."""
+    return TProtocol(protocols(tag)[0].removesuffix("control") + name)
 
 
 async def answer_echo(stream: NetStream, connection: SwarmConn) -> None:

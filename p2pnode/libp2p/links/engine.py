@@ -49,7 +49,6 @@ from p2pnode.libp2p.links.dialer import (
     IdleConnections,
     InboundStreams,
     answer_echo,
-    echo_protocol,
     explain,
     happy_eyeballs,
     log_fault,
@@ -57,6 +56,7 @@ from p2pnode.libp2p.links.dialer import (
     read_hello,
     remote_address,
     request_link,
+    side_protocol,
 )
 from p2pnode.libp2p.links.link import FrameReader, Link, ReceiveQueue, WakeSoon
 from p2pnode.protocols.api.events import DialFailed, Frame, IdentityShared, PeerDown, PeerUp
@@ -149,7 +149,7 @@ class Engine:
         host = make_host(self._seed, self.tcp, self._limits)
         for protocol, handler in ((self._control, self._on_control), (self._bulk, self._on_bulk)):
             host.serve(protocol, handler, listed=not self._gate.tag)
-        host.serve(echo_protocol(self._gate.tag), answer_echo)
+        host.serve(side_protocol(self._gate.tag, "echo"), answer_echo)
         self.connections.begin(host, self._nursery)
         self.host = host
         self.tcp.listen_error = None

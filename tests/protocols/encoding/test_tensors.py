@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import struct
 import warnings
 from collections import OrderedDict
@@ -182,3 +183,16 @@ def test_a_head_that_is_trained_anew_makes_no_other_base() -> None:
 
     assert adapted(base=1, seed=2) == adapted(base=1, seed=3)
     assert adapted(base=1, seed=2) != adapted(base=2, seed=2)
+
+
+def test_a_base_is_the_same_in_any_float_precision_and_another_after_any_training() -> None:
+    torch.manual_seed(0)
+    base = nn.Sequential(nn.Linear(300, 300), nn.LayerNorm(300)).requires_grad_(False)
+    digests = {
+        frozen_digest(copy.deepcopy(base).to(dtype)) for dtype in (torch.float64, torch.float32, torch.float16, torch.bfloat16)
+    }
+    assert len(digests) == 1
+    for change in (lambda value: value + 1e-4 * torch.randn_like(value), lambda value: value * 1.05):
+        other = copy.deepcopy(base)
+        other.load_state_dict({name: change(value) for name, value in base.state_dict().items()})
+        assert frozen_digest(other) not in digests

@@ -1,0 +1,138 @@
+"""`p2pnode tune`: friends fine-tune a language model together, each on texts that stay at home.
+
+Owns the flags and the lines for people. The work is in `p2pnode.tuning`.
+"""
+
+from __future__ import annotations
+
+import math
+import shlex
+import time
+from contextlib import suppress
+from importlib.util import find_spec
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from p2pnode.cli.argv import read_invitations
+from p2pnode.cli.options import AsJson
+from p2pnode.cli.render import Document, Screen, counted, size
+from p2pnode.cli.run import Name, Sets, assignments
+from p2pnode.config.invitation import is_invitation
+from p2pnode.errors import ConfigError
+from p2pnode.tuning.examples import read_examples
+
+if TYPE_CHECKING:
+    from p2pnode.tuning.session import Choice, Session
+
+EPOCHS = 3
+SAY_S, SAVE_S = 30.0, 5.0  # between two lines of progress; between two looks whether the common model has changed
+USE = """\
+wrote {out}/common (what all have learned) and {out}/mine (as your own last step left it). To use one:
+  transformers  PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained("{model}"), "{out}/common")
+  llama.cpp     python convert_lora_to_gguf.py {out}/common --outfile adapter.gguf && llama-cli -m BASE.gguf --lora adapter.gguf
+  Ollama        a Modelfile with the lines `FROM BASE.gguf` and `ADAPTER adapter.gguf`, then `ollama create tuned`"""
+
+
+def tune(
+    source: Annotated[
+        str, typer.Argument(metavar="MODEL|INVITATION", help="A model's name on Hugging Face or its folder; or a friend's line.")
+    ],
+    data: Annotated[Path, typer.Argument(metavar="FILE", help=".txt, or .jsonl with text, prompt and completion, or messages.")],
+    out: Annotated[Path | None, typer.Option(help="Folder for the results and the node. [default: FILE's name + -tuned]")] = None,
+    steps: Annotated[int | None, typer.Option(min=0, help=f"Steps in all runs together. [default: {EPOCHS} passes]")] = None,
+    batch_size: Annotated[int, typer.Option(min=1, help="Examples in one step.")] = 4,
+    learning_rate: Annotated[float, typer.Option(min=0.0, help="Of AdamW.")] = 5e-4,
+    max_length: Annotated[int, typer.Option(min=8, help="Tokens of an example that count.")] = 1024,
+    revision: Annotated[str | None, typer.Option(help="The founder's: commit of the model. [default: the newest]")] = None,
+    rank: Annotated[int | None, typer.Option(min=1, max=256, help="The founder's: rank of the adapter. [default: 8]")] = None,
+    layers: Annotated[
+        str | None, typer.Option(help="The founder's: layers to adapt, as q_proj,v_proj. [default: all linear]")
+    ] = None,
+    seed: Annotated[int, typer.Option(min=0, help="The founder's: seed of the adapter's first weights.")] = 0,
+    stay: Annotated[bool, typer.Option(help="Stay in the swarm after the last step, until Ctrl-C.")] = True,
+    name: Name = None,
+    sets: Sets = None,
+    as_json: AsJson = False,
+) -> None:
+    """Fine-tune a language model with friends, each on texts that stay at home.
+
+    The first friend names a model, and gets a line for the others. All train one LoRA adapter. A second run continues.
+    """
+    if missing := [package for package in ("trl", "peft", "datasets") if find_spec(package) is None]:
+        raise ConfigError(f"tuning needs {', '.join(missing)}; run: pip install 'p2pnode[tune]'")
+    examples, screen = read_examples(data), Screen(as_json)
+    out = (out or Path(f"{data.stem}-tuned")).expanduser()
+    invitation = read_invitations([source])[0] if is_invitation(source) or source.startswith("@") else None
+    config = {**assignments(sets), "protocol": "sparse", **({"name": name} if name else {})}
+    from p2pnode.own_loop.swarm import join
+    from p2pnode.tuning.session import Session, load
+
+    given = {"revision": revision, "rank": rank, "layers": layers and layers.split(",")}
+    choice = _choice(source, invitation, out / "node", {key: value for key, value in given.items() if value}, screen)
+    model, tokeniser = load(choice, seed)
+    swarm = join(model, samples=len(examples[0]), invitation=invitation, data_dir=out / "node", config=config)
+    try:
+        line = f"p2pnode tune {swarm.invite()} {shlex.quote('theirs' + data.suffix)}"
+        (screen.message if as_json else screen.text)(f"friends join with:\n{line}")
+        sizes = {"per_device_train_batch_size": batch_size, "per_device_eval_batch_size": batch_size, "max_length": max_length}
+        session = Session(swarm, tokeniser, examples, out, learning_rate=learning_rate, **sizes)
+        if invitation is not None or swarm.steps:
+            session.catch_up()
+        document = {"model": choice.model, "common": str(out / "common"), "mine": str(out / "mine")}
+        steps = EPOCHS * math.ceil(len(examples[0]) / batch_size) if steps is None else steps
+        _train(session, steps, document, screen, stay=stay)
+    finally:
+        swarm.close(keep=True)
+
+
+def _choice(source: str, invitation: str | None, folder: Path, given: dict[str, Any], screen: Screen) -> Choice:
+    """Return what this swarm tunes. `given`: the founder's flags, which hold only when the swarm is founded."""
+    from p2pnode.tuning.session import Choice, choice_in, fetch_choice
+
+    if invitation is not None and given:
+        raise ConfigError(f"the founder has chosen the {next(iter(given))}; leave that flag out")
+    kept = choice_in(folder) if invitation is None else fetch_choice(invitation, folder, screen.message)
+    if kept is None:
+        return Choice(source, **given)
+    if invitation is None and (kept.model != source or given.get("rank", kept.rank) != kept.rank):
+        raise ConfigError(f"{folder.parent} is tuning {kept.model} with rank {kept.rank}; name that, or give another --out")
+    return kept
+
+
+def _train(session: Session, steps: int, document: Document, screen: Screen, *, stay: bool) -> None:
+    """Train between two tests, stay if wanted, and print the answer."""
+    swarm, said = session.swarm, time.monotonic()
+
+    def progress() -> None:
+        nonlocal said
+        if time.monotonic() > said + SAY_S:
+            said = time.monotonic()
+            screen.message(f"step {swarm.steps} of {steps}, {counted(swarm.status()['peers'], 'friend')} connected")
+
+    def test(when: str) -> None:
+        found = document[when] = session.results()
+        if not screen.as_json:
+            rows = (f"  {one:<7}{found[one]['loss']:6.3f}  {found[one]['answer']}" for one in ("base", "mine", "common"))
+            screen.text("\n".join([f"{when}: held-out loss, and the answer to {found['question'][:200]!r}", *rows]))
+
+    test("before")
+    session.train(steps, progress)
+    session.hand_in()
+    session.save_common()
+    test("after")
+    screen.message(USE.format(out=Path(document["common"]).parent, model=document["model"]))
+    if stay:
+        screen.message("staying for friends who train later; what they learn goes into common/. Ctrl-C ends this")
+        merges = first = swarm.status()["merges"]
+        with suppress(KeyboardInterrupt):
+            while True:
+                swarm.idle(SAVE_S)
+                if merges != (merges := swarm.status()["merges"]):
+                    session.save_common()
+        if swarm.status()["merges"] != first:
+            session.save_common()
+            test("at the end")
+    sent = swarm.status()["bytes_sent"]
+    screen.answer(document | {"steps": swarm.steps, "bytes_sent": sent}, message=f"{swarm.steps} steps, {size(sent)} sent")

@@ -1,0 +1,86 @@
+"""`p2pnode tune` as two friends type it, at different hours, with a tiny language model in a folder."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from tests.support.commands import command
+from tests.support.processes import P2PNODE, environment
+from tests.support.waiting import wait_for
+
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.skipif(not find_spec("trl"), reason="pip install --no-deps -r constraints-frameworks.txt"),
+]
+
+WORDS = ["<end>", "what", "is", "sky", "grass", "blue", "green"]
+QUICK = ("--json", "--learning-rate", "0.02", "--steps", "40", "--set", "listen=/ip4/127.0.0.1/tcp/0")
+
+
+def tiny_model(folder: Path) -> None:
+    from tokenizers import Tokenizer, models, pre_tokenizers
+    from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
+
+    words = Tokenizer(models.WordLevel({word: number for number, word in enumerate(WORDS)}, "<end>"))
+    words.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
+    PreTrainedTokenizerFast(tokenizer_object=words, eos_token="<end>").save_pretrained(folder)
+    torch.manual_seed(0)
+    sizes = {"hidden_size": 64, "intermediate_size": 128, "num_hidden_layers": 2, "num_attention_heads": 2}
+    LlamaForCausalLM(LlamaConfig(len(WORDS), **sizes, eos_token_id=0, initializer_range=0.2)).save_pretrained(folder)
+
+
+def adapter_in(folder: Path, base: Path) -> dict[str, torch.Tensor]:
+    """The adapter's weights after PEFT has read the folder."""
+    from peft import PeftModel, get_peft_model_state_dict
+    from transformers import AutoModelForCausalLM
+
+    return dict(get_peft_model_state_dict(PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(base), folder)))
+
+
+def test_a_friend_who_comes_later_types_one_line_and_both_get_one_adapter(tmp_path: Path) -> None:
+    tiny_model(base := tmp_path / "base")
+    for name, thing, colour in (("a", "sky", "blue"), ("b", "grass", "green")):
+        (tmp_path / f"{name}.jsonl").write_text(20 * (json.dumps({"prompt": f"what is {thing}", "completion": colour}) + "\n"))
+    said, words = tmp_path / "said", [*P2PNODE, "tune", str(base), "a.jsonl", "--rank", "4", "--seed", "7", *QUICK]
+    with (
+        said.open("w") as log,
+        subprocess.Popen(words, cwd=tmp_path, env=environment(), stdout=subprocess.PIPE, stderr=log, text=True) as first,
+    ):
+        try:
+            wait_for(
+                lambda: "staying for friends" in said.read_text() or first.poll() is not None, "the end of the first's steps"
+            )
+            (line,) = (line for line in said.read_text().splitlines() if line.startswith("p2pnode tune p2pnode1"))
+            words = [*P2PNODE, "tune", line.split()[2], "b.jsonl", "--no-stay", *QUICK]
+            second = subprocess.run(words, cwd=tmp_path, env=environment(), capture_output=True, text=True, check=False)
+            assert second.returncode == 0, second.stderr
+            common = load_file(tmp_path / "b-tuned/common/adapter_model.safetensors")
+
+            def is_common() -> bool:
+                ours = tmp_path / "a-tuned/common/adapter_model.safetensors"
+                return ours.read_bytes() == (tmp_path / "b-tuned/common/adapter_model.safetensors").read_bytes()
+
+            wait_for(is_common, "the second friend's work in the first one's folder")
+        finally:
+            first.terminate()
+        ours, theirs = json.loads(first.communicate()[0]), json.loads(second.stdout)
+    assert first.returncode == 0
+    assert ours["after"]["mine"]["answer"] == "blue"
+    assert ours["after"]["common"]["loss"] < ours["before"]["base"]["loss"] / 2
+    assert theirs["before"]["common"]["loss"] != theirs["before"]["base"]["loss"], "it begins with the first one's work"
+    assert theirs["after"]["mine"]["answer"] == "green"
+    assert {value.shape[0] for name, value in common.items() if "lora_A" in name} == {4}, "the founder's rank"
+    assert command("export", tmp_path / "out", "--data-dir", tmp_path / "b-tuned/node").returncode == 0
+    for folder in ("b-tuned/common", "out"):
+        read = adapter_in(tmp_path / folder, base)
+        assert all(torch.equal(read[name], value) for name, value in common.items()), folder
+    again = subprocess.run([*words, "--steps", "45"], cwd=tmp_path, env=environment(), capture_output=True, text=True, check=True)
+    assert "continues from step 40" in again.stderr
+    assert json.loads(again.stdout)["steps"] == 45
