@@ -39,8 +39,9 @@ from p2pnode.cli.dashboard import page_beside
 from p2pnode.cli.options import AsJson, ConfigFile, Dashboard, DataDir
 from p2pnode.cli.render import Document, Screen, counted
 from p2pnode.config.config import DEFAULT_SWARM, Config, check_peer, command, key_of
-from p2pnode.config.invitation import USES_MAX
+from p2pnode.config.invitation import AUTO, USES_MAX
 from p2pnode.config.loading import CONFIG_FILE, commented_toml, data_folder, load, parse, toml_value
+from p2pnode.control import ask
 from p2pnode.errors import ConfigError, NotRunning, redact
 from p2pnode.storage.durable import FILE_MODE, write_whole
 from p2pnode.storage.folder import peer_id, prepare_folder
@@ -400,6 +401,9 @@ def renew(
             check_peer(peer, old)
         from p2pnode.node.renewal import found_anew
 
+        with suppress(NotRunning):
+            if settings.protocol == AUTO and (ask(old, {"do": "status"}).get("ledger") or {}).get("outgrown"):
+                settings = replace(settings, protocol="modest")
         settings = found_anew(old, settings)
         _write(settings)
         Screen().message(f"founded '{settings.swarm}' anew in {folder}, from the best model in {old}")

@@ -129,6 +129,8 @@ def _alarms(scalars: Document) -> Lines:
             "trust",
             f"each of {believed} members can spoil the model; a swarm founded with --set byzantine_max=2 bears two liars",
         )
+    if scalars.get("outgrown"):
+        yield "size", "with so many members modest takes fewer bytes; `p2pnode renew NEW_DIR` changes to it, if protocol is auto"
     if diverged := scalars.get("diverged"):
         yield "DIVERGED", f"{diverged} times a peer with the same gradients had other bits: a bug or broken hardware"
     if forked := scalars.get("forked"):

@@ -138,7 +138,8 @@ class Config:
         "What nodes exchange: models; sparse (updates of one common model, a small part of the bytes); scalars (a byte for each "
         "projected gradient, for the thinnest links); or modest (models, in rounds in which a few members train and the others "
         "rest). auto: as the invitation says. A new swarm gets a protocol that uses all keys that are set: sparse if possible, "
-        "and models if it is open, or if encoding, merge or trainer is set.",
+        "and models if it is open, or if encoding, merge or trainer is set. "
+        f"`renew` changes from sparse to modest beyond {invitation.SPARSE_AUTHORS_MAX} members, where that takes fewer bytes.",
         choices=(AUTO, *PROTOCOLS),
     )
     trainers: int = _key(10, "Number of members that train in a round; one of them aggregates.", low=2, high=64)

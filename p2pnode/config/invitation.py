@@ -47,6 +47,7 @@ from p2pnode.protocols.wire.members import USES_MAX as USES_MAX
 
 AUTO = "auto"
 FOUNDED, FOUNDED_BY_LOOPS = "sparse", "models"  # by default; with a user's own loop the nodes don't begin with one model
+SPARSE_AUTHORS_MAX = 130  # with more, modest takes fewer bytes for the same accuracy (extrapolated: docs/figures/members.md)
 
 
 class Exchange(NamedTuple):

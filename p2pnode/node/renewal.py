@@ -23,6 +23,7 @@ from torch import Tensor
 from p2pnode.access import keyring
 from p2pnode.access.joining import join_or_found
 from p2pnode.config.config import Config
+from p2pnode.config.invitation import AUTO
 from p2pnode.errors import ConfigError
 from p2pnode.node.assembly import trainer_settings
 from p2pnode.protocols.sparse.model import UNIT, SparseModel
@@ -48,7 +49,8 @@ def found_anew(old: Path, settings: Config) -> Config:
         raise ConfigError("this node belongs to a training loop; found a new swarm there: p2pnode.join with another data_dir")
     with suppress(keyring.OldSwarm):
         if (ring := keyring.load(old)) is not None:
-            settings = replace(settings, swarm=ring.swarm, **ring.exchange._asdict())
+            kept = ring.exchange._asdict() if settings.protocol in (AUTO, ring.exchange.protocol) else {}
+            settings = replace(settings, swarm=ring.swarm, **kept)
     with tempfile.TemporaryDirectory() as scratch, closing(Store(settings.data_dir)) as store:
         model = Path(scratch) / "model.safetensors"
         _export(old, model)

@@ -21,6 +21,7 @@ from typing import Any
 
 from p2pnode.access.gate import BANNED
 from p2pnode.config.config import Config
+from p2pnode.config.invitation import SPARSE_AUTHORS_MAX
 from p2pnode.node.driver import Components, CoreDriver
 from p2pnode.node.ledger_jobs import said_of
 from p2pnode.protocols.api.jobs import Ignored
@@ -375,5 +376,6 @@ def scalar_status(parts: Components, seen: LedgerStatus | None) -> dict[str, Any
             "paused": seen.paused,
             "tested": parts.jobs.metrics.tested,
             "believed": seen.authors if trusts_all and seen.authors > FRIENDS_MAX else 0,
+            "outgrown": parts.config.mode.by_steps and not parts.config.byzantine_max and seen.authors > SPARSE_AUTHORS_MAX,
         },
     }

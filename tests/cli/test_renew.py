@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
 
+from p2pnode.access import keyring
+from p2pnode.access.joining import join_or_found
+from p2pnode.cli import run
+from p2pnode.config.config import Config
+from p2pnode.config.loading import CONFIG_FILE
 from p2pnode.control import ask
+from p2pnode.node import renewal
+from p2pnode.storage.store import Store
 from tests.support.daemons import Daemon, close_all
 from tests.support.processes import bad_input, p2pnode, running, state_of
 from tests.support.waiting import wait_for
@@ -57,3 +64,23 @@ def test_without_a_model_or_into_a_folder_in_use_nothing_is_founded(tmp_path: Pa
     (tmp_path / "full" / "letter.txt").write_text("mine")
     bad_input(p2pnode("renew", tmp_path / "full", "--data-dir", tmp_path / "old"), "isn't empty")
     assert not (tmp_path / "new" / "swarm.key").exists()
+
+
+@pytest.mark.parametrize(
+    ("protocol", "outgrown", "founded"),
+    [("auto", False, "sparse"), ("auto", True, "modest"), ("sparse", True, "sparse"), ("models", False, "models")],
+)
+def test_auto_changes_to_modest_when_a_sparse_swarm_has_grown_too_large(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, protocol: str, outgrown: bool, founded: str
+) -> None:
+    old, new = tmp_path / "old", tmp_path / "new"
+    with closing(Store(old)) as store:
+        join_or_found(Config(data_dir=old), store)
+    (old / CONFIG_FILE).write_text(f'task = "digits"\nprotocol = "{protocol}"\n')
+    monkeypatch.setattr(run, "ask", lambda *_: {"ledger": {"outgrown": outgrown}})
+    for module, name in ((run, "run"), (renewal, "_export"), (renewal, "_begin_with")):
+        monkeypatch.setattr(module, name, lambda *_, **__: None)
+    run.renew(new, data_dir=old)
+    ring = keyring.load(new)
+    assert ring is not None
+    assert ring.exchange.protocol == founded

@@ -173,6 +173,8 @@ def test_sparse_updates_are_learned_not_measured() -> None:
     assert re.search(r"updates +113 of 3 nodes, 37 made here", text)
     assert re.search(r"bits .*; learning\n", text)
     assert "measur" not in text
+    assert "renew" not in text
+    assert "p2pnode renew" in "\n".join(shown(document(2, protocol="sparse", ledger={**scalars, "outgrown": True})))
 
 
 def test_a_node_that_no_helper_has_dialled_does_not_say_that_nobody_has() -> None:
