@@ -33,7 +33,7 @@ def tiny_model(folder: Path) -> None:
     PreTrainedTokenizerFast(tokenizer_object=words, eos_token="<end>").save_pretrained(folder)
     torch.manual_seed(0)
     sizes = {"hidden_size": 64, "intermediate_size": 128, "num_hidden_layers": 2, "num_attention_heads": 2}
-    LlamaForCausalLM(LlamaConfig(len(WORDS), **sizes, eos_token_id=0, initializer_range=0.2)).save_pretrained(folder)
+    LlamaForCausalLM(LlamaConfig(vocab_size=len(WORDS), **sizes, eos_token_id=0, initializer_range=0.2)).save_pretrained(folder)
 
 
 def adapter_in(folder: Path, base: Path) -> dict[str, torch.Tensor]:
