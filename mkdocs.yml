@@ -19,6 +19,7 @@ nav:
   - Guides:
       - docs/installing.md
       - docs/first-hour.md
+      - docs/tuning.md
       - docs/your-own-model.md
       - docs/networks.md
       - docs/bad-links-and-power.md

@@ -84,7 +84,7 @@ def tune(
         steps = EPOCHS * math.ceil(len(examples[0]) / batch_size) if steps is None else steps
         _train(session, steps, document, screen, stay=stay)
     finally:
-        swarm.close(keep=True)
+        swarm.close()
 
 
 def _choice(source: str, invitation: str | None, folder: Path, given: dict[str, Any], screen: Screen) -> Choice:
