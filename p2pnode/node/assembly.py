@@ -29,7 +29,7 @@ from p2pnode.access import keyring
 from p2pnode.access.gate import WAITING, Access, OpenAccess
 from p2pnode.access.joining import join_or_found, settle, undo_join
 from p2pnode.config.config import DEFAULT_TRAINER, Config
-from p2pnode.config.invitation import AUTO, FOUNDED, FOUNDED_BY_LOOPS, OF_MODELS
+from p2pnode.config.invitation import AUTO, FOUNDED, FOUNDED_BY_LOOPS, OF_MODELS, Exchange
 from p2pnode.config.multiaddr import EVERY_IPV6, network_ips, with_ipv6
 from p2pnode.config.units import Rates, format_size
 from p2pnode.discovery.runner import Discovery, NodeContext, StaticAddresses, sources_of
@@ -140,8 +140,8 @@ async def build_node(
         stack.push_async_callback(transport.stop)  # before the count is saved for the last time
         memory = await asyncio.to_thread(verified, store, blobs, memory)  # while the training process starts
         ready = await starting
-        if may_choose and PROTOCOLS[ready.protocol].with_models:
-            config = _with_models(config, access, store)
+        if may_choose and ready.protocol != FOUNDED:
+            config = _with_protocol(config, access, store, ready.protocol)
         _check_size(config, ready.size_max)
         scope = swarm_digest(config.swarm) + ready.schema_digest  # to which every signature is bound
         restored = await records.do(partial(store.ledger.load, scope)) if not config.mode.with_models else None
@@ -189,14 +189,17 @@ def _settled(config: Config, access: Access | OpenAccess, store: Store, former: 
         raise
 
 
-def _with_models(config: Config, access: Access | OpenAccess, store: Store) -> Config:
+def _with_protocol(config: Config, access: Access | OpenAccess, store: Store, protocol: str) -> Config:
     """Return the config of a founder whose task can't do what the swarm was founded for. Raises ConfigError."""
-    log.info(
-        "this swarm exchanges models: for sparse updates the task would have to be without BatchNorm, in float32, and keep no "
-        "layer at home"
-    )
-    settle(store, access, OF_MODELS)
-    return replace(config, **OF_MODELS._asdict())
+    exchange = Exchange(protocol, config.byzantine_max)
+    if PROTOCOLS[protocol].with_models:
+        exchange = OF_MODELS
+        log.info(
+            "this swarm exchanges models: for sparse updates the task would have to be without BatchNorm, in float32, and keep "
+            "no layer at home"
+        )
+    settle(store, access, exchange)
+    return replace(config, **exchange._asdict())
 
 
 def _look_for_members(access: Access | OpenAccess, addresses: StaticAddresses, identity: Identity) -> None:

@@ -103,7 +103,7 @@ class Metric:
 
 @dataclass
 class Task:
-    """Definition of what a node learns: model, data, loss and optimizer.
+    """Definition of what a node learns: model, data, and loss and optimizer or a reward.
 
     `model`: any module. It is called with a batch's inputs: a dict by names, a tuple by position. `loss` and `metric` get its
     outputs unchanged.
@@ -142,13 +142,16 @@ class Task:
 
     `classes`: names of the classes in the order of their numbers, so that nodes notice if they number them differently. None:
     those of the data set or the model's config, if they have any.
+
+    `reward(outputs, targets)`: in place of loss and optimizer, a plain number for the batch; higher is better. The task learns by
+    `scalars` without a gradient. It needs no recipe, and its default metric is the reward.
     """
 
     model: nn.Module
     train_data: Data
     test_data: Data
-    loss: Callable[[Any, Any], Tensor]
-    optimizer: Callable[[Iterable[nn.Parameter]], Optimizer]
+    loss: Callable[[Any, Any], Tensor] = None  # type: ignore[assignment]  # `validate` makes one of a reward
+    optimizer: Callable[[Iterable[nn.Parameter]], Optimizer] = None  # type: ignore[assignment]  # never called with a reward
     batch_size: int = 32
     metric: Metric | Callable[[Any, Any], Tensor | float] | None = None
     scalars: Recipe | None = None
@@ -161,3 +164,4 @@ class Task:
     eval_batch_size: int | None = None
     share: Collection[str] | Callable[[str], bool] | None = None
     classes: Sequence[str] | None = None
+    reward: Callable[[Any, Any], float] | None = None

@@ -10,11 +10,17 @@ import sysconfig
 import traceback
 from pathlib import Path
 
+from p2pnode.errors import ConfigError
+
 _NOT_THE_USERS = (
     "<",
     str(Path(__file__).parents[1]) + os.sep,
     *{sysconfig.get_path(kind) + os.sep for kind in ("stdlib", "platstdlib", "purelib", "platlib")},
 )  # an error's last line in these files says little to the user
+
+
+class RewardError(ConfigError):
+    """Failure of a task's reward: it raised, or returned no finite number."""
 
 
 def failure_location(error: BaseException) -> str:

@@ -10,6 +10,7 @@ import math
 import warnings
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from itertools import chain
 from typing import Any
 
@@ -27,14 +28,19 @@ from p2pnode.tasks.hints import hint_for
 from p2pnode.tasks.samples import SampleError, Samples, leaves, outputs_for, tensors_in
 from p2pnode.tasks.sharing import shared_schema
 from p2pnode.tasks.task import Metric, Task
-from p2pnode.tasks.user_errors import failure_location, kind_of
+from p2pnode.tasks.user_errors import RewardError, failure_location, kind_of
 
 TRIED_SAMPLES = 2  # enough for a layer that needs a batch; more would delay each start
 AGES_TRIED = (0, 1, 1000, 10_000_000)
 
+# Of a reward's recipe: chosen on digits with seeds from 100 on, for 650 and 2,410 weights (`tests/support/rewards.toml`).
+STEP = 2  # length of the largest entry, in root mean squares of the first weights
+HORIZON = 4  # entries of an author for each parameter, over which steps shrink to a tenth
+SIZE_OF_ZEROS = 0.1  # taken as the root mean square of weights that are all zero (guess: as torch draws those of 33 inputs)
+
 
 def validate(name: str, task: Any, first_order: bool, *, is_known: bool = False) -> Task:
-    """Return `task` itself if it can be trained, by its optimizer if `first_order`.
+    """Return `task` itself if it can be trained, by its optimizer if `first_order`; for a reward, a completed copy.
 
     `is_known`: the same function's task for another shard was good, so only this one's training data are tried. Raises
     ConfigError with one sentence that names the task and the field.
@@ -42,10 +48,43 @@ def validate(name: str, task: Any, first_order: bool, *, is_known: bool = False)
     if not isinstance(task, Task):
         raise ConfigError(f"task '{name}' returned {type(task).__name__}; return a p2pnode.Task.")
     try:
+        if task.reward:
+            return _with_reward(task, task.reward, is_known)
         _check(task, first_order, is_known)
     except ConfigError as error:
         raise ConfigError(f"task '{name}': {error}") from error.__cause__
     return task
+
+
+def _with_reward(task: Task, reward: Callable[[Any, Any], float], is_known: bool) -> Task:
+    """Return a checked copy whose loss is minus the reward, with a metric and a recipe. Raises ConfigError, as does its loss."""
+    if any((task.loss, task.optimizer)):
+        raise ConfigError("a reward needs no loss and no optimizer; leave them out, or the reward.")
+
+    def loss(outputs: Any, targets: Any) -> Tensor:
+        try:
+            value = float(reward(outputs, targets))
+        except Exception as error:
+            raise RewardError(f"reward failed {failure_location(error)}; return one finite number for a batch.") from error
+        if not math.isfinite(value):
+            raise RewardError(f"reward is {value}; return one finite number for a batch.")
+        return torch.tensor(-value, dtype=torch.float64)
+
+    task = replace(task, loss=loss, metric=task.metric or Metric(reward, "reward"))
+    with torch.no_grad():
+        _check(task, False, is_known)
+    try:
+        return replace(task, scalars=task.scalars or _reward_recipe(task.model))
+    except ValueError:
+        raise ConfigError("the first weights are too large or too small for a recipe; give one as scalars=Recipe(…).") from None
+
+
+def _reward_recipe(model: nn.Module) -> Recipe:
+    """Return a recipe that depends on the first weights alone, so that members with different data agree. Raises ValueError."""
+    weights = torch.cat([value.detach().flatten() for value in model.parameters() if value.requires_grad])
+    root = math.sqrt(len(weights))
+    size = float(f"{weights.double().norm() / root:.2g}") or SIZE_OF_ZEROS  # a sum's last bits differ between machines
+    return Recipe(STEP * size / root, size, 1, schedule="linear", horizon=HORIZON * len(weights))
 
 
 def _check(task: Task, first_order: bool, is_known: bool) -> None:
@@ -58,10 +97,10 @@ def _check(task: Task, first_order: bool, is_known: bool) -> None:
     if not isinstance(task.batch_size, int) or isinstance(task.batch_size, bool) or task.batch_size < 1:
         raise ConfigError(f"batch_size is {task.batch_size!r}; give a whole number above zero.")
     for field, example in (
-        ("loss", "loss(outputs, targets)"),
+        ("loss", "loss(outputs, targets), or give a reward"),
         ("optimizer", "lambda parameters: torch.optim.SGD(parameters, 0.1)"),
     ):
-        if not callable(getattr(task, field)):
+        if not task.reward and not callable(getattr(task, field)):
             raise ConfigError(f"{field} is {type(getattr(task, field)).__name__}; give a function, as {example}.")
     _check_loss(task)
     if not (task.metric is None or isinstance(task.metric, Metric) or callable(task.metric)):
@@ -199,6 +238,8 @@ def _try_batch(field: str, task: Task, samples: Samples, indices: list[int]) -> 
         with autocast(task, samples.device):
             outputs = outputs_for(task.model, batch.inputs)
             loss = task.loss(outputs, batch.targets)
+    except RewardError:
+        raise
     except SampleError as error:
         raise ConfigError(f"{field}: {error}.") from error
     except Exception as error:
@@ -217,7 +258,7 @@ def _try_batch(field: str, task: Task, samples: Samples, indices: list[int]) -> 
         if any(value.is_floating_point() and value.isnan().any() for value in tensors_in(batch.inputs)):
             raise ConfigError(f"{field} has values that are missing (NaN), and so its loss is NaN; fill them in.")
         raise ConfigError(f"the loss of the untrained model on {field} is {loss.item()}; normalise the inputs.")
-    if not loss.requires_grad and any(p.requires_grad for p in task.model.parameters()):
+    if not task.reward and not loss.requires_grad and any(p.requires_grad for p in task.model.parameters()):
         raise ConfigError("the loss doesn't depend on the model's parameters; is there a no_grad() or detach() on the way?")
 
 

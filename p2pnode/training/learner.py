@@ -117,10 +117,11 @@ class Learner:
         rule = merge_rule(settings.merge)
         self.warnings: list[str] = []  # about the resumed state, for people
         self.shard = Shard(settings.shard_index, settings.shard_count, settings.shard_seed, settings.alpha)
-        first_order = settings.protocol != "scalars"
-        self.task = make(settings.task, self.shard, settings.init_seed, first_order)
+        self.task = make(settings.task, self.shard, settings.init_seed, settings.protocol != "scalars")
         if settings.protocol == "auto":
-            self.settings = settings = replace(settings, protocol="sparse" if suits_sparse(self.task) else "models")
+            chosen = "scalars" if self.task.reward else "sparse" if suits_sparse(self.task) else "models"
+            self.settings = settings = replace(settings, protocol=chosen)
+        first_order = settings.protocol != "scalars"
         self.encoding = encoding_named(settled(settings.encoding, settings.protocol))
         model = placed(self.task, self.device)
         self.test = Samples.of(self.task, "test_data", self.device)

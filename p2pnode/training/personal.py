@@ -51,6 +51,8 @@ def fit_to_own_data(
     """
     candidates = {COMMON: copied(model)}
     scores = {COMMON: evaluate_module(task, model, test, heartbeat.beat)}
+    if task.reward:  # without an optimizer there is no other model
+        return COMMON, *scores[COMMON]
     rate: Callable[[int], float] = task.schedule or (lambda age: 1.0)
     plain = cross_entropy if isinstance(task.loss, BalancedCrossEntropy) else task.loss
     tuning = replace(task, model=model, loss=plain, schedule=lambda step: RATE * rate(age))

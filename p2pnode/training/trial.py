@@ -24,7 +24,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.protocols.encoding import encoding_named, settled
 from p2pnode.protocols.encoding.tensors import Role, parameters_of, schema_of, state_of
 from p2pnode.tasks.classes import class_names
-from p2pnode.tasks.evaluation import autocast, device_named, evaluating, evaluation_batch, metric_of, over_all, placed
+from p2pnode.tasks.evaluation import autocast, device_named, evaluating, evaluation_batch, mean_loss, metric_of, over_all, placed
 from p2pnode.tasks.loading import make
 from p2pnode.tasks.samples import Samples, outputs_for
 from p2pnode.tasks.sharing import shared_schema
@@ -58,6 +58,8 @@ def try_task(
 
     `resume`: a checkpoint whose optimizer and schedules make that step, so that their hooks see no outdated learning rate.
     """
+    if task.reward:
+        raise ConfigError(f"task '{name}' has a reward, and no gradient for another protocol; set protocol to scalars.")
     class_names(task)
     devices = [samples.device] if samples.device.type == "cuda" else []
     with _restored(task.model), torch.random.fork_rng(devices), _same_random_numbers(shard):
@@ -75,6 +77,13 @@ def try_task(
             raise ConfigError(f"task '{name}': {fault}.")
     learned = {key for key, value in before.items() if value.shape == after[key].shape and not torch.equal(value, after[key])}
     return Trial(step_s, loss, metric, frozenset(learned))
+
+
+def _try_reward(name: str, task: Task, samples: Samples, test: Samples) -> Trial:
+    """Time the two sides of a probe, and test once. Raises ConfigError."""
+    batch, began = samples.take(range(min(task.batch_size, len(samples)))), time.perf_counter()
+    loss = mean_loss(task, task.model, [batch, batch])
+    return Trial(time.perf_counter() - began, loss, _try_test(name, task, test), frozenset())
 
 
 def _try_step(name: str, local: LocalSteps) -> tuple[float, float]:
@@ -190,7 +199,7 @@ def inspect_task(name: str, shard: Shard, encoding: str, device: str) -> Finding
     task = make(name, shard, 0)
     placed(task, on)
     samples, tests = Samples.of(task, "train_data", on), Samples.of(task, "test_data", on)
-    tried = try_task(name, task, shard, samples, tests, Heartbeat())
+    tried = _try_reward(name, task, samples, tests) if task.reward else try_task(name, task, shard, samples, tests, Heartbeat())
     schema, parameters = shared_schema(task, tried.learned), parameters_of(task.model)
     sent = {spec.name for spec in schema.tensors}
     known = {id(parameters[key]) for key in sent if key in parameters}  # tied parameters are sent under one of their names

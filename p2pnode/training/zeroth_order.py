@@ -17,11 +17,12 @@ import numpy as np
 from torch import nn
 
 from p2pnode.errors import ConfigError
-from p2pnode.protocols.spsa.model import SpsaModel, trainable
+from p2pnode.protocols.spsa.model import REACH_MAX, SpsaModel, trainable
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.tasks.samples import Samples, Shuffled, outputs_for
 from p2pnode.tasks.task import Task
+from p2pnode.tasks.user_errors import RewardError
 from p2pnode.training.messages import TrainedLocally, TrainLocally
 from p2pnode.training.sum_learner import SumLearner
 
@@ -47,7 +48,7 @@ class ZerothOrderLearner(SumLearner):
 
         Mini-batches come in an order of their own, drawn from `rng` when it begins.
         """
-        began, first, codes, losses = time.perf_counter(), job.first, b"", []
+        began, first, codes, losses, trouble = time.perf_counter(), job.first, b"", [], ""
         assert self.model.counts.get(self.model.log, 0) == first, "all our entries are in the sum before the next is measured"
         if self._order is None:
             self._order = Shuffled(len(self.samples), self.task.batch_size, rng)
@@ -55,7 +56,11 @@ class ZerothOrderLearner(SumLearner):
                 with suppress(ValueError):
                     self._order.go_to(self.saved.get("order", {}))
         for step in range(first, first + job.count):
-            gradient, loss = self._measure(step, next(self._order))
+            try:
+                gradient, loss = self._measure(step, next(self._order))
+            except RewardError as error:  # the entries before it are in the sum, and must be reported
+                trouble = str(error)
+                break
             if not math.isfinite(gradient):
                 break
             code = self.model.recipe.encode(gradient)
@@ -66,7 +71,10 @@ class ZerothOrderLearner(SumLearner):
             if interrupt.is_set():
                 break
         self.model.materialise()
-        return TrainedLocally(first, codes, sum(losses) / len(losses) if losses else math.nan, time.perf_counter() - began)
+        if self.model.reach == REACH_MAX and codes:
+            trouble = "the reward seldom changes with the model; give a finer one, or a larger batch_size"
+        loss = sum(losses) / len(losses) if losses else math.nan
+        return TrainedLocally(first, codes, loss, time.perf_counter() - began, trouble=trouble)
 
     def position(self) -> dict[str, Any] | None:
         """Return the position in the order of mini-batches, for a checkpoint; before the first batch, an earlier process's."""
@@ -83,7 +91,7 @@ class ZerothOrderLearner(SumLearner):
             losses.append(float(self.task.loss(outputs_for(self.model.model, inputs), targets)))
             return losses[-1]
 
-        return self.model.probe(step, loss, materialise=False), sum(losses) / 2
+        return self.model.probe(step, loss, materialise=False, relative=bool(self.task.reward)), sum(losses) / 2
 
 
 def spsa_model(task: Task, model: nn.Module, name: str, swarm: bytes, author: bytes, byzantine_max: int = 0) -> SpsaModel:

@@ -96,6 +96,12 @@ class EntrySum:
 
 STATE_BYTES = 16
 
+# Of relative probes; guesses that `tests/support/rewards.toml` tries.
+WIDER, NARROWER = 1.03, 0.99  # factors for the reach after a tie, and otherwise: a quarter of the probes tie
+REACH_MAX = 16  # epsilons
+MEMORY = 100  # probes that the mean gradient is taken over
+CLIP = 2  # mean gradients in the largest entry
+
 assert BLOCK % ALIGNMENT == 0
 assert DEVICE_BLOCK % ALIGNMENT == 0
 
@@ -114,6 +120,9 @@ class SpsaModel(EntrySum):
 
     Not safe for use by two threads. Added and retracted entries change the parameters only after `materialise`.
     """
+
+    reach = 1.0  # of a probe, in the recipe's epsilons
+    _mean = _differed = 0.0  # mean |gradient| of relative probes without a tie, and their number
 
     def __init__(self, model: nn.Module, recipe: Recipe, swarm: bytes, log: LogId, base: Model | None = None) -> None:
         """`swarm`: the swarm's digest. `log`: of the entries that are made here. `base`: the parameters at a sum of zero, by
@@ -149,23 +158,33 @@ class SpsaModel(EntrySum):
     def _change(self, spans: Sequence[EntryRange], sign: int) -> None:
         self.sums.add(self._weighed(spans, sign))
 
-    def probe(self, step: int, loss: Callable[[], Tensor | float], *, materialise: bool = True) -> float:
+    def probe(self, step: int, loss: Callable[[], Tensor | float], *, materialise: bool = True, relative: bool = False) -> float:
         """Return the projected gradient at our `step`, from `loss` on both sides of the present state.
 
         `loss` runs in evaluation mode without autograd. The result isn't finite where the losses aren't. `materialise=False`
         leaves the parameters on one side, for a caller that adds the entry and probes on.
+
+        `relative`: for a reward of unknown unit. Probes widen while both sides tie, and the gradient is divided by the mean of
+        our recent ones, as in Mania et al. 2018, arXiv 1803.07055. Both are private: peers need only the entry.
         """
-        key = direction_key(self.swarm, self.log, step)
+        key, amount = direction_key(self.swarm, self.log, step), int(self.recipe.amount * self.reach)
         if self.model.training:
             self.model.eval()
         with torch.no_grad():
-            self._make(key, self.recipe.amount)
+            self._make(key, amount)
             above = float(loss())
-            self._make(key, -self.recipe.amount)
+            self._make(key, -amount)
             below = float(loss())
         if materialise:
             self.materialise()
-        return (above - below) / self.recipe.distance
+        gradient = (above - below) / self.recipe.distance
+        if relative:
+            self.reach = min(max(self.reach * (NARROWER if gradient else WIDER), 1), REACH_MAX)
+            if gradient:
+                self._differed += 1
+                self._mean += (abs(gradient) - self._mean) / min(self._differed, MEMORY)
+                gradient *= self.recipe.scale / CLIP / self._mean
+        return gradient
 
     def materialise(self) -> None:
         """Compute the parameters from base and sum."""

@@ -418,7 +418,7 @@ class Learners:
             return SparseLedgerModel(task, log, self._data[row], rng, scenario.byzantine_max, fitting, self.lie_of(row))
         order = batches(len(self._data[row]), task.batch_size, rng)
         spsa = SpsaModel(model, self.recipe, swarm_digest(SWARM), log)
-        return ZerothOrderModel(spsa, self._data[row], order, task.loss, lies=row in scenario.poisoning)
+        return ZerothOrderModel(spsa, self._data[row], order, task, lies=row in scenario.poisoning)
 
     def lie_of(self, row: int) -> Callable[[Tensor], Tensor] | None:
         """Return the function that changes a liar's learned entries; None for an honest node."""

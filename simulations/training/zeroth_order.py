@@ -33,7 +33,7 @@ from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.simulations.environment.disk import Disk, opened, packed
 from p2pnode.simulations.training.data import Pairs, cloned
-from p2pnode.simulations.training.fleet import Indices, Loss, measured
+from p2pnode.simulations.training.fleet import Indices, measured
 from p2pnode.simulations.training.optimizers import require_own
 from p2pnode.tasks.balanced import BalancedCrossEntropy
 from p2pnode.tasks.evaluation import VALIDATION_SAMPLES_MAX, evaluate_module
@@ -192,7 +192,7 @@ class SparseLedgerModel(LedgerModel):
 
 
 class ZerothOrderModel(LedgerModel):
-    """Learns from measured gradients. Batches of `samples` come in `order`; `loss` is a mean over a batch.
+    """Learns from measured gradients. Batches of `samples` come in `order`; `task` has their loss.
 
     A member that `lies` publishes the opposite of each gradient: as large as possible, or in its own size where sizes are
     checked. It makes entries `HASTE` times as fast as others: a node that knows one whole gradient knows how the loss changes in
@@ -201,21 +201,21 @@ class ZerothOrderModel(LedgerModel):
 
     sum: SpsaModel
 
-    def __init__(self, spsa: SpsaModel, samples: Samples, order: Iterator[Indices], loss: Loss, *, lies: bool) -> None:
+    def __init__(self, spsa: SpsaModel, samples: Samples, order: Iterator[Indices], task: Task, *, lies: bool) -> None:
         self.sum = spsa
-        self._samples, self._order, self._loss, self._lies = samples, order, loss, lies
+        self._samples, self._order, self._task, self._lies = samples, order, task, lies
 
     def probe(self, effect: TrainLocally) -> tuple[bytes, float]:
         """Measure entries; return them with the mean loss. Each is in the sum before the next; fewer after divergence."""
         codes, losses, recipe = b"", list[float](), self.sum.recipe
 
         def loss() -> float:  # of the present batch
-            losses.append(float(self._loss(outputs_for(self.sum.model, inputs), targets)))
+            losses.append(float(self._task.loss(outputs_for(self.sum.model, inputs), targets)))
             return losses[-1]
 
         for step in range(effect.first, effect.first + effect.count):
             inputs, targets, _ = self._samples.take(next(self._order))
-            gradient = self.sum.probe(step, loss, materialise=False)
+            gradient = self.sum.probe(step, loss, materialise=False, relative=bool(self._task.reward))
             if not math.isfinite(gradient):
                 break
             if self._lies:

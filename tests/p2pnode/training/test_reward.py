@@ -1,0 +1,133 @@
+"""`Task(reward=…)`: `check` and `run` take it without a flag, whatever the reward's unit."""
+
+from __future__ import annotations
+
+import json
+import math
+from dataclasses import replace
+from pathlib import Path
+from threading import Event
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from torch.nn.functional import cross_entropy
+
+from p2pnode import ConfigError, Recipe, Shard, Task
+from p2pnode.tasks.evaluation import evaluate_module
+from p2pnode.tasks.loading import make
+from p2pnode.tasks.samples import Samples
+from p2pnode.training.messages import TrainedLocally, TrainLocally
+from p2pnode.training.personal import COMMON, fit_to_own_data
+from p2pnode.training.trial import try_task
+from p2pnode.training.watchdog import Heartbeat
+from p2pnode.training.zeroth_order import ZerothOrderLearner, spsa_model
+from tests.support.commands import command
+from tests.support.daemons import Daemon, close_all
+from tests.support.rewards import linear, plus_50, right, times_1000
+
+LINEAR, CPU = "tests.support.rewards:linear", torch.device("cpu")
+
+
+def changed(**fields: Any) -> Task:
+    return make(lambda shard: replace(linear(shard), **fields), Shard(), 0)
+
+
+def huge() -> torch.nn.Module:
+    model = torch.nn.Linear(64, 10)
+    torch.nn.init.constant_(model.weight, 1e4)
+    return model
+
+
+def learn(task: Task, count: int, folder: Path) -> TrainedLocally:
+    model = spsa_model(task, task.model, "task", bytes(32), bytes(32))
+    learner = ZerothOrderLearner(task, model, Samples.of(task, "train_data", CPU), b"", folder)
+    made = learner.probe(TrainLocally(0, count), np.random.default_rng(0), Event())
+    assert sum(model.counts.values()) == len(made.codes), "each entry in the sum is reported"
+    return made
+
+
+def test_check_takes_a_reward() -> None:
+    said = command("check", LINEAR, "--json")
+    assert said.returncode == 0, said.stderr
+    found = json.loads(said.stdout)
+    assert found["metric_name"] == "reward"
+    assert 0 <= found["metric"] < 0.3
+
+
+@pytest.mark.parametrize(
+    ("fields", "sentence"),
+    [
+        ({"loss": cross_entropy}, "a reward needs no loss and no optimizer; leave them out"),
+        ({"optimizer": torch.optim.Adam}, "a reward needs no loss and no optimizer; leave them out"),
+        ({"model": huge()}, "the first weights are too large or too small for a recipe; give one"),
+        ({"reward": None}, "loss is NoneType; give a function, as loss.*, or give a reward"),
+        ({"reward": lambda *_: 1 / 0}, r"reward failed in .*test_reward.py, line \d+: ZeroDivisionError.*; return one finite"),
+        ({"reward": lambda *_: None}, "reward failed .*NoneType.*; return one finite number"),
+        ({"reward": lambda outputs, _: outputs}, "reward failed .*; return one finite number"),
+        ({"reward": lambda *_: math.nan}, "reward is nan; return one finite number"),
+    ],
+)
+def test_a_wrong_reward_is_refused_in_a_sentence(fields: dict[str, Any], sentence: str) -> None:
+    with pytest.raises(ConfigError, match=f"^task '[^']*': {sentence}"):
+        changed(**fields)
+
+
+def test_protocols_with_optimizer_steps_are_refused() -> None:
+    task = changed()
+    samples = Samples.of(task, "train_data", CPU)
+    with pytest.raises(ConfigError, match="set protocol to scalars"):
+        try_task("task", task, Shard(), samples, samples, Heartbeat())
+
+
+def test_the_unit_of_a_reward_changes_nothing(tmp_path: Path) -> None:
+    tasks = [make(function, Shard(), 0) for function in (linear, times_1000, plus_50)]
+    assert len({learn(task, 1000, tmp_path).codes for task in tasks}) == 1
+    assert (evaluate_module(tasks[0], tasks[0].model, Samples.of(tasks[0], "test_data", CPU))[1] or 0) > 0.3
+
+
+def test_members_with_other_data_have_one_recipe() -> None:
+    assert make(linear, Shard(0, 2, alpha=0.1), 0).scalars == make(times_1000, Shard(1, 2, alpha=0.1), 0).scalars
+
+
+def test_a_given_recipe_is_kept() -> None:
+    assert changed(scalars=Recipe(1e-4, 1e-3, 1.0)).scalars == Recipe(1e-4, 1e-3, 1.0)
+
+
+def test_a_model_of_zeros_learns(tmp_path: Path) -> None:
+    model = torch.nn.Linear(64, 10)
+    torch.nn.utils.vector_to_parameters(torch.zeros(650), model.parameters())
+    assert any(learn(changed(model=model), 20, tmp_path).codes)
+
+
+def test_a_reward_that_fails_later_is_named(tmp_path: Path) -> None:
+    calls = iter(range(30))
+    made = learn(changed(reward=lambda *batch: right(*batch) + 0 * next(calls)), 100, tmp_path)
+    assert made.codes
+    assert "StopIteration" in made.trouble
+
+
+def test_a_reward_that_never_changes_is_named(tmp_path: Path) -> None:
+    assert "seldom changes" in learn(changed(reward=lambda *_: 1), 100, tmp_path).trouble
+
+
+def test_export_for_me_gives_the_common_model() -> None:
+    task = changed()
+    samples, rng = Samples.of(task, "test_data", CPU), np.random.default_rng(0)
+    assert fit_to_own_data(task, task.model, task.model.state_dict(), samples, samples, rng, 0, Heartbeat())[0] == COMMON
+
+
+@pytest.mark.long
+@pytest.mark.timeout(180)
+def test_two_daemons_with_different_data_learn_from_a_reward(tmp_path: Path) -> None:
+    settings: dict[str, Any] = {"task": LINEAR, "protocol": "auto", "alpha": 1.0}
+    both = [Daemon(tmp_path / "founder", **settings)]
+    try:
+        both.append(Daemon(tmp_path / "friend", join=[both[0].wait_ready()], shard_index=1, **settings))
+        both[1].wait_ready()
+        for one in both:
+            status = one.until(lambda now: now["ledger"]["authors"] == 2 and (now["test_metric"] or 0) > 0.5, 90)
+            assert (status["protocol"], status["metric"]) == ("scalars", "reward")
+    finally:
+        close_all(both)

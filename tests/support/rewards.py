@@ -1,0 +1,38 @@
+"""Tasks that learn from a reward, for tests and measurements: `p2pnode simulate` takes them as `tests.support.rewards:NAME`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from torch import Tensor, nn
+from torch.nn.functional import one_hot
+
+from p2pnode import Shard, Task
+from p2pnode.tasks.digits import digits
+
+
+def right(outputs: Tensor, targets: Tensor) -> float:
+    """The share of right answers, computed outside torch."""
+    return float((outputs.numpy().argmax(1) == targets.numpy()).mean())
+
+
+def _task(shard: Shard, model: nn.Module, reward: Callable[[Tensor, Tensor], float], metric: bool = True) -> Task:
+    data = digits(shard)
+    return Task(model, data.train_data, data.test_data, reward=reward, metric=right if metric else None, batch_size=128)
+
+
+def linear(shard: Shard) -> Task:
+    return _task(shard, nn.Linear(64, 10), right, metric=False)
+
+
+def times_1000(shard: Shard) -> Task:
+    return _task(shard, nn.Linear(64, 10), lambda outputs, targets: 1000 * right(outputs, targets))
+
+
+def plus_50(shard: Shard) -> Task:
+    return _task(shard, nn.Linear(64, 10), lambda outputs, targets: 50 + right(outputs, targets))
+
+
+def two_layers(shard: Shard) -> Task:
+    """Another model, and a reward without ties: minus the distance from the right answer."""
+    return _task(shard, digits(shard).model, lambda out, targets: -float((out.softmax(1) - one_hot(targets, 10)).abs().mean()))
