@@ -14,13 +14,21 @@ import typer
 from p2pnode.cli.options import AddressesOptional
 from p2pnode.cli.render import ExitStatus
 
-# Commands in the order of the help, each with its module in `cli/`; a group of commands is called `group` there
+# Modules and their commands, in the order of the help
 COMMANDS = {
-    "demo": "demo", "init": "run", "run": "run", "check": "check", "invite": "control", "status": "control", "pause": "control",
-    "resume": "control", "stop": "control", "renew": "run", "export": "control", "plot": "plot", "dashboard": "dashboard",
-    "doctor": "doctor", "tune": "tune", "simulate": "simulate",
-}  # fmt: skip
-GROUPS = {"peers": "control", "service": "service", "bench": "bench"}
+    "p2pnode.cli.demo": ("demo",),
+    "p2pnode.cli.tune": ("tune",),
+    "p2pnode.cli.run": ("init", "run", "renew"),
+    "p2pnode.cli.check": ("check",),
+    "p2pnode.cli.control": ("invite", "status", "pause", "resume", "stop", "export", "peers"),
+    "p2pnode.cli.plot": ("plot",),
+    "p2pnode.cli.dashboard": ("dashboard",),
+    "p2pnode.cli.doctor": ("doctor",),
+    "p2pnode.cli.simulate": ("simulate",),
+    "p2pnode.cli.service": ("service",),
+    "p2pnode.cli.bench": ("bench",),
+}
+GROUPS = ("peers", "service", "bench")  # have commands of their own, and are called `group` in their module
 
 
 def application(wanted: str = "") -> typer.Typer:
@@ -36,9 +44,9 @@ def application(wanted: str = "") -> typer.Typer:
         pretty_exceptions_enable=False,
         context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110},
     )
-    every = COMMANDS | GROUPS
+    every = {name: module for module, names in COMMANDS.items() for name in names}
     for name in [wanted] if wanted in every else every:
-        module = importlib.import_module(f"p2pnode.cli.{every[name]}")
+        module = importlib.import_module(every[name])
         if name in GROUPS:
             app.add_typer(module.group, name=name)
         else:

@@ -70,7 +70,7 @@ def _memory(node: DemoNode) -> int:
 
 async def measure(name: str, seconds: float, folder: Path) -> str:
     """One line of the table."""
-    plan = Plan(2, seconds, f"{FILE}:{name}", 0.0, 0, "sparse", CommonModelTarget("digits", 1.0))
+    plan = Plan(2, seconds, f"{FILE}:{name}", 0.0, 0, "sparse", CommonModelTarget("digits", 1.0, "sparse"))
     more: dict[str, Any] = {
         "protocol": "sparse",
         "measure_alone": False,
