@@ -7,6 +7,7 @@ part is on the caller's stack, so a failure half-way leaves nothing behind.
 from __future__ import annotations
 
 import asyncio
+import copy
 import importlib
 import logging
 import random
@@ -204,7 +205,9 @@ async def _fetch_first_weights(config: Config, store: Store, access: Access | Op
     from p2pnode.libp2p.first_weights import fetch_first_weights
     from p2pnode.libp2p.probe import ProbeIdentity
 
-    identity = ProbeIdentity(store.seed, b"", gate=access, bounds=config.bounds)
+    gate = copy.copy(access)  # the swarm's keys come with the first link, once the node has started
+    gate.changed = lambda change: None
+    identity = ProbeIdentity(store.seed, b"", gate=gate, bounds=config.bounds)
     if differ := await fetch_first_weights(identity, access.join[:ADDRESSES_MAX], store.folder):
         log.info("the swarm began with other weights than this node's; it takes them over if they fit its model")
     return differ

@@ -190,7 +190,7 @@ class _LoopSteps:
 
     def give_up_round(self) -> None:
         """Have the loop get the common model: its own isn't finite."""
-        self._diverged = True
+        self._diverged = not self.loop.ended  # a loop's end also ends a round without a loss
 
     def compare(self, common: Tensor) -> Comparison:
         """Compare the working model with `common` by their outputs for some inputs: the loop's loss function isn't known."""

@@ -37,7 +37,7 @@ from tests.support.waiting import wait_for
 KILLED = f"""
 import os, sys, torch, p2pnode
 model = torch.nn.Linear(4, 2)
-swarm = p2pnode.join(model, data_dir=sys.argv[1], config={ALONE})
+swarm = p2pnode.join(model, data_dir=sys.argv[1], config={ALONE | {"protocol": "models"}})
 while swarm.status()["steps"] < 50:
     for _ in range(50):
         swarm.step(1.0)
@@ -108,7 +108,7 @@ def test_a_cell_that_is_interrupted_and_run_again(protocol: str, tmp_path: Path,
     line = (
         rf"p2pnode: continues from step {first.steps:,} of \d\d:\d\d in \S+ \(resume=False starts anew; a new fold needs a swarm"
     )
-    assert re.match(line, capsys.readouterr().err)
+    assert re.fullmatch(line + ".*\n", capsys.readouterr().err)
     assert "ERROR" not in (tmp_path / "n" / "node.log").read_text()
     p2pnode.join(network(), data_dir=tmp_path / "n", config=config, resume=False).close()
     assert capsys.readouterr().err.startswith("p2pnode: starts from your weights, but peers may bring back")
@@ -118,7 +118,7 @@ def test_a_cell_that_is_interrupted_and_run_again(protocol: str, tmp_path: Path,
 def test_a_merge_that_is_taken_back_names_the_peer(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     ours, theirs = network(), network()
     with (
-        p2pnode.join(theirs, data_dir=tmp_path / "bob", config={**ALONE, "name": "bob"}) as bob,
+        p2pnode.join(theirs, data_dir=tmp_path / "bob", config={**ALONE, "name": "bob", "protocol": "models"}) as bob,
         p2pnode.join(ours, invitation=bob.invite(), data_dir=tmp_path / "us", config=ALONE) as us,
     ):
         said = ""
