@@ -12,7 +12,7 @@ from hashlib import sha256
 
 FROZEN = "frozen parameters"  # the line for parameters that aren't exchanged, with the beginning of their digest for a shape
 ENTRIES = "entries"  # the line for a ledger's entries, with the name of their code for a shape
-SIZE = re.compile(r"(?<=^sparse)-\d+")  # in the name of a code: the number of parameters, which the tensors describe better
+SIZE = re.compile(r"(?<=^sparse)-\d+(-1in\d+)?")  # in the name of a code: size and density, which the tensors describe better
 HASH = "~"  # marks the hash of a name that takes too much room
 SHOWN_MAX = 60  # characters shown of a name that a peer has chosen
 

@@ -60,7 +60,7 @@ class SparseModel(EntrySum):
         self.code = SparseCode(parameters, byzantine_max, adapter=adapter or is_adapter(model))
         super().__init__(self.code.entry_bytes)
         self.model, self.log, self.device = model, log, next(iter(self.live.values())).device
-        self.excess = 0.0  # largest value wanted in the last entry, as a multiple of the largest allowed
+        self.excess = 0.0  # largest value wanted in the last entry, as a multiple of the largest allowed in a sparse entry
         self.sums = Sums(self.code.parameters, self.device)
         self.working = torch.cat([value.reshape(-1) for value in self.live.values()])
         self.base = self.working.clone()
@@ -186,7 +186,7 @@ class SparseModel(EntrySum):
         places = torch.from_numpy(_largest(learned.abs() if felt is None else felt.mul_(learned).abs_(), code)).to(self.device)
         starts = torch.arange(0, code.length, code.block, device=self.device)
         values, most = learned[places + starts[:, None]] * (share / UNIT), code.value_max
-        self.excess = float(values.abs().max()) / most
+        self.excess = float(values.abs().max()) / SparseCode(code.parameters).value_max
         values = values.clamp(-most, most)
         codes = self._encode(places, values)
         size = code.sizes(codes)[0] if size_max else 0

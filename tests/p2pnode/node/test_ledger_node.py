@@ -25,6 +25,7 @@ from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.storage.store import STATE_FILE
 from p2pnode.tasks.task import Shard, Task
 from p2pnode.training.messages import EvaluateModel
+from p2pnode.training.sparse import NOT_NORMALISED
 from p2pnode.transport.memory import MemoryNetwork, MemoryTransport
 from tests.support.learner_here import LearnerHere
 from tests.support.tasks import make_task, make_wide_task
@@ -111,6 +112,25 @@ async def test_nodes_learn_by_sparse_updates_and_end_with_the_same_bits(make: Ca
         assert a.status()["steps"] >= first["steps"], "known before the next round ends"
         await until(lambda: a.status()["ledger"]["own_steps"] > first["ledger"]["own_steps"])
         assert a.status()["errors"] == 0
+
+
+def adapter_task(shard: Shard) -> Task:
+    """A frozen body under 33,538 trained parameters: three slices of dense entries."""
+    body = nn.Sequential(nn.Linear(2, 256), nn.ReLU(), nn.Linear(256, 128)).requires_grad_(False)
+    body.append(nn.Linear(128, 128).requires_grad_(False))
+    return replace(make_task(shard), model=nn.Sequential(body, nn.Linear(128, 256), nn.ReLU(), nn.Linear(256, 2)))
+
+
+@pytest.mark.long
+async def test_nodes_learn_an_adapter_by_dense_entries_and_end_with_the_same_bits(
+    make: Callable[..., Node], caplog: pytest.LogCaptureFixture
+) -> None:
+    a, b = (make(name, adapter_task, protocol="sparse", shard_index=index) for index, name in enumerate("ab"))
+    async with together(a, b):
+        await until(lambda: all(node.status()["ledger"]["own_steps"] > 60 for node in (a, b)))
+        await settle((a, b))
+        assert a.status()["test_loss"] < 0.8 * a.status()["start_loss"]
+    assert NOT_NORMALISED not in caplog.text, "the lower bound of dense entries says nothing about the data"
 
 
 async def test_what_was_never_said_survives_a_clean_stop(make: Callable[..., Node]) -> None:

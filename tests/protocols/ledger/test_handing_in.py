@@ -16,7 +16,7 @@ from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.wire.codec import decode, encode
 from p2pnode.protocols.wire.entries import AuthorSummary
 from p2pnode.protocols.wire.identity import PeerId
-from p2pnode.protocols.wire.limits import LAPTOP
+from p2pnode.protocols.wire.limits import EDGE, LAPTOP
 from p2pnode.protocols.wire.merkle import Digest
 from tests.support.core import LATENCY_S, Swarm, address, identity, ledger_mode, log_of, make_core
 
@@ -167,3 +167,19 @@ def test_members_hurry_together_and_never_ahead_of_a_slow_one() -> None:
     assert rounds_in(swarm, 5)[0] > 5 * 5, "it has left"
     swarm.at(swarm.now, 0, ev.Hurry(False))
     assert rounds_in(swarm, 20)[0] <= 22
+
+
+@pytest.mark.long
+def test_rounds_of_the_largest_dense_adapter_reach_all_and_are_compacted() -> None:
+    """A round of one author is 256 entries, 2 MB in memory, and the smallest ledger holds 16 MB. 7 s."""
+    code = SparseCode(1 << 22, adapter=True)
+    settings = SparseSettings(code.name, cycle_s=20.0)
+    swarm = SparseSwarm({number: make_core(number, limits=EDGE, models=False, scalars=settings) for number in range(3)})
+    swarm.code = code
+    for number in (1, 2):
+        swarm.at(0.0, number, ev.Join((address(0),)))
+    swarm.run(150)
+    swarm.pause(True)
+    swarm.run(60)
+    assert 3 * min(swarm.own_entries()) * code.entry_bytes > 1.5 * EDGE.ledger_bytes_max, swarm.own_entries()
+    assert len({ledger_mode(core).ledger.digest for core in swarm.cores.values()}) == 1
