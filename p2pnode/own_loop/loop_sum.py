@@ -128,7 +128,9 @@ class _FoundOptimizer:
 
     def __init__(self, loop: LoopModel, model: SparseModel) -> None:
         self._parameters, self._live = tensors.parameters_of(loop.model), model.live
-        self._ours = {id(value) for value in self._parameters.values()}
+        # to read the moments of a sharded parameter would need all processes
+        is_sharded = loop.ranks is not None and loop.ranks.sharded
+        self._ours = set() if is_sharded else {id(value) for value in self._parameters.values()}
         self._found: torch.optim.Optimizer | None = None
         self._hook = register_optimizer_step_post_hook(self._look)
 
@@ -220,7 +222,7 @@ class _LoopSteps:
     def give(self) -> None:
         """Add the changes by entries since the last copy to the loop's model."""
         working = self._as_the_loop_holds_it()
-        if self._diverged:
+        if self._diverged and not self.loop.ended:  # the loop's end gives up a round, too
             whole = _parts(self._sparse, working)
             self._between_steps(lambda: self.loop.replace(whole))
             say("your model isn't finite any more; it continues from the swarm's common model")
