@@ -14,6 +14,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from weakref import WeakValueDictionary
 
 import trio
 from libp2p.network.connection.swarm_connection import SwarmConn
@@ -41,8 +42,9 @@ def _describe(path: Path) -> tuple[bytes, int]:
 
 
 async def serve_first_weights(engine: Engine, gate: Gate, folder: Path) -> None:
-    """Serve the first weights in the data folder to newcomers, one at a time: a service of `engine`."""
-    turn, meter = trio.Lock(), engine.meter
+    """Serve the first weights in the data folder to newcomers: a service of `engine`."""
+    turns = WeakValueDictionary[bytes, trio.Lock]()  # by peer, so that a slow reader delays only itself
+    meter = engine.meter
 
     async def answer(stream: NetStream, connection: SwarmConn) -> None:
         peer = peer_from_text(str(connection.muxed_conn.peer_id))
@@ -51,7 +53,7 @@ async def serve_first_weights(engine: Engine, gate: Gate, folder: Path) -> None:
         if (reply := gate.verify(peer, hello.gate)) is None:
             return
         with engine.connections.hold(connection):
-            async with turn:
+            async with turns.setdefault(peer, trio.Lock()):
                 path = folder / (FOUNDERS_FILE if (folder / FOUNDERS_FILE).exists() else FIRST_FILE)
                 digest, size = await trio.to_thread.run_sync(_describe, path)
                 await stream.write(ACCEPTED + Hello(digest, size, reply).encode())
