@@ -27,9 +27,10 @@ from p2pnode.config.loading import data_folder, load
 from p2pnode.control import ask
 from p2pnode.errors import ConfigError, NotRunning
 from p2pnode.storage.folder import ADAPTER_FILE
-from p2pnode.storage.safetensors import read_header
+from p2pnode.storage.safetensors import read_header, rename
 
 STOP_S_MAX = 10.0  # a clean stop of a small model takes 5 s at most; a large one's takes as long as the daemon says
+PEFT_ADAPTER_NAME = rb"\.modules_to_save\.\w+|(\.lora_\w+)\.\w+|\.default\b"  # in a model's keys, not in PEFT's files
 PEFT_WEIGHTS = "adapter_model.safetensors"
 EXPORT_S_MAX = 130.0  # the daemon itself gives up after 120 s (control.WORK_S_MAX), and says why
 WATCH_S = 2.0  # between two questions to the daemon
@@ -290,7 +291,8 @@ def export(
     message += f'  model.load_state_dict(load_file("{path}"){strict})'
     if is_adapter and path.name == PEFT_WEIGHTS:
         shutil.copyfile(folder / ADAPTER_FILE, path.with_name(ADAPTER_FILE))
-        message += f'\nor, with the base model:\n  PeftModel.from_pretrained(base, "{path.parent}")'
+        rename(path, PEFT_ADAPTER_NAME, rb"\1")
+        message = f'wrote {path.parent}; to use it:\n  PeftModel.from_pretrained(base, "{path.parent}")'
     elif is_adapter:
         message += "\nPEFT reads a folder: give its name, without .safetensors"
     Screen(as_json).answer(document, message=message)

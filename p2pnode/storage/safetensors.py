@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from hashlib import sha256
@@ -116,6 +117,14 @@ def read_header(path: Path) -> Header:
     if max((end for *_, end in places.values()), default=8 + length) != size:
         raise ValueError("it is not whole")
     return Header(metadata, places)
+
+
+def rename(path: Path, pattern: bytes, shorter: bytes) -> None:
+    """Shorten the names of a file's tensors in place. Raises OSError."""
+    with path.open("r+b") as file:
+        header = file.read(int.from_bytes(file.read(8), "little"))
+        file.seek(8)
+        file.write(re.sub(pattern, shorter, header).ljust(len(header)))
 
 
 def extract(source: Path, prefixes: Sequence[str], target: Path, metadata: Mapping[str, str]) -> int:
