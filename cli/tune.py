@@ -9,6 +9,7 @@ import math
 import shlex
 import time
 from contextlib import suppress
+from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -69,8 +70,8 @@ def tune(
     from p2pnode.own_loop.swarm import join
     from p2pnode.tuning.session import Session, load
 
-    given = {"revision": revision, "rank": rank, "layers": layers and layers.split(",")}
-    choice = _choice(source, invitation, out / "node", {key: value for key, value in given.items() if value}, screen)
+    given = {"revision": revision, "rank": rank, "layers": layers and sorted(layers.split(","))}
+    choice = _choice(source, invitation, out / "node", {key: value for key, value in given.items() if value})
     model, tokeniser = load(choice, seed)
     swarm = join(model, samples=len(examples[0]), invitation=invitation, data_dir=out / "node", config=config)
     try:
@@ -87,17 +88,17 @@ def tune(
         swarm.close()
 
 
-def _choice(source: str, invitation: str | None, folder: Path, given: dict[str, Any], screen: Screen) -> Choice:
+def _choice(source: str, invitation: str | None, folder: Path, given: dict[str, Any]) -> Choice:
     """Return what this swarm tunes. `given`: the founder's flags, which hold only when the swarm is founded."""
     from p2pnode.tuning.session import Choice, choice_in, fetch_choice
 
     if invitation is not None and given:
         raise ConfigError(f"the founder has chosen the {next(iter(given))}; leave that flag out")
-    kept = choice_in(folder) if invitation is None else fetch_choice(invitation, folder, screen.message)
+    kept = choice_in(folder) if invitation is None else fetch_choice(invitation, folder)
     if kept is None:
         return Choice(source, **given)
-    if invitation is None and (kept.model != source or given.get("rank", kept.rank) != kept.rank):
-        raise ConfigError(f"{folder.parent} is tuning {kept.model} with rank {kept.rank}; name that, or give another --out")
+    if invitation is None and replace(kept, model=source, **given) != kept:
+        raise ConfigError(f"{folder.parent} is tuning {kept.model}; name it without the founder's flags, or give another --out")
     return kept
 
 

@@ -29,6 +29,7 @@ from p2pnode.config.invitation import decode
 from p2pnode.control import ask
 from p2pnode.doctor.examination import credentials, read_targets
 from p2pnode.errors import ConfigError
+from p2pnode.own_loop.loop_model import say
 from p2pnode.own_loop.swarm import Swarm
 from p2pnode.storage.folder import FIRST_FILE, FOUNDERS_FILE, load_seed, prepare_folder
 from p2pnode.storage.safetensors import read_header
@@ -64,19 +65,21 @@ def choice_in(folder: Path) -> Choice | None:
                 "r": int(rank),
                 "target_modules": [*names],
             }:
-                if 0 < rank <= RANK_MAX:
+                if 0 < rank <= RANK_MAX and f"{model}{at}".isprintable():
                     return Choice(model, at, rank, [*map(str, names)])
-    except ValueError:
+    except (ValueError, RecursionError):
         pass
     raise ConfigError("this swarm doesn't tune a language model; join it as its members do, with `p2pnode run` or a script")
 
 
-def fetch_choice(invitation: str, folder: Path, say: Callable[[str], None]) -> Choice:
+def fetch_choice(invitation: str, folder: Path) -> Choice:
     """Return the founder's choice; wait for it until the inviting friend answers. Raises ConfigError."""
     from p2pnode.libp2p.first_weights import fetch_first_weights
     from p2pnode.libp2p.probe import ProbeIdentity
 
-    if (ring := keyring.load(folder)) and ring.swarm_id == decode(invitation).swarm_id and (known := choice_in(folder)):
+    if (ring := keyring.load(folder)) and ring.swarm_id != decode(invitation).swarm_id:
+        raise ConfigError(f"{folder.parent} belongs to another swarm; give another --out")
+    if ring and (known := choice_in(folder)):
         return known
     targets, findings = read_targets([invitation], None)
     if wrong := next((one for one in findings if one.level == "fail"), None):
@@ -144,18 +147,29 @@ class Session:
         datasets.disable_progress_bars()
         train, held_out = map(datasets.Dataset.from_list, examples)
         self._trainer = SFTTrainer(swarm.model, self._arguments, None, train, held_out, processing_class=tokeniser)
+        kept = self._trainer.train_dataset, self._trainer.eval_dataset  # trl drops examples whose answer is cut off
+        whole = sum(len(ids) < options["max_length"] for part in kept for ids in part["input_ids"])
+        if cut := len(train) + len(held_out) - whole:
+            sentence = f"{cut} examples are cut short or left out; raise --max-length"
+            if not all(kept):
+                raise ConfigError(sentence)
+            say(sentence)
         for printer in (PrinterCallback, ProgressCallback):  # they write to stdout, which has the results
             self._trainer.remove_callback(printer)
 
     def train(self, steps: int, on_step: Callable[[], None]) -> None:
-        """Train until this member has made `steps` steps, those of earlier runs included. Save `mine/`, also after Ctrl-C."""
+        """Train until this member has made `steps` steps in all runs. Save both folders, also after Ctrl-C."""
+        mine = self._out / "mine"
         if steps > self.swarm.steps:
             self._arguments.max_steps = steps - self.swarm.steps
             self._trainer.add_callback(_Steps(self.swarm, on_step))
             try:
                 self._trainer.train()
             finally:
-                self._model.save_pretrained(self._out / "mine")
+                self._model.save_pretrained(mine)
+                self.save_common()
+        elif not mine.exists():
+            self._model.save_pretrained(mine)
 
     def catch_up(self) -> None:
         """Wait a moment for the peers, and take what they have learned so far."""

@@ -11,6 +11,8 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+import p2pnode
+from p2pnode.storage.folder import FIRST_FILE
 from tests.support.commands import command
 from tests.support.processes import P2PNODE, environment
 from tests.support.waiting import wait_for
@@ -84,3 +86,31 @@ def test_a_friend_who_comes_later_types_one_line_and_both_get_one_adapter(tmp_pa
     again = subprocess.run([*words, "--steps", "45"], cwd=tmp_path, env=environment(), capture_output=True, text=True, check=True)
     assert "continues from step 40" in again.stderr
     assert json.loads(again.stdout)["steps"] == 45
+
+
+def test_peft_reads_an_export_with_whole_layers_and_embeddings(tmp_path: Path) -> None:
+    from peft import LoraConfig, PeftModel, get_peft_model
+    from transformers import AutoModelForCausalLM
+
+    tiny_model(base := tmp_path / "base")
+    lora = LoraConfig(target_modules=["q_proj", "embed_tokens"], modules_to_save=["lm_head"], init_lora_weights=False)
+    model, words = get_peft_model(AutoModelForCausalLM.from_pretrained(base), lora), torch.tensor([[1, 2, 3]])
+    model.lm_head.weight.data.mul_(2)
+    p2pnode.join(model, data_dir=tmp_path / "node", config={"listen": ["/ip4/127.0.0.1/tcp/0"]}).close()
+    assert command("export", tmp_path / "out", "--data-dir", tmp_path / "node").returncode == 0
+    read = PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(base), tmp_path / "out")
+    assert torch.equal(read(words).logits, model(words).logits)
+
+
+def test_an_invitation_leaves_the_folder_of_another_swarm_as_it_is(tmp_path: Path) -> None:
+    from p2pnode.tuning.session import fetch_choice
+
+    config = {"listen": ["/ip4/127.0.0.1/tcp/0"]}
+    p2pnode.join(torch.nn.Linear(2, 2), data_dir=tmp_path / "ours", config=config).close()
+    first = (tmp_path / "ours" / FIRST_FILE).read_bytes()
+    with (
+        p2pnode.join(torch.nn.Linear(2, 2), data_dir=tmp_path / "theirs", config=config) as other,
+        pytest.raises(p2pnode.ConfigError, match="another swarm"),
+    ):
+        fetch_choice(other.invite(), tmp_path / "ours")
+    assert (tmp_path / "ours" / FIRST_FILE).read_bytes() == first
