@@ -121,18 +121,18 @@ def _train(session: Session, steps: int, document: Document, screen: Screen, *, 
     test("before")
     session.train(steps, progress)
     session.hand_in()
+    merges = tested = swarm.status()["merges"]
     session.save_common()
     test("after")
     screen.message(USE.format(out=Path(document["common"]).parent, model=document["model"]))
     if stay:
-        screen.message("staying for friends who train later; what they learn goes into common/. Ctrl-C ends this")
-        merges = first = swarm.status()["merges"]
         with suppress(KeyboardInterrupt):
+            screen.message("staying for friends who train later; what they learn goes into common/. Ctrl-C ends this")
             while True:
                 swarm.idle(SAVE_S)
                 if merges != (merges := swarm.status()["merges"]):
                     session.save_common()
-        if swarm.status()["merges"] != first:
+        if swarm.status()["merges"] != tested:
             session.save_common()
             test("at the end")
     sent = swarm.status()["bytes_sent"]

@@ -16,6 +16,7 @@ import random
 import subprocess
 import sys
 import tempfile
+import time
 from collections import defaultdict
 from pathlib import Path
 from statistics import fmean, stdev
@@ -60,6 +61,7 @@ def together(folder: Path, model: str, friend: str, seed: int) -> dict[str, Any]
     other = start(folder, line_with(ann, "p2pnode tune ").split()[2], friend, friend)
     for one in (ann, other):
         line_with(one, "staying")
+    time.sleep(3)  # the last entries are on their way
     for one in (ann, other):
         one.terminate()
     return {name: json.loads(one.communicate()[0]) for name, one in (("ann", ann), (friend, other))}

@@ -144,12 +144,13 @@ async def build_node(
         stack.push_async_callback(data_budget.save)
         stack.push_async_callback(transport.stop)  # before the count is saved for the last time
         memory = await asyncio.to_thread(verified, store, blobs, memory)  # while the training process starts
-        trainer, ready = await starting
+        trainer, ready, is_new = await starting
         if may_choose and ready.protocol != FOUNDED:
             config = _with_protocol(config, access, store, ready.protocol)
         _check_size(config, ready.size_max)
         scope = swarm_digest(config.swarm) + ready.schema_digest  # to which every signature is bound
-        restored = await records.do(partial(store.ledger.load, scope)) if not config.mode.with_models else None
+        load = partial(store.ledger.load, scope, replacing=is_new)  # no member has entries of other first weights
+        restored = await records.do(load) if not config.mode.with_models else None
     except BaseException as error:
         undo_join(store, former, access)
         raise _no_start(error) if isinstance(error, TrainerError) else error from None
@@ -180,17 +181,19 @@ async def build_node(
 
 async def _start_trainer(
     make: Callable[[], Trainer], fetch: Callable[[], Awaitable[bool]], stack: AsyncExitStack, *, is_loop: bool
-) -> tuple[Trainer, Ready]:
-    """Start a trainer at the swarm's first weights. A loop has written its own by now; a task writes them when it starts."""
+) -> tuple[Trainer, Ready, bool]:
+    """Start a trainer at the swarm's first weights, and tell whether they have just replaced the node's own.
+
+    A loop has written its own by now; a task writes them when it starts.
+    """
     stack.push_async_callback((trainer := make()).stop)
-    if is_loop:
-        await fetch()
+    is_new = is_loop and await fetch()
     ready = await trainer.start()
-    if not is_loop and await fetch():
+    if not is_loop and (is_new := await fetch()):
         await trainer.stop()
         stack.push_async_callback((trainer := make()).stop)
         ready = await trainer.start()
-    return trainer, ready
+    return trainer, ready, is_new
 
 
 async def _fetch_first_weights(config: Config, store: Store, access: Access | OpenAccess | None, former: Keyring | None) -> bool:

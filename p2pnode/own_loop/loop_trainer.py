@@ -253,6 +253,8 @@ class LoopTrainer:
         made = LoopSum(self._loop, self._schema, first, self.offered.tree.digest, settings, self._blobs, self._loss, beat)
         write_first(folder, self._loop.model, self._schema, first)
         self._sum = made
+        if self._saved is not None and self._saved.state.get("sum") != made.agreed.hex():  # it began with other weights
+            self.resumed_at = None
         return self._ready(made.agreed, made.code)
 
     def _ready(self, agreed: bytes, code: str = "") -> Ready:

@@ -210,10 +210,12 @@ class LedgerStore:
 
     # --- reading --------------------------------------------------------------------------------------------------------
 
-    def load(self, scope: bytes) -> SavedLedger:
-        """Return the saved ledger of `scope` (swarm and schema). Raises ConfigError when another ledger is here."""
-        if not rows(self._db, "ledger"):
+    def load(self, scope: bytes, *, replacing: bool = False) -> SavedLedger:
+        """Return the saved ledger of `scope` (swarm and schema). Raises ConfigError when another is here, unless `replacing`."""
+        if not any(row[1] == scope or not replacing for row in rows(self._db, "ledger")):
             with self._db:
+                for statement in ("DELETE FROM ledger", "DELETE FROM runs", "DELETE FROM proofs") if replacing else ():
+                    self._db.execute(statement)
                 insert(self._db, "ledger", 1, scope, None, None, b"")
         [(_, saved_scope, digest, size, cut)] = rows(self._db, "ledger")
         if saved_scope != scope:

@@ -79,3 +79,20 @@ def test_a_daemon_takes_over_a_loops_first_weights_and_a_stranger_gets_none(tmp_
             finally:
                 daemon.terminate()
     assert (tmp_path / "b" / FIRST_FILE).read_bytes() == (tmp_path / "a" / FIRST_FILE).read_bytes()
+
+
+def test_a_newcomer_whose_inviter_was_off_takes_the_weights_over_at_its_next_start(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    ours, theirs = adapted(1, torch.float32), adapted(2, torch.float32)
+    with p2pnode.join(ours, data_dir=tmp_path / "a", config=ALONE) as founder:
+        invitation = founder.invite()
+    with p2pnode.join(theirs, invitation=invitation, data_dir=tmp_path / "b", config=ALONE) as newcomer:
+        wait_for(lambda: newcomer.step() or newcomer.status()["steps"], "a round alone")  # type: ignore[func-returns-value]
+    with (
+        p2pnode.join(ours, data_dir=tmp_path / "a", config=ALONE),
+        p2pnode.join(theirs, invitation=invitation, data_dir=tmp_path / "b", config=ALONE) as newcomer,
+    ):
+        assert torch.equal(theirs[1].weight, ours[1].weight)
+        assert "begins with the swarm's weights" in capsys.readouterr().err
+        wait_for(lambda: newcomer.status()["peers"], "a link")
