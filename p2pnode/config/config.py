@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import shlex
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any, TypeVar, get_type_hints
@@ -52,8 +53,7 @@ def _key(
 ) -> T:
     """Return a field with its text for people, and the values it may have. `shown`: in a repr."""
     meta = {"doc": doc, "low": low, "high": high, "choices": choices, "empty": empty}
-    made: T = field(default=default, repr=shown, metadata=meta)
-    return made
+    return field(default=default, repr=shown, metadata=meta)
 
 
 def key_of(name: str) -> str:
@@ -78,11 +78,10 @@ def default_data_dir(environ: Mapping[str, str] = os.environ) -> Path:
 
 def command(verb: str, folder: Path) -> str:
     """Return `p2pnode VERB` as typed for the node in `folder`, in backquotes, with --data-dir unless that is the default."""
-    try:
-        is_default = folder == default_data_dir()
-    except ConfigError:
-        is_default = False
-    return f"`p2pnode {verb}`" if is_default else f"`p2pnode {verb} --data-dir {shlex.quote(str(folder))}`"
+    with suppress(ConfigError):
+        if folder == default_data_dir():
+            return f"`p2pnode {verb}`"
+    return f"`p2pnode {verb} --data-dir {shlex.quote(str(folder))}`"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -236,7 +235,9 @@ class Config:
                 value = tuple(dict.fromkeys(one for text in value for one in invitation.read_join(text)))
             _check(key_of(f.name), value, f.metadata)
             object.__setattr__(self, f.name, value)
-        self._check_mode()
+        self.check_used(self._chosen)
+        if not self._fitting(FOUNDED):
+            raise ConfigError(f"no protocol uses all of {', '.join(map(key_of, self._chosen))}; leave some out")
         if self.shard_index >= self.shard_count:
             raise ConfigError(f"shard_index is {self.shard_index}, but with shard_count {self.shard_count} the last part is "
                               f"{self.shard_count - 1}; count parts from 0")  # fmt: skip
@@ -254,8 +255,7 @@ class Config:
     @property
     def _chosen(self) -> dict[str, tuple[str, ...]]:
         """Keys that a person has set and that not every mode uses, each with the modes that do."""
-        found = {f.name: users_of(f.name) for f in fields(self) if getattr(self, f.name) != f.default}
-        return {name: users for name, users in found.items() if users}
+        return {f.name: users for f in fields(self) if getattr(self, f.name) != f.default and (users := users_of(f.name))}
 
     def check_used(self, names: Iterable[str]) -> None:
         """Raise ConfigError for a key without effect in the mode. `names`: of keys that a person has set."""
@@ -270,12 +270,6 @@ class Config:
         """Raise ConfigError for a key without effect in a swarm whose members exchange `protocol`."""
         if idle := next((key_of(name) for name, users in self._chosen.items() if protocol not in users), None):
             raise ConfigError(f"the members of swarm '{swarm}' exchange {protocol}, for which {idle} does nothing; leave it out")
-
-    def _check_mode(self) -> None:
-        """Raise ConfigError for a key without effect in the mode, and if no mode uses all keys."""
-        self.check_used(self._chosen)
-        if not self._fitting(FOUNDED):
-            raise ConfigError(f"no protocol uses all of {', '.join(map(key_of, self._chosen))}; leave some out")
 
     def _fitting(self, first: str) -> list[str]:
         """Return the modes that use all keys that are set, `first` before the others."""
@@ -304,7 +298,7 @@ class Config:
     @property
     def hours(self) -> Hours | None:
         """Hours in which the node takes part; None: always. Raises ConfigError for invalid hours."""
-        return Hours.parse(self.active, "active") if self.active else None
+        return Hours.parse(self.active) if self.active else None
 
     @property
     def budget_bytes(self) -> int:
@@ -337,15 +331,13 @@ def _typed(key: str, kind: Any, value: Any) -> Any:
 
 def _check(key: str, value: Any, meta: Mapping[str, Any]) -> None:
     texts = value if isinstance(value, tuple) else (str(value),) if isinstance(value, str | Path) else ()
-    if not value and not meta["empty"] and not isinstance(value, bool | int | float):
+    if not value and not meta["empty"]:
         raise ConfigError(f"{key} is empty; give it a value or leave the key out")
     if len(texts) > LIST_ITEMS_MAX:
         raise ConfigError(f"{key} has {len(texts)} items; at most {LIST_ITEMS_MAX} are allowed")
     for text in texts:
-        if key == "join" and (
-            invitation.PREFIX in text or not text.startswith("/")
-        ):  # an invitation, or the rest of one: `_check_address` says more
-            continue
+        if key == "join" and (invitation.PREFIX in text or not text.startswith("/")):
+            continue  # an invitation, or the rest of one: `_check_address` says more
         unbounded = isinstance(value, Path) or key == "task"
         if not text.isprintable() or (len(text) > TEXT_CHARACTERS_MAX and not unbounded):
             raise ConfigError(f"{key} must be printable and have at most {TEXT_CHARACTERS_MAX} characters")

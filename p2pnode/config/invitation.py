@@ -19,6 +19,7 @@ Idea: Bitcoin's base58check; Magic Wormhole's codes, which people can paste.
 from __future__ import annotations
 
 import hashlib
+import io
 import os
 import re
 import struct
@@ -92,6 +93,7 @@ LIFE_S_MAX = 366 * 24 * 3600
 WORDS_MAX = 10  # of which some may not belong to an invitation: 1,024 choices take 30 ms
 FILE_BYTES_MAX = 1 << 16  # of a file that an invitation is read from: a long mail
 _HAS_SECRET = 1
+_HEAD = struct.Struct(f">BB{EXCHANGE_BYTES}sI{SWARM_ID_BYTES}s")  # version, flags, exchange, expiry, swarm id
 _SECRET_PART = struct.Struct(f">{SEED_BYTES}s{SECRET_BYTES}sH{SIGNATURE_BYTES}s")  # seed, secret, uses, signature
 _NEWER = "the invitation was made by a newer p2pnode; install that version"
 _ESCAPES = re.compile(r"\\[nrt]|[%=][0-9A-F]{2}|\x1b\[[\d;]*[A-Za-z]")  # line ends and colours, as programs write them
@@ -133,12 +135,7 @@ def encode(invitation: Invitation) -> str:
     if len(name) > NAME_BYTES_MAX:
         raise ConfigError(f"the swarm's name has {len(name)} bytes; an invitation takes {NAME_BYTES_MAX}: choose a shorter one")
     flags = _HAS_SECRET if invitation.secret else 0
-    head = (
-        bytes([VERSION, flags])
-        + invitation.exchange.encode()
-        + invitation.expires.to_bytes(EXPIRY_BYTES, "big")
-        + invitation.swarm_id
-    )
+    head = _HEAD.pack(VERSION, flags, invitation.exchange.encode(), invitation.expires, invitation.swarm_id)
     if invitation.secret:
         head += _SECRET_PART.pack(invitation.seed, invitation.secret, invitation.uses, invitation.signature)
     head += bytes([len(name)]) + name + invitation.peer
@@ -221,9 +218,13 @@ def decode(text: str) -> Invitation:
     Raises ConfigError, one sentence, without any of the string.
     """
     body = _body(next(iter(pasted(text)), "").removeprefix(PREFIX))
-    if body is None:
-        raise _refusal(text)
-    if body[0] != VERSION:
+    versions = BEGINNING.findall(text)
+    if body is None and not versions:
+        raise ConfigError(f"that is not an invitation; one begins with {PREFIX}, as `p2pnode invite` prints it")
+    if body is None and PREFIX[-1] in versions:
+        raise ConfigError("the invitation is damaged: its end is missing, or a character is wrong; paste it again, from "
+                          f"{PREFIX} to its last character")  # fmt: skip
+    if body is None or body[0] != VERSION:
         raise ConfigError(_NEWER)
     try:
         return _read(body)
@@ -231,39 +232,26 @@ def decode(text: str) -> Invitation:
         raise ConfigError("the invitation makes no sense; ask for a new one (`p2pnode invite`)") from None
 
 
-def _refusal(text: str) -> ConfigError:
-    versions = BEGINNING.findall(text)
-    if not versions:
-        return ConfigError(f"that is not an invitation; one begins with {PREFIX}, as `p2pnode invite` prints it")
-    if PREFIX[-1] not in versions:
-        return ConfigError(_NEWER)
-    return ConfigError(f"the invitation is damaged: its end is missing, or a character is wrong; paste it again, from {PREFIX} "
-                       "to its last character")  # fmt: skip
-
-
 def _read(body: bytes) -> Invitation:
     from p2pnode.config.multiaddr import unpacked
 
-    rest = memoryview(body)[1:]
+    rest = io.BytesIO(body)
 
     def take(count: int) -> bytes:
-        nonlocal rest
-        if count > len(rest):
+        if len(part := rest.read(count)) < count:
             raise ValueError("too short")
-        part, rest = bytes(rest[:count]), rest[count:]
         return part
 
-    flags, exchange = take(1)[0], Exchange.decode(take(EXCHANGE_BYTES))
-    expires, swarm_id = int.from_bytes(take(EXPIRY_BYTES), "big"), take(SWARM_ID_BYTES)
+    _, flags, exchange, expires, swarm_id = _HEAD.unpack(take(_HEAD.size))
     seed, secret, uses, signature = b"", b"", 0, b""
     if flags & _HAS_SECRET:
         seed, secret, uses, signature = _SECRET_PART.unpack(take(_SECRET_PART.size))
     swarm = take(take(1)[0]).decode()
     peer = PeerId(take(KEY_BYTES))
     addresses = tuple(unpacked(take(take(1)[0])) for _ in range(take(1)[0]))
-    if rest or not swarm.isprintable() or not 0 < len(swarm.encode()) <= NAME_BYTES_MAX or len(addresses) > ADDRESSES_MAX:
+    if rest.read() or not swarm.isprintable() or not 0 < len(swarm.encode()) <= NAME_BYTES_MAX or len(addresses) > ADDRESSES_MAX:
         raise ValueError("out of bounds")
-    return Invitation(swarm, swarm_id, peer, addresses, expires, seed, secret, uses, signature, exchange)
+    return Invitation(swarm, swarm_id, peer, addresses, expires, seed, secret, uses, signature, Exchange.decode(exchange))
 
 
 def _checksum(body: bytes) -> bytes:
@@ -273,11 +261,11 @@ def _checksum(body: bytes) -> bytes:
 def check_time(invitation: Invitation, now: float) -> None:
     """Raise ConfigError when the invitation has expired at `now` (Unix seconds), by more than clocks may differ."""
     if invitation.secret and now > invitation.expires + SKEW_S_MAX:
-        raise ConfigError(f"the invitation expired on {date(invitation.expires)}, and the clock here says {date(int(now))}; if "
+        raise ConfigError(f"the invitation expired on {date(invitation.expires)}, and the clock here says {date(now)}; if "
                           "that is right, ask for a new one (`p2pnode invite`), else set the clock")  # fmt: skip
 
 
-def date(seconds: int) -> str:
+def date(seconds: float) -> str:
     """Return Unix seconds as a date for people."""
     return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%d %H:%M UTC")
 

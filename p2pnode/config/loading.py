@@ -32,6 +32,7 @@ _ENV_SERVICE_LINK = re.compile(r"P2PNODE_(SERVICE_(HOST|PORT)\w*|PORT(_\d+_(TCP|
 FILE_BYTES_MAX = 1 << 20  # a larger config file is a mistake
 CONFIG_FILE = "config.toml"
 ENV_KEPT = frozenset({"P2PNODE_DATA", "P2PNODE_DEBUG"})  # for processes that this program starts
+FIELDS = {key_of(f.name): f.name for f in fields(Config)}  # by key
 
 
 def load(flags: Mapping[str, Any] | None = None, environ: Mapping[str, str] = os.environ, file: Path | None = None) -> Config:
@@ -40,22 +41,22 @@ def load(flags: Mapping[str, Any] | None = None, environ: Mapping[str, str] = os
     `file` (else `$P2PNODE_CONFIG`) must exist; without it `config.toml` of the data folder is read if it exists. Relative paths
     in a file are relative to the file, others to the working folder. Raises ConfigError.
     """
-    above: dict[str, Any] = {**_from_environ(environ), **{k: v for k, v in (flags or {}).items() if v is not None}}
+    above = _from_environ(environ) | {k: v for k, v in (flags or {}).items() if v is not None}
     above = {_field(key, "flags"): value for key, value in above.items()}
     _place_files(Path(), above)
-    named = file or (Path(environ["P2PNODE_CONFIG"]) if environ.get("P2PNODE_CONFIG") else None)
+    named = file or environ.get("P2PNODE_CONFIG")
     folder = Path(above.get("data_dir") or default_data_dir(environ)).expanduser()
-    path = named or folder / CONFIG_FILE
+    path = Path(named or folder / CONFIG_FILE)
     try:
         below = _from_file(path) if named or path.is_file() else {}
     except OSError as error:  # no right to read the folder, or a name that is too long
         raise ConfigError(f"data folder {folder} can't be used ({error.strerror}); choose another with --data-dir") from None
-    if named is None and Path(below.get("data_dir", folder)).resolve() != folder.resolve():
+    if not named and Path(below.get("data_dir", folder)).resolve() != folder.resolve():
         raise ConfigError(f"{path}: data_dir names another folder than the one the file is in; remove the key or use --config")
     below.setdefault("data_dir", folder)
     try:
-        config = Config(**{**below, **above})
-        config.check_used({**below, **above})  # also keys that are set to their default
+        config = Config(**(below | above))
+        config.check_used(below | above)  # also keys that are set to their default
         return config
     except ConfigError as error:
         source = f"{path}: " if any(str(error).startswith(key_of(key)) and key not in above for key in below) else ""
@@ -67,7 +68,7 @@ def data_folder(given: Path | None = None, environ: Mapping[str, str] = os.envir
 
     For commands to a running node: a typo in the config must not keep a person from stopping it. Raises ConfigError.
     """
-    found: Any = given if given is not None else environ.get(f"{ENV_PREFIX}DATA_DIR")
+    found: Any = given or environ.get(f"{ENV_PREFIX}DATA_DIR")
     named = file or environ.get("P2PNODE_CONFIG")
     if found is None and named:
         found = _absolute(Path(named), _parsed(Path(named))[1]).get("data_dir")
@@ -85,11 +86,10 @@ def child_environment() -> dict[str, str]:
 
 def _field(key: str, where: str) -> str:
     """Return the field of `Config` that a key names. Raises ConfigError for an unknown key."""
-    names = {key_of(f.name): f.name for f in fields(Config)}
-    if key in names:
-        return names[key]
-    near = difflib.get_close_matches(key, names, n=1, cutoff=0.5)
-    hint = f"did you mean '{near[0]}'?" if near else f"the keys are {', '.join(names)}"
+    if key in FIELDS:
+        return FIELDS[key]
+    near = difflib.get_close_matches(key, FIELDS, n=1, cutoff=0.5)
+    hint = f"did you mean '{near[0]}'?" if near else f"the keys are {', '.join(FIELDS)}"
     raise ConfigError(f"{where}: unknown key '{key}'; {hint}")
 
 
@@ -143,7 +143,7 @@ def _place_files(folder: Path, values: dict[str, Any]) -> None:
 
 def _from_environ(environ: Mapping[str, str]) -> dict[str, Any]:
     values: dict[str, Any] = {}
-    hints, keys = get_type_hints(Config), {key_of(f.name).replace(".", "_"): key_of(f.name) for f in fields(Config)}
+    hints, keys = get_type_hints(Config), {key.replace(".", "_"): key for key in FIELDS}
     for variable, text in sorted(environ.items()):
         if not variable.startswith(ENV_PREFIX) or variable in ENV_OTHERS or _ENV_SERVICE_LINK.fullmatch(variable):
             continue
@@ -180,26 +180,16 @@ def parse(kind: Any, text: str) -> Any:
 
 def toml_value(value: Any) -> str:
     """Return a key's value as a config file has it."""
-    match value:
-        case bool():
-            return "true" if value else "false"
-        case tuple():
-            return "[" + ", ".join(toml_value(item) for item in value) + "]"
-        case str() | Path():
-            return json.dumps(str(value), ensure_ascii=False)  # for printable text JSON and TOML agree
-        case _:
-            return repr(value)
+    return json.dumps(value, ensure_ascii=False, default=str)  # for printable text and finite numbers JSON and TOML agree
 
 
-def commented_toml(config: Config | None = None) -> str:
+def commented_toml(config: Config) -> str:
     """Return a config file with every key and its description; keys that have their default are commented out."""
-    config = config or Config()
     lines = ["# Configuration of a p2pnode daemon. P2PNODE_* variables and flags stand above what is set here.", ""]
     for f in fields(Config):
         if f.name == "data_dir":
             continue  # the file is in that folder
-        meta = f.metadata
-        lines += [f"# {row}" for row in textwrap.wrap(meta["doc"], 118)]
+        lines += [f"# {row}" for row in textwrap.wrap(f.metadata["doc"], 118)]
         value = getattr(config, f.name)
         lines += [f"{'# ' if value == f.default else ''}{key_of(f.name)} = {toml_value(value)}", ""]
     return "\n".join(lines)

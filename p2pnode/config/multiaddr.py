@@ -45,9 +45,22 @@ def endpoint(data: bytes) -> tuple[str, int] | None:
         return None
 
 
+def is_loopback(host: str) -> bool:
+    """Tell whether only this machine can reach `host`, an IP address or a name."""
+    try:
+        return ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
+def machine_ips() -> list[str]:
+    """Return the IP addresses of all interfaces of this machine."""
+    return [one.ip if isinstance(one.ip, str) else one.ip[0] for card in ifaddr.get_adapters() for one in card.ips]
+
+
 def network_ips(version: int) -> list[str]:
     """Return this machine's IPv4 or IPv6 addresses, without loopback and link-local ones."""
-    every = [ip_address(one.ip if isinstance(one.ip, str) else one.ip[0]) for card in ifaddr.get_adapters() for one in card.ips]
+    every = map(ip_address, machine_ips())
     return [str(ip) for ip in every if ip.version == version and not (ip.is_loopback or ip.is_link_local)]
 
 

@@ -30,21 +30,19 @@ class Hours:
     end: int
 
     @classmethod
-    def parse(cls, text: str, what: str = "hours") -> Hours:
-        """Return the hours in `text`. Raises ConfigError, which calls the value `what`."""
+    def parse(cls, text: str) -> Hours:
+        """Return the hours in `text`, the setting `active`. Raises ConfigError."""
         found = _HOURS.fullmatch(text)
         if found is None or int(found[2]) > 59 or int(found[4]) > 59:
-            raise ConfigError(f"{what} is '{text}'; write the hours like 08:00-18:00, or 22:00-06:00 over midnight")
+            raise ConfigError(f"active is '{text}'; write the hours like 08:00-18:00, or 22:00-06:00 over midnight")
         start, end = int(found[1]) * 60 + int(found[2]), int(found[3]) * 60 + int(found[4])
         if start >= DAY_MINUTES or end > DAY_MINUTES or start == end % DAY_MINUTES:
-            raise ConfigError(f"{what} is '{text}', which is no part of a day; leave it empty for the whole day")
+            raise ConfigError(f"active is '{text}', which is no part of a day; leave it empty for the whole day")
         return cls(start, end)
 
     def include(self, minute: int) -> bool:
         """Tell whether `minute`, counted from midnight, is within the hours."""
-        if self.start < self.end:
-            return self.start <= minute < self.end
-        return minute >= self.start or minute < self.end
+        return (minute - self.start) % DAY_MINUTES < (self.end - self.start) % DAY_MINUTES
 
     def __str__(self) -> str:
         return f"{clock_text(self.start)}-{clock_text(self.end)}"
@@ -56,7 +54,7 @@ def clock_text(minute: int) -> str:
 
 
 _SIZE = re.compile(r"(\d{1,15}(?:\.\d{1,9})?)\s*([kKmMgGtT]?)(i?)(B?)", re.ASCII)
-_POWERS = {"": 0, "k": 1, "m": 2, "g": 3, "t": 4}
+_POWERS = ("", "k", "m", "g", "t")
 _UNITS = ("B", "kB", "MB", "GB", "TB")
 EXAMPLES = "write it like 200 kB, 1.5 MB or 2 GiB"
 
@@ -68,7 +66,7 @@ def parse_size(text: str, what: str = "size") -> int:
         bits = " (a small b would be bits)" if re.fullmatch(r"[\d.]+\s*[kmgt]?i?b(it|ps)?(/s)?", text.strip(), re.I) else ""
         raise ConfigError(f"{what} is '{text}', which is no size in bytes{bits}; {EXAMPLES}")
     number, prefix, binary, _ = found.groups()
-    size = int(Fraction(number) * (1024 if binary else 1000) ** _POWERS[prefix.lower()])
+    size = int(Fraction(number) * (1024 if binary else 1000) ** _POWERS.index(prefix.lower()))
     if size < 1:
         raise ConfigError(f"{what} is '{text}', which is less than a byte; {EXAMPLES}")
     return size
@@ -81,12 +79,11 @@ def parse_rate(text: str, what: str = "rate") -> int:
 
 def format_size(size: float) -> str:
     """Return about `size` bytes as text, in SI units and three digits: "1.5 MB"."""
-    value = float(size)
     for unit in _UNITS:
-        if value < 999.5 or unit == _UNITS[-1]:
+        if size < 999.5 or unit == _UNITS[-1]:
             break
-        value /= 1000
-    return f"{value:.3g} {unit}" if value < 1000 else f"{value:,.0f} {unit}"
+        size /= 1000
+    return f"{size:.3g} {unit}" if size < 1000 else f"{size:,.0f} {unit}"
 
 
 RATE_MIN = 10_000  # bytes/s: a chunk of 256 KiB then takes 27 s, half of what peers wait for one

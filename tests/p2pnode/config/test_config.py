@@ -66,7 +66,7 @@ def test_the_environment_says_the_same(values: dict[str, Any]) -> None:
 
 
 def test_every_key_is_in_the_written_file_with_its_meaning() -> None:
-    text = commented_toml()
+    text = commented_toml(Config())
     assert tomllib.loads(text) == {}, "what has its default stays commented out"
     for f in fields(Config):
         if f.name != "data_dir":
