@@ -13,10 +13,9 @@ import logging
 import secrets
 import sqlite3
 import time
-from collections.abc import Awaitable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Awaitable, Iterator, Sequence
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 from p2pnode.access import keyring
 from p2pnode.access.gate import Access
@@ -32,7 +31,7 @@ from p2pnode.protocols.wire.identity import KEY_BYTES, Identity, PeerId, peer_fr
 from p2pnode.storage.checkpoints import FOLDER, noted_in
 from p2pnode.storage.folder import KEY_FILE, holder_of, seed_in
 from p2pnode.transport.dial_trace import ADDRESSES_MAX, PROBE_S_MAX, DialTrace, Step
-from p2pnode.transport.interface import Gate, OpenGate, TransportLimits
+from p2pnode.transport.interface import Gate, OpenGate
 
 STATUS_S_MAX = 10.0  # a daemon under load answers in a second or two
 SMALL_S_MAX = 10.0  # listening, multicast DNS: their own deadlines are shorter
@@ -49,59 +48,65 @@ class Case:
 
     folder: Path
     config: Config
-    given: tuple[str, ...] = ()
-    status: dict[str, Any] | None = None
-    held: bool = False  # a daemon has locked the folder, whether it answers or not
+    given: Sequence[str]
+    findings: list[Finding]
+    status: running.Status | None = None
+    mute: bool = False  # a daemon has locked the folder, and doesn't answer
     echoed: bool = False  # full-sized packets have come back from a peer
     keyring: Keyring | None = None
-    findings: list[Finding] = field(default_factory=list)
 
 
 async def examine(folder: Path, config: Config | ConfigError, given: Sequence[str] = ()) -> list[Finding]:
     """Return all findings about the node of `folder`. `config`: its config, or the error in it."""
-    findings = []
+    findings = [ok("config", "the configuration can be read")]
     if isinstance(config, ConfigError):
-        findings.append(fail("config", str(config), "mend the file; the checks below go by the defaults"))
+        findings = [fail("config", str(config), "mend the file; the checks below go by the defaults")]
         config = Config(data_dir=folder)
-    else:
-        findings.append(ok("config", "the configuration can be read"))
-    case = Case(folder, config, tuple(given[:ADDRESSES_MAX]), findings=findings)
     if len(given) > ADDRESSES_MAX:
         text = f"only the first {ADDRESSES_MAX} of {len(given)} addresses are looked at"
         findings.append(warn("doctor", text, "run `p2pnode doctor` again with the other addresses"))
     try:
         async with asyncio.timeout(EXAMINATION_S_MAX):
-            await _examine(case)
+            await _examine(Case(folder, config, given[:ADDRESSES_MAX], findings))
     except TimeoutError:
         text = f"the examination was broken off after {EXAMINATION_S_MAX:.0f} s"
-        case.findings.append(fail("doctor", text, "this machine is overloaded; try again"))
-    return case.findings
+        findings.append(fail("doctor", text, "this machine is overloaded; try again"))
+    return findings
 
 
 async def _examine(case: Case) -> None:
-    for id, check in (("folder", machine.check_folder), ("disk", machine.check_disk), ("clock", machine.check_clock)):
-        case.findings += await _run(id, check(case.folder))
-    await _ask_daemon(case)
-    pid = case.status.get("pid") if case.status else None
-    case.findings += await _run("descriptors", machine.check_descriptors(pid, TransportLimits()))
-    case.keyring, wrong = read_ring(case.folder)
-    targets, about = read_targets(case.given or case.config.join, case.keyring)
-    if not (case.given or targets.addresses) and case.status is None:
-        targets = Targets(remembered(case.folder), None)
-    case.findings += [*wrong, *about, *_check_swarm(case)]
-    listen, mdns, walks, helpers = await asyncio.gather(
-        _run("listen", _listen(case)),
-        _run("mdns", machine.check_mdns(case.config, case.status)),
+    folder, config, findings = case.folder, case.config, case.findings
+    findings += await _run("folder", machine.check_folder(folder))
+    findings += await _run("disk", machine.check_disk(folder))
+    findings += await _run("clock", machine.check_clock(folder, time.time()))
+    findings.append(await _ask_daemon(case))
+    status = case.status or {}
+    findings += await _run("descriptors", machine.check_descriptors(status.get("pid")))
+    try:
+        case.keyring = keyring.load(folder)
+    except (ConfigError, OSError) as error:
+        if isinstance(error, ConfigError) and "others can read" not in str(error):  # the check of the folder reports the rest
+            findings.append(fail("keys", str(error), "a member's invitation brings this node back in"))
+    targets, about = read_targets(case.given or config.join, case.keyring)
+    findings += about
+    if not (case.given or targets.addresses or status):
+        targets = Targets(remembered(folder))
+    if config.open or status.get("access") == "open":
+        text = "the swarm is open: every node that finds this one may join"
+        findings.append(warn("swarm", text, "run without --open, and send invitations"))
+    listen, parts, walks, helpers = await asyncio.gather(
+        _run("listen", machine.check_listen(config, case.status, mute=case.mute)),
+        _run("daemon", running.check_running(status)) if status else _run("mdns", machine.check_mdns(config)),
         _run("peer", _walk(case, targets), WALK_S_MAX),
         _run("helper", _walk_to_helpers(case), WALK_S_MAX),
     )
-    case.findings += [*listen, *await _run("reach", machine.check_reach(case.config, case.status, targets.addresses)), *mdns]
-    if case.status is not None:
-        case.findings += await _run("daemon", running.check_running(case.status))
-    elif not case.held:
-        case.findings += _check_sources(case, targets)
-    case.findings += [*helpers, *walks]
-    case.findings += _untested(case)
+    findings += listen + await _run("reach", machine.check_reach(config, status, targets.addresses)) + parts
+    if not (status or case.mute or targets.addresses or config.mdns or config.via):
+        text = "this node can't find peers: it has no address to join and no helper, and mdns is false"
+        advice = "join with an invitation or an address (--join); the first node of a swarm needs none"
+        findings.append(warn("sources", text, advice))
+    findings += helpers + walks
+    findings += _untested(case)
 
 
 def _untested(case: Case) -> Iterator[Finding]:
@@ -137,82 +142,58 @@ async def _run(id: str, check: Awaitable[list[Finding]] | Iterator[Finding], sec
 # --- the daemon -------------------------------------------------------------------------------------------------------
 
 
-async def _ask_daemon(case: Case) -> None:
+async def _ask_daemon(case: Case) -> Finding:
     holder = holder_of(case.folder)
-    case.held = bool(holder)
+    case.mute = bool(holder)
     try:
         case.status = await ask_async(case.folder, {"do": "status"}, STATUS_S_MAX)
     except NotRunning:
-        if case.held:
-            text = f"process {holder} holds {case.folder}, but answers no questions"
-            advice = f"it is starting, hangs, or has lost its control socket: wait a minute, then end it with `kill {holder}`"
-            case.findings.append(fail("daemon", text, advice))
-        else:
-            case.findings.append(ok("daemon", "no daemon runs on this folder; looking without one"))
+        if not holder:
+            return ok("daemon", "no daemon runs on this folder; looking without one")
+        advice = f"it is starting, hangs, or has lost its control socket: wait a minute, then end it with `kill {holder}`"
+        return fail("daemon", f"process {holder} holds {case.folder}, but answers no questions", advice)
     except TimeoutError:
         text = f"the daemon on this folder (process {holder}) doesn't answer within {STATUS_S_MAX:.0f} s"
-        case.findings.append(fail("daemon", text, "look at its log; if it goes on, kill it and start it again"))
+        return fail("daemon", text, "look at its log; if it goes on, kill it and start it again")
     except (ControlError, ConfigError) as error:
-        case.findings.append(fail("daemon", f"the daemon can't say how it is: {error}", "look at its log"))
-    else:
-        state = case.status.get("state")
-        text = f"the daemon runs (process {case.status.get('pid')}, {state})"
-        case.findings.append(ok("daemon", text))
-
-
-def _check_swarm(case: Case) -> Iterable[Finding]:
-    if getattr(case.config, "open", False) or (case.status or {}).get("access") == "open":
-        yield warn(
-            "swarm", "the swarm is open: every node that finds this one may join", "run without --open, and send invitations"
-        )
-
-
-def _check_sources(case: Case, targets: Targets) -> Iterable[Finding]:
-    """Warn if the node has no way to find peers."""
-    config = case.config
-    if not (targets.addresses or config.mdns or config.via):
-        text = "this node can't find peers: it has no address to join and no helper, and mdns is false"
-        yield warn("sources", text, "join with an invitation or an address (--join); the first node of a swarm needs none")
-
-
-async def _listen(case: Case) -> list[Finding]:
-    if case.held and case.status is None:
-        return [unknown("listen", "the daemon that holds this folder doesn't say where it listens")]
-    return await machine.check_listen(case.config, case.status)
+        return fail("daemon", f"the daemon can't say how it is: {error}", "look at its log")
+    case.mute = False
+    return ok("daemon", f"the daemon runs (process {case.status.get('pid')}, {case.status.get('state')})")
 
 
 # --- probes -----------------------------------------------------------------------------------------------------------
 
 
 async def _walk(case: Case, targets: Targets) -> list[Finding]:
-    if not targets.addresses and (case.given or case.status is None):
+    if not targets.addresses and (case.given or not case.status):
         return []
-    if case.held and case.status is None:  # its peers would take the probe for that daemon dialling again
+    if case.mute:  # its peers would take the probe for that daemon dialling again
         return [unknown("peer", "no peer was dialled, because the daemon of this folder doesn't answer")]
     traces, swarm = await _traces(case, targets)
-    now, case.echoed = time.time(), any(Step.ECHO.value in trace.passed for trace in traces)
-    return [finding for trace in traces for finding in (peers.of_peer(trace, swarm), *peers.of_clocks(trace, now))]
+    case.echoed = any(Step.ECHO in trace.passed for trace in traces)
+    return [finding for trace in traces for finding in (peers.of_peer(trace, swarm), *peers.of_clocks(trace, time.time()))]
 
 
 async def _walk_to_helpers(case: Case) -> list[Finding]:
-    via = Targets(case.config.via[:ADDRESSES_MAX], None)
-    if not via.addresses or (case.held and case.status is None):
+    if case.mute or not case.config.via:
         return []
-    traces, _ = await _traces(case, via)
-    return [peers.of_helper(trace) for trace in traces]
+    traces, _ = await _traces(case, Targets(case.config.via))
+    return list(map(peers.of_helper, traces))
 
 
 async def _traces(case: Case, targets: Targets) -> tuple[list[DialTrace], str]:
     """Return the trace to each target, and our swarm's name. Without targets, a running daemon probes those that it knows."""
-    addresses = list(targets.addresses[:ADDRESSES_MAX])
-    if case.status is not None:
+    addresses = targets.addresses[:ADDRESSES_MAX]
+    if case.status:
         answer = await ask_async(case.folder, {"do": "probe", "addresses": addresses}, WALK_S_MAX)
-        return [DialTrace.read(document) for document in answer["traces"]], str(case.status.get("swarm"))
+        return list(map(DialTrace.read, answer["traces"])), str(case.status.get("swarm"))
     from p2pnode.libp2p.probe import ProbeIdentity, probe  # heavy: only when there is a peer to probe
     from p2pnode.protocols.api.settings import swarm_digest
 
     seed, gate, swarm = credentials(case.folder, case.config, case.keyring, targets)
-    identity = ProbeIdentity(seed, swarm_digest(swarm), saved_schema(case.folder), gate, bounds=case.config.bounds)
+    saved = noted_in(case.folder / FOLDER, [])
+    schema = bytes.fromhex(saved[0].schema) if saved else None  # of the model that this node saved last
+    identity = ProbeIdentity(seed, swarm_digest(swarm), schema, gate, bounds=case.config.bounds)
     return await probe(identity, addresses), swarm
 
 
@@ -230,7 +211,7 @@ class Targets:
     """Members' addresses to probe, and the invitation that some of them came from."""
 
     addresses: tuple[str, ...]
-    invitation: Invitation | None
+    invitation: Invitation | None = None
 
 
 def read_targets(texts: Sequence[str], ring: Keyring | None) -> tuple[Targets, list[Finding]]:
@@ -250,34 +231,30 @@ def read_targets(texts: Sequence[str], ring: Keyring | None) -> tuple[Targets, l
         addresses += opened.join
         if opened.secret:
             invitation = opened
-        findings += _check(opened, ring, time.time())
+        findings.append(_check(opened, ring))
     return Targets(tuple(dict.fromkeys(addresses)), invitation), findings
 
 
-def _check(invitation: Invitation, ring: Keyring | None, now: float) -> Iterator[Finding]:
-    name = f"the invitation to swarm '{invitation.swarm}'"
-    if ring is not None and ring.swarm_id != invitation.swarm_id and not ring.founded:
+def _check(invitation: Invitation, ring: Keyring | None) -> Finding:
+    name, now = f"the invitation to swarm '{invitation.swarm}'", time.time()
+    if ring and ring.swarm_id != invitation.swarm_id and not ring.founded:
         text = f"{name} is to another swarm than the one this node belongs to, '{ring.swarm}'"
-        yield fail("invitation", text, "one data folder belongs to one swarm: use another --data-dir for this one")
-        return
-    if ring is not None and ring.swarm_id == invitation.swarm_id and ring.keys:
-        yield ok("invitation", f"{name} isn't needed: this node is a member already")
-        return
+        return fail("invitation", text, "one data folder belongs to one swarm: use another --data-dir for this one")
+    if ring and ring.swarm_id == invitation.swarm_id and ring.keys:
+        return ok("invitation", f"{name} isn't needed: this node is a member already")
     try:
         check_time(invitation, now)
     except ConfigError:
-        text = f"{name} expired on {date(invitation.expires)}, and the clock here says {date(int(now))}"
-        yield fail("invitation", text, f"if the clock is right, {_NEW}; else set the clock")
-        return
+        text = f"{name} expired on {date(invitation.expires)}, and the clock here says {date(now)}"
+        return fail("invitation", text, f"if the clock is right, {_NEW}; else set the clock")
     if not invitation.addresses:
-        yield fail("invitation", f"{name} names no address of its maker", f"let its maker listen, and {_NEW}")
-        return
+        return fail("invitation", f"{name} names no address of its maker", f"let its maker listen, and {_NEW}")
     until = f", until {date(invitation.expires)}" if invitation.secret else ""
-    yield ok("invitation", f"{name} is whole and good{until}")
+    return ok("invitation", f"{name} is whole and good{until}")
 
 
 # --- stopped nodes --------------------------------------------------------------------------------------------------------
-# Reads what a stopped node left in its folder: its key, its swarm's keys, its last peers, and the schema of its model.
+# Reads what a stopped node left in its folder: its key and its last peers.
 #
 # Owns this reading, so that the doctor can dial peers as this node would. Changes nothing, not even a database's journal: the
 # files are opened read-only.
@@ -289,8 +266,6 @@ REMEMBERED_MAX = 4  # peers of earlier runs that are probed when no address was 
 def remembered(folder: Path) -> tuple[str, ...]:
     """Return an address of each of the peers that this node reached last."""
     path = folder / "state.db"
-    if not path.is_file():
-        return ()
     found = []
     try:
         with contextlib.closing(sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro&immutable=1", uri=True)) as db:
@@ -298,28 +273,10 @@ def remembered(folder: Path) -> tuple[str, ...]:
             rows = db.execute(latest, (REMEMBERED_MAX,)).fetchall()
         for peer, addresses in rows:
             name = f"/p2p/{peer_text(PeerId(peer))}"
-            found += [address if address.endswith(name) else address + name for address in json.loads(addresses)[:1]]
+            found += [address.removesuffix(name) + name for address in json.loads(addresses)[:1]]
     except (sqlite3.Error, ValueError, TypeError, AttributeError):
-        return ()  # the next start sets a damaged database aside and logs that
+        return ()  # none yet; or a damaged one, which the next start sets aside and logs
     return tuple(found)
-
-
-def saved_schema(folder: Path) -> bytes | None:
-    """Return the digest of the schema of the model that this node saved last; None without a saved model."""
-    noted = noted_in(folder / FOLDER, [])
-    return bytes.fromhex(noted[0].schema) if noted else None
-
-
-def read_ring(folder: Path) -> tuple[Keyring | None, list[Finding]]:
-    """Return the folder's keys, and the findings about them."""
-    try:
-        return keyring.load(folder), []
-    except ConfigError as error:
-        if "others can read" in str(error):
-            return None, []  # the check of the folder reports this
-        return None, [fail("keys", str(error), "a member's invitation brings this node back in")]
-    except OSError:
-        return None, []
 
 
 def credentials(folder: Path, config: Config, ring: Keyring | None, targets: Targets) -> tuple[bytes, Gate, str]:
@@ -329,18 +286,12 @@ def credentials(folder: Path, config: Config, ring: Keyring | None, targets: Tar
     except (OSError, ValueError):
         seed = secrets.token_bytes(KEY_BYTES)
     invitation = targets.invitation
-    if ring is None and invitation is not None:
+    if ring is None and invitation:
         ring = Keyring(invitation.swarm, invitation.swarm_id, (), invitation, exchange=invitation.exchange)
-    if ring is None or getattr(config, "open", False):
+    if ring is None or config.open:
         return seed, OpenGate(), config.swarm
-    named = [peer_from_text(address.rpartition("/p2p/")[2]) for address in targets.addresses if _names_a_peer(address)]
-    gate = Access(Identity(seed), ring, Roster(ring.swarm_id), invitation=invitation, named=named)
-    return seed, gate, ring.swarm
-
-
-def _names_a_peer(address: str) -> bool:
-    try:
-        peer_from_text(address.rpartition("/p2p/")[2])
-    except ValueError:
-        return False
-    return True
+    named = []
+    for address in targets.addresses:
+        with contextlib.suppress(ValueError):  # it names no peer, as its probe will say
+            named.append(peer_from_text(address.rpartition("/p2p/")[2]))
+    return seed, Access(Identity(seed), ring, Roster(ring.swarm_id), invitation=invitation, named=named), ring.swarm

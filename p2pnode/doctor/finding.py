@@ -5,9 +5,10 @@ Owns the shape and the document made of findings, nothing else. Ids are frozen: 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from enum import StrEnum
+from functools import partial
 from typing import Any
 
 from p2pnode.errors import redact
@@ -29,8 +30,8 @@ class Finding:
     No field ever contains a part of an invitation.
     """
 
-    id: str
     level: Level
+    id: str
     text: str
     next: str = ""
     about: str = ""
@@ -40,30 +41,12 @@ class Finding:
             object.__setattr__(self, name, redact(getattr(self, name)))
 
 
-def ok(id: str, text: str, about: str = "", next: str = "") -> Finding:
-    """Make a finding that all is well."""
-    return Finding(id, Level.OK, text, next, about)
+ok = partial(Finding, Level.OK)
+warn = partial(Finding, Level.WARN)  # it works, but less well than it could, or not for everybody
+fail = partial(Finding, Level.FAIL)
+unknown = partial(Finding, Level.UNKNOWN)  # it can't be checked here
 
 
-def warn(id: str, text: str, next: str, about: str = "") -> Finding:
-    """Make a finding of something that works, but less well than it could, or not for everybody."""
-    return Finding(id, Level.WARN, text, next, about)
-
-
-def fail(id: str, text: str, next: str, about: str = "") -> Finding:
-    """Make a finding of something that doesn't work."""
-    return Finding(id, Level.FAIL, text, next, about)
-
-
-def unknown(id: str, text: str, next: str = "", about: str = "") -> Finding:
-    """Make a finding of something that can't be checked here."""
-    return Finding(id, Level.UNKNOWN, text, next, about)
-
-
-def document(findings: Iterable[Finding]) -> dict[str, Any]:
+def document(findings: Sequence[Finding]) -> dict[str, Any]:
     """Return the document that `p2pnode doctor --json` prints."""
-    listed = list(findings)
-    return {
-        "ok": all(finding.level is not Level.FAIL for finding in listed),
-        "findings": [{**asdict(finding), "level": finding.level.value} for finding in listed],
-    }
+    return {"ok": all(one.level is not Level.FAIL for one in findings), "findings": list(map(asdict, findings))}

@@ -9,28 +9,25 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from p2pnode.config.invitation import SKEW_S_MAX
-from p2pnode.doctor.finding import Finding, Level, fail, ok, warn
+from p2pnode.doctor.finding import Finding, fail, ok, warn
 from p2pnode.doctor.machine import is_own_network_address
 from p2pnode.transport.dial_trace import DialTrace, Fault, Step, parse_dial_target
 
 HOP = "/libp2p/circuit/relay/0.2.0/hop"  # circuit relay v2: every relay lists this protocol
 SHORT = 8  # last characters of a peer id, which `p2pnode status` shows as a name
 
-Words = tuple[Level, str, str]
-
 
 def of_peer(trace: DialTrace, swarm: str) -> Finding:
     """Return the finding about a member's address."""
-    packets = "; full-sized packets come back" if Step.ECHO.value in trace.passed else ""
+    packets = "; full-sized packets come back" if Step.ECHO in trace.passed else ""
     if trace.connected and trace.fault != Fault.LARGE_PACKETS:  # it may have dialled us, from behind a router
-        return ok("peer", f"our daemon is connected to {_short(trace.peer)} ({trace.address}){packets}", trace.address)
+        return ok("peer", f"our daemon is connected to {_short(trace)} ({trace.address}){packets}", about=trace.address)
     if trace.ok:
         schema = "same schema" if trace.schema_compared else "schema not compared: this node has no saved model yet"
         ping = "" if trace.ping_ms is None else f", {trace.ping_ms:.0f} ms away"
-        text = f"{_short(trace.peer)} answers at {_at(trace)}{ping}: same swarm, same protocol, {schema}{packets}"
-        return ok("peer", text, trace.address)
-    level, text, advice = _words(trace, swarm)
-    return Finding("peer", level, text, advice, trace.address)
+        text = f"{_short(trace)} answers at {_at(trace)}{ping}: same swarm, same protocol, {schema}{packets}"
+        return ok("peer", text, about=trace.address)
+    return _of_failure("peer", trace, swarm)
 
 
 def of_clocks(trace: DialTrace, now: float) -> Iterator[Finding]:
@@ -43,19 +40,18 @@ def of_clocks(trace: DialTrace, now: float) -> Iterator[Finding]:
         return
     ahead = trace.record_at - now
     if ahead > SKEW_S_MAX:
-        text = f"the clock of {_short(trace.peer)} is at least {ahead / 60:.0f} minutes ahead of the one here"
+        text = f"the clock of {_short(trace)} is at least {ahead / 60:.0f} minutes ahead of the one here"
         yield warn("clock", text, "set the one that is wrong: invitations expire by the clock (`timedatectl`)", trace.address)
     elif ahead > -SKEW_S_MAX:
-        yield ok("clock", f"the clock of {_short(trace.peer)} agrees with the one here", trace.address)
+        yield ok("clock", f"the clock of {_short(trace)} agrees with the one here", about=trace.address)
 
 
 def of_helper(trace: DialTrace) -> Finding:
     """Return the finding about a helper node that `via` names: it needn't belong to our swarm, but it must serve."""
-    if Step.HANDSHAKE.value not in trace.passed:
-        level, text, advice = _words(trace, "")
-        return Finding("helper", level, text, advice, trace.address)
+    if Step.HANDSHAKE not in trace.passed:
+        return _of_failure("helper", trace, "")
     if HOP in trace.protocols:
-        return ok("helper", f"the helper node at {_at(trace)} answers and serves as a relay", trace.address)
+        return ok("helper", f"the helper node at {_at(trace)} answers and serves as a relay", about=trace.address)
     if not trace.protocols:
         return warn("helper", f"the helper node at {_at(trace)} doesn't say what it serves", "look at its log", trace.address)
     text = f"the node at {_at(trace)} answers, but doesn't serve as a relay"
@@ -64,8 +60,8 @@ def of_helper(trace: DialTrace) -> Finding:
 
 _PORT = "check the port; the other node's `p2pnode status` prints its address"
 _LOG = "try again; then look at the other node's log"
-# Meaning of each fault, and what to do about it. In braces: facts of the trace, see `_words`
-WORDS: dict[Fault, tuple[str, str]] = {
+# Meaning of each fault, and what to do about it. In braces: facts of the trace, see `_of_failure`
+WORDS: dict[str, tuple[str, str]] = {
     # no connection
     Fault.OURSELVES: (
         "{address} is this node itself, or a copy of its data folder",
@@ -170,30 +166,30 @@ NO_MEMBER = (  # it speaks libp2p, and none of our swarm's protocols
 PASSING = (Fault.OURSELVES, Fault.LINK_REFUSED, Fault.DISMISSED)  # the way to the peer works
 
 
-def _words(trace: DialTrace, swarm: str) -> Words:
-    """Return the level of a failed probe, its meaning, and what to do."""
-    fault = next((one for one in Fault if one == trace.fault), Fault.BROKEN)
-    if fault is Fault.REFUSED and is_own_network_address(trace.address):
+def _of_failure(id: str, trace: DialTrace, swarm: str) -> Finding:
+    """Return the meaning of a failed probe, and what to do."""
+    fault = trace.fault
+    if fault == Fault.REFUSED and is_own_network_address(trace.address):
         fault = Fault.OWN_ADDRESS
     text, advice = WORDS.get(fault) or BROKEN.get(trace.failed, ("the connection to {who} fails ({detail})", _LOG))
-    if fault is Fault.OTHER_SWARM and trace.failed == Step.PROTOCOL:
+    if fault == Fault.OTHER_SWARM and trace.failed == Step.PROTOCOL:
         text, advice = NO_MEMBER
     place, at = parse_dial_target(trace.address), _at(trace)
     facts = {
         "address": trace.address, "host": place.host if place else "", "port": place.port if place else 0, "peer": trace.peer,
-        "at": at, "who": f"{_short(trace.peer)} at {at}", "agent": f" ({trace.agent})" if trace.agent else "", "swarm": swarm,
+        "at": at, "who": f"{_short(trace)} at {at}", "agent": f" ({trace.agent})" if trace.agent else "", "swarm": swarm,
         "detail": trace.detail or "no answer in time",
     }  # fmt: skip
-    return Level.WARN if fault in PASSING else Level.FAIL, text.format(**facts), advice.format(**facts)
+    return (warn if fault in PASSING else fail)(id, text.format(**facts), advice.format(**facts), trace.address)
 
 
-def _short(peer: str) -> str:
-    return f"peer …{peer[-SHORT:]}"
+def _short(trace: DialTrace) -> str:
+    return f"peer …{trace.peer[-SHORT:]}"
 
 
 def _at(trace: DialTrace) -> str:
     place = parse_dial_target(trace.address)
     if place is None:
         return trace.address
-    behind = "the far end of the relay at " if Step.RELAY.value in trace.passed else ""
+    behind = "the far end of the relay at " if Step.RELAY in trace.passed else ""
     return f"{behind}{place.host} port {place.port}"

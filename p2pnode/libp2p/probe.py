@@ -16,7 +16,7 @@ import os
 import re
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import trio
 from libp2p.abc import IRawConnection
@@ -26,7 +26,6 @@ from libp2p.host.ping import _ping
 from libp2p.identity.identify.identify import ID as IDENTIFY
 from libp2p.identity.identify.pb.identify_pb2 import Identify
 from libp2p.io.exceptions import IOException
-from libp2p.network.connection.raw_connection import RawConnection
 from libp2p.network.connection.swarm_connection import SwarmConn
 from libp2p.network.stream.net_stream import NetStream
 from libp2p.peer.envelope import consume_envelope
@@ -76,7 +75,6 @@ from p2pnode.transport.dial_trace import (
     DialTarget,
     DialTrace,
     Fault,
-    ProbeFailed,
     Step,
     parse_dial_target,
 )
@@ -94,6 +92,14 @@ SOCKET_FAULTS: dict[int | None, Fault] = {  # by errno
     **dict.fromkeys((errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT), Fault.NO_ROUTE),
     **dict.fromkeys((errno.EACCES, errno.EPERM), Fault.FORBIDDEN),
 }
+
+
+@dataclass(eq=False)
+class ProbeFailed(Exception):
+    """Ends a probe with this fault."""
+
+    fault: Fault
+    detail: str = ""
 
 
 def socket_fault(error: BaseException) -> ProbeFailed:
@@ -120,7 +126,8 @@ async def identify_server(target: DialTarget, error: BaseException) -> ProbeFail
         return ProbeFailed(Fault.BROKEN, reason_of(error)) if b"/noise" in answer else ProbeFailed(Fault.NO_NOISE)
     if not answer:
         return ProbeFailed(Fault.NO_REPLY if timeout.cancelled_caught else Fault.CLOSED)
-    return ProbeFailed(Fault.NO_LIBP2P, _kind_of_server(answer))
+    kinds = (kind for begin, kind in SERVERS.items() if re.match(begin, answer.lstrip().lower()))
+    return ProbeFailed(Fault.NO_LIBP2P, next(kinds, "another kind of server"))
 
 
 SERVERS = {  # by the first bytes of an answer, in lower case
@@ -129,11 +136,6 @@ SERVERS = {  # by the first bytes of an answer, in lower case
     rb"[\x15\x16]\x03": "a TLS server",
     rb"220[ -]": "a mail or FTP server",
 }
-
-
-def _kind_of_server(answer: bytes) -> str:
-    text = answer.lstrip().lower()
-    return next((kind for begin, kind in SERVERS.items() if re.match(begin, text)), "another kind of server")
 
 
 RELAY_S_MAX = 10.0  # for the relay to ask the peer, which may be slow
@@ -174,7 +176,6 @@ class ProbeIdentity:
     swarm: bytes
     schema: bytes | None = None
     gate: Gate = OPEN
-    limits: TransportLimits = LIMITS
     bounds: Limits = LAPTOP
     is_linked: bool = False
     instead_of_link: Callable[[SwarmConn], Awaitable[bool]] | None = None
@@ -185,64 +186,66 @@ async def probe(identity: ProbeIdentity, addresses: Sequence[str]) -> list[DialT
     thread = TrioThread("libp2p-probe")
     await thread.start()
     try:
-        return await thread.call(_probe_all, identity, tuple(addresses))
+        return await thread.call(_probe_all, identity, addresses)
     finally:
         await thread.stop(STOP_S_MAX)
 
 
-async def _probe_all(identity: ProbeIdentity, addresses: tuple[str, ...]) -> list[DialTrace]:
+async def _probe_all(identity: ProbeIdentity, addresses: Sequence[str]) -> list[DialTrace]:
     tcp = SafeTCP()
-    host = make_host(identity.seed, tcp, identity.limits)
-    probes = [_AddressProbe(identity, host, tcp, address) for address in addresses]
+    host = make_host(identity.seed, tcp, LIMITS)
+    probes = [_AddressProbe(identity, host, tcp, DialTrace(address)) for address in addresses]
     async with running(host, []), trio.open_nursery() as nursery:
         for one in probes:
             nursery.start_soon(one.run, nursery.cancel_scope)
     return [one.trace for one in probes]
 
 
+@dataclass(slots=True)
 class _AddressProbe:
     """The probe of one address; it fills in `trace` step by step."""
 
-    def __init__(self, identity: ProbeIdentity, host: SafeHost, tcp: SafeTCP, address: str) -> None:
-        self.trace = DialTrace(address)
-        self._identity, self._host, self._tcp = identity, host, tcp
-        self._step = Step.ADDRESS
-        self._connections: list[SwarmConn] = []
+    identity: ProbeIdentity
+    host: SafeHost
+    tcp: SafeTCP
+    trace: DialTrace
+    step: Step = Step.ADDRESS
+    connections: list[SwarmConn] = field(default_factory=list)
 
     async def run(self, all_probes: trio.CancelScope) -> None:
-        use = self._identity.instead_of_link
+        use = self.identity.instead_of_link
         try:
             with trio.fail_after(PROBE_S_MAX):
-                connection, target = await self._connect()
+                connection = await self._connect()
                 if use is None:
-                    await self._examine(connection, target)
+                    await self._examine(connection)
             if use is not None and await use(connection):
                 all_probes.cancel()
         except ProbeFailed as end:
             self._failed(end.fault, end.detail)
         except trio.TooSlowError:
-            self._failed(_TIMEOUT_FAULTS.get(self._step, Fault.BROKEN), "no answer in time")
+            self._failed(_TIMEOUT_FAULTS.get(self.step, Fault.BROKEN), "no answer in time")
         except FAULTS as error:
             self._failed(Fault.BROKEN, reason_of(error))
         except Exception as error:
             log.debug("a probe failed", exc_info=True)
             self._failed(Fault.BROKEN, f"{type(error).__name__}: {error}")
         finally:
-            for connection in self._connections:
+            for connection in self.connections:
                 await disconnect(connection)
 
     def _failed(self, fault: Fault, detail: str) -> None:
-        self.trace.failed, self.trace.fault, self.trace.detail = self._step.value, fault.value, detail[:DETAIL_CHARACTERS_MAX]
+        self.trace.failed, self.trace.fault, self.trace.detail = self.step, fault, detail[:DETAIL_CHARACTERS_MAX]
 
     @contextmanager
     def _step_of(self, step: Step, seconds: float = STEP_S_MAX) -> Iterator[None]:
         """Run a block as `step`, with a deadline. The step has passed when the block ends without an exception."""
-        self._step = step
+        self.step = step
         with trio.fail_after(seconds):
             yield
-        self.trace.passed += (step.value,)
+        self.trace.passed += (step,)
 
-    async def _connect(self) -> tuple[SwarmConn, DialTarget]:
+    async def _connect(self) -> SwarmConn:
         with self._step_of(Step.ADDRESS):
             target = self._parse_address()
         with self._step_of(Step.NAME):
@@ -252,32 +255,45 @@ class _AddressProbe:
                 raise ProbeFailed(Fault.NO_NAME, getattr(error, "strerror", "") or str(error)) from None
         with self._step_of(Step.CONNECT):
             try:
-                raw = await self._tcp.dial(Multiaddr(self.trace.address.partition("/p2p/")[0]))
+                raw = await self.tcp.dial(Multiaddr(self.trace.address.partition("/p2p/")[0]))
             except (OSError, BaseLibp2pError) as error:
                 raise socket_fault(error) from None
-        connection = await self._secure(raw, target.listener, target)
+        connection = await self._secure(raw, target.relay or target.peer, target)
         if target.relay:
-            with self._step_of(Step.RELAY, RELAY_S_MAX):
-                raw = await self._open_circuit(connection, target)
+            circuit = self.trace.address.partition(CIRCUIT)[0] + CIRCUIT
+            try:
+                with self._step_of(Step.RELAY, RELAY_S_MAX):
+                    raw = await open_circuit(connection, ID.from_base58(target.peer), circuit)
+            except MultiselectClientError as error:
+                raise ProbeFailed(Fault.NO_RELAY, "it doesn't serve as a relay") from error
+            except RelayUnavailable as error:
+                raise ProbeFailed(Fault.NO_RELAY, str(error)) from error
             connection = await self._secure(raw, target.peer, None)
-        return connection, target
+        return connection
 
-    async def _examine(self, connection: SwarmConn, target: DialTarget) -> None:
+    async def _examine(self, connection: SwarmConn) -> None:
+        identity, gate, peer = self.identity, self.identity.gate, peer_from_text(self.trace.peer)
         await self._echo(connection)
         await self._ping_and_identify(connection)
-        if self._identity.is_linked:
+        if identity.is_linked:
             return
         with self._step_of(Step.PROTOCOL):
-            control = await self._open_our_streams(connection)
+            control = await _open_our_streams(connection, gate.tag)
         reader = FrameReader(control)
-        with self._step_of(Step.ADMISSION):
-            await self._request_admission(control, reader, target.peer)
         try:
+            with self._step_of(Step.ADMISSION):
+                await request_link(control, reader, Hello(os.urandom(INSTANCE_BYTES), 1, gate.credentials(peer)), gate, peer)
             with self._step_of(Step.HELLO):
-                await self._compare_hello(control, reader)
+                await _compare_hello(identity, reader)
+                self.trace.schema_compared = identity.schema is not None
+                await _send(control, Bye(Goodbye.LEAVING, "only a look"))
+        except LinkRefused as error:
+            raise ProbeFailed(REFUSALS.get(str(error), Fault.UNTRUSTED), str(error)) from error
         except ProbeFailed as end:
-            if end.fault in MISMATCHES:
-                await self._send_our_hello(control, reader)
+            if end.fault in MISMATCHES:  # send our hello and wait for its refusal, so that the peer's log names the mismatch too
+                with suppress(*FAULTS), trio.move_on_after(REFUSAL_S_MAX):
+                    await _send(control, CoreHello(identity.swarm, identity.schema or bytes(SCHEMA_BYTES), ()))
+                    await reader.frame(LIMITS.control_frame_bytes_max, REFUSAL_S_MAX)
             raise
 
     def _parse_address(self) -> DialTarget:
@@ -292,41 +308,30 @@ class _AddressProbe:
         except ValueError as error:
             raise ProbeFailed(Fault.NO_ADDRESS, str(error)) from None
         self.trace.peer = target.peer
-        if Identity(self._identity.seed).peer == peers[0]:
+        if Identity(self.identity.seed).peer == peers[0]:
             raise ProbeFailed(Fault.OURSELVES)
         return target
-
-    # --- steps with any libp2p node ---
 
     async def _secure(self, raw: IRawConnection, peer: str, server: DialTarget | None) -> SwarmConn:
         """Agree on Noise and Yamux. `server`: where to connect again to find out why this failed; None through a relay."""
         try:
             with self._step_of(Step.HANDSHAKE, 2 * STEP_S_MAX):
-                connection = await self._host.swarm.upgrade_outbound_raw_conn(raw, ID.from_base58(peer))
+                connection = await self.host.swarm.upgrade_outbound_raw_conn(raw, ID.from_base58(peer))
         except FAULTS as error:
             if isinstance(error.__cause__, MuxerUpgradeFailure):
                 raise ProbeFailed(Fault.NO_YAMUX, reason_of(error)) from error
             if other := other_peer(error):
-                is_ours = other == self._host.get_id().to_base58()
+                is_ours = other == self.host.get_id().to_base58()
                 raise ProbeFailed(Fault.OWN_ADDRESS if is_ours else Fault.OTHER_PEER, other) from error
             raise (await identify_server(server, error) if server else ProbeFailed(Fault.BROKEN, reason_of(error))) from error
-        self._connections.append(connection)
+        self.connections.append(connection)
         return connection
-
-    async def _open_circuit(self, relay: SwarmConn, target: DialTarget) -> RawConnection:
-        """Have the relay open a circuit to the peer."""
-        try:
-            return await open_circuit(relay, ID.from_base58(target.peer), self.trace.address.partition(CIRCUIT)[0] + CIRCUIT)
-        except MultiselectClientError as error:
-            raise ProbeFailed(Fault.NO_RELAY, "it doesn't serve as a relay") from error
-        except RelayUnavailable as error:
-            raise ProbeFailed(Fault.NO_RELAY, str(error)) from error
 
     async def _echo(self, connection: SwarmConn) -> None:
         """Send full-sized packets and wait for their echo, if the peer is a node of our swarm."""
-        self._step = Step.PROTOCOL
+        self.step = Step.PROTOCOL
         try:
-            stream = await open_stream(connection, side_protocol(self._identity.gate.tag, "echo"), STEP_S_MAX)
+            stream = await open_stream(connection, side_protocol(self.identity.gate.tag, "echo"), STEP_S_MAX)
         except MultiselectClientError:
             return
         with self._step_of(Step.ECHO):
@@ -342,70 +347,51 @@ class _AddressProbe:
         with suppress(*FAULTS), trio.move_on_after(STEP_S_MAX):
             said = await ask(connection, IDENTIFY, None, Identify, IDENTIFY_BYTES_MAX)
             self.trace.agent = _printable(said.agent_version)
-            self.trace.protocols = tuple(_printable(name) for name in said.protocols[:PROTOCOLS_MAX])
+            self.trace.protocols = tuple(map(_printable, said.protocols[:PROTOCOLS_MAX]))
             self.trace.record_at = _signed_at(said.signedPeerRecord, connection)
 
-    # --- steps with a p2pnode node ---
 
-    async def _open_our_streams(self, connection: SwarmConn) -> NetStream:
-        """Open the control stream, and the bulk stream too, as a dial does."""
-        tag = self._identity.gate.tag
-        control, bulk = protocols(tag)
-        try:
-            stream = await open_stream(connection, control, STEP_S_MAX)
-            await open_stream(connection, bulk, STEP_S_MAX)
-        except MultiselectClientError as error:
-            if "timed out" in str(error):
-                raise trio.TooSlowError from error
-            raise ProbeFailed(await self._which_swarm(connection, tag)) from error
-        return stream
-
-    async def _which_swarm(self, connection: SwarmConn, tag: str) -> Fault:
-        with suppress(*FAULTS):
-            if tag:
+async def _open_our_streams(connection: SwarmConn, tag: str) -> NetStream:
+    """Open the control stream, and the bulk stream too, as a dial does."""
+    control, bulk = protocols(tag)
+    try:
+        stream = await open_stream(connection, control, STEP_S_MAX)
+        await open_stream(connection, bulk, STEP_S_MAX)
+    except MultiselectClientError as error:
+        if "timed out" in str(error):
+            raise trio.TooSlowError from error
+        fault = Fault.OTHER_SWARM
+        if tag:
+            with suppress(*FAULTS):
                 await (await open_stream(connection, protocols("")[0], STEP_S_MAX)).reset()
-                return Fault.OPEN_SWARM
-        return Fault.OTHER_SWARM
+                fault = Fault.OPEN_SWARM
+        raise ProbeFailed(fault) from error
+    return stream
 
-    async def _request_admission(self, control: NetStream, reader: FrameReader, peer: str) -> None:
-        gate, remote = self._identity.gate, peer_from_text(peer)
-        try:
-            await request_link(control, reader, Hello(os.urandom(INSTANCE_BYTES), 1, gate.credentials(remote)), gate, remote)
-        except LinkRefused as error:
-            raise ProbeFailed(REFUSALS.get(str(error), Fault.UNTRUSTED), str(error)) from error
 
-    async def _compare_hello(self, control: NetStream, reader: FrameReader) -> None:
-        """Read the core's hello and compare it with ours; say goodbye when it fits."""
-        identity = self._identity
-        try:
-            frame = await reader.frame(identity.limits.control_frame_bytes_max, STEP_S_MAX)
-            message = decode(frame, identity.bounds)
-        except OtherVersion:
-            raise ProbeFailed(Fault.OTHER_VERSION, f"{frame[0]} (ours is {VERSION})") from None
-        except RemoteError as error:
-            raise ProbeFailed(Fault.NO_HELLO, error.reason) from error
-        except (IOException, BaseLibp2pError) as error:
-            raise ProbeFailed(Fault.NO_HELLO, "it closed the connection") from error
-        match message:
-            case CoreHello(swarm, _, _) if swarm != identity.swarm:
-                raise ProbeFailed(Fault.OTHER_SWARM)
-            case CoreHello(_, schema, _) if identity.schema is not None and schema != identity.schema:
+async def _compare_hello(identity: ProbeIdentity, reader: FrameReader) -> None:
+    """Read the core's hello. Raises ProbeFailed unless it fits ours."""
+    try:
+        frame = await reader.frame(LIMITS.control_frame_bytes_max, STEP_S_MAX)
+        hello = decode(frame, identity.bounds)
+    except OtherVersion:
+        raise ProbeFailed(Fault.OTHER_VERSION, f"{frame[0]} (ours is {VERSION})") from None
+    except RemoteError as error:
+        raise ProbeFailed(Fault.NO_HELLO, error.reason) from error
+    except (IOException, BaseLibp2pError) as error:
+        raise ProbeFailed(Fault.NO_HELLO, "it closed the connection") from error
+    match hello:
+        case Bye(_, text):
+            raise ProbeFailed(Fault.DISMISSED, text)
+        case CoreHello(swarm) if swarm != identity.swarm:
+            raise ProbeFailed(Fault.OTHER_SWARM)
+        case CoreHello(_, schema):
+            if identity.schema is not None and schema != identity.schema:
                 if encodings := different_encodings(identity.schema, schema):
                     raise ProbeFailed(Fault.OTHER_ENCODING, f"'{encodings[1]}' (ours is '{encodings[0]}')")
                 raise ProbeFailed(Fault.OTHER_SCHEMA, f"{schema.hex()[:8]} (ours is {identity.schema.hex()[:8]})")
-            case CoreHello():
-                self.trace.schema_compared = identity.schema is not None
-                await _send_frame(control, encode(Bye(Goodbye.LEAVING, "only a look")))
-            case Bye(_, text):
-                raise ProbeFailed(Fault.DISMISSED, text)
-            case _:
-                raise ProbeFailed(Fault.NO_HELLO, "it sends another message first")
-
-    async def _send_our_hello(self, control: NetStream, reader: FrameReader) -> None:
-        """Send our hello, and wait for the refusal, so that the peer's log names the mismatch too."""
-        with suppress(*FAULTS), trio.move_on_after(REFUSAL_S_MAX):
-            await _send_frame(control, encode(CoreHello(self._identity.swarm, self._identity.schema or bytes(SCHEMA_BYTES), ())))
-            await reader.frame(self._identity.limits.control_frame_bytes_max, REFUSAL_S_MAX)
+        case _:
+            raise ProbeFailed(Fault.NO_HELLO, "it sends another message first")
 
 
 def _signed_at(envelope: bytes, connection: SwarmConn) -> float | None:
@@ -425,8 +411,9 @@ def _signed_at(envelope: bytes, connection: SwarmConn) -> float | None:
 
 
 def _printable(text: str) -> str:
-    return "".join(character for character in text[:DETAIL_CHARACTERS_MAX] if character.isprintable())
+    return "".join(filter(str.isprintable, text[:DETAIL_CHARACTERS_MAX]))
 
 
-async def _send_frame(control: NetStream, frame: bytes) -> None:
+async def _send(control: NetStream, message: CoreHello | Bye) -> None:
+    frame = encode(message)
     await control.write(len(frame).to_bytes(LENGTH_BYTES, "big") + frame)

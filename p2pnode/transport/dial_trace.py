@@ -64,14 +64,6 @@ class Fault(StrEnum):
     DISMISSED = "dismissed"  # it belongs to our swarm, and says goodbye
 
 
-class ProbeFailed(Exception):
-    """Ends a probe with this fault."""
-
-    def __init__(self, fault: Fault, detail: str = "") -> None:
-        super().__init__(fault)
-        self.fault, self.detail = fault, detail
-
-
 @dataclass(slots=True)
 class DialTrace:
     """Result of the probe of one address. `passed`: the successful steps; `fault`: '' when all were.
@@ -119,11 +111,6 @@ class DialTarget:
     port: int
     peer: str
     relay: str = ""
-
-    @property
-    def listener(self) -> str:
-        """Peer that listens at `host`."""
-        return self.relay or self.peer
 
 
 _ADDRESS = re.compile(

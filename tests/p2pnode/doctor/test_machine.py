@@ -170,13 +170,13 @@ async def test_multicast_dns_is_heard_or_why_not(namespace: None, tmp_path: Path
 def test_listening_on_loopback_while_the_others_are_far_away(tmp_path: Path) -> None:
     config = config_of(tmp_path)
     far, near = f"/ip4/192.0.2.1/tcp/4001/p2p/{NOBODY}", f"/ip4/127.0.0.1/tcp/4001/p2p/{NOBODY}"
-    says(next(check_reach(config, None, [far])), Level.WARN, "loopback", "192.0.2.1", "can't dial this node")
-    assert "on another machine" not in next(check_reach(config, None, [near])).text
+    says(next(check_reach(config, {}, [far])), Level.WARN, "loopback", "192.0.2.1", "can't dial this node")
+    assert "on another machine" not in next(check_reach(config, {}, [near])).text
     private = config_of(tmp_path, listen=("/ip4/192.168.1.2/tcp/4001",))
-    says(next(check_reach(private, None, ["/ip4/8.8.8.8/tcp/1/p2p/x"])), Level.WARN, "only from its own network")
-    assert next(check_reach(private, None, ["/ip4/192.168.1.3/tcp/1/p2p/x"])).level is Level.OK
+    says(next(check_reach(private, {}, ["/ip4/8.8.8.8/tcp/1/p2p/x"])), Level.WARN, "only from its own network")
+    assert next(check_reach(private, {}, ["/ip4/192.168.1.3/tcp/1/p2p/x"])).level is Level.OK
     public = config_of(tmp_path, listen=("/ip4/8.8.8.8/tcp/4001",))
-    says(next(check_reach(public, None, [])), Level.OK, "public addresses (8.8.8.8)")
+    says(next(check_reach(public, {}, [])), Level.OK, "public addresses (8.8.8.8)")
     says(next(check_reach(public, {"state": "starting"}, [])), Level.OK, "public addresses (8.8.8.8)")
 
 
