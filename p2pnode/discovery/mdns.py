@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import ipaddress
 import logging
 import secrets
 import socket
@@ -27,12 +26,12 @@ from contextlib import asynccontextmanager, suppress
 from hashlib import sha256
 from typing import Any, cast
 
-import ifaddr
 from zeroconf import Error as ZeroconfError
 from zeroconf import ServiceStateChange, Zeroconf
 from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZeroconf
 
 from p2pnode.config.config import Config
+from p2pnode.config.multiaddr import is_loopback, machine_ips
 from p2pnode.discovery.runner import Found, NodeContext
 from p2pnode.protocols.api.token_buckets import TokenBuckets
 from p2pnode.protocols.wire.identity import PeerId, peer_text
@@ -53,6 +52,10 @@ STRINGS_MAX = 64  # of one text that are read
 PACKET_BYTES_MAX = 2048  # twice the size of our own announcements; reading a packet takes up to 8 ms
 SENDER_BYTES_PER_S, SENDER_BYTES_BURST = 32 * 1024, 256 * 1024  # an honest machine sends a packet a minute, and a few at first
 SENDERS_MAX = 256  # whose packets are counted: a large local network
+REASONS: dict[int | None, str] = {  # why multicast can't be opened, by errno
+    errno.EADDRINUSE: "UDP port 5353 is held by a program that doesn't share it; stop that program, or set mdns = false",
+    **dict.fromkeys((errno.EACCES, errno.EPERM), "no right to use multicast; run with more rights, or set mdns = false"),
+}
 
 
 class MdnsError(Exception):
@@ -74,9 +77,9 @@ def addresses_in(text: bytes, tag: str) -> tuple[str, ...]:
     """Return the addresses in the TXT record of a node with our tag; none for any other record. Never raises."""
     strings: list[bytes] = []
     while text and len(strings) < STRINGS_MAX:
-        size = text[0]
-        strings.append(text[1 : 1 + size])
-        text = text[1 + size :]
+        end = 1 + text[0]
+        strings.append(text[1:end])
+        text = text[end:]
     if b"p2pnode=" + tag.encode() not in strings:
         return ()
     found = [string[8:].decode("ascii", "replace") for string in strings if string.startswith(b"dnsaddr=")]
@@ -109,28 +112,36 @@ class Mdns:
 
     async def listen(self, found: Found) -> None:
         """Announce this node and find others, until cancelled. Raises MdnsError when multicast DNS can't be used now."""
-        while True:
-            await self._session(found)
-
-    async def _session(self, found: Found) -> None:
-        """Run with one set of interfaces and addresses, until they change."""
-        addresses, loop = self._local(), asyncio.get_running_loop()
-        end = loop.time() + SESSION_S_MAX
-        async with self.announced(found):
-            while loop.time() < end and self._local() == addresses:
-                found(())
-                await asyncio.sleep(CHECK_S)
+        while True:  # a session for each set of interfaces and addresses
+            addresses, end = self._local(), time.monotonic() + SESSION_S_MAX
+            async with self.announced(found):
+                while time.monotonic() < end and self._local() == addresses:
+                    found(())
+                    await asyncio.sleep(CHECK_S)
 
     @asynccontextmanager
     async def announced(self, found: Found) -> AsyncIterator[tuple[str, ...]]:
         """Announce this node in the block, which begins once we hear the announcement. Yields interfaces. Raises MdnsError."""
         addresses = self._local()
         interfaces = interfaces_of(addresses)
+        name = secrets.token_hex(16)
+        announcement = AsyncServiceInfo(
+            SERVICE,
+            f"{name}.{SERVICE}",
+            port=next((int(part) for address in addresses for part in address.split("/")[4:5] if part.isdecimal()), 0),
+            properties=text_of(self._tag, addresses),  # as bytes: a dict can't repeat a key
+            server=f"{name}.local.",
+            parsed_addresses=list(interfaces),
+        )
         async with _open(interfaces) as zeroconf:
-            instance = f"{secrets.token_hex(16)}.{SERVICE}"
-            browser = MdnsBrowser(zeroconf.zeroconf, instance, self._tag, lambda heard: found(self._others(heard)))
+            browser = MdnsBrowser(
+                zeroconf.zeroconf,
+                announcement.name,
+                self._tag,
+                lambda heard: found([one for one in heard if not one.endswith(self._ours)]),
+            )
             async with browser.open():
-                await zeroconf.async_register_service(_announcement(instance, self._tag, addresses, interfaces))
+                await zeroconf.async_register_service(announcement)
                 try:
                     async with asyncio.timeout(OURSELVES_S_MAX):
                         await browser.ourselves.wait()
@@ -141,14 +152,10 @@ class Mdns:
                     ) from None
                 yield interfaces
 
-    def _local(self) -> tuple[str, ...]:
+    def _local(self) -> list[str]:
         """Return our addresses in the local network; loopback only if there are no others."""
-        direct = [address for address in self._addresses() if "/p2p-circuit" not in address]
-        ours = sorted(address for address in direct if ip_of(address) is not None)
-        return tuple([address for address in ours if not _is_loopback(ip_of(address))] or ours)
-
-    def _others(self, addresses: Sequence[str]) -> list[str]:
-        return [address for address in addresses if not address.endswith(self._ours)]
+        ours = sorted(address for address in self._addresses() if "/p2p-circuit" not in address and ip_of(address))
+        return [address for address in ours if not is_loopback(ip_of(address))] or ours
 
 
 class ShortPackets(asyncio.DatagramProtocol):
@@ -171,7 +178,7 @@ class ShortPackets(asyncio.DatagramProtocol):
 class MdnsBrowser:
     """Instances of our service that were heard in one session, with their addresses."""
 
-    def __init__(self, zeroconf: Zeroconf, instance: str, tag: str, found: Callable[[tuple[str, ...]], None]) -> None:
+    def __init__(self, zeroconf: Zeroconf, instance: str, tag: str, found: Found) -> None:
         self._zeroconf, self._instance, self._tag, self._found = zeroconf, instance, tag, found
         self._known: dict[str, tuple[str, ...]] = {}
         self._waiting: deque[str] = deque()
@@ -181,14 +188,13 @@ class MdnsBrowser:
     @asynccontextmanager
     async def open(self) -> AsyncIterator[None]:
         """Listen in this block."""
-        browser = AsyncServiceBrowser(self._zeroconf, SERVICE, handlers=[self._on_change])
-        asking = asyncio.create_task(self._ask_for_ever())
-        try:
-            yield
-        finally:
-            asking.cancel()
-            await browser.async_cancel()
-            await asyncio.wait((asking,))
+        async with AsyncServiceBrowser(self._zeroconf, SERVICE, handlers=[self._on_change]):
+            asking = asyncio.create_task(self._ask_for_ever())
+            try:
+                yield
+            finally:
+                asking.cancel()
+                await asyncio.wait((asking,))
 
     def _on_change(self, zeroconf: Zeroconf, service_type: str, name: str, state_change: ServiceStateChange) -> None:
         if name == self._instance:
@@ -218,7 +224,7 @@ class MdnsBrowser:
         if found and found != self._known.get(name):
             self._known.pop(name, None)
             self._known[name] = found
-            while len(self._known) > INSTANCES_MAX:
+            if len(self._known) > INSTANCES_MAX:
                 del self._known[next(iter(self._known))]
             self._found(found)
         return True
@@ -236,26 +242,18 @@ class MdnsBrowser:
             await self._more.wait()
 
 
-def _announcement(instance: str, tag: str, addresses: Sequence[str], interfaces: Sequence[str]) -> AsyncServiceInfo:
-    port = next((int(part) for address in addresses for part in address.split("/")[4:5] if part.isdecimal()), 0)
-    return AsyncServiceInfo(
-        SERVICE,
-        instance,
-        port=port,
-        properties=text_of(tag, addresses),  # as bytes: a dict can't repeat a key
-        server=f"{instance.partition('.')[0]}.local.",
-        parsed_addresses=list(interfaces),
-    )
-
-
 @asynccontextmanager
 async def _open(interfaces: Sequence[str]) -> AsyncIterator[AsyncZeroconf]:
     """Open multicast on these interfaces; at the end tell others that we are gone. Raises MdnsError."""
     try:
-        _try_port()
+        with socket.socket(type=socket.SOCK_DGRAM) as probe:  # fails where zeroconf would, which leaves its socket open then
+            for option in (socket.SO_REUSEADDR, socket.SO_REUSEPORT):
+                probe.setsockopt(socket.SOL_SOCKET, option, 1)
+            probe.bind(("", 5353))
         zeroconf = AsyncZeroconf(interfaces=list(interfaces))
     except OSError as error:
-        raise MdnsError(_why(error, interfaces)) from error
+        why = f"no multicast on {', '.join(interfaces)} ({error.strerror or error}); set mdns = false if that is meant to be"
+        raise MdnsError(REASONS.get(error.errno, why)) from error
     try:
         await zeroconf.zeroconf.async_wait_for_start()
         engine = zeroconf.zeroconf.engine
@@ -266,47 +264,17 @@ async def _open(interfaces: Sequence[str]) -> AsyncIterator[AsyncZeroconf]:
         await asyncio.create_task(zeroconf.async_close())  # when a cancelled task closes it directly, its sockets may stay open
 
 
-def _try_port() -> None:
-    """Raise OSError where zeroconf would too, since zeroconf would leave its socket open."""
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        for option in (socket.SO_REUSEADDR, getattr(socket, "SO_REUSEPORT", socket.SO_REUSEADDR)):
-            probe.setsockopt(socket.SOL_SOCKET, option, 1)
-        probe.bind(("", 5353))
-
-
-def _why(error: OSError, interfaces: Sequence[str]) -> str:
-    where = ", ".join(interfaces)
-    match error.errno:
-        case errno.EADDRINUSE:
-            return "UDP port 5353 is held by a program that doesn't share it; stop that program, or set mdns = false"
-        case errno.EACCES | errno.EPERM:
-            return "no right to use multicast; run with more rights, or set mdns = false"
-    return f"no multicast on {where} ({error.strerror or error}); set mdns = false if that is meant to be"
-
-
-def ip_of(address: str) -> str | None:
-    """Return the IP address that a multiaddr begins with."""
+def ip_of(address: str) -> str:
+    """Return the IP address that a multiaddr begins with, '' if there is none."""
     parts = address.split("/", 3)
-    return parts[2] if len(parts) > 3 and parts[1] in ("ip4", "ip6") else None
+    return parts[2] if len(parts) > 3 and parts[1] in ("ip4", "ip6") else ""
 
 
 def interfaces_of(addresses: Sequence[str]) -> tuple[str, ...]:
     """Return our IP addresses for multicast: IPv4 if there are any, loopback if there is nothing else. Raises MdnsError."""
-    here = {_plain(ip.ip) for adapter in ifaddr.get_adapters() for ip in adapter.ips}
-    ours = sorted({ip for address in addresses if (ip := ip_of(address)) is not None and ip in here})
-    outward = [ip for ip in ours if not _is_loopback(ip)]
+    ours = sorted(set(machine_ips()).intersection(map(ip_of, addresses)))
+    outward = [ip for ip in ours if not is_loopback(ip)]
     usable = outward or [ip for ip in ours if ":" not in ip]  # there is no multicast on ::1
     if not usable:
         raise MdnsError("no interface to use: listen on an address of the local network, for example /ip4/0.0.0.0/tcp/4001")
     return tuple([ip for ip in usable if ":" not in ip] or usable)
-
-
-def _is_loopback(ip: str | None) -> bool:
-    try:
-        return ip is not None and ipaddress.ip_address(ip).is_loopback
-    except ValueError:
-        return False
-
-
-def _plain(ip: str | tuple[str, int, int]) -> str:
-    return ip if isinstance(ip, str) else ip[0]

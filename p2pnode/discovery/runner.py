@@ -18,7 +18,8 @@ import logging
 import random
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, Protocol, runtime_checkable
@@ -90,7 +91,7 @@ class Dht:
     announces = True
 
     def __init__(self, node: NodeContext) -> None:
-        self._transport, self._rendezvous = node.transport, node.rendezvous
+        self._node = node
 
     @staticmethod
     def enabled(config: Config) -> bool:
@@ -99,7 +100,7 @@ class Dht:
 
     async def find(self) -> Sequence[str]:
         """See `PollSource.find`. Raises OSError when no helper answers."""
-        return await self._transport.meet(self._rendezvous)
+        return await self._node.transport.meet(self._node.rendezvous)
 
 
 STATIC_ADDRESSES_MAX = 64  # as many as the config takes; the oldest is forgotten first
@@ -110,8 +111,8 @@ class StaticAddresses:
 
     announces = False
 
-    def __init__(self, addresses: Sequence[str] = ()) -> None:
-        self._addresses: deque[str] = deque(addresses, STATIC_ADDRESSES_MAX)
+    def __init__(self) -> None:
+        self._addresses = deque[str](maxlen=STATIC_ADDRESSES_MAX)
 
     def add(self, address: str) -> None:
         """Add an address."""
@@ -141,7 +142,7 @@ class KnownPeers:
         found = []
         for contact in await self._known_peers():
             name = f"/p2p/{peer_text(contact.peer)}"
-            found += [address if address.endswith(name) else address + name for address in contact.addresses]
+            found += [address.removesuffix(name) + name for address in contact.addresses]
         return found
 
 
@@ -160,15 +161,10 @@ SOURCES: Mapping[str, str] = {
 }
 
 
-def source_named(name: str) -> SourceType:
-    """Return the class of the source called `name`. Raises ValueError that lists all names."""
-    found: SourceType = find("discovery source", SOURCES, name)
-    return found
-
-
 def sources_of(node: NodeContext) -> dict[str, PollSource | PushSource]:
     """Return the sources that the node's config switches on, by name."""
-    return {name: made(node) for name in SOURCES if (made := source_named(name)).enabled(node.config)}
+    classes: dict[str, SourceType] = {name: find("discovery source", SOURCES, name) for name in SOURCES}
+    return {name: made(node) for name, made in classes.items() if made.enabled(node.config)}
 
 
 log = logging.getLogger(__name__)
@@ -201,6 +197,13 @@ class SourceState:
     next_try: float | None = None
     unanswered: asyncio.Task[Any] | None = None  # a question that could not be cancelled
     pushed: dict[str, None] = field(default_factory=dict)  # addresses, the oldest first
+
+    def fail(self, why: str) -> None:
+        """Note a failure, and log it unless it repeats the last one."""
+        if self.error != why:
+            log.info("discovery by %s failed: %s", self.name, why)
+        self.error = self.last_error = why
+        self.found, self.last_failure = len(self.pushed), time.monotonic()
 
 
 class SourceError(Exception):
@@ -246,12 +249,11 @@ class Discovery:
         async with asyncio.TaskGroup() as group:
             group.create_task(self._watch_need())
             for state in self._states:
-                match state.source:
-                    case PollSource() as source:
-                        group.create_task(self._poll(source, state))
-                    case PushSource() as source:
-                        group.create_task(self._listen(source, state))
-                        group.create_task(self._repeat_pushed(state))
+                if isinstance(state.source, PollSource):
+                    group.create_task(self._poll(state.source, state))
+                else:
+                    group.create_task(self._listen(state.source, state))
+                    group.create_task(self._repeat_pushed(state))
 
     # --- time -----------------------------------------------------------------------------------------------------------
 
@@ -265,14 +267,13 @@ class Discovery:
                 log.debug("the core can't say whether peers are missing", exc_info=True)
                 self._needs_peers = True
             if self._needs_peers and not before:
-                self._need_arose.set()
-                self._need_arose = asyncio.Event()
+                self._need_arose.set()  # wakes those that wait now
+                self._need_arose.clear()
             await asyncio.sleep(CHECK_S)
 
     def _pause_s(self, count: int) -> float:
         """Return the seconds until the next try, after `count` useless tries in a row."""
-        pause_s = min(RETRY_S_MIN * 2.0 ** min(count, 16), RETRY_S_MAX)
-        return pause_s * self._rng.uniform(1 - JITTER, 1 + JITTER)
+        return min(RETRY_S_MIN * 2.0 ** min(count, 16), RETRY_S_MAX) * self._rng.uniform(1 - JITTER, 1 + JITTER)
 
     async def _retry_later(self, state: SourceState, failures: int) -> None:
         pause_s = self._pause_s(failures)
@@ -281,12 +282,10 @@ class Discovery:
 
     async def _until_needed(self, seconds: float | None) -> bool:
         """Wait `seconds`, or until peers go missing; return whether they did."""
-        try:
+        with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                await self._need_arose.wait()
-        except TimeoutError:
-            return False
-        return True
+                return await self._need_arose.wait()
+        return False
 
     # --- poll sources ---------------------------------------------------------------------------------------------------
 
@@ -301,7 +300,7 @@ class Discovery:
             try:
                 answer = await self._ask(source, state)
             except SourceError as error:
-                self._failed(state, str(error))
+                state.fail(str(error))
                 await self._retry_later(state, failures)
                 failures += 1
                 continue
@@ -309,26 +308,24 @@ class Discovery:
             state.error, state.found, state.last_success = None, len(answer), time.monotonic()
             if answer:
                 self._found(answer)
-            pause_s = self._pause_s(repeats) if self._needs_peers else self._pause_s(16)
+            pause_s = self._pause_s(repeats if self._needs_peers else 16)
             state.next_try = time.monotonic() + pause_s
             if await self._until_needed(pause_s):
                 repeats = 0
 
     async def _ask(self, source: PollSource, state: SourceState) -> tuple[str, ...]:
         """Return one answer's addresses. Raises SourceError for any failure of the source."""
-        if state.unanswered is not None and not state.unanswered.done():
+        if state.unanswered and not state.unanswered.done():
             raise SourceError("still busy with a question that it did not answer in time")
-        task = state.unanswered = asyncio.create_task(_call(source.find))
-        try:
+        async with _running(source.find) as task:
+            state.unanswered = task
             await asyncio.wait((task,), timeout=ANSWER_S_MAX)
             if not task.done():
                 raise SourceError(f"no answer within {ANSWER_S_MAX:g} s")
-            _raise_if_failed(task)
-        finally:
-            await _end(task)
-        answer: object = task.result()
-        addresses = usable(answer)
-        if not addresses and answer not in ((), []):
+            if why := _failure(task):
+                raise SourceError(why)
+        addresses = usable(task.result())
+        if not addresses and task.result() not in ((), []):
             raise SourceError("answered with no address that can be used")
         return addresses
 
@@ -339,28 +336,12 @@ class Discovery:
         while True:
             state.next_try = None
             began = time.monotonic()
-            task = asyncio.create_task(_call(lambda: source.listen(self._take_pushed(state))))
-            try:
-                await self._while_it_lives(task, state)
-            except SourceError as error:
-                self._failed(state, str(error))
-            finally:
-                await _end(task)
-            if state.last_success is not None and state.last_success >= began:
+            async with _running(lambda: source.listen(self._take_pushed(state))) as task:
+                state.fail(await _why_it_ends(task, state))
+            if (state.last_success or 0.0) >= began:
                 failures = 0
             await self._retry_later(state, failures)
             failures += 1
-
-    async def _while_it_lives(self, task: asyncio.Task[Any], state: SourceState) -> None:
-        """Wait for a listening task. Raises SourceError when it has ended, or hasn't called `found` for `SILENCE_S_MAX`."""
-        sign = time.monotonic()
-        while not task.done():
-            sign = max(sign, state.last_success or 0.0)
-            if (left := sign + SILENCE_S_MAX - time.monotonic()) <= 0:
-                raise SourceError(f"no sign of life for {SILENCE_S_MAX:g} s")
-            await asyncio.wait((task,), timeout=left)
-        _raise_if_failed(task)
-        raise SourceError("stopped listening")
 
     def _take_pushed(self, state: SourceState) -> Found:
         """Make the function that a push source calls with its addresses."""
@@ -395,31 +376,40 @@ class Discovery:
             if state.pushed:
                 self._found(tuple(state.pushed))
 
-    def _failed(self, state: SourceState, why: str) -> None:
-        if state.error != why:
-            log.info("discovery by %s failed: %s", state.name, why)
-        state.error, state.found = why, len(state.pushed)
-        state.last_error, state.last_failure = why, time.monotonic()
+
+@asynccontextmanager
+async def _running(work: Callable[[], Awaitable[object]]) -> AsyncIterator[asyncio.Task[Any]]:
+    """Run a source's method as a task; after the block cancel it, and wait for its end, `CLOSE_S_MAX` at most."""
+
+    async def call() -> object:  # the call itself may raise
+        return await work()
+
+    task = asyncio.create_task(call())
+    try:
+        yield task
+    finally:
+        if task.cancel():
+            await asyncio.wait((task,), timeout=CLOSE_S_MAX)
 
 
-async def _call(find: Callable[[], Awaitable[object]]) -> object:
-    return await find()
+async def _why_it_ends(task: asyncio.Task[Any], state: SourceState) -> str:
+    """Wait until a listening task has ended, or hasn't called `found` for `SILENCE_S_MAX`; return the reason."""
+    began = time.monotonic()
+    while not task.done():
+        if (left := max(began, state.last_success or 0.0) + SILENCE_S_MAX - time.monotonic()) <= 0:
+            return f"no sign of life for {SILENCE_S_MAX:g} s"
+        await asyncio.wait((task,), timeout=left)
+    return _failure(task) or "stopped listening"
 
 
-def _raise_if_failed(task: asyncio.Task[Any]) -> None:
-    """Raise SourceError with the reason if a finished task has failed."""
+def _failure(task: asyncio.Task[Any]) -> str:
+    """Return why a finished task has failed, '' if it hasn't."""
     if task.cancelled():
-        raise SourceError("gave itself up")
-    if (error := task.exception()) is not None:
-        text = " ".join(str(error)[:200].split())
-        raise SourceError(f"{type(error).__name__}: {text}" if text else type(error).__name__)
-
-
-async def _end(task: asyncio.Task[Any]) -> None:
-    """Cancel a task, and wait for its end, `CLOSE_S_MAX` at most."""
-    if not task.done():
-        task.cancel()
-        await asyncio.wait((task,), timeout=CLOSE_S_MAX)
+        return "gave itself up"
+    if (error := task.exception()) is None:
+        return ""
+    text = " ".join(str(error)[:200].split())
+    return f"{type(error).__name__}: {text}" if text else type(error).__name__
 
 
 def usable(answer: object) -> tuple[str, ...]:
@@ -440,10 +430,8 @@ def _is_address(text: str) -> bool:
     if len(text) > ADDRESS_CHARACTERS_MAX or not (text.isascii() and text.isprintable()) or " " in text:
         return False
     where, _, peer = text.rpartition("/p2p/")
-    if not where.startswith("/"):
-        return False
     try:
         peer_from_text(peer)
     except ValueError:
         return False
-    return True
+    return where.startswith("/")

@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from p2pnode import Config
-from p2pnode.discovery.runner import SOURCES, Discovery, NodeContext, PollSource, PushSource, source_named, sources_of
+from p2pnode.discovery.runner import SOURCES, Discovery, NodeContext, PollSource, PushSource, sources_of
+from p2pnode.protocols.registry import find
 from p2pnode.protocols.wire.identity import Identity
 from p2pnode.protocols.wire.messages import Contact
 from p2pnode.transport.memory import MemoryNetwork, MemoryTransport
@@ -32,7 +33,7 @@ def node(tmp_path: Path) -> NodeContext:
 
 @each_source
 def test_it_says_whether_the_config_wants_it_and_is_one_of_two_kinds(node: NodeContext, name: str) -> None:
-    make = source_named(name)
+    make = find("discovery source", SOURCES, name)
     assert make.enabled(node.config) in (True, False)
     source = make(node)
     assert isinstance(source, PollSource) != isinstance(source, PushSource)
@@ -43,7 +44,7 @@ def test_it_says_whether_the_config_wants_it_and_is_one_of_two_kinds(node: NodeC
 async def test_where_nobody_is_it_finds_nobody_and_ends_when_told_to(node: NodeContext, name: str) -> None:
     """It may fail, as multicast does where there is no network, and the status says why."""
     found: list[str] = []
-    source = source_named(name)(node)
+    source = find("discovery source", SOURCES, name)(node)
     discovery = Discovery({name: source}, found.extend, lambda: True, random.Random(1))
     running = asyncio.create_task(discovery.run())
     async with asyncio.timeout(COME_S):

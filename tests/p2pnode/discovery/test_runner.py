@@ -93,7 +93,10 @@ async def running(*sources: Poll | Push) -> AsyncIterator[Swarm]:
 
 
 def given(*addresses: str) -> Poll:
-    return Poll("given", StaticAddresses(addresses).find)
+    source = StaticAddresses()
+    for address in addresses:
+        source.add(address)
+    return Poll("given", source.find)
 
 
 async def test_a_source_that_fails_is_asked_again_with_growing_pauses_and_used_again_once_it_works() -> None:
@@ -315,7 +318,8 @@ async def test_a_source_that_can_not_even_be_called_takes_nobody_along() -> None
 
 
 async def test_addresses_given_are_bounded() -> None:
-    kept = StaticAddresses([A])
+    kept = StaticAddresses()
+    kept.add(A)
     for number in range(STATIC_MAX):
         kept.add(address(number + 10))
         kept.add(address(number + 10))
