@@ -13,8 +13,9 @@ import logging
 import queue
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
@@ -68,25 +69,15 @@ def step_of(measurements: Measurements) -> int:
 
 
 def open_sink(name: str, node: NodeInfo, target: str) -> MetricSink:
-    """Open the sink called `name`. Raises ConfigError for an unknown name, and any exception of the sink."""
-    check_name(name)
+    """Open the sink called `name`. Raises ConfigError when its package is missing, and any exception of the sink."""
     try:
-        made = registry.find("metric sink", SINKS, name)
+        made: type[MetricSink] = registry.find("metric sink", SINKS, name)
     except ModuleNotFoundError as error:
         package = (error.name or name).partition(".")[0]
         raise ConfigError(
             f"metrics: '{name}' needs the package {package}; run pip install {package}, or leave '{name}' out"
         ) from None
-    sink: MetricSink = made(node, target)
-    return sink
-
-
-def check_name(name: str) -> None:
-    """Raise ConfigError unless there is a sink called `name`."""
-    try:
-        registry.check_name("metric sink", SINKS, name)
-    except ValueError as error:
-        raise ConfigError(f"metrics: {error}") from None
+    return made(node, target)
 
 
 # --- recorder ----------------------------------------------------------------------------------------------------------
@@ -109,31 +100,24 @@ class SinkThread:
     """One sink and the thread that calls it. `setting`: an item of the config's `metrics`, `NAME` or `NAME:TARGET`."""
 
     def __init__(self, setting: str, node: NodeInfo) -> None:
-        self._name, _, self._target = setting.partition(":")
-        check_name(self._name)
-        self._node = node
+        self._name, _, target = setting.partition(":")
         self._waiting: queue.Queue[Measurements | None] = queue.Queue(WAITING_MAX)
-        self._busy_since: float | None = time.monotonic()  # when the present call began
+        self._busy_since: float | None = None  # when the present call began
         self._recorded = self._dropped = 0
         self._error: str | None = None  # until the next success
         self.opened: Future[None] = Future()
-        self._thread = threading.Thread(
-            target=self._run, name=f"metrics {self._name}", daemon=True
-        )  # a sink that hangs ends with the process
+        self.opened.set_running_or_notify_cancel()  # a start that stops waiting must not cancel it
+        # a daemon thread: a sink that hangs ends with the process
+        self._thread = threading.Thread(target=self._run, args=(node, target), name=f"metrics {self._name}", daemon=True)
         self._thread.start()
 
     def put(self, measurements: Measurements | None) -> None:
         """Queue measurements for the sink; None ends the thread. Never waits."""
-        while True:
-            try:
-                self._waiting.put_nowait(measurements)
-                break
-            except queue.Full:
-                try:
-                    self._waiting.get_nowait()
-                    self._dropped += 1
-                except queue.Empty:  # the sink was quicker
-                    pass
+        if self._waiting.full():
+            with suppress(queue.Empty):  # the sink was quicker
+                self._waiting.get_nowait()
+                self._dropped += 1
+        self._waiting.put_nowait(measurements)  # nobody else puts, so there is room
         if self._busy_since is not None and time.monotonic() - self._busy_since > BUSY_S_MAX:
             self._failed(f"no answer for more than {BUSY_S_MAX:g} s")
 
@@ -147,38 +131,35 @@ class SinkThread:
         """Return the state of the sink, as JSON types."""
         return {"sink": self._name, "recorded": self._recorded, "dropped": self._dropped, "error": self._error}
 
-    def _run(self) -> None:
-        sink = self._open_first()
-        self._busy_since = None
-        while (measurements := self._waiting.get()) is not None:
-            self._busy_since = time.monotonic()
+    def _run(self, node: NodeInfo, target: str) -> None:
+        sink = None
+        with self._calling():
             try:
+                sink = open_sink(self._name, node, target)
+            except ConfigError as error:  # `MetricsRecorder.start` raises it
+                self._failed(str(error))
+                self.opened.set_exception(error)
+        if not self.opened.done():
+            self.opened.set_result(None)
+        while (measurements := self._waiting.get()) is not None:
+            with self._calling():
                 if sink is None:
-                    sink = open_sink(self._name, self._node, self._target)
+                    sink = open_sink(self._name, node, target)
                 sink.record(measurements)
                 self._recorded, self._error = self._recorded + 1, None
-            except Exception as error:
-                self._failed(_text(error))
-            self._busy_since = None
         if sink is not None:
-            try:
+            with self._calling():
                 sink.close()
-            except Exception as error:
-                self._failed(_text(error))
 
-    def _open_first(self) -> MetricSink | None:
-        """Open the sink; None when that fails. `MetricsRecorder.start` raises the ConfigError of an invalid setting."""
-        sink = None
+    @contextmanager
+    def _calling(self) -> Iterator[None]:
+        """Run a call of the sink in this block: note its beginning, and its failure."""
+        self._busy_since = time.monotonic()
         try:
-            sink = open_sink(self._name, self._node, self._target)
-        except ConfigError as error:
-            self._failed(str(error))
-            self.opened.set_exception(error)
-            return None
+            yield
         except Exception as error:
-            self._failed(_text(error))
-        self.opened.set_result(None)
-        return sink
+            self._failed(" ".join(f"{type(error).__name__}: {error}"[:200].split()))
+        self._busy_since = None
 
     def _failed(self, why: str) -> None:
         if self._error != why:
@@ -186,28 +167,23 @@ class SinkThread:
         self._error = why
 
 
-def _text(error: Exception) -> str:
-    return " ".join(f"{type(error).__name__}: {error}"[:200].split())
-
-
 class MetricsRecorder:
     """Sinks of one node. Raises ConfigError for a name that no sink has."""
 
     def __init__(self, settings: Sequence[str], node: NodeInfo) -> None:
-        for setting in settings:
-            check_name(setting.partition(":")[0])  # before any thread is started
+        try:
+            for setting in settings:  # before any thread is started
+                registry.check_name("metric sink", SINKS, setting.partition(":")[0])
+        except ValueError as error:
+            raise ConfigError(f"metrics: {error}") from None
         self._sinks = [SinkThread(setting, node) for setting in settings]
         self._tested = asyncio.Event()
 
     async def start(self) -> None:
         """Wait until every sink is open, `OPEN_S_MAX` at most. Raises ConfigError for an invalid target."""
-        opening = [asyncio.wrap_future(sink.opened) for sink in self._sinks]
-        if opening:
-            done, late = await asyncio.wait(opening, timeout=OPEN_S_MAX)
-            for one in late:
-                one.cancel()
-            for one in done:
-                one.result()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(OPEN_S_MAX):
+                await asyncio.gather(*(asyncio.wrap_future(sink.opened) for sink in self._sinks))
 
     def model_tested(self) -> None:
         """End the present pause, since there is a new test."""
@@ -216,11 +192,9 @@ class MetricsRecorder:
     async def run(self, measure: Callable[[], Measurements]) -> None:
         """Pass on what `measure` returns after each test and each pause, until cancelled."""
         while self._sinks:
-            try:
+            with suppress(TimeoutError):
                 async with asyncio.timeout(PAUSE_S_MAX):
                     await self._tested.wait()
-            except TimeoutError:
-                pass
             self._tested.clear()
             measurements = measure()
             for sink in self._sinks:
