@@ -250,13 +250,13 @@ def _run_here(screen: Screen, scenario: Scenario, elsewhere: Elsewhere | None = 
 
 def _watched(screen: Screen, scenario: Scenario, address: str) -> bool:
     """Run one scenario while a page shows it, and keep the page until Ctrl-C."""
-    from p2pnode.dashboard.feed import Film
-    from p2pnode.dashboard.server import Address, beside
+    from p2pnode.dashboard.server import Address, Dashboard, Film
     from p2pnode.simulations.simulation import about, picture
+    from p2pnode.web import in_thread
 
     film = Film(about(scenario))
-    with beside(film, Address.parse(address)) as url:
-        screen.message(f"watch it at {url}")
+    with in_thread(Dashboard(film, Address.parse(address)), "dashboard") as page:
+        screen.message(f"watch it at {page.url}")
         result = _run_here(screen, scenario, watch=lambda simulation: film.feed.show(picture(simulation)))
         _show_results(screen, {scenario.name: result}, several=False)
         screen.message("the page stays until Ctrl-C")

@@ -12,10 +12,10 @@ import contextlib
 import json
 import logging
 import socket
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any, Self
+from typing import Any
 
 from p2pnode.config.config import command
 from p2pnode.errors import ConfigError, NotRunning
@@ -37,91 +37,76 @@ class ControlError(Exception):
     """Refusal of the daemon, in one sentence."""
 
 
-class ControlServer:
-    """Server of the data folder's socket. The caller holds the folder's lock, so a socket found there is a dead process's."""
+@contextlib.asynccontextmanager
+async def control_server(folder: Path, handler: Handler) -> AsyncIterator[None]:
+    """Serve the data folder's socket; at the end answer the present requests, and remove it. Raises ConfigError.
 
-    def __init__(self, folder: Path, handler: Handler) -> None:
-        self._folder = folder
-        self._handler = handler
-        self._server: asyncio.Server | None = None
-        self._clients: set[asyncio.Task[None]] = set()
+    The caller holds the folder's lock, so a socket found there is a dead process's.
+    """
+    path = folder / SOCKET_FILE
+    clients: set[asyncio.Task[None]] = set()
 
-    async def __aenter__(self) -> Self:
-        await self.start()
-        return self
+    def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if len(clients) >= CLIENTS_MAX:
+            writer.close()
+            return
+        task = asyncio.create_task(_converse(reader, writer, handler))
+        clients.add(task)
+        task.add_done_callback(clients.discard)
 
-    async def __aexit__(self, *error: object) -> None:
-        await self.stop()
-
-    async def start(self) -> None:
-        """Open the socket. Raises ConfigError when it can't be made."""
-        path = self._folder / SOCKET_FILE
-        listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    listener = socket.socket(socket.AF_UNIX)
+    try:
         try:
             path.unlink(missing_ok=True)
-            with socket_address(self._folder, SOCKET_FILE) as address:
+            with socket_address(folder, SOCKET_FILE) as address:
                 listener.bind(address)
             path.chmod(0o600)  # no process can connect before listen()
-            self._server = await asyncio.start_unix_server(self._client, sock=listener, limit=REQUEST_BYTES_MAX)
-        except asyncio.CancelledError:
-            listener.close()
-            path.unlink(missing_ok=True)
-            raise
+            server = await asyncio.start_unix_server(accept, sock=listener, limit=REQUEST_BYTES_MAX)
         except OSError as error:
-            listener.close()
             raise ConfigError(f"control socket {path} can't be made ({error.strerror}); choose another --data-dir") from None
-
-    async def _client(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        task = asyncio.current_task()
-        assert task is not None
-        if len(self._clients) >= CLIENTS_MAX:
-            writer.close()
-            return
-        self._clients.add(task)
-        try:
-            async with asyncio.timeout(REQUEST_S_MAX):
-                line = await reader.readline()
-            answer = await self._answer(line)
-            writer.write(json.dumps(answer, allow_nan=False).encode() + b"\n")
-            async with asyncio.timeout(REQUEST_S_MAX):
-                await writer.drain()
-        except (OSError, TimeoutError, ValueError) as error:  # ValueError: a line above the limit
-            log.debug("control client closed: %s", error)
-        finally:
-            self._clients.discard(task)
-            writer.close()
-
-    async def _answer(self, line: bytes) -> dict[str, Any]:
-        try:
-            request = json.loads(line)
-        except (ValueError, RecursionError):
-            request = None
-        if not isinstance(request, dict) or not isinstance(request.get("do"), str):
-            return {"error": "a request is one line of JSON with a key 'do'"}
-        try:
-            async with asyncio.timeout(WORK_S_MAX):
-                return await self._handler(request)
-        except ConfigError as error:
-            return {"error": str(error)}
-        except TimeoutError:
-            return {"error": f"'{request['do'][:40]}' took longer than {WORK_S_MAX:.0f} s; try again later"}
-        except Exception as error:  # a handler's bug or a full disk must not end the daemon
-            log.exception("control request failed")
-            return {"error": f"'{request['do'][:40]}' failed: {type(error).__name__}: {error}"}
-
-    async def stop(self) -> None:
-        """Answer the present requests, then close and remove the socket."""
-        if self._server is None:
-            return
-        self._server.close()
-        if self._clients:
-            await asyncio.wait(self._clients, timeout=0.5)
-        for task in self._clients:
+        with contextlib.closing(server):
+            yield
+    finally:
+        listener.close()
+        if clients:
+            await asyncio.wait(clients, timeout=0.5)
+        for task in clients:
             task.cancel()
-        await asyncio.gather(*self._clients, return_exceptions=True)
+        await asyncio.gather(*clients, return_exceptions=True)
         with contextlib.suppress(OSError):  # the disk may be read-only by now; the next start removes it
-            (self._folder / SOCKET_FILE).unlink(missing_ok=True)
-        self._server = None
+            path.unlink()
+
+
+async def _converse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, handler: Handler) -> None:
+    try:
+        async with asyncio.timeout(REQUEST_S_MAX):
+            line = await reader.readline()
+        writer.write(json.dumps(await _answer(line, handler), allow_nan=False).encode() + b"\n")
+        async with asyncio.timeout(REQUEST_S_MAX):
+            await writer.drain()
+    except (OSError, ValueError) as error:  # also TimeoutError. ValueError: a line above the limit
+        log.debug("control client closed: %s", error)
+    finally:
+        writer.close()
+
+
+async def _answer(line: bytes, handler: Handler) -> dict[str, Any]:
+    try:
+        request = json.loads(line)
+    except (ValueError, RecursionError):
+        request = None
+    if not isinstance(request, dict) or not isinstance(request.get("do"), str):
+        return {"error": "a request is one line of JSON with a key 'do'"}
+    try:
+        async with asyncio.timeout(WORK_S_MAX):
+            return await handler(request)
+    except ConfigError as error:
+        return {"error": str(error)}
+    except TimeoutError:
+        return {"error": f"'{request['do'][:40]}' took longer than {WORK_S_MAX:.0f} s; try again later"}
+    except Exception as error:  # a handler's bug or a full disk must not end the daemon
+        log.exception("control request failed")
+        return {"error": f"'{request['do'][:40]}' failed: {type(error).__name__}: {error}"}
 
 
 async def ask_async(folder: Path, request: dict[str, Any], timeout: float = 10.0) -> dict[str, Any]:
@@ -133,18 +118,17 @@ async def ask_async(folder: Path, request: dict[str, Any], timeout: float = 10.0
         async with asyncio.timeout(timeout):
             with socket_address(folder, SOCKET_FILE) as address:
                 reader, writer = await asyncio.open_unix_connection(address, limit=RESPONSE_BYTES_MAX)
-            try:
+            with contextlib.closing(writer):
                 writer.write(json.dumps(request).encode() + b"\n")
-                line = await reader.readline()
-            finally:
-                writer.close()
-        answer = json.loads(line)
+                answer = json.loads(await reader.readline())
     except TimeoutError:
         raise TimeoutError(f"the daemon in {folder} doesn't answer within {timeout:.0f} s; try again") from None
     except (OSError, ValueError):  # ValueError: the daemon died in the middle of its answer
         raise NotRunning(_why_nobody(folder)) from None
-    if not isinstance(answer, dict) or "error" in answer:
-        raise ControlError(str(answer["error"]) if isinstance(answer, dict) else "an answer that is no object")
+    if not isinstance(answer, dict):
+        raise ControlError("an answer that is no object")
+    if "error" in answer:
+        raise ControlError(answer["error"])
     return answer
 
 

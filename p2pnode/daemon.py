@@ -13,12 +13,13 @@ import logging
 import os
 import signal
 from collections.abc import AsyncIterator, Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from p2pnode.config.config import Config
 from p2pnode.config.invitation import pasted
-from p2pnode.control import ControlServer
+from p2pnode.control import control_server
 from p2pnode.errors import ConfigError, redact
 from p2pnode.node.assembly import TransportFactory
 from p2pnode.node.node import Node
@@ -42,7 +43,10 @@ async def run_daemon(
 ) -> None:
     """Run a node until it is told to stop. `ready` is called once it takes part. Raises ConfigError when it can't start."""
     async with _until_told() as told:
-        node = Node(config, task, transport, trainer, beside=lambda node: _control(node, told.set))
+        # the socket answers as long as the node holds its folder, even while a long start or stop lasts
+        node = Node(
+            config, task, transport, trainer, lambda node: control_server(config.data_dir, partial(_answer, node, told.set))
+        )
         starting = asyncio.create_task(node.start())
         waiting = asyncio.create_task(told.wait())
         try:
@@ -55,21 +59,10 @@ async def run_daemon(
             await waiting
             log.info("stopping")
         finally:
-            for unfinished in (starting, waiting):
-                unfinished.cancel()
+            starting.cancel()
+            waiting.cancel()
             await asyncio.gather(starting, waiting, return_exceptions=True)
             await node.stop()
-
-
-def _control(node: Node, stop: Callable[[], None]) -> ControlServer:
-    """Return a server that answers as long as the node holds its folder, even while a long start or stop lasts."""
-
-    async def answer(request: dict[str, Any]) -> dict[str, Any]:
-        if request["do"] not in ("status", "peers", "stop"):  # a script asks as soon as it has started the daemon
-            await node.until_started(START_S_MAX)
-        return await _answer(node, stop, request)
-
-    return ControlServer(node.config.data_dir, answer)
 
 
 @contextlib.asynccontextmanager
@@ -90,6 +83,8 @@ async def _until_told() -> AsyncIterator[asyncio.Event]:
 
 async def _answer(node: Node, stop: Callable[[], None], request: dict[str, Any]) -> dict[str, Any]:
     """Return the answer to one request of the control API. Raises ConfigError with a sentence for people."""
+    if request["do"] not in ("status", "peers", "stop"):  # a script asks as soon as it has started the daemon
+        await node.until_started(START_S_MAX)
     match request:
         case {"do": "status"}:
             return node.status()
@@ -103,8 +98,16 @@ async def _answer(node: Node, stop: Callable[[], None], request: dict[str, Any])
         case _ if node.state != "running":
             waits = node.state == "starting" and node.config.task == OWN_LOOP
             raise ConfigError(NO_LOOP if waits else f"the node is {node.state}; try again in a moment")
-        case {"do": "export", "path": str(path)}:
-            return await _export(node, Path(path), for_me=request.get("for_me") is True)
+        case {"do": "export", "path": str(text)}:
+            path = Path(text)
+            if not path.is_absolute():
+                raise ConfigError(f"'{path}' is a relative path; give the absolute path")
+            try:
+                await node.export(path, for_me=request.get("for_me") is True)
+            except TrainerError as error:
+                text = f"the training process can't write the model: {str(error).strip().splitlines()[-1]}"
+                raise ConfigError(text) from None
+            return {"path": str(path), "bytes": path.stat().st_size}  # noqa: ASYNC240 - one stat of a file just written
         case {"do": "checkpoint"}:
             await node.checkpoint()
             return {"steps": node.status()["steps"]}
@@ -117,17 +120,7 @@ async def _answer(node: Node, stop: Callable[[], None], request: dict[str, Any])
             return {"traces": await node.walk(addresses)}
         case {"do": "invite" | "allow" | "ban" | "came_with" | "renew" | "renewals"}:
             return node.admission.do(request)
-        case {"do": "export" | "join" | "probe" | "allow" | "ban" as verb}:
-            raise ConfigError(f"'{verb}' lacks its {_NEEDS.get(verb, 'peer')}")
+        case {"do": "export" | "join" | "probe" as verb}:
+            raise ConfigError(f"'{verb}' lacks its {_NEEDS[verb]}")
     verbs = "status, peers, stop, export, checkpoint, join, pause, resume, probe, invite, allow, ban"
     raise ConfigError(f"unknown request '{str(request['do'])[:40]}'; it is one of {verbs}")
-
-
-async def _export(node: Node, path: Path, *, for_me: bool) -> dict[str, Any]:
-    if not path.is_absolute():
-        raise ConfigError(f"'{path}' is a relative path; give the absolute path")
-    try:
-        await node.export(path, for_me=for_me)
-    except TrainerError as error:
-        raise ConfigError(f"the training process can't write the model: {str(error).strip().splitlines()[-1]}") from None
-    return {"path": str(path), "bytes": path.stat().st_size}  # noqa: ASYNC240 - one stat of a file just written

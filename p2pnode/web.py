@@ -10,9 +10,9 @@ import ipaddress
 import logging
 import socket
 import threading
-from collections.abc import Iterator, Sequence
-from contextlib import AbstractAsyncContextManager, contextmanager
-from typing import Any, Self, TypeVar
+from collections.abc import AsyncIterator, Callable, Container, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
+from typing import TypeVar
 from urllib.parse import urlsplit
 
 from aiohttp import web
@@ -36,17 +36,9 @@ def _is_ours(record: logging.LogRecord) -> bool:
 log.addFilter(_is_ours)
 
 
-def is_loopback(host: str) -> bool:
-    """Tell whether only this machine can reach a server at `host`."""
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"
-
-
 def names_this_machine(header: str, host: str) -> bool:
     """Tell whether a request's `Host` header names the server at `host`. A page elsewhere can make any other name lead here."""
-    name = (urlsplit(f"//{header}").hostname or "").lower()
+    name = urlsplit(f"//{header}").hostname or ""  # in lower case
     try:
         ipaddress.ip_address(name)  # DNS can lead a name elsewhere, but no address
     except ValueError:
@@ -55,81 +47,60 @@ def names_this_machine(header: str, host: str) -> bool:
     return True
 
 
-class BoundedServer:
-    """Server of `app` in its context, at the first of `ports` that is free (0: any free one); one request a connection.
+@asynccontextmanager
+async def serving(
+    app: web.Application, host: str, ports: Sequence[int], *, takes_bodies: bool, lasting: Container[object] = ()
+) -> AsyncIterator[int]:
+    """Serve `app` at the first of `ports` that is free (0: any free one), one request a connection. Yields the port in use.
 
     `takes_bodies`: requests may have a body; else nothing is read behind the headers. `lasting`: connections that may last longer
-    than `REQUEST_S_MAX`. `port`: the port in use.
+    than `REQUEST_S_MAX`. Raises the OSError of the first port when none is free.
     """
-
-    def __init__(self, app: web.Application, host: str, ports: Sequence[int], *, takes_bodies: bool) -> None:
-        self.lasting: set[asyncio.BaseProtocol] = set()
-        self.port = 0
-        self._host, self._ports = host, ports
-        app.on_response_prepare.append(_close_after)
-        self._runner = web.AppRunner(
-            app,
-            access_log=None,
-            logger=log,
-            handle_signals=False,
-            shutdown_timeout=CLOSE_S_MAX,
-            handler_cancellation=True,
-            max_headers=HEADERS_MAX,
-            lingering_time=REQUEST_S_MAX if takes_bodies else 0,
-        )
-        self._server: asyncio.Server | None = None
-        self._closing: asyncio.Task[None] | None = None
-
-    async def __aenter__(self) -> Self:
-        """Start the server. Raises the OSError of the first port when none is free."""
-        await self._runner.setup()
+    app.on_response_prepare.append(_close_after)
+    runner = web.AppRunner(
+        app,
+        access_log=None,
+        logger=log,
+        shutdown_timeout=CLOSE_S_MAX,
+        handler_cancellation=True,
+        max_headers=HEADERS_MAX,
+        lingering_time=REQUEST_S_MAX if takes_bodies else 0,
+    )
+    await runner.setup()
+    http = runner.server
+    assert http is not None, "it is set up"
+    try:
+        listener = await _listen(lambda: http() if len(http.connections) < CONNECTIONS_MAX else _Closed(), host, ports)
+        closing = asyncio.create_task(_close_the_slow(http, lasting))
         try:
-            self._server = await self._listen()
-        except BaseException:
-            await self._runner.cleanup()
-            raise
-        self.port = self._server.sockets[0].getsockname()[1]
-        self._closing = asyncio.create_task(self._close_the_slow())
-        return self
+            yield listener.sockets[0].getsockname()[1]
+        finally:
+            listener.close()
+            closing.cancel()
+            await asyncio.wait((closing,))
+    finally:
+        await runner.cleanup()
 
-    async def __aexit__(self, *error: object) -> None:
-        if self._server is not None and self._closing is not None:
-            self._server.close()
-            self._closing.cancel()
-            await asyncio.wait((self._closing,))
-        await self._runner.cleanup()
 
-    async def _listen(self) -> asyncio.Server:
-        failures: list[OSError] = []
-        for port in self._ports:
-            try:
-                return await asyncio.get_running_loop().create_server(self._connection, self._host, port)
-            except OSError as error:
-                failures.append(error)
-        raise failures[0]
+async def _listen(protocol: Callable[[], asyncio.BaseProtocol], host: str, ports: Sequence[int]) -> asyncio.Server:
+    failures = []
+    for port in ports:
+        try:
+            return await asyncio.get_running_loop().create_server(protocol, host, port)
+        except OSError as error:
+            failures.append(error)
+    raise failures[0]
 
-    @property
-    def connections(self) -> list[Any]:
-        """Connections that are open."""
-        assert self._runner.server is not None, "it is set up first"
-        return list(self._runner.server.connections)
 
-    def _connection(self) -> asyncio.BaseProtocol:
-        """Make the protocol for a client; above `CONNECTIONS_MAX` the client is turned away."""
-        if len(self.connections) >= CONNECTIONS_MAX:
-            return _Closed()
-        assert self._runner.server is not None, "it is set up first"
-        return self._runner.server()
-
-    async def _close_the_slow(self) -> None:
-        """Close each connection that has lasted for `REQUEST_S_MAX`, except those in `lasting`."""
-        before: set[Any] = set()
-        while True:
-            await asyncio.sleep(REQUEST_S_MAX)
-            others = {one for one in self.connections if one not in self.lasting}
-            for connection in before & others:
-                connection.force_close()
-            before = others
+async def _close_the_slow(http: web.Server, lasting: Container[object]) -> None:
+    """Close each connection that has lasted for `REQUEST_S_MAX`, except those in `lasting`."""
+    before: set[web.RequestHandler] = set()
+    while True:
+        await asyncio.sleep(REQUEST_S_MAX)
+        others = {one for one in http.connections if one not in lasting}
+        for connection in before & others:
+            connection.force_close()
+        before = others
 
 
 async def _close_after(request: web.Request, response: web.StreamResponse) -> None:

@@ -16,11 +16,11 @@ from typing import Any
 
 from p2pnode.config.config import command
 from p2pnode.control import ControlError, ask_async
-from p2pnode.dashboard.feed import Feed
+from p2pnode.dashboard.server import Document, Feed, known
 from p2pnode.doctor.finding import Level
-from p2pnode.doctor.running import check_running
+from p2pnode.doctor.running import Status, check_running
 from p2pnode.errors import ConfigError, NotRunning
-from p2pnode.history.files import Reader, folders_with
+from p2pnode.history.files import Reader, Row, folders_with, moved
 from p2pnode.storage.folder import KEY_FILE, SOCKET_FILE
 
 # --- scene -------------------------------------------------------------------------------------------------------------
@@ -34,7 +34,8 @@ from p2pnode.storage.folder import KEY_FILE, SOCKET_FILE
 # guess: unknown figures are left out.
 
 
-Status = Mapping[str, Any]
+Nodes = dict[str, dict[str, Any]]  # by peer id
+Links = dict[tuple[str, ...], dict[str, Any]]  # by both peer ids, sorted
 NODES_MAX = 1000  # in a picture; a member reports a few hundred others at most
 FINDINGS_MAX = 2  # of a node
 NAME_END = 8  # characters of a peer id that stand for a name
@@ -54,10 +55,8 @@ def scene(said: Mapping[Path, Status | None]) -> dict[str, Any]:
     `said`: the status of each node. A stopped node's status has the state `STOPPED`; it is None if the folder has no history.
     """
     statuses = [status for status in said.values() if status and status.get("peer_id")]
-    nodes: dict[str, dict[str, Any]] = {}
-    links: dict[tuple[str, str], dict[str, Any]] = {}
-    for status in statuses:
-        nodes[status["peer_id"]] = _own(status)
+    nodes: Nodes = {status["peer_id"]: _own(status) for status in statuses}
+    links: Links = {}
     for status in statuses:
         for member in status.get("members") or ():
             _hear_of(member, nodes)
@@ -68,64 +67,62 @@ def scene(said: Mapping[Path, Status | None]) -> dict[str, Any]:
                 if member["id"] in nodes and other in nodes:
                     links.setdefault(_pair(member["id"], other), {})
     return {
-        "nodes": [_known(node) for node in nodes.values()],
-        "links": [{"ends": list(pair), **_known(link)} for pair, link in sorted(links.items())],
+        "nodes": list(map(known, nodes.values())),
+        "links": [{"ends": list(pair), **known(link)} for pair, link in sorted(links.items())],
         "findings": findings(said),
     }
 
 
 def _own(status: Status) -> dict[str, Any]:
     """Make a node of the picture from its own status."""
-    scalars = status.get("ledger") or {}
     return {
         "id": status["peer_id"],
         "name": status.get("name"),
         "own": True,
-        **{key: status.get(key) for key in FIGURES},
+        **_picked(status, FIGURES),
         "value": status.get("test_metric"),
         "alone": status.get("alone_metric"),
         "mine": status.get("own_metric"),
         "share": None if status.get("test_metric") is None else status.get("test_accuracy") is not None,
         "down": STOPPED if status.get("state") == STOPPED else None,
-        "paused": status.get("paused") or scalars.get("paused") or False,
+        "paused": status.get("paused") or (status.get("ledger") or {}).get("paused") or False,
         "ledger": str(status.get("ledger_digest") or "")[:BITS] or None,
         "bits": str(status.get("state_digest") or "")[:BITS] or None,
     }
 
 
-def _hear_of(member: Status, nodes: dict[str, dict[str, Any]]) -> None:
+def _hear_of(member: Status, nodes: Nodes) -> None:
     """Add a member from another node's report, unless its own status or a newer report is known."""
     before, ago = nodes.get(member["id"], {}), member.get("seconds_ago") or 0
     if before.get("own"):
         before["version"] = member.get("version")
     elif before.get("ago", math.inf) > ago and (before or len(nodes) < NODES_MAX):
-        said = {key: member.get(key) for key in ("id", "name", "age", "metric", "value", "version")}
-        nodes[member["id"]] = {**said, "ago": round(ago)}
+        nodes[member["id"]] = _picked(member, ("id", "name", "age", "metric", "value", "version")) | {"ago": round(ago)}
 
 
-def _add_links(status: Status, nodes: dict[str, dict[str, Any]], links: dict[tuple[str, str], dict[str, Any]]) -> None:
+def _add_links(status: Status, nodes: Nodes, links: Links) -> None:
     """Add the active links of a node. Both ends may report a link; each counts the bytes that it has sent."""
     for peer in status.get("peer_list") or ():
         if not peer.get("active"):
             continue
-        mine, other = status["peer_id"], peer["peer_id"]
+        other = peer["peer_id"]
         if other not in nodes and len(nodes) < NODES_MAX:
             nodes[other] = {"id": other, "name": other[-NAME_END:]}
         round_trip = peer.get("round_trip_s")
-        links.setdefault(_pair(mine, other), {}).update(
+        links.setdefault(_pair(status["peer_id"], other), {}).update(
             via=peer.get("via"),
             ms=None if round_trip is None else round(1000 * round_trip, 1),
-            bytes=(peer.get("bytes_sent") or 0) + (peer.get("bytes_received") or 0),
+            bytes=moved(peer),
             distance=peer.get("distance"),
         )
 
 
-def _pair(one: str, other: str) -> tuple[str, str]:
-    return (one, other) if one < other else (other, one)
+def _picked(document: Status, keys: Iterable[str]) -> Row:
+    return {key: document.get(key) for key in keys}
 
 
-def _known(figures: Status) -> dict[str, Any]:
-    return {key: value for key, value in figures.items() if value is not None}
+def _pair(*ends: str) -> tuple[str, ...]:
+    return tuple(sorted(ends))
 
 
 def findings(said: Mapping[Path, Status | None]) -> list[dict[str, str]]:
@@ -134,14 +131,12 @@ def findings(said: Mapping[Path, Status | None]) -> list[dict[str, str]]:
     for folder, status in said.items():
         if status is None or status.get("state") == STOPPED:
             text = "no node runs in this folder" + ("; its history is shown" if status else "")
-            found.append(
-                {"level": Level.FAIL.value, "node": folder.name, "text": text, "next": f"start it: {command('run', folder)}"}
-            )
-            continue
-        wrong = [one for one in check_running(dict(status)) if one.level in (Level.FAIL, Level.WARN)] if "peers" in status else []
-        for one in sorted(wrong, key=lambda one: (one.level is not Level.FAIL, one.id != "members"))[:FINDINGS_MAX]:
-            found.append({"level": one.level.value, "node": str(status.get("name")), "text": one.text, "next": one.next})
-    return sorted(found, key=lambda one: one["level"] != Level.FAIL.value)
+            found.append({"level": Level.FAIL, "node": folder.name, "text": text, "next": f"start it: {command('run', folder)}"})
+        elif "peers" in status:
+            wrong = (one for one in check_running(status) if one.level in (Level.FAIL, Level.WARN))
+            for one in sorted(wrong, key=lambda one: (one.level is not Level.FAIL, one.id != "members"))[:FINDINGS_MAX]:
+                found.append({"level": one.level, "node": str(status.get("name")), "text": one.text, "next": one.next})
+    return sorted(found, key=lambda one: one["level"] != Level.FAIL)
 
 
 ANSWER_S_MAX = 2.0  # for a status: a node that is busy for longer is asked again at the next look
@@ -157,9 +152,9 @@ class Daemons:
     def __init__(self, folders: Sequence[Path]) -> None:
         self.feed = Feed({"kind": "nodes"})
         self._histories = {folder: Reader(folder) for folder in folders}
-        self._statuses: dict[Path, dict[str, Any] | None] = {}
+        self._statuses: dict[Path, Status | None] = {}
         self._silent = dict.fromkeys(folders, 0)
-        self._before: dict[Path, dict[str, Any]] = {}  # the last status in each node's history, for when the node doesn't run
+        self._before: dict[Path, Status] = {}  # the last status in each node's history, for when the node doesn't run
         self._first = True
 
     async def look(self) -> None:
@@ -180,23 +175,25 @@ class Daemons:
             if self._silent[folder] > SILENT_MAX:
                 self._statuses[folder] = self._before.get(folder)
 
-    def _new_rows(self) -> list[dict[str, Any]]:
-        """Return the new rows of all histories, sorted by time."""
-        found: list[dict[str, Any]] = []
+    def _new_rows(self) -> list[Row]:
+        """Return the new rows of all histories, sorted by time; at first all tests, and the last of the other events."""
+        found: list[Row] = []
         for folder, history in self._histories.items():
             rows = history.new()
             if tests := [row for row in rows if row["event"] == "test"]:
                 self._before[folder] = _last_status(tests[-1])
-            found += _thinned(rows) if self._first else rows
+            found += tests + [row for row in rows if row["event"] != "test"][-EVENTS_MAX:] if self._first else rows
         self._first = False
         found.sort(key=lambda row: row["time"])
-        return [_short(row) for row in found if row["event"] != "exchange"]
+        return [_picked(row, SHOWN) | {"bytes": moved(row) or None} for row in found if row["event"] != "exchange"]
 
-    async def act(self, request: dict[str, Any]) -> dict[str, Any]:
+    async def act(self, request: Document) -> dict[str, Any]:
         """Send a request to one node; pause and resume go to all nodes where none is named. Raises ConfigError."""
-        wanted = request.get("node")
-        up = {folder: status for folder, status in self._statuses.items() if status and status.get("state") != STOPPED}
-        folders = [folder for folder, status in up.items() if wanted in (None, status.get("peer_id"))]
+        folders = [
+            folder
+            for folder, status in self._statuses.items()
+            if status and status.get("state") != STOPPED and request.get("node") in (None, status.get("peer_id"))
+        ]
         if not folders:
             raise ConfigError("that node doesn't run on this machine")
         if request["do"] == "invite":
@@ -208,28 +205,16 @@ class Daemons:
         return answers[0]
 
 
-def _thinned(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Return all tests, and the last of the other events."""
-    others = [row for row in rows if row["event"] != "test"]
-    return [*(row for row in rows if row["event"] == "test"), *others[-EVENTS_MAX:]]
-
-
-def _last_status(row: Mapping[str, Any]) -> dict[str, Any]:
+def _last_status(row: Row) -> Status:
     """Make the status of a stopped node from its last test."""
     metric, value = next(iter(row.get("metrics", {}).items()), (None, None))
-    known = {
+    return _picked(row, ("name", "age", "steps", "merges", "test_loss")) | {
         "peer_id": row.get("id"),
         "metric": metric,
         "test_metric": value,
         "test_accuracy": value if metric == "accuracy" else None,
+        "state": STOPPED,
     }
-    return {**{key: row.get(key) for key in ("name", "age", "steps", "merges", "test_loss")}, **known, "state": STOPPED}
-
-
-def _short(row: dict[str, Any]) -> dict[str, Any]:
-    """Return the keys of a row that the page needs."""
-    moved = (row.get("bytes_sent") or 0) + (row.get("bytes_received") or 0)
-    return {**{key: row[key] for key in SHOWN if key in row}, "bytes": moved or None}
 
 
 def find_folders(given: Iterable[Path]) -> list[Path]:

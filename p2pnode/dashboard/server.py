@@ -15,20 +15,22 @@ import json
 import logging
 import re
 import secrets
+import threading
 import time
-from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections import deque
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from importlib import resources
 from typing import Any, Protocol, Self
 from urllib.parse import urlsplit
 
 from aiohttp import web
+from aiohttp.typedefs import Handler
 
-from p2pnode.config.multiaddr import outward
-from p2pnode.dashboard.feed import Feed
+from p2pnode.config.multiaddr import is_loopback, outward
 from p2pnode.errors import ConfigError
-from p2pnode.web import REQUEST_S_MAX, BoundedServer, in_thread, is_loopback, names_this_machine
+from p2pnode.web import REQUEST_S_MAX, names_this_machine, serving
 
 log = logging.getLogger(__name__)
 
@@ -39,7 +41,63 @@ QUIET_S = 15.0  # without news, after which a page gets a sign of life
 REQUEST_BYTES_MAX = 4096
 TYPES = {"html": "text/html", "css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
 
-Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+
+# --- feed --------------------------------------------------------------------------------------------------------------
+# Keeps the news for pages: the newest pictures, and a history of bounded length. Every reader has a place in it.
+#
+# Owns the bounds. A slow page delays nothing here: it gets the newest picture when it comes back, and misses those in between.
+# Safe between threads, since a simulation fills the feed from its own thread.
+
+
+ROWS_MAX = 6000  # of history, about 1 MB; above it the older half is thinned
+Document = Mapping[str, Any]
+
+
+class Feed:
+    """Pictures and history for all pages. `about`: what never changes; `scenes_max`: pictures kept, at 1 only the present one."""
+
+    def __init__(self, about: Document, scenes_max: int = 1) -> None:
+        self._about = _text(about)
+        self._scenes: deque[tuple[int, str]] = deque(maxlen=scenes_max)
+        self._rows: list[tuple[int, str]] = []
+        self._number = 1  # of the newest item; a new reader is at 0
+        self._lock = threading.Lock()
+
+    def show(self, scene: Document) -> None:
+        """Add a picture, unless it equals the last one."""
+        text = _text(scene)
+        with self._lock:
+            if not self._scenes or self._scenes[-1][1] != text:
+                self._number += 1
+                self._scenes.append((self._number, text))
+
+    def add(self, rows: Iterable[Document]) -> None:
+        """Add rows of history, in order."""
+        texts = [_text(row) for row in rows]
+        with self._lock:
+            for text in texts:
+                self._number += 1
+                self._rows.append((self._number, text))
+                if len(self._rows) > ROWS_MAX:
+                    del self._rows[1 : ROWS_MAX // 2 : 2]
+
+    def since(self, place: int) -> tuple[int, str]:
+        """Return the news since a reader's `place` (0: a new reader) as JSON, and its new place; an empty text without news."""
+        with self._lock:
+            if place == self._number:
+                return place, ""
+            scenes, rows = (",".join(text for number, text in kept if number > place) for kept in (self._scenes, self._rows))
+            about = "" if place else f'"about":{self._about},'
+            return self._number, f'{{{about}"scenes":[{scenes}],"rows":[{rows}]}}'
+
+
+def known(document: Document) -> dict[str, Any]:
+    """Return a document without its unknown (None) values."""
+    return {key: value for key, value in document.items() if value is not None}
+
+
+def _text(document: Document) -> str:
+    return json.dumps(known(document), separators=(",", ":"), ensure_ascii=False, allow_nan=False)
 
 
 class Source(Protocol):
@@ -50,16 +108,31 @@ class Source(Protocol):
     async def look(self) -> None:
         """Bring the feed up to date. Called every `LOOK_S` while the page has readers."""
 
-    async def act(self, request: dict[str, Any]) -> dict[str, Any]:
+    async def act(self, request: Document) -> dict[str, Any]:
         """Carry out a request: `do` is pause, resume or invite, `node` a peer id. Raises ConfigError when that is impossible."""
 
 
-def files() -> dict[str, tuple[str, bytes]]:
-    """Return the page's files: type and content by path."""
-    folder = resources.files("p2pnode.dashboard").joinpath("page")
-    listed = {one.name: one.read_bytes() for one in folder.iterdir() if one.name.rpartition(".")[2] in TYPES}
-    found = {f"/{name}": (TYPES[name.rpartition(".")[2]], data) for name, data in listed.items()}
-    return {**found, "/": found["/index.html"]}
+# --- film --------------------------------------------------------------------------------------------------------------
+# Pictures of a whole simulated run, which the page shows in any order.
+#
+# Owns the number of pictures kept. The run may still go on: it adds its pictures from its own thread.
+
+
+SCENES_MAX = 256  # a run has 200 (`simulations.simulation.SLICES`)
+
+
+class Film:
+    """Pictures of a run, as a `Source`. `about`: its name, its length in virtual seconds, and its faults."""
+
+    def __init__(self, about: Document) -> None:
+        self.feed = Feed(about, SCENES_MAX)
+
+    async def look(self) -> None:
+        """Do nothing: the run adds its pictures itself."""
+
+    async def act(self, request: Document) -> dict[str, Any]:
+        """Raise ConfigError: a simulation takes no requests."""
+        raise ConfigError("simulated nodes take no orders")
 
 
 # --- guard ----------------------------------------------------------------------------------------------------------------
@@ -111,40 +184,34 @@ class Address:
             raise ConfigError(f"'{text}' is no address for a page; write 127.0.0.1:{PORT}, or 0.0.0.0:{PORT} for other machines")
         return cls(host, port)
 
-    @property
-    def is_local(self) -> bool:
-        """True if only this machine can send requests."""
-        return is_loopback(self.host)
 
-
-class Guard:
-    """Judges requests to the page at `address`."""
-
-    def __init__(self, address: Address, token: str) -> None:
-        self._address, self._token = address, token
-
-    def refuses_name(self, host: str) -> str:
-        """Return why this `Host` is refused, '' when it isn't."""
-        known = names_this_machine(host, self._address.host)
-        return "" if known else "this page isn't known by that name; open it by the machine's address"
-
-    def refuses(self, headers: Mapping[str, str], *, acts: bool) -> str:
-        """Return why a request is refused, '' when it isn't. `acts`: it does more than read."""
-        if why := self.refuses_name(headers.get("Host", "")):
-            return why
-        origin = headers.get("Origin")
-        if origin is not None and urlsplit(origin).netloc != headers.get("Host"):
-            return "another page may not ask this one"
-        if headers.get("Sec-Fetch-Site", "same-origin") not in ("same-origin", "none"):
-            return "another page may not ask this one"
-        if acts or not self._address.is_local:
-            given = headers.get("Authorization", "").removeprefix("Bearer ")
-            if not hmac.compare_digest(given.encode(), self._token.encode()):
-                return "open the whole address that the terminal has printed, with what is behind the #"
+def refusal(path: str, headers: Mapping[str, str], host: str, token: str) -> str:
+    """Return why a request to the page at `host` is refused, '' when it isn't."""
+    name, origin = headers.get("Host", ""), headers.get("Origin")
+    if not names_this_machine(name, host):
+        return "this page isn't known by that name; open it by the machine's address"
+    if path not in ("/news", "/do"):  # the page's files
         return ""
+    is_foreign = origin is not None and urlsplit(origin).netloc != name
+    if is_foreign or headers.get("Sec-Fetch-Site", "same-origin") not in ("same-origin", "none"):
+        return "another page may not ask this one"
+    if path == "/do" or not is_loopback(host):
+        given = headers.get("Authorization", "").removeprefix("Bearer ")
+        if not hmac.compare_digest(given.encode(), token.encode()):
+            return "open the whole address that the terminal has printed, with what is behind the #"
+    return ""
 
 
 # --- page --------------------------------------------------------------------------------------------------------------
+
+
+def files() -> dict[str, tuple[str, bytes]]:
+    """Return the page's files: type and content by path."""
+    folder = resources.files("p2pnode.dashboard").joinpath("page")
+    found = {
+        f"/{one.name}": (kind, one.read_bytes()) for one in folder.iterdir() if (kind := TYPES.get(one.name.rpartition(".")[2]))
+    }
+    return {**found, "/": found["/index.html"]}
 
 
 class Dashboard:
@@ -152,7 +219,6 @@ class Dashboard:
 
     def __init__(self, source: Source, address: Address, token: str = "") -> None:
         self._source, self._address, self._token = source, address, token or secrets.token_urlsafe(16)
-        self._guard = Guard(address, self._token)
         self._files = files()
         self._looked = asyncio.Event()  # set and replaced after each look
         self._looking: asyncio.Task[None] | None = None
@@ -160,24 +226,23 @@ class Dashboard:
         app = web.Application(middlewares=[self._guarded], client_max_size=REQUEST_BYTES_MAX)
         app.add_routes([web.get("/news", self._news), web.post("/do", self._do), web.get("/{name:.*}", self._file)])
         ports = (PORT, 0) if address.port is None else (address.port,)
-        self._server = BoundedServer(app, address.host, ports, takes_bodies=True)
-        self._readers = self._server.lasting
+        self._readers: set[web.RequestHandler] = set()
+        self._server = serving(app, address.host, ports, takes_bodies=True, lasting=self._readers)
         self.url = ""
 
     # --- life -----------------------------------------------------------------------------------------------------------
 
     async def __aenter__(self) -> Self:
         """Start to serve. Raises ConfigError when the address can't be used."""
-        host = self._address.host
         try:
-            await self._server.__aenter__()
+            port = await self._server.__aenter__()
         except OSError as error:
-            where = f"{host}:{self._address.port or PORT}"
+            where = f"{self._address.host}:{self._address.port or PORT}"
             raise ConfigError(
                 f"nothing can be served at {where} ({error.strerror or error}); choose another address for the page"
             ) from None
-        host = outward(host)
-        self.url = f"http://{f'[{host}]' if ':' in host else host}:{self._server.port}/#{self._token}"
+        host = outward(self._address.host)
+        self.url = f"http://{f'[{host}]' if ':' in host else host}:{port}/#{self._token}"
         return self
 
     async def __aexit__(self, *error: object) -> None:
@@ -186,19 +251,16 @@ class Dashboard:
         if self._looking is not None:
             self._looking.cancel()
             await asyncio.wait((self._looking,))
-        await self._server.__aexit__()
+        await self._server.__aexit__(None, None, None)
 
     # --- requests -------------------------------------------------------------------------------------------------------
 
     @web.middleware
     async def _guarded(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         """Refuse foreign pages, and add the headers that every answer has."""
-        if request.path in ("/news", "/do"):
-            refusal = self._guard.refuses(request.headers, acts=request.path == "/do")
-        else:
-            refusal = self._guard.refuses_name(request.headers.get("Host", ""))
+        why = refusal(request.path, request.headers, self._address.host, self._token)
         try:
-            response = _sentence(403, refusal) if refusal else await handler(request)
+            response = _sentence(403, why) if why else await handler(request)
         except web.HTTPException as error:
             response = _sentence(error.status, error.reason)
         if not response.prepared:
@@ -206,10 +268,9 @@ class Dashboard:
         return response
 
     async def _file(self, request: web.Request) -> web.StreamResponse:
-        found = self._files.get(request.path)
-        if found is None:
+        if request.path not in self._files:
             return _sentence(404, "there is only one page here: /")
-        kind, data = found
+        kind, data = self._files[request.path]
         response = web.Response(body=data, content_type=kind, charset="utf-8")
         if re.search(r"\bgzip\b(?!\s*;\s*q=0(?![.\d]*[1-9]))", request.headers.get("Accept-Encoding", ""), re.IGNORECASE):
             response.enable_compression(web.ContentCoding.gzip)  # aiohttp's own choice overlooks "gzip;q=0"
@@ -266,13 +327,6 @@ class Dashboard:
             looked, self._looked = self._looked, asyncio.Event()
             looked.set()
             await asyncio.sleep(LOOK_S)
-
-
-@contextmanager
-def beside(source: Source, address: Address) -> Iterator[str]:
-    """Serve the page from a thread of its own, for a program with a busy main thread. Yields its `url`. Raises ConfigError."""
-    with in_thread(Dashboard(source, address), "dashboard") as page:
-        yield page.url
 
 
 def _sentence(status: int, text: str) -> web.Response:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import math
 import os
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -49,27 +49,23 @@ def _known(row: Mapping[str, Any]) -> dict[str, Any]:
 
 def _remove_cut_line(file: IO[bytes]) -> None:
     """Cut the file after its last whole line, if a kill or a full disk has left a part of a line."""
-    end = file.seek(0, 2)
-    if end:
-        start = file.seek(max(0, end - LINE_BYTES_MAX))
-        whole = file.read().rfind(b"\n") + 1
-        file.truncate(start + whole)
-        file.seek(0, 2)
+    start = file.seek(max(0, file.seek(0, os.SEEK_END) - LINE_BYTES_MAX))
+    file.seek(file.truncate(start + file.read().rfind(b"\n") + 1))
 
 
 def _rotate(folder: Path) -> None:
-    newest, full, thinned = folder / NEWEST, folder / FULL, folder / THINNED
+    full, thinned = folder / FULL, folder / THINNED
     if full.exists():
         old = thinned.read_bytes().splitlines(True) if thinned.exists() else []
         lines = full.read_bytes().splitlines(True)
         if old[-1:] != lines[-1:]:  # else a kill came between the next two steps, and all of it is there already
-            write_whole(thinned, _thin_out([*old, *lines]))
-    newest.replace(full)
+            write_whole(thinned, _thin_out(old + lines))
+    (folder / NEWEST).replace(full)
 
 
-def _thin_out(lines: Sequence[bytes]) -> list[bytes]:
+def _thin_out(lines: list[bytes]) -> list[bytes]:
     """Return the tests among `lines`, or every second, every fourth …, until they fit into a file. The last line always stays."""
-    kept = [line for line in lines[:-1] if any(event in line for event in LASTING)] + list(lines[-1:])
+    kept = [line for line in lines[:-1] if any(event in line for event in LASTING)] + lines[-1:]
     while sum(map(len, kept)) > FILE_BYTES_MAX:
         kept = kept[::-2][::-1]
     return kept
@@ -90,7 +86,7 @@ class Reader:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._read: dict[int, int] | None = None  # bytes read of each file, by inode, since a full file gets another name
+        self._read: dict[int, int] = {}  # bytes read of each file, by inode, since a full file gets another name
 
     def new(self) -> list[Row]:
         """Return the rows that this reader hasn't returned yet; none without a history."""
@@ -100,12 +96,12 @@ class Reader:
             with suppress(FileNotFoundError), (self._folder / name).open("rb") as file:
                 found = os.fstat(file.fileno())
                 if found.st_ino not in self._read:  # else it was renamed just now
-                    start = (before or {}).get(found.st_ino, 0)
+                    start = before.get(found.st_ino, 0)
                     start = file.seek(start if start <= found.st_size else 0)
                     whole = file.read()
                     whole = whole[: whole.rfind(b"\n") + 1]
                     self._read[found.st_ino] = start + len(whole)
-                    rows.extend(row for line in whole.splitlines() if (row := _row(line)) is not None)
+                    rows += filter(None, map(_row, whole.splitlines()))
         return rows
 
 
@@ -188,21 +184,16 @@ def curves(folders: Iterable[Path], metric: str | None, against: str) -> tuple[s
     chosen = next(iter(known)) if metric is None else metric
     if chosen not in known:
         raise ConfigError(f"there is no figure '{chosen}'; take one of {', '.join(known)}")
-    made = [curve for rows in histories for curve in _of_node(rows, chosen, against)]
-    return chosen, [curve for curve in made if curve.x]
+    return chosen, [curve for rows in histories for curve in _of_node(rows, chosen, against)]
 
 
-def _of_node(rows: Sequence[Row], metric: str, against: str) -> tuple[Curve, Curve]:
-    """Return the node's curve, and that of its copy trained alone, which may be empty."""
-    name, places = next((str(row["name"]) for row in reversed(rows) if "name" in row), "?"), _places(rows, against)
-    pairs = [(at, _value(row, metric)) for at, row in zip(places, rows, strict=True)]
-    alone = [(at, row.get("alone", {}).get(metric)) for at, row in zip(places, rows, strict=True)]
-    return _curve(name, pairs, alone=False), _curve(f"{name} alone", alone, alone=True)
-
-
-def _curve(name: str, pairs: Iterable[tuple[float, Any]], *, alone: bool) -> Curve:
-    known = [(x, float(y)) for x, y in pairs if isinstance(y, int | float)]
-    return Curve(name, [x for x, _ in known], [y for _, y in known], alone)
+def _of_node(rows: Sequence[Row], metric: str, against: str) -> Iterator[Curve]:
+    """Yield the node's curve, and that of its copy trained alone, unless they are empty."""
+    name = next((str(row["name"]) for row in reversed(rows) if "name" in row), "?")
+    for alone in (False, True):
+        values = (row.get("alone", {}).get(metric) if alone else _value(row, metric) for row in rows)
+        if known := [(x, float(y)) for x, y in zip(_places(rows, against), values, strict=True) if isinstance(y, int | float)]:
+            yield Curve(f"{name} alone" if alone else name, [x for x, _ in known], [y for _, y in known], alone)
 
 
 def _value(row: Row, metric: str) -> Any:
@@ -215,9 +206,13 @@ def _places(rows: Sequence[Row], against: str) -> list[float]:
         return [(row["time"] - rows[0]["time"]) / 60 for row in rows]
     if against == "steps":
         return [float(row.get("steps", 0)) for row in rows]
-    places, before, last = [], 0.0, 0.0
-    for row in rows:
-        moved = (row.get("bytes_sent", 0) + row.get("bytes_received", 0)) / 1e6
-        before, last = before + (last if moved < last else 0.0), moved  # counts begin anew with each start
-        places.append(before + moved)
+    places, before, last = [], 0, 0
+    for count in map(moved, rows):
+        before, last = before + (last if count < last else 0), count  # counts begin anew with each start
+        places.append((before + count) / 1e6)
     return places
+
+
+def moved(counts: Row) -> int:
+    """Return the bytes that were sent and received, of a row or a link."""
+    return (counts.get("bytes_sent") or 0) + (counts.get("bytes_received") or 0)

@@ -18,9 +18,10 @@ from prometheus_client.aiohttp import make_aiohttp_handler
 from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, InfoMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from p2pnode.config.multiaddr import is_loopback
 from p2pnode.errors import ConfigError
 from p2pnode.integrations.sinks import Measurements, NodeInfo
-from p2pnode.web import BoundedServer, in_thread, is_loopback, names_this_machine
+from p2pnode.web import in_thread, names_this_machine, serving
 
 log = logging.getLogger(__name__)
 
@@ -62,14 +63,14 @@ class Prometheus(Collector):
         registry.register(self)
         self._host, self._answer = host.strip("[]"), make_aiohttp_handler(registry)
         app = web.Application()
-        app.add_routes([web.get("/metrics", self._serve)])
+        app.router.add_get("/metrics", self._serve)
         self._server = ExitStack()
         try:
-            server = BoundedServer(app, self._host, (int(port),), takes_bodies=False)
+            server = serving(app, self._host, (int(port),), takes_bodies=False)
             served = self._server.enter_context(in_thread(server, "prometheus"))
         except OSError as error:
             raise OSError(f"{host}:{port} can't be had ({error.strerror}); write prometheus:HOST:PORT for another") from None
-        log.info("metrics for Prometheus: http://%s:%d/metrics", host, served.port)
+        log.info("metrics for Prometheus: http://%s:%d/metrics", host, served)
 
     async def _serve(self, request: web.Request) -> web.StreamResponse:
         """Answer a request, unless its `Host` is a foreign name that points to this machine (DNS rebinding)."""
@@ -85,12 +86,9 @@ class Prometheus(Collector):
         """Yield the newest measurements. `prometheus_client` calls this for each request, in the server's thread."""
         yield InfoMetricFamily("p2pnode_node", "Whose measurements these are.", self._who)
         for key, value in self._newest.items():
-            if key in COUNTERS:
-                name, about = COUNTERS[key]
-                yield CounterMetricFamily(f"p2pnode_{name}", about, value=value)
-            else:
-                name, about = GAUGES[key]
-                yield GaugeMetricFamily(f"p2pnode_{name}", about, value=value)
+            family, names = (CounterMetricFamily, COUNTERS) if key in COUNTERS else (GaugeMetricFamily, GAUGES)
+            name, about = names[key]
+            yield family(f"p2pnode_{name}", about, value=value)
 
     def close(self) -> None:
         """Free the port."""

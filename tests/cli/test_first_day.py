@@ -19,7 +19,7 @@ import pytest
 from p2pnode.access.keyring import found_ahead
 from p2pnode.cli.render import ExitStatus
 from p2pnode.config.invitation import OF_MODELS, decode
-from p2pnode.control import ControlServer, Handler
+from p2pnode.control import Handler, control_server
 from p2pnode.storage.checkpoints import Checkpoint
 from p2pnode.storage.folder import Lock, peer_id
 from p2pnode.storage.safetensors import Entry, read_header, write_tensors
@@ -44,7 +44,7 @@ def answering(folder: Path, answer: Handler) -> Iterator[None]:
     loop, ready = asyncio.new_event_loop(), threading.Event()
 
     async def serve() -> None:
-        async with ControlServer(folder, answer):
+        async with control_server(folder, answer):
             ready.set()
             await over.wait()
 
@@ -180,7 +180,7 @@ def test_the_id_of_a_peer_can_be_copied_from_an_ordinary_terminal(alice: Path) -
         return {"peers": [peer], "roster": [], "banned": []}
 
     async def look(terminal: int) -> None:
-        async with ControlServer(alice, answer):
+        async with control_server(alice, answer):
             words = (*P2PNODE, "peers", "--data-dir", str(alice))
             env = environment(TERM="xterm", COLUMNS="80")
             asked = await asyncio.create_subprocess_exec(*words, cwd=ROOT, env=env, stdout=terminal)

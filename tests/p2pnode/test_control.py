@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import stat
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -10,10 +11,10 @@ from typing import Any
 
 import pytest
 
-from p2pnode.control import CLIENTS_MAX, REQUEST_BYTES_MAX, ControlError, ControlServer, ask, ask_async
+from p2pnode.control import CLIENTS_MAX, REQUEST_BYTES_MAX, ControlError, ask, ask_async, control_server
 from p2pnode.errors import ConfigError, NotRunning
 from p2pnode.storage import durable
-from p2pnode.storage.folder import SOCKET_FILE
+from p2pnode.storage.folder import SOCKET_FILE, socket_address
 from tests.support.waiting import COME_S
 
 
@@ -30,10 +31,8 @@ async def handler(request: dict[str, Any]) -> dict[str, Any]:
 
 @pytest.fixture
 async def folder(tmp_path: Path) -> AsyncIterator[Path]:
-    server = ControlServer(tmp_path, handler)
-    await server.start()
-    yield tmp_path
-    await server.stop()
+    async with control_server(tmp_path, handler):
+        yield tmp_path
     assert not (tmp_path / SOCKET_FILE).exists()
 
 
@@ -100,23 +99,17 @@ def test_a_start_that_waits_for_room_is_not_called_none(tmp_path: Path, monkeypa
 async def test_nobody_there_is_not_running(tmp_path: Path) -> None:
     with pytest.raises(NotRunning, match="start one with `p2pnode run --data-dir "):
         await ask_async(tmp_path, {"do": "status"})
-    dead = ControlServer(tmp_path, handler)
-    await dead.start()
-    assert dead._server is not None
-    dead._server.close()  # as a killed daemon leaves it
+    with socket.socket(socket.AF_UNIX) as dead, socket_address(tmp_path, SOCKET_FILE) as address:
+        dead.bind(address)  # as a killed daemon leaves it
     assert (tmp_path / SOCKET_FILE).exists()
     with pytest.raises(NotRunning):
         await ask_async(tmp_path, {"do": "status"})
-    again = ControlServer(tmp_path, handler)
-    await again.start()
-    assert await ask_async(tmp_path, {"do": "x"}) == {"said": "x"}
-    await again.stop()
+    async with control_server(tmp_path, handler):
+        assert await ask_async(tmp_path, {"do": "x"}) == {"said": "x"}
 
 
 async def test_a_path_longer_than_a_socket_address(tmp_path: Path) -> None:
     folder = tmp_path / ("long" * 40)
     folder.mkdir()
-    server = ControlServer(folder, handler)
-    await server.start()
-    assert await ask_async(folder, {"do": "x"}) == {"said": "x"}
-    await server.stop()
+    async with control_server(folder, handler):
+        assert await ask_async(folder, {"do": "x"}) == {"said": "x"}

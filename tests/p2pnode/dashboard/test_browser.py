@@ -10,8 +10,7 @@ from typing import Any
 import pytest
 
 from p2pnode.dashboard.daemons import Daemons
-from p2pnode.dashboard.feed import Film
-from p2pnode.dashboard.server import Address, Dashboard
+from p2pnode.dashboard.server import Address, Dashboard, Film
 from p2pnode.simulations.scenarios.scenario import build
 from p2pnode.simulations.simulation import about, picture, run
 from tests.support.browser import CHROMIUM, Page, browser

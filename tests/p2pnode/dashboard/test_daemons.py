@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import json
+from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from p2pnode.control import ControlServer
+from p2pnode.control import control_server
 from p2pnode.dashboard.daemons import EVENTS_MAX, Daemons, find_folders, scene
 from p2pnode.errors import ConfigError
 from p2pnode.history.files import append
@@ -75,12 +76,12 @@ def folders(tmp_path: Path) -> list[Path]:
 async def test_nodes_are_asked_over_their_sockets_and_their_histories_read(folders: list[Path]) -> None:
     asked: list[dict[str, Any]] = []
 
-    def control(folder: Path, peer: str) -> ControlServer:
+    def control(folder: Path, peer: str) -> AbstractAsyncContextManager[None]:
         async def answer(request: dict[str, Any]) -> dict[str, Any]:
             asked.append(request | {"of": peer})
             return status(peer, folder.name) if request["do"] == "status" else {"paused": True}
 
-        return ControlServer(folder, answer)
+        return control_server(folder, answer)
 
     merges = [{"time": 10.0 + n, "event": "merge", "id": ALICE, "from": [BOB]} for n in range(3 * EVENTS_MAX)]
     append(folders[0], [{"time": 1.0, "event": "test", "id": ALICE, "name": "alice", "metrics": {"accuracy": 0.5}}, *merges])

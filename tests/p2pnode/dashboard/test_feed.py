@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from p2pnode.dashboard.feed import ROWS_MAX, Feed
+from p2pnode.dashboard.server import ROWS_MAX, Feed
 
 
 def read(feed: Feed, place: int) -> tuple[int, dict[str, Any]]:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from p2pnode.dashboard.server import HOST, Address, Guard
+from p2pnode.config.multiaddr import is_loopback
+from p2pnode.dashboard.server import HOST, Address, refusal
 from p2pnode.errors import ConfigError
 
 TOKEN = "a token that nobody guesses"
@@ -26,7 +27,7 @@ KEY = {"Authorization": f"Bearer {TOKEN}"}
 )
 def test_addresses(text: str, host: str, port: int | None, local: bool) -> None:
     address = Address.parse(text)
-    assert (address.host, address.port, address.is_local) == (host, port, local)
+    assert (address.host, address.port, is_loopback(address.host)) == (host, port, local)
 
 
 @pytest.mark.parametrize("text", ["", ":8642", "127.0.0.1:http", "127.0.0.1:99999"])
@@ -36,17 +37,16 @@ def test_what_is_no_address(text: str) -> None:
 
 
 def test_on_this_machine_everybody_may_look_and_only_who_has_the_token_may_act() -> None:
-    guard = Guard(Address.parse("127.0.0.1:8642"), TOKEN)
-    assert not guard.refuses(MINE, acts=False)
-    assert guard.refuses(MINE, acts=True)
-    assert guard.refuses(MINE | {"Authorization": "Bearer é"}, acts=True)
-    assert not guard.refuses(MINE | KEY, acts=True)
+    assert not refusal("/news", MINE, HOST, TOKEN)
+    assert refusal("/do", MINE, HOST, TOKEN)
+    assert refusal("/do", MINE | {"Authorization": "Bearer é"}, HOST, TOKEN)
+    assert not refusal("/do", MINE | KEY, HOST, TOKEN)
 
 
 def test_from_other_machines_it_takes_the_token_to_look() -> None:
-    guard, asked = Guard(Address.parse("0.0.0.0:8642"), TOKEN), {"Host": "192.0.2.7:8642"}
-    assert guard.refuses(asked, acts=False)
-    assert not guard.refuses(asked | KEY, acts=False)
+    asked = {"Host": "192.0.2.7:8642"}
+    assert refusal("/news", asked, "0.0.0.0", TOKEN)
+    assert not refusal("/news", asked | KEY, "0.0.0.0", TOKEN)
 
 
 @pytest.mark.parametrize(
@@ -62,10 +62,9 @@ def test_from_other_machines_it_takes_the_token_to_look() -> None:
     ],
 )
 def test_foreign_pages_get_nothing(headers: dict[str, str]) -> None:
-    assert Guard(Address.parse("127.0.0.1:8642"), TOKEN).refuses(headers | KEY, acts=False)
+    assert refusal("/news", headers | KEY, HOST, TOKEN)
 
 
 def test_the_page_itself_and_a_forwarded_port_get_all() -> None:
-    guard = Guard(Address.parse("127.0.0.1:8642"), TOKEN)
     for host in ("localhost:9000", "127.0.0.1:8642", "[::1]:8642"):
-        assert not guard.refuses({"Host": host, "Origin": f"http://{host}", "Sec-Fetch-Site": "same-origin"}, acts=False)
+        assert not refusal("/news", {"Host": host, "Origin": f"http://{host}", "Sec-Fetch-Site": "same-origin"}, HOST, TOKEN)

@@ -6,6 +6,7 @@ import asyncio
 import json
 import re
 from collections.abc import AsyncIterator
+from contextlib import AbstractContextManager
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -14,8 +15,7 @@ import pytest
 
 from p2pnode import web
 from p2pnode.dashboard import server
-from p2pnode.dashboard.feed import Feed, Film
-from p2pnode.dashboard.server import READERS_MAX, Address, Dashboard, beside, files
+from p2pnode.dashboard.server import READERS_MAX, Address, Dashboard, Feed, Film, files
 from p2pnode.errors import ConfigError
 from p2pnode.web import CONNECTIONS_MAX
 from tests.support.waiting import COME_S, until
@@ -120,7 +120,7 @@ async def test_a_slow_reader_loses_pictures_and_holds_nobody_up(page: Page) -> N
         if at % 30 == 0:
             while (await next_news(stream))["scenes"][-1]["at"] < at:
                 pass
-    waiting = [connection.transport.get_write_buffer_size() for connection in page.dashboard._server.connections]
+    waiting = [connection.transport.get_write_buffer_size() for connection in page.dashboard._readers]
     assert len(waiting) == 2
     assert sum(waiting) < 1_000_000
     writer.close()
@@ -173,9 +173,12 @@ async def test_nobody_is_asked_while_nobody_watches(monkeypatch: pytest.MonkeyPa
 
 
 def test_a_page_beside_a_busy_program_and_an_address_in_use() -> None:
-    with beside(Film({}), Address("127.0.0.1", 0)) as url:
-        port = urlsplit(url).port
-        with pytest.raises(ConfigError, match="nothing can be served"), beside(Film({}), Address("203.0.113.1")):
+    def beside(address: Address) -> AbstractContextManager[Dashboard]:
+        return web.in_thread(Dashboard(Film({}), address), "dashboard")
+
+    with beside(Address("127.0.0.1", 0)) as dashboard:
+        port = urlsplit(dashboard.url).port
+        with pytest.raises(ConfigError, match="nothing can be served"), beside(Address("203.0.113.1")):
             pass
-        with pytest.raises(ConfigError, match="nothing can be served"), beside(Film({}), Address("127.0.0.1", port)):
+        with pytest.raises(ConfigError, match="nothing can be served"), beside(Address("127.0.0.1", port)):
             pass

@@ -18,7 +18,7 @@ import pytest
 
 import p2pnode.node.training_queue
 from p2pnode import Config, ConfigError, Node
-from p2pnode.control import ControlServer
+from p2pnode.control import control_server
 from p2pnode.daemon import _until_told
 from p2pnode.node.checkpointing import CheckpointWriter
 from p2pnode.node.uploads import Uploads
@@ -286,7 +286,7 @@ async def test_a_model_that_cannot_be_read_once_blocks_no_peer(link: Any, monkey
 
 
 async def test_a_control_socket_that_is_cancelled_leaves_no_file(tmp_path: Path) -> None:
-    starting = asyncio.create_task(ControlServer(tmp_path, lambda request: asyncio.sleep(0, {})).start())
+    starting = asyncio.create_task(control_server(tmp_path, lambda request: asyncio.sleep(0, {})).__aenter__())
     await asyncio.sleep(0)
     starting.cancel()
     await asyncio.gather(starting, return_exceptions=True)
