@@ -187,5 +187,5 @@ def _rank(chain: Chain, model: Model, order: Order) -> float:
     Taken from the merged model, which is nearly the same on all nodes that merge with each other.
     """
     axis = next(axis for axis in chain.axes if axis.layer == 0 and axis.dim == 0)
-    norms = model[axis.name].flatten(1).to(torch.float32).square().sum(1).to("cpu", torch.float64)[order]
+    norms = model[axis.name].flatten(1).float().square().sum(1).to("cpu", torch.float64)[order]
     return float(norms @ torch.arange(len(norms), dtype=torch.float64)) / max(float(norms.sum()), 1e-300)

@@ -32,10 +32,10 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from itertools import pairwise
-from typing import Any
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from p2pnode.protocols.encoding.tensors import (
@@ -53,8 +53,7 @@ from p2pnode.protocols.merging.base import KEPT, MergeRule, Received, blaming
 from p2pnode.protocols.merging.mean import DecDiff, VarianceCorrected
 from p2pnode.protocols.records import frozen
 
-Scores = np.ndarray[Any, np.dtype[np.float64]]
-Places = np.ndarray[Any, np.dtype[np.intp]]
+Scores = NDArray[np.float64]
 
 # Steps of all paths together, for each row. Scores of models that learned apart take 5 to 12 (64 to 1,024 rows). The worst
 # possible scores would take half as many as there are rows.
@@ -64,7 +63,7 @@ STEPS_PER_ROW_MAX = 32
 BIDS_PER_ROW_MAX = 4
 
 
-def assign(scores: Scores) -> Places:
+def assign(scores: Scores) -> NDArray[np.intp]:
     """Return the column of each row of a square matrix of finite scores, each column once, with the largest sum of scores.
 
     Where that would take more than `STEPS_PER_ROW_MAX` steps a row, the remaining rows take the remaining columns.
@@ -72,91 +71,56 @@ def assign(scores: Scores) -> Places:
     prices = scores.diagonal() / 2
     if (scores <= prices[:, None] + prices).all():  # proves the present order best, as for nearly equal models' inner products
         return np.arange(len(scores))
-    return _Search(-scores).run()
+    costs, size = -scores, len(scores)
+    of_rows, of_columns = costs.min(1), np.zeros(size)  # prices that no cost undercuts; a pair's cost equals them
+    places, holders = np.full(size, -1), np.full(size, -1)  # row → column, column → row
+    steps_left = STEPS_PER_ROW_MAX * size
 
-
-class _Search:
-    """Search state: costs, prices of rows and columns that no cost undercuts, and the pairs so far, all of them tight."""
-
-    def __init__(self, costs: Scores) -> None:
-        self.costs = costs
-        size = len(costs)
-        self.of_rows = costs.min(1)
-        self.of_columns = np.zeros(size)
-        self.places, self.holders = np.full(size, -1), np.full(size, -1)  # row → column, column → row
-        self.steps_left = STEPS_PER_ROW_MAX * size
-
-    def run(self) -> Places:
-        """Give a column to each row without one, one shortest path after the other."""
-        self._bid()
-        for row in np.flatnonzero(self.places < 0):
-            if self.steps_left <= 0:
-                break
-            self._augment(int(row))
-        self.places[self.places < 0] = np.flatnonzero(self.holders < 0)
-        return self.places
-
-    def _bid(self) -> None:
-        """Give rows their best columns, at prices that make the second best equal. A row that loses its column bids again.
-
-        This "augmenting row reduction" settles most rows in a step or two each; rows that keep outbidding each other are left.
-        """
-        waiting = list(range(len(self.costs)))
-        for _ in range(min(self.steps_left, BIDS_PER_ROW_MAX * len(self.costs))):
-            if not waiting:
-                break
-            self.steps_left -= 1
-            row = waiting.pop()
-            left = self.costs[row] - self.of_columns
-            column = int(left.argmin())
-            best, left[column] = float(left[column]), np.inf
-            second, holder = float(left.min()), int(self.holders[column])
-            self.of_rows[row] = best
-            if holder >= 0 and second <= best:
+    # Rows take their best columns, at prices that make the second best equal. A row that loses its column bids again. This
+    # "augmenting row reduction" settles most rows in a step or two each; rows that keep outbidding each other are left.
+    waiting = list(range(size))
+    for _ in range(min(steps_left, BIDS_PER_ROW_MAX * size)):
+        if not waiting:
+            break
+        steps_left -= 1
+        row = waiting.pop()
+        left = costs[row] - of_columns
+        column = left.argmin()
+        best, left[column] = left[column], np.inf
+        second, holder = left.min(), holders[column]
+        of_rows[row] = second
+        if holder >= 0:
+            if second <= best:
                 continue  # no price settles it
-            self.of_rows[row] = second
-            self.of_columns[column] -= second - best
-            self.places[row], self.holders[column] = column, row
-            if holder >= 0:
-                self.places[holder] = -1
-                waiting.append(holder)
+            places[holder] = -1
+            waiting.append(holder)
+        of_columns[column] -= second - best
+        places[row], holders[column] = column, row
 
-    def _augment(self, start: int) -> None:
-        """Find the cheapest way to give row `start` a column: other rows move until one takes a free column (Dijkstra)."""
-        size = len(self.costs)
-        distances, open_ = np.full(size, np.inf), np.full(size, np.inf)  # of columns; the second without the columns done
-        via = np.full(size, -1)
-        rows, columns = [start], list[int]()
+    # Each row without a column gets one in the cheapest way: other rows move until one takes a free column (Dijkstra).
+    for start in np.flatnonzero(places < 0).tolist():
+        if steps_left <= 0:
+            break
+        distances, via, unvisited = np.full(size, np.inf), np.full(size, -1), np.ones(size, bool)  # of columns
         row, low = start, 0.0
-        while True:
-            self.steps_left -= 1
-            reached = self.costs[row] - self.of_columns + (low - self.of_rows[row])
-            shorter = reached < distances
-            shorter[columns] = False
-            distances[shorter] = open_[shorter] = reached[shorter]
-            via[shorter] = row
-            column = int(open_.argmin())
-            low = float(distances[column])
-            columns.append(column)
-            open_[column] = np.inf
-            if self.holders[column] < 0:
-                break
-            row = int(self.holders[column])
-            rows.append(row)
-        self.of_rows[start] += low
-        moved = np.array(rows[1:], dtype=np.intp)
-        self.of_rows[moved] += low - distances[self.places[moved]]
-        self.of_columns[columns] -= low - distances[columns]
-        self._shift(start, column, via)
+        while row >= 0:
+            steps_left -= 1
+            reached = costs[row] - of_columns + (low - of_rows[row])
+            shorter = (reached < distances) & unvisited
+            distances[shorter], via[shorter] = reached[shorter], row
+            column = np.where(unvisited, distances, np.inf).argmin()
+            low, row = distances[column], holders[column]
+            unvisited[column] = row < 0
+        gains = low - distances[~unvisited]
+        of_rows[start] += low
+        of_rows[holders[~unvisited]] += gains
+        of_columns[~unvisited] -= gains
+        while column >= 0:  # back from the free column, each row takes the column that it has reached
+            row = holders[column] = via[column]
+            places[row], column = column, places[row]
 
-    def _shift(self, start: int, column: int, via: Places) -> None:
-        """Give each row on the path, back from the free column, the column it was reached by."""
-        while True:
-            row = int(via[column])
-            self.holders[column] = row
-            self.places[row], column = column, int(self.places[row])
-            if row == start:
-                return
+    places[places < 0] = np.flatnonzero(holders < 0)
+    return places
 
 
 Order = Tensor  # int64 (units,): the unit of the other model that takes each place
@@ -244,17 +208,19 @@ def holds(schema: Schema, model: Model, outputs: Callable[[Model], object]) -> b
     expected = outputs(model)
     if not isinstance(expected, Tensor):
         return False
-    expected, rng = expected.to(torch.float64), torch.Generator().manual_seed(0)
-    others = {name: value.flatten()[torch.randperm(value.numel(), generator=rng)].view_as(value) for name, value in model.items()}
-    unrelated = outputs(others)
-    assert isinstance(unrelated, Tensor), "as before"
-    change = (unrelated.to(torch.float64) - expected).norm()  # caused by unrelated weights
-    for seed in range(CHECKS):
-        rng = torch.Generator().manual_seed(seed)
-        orders = [torch.randperm(width, generator=rng) for width in chain.widths]
-        found = outputs(dict(reordered(chain, model, orders)))
+
+    def change(other: Model) -> float:
+        found = outputs(other)
         assert isinstance(found, Tensor), "as before"
-        if not bool((found.to(torch.float64) - expected).norm() < NEAR * change):
+        return float((found.double() - expected.double()).norm())
+
+    rng = torch.Generator().manual_seed(0)
+    others = {name: value.flatten()[torch.randperm(value.numel(), generator=rng)].view_as(value) for name, value in model.items()}
+    bound = NEAR * change(others)  # of the change that unrelated weights cause
+    for seed in range(CHECKS):
+        rng.manual_seed(seed)
+        orders = [torch.randperm(width, generator=rng) for width in chain.widths]
+        if not change(dict(reordered(chain, model, orders))) < bound:
             return False
     return True
 
@@ -365,50 +331,33 @@ def match(schema: Schema, chain: Chain, own: Model, model: Model) -> list[Order]
     Takes memory for one tensor and a square of the widest layer's width. Raise ModelError when `model` hasn't the schema's form.
     """
     check_forms(schema, model)
-    matcher = _Matcher(schema, chain, own, model)
-    for turn in range(PASSES_MAX):
-        moved = [matcher.improve(layer, forward=turn == 0) for layer in range(len(chain.widths))]
-        if turn and not any(moved):
-            break
-    return matcher.orders
+    dtypes = {spec.name: working_dtype(spec.dtype) for spec in schema.tensors if spec.role not in KEPT}
+    orders = [torch.arange(width) for width in chain.widths]
+    last: dict[int, Scores] = {}  # by layer, from the last look
 
-
-class _Matcher:
-    """Matching of one received model to the own one, with the orders found so far."""
-
-    def __init__(self, schema: Schema, chain: Chain, own: Model, model: Model) -> None:
-        self._specs = {spec.name: spec for spec in schema.tensors if spec.role not in KEPT}
-        self._chain, self._own, self._model = chain, own, model
-        self.orders = [torch.arange(width) for width in chain.widths]
-        self._scores: dict[int, Scores] = {}  # by layer, from the last look
-
-    def improve(self, layer: int, *, forward: bool) -> bool:
-        """Match one layer's units, with the others fixed. Return whether any moved. `forward`: use incoming weights only."""
-        if self._chain.widths[layer] > WIDTH_MAX:
-            return False
-        axes = [axis for axis in self._chain.axes if axis.layer == layer and axis.name in self._specs]
-        pairs = [self._alike(axis) for axis in axes if not (forward and axis.dim)]
-        scores = torch.stack(pairs).sum(0).cpu().double().numpy()
-        if not np.isfinite(scores).all():
-            return False  # an unsound model, which the merge refuses
-        if layer in self._scores and np.array_equal(scores, self._scores[layer]):
-            return False  # no other layer has moved since
-        self._scores[layer] = scores
-        order = torch.from_numpy(assign(scores).astype(np.int64))
-        moved = not torch.equal(order, self.orders[layer])
-        self.orders[layer] = order
-        return moved
-
-    def _alike(self, axis: Axis) -> Tensor:
+    def alike(axis: Axis) -> Tensor:
         """Return (units, units): inner products of the own model's units with the received model's, over one tensor."""
-        spec = self._specs[axis.name]
-        mine, theirs = self._own[axis.name], self._model[axis.name]
-        dtype = working_dtype(spec.dtype)
-        theirs = theirs.to(device=mine.device, dtype=dtype)
-        for other in self._chain.of(axis.name):
-            if other.layer != axis.layer and moves(self.orders[other.layer]):
-                theirs = take(theirs, other, self.orders[other.layer])
-        return _units(mine.to(dtype), axis) @ _units(theirs, axis).T
+        mine = own[axis.name].to(dtypes[axis.name])
+        theirs = model[axis.name].to(mine)
+        for other in chain.of(axis.name):
+            if other.layer != axis.layer and moves(orders[other.layer]):
+                theirs = take(theirs, other, orders[other.layer])
+        return _units(mine, axis) @ _units(theirs, axis).T
+
+    for turn in range(PASSES_MAX):
+        before = orders.copy()
+        for layer, width in enumerate(chain.widths):  # one at a time, with the others fixed
+            if width > WIDTH_MAX:
+                continue
+            axes = [axis for axis in chain.axes if axis.layer == layer and axis.name in dtypes]
+            incoming = [axis for axis in axes if not axis.dim]
+            scores = torch.stack([alike(axis) for axis in (axes if turn else incoming)]).sum(0).cpu().double().numpy()
+            # The merge refuses an unsound model. Scores are as before if no other layer has moved since.
+            if np.isfinite(scores).all() and not np.array_equal(scores, last.get(layer, ())):
+                last[layer], orders[layer] = scores, torch.from_numpy(assign(scores)).long()
+        if turn and all(map(torch.equal, orders, before)):
+            break
+    return orders
 
 
 def _units(value: Tensor, axis: Axis) -> Tensor:

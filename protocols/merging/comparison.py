@@ -49,12 +49,9 @@ class Sampled(LazyModel):
 
 def sample(schema: Schema, model: Model) -> Sample:
     """Return the part of a model that `compare` needs. Raise ModelError when a matrix hasn't the schema's form."""
-    if isinstance(model, Sampled) and model.sample:
-        return model.sample
-    found = tuple(first_elements(spec, model).numpy() for spec in _matrices(schema))
-    if isinstance(model, Sampled):
-        model.sample = found
-    return found
+    sampled = model if isinstance(model, Sampled) else Sampled(model)
+    sampled.sample = sampled.sample or tuple(first_elements(spec, model).numpy() for spec in _matrices(schema))
+    return sampled.sample
 
 
 def first_elements(spec: TensorSpec, model: Model) -> Tensor:

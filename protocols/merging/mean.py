@@ -212,13 +212,8 @@ def _moments(block: Tensor) -> Moments:
     spread_min = SPREAD_MIN * mean
     if max(SQUARES_MIN, count * spread_min * spread_min) < squares < SQUARES_MAX:
         return Moments(count, mean, squares)
-    return _moments_in_float64(block)
-
-
-def _moments_in_float64(block: Tensor) -> Moments:
-    """Return the moments about the first element, so that a constant block has a spread of exactly zero."""
-    count, first = block.numel(), float(block[0])
-    apart = block.to(torch.float64) - first
+    first = float(block[0])  # anew in float64, about the first element, so that a constant block has a spread of exactly zero
+    apart = block.double() - first
     total = float(apart.sum())
     squares = float(torch.dot(apart, apart)) - total * total / count
     return Moments(count, first + total / count, max(squares, 0.0))

@@ -213,15 +213,25 @@ def merge_judged(
     the most distant model, `RETRIES_MAX` times at most. `usual`: the node's memory of distances; a model farther away weighs
     less. Errors as `MergeRule.merge`, except BadInput.
     """
-    left, faults = tuple(range(len(received))), dict[int, str]()
+    left, faults = list(range(len(received))), dict[int, str]()
     own, models = Sampled(own), [Sampled(model) for _, model in received]
     distances, parts = usual.judge(schema, own, models)
     received = [(weight * part, model) for (weight, _), part, model in zip(received, parts, models, strict=True)]
-    merged, left = _merge_sound(rule, schema, own, own_weight, received, left, faults)
-    first, harmful, retries = left, tuple[int, ...](), 0
+
+    def merge_sound() -> State | None:
+        """Merge the sound models among those `left`, if there are any. Move the others to `faults`."""
+        while left:
+            try:
+                return rule.merge(schema, own, own_weight, [received[index] for index in left])
+            except BadInput as error:
+                faults[left.pop(error.index)] = error.reason
+        return None
+
+    merged = merge_sound()
+    first, harmful, retries = tuple(left), tuple[int, ...](), 0
     while merged is not None:
         if keep(merged):
-            return Judged(True, left, faults, harmful, tuple(distances))
+            return Judged(True, tuple(left), faults, harmful, tuple(distances))
         merged = None  # frees its memory
         if look is not None:
             found, look = dict(zip(left, look([models[index] for index in left]), strict=True)), None
@@ -229,31 +239,12 @@ def merge_judged(
             harmful = tuple(index for index, part in found.items() if part < HARMFUL)
         elif retries < RETRIES_MAX and len(left) > 1:
             retries += 1
-            harmful = (max(left, key=lambda index: distances[index]),)
+            harmful = (max(left, key=distances.__getitem__),)
         else:
             break
-        rest = tuple(index for index in left if index not in harmful)
-        merged, left = _merge_sound(rule, schema, own, own_weight, received, rest, faults)
+        left = [index for index in left if index not in harmful]
+        merged = merge_sound()
     return Judged(False, first, faults, first if len(first) == 1 else (), tuple(distances))
-
-
-def _merge_sound(
-    rule: MergeRule,
-    schema: Schema,
-    own: Model,
-    own_weight: float,
-    received: Received,
-    wanted: Sequence[int],
-    faults: dict[int, str],
-) -> tuple[State | None, tuple[int, ...]]:
-    """Merge the sound models among `wanted`, and add the others to `faults`. Return the merged model, if any, and its inputs."""
-    left = list(wanted)
-    while left:
-        try:
-            return rule.merge(schema, own, own_weight, [received[index] for index in left]), tuple(left)
-        except BadInput as error:
-            faults[left.pop(error.index)] = error.reason
-    return None, ()
 
 
 def fitted(rule: MergeRule, schema: Schema, model: Model, outputs: Callable[[Model], object]) -> MergeRule:
@@ -275,6 +266,8 @@ def unmatched(rule: MergeRule) -> MergeRule:
     return rule
 
 
+Kept = Callable[[], Model]  # reads a stored model
+
 OWN_PART = 0.5  # weight of the way to the own model, relative to that to the merged one (measured: docs/figures/gossip.md)
 ELSEWHERE = 0.5  # squared distance, relative to the model's own square: with units in other orders it is nearly 2 (guess)
 STEPS_FULL = 5  # local steps; after longer rounds full momentum leads astray (measured)
@@ -286,7 +279,7 @@ def reach(momentum: float, steps: int) -> float:
 
 
 @torch.no_grad()
-def go_on(schema: Schema, model: State, last: Callable[[], Model], own: Callable[[], Model], momentum: float) -> None:
+def go_on(schema: Schema, model: State, last: Kept, own: Kept, momentum: float) -> None:
     """Move `model` to the start of local steps: model + momentum · ((model - last) + `OWN_PART` · (own - last)).
 
     `model` was just merged, `last` is the result of the merge before, and `own` the node's model before this merge. Tensors that
@@ -317,9 +310,6 @@ def _move(schema: Schema, model: State, other: Callable[[], Model], part: float)
         if spec.role not in KEPT:
             here = model[spec.name]
             here.add_(there[spec.name].to(here.device) - here, alpha=part)
-
-
-Kept = Callable[[], Model]  # reads a stored model
 
 
 class ModelHost(Protocol):
@@ -393,8 +383,9 @@ class Merger:
             return self.losses.parts([host.loss_of(model) for model in models])
 
         before = self.before_merge(host)
-        own, look_at = host.shared(), look if tries else None
-        found = merge_judged(self.rule, self.schema, own, own_weight, received, self.usual, keep, look_at)
+        found = merge_judged(
+            self.rule, self.schema, host.shared(), own_weight, received, self.usual, keep, look if tries else None
+        )
         found = replace(found, kept=found.kept and not write_error, loss=loss, write_error=write_error)
         if found.kept:
             self.after_merge(before)

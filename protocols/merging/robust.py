@@ -65,7 +65,6 @@ from p2pnode.protocols.merging.mean import move_by_parts, move_to_mean
 from p2pnode.protocols.records import frozen
 
 
-@torch.no_grad()
 def distances(schema: Schema, own: Model, received: Sequence[Model]) -> Tensor:
     """Return the L2 distances between all models (n + 1, n + 1), float64; the own one is the first. NaN for an unsound one.
 
@@ -75,7 +74,6 @@ def distances(schema: Schema, own: Model, received: Sequence[Model]) -> Tensor:
     return torch.stack([torch.linalg.vector_norm(points - row, dim=1) for row in points])
 
 
-@torch.no_grad()
 def sampled(schema: Schema, own: Model, received: Sequence[Model]) -> Tensor:
     """Return a point for each model (n + 1, elements), float64, as far from each other as the models are. See `distances`."""
     check_forms(schema, own)
@@ -142,7 +140,7 @@ class ClippedGossip:
         """See `MergeRule.merge`."""
         models = _without_weights(own_weight, received)
         apart = distances(schema, own, models)[0, 1:].nan_to_num(nan=math.inf)
-        bound = float(apart.sort().values[(len(models) - 1) // 2])
+        bound = float(apart.median())
         parts = [min(1.0, bound / distance) / (len(models) + 1) if distance > 0 else 0.0 for distance in apart.tolist()]
         return merge_tensors(schema, own, models, lambda _, mine, theirs: move_by_parts(mine, parts, theirs))
 
@@ -241,8 +239,7 @@ def parts_of(directions: Tensor) -> Tensor:
         held = _projection(cosines, weights, dimensions=models // 2)
         sines = 1 - (cosines @ held).mul(cosines).sum(1)  # squared: of the angle between each direction and the subspace
         weights = (sines.clamp(min=0) + EPSILON) ** -0.25
-    median = lengths.sort().values[(len(lengths) - 1) // 2]
-    parts: Tensor = held @ cosines.sum(1) * unit * median / models
+    parts: Tensor = held @ cosines.sum(1) * unit * lengths.median() / models
     return parts
 
 
