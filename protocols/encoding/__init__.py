@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 AUTO, PLAIN, FOR_MODELS = "auto", "plain", "int8"  # auto: FOR_MODELS where models alone travel (measured: docs/decisions/)
 ENCODINGS: Mapping[str, str] = {
     "plain": "p2pnode.protocols.encoding.plain:Plain",
-    "bf16": "p2pnode.protocols.encoding.bf16:BFloat16",
+    "bf16": "p2pnode.protocols.encoding.plain:BFloat16",
     "int8": "p2pnode.protocols.encoding.blockwise:Int8",
     "int4": "p2pnode.protocols.encoding.blockwise:Int4",
 }

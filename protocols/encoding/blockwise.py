@@ -88,35 +88,33 @@ class Blockwise:
 
     def _quantised(self, flat: Tensor) -> tuple[Tensor, Tensor]:
         """Return the whole numbers (int8) of a flat tensor, and the scale of each block."""
-        numbers = torch.empty_like(flat, dtype=torch.int8)
-        scales = flat.new_empty(-(-len(flat) // self.block), dtype=torch.float32)
-        for start in range(0, len(flat), self.block * PIECE):
-            piece, first = flat[start : start + self.block * PIECE].float(), start // self.block
-            blocks = pad(piece, (0, -len(piece) % self.block)).view(-1, self.block)
-            found = torch.div(blocks.abs().amax(1), self.largest, out=scales[first : first + len(blocks)])
-            steps = blocks / torch.where(found > 0, found, 1.0)[:, None]
+        numbers, scales = [], []
+        for piece in torch.split(flat, self.block * PIECE):
+            blocks = self._in_blocks(piece.float())
+            scale = blocks.abs().amax(1) / self.largest
+            steps = blocks / torch.where(scale > 0, scale, 1.0)[:, None]
             whole = steps.round_().nan_to_num_(0.0)  # the scale shows values that aren't finite
-            whole.clamp_(-self.largest, self.largest)
-            numbers[start : start + len(piece)] = whole.view(-1)[: len(piece)]
-        return numbers, scales
+            numbers.append(whole.clamp_(-self.largest, self.largest).to(torch.int8))
+            scales.append(scale)
+        return torch.cat(numbers).view(-1)[: len(flat)], torch.cat(scales)
 
     def _restored(self, spec: TensorSpec, travelled: Model) -> Tensor:
         """Return a tensor of the model that `travelled`."""
-        value, block = travelled[spec.name], self.block
+        value = travelled[spec.name]
         if not _is_quantised(spec):
             return value
-        numbers, scales = self.unpack(value)[: spec.numel], travelled[spec.name + SCALES]
-        found = torch.empty(spec.numel, dtype=spec.dtype)
-        for start in range(0, spec.numel, block * PIECE):
-            part = found[start : start + block * PIECE]
-            piece = part if spec.dtype == torch.float32 else torch.empty_like(part, dtype=torch.float32)
-            piece.copy_(numbers[start : start + block * PIECE])
-            full, first = len(piece) // block, start // block
-            piece[: full * block].view(-1, block).mul_(scales[first : first + full, None])
-            piece[full * block :].mul_(scales[-1])
-            if piece is not part:
-                part.copy_(piece)
-        return found.view(spec.shape)
+        numbers, scales = self._in_blocks(self.unpack(value)), travelled[spec.name + SCALES]
+        found = torch.empty_like(numbers, dtype=spec.dtype)
+        for first in range(0, len(found), PIECE):
+            part, whole, scale = (one[first : first + PIECE] for one in (found, numbers, scales))
+            piece = part if spec.dtype == torch.float32 else torch.empty(part.shape, dtype=torch.float32)
+            part.copy_(piece.copy_(whole).mul_(scale[:, None]))  # a tensor's copy to itself costs nothing
+        return found.view(-1)[: spec.numel].view(spec.shape)
+
+    def _in_blocks(self, flat: Tensor) -> Tensor:
+        """Return a flat tensor as (blocks, values), filled up with zeros."""
+        missing = -len(flat) % self.block
+        return (pad(flat, (0, missing)) if missing else flat).view(-1, self.block)
 
 
 def _is_quantised(spec: TensorSpec) -> bool:
