@@ -41,8 +41,8 @@ CARRIES = STREAM + 2 * GROUP  # an entry's row is followed by its complement; th
 INPUTS = 4  # rows that an adder takes, besides those of its two columns
 ADDERS_MAX = (16 * GROUP + 3 * COLUMNS) // 3 + 1  # of a group: 16 digits of each, zeros to fill up, and a carry of each adder
 
-WIDE = {"+vaes", "+avx512f"} <= FEATURES
-AES_WORDS = 8 if WIDE else 4 if {"+vaes", "+avx2"} <= FEATURES else 2  # uint64 of one AES instruction
+# uint64 of one AES instruction
+AES_WORDS = 8 if {"+vaes", "+avx512f"} <= FEATURES else 4 if {"+vaes", "+avx2"} <= FEATURES else 2
 AES = "llvm.x86.aesni.aesenc{}" + {8: ".512", 4: ".256", 2: ""}[AES_WORDS]
 HALF, WORD = ir.IntType(32), ir.IntType(64)
 ROW, TILE = ir.VectorType(WORD, WORDS), ir.VectorType(HALF, 64)
@@ -90,9 +90,7 @@ def _instruction(kind: Any) -> Callable[[Callable[..., Any]], Callable[..., Any]
     return decorate
 
 
-def _compiled(function: F) -> F:
-    made: F = njit(nogil=True)(function)
-    return made
+_compiled: Callable[[F], F] = njit(nogil=True)
 
 
 def _cached(function: F) -> F:
@@ -103,18 +101,15 @@ def _cached(function: F) -> F:
     return made
 
 
-def _indices(*indices: int) -> Any:
-    return ir.Constant(ir.VectorType(HALF, len(indices)), list(indices))
-
-
 def _part(builder: Any, value: Any, *indices: int) -> Any:
-    return builder.shuffle_vector(value, ir.Constant(value.type, ir.Undefined), _indices(*indices))
+    chosen = ir.Constant(ir.VectorType(HALF, len(indices)), list(indices))
+    return builder.shuffle_vector(value, value.type(ir.Undefined), chosen)
 
 
 def _everywhere(builder: Any, scalar: Any, count: int) -> Any:
     """Return a vector of `count` times `scalar`."""
     one = ir.Constant(ir.VectorType(scalar.type, 1), ir.Undefined)
-    return _part(builder, builder.insert_element(one, scalar, ir.Constant(HALF, 0)), *[0] * count)
+    return _part(builder, builder.insert_element(one, scalar, HALF(0)), *[0] * count)
 
 
 def _place(builder: Any, array: Any, at: Any, vector: Any) -> Any:
@@ -137,18 +132,6 @@ def _call(builder: Any, name: str, *values: Any) -> Any:
     return builder.call(get_or_insert_function(builder.module, kind, name), values)
 
 
-def _look_up(builder: Any, table: int, a: Any, b: Any, c: Any) -> Any:
-    """Return, bit by bit, the bit of `table` at the index that a, b and c form; one instruction for each 512 bits."""
-    parts = []
-    for at in range(0, WORDS, 8):
-        pieces = [_part(builder, value, *range(at, at + 8)) for value in (a, b, c)]
-        parts.append(_call(builder, "llvm.x86.avx512.pternlog.q.512", *pieces, ir.Constant(HALF, table)))
-    while len(parts) > 1:
-        both = _indices(*range(2 * parts[0].type.count))
-        parts = [builder.shuffle_vector(one, other, both) for one, other in zip(parts[::2], parts[1::2], strict=True)]
-    return parts[0]
-
-
 @_instruction(_row)
 def load(builder: Any, array: Any, at: Any) -> Any:
     """Return array[at : at + WORDS]."""
@@ -163,15 +146,13 @@ def store(builder: Any, array: Any, at: Any, row: Any) -> Any:
 
 @_instruction(_row)
 def parity(builder: Any, a: Any, b: Any, c: Any) -> Any:
-    """Return a ^ b ^ c."""
-    return _look_up(builder, 0b10010110, a, b, c) if WIDE else builder.xor(builder.xor(a, b), c)
+    """Return a ^ b ^ c. With AVX-512, LLVM makes one instruction of this, as of `majority`."""
+    return builder.xor(builder.xor(a, b), c)
 
 
 @_instruction(_row)
 def majority(builder: Any, a: Any, b: Any, c: Any) -> Any:
     """Return 1 in the bits in which two of the three are 1."""
-    if WIDE:
-        return _look_up(builder, 0b11101000, a, b, c)
     return builder.or_(builder.and_(a, b), builder.and_(builder.xor(a, b), c))
 
 
@@ -182,34 +163,34 @@ def encipher(builder: Any, round_keys: Any, at: Any, counter: Any, array: Any, t
     round_keys[at : at + 22] is the expanded key.
     """
     vector = ir.VectorType(WORD, AES_WORDS)
-    first, second_words = _everywhere(builder, counter, AES_WORDS), ir.Constant(vector, [0, -1] * (AES_WORDS // 2))
+    first, second_words = _everywhere(builder, counter, AES_WORDS), vector([0, -1] * (AES_WORDS // 2))
     key = [
         _part(
             builder,
-            _fetch(builder, round_keys, builder.add(at, ir.Constant(WORD, 2 * r)), ir.VectorType(WORD, 2)),
+            _fetch(builder, round_keys, builder.add(at, WORD(2 * r)), ir.VectorType(WORD, 2)),
             *[0, 1] * (AES_WORDS // 2),
         )
         for r in range(ROUND_KEYS // 2)
     ]
     states = []
     for word in range(0, WORDS, AES_WORDS):
-        numbers = builder.add(first, ir.Constant(vector, [(word + i) // 2 for i in range(AES_WORDS)]))
+        numbers = builder.add(first, vector([(word + i) // 2 for i in range(AES_WORDS)]))
         big_endian = _call(builder, f"llvm.bswap.v{AES_WORDS}i64", numbers)
         states.append(builder.xor(builder.and_(big_endian, second_words), key[0]))
     for round_key in key[1:-1]:
         states = [_call(builder, AES.format(""), state, round_key) for state in states]
     for number, state in enumerate(states):
-        bits, place = _call(builder, AES.format("last"), state, key[-1]), builder.add(to, ir.Constant(WORD, number * AES_WORDS))
+        bits, place = _call(builder, AES.format("last"), state, key[-1]), builder.add(to, WORD(number * AES_WORDS))
         _keep(builder, array, place, bits)
-        _keep(builder, array, builder.add(place, ir.Constant(WORD, WORDS)), builder.not_(bits))
+        _keep(builder, array, builder.add(place, WORD(WORDS)), builder.not_(bits))
 
 
 @_instruction(types.uint32)
 def substituted(builder: Any, word: Any) -> Any:
     """Return four bytes after AES's S-box."""
     state = builder.bitcast(_everywhere(builder, word, 4), ir.VectorType(WORD, 2))
-    made = _call(builder, "llvm.x86.aesni.aesenclast", state, ir.Constant(state.type, [0, 0]))
-    return builder.extract_element(builder.bitcast(made, ir.VectorType(HALF, 4)), ir.Constant(HALF, 0))
+    made = _call(builder, "llvm.x86.aesni.aesenclast", state, state.type([0, 0]))
+    return builder.extract_element(builder.bitcast(made, ir.VectorType(HALF, 4)), HALF(0))
 
 
 @_instruction(_tile)
@@ -222,7 +203,7 @@ def tile(builder: Any, value: Any) -> Any:
 def plus_where(builder: Any, values: Any, bits: Any, amount: Any) -> Any:
     """Return the tile `values`, plus `amount` where the 64 bits of a word are 1."""
     mask = builder.bitcast(bits, ir.VectorType(ir.IntType(1), 64))
-    return builder.add(values, builder.select(mask, _everywhere(builder, amount, 64), ir.Constant(TILE, [0] * 64)))
+    return builder.add(values, builder.select(mask, _everywhere(builder, amount, 64), TILE([0] * 64)))
 
 
 @_instruction(types.void)
@@ -232,8 +213,9 @@ def add_tile(builder: Any, array: Any, at: Any, values: Any) -> Any:
 
 
 @_compiled
-def _expand(keys: Any, round_keys: Any) -> None:
-    """Expand AES-128 keys (entries, 4) to round_keys (entries, 44), uint32 in the byte order of memory."""
+def _expanded(keys: Any) -> Any:
+    """Return the round keys of AES-128 keys (entries, 4; uint32 in the byte order of memory): flat, 22 uint64 for each."""
+    round_keys = np.empty((len(keys), 2 * ROUND_KEYS), np.uint32)
     for entry in range(len(keys)):
         for i in range(4):
             round_keys[entry, i] = keys[entry, i]
@@ -244,6 +226,7 @@ def _expand(keys: Any, round_keys: Any) -> None:
                 word = substituted(uint32(word >> uint32(8) | word << uint32(24))) ^ uint32(constant)
                 constant = constant << 1 ^ (0x11B if constant & 0x80 else 0)
             round_keys[entry, i] = round_keys[entry, i - 4] ^ word
+    return round_keys.view(np.uint64).ravel()
 
 
 @_compiled
@@ -327,9 +310,7 @@ def _spread(values: Any, first: int, room: Any, used: int, constant: int) -> Non
 @_cached
 def _add(values: Any, keys: Any, plus: Any, minus: Any, used: int, constant: int) -> None:
     groups = (len(keys) + GROUP - 1) // GROUP
-    round_keys = np.empty((len(keys), 2 * ROUND_KEYS), np.uint32)
-    _expand(keys, round_keys)
-    expanded = round_keys.view(np.uint64).ravel()
+    expanded = _expanded(keys)
     adders, ends = np.empty((groups * ADDERS_MAX, INPUTS + 1), np.int32), np.empty((groups, COLUMNS + 1), np.int64)
     rows = _plan(plus, minus, used, adders, ends)
     space = np.zeros(rows * WORDS + 7, np.uint64)
@@ -352,9 +333,7 @@ def add(values: NDArray[np.int32], keys: Sequence[bytes], weights: NDArray[np.in
 
 @_cached
 def _keystreams(keys: Any, count: int) -> None:
-    round_keys = np.empty((len(keys), 2 * ROUND_KEYS), np.uint32)
-    _expand(keys, round_keys)
-    expanded, row = round_keys.view(np.uint64).ravel(), np.zeros(2 * WORDS, np.uint64)
+    expanded, row = _expanded(keys), np.zeros(2 * WORDS, np.uint64)
     for first in range(0, count, 64 * WORDS):
         for entry in range(len(keys)):
             encipher(expanded, entry * ROUND_KEYS, first // 128, row, 0)

@@ -38,15 +38,16 @@ def add(values: NDArray[np.int32], keys: Sequence[bytes], weights: Integers, gro
     parts = [slice(at, at + group) for at in range(0, len(keys), group)]
     groups = [(Directions(keys[part]), _columns(plus[part], minus[part], group)) for part in parts]
     room, views = rows_of_bits(2 * group, block)
-    adder = _Adder(room.view(np.uint64))
+    rows, planes = room.view(np.uint64), np.empty((COLUMNS, block // 8), np.uint64)
+    spare: list[Words] = []
     zeros = bytes(block)
     for first in range(0, len(values), 8 * block):
-        adder.planes[:] = 0
+        planes[:] = 0
         for directions, columns in groups:
             directions.read(zeros, views)
-            np.invert(adder.rows[:group], out=adder.rows[group:])
-            adder.fold(columns)
-        _spread(adder.planes[:used], values[first : first + 8 * block], signed(constant))
+            np.invert(rows[:group], out=rows[group:])
+            _fold(planes, rows, columns, spare)
+        _spread(planes[:used], values[first : first + 8 * block], signed(constant))
 
 
 def digits(weights: Integers) -> tuple[Integers, Integers, int]:
@@ -69,40 +70,27 @@ def _columns(plus: Integers, minus: Integers, group: int) -> list[list[int]]:
     return [[row for row, word in places if word >> column & 1] for column in range(COLUMNS)]
 
 
-class _Adder:
-    """Bit-planes of the columns of one block, with the buffers needed to add rows to them."""
-
-    def __init__(self, rows: Words) -> None:
-        self.rows = rows
-        self.planes = np.zeros((COLUMNS, rows.shape[1]), np.uint64)
-        self._scratch = np.empty((2, rows.shape[1]), np.uint64)
-        self._spare: list[Words] = []  # planes for carries: the last used are in the cache
-
-    def fold(self, columns: Sequence[Sequence[int]]) -> None:
-        """Add the rows that each column names."""
-        carried: list[Words] = []
-        for plane, column in zip(self.planes, columns, strict=True):
-            inputs = [self.rows[row] for row in column] + carried
-            emptied, carried = carried, []
-            while inputs:
-                carry = self._spare.pop() if self._spare else np.empty_like(plane)
-                carried.append(carry)
-                if len(inputs) > 1:
-                    self._full(plane, inputs.pop(), inputs.pop(), carry)
-                else:
-                    last = inputs.pop()
-                    np.bitwise_and(plane, last, out=carry)
-                    np.bitwise_xor(plane, last, out=plane)
-            self._spare += emptied
-        self._spare += carried
-
-    def _full(self, plane: Words, one: Words, other: Words, carry: Words) -> None:
-        either, both = self._scratch
-        np.bitwise_xor(one, other, out=either)
-        np.bitwise_and(one, other, out=carry)
-        np.bitwise_and(plane, either, out=both)
-        np.bitwise_or(carry, both, out=carry)
-        np.bitwise_xor(plane, either, out=plane)
+def _fold(planes: Words, rows: Words, columns: Sequence[Sequence[int]], spare: list[Words]) -> None:
+    """Add the rows that each column names to its bit-plane. `spare`: buffers for carries; the last used are in the cache."""
+    carried: list[Words] = []
+    either, both = np.empty_like(planes[:2])
+    for plane, column in zip(planes, columns, strict=True):
+        inputs = [rows[row] for row in column] + carried
+        emptied, carried = carried, []
+        while inputs:
+            carry, one = spare.pop() if spare else np.empty_like(plane), inputs.pop()
+            carried.append(carry)
+            if inputs:  # a full adder
+                other = inputs.pop()
+                np.bitwise_xor(one, other, out=either)
+                np.bitwise_and(one, other, out=carry)
+                carry |= np.bitwise_and(plane, either, out=both)
+                plane ^= either
+            else:
+                np.bitwise_and(plane, one, out=carry)
+                plane ^= one
+        spare += emptied
+    spare += carried
 
 
 def _spread(planes: Words, values: NDArray[np.int32], constant: int) -> None:

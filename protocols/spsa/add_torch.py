@@ -28,14 +28,14 @@ def add(values: Tensor, keys: Sequence[bytes], weights: NDArray[np.int64]) -> No
     """Add weight times direction of all entries to `values` (int32, any device), in place, modulo 2^32. At most ENTRIES_MAX."""
     assert len(keys) <= ENTRIES_MAX
     shifted = torch.from_numpy(weights)[None] >> torch.arange(0, 32, 8)[:, None]
-    limbs = (shifted & 255).to(torch.float32).to(values.device)
+    limbs = (shifted & 255).float().to(values.device)
     count, total = values.numel(), signed(int(weights.sum()))
-    unpacked = UNPACKED_CPU if values.device.type == "cpu" else UNPACKED_DEVICE
+    unpacked = UNPACKED_CPU if values.is_cpu else UNPACKED_DEVICE
     block = min(-(-count // 64), -(-unpacked // (64 * len(keys)))) * 8
     directions, zeros = Directions(keys), bytes(block)
     bits, views = rows_of_bits(len(keys), block)
     for first in range(0, count, 8 * block):
         directions.read(zeros, views)
         piece = values[first : first + 8 * block]
-        low, second, third, high = (limbs @ ones(bits, piece.numel(), values.device).to(torch.float32)).to(torch.int32)
+        low, second, third, high = (limbs @ ones(bits, piece.numel(), values.device).float()).to(torch.int32)
         piece.add_((((high << 8) + third << 8) + second << 8) + low, alpha=2).sub_(total)

@@ -60,7 +60,7 @@ class EntrySum:
             if span.first > have:
                 raise ValueError(f"entries {have} to {span.first - 1} of an author are missing")
             if end > have:
-                new.append(self._cut(span, have, end))
+                new.append(EntryRange(span.log, have, span.codes[(have - span.first) * self.width :]))
                 counts[span.log] = end
         self._change(new, 1)
         self.counts = counts
@@ -79,7 +79,7 @@ class EntrySum:
                 continue
             if end < have:
                 raise ValueError(f"entries {end} to {have - 1} of an author would be left behind")
-            old.append(self._cut(span, span.first, have))
+            old.append(EntryRange(span.log, span.first, span.codes[: (have - span.first) * self.width]))
             counts[span.log] = span.first
         self._change(old, -1)
         self.counts = {author: count for author, count in counts.items() if count}
@@ -87,11 +87,6 @@ class EntrySum:
 
     def _end(self, span: EntryRange) -> int:
         return span.first + len(span.codes) // self.width
-
-    def _cut(self, span: EntryRange, first: int, end: int) -> EntryRange:
-        """Return the entries of `span` from step `first` to before `end`."""
-        codes = span.codes[(first - span.first) * self.width : (end - span.first) * self.width]
-        return EntryRange(span.log, first, codes)
 
 
 STATE_BYTES = 16
@@ -197,16 +192,11 @@ class SpsaModel(EntrySum):
         for first, count, pieces in self._blocks:
             values = self.sums.values
             moved = perturbed(values, key, amount, first, count) if amount else values[first : first + count]
-            floats = moved.to(torch.float32).mul_(unit)
+            floats = moved.float().mul_(unit)
             for piece in pieces:
-                live, last = piece.live, piece.first + piece.live.numel()
-                if live.dtype == torch.float64:
-                    doubles = moved[piece.first : last].to(torch.float64).mul_(unit)
-                    torch.add(piece.base.to(self.device), doubles, out=live)
-                elif live.dtype == torch.float32:
-                    torch.add(piece.base.to(self.device), floats[piece.first : last], out=live)
-                else:
-                    live.copy_(piece.base.to(self.device).to(torch.float32).add_(floats[piece.first : last]))
+                place = slice(piece.first, piece.first + piece.live.numel())
+                change = moved[place].double().mul_(unit) if piece.live.dtype == torch.float64 else floats[place]
+                torch.add(piece.base.to(self.device), change, out=piece.live)  # half types are added in float32
 
     def _laid_out(self, base: Model) -> Iterator[tuple[int, int, list[_Piece]]]:
         """Yield the sum in blocks (first, count, pieces), with the pieces of parameters that lie in each."""

@@ -127,7 +127,7 @@ class Recipe:
     def _paces(self, first: int, count: int) -> Integers:
         if self.schedule == "constant":
             return np.full(count, self.peak, np.int64)
-        steps = np.minimum(np.arange(min(first, self.horizon), min(first, self.horizon) + count, dtype=np.int64), self.horizon)
+        steps = np.minimum(min(first, self.horizon) + np.arange(count, dtype=np.int64), self.horizon)
         return _rounded(self.peak * _levels(self.schedule, steps, self.horizon), LEVEL_BITS)
 
 

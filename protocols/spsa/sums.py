@@ -109,16 +109,16 @@ class Sums:
     def _add(self, keys: Sequence[bytes], weights: NDArray[np.int64]) -> None:
         values = self.values
         cost = SETUP + values.numel() * (1 if values.numel() >= BITSLICES_MIN else LIMBS_COST)
-        _Spent.work += len(keys) * cost if values.device.type == "cpu" else 0
-        if values.device.type == "cpu" and _Spent.work >= COMPILED_PAYS and (fast := compiled_way()):
+        _Spent.work += len(keys) * cost if values.is_cpu else 0
+        if values.is_cpu and _Spent.work >= COMPILED_PAYS and (fast := compiled_way()):
             fast(values.numpy(), keys, weights)
         elif len(keys) <= ONE_BY_ONE:
-            size = PIECE if values.device.type == "cpu" else DIGEST_BLOCK
+            size = PIECE if values.is_cpu else DIGEST_BLOCK
             for key, weight in zip(keys, weights.tolist(), strict=True):
                 for first in range(0, values.numel(), size):
                     piece = values[first : first + size]
                     piece.copy_(perturbed(values, key, weight, first, piece.numel()))
-        elif values.device.type == "cpu" and values.numel() >= BITSLICES_MIN:
+        elif values.is_cpu and values.numel() >= BITSLICES_MIN:
             add_numpy.add(values.numpy(), keys, weights)
         else:
             add_torch.add(values, keys, weights)
