@@ -6,8 +6,10 @@ schema: messages are accepted) or `CLOSING` (we hung up; further frames are igno
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from enum import Enum
+from statistics import median_high
 
 from p2pnode.protocols.api.token_buckets import TokenBucket
 from p2pnode.protocols.errors import RemoteError
@@ -82,3 +84,8 @@ def new_link(peer: PeerId, address: str, dialled: bool, now: float, limits: Limi
     """Create the state of a link that has just come up."""
     budget = TokenBucket(limits.frames_per_s_max, limits.frames_burst_max)
     return Link(peer, address, dialled, since=now, heard=now, budget=budget)
+
+
+def usual_trip_s(links: Iterable[Link]) -> float:
+    """Return the median of the measured round trips; 0 without any."""
+    return median_high([link.round_trip_s for link in links if link.round_trip_s is not None] or [0.0])

@@ -13,7 +13,7 @@ from dataclasses import replace
 
 from p2pnode.protocols.api.events import BulkAllowed, Event, Merged, PauseModels, Trained
 from p2pnode.protocols.api.links import Link
-from p2pnode.protocols.api.saved_state import Carried, Partial, SavedState
+from p2pnode.protocols.api.saved_state import SavedState
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.gossip.model_fetcher import ModelFetcher
@@ -23,6 +23,7 @@ from p2pnode.protocols.gossip.offers import (
     PENALTY_EQUIVOCATED,
     KnownOffer,
     MergedVersions,
+    check_author,
     check_claims,
     go_above,
 )
@@ -31,7 +32,6 @@ from p2pnode.protocols.gossip.settings import GossipSettings
 from p2pnode.protocols.gossip.store_and_forward import StoreAndForward
 from p2pnode.protocols.learning_mode import LearningMode, ModeContext
 from p2pnode.protocols.records import frozen
-from p2pnode.protocols.wire.codec import check_offer
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.messages import (
     ForwardedOffer,
@@ -83,7 +83,14 @@ class GossipMode(LearningMode):
         self._fetcher = ModelFetcher(context, self._merged, self._store_and_forward, settings.merge_inputs_max)
         self._rounds = Rounds(settings, context, self._fetcher, self._store_and_forward)
         self._leaving = False
-        self._restore(context.saved, context.now)
+        self._merged.restore(context.saved.merged)
+        for carried in context.saved.carried:
+            if self._is_good(carried.signed):
+                self._store_and_forward.restore(carried, context.now)
+                self._fetcher.restore_ready(carried, context.now)
+        for partial in context.saved.partials:
+            if self._is_good(partial.signed):
+                self._fetcher.restore_partial(partial, context.now)
 
     # --- peers --------------------------------------------------------------------------------------------------------
 
@@ -158,7 +165,7 @@ class GossipMode(LearningMode):
             return
         news, equivocates = self._fetcher.is_news(offer), self._merged.equivocates(offer)
         if news or equivocates:  # else checking the signature is wasted time
-            check_offer(signed, self._context.scope, self._context.identity.verify)
+            check_author(signed, self._context)
         self._store_and_forward.offered(link.peer, offer)
         if equivocates:
             turn.faults.append((offer.author, RemoteError(EQUIVOCATED, PENALTY_EQUIVOCATED)))
@@ -207,22 +214,11 @@ class GossipMode(LearningMode):
             partials=self._fetcher.partials(now),
         )
 
-    def _restore(self, saved: SavedState, now: float) -> None:
-        self._merged.restore(saved.merged)
-        for carried in saved.carried:
-            if self._is_good(carried):
-                self._store_and_forward.restore(carried, now)
-                self._fetcher.restore_ready(carried, now)
-        for partial in saved.partials:
-            if self._is_good(partial):
-                self._fetcher.restore_partial(partial, now)
-
-    def _is_good(self, one: Carried | Partial) -> bool:
+    def _is_good(self, signed: SignedOffer) -> bool:
         """Tell whether an offer from the disk would be accepted from a peer."""
-        offer, scope, verify = one.signed.offer, self._context.scope, self._context.identity.verify
         try:
-            check_claims(offer, self._context)
-            check_offer(one.signed, scope, verify)
+            check_claims(signed.offer, self._context)
+            check_author(signed, self._context)
         except RemoteError:
             return False
-        return offer.author != self._context.identity.peer
+        return signed.offer.author != self._context.identity.peer

@@ -99,8 +99,9 @@ class ModelFetcher:
         if not self._add_source(offer.digest, peer, turn):
             self.candidates.note(told)
             if peer == offer.author:  # it probably has the older model too, which others may deliver slowly
-                for digest in [digest for digest, begun in self._fetching.items() if begun.offer.author == peer]:
-                    self._transfers.add_sources(digest, [peer], turn)
+                for digest, begun in self._fetching.items():
+                    if begun.offer.author == peer:
+                        self._transfers.add_sources(digest, [peer], turn)
         self.pull(turn)
 
     def drop(self, author: PeerId, turn: Turn, up_to: float = math.inf) -> None:
@@ -329,7 +330,7 @@ class ModelFetcher:
         if self._server.bulk:
             self.pull(turn)
             return
-        for digest in list(self._fetching):
+        for digest in self._fetching:
             self._set_aside(digest, turn)
 
     # --- merging ------------------------------------------------------------------------------------------------------
@@ -379,12 +380,12 @@ class ModelFetcher:
 
     def partials(self, now: float) -> tuple[Partial, ...]:
         """Return all partial models, the longest parked first."""
-        found: list[Partial] = []
-        for fetch in (*self._transfers.parked.values(), *self._transfers.fetching.values()):
-            if isinstance(fetch.requester, ModelRequest) and fetch.here:
-                known = fetch.requester.known
-                found.append(Partial(known.signed, known.age(now), fetch.verified))
-        return tuple(found)
+        fetches = self._transfers.parked | self._transfers.fetching
+        return tuple(
+            Partial(known.signed, known.age(now), chunks)
+            for digest, known in _models(fetches.values()).items()
+            if (chunks := fetches[digest].verified)
+        )
 
 
 def _remembered(one: Carried | Partial, now: float) -> KnownOffer:

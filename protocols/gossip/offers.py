@@ -136,6 +136,11 @@ def check_claims(offer: Offer, context: ModeContext) -> None:
         raise RemoteError("offer with an absurd age or number of samples", PENALTY_BAD_OFFER)
 
 
+def check_author(signed: SignedOffer, context: ModeContext) -> None:
+    """Raise RemoteError unless the author signed this offer for this node's swarm and schema."""
+    check_offer(signed, context.scope, context.identity.verify)
+
+
 class MergedVersions:
     """Newest versions given to a merge, and signed digests, by author."""
 
@@ -218,7 +223,7 @@ def go_above(context: ModeContext, link: Link, signed: SignedOffer, turn: Turn) 
     model, sequence = context.model, signed.offer.sequence
     if sequence <= model.sequence:
         return
-    check_offer(signed, context.scope, context.identity.verify)
+    check_author(signed, context)
     if model.raises == RAISES_MAX:
         turn.report(Kind.COPIED, link.peer, "another running node has this node's identity")
         return

@@ -157,13 +157,10 @@ class Rounds:
 
     def _merge_ready(self, turn: Turn) -> bool:
         """Start a merge of the models that are ready. Return False where there are none."""
-        self._merging = self._fetcher.choose(self._model.digest, self._settings.merge_inputs_max, turn)
-        if self._merging:
-            self.phase = Phase.MERGING
-            turn.add(self._merge(self._merging))
-        return bool(self._merging)
-
-    def _merge(self, inputs: tuple[Offer, ...]) -> Merge:
+        inputs = self._merging = self._fetcher.choose(self._model.digest, self._settings.merge_inputs_max, turn)
+        if not inputs:
+            return False
+        self.phase = Phase.MERGING
         own, weights = merge_weights(
             self._model.age,
             [offer.age for offer in inputs],
@@ -173,7 +170,8 @@ class Rounds:
             own_share_min=self._limits.own_share_min,
             self_weight=self._settings.self_weight,
         )
-        return Merge(own, tuple(Input(offer.digest, w) for offer, w in zip(inputs, weights, strict=True)))
+        turn.add(Merge(own, tuple(map(Input, [offer.digest for offer in inputs], weights))))
+        return True
 
     def _rest(self, turn: Turn) -> None:
         self.phase = Phase.RESTING

@@ -184,4 +184,4 @@ class StoreAndForward:
 
     @property
     def _bytes(self) -> int:
-        return sum([carried.signed.offer.size for carried in self._models.values()])
+        return sum(offer.size for offer in self.offers)

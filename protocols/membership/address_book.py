@@ -109,12 +109,10 @@ class DialBackoff:
 
     def refused(self, target: PeerId, now: float) -> None:
         """Record that `target` belongs to another swarm or schema: don't dial it for long."""
-        self.in_flight.pop(target, None)
         until = now + self._limits.refused_s
         self._wait(target, _Wait(1, 1, until, until, refused=True))
 
     def _back_off(self, target: PeerId, failures: int, now: float) -> None:
-        self.in_flight.pop(target, None)
         known = self._waits.get(target)
         tries = known.tries if known else 0
         wait_s = min(self._limits.redial_s_max, self._limits.redial_s_min * 2**tries)
@@ -123,6 +121,7 @@ class DialBackoff:
         self._wait(target, _Wait(min(tries + 1, 32), min(failures, 32), now + wait_s * jitter, alone))
 
     def _wait(self, target: PeerId, wait: _Wait) -> None:
+        self.in_flight.pop(target, None)
         self._waits[target] = wait
         if len(self._waits) > self._limits.contacts_known_max:
             del self._waits[min(self._waits, key=lambda peer: (self._waits[peer].until, peer))]
@@ -207,7 +206,7 @@ class AddressBook:
         unheard, lost = peer in self._unheard, self.lost.pop(peer, None)
         self._unheard.pop(peer, None)
         if lost is not None and peer not in self.passive:
-            self.keep(lost[0], lost[1])
+            self.keep(*lost)
         return unheard or lost is not None
 
     def on_active(self, peer: PeerId) -> None:
@@ -267,7 +266,7 @@ class AddressBook:
         """Return the contacts worth saving for a restart, the best first."""
         active = [link.contact for link in self._active.values() if link.addresses]
         lost = [contact for peer, (contact, _) in self.lost.items() if peer not in self.passive]
-        return tuple(active + list(self.passive.values()) + lost)
+        return *active, *self.passive.values(), *lost
 
     # --- inside -------------------------------------------------------------------------------------------------------
 

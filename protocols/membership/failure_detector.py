@@ -41,7 +41,7 @@ class FailureDetector:
 
     def __init__(self, limits: Limits, randomness: Randomness, active: Mapping[PeerId, Link]) -> None:
         self._limits, self._randomness, self._active = limits, randomness, active
-        self.round_trips = RoundTrips(limits)
+        self.round_trips: dict[PeerId, RoundTrip] = {}  # a full table drops the one unused for longest
         self.health = 0  # 0: well; health_score_max: this node is very slow
         self._since = 0.0  # when it last changed
         self._woke = float("-inf")  # when this node's timer was last late
@@ -76,10 +76,18 @@ class FailureDetector:
         if link.probe_sent is None:  # the usual case
             quiet = link.heard + self._limits.probe_s * self.stretch
             return quiet if link.round_trip_s is not None or link.pings else min(quiet, link.since + self._limits.measure_s)
-        wait_s = self.round_trips.timeout_s(link.peer)
+        wait_s = self.timeout_s(link.peer)
         if link.probes_lost >= self._limits.probe_retries_max:
             wait_s = max(wait_s, self._limits.suspect_s)
         return link.probe_sent + wait_s * self.stretch + link.slept_s
+
+    def timeout_s(self, peer: PeerId) -> float:
+        """Return how long to wait for an answer of `peer` while this node is healthy."""
+        trip = self.round_trips.get(peer)
+        if trip is None:
+            return self._limits.probe_timeout_s
+        wait_s = trip.smoothed_s + DEVIATIONS * trip.deviation_s
+        return min(self._limits.probe_timeout_s_max, max(self._limits.probe_timeout_s_min, wait_s))
 
     def probe_if_due(self, link: Link, turn: Turn) -> bool:
         """Probe `link` if it is due. Return False when its peer counts as dead."""
@@ -106,7 +114,10 @@ class FailureDetector:
         if sent is None:
             return
         if sent >= self._woke:
-            link.round_trip_s = self.round_trips.measured(link.peer, now - sent).smoothed_s
+            known, seconds = self.round_trips.get(link.peer), now - sent
+            trip = RoundTrip(seconds, seconds / 2) if known is None else known.after(seconds)
+            remember(self.round_trips, link.peer, trip, self._limits.contacts_known_max)
+            link.round_trip_s = trip.smoothed_s
         link.probe_sent, link.probes_lost = None, 0
         self.health = max(0, self.health - 1)
 
@@ -149,27 +160,3 @@ class RoundTrip:
         """Return the estimate after one more measurement."""
         deviation = self.deviation_s + DEVIATION_GAIN * (abs(measured_s - self.smoothed_s) - self.deviation_s)
         return RoundTrip(self.smoothed_s + GAIN * (measured_s - self.smoothed_s), deviation)
-
-
-class RoundTrips(dict[PeerId, RoundTrip]):
-    """Round-trip estimates of one node. A full table drops the one unused for longest."""
-
-    def __init__(self, limits: Limits) -> None:
-        super().__init__()
-        self._limits = limits
-
-    def measured(self, peer: PeerId, seconds: float) -> RoundTrip:
-        """Add a measurement of `peer`, and return the new estimate."""
-        seconds = max(0.0, seconds)
-        known = self.get(peer)
-        trip = RoundTrip(seconds, seconds / 2) if known is None else known.after(seconds)
-        remember(self, peer, trip, self._limits.contacts_known_max)
-        return trip
-
-    def timeout_s(self, peer: PeerId) -> float:
-        """Return how long to wait for an answer of `peer` while this node is healthy."""
-        trip = self.get(peer)
-        if trip is None:
-            return self._limits.probe_timeout_s
-        wait_s = trip.smoothed_s + DEVIATIONS * trip.deviation_s
-        return min(self._limits.probe_timeout_s_max, max(self._limits.probe_timeout_s_min, wait_s))

@@ -27,7 +27,7 @@ from collections.abc import Container, Iterator, Mapping, Sequence
 from itertools import chain
 
 from p2pnode.protocols.api.effects import Hangup, Kind
-from p2pnode.protocols.api.links import PENALTY_TWICE, Link, State
+from p2pnode.protocols.api.links import PENALTY_TWICE, Link, State, usual_trip_s
 from p2pnode.protocols.api.token_buckets import TokenBucket
 from p2pnode.protocols.api.turn import Randomness, Turn
 from p2pnode.protocols.errors import RemoteError
@@ -175,10 +175,11 @@ class Membership:
         if not link.neighbour_asked:
             raise RemoteError("neighbour reply without a request", PENALTY_TWICE)
         link.neighbour_asked = False
+        if link.peer in self.active:
+            return
         if reply.accepted:
-            if link.peer not in self.active:
-                self._add_active(link, turn)
-        elif link.peer not in self.active:
+            self._add_active(link, turn)
+        else:
             self.address_book.keep(link.contact, turn.now)
             self.dialler.declined(link.peer, turn.now)
             self.close(link, Goodbye.IDLE, "no room on your side", turn)
@@ -413,8 +414,7 @@ class Membership:
 
     def _unhurried_s(self, seconds: float) -> float:
         """Return a longer wait than `seconds` where links are slow, from the median round trip of active peers."""
-        trips = sorted(link.round_trip_s for link in self.active.values() if link.round_trip_s is not None)
-        return max(seconds, TRIPS_BETWEEN * trips[len(trips) // 2]) if trips else seconds
+        return max(seconds, TRIPS_BETWEEN * usual_trip_s(self.active.values()))
 
     def _connect_newcomer(self, contact: Contact, turn: Turn) -> None:
         """Dial a newcomer, if there is room."""

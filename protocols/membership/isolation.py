@@ -17,25 +17,20 @@ class IsolationTimer:
     def __init__(self, limits: Limits, since: float) -> None:
         """Begin without peers: short of them since `since`."""
         self._least_s = limits.apart_s_min
-        self._since: float | None = since
+        self._since = since  # FOREVER while the node has enough peers
         self._from = self._until = -FOREVER  # the last isolation that is over
 
     def look(self, short: bool, now: float) -> None:
         """Record whether the node is short of peers now."""
-        if short and self._since is None:
-            self._since = now
-        elif not short and self._since is not None:
-            if now - self._since >= self._least_s:
-                self._from, self._until = self._since, now
-            self._since = None
+        if not short and self.lasting_s(now):
+            self._from, self._until = self._since, now
+        self._since = min(self._since, now) if short else FOREVER
 
     def lasting_s(self, now: float) -> float:
         """Return how long the present isolation has lasted; 0 without one."""
-        lasted_s = 0.0 if self._since is None else now - self._since
+        lasted_s = now - self._since
         return lasted_s if lasted_s >= self._least_s else 0.0
 
     def after(self, at: float, now: float) -> bool:
         """Tell whether the node was isolated between `at` and `now` for long enough to count."""
-        if self._since is not None and now - max(self._since, at) >= self._least_s:
-            return True
-        return self._until - max(self._from, at) >= self._least_s
+        return max(now - max(self._since, at), self._until - max(self._from, at)) >= self._least_s

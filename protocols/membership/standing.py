@@ -54,16 +54,13 @@ class Arrivals:
             if void or one.member in ranks or not (one.is_founding or self.has_room(one.invite)):
                 continue
             ranks[one.member] = len(ranks)
-            self._take(one, mark)
+            way = () if one.is_founding else (one.invite, *self._ways[one.invite.by])
+            self._ways[one.member], self.admissions[one.member] = way, mark
+            self._used.update(invite.signature for invite in way)
             self.hosts |= above
             for other_mark, other in after.pop(one.member, ()):
                 if other.by in ranks and other.invite.by in ranks:
                     heappush(ready, (ranks[other.by], other.at, other_mark, other))
-
-    def _take(self, one: Admission, mark: bytes) -> None:
-        way = () if one.is_founding else (one.invite, *self._ways[one.invite.by])
-        self._ways[one.member], self.admissions[one.member] = way, mark
-        self._used.update(invite.signature for invite in way)
 
     def __contains__(self, peer: object) -> bool:
         return peer in self.admissions

@@ -15,7 +15,7 @@ Owns these times, in seconds of the driver's clock.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.turn import Turn
@@ -24,6 +24,7 @@ from p2pnode.protocols.learning_mode import ModeContext
 from p2pnode.protocols.modest.models import OwnModel, Passing
 from p2pnode.protocols.modest.rounds import (
     ALL,
+    CONTEXT,
     NUMBERS,
     OVERDUE,
     PATIENCE,
@@ -36,14 +37,14 @@ from p2pnode.protocols.modest.rounds import (
     Seek,
     SignedRound,
     SignedStanding,
-    check_signed,
     is_later,
     outranks,
     place,
     successors,
 )
+from p2pnode.protocols.wire.codec import PENALTY_SIGNATURE
 from p2pnode.protocols.wire.identity import PeerId
-from p2pnode.protocols.wire.limits import Limits, remember
+from p2pnode.protocols.wire.limits import remember
 from p2pnode.protocols.wire.merkle import DIGEST_BYTES, Digest
 from p2pnode.protocols.wire.messages import ForwardedOffer, Message, Offer, SignedOffer
 
@@ -59,14 +60,13 @@ class Routes:
         """Get a model of this round for a peer, or for this node (`seeker` None)."""
         found = self._relay.here(digest)
         if found is not None:
-            if seeker is not None:
-                self._relay.offer(seeker, found, turn)
+            self._relay.offer(seeker, found, turn)
             return
         first = digest not in here.seekers
         seekers = here.seekers.setdefault(digest, {})
         if seeker is not None:
             seekers[seeker] = None
-        if first and here.parent is not None:
+        if first:
             self.say(here.parent, Seek(digest), turn)
 
     def offered(self, here: RoundState, link: Link, message: SignedOffer | ForwardedOffer, turn: Turn) -> None:
@@ -92,8 +92,12 @@ class Routes:
     def pass_up(self, one: Passing, here: RoundState, turn: Turn) -> None:
         """Offer a trained model to the next peer towards the aggregator."""
         if here.mine:
-            here.arrived(len(self.inputs(here)), self._settings.trainers - 1, turn.now)
-        elif here.parent is not None:
+            count, wanted = len(self.inputs(here)), self._settings.trainers - 1
+            if 2 * count >= min(len(here.trainers), wanted):
+                here.half_at = min(here.half_at, turn.now)
+            if count >= wanted:
+                here.enough_at = min(here.enough_at, turn.now)
+        else:
             self._relay.offer(here.parent, one, turn)
 
     def joined(self, here: RoundState, link: Link, message: Joining, turn: Turn) -> None:
@@ -106,16 +110,13 @@ class Routes:
         if here.joined(trainer, link.peer, turn.now, self._limits):
             if here.way_at == math.inf:
                 here.expects(turn.now, self._limits)
-            if here.parent is not None:
-                self.say(here.parent, message, turn)
+            self.say(here.parent, message, turn)
             for one in self._relay.whole:  # trained in an earlier attempt
                 if one.offer.author == trainer and self.is_trained(one.offer, here):
                     self.pass_up(one, here, turn)
 
     def attach(self, here: RoundState, turn: Turn) -> None:
         """Repeat all reports to the parent, which may be new: trainers, needed models, trained models."""
-        if here.parent is None:
-            return
         for trainer in self._trainers(here):
             self.say(here.parent, Joining(here.id, trainer), turn)
         for digest in here.seekers:
@@ -153,9 +154,9 @@ class Routes:
             here.tellers = {peer: None} | here.tellers
             self.attach(here, turn)
 
-    def say(self, peer: PeerId, message: Message, turn: Turn) -> None:
+    def say(self, peer: PeerId | None, message: Message, turn: Turn) -> None:
         """Send a message to a peer, if it is active."""
-        if peer in self._context.active:
+        if peer is not None and peer in self._context.active:
             turn.send(peer, message)
 
 
@@ -163,7 +164,6 @@ STALLED = 10.0  # a round without a result is restarted after this many times it
 WATCHED = 2.0  # times the last round's length: how long its trainers wait for news of the next round (guess)
 MISSED = 3  # successors in a row that miss their turn, before the last round is restarted (guess)
 CATCHES_UP = 0.1  # of the time between two rounds: after a late announcement a node follows the next round this much sooner
-SWIFT_S = 0.25  # round trip to a peer; up to this the usual times are enough, over four links (1.5 s of silence)
 LET_DOWN = 10.0  # an aggregator that failed is ignored for this many times the time it cost: a tenth is lost at most
 
 
@@ -172,15 +172,6 @@ HEIRS = 2  # successors that fetch the result at once: the aggregator and one su
 AHEAD_MAX = 1 << 32  # rounds; more than a swarm has in years. Without a limit a few lies could wrap the round numbers around
 
 Follow = Callable[[Round, SignedRound, PeerId | None, Turn], None]  # takes a round that counts from now on. None: this node's own
-
-
-def slowness(links: Iterable[Link], limits: Limits) -> float:
-    """Return the factor on waiting times for slow links, from the median measured round trip. 1 without a measurement.
-
-    An aggregator sends its first heartbeat after the trainers' reports, which takes a round trip over several links.
-    """
-    trips = sorted(link.round_trip_s for link in links if link.round_trip_s is not None)
-    return min(max(1.0, trips[len(trips) // 2] / SWIFT_S), limits.answer_s_max / limits.answer_s) if trips else 1.0
 
 
 class Follower:
@@ -298,12 +289,17 @@ class Follower:
             return
         if not 0 < one.size <= self._context.model_bytes_max or one.age > self._limits.age_max:
             raise RemoteError("round from a model that can't be", PENALTY_BAD_ROUND)
-        check_signed(signed, one.aggregator, self._context.scope, self._context.identity.verify)
+        self._check(signed, one.aggregator)
         if here is not None and turn.now < self.stays_until(here, one):
             if self._early is None or outranks(one, self._early[0]):
                 self._early = one, signed, link.peer
         else:
             self.follow(one, signed, link.peer, turn)
+
+    def _check(self, signed: SignedRound | SignedStanding, aggregator: PeerId) -> None:
+        """Raise RemoteError unless `aggregator` signed this body for this swarm and schema."""
+        if not self._context.identity.verify(aggregator, CONTEXT + self._context.scope, signed.body, signed.signature):
+            raise RemoteError("a round with a wrong signature", PENALTY_SIGNATURE)
 
     def early_at(self, here: RoundState) -> float:
         """Return when to follow the round that was announced too early (seconds). Infinite: none counts."""
@@ -324,9 +320,12 @@ class Follower:
         standing = STANDING.unpack(signed.body, self._limits)
         if here.mine or standing.round != here.id or standing.beat <= here.beat:
             return
-        check_signed(signed, here.round.aggregator, self._context.scope, self._context.identity.verify)
+        self._check(signed, here.round.aggregator)
         self._routes.found(here, link.peer, turn)
-        here.hears(signed, standing.beat, turn.now, self._limits)
+        here.beat, here.heard = standing.beat, turn.now
+        if here.model is None:
+            here.standing = signed
+        here.expects(turn.now, self._limits)
         for peer in here.below:
             if peer != link.peer:
                 self._routes.say(peer, signed, turn)

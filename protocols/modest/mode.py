@@ -32,18 +32,17 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
-from enum import Enum
 
 from p2pnode.protocols.api.events import BulkAllowed, Event, Merged, PauseModels, Trained
-from p2pnode.protocols.api.links import Link
+from p2pnode.protocols.api.links import Link, usual_trip_s
 from p2pnode.protocols.api.saved_state import SavedState
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.gossip.mode import GossipStatus, Participation
 from p2pnode.protocols.gossip.offers import go_above
 from p2pnode.protocols.gossip.rounds import Phase
 from p2pnode.protocols.learning_mode import LearningMode, ModeContext
-from p2pnode.protocols.modest.follower import Follower, Routes, slowness
-from p2pnode.protocols.modest.models import Job, OwnModel, Passing, Relay
+from p2pnode.protocols.modest.follower import Follower, Routes
+from p2pnode.protocols.modest.models import OwnModel, Passing, Relay
 from p2pnode.protocols.modest.rounds import (
     ALL,
     ATTEMPTS_MAX,
@@ -68,6 +67,7 @@ from p2pnode.protocols.modest.rounds import (
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.messages import ForwardedOffer, Message, SignedOffer
 
+SWIFT_S = 0.25  # round trip to a peer; up to this the usual times are enough, over four links (1.5 s of silence)
 UNHEARD = 2  # joined members counted for each model received: liars can announce invented names
 WIDER_MAX = 8  # highest factor by which a share grows when too few members answer
 
@@ -208,16 +208,6 @@ class Aggregator:
         return min(times)
 
 
-class Activity(Enum):
-    """Activity of a node in the present round."""
-
-    RESTING = "resting"  # not drawn, relaying models; or paused
-    FETCHING = "fetching"  # drawn, and waiting for the model to train
-    TRAINING = "training"
-    AGGREGATING = "aggregating"
-    TRAINED = "trained"  # its part in the round is done
-
-
 class ModestMode(LearningMode):
     """MoDeST of one node (a `LearningMode`)."""
 
@@ -245,7 +235,9 @@ class ModestMode(LearningMode):
             one, signed, signed.id, turn.now, {} if teller is None else {teller: None}, heard=turn.now, moved=turn.now
         )
         here.answered = not self._context.active  # without peers no answer will come
-        here.slow = slowness(self._context.active.values(), self._limits)
+        # An aggregator sends its first heartbeat after the trainers' reports, which takes a round trip over several links
+        slow = usual_trip_s(self._context.active.values()) / SWIFT_S
+        here.slow = min(max(1.0, slow), self._limits.answer_s_max / self._limits.answer_s)
         here.answers_until = turn.now + self._limits.answer_s * here.slow * (not here.answered)
         self._round = here
         self._follower.followed(one, before, turn.now, told=teller is not None)
@@ -272,7 +264,6 @@ class ModestMode(LearningMode):
         here.looks = here.trains or (able and missed >= self._settings.rest_rounds)
         if here.trains:
             here.expects(turn.now, self._limits)
-        if here.trains and here.parent is not None:
             self._routes.say(here.parent, Joining(here.id, self._me), turn)
             if own.offered is not None and own.trained and own.base == one.base:  # trained in an earlier attempt
                 self._relay.offer(here.parent, own.offered, turn)
@@ -293,9 +284,7 @@ class ModestMode(LearningMode):
             own.train(self._settings.local_steps, turn)
             return False
         if not here.mine and own.offered is None:  # an aggregator offers its model only after the merge
-            published = own.publish(turn)
-            if here.parent is not None:
-                self._relay.offer(here.parent, published, turn)
+            self._relay.offer(here.parent, own.publish(turn), turn)
         return True
 
     def _work(self, turn: Turn) -> None:
@@ -336,7 +325,7 @@ class ModestMode(LearningMode):
                 if here is not None:
                     here.ready_at = turn.now
             case Merged():
-                aggregates = own.job is Job.AGGREGATE
+                aggregates = own.adopting is None
                 inputs = own.on_merged(event, turn)
                 if aggregates and here is not None and here.mine and here.round.base == own.base:
                     self._aggregator.on_merged(here, inputs, turn)
@@ -461,22 +450,16 @@ class ModestMode(LearningMode):
     def status(self) -> GossipStatus:
         """Return phase, counts, and the part in the present round."""
         here, own = self._round, self._own
-        number = 0 if here is None else here.round.number
-        part = Participation(self._activity.value, number, own.rounds, self._aggregator.aggregated)
-        phase = Phase.MERGING if own.job in {Job.ADOPT, Job.AGGREGATE} else Phase.RESTING
-        if part.activity == Activity.TRAINING.value:
-            phase = Phase.TRAINING
+        phase = Phase.RESTING if own.job is None or (own.job is Phase.TRAINING and self._paused) else own.job
+        if phase is Phase.TRAINING:
+            activity = "training"
+        elif self._paused or here is None or not here.trains:
+            activity = "resting"  # not drawn, relaying models; or paused
+        elif here.mine and own.trained:
+            activity = "aggregating"
+        else:  # it waits for the model to train, or its part in the round is done
+            activity = "fetching" if own.base != here.round.base else "trained"
+        part = Participation(activity, 0 if here is None else here.round.number, own.rounds, self._aggregator.aggregated)
         return GossipStatus(
             phase, own.merges, own.merges_refused, harmful=own.harm.harmful, paused=self._paused, participation=part
-        )  # fmt: skip
-
-    @property
-    def _activity(self) -> Activity:
-        here, own = self._round, self._own
-        if own.job is Job.TRAIN and not self._paused:
-            return Activity.TRAINING
-        if self._paused or here is None or not here.trains:
-            return Activity.RESTING
-        if here.mine and own.trained:
-            return Activity.AGGREGATING
-        return Activity.FETCHING if own.base != here.round.base else Activity.TRAINED
+        )

@@ -16,18 +16,24 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from enum import Enum
 
 from p2pnode.protocols.api.effects import Input, Merge, Train
 from p2pnode.protocols.api.events import Merged, Trained
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.errors import RemoteError
-from p2pnode.protocols.gossip.offers import PENALTY_BAD_OFFER, LearnedModel, MergedVersions, OfferUnderWay, check_claims
+from p2pnode.protocols.gossip.offers import (
+    PENALTY_BAD_OFFER,
+    LearnedModel,
+    MergedVersions,
+    OfferUnderWay,
+    check_author,
+    check_claims,
+)
+from p2pnode.protocols.gossip.rounds import Phase
 from p2pnode.protocols.learning_mode import ModeContext
 from p2pnode.protocols.modest.rounds import ALL, Branch, Contribution, Round, contains, place
 from p2pnode.protocols.transfer.fetch import Requester
-from p2pnode.protocols.wire.codec import check_offer
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import ForwardedOffer, Offer, SignedOffer
@@ -100,7 +106,7 @@ class Relay:
             if isinstance(message, SignedOffer) and offer.author != link.peer:
                 raise RemoteError("offer of another author's model as its own", PENALTY_BAD_OFFER)
             check_claims(offer, here)
-            check_offer(signed, here.scope, here.identity.verify)
+            check_author(signed, here)
             known = Passing(signed, turn.now, age_s, self, {})
             self._models[offer.digest] = known
             link.offers += 1
@@ -123,10 +129,10 @@ class Relay:
         self._keep(one, turn)
         return one
 
-    def offer(self, peer: PeerId, one: Passing, turn: Turn) -> None:
-        """Offer a complete model to a peer other than its author."""
+    def offer(self, peer: PeerId | None, one: Passing, turn: Turn) -> None:
+        """Offer a complete model to a peer, if it is active and not the author."""
         author = one.offer.author
-        if peer not in self._context.active:
+        if peer is None or peer not in self._context.active:
             return
         if author == self._context.identity.peer:
             turn.send(peer, one.signed)
@@ -142,7 +148,7 @@ class Relay:
             return
         for digest, one in list(self._models.items()):
             sources = [peer for peer in one.sources if peer in self._context.active]
-            if one.here or not sources or digest in transfers.fetching or not transfers.place_free:
+            if one.here or not sources or not transfers.place_free:
                 continue
             if digest in transfers.parked:
                 transfers.resume(digest, sources, turn)
@@ -205,14 +211,6 @@ UNASKED, ODD_MAX = 8, 6  # merges that aren't judged, and how often that doubles
 TRIED_AGAIN = 4  # one in this many rounds of an aggregator with harmful models is still followed (guess)
 
 
-class Job(Enum):
-    """Job that the driver hasn't finished."""
-
-    ADOPT = "adopt"  # merge the round's model into the own one
-    TRAIN = "train"
-    AGGREGATE = "aggregate"
-
-
 class OwnModel(LearnedModel):
     """Model of one node. `base`: the round's model it was made from. `trained`: trained since then. `offered`: as published."""
 
@@ -221,9 +219,9 @@ class OwnModel(LearnedModel):
         self.relay = relay
         self.merged = MergedVersions(context.limits)
         self.merged.restore(context.saved.merged)
-        self.job: Job | None = None
+        self.job: Phase | None = None  # that the driver hasn't finished
         self.merging: tuple[Passing, ...] = ()
-        self._adopting: Round | None = None
+        self.adopting: Round | None = None  # the round whose model is being merged; None in a merge of trainers' models
         self.base: Digest | None = None
         self.origin: Branch | None = None  # the place of `base` in the history of rounds
         self._refused: list[frozenset[PeerId]] = []  # authors in each of the last refused merges; a kept merge removes one entry
@@ -246,28 +244,28 @@ class OwnModel(LearnedModel):
             return True
         known = not model.age or contains(one.branches, self.origin)
         own = REPLACED if known else min(1.0, model.age / max(1, offer.age))
-        self._adopting = one
-        self._merge(Job.ADOPT, (found,), own, [1.0], turn)
+        self.adopting = one
+        self._merge((found,), own, [1.0], turn)
         return False
 
     def _adopted(self, one: Round) -> None:
         self.base, self.origin = one.base, one.branches[-1]
-        self.trained, self.offered = False, None
+        self.trained, self.offered, self.adopting = False, None, None
         self._model.age = max(self._model.age, one.age)
 
     def train(self, steps: int, turn: Turn) -> None:
         """Start `steps` local steps for a round."""
-        self.job = Job.TRAIN
+        self.job = Phase.TRAINING
         turn.add(Train(steps, self._model.age))
 
     def aggregate(self, inputs: tuple[Passing, ...], turn: Turn) -> None:
         """Merge the trainers' models by samples. No model weighs more than the own one."""
         own = max(1, self._samples)
         weights = [min(own, max(1, one.offer.samples)) for one in inputs]
-        self._merge(Job.AGGREGATE, inputs, float(own), weights, turn)
+        self._merge(inputs, float(own), weights, turn)
 
-    def _merge(self, job: Job, inputs: tuple[Passing, ...], own: float, weights: Sequence[float], turn: Turn) -> None:
-        self.job, self.merging, judged = job, inputs, not self._unasked
+    def _merge(self, inputs: tuple[Passing, ...], own: float, weights: Sequence[float], turn: Turn) -> None:
+        self.job, self.merging, judged = Phase.MERGING, inputs, not self._unasked
         for one in inputs:
             self.merged.merged(one.signed)
         turn.add(Merge(own, tuple(Input(one.offer.digest, weight) for one, weight in zip(inputs, weights, strict=True)), judged))
@@ -287,12 +285,11 @@ class OwnModel(LearnedModel):
 
     def on_merged(self, event: Merged, turn: Turn) -> tuple[Contribution, ...]:
         """Take over the result of a merge. Return the inputs of an aggregate; none if it was refused, or no aggregate."""
-        job, inputs, self.job, self.merging = self.job, self.merging, None, ()
+        inputs, self.job, self.merging = self.merging, None, ()
         used = self.take_merge(event, [one.offer for one in inputs], turn)
         self._doubt_data([one.offer.author for one in inputs], event.kept)
-        if job is Job.ADOPT:
-            assert self._adopting is not None, "what is merged alone begins a round"
-            self._adopted(self._adopting)
+        if self.adopting is not None:
+            self._adopted(self.adopting)
         elif event.kept:
             self._model.age = max(self._model.age, *(offer.age for offer in used))
             self.offered = None

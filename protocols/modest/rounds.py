@@ -27,11 +27,9 @@ from dataclasses import dataclass, field
 from hashlib import sha256
 from typing import Annotated, ClassVar
 
-from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.records import frozen
-from p2pnode.protocols.wire.codec import PENALTY_SIGNATURE
 from p2pnode.protocols.wire.fields import UINT_MAX, Cap, Layout, exactly, pack
-from p2pnode.protocols.wire.identity import Identity, PeerId, Verify
+from p2pnode.protocols.wire.identity import Identity, PeerId
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import Message, Signature, message
@@ -163,12 +161,6 @@ def sign_standing(identity: Identity, scope: bytes, one: Standing) -> SignedStan
     return SignedStanding(body, identity.sign(CONTEXT + scope, body))
 
 
-def check_signed(signed: SignedRound | SignedStanding, aggregator: PeerId, scope: bytes, verify: Verify) -> None:
-    """Raise RemoteError unless `aggregator` signed this body for `scope`."""
-    if not verify(aggregator, CONTEXT + scope, signed.body, signed.signature):
-        raise RemoteError("a round with a wrong signature", PENALTY_SIGNATURE)
-
-
 # The number of members drawn varies, and some are away. So more are called than wanted, by this part of a draw's standard
 # deviation (guess): a quarter more where ten are wanted.
 SPARE = 0.8
@@ -274,13 +266,6 @@ class RoundState:
         """Return the peer on the route to the aggregator, if there is one."""
         return None if self.mine else next(iter(self.tellers), None)
 
-    def hears(self, signed: SignedStanding, beat: int, now: float, limits: Limits) -> None:
-        """Record a heartbeat."""
-        self.beat, self.heard = beat, now
-        if self.model is None:
-            self.standing = signed
-        self.expects(now, limits)
-
     def expects(self, now: float, limits: Limits) -> None:
         """Expect heartbeats from now on."""
         self.way_at = math.inf if self.mine else now + OVERDUE * limits.beat_s * self.slow
@@ -311,13 +296,6 @@ class RoundState:
         took_s = min(now - self.began, limits.answer_s_max / 2)
         self.answers_until = max(self.answers_until, self.began + 2 * took_s)  # on slow links the other trainers need longer too
         return True
-
-    def arrived(self, count: int, wanted: int, now: float) -> None:
-        """Record that `count` models of other trainers are here."""
-        if self.half_at == math.inf and 2 * count >= min(len(self.trainers), wanted):
-            self.half_at = now
-        if self.enough_at == math.inf and count >= wanted:
-            self.enough_at = now
 
     def waits_until(self, authors: Set[PeerId], wanted: int, limits: Limits) -> float:
         """Return when to merge the models of these `authors`, if as many as `wanted` are preferred (seconds)."""

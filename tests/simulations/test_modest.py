@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from p2pnode.protocols.gossip.mode import GossipStatus, Participation
+from p2pnode.protocols.gossip.rounds import Phase
 from p2pnode.protocols.modest.mode import ModestMode
-from p2pnode.protocols.modest.models import Job
 from p2pnode.protocols.modest.rounds import RoundState
 from p2pnode.simulations.result import Result
 from p2pnode.simulations.scenarios.scenario import load
@@ -58,7 +58,7 @@ def test_nodes_that_know_one_class_each_do_not_stay_apart(seed: int) -> None:
 
 PHASES: dict[str, Callable[[ModestMode, RoundState], bool]] = {
     "drawn": lambda mode, here: here.trains and mode._own.base != here.round.base,
-    "training": lambda mode, here: mode._own.job is Job.TRAIN,
+    "training": lambda mode, here: mode._own.job is Phase.TRAINING,
     "sending": lambda mode, here: here.trains and not here.mine and mode._own.trained and here.model is None,
     "aggregating": lambda mode, here: here.mine and mode._own.trained and here.model is None,
     "handing on": lambda mode, here: here.mine and here.model is not None,

@@ -6,6 +6,7 @@ The figures are counted in virtual time; `P2PNODE_GREY_HOURS` runs more of them 
 from __future__ import annotations
 
 import os
+import random
 from dataclasses import dataclass
 from functools import partial
 from random import Random
@@ -16,7 +17,7 @@ from p2pnode.protocols.api.effects import Dial
 from p2pnode.protocols.api.events import DialFailed
 from p2pnode.protocols.api.links import Link, new_link
 from p2pnode.protocols.api.turn import Turn
-from p2pnode.protocols.membership.failure_detector import DOUBT_MAX, FailureDetector, RoundTrip, RoundTrips
+from p2pnode.protocols.membership.failure_detector import DOUBT_MAX, FailureDetector, RoundTrip
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.messages import Ping, Pong
@@ -37,18 +38,25 @@ DEAD_BEFORE_S = 20.0  # what it took until a peer that had died counted as dead,
 
 
 def test_the_estimate_is_that_of_rfc_6298() -> None:
-    trips, peer = RoundTrips(LAPTOP), identity(1).peer
+    trips, peer = FailureDetector(LAPTOP, random.Random(0), {}), identity(1).peer
+    link = new_link(peer, "", True, 0.0, LAPTOP)
+
+    def measured(seconds: float) -> RoundTrip:
+        link.pings[1] = 0.0
+        trips.on_pong(link, 1, seconds)
+        return trips.round_trips[peer]
+
     assert trips.timeout_s(peer) == LAPTOP.probe_timeout_s, "nothing is known yet"
-    assert trips.measured(peer, 1.2) == RoundTrip(1.2, 0.6)
+    assert measured(1.2) == RoundTrip(1.2, 0.6)
     assert trips.timeout_s(peer) == pytest.approx(1.2 + 4 * 0.6)
-    trip = trips.measured(peer, 2.0)
+    trip = measured(2.0)
     assert trip.deviation_s == pytest.approx(0.75 * 0.6 + 0.25 * 0.8)
     assert trip.smoothed_s == pytest.approx(7 / 8 * 1.2 + 1 / 8 * 2.0)
     for _ in range(50):
-        trips.measured(peer, 0.01)
+        measured(0.01)
     assert trips.timeout_s(peer) == LAPTOP.probe_timeout_s_min
     for _ in range(50):
-        trips.measured(peer, 300.0)
+        measured(300.0)
     assert trips.timeout_s(peer) == LAPTOP.probe_timeout_s_max
 
 

@@ -14,7 +14,7 @@ from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.gossip.mode import GossipStatus, Participation
 from p2pnode.protocols.gossip.rounds import Phase
 from p2pnode.protocols.modest.follower import PENALTY_BAD_ROUND
-from p2pnode.protocols.modest.mode import Activity, ModestMode
+from p2pnode.protocols.modest.mode import ModestMode
 from p2pnode.protocols.modest.models import REPLACED
 from p2pnode.protocols.modest.rounds import (
     ALL,
@@ -69,7 +69,7 @@ def aggregator(swarm: LedgerSwarm) -> int:
     for _ in range(100):
         swarm.run(0.05)
         for number in swarm.cores:
-            if number not in swarm.stopped and status(swarm, number).activity == Activity.AGGREGATING.value:
+            if number not in swarm.stopped and status(swarm, number).activity == "aggregating":
                 return number
     raise AssertionError("nobody aggregates")
 
@@ -293,7 +293,7 @@ def test_who_paused_takes_part_at_once_and_leads_if_nobody_else_does() -> None:
     swarm.crash(1)
     swarm.run(1)
     before = status(swarm, 0)
-    assert before.activity == Activity.RESTING.value
+    assert before.activity == "resting"
     swarm.at(swarm.now, 0, ev.PauseModels(False))
     swarm.run(8)
     after = status(swarm, 0)
@@ -304,11 +304,11 @@ def test_who_paused_takes_part_at_once_and_leads_if_nobody_else_does() -> None:
 def test_a_node_that_is_to_rest_while_it_trains_says_so() -> None:
     """Its hours are over, and the job waits until they come again."""
     swarm = swarm_of(1)
-    while status(swarm, 0).activity != Activity.TRAINING.value:
+    while status(swarm, 0).activity != "training":
         swarm.run(0.05)
     swarm.at(swarm.now, 0, ev.PauseModels(True))
     swarm.run(0.001)
-    assert status(swarm, 0).activity == Activity.RESTING.value
+    assert status(swarm, 0).activity == "resting"
     found = swarm.cores[0].snapshot(swarm.now).of(GossipStatus)
     assert found is not None
     assert found.phase is Phase.RESTING
