@@ -175,7 +175,4 @@ class _Memory:
 
 def _bits(chunks: tuple[int, ...]) -> bytes:
     """Return indices as a bitmap: chunk i is bit i mod 8 of byte i div 8."""
-    bitmap = bytearray(max(chunks, default=-1) // 8 + 1)
-    for index in chunks:
-        bitmap[index // 8] |= 1 << index % 8
-    return bytes(bitmap)
+    return sum({1 << index for index in chunks}).to_bytes(max(chunks, default=-1) // 8 + 1, "little")

@@ -457,10 +457,7 @@ class Core:
             sequence=model.sequence,
             fetches=len(transfers.fetching),
             parked=len(transfers.parked),
-            fetching=(
-                *(fetch_status(one, parked=False) for one in transfers.fetching.values()),
-                *(fetch_status(one, parked=True) for one in transfers.parked.values()),
-            ),
+            fetching=tuple(map(fetch_status, transfers.unfinished)),
             blobs_held=len(self._refs),
             chunks_late=transfers.late,
             chunks_asked_again=transfers.again,

@@ -88,6 +88,6 @@ def peer_status(link: Link, active: bool, score: float, now: float) -> PeerStatu
     )  # fmt: skip
 
 
-def fetch_status(fetch: Fetch, *, parked: bool) -> FetchStatus:
+def fetch_status(fetch: Fetch) -> FetchStatus:
     """Return the progress of a fetch."""
-    return FetchStatus(fetch.digest, fetch.size, fetch.here, fetch.chunks, tuple(fetch.sources), parked)
+    return FetchStatus(fetch.digest, fetch.size, fetch.here, fetch.chunks, tuple(fetch.sources), parked=not fetch.sources)

@@ -231,7 +231,13 @@ class Broadcast:
         peer_state.heard = summary
         if summary.graft:
             peer_state.eager.update(dict.fromkeys(row.tag for row in self._ledger.rows()))
-        self._compare_states(peer_state, summary, turn)
+        # Another state for the same ledger: one of the two machines is at fault, and it can't be told which
+        for ledger, state in self._fingerprints:
+            found = (peer_state.link.peer, ledger)
+            if ledger == summary.fingerprinted and state != summary.state and found != self._strange:
+                self._strange = found
+                self.diverged += 1
+                turn.report(Kind.DIVERGED, peer_state.link.peer, "has another state for the same ledger")
         if summary.proofs != self._ledger.proofs_digest:
             self._send_proofs(peer_state, summary.proofs, turn)
         if summary.ledger == self._ledger.digest:
@@ -243,15 +249,6 @@ class Broadcast:
             peer_state.notes(tag, ours, ours, self._limits)  # no vector will tell that the peer has them
         elif (summary.entries, summary.ledger) < (self._ledger.entries, self._ledger.digest):
             self._send_all_versions(peer_state, turn)
-
-    def _compare_states(self, peer_state: PeerLedgerState, summary: LedgerSummary, turn: Turn) -> None:
-        """Report another state for the same ledger: one of the two machines is at fault, and it can't be told which."""
-        for ledger, state in self._fingerprints:
-            found = (peer_state.link.peer, ledger)
-            if ledger == summary.fingerprinted and state != summary.state and found != self._strange:
-                self._strange = found
-                self.diverged += 1
-                turn.report(Kind.DIVERGED, peer_state.link.peer, "has another state for the same ledger")
 
     # --- vectors ----------------------------------------------------------------------------------------------------------
 

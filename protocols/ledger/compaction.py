@@ -251,8 +251,12 @@ class Compaction:
         if len(tags) > self._limits.frontier_contributors_max:
             return
         known = {log: one for one in theirs.positions if (log := self._ledger.name_of(one.tag)) is not None}
-        merged = {log: self._common_count(log, count, known[log]) for log, count in self._frontier.items() if log in known}
-        merged = {log: count for log, count in merged.items() if count}
+        alike = {
+            log: one.count
+            for log, one in known.items()
+            if log in self._frontier and self._ledger.head_at(log, one.count) in (None, one.head)
+        }
+        merged = {log: common for log, count in self._frontier.items() if (common := min(count, alike.get(log, 0)))}
         pasts = self._common_pasts({author_of(log): (log, one) for log, one in known.items() if is_past(log)})
         if len(tags) > len(self._tags) or (merged, pasts) != (self._frontier, self.pasts):
             self._frontier, self.pasts, self._tags = merged, pasts, tags
@@ -271,13 +275,6 @@ class Compaction:
                 if older is not None and (same or log > ours.log):
                     found[author] = older
         return found
-
-    def _common_count(self, log: LogId, count: int, place: LogPosition) -> int:
-        """Return the number of entries of a log that both have; 0 where they differ."""
-        head = self._ledger.head_at(log, place.count)
-        if head is not None and head != place.head:
-            return 0
-        return min(count, place.count)
 
 
 TRIES_MAX = 4  # a request and its answer may be lost (guess)

@@ -132,7 +132,23 @@ class Ledger(LogTable):
         self._disputed: dict[LogId, int] = {}  # of these logs, the first step of the first disputed block
         self._buckets = TokenBuckets[PeerId](limits.entries_per_s_max, limits.entries_burst_max, limits.ledger_authors_max)
         self._early = EarlyRuns(limits.early_bytes_max)
-        self._restore(marks, runs, proofs)
+        try:  # restore the logged ledger, without batches that leave a gap
+            self.adopt(marks)
+            for proof in proofs:
+                if self._is_signed(proof.one) and self._is_signed(proof.other):
+                    self._condemn(disputed_step(proof, self._code, self._limits), proof)
+            for run in sorted(filter(self._is_signed, runs), key=lambda run: (run.log, run.first, -run.count)):
+                codes = unpack_batch(run, self._code, self._limits)
+                if self.is_over(run.log):
+                    continue
+                log = self.enter(run.log)
+                step = log.difference(run.first, codes)
+                if step is not None:
+                    self._condemn(step, EquivocationProof(self._run(log, next(log.batches_from(step))), run))
+                elif run.first <= log.end < run.first + run.count and log.count < log.limit:
+                    self._extend(run, codes)
+        except RemoteError as error:
+            raise ValueError(f"the ledger that was kept doesn't fit this swarm: {error.reason}") from None
         self.follow_members()
 
     # --- contents -----------------------------------------------------------------------------------------------------------
@@ -410,13 +426,16 @@ class Ledger(LogTable):
         `counts`: the number of entries of each log that are joined. Later entries are retracted, as no other node joins them.
         """
         agreed = [past for past in pasts if self.past_at(past.log, counts) == past]  # else a proof has come meanwhile
-        back, joined = list[EntryRange](), self._join(cut, agreed)
-        for name in [name for past in agreed for name in self.logs_up_to(past.log)]:
-            if self[name].valid > (count := counts.get(name, 0)):
-                with self.changing(name) as log:
-                    back += log.span(max(count, log.base), log.valid)
-                    log.end_at(count)
-        return Change(retract=tuple(back)), joined
+        back, joined = list[EntryRange](), {mark.log: mark for mark in cut}
+        for past in agreed:
+            for name in self.logs_up_to(past.log):
+                joined.pop(name, None)
+                if self[name].valid > (count := counts.get(name, 0)):
+                    with self.changing(name) as log:
+                        back += log.span(max(count, log.base), log.valid)
+                        log.end_at(count)
+            joined[past.log], self._pasts[author_of(past.log)] = past, past.log
+        return Change(retract=tuple(back)), tuple(joined[log] for log in sorted(joined))
 
     def adopt(self, cut: Iterable[PrefixHash]) -> Change:
         """Begin at the cut of a snapshot that has replaced the sum. `add`: all our entries above it, unpublished ones too.
@@ -500,23 +519,3 @@ class Ledger(LogTable):
             check_batch(run, self._scope, self._verify)
             return True
         return False
-
-    def _restore(self, marks: Iterable[PrefixHash], runs: Iterable[SignedBatch], proofs: Iterable[EquivocationProof]) -> None:
-        """Restore the logged ledger, without batches that leave a gap. Raises ValueError when it contradicts itself."""
-        try:
-            self.adopt(marks)
-            for proof in proofs:
-                if self._is_signed(proof.one) and self._is_signed(proof.other):
-                    self._condemn(disputed_step(proof, self._code, self._limits), proof)
-            for run in sorted(filter(self._is_signed, runs), key=lambda run: (run.log, run.first, -run.count)):
-                codes = unpack_batch(run, self._code, self._limits)
-                if self.is_over(run.log):
-                    continue
-                log = self.enter(run.log)
-                step = log.difference(run.first, codes)
-                if step is not None:
-                    self._condemn(step, EquivocationProof(self._run(log, next(log.batches_from(step))), run))
-                elif run.first <= log.end < run.first + run.count and log.count < log.limit:
-                    self._extend(run, codes)
-        except RemoteError as error:
-            raise ValueError(f"the ledger that was kept doesn't fit this swarm: {error.reason}") from None

@@ -333,15 +333,6 @@ class LogTable(dict[LogId, AuthorLog]):
                 found[author] = past
         return found
 
-    def _join(self, cut: Sequence[PrefixHash], pasts: Iterable[PrefixHash]) -> tuple[PrefixHash, ...]:
-        """Return the cut with these joined logs in place of their parts, which take no more entries from now on."""
-        at = {mark.log: mark for mark in cut}
-        for past in pasts:
-            for log in self.logs_up_to(past.log):
-                at.pop(log, None)
-            at[past.log], self._pasts[author_of(past.log)] = past, past.log
-        return tuple(at[log] for log in sorted(at))
-
     def _replace(self, past: PrefixHash) -> None:
         """Replace logs by the joined prefix hash that stands for them."""
         author = author_of(past.log)

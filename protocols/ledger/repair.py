@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
+from statistics import median_low
 
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.ledger.broadcast import Broadcast
@@ -166,11 +167,11 @@ class RangeRepair:
     @property
     def usually_missing(self) -> int:
         """Median over peers of the entries that each has, or claims to have, and we lack: a single peer can't raise it."""
-        found = sorted(
+        found = [
             sum(one.theirs[tag] - self._our_count(tag) for tag in one.ahead if self.is_missing(one, tag))
             for one in self._peer_states.values()
-        )
-        return found[(len(found) - 1) // 2] if found else 0
+        ]
+        return median_low(found or [0])
 
     # --- answers ----------------------------------------------------------------------------------------------------------
 
@@ -198,7 +199,6 @@ class RangeRepair:
         """End a request. Entries that its answer should have held and didn't, the peer lacks, or we don't take."""
         peer_state.since = NEVER
         for tag, before in peer_state.asked.items():
-            self._asked.pop(tag, None)
             peer_state.orphans.pop(tag, None)
             if whole:
                 peer_state.forked.pop(tag, None)
@@ -206,7 +206,7 @@ class RangeRepair:
                 peer_state.ahead.pop(tag, None)
                 if tag in peer_state.theirs:
                     peer_state.theirs[tag] = min(peer_state.theirs[tag], self._our_count(tag))
-        peer_state.asked = {}
+        self.abandon_request(peer_state)
 
     def tick(self, turn: Turn) -> None:
         """Give up answers that are overdue, so that other peers are asked."""

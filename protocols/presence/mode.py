@@ -116,11 +116,7 @@ class PresenceMode(LearningMode):
 
     def __init__(self, settings: PresenceSettings, context: ModeContext) -> None:
         self._context, self._limits = context, context.limits
-        self._about = PresenceSettings(
-            cut_text(settings.name, NAME_BYTES_MAX),
-            cut_text(settings.metric, METRIC_BYTES_MAX),
-            cut_text(settings.version, VERSION_BYTES_MAX),
-        )
+        self._about = settings
         self._records: dict[PeerId, _Record] = {}  # of others
         self._sides = defaultdict[PeerId, _Side](_Side)
         self._tested = Tested(0, None)
@@ -141,7 +137,8 @@ class PresenceMode(LearningMode):
         value = b"" if self._tested.value is None else struct.pack(">f", self._tested.value)
         links = b"".join(_tag(peer) for peer in sorted(self._context.active)[:LINKS_MAX])
         age, lasts_s = max(model.age, self._tested.age), min(round(GONE * self._exchange_s), 86_400)
-        return Presence(me, self._number, lasts_s, about.name, age, about.metric, value, about.version, links)
+        name, metric = cut_text(about.name, NAME_BYTES_MAX), cut_text(about.metric, METRIC_BYTES_MAX)
+        return Presence(me, self._number, lasts_s, name, age, metric, value, cut_text(about.version, VERSION_BYTES_MAX), links)
 
     def _new_record(self, now: float) -> _Record:
         self._number = min(self._number + 1, NUMBER_MAX)

@@ -22,6 +22,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import Protocol
 
 from p2pnode.protocols.api.turn import Turn
@@ -133,11 +134,6 @@ class Fetch:
         self._quota = self.chunks * limits.serve_factor_max  # most chunks that a peer serves
 
     @property
-    def whole(self) -> bool:
-        """Tell whether every chunk is here."""
-        return self.here == self.chunks
-
-    @property
     def until(self) -> float:
         """Return when to give up, if the fetch stays in progress (seconds)."""
         return min(self.stale, self.begun + self._limits.fetch_s_max)
@@ -219,18 +215,12 @@ class Fetch:
 
     # --- chunks -------------------------------------------------------------------------------------------------------
 
-    def take(self, peer: PeerId, index: int, now: float) -> None:
-        """Record chunk `index` from `peer`. Other sources asked for it will send it late."""
-        self.sources[peer].delivers(now)
-        self.sources[peer].asked.remove(index)
-        self.keep(index)
-
     def wants(self, index: int) -> bool:
         """Tell whether chunk `index` exists and isn't here."""
         return index < self.chunks and self._states[index] != _HERE
 
     def keep(self, index: int) -> None:
-        """Record chunk `index`, also from a peer that is no source any more."""
+        """Record chunk `index`, also from a peer that is no source any more. Sources that still owe it will send it late."""
         self._states[index] = _HERE
         self.here += 1
         for source in self.sources.values():
@@ -254,15 +244,21 @@ class Fetch:
         if source.owes > window // 2:
             return []
         room = min(window - source.owes, self._quota - source.asked_ever)
-        runs: list[tuple[int, int]] = []
-        while room > 0 and len(runs) < RUNS_MAX and (first := self._states.find(_WANTED)) >= 0:
-            runs.append(self._asked(source, first, self._run(first, room), now))
-            room -= runs[-1][1]
-        if not source.owes and room > 0:
+        wanted = (index for index, state in enumerate(self._states) if state == _WANTED)
+        runs = _runs(islice(wanted, room))[:RUNS_MAX]
+        if not source.owes and not runs and room:
             due, straggling = self._rescue(source)
-            if now >= due:
-                runs = [self._asked(source, first, count, now) for first, count in _runs(straggling[-room:])]
-                self.again += len(source.asked)
+            runs = _runs(straggling[-room:])[-RUNS_MAX:] if now >= due else []
+            self.again += sum(count for _, count in runs)
+        for first, count in runs:
+            if not source.owes:
+                source.heard, source.ahead = now, source.line.owes
+            if not source.line.owes:
+                source.line.heard = now
+            source.line.owes += count
+            source.asked.update(range(first, first + count))
+            source.asked_ever += count
+            self._states[first : first + count] = [_ASKED] * count
         return runs
 
     @property
@@ -285,23 +281,6 @@ class Fetch:
         least = min(2, most) if alone else 1  # so that the next one is under way while one arrives
         return most if source.pace_s * most <= ahead_s else max(least, int(ahead_s / source.pace_s))
 
-    def _run(self, first: int, room: int) -> int:
-        end = first + 1
-        while end < self.chunks and end - first < room and self._states[end] == _WANTED:
-            end += 1
-        return end - first
-
-    def _asked(self, source: Source, first: int, count: int, now: float) -> tuple[int, int]:
-        if not source.owes:
-            source.heard, source.ahead = now, source.line.owes
-        if not source.line.owes:
-            source.line.heard = now
-        source.line.owes += count
-        source.asked.update(range(first, first + count))
-        source.asked_ever += count
-        self._states[first : first + count] = bytes([_ASKED]) * count
-        return first, count
-
     def _rescue(self, idle: Source) -> tuple[float, list[int]]:
         """Return when `idle` should help the slowest source, and with which chunks: the last half of those owed by that one only.
 
@@ -320,12 +299,12 @@ class Fetch:
         return best
 
 
-def _runs(indices: list[int]) -> list[tuple[int, int]]:
-    """Return sorted indices as runs (first, count); the last few if there are too many."""
+def _runs(indices: Iterable[int]) -> list[tuple[int, int]]:
+    """Return sorted indices as runs (first, count)."""
     runs: list[tuple[int, int]] = []
     for index in indices:
         if runs and sum(runs[-1]) == index:
             runs[-1] = runs[-1][0], runs[-1][1] + 1
         else:
             runs.append((index, 1))
-    return runs[-RUNS_MAX:]
+    return runs

@@ -80,7 +80,7 @@ class _Item:
     size: int
     wanted: float  # when a chunk was last requested, or the blob was published
     asked: dict[PeerId, tuple[float, float]] = field(default_factory=dict)  # by reader: chunks requested lately, and when last
-    reasons: int = 1  # number of references
+    reasons: int = 0  # number of references
 
 
 class BlobServer:
@@ -111,10 +111,7 @@ class BlobServer:
     def serve(self, digest: Digest, size: int, now: float) -> None:
         """Keep and serve a fetched model, too, until `stop_serving` was called as often."""
         self._refs.keep(digest)
-        if digest in self._shared:
-            self._shared[digest].reasons += 1
-        else:
-            self._shared[digest] = _Item(size, now)
+        self._shared.setdefault(digest, _Item(size, now)).reasons += 1
 
     def stop_serving(self, digest: Digest, turn: Turn) -> None:
         """Undo one call of `serve`."""
@@ -182,6 +179,11 @@ class Transfers:
         """Tell whether this blob is fetched or parked, for any requester: it isn't complete then."""
         return digest in self.fetching or digest in self.parked
 
+    @property
+    def unfinished(self) -> tuple[Fetch, ...]:
+        """Return the fetches in progress, then the parked ones."""
+        return *self.fetching.values(), *self.parked.values()
+
     # --- starting and stopping ----------------------------------------------------------------------------------------
 
     def room_for(self, size: int, whole_bytes: int) -> bool:
@@ -226,7 +228,7 @@ class Transfers:
 
     def came_back(self, peer: PeerId) -> tuple[Digest, ...]:
         """Return the partial blobs that `peer` was a source of until its link broke."""
-        return tuple(one.digest for one in (*self.fetching.values(), *self.parked.values()) if one.here and peer in one.former)
+        return tuple(one.digest for one in self.unfinished if one.here and peer in one.former)
 
     def set_aside(self, digest: Digest, turn: Turn) -> tuple[PeerId, ...]:
         """Park a fetch. Return the sources that could continue it."""
@@ -277,8 +279,7 @@ class Transfers:
     def _take(self, link: Link, chunk: Chunk, turn: Turn) -> Fetch | None:
         """Verify and keep one chunk. Return the fetch when it is complete. Raise RemoteError for a bad or unrequested chunk."""
         peer, fetch = link.peer, self.fetching.get(chunk.digest) or self.parked.get(chunk.digest)
-        source = None if fetch is None else fetch.sources.get(peer)
-        waited_for = source is not None and chunk.index in source.asked
+        waited_for = fetch is not None and peer in fetch.sources and chunk.index in fetch.sources[peer].asked
         if not waited_for:
             self._unasked(peer, chunk.digest, turn)
         if fetch is None or not fetch.wants(chunk.index):
@@ -292,13 +293,14 @@ class Transfers:
             raise RemoteError("chunk that doesn't belong to its digest", PENALTY_BAD_CHUNK)
         link.fetched = turn.now
         if waited_for:
-            fetch.take(peer, chunk.index, turn.now)
+            source = fetch.sources[peer]
+            source.delivers(turn.now)
+            source.asked.remove(chunk.index)
+            source.line.round_trip_s = link.round_trip_s or 0.0
             self._expect(peer, fetch.digest, REPEATS_MAX)
-            fetch.sources[peer].line.round_trip_s = link.round_trip_s or 0.0
-        else:
-            fetch.keep(chunk.index)
+        fetch.keep(chunk.index)
         turn.add(WriteChunk(fetch.digest, fetch.size, chunk.index * CHUNK_BYTES, chunk.data, node))
-        if fetch.whole:
+        if fetch.here == fetch.chunks:
             self._end(fetch.digest)
             return fetch
         if fetch.digest in self.fetching:
@@ -372,7 +374,7 @@ class Transfers:
 
     @property
     def _reserved(self) -> int:
-        return sum(fetch.size for fetch in (*self.fetching.values(), *self.parked.values()))
+        return sum(fetch.size for fetch in self.unfinished)
 
     def _ask(self, fetch: Fetch, turn: Turn) -> None:
         """Send requests to every source that has too few. Park a fetch without sources."""
@@ -431,6 +433,4 @@ class Transfers:
                 self._expected[peer, digest] = left - 1
         back = self._doubts.pop((peer, digest), None) is not None
         if fetch is not None:
-            if back:
-                fetch.join(peer, turn.now, self._lines.setdefault(peer, Line(turn.now)))
-            self._ask(fetch, turn)
+            self.add_sources(digest, [peer] if back else [], turn)

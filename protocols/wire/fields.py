@@ -9,8 +9,8 @@ Caps, because msgpack's defaults let a frame of 64 KiB allocate tens of MiB. Arr
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Sequence
+from dataclasses import replace
 from enum import IntEnum
 from functools import lru_cache
 from operator import pos
@@ -71,7 +71,9 @@ class Layout(Generic[T]):
         """Raise TypeError when a field has a type that can't be encoded, or no cap."""
         field = _record(record.__name__, record)
         self._name, self._read = record.__name__, field.read
-        every = list(_with_parts(field))
+        every = [field]
+        for one in every:  # grows by all parts, and their parts
+            every += one.parts
         self._caps = [[one.most for one in every if one.plain is plain] for plain in (tuple, bytes, str)]
         self._last: tuple[Limits | None, int, int, int] = (None, 0, 0, 0)  # the last limits, and the caps by them
 
@@ -101,7 +103,7 @@ class Layout(Generic[T]):
 # --- one field ------------------------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@frozen
 class _Field:
     """One field, or one item of it. `plain`: its type in msgpack; `read`: converts that to the field's own type."""
 
@@ -221,12 +223,6 @@ def _record(name: str, record: Any) -> _Field:
         return record(*[part.read(one, limits) for part, one in zip(parts, check(value, limits), strict=True)])
 
     return _Field(tuple, len(parts), read, parts)
-
-
-def _with_parts(field: _Field) -> Iterator[_Field]:
-    yield field
-    for part in field.parts:
-        yield from _with_parts(part)
 
 
 def _at(most: Most, limits: Limits) -> int:

@@ -63,8 +63,8 @@ class Tree:
         levels = [tuple(hashes)]
         while len(levels[-1]) > 1:
             below = levels[-1]
-            pairs = [_node(below[i], below[i + 1]) for i in range(0, len(below) - 1, 2)]
-            levels.append(tuple(pairs) + (below[-1:] if len(below) % 2 else ()))
+            pairs = tuple(map(_node, below[::2], below[1::2]))
+            levels.append(pairs + below[2 * len(pairs) :])
         return cls(tuple(levels))
 
     @classmethod
@@ -79,32 +79,24 @@ class Tree:
 
     def proof(self, index: int) -> bytes:
         """Return the sibling hashes from leaf `index` up to below the root, concatenated."""
-        path: list[bytes] = []
-        for level in self.levels[:-1]:
-            sibling = index ^ 1
-            if sibling < len(level):
-                path.append(level[sibling])
-            index //= 2
-        return b"".join(path)
+        siblings = ((level, (index >> height) ^ 1) for height, level in enumerate(self.levels))
+        return b"".join(level[at] for level, at in siblings if at < len(level))
 
 
 def verify_leaf(digest: Digest, size: int, index: int, node: bytes, proof: bytes) -> bool:
     """Tell whether `node` is leaf hash `index` of the blob of `size` bytes named `digest`. Never raises."""
     width = chunk_count(size)
-    if not 0 <= index < width or len(proof) % DIGEST_BYTES:
+    if not 0 <= index < width:
         return False
-    at = 0
     while width > 1:
-        sibling = index ^ 1
-        if sibling < width:
-            beside = proof[at : at + DIGEST_BYTES]
+        if index ^ 1 < width:
+            beside, proof = proof[:DIGEST_BYTES], proof[DIGEST_BYTES:]
             if len(beside) != DIGEST_BYTES:
                 return False
             node = _node(beside, node) if index % 2 else _node(node, beside)
-            at += DIGEST_BYTES
         index //= 2
         width = (width + 1) // 2
-    return at == len(proof) and node == digest
+    return not proof and node == digest
 
 
 def is_leaf_of_any_size(digest: Digest, index: int, node: bytes, proof: bytes) -> bool:
