@@ -5,7 +5,9 @@ Owns the exceptions whose text a person sees unchanged. Never shows an invitatio
 
 from __future__ import annotations
 
+import difflib
 import re
+from collections.abc import Iterable
 
 NO_WINDOWS = "it runs on Linux and macOS; on Windows, install it in WSL 2 (`wsl --install`)"
 
@@ -27,6 +29,17 @@ def redact(text: str) -> str:
         if _MORE_LINES.match(re.sub("[^0-9A-Za-z]+", "", text[first.end() :])):  # their end can't be found
             return f"{text[: first.start()]}p2pnode1…"
     return text
+
+
+def nearest(name: str, names: Iterable[str]) -> str:
+    """Return a suggestion for a misspelt name, or nothing."""
+    near = difflib.get_close_matches(name, names, n=1)
+    return f" (did you mean '{near[0]}'?)" if near else ""
+
+
+def first_line(error: Exception) -> str:
+    """Return the first line of a library's error, or its kind if it has no text."""
+    return (str(error).strip().splitlines() or [type(error).__name__])[0]
 
 
 class NodeStartedByImport(BaseException):

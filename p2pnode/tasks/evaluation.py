@@ -58,9 +58,11 @@ def evaluate(
             except Exception as error:  # such as an AUC for a batch of one class
                 complain(f"the metric failed {failure_location(error)}")
                 continue
-            if value is not None and math.isnan(value):
+            if value is None:
+                continue
+            if math.isnan(value):
                 complain("the metric of a batch is not a number (NaN)")
-            elif value is not None:
+            else:
                 sums[index] = before + float(value) * count
         counted += count
         beat()
@@ -171,19 +173,25 @@ def evaluating(model: nn.Module) -> Iterator[None]:
         yield
 
 
+@contextmanager
+def holding(model: nn.Module, state: Model) -> Iterator[None]:
+    """Give `model` these values while the block runs. A buffer whose shape follows the last batch keeps its own."""
+    live = {name: value for name, value in state_of(model, state).items() if value.shape == state[name].shape}
+    restore = remember(live.values())
+    try:
+        for name, value in live.items():
+            value.copy_(state[name])
+        yield
+    finally:
+        restore()
+
+
 def outputs_of(model: nn.Module, inputs: object) -> Callable[[Model], object]:
     """Return a function that computes `model`'s outputs for `inputs` with other values in its tensors, and restores them."""
 
     def outputs(state: Model) -> object:
-        with evaluating(model):
-            live = state_of(model, state)
-            restore = remember(live.values())
-            try:
-                for name, value in live.items():
-                    value.copy_(state[name])
-                return outputs_for(model, inputs)
-            finally:
-                restore()
+        with evaluating(model), holding(model, state):
+            return outputs_for(model, inputs)
 
     return outputs
 
@@ -200,13 +208,9 @@ def accuracy(outputs: object, targets: object) -> Tensor | None:
         return None
     if targets.is_floating_point() or targets.is_complex() or targets.dtype == torch.bool or not outputs.is_floating_point():
         return None
-    dims = [dim for dim in sorted({1, outputs.dim() - 1}) if _without(outputs.shape, dim) == tuple(targets.shape)]
+    dims = [dim for dim in sorted({1, outputs.dim() - 1}) if outputs.shape[:dim] + outputs.shape[dim + 1 :] == targets.shape]
     if len(dims) != 1:  # as many classes as words in a sentence: the two dimensions look the same
         return None
     right = outputs.argmax(dims[0]) == targets
     known = (targets >= 0) & (targets < outputs.shape[dims[0]])  # a loss ignores labels that are no class, such as -100 or 255
     return (right & known).sum() / known.sum().clamp(min=1)
-
-
-def _without(shape: torch.Size, dim: int) -> tuple[int, ...]:
-    return (*shape[:dim], *shape[dim + 1 :])

@@ -31,10 +31,10 @@ def wrong_labels(outputs: Any, targets: Any) -> str:
 def unusable_values(batch: Batch) -> str:
     """Return why no loss of this batch can be finite, if inputs or targets are at fault; else empty."""
     for what, value in (("inputs", batch.inputs), ("targets", batch.targets)):
-        if any(not bool(torch.isfinite(part).all()) for part in tensors_in(value)):
+        if any(not part.isfinite().all() for part in tensors_in(value)):
             return f"; {what} have values that aren't finite: leave those samples out, or have the loss pass them over"
     targets = [part for part in tensors_in(batch.targets) if part.dtype == torch.long]
-    if targets and all(bool((part < 0).all()) for part in targets):
+    if targets and all((part < 0).all() for part in targets):
         return "; no sample of the batch has a label to learn from: take larger batches, or samples that have one"
     return ""
 
@@ -69,11 +69,11 @@ def _of_targets(outputs: Any, targets: Any) -> str:
     cast = "" if outputs.dtype == targets.dtype else f".to({outputs.dtype})"
     if outputs.shape == targets.shape:
         remedy = cast and f"targets{cast}"
-    elif tuple(outputs.shape) == (*targets.shape, 1):
+    elif outputs.shape == (*targets.shape, 1):
         remedy = f"targets.unsqueeze(-1){cast}, or the model an output for each class"
-    elif more and tuple(targets.shape) == (first, 1, *more[1:]):
+    elif more and targets.shape == (first, 1, *more[1:]):
         remedy = "targets.squeeze(1).long(), the numbers of classes"
-    elif more and tuple(targets.shape) == (first, *more[1:]) and targets.dtype != torch.long:
+    elif more and targets.shape == (first, *more[1:]) and targets.dtype != torch.long:
         remedy = "targets.long(), the numbers of classes"
     return f"; {_listed('outputs', outputs)}, {_listed('targets', targets)}" + (f": give {remedy}" if remedy else "")
 
@@ -84,7 +84,7 @@ def _labels(outputs: Any, targets: Any) -> tuple[int, int] | None:
         return None
     if targets.is_floating_point() or targets.dtype == torch.bool or not targets.numel():
         return None
-    if tuple(outputs.shape[:1] + outputs.shape[2:]) != tuple(targets.shape):
+    if outputs.shape[:1] + outputs.shape[2:] != targets.shape:
         return None
     return int(targets.min()), int(targets.max())
 

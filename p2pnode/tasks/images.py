@@ -27,9 +27,9 @@ import urllib.request
 import zlib
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -107,8 +107,6 @@ def _download(url: str, path: Path, sha256: str, packed: bool) -> None:
         os.link(temporary.name, path)
 
 
-Bytes = NDArray[np.uint8]
-
 _SOURCES = {
     "fashion-mnist": "https://github.com/zalandoresearch/fashion-mnist/raw/master/data/fashion/",
     "mnist": "https://ossci-datasets.s3.amazonaws.com/mnist/",  # the mirror that torchvision uses; the original site is closed
@@ -123,7 +121,7 @@ _CONTENT_SHA256 = {
 }
 
 
-def read_idx(name: str, dimensions: int) -> Bytes:
+def read_idx(name: str, dimensions: int) -> NDArray[np.uint8]:
     """Return the array in the file `name`, downloaded if need be. Raises ConfigError as `content_of`."""
     url = _SOURCES[name.partition("/")[0]] + name.rpartition("/")[2]
     content = content_of(name, url, _CONTENT_SHA256[name], packed=True)
@@ -136,8 +134,7 @@ SCALARS = Recipe(lr=0.0005, epsilon=0.01, scale=2.0)  # at twice the rate four n
 MNIST_SPLIT_SEED = 0  # the file's first half is the easier one, so the split is random, but always the same
 
 
-@dataclass(frozen=True, slots=True)
-class Images:
+class Images(NamedTuple):
     """Normalised images (samples, 784) float32 and their labels (samples,) int64."""
 
     train_images: Tensor

@@ -9,13 +9,12 @@ Idea: WSGI and ASGI servers' `module:attribute` application paths; multiprocessi
 
 from __future__ import annotations
 
-import difflib
 import importlib
 import importlib.util
 import inspect
 import os
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import ModuleType
@@ -23,7 +22,7 @@ from typing import Any
 
 import numpy as np
 
-from p2pnode.errors import ConfigError, NodeStartedByImport
+from p2pnode.errors import ConfigError, NodeStartedByImport, nearest
 from p2pnode.tasks.task import Shard, Task, TaskFunction
 from p2pnode.tasks.user_errors import failure_location
 
@@ -42,15 +41,15 @@ def load_task(spec: str | TaskFunction) -> TaskFunction:
 
     Raises ConfigError, one sentence, when it isn't found.
     """
-    if not isinstance(spec, str):
-        if not callable(spec):
-            raise ConfigError(f"a task is a name or a function, not {type(spec).__name__}; give a function of one shard.")
+    if callable(spec):
         return spec
+    if not isinstance(spec, str):
+        raise ConfigError(f"a task is a name or a function, not {type(spec).__name__}; give a function of one shard.")
     place, name = place_and_name(spec)
     found: Any = _load_file(spec, Path(place)) if place.endswith(".py") else _load_module(spec, place)
     for part in name.split("."):
         if not hasattr(found, part):
-            raise ConfigError(f"task '{spec}': {place} has no '{name}'{_nearest(name, vars(found))}; name a function in it.")
+            raise ConfigError(f"task '{spec}': {place} has no '{name}'{nearest(name, vars(found))}; name a function in it.")
         found = getattr(found, part)
     if not callable(found):
         raise ConfigError(f"task '{spec}': '{name}' is a {type(found).__name__}, not a function; name a function of one shard.")
@@ -64,7 +63,12 @@ def place_and_name(spec: str) -> tuple[str, str]:
     """
     place, _, name = BUILT_IN.get(spec, spec).rpartition(":")
     if not place or not name:
-        raise ConfigError(_unknown(spec))
+        if spec.rstrip(":").endswith(".py"):
+            raise ConfigError(f"task '{spec}' names a file but no function; write {spec.rstrip(':')}:make_task.")
+        raise ConfigError(
+            f"there is no built-in task '{spec}'{nearest(spec, BUILT_IN)}; take one of {', '.join(BUILT_IN)}, "
+            "or name your own as module:function or path.py:function."
+        )
     place = os.path.expanduser(place)  # a shell expands `~` only at the start of a word
     if place.endswith(".py") and not Path(place).is_file():
         raise ConfigError(f"task '{spec}': there is no file {place}; give the path of a Python file.")
@@ -115,24 +119,13 @@ def make(
     if init_seed is None:
         init_seed = int(np.random.default_rng([shard.seed, shard.index, 2]).integers(1 << 62))
     with torch.random.fork_rng(devices=[]):
-        _seed(init_seed)
+        if any(device.is_available() for device in (torch.cuda, torch.backends.mps, torch.xpu)):
+            torch.manual_seed(init_seed)
+        else:  # `manual_seed` keeps a stack trace for each kind of device that is missing: a third of a simulated node's set-up
+            torch.default_generator.manual_seed(init_seed)
         with _users_code(f"task '{name}' failed", "correct it and start again"):
             task = function(shard)
         return validate(name, task, first_order, is_known=is_known)
-
-
-def _seed(seed: int) -> None:
-    """Seed torch's generators: without an accelerator only the processor's.
-
-    `torch.manual_seed` keeps a stack trace for each kind of device that is missing: a third of a simulated node's set-up.
-    """
-    import torch
-
-    devices = torch.cuda, torch.backends.mps, torch.xpu
-    if any(device.is_available() for device in devices):
-        torch.manual_seed(seed)
-    else:
-        torch.default_generator.manual_seed(seed)
 
 
 def _takes_a_shard(name: str, function: TaskFunction, shard: Shard) -> None:
@@ -163,9 +156,8 @@ def _load_file(spec: str, path: Path) -> ModuleType:
     assert found is not None, "a .py file always has a loader"
     assert found.loader is not None, "and a module spec made from one names it"
     if "." in name:
-        there = sys.modules.get(name)
-        if there is not None and getattr(there, "__file__", None) == str(place):
-            return there  # the program has it: a second module would have other classes
+        if getattr(sys.modules.get(name), "__file__", None) == str(place):
+            return sys.modules[name]  # the program has it: a second module would have other classes
         with _users_code(f"task '{spec}' can't be imported: it failed"):
             importlib.import_module(name.rpartition(".")[0])  # relative imports look for it
     module = importlib.util.module_from_spec(found)
@@ -196,12 +188,11 @@ def _load_module(spec: str, name: str) -> ModuleType:
         try:
             return importlib.import_module(name)
         except ModuleNotFoundError as error:
-            if error.name is None or not (name == error.name or name.startswith(error.name + ".")):
+            if not f"{name}.".startswith(f"{error.name}."):  # a module that it imports is missing
                 raise
             raise ConfigError(
                 f"task '{spec}': there is no module {error.name}; install it, or give the path of a file as path.py:function."
             ) from None
-    raise AssertionError("the body returns or raises")
 
 
 @contextmanager
@@ -223,20 +214,6 @@ def _users_code(what: str, remedy: str = "correct it") -> Iterator[None]:
         raise ConfigError(f"{what} {failure_location(error)}; {remedy}.") from error
     finally:
         sys.argv = arguments
-
-
-def _unknown(spec: str) -> str:
-    if spec.rstrip(":").endswith(".py"):
-        return f"task '{spec}' names a file but no function; write {spec.rstrip(':')}:make_task."
-    return (
-        f"there is no built-in task '{spec}'{_nearest(spec, BUILT_IN)}; take one of {', '.join(BUILT_IN)}, "
-        "or name your own as module:function or path.py:function."
-    )
-
-
-def _nearest(name: str, names: Iterable[str]) -> str:
-    near = difflib.get_close_matches(name, list(names), n=1)
-    return f" (did you mean '{near[0]}'?)" if near else ""
 
 
 def _module_address(module: str) -> str | None:

@@ -15,7 +15,7 @@ from functools import cache
 from pathlib import Path
 
 import torch
-from safetensors import safe_open
+from safetensors.torch import load_file
 from torch import Tensor, nn
 from torch.nn.functional import gelu, linear, scaled_dot_product_attention
 
@@ -87,12 +87,6 @@ def mean(hidden: Tensor) -> Tensor:
     return hidden.sum(1) / hidden.any(2).sum(1, keepdim=True)
 
 
-def pretrained() -> MiniLM:
-    """Return the pretrained model. Raises ConfigError when its files aren't here and can't be downloaded."""
-    with safe_open(_file("model.safetensors"), framework="pt") as stored:
-        return _filled({name: stored.get_tensor(name) for name in stored.keys()})  # noqa: SIM118 - not a mapping
-
-
 def tokenise(sentences: list[str]) -> Tensor:
     """Return sentences as tokens (n, TOKENS_MAX) int64. Raises ConfigError as `pretrained` does."""
     try:
@@ -107,8 +101,9 @@ def tokenise(sentences: list[str]) -> Tensor:
     return torch.tensor([encoded.ids for encoded in tokenizer.encode_batch(sentences)])
 
 
-def _filled(stored: dict[str, Tensor]) -> MiniLM:
-    """Return the model with the tensors of BERT's own names."""
+def pretrained() -> MiniLM:
+    """Return the pretrained model. Raises ConfigError when its files aren't here and can't be downloaded."""
+    stored = load_file(_file("model.safetensors"))  # under BERT's own names
     places = stored["embeddings.position_embeddings.weight"][:TOKENS_MAX] + stored["embeddings.token_type_embeddings.weight"][0]
     model = MiniLM(stored["embeddings.word_embeddings.weight"], places)
     ours = {f"norm.{kind}": stored[f"embeddings.LayerNorm.{kind}"] for kind in ("weight", "bias")}

@@ -15,7 +15,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import wraps
-from heapq import heapify, heappop, heappush
 from typing import Any
 
 import numpy as np
@@ -80,11 +79,8 @@ def partition(labels: Indices, count: int, seed: int, alpha: float | None) -> li
     least = max(1, min(SHARD_SAMPLES_MIN, len(labels) // (2 * count)))
     values, sizes = np.unique(labels, return_counts=True)
     cuts = _draw_cuts(sizes, count, alpha, least, rng)
-    parts: list[list[Indices]] = [[] for _ in range(count)]
-    for value, cut in zip(values, cuts, strict=True):
-        for mine, piece in zip(parts, np.split(rng.permutation(np.flatnonzero(labels == value)), cut), strict=True):
-            mine.append(piece)
-    return [np.sort(part) for part in _top_up([np.concatenate(mine) for mine in parts], least, rng)]
+    pieces = [np.split(rng.permutation(np.flatnonzero(labels == value)), cut) for value, cut in zip(values, cuts, strict=True)]
+    return [np.sort(part) for part in _top_up([np.concatenate(mine) for mine in zip(*pieces, strict=True)], least, rng)]
 
 
 def _draw_cuts(sizes: Indices, count: int, alpha: float, least: int, rng: np.random.Generator) -> Indices:
@@ -100,17 +96,14 @@ def _draw_cuts(sizes: Indices, count: int, alpha: float, least: int, rng: np.ran
 
 def _top_up(parts: list[Indices], least: int, rng: np.random.Generator) -> list[Indices]:
     """Move random samples from the largest part to those below `least`; parts stay complete and disjoint."""
-    richest = [(-len(part), node) for node, part in enumerate(parts)]
-    heapify(richest)
+    sizes = np.array([len(part) for part in parts])
     for poor in range(len(parts)):
-        while (missing := least - len(parts[poor])) > 0:
-            size, rich = heappop(richest)
-            if -size == len(parts[rich]):  # else its size has changed since, and it has a newer entry
-                given = min(missing, len(parts[rich]) - least)
-                shuffled = rng.permutation(parts[rich])
-                parts[poor], parts[rich] = np.concatenate([parts[poor], shuffled[:given]]), shuffled[given:]
-                for node in (poor, rich):
-                    heappush(richest, (-len(parts[node]), node))
+        while sizes[poor] < least:
+            rich = sizes.argmax()
+            given, shuffled = min(least - sizes[poor], sizes[rich] - least), rng.permutation(parts[rich])
+            parts[poor], parts[rich] = np.concatenate([parts[poor], shuffled[:given]]), shuffled[given:]
+            sizes[poor] += given
+            sizes[rich] -= given
     return parts
 
 

@@ -46,8 +46,7 @@ def measured_layers(model: nn.Module) -> list[_NormBase]:
 
 def has_sound_statistics(model: nn.Module) -> bool:
     """Tell whether all running statistics are finite: one batch with a NaN in it spoils them for ever."""
-    values = [value for layer in measured_layers(model) for value in (layer.running_mean, layer.running_var) if value is not None]
-    return all(bool(torch.isfinite(value).all()) for value in values)
+    return all(value.isfinite().all() for value in statistics_of(model))
 
 
 def measure_statistics(model: nn.Module, batches: Iterable[Batch]) -> None:

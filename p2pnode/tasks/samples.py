@@ -13,9 +13,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset, default_collate
 
+from p2pnode.errors import first_line
 from p2pnode.tasks.user_errors import failure_location
 
 if TYPE_CHECKING:
@@ -25,7 +27,8 @@ DEVICE_BYTES_MAX = 1 << 30  # tensors up to this size are kept on the device; la
 USUAL_SHARE_MIN = 0.9  # of a batch's samples that have one shape: the others are mistakes, not the data's nature
 FAULTS_MAX = 100  # samples whose fault is remembered
 
-Indices = Sequence[int] | np.ndarray[Any, np.dtype[np.int64]]
+Indices = Sequence[int] | NDArray[np.int64]
+Numbered = list[tuple[int, Any]]  # samples, each after its index
 
 
 class SampleError(ValueError):
@@ -65,14 +68,11 @@ class Samples:
         self.device, self.workers = device, workers
         self.unreadable: dict[int, str] = {}
         self.left_out: dict[int, str] = {}
-        self._reader: _Reader | None = None
-        self._whole: tuple[Any, Any] | None = None
-        if isinstance(data, tuple):
-            data = detached(data)
-            fits = sum(part.nbytes for part in tensors_in(data)) <= DEVICE_BYTES_MAX
-            self._whole = moved(data, device) if fits else data
-        else:
-            self._reader = _Reader(data, collate)
+        self.is_whole = isinstance(data, tuple)  # tensors, not a Dataset
+        self._data: Any = detached(data) if isinstance(data, tuple) else data
+        if self.is_whole and sum(part.nbytes for part in tensors_in(data)) <= DEVICE_BYTES_MAX:
+            self._data = moved(self._data, device)
+        self._reader = _Reader(self._data, collate)  # of a Dataset
 
     @classmethod
     def of(cls, task: Task, field: str, device: torch.device) -> Samples:
@@ -81,23 +81,18 @@ class Samples:
 
     def __len__(self) -> int:
         """Return the present number of samples: a Dataset may grow."""
-        return len(next(tensors_in(self._whole[1]))) if self._whole is not None else len(self._reader.data)  # type: ignore[union-attr]
-
-    @property
-    def is_whole(self) -> bool:
-        """Tell whether the samples are tensors, not a Dataset."""
-        return self._whole is not None
+        return len(next(tensors_in(self._data[1])) if self.is_whole else self._data)
 
     def take(self, indices: Indices) -> Batch:
         """Return the samples at `indices` as one batch. Raises SampleError when none can be read, or they fit no batch."""
-        if self._reader is None:
-            at = torch.as_tensor(np.asarray(indices), device=next(tensors_in(self._whole)).device)
-            return self._on_device(each_tensor(self._whole, lambda value: value[at]), len(at))
+        if self.is_whole:
+            at = torch.as_tensor(np.asarray(indices), device=next(tensors_in(self._data)).device)
+            return self._on_device(each_tensor(self._data, lambda value: value[at]), len(at))
         return self._placed(self._reader[indices])
 
     def stream(self, order: Iterable[Indices]) -> Iterator[Batch]:
         """Yield the batches of `order`, read ahead by the workers if there are any."""
-        if self._reader is None or not self.workers:
+        if self.is_whole or not self.workers:
             yield from map(self.take, order)
         else:  # each "sample" of the loader is a whole batch
             loader: DataLoader[_Read] = DataLoader(
@@ -137,11 +132,11 @@ class Samples:
         """Yield all samples once, in order, `size` at a time, except useless ones; tensors are sliced, not copied."""
         count = len(self)
         spans = [range(first, min(first + size, count)) for first in range(0, count, size)]
-        if self._whole is None or self.left_out:
+        if not self.is_whole or self.left_out:
             yield from self.readable(filter(None, map(self.kept, spans)))
             return
         for span in spans:
-            part = each_tensor(self._whole, lambda value, at=span: value[at.start : at.stop])  # type: ignore[misc]
+            part = each_tensor(self._data, lambda value, at=span: value[at.start : at.stop])  # type: ignore[misc]
             yield self._on_device(part, len(span))
 
     def _placed(self, read: _Read) -> Batch:
@@ -163,38 +158,36 @@ class _Reader:
         self.data, self._collate = data, collate
 
     def __getitem__(self, indices: Indices) -> _Read:
-        samples, found, faults = [], [], dict[int, str]()
+        samples, faults = Numbered(), dict[int, str]()
         for index in map(int, indices):
             try:
-                samples.append(self.data[index])
-                found.append(index)
+                samples.append((index, self.data[index]))
             except Exception as error:
                 faults[index] = f"can't be read: failed {failure_location(error)}"
         if not samples:
             index, why = next(iter(faults.items()))
             return _Read(None, 0, faults, f"sample {index} {why}")
         if self._collate is None:
-            faults |= _odd_ones(found, samples)
-            samples = [sample for index, sample in zip(found, samples, strict=True) if index not in faults]
-            found = [index for index in found if index not in faults]
+            faults |= _odd_ones(samples)
+            samples = [(index, sample) for index, sample in samples if index not in faults]
         try:
-            return _Read(detached(self._collated(found, samples)), len(samples), faults)
+            return _Read(detached(self._collated(samples)), len(samples), faults)
         except SampleError as error:  # as text: an error raised in a worker arrives with the worker's traceback for a message
             return _Read(None, 0, faults, str(error))
 
-    def _collated(self, indices: Sequence[int], samples: list[Any]) -> tuple[Any, Any]:
+    def _collated(self, numbered: Numbered) -> tuple[Any, Any]:
+        samples = [sample for _, sample in numbered]
         if self._collate is not None:
             try:
-                return _pair(self._collate(samples), "collate returns")
-            except SampleError:
-                raise
+                found = self._collate(samples)
             except Exception as error:
                 raise SampleError(f"collate failed {failure_location(error)}") from error
-        _pair(samples[0], f"sample {indices[0]} is")
+            return _pair(found, "collate returns")
+        _pair(samples[0], f"sample {numbered[0][0]} is")
         try:
             return _pair(default_collate(samples), "torch's default_collate returns")
         except (RuntimeError, TypeError, ValueError) as error:
-            raise SampleError(_why_uneven(indices, samples) or f"samples fit no batch: {_first_line(error)}") from error
+            raise SampleError(_why_uneven(numbered) or f"samples fit no batch: {first_line(error)}") from error
 
 
 def _pair(found: Any, what: str) -> tuple[Any, Any]:
@@ -204,15 +197,15 @@ def _pair(found: Any, what: str) -> tuple[Any, Any]:
     raise SampleError(f"{what} {form}, not a pair (inputs, target); return pairs, or give Task a collate that makes them")
 
 
-def _odd_ones(indices: Sequence[int], samples: Sequence[Any]) -> dict[int, str]:
+def _odd_ones(samples: Numbered) -> dict[int, str]:
     """Return samples of another shape than nearly all others, with their faults. Empty where lengths just differ."""
-    shapes = list(map(_shapes, samples))
+    shapes = [_shapes(sample) for _, sample in samples]
     [(usual, count)] = Counter(shapes).most_common(1)
-    if count == len(shapes) or count < USUAL_SHARE_MIN * len(shapes):
+    if count < USUAL_SHARE_MIN * len(shapes):
         return {}
     return {
         index: f"has shapes {_listed(shape)} where others have {_listed(usual)}"
-        for index, shape in zip(indices, shapes, strict=True)
+        for (index, _), shape in zip(samples, shapes, strict=True)
         if shape != usual
     }
 
@@ -225,20 +218,16 @@ def _listed(shapes: tuple[tuple[int, ...], ...]) -> str:
     return " and ".join(map(str, shapes))
 
 
-def _why_uneven(indices: Sequence[int], samples: Sequence[Any]) -> str:
+def _why_uneven(samples: Numbered) -> str:
     """Return which two samples can't be in one tensor; empty when their shapes aren't the reason."""
-    for index, sample in zip(indices, samples, strict=True):
-        for first, shape in zip(_shapes(samples[0]), _shapes(sample), strict=False):
+    for index, sample in samples:
+        for first, shape in zip(_shapes(samples[0][1]), _shapes(sample), strict=False):
             if shape != first:
                 return (
-                    f"samples {indices[0]} and {index} have shapes {first} and {shape}, which fit no batch; pad "
+                    f"samples {samples[0][0]} and {index} have shapes {first} and {shape}, which fit no batch; pad "
                     "them to one length, in the Dataset or in a collate that Task is given"
                 )
     return ""
-
-
-def _first_line(error: Exception) -> str:
-    return (str(error).strip().splitlines() or [type(error).__name__])[0]
 
 
 # --- inputs and targets of any structure ----------------------------------------------------------------------------------
@@ -260,8 +249,8 @@ def arguments(inputs: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
 
 def moved(value: Any, device: torch.device) -> Any:
     """Return `value` with every tensor in it on `device`."""
-    if not isinstance(value, Tensor) and not isinstance(value, tuple | list | dict) and hasattr(value, "to"):
-        return value.to(device)  # another library's batch, with a method of its own
+    if not isinstance(value, tuple | list | dict) and hasattr(value, "to"):
+        return value.to(device)  # a tensor, or another library's batch
     return each_tensor(value, lambda tensor: tensor.to(device))
 
 
@@ -315,7 +304,7 @@ class Shuffled:
         self._size_max, self._rng = size, rng
         self._count = self._counted()  # in this epoch
         self._before: Position = {}  # the generator as it was before this epoch's order was drawn
-        self._order: np.ndarray[Any, np.dtype[np.int64]] | None = None
+        self._order: NDArray[np.int64] | None = None
         self._at = 0
 
     @property
@@ -330,7 +319,7 @@ class Shuffled:
     def __iter__(self) -> Shuffled:
         return self
 
-    def __next__(self) -> np.ndarray[Any, np.dtype[np.int64]]:
+    def __next__(self) -> NDArray[np.int64]:
         if self.at_end:
             self._count = max(1, self._counted())
             self._begin()

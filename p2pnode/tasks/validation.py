@@ -90,11 +90,10 @@ def _reward_recipe(model: nn.Module) -> Recipe:
 def _check(task: Task, first_order: bool, is_known: bool) -> None:
     """Raise ConfigError, whose text names the field."""
     if is_known:
-        _check_data("train_data", task.train_data)
-        _try_losses(task, "train_data")
+        _try_data(task, "train_data")
         return
     _check_model(task.model)
-    if not isinstance(task.batch_size, int) or isinstance(task.batch_size, bool) or task.batch_size < 1:
+    if type(task.batch_size) is not int or task.batch_size < 1:
         raise ConfigError(f"batch_size is {task.batch_size!r}; give a whole number above zero.")
     for field, example in (
         ("loss", "loss(outputs, targets), or give a reward"),
@@ -108,9 +107,7 @@ def _check(task: Task, first_order: bool, is_known: bool) -> None:
     if task.scalars is not None and not isinstance(task.scalars, Recipe):
         raise ConfigError(f"scalars is {type(task.scalars).__name__}; give a p2pnode.Recipe or None.")
     _check_numbers(task)
-    for field in ("train_data", "test_data"):
-        _check_data(field, getattr(task, field))
-    _try_losses(task, "train_data", "test_data")
+    _try_data(task, "train_data", "test_data")
     _try_optimizer(task, first_order)
     try:
         tensors.state_of(task.model)
@@ -179,12 +176,6 @@ def _wrong_schedule(schedule: Callable[[int], float]) -> str | None:
     return None
 
 
-def _check_data(field: str, data: object) -> None:
-    wrong = _wrong_pair(data) if isinstance(data, tuple) else _wrong_dataset(data)
-    if wrong is not None:
-        raise ConfigError(f"{field} {wrong}.")
-
-
 def _wrong_pair(data: tuple[Any, ...]) -> str | None:
     """Return what is wrong with data that should be a pair of tensors, or of tuples or dicts of them, and the remedy."""
     if len(data) != 2:
@@ -217,8 +208,12 @@ def _wrong_dataset(data: object) -> str | None:
     return None if len(data) else "is empty; give samples and their targets"
 
 
-def _try_losses(task: Task, *fields: str) -> None:
-    """Make one forward pass and one loss for each of these data, in evaluation mode."""
+def _try_data(task: Task, *fields: str) -> None:
+    """Check the form of these data, and make one forward pass and one loss for each, in evaluation mode."""
+    for field in fields:
+        data = getattr(task, field)
+        if wrong := _wrong_pair(data) if isinstance(data, tuple) else _wrong_dataset(data):
+            raise ConfigError(f"{field} {wrong}.")
     was_training = task.model.training
     task.model.eval()
     try:
