@@ -67,7 +67,11 @@ class FastSimulation:
 
     def __init__(self, scenario: Scenario) -> None:
         self._began = time.perf_counter()
-        _check(scenario)
+        odd = [one.name for one in fields(Faults) if one.name not in UNHEARD and getattr(scenario, one.name) != one.default]
+        if scenario.protocol != "models":
+            odd.append("protocol")
+        if odd:
+            raise ConfigError(f"fidelity=fast has no network, faults or ledger; leave {', '.join(odd)} out, or fidelity.")
         self._scenario, self._limits = scenario, scenario.protocol_limits()
         self._world = World(scenario.seed)
         self._random = self._world.randomness("fast")
@@ -259,15 +263,6 @@ class FastSimulation:
             series=self._series,
             **self.learners.measure,
         )
-
-
-def _check(scenario: Scenario) -> None:
-    """Raise ConfigError for keys that only a faithful run has."""
-    odd = [one.name for one in fields(Faults) if one.name not in UNHEARD and getattr(scenario, one.name) != one.default]
-    if scenario.protocol != "models":
-        odd.append("protocol")
-    if odd:
-        raise ConfigError(f"fidelity=fast has no network, faults or ledger; leave {', '.join(odd)} out, or fidelity.")
 
 
 # --- baselines ---------------------------------------------------------------------------------------------------------

@@ -24,7 +24,7 @@ from multiprocessing.context import SpawnProcess
 from pathlib import Path
 from typing import Any
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, first_line
 from p2pnode.simulations.errors import ProcessLost
 from p2pnode.simulations.result import Document, Result
 from p2pnode.simulations.scenarios.scenario import Scenario, drawn, load
@@ -117,12 +117,16 @@ class _Process:
     def __init__(self, seconds_max: float | None) -> None:
         self._seconds_max = seconds_max
         self._process: SpawnProcess | None = None
-        self._pipe: Connection
 
     def ask(self, scenario: Scenario) -> Answer | None:
         """Run a scenario. Returns None when the run died or hung."""
         if self._process is None:
-            self._start()
+            signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])  # for the process: Ctrl-C reaches only us, and we end it
+            spawning = multiprocessing.get_context("spawn")
+            self._pipe, theirs = spawning.Pipe()
+            self._process = spawning.Process(target=_answer_all, args=(theirs,))
+            self._process.start()
+            theirs.close()
         with suppress(EOFError, OSError):
             self._pipe.send(scenario)
             if self._pipe.poll(self._seconds_max):
@@ -130,14 +134,6 @@ class _Process:
                 return found
         self.end()
         return None
-
-    def _start(self) -> None:
-        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])  # for the process: Ctrl-C reaches only us, and we end it
-        spawning = multiprocessing.get_context("spawn")
-        self._pipe, theirs = spawning.Pipe()
-        self._process = spawning.Process(target=_answer_all, args=(theirs,))
-        self._process.start()
-        theirs.close()
 
     def end(self) -> None:
         """Stop the process."""
@@ -187,7 +183,7 @@ def _connected(address: str) -> Iterator[int]:
     try:
         ray.init(log_to_driver=False, logging_level="ERROR", runtime_env={"env_vars": {"PYTHONPATH": imports}}, **there)
     except (ConnectionError, ValueError, RuntimeError) as error:
-        text = (str(error).strip().splitlines() or [type(error).__name__])[0]
+        text = first_line(error)
         raise ConfigError(f"no Ray cluster can be used at {address} ({text}); start one with: ray start --head.") from None
     try:
         yield max(1, int(ray.cluster_resources().get("CPU", 1)))
@@ -206,11 +202,7 @@ def trainers_on(address: str) -> Iterator[Elsewhere]:
             processes.extend(RayProcess() for _ in range(count - len(processes)))  # reuses the processes of the last simulation
             return TrainersInParts(scenario, nodes, learners, processes[:count])
 
-        try:
-            yield elsewhere
-        finally:
-            for process in processes:
-                process.end()
+        yield elsewhere  # Ray ends the processes when we disconnect
 
 
 class _RayWorker:
@@ -266,13 +258,6 @@ class RayProcess:
                 "a process of the cluster that trained some of the nodes is gone, and with it what they had learned last "
                 f"({type(error).__name__}); run it again, with more memory or more machines if there was too little."
             ) from None
-
-    def end(self) -> None:
-        """End the process, with its models."""
-        import ray
-
-        with suppress(Exception):  # the run or the cluster has ended
-            ray.kill(self._actor)
 
 
 def _told(error: Any) -> ConfigError:

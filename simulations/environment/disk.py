@@ -71,7 +71,7 @@ class Blob:
     __slots__ = ("__weakref__", "_data", "_place", "_spool", "_tree", "digest", "size")
 
     def __init__(self, data: bytes, tree: Tree) -> None:
-        self._data: bytes | None = data
+        self._data = data
         self.size, self.digest = len(data), tree.digest
         self._tree = tree if self.size > CHUNK_BYTES else None  # the tree of a single chunk is only its digest
         self._spool: Spool | None = None
@@ -80,10 +80,12 @@ class Blob:
     @property
     def data(self) -> bytes:
         """All bytes of the model."""
-        if self._data is not None:
-            return self._data
-        assert self._spool is not None, "it is in one of the two"
-        return self._spool.read(self._place, self.size)
+        return self._read(0, self.size)
+
+    def _read(self, at: int, size: int) -> bytes:
+        if self._spool is None:
+            return self._data[at : at + size]
+        return self._spool.read(self._place + at, min(size, self.size - at))
 
     @property
     def tree(self) -> Tree:
@@ -92,10 +94,7 @@ class Blob:
 
     def has(self, data: Buffer, at: int) -> bool:
         """Tell whether the model has these bytes at offset `at`."""
-        if self._data is not None:
-            return self._data.startswith(data, at)
-        assert self._spool is not None, "it is in one of the two"
-        return self._spool.read(self._place + at, min(len(data), self.size - at)).startswith(data)
+        return self._read(at, len(data)).startswith(data)
 
     def has_chunk(self, index: int, data: Buffer) -> bool:
         """Tell whether these bytes are the model's chunk `index`."""
@@ -103,8 +102,8 @@ class Blob:
 
     def put_aside(self, spool: Spool) -> None:
         """Move the bytes from memory to `spool`."""
-        if self._data is not None:
-            self._place, self._spool, self._data = spool.write(self._data), spool, None
+        if self._spool is None:
+            self._place, self._spool, self._data = spool.write(self._data), spool, b""
 
     def __del__(self) -> None:
         if self._spool is not None:

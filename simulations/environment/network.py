@@ -11,7 +11,7 @@ A machine that loses power closes nothing: the other end has to find out by itse
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum
 from functools import partial
 from random import Random
@@ -143,30 +143,23 @@ class _State(Enum):
     DOWN = "down"
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class _LinkEnd:
     """One side of a link. `arrives_…`: when the last frame on its way to this side arrives, for each queue."""
 
     machine: Machine
+    latency_s: float
+    has_dialled: bool = False
     state: _State = _State.COMING
     closing: bool = False
     leaves: float = 0.0
     arrives_control: float = 0.0
     arrives_bulk: float = 0.0
+    far: _LinkEnd = field(init=False)  # the other side
 
     @property
     def is_open(self) -> bool:
         return self.state is _State.UP and not self.closing
-
-
-@dataclass(slots=True)
-class _Link:
-    latency_s: float
-    ends: dict[int, _LinkEnd]
-
-    def other(self, index: int) -> _LinkEnd:
-        one, other = self.ends.values()
-        return other if one.machine.index == index else one
 
 
 @dataclass(slots=True)
@@ -196,7 +189,7 @@ class Network:
         self._dial_timeout_s = dial_timeout_s
         self._index: dict[PeerId, int] = {}
         self._addresses: dict[str, Machine] = {}
-        self._links: dict[int, dict[int, _Link]] = {}  # each link is listed under both its ends
+        self._links: dict[int, dict[int, _LinkEnd]] = {}  # the ends of each node, by the node at the other side
         self._uplinks: dict[int, _Uplink] = {}
         self.shares: dict[int, float] = {}  # of the bandwidth, for nodes that don't have all of it
         self._vanished: set[int] = set()
@@ -234,10 +227,9 @@ class Network:
                 else:
                     fail(latency, "refused")
                 return
-            if link := self._links[source.index].get(target.index):
-                ours, theirs = link.ends[source.index], link.ends[target.index]
-                if ours.state is _State.DOWN and theirs.state is _State.UP:
-                    self._bring_down(link, theirs, "replaced by a new link")  # the other side doesn't know that we closed it
+            if ours := self._links[source.index].get(target.index):
+                if ours.state is _State.DOWN and ours.far.state is _State.UP:
+                    self._bring_down(ours.far, "replaced by a new link")  # the other side doesn't know that we closed it
                 elif ours.state is _State.DOWN or peer is None:
                     fail(latency, "there is a link already")
                     return
@@ -252,9 +244,9 @@ class Network:
             world.at(world.now + HANDSHAKE_LATENCIES * latency + outcome.delay_s, arrive)
 
     def _open(self, source: Machine, target: Machine, address: str, latency: float) -> None:
-        near, far = _LinkEnd(source), _LinkEnd(target, _State.UP)
-        link = _Link(latency, {source.index: near, target.index: far})
-        self._links[source.index][target.index] = self._links[target.index][source.index] = link
+        near, far = _LinkEnd(source, latency, has_dialled=True), _LinkEnd(target, latency, state=_State.UP)
+        near.far = self._links[target.index][source.index] = far
+        far.far = self._links[source.index][target.index] = near
         near.arrives_control = near.arrives_bulk = self._world.now + latency
         self._world.at(near.arrives_control, partial(self._bring_up, near, PeerUp(target.peer, address, dialled=True)))
         target.handle(PeerUp(source.peer, f"/sim/{source.index}/in", dialled=False))
@@ -268,30 +260,28 @@ class Network:
 
     def send(self, source: Machine, peer: PeerId, data: bytes, *, bulk: bool = False) -> None:
         """Send one frame. `bulk`: a chunk, which control frames may overtake."""
-        link = self._link(source, peer)
-        departure = self._departure(source.index, len(data), bulk) if link else None
-        if link is None or departure is None:
+        end = self._open_end(source, peer)
+        if end is None or (departure := self._departure(source.index, len(data), bulk)) is None:
             self.dropped += 1  # the link closed while the core was handling an event, or the uplink is full
             return
-        end = link.ends[source.index]
         self.messages += 1
         self.bytes += len(data)
         end.leaves = max(end.leaves, departure)
-        far = link.other(source.index)
+        far = end.far
         outcome = PASS  # without rules no packet is made, since there would be as many as events
         if self.rules.in_force:
             outcome = self.rules.apply(Packet(Kind.FRAME, source.index, far.machine.index, self._world.now))
         if outcome.dropped:
             self.lost += 1
             return
-        arrival = departure + link.latency_s + outcome.delay_s
+        arrival = departure + end.latency_s + outcome.delay_s
         if outcome.overtaken:
             pass
         elif bulk:
             arrival = far.arrives_bulk = max(arrival, far.arrives_bulk)
         else:
             arrival = far.arrives_control = max(arrival, far.arrives_control)
-        deliver = partial(self._deliver, far, source.peer, data)
+        deliver = partial(self._deliver, far, data)
         self._world.at(arrival, deliver)
         if outcome.duplicate_after_s is not None:
             self._world.at(arrival + outcome.duplicate_after_s, deliver)
@@ -308,73 +298,72 @@ class Network:
         uplink.control_free = max(uplink.control_free, now) + takes
         return uplink.control_free
 
-    def _deliver(self, end: _LinkEnd, sender: PeerId, data: bytes) -> None:
-        if end.state is _State.UP and end.machine.alive:
-            end.machine.handle(Frame(sender, data))
+    def _deliver(self, end: _LinkEnd, data: bytes) -> None:
+        if end.state is _State.UP:
+            _tell(end.machine, Frame(end.far.machine.peer, data))
 
     # --- closing ------------------------------------------------------------------------------------------------------
 
     def hang_up(self, source: Machine, peer: PeerId, reason: str) -> None:
         """Close the link after its queued frames are sent; both ends get `PeerDown`."""
-        if link := self._link(source, peer):
-            end, now = link.ends[source.index], self._world.now
+        if end := self._open_end(source, peer):
+            now = self._world.now
             end.closing = True
             flushed = min(max(now, end.leaves), now + FLUSH_S_MAX)
-            self._world.at(flushed, partial(self._close, link, end, reason))
+            self._world.at(flushed, partial(self._close, end, reason))
 
     def cut(self, one: int, other: int) -> None:
         """Break the link between two nodes, with all frames on their way; both get `PeerDown` at once."""
-        link = self._links[one][other]
-        for end in link.ends.values():
-            self._bring_down(link, end, "link cut")
+        near = self._links[one][other]
+        for end in (near, near.far) if near.has_dialled else (near.far, near):
+            self._bring_down(end, "link cut")
 
-    def _close(self, link: _Link, end: _LinkEnd, reason: str) -> None:
+    def _close(self, end: _LinkEnd, reason: str) -> None:
         """Close one end now, and the other when it has received everything on its way."""
         if end.state is _State.DOWN:
             return
-        self._bring_down(link, end, reason)
-        index, far, now = end.machine.index, link.other(end.machine.index), self._world.now
-        outcome = self.rules.apply(Packet(Kind.CLOSE, index, far.machine.index, now))
+        self._bring_down(end, reason)
+        far, now = end.far, self._world.now
+        outcome = self.rules.apply(Packet(Kind.CLOSE, end.machine.index, far.machine.index, now))
         if not outcome.dropped:
-            arrival = max(now + link.latency_s + outcome.delay_s, far.arrives_control, far.arrives_bulk)
-            self._world.at(arrival, partial(self._bring_down, link, far, "closed by the peer"))
+            arrival = max(now + end.latency_s + outcome.delay_s, far.arrives_control, far.arrives_bulk)
+            self._world.at(arrival, partial(self._bring_down, far, "closed by the peer"))
 
-    def _bring_down(self, link: _Link, end: _LinkEnd, reason: str) -> None:
+    def _bring_down(self, end: _LinkEnd, reason: str) -> None:
         was, end.state = end.state, _State.DOWN
-        index, far = end.machine.index, link.other(end.machine.index)
-        if far.state is _State.DOWN and self._links[index].get(far.machine.index) is link:
-            del self._links[index][far.machine.index], self._links[far.machine.index][index]
+        index, other = end.machine.index, end.far.machine
+        if end.far.state is _State.DOWN and self._links[index].get(other.index) is end:
+            del self._links[index][other.index], self._links[other.index][index]
         if was is _State.UP:
-            _tell(end.machine, PeerDown(far.machine.peer, reason))
+            _tell(end.machine, PeerDown(other.peer, reason))
 
     def stop(self, machine: Machine, *, silent: bool) -> None:
         """Close all links of `machine`, which is no longer `alive`. `silent`: its power failed, so no peer is told."""
         assert not machine.alive, "stop what has stopped"
         if silent:
             self._vanished.add(machine.index)
-        for link in list(self._links[machine.index].values()):
-            end = link.ends[machine.index]
+        for end in list(self._links[machine.index].values()):
             if silent:
-                self._bring_down(link, end, "power lost")
+                self._bring_down(end, "power lost")
             else:
-                self._close(link, end, "process ended")
+                self._close(end, "process ended")
 
     # --- inspection ---------------------------------------------------------------------------------------------------
 
     @property
     def up(self) -> list[tuple[int, int]]:
         """Links that are up at both ends, as sorted pairs of node numbers."""
-        pairs = ((index, other, link) for index, links in self._links.items() for other, link in links.items() if index < other)
-        return sorted((a, b) for a, b, link in pairs if all(end.state is _State.UP for end in link.ends.values()))
+        ends = ((index, other, end) for index, links in self._links.items() for other, end in links.items() if index < other)
+        return sorted((a, b) for a, b, end in ends if end.state is end.far.state is _State.UP)
 
     def links_of(self, machine: Machine) -> int:
         """Return the number of links that `machine` sees as up and hasn't closed."""
-        return sum(link.ends[machine.index].is_open for link in self._links[machine.index].values())
+        return sum(end.is_open for end in self._links[machine.index].values())
 
-    def _link(self, source: Machine, peer: PeerId) -> _Link | None:
-        """Return the link to `peer`, if it is open at `source`."""
-        link = self._links[source.index].get(self._index.get(peer, -1))
-        return link if link and link.ends[source.index].is_open else None
+    def _open_end(self, source: Machine, peer: PeerId) -> _LinkEnd | None:
+        """Return the end of the link to `peer` at `source`, if it is open."""
+        end = self._links[source.index].get(self._index.get(peer, -1))
+        return end if end and end.is_open else None
 
 
 # --- topology ----------------------------------------------------------------------------------------------------------

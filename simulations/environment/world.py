@@ -51,16 +51,6 @@ def tag_of(name: str) -> str:
     return FORMER_TAGS.get(name) or re.sub("(?<=.)(?=[A-Z])", "-", name).lower()
 
 
-def seed_of(seed: int, *names: object) -> int:
-    """Return a seed of 62 bits for the consumer called `names`."""
-    return int.from_bytes(seed_bytes(seed, *names)[:8], "big") >> 2
-
-
-def seed_bytes(seed: int, *names: object) -> bytes:
-    """Return 32 bytes for the consumer called `names`, for example a private key."""
-    return sha256("\x00".join([str(seed), *map(str, names)]).encode()).digest()
-
-
 class World:
     """The clock (`now`, virtual seconds from 0) and the queue of scheduled actions."""
 
@@ -77,12 +67,12 @@ class World:
         return random.Random(self.seed(*names))
 
     def seed(self, *names: object) -> int:
-        """Return a seed for the consumer called `names`."""
-        return seed_of(self._seed, *names)
+        """Return a seed of 62 bits for the consumer called `names`."""
+        return int.from_bytes(self.secret(*names)[:8], "big") >> 2
 
     def secret(self, *names: object) -> bytes:
-        """Return 32 bytes for the consumer called `names`."""
-        return seed_bytes(self._seed, *names)
+        """Return 32 bytes for the consumer called `names`, for example a private key."""
+        return sha256("\x00".join(map(str, (self._seed, *names))).encode()).digest()
 
     def at(self, time: float, action: Action) -> None:
         """Schedule `action` for `time`, or for now if that is past."""

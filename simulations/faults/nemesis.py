@@ -268,7 +268,11 @@ class Nemesis:
                 world.at(start, partial(self._sleep, index, end if end < scenario.seconds else math.inf))
         self._plan_parts()
         self._plan_link_faults()
-        self._plan_node_faults()
+        self._schedule_often("pauses", scenario.pause_per_minute, scenario.pause_s, self._pause)
+        self._schedule_often("crashes", scenario.crash_per_minute, scenario.crash_s, self._crash)
+        self._schedule_often("full disks", scenario.disk_full_per_minute, scenario.disk_full_s, self._fill_disk)
+        if scenario.battery_steps:
+            world.at(BATTERY_LOOK_S, self._batteries)
 
     def _plan_parts(self) -> None:
         """Schedule partitions, contacts and islands. Nodes that join later belong to a side by their number."""
@@ -371,14 +375,6 @@ class Nemesis:
 
     # --- nodes --------------------------------------------------------------------------------------------------------
 
-    def _plan_node_faults(self) -> None:
-        scenario = self._scenario
-        self._schedule_often("pauses", scenario.pause_per_minute, scenario.pause_s, self._pause)
-        self._schedule_often("crashes", scenario.crash_per_minute, scenario.crash_s, self._crash)
-        self._schedule_often("full disks", scenario.disk_full_per_minute, scenario.disk_full_s, self._fill_disk)
-        if scenario.battery_steps:
-            self._world.at(BATTERY_LOOK_S, self._batteries)
-
     def _schedule_often(self, kind: str, per_minute: float, seconds: float, act: Callable[[int, float], None]) -> None:
         """Call `act(node, until)` at random times, `per_minute` per node, each for 0.5 to 1.5 times `seconds`."""
         randomness = self._world.randomness(kind)
@@ -399,7 +395,8 @@ class Nemesis:
 
     def _crash(self, index: int, until: float) -> None:
         torn = self._crashes.random() < self._scenario.torn_share
-        self._swarm.crash(index, until, self._crashes, torn=torn)
+        self._swarm.nodes[index].disk.crash(self._crashes, torn=torn)
+        self._swarm.stop_node(index, until, silent=True)
 
     def _fill_disk(self, index: int, until: float) -> None:
         self._swarm.nodes[index].disk.full_until = until

@@ -7,7 +7,6 @@ nearest key. Must never read anything but the given file. A number that can be s
 
 from __future__ import annotations
 
-import difflib
 import json
 import math
 import tomllib
@@ -18,7 +17,7 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, nearest
 from p2pnode.protocols.encoding import ENCODINGS, PLAIN
 from p2pnode.protocols.learning_mode import ModeSettings
 from p2pnode.protocols.merging import RULES
@@ -26,7 +25,7 @@ from p2pnode.protocols.modes import PROTOCOLS, settings_of, users_of
 from p2pnode.protocols.records import frozen
 from p2pnode.protocols.wire.limits import LAPTOP, Limits
 from p2pnode.simulations.attacks import Attack
-from p2pnode.simulations.environment.world import seed_of
+from p2pnode.simulations.environment.world import World
 from p2pnode.tasks.partition import SPLITS
 
 # --- random faults -----------------------------------------------------------------------------------------------------
@@ -81,7 +80,7 @@ def drawn(seed: int, seconds: float, heal_s: float) -> Values:
     Odd and even seeds differ in mode. Islands have twice as long to heal: models that learned separately approach each other in
     bounded steps, over ten or more rounds.
     """
-    randomness = Random(seed_of(seed, "swarm"))
+    randomness = World(seed).randomness("swarm")
     found: Values = {"nodes": randomness.randrange(4, 9), "protocol": "scalars" if seed % 2 else "models"}
     found["bootstraps"] = randomness.choice([1, 1, 2])
     found["checkpoint_every_s"] = randomness.choice([2.0, 5.0, 10.0])
@@ -121,9 +120,9 @@ def typed(known: Field[Any], value: Any) -> Any:
     match known.type, value:
         case ("float", int() | float()) if not isinstance(value, bool):
             return float(value)
-        case ("int", int()) if not isinstance(value, bool):
+        case _ if known.type == type(value).__name__:  # int, bool, str
             return value
-        case ("bool", bool()) | ("str", str()) | ("Mapping[str, float]", dict()):
+        case "Mapping[str, float]", dict():
             return value
         case "tuple[int, ...]", list() if all(isinstance(one, int) and one > 0 for one in value):
             return tuple(value)
@@ -140,12 +139,6 @@ def check_range(known: Field[Any], value: Any) -> None:
     if value not in words:
         listed = ", ".join(word or '""' for word in words)  # the empty one as TOML writes it
         raise ConfigError(f"there is no {known.name} '{value}'{nearest(value, words)}; take one of {listed}.")
-
-
-def nearest(name: str, names: Iterable[str]) -> str:
-    """Return a suggestion for a misspelt name, or nothing."""
-    near = difflib.get_close_matches(name, names, n=1)
-    return f" (did you mean '{near[0]}'?)" if near else ""
 
 
 LIES = ("opposite", "opposite8", "noise8", "sly")

@@ -177,8 +177,9 @@ class Liar:
         """Handle an event with a false learned model, and return the core's effects with changed offers."""
         done: list[Effect] = []
         self._learn()
-        hands_over = isinstance(event, Trained) or (self._aggregates and isinstance(event, Merged) and event.kept)
-        if isinstance(event, Trained | Merged) and hands_over and self._collusion.attack.models:
+        if self._collusion.attack.models and (
+            isinstance(event, Trained) or (isinstance(event, Merged) and event.kept and self._aggregates)
+        ):
             learned = event.digest
             self._learned.append(self._model(learned))
             data = self._environment.learners.encode(self._collusion.lie(self._node.index, self._learned))
@@ -219,7 +220,7 @@ class Liar:
 
     def _learn(self) -> None:
         """Learn the honest models of the present merge, once their bytes are here."""
-        for digest in [digest for digest in self._merging if self._node.held(digest) is not None]:
+        for digest in list(filter(self._node.held, self._merging)):
             self._merging.remove(digest)
             author = self._authors.get(digest)
             if author is not None and author not in self._collusion.members:

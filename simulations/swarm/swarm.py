@@ -58,7 +58,7 @@ from p2pnode.simulations.swarm.checks import Checks, LedgerChecks
 from p2pnode.simulations.swarm.liar import Collusion, Liar, equivocation, garbage, handle_falsely, under_other_names
 from p2pnode.simulations.training.learners import SWARM, Learners
 from p2pnode.simulations.training.trainers import Trainers
-from p2pnode.simulations.training.zeroth_order import SimulatedLedgerJobs
+from p2pnode.simulations.training.zeroth_order import HASTE, SimulatedLedgerJobs
 
 # --- node --------------------------------------------------------------------------------------------------------------
 # One simulated node: the driver of one real core.
@@ -155,8 +155,7 @@ class Node:
         events, self._frozen = self._frozen or [], None
         for event in events:
             self.handle(event)
-        if self.alive:
-            self._wake()
+        self._wake()
 
     def _wake(self) -> None:
         """Schedule the core's next tick."""
@@ -407,7 +406,8 @@ class Swarm:
             disk.add_checkpoint(Checkpoint(environment.world.now, node.blob))
         environment.network.attach(node)
         if self.ledgers is not None:
-            probes = pace(scenario, environment.learners.step_s_of(index) * factor, drawn)
+            probe_s = scenario.probe_s / (HASTE if index in scenario.poisoning else 1)
+            probes = steps if environment.learners.recipe is None else pace(scenario, probe_s * factor, drawn)
             node.ledger_jobs = SimulatedLedgerJobs(node, environment.learners.ledger_model(index, node.peer, life), disk, probes)
         core = self._core(node, life)
         node.start(core, self._lies(node, core))
@@ -497,11 +497,6 @@ class Swarm:
             node.handle(Leave())
             self._world.after(GOODBYE_S, partial(node.stop, silent=False))
         self._world.at(back, partial(self.start, index))
-
-    def crash(self, index: int, back: float, randomness: Random, *, torn: bool) -> None:
-        """Have a node lose power while writing, and restart it at `back`. `torn`: its newest checkpoint can't be read then."""
-        self._disks[index].crash(randomness, torn=torn)
-        self.stop_node(index, back, silent=True)
 
     def pause(self) -> None:
         """Have all nodes pause measuring."""

@@ -13,7 +13,7 @@ import os
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from hashlib import sha256
-from itertools import pairwise
+from itertools import islice, pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
@@ -41,9 +41,10 @@ CPU = torch.device("cpu")
 READ_TWICE = 64  # samples that show whether a Dataset gives the same each time
 
 
-def part_of(task: Task, field: str, indices: Sequence[int]) -> Data:
-    """Return the samples at `indices` of a task's `train_data` or `test_data`."""
+def part_of(task: Task, field: str, choose: Callable[[int], Sequence[int]] = range) -> Data:
+    """Return samples of a task's `train_data` or `test_data`. `choose` returns their indices, given the number of all."""
     data, samples = getattr(task, field), Samples.of(task, field, CPU)
+    indices = choose(len(samples))
     if isinstance(data, tuple):
         return data if len(indices) == len(samples) else cast("Data", samples.take(indices)[:2])
     if task.collate is None:
@@ -149,7 +150,12 @@ def pretrain(task: Task, model: nn.Module, steps: int, seed: int) -> None:
         tensors.check(schema, state)
     except (OSError, SafetensorError, tensors.ModelError):
         log.info("pretraining for %d steps", steps)
-        _train(task, model, samples, steps, seed)
+        optimizer = torch.optim.SGD(model.train().parameters(), RATE, MOMENTUM)
+        for indices in islice(Shuffled(len(samples), BATCH, np.random.default_rng(seed)), steps):
+            inputs, targets, _ = samples.take(indices)
+            optimizer.zero_grad()
+            task.loss(model(inputs), targets).backward()  # type: ignore[no-untyped-call]
+            optimizer.step()
         _keep(path, tensors.state_of(model))
     else:
         put_into(model, state)
@@ -164,17 +170,6 @@ def put_into(model: nn.Module, state: tensors.Model) -> None:
 def cloned(state: tensors.Model) -> tensors.State:
     """Return copies of these tensors."""
     return {name: value.clone() for name, value in state.items()}
-
-
-def _train(task: Task, model: nn.Module, samples: Samples, steps: int, seed: int) -> None:
-    order = Shuffled(len(samples), BATCH, np.random.default_rng(seed))
-    optimizer = torch.optim.SGD(model.parameters(), RATE, MOMENTUM)
-    model.train()
-    for _ in range(steps):
-        inputs, targets, _ = samples.take(next(order))
-        optimizer.zero_grad()
-        task.loss(model(inputs), targets).backward()  # type: ignore[no-untyped-call]
-        optimizer.step()
 
 
 def _keep(path: Path, state: dict[str, Tensor]) -> None:
@@ -247,14 +242,11 @@ def convolutional(inputs: int, outputs: int) -> nn.Sequential:
 
 def shift_named(name: str, images: Tensor) -> Shift:
     """Return the shift called `name` for images like these (samples, ...), which give the value range. Raises ConfigError."""
-    match name:
-        case "rotated":
-            side = _side(images[0].numel())
-            return lambda x: torch.rot90(x.reshape(len(x), side, side), 1, (1, 2)).reshape(x.shape)
-        case "inverted":
-            ends = float(images.min()) + float(images.max())
-            return lambda x: ends - x
-    return lambda x: x
+    if name == "rotated":
+        side = _side(images[0].numel())
+        return lambda x: torch.rot90(x.reshape(len(x), side, side), 1, (1, 2)).reshape(x.shape)
+    ends = float(images.min()) + float(images.max())  # inverted
+    return lambda x: ends - x
 
 
 def _side(pixels: int) -> int:

@@ -15,7 +15,7 @@ import math
 import threading
 import warnings
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, TypeVar
@@ -27,20 +27,18 @@ from torch.func import functional_call, vmap
 from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.nn.functional import cross_entropy
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, first_line
 from p2pnode.protocols.encoding.tensors import Model, State, parameters_of, state_of
-from p2pnode.simulations.training.data import Pairs, cloned, joined, put_into, together
+from p2pnode.simulations.training.data import Pairs, joined, put_into, together
 from p2pnode.simulations.training.optimizers import STEPS, Apart, Memory, perceptrons, rules_of
 from p2pnode.tasks.balanced import BalancedCrossEntropy, shifted_cross_entropy
-from p2pnode.tasks.evaluation import autocast, evaluating, mean_loss
+from p2pnode.tasks.evaluation import autocast, evaluating, holding, mean_loss
 from p2pnode.tasks.running_statistics import measure_statistics, measured_layers
-from p2pnode.tasks.samples import Batch, Samples, Shuffled, each_tensor, outputs_for
+from p2pnode.tasks.samples import Batch, Indices, Samples, Shuffled, each_tensor, outputs_for
 from p2pnode.tasks.task import Task
 from p2pnode.training.local_steps import LocalSteps
 from p2pnode.training.watchdog import Heartbeat
 
-Loss = Callable[[Tensor, Tensor], Tensor]
-Indices = np.ndarray[Any, np.dtype[np.int64]]
 K = TypeVar("K")
 
 IGNORED = -100  # the target that torch's cross-entropy leaves out
@@ -60,7 +58,10 @@ class Fleet:
         self._model, self._losses = first.model, [task.loss for task in tasks]
         self._call = partial(functional_call, first.model)  # takes its tensors, and inputs
         self._same_loss = all(loss is first.loss for loss in self._losses)
-        self._twin = _copy(first.model)
+        try:
+            self._twin = copy.deepcopy(first.model)
+        except RuntimeError as error:  # weights that are computed at each call
+            raise Apart("its model can't be copied") from error
         self.state = _stacked([task.model for task in tasks], _names(first.model))
         self._rules = rules_of(first)
         self._clip_norm = first.clip_norm
@@ -70,7 +71,7 @@ class Fleet:
         self._inputs, self._targets, self._first = together(data)
         self._device = self._inputs.device
         self._drawn = self._inputs.new_empty(0)  # the samples of one step: with new memory each time it takes twice as long
-        self._log_shares = _log_shares(tasks, data[0])  # (rows, classes), where a loss is balanced by each row's labels
+        self._log_shares = _log_shares(tasks, self._inputs)  # (rows, classes), where a loss is balanced by each row's labels
         if not math.isfinite(float(self._inputs.sum())):
             raise Apart("some of its samples aren't finite")
         size = min(first.batch_size, max(len(pairs[0]) for pairs in data))  # a task may give any larger number for a single batch
@@ -78,7 +79,7 @@ class Fleet:
         self._schedules = [task.schedule for task in tasks]
         known = len(self.state) == len(first.model.state_dict())  # else some tensors have two names
         known &= self._inputs.dim() == 2 or isinstance(next(iter(first.model.children()), None), nn.Flatten)
-        scheduled = any(schedule is not None for schedule in self._schedules)
+        scheduled = any(self._schedules)
         self._by_hand = perceptrons(first.model, self._rules, scheduled=scheduled) if known and not self._clip_norm else None
         batch_bytes = size * self._inputs[0].nbytes
         self._together = TRAINED_BYTES // (batch_bytes + sum(value[0].nbytes for value in self.state.values()))
@@ -86,7 +87,7 @@ class Fleet:
         self._waiting: dict[int, tuple[int, int]] = {}  # row → steps, and the model's age
         self._done: dict[int, float] = {}  # row → mean loss, NaN when it diverged
         self.is_measured = bool(measured_layers(first.model))
-        self._rehearse(data[0][0][[0, -1]], data[0][1][[0, -1]])
+        self._rehearse(*(part[[0, -1]] for part in data[0]))
 
     def _rehearse(self, inputs: Tensor, targets: Tensor) -> None:
         """Train and test a copy of the first model on these samples. Raises Apart when torch can't do so with stacked models."""
@@ -101,7 +102,7 @@ class Fleet:
                 self._gradients([0], trainable, state, inputs[None], targets[None])
             next(self.outputs([self.row(0)], inputs))
         except Exception as error:
-            text = (str(error).strip().splitlines() or [""])[0]
+            text = first_line(error)
             raise Apart(f"torch can't run several of its models as one ({type(error).__name__}: {text[:100]})") from error
         if any(value is not buffers.get(name) for name, value in self._twin.named_buffers()):
             raise Apart("its model puts new tensors in the place of its buffers")
@@ -191,8 +192,11 @@ class Fleet:
 
     def _step(self, parameters: State, gradients: State, memory: Memory, factors: Tensor | None) -> None:
         """Make an optimizer step, in place, each row at `factors` times the learning rate. Overwrites `gradients`."""
-        if self._clip_norm is not None:
-            _clip(gradients, self._clip_norm)
+        if self._clip_norm is not None:  # each row's gradients together, as `torch.nn.utils.clip_grad_norm_`
+            norms = torch.stack([one.reshape(len(one), -1).norm(dim=1) for one in gradients.values()]).norm(dim=0)
+            scales = (self._clip_norm / (norms + 1e-6)).clamp(max=1.0)
+            for gradient in gradients.values():
+                gradient.mul_(by_row(scales, gradient))
         for name, rule in self._rules.items():
             parameter, slots = parameters[name], {slot: memory[name, slot] for slot in rule.slots}
             direction = rule.direction(parameter, gradients[name], slots)
@@ -220,8 +224,7 @@ class Fleet:
 
     def loss_of(self, row: int, state: Model, batch: Batch) -> float:
         """Return the loss on one batch of a model for `row`."""
-        self._model.eval()
-        with torch.no_grad():
+        with evaluating(self._model):
             here = {name: value.to(self._device) for name, value in state.items()}
             if self._by_hand is None:
                 outputs = self._call(here, batch.inputs)
@@ -235,12 +238,11 @@ class Fleet:
 
     def outputs(self, states: Sequence[State], inputs: Tensor) -> Iterator[Any]:
         """Yield the outputs of each of these models for the same inputs, in evaluation mode, some models at a time."""
-        self._model.eval()
         self._drawn = self._inputs.new_empty(0)  # frees memory for the test
         widest = max((value.shape[1] for value in self.state.values() if value.dim() > 1), default=1)  # outputs of a layer
         several = OUTPUT_VALUES_MAX // max(1, len(inputs) * widest)
 
-        with torch.no_grad():
+        with evaluating(self._model):
             for part in at_a_time(states, several):
                 stacked = {name: torch.stack([state[name] for state in part]).to(self._device) for name in self.state}
                 if self._by_hand is not None:
@@ -295,13 +297,6 @@ def _stacked(models: Sequence[nn.Module], names: Sequence[str]) -> State:
     return found
 
 
-def _copy(model: nn.Module) -> nn.Module:
-    try:
-        return copy.deepcopy(model)
-    except RuntimeError as error:  # weights that are computed at each call
-        raise Apart("its model can't be copied") from error
-
-
 def _at(outputs: Any, index: int) -> Any:
     """Return the outputs of one of several models."""
     return each_tensor(outputs, lambda value: value[index])
@@ -310,7 +305,7 @@ def _at(outputs: Any, index: int) -> Any:
 def _zeros(parameter: Tensor, slot: str) -> Tensor:
     """Return the state that an optimizer without any step keeps of a stacked parameter."""
     if slot == STEPS:
-        return torch.zeros(len(parameter), *[1] * (parameter.dim() - 1), device=parameter.device)
+        return by_row(torch.zeros(len(parameter), device=parameter.device), parameter)
     return torch.zeros_like(parameter)
 
 
@@ -333,28 +328,20 @@ def by_row(values: Tensor, like: Tensor) -> Tensor:
     return values.view(-1, *[1] * (like.dim() - 1))
 
 
-def _clip(gradients: State, most: float) -> None:
-    """Scale each row's gradients down to that norm, all together, as `torch.nn.utils.clip_grad_norm_`."""
-    norms = torch.stack([gradient.reshape(len(gradient), -1).norm(dim=1) for gradient in gradients.values()]).norm(dim=0)
-    factors = (most / (norms + 1e-6)).clamp(max=1.0)
-    for gradient in gradients.values():
-        gradient.mul_(by_row(factors, gradient))
-
-
 def _cross_entropies(outputs: Tensor, targets: Tensor) -> Tensor:
     """Return the mean of each row (rows,). vmap has no kernel for cross-entropy, and would load torch's compiler: 4 s."""
     each = cross_entropy(outputs.flatten(0, 1), targets.flatten(), reduction="none").view(targets.shape)
     return each.sum(1) / (targets != IGNORED).sum(1)
 
 
-def _log_shares(tasks: Sequence[Task], some: Pairs) -> Tensor | None:
+def _log_shares(tasks: Sequence[Task], inputs: Tensor) -> Tensor | None:
     """Return the terms that each row's balanced loss adds to its outputs; None for another loss."""
     if not isinstance(tasks[0].loss, BalancedCrossEntropy):
         return None
     with torch.no_grad():
-        classes = tasks[0].model.eval()(some[0][:1]).shape[1]
+        classes = tasks[0].model.eval()(inputs[:1]).shape[1]
     found = [task.loss.log_shares(classes) for task in tasks if isinstance(task.loss, BalancedCrossEntropy)]
-    return torch.stack(found).to(some[0].device)
+    return torch.stack(found).to(inputs.device)
 
 
 def batches(count: int, size: int, rng: np.random.Generator) -> Iterator[Indices]:
@@ -415,7 +402,7 @@ class OneByOne:
     def loss_of(self, row: int, state: Model, batch: Batch) -> float:
         """See `Fleet.loss_of`."""
         local = self._rows[row]
-        with _holding(local.model, state):
+        with holding(local.model, state):
             return mean_loss(local.task, local.model, [batch])
 
     def statistics(self, row: int, state: Model, batch: Batch) -> State:
@@ -426,7 +413,7 @@ class OneByOne:
         """See `Fleet.outputs`."""
         first = self._rows[0]
         for state in states:
-            with _holding(first.model, state), evaluating(first.model), autocast(first.task, first.samples.device):
+            with holding(first.model, state), evaluating(first.model), autocast(first.task, first.samples.device):
                 found = outputs_for(first.model, inputs)
             yield found
 
@@ -435,21 +422,7 @@ def measured(model: nn.Module, state: Model, batch: Batch) -> State:
     """Return the buffers that `model` would have with `state` in it, its running statistics measured anew on a batch."""
     if not measured_layers(model):
         return {}
-    with _holding(model, state):
+    with holding(model, state):
         measure_statistics(model, [batch])
         parameters = parameters_of(model)
         return {name: value.clone() for name, value in state_of(model).items() if name not in parameters}
-
-
-@contextmanager
-def _holding(model: nn.Module, state: Model) -> Iterator[None]:
-    """Give `model` these values while the block runs. A buffer whose shape follows the last batch keeps its own."""
-    live = {name: value for name, value in state_of(model, state).items() if value.shape == state[name].shape}
-    before = cloned(live)
-    try:
-        for name, value in live.items():
-            value.copy_(state[name])
-        yield
-    finally:
-        for name, value in live.items():
-            value.copy_(before[name])

@@ -43,7 +43,6 @@ from p2pnode.simulations.attacks import TARGET, Attack, is_picture, with_trigger
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.training.data import (
-    CPU,
     Pairs,
     Room,
     Shift,
@@ -61,7 +60,6 @@ from p2pnode.simulations.training.data import (
 from p2pnode.simulations.training.fleet import Fleet, OneByOne, batches
 from p2pnode.simulations.training.optimizers import Apart
 from p2pnode.simulations.training.zeroth_order import (
-    HASTE,
     LIES,
     ODD_DATA,
     LedgerModel,
@@ -124,7 +122,7 @@ class RowModel:
     def handed_over(self) -> Kept:
         """See `ModelHost`."""
         known = self.known
-        return lambda: self._learners.decode(known)
+        return lambda: self._learners.decode(known)  # no partial: `rehearse` copies a merger with all that it keeps
 
     def replace(self, merged: State) -> tuple[float, float]:
         """See `ModelHost`."""
@@ -145,11 +143,10 @@ class RowModel:
     def loss_of(self, model: Model) -> float:
         """See `ModelHost`."""
         learners, row = self._learners, self._row
-        return learners.local_loss(row, learners.fleet.row(row) | learners.measured(row, dict(model)))
+        return learners.local_loss(row, learners.measured(row, dict(model)))
 
     def _loss(self) -> float:
-        learners, row = self._learners, self._row
-        return learners.local_loss(row, learners.fleet.row(row)) if learners.is_judged else 0.0
+        return self._learners.local_loss(self._row) if self._learners.is_judged else 0.0
 
 
 class Learners:
@@ -176,15 +173,12 @@ class Learners:
                 room.take_in(row, tasks[row].model.to(self.device))
         self._attack_data(shards, tasks[0])
         shards = in_one_piece(shards, self.device)
-        samples: dict[int, Samples] = {}
-        for node, task in zip(nodes, tasks, strict=True):
-            index = node % scenario.nodes
-            task.train_data = shards[index]
-            if index not in samples:
-                samples[index] = Samples(task.train_data, self.device, task.collate)
-        self._data = [samples[node % scenario.nodes] for node in nodes]
-        tested = range(min(scenario.test_samples, len(Samples(tasks[0].test_data, CPU))))
-        test_data = part_of(tasks[0], "test_data", tested)
+        self._data: list[Samples] = []
+        for row, task in enumerate(tasks):
+            task.train_data = shards[nodes[row] % scenario.nodes]
+            is_new = row < scenario.nodes  # a node that joins later has the data of an earlier one
+            self._data.append(Samples(task.train_data, self.device, task.collate) if is_new else self._data[row - scenario.nodes])
+        test_data = part_of(tasks[0], "test_data", lambda count: range(min(scenario.test_samples, count)))
         self._test = Samples(test_data, self.device, tasks[0].collate)
         self._own_tests = [
             self._own_test(task, node) for node, task in zip(nodes, tasks, strict=True) if scenario.compare_members
@@ -215,9 +209,9 @@ class Learners:
         self.metric = self._metric_of(tasks[0])
         if scenario.target_accuracy and not self.metric.percent:
             raise ConfigError(f"target_accuracy is for an accuracy, and the task has a {self.metric.name}; set it to 0.")
-        self._untrained = [self._untrained_loss(row) if scenario.merge_tolerance else 0.0 for row in range(rows)]
+        self._untrained = [self._untrained_loss(row) if self.is_judged else 0.0 for row in range(rows)]
         self.hosts = [RowModel(self, row) for row in range(rows)]
-        self.mergers = [self._new_merger(row) for row in range(rows)]
+        self.mergers = [self.new_merger(row) for row in range(rows)]
         if self.code is None:
             del self._tasks[1:]  # the fleet has their models, and the samples are kept here
         self.testing_s = 0.0  # seconds of all tests so far, to be left out of other measurements
@@ -233,7 +227,7 @@ class Learners:
         if scenario.split != SPLITS[0] and not shard.splits:
             raise ConfigError(f"task '{scenario.task}' divides its data itself, without shard.split; leave split out.")
         if is_new := index not in shards:
-            shards[index] = part_of(task, "train_data", self._some(index, len(Samples(task.train_data, CPU))))
+            shards[index] = part_of(task, "train_data", partial(self._some, index))
             if scenario.disjoint_classes:
                 own = tensors_of(shards[index], "disjoint_classes")
                 shards[index] = _classes(own, scenario.island(row), scenario.islands)
@@ -399,12 +393,7 @@ class Learners:
         """Encode a model as the bytes that travel."""
         return b"".join(self._encoding.encode(self.schema, state))
 
-    def restore(self, row: int, data: bytes) -> None:
-        """Restart the row with a model from bytes, and with a fresh optimizer."""
-        self.give_up(row, self.measured(row, self.decode(data)))
-        self.mergers[row], self.hosts[row].known = self._new_merger(row), data
-
-    def _new_merger(self, row: int) -> Merger:
+    def new_merger(self, row: int) -> Merger:
         """Make the merger of a node that has merged nothing yet."""
         scenario = self._scenario
         momentum = scenario.merge_momentum if "merge_momentum" in PROTOCOLS[scenario.protocol].keys else 0.0
@@ -426,11 +415,6 @@ class Learners:
         """Return the function that changes a liar's learned entries; None for an honest node."""
         scenario = self._scenario
         return LIES["poison"] if row in scenario.poisoning else LIES.get(scenario.odd) if scenario.is_odd(row) else None
-
-    def step_s_of(self, row: int) -> float:
-        """Return the seconds for a probe or a local step of that node on an average machine."""
-        scenario = self._scenario
-        return scenario.step_s if self.recipe is None else scenario.probe_s / (HASTE if row in scenario.poisoning else 1)
 
     def decode(self, data: bytes) -> State:
         """Decode a model from the bytes that travelled. Raises ModelError."""
@@ -477,12 +461,12 @@ class Learners:
 
     def _untrained_loss(self, row: int) -> float:
         """Return the loss that the row's merges are compared with. From now on, leaves out samples without a finite loss."""
-        loss = self.local_loss(row, self.fleet.row(row))
+        loss = self.local_loss(row)
         if not math.isfinite(loss):
             task, samples = self._tasks[row], self._data[row]
             samples.left_out |= useless_samples(task, task.model, samples, self._validation[row])
             self._validation[row] = np.array(samples.kept(self._validation[row]))
-            loss = self.local_loss(row, self.fleet.row(row))
+            loss = self.local_loss(row)
         return loss
 
     def _judged_by(self, row: int) -> Batch:
@@ -491,8 +475,9 @@ class Learners:
             self._validation[row] = validation_indices(len(self._data[row]), rng)
         return self._data[row].take(self._validation[row])
 
-    def local_loss(self, row: int, state: State) -> float:
-        return self.fleet.loss_of(row, state, self._judged_by(row))
+    def local_loss(self, row: int, state: State | None = None) -> float:
+        """Return the loss of the row's model on its own data, with the tensors of `state` in place of its own."""
+        return self.fleet.loss_of(row, self.fleet.row(row) | (state or {}), self._judged_by(row))
 
     def accuracies(self, states: Sequence[State]) -> list[float]:
         """Return the metric of each of these models on the test data."""
@@ -554,4 +539,4 @@ def _classes(pairs: Pairs, island: int, islands: int) -> Pairs:
 
 def _test_tensors(task: Task, what: str) -> Pairs:
     """Return all test data. `what`: the scenario's key that needs them."""
-    return tensors_of(part_of(task, "test_data", range(len(Samples(task.test_data, CPU)))), what)
+    return tensors_of(part_of(task, "test_data"), what)

@@ -59,7 +59,9 @@ class TrainersHere:
 
     def restore(self, node: int, model: bytes) -> None:
         """Restart the node with this model, and with a fresh optimizer."""
-        self._learners.restore(node, model)
+        learners = self._learners
+        learners.give_up(node, learners.measured(node, learners.decode(model)))
+        learners.mergers[node], learners.hosts[node].known = learners.new_merger(node), model
 
     def train(self, node: int, steps: int, age: int) -> None:
         """Begin a training of `steps` local steps. `age`: of the model, for schedules."""
@@ -176,9 +178,9 @@ def merge_together(learners: Learners, offered: State, merges: Sequence[Wanted])
 
 
 def _alone(learners: Learners, offered: State, one: Wanted) -> bool:
-    models = [{spec.name: offered[spec.name][author] for spec in learners.schema.tensors} for author in one.authors]
-    names = [Digest(author.to_bytes(32, "big")) for author in one.authors]
-    return learners.merge(one.row, one.own, list(zip(names, one.weights, models, strict=True))).kept
+    shared = {spec.name: offered[spec.name] for spec in learners.schema.tensors}
+    inputs = [(Digest(b""), weight, picked(shared, author)) for author, weight in zip(one.authors, one.weights, strict=True)]
+    return learners.merge(one.row, one.own, inputs).kept
 
 
 def _means(learners: Learners, offered: State, merges: Sequence[Wanted]) -> None:
@@ -257,11 +259,8 @@ class Part:
         """Train rows for some steps, from an age. Returns mean losses and models; a model is useless where its loss is NaN."""
         for row, steps, age in asked:
             self._trainers.train(row, steps, age)
-        losses = [self._learners.fleet.trained(row) for row, _, _ in asked]
-        return [
-            (loss, self._learners.blob(row) if math.isfinite(loss) else b"")
-            for loss, (row, _, _) in zip(losses, asked, strict=True)
-        ]
+        losses = {row: self._learners.fleet.trained(row) for row, _, _ in asked}
+        return [(loss, self._learners.blob(row) if math.isfinite(loss) else b"") for row, loss in losses.items()]
 
     def give_up(self, row: int, before: bytes) -> bytes:
         """Go back to the model `before` a divergent training. Returns the row's model."""

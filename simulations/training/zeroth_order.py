@@ -33,11 +33,11 @@ from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.simulations.environment.disk import Disk, opened, packed
 from p2pnode.simulations.training.data import Pairs, cloned
-from p2pnode.simulations.training.fleet import Indices, measured
+from p2pnode.simulations.training.fleet import measured
 from p2pnode.simulations.training.optimizers import require_own
 from p2pnode.tasks.balanced import BalancedCrossEntropy
 from p2pnode.tasks.evaluation import VALIDATION_SAMPLES_MAX, evaluate_module
-from p2pnode.tasks.samples import Samples, outputs_for
+from p2pnode.tasks.samples import Indices, Samples, outputs_for
 from p2pnode.tasks.task import Task
 from p2pnode.training.held_out import HeldOut
 from p2pnode.training.local_steps import LocalSteps

@@ -15,7 +15,7 @@ def test_older_models_leave_memory_and_come_back_as_they_were(monkeypatch: pytes
     monkeypatch.setattr(disk, "MEMORY_BYTES", 3000)
     library, contents = Library(), [bytes([index]) * 1000 for index in range(10)]
     kept = [library.add(data, Tree.of(data)) for data in contents]
-    assert [one._data is None for one in kept] == [True] * 7 + [False] * 3
+    assert [not one._data for one in kept] == [True] * 7 + [False] * 3
     assert [one.data for one in kept] == contents
     assert [one.has_chunk(0, memoryview(contents[0])) for one in kept] == [True] + [False] * 9
     assert [one.has(bytes([9]) * 64, 936) for one in kept] == [False] * 9 + [True]

@@ -30,7 +30,7 @@ from p2pnode.simulations.environment.network import (
     loss,
     neighbours,
 )
-from p2pnode.simulations.environment.world import Signatures, SimulatedIdentity, World, seed_of, tag_of
+from p2pnode.simulations.environment.world import Signatures, SimulatedIdentity, World, tag_of
 from p2pnode.simulations.scenarios.scenario import TOPOLOGIES
 
 LATENCY_S = 0.1
@@ -137,8 +137,8 @@ def test_a_new_consumer_of_randomness_shifts_nobody() -> None:
     other.randomness("newcomer").random()
     assert [one.randomness("core", i).random() for i in range(3)] == [other.randomness("core", i).random() for i in range(3)]
     assert one.randomness("core", 1).random() != one.randomness("core", 11).random()
-    assert seed_of(5, "core", 1) != seed_of(6, "core", 1)
-    assert seed_of(5, "a", "bc") != seed_of(5, "ab", "c")
+    assert World(5).seed("core", 1) != World(6).seed("core", 1)
+    assert World(5).seed("a", "bc") != World(5).seed("ab", "c")
 
 
 def test_the_trace_tells_time_node_and_content_apart() -> None:

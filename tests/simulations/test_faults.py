@@ -353,7 +353,8 @@ def test_who_comes_back_goes_on_from_its_checkpoint() -> None:
     swarm, seen = simulation.swarm, simulation.nodes[4].core.snapshot(10.5)
     saved = simulation.nodes[4].disk.checkpoints[-1]
     assert 0 < saved.steps <= seen.steps
-    swarm.crash(4, 12.0, Random(1), torn=False)
+    swarm.nodes[4].disk.crash(Random(1), torn=False)
+    swarm.stop_node(4, 12.0, silent=True)
     simulation.world.run(12.0)
     back: Snapshot = simulation.nodes[4].core.snapshot(12.0)
     assert (back.steps, back.age, back.digest) == (saved.steps, saved.age, saved.model.tree.digest)

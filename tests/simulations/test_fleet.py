@@ -14,11 +14,13 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 from p2pnode.simulations.training.data import Pairs, in_one_piece, multilayer_perceptron, tensors_of, together
-from p2pnode.simulations.training.fleet import Fleet, Loss, batches
+from p2pnode.simulations.training.fleet import Fleet, batches
 from p2pnode.simulations.training.optimizers import Apart
 from p2pnode.tasks.balanced import BalancedCrossEntropy
 from p2pnode.tasks.samples import Batch
 from p2pnode.tasks.task import Task
+
+Loss = Callable[[Tensor, Tensor], Tensor]
 
 ROWS, CLASSES, BATCH = 5, 3, 8
 SIZES = (40, 23, 8, 5, 40)  # two shards no larger than a batch

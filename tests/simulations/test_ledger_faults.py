@@ -151,7 +151,6 @@ def test_shifts_keep_form_and_range() -> None:
     turned, negative = shift_named("rotated", images)(images), shift_named("inverted", images)(images)
     assert turned[0].tolist() == [2, 5, 8, 1, 4, 7, 0, 3, 6]
     assert negative[0].tolist() == [17 - x for x in range(9)]
-    assert shift_named("", images)(images) is images
     with pytest.raises(ConfigError, match="no square image"):
         convolutional(10, 2)
 

@@ -84,7 +84,8 @@ def test_who_loses_power_in_any_phase_of_a_round_starts_again_from_its_disk(phas
             mode = node.core.mode(ModestMode)
             if mode is not None and mode._round is not None and node.index not in killed and PHASES[phase](mode, mode._round):
                 killed[node.index] = present
-                simulation.swarm.crash(node.index, now + 1.5, randomness, torn=False)
+                node.disk.crash(randomness, torn=False)
+                simulation.swarm.stop_node(node.index, now + 1.5, silent=True)
                 return
 
     result = simulation.run(watch=watch)
