@@ -19,7 +19,6 @@ from p2pnode.bench.children import BenchError, Document, bench_config, progress
 from p2pnode.bench.hosts import IDLE_CPU_MAX, Seen, meet, memory_mib
 from p2pnode.cli.demo import start
 from p2pnode.cli.demo_nodes import DaemonEnded, DemoNode, Team, refresh, stop
-from p2pnode.config.config import Config
 
 STARTS_AT_ONCE = 4  # importing torch takes seconds of a core
 POLL_S = 0.5
@@ -34,7 +33,11 @@ async def measure(count: int, seconds: float, idle_s: float) -> Document:
     """
     calm_s = CALM_S_PER_NODE * count
     with tempfile.TemporaryDirectory(prefix="p2pnode-bench-") as folder:
-        team = [DemoNode(_config(number, count, Path(folder))) for number in range(count)]
+        names = [f"node{number + 1}" for number in range(count)]
+        team = [
+            DemoNode(bench_config(Path(folder, name), name=name, shard_index=at, shard_count=count, threads=1, cycle_s=86_400))
+            for at, name in enumerate(names)
+        ]
         try:
             progress(f"starting {count} daemons")
             began = time.monotonic()
@@ -60,11 +63,6 @@ async def measure(count: int, seconds: float, idle_s: float) -> Document:
         "idle_s": idle_s,
         **idle,
     }
-
-
-def _config(number: int, count: int, folder: Path) -> Config:
-    name = f"node{number + 1}"
-    return bench_config(folder / name, name=name, shard_index=number, shard_count=count, threads=1, cycle_s=86_400)
 
 
 async def _look(team: Team, heard: list[int]) -> list[Seen]:

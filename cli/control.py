@@ -212,37 +212,25 @@ def resume(data_dir: DataDir = None, config: ConfigFile = None, as_json: AsJson 
 
 def stop(data_dir: DataDir = None, config: ConfigFile = None, as_json: AsJson = False) -> None:
     """Stop the node, save its model, and wait until its process has ended."""
+    import psutil  # no other command needs it
+
     folder, asked = data_folder(data_dir, file=config), time.time()
     answer = ask(folder, {"do": "stop"})
     within_s = max(STOP_S_MAX, 2 * answer.get("within_s", 0.0))  # twice, for a machine under load
-    if not _has_ended(answer["pid"], within_s):
-        raise TimeoutError(f"the daemon in {folder} has not stopped within {within_s:.0f} s; its log says why")
-    saved = not answer["saves"] or _last_saved(folder) >= asked
+    end = time.monotonic() + within_s
+    with suppress(psutil.NoSuchProcess):
+        process = psutil.Process(answer["pid"])
+        while process.status() != psutil.STATUS_ZOMBIE:  # a zombie has ended, though its parent hasn't noticed yet
+            if time.monotonic() > end:
+                raise TimeoutError(f"the daemon in {folder} has not stopped within {within_s:.0f} s; its log says why")
+            time.sleep(0.02)
+    from p2pnode.storage.checkpoints import FOLDER, noted_in  # imports numpy, which other commands don't need
+
+    saved = not answer["saves"] or any(one.created >= asked for one in noted_in(folder / FOLDER, []))
     message = "stopped" if saved else "stopped without a last checkpoint: its log says why; the one before stays"
     Screen(as_json).answer({"stopped": True, "saved": saved, "data_dir": str(folder)}, message=message)
     if not saved:
         raise typer.Exit(ExitStatus.FAILED)
-
-
-def _has_ended(pid: int, seconds: float) -> bool:
-    """Tell whether process `pid` ends within `seconds`. It has ended even if its parent hasn't noticed yet."""
-    import psutil  # no other command needs it
-
-    end = time.monotonic() + seconds
-    with suppress(psutil.NoSuchProcess):
-        process = psutil.Process(pid)
-        while process.status() != psutil.STATUS_ZOMBIE:
-            if time.monotonic() > end:
-                return False
-            time.sleep(0.02)
-    return True
-
-
-def _last_saved(folder: Path) -> float:
-    """Return when the newest checkpoint was made (wall clock, seconds); 0 without a checkpoint."""
-    from p2pnode.storage.checkpoints import FOLDER, noted_in  # imports numpy, which other commands don't need
-
-    return max((one.created for one in noted_in(folder / FOLDER, [])), default=0.0)
 
 
 def export(

@@ -71,17 +71,24 @@ async def _serve(folders: Sequence[Path], address: Address, screen: Screen, *, u
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         loop.add_signal_handler(number, told.set)
 
-    def on_stdin() -> None:
-        if not os.read(0, 4096):
-            told.set()
-
     if until_stdin_closes:
         os.nice(NICE)
-        loop.add_reader(0, on_stdin)
+        stop_when_stdin_closes()
     async with Dashboard(Daemons(folders), address, token_of(folders[0])) as page:
         text = f"watch it at {page.url}" if until_stdin_closes else page.url
         screen.answer({"url": page.url, "data_dirs": [str(folder) for folder in folders]}, text)
         await told.wait()
+
+
+def stop_when_stdin_closes() -> None:
+    """Stop this process when its parent ends, even by SIGKILL: the parent holds the other end of stdin."""
+
+    def wait() -> None:
+        while os.read(0, 4096):
+            pass
+        os.kill(os.getpid(), signal.SIGTERM)
+
+    threading.Thread(target=wait, name="until-stdin-closes", daemon=True).start()
 
 
 @contextmanager

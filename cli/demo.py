@@ -10,11 +10,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import shutil
 import signal
 import tempfile
 import time
-from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any
@@ -117,11 +115,7 @@ def demo(
     if protocol == AUTO:
         protocol = FOUNDED if merge == DEFAULT_MERGE else OF_MODELS.protocol
     plan = Plan(nodes, seconds, task, alpha, seed, protocol, _target(protocol, task, merge, target_accuracy))
-    screen = Screen(as_json)
-    document, status = asyncio.run(_run(plan, screen, keep, dashboard))
-    if as_json:
-        screen.document(document)
-    raise typer.Exit(status)
+    raise typer.Exit(asyncio.run(_run(plan, Screen(as_json), keep, dashboard)))
 
 
 def _target(protocol: str, task: str, merge: str, target: float | None) -> DemoTarget:
@@ -141,17 +135,16 @@ def _target(protocol: str, task: str, merge: str, target: float | None) -> DemoT
     return AccuracyTarget(task, merge, TARGETS.get(task, TARGET_ACCURACY) if target is None else target, protocol)
 
 
-async def _run(plan: Plan, screen: Screen, keep: Path | None, dashboard: str | None) -> tuple[Document, ExitStatus]:
-    """Start the nodes, watch them until the end, stop them. Returns the demo's document and exit status."""
+async def _run(plan: Plan, screen: Screen, keep: Path | None, dashboard: str | None) -> ExitStatus:
+    """Start the nodes, watch them until the end, stop them, and print the answer."""
     began = time.monotonic()
-    failure = None
+    failure = seconds = None
     with _folder(keep) as folder:
-        team = [DemoNode(plan.config(index, folder)) for index in range(plan.nodes)]
+        team = [DemoNode(plan.config(index, Path(folder))) for index in range(plan.nodes)]
         learning = asyncio.create_task(
             _learn(plan, screen, team, began) if dashboard is None else _learn_watched(plan, screen, team, began, dashboard)
         )
         _handle_signals(learning, team, screen)
-        seconds = None
         try:
             seconds = await learning
         except DaemonEnded as error:
@@ -167,9 +160,10 @@ async def _run(plan: Plan, screen: Screen, keep: Path | None, dashboard: str | N
         screen.message(f"had to kill {', '.join(killed)}, which did not stop in time")
     if failure or dashboard is None:  # with a page, the verdict was printed before
         screen.message(failure or plan.target.verdict(team, document["seconds"], plan.seconds))
+    screen.answer(document)
     if failure == INTERRUPTED:
-        return document, ExitStatus.INTERRUPTED
-    return document, ExitStatus.OK if document["ok"] else ExitStatus.FAILED
+        return ExitStatus.INTERRUPTED
+    return ExitStatus.OK if document["ok"] else ExitStatus.FAILED
 
 
 def _handle_signals(learning: asyncio.Task[float], team: Team, screen: Screen) -> None:
@@ -217,23 +211,17 @@ async def _learn(plan: Plan, screen: Screen, team: Team, began: float) -> float:
                 show(team, seconds, over)
                 if over:
                     return seconds
-                await _next_look(starting, team, min(POLL_S, plan.seconds - seconds))
+                awaited = [*([] if starting.done() else [starting]), *(node.ended for node in team if node.ended)]
+                await asyncio.wait(awaited, timeout=min(POLL_S, plan.seconds - seconds), return_when=asyncio.FIRST_COMPLETED)
+                for node in team:
+                    node.check()
+                if starting.done():
+                    starting.result()  # raises what the start has raised
                 await plan.target.steer(team, seconds, plan.seconds)
                 await refresh(team)
     finally:
         starting.cancel()
         await asyncio.gather(starting, return_exceptions=True)
-
-
-async def _next_look(starting: asyncio.Task[None], team: Team, seconds: float) -> None:
-    """Wait `seconds`, or until a daemon ends. Raises DaemonEnded or ConfigError for a daemon that has ended."""
-    was_starting = not starting.done()
-    awaited = [starting] * was_starting + [node.ended for node in team if node.ended]
-    await asyncio.wait(awaited, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
-    for node in team:
-        node.check()
-    if was_starting and starting.done():
-        starting.result()
 
 
 async def start(team: Team, at_once: int = NODES_MAX) -> None:
@@ -259,23 +247,16 @@ async def start(team: Team, at_once: int = NODES_MAX) -> None:
         raise errors.exceptions[0] from None
 
 
-@contextlib.contextmanager
-def _folder(keep: Path | None) -> Iterator[Path]:
-    """Yield the folder for the nodes' data folders: temporary, or the user's. Raises ConfigError when it can't be used."""
+def _folder(keep: Path | None) -> contextlib.AbstractContextManager[str | Path]:
+    """Return the folder for the nodes' data folders: temporary, or the user's. Raises ConfigError when it can't be used."""
     try:
         if keep is None:
-            folder = Path(tempfile.mkdtemp(prefix="p2pnode-demo-"))
-        else:
-            folder = keep.absolute()
-            folder.mkdir(parents=True, exist_ok=True)
-            tempfile.TemporaryFile(dir=folder).close()
+            return tempfile.TemporaryDirectory(prefix="p2pnode-demo-", ignore_cleanup_errors=True)
+        keep.mkdir(parents=True, exist_ok=True)
+        tempfile.TemporaryFile(dir=keep).close()
     except OSError as error:
         raise ConfigError(f"can't write to {keep or tempfile.gettempdir()} ({error.strerror}); choose another --keep") from None
-    try:
-        yield folder
-    finally:
-        if keep is None:
-            shutil.rmtree(folder, ignore_errors=True)
+    return contextlib.nullcontext(keep.absolute())
 
 
 def _document(plan: Plan, team: Team, seconds: float, failure: str | None) -> Document:

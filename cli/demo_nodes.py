@@ -47,7 +47,7 @@ class DemoNode:
     config: Config
     process: asyncio.subprocess.Process | None = None
     ended: asyncio.Task[int] | None = None
-    status: Mapping[str, Any] = field(default_factory=dict)
+    status: Status = field(default_factory=dict)
 
     @property
     def log(self) -> Path:
@@ -58,9 +58,10 @@ class DemoNode:
 
         Raises DaemonEnded or, on bad input, ConfigError.
         """
-        prepare_folder(self.config.data_dir)
-        (self.config.data_dir / "config.toml").write_text(commented_toml(self.config), "utf-8")
-        flags = ["--data-dir", str(self.config.data_dir), "--until-stdin-closes", "--json"]
+        folder = self.config.data_dir
+        prepare_folder(folder)
+        (folder / "config.toml").write_text(commented_toml(self.config), "utf-8")
+        flags = ["--data-dir", str(folder), "--until-stdin-closes", "--json"]
         with self.log.open("wb") as log:
             self.process = await spawn(log, "p2pnode", "run", *flags, *(["--join", "-"] if invitation else []))
         self.ended = asyncio.create_task(self.process.wait())
@@ -125,16 +126,16 @@ async def refresh(team: Team) -> None:
 
 async def stop(nodes: Team) -> list[str]:
     """Stop all started daemons and their processes. Returns the names of those that had to be killed."""
-    started = [(node.config.name, node.process, node.ended) for node in nodes if node.process and node.ended]
-    for _, process, ended in started:
-        if not ended.done():
-            with contextlib.suppress(ProcessLookupError):
-                process.terminate()
-    if started:
-        await asyncio.wait([ended for _, _, ended in started], timeout=STOP_S_MAX)
-    killed = [name for name, _, ended in started if not ended.done()]
+    names = {node.ended: node.config.name for node in nodes if node.ended}
+    for node in nodes:
+        if node.process:
+            with contextlib.suppress(ProcessLookupError):  # it has ended
+                node.process.terminate()
+    if names:
+        await asyncio.wait(names, timeout=STOP_S_MAX)
+    killed = [name for ended, name in names.items() if not ended.done()]
     kill_now(nodes)
-    await asyncio.gather(*(ended for _, _, ended in started))
+    await asyncio.gather(*names)
     return killed
 
 
@@ -268,7 +269,7 @@ class CommonModelTarget:
     def finished(self, team: Team) -> bool:
         """Tell whether all nodes have stopped measuring, hold the same gradients, and have tested the result."""
         quiet = all(_scalars(node).get(key) for node in team for key in ("paused", "settled", "tested"))
-        return quiet and self._digests_equal(team)
+        return quiet and _digests_equal(team)
 
     def reached(self, team: Team) -> bool:
         return self.finished(team) and self._learned(team)
@@ -276,33 +277,22 @@ class CommonModelTarget:
     def _learned(self, team: Team, *, more: bool = False) -> bool:
         """Tell whether the model is good enough; with `more`, whether it exceeds that by a margin."""
         if self.accuracy is None:
-            before, after = self._losses(team)
+            before, after = _losses(team)
             return before is not None and after is not None and before - after >= self.margin * (MARGIN_FACTOR if more else 1)
         wanted = min(1.0, self.accuracy + ACCURACY_MARGIN * more)
         known = not more or None not in _each(team, "alone_accuracy")
         return known and all(_accuracy(node) >= wanted for node in team)
 
-    @staticmethod
-    def _digests_equal(team: Team) -> bool:
-        return all(len(set(_each(team, key))) == 1 for key in ("state_digest", "ledger_digest"))
-
-    @staticmethod
-    def _losses(team: Team) -> tuple[float | None, float | None]:
-        """Return the mean test loss over the nodes, at the start and now."""
-        said = _known(team, "start_loss"), _known(team, "test_loss")
-        before, after = (fmean(losses) if len(losses) == len(team) else None for losses in said)
-        return before, after
-
     def figures(self, team: Team) -> Document:
-        before, after = self._losses(team)
+        before, after = _losses(team)
         wanted = {"loss_margin": self.margin} if self.accuracy is None else {"target_accuracy": self.accuracy}
-        return {"start_loss": before, "end_loss": after, **wanted, "digests_equal": self._digests_equal(team)}
+        return {"start_loss": before, "end_loss": after, **wanted, "digests_equal": _digests_equal(team)}
 
     def verdict(self, team: Team, seconds: float, seconds_max: float) -> str:
         if self.accuracy is not None and not self._learned(team):
             missed = [node.config.name for node in team if _accuracy(node) < self.accuracy]
             return f"{', '.join(missed)} did not reach {percent(self.accuracy)} by exchanging within {seconds_max:.0f} s"
-        before, after = self._losses(team)
+        before, after = _losses(team)
         losses = f"the mean test loss went from {number(before)} to {number(after)}"
         if known := _known(team, "test_accuracy"):
             losses += f", and the accuracy is {percent(fmean(known))}"
@@ -329,6 +319,15 @@ def _each(team: Team, key: str) -> list[Any]:
 
 def _known(team: Team, key: str) -> list[float]:
     return [value for value in _each(team, key) if value is not None]
+
+
+def _digests_equal(team: Team) -> bool:
+    return all(len(set(_each(team, key))) == 1 for key in ("state_digest", "ledger_digest"))
+
+
+def _losses(team: Team) -> list[float | None]:
+    """Return the mean test loss over the nodes, at the start and now."""
+    return [None if None in losses else fmean(losses) for losses in (_each(team, "start_loss"), _each(team, "test_loss"))]
 
 
 def _accuracy(node: DemoNode) -> float:

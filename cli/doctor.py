@@ -8,8 +8,6 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Sequence
-from contextlib import suppress
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -49,8 +47,16 @@ def doctor(
     from p2pnode.doctor.examination import examine
     from p2pnode.doctor.finding import document
 
-    settings = _settings(data_dir, config)
-    folder = settings.data_dir if isinstance(settings, Config) else _folder(data_dir, config)
+    settings: Config | ConfigError
+    try:
+        settings = load({"data_dir": data_dir}, file=config)
+        folder = settings.data_dir
+    except ConfigError as error:  # a finding like any other
+        settings = error
+        try:
+            folder = data_folder(data_dir, file=config)
+        except ConfigError:
+            folder = default_data_dir()
     findings = asyncio.run(examine(folder, settings, tuple(read_invitations(addresses))))
     answer, screen = document(findings), Screen(as_json)
     screen.answer(answer, "\n".join(lines(findings, fancy=screen.stdout.isatty() and "NO_COLOR" not in os.environ)))
@@ -58,21 +64,6 @@ def doctor(
         failed = sum(finding.level == "fail" for finding in findings)
         screen.message(f"{failed} of {len(findings)} findings say that something doesn't work")
         raise typer.Exit(ExitStatus.FAILED)
-
-
-def _settings(data_dir: Path | None, file: Path | None) -> Config | ConfigError:
-    """Return the config, or the error in it, which is a finding like any other."""
-    try:
-        return load({"data_dir": data_dir}, file=file)
-    except ConfigError as error:
-        return error
-
-
-def _folder(data_dir: Path | None, config: Path | None) -> Path:
-    """Return the node's folder, even when its settings are wrong."""
-    with suppress(ConfigError):
-        return data_folder(data_dir, file=config)
-    return default_data_dir()
 
 
 def lines(findings: Sequence[Finding], *, fancy: bool) -> list[str]:

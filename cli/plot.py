@@ -124,19 +124,17 @@ def check_file(path: Path) -> None:
 @contextmanager
 def picture(path: Path, title: str, axis: str) -> Iterator[Any]:
     """Yield axes to draw on, and write the picture to `path` at the end of the block. Raises OSError."""
-    import matplotlib
+    from matplotlib import rcParams
+    from matplotlib.figure import Figure  # needs no screen
 
-    matplotlib.use("Agg")
-    matplotlib.rcParams["text.parse_math"] = False  # a name may have dollars in it
-    from matplotlib import pyplot
-
-    figure, axes = pyplot.subplots(figsize=SIZE_INCHES, dpi=DOTS_PER_INCH, layout="constrained")
+    rcParams["text.parse_math"] = False  # a name may have dollars in it
+    figure = Figure(SIZE_INCHES, DOTS_PER_INCH, layout="constrained")
+    axes = figure.subplots()
     axes.set_title(title, loc="left", fontsize=10)
     axes.set_xlabel(axis)
     axes.spines[["top", "right"]].set_visible(False)
     yield axes
     figure.savefig(path)
-    pyplot.close(figure)
 
 
 def to_file(curves: Sequence[Curve], path: Path, title: str, axis: str, *, share: bool) -> None:
@@ -183,14 +181,14 @@ def plot(
     if out is not None:
         check_file(out)
     name, made = curves(with_history(folders or [data_folder(None)]), metric, against)
-    share = "accuracy" in name or name == "learning"
+    share, title, axis = "accuracy" in name or name == "learning", name.replace("_", " "), AXES[against]
     if out is not None:
-        to_file(made, out, name.replace("_", " "), AXES[against], share=share)
+        to_file(made, out, title, axis, share=share)
     if as_json:
         rows = [{"name": one.name, "alone": one.alone, "x": one.x, "y": one.y} for one in made]
-        screen.document({"metric": name, "against": AXES[against], "curves": rows, "file": str(out) if out else None})
+        screen.document({"metric": name, "against": axis, "curves": rows, "file": str(out) if out else None})
     elif out is not None:
         screen.message(f"wrote {out}")
     else:
         console = screen.console()
-        console.print(in_terminal(made, name.replace("_", " "), AXES[against], console.width, share=share))
+        console.print(in_terminal(made, title, axis, console.width, share=share))

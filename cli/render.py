@@ -29,22 +29,14 @@ if TYPE_CHECKING:
 
 
 class ExitStatus(IntEnum):
-    """Exit status of every command; `meaning` is the sentence that the docs print."""
+    """Exit status of every command; docs/reference-cli.md says what each means."""
 
-    meaning: str
-
-    def __new__(cls, value: int, meaning: str) -> ExitStatus:
-        status = int.__new__(cls, value)
-        status._value_ = value
-        status.meaning = meaning
-        return status
-
-    OK = 0, "It did what it promises."
-    FAILED = 1, "It ran, but what it promises did not happen: a target not reached, a check violated, a daemon that broke."
-    BAD_INPUT = 2, "A flag, a config key, a task, an address or a folder is wrong. One sentence on stderr says what to do."
-    NOT_RUNNING = 3, "No daemon runs on that data folder."
-    TIMED_OUT = 4, "A daemon is there but did not answer, or did not stop, in time."
-    INTERRUPTED = 130, "Ctrl-C or SIGTERM; everything it had started is stopped."
+    OK = 0
+    FAILED = 1  # it ran, but what it promises did not happen
+    BAD_INPUT = 2
+    NOT_RUNNING = 3
+    TIMED_OUT = 4  # a daemon did not answer, or did not stop, in time
+    INTERRUPTED = 130
 
 
 Document = dict[str, Any]  # one JSON object

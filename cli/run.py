@@ -34,7 +34,7 @@ import typer
 
 from p2pnode.cli.argv import read_invitations
 from p2pnode.cli.control import peer_called, request
-from p2pnode.cli.dashboard import page_beside
+from p2pnode.cli.dashboard import page_beside, stop_when_stdin_closes
 from p2pnode.cli.options import AsJson, ConfigFile, Dashboard, DataDir
 from p2pnode.cli.render import Document, Screen, counted
 from p2pnode.config.config import DEFAULT_SWARM, Config, check_peer, command, key_of
@@ -137,7 +137,7 @@ def init(
     prepare_folder(config.data_dir)
     peer = peer_id(config.data_dir)
     try:
-        with open(path, "x", encoding="utf-8", opener=_private) as file:
+        with open(path, "x", encoding="utf-8", opener=partial(os.open, mode=FILE_MODE)) as file:  # it may hold an invitation
             file.write(commented_toml(config))
     except FileExistsError:
         raise ConfigError(f"{path} is there already; edit it, or remove it and run init again") from None
@@ -188,8 +188,9 @@ def run(
     settings = replace(config_of_run, metrics=(*config_of_run.metrics, *sinks))
     os.environ.pop("P2PNODE_JOIN", None)  # the training process needs no invitation
     if until_stdin_closes:
-        _stop_when_stdin_closes()
-    _log_to_stderr(settings.log_level)
+        stop_when_stdin_closes()
+    logging.basicConfig(handlers=[StderrHandler()], level=logging.WARNING)
+    logging.getLogger("p2pnode").setLevel(settings.log_level.upper())
     if lines := dropped_settings(settings):
         log.warning("the last run here was told %s, this one isn't; say it again, or write it into %s", ", ".join(lines),
                     settings.data_dir / CONFIG_FILE)  # fmt: skip
@@ -250,16 +251,6 @@ def _is_own_file(fd: int) -> bool:
     return stat.S_ISREG(found.st_mode) and not is_appended and not os.path.samestat(found, os.fstat(2))
 
 
-def _log_to_stderr(level: str) -> None:
-    logging.basicConfig(handlers=[StderrHandler()], level=logging.WARNING)
-    logging.getLogger("p2pnode").setLevel(level.upper())
-
-
-def _private(path: str, flags: int) -> int:
-    """Open a file that only its owner may read: a config may hold an invitation."""
-    return os.open(path, flags, FILE_MODE)
-
-
 def assignments(sets: Sequence[str] | None) -> Document:
     """Return the values of `--set` by config key. Raises ConfigError; `p2pnode.config.loading.load` reports unknown keys."""
     hints = {key_of(name): hint for name, hint in get_type_hints(Config).items()}
@@ -280,17 +271,6 @@ def _config(sets: list[str] | None, file: Path | None, environ: Mapping[str, str
     return load({**assignments(sets), **given}, environ, file)
 
 
-def _stop_when_stdin_closes() -> None:
-    """Stop the daemon when its parent ends, even by SIGKILL: `p2pnode demo` holds the other end of stdin."""
-
-    def wait() -> None:
-        while os.read(0, 4096):
-            pass
-        os.kill(os.getpid(), signal.SIGTERM)
-
-    threading.Thread(target=wait, name="until-stdin-closes", daemon=True).start()
-
-
 LAST_RUN_FILE = "last-run.json"
 RENEWED_FILE = "renewed.json"  # lists the members to invite into a swarm that was founded anew (`renew`)
 KEPT_BY_FOLDER = ("data_dir", "join", "swarm")  # settings that the data folder itself keeps, once a node is in a swarm
@@ -300,9 +280,9 @@ HARMLESS = ("log_level",)
 
 def _changed_settings(config: Config) -> dict[str, str]:
     """Return the settings that differ from their defaults, as lines of a config file."""
-    chosen = {one.name: getattr(config, one.name) for one in fields(config) if getattr(config, one.name) != one.default}
+    chosen = [one.name for one in fields(config) if getattr(config, one.name) != one.default]
     kept = (*KEPT_BY_FOLDER, *HARMLESS, *(() if config.open else KEPT_BY_KEYS))
-    return {name: toml_value(value) for name, value in chosen.items() if name not in kept}
+    return {name: toml_value(getattr(config, name)) for name in chosen if name not in kept}
 
 
 def dropped_settings(config: Config) -> list[str]:
@@ -391,7 +371,10 @@ def renew(
     old, folder = data_folder(data_dir, file=config), folder.expanduser().absolute()
     if folder.exists() and any(folder.iterdir()):
         raise ConfigError(f"{folder} isn't empty; give another folder, or go on there with {command('run', folder)}")
-    settings = replace(_settings_of(old, config), data_dir=folder, join=())
+    flags = Document()  # of the last run there
+    with suppress(ValueError):
+        flags = tomllib.loads("\n".join(_last_run(old)))
+    settings = replace(load({**flags, "data_dir": old}, file=config), data_dir=folder, join=())
     if with_ is not None:
         _write(replace(settings, join=(_invitation_of(peer_called(with_, old), old),)))
     else:
@@ -410,14 +393,6 @@ def renew(
     run(data_dir=folder)
 
 
-def _settings_of(folder: Path, file: Path | None) -> Config:
-    """Return the settings of the last run in `folder`, from its config file and its flags."""
-    given = Document()
-    with suppress(ValueError):
-        given = tomllib.loads("\n".join(_last_run(folder)))
-    return load({**given, "data_dir": folder}, file=file)
-
-
 def _write(settings: Config) -> None:
     prepare_folder(settings.data_dir)
     write_whole(settings.data_dir / CONFIG_FILE, commented_toml(settings).encode())
@@ -426,11 +401,11 @@ def _write(settings: Config) -> None:
 def _invitation_of(peer: str, folder: Path) -> str:
     """Return the invitation of a member that has founded the swarm anew. Raises ConfigError if it has sent none."""
     renewals = request({"do": "renewals"}, folder)["renewals"]
-    found = next((one["invitation"] for one in renewals if one["by"] == peer), None)
-    if found is None:
-        by = ", ".join(one["by"] for one in renewals) or "nobody"
-        raise ConfigError(f"{peer} hasn't invited this node into a new swarm; {by} has")
-    return str(found)
+    for one in renewals:
+        if one["by"] == peer:
+            return str(one["invitation"])
+    by = ", ".join(one["by"] for one in renewals) or "nobody"
+    raise ConfigError(f"{peer} hasn't invited this node into a new swarm; {by} has")
 
 
 def invite_members(node: Node) -> None:

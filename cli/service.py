@@ -43,7 +43,9 @@ def install(user: ForUser = False, data_dir: DataDir = None, as_json: AsJson = F
     """
     if sys.platform != "linux":
         raise ConfigError("services need Linux with systemd; on macOS, have launchd start `p2pnode run`")
-    folder = _folder(user, data_dir)
+    if not user and data_dir not in (None, SYSTEM_DATA):
+        raise ConfigError(f"the machine's service keeps its data in {SYSTEM_DATA}; move the folder there, or use --user")
+    folder = data_folder(data_dir).absolute() if user else SYSTEM_DATA
     path = _units(user) / UNIT
     if not user:
         _check_readable_for_all(Path(__file__).resolve().parent, Path(sys.prefix), Path(sys.base_prefix))
@@ -87,14 +89,6 @@ def _quoted(path: Path) -> str:
     """Quote a path as one word of a command line in a unit file (systemd.service(5), "Command lines")."""
     text = str(path).replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%").replace("$", "$$")
     return text if re.fullmatch(r"[\w./%$+-]+", text) else f'"{text}"'
-
-
-def _folder(user: bool, data_dir: Path | None) -> Path:
-    if user:
-        return data_folder(data_dir).absolute()
-    if data_dir not in (None, SYSTEM_DATA):
-        raise ConfigError(f"the machine's service keeps its data in {SYSTEM_DATA}; move the folder there, or use --user")
-    return SYSTEM_DATA
 
 
 def _units(user: bool) -> Path:

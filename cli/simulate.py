@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from p2pnode.cli.options import RAY, Dashboard, check_writable
+from p2pnode.cli.options import RAY, AsJson, Dashboard, check_writable
 from p2pnode.cli.plot import COLOURS, check_file, picture
 from p2pnode.cli.render import UNKNOWN, Document, ExitStatus, Screen, count, counted, number, percent, progress_lines, size
 from p2pnode.errors import ConfigError
@@ -70,14 +70,14 @@ def _show_split(screen: Screen, scenario: Scenario, plot: Path | None) -> None:
     if plot is None:
         return
     with picture(plot, f"{scenario.name}: {scenario.task}", "node") as axes:  # a bar for each node, a colour for each class
-        from matplotlib import pyplot
+        from matplotlib import colormaps
 
         if not classes:
             axes.bar(range(len(sizes)), sizes, color=COLOURS[0])
         below = [0] * len(sizes)
         for index, one in enumerate(classes):
             parts = [its.get(one, 0) for its in held]
-            colour = pyplot.get_cmap("turbo")((index + 0.5) / len(classes))
+            colour = colormaps["turbo"]((index + 0.5) / len(classes))
             axes.bar(range(len(sizes)), parts, bottom=below, color=colour, label=str(one), width=0.9)
             below = [low + part for low, part in zip(below, parts, strict=True)]
         axes.set_ylabel("training samples")
@@ -110,7 +110,7 @@ def simulate(
             metavar="KEY=V,V",
         ),
     ] = None,
-    as_json: Annotated[bool, typer.Option("--json", help="One JSON document on stdout.")] = False,
+    as_json: AsJson = False,
     plot: Annotated[Path | None, typer.Option(help="Draw the learning curves.", metavar="FILE.png")] = None,
     out: Annotated[Path | None, typer.Option(help="Write all series into a table.", metavar="FILE.csv|.parquet")] = None,
     seeds: Annotated[

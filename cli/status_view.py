@@ -201,9 +201,9 @@ def _health(document: Document, folder: Path) -> Lines:
 
 def _source(source: Document) -> str:
     """Format last success, last error and next attempt of one discovery source."""
-    success, error, next_try = source.get("last_success_s"), source.get("last_error"), source.get("next_try_s")
+    success, next_try = source.get("last_success_s"), source.get("next_try_s")
     parts = [f"found {source.get('found') or 0}, {duration(success)} ago" if success is not None else "found no peer yet"]
-    if error := source.get("error") or error:
+    if error := source.get("error") or source.get("last_error"):
         since = source.get("last_error_s")
         parts.append(f"failed{'' if since is None else f' {duration(since)} ago'}: {error}")
     idle = "listens" if source.get("listens") else "waits until peers are missing"
@@ -236,14 +236,15 @@ def _state(parts: Document | None) -> str:
 def _peers(peers: list[Document], room: int, folder: Path) -> list[str]:
     if not peers:
         return []
-    rows = [(f"  …{str(peer['peer_id'])[-ID_END:]}", *_brief(peer)) for peer in peers[:room]]
+    rows = map(_brief, peers[:room])
     more = [f"  and {len(peers) - room} more: {command('peers', folder)}"] if len(peers) > room else []
     return [*plain(BRIEF_COLUMNS, rows), *more]
 
 
 def _brief(peer: Document) -> tuple[str, ...]:
-    """Return the cells of `BRIEF_COLUMNS`, without the first."""
+    """Return the cells of `BRIEF_COLUMNS`."""
     return (
+        f"  …{str(peer['peer_id'])[-ID_END:]}",
         str(peer.get("via") or UNKNOWN),
         duration(peer.get("since_s")),
         _milliseconds(peer.get("round_trip_s")),

@@ -165,8 +165,7 @@ async def serve(address: Any, *commands: Callable[..., Awaitable[Any]]) -> None:
 
 
 def _send(result: Any, error: str = "") -> None:
-    sys.stdout.write(json.dumps([result, error]) + "\n")
-    sys.stdout.flush()
+    print(json.dumps([result, error]), flush=True)
 
 
 async def cpu() -> float:

@@ -44,8 +44,8 @@ class CountingTransport(Libp2pTransport):
         super().dial(peer, addresses)
 
 
-async def serve_nodes(folder: Path, stack: AsyncExitStack) -> None:
-    """Run the parent's commands until stdin closes. The nodes end with `stack` at the latest."""
+async def main() -> None:
+    """Run the parent's commands until stdin closes."""
     nodes: dict[Node, set[PeerId]] = {}  # each with the peers that it has ever known
     transports: list[CountingTransport] = []
 
@@ -55,7 +55,7 @@ async def serve_nodes(folder: Path, stack: AsyncExitStack) -> None:
 
     async def start(join: list[str]) -> list[str]:
         """Start one more node. Returns its address."""
-        config = bench_config(folder / str(len(nodes)), join=join)
+        config = bench_config(Path(folder, str(len(nodes))), join=join)
         node = await stack.enter_async_context(
             Node(config, transport=transport, trainer=partial(RandomModelTrainer, size=MODEL_BYTES))
         )
@@ -94,20 +94,15 @@ async def serve_nodes(folder: Path, stack: AsyncExitStack) -> None:
     async def stop() -> None:
         await asyncio.gather(*(node.stop() for node in nodes))
 
-    await serve(None, start, look, idle, stop)
+    sys.setswitchinterval(SWITCH_S)
+    with tempfile.TemporaryDirectory(prefix="p2pnode-bench-") as folder:
+        async with AsyncExitStack() as stack:  # ends the nodes that weren't stopped
+            await serve(None, start, look, idle, stop)
 
 
 def memory_mib(process: psutil.Process) -> float:
     """Return the resident memory of a process."""
     return float(process.memory_info().rss / (1 << 20))
-
-
-async def main() -> None:
-    """Run the parent's commands until stdin closes."""
-    sys.setswitchinterval(SWITCH_S)
-    with tempfile.TemporaryDirectory(prefix="p2pnode-bench-") as folder:
-        async with AsyncExitStack() as stack:
-            await serve_nodes(Path(folder), stack)
 
 
 # --- crowd -------------------------------------------------------------------------------------------------------------
@@ -184,11 +179,10 @@ async def meet(look: Callable[[], Awaitable[list[Seen]]], seconds: float) -> tup
         if connected_s is not None and heard_least >= len(nodes) - 1:
             return connected_s, now, heard_least
         if now >= seconds:
-            break
+            if connected_s is None:
+                raise BenchError(f"{len(nodes)} nodes were not one overlay within {seconds:.0f} s")
+            return connected_s, None, heard_least
         await asyncio.sleep(POLL_S)
-    if connected_s is None:
-        raise BenchError(f"{len(nodes)} nodes were not one overlay within {seconds:.0f} s")
-    return connected_s, None, heard_least
 
 
 if __name__ == "__main__":

@@ -73,9 +73,8 @@ def run(params: Sequence[int], entries: Sequence[int], repeat: int, catch_up: bo
 
 def _weights(entries: int) -> NDArray[np.int64]:
     rng = np.random.default_rng(entries)
-    sizes = np.floor(2.0 ** rng.uniform(0, WEIGHT_BITS, entries)).astype(np.int64)
-    signs: NDArray[np.int64] = rng.choice(np.array([-1, 1]), entries)
-    return sizes * signs
+    sizes = 2.0 ** rng.uniform(0, WEIGHT_BITS, entries)
+    return np.array(sizes * rng.choice([-1, 1], entries), np.int64)
 
 
 def _measure(params: int, entries: int, repeat: int) -> Document:

@@ -64,8 +64,8 @@ def started(process: subprocess.Popen[str]) -> dict[str, Any]:
 
 def test_exit_statuses_are_documented() -> None:
     page = (ROOT / "docs/reference-cli.md").read_text("utf-8")
-    rows = re.findall(r"^\| (\d+) \| `(\w+)` \| (.+?) \|$", page, flags=re.MULTILINE)
-    expected = [(str(status.value), status.name, status.meaning) for status in ExitStatus]
+    rows = re.findall(r"^\| (\d+) \| `(\w+)` \| .+? \|$", page, flags=re.MULTILINE)
+    expected = [(str(status.value), status.name) for status in ExitStatus]
     assert rows == expected, "docs/reference-cli.md lists other exit statuses than cli/render.py; make the table equal"
 
 
