@@ -203,7 +203,8 @@ class LocalSteps:
             self._heartbeat.beat()
             if self.interrupt.is_set():
                 break
-        self.optimizer.zero_grad()  # tests and merges use the memory of the gradients
+        if not self._wants_closure:  # SAM begins with the last gradient
+            self.optimizer.zero_grad()  # tests and merges use the memory of the gradients
         made = self.steps - before
         return total / made if made and failed <= made else math.nan
 

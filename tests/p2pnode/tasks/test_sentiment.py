@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -48,9 +48,8 @@ def needs_sentences() -> None:
 
 
 @pytest.fixture(autouse=True)
-def fresh() -> Iterator[None]:
+def fresh() -> None:
     """Nothing found by an earlier test is remembered."""
-    yield
     for remembers in (minilm._file, sentiment._language_model):
         remembers.cache_clear()
 
