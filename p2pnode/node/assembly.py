@@ -115,9 +115,8 @@ async def build_node(
     stack.push_async_callback(records.close)
     if overrides.beside is not None:
         await stack.enter_async_context(overrides.beside())
-    store = records.store
+    store, identity = records.store, Identity(records.store.seed)
     stack.callback(store.log_warnings)  # also when the node doesn't start: the next start no longer has them
-    identity = Identity(store.seed)
     blobs = Blobs(config.data_dir / "blobs", config.bounds.fetch_bytes_max + config.bounds.carry_bytes_max)
     memory = await _recover(store, blobs, config)
     stack.callback(_empty_quietly, blobs)
