@@ -6,6 +6,7 @@ Owns the flags and the lines for people. The work is in `p2pnode.tuning`.
 from __future__ import annotations
 
 import math
+import re
 import shlex
 import time
 from contextlib import suppress
@@ -20,7 +21,7 @@ from p2pnode.cli.argv import read_invitations
 from p2pnode.cli.options import AsJson
 from p2pnode.cli.render import Document, Screen, counted, size
 from p2pnode.cli.run import Name, Sets, assignments
-from p2pnode.config.invitation import is_invitation
+from p2pnode.config.invitation import decode, is_invitation
 from p2pnode.errors import ConfigError
 from p2pnode.tuning.examples import read_examples
 
@@ -67,13 +68,16 @@ def tune(
     out = (out or Path(f"{data.stem}-tuned")).expanduser()
     invitation = read_invitations([source])[0] if is_invitation(source) or source.startswith("@") else None
     config = {**assignments(sets), "protocol": "sparse", **({"name": name} if name else {})}
-    from p2pnode.own_loop.swarm import join
-    from p2pnode.tuning.session import Session, load
+    from p2pnode.tuning.session import Friend, Session, load
 
     given = {"revision": revision, "rank": rank, "layers": layers and sorted(layers.split(","))}
-    choice = _choice(source, invitation, out / "node", {key: value for key, value in given.items() if value})
-    model, tokeniser = load(choice, seed)
-    swarm = join(model, samples=len(examples[0]), invitation=invitation, data_dir=out / "node", config=config)
+    folder, title = out.absolute() / "node", decode(invitation).swarm if invitation else "default"
+    try:
+        choice = _choice(source, invitation, folder, {key: value for key, value in given.items() if value})
+        model, tokeniser = load(choice, seed)
+        swarm = Friend(model, title, len(examples[0]), invitation, folder, config)
+    except ConfigError as error:
+        raise ConfigError(re.sub(r"(?<=another )(with )?--data-dir", r"\1--out", str(error))) from None
     try:
         line = f"p2pnode tune {swarm.invite()} {shlex.quote('theirs' + data.suffix)}"
         (screen.message if as_json else screen.text)(f"friends join with:\n{line}")

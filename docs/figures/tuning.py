@@ -86,7 +86,7 @@ def main(model: str, texts: str, *seeds: str) -> None:
                 for key, value in figures.items():
                     found[f"{run}: {name} {key}"].append(value)
     for key, values in found.items():
-        print(f"{key} {fmean(values):.3f} ± {stdev(values) / len(values) ** 0.5 if len(values) > 1 else 0:.3f}")
+        print(f"{key} {fmean(values):.3f}" + (f" ± {stdev(values) / len(values) ** 0.5:.3f}" if len(values) > 1 else ""))
 
 
 if __name__ == "__main__":

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import os
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -92,12 +92,21 @@ async def _fetch(identity: ProbeIdentity, folder: Path, turn: trio.Lock, fetched
             with suppress(OSError):  # a file system without links: the next start asks again
                 os.link(folder / FIRST_FILE, folder / FOUNDERS_FILE)
             return True
-        data = bytearray()
-        while len(data) < theirs.number:
-            with trio.fail_after(PIECE_S_MAX):
-                data += await reader.exactly(min(PIECE_BYTES, theirs.number - len(data)))
-        if hashlib.sha256(data).digest()[:INSTANCE_BYTES] != theirs.instance:
-            raise ValueError("the first weights aren't those that were announced")
-        durable.write_whole(folder / FOUNDERS_FILE, data)
+        await trio.to_thread.run_sync(durable.write_whole, folder / FOUNDERS_FILE, _pieces(reader, theirs))
         fetched.append(True)
         return True
+
+
+def _pieces(reader: FrameReader, announced: Hello) -> Iterator[bytes]:
+    """Yield the announced file, in the thread that writes it. Raises ValueError at the end if it is another file."""
+
+    async def read(size: int) -> bytes:
+        with trio.fail_after(PIECE_S_MAX):
+            return bytes(await reader.exactly(size))
+
+    hasher = hashlib.sha256()
+    for at in range(0, announced.number, PIECE_BYTES):
+        hasher.update(piece := trio.from_thread.run(read, min(PIECE_BYTES, announced.number - at)))
+        yield piece
+    if hasher.digest()[:INSTANCE_BYTES] != announced.instance:
+        raise ValueError("the first weights aren't those that were announced")

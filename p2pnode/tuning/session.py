@@ -21,6 +21,7 @@ import torch
 from peft import LoraConfig, get_peft_model, set_peft_model_state_dict
 from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM, AutoTokenizer, PrinterCallback, ProgressCallback, TrainerCallback, set_seed
+from transformers.utils import logging
 from trl import SFTConfig, SFTTrainer
 
 from p2pnode.access import keyring
@@ -104,6 +105,8 @@ def load(choice: Choice, seed: int) -> tuple[Any, Any]:
     """Return the model with a new adapter, in the best precision of this machine, and its tokeniser. Raises ConfigError."""
     half = torch.cuda.is_available() and (torch.bfloat16 if torch.cuda.is_bf16_supported(False) else torch.float16)
     warnings.filterwarnings("ignore", "fan_in_fan_out")  # PEFT corrects it by itself
+    logging.disable_progress_bar()
+    say(f"loads {choice.model}")
     safe = {"revision": choice.revision, "trust_remote_code": False}
     try:
         base = AutoModelForCausalLM.from_pretrained(choice.model, dtype=half or torch.float32, use_safetensors=True, **safe)
@@ -118,6 +121,14 @@ def load(choice: Choice, seed: int) -> tuple[Any, Any]:
         raise ConfigError(f"'{choice.model}' can't be tuned ({why}); it must be a language model with safetensors") from None
     tokeniser.chat_template = tokeniser.chat_template or PLAIN_CHAT
     return model, tokeniser
+
+
+class Friend(Swarm):
+    """Membership of the command, whose user has no `join` to give arguments to."""
+
+    def _say_start(self, saved_at: float | None, *, resume: bool, has_changed: bool) -> None:
+        if self.steps:
+            say(f"continues from step {self.steps:,} in {self.folder.parent}; another --out starts anew")
 
 
 class _Steps(TrainerCallback):  # type: ignore[misc]
@@ -174,6 +185,7 @@ class Session:
     def catch_up(self) -> None:
         """Wait a moment for the peers, and take what they have learned so far."""
         ask(self.swarm.folder, {"do": "pause"})
+        say(f"looks for friends, for up to {LOOKS_MAX * LOOK_S:.0f} s")
         for _ in range(LOOKS_MAX):
             self.swarm.idle(LOOK_S)
             if (now := self.swarm.status())["peers"] and now["ledger"] and not now["ledger"]["missing"]:
