@@ -32,9 +32,10 @@ EPOCHS = 3
 SAY_S, SAVE_S = 30.0, 5.0  # between two lines of progress; between two looks whether the common model has changed
 USE = """\
 wrote {out}/common (what all have learned) and {out}/mine (as your own last step left it). To use one:
-  transformers  PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained("{model}"), "{out}/common")
-  llama.cpp     python convert_lora_to_gguf.py {out}/common --outfile adapter.gguf && llama-cli -m BASE.gguf --lora adapter.gguf
-  Ollama        a Modelfile with the lines `FROM BASE.gguf` and `ADAPTER adapter.gguf`, then `ollama create tuned`"""
+  transformers  PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained("{model}", dtype="{dtype}"), "{out}/common")
+  llama.cpp     in its source folder: python convert_hf_to_gguf.py FOLDER_OF_THE_BASE_MODEL --outfile BASE.gguf
+                python convert_lora_to_gguf.py {out}/common --outfile adapter.gguf && llama-cli -m BASE.gguf --lora adapter.gguf
+  Ollama        a Modelfile with the lines `FROM BASE.gguf`, `ADAPTER adapter.gguf`{system}; then `ollama create tuned`"""
 
 
 def tune(
@@ -108,6 +109,8 @@ def _choice(source: str, invitation: str | None, folder: Path, given: dict[str, 
 
 def _train(session: Session, steps: int, document: Document, screen: Screen, *, stay: bool) -> None:
     """Train between two tests, stay if wanted, and print the answer."""
+    from p2pnode.tuning.session import system_prompt
+
     swarm, said = session.swarm, time.monotonic()
 
     def progress() -> None:
@@ -117,6 +120,7 @@ def _train(session: Session, steps: int, document: Document, screen: Screen, *, 
             screen.message(f"step {swarm.steps} of {steps}, {counted(swarm.status()['peers'], 'friend')} connected")
 
     def test(when: str) -> None:
+        screen.message("tests the base model and both adapters")
         found = document[when] = session.results()
         if not screen.as_json:
             rows = (f"  {one:<7}{found[one]['loss']:6.3f}  {found[one]['answer']}" for one in ("base", "mine", "common"))
@@ -128,7 +132,9 @@ def _train(session: Session, steps: int, document: Document, screen: Screen, *, 
     merges = tested = swarm.status()["merges"]
     session.save_common()
     test("after")
-    screen.message(USE.format(out=Path(document["common"]).parent, model=document["model"]))
+    system, dtype = system_prompt(session.tokeniser), str(next(swarm.model.parameters()).dtype).removeprefix("torch.")
+    system = system and f", `SYSTEM {' '.join(system.split())}`"
+    screen.message(USE.format(out=Path(document["common"]).parent, model=document["model"], dtype=dtype, system=system))
     if stay:
         with suppress(KeyboardInterrupt):
             screen.message("staying for friends who train later; what they learn goes into common/. Ctrl-C ends this")

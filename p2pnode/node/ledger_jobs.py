@@ -81,7 +81,7 @@ class LedgerJobs:
             case TrainedLocally(codes=codes, ignored=ignored) if isinstance(job, TrainLocally):
                 self._log_change(self.made.ignored, ignored)
                 self.made = done
-                is_silent = not job.count or (ignored is not None and ignored.is_alone)
+                is_silent = not job.count or math.isfinite(done.loss)  # it has nothing to send, or ignores all others
                 self._in_vain = 0 if codes or is_silent else self._in_vain + 1
             case Applied():
                 self.merges += bool(isinstance(job, Apply) and job.add)

@@ -30,6 +30,7 @@ from p2pnode.training.sum_learner import SumLearner
 
 EXCESS_MAX = 8.0  # entries for one change: where a new model still needs more, data aren't normalised (measured)
 EXCESS_ROUND = 8  # the round that is checked: the first has all that was learned alone, and later others may have moved the model
+IDLE_PASSES = 2  # over all parameters, by entries without a new step: then next to nothing is left to hand in (guess)
 NOT_NORMALISED = (
     "parameters change by more than sparse updates carry, so others hear of it late: normalise inputs and targets, lower the "
     "learning rate, or set protocol to models"
@@ -94,6 +95,7 @@ class SparseLearner(SumLearner):
         super().__init__(model, scope, blobs, beat)
         self.model, self.local, self.opponents = model, local, Opponents(model, compare)
         self._pace_s, self._step_s = pace_s, math.inf
+        self._idle = 0  # entries in a row without a step, as in a loop after its last step
 
     def probe(self, job: TrainLocally, rng: np.random.Generator, interrupt: Event) -> TrainedLocally:
         """Make local steps, then our entries, each added to the sum at once: as many as asked for, or fewer when interrupted.
@@ -106,7 +108,10 @@ class SparseLearner(SumLearner):
         restore_buffers = remember(self.local.model.buffers())
         steps = steps_of(self.model.code, authors, first, count, int(self._pace_s / self._step_s))
         loss = self.local.learn(steps, swarm_age(self.model.code, self.model.counts, made))
-        codes = b""
+        codes, code = b"", self.model.code
+        self._idle = (self._idle + count) * (self.local.steps == made)
+        if self._idle > IDLE_PASSES * code.slices * code.block // code.kept:
+            count = 0
         if not (math.isfinite(loss) and self.model.is_finite):
             self.model.materialise()
             restore_buffers()

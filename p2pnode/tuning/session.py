@@ -11,13 +11,14 @@ import json
 import time
 import warnings
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import datasets
 import torch
+from huggingface_hub import try_to_load_from_cache
 from peft import LoraConfig, get_peft_model, set_peft_model_state_dict
 from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM, AutoTokenizer, PrinterCallback, ProgressCallback, TrainerCallback, set_seed
@@ -115,12 +116,31 @@ def load(choice: Choice, seed: int) -> tuple[Any, Any]:
         lora = LoraConfig(
             task_type="CAUSAL_LM", r=choice.rank, lora_alpha=2 * choice.rank, target_modules=choice.layers or "all-linear"
         )
-        model = get_peft_model(base, lora, revision=choice.revision or getattr(base.config, "_commit_hash", None))
+        model = get_peft_model(base, lora, revision=choice.revision or _commit_of(choice.model))
     except (OSError, ValueError) as error:
         why = str(error).strip().partition("\n")[0]
         raise ConfigError(f"'{choice.model}' can't be tuned ({why}); it must be a language model with safetensors") from None
     tokeniser.chat_template = tokeniser.chat_template or PLAIN_CHAT
     return model, tokeniser
+
+
+def _commit_of(model: str) -> str | None:
+    """Return the commit of a model that was just loaded, so that later friends get the same; None for a folder."""
+    found = None if Path(model).is_dir() else try_to_load_from_cache(model, "config.json")
+    return Path(found).parent.name if isinstance(found, str) else None
+
+
+def system_prompt(tokeniser: Any) -> str:
+    """Return the system prompt that the chat template adds by itself, which Ollama doesn't know; empty if there is none."""
+    with suppress(Exception):  # some templates take no system prompt
+        plain, marked = (
+            tokeniser.apply_chat_template([*first, {"role": "user", "content": "?"}], tokenize=False)
+            for first in ([], [{"role": "system", "content": "\0"}])
+        )
+        before, after = marked.split("\0")
+        if plain.startswith(before) and plain.endswith(after):
+            return str(plain[len(before) : -len(after)])
+    return ""
 
 
 class Friend(Swarm):
@@ -146,7 +166,7 @@ class Session:
     def __init__(
         self, swarm: Swarm, tokeniser: Any, examples: tuple[list[Example], list[Example]], out: Path, **options: Any
     ) -> None:
-        self.swarm, self._tokeniser, self._out = swarm, tokeniser, out
+        self.swarm, self.tokeniser, self._out = swarm, tokeniser, out
         self._model: Any = swarm.model
         self._asked = examples[1][0]
         dtype = next(swarm.model.parameters()).dtype
@@ -195,11 +215,11 @@ class Session:
 
     def hand_in(self) -> None:
         """Publish the rest of what was learned, and then nothing more."""
-        last, rounds = None, -1
-        while rounds < LAST_ROUNDS:
+        last, rounds, looks = None, -1, 0
+        while rounds < LAST_ROUNDS and looks < LOOKS_MAX:  # no entry comes once all is handed in
             self.swarm.idle(LOOK_S / 2)
             entries = self.swarm.status()["ledger"]["own_steps"]
-            last, rounds = entries, rounds + (entries != last)
+            last, rounds, looks = entries, rounds + (entries != last), (looks + 1) * (entries == last)
         ask(self.swarm.folder, {"do": "pause"})
 
     def save_common(self) -> None:
@@ -233,8 +253,8 @@ class Session:
 
     def _answer(self, question: str) -> str:
         if chat := self._asked.get("prompt"):
-            question = self._tokeniser.apply_chat_template(chat, add_generation_prompt=True, tokenize=False)
-        inputs = self._tokeniser(question, add_special_tokens=not chat, return_tensors="pt").to(self._model.device)
-        end = self._tokeniser.eos_token_id
+            question = self.tokeniser.apply_chat_template(chat, add_generation_prompt=True, tokenize=False)
+        inputs = self.tokeniser(question, add_special_tokens=not chat, return_tensors="pt").to(self._model.device)
+        end = self.tokeniser.eos_token_id
         tokens = self._model.generate(**inputs, max_new_tokens=ANSWER_TOKENS, do_sample=False, use_cache=True, pad_token_id=end)
-        return " ".join(self._tokeniser.decode(tokens[0, inputs["input_ids"].shape[1] :], skip_special_tokens=True).split())
+        return " ".join(self.tokeniser.decode(tokens[0, inputs["input_ids"].shape[1] :], skip_special_tokens=True).split())

@@ -114,3 +114,14 @@ def test_an_invitation_leaves_the_folder_of_another_swarm_as_it_is(tmp_path: Pat
     ):
         fetch_choice(other.invite(), tmp_path / "ours")
     assert (tmp_path / "ours" / FIRST_FILE).read_bytes() == first
+
+
+def test_friends_get_the_founders_commit_and_ollama_the_templates_system_prompt() -> None:
+    from p2pnode.tuning.session import Choice, load, system_prompt
+
+    try:
+        model, tokeniser = load(Choice("HuggingFaceTB/SmolLM2-135M-Instruct"), 0)
+    except p2pnode.ConfigError as error:
+        pytest.skip(str(error))
+    assert len(bytes.fromhex(model.peft_config["default"].revision)) == 20
+    assert system_prompt(tokeniser) == "You are a helpful AI assistant named SmolLM, trained by Hugging Face"

@@ -130,6 +130,18 @@ def test_two_loops_hand_in_what_they_learn_and_share_one_model(two: tuple[Loop, 
     assert own[0] < own[1], "each loop's own model stays its own"
 
 
+def test_a_loop_without_steps_hands_in_the_rest_and_then_nothing(two: tuple[Loop, Loop]) -> None:
+    one, _ = two
+    one.ask(TrainLocally(0, 1, authors=2))
+    one.step, sent = one.loop.idle, 1
+    while one.ask(TrainLocally(sent, 1, authors=2)).codes:
+        sent += 1
+        assert sent < 200
+    assert torch.allclose(one.common, one.model.weight, rtol=0.05)
+    del one.step
+    assert one.ask(TrainLocally(sent, 1, authors=2)).codes
+
+
 def test_a_loop_that_diverges_gets_the_common_model_and_hands_in_nothing(two: tuple[Loop, Loop]) -> None:
     one, _ = two
     assert one.ask(TrainLocally(0, 1)).codes
