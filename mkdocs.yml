@@ -21,6 +21,8 @@ nav:
       - docs/first-hour.md
       - docs/tuning.md
       - docs/your-own-model.md
+      - docs/is-my-data-safe.md
+      - docs/privacy.md
       - docs/networks.md
       - docs/bad-links-and-power.md
       - docs/in-production.md

@@ -7,12 +7,18 @@ from __future__ import annotations
 
 from contextlib import redirect_stdout
 from dataclasses import asdict
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from p2pnode.cli.options import AsJson
 from p2pnode.cli.render import Screen, count, duration, number, size
+from p2pnode.cli.run import assignments
+from p2pnode.cli.status_view import score
+from p2pnode.private import SAMPLES_MIN, few_samples, private_of
+
+if TYPE_CHECKING:
+    from p2pnode.training.trial import PrivateTrial
 
 SHOWN_MAX = 8  # tensors that are listed
 
@@ -25,6 +31,9 @@ def check(
     shard_count: Annotated[int, typer.Option(min=1, help="How many parts the data is cut into.")] = 1,
     encoding: Annotated[str, typer.Option(help="How models travel, as the config's key of that name.")] = "auto",
     device: Annotated[str, typer.Option(help="auto, cpu or cuda.")] = "auto",
+    private: Annotated[
+        str, typer.Option(help="Try this privacy budget, such as 'epsilon=8, steps=1000'. [default: the task's]")
+    ] = "",
     as_json: AsJson = False,
 ) -> None:
     """Try a task: one training step and one test, without a network.
@@ -34,9 +43,9 @@ def check(
     from p2pnode.tasks.task import Shard
     from p2pnode.training.trial import inspect_task
 
-    screen = Screen(as_json)
+    screen, budget = Screen(as_json), private_of(assignments([f"private={private}"])["private"])
     with redirect_stdout(screen.stderr):  # keeps what the task prints out of the answer
-        found = inspect_task(task, Shard(shard_index, shard_count), encoding, device)
+        found = inspect_task(task, Shard(shard_index, shard_count), encoding, device, budget)
     frozen = f", {count(found.frozen)} frozen" if found.frozen else ""
     metric = f", {found.metric_name} {number(found.metric)}" if found.metric is not None else ""
     lines = [
@@ -51,9 +60,26 @@ def check(
         ),
         ("memory", f"{size(found.memory)} at most, torch included"),
         ("untrained", f"loss {number(found.loss)}{metric}"),
+        *(_privacy(found.private) if found.private else []),
+        *([("DATA", few_samples(found.samples, is_private=bool(found.private)))] if found.samples < SAMPLES_MIN else []),
         *([("DATA", found.trouble)] if found.trouble else []),
     ]
     screen.answer({"task": task, **asdict(found)}, "\n".join(f"{label:<10} {text}" for label, text in lines))
+
+
+def _privacy(found: PrivateTrial) -> list[tuple[str, str]]:
+    given, how = found.settings, "" if found.in_batches else ", since Opacus can't do this model in batches"
+    scores = (score(found.metric, value) for value in (found.with_privacy, found.without))
+    return [
+        ("private", f"epsilon {given.epsilon:g} for each sample after {count(given.steps)} steps, delta {given.delta:g}"),
+        (
+            "noise",
+            f"{found.noise:g} times the clipping norm of {given.clip:g}; sampling rate {found.rate:.3g}; "
+            f"learning rate times {found.lr_factor:.2g}",
+        ),
+        ("pace", f"{1000 * found.step_s:.1f} ms a step, {found.slower:.1f} times as long as without{how}"),
+        ("trial", "after {} steps alone: {} with privacy, {} without".format(count(found.steps), *scores)),
+    ]
 
 
 def _some(names: tuple[str, ...]) -> str:

@@ -43,7 +43,7 @@ from p2pnode.config.loading import CONFIG_FILE, commented_toml, data_folder, loa
 from p2pnode.control import ask
 from p2pnode.errors import ConfigError, NotRunning, redact
 from p2pnode.storage.durable import FILE_MODE, write_whole
-from p2pnode.storage.folder import peer_id, prepare_folder
+from p2pnode.storage.folder import BUDGET_FILE, peer_id, prepare_folder
 
 if TYPE_CHECKING:
     from p2pnode.node.node import Node
@@ -260,7 +260,10 @@ def assignments(sets: Sequence[str] | None) -> Document:
         if not equals:
             raise ConfigError(f"--set {text} has no value; write --set {text}=VALUE")
         try:
-            values[key.strip()] = parse(hints.get(key.strip(), str), value.strip())
+            if (inner := key.strip().removeprefix("private.")) != key.strip():
+                values["private"] = values.get("private", {}) | parse(hints["private"], f"{inner} = {value}")
+            else:
+                values[key.strip()] = parse(hints.get(key.strip(), str), value.strip())
         except ValueError as error:
             raise ConfigError(f"--set {key} is '{value}', {error}") from None
     return values
@@ -377,6 +380,7 @@ def renew(
     settings = replace(load({**flags, "data_dir": old}, file=config), data_dir=folder, join=())
     if with_ is not None:
         _write(replace(settings, join=(_invitation_of(peer_called(with_, old), old),)))
+        _hand_on_budget(old, folder)
     else:
         left_out = [peer_called(peer, old) for peer in without or ()]
         for peer in left_out:
@@ -388,6 +392,7 @@ def renew(
                 settings = replace(settings, protocol="modest")
         settings = found_anew(old, settings)
         _write(settings)
+        _hand_on_budget(old, folder)
         Screen().message(f"founded '{settings.swarm}' anew in {folder}, from the best model in {old}")
         write_whole(folder / RENEWED_FILE, json.dumps({"folder": str(old), "without": left_out}).encode())
     run(data_dir=folder)
@@ -396,6 +401,16 @@ def renew(
 def _write(settings: Config) -> None:
     prepare_folder(settings.data_dir)
     write_whole(settings.data_dir / CONFIG_FILE, commented_toml(settings).encode())
+
+
+def _hand_on_budget(old: Path, new: Path) -> None:
+    """Have the new node continue the privacy budget of the old node, if any: both have the same data."""
+    if (old / BUDGET_FILE).exists():
+        with suppress(NotRunning):
+            ask(old, {"do": "pause"})
+            ask(old, {"do": "checkpoint"})  # answered after the last round
+        write_whole(new / BUDGET_FILE, (old / BUDGET_FILE).read_bytes())
+        Screen().message(f"the new node continues the privacy budget; keep the node in {old} paused or stopped, or both spend it")
 
 
 def _invitation_of(peer: str, folder: Path) -> str:

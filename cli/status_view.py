@@ -66,6 +66,8 @@ def _node(document: Document, folder: Path) -> Lines:
         )
     yield from _learning(document)
     yield _metric(document)
+    if privacy := field("privacy"):
+        yield "privacy", "; ".join(filter(None, (privacy.get("text"), privacy.get("why"))))
     if trouble := field("trouble"):
         yield "DATA", trouble
     speed = field("samples_per_second")  # ledger modes don't measure it

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from p2pnode.errors import ConfigError
     from p2pnode.node.node import Node
     from p2pnode.own_loop.swarm import join
+    from p2pnode.private import Private
     from p2pnode.protocols.spsa.recipe import Recipe
     from p2pnode.tasks.balanced import BalancedCrossEntropy
     from p2pnode.tasks.task import Metric, Shard, Task
@@ -28,6 +29,7 @@ __all__ = [
     "MemoryTransport",
     "Metric",
     "Node",
+    "Private",
     "Recipe",
     "Shard",
     "Task",
@@ -42,6 +44,7 @@ _HOMES = {
     "MemoryTransport": "p2pnode.transport.memory",
     "Node": "p2pnode.node.node",
     "Metric": "p2pnode.tasks.task",
+    "Private": "p2pnode.private",
     "Recipe": "p2pnode.protocols.spsa.recipe",
     "Shard": "p2pnode.tasks.task",
     "Task": "p2pnode.tasks.task",

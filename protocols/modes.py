@@ -2,7 +2,7 @@
 
 Owns what the rest of the program must know of a mode: its trainer's output, and the keys of the config that it uses. Classes are
 imported on demand, so that a command that only names modes starts quickly. The core calls modes in this order, so it is part of
-what a seed determines. Invitations contain a mode's place in it: new ones come last.
+what a seed determines. Invitations contain a mode's place in `PROTOCOLS`: new ones come last.
 """
 
 from __future__ import annotations
@@ -45,6 +45,7 @@ class Mode:
 _MERGES = frozenset({"merge", "encoding", "merge_tolerance", "local_steps", "measure_alone"})
 _HERE = "p2pnode.protocols"
 MODES = {
+    "budgets": Mode(f"{_HERE}.presence.budgets:BudgetMode", f"{_HERE}.presence.budgets:BudgetSettings"),  # before each update
     "models": Mode(f"{_HERE}.gossip.mode:GossipMode", f"{_HERE}.gossip.settings:GossipSettings", "models",
                    _MERGES | {"fan_out", "merge_inputs_max", "merge_momentum"}),
     "sparse": Mode(f"{_HERE}.ledger.mode:LedgerMode", f"{_HERE}.ledger.settings:SparseSettings", "sparse",

@@ -18,6 +18,7 @@ from p2pnode.config import invitation
 from p2pnode.config.invitation import AUTO, FOUNDED, OF_MODELS, Exchange
 from p2pnode.config.units import Hours, Rates, format_size, parse_rate, parse_size, patience_s
 from p2pnode.errors import ConfigError
+from p2pnode.private import EXAMPLE, SAMPLES_MIN, Private, private_of
 from p2pnode.protocols.encoding import ENCODINGS
 from p2pnode.protocols.merging import RULES
 from p2pnode.protocols.modes import PROTOCOLS, Mode, users_of
@@ -222,6 +223,11 @@ class Config:
     share_status: bool = _key(
         True, "Tell all members this node's name, age, test metric and links, and hear theirs: `p2pnode status --swarm`."
     )
+    private: Private | None = _key(  # noqa: RUF009 - it is a field like the others
+        None,
+        f"Privacy budget for each sample, such as {EXAMPLE}; also delta, clip, batch_size, lr_factor. Empty: the task's.",
+    )
+    samples_min: int = _key(SAMPLES_MIN, "A node with fewer training samples warns before it sends updates.", low=0, high=1e9)
     limits: str = _key("laptop", "Preset of all bounds: laptop, or edge for a small board.", choices=tuple(PRESETS))
     log_level: str = _key("info", "Least level of the daemon's log lines.", choices=("debug", "info", "warning", "error"))
 
@@ -314,6 +320,8 @@ class Config:
 def _typed(key: str, kind: Any, value: Any) -> Any:
     """Return `value` as `kind`, from types of TOML or Python (an int for a float, a list for a tuple, text for a path)."""
     match value:
+        case _ if key == "private":
+            return private_of(value)
         case bool() if kind is not bool:
             pass
         case str() | os.PathLike() if kind is Path:

@@ -16,13 +16,14 @@ import sys
 import textwrap
 import tomllib
 from collections.abc import Iterator, Mapping
-from dataclasses import fields
+from dataclasses import asdict, fields
 from pathlib import Path
 from typing import Any, get_type_hints
 
 from p2pnode.config.config import Config, default_data_dir, key_of
 from p2pnode.config.invitation import pasted
 from p2pnode.errors import ConfigError
+from p2pnode.private import EXAMPLE, Private
 
 ENV_PREFIX = "P2PNODE_"
 # no keys: image data of the built-in tasks; the config file's path; tracebacks of the command line
@@ -106,7 +107,9 @@ def _from_file(path: Path) -> dict[str, Any]:
 def _flat(values: Mapping[str, Any], before: str = "") -> Iterator[tuple[str, Any]]:
     """Yield all keys and values; keys in tables get the table's name and a dot before them."""
     for key, value in values.items():
-        yield from _flat(value, f"{before}{key}.") if isinstance(value, dict) and value else [(before + key, value)]
+        yield from (
+            _flat(value, f"{before}{key}.") if isinstance(value, dict) and value and key != "private" else [(before + key, value)]
+        )
 
 
 def _parsed(path: Path) -> tuple[str, dict[str, Any]]:
@@ -168,6 +171,11 @@ def parse(kind: Any, text: str) -> Any:
             return kind(text)
         except ValueError:
             raise ValueError("which is no whole number" if kind is int else "which is no number") from None
+    if kind == Private | None:
+        try:
+            return tomllib.loads(f"table = {{{text.strip().removeprefix('{').removesuffix('}')}}}")["table"]
+        except tomllib.TOMLDecodeError:
+            raise ValueError(f"which is no table such as {EXAMPLE}") from None
     if kind == tuple[str, ...]:
         items = tuple(item.strip() for item in text.split(",") if item.strip())
         found = pasted(text)  # the text around an invitation may have commas
@@ -180,6 +188,9 @@ def parse(kind: Any, text: str) -> Any:
 
 def toml_value(value: Any) -> str:
     """Return a key's value as a config file has it."""
+    if value is None or isinstance(value, Private | dict):
+        table = asdict(value) if isinstance(value, Private) else value or {}
+        return f"{{{', '.join(f'{key} = {number}' for key, number in table.items())}}}"
     return json.dumps(value, ensure_ascii=False, default=str)  # for printable text and finite numbers JSON and TOML agree
 
 

@@ -46,6 +46,7 @@ from p2pnode.node.ledger_jobs import LedgerJobs
 from p2pnode.node.status import installed_version, name_of
 from p2pnode.node.training_queue import TrainingQueue, threads_of
 from p2pnode.node.uploads import Uploads
+from p2pnode.private import coarse, few_samples
 from p2pnode.protocols.api.events import Admit
 from p2pnode.protocols.api.saved_state import ModelState, SavedState
 from p2pnode.protocols.api.settings import CoreSettings, swarm_digest
@@ -55,6 +56,7 @@ from p2pnode.protocols.encoding.outline import ENTRIES
 from p2pnode.protocols.ledger.mode import LedgerMode
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.modes import PROTOCOLS, settings_of
+from p2pnode.protocols.presence.budgets import BudgetSettings
 from p2pnode.protocols.presence.mode import PresenceSettings
 from p2pnode.protocols.wire.entries import SavedLedger
 from p2pnode.protocols.wire.identity import START_BITS, Identity, peer_text
@@ -146,7 +148,7 @@ async def build_node(
         trainer, ready, is_new = await starting
         if may_choose and ready.protocol != FOUNDED:
             config = _with_protocol(config, access, store, ready.protocol)
-        _check_size(config, ready.size_max)
+        _check_trainer(config, ready, is_loop=task == OWN_LOOP)
         scope = swarm_digest(config.swarm) + ready.schema_digest  # to which every signature is bound
         load = partial(store.ledger.load, scope, replacing=is_new)  # no member has entries of other first weights
         restored = await records.do(load) if not config.mode.with_models else None
@@ -257,9 +259,13 @@ def _no_start(error: TrainerError) -> ConfigError:
     return ConfigError(f"the training process doesn't start ({last_line(error)}); the log has its traceback")
 
 
-def _check_size(config: Config, size: int) -> None:
-    """Raise ConfigError for a model larger than the limits."""
-    if size > config.bounds.model_bytes_max:
+def _check_trainer(config: Config, ready: Ready, *, is_loop: bool) -> None:
+    """Raise ConfigError for a model larger than the limits, or a trainer that ignores `private`. Warn of few samples."""
+    if config.private is not None and ready.spent is None:
+        raise ConfigError(f"trainer '{config.trainer}' keeps no privacy budget; take the trainer torch, or leave private out")
+    if not is_loop and ready.samples < config.samples_min:  # `join` warns a loop, if it knows the number
+        log.warning("%s", few_samples(ready.samples, is_private=ready.spent is not None))
+    if (size := ready.size_max) > config.bounds.model_bytes_max:
         raise ConfigError(
             f"the model has {size:,} bytes, and limits '{config.limits}' allow {config.bounds.model_bytes_max:,}; "
             "train a smaller one or set limits to laptop"
@@ -318,6 +324,7 @@ def trainer_settings(config: Config, task: str, store: Store, *, may_choose: boo
         byzantine_max=config.byzantine_max,
         cycle_s=config.cycle_s,
         is_invited=not config.open,
+        private=config.private,
     )
 
 
@@ -441,13 +448,13 @@ def _core(
         schema, outline = with_encoding(schema, config.protocol), (*outline, f"{ENTRIES} {config.protocol}")
     keys = {known.name: getattr(config, known.name) for known in fields(config)}
     keys |= {"local_steps": config.local_steps or LOCAL_STEPS, "code": ready.code, "never_rests": never_rests}
-    modes = [settings_of(config.protocol, keys)]
+    modes = [settings_of(config.protocol, keys), BudgetSettings(ready.spent)]
     if config.share_status:
         modes.append(PresenceSettings(info.name, ready.metric, installed_version()))
     settings = CoreSettings(
         config.swarm,
         schema,
-        ready.samples,
+        coarse(ready.samples) if ready.spent else ready.samples,
         config.bounds,
         tuple(modes),
         model_bytes_max=ready.size_max,

@@ -253,7 +253,7 @@ class CoreDriver:
                 self.merged_with = tuple(sorted({author_of(span.log) for span in add} - {parts.identity.peer}))
                 parts.history.came_in(self.merged_with)
                 parts.jobs.put(effect)
-            case fx.Train() | fx.Merge() | fx.TrainLocally() | fx.Fingerprint() | fx.Compact() | fx.Adopt():
+            case fx.Train() | fx.Merge() | fx.TrainLocally() | fx.Fingerprint() | fx.Compact() | fx.Adopt() | fx.Account():
                 parts.jobs.put(effect)
             case fx.Log() | fx.Trim():
                 assert parts.ledger_writer is not None, "a core without a ledger logs nothing"

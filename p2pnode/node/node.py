@@ -232,7 +232,7 @@ class Node:
         score = best.score_of(report.test_metric, report.test_loss)
         parts.history.tested(figures, parts.jobs.spent_s, score, best.score)
         if parts.config.share_status:
-            self._driver.post_event(Tested(figures["age"], report.test_metric))
+            self._driver.post_event(Tested(figures["age"], None if parts.ready.spent else report.test_metric))
 
     @property
     def _running(self) -> Components:

@@ -23,11 +23,13 @@ from p2pnode.config.config import Config
 from p2pnode.config.invitation import BANNED, SPARSE_AUTHORS_MAX
 from p2pnode.node.driver import Components, CoreDriver
 from p2pnode.node.ledger_jobs import said_of
-from p2pnode.protocols.api.jobs import Ignored
+from p2pnode.node.training_queue import IS_OVER, said_of_budget
+from p2pnode.protocols.api.jobs import NOISE_UNIT, RATE_UNIT, Ignored
 from p2pnode.protocols.core.snapshot import FetchStatus, Snapshot
 from p2pnode.protocols.gossip.mode import GossipStatus
 from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.membership.roster_sync import SHUT_OUT
+from p2pnode.protocols.presence.budgets import BudgetStatus
 from p2pnode.protocols.presence.mode import LINKS_MAX, Member, PresenceStatus
 from p2pnode.protocols.wire.identity import PeerId, peer_text
 from p2pnode.transport.interface import CIRCUIT, LOOPBACK, Traffic
@@ -189,6 +191,7 @@ def _running_status(parts: Components, driver: CoreDriver, report: NodeReport) -
         "bulk": seen.bulk,
         "active": parts.active_hours.status(),
         "budget": parts.data_budget.status(),
+        "privacy": _privacy(seen.of(BudgetStatus)),
         "rates": {"upload": parts.config.rates.upload or None, "download": parts.config.rates.download or None},
         "protocol": parts.config.protocol,
         "byzantine_max": parts.config.byzantine_max,
@@ -216,6 +219,22 @@ def _running_status(parts: Components, driver: CoreDriver, report: NodeReport) -
     }
 
 
+def _privacy(seen: BudgetStatus | None) -> dict[str, Any] | None:
+    """Return the privacy budget, with all steps, so that people can check its epsilon. None if the node isn't private."""
+    if seen is None or (spent := seen.spent) is None:
+        return None
+    state = "spent" if spent.is_over else "waiting" if seen.waits else "learning"
+    return {
+        "state": state,
+        "text": said_of_budget(spent),
+        "why": {"spent": IS_OVER, "waiting": "this node sends no update until a peer has told it what it spent before"}.get(
+            state
+        ),
+        **{name: getattr(spent, name) for name in ("epsilon", "epsilon_max", "delta")},
+        "history": [{"rate": one.rate / RATE_UNIT, "noise": one.noise / NOISE_UNIT, "steps": one.steps} for one in spent.history],
+    }
+
+
 def _bytes_written(parts: Components) -> int | None:
     """Return the bytes that have reached a disk since the start; None where the kernel doesn't say (Linux: proc(5))."""
     written = 0
@@ -238,7 +257,7 @@ def installed_version(package: str = "p2pnode") -> str:
 
 def _members(parts: Components, seen: Snapshot, age: int, now: float) -> list[dict[str, Any]]:
     """Return this node, and the other members that share their status, if this node shares its own."""
-    told = seen.of(PresenceStatus)
+    told, budgets = seen.of(PresenceStatus), seen.of(BudgetStatus)
     links = tuple(peer.peer for peer in seen.peers if peer.active)[:LINKS_MAX]
     value = parts.jobs.metrics.test_metric
     this = Member(parts.identity.peer, parts.info.name, age, parts.ready.metric, value, installed_version(), links, now)
@@ -250,6 +269,7 @@ def _members(parts: Components, seen: Snapshot, age: int, now: float) -> list[di
             "metric": one.metric,
             "value": None if one.value is None else float(f"{one.value:.6g}"),
             "version": one.version,
+            "epsilon": budgets.epsilons.get(one.peer) if budgets else None,
             "seconds_ago": round(now - one.since, 1),
             "links": [peer_text(peer) for peer in one.links],
         }

@@ -23,8 +23,9 @@ from p2pnode.errors import ConfigError
 from p2pnode.node.checkpointing import CheckpointWriter
 from p2pnode.node.ledger_jobs import LedgerJob, LedgerJobs, why_in_vain
 from p2pnode.node.round_length import RoundLength
-from p2pnode.protocols.api.effects import Compact, Fingerprint, Merge, Train, TrainLocally
-from p2pnode.protocols.api.events import Event, Hurry, Merged
+from p2pnode.private import EPSILON_MAX, coarse
+from p2pnode.protocols.api.effects import Account, Compact, Fingerprint, Merge, Train, TrainLocally
+from p2pnode.protocols.api.events import Event, Hurry, Merged, Spent
 from p2pnode.protocols.core.snapshot import Snapshot
 from p2pnode.storage.blobs import Blobs
 from p2pnode.storage.checkpoints import BestModel
@@ -58,6 +59,7 @@ DISK_BYTES_PER_S = 50e6  # a slow disk, while nothing was measured (guess)
 # for years
 WEAR_BYTES_PER_S = 100e3
 CHECKPOINT_S_MIN, CHECKPOINT_S_MAX = 60.0, 3600.0  # a power cut may cost a minute's steps, of a large model an hour's
+IS_OVER = "the privacy budget is spent, so this node sends no more updates and still receives those of others"
 ANY_JOB = ""  # key in `_failures` of a job that fails altogether, and so delays the others
 
 
@@ -92,13 +94,22 @@ class _Restore:
     """Job to give the training process the ledger's content."""
 
 
-Job = Train | Merge | LedgerJob | _Restore
+Job = Train | Merge | Account | LedgerJob | _Restore
 
 
 def threads_of(config: Config) -> int:
     """Return torch's number of threads: the config's, else half of the processors, so that the network has the rest."""
     mine = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     return config.threads or max(1, mine // 2)
+
+
+def said_of_budget(spent: Spent) -> str:
+    """Return "epsilon 3.1 of 8 for each sample, delta 0.00001", rounded up."""
+    of = f" of {spent.epsilon_max:g}" if spent.epsilon_max < EPSILON_MAX else ""
+    unit = 10 if spent.epsilon >= 1 else 100
+    epsilon = math.ceil(spent.epsilon * unit) / unit
+    epsilon = min(epsilon, spent.epsilon_max) if spent.epsilon <= spent.epsilon_max else epsilon
+    return f"epsilon {epsilon:g}{of} for each sample, delta {f'{spent.delta:.14f}'.rstrip('0')}"
 
 
 def _finite(value: float | None) -> float | None:
@@ -125,6 +136,8 @@ class TrainingQueue:
     ) -> None:
         self._config, self._trainer, self._blobs, self._checkpoint_writer = config, trainer, blobs, checkpoint_writer
         self._batch_size = ready.batch_size
+        self._is_private = ready.spent is not None  # then losses decide neither the pace nor the model to keep
+        self._is_over = False  # the privacy budget, as last logged
         self._post_event, self._snapshot = post_event, snapshot
         self._on_evaluated: Callable[[], None] = lambda: None
         self.ledger_jobs, self.best = ledger_jobs, best
@@ -156,7 +169,7 @@ class TrainingQueue:
         """State for people: `working`, or `failing` and why."""
         return next((f"failing: {why}" for why in (*self._failures.values(), self._trainer.trouble) if why), "working")
 
-    def put(self, job: Train | Merge | LedgerJob) -> None:
+    def put(self, job: Train | Merge | Account | LedgerJob) -> None:
         """Queue a job of the core, which asks for one at a time."""
         self._queue.put_nowait(job)
 
@@ -311,12 +324,15 @@ class TrainingQueue:
             job.done.set_result(None) if error is None else job.done.set_exception(error)
 
     async def _do(self, job: Job) -> None:
-        self.metrics.tested = self.metrics.tested and isinstance(job, Fingerprint | Compact)
+        self.metrics.tested = self.metrics.tested and isinstance(job, Fingerprint | Compact | Account)
         match job:
             case Train(steps, age):
                 await self._train(steps, age)
             case Merge():
                 await self._merge(job)
+            case Account():
+                self._post_event(spent := await self._trainer.ask(job))
+                self._note_spent(spent)
             case _Restore():
                 await self.ledger_jobs.restore()
             case _:
@@ -329,6 +345,7 @@ class TrainingQueue:
                     self.metrics.train_loss = _finite(made.loss)
                     self.metrics.samples = made.samples or self.metrics.samples
                     self._note_trouble(made.trouble)
+                    self._note_spent(made.spent)
                     self.unsaved_steps += job.count
                     if 0 < self._hurry_until <= made.steps:  # a test decides whether it goes on
                         self._evaluate_at = 0.0
@@ -344,7 +361,7 @@ class TrainingQueue:
 
     async def _train(self, steps: int, age: int) -> None:
         began = time.monotonic()
-        if not self._config.local_steps:
+        if not (self._config.local_steps or self._is_private):
             steps = self._length.of(steps, self._last_model[1])
         result = await self._trainer.ask(Train(steps, age))
         learning_s = result.learning_s or result.seconds
@@ -369,7 +386,15 @@ class TrainingQueue:
             self.metrics.samples_per_second = result.steps * self._batch_size / result.seconds if result.seconds > 0 else None
         self.unsaved_steps += result.steps
         self.metrics.train_loss = _finite(result.loss)
+        self._note_spent(result.spent)
+        result = replace(result, samples=coarse(result.samples)) if self._is_private and result.samples else result
         self._post_event(replace(result, steps=0) if diverged else result)
+
+    def _note_spent(self, spent: Spent | None) -> None:
+        """Log the end of the privacy budget once."""
+        if spent is not None and spent.is_over and not self._is_over:
+            self._is_over = True
+            log.warning("%s; %s", said_of_budget(spent), IS_OVER)
 
     def _note_trouble(self, trouble: str) -> None:
         """Log unused samples once, and keep the reason in the status."""
@@ -431,7 +456,8 @@ class TrainingQueue:
         if metrics.start_loss is None:
             metrics.start_loss = metrics.test_loss
         self._on_evaluated()
-        if self._config.protocol == "sparse" and self._config.cycle_s == CYCLE_S and self._config.task != OWN_LOOP:
+        config = self._config
+        if config.protocol == "sparse" and config.cycle_s == CYCLE_S and config.task != OWN_LOOP and not self._is_private:
             self._set_pace(result.test_loss)
         return result.seconds
 
@@ -447,7 +473,7 @@ class TrainingQueue:
     async def _keep_if_best(self) -> None:
         """Save the model that was just tested as the best one, if it is better. May take as much time as checkpoints."""
         score, began = self.best.score_of(self.metrics.test_metric, self.metrics.test_loss), time.monotonic()
-        if score is None or not score.beats(self.best.score):
+        if score is None or self._is_private or not score.beats(self.best.score):
             self.best.state = "ok"  # an earlier best model that couldn't be saved is gone
             return
         if self._closing or began < self._keep_best_after:

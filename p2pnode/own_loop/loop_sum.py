@@ -42,12 +42,12 @@ class LoopSum:
     """Sum of entries for a loop. `first`: the trained parameters that all nodes begin with; `base`: the digest of their blob.
 
     `loss`: returns the mean of the loop's last losses, between two steps. `restored`: the sum has all entries of the node's
-    ledger.
+    ledger. `allows`: of a private loop; tells whether its last copy is within the budget.
     """
 
     def __init__(
         self, loop: LoopModel, schema: Schema, first: State, base: Digest, settings: TrainerSettings, blobs: Path,
-        loss: Callable[[], float], beat: Callable[[], None],
+        loss: Callable[[], float], beat: Callable[[], None], allows: Callable[[], bool] | None = None,
     ) -> None:  # fmt: skip
         """Set up the sum. Raises ConfigError."""
         try:
@@ -60,7 +60,7 @@ class LoopSum:
         self.agreed = agreed_digest(schema, self.code.encode(), self._model.live, base)
         self.restored = False
         self._lock = threading.Lock()  # of the sum: the loop may ask for the common model at any time
-        self._steps = _LoopSteps(loop, self._model, loss, self._lock)
+        self._steps = _LoopSteps(loop, self._model, loss, self._lock, allows)
         scope = scope_of(settings.swarm, self.agreed)
         self._learner = SparseLearner(self._model, self._steps, scope, blobs, beat, compare=self._steps.compare)
 
@@ -159,10 +159,17 @@ class _FoundOptimizer:
 class _LoopSteps:
     """Adapter of the loop for `SparseLearner`: it makes the local steps of the sum's working model."""
 
-    def __init__(self, loop: LoopModel, model: SparseModel, loss: Callable[[], float], lock: threading.Lock) -> None:
+    def __init__(
+        self,
+        loop: LoopModel,
+        model: SparseModel,
+        loss: Callable[[], float],
+        lock: threading.Lock,
+        allows: Callable[[], bool] | None,
+    ) -> None:
         self.loop, self.steps, self.model, self.optimizer = loop, loop.steps, model.model, _FoundOptimizer(loop, model)
         self.home = loop.home()
-        self._sparse, self._loss, self._lock = model, loss, lock
+        self._sparse, self._loss, self._lock, self._allows = model, loss, lock, allows
         self._seen = model.working.clone()  # the part of the working model that the loop has
         self._round = 0  # steps between the last two copies
         self._diverged = False
@@ -184,6 +191,8 @@ class _LoopSteps:
         state, self.home, made, loss = self._between_steps(
             lambda: (self.loop.copy(), self.loop.home(), self.loop.steps, self._loss()), due
         )
+        if self._allows is not None and not self._allows():
+            return loss if math.isfinite(loss) else 0.0
         self._round, self.steps = made - self.steps, made
         rest = self._sparse.working - self._seen if self.loop.halves else 0.0
         self._seen = torch.cat([state[name].reshape(-1) for name in self._sparse.live])
@@ -196,6 +205,8 @@ class _LoopSteps:
 
     def compare(self, common: Tensor) -> Comparison:
         """Compare the working model with `common` by their outputs for some inputs: the loop's loss function isn't known."""
+        if self._allows is not None:  # peers would notice what the inputs have decided
+            return Comparison(0.0)
         states = [_parts(self._sparse, values) for values in (self._sparse.base, self._sparse.working, common)]
         self._lock.release()
         try:

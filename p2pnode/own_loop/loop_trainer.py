@@ -25,6 +25,7 @@ from typing import Any
 import torch
 
 from p2pnode.errors import ConfigError
+from p2pnode.own_loop.loop_budget import LoopBudget, StepCounter
 from p2pnode.own_loop.loop_model import LoopModel
 from p2pnode.own_loop.loop_sum import LoopSum
 from p2pnode.protocols.encoding import encoding_named, settled, tensors, with_encoding
@@ -36,7 +37,9 @@ from p2pnode.protocols.merging.merger import Kept, Merger, fitted, unmatched
 from p2pnode.storage.folder import FIRST_FILE, FOUNDERS_FILE
 from p2pnode.tasks.classes import names_in_config
 from p2pnode.tasks.running_statistics import measured_layers
+from p2pnode.training.budget import KEY
 from p2pnode.training.messages import (
+    Account,
     Apply,
     CheckpointResult,
     EntryRequest,
@@ -87,8 +90,10 @@ class LoopTrainer:
     """
 
     def __init__(
-        self, connection: Connection, loop: LoopModel, schema: Schema, samples: int, first: State, *, resume: bool = True
-    ) -> None:
+        self, connection: Connection, loop: LoopModel, schema: Schema, samples: int, first: State,
+        counter: StepCounter | None = None, *, resume: bool = True,
+    ) -> None:  # fmt: skip
+        self._counter = counter  # of a private loop: then no choice that peers can notice depends on its losses or inputs
         self._connection, self._loop, self._schema, self._samples, self._resume = connection, loop, schema, samples, resume
         self._lock, self._finished = threading.Lock(), False  # the loop has ended, and
         self._has_last = False  # `known` is its last model
@@ -161,6 +166,8 @@ class LoopTrainer:
                 return self._train(steps)
             case Merge(own_weight, inputs, judged):
                 return self._merge(own_weight, files_of(inputs, self._blobs), judged)
+            case Account():
+                return self._budget.spent(request)
             case EvaluateModel():
                 return Evaluation(_measured(self.test, "loss"), _measured(self.test, "accuracy"), None, 0, 0.0)
             case WriteCheckpoint(path, metadata):
@@ -190,6 +197,8 @@ class LoopTrainer:
     def close(self) -> None:
         """Hang up. Called by the loop's thread."""
         self._connection.close()
+        with suppress(AttributeError):  # the node has never asked to start
+            self._budget.close()
         if self._sum is not None:
             self._sum.close()
 
@@ -203,7 +212,7 @@ class LoopTrainer:
             suits = is_float32 and not any(value.is_complex() for value in self._loop.model.parameters())
             settings = replace(settings, protocol="sparse" if suits and not measured_layers(self._loop.model) else "models")
         self._blobs, self._encoding = request.blobs, encoding_named(settled(settings.encoding, settings.protocol))
-        self._settings = settings
+        self._settings, self._budget = settings, LoopBudget(self._counter, self._loop, settings, self._blobs.parent)
         with suppress(OSError):
             file = request.last[0] if request.last else settings.resume
             self.resumed_at = file.stat().st_mtime if file else None
@@ -250,7 +259,17 @@ class LoopTrainer:
         self.offered = OfferedModel(self._schema, self._encoding, self._blobs, first)
         self._saved = None if settings.resume is None else CheckpointFile(settings.resume)
         self.steps = self._loop.steps = self._saved.steps if self._saved else 0
-        made = LoopSum(self._loop, self._schema, first, self.offered.tree.digest, settings, self._blobs, self._loss, beat)
+        made = LoopSum(
+            self._loop,
+            self._schema,
+            first,
+            self.offered.tree.digest,
+            settings,
+            self._blobs,
+            self._loss,
+            beat,
+            self._budget.allows if self._counter else None,
+        )
         write_first(folder, self._loop.model, self._schema, first)
         self._sum = made
         if self._saved is not None and self._saved.state.get("sum") != made.agreed.hex():  # it began with other weights
@@ -264,7 +283,7 @@ class LoopTrainer:
             agreed, offered.size, self._encoding.size_max(schema), sum(spec.numel for spec in schema.tensors), self._samples, 1,
             str(self._loop.device), offered.tree.digest, offered.tree.levels[0], self.steps, code,
             outline=(*schema.outline, f"{ENTRIES} {code}") if code else schema.outline, protocol=self._settings.protocol,
-            classes=names_in_config(self._loop.model),
+            classes=() if self._counter else names_in_config(self._loop.model), spent=self._budget.spent(),
         )  # fmt: skip
 
     def _answer_by_sum(self, entries: LoopSum, request: EntryRequest) -> Any:
@@ -276,6 +295,7 @@ class LoopTrainer:
                 self._take_up(entries)
             _settle(self.restored, None)
         if isinstance(request, TrainLocally):
+            result = replace(result, spent=self._budget.spent())
             self._rounds += 1
             if self._rounds == LONELY_ROUNDS and entries.alone:
                 self.on_alone()
@@ -310,9 +330,12 @@ class LoopTrainer:
         learning_s, write_error, done = time.perf_counter() - began, "", made - self.steps
         try:
             tensors.check(self._schema, state)
-            self.offered.write(state)
-            self._note(state, made)
-            self._round, self._rounds = done, self._rounds + 1
+            if self._budget.allows():
+                self.offered.write(state)
+                self._note(state, made)
+            else:
+                done = 0
+            self._round, self._rounds = done or self._round, self._rounds + 1
             if self._rounds == LONELY_ROUNDS and self._merged is None:
                 self.on_alone()
         except tensors.ModelError:
@@ -325,6 +348,7 @@ class LoopTrainer:
             seconds=time.perf_counter() - began,
             learning_s=learning_s,
             write_error=write_error,
+            spent=self._budget.spent(),
         )
 
     def _loss(self) -> float:
@@ -349,7 +373,7 @@ class LoopTrainer:
         """Return the merge rule, with matching of hidden units only if a copy of the model can be run."""
         rule = rule_named(self._settings.merge)
         try:
-            twin = self._loop.between_steps(self._loop.twin)
+            twin = None if self._counter else self._loop.between_steps(self._loop.twin)
             return unmatched(rule) if twin is None else fitted(rule, self._schema, self.known, twin)
         except Exception:  # a copy of a user's model may not work by itself
             log.debug("the loop's model is merged without matching of units", exc_info=True)
@@ -390,7 +414,7 @@ class LoopTrainer:
         self._is_added = not loop.ended
         if loop.ended:
             return math.nan, math.nan  # too late
-        return (0.0, 0.0) if math.isnan(before) else (after, before)
+        return (0.0, 0.0) if math.isnan(before) or self._counter else (after, before)
 
     def take_back(self) -> None:
         """See `ModelHost`."""
@@ -420,10 +444,12 @@ class LoopTrainer:
     def _checkpoint(self, path: Path, metadata: dict[str, str]) -> CheckpointResult:
         """Save the model that peers know, which is at most a round old."""
         began = time.perf_counter()
-        state = {}
+        state: dict[str, Any] = {}
         if self._sum is not None:
             self._sum.checkpoint()
             self.steps, state = self._loop.steps, {"sum": self._sum.agreed.hex()}
+        if self._budget.spent() and self._budget.budget:
+            state[KEY] = self._budget.budget.rows
         own = {"steps": str(self.steps), "schema": self._schema.digest.hex(), "partial": "yes"}
         whole = {f"model.{name}": value for name, value in self._whole().items()}
         digest, size = write_checkpoint(path, whole, state, {**metadata, **own}, self._connection.heartbeat.beat)

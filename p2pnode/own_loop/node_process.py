@@ -14,9 +14,11 @@ from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+from p2pnode.config.loading import toml_value
 from p2pnode.control import ControlError, ask
 from p2pnode.errors import ConfigError, NotRunning
 from p2pnode.own_loop.loop_model import say
+from p2pnode.private import private_of
 from p2pnode.storage.folder import prepare_folder, socket_address
 from p2pnode.training.attached import LOOP_SOCKET, OWN_LOOP
 from p2pnode.training.child import interpreter, our_environment
@@ -36,6 +38,9 @@ class NodeProcess:
             prepare_folder(folder)
             if (running := _connected(folder)) is not None:
                 self.socket = running
+                if any(key.startswith("private") for key in config):
+                    running.close()
+                    raise ConfigError(f"a daemon runs in {folder}, with its own settings; set private there, not in join.")
                 return
             with _streams_open():
                 self.socket, theirs = socket.socketpair()
@@ -145,5 +150,6 @@ def _command(folder: Path, fd: int, swarm: str, invitation: str | None, config: 
         command += ["--swarm", swarm]
     for key, value in config.items():
         text = ",".join(map(str, value)) if isinstance(value, list | tuple) else str(value)
+        text = toml_value(private_of(value)) if key == "private" else text
         command += ["--set", f"{key}={text}"]
     return command

@@ -25,9 +25,11 @@ from p2pnode.config.config import command, default_data_dir
 from p2pnode.config.invitation import decode, is_invitation, read_join
 from p2pnode.control import ControlError, ask
 from p2pnode.errors import ConfigError, NotRunning
+from p2pnode.own_loop.loop_budget import counter_of
 from p2pnode.own_loop.loop_model import LoopModel, Ranks, say
 from p2pnode.own_loop.loop_trainer import LoopTrainer
 from p2pnode.own_loop.node_process import STOP_S_MAX, NodeProcess
+from p2pnode.private import SAMPLES_MIN, few_samples
 from p2pnode.protocols.encoding import tensors
 from p2pnode.storage.folder import FIRST_FILE, LOOPS, prepare_folder
 from p2pnode.training.model_files import write_first
@@ -55,6 +57,8 @@ def join(
     on: identity, swarm, model and age; a daemon that runs there (`p2pnode run --task own-loop`) is the node. `resume`: the model
     goes on from there, too; False if you have just loaded a checkpoint of your own. `config`: any keys of the config file.
 
+    After Opacus' `make_private` the node counts the loop's epsilon; `config={"private": {"epsilon": 8}}` limits it.
+
     Changes to the model are said on stderr. In a job of several processes (`torchrun`) all of them call this, and every other
     method, at the same step.
     """
@@ -68,6 +72,8 @@ def join(
         raise ConfigError(
             "join takes a whole number for samples, and for config a dictionary of the config file's keys."
         ) from None
+    if samples and count < float(keys.get("samples_min", SAMPLES_MIN)):  # type: ignore[arg-type]
+        say(few_samples(count, is_private=counter_of(model) is not None))
     if invitation is not None:
         invitation = ",".join(read_join(invitation))
         swarm = decode(invitation).swarm if is_invitation(invitation) else swarm
@@ -125,7 +131,7 @@ class Swarm:
         trained = frozenset(name for name, value in tensors.parameters_of(model).items() if value.requires_grad)
         if not trained:
             raise ConfigError("nothing in the model requires a gradient: there is nothing to exchange.")
-        self._ranks = Ranks.of(model)
+        self._ranks, counter = Ranks.of(model), counter_of(model)
         try:
             schema = tensors.schema_of(model, trained, tensors.frozen_digest(model))
         except tensors.ModelError as error:
@@ -142,7 +148,7 @@ class Swarm:
                     write_first(folder, model, schema, first)
                 self._node = node = NodeProcess(folder, swarm, invitation, config)
                 connection = Connection(node.socket, self._on_end)
-                self._trainer = LoopTrainer(connection, self._loop, schema, samples, first, resume=resume)
+                self._trainer = LoopTrainer(connection, self._loop, schema, samples, first, counter, resume=resume)
                 self._begin(node, self._trainer, swarm)
             except BaseException:
                 if self._ranks is not None:

@@ -31,6 +31,7 @@ LOCK_FILE = "lock"
 SOCKET_FILE = "control.sock"
 FIRST_FILE = "first.safetensors"  # the weights that this node began with
 FOUNDERS_FILE = "founders.safetensors"  # those that its swarm began with, from the member that invited it
+BUDGET_FILE = "privacy.txt"  # the noisy steps of a private node
 ADAPTER_FILE = "adapter_config.json"  # of a model with a PEFT adapter, as PEFT names and reads it
 LOOPS = "loops"  # in the default data folder: the folders of training loops that name none, by swarm
 log = logging.getLogger(__name__)

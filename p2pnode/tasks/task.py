@@ -14,6 +14,7 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from p2pnode.errors import ConfigError
+from p2pnode.private import Private
 from p2pnode.protocols.spsa.recipe import Recipe
 from p2pnode.tasks.partition import SPLITS, Indices, by_classes, by_owners, by_times, partition
 
@@ -145,6 +146,8 @@ class Task:
 
     `reward(outputs, targets)`: in place of loss and optimizer, a plain number for the batch; higher is better. The task learns by
     `scalars` without a gradient. It needs no recipe, and its default metric is the reward.
+
+    `private`: a privacy budget, as `Private(epsilon=8, steps=1000)` or a dictionary of that. The config's `private` replaces it.
     """
 
     model: nn.Module
@@ -165,3 +168,4 @@ class Task:
     share: Collection[str] | Callable[[str], bool] | None = None
     classes: Sequence[str] | None = None
     reward: Callable[[Any, Any], float] | None = None
+    private: Private | dict[str, float] | None = None

@@ -21,6 +21,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, IterableDataset
 
 from p2pnode.errors import ConfigError
+from p2pnode.private import private_of
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.spsa.recipe import Recipe
 from p2pnode.tasks.evaluation import PRECISIONS, autocast, device_of, evaluation_batch, useless_samples
@@ -48,6 +49,7 @@ def validate(name: str, task: Any, first_order: bool, *, is_known: bool = False)
     if not isinstance(task, Task):
         raise ConfigError(f"task '{name}' returned {type(task).__name__}; return a p2pnode.Task.")
     try:
+        private_of(task.private)
         if task.reward:
             return _with_reward(task, task.reward, is_known)
         _check(task, first_order, is_known)

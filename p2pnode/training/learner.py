@@ -24,14 +24,17 @@ import torch
 from torch import nn
 
 from p2pnode.errors import ConfigError, DiskError
+from p2pnode.private import private_of
 from p2pnode.protocols.encoding import encoding_named, settled, tensors, with_encoding
 from p2pnode.protocols.encoding.base import Encoding
 from p2pnode.protocols.encoding.outline import ENTRIES
 from p2pnode.protocols.encoding.tensors import Model, Schema, State
 from p2pnode.protocols.merging import rule_named
+from p2pnode.protocols.merging.adaptive import Adaptive
 from p2pnode.protocols.merging.base import MergeRule
-from p2pnode.protocols.merging.merger import Kept, Merger, fitted, is_sound
+from p2pnode.protocols.merging.merger import Kept, Merger, fitted, is_sound, unmatched
 from p2pnode.protocols.sparse.model import SparseModel
+from p2pnode.protocols.sparse.opponents import Comparison
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.protocols.wire.merkle import Tree
 from p2pnode.storage.folder import FOUNDERS_FILE
@@ -53,13 +56,16 @@ from p2pnode.tasks.running_statistics import measure_statistics, remember, stati
 from p2pnode.tasks.samples import Batch, Samples
 from p2pnode.tasks.sharing import shared_schema
 from p2pnode.tasks.task import Shard, Task
+from p2pnode.training.budget import KEY, Budget, open_budget
 from p2pnode.training.held_out import HeldOut
 from p2pnode.training.local_steps import LocalSteps
 from p2pnode.training.messages import (
+    Account,
     CheckpointResult,
     Evaluation,
     Merged,
     Ready,
+    Spent,
     Trained,
     TrainedLocally,
     TrainerSettings,
@@ -85,6 +91,7 @@ from p2pnode.training.model_files import (
     write_first,
 )
 from p2pnode.training.personal import fit_to_own_data
+from p2pnode.training.private_steps import PrivateSteps, check_private
 from p2pnode.training.sparse import SparseLearner, suits_sparse
 from p2pnode.training.sum_learner import SumLearner, agreed_digest, scope_of
 from p2pnode.training.trial import try_task
@@ -125,6 +132,7 @@ class Learner:
             chosen = "scalars" if self.task.reward else "sparse" if suits_sparse(self.task) else "models"
             self.settings = settings = replace(settings, protocol=chosen)
         first_order = settings.protocol != "scalars"
+        self.budget = self._budget(first_order)
         self.encoding = encoding_named(settled(settings.encoding, settings.protocol))
         model = placed(self.task, self.device)
         self.test = Samples.of(self.task, "test_data", self.device)
@@ -136,12 +144,8 @@ class Learner:
         self.names = frozenset(spec.name for spec in self.schema.tensors)  # of the tensors that peers get
         if settings.is_invited:
             self._begin_as_the_founder(model)
-        self.validation, untrained_loss = self._validation_batches(model)
-        if settings.protocol == "models":
-            outputs = outputs_of(model, self.validation[0].inputs)
-            rule = fitted(rule, self.schema, tensors.state_of(model, self.names), outputs)
-        judging = untrained_loss, settings.merge_tolerance, settings.merge_momentum
-        self.merger = Merger(rule, self.schema, *judging, tries_each=True)
+        self.validation, untrained_loss = ([], 0.0) if self.budget else self._validation_batches(model)
+        self.merger = self._merger(rule, untrained_loss)
         self.isolated_baseline = self._isolated_baseline(model) if settings.measure_alone and first_order else None
         handed = load_blob(model, self.schema, self.encoding, at)
         saved = open_saved(settings, self.schema, self.warnings, needed=handed is None)
@@ -154,7 +158,7 @@ class Learner:
         elif saved is not None and settings.protocol not in FROM_ONE_MODEL:
             steps = saved.steps
             saved.into(tensors.state_of(model), "model")
-        self.local = self._local_steps_of(self.task, steps)
+        self.local = self._local_steps_of(self.task, steps, self.budget)
         self._merged_home: State = {}  # tensors of the last merged model that peers don't get (`Merger.last`)
         torch.manual_seed(int(_random(settings, 5, steps).integers(1 << 62)))  # dropout and the like
         self._searched_tests = False
@@ -184,10 +188,33 @@ class Learner:
         with suppress(DiskError):  # a node learns with a full disk too
             write_first(folder, model, self.schema, tensors.state_of(model, self.names))
 
-    def _local_steps_of(self, task: Task, steps: int) -> LocalSteps:
-        made = LocalSteps(task, task.model, self.samples, _random(self.settings, 3, steps), self.interrupt, self.heartbeat)
+    def _budget(self, first_order: bool) -> Budget | None:
+        """Return the privacy budget, if any. With a budget no choice that peers can notice may depend on local data."""
+        private = self.settings.private or private_of(self.task.private)
+        if private is not None:
+            check_private(self.task, first_order)
+        return open_budget(private, self.blobs.parent, self.settings.resume)
+
+    def _merger(self, rule: MergeRule, untrained_loss: float) -> Merger:
+        model, settings = self.task.model, self.settings
+        if self.budget is not None:
+            rule = unmatched(rule)
+        elif settings.protocol == "models":
+            outputs = outputs_of(model, self.validation[0].inputs)
+            rule = fitted(rule, self.schema, tensors.state_of(model, self.names), outputs)
+        return Merger(rule, self.schema, untrained_loss, settings.merge_tolerance, settings.merge_momentum, tries_each=True)
+
+    def _local_steps_of(self, task: Task, steps: int, budget: Budget | None = None) -> LocalSteps:
+        if budget is None:
+            made = LocalSteps(task, task.model, self.samples, _random(self.settings, 3, steps), self.interrupt, self.heartbeat)
+        else:
+            made = PrivateSteps(task, self.samples, budget, self.interrupt, self.heartbeat)
         made.steps = steps
         return made
+
+    def spent(self, missed: Account | None = None) -> Spent | None:
+        """Return the state of the privacy budget, if any; see `Account`. Raises DiskError."""
+        return self.local.spent(missed) if isinstance(self.local, PrivateSteps) else None
 
     def _isolated_baseline(self, model: nn.Module) -> LocalSteps:
         """Make a copy that never merges, from a second task: the optimizer may take its parameters from the task's own model."""
@@ -223,7 +250,7 @@ class Learner:
             self.code = sparse.code.name
             self.agreed = agreed_digest(self.schema, self.code.encode(), sparse.live, self.tree.digest)
             scope, held_out = scope_of(settings.swarm, self.agreed), HeldOut(self.task, model, self.test, _random(settings, 9))
-            compare = lambda values: held_out.compare(sparse.shown(values))  # noqa: E731
+            compare = lambda values: Comparison(0.0) if self.budget else held_out.compare(sparse.shown(values))  # noqa: E731
             self.sparse = SparseLearner(sparse, self.local, scope, self.blobs, beat, settings.cycle_s, compare=compare)
             return self.sparse
         driver = spsa_model(self.task, model, settings.task, settings.swarm, settings.author, settings.byzantine_max)
@@ -253,7 +280,8 @@ class Learner:
             code=self.code,
             warnings=tuple(self.warnings),
             protocol=self.settings.protocol,
-            classes=class_names(self.task),
+            classes=() if self.budget else class_names(self.task),
+            spent=self.spent(),
         )
 
     def train(self, steps: int, age: int = 0) -> Trained:
@@ -286,11 +314,18 @@ class Learner:
             trouble=self.local.trouble,
             write_error=write_error,
             learning_s=learning_s,
+            spent=self.spent(),
         )
 
     def merge(self, own_weight: float, inputs: Inputs, *, judged: bool = True) -> Merged:
         """Merge the valid models of `inputs`. Keep the result if the gate accepts it; unless `judged`, keep it without a gate."""
-        return merge_files(self.merger, self.host, self.encoding, own_weight, inputs, self.heartbeat.beat, judged=judged)
+        rule = self.merger.rule
+        if self.budget is not None and self.merger.is_merged and isinstance(rule, Adaptive):
+            self.merger.rule = rule_named("FedAvg")  # no steps since the last merge: the model would keep its old scale for ever
+        try:
+            return merge_files(self.merger, self.host, self.encoding, own_weight, inputs, self.heartbeat.beat, judged=judged)
+        finally:
+            self.merger.rule = rule
 
     def evaluate(self) -> Evaluation:
         """Return test loss and metric. The copy that never merges first catches up with the node's local steps."""
@@ -361,6 +396,8 @@ class Learner:
         state: dict[str, Any] = {"model": self.local.state_dict("model", whole, warnings)}
         if self.isolated_baseline is not None:
             state["alone"] = self.isolated_baseline.state_dict("alone", whole, warnings)
+        if self.budget is not None:
+            state[KEY] = self.budget.rows
         if self.ledger is not None:
             state["probing"] = self.ledger.position()
             self.ledger.checkpoint()
@@ -396,7 +433,7 @@ class Learner:
         self.ledger.use_log(job.log)
         made = self.ledger.probe(job, _random(self.settings, 6, job.first), self.interrupt)
         trouble = self.local.trouble or made.trouble
-        return replace(made, samples=len(self.samples) - len(self.samples.left_out), trouble=trouble)
+        return replace(made, samples=len(self.samples) - len(self.samples.left_out), trouble=trouble, spent=self.spent())
 
 
 class TaskModel:
@@ -458,7 +495,10 @@ class TaskModel:
     # --- judging ----------------------------------------------------------------------------------------------------------
 
     def replace(self, merged: State) -> tuple[float, float]:
-        """See `ModelHost`."""
+        """See `ModelHost`. Without samples to judge by, both losses are 0."""
+        if not self.validation:
+            self._undo = self._swapped_in(merged)
+            return 0.0, 0.0
         present = mean_loss(self._task, self.local.model, self.validation)
         self._undo = self._swapped_in(merged)
         return self._loss_with_others_numbers(), present

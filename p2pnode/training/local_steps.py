@@ -212,13 +212,7 @@ class LocalSteps:
         """Make one optimizer step and return its loss. Raises BatchError when it can't be made, with the model as it was."""
         optimizer = self.optimizer
         if self.task.schedule is not None:
-            factor = self.task.schedule(age)
-            for index, group in enumerate(optimizer.param_groups):
-                rate = self._base_rates.setdefault(index, _copied(group["lr"]))  # groups may be added later
-                if isinstance(group["lr"], Tensor):
-                    group["lr"].copy_(rate * factor)
-                else:
-                    group["lr"] = rate * factor
+            self.set_rates(age)
         if self._wants_closure:
             return self._step_by_closure(optimizer)
         optimizer.zero_grad()
@@ -241,6 +235,16 @@ class LocalSteps:
                 self._wants_closure = True  # SAM's signature makes the closure optional, but its step needs it
                 return self._step_by_closure(optimizer)
         return total / self.task.accumulate
+
+    def set_rates(self, age: int, factor: float = 1.0) -> None:
+        """Set the learning rates to the task's, times its schedule at `age`, times `factor`."""
+        factor *= self.task.schedule(age) if self.task.schedule is not None else 1.0
+        for index, group in enumerate(self.optimizer.param_groups):
+            rate = self._base_rates.setdefault(index, _copied(group["lr"]))  # groups may be added later
+            if isinstance(group["lr"], Tensor):
+                group["lr"].copy_(rate * factor)
+            else:
+                group["lr"] = rate * factor
 
     def _step_by_closure(self, optimizer: Optimizer) -> float:
         """Make a step of an optimizer that needs loss and gradient several times, such as L-BFGS."""

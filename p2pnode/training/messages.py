@@ -15,7 +15,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
 
+from p2pnode.private import Private
 from p2pnode.protocols.api.jobs import (
+    Account,
     Adopt,
     Adopted,
     Applied,
@@ -29,6 +31,7 @@ from p2pnode.protocols.api.jobs import (
     Merged,
     Request,
     Result,
+    Spent,
     Train,
     Trained,
     TrainedLocally,
@@ -40,8 +43,8 @@ from p2pnode.protocols.wire.merkle import Digest
 
 # the core's jobs, for everybody who imports messages
 __all__ = [
-    "Adopt", "Adopted", "Applied", "Apply", "Compact", "Compacted", "Fingerprint", "Fingerprinted", "Input", "Merge", "Merged",
-    "Request", "Result", "Train", "TrainLocally", "Trained", "TrainedLocally",
+    "Account", "Adopt", "Adopted", "Applied", "Apply", "Compact", "Compacted", "Fingerprint", "Fingerprinted", "Input", "Merge",
+    "Merged", "Request", "Result", "Spent", "Train", "TrainLocally", "Trained", "TrainedLocally",
 ]  # fmt: skip
 
 # --- the beginning ------------------------------------------------------------------------------------------------------
@@ -57,7 +60,7 @@ class TrainerSettings:
     `p2pnode.protocols.merging.merger.MergeGate`, `merge_momentum`: as of `p2pnode.protocols.merging.merger`. `resume`: a file
     that `WriteCheckpoint` wrote, to go on from. `protocol`: models, sparse or scalars; or auto, which is sparse, and models where
     the task can't do that; `Ready.protocol` has the choice. Except with models, `swarm` is the swarm's 16-byte digest, `author`
-    this node's id, and snapshots lie beside the folder of blobs. `byzantine_max`, `cycle_s`: as of the daemon's keys.
+    this node's id, and snapshots lie beside the folder of blobs. `byzantine_max`, `cycle_s`, `private`: as of the daemon's keys.
     """
 
     task: str
@@ -80,6 +83,7 @@ class TrainerSettings:
     byzantine_max: int = 0
     cycle_s: float = 0.0
     is_invited: bool = False  # then the first weights lie beside the folder of blobs: `model_files.first_weights`
+    private: Private | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,6 +95,7 @@ class Ready:
     model of the schema. `code`: packs entries, empty where there are none. `warnings`: about the state resumed from a checkpoint,
     for people. `metric`: the name of the task's; `is_share`: it goes from 0 to 1 and is shown as percent. `lower_is_better`: it
     is an error. `protocol`: the choice for `TrainerSettings.protocol`; empty: unchanged. `classes`: their names, if known.
+    `spent`: the budget of a trainer whose steps are private.
     """
 
     schema_digest: bytes
@@ -111,6 +116,7 @@ class Ready:
     protocol: str = ""
     lower_is_better: bool = False
     classes: tuple[str, ...] = ()
+    spent: Spent | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -224,7 +230,7 @@ EntryRequest = TrainLocally | Apply | Fingerprint | Compact | Adopt | RestoreSum
 
 REQUESTS: tuple[type[Request[Any]], ...] = (
     Start, Interrupt, Train, Merge, EvaluateModel, WriteCheckpoint, SaveModel,
-    TrainLocally, Apply, Fingerprint, Compact, Adopt, RestoreSum,
+    TrainLocally, Apply, Fingerprint, Compact, Adopt, RestoreSum, Account,
 )  # fmt: skip
 
 

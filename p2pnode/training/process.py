@@ -9,6 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from p2pnode.training.messages import (
+    Account,
     EvaluateModel,
     Merge,
     Request,
@@ -48,6 +49,8 @@ def _answer(learner: Learner, request: Request[Any]) -> Any:
             return learner.save(path, metadata, for_me=for_me)
         case TrainLocally():
             return learner.probe(request)
+        case Account():
+            return learner.spent(request)
     ledger = learner.ledger
     assert ledger is not None, "the node knows what it has started"
     return ledger.answer(request)

@@ -21,20 +21,35 @@ import torch
 from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError
+from p2pnode.private import Private, private_of
+from p2pnode.protocols.api.jobs import NOISE_UNIT, RATE_UNIT
 from p2pnode.protocols.encoding import encoding_named, settled
 from p2pnode.protocols.encoding.tensors import Role, parameters_of, schema_of, state_of
 from p2pnode.tasks.classes import class_names
-from p2pnode.tasks.evaluation import autocast, device_named, evaluating, evaluation_batch, mean_loss, metric_of, over_all, placed
+from p2pnode.tasks.evaluation import (
+    autocast,
+    device_named,
+    evaluate_module,
+    evaluating,
+    evaluation_batch,
+    mean_loss,
+    metric_of,
+    over_all,
+    placed,
+)
 from p2pnode.tasks.loading import make
 from p2pnode.tasks.samples import Samples, outputs_for
 from p2pnode.tasks.sharing import shared_schema
 from p2pnode.tasks.task import Shard, Task
 from p2pnode.tasks.user_errors import failure_location, kind_of
+from p2pnode.training.budget import Budget
 from p2pnode.training.local_steps import BatchError, LocalSteps
 from p2pnode.training.model_files import CheckpointFile
+from p2pnode.training.private_steps import PrivateSteps, check_private
 from p2pnode.training.watchdog import Heartbeat
 
 FROZEN_BYTES_MAX = 1 << 26  # of a frozen parameter that is copied all the same: a teacher that follows the model changes too
+TRIAL_S = 10.0  # of private training in `p2pnode check`
 BATCHES_TRIED = 3  # of which one must succeed: a damaged sample is no fault of the task
 
 
@@ -170,6 +185,26 @@ def _float_buffers(model: nn.Module) -> dict[str, Tensor]:
 
 
 @dataclass(frozen=True, slots=True)
+class PrivateTrial:
+    """Findings of private training. `noise`: its multiplier; `rate`: of sampling; `slower`: than a step without privacy.
+
+    `with_privacy`, `without`: the test's `metric` after `steps` steps.
+    """
+
+    settings: Private
+    noise: float
+    rate: float
+    lr_factor: float
+    in_batches: bool
+    step_s: float
+    slower: float
+    steps: int
+    metric: str
+    with_privacy: float
+    without: float
+
+
+@dataclass(frozen=True, slots=True)
 class Findings:
     """Findings about a task. Sizes in bytes; `memory`: the most that this process took, torch included.
 
@@ -191,12 +226,48 @@ class Findings:
     metric: float | None
     memory: int
     trouble: str
+    private: PrivateTrial | None
 
 
-def inspect_task(name: str, shard: Shard, encoding: str, device: str) -> Findings:
-    """Try the task called `name`. Raises ConfigError, one sentence, when a node would refuse it."""
+def _try_private(task: Task, private: Private, samples: Samples, tests: Samples) -> PrivateTrial:
+    """Train for a few seconds with the noise of the whole budget, then as many steps without."""
+    beat = Heartbeat()
+    with _restored(task.model):
+        local = PrivateSteps(task, samples, Budget(private), threading.Event(), beat)
+        rate, factor = local.rate, local.lr_factor()
+        if not (noise := local.budget.noise_for(rate)):
+            raise ConfigError(
+                f"no noise keeps {private.steps} steps within epsilon {private.epsilon:g}; give private fewer steps."
+            )
+        began = time.perf_counter()
+        while local.steps < private.steps and time.perf_counter() < began + TRIAL_S:
+            local.learn(1 + local.steps // 4, local.steps)
+        step_s, steps, scores = (
+            (time.perf_counter() - began) / local.steps,
+            local.steps,
+            [evaluate_module(task, task.model, tests)],
+        )
+    with _restored(task.model):
+        plain, began = (
+            LocalSteps(task, task.model, samples, np.random.default_rng(0), threading.Event(), beat),
+            time.perf_counter(),
+        )
+        plain.learn(steps, 0)
+        slower = step_s * steps / (time.perf_counter() - began)
+        scores.append(evaluate_module(task, task.model, tests))
+    with_, without = (loss if metric is None else metric for loss, metric in scores)
+    kind = "loss" if scores[0][1] is None else metric_of(task).name
+    return PrivateTrial(
+        private, noise / NOISE_UNIT, rate / RATE_UNIT, factor, local.in_batches, step_s, slower, steps, kind, with_, without
+    )
+
+
+def inspect_task(name: str, shard: Shard, encoding: str, device: str, private: Private | None = None) -> Findings:
+    """Try the task called `name`, with `private` in place of its own. Raises ConfigError when a node would refuse it."""
     on = device_named(device)
     task = make(name, shard, 0)
+    if private := private or private_of(task.private):
+        check_private(task)
     placed(task, on)
     samples, tests = Samples.of(task, "train_data", on), Samples.of(task, "test_data", on)
     tried = _try_reward(name, task, samples, tests) if task.reward else try_task(name, task, shard, samples, tests, Heartbeat())
@@ -219,5 +290,6 @@ def inspect_task(name: str, shard: Shard, encoding: str, device: str) -> Finding
         metric_name=metric_of(task).name,
         metric=tried.metric,
         memory=resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024),
+        private=_try_private(task, private, samples, tests) if private else None,
         trouble=samples.trouble or tests.trouble,
     )

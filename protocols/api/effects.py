@@ -10,6 +10,7 @@ from dataclasses import field
 from enum import Enum
 
 from p2pnode.protocols.api.jobs import (  # isort: skip
+    Account as Account,
     Adopt as Adopt,
     Apply as Apply,
     Compact as Compact,
@@ -142,5 +143,5 @@ class Report:
 
 Effect = (
     Dial | Hangup | Send | SendBlob | WriteChunk | Discard | Train | Merge | Report | Recorded
-    | TrainLocally | Apply | Fingerprint | Log | Compact | Trim | Adopt
+    | TrainLocally | Apply | Fingerprint | Log | Compact | Trim | Adopt | Account
 )  # fmt: skip

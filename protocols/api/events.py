@@ -14,6 +14,7 @@ from p2pnode.protocols.api.jobs import (  # isort: skip
     Compacted as Compacted,
     Fingerprinted as Fingerprinted,
     Merged as Merged,
+    Spent as Spent,
     Trained as Trained,
     TrainedLocally as TrainedLocally,
 )
@@ -161,5 +162,5 @@ LedgerEvent = TrainedLocally | Applied | Fingerprinted | Compacted | Adopted | P
 
 Event = (
     PeerUp | PeerDown | IdentityShared | DialFailed | Frame | Tick | Trained | Merged
-    | Join | Reachable | Leave | Admit | BanPeers | Renew | Allow | BulkAllowed | PauseModels | Tested | LedgerEvent
+    | Join | Reachable | Leave | Admit | BanPeers | Renew | Allow | BulkAllowed | PauseModels | Tested | Spent | LedgerEvent
 )  # fmt: skip

@@ -7,6 +7,8 @@ aren't part of it: they are blobs, files that are named by their digest.
 from __future__ import annotations
 
 import math
+from collections import Counter
+from collections.abc import Iterable
 from typing import Generic, TypeVar
 
 from p2pnode.protocols.records import frozen
@@ -23,6 +25,50 @@ class Request(Generic[Result]):
     __slots__ = ()
 
 
+# --- privacy ------------------------------------------------------------------------------------------------------------
+
+RATE_UNIT, NOISE_UNIT = 10**9, 1000  # no float travels
+HISTORY_MAX = 256  # kinds of steps in a node's life: 5 kB in a record
+
+
+@frozen
+class NoisySteps:
+    """Steps of DP-SGD with one sampling `rate` and one `noise` multiplier, in units of 1/`RATE_UNIT` and 1/`NOISE_UNIT`."""
+
+    rate: int
+    noise: int
+    steps: int
+
+
+def counted(history: Iterable[NoisySteps]) -> Counter[tuple[int, int]]:
+    """Return the numbers of steps by rate and noise."""
+    return Counter({(one.rate, one.noise): one.steps for one in history})
+
+
+def history_of(counts: Counter[tuple[int, int]]) -> tuple[NoisySteps, ...]:
+    """Return the reverse of `counted`."""
+    return tuple(NoisySteps(*kind, steps) for kind, steps in sorted(counts.items()))
+
+
+@frozen
+class Spent:
+    """Privacy that a node has spent: all its steps, and their `epsilon` at `delta`. `is_over`: it may send no further step."""
+
+    history: tuple[NoisySteps, ...]
+    epsilon: float
+    epsilon_max: float
+    delta: float
+    is_over: bool
+
+
+@frozen
+class Account(Request[Spent]):
+    """Save the budget. `missed`: all steps that the node didn't know of at its start number `start`, and that peers told it."""
+
+    start: int
+    missed: tuple[NoisySteps, ...]
+
+
 # --- models -------------------------------------------------------------------------------------------------------------
 
 
@@ -34,7 +80,7 @@ class Trained:
     took. The loss is NaN when training diverged: then the model is unchanged. `samples`: the new number of training samples, 0:
     unchanged. `trouble`: a notice for people about samples that were left out. `write_error`: the reason why the model couldn't
     be written. Then the blob is the one before, `steps` is 0, and the steps are counted once a model that has seen them is
-    written.
+    written. `spent`: of a private node, with these steps.
     """
 
     digest: Digest
@@ -47,6 +93,7 @@ class Trained:
     learning_s: float = 0.0
     trouble: str = ""
     write_error: str = ""
+    spent: Spent | None = None
 
 
 @frozen
@@ -122,7 +169,7 @@ class TrainedLocally:
 
     There are fewer than requested after `Interrupt`, or a gradient that wasn't finite, and none while all other members are
     ignored. `loss`: mean of the losses probed, NaN without an entry. `steps`: all local optimizer steps so far, if the mode has
-    them. `samples`, `trouble`: as of `Trained`.
+    them. `samples`, `trouble`, `spent`: as of `Trained`.
     """
 
     first: int
@@ -133,6 +180,7 @@ class TrainedLocally:
     samples: int = 0
     trouble: str = ""
     ignored: Ignored | None = None
+    spent: Spent | None = None
 
 
 @frozen

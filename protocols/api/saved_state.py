@@ -22,10 +22,11 @@ from p2pnode.protocols.wire.fields import Amount, Cap, Layout, pack
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.merkle import Digest, chunk_count
-from p2pnode.protocols.wire.messages import OfferBody, Signature, SignedOffer
+from p2pnode.protocols.wire.messages import OfferBody, Signature, SignedOffer, SignedRecord
 
-MEMORY_BYTES_MAX = 1 << 20  # four tables at LAPTOP's limits come to 300 KB
+MEMORY_BYTES_MAX = 6 << 20  # four tables at LAPTOP's limits come to 300 KB, the longest records of budgets to 5 MB
 VERSION = 1
+SEVEN_FIELDS = b"\x97"  # in msgpack; a swarm without private members has six
 
 
 @dataclass(slots=True)
@@ -34,7 +35,7 @@ class ModelState:
 
     `sequence`: the newest number that this node has published a model under. A new core begins with the number of this start
     (`p2pnode.node.assembly.start_number`), so nothing has to be remembered of earlier starts. `raises`: how often it was raised
-    since, because peers knew higher ones.
+    since, because peers knew higher ones. `is_held`: its privacy budget allows no local steps and no new offer now.
     """
 
     digest: Digest
@@ -43,6 +44,7 @@ class ModelState:
     steps: int = 0
     sequence: int = 0
     raises: int = 0
+    is_held: bool = False
 
 
 @frozen
@@ -69,7 +71,7 @@ class Partial:
 class SavedState:
     """All tables, oldest row first. `merged`: the newest offer of each author given to a merge. `scores`: penalty points.
 
-    `ledger` is stored as it grows, apart from checkpoints, so `packed` leaves it out.
+    `budgets`: the records of private members. `ledger` is stored as it grows, apart from checkpoints, so `packed` leaves it out.
     """
 
     merged: tuple[SignedOffer, ...] = ()
@@ -78,6 +80,7 @@ class SavedState:
     partials: tuple[Partial, ...] = ()
     apart_s: float = 0.0  # how long the node had been short of peers
     ledger: SavedLedger = field(default_factory=SavedLedger)
+    budgets: tuple[SignedRecord, ...] = ()
 
     @property
     def blobs(self) -> tuple[Digest, ...]:
@@ -105,7 +108,8 @@ def packed(memory: SavedState) -> bytes:
     merged = [(signed.body, signed.signature) for signed in memory.merged]
     carried = [(one.signed.body, one.signed.signature, one.age_s) for one in memory.carried]
     partials = [(one.signed.body, one.signed.signature, one.age_s, _bits(one.chunks)) for one in memory.partials]
-    return pack((VERSION, merged, memory.scores, carried, partials, memory.apart_s))
+    tables = VERSION, merged, memory.scores, carried, partials, memory.apart_s
+    return pack((*tables, memory.budgets) if memory.budgets else tables)
 
 
 def unpacked(data: bytes, limits: Limits) -> SavedState:
@@ -113,7 +117,7 @@ def unpacked(data: bytes, limits: Limits) -> SavedState:
     if len(data) > MEMORY_BYTES_MAX:
         raise ValueError(f"a memory of {len(data)} bytes")
     try:
-        read = Layout(_Memory).unpack(data, limits)
+        read = Layout(_WithBudgets if data.startswith(SEVEN_FIELDS) else _Memory).unpack(data, limits)
         if read.version != VERSION:
             raise ValueError(f"a memory of version {read.version}")
         return SavedState(
@@ -122,6 +126,7 @@ def unpacked(data: bytes, limits: Limits) -> SavedState:
             tuple(Carried(row.signed(limits), row.age_s) for row in read.carried)[-limits.carry_models_max :],
             tuple(row.partial(limits) for row in read.partials)[-limits.parked_fetches_max :],
             read.apart_s,
+            budgets=getattr(read, "budgets", ()),
         )
     except RemoteError as fault:
         raise ValueError(f"damaged memory: {fault.reason}") from None
@@ -171,6 +176,11 @@ class _Memory:
     carried: Annotated[tuple[_CarriedRow, ...], _ANY_SIZE]
     partials: Annotated[tuple[_PartialRow, ...], _ANY_SIZE]
     apart_s: Amount
+
+
+@frozen
+class _WithBudgets(_Memory):
+    budgets: Annotated[tuple[SignedRecord, ...], _ANY_SIZE]
 
 
 def _bits(chunks: tuple[int, ...]) -> bytes:

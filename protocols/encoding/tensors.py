@@ -317,7 +317,8 @@ def _wrappers(module: nn.Module) -> list[str]:
     """Return the names by which wrappers hold their modules, the innermost first."""
     found = []
     for name, layer in module.named_modules(remove_duplicate=False):
-        for child in ("module",) if isinstance(layer, WRAPPERS) else ("_orig_mod", "_checkpoint_wrapped_module"):
+        inner = ("_module",) if type(layer).__module__.startswith("opacus.") else ("_orig_mod", "_checkpoint_wrapped_module")
+        for child in ("module",) if isinstance(layer, WRAPPERS) else inner:
             if child in layer._modules:
                 found.append(f"{name}.{child}" if name else child)
     return found[::-1]

@@ -84,7 +84,7 @@ class Rounds:
         It merges after its next training. By then the present model would be a round and a half old, the next one half a round
         (on average).
         """
-        if self.paused or link.peer not in self._active:
+        if self.paused or self._model.is_held or link.peer not in self._active:
             self.offer_to(link, turn, pull=False)
         else:
             link.awaits_offer = True
@@ -94,7 +94,9 @@ class Rounds:
         if turn.now >= self.deadline:
             # Nodes that start together mustn't offer together for ever: then all models in a merge are a round old
             self._next_round = turn.now + self._pace_s * (1 if self._step_s else self._context.randomness.random())
-            if self._settings.never_rests or not self._merge_ready(turn):
+            if self._model.is_held:
+                self._merge_ready(turn)
+            elif self._settings.never_rests or not self._merge_ready(turn):
                 self._train(turn)
 
     @property
@@ -142,7 +144,7 @@ class Rounds:
         for digest, _ in event.faults:
             self._store_and_forward.drop(digest, turn)
         self._fetcher.pull(turn)
-        if self._settings.never_rests or self.paused:
+        if self._settings.never_rests or self.paused or self._model.is_held:
             self._rest(turn)
         else:
             self._train(turn)

@@ -88,7 +88,7 @@ class LedgerMode(LearningMode):
         self._identity, self._settings, self._limits = context.identity, settings, limits_for(code, context.limits)
         self._active, self._born, self._now = context.active, context.now, context.now
         limits, restored, now = self._limits, context.saved.ledger, context.now
-        me = context.identity.peer
+        me, self._model = context.identity.peer, context.model
         verify = context.identity.verify
         self._members, self._members_seen = context.members, context.members.changes
         self.ledger = Ledger(
@@ -342,7 +342,7 @@ class LedgerMode(LearningMode):
             self._lag_since, self._lag_again = now, now + LAG_SHARE * self._limits.lag_s_max
         listening = self._lag_since is not None and now < self._lag_since + self._limits.lag_s_max
         self.compaction.behind = self.snapshots.busy or listening
-        self.jobs.held = bool(self._not_learning(now))
+        self.jobs.held = bool(self._not_learning(now)) or self._model.is_held
         self.jobs.quiet = self._settings.steps_alone and (bool(self._no_room) or self._is_quiet(now))
 
     def _not_learning(self, now: float) -> str:

@@ -104,7 +104,7 @@ class Aggregator:
 
     def begin_next(self, here: RoundState, turn: Turn) -> None:
         """Begin the round after `here`, if it is this node's turn and the result of `here` is stored."""
-        if here.model is None or not here.our_turn:
+        if here.model is None or not here.our_turn or self._context.model.is_held:
             return
         if (result := self._relay.here(here.model)) is not None:
             self._begin(here, result, here.round.number + 1, 0, here.share, turn, follows=True)
@@ -226,6 +226,11 @@ class ModestMode(LearningMode):
         self._round: RoundState | None = None
         self._paused = False
 
+    @property
+    def _is_held(self) -> bool:
+        """Tell whether the privacy budget keeps this node from training and from beginning rounds."""
+        return self._context.model.is_held
+
     # --- the present round ----------------------------------------------------------------------------------------------
 
     def _follow(self, one: Round, signed: SignedRound, teller: PeerId | None, turn: Turn) -> None:
@@ -259,9 +264,9 @@ class ModestMode(LearningMode):
         """Take part if this node is drawn, and fetch the round's model if it is needed."""
         able = not self._paused and self._context.server.bulk  # models may be fetched
         one, own = here.round, self._own
-        here.trains = here.mine or (able and place(self._me, one.base) < one.share)
+        here.trains = here.mine or (able and not self._is_held and place(self._me, one.base) < one.share)
         missed = (one.number - (own.origin.last if own.origin else 0)) % NUMBERS
-        here.looks = here.trains or (able and missed >= self._settings.rest_rounds)
+        here.looks = here.trains or (able and (self._is_held or missed >= self._settings.rest_rounds))
         if here.trains:
             here.expects(turn.now, self._limits)
             self._routes.say(here.parent, Joining(here.id, self._me), turn)
@@ -278,7 +283,7 @@ class ModestMode(LearningMode):
             found = self._relay.here(here.round.base)
             if found is None or not own.adopt(found, here.round, turn):
                 return False
-        if not here.trains:
+        if not here.trains or (self._is_held and not own.trained):
             return False
         if not own.trained:
             own.train(self._settings.local_steps, turn)
@@ -290,11 +295,11 @@ class ModestMode(LearningMode):
     def _work(self, turn: Turn) -> None:
         """Start the next job of the training process, if none is running."""
         here, own = self._round, self._own
-        if own.job is not None or self._paused:
+        if own.job is not None or self._paused or (here is None and self._is_held):
             return
         if here is None:
             own.offered = own.offered or own.publish(turn)
-        elif self._aggregator.wants_own:
+        elif self._aggregator.wants_own and not self._is_held:
             self._aggregator.begin_from_own(here, turn)
         elif self._train(here, turn) and here.mine:
             self._aggregator.aggregate(here, turn)
@@ -343,12 +348,12 @@ class ModestMode(LearningMode):
     def deadline(self) -> float:
         """Return when `tick` has something to do at the earliest (seconds)."""
         here = self._round
-        if self._paused:
+        if self._paused or (here is None and self._is_held):
             return math.inf
         if here is None:  # publish the own model at once, lest others have to fetch the initial model, which all share
             return self._aggregator.alone_at if self._own.offered else self._context.now
         return min(
-            self._follower.silent_at(here),
+            math.inf if self._is_held else self._follower.silent_at(here),
             here.turn_at,
             here.again_at,
             here.way_at,
@@ -359,7 +364,7 @@ class ModestMode(LearningMode):
     def tick(self, turn: Turn) -> None:
         """Send a due heartbeat, continue without late trainers, or take over from a dead aggregator."""
         here = self._round
-        if self._paused:
+        if self._paused or (here is None and self._is_held):
             return
         if here is None:
             if turn.now >= self._aggregator.alone_at:
@@ -379,7 +384,7 @@ class ModestMode(LearningMode):
             here.turn_at, here.our_turn = math.inf, True
             self._aggregator.begin_next(here, turn)
             return
-        if turn.now >= self._follower.silent_at(here):
+        if turn.now >= self._follower.silent_at(here) and not self._is_held:
             self._aggregator.take_over(here, turn)
         self._work(turn)
         if self._round is here and turn.now >= here.turn_at:  # the round is over, and no other node could begin the next

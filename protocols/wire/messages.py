@@ -340,6 +340,7 @@ class RecordKind(IntEnum):
     ADMISSION = 1  # its author has admitted a member to the swarm
     BAN = 2  # its author has banned a member
     RENEWAL = 3  # its author has founded the swarm anew
+    BUDGET = 4  # privacy that its author has spent
 
 
 @frozen

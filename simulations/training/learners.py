@@ -224,6 +224,10 @@ class Learners:
         init = self._world.seed("init", *(common if scenario.same_init else [row]))
         shard = _shard(scenario, row)
         task = make(scenario.task, shard, init, is_known=bool(shards))
+        if task.private:
+            raise ConfigError(
+                f"task '{scenario.task}' is private, and simulations add no noise; leave that out, or run `p2pnode demo`."
+            )
         if scenario.split != SPLITS[0] and not shard.splits:
             raise ConfigError(f"task '{scenario.task}' divides its data itself, without shard.split; leave split out.")
         if is_new := index not in shards:

@@ -59,7 +59,7 @@ FLOORS = (
         "p2pnode.web",
         "simulations.errors",
     ),
-    ("protocols.encoding", "protocols.modes"),
+    ("protocols.encoding", "protocols.modes", "p2pnode.private"),
     ("protocols.wire", "protocols.merging"),
     ("protocols.api", "protocols.spsa", "p2pnode.config"),
     (

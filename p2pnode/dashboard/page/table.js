@@ -16,6 +16,7 @@ const COLUMNS = [
   ["Round trip", (node) => (node.links.ms == null ? UNKNOWN : `${node.links.ms.toFixed(node.links.ms < 10 ? 1 : 0)}\u202fms`), (node) => node.links.ms],
   ["Distance", (node) => number(node.links.distance), (node) => node.links.distance],
   ["Moved", (node) => size(node.links.bytes), (node) => node.links.bytes],
+  ["Privacy", (node) => node.privacy ?? UNKNOWN, (node) => node.privacy],
   ["Bits", (node) => node.bits ?? UNKNOWN, (node) => node.bits],
   ["Version", (node) => node.version ?? UNKNOWN, (node, first) => node.version !== first.version],
   ["State", (node) => state(node), (node) => ![UNKNOWN, "running"].includes(state(node))],

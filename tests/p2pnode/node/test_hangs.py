@@ -99,7 +99,7 @@ async def test_a_model_is_written_though_nothing_can_be_learnt(tmp_path: Path, m
     trainer: Any = SimpleNamespace(ask=ask, trouble="")
     unused: Any = None
     snapshot: Any = lambda: SimpleNamespace(sequence=0, age=0)  # noqa: E731
-    ready: Any = SimpleNamespace(batch_size=1, digest=b"", size=1, steps=0)
+    ready: Any = SimpleNamespace(batch_size=1, digest=b"", size=1, steps=0, spent=None)
     jobs = p2pnode.node.training_queue.TrainingQueue(
         Config(protocol="models"), trainer, ready, unused, unused, unused, snapshot, unused, unused
     )

@@ -236,7 +236,7 @@ async def test_a_test_that_finds_no_process_does_not_end_learning() -> None:
     trainer: Any = SimpleNamespace(ask=ask)
     unused: Any = SimpleNamespace(own=lambda *_: None)
     snapshot: Any = lambda: SimpleNamespace(age=0)  # noqa: E731
-    ready: Any = SimpleNamespace(batch_size=1, digest=ONE, size=1, steps=0)
+    ready: Any = SimpleNamespace(batch_size=1, digest=ONE, size=1, steps=0, spent=None)
     jobs = TrainingQueue(Config(protocol="models"), trainer, ready, unused, unused, fed.append, snapshot, unused, unused)
     running = asyncio.create_task(jobs.run())
     for _ in range(2):

@@ -1,0 +1,223 @@
+"""Budgets: members keep the record of what each private member has spent, so that a restored backup can't spend it again.
+
+A private node sends its signed record before each update. All members pass records on, and keep them with their checkpoints.
+At each start a private node holds its training until a peer has answered. A record of an earlier start that has more steps than
+the node knows of is counted, also if it comes late. Two records of each author are kept, so that the record of a restored node
+doesn't replace the record that it has yet to hear.
+
+Owns the table of records, and `ModelState.is_held`. It is a `LearningMode` that learns nothing, and sends nothing in a swarm
+without a private member. Must never count a record that this node didn't sign.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from contextlib import suppress
+from dataclasses import replace
+from hashlib import sha256
+from typing import Annotated, ClassVar
+
+from p2pnode.protocols.api.events import Event
+from p2pnode.protocols.api.jobs import HISTORY_MAX, Account, NoisySteps, Spent, Trained, TrainedLocally, counted, history_of
+from p2pnode.protocols.api.links import Link
+from p2pnode.protocols.api.saved_state import SavedState
+from p2pnode.protocols.api.turn import Turn
+from p2pnode.protocols.errors import RemoteError
+from p2pnode.protocols.learning_mode import LearningMode, ModeContext
+from p2pnode.protocols.membership.record_exchange import Held, RecordExchange
+from p2pnode.protocols.records import frozen
+from p2pnode.protocols.wire.codec import check_record, sign_record
+from p2pnode.protocols.wire.fields import Cap, Layout
+from p2pnode.protocols.wire.identity import PeerId
+from p2pnode.protocols.wire.messages import Message, RecordKind, RecordMarks, Records, SignedRecord
+
+KIND, KEY_BYTES, STEPS_MAX = RecordKind.BUDGET, 4, (1 << 32) - 1
+KEPT = 2  # records of an author
+SETTLE_S = 2.0  # after the first answer, for those of other peers (guess)
+ASK_S = 1.0  # between two counts while the node waits: a user's loop makes steps meanwhile
+
+
+@frozen
+class Budget:
+    """Record of `author` at its start number `start`: all its steps, and their `epsilon` in thousandths."""
+
+    author: PeerId
+    start: int
+    epsilon: int
+    history: Annotated[tuple[NoisySteps, ...], Cap(HISTORY_MAX)]
+
+    @property
+    def key(self) -> bytes:
+        """Name of the record in marks."""
+        return sha256(self.author + self.start.to_bytes(8, "big")).digest()[:KEY_BYTES]
+
+    @property
+    def steps(self) -> int:
+        """Number of all steps: higher in a newer record."""
+        return min(STEPS_MAX, sum(one.steps for one in self.history))
+
+
+_BUDGET = Layout(Budget)
+
+
+@frozen
+class BudgetSettings:
+    """State of this node's budget at its start; None if it isn't private."""
+
+    protocol: ClassVar[str] = "budgets"
+
+    spent: Spent | None = None
+
+
+@frozen
+class BudgetStatus:
+    """State of this node's budget, if any. `waits`: for a peer's answer. `epsilons`: spent by private members."""
+
+    spent: Spent | None
+    waits: bool
+    epsilons: dict[PeerId, float]
+
+
+class BudgetMode(LearningMode):
+    """Budget of one node, and the records of all private members (a `LearningMode`)."""
+
+    messages: frozenset[type] = frozenset({RecordMarks, Records})
+    events: frozenset[type] = frozenset({Spent, Trained, TrainedLocally})
+
+    def __init__(self, settings: BudgetSettings, context: ModeContext) -> None:
+        self._context, self._limits, self._me = context, context.limits, context.identity.peer
+        self._spent = settings.spent
+        self._records: dict[PeerId, dict[int, tuple[Budget, SignedRecord]]] = {}  # by author and start
+        self._exchange = RecordExchange(KIND, KEY_BYTES, self._held)
+        self._known = counted(settings.spent.history if settings.spent else ())  # steps of earlier starts
+        self._missed = self._counted = Counter[tuple[int, int]]()  # those that only peers knew; those that the trainer has
+        self._asking: Counter[tuple[int, int]] | None = None  # the missed steps of the request that awaits its answer
+        self._answered: dict[PeerId, float] = {}  # when the marks of a linked peer were last answered
+        self._waits, self._heard_at = settings.spent is not None, math.inf
+        self._ask_at = self._exchange_at = context.now
+        self._changed_at = math.inf  # of `is_held`, until the other modes have had a tick
+        self._greeted = set[PeerId]()
+        for signed in context.saved.budgets:
+            with suppress(RemoteError):  # of another model
+                self._take(signed)
+        self._hold(context.now)
+
+    @property
+    def _is_unsure(self) -> bool:
+        return self._waits or self._missed != self._counted
+
+    def _hold(self, now: float) -> None:
+        is_held = self._is_unsure or (self._spent is not None and self._spent.is_over)
+        if is_held != self._context.model.is_held:
+            self._context.model.is_held, self._changed_at = is_held, now
+
+    def _held(self, peer: PeerId) -> dict[bytes, Held]:
+        return {one.key: Held(signed, one.steps) for starts in self._records.values() for one, signed in starts.values()}
+
+    @property
+    def deadline(self) -> float:
+        """Time of the next exchange of records, or of the next request to the trainer."""
+        ask_at = self._ask_at if self._is_unsure and self._asking is None else math.inf
+        return min(self._changed_at, ask_at, self._exchange_at if self._exchanges and self._context.active else math.inf)
+
+    @property
+    def _exchanges(self) -> bool:
+        return bool(self._records) or self._spent is not None
+
+    def tick(self, turn: Turn) -> None:
+        """Have the trainer count, and compare records with one peer."""
+        self._changed_at = math.inf
+        if self._asking is None and turn.now >= self._ask_at and self._is_unsure:
+            self._asking = self._missed
+            turn.add(Account(self._context.start, history_of(self._missed)))
+        if self._exchanges and self._context.active and turn.now >= self._exchange_at:
+            authors = 0 if self._waits else len(self._records)
+            self._exchange_at = turn.now + max(self._limits.presence_s_min, self._limits.presence_s * authors)
+            self._exchange.ask(self._context.randomness.choice(list(self._context.active)), turn)
+
+    def peer_active(self, link: Link, turn: Turn) -> None:
+        """Compare records with a new peer."""
+        if link.peer not in self._greeted and self._exchanges:
+            self._greeted.add(link.peer)
+            self._exchange.ask(link.peer, turn)
+
+    def peer_lost(self, peer: PeerId, turn: Turn) -> None:
+        """Forget the link."""
+        self._answered.pop(peer, None)
+        self._greeted.discard(peer)
+
+    def exclude(self, peer: PeerId, turn: Turn) -> None:
+        """Drop the records of a peer that is no longer a member."""
+        self._records.pop(peer, None)
+
+    def on_event(self, event: Event, turn: Turn) -> None:
+        """Sign what is spent now, and tell all active peers before they get the update."""
+        if isinstance(event, Spent):
+            assert self._asking is not None, "an answer that nobody asked for"
+            self._counted, self._asking, self._ask_at = self._asking, None, turn.now + ASK_S
+            self._waits &= turn.now < self._heard_at + SETTLE_S
+        spent = event.spent if isinstance(event, Trained | TrainedLocally) else event
+        if not isinstance(spent, Spent):
+            return
+        before, self._spent = self._spent, spent
+        self._hold(turn.now)
+        if before is None or before.history != spent.history:
+            own = Budget(self._me, self._context.start, math.ceil(1000 * spent.epsilon), spent.history)
+            self._keep(own, signed := sign_record(self._context.identity, KIND, self._context.scope, own))
+            for peer in self._context.active:
+                self._exchange.send(peer, [Held(signed)], turn)
+
+    def on_message(self, link: Link, message: Message, turn: Turn) -> None:
+        """Answer marks, or take records. Raises RemoteError for a record that its author didn't sign."""
+        match message:
+            case RecordMarks(RecordKind.BUDGET, marks) if self._may_answer(link, turn.now):
+                self._exchange.answer(link.peer, marks, turn)
+                turn.send(link.peer, Records(KIND, (), b""))  # the end of the answer
+            case Records(RecordKind.BUDGET, records, wanted):
+                for number, signed in enumerate(records):
+                    if self._take(signed) and number % 4 == 3:  # a new member gets all records at once
+                        link.charge(turn.now, self._limits)
+                if wanted:  # for few bytes a peer can ask for many
+                    for _ in range(0, len(self._records), 4):
+                        link.charge(turn.now, self._limits)
+                    self._exchange.send_wanted(link.peer, wanted, turn)
+                elif not records:
+                    self._heard_at = min(self._heard_at, turn.now)
+                self._hold(turn.now)
+
+    def _may_answer(self, link: Link, now: float) -> bool:
+        """Tell whether the peer's last marks are long enough ago: an answer may be large."""
+        if now - self._answered.get(link.peer, -math.inf) < self._limits.presence_s_min / 2:
+            return False
+        self._answered[link.peer] = now
+        return True
+
+    def _take(self, signed: SignedRecord) -> bool:
+        """Keep a record and return True, if it is new. Raises RemoteError when it is malformed, or its author didn't sign it."""
+        one = _BUDGET.unpack(signed.body, self._limits)
+        known = self._records.get(one.author, {}).get(one.start)
+        has_room = one.author in self._records or len(self._records) < self._limits.members_max or one.author == self._me
+        if (known is not None and one.steps <= known[0].steps) or one.author not in self._context.members or not has_room:
+            return False
+        check_record(signed, one.author, KIND, self._context.scope, self._context.identity.verify)
+        if one.author == self._me and one.start != self._context.start and self._spent is not None:
+            self._missed = self._missed + (counted(one.history) - self._known)
+            self._known |= counted(one.history)
+        self._keep(one, signed)
+        return True
+
+    def _keep(self, one: Budget, signed: SignedRecord) -> None:
+        starts = self._records.setdefault(one.author, {})
+        starts[one.start] = one, signed
+        if len(starts) > KEPT:
+            del starts[min(starts, key=lambda start: (starts[start][0].steps, start))]
+
+    def save(self, state: SavedState, now: float) -> SavedState:
+        """Add the records to `state`."""
+        return replace(state, budgets=tuple(held.signed for held in self._held(self._me).values()))
+
+    def status(self) -> BudgetStatus:
+        """Return this node's budget, and the epsilon of each private member."""
+        told = {author: max(one.epsilon for one, _ in starts.values()) / 1000 for author, starts in self._records.items()}
+        return BudgetStatus(self._spent, self._is_unsure, told)

@@ -1,0 +1,155 @@
+"""Private nodes: the end of the budget in each protocol, and the budget after a kill and a restored backup."""
+
+from __future__ import annotations
+
+import shutil
+import signal
+from collections.abc import Callable
+from contextlib import ExitStack, closing
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from p2pnode import Config, ConfigError, Node, Private, Shard, Task
+from p2pnode.cli.run import assignments
+from p2pnode.cli.status_view import screen
+from p2pnode.config.loading import commented_toml, load
+from p2pnode.dashboard.daemons import scene
+from p2pnode.protocols.wire.codec import decode
+from p2pnode.protocols.wire.limits import LAPTOP
+from p2pnode.protocols.wire.messages import Hello, SignedOffer
+from p2pnode.tasks.digits import digits
+from p2pnode.transport.memory import MemoryTransport
+from tests.p2pnode.training.test_private_steps import by_dp_accounting
+from tests.support.daemons import Daemon
+from tests.support.nodes import make as make
+from tests.support.nodes import network as network
+from tests.support.waiting import until
+
+
+def named_digits(shard: Shard) -> Task:
+    return replace(digits(shard), classes=list("0123456789"))
+
+
+def private_digits(shard: Shard) -> Task:
+    return replace(named_digits(shard), private={"epsilon": 8, "steps": 60})
+
+
+def few_digits(shard: Shard) -> Task:
+    task = digits(shard)
+    return replace(task, train_data=tuple(part[:31] for part in task.train_data))
+
+
+def steps_in(status: dict[str, Any]) -> int:
+    return sum(one["steps"] for one in status["privacy"]["history"])
+
+
+@pytest.mark.parametrize("protocol", ["sparse", *(pytest.param(one, marks=pytest.mark.long) for one in ("models", "modest"))])
+async def test_a_node_spends_its_budget_then_sends_nothing_and_still_receives(
+    protocol: str, make: Callable[..., Node], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    ours, theirs = make("clinic", private_digits, protocol=protocol), make("lab", named_digits, protocol=protocol, shard_index=1)
+    said, send = list[Any](), MemoryTransport.send
+
+    def overheard(transport: MemoryTransport, peer: Any, data: bytes, **how: bool) -> Any:
+        if transport.addresses == ours.addresses:
+            said.append(decode(data, LAPTOP))
+        return send(transport, peer, data, **how)
+
+    def updates() -> int:
+        offers = {one.offer.sequence for one in said if isinstance(one, SignedOffer)}
+        return ours.status()["ledger"]["own_steps"] if protocol == "sparse" else len(offers)
+
+    monkeypatch.setattr(MemoryTransport, "send", overheard)
+    async with ours, theirs:
+        assert (ours.status()["privacy"]["state"], ours.status()["steps"]) == ("waiting", 0)
+        await theirs.join(ours.addresses[0])
+        for more in (0, 3, 3):  # the last round may end with an aggregate
+            merges, before = ours.status()["merges"] + more, updates()
+            await until(lambda at=merges: ours.status()["privacy"]["state"] == "spent" and ours.status()["merges"] >= at)
+        assert updates() == before > 0
+        await until(lambda: ours.status()["test_accuracy"] > 0.9 and len(theirs.status()["members"]) == 2)
+        status, [_, told] = ours.status(), theirs.status()["members"]
+    assert status["steps"] == steps_in(status) == 60
+    assert (status["errors"], status["faults"], theirs.status()["faults"], status["trainer"]["state"]) == (0, {}, {}, "working")
+    text = "epsilon 8 of 8 for each sample, delta 0.00001"
+    assert any(f"{text}; the privacy budget is spent" in line for line in screen(status, Path()))
+    assert scene({Path(): status | {"state": "running"}})["nodes"][0]["privacy"] == text
+    assert sum("the privacy budget is spent" in line for line in caplog.messages) == 1
+    assert (told["epsilon"], told["value"]) == (pytest.approx(status["privacy"]["epsilon"], abs=0.001), None)
+    assert status["best_metric"] is None
+    assert {one.classes for one in said if isinstance(one, Hello)} == {b""}
+    assert {one.offer.samples for one in said if isinstance(one, SignedOffer)} <= {512}
+
+
+@pytest.mark.long
+def test_the_budget_survives_a_kill_and_a_restored_backup(tmp_path: Path) -> None:
+    """The peer is restarted too before the backup comes back."""
+    with ExitStack() as stack:
+
+        def start(name: str, **settings: Any) -> Daemon:
+            daemon = stack.enter_context(closing(Daemon(tmp_path / name, task="digits", protocol="sparse", **settings)))
+            daemon.invitation = daemon.wait_ready()
+            return daemon
+
+        def clinic_until(steps: int, end: int) -> dict[str, Any]:
+            clinic = start("clinic", join=[lab.invitation], private={"epsilon": 3, "steps": 600}, cycle_s=0.3)
+            status = clinic.until(lambda status: steps_in(status) >= steps)
+            clinic.end(end)
+            history = [(one["rate"], one["noise"], one["steps"]) for one in status["privacy"]["history"]]
+            assert status["privacy"]["epsilon"] == pytest.approx(by_dp_accounting(*history))
+            print(f"{status['steps']} steps in the model, {history}: epsilon {status['privacy']['epsilon']:.4f}")
+            return status
+
+        lab = start("lab", shard_index=1, cycle_s=0.3)
+        clinic_until(50, signal.SIGTERM)
+        shutil.copytree(tmp_path / "clinic", tmp_path / "backup")
+        killed = clinic_until(250, signal.SIGKILL)
+        assert steps_in(clinic_until(0, signal.SIGTERM)) >= steps_in(killed)
+        lost = clinic_until(400, signal.SIGTERM)
+        lab.end()
+        lab = start("lab", shard_index=1, cycle_s=0.3)
+        shutil.rmtree(tmp_path / "clinic")
+        (tmp_path / "backup").rename(tmp_path / "clinic")
+        last = clinic_until(600, signal.SIGTERM)
+    assert (last["privacy"]["state"], steps_in(last)) == ("spent", 600)
+    assert last["steps"] <= 600 - (steps_in(lost) - 150), "the lost steps aren't made again"
+    assert 2.9 < last["privacy"]["epsilon"] <= 3
+
+
+@pytest.mark.parametrize(("least", "warns"), [({}, True), ({"samples_min": 31}, False)])
+async def test_few_samples_get_a_warning(
+    least: dict[str, int], warns: bool, make: Callable[..., Node], caplog: pytest.LogCaptureFixture
+) -> None:
+    async with make("farm", few_digits, **least):
+        assert ("only 31 samples" in caplog.text) == warns
+
+
+def test_file_variable_and_flags_give_the_same_budget(tmp_path: Path) -> None:
+    wanted, here = Private(8, 20_000, 1e-6), {"data_dir": tmp_path}
+    sets = assignments(["private.epsilon=8", "private.steps=20000", "private.delta=1e-6"])
+    assert load(here | sets, {}).private == wanted
+    assert load(here, {"P2PNODE_PRIVATE": "epsilon=8, steps=20000, delta=1e-6"}).private == wanted
+    for text in ("private = {epsilon = 8, steps = 20000, delta = 1e-6}", commented_toml(Config(private=wanted))):
+        (tmp_path / "config.toml").write_text(text)
+        assert load(here, {}).private == wanted
+
+
+@pytest.mark.parametrize(
+    "given",
+    [
+        True,
+        8,
+        "8",
+        {"steps": 5},
+        {"epsilon": 0},
+        {"epsilon": float("nan")},
+        {"epsilon": 8, "step": 5},
+        {"epsilon": 8, "steps": 1.5},
+    ],
+)
+def test_a_wrong_budget_is_refused(given: Any) -> None:
+    with pytest.raises(ConfigError, match="private"):
+        Config(private=given)

@@ -1,0 +1,85 @@
+"""Records of privacy budgets: when a private node may train, and what members keep for it."""
+
+from __future__ import annotations
+
+from p2pnode.protocols.api import effects as fx
+from p2pnode.protocols.api import events as ev
+from p2pnode.protocols.api.jobs import NoisySteps, Spent
+from p2pnode.protocols.gossip.settings import GossipSettings
+from p2pnode.protocols.presence.budgets import KIND, SETTLE_S, Budget, BudgetSettings
+from p2pnode.protocols.wire.codec import PENALTY_SIGNATURE, sign_record
+from p2pnode.protocols.wire.messages import RecordMarks, Records, SignedOffer, SignedRecord
+from tests.support.core import SCOPE, SIZE, Bench, digest_of, identity, roster_of
+
+ANSWERED = Records(KIND, (), b"")
+
+
+def history(steps: int) -> tuple[NoisySteps, ...]:
+    return (NoisySteps(10**8, 2000, steps),)
+
+
+def spent(steps: int) -> Spent:
+    return Spent(history(steps), steps / 100, 8, 1e-5, steps >= 800)
+
+
+def record(author: int, start: int, steps: int, signer: int | None = None) -> SignedRecord:
+    one = Budget(identity(author).peer, start, 10 * steps, history(steps))
+    return sign_record(identity(author if signer is None else signer), KIND, SCOPE, one)
+
+
+def private_bench(steps: int) -> Bench:
+    bench = Bench(modes=(GossipSettings(), BudgetSettings(spent(steps))), sequence=9)
+    bench.tick()
+    return bench
+
+
+def trains_after(bench: Bench, steps: int, seconds: float = SETTLE_S + 1) -> bool:
+    """Answer the open request to count, after so long."""
+    return bool(bench.of(fx.Train, bench.wait(seconds) + bench.do(spent(steps)) + bench.wait(0.6)))
+
+
+def test_a_private_node_trains_only_after_an_answer_and_tells_before_it_offers() -> None:
+    bench = private_bench(100)
+    assert not trains_after(bench, 100, 60)
+    bench.befriend(1)
+    assert not trains_after(bench, 100), "a link is no answer"
+    bench.say(1, ANSWERED)
+    assert trains_after(bench, 100)
+    told, offered = bench.said(1, bench.do(ev.Trained(digest_of("last"), SIZE, 700, 1.0, spent=spent(800))))
+    assert (told.records, type(offered)) == ((record(0, 9, 800),), SignedOffer)
+    later = bench.wait(20)
+    assert not bench.of(fx.Train, later)
+    assert not [one for one in bench.said(1, later) if isinstance(one, SignedOffer)]
+
+
+def test_steps_that_a_backup_lacks_are_counted_also_when_they_are_heard_late() -> None:
+    bench = private_bench(100)
+    bench.befriend(1, 2)
+    bench.say(1, ANSWERED)
+    assert trains_after(bench, 100)
+    bench.do(ev.Trained(digest_of("new"), SIZE, 600, 1.0, spent=spent(700)))
+    effects = bench.say(2, Records(KIND, (record(0, 5, 500), record(0, 9, 700), record(0, 3, 100)), b"")) + bench.wait(2)
+    assert bench.of(fx.Account, effects) == [fx.Account(9, history(400))]
+    assert not bench.of(fx.Train, effects)
+    assert not trains_after(bench, 1100)
+
+
+def test_a_forged_record_costs_its_sender_and_not_the_budget() -> None:
+    bench = private_bench(100)
+    bench.befriend(1)
+    effects = bench.say(1, Records(KIND, (record(0, 5, 800, signer=1),), b""))
+    assert PENALTY_SIGNATURE in [one.penalty for one in bench.of(fx.Report, effects)]
+    assert not any(one.missed for one in bench.of(fx.Account, bench.do(spent(100)) + bench.wait(2)))
+
+
+def test_a_member_keeps_the_two_highest_records_of_members_over_a_restart() -> None:
+    bench = Bench(modes=(BudgetSettings(),), roster=roster_of(0, 1, 2))
+    bench.befriend(1)
+    assert not [one for one in bench.said(1, bench.all + bench.wait(8)) if getattr(one, "kind", None) is KIND]
+    kept = {record(2, 5, 500), record(2, 6, 150)}
+    bench.say(1, Records(KIND, (record(2, 4, 100), *kept, record(2, 5, 499), record(7, 1, 1)), b""))
+    bench.restart()
+    bench.befriend(2)
+    answer, end = bench.said(2, bench.say(2, RecordMarks(KIND, b"")))
+    assert (set(answer.records), end) == (kept, ANSWERED)
+    assert not bench.said(2, bench.say(2, RecordMarks(KIND, b""))), "few bytes don't buy many"
