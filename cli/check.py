@@ -68,7 +68,7 @@ def check(
 
 
 def _privacy(found: PrivateTrial) -> list[tuple[str, str]]:
-    given, how = found.settings, "" if found.in_batches else ", since Opacus can't do this model in batches"
+    given, how = found.settings, "" if found.in_batches else ", since samples go one by one (docs/privacy.md says when)"
     scores = (score(found.metric, value) for value in (found.with_privacy, found.without))
     return [
         ("private", f"epsilon {given.epsilon:g} for each sample after {count(given.steps)} steps, delta {given.delta:g}"),

@@ -26,7 +26,7 @@ from p2pnode.config.invitation import USES
 from p2pnode.config.loading import data_folder, load
 from p2pnode.control import ask
 from p2pnode.errors import ConfigError, NotRunning
-from p2pnode.storage.folder import ADAPTER_FILE
+from p2pnode.storage.folder import ADAPTER_FILE, BUDGET_FILE
 from p2pnode.storage.safetensors import read_header, rename
 
 STOP_S_MAX = 10.0  # a clean stop of a small model takes 5 s at most; a large one's takes as long as the daemon says
@@ -253,6 +253,8 @@ def export(
     folder, path = data_folder(data_dir, file=config), out.expanduser().absolute()
     if best and for_me:
         raise ConfigError("--best and --for-me name two models; give one of them")
+    if best and (folder / BUDGET_FILE).exists():
+        raise ConfigError("a private node keeps no best model, since that choice would tell of its test data; leave --best out")
     is_adapter = (folder / ADAPTER_FILE).exists()
     if is_adapter and path.suffix != ".safetensors":
         with suppress(OSError):  # the next check says it
@@ -274,6 +276,8 @@ def export(
     message = f"wrote {path}, {size(document['bytes'])}; to use it:\n  from safetensors.torch import load_file\n"
     if for_me:
         which = f"of three models, {told['chosen']} does best on your test data: {told['metric']} {float(told['value']):.4g}"
+        if (folder / BUDGET_FILE).exists():
+            which += "\nthe privacy budget doesn't cover this file; keep it as you keep your data"
         message = f"{which}\n{message}"
         document |= {"chosen": told["chosen"], "metric": told["metric"], "value": float(told["value"])}
     message += f'  model.load_state_dict(load_file("{path}"){strict})'

@@ -379,8 +379,9 @@ def renew(
         flags = tomllib.loads("\n".join(_last_run(old)))
     settings = replace(load({**flags, "data_dir": old}, file=config), data_dir=folder, join=())
     if with_ is not None:
-        _write(replace(settings, join=(_invitation_of(peer_called(with_, old), old),)))
-        _hand_on_budget(old, folder)
+        invitation = _invitation_of(peer_called(with_, old), old)
+        _hand_on_budget(old, settings)
+        _write(replace(settings, join=(invitation,)))
     else:
         left_out = [peer_called(peer, old) for peer in without or ()]
         for peer in left_out:
@@ -390,10 +391,11 @@ def renew(
         with suppress(NotRunning):
             if settings.protocol == AUTO and (ask(old, {"do": "status"}).get("ledger") or {}).get("outgrown"):
                 settings = replace(settings, protocol="modest")
+        _hand_on_budget(old, settings)
         settings = found_anew(old, settings)
         _write(settings)
-        _hand_on_budget(old, folder)
-        Screen().message(f"founded '{settings.swarm}' anew in {folder}, from the best model in {old}")
+        kept = "last" if (old / BUDGET_FILE).exists() else "best"
+        Screen().message(f"founded '{settings.swarm}' anew in {folder}, from the {kept} model in {old}")
         write_whole(folder / RENEWED_FILE, json.dumps({"folder": str(old), "without": left_out}).encode())
     run(data_dir=folder)
 
@@ -403,14 +405,20 @@ def _write(settings: Config) -> None:
     write_whole(settings.data_dir / CONFIG_FILE, commented_toml(settings).encode())
 
 
-def _hand_on_budget(old: Path, new: Path) -> None:
-    """Have the new node continue the privacy budget of the old node, if any: both have the same data."""
-    if (old / BUDGET_FILE).exists():
-        with suppress(NotRunning):
-            ask(old, {"do": "pause"})
-            ask(old, {"do": "checkpoint"})  # answered after the last round
-        write_whole(new / BUDGET_FILE, (old / BUDGET_FILE).read_bytes())
-        Screen().message(f"the new node continues the privacy budget; keep the node in {old} paused or stopped, or both spend it")
+def _hand_on_budget(old: Path, new: Config) -> None:
+    """Have the new node continue the privacy budget of the old node, if any: both have the same data. Raises ConfigError."""
+    if not (old / BUDGET_FILE).exists():
+        return
+    state = None
+    with suppress(NotRunning):
+        state = (ask(old, {"do": "status"}).get("privacy") or {}).get("state")
+    if state in (None, "waiting"):
+        raise ConfigError(f"the node in {old} must hear from a peer what it has spent; run it until it has met one, then renew")
+    ask(old, {"do": "pause"})
+    ask(old, {"do": "checkpoint"})  # answered after the last round
+    prepare_folder(new.data_dir)
+    write_whole(new.data_dir / BUDGET_FILE, (old / BUDGET_FILE).read_bytes())
+    Screen().message(f"the new node continues the privacy budget; keep the node in {old} paused or stopped, or both spend it")
 
 
 def _invitation_of(peer: str, folder: Path) -> str:

@@ -67,7 +67,8 @@ def _node(document: Document, folder: Path) -> Lines:
     yield from _learning(document)
     yield _metric(document)
     if privacy := field("privacy"):
-        yield "privacy", "; ".join(filter(None, (privacy.get("text"), privacy.get("why"))))
+        steps = privacy.get("steps_max") and f"{count(privacy.get('steps'))} of {count(privacy['steps_max'])} steps"
+        yield "privacy", "; ".join(filter(None, (privacy.get("text"), steps, privacy.get("why"))))
     if trouble := field("trouble"):
         yield "DATA", trouble
     speed = field("samples_per_second")  # ledger modes don't measure it
@@ -305,7 +306,9 @@ def member_rows(members: Iterable[Mapping[str, Any]]) -> list[tuple[str, ...]]:
             str(one.get("name")),
             "…" + str(one.get("id"))[-ID_END:],
             count(one.get("age")),
-            score(one.get("metric"), one.get("value")),
+            score(one.get("metric"), one.get("value"))
+            if one.get("epsilon") is None
+            else f"private, epsilon {one['epsilon']:.1f}",
             count(len(one.get("links") or ())),
             str(one.get("version") or UNKNOWN),
             "this node" if not index else f"{duration(one.get('seconds_ago'))} ago",

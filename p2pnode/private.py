@@ -5,7 +5,7 @@ Owns `Private` and its checks. Imports neither torch nor Opacus, since the node'
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 
 from p2pnode.errors import ConfigError
 
@@ -14,7 +14,7 @@ RANGES = {
     "epsilon": (0.1, EPSILON_MAX), "steps": (1, 10**8), "delta": (1e-12, 0.01),
     "clip": (1e-6, 1e6), "batch_size": (0, 10**8), "lr_factor": (0.0, 1e3),
 }  # fmt: skip
-SAMPLES_MIN = 32  # one picture of 16 can no longer be told from others (measured: docs/figures/privacy.md)
+SAMPLES_MIN = 32  # one picture of 16 can no longer be rebuilt (measured: docs/figures/privacy.md)
 EXAMPLE = "{epsilon = 8, steps = 1000}"
 
 
@@ -48,10 +48,10 @@ def private_of(given: object) -> Private | None:
     """Return the settings in a `Private` or a dictionary of its fields; None for None or an empty one. Raises ConfigError."""
     if given is None or given == {} or isinstance(given, Private):
         return given if isinstance(given, Private) else None
+    if isinstance(given, dict) and (unknown := given.keys() - RANGES.keys()):
+        raise ConfigError(f"private has no key '{min(map(str, unknown))}'; its keys are {', '.join(RANGES)}")
     if not isinstance(given, dict) or "epsilon" not in given:
         raise ConfigError(f"private is {given!r}; give a table with an epsilon, such as {EXAMPLE}")
-    if unknown := given.keys() - {one.name for one in fields(Private)}:
-        raise ConfigError(f"private has no key '{min(map(str, unknown))}'; its keys are {', '.join(RANGES)}")
     return Private(**given)
 
 

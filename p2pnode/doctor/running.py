@@ -39,7 +39,11 @@ def check_running(status: Status) -> Iterator[Finding]:
         text = f"outside of its hours ({active.get('hours')}) this node rests, until {active.get('until')}"
         yield warn("active", text, "wait, or change `active` in the config and start the node again")
     if why := (privacy := status.get("privacy") or {}).get("why"):
-        advice = "raise epsilon and steps in `private`, if you may" if privacy["state"] == "spent" else "connect it to a peer"
+        advice = (
+            "to go on, set epsilon and steps in `private` above what all starts have used"
+            if privacy["state"] == "spent"
+            else "connect it to a peer"
+        )
         yield warn("privacy", f"{privacy.get('text')}; {why}", advice)
     if ignored := status.get("ignored"):
         advice = "compare with them how classes are numbered and how data is prepared; once that is mended, all count again"

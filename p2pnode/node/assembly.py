@@ -325,6 +325,7 @@ def trainer_settings(config: Config, task: str, store: Store, *, may_choose: boo
         cycle_s=config.cycle_s,
         is_invited=not config.open,
         private=config.private,
+        has_run=store.note(_START) is not None,
     )
 
 

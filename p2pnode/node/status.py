@@ -23,8 +23,8 @@ from p2pnode.config.config import Config
 from p2pnode.config.invitation import BANNED, SPARSE_AUTHORS_MAX
 from p2pnode.node.driver import Components, CoreDriver
 from p2pnode.node.ledger_jobs import said_of
-from p2pnode.node.training_queue import IS_OVER, said_of_budget
-from p2pnode.protocols.api.jobs import NOISE_UNIT, RATE_UNIT, Ignored
+from p2pnode.node.training_queue import IS_OVER, WAITS, said_of_budget
+from p2pnode.protocols.api.jobs import NOISE_UNIT, RATE_UNIT, Ignored, folded, steps_in
 from p2pnode.protocols.core.snapshot import FetchStatus, Snapshot
 from p2pnode.protocols.gossip.mode import GossipStatus
 from p2pnode.protocols.ledger.status import LedgerStatus
@@ -32,6 +32,7 @@ from p2pnode.protocols.membership.roster_sync import SHUT_OUT
 from p2pnode.protocols.presence.budgets import BudgetStatus
 from p2pnode.protocols.presence.mode import LINKS_MAX, Member, PresenceStatus
 from p2pnode.protocols.wire.identity import PeerId, peer_text
+from p2pnode.training.attached import OWN_LOOP
 from p2pnode.transport.interface import CIRCUIT, LOOPBACK, Traffic
 
 READER_REPORTS_MAX = 16  # waiting for one reader; the oldest are dropped
@@ -191,7 +192,7 @@ def _running_status(parts: Components, driver: CoreDriver, report: NodeReport) -
         "bulk": seen.bulk,
         "active": parts.active_hours.status(),
         "budget": parts.data_budget.status(),
-        "privacy": _privacy(seen.of(BudgetStatus)),
+        "privacy": _privacy(seen.of(BudgetStatus), is_loop=parts.config.task == OWN_LOOP),
         "rates": {"upload": parts.config.rates.upload or None, "download": parts.config.rates.download or None},
         "protocol": parts.config.protocol,
         "byzantine_max": parts.config.byzantine_max,
@@ -219,19 +220,23 @@ def _running_status(parts: Components, driver: CoreDriver, report: NodeReport) -
     }
 
 
-def _privacy(seen: BudgetStatus | None) -> dict[str, Any] | None:
+def _privacy(seen: BudgetStatus | None, *, is_loop: bool) -> dict[str, Any] | None:
     """Return the privacy budget, with all steps, so that people can check its epsilon. None if the node isn't private."""
     if seen is None or (spent := seen.spent) is None:
         return None
     state = "spent" if spent.is_over else "waiting" if seen.waits else "learning"
+    unsent = "; the figure includes steps of your loop beyond the limit, which weren't sent" * is_loop
     return {
         "state": state,
         "text": said_of_budget(spent),
-        "why": {"spent": IS_OVER, "waiting": "this node sends no update until a peer has told it what it spent before"}.get(
-            state
-        ),
+        "why": {"spent": IS_OVER + unsent, "waiting": WAITS}.get(state),
+        "steps": steps_in(spent.history),
+        "steps_max": None if is_loop else spent.steps_max,
         **{name: getattr(spent, name) for name in ("epsilon", "epsilon_max", "delta")},
-        "history": [{"rate": one.rate / RATE_UNIT, "noise": one.noise / NOISE_UNIT, "steps": one.steps} for one in spent.history],
+        "history": [
+            {"rate": one.rate / RATE_UNIT, "noise": one.noise / NOISE_UNIT, "steps": one.steps}
+            for one in folded(spent.history, math.inf)
+        ],
     }
 
 

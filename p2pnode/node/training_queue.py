@@ -60,6 +60,7 @@ DISK_BYTES_PER_S = 50e6  # a slow disk, while nothing was measured (guess)
 WEAR_BYTES_PER_S = 100e3
 CHECKPOINT_S_MIN, CHECKPOINT_S_MAX = 60.0, 3600.0  # a power cut may cost a minute's steps, of a large model an hour's
 IS_OVER = "the privacy budget is spent, so this node sends no more updates and still receives those of others"
+WAITS = "this node sends no update until a peer has told it what it spent before"
 ANY_JOB = ""  # key in `_failures` of a job that fails altogether, and so delays the others
 
 
@@ -163,6 +164,8 @@ class TrainingQueue:
         self._first_steps, self._lowest_loss, self._hurry_until = ready.steps, math.inf, 0  # the last: local steps; 0: no hurry
         self.metrics = ModelMetrics()
         self.checkpoint_state = "not yet"
+        if ready.spent is not None:
+            log.info("private: %s; %s", said_of_budget(ready.spent), IS_OVER if ready.spent.is_over else WAITS)
 
     @property
     def state(self) -> str:
@@ -473,10 +476,12 @@ class TrainingQueue:
     async def _keep_if_best(self) -> None:
         """Save the model that was just tested as the best one, if it is better. May take as much time as checkpoints."""
         score, began = self.best.score_of(self.metrics.test_metric, self.metrics.test_loss), time.monotonic()
-        if score is None or self._is_private or not score.beats(self.best.score):
+        if score is None or not score.beats(self.best.score):
             self.best.state = "ok"  # an earlier best model that couldn't be saved is gone
             return
-        if self._closing or began < self._keep_best_after:
+        if self._is_private:  # the score is for people here; no file may follow from it
+            self.best.score = score
+        if self._closing or self._is_private or began < self._keep_best_after:
             return
         try:
             await self._trainer.ask(SaveModel(self.best.path, self._metadata() | self.best.told(score)))

@@ -9,7 +9,6 @@ import gc
 import inspect
 import math
 import sys
-from collections import Counter
 from pathlib import Path
 from typing import Any
 
@@ -20,58 +19,71 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from p2pnode.errors import ConfigError
 from p2pnode.own_loop.loop_model import LoopModel, say
 from p2pnode.private import EPSILON_MAX, Private
-from p2pnode.protocols.api.jobs import NOISE_UNIT, RATE_UNIT, Account, Spent
-from p2pnode.training.budget import open_budget
+from p2pnode.protocols.api.jobs import NOISE_UNIT, RATE_UNIT, Account, NoisySteps, Spent, StepHistory, folded, united
+from p2pnode.training.budget import new_start, open_budget
 from p2pnode.training.messages import TrainerSettings
 
-NO_NOISE = RATE_UNIT, 0
+UNCOUNTED = "this loop's epsilon can't be counted"
 NO_OPACUS = "private is set, but Opacus doesn't train all of this model; call its PrivacyEngine.make_private before join."
 
 
 class StepCounter:
-    """Step hook of an Opacus optimizer, around `hook`, which tells `accountant`. `counts`: steps by rate and noise."""
+    """Step hook of an Opacus optimizer, around `hook`, which tells `accountant`. `history`: all steps of the optimizer."""
 
     def __init__(self, hook: Any, accountant: Any) -> None:
-        self._hook, self._accountant = hook, accountant
-        self.counts, self.taken = Counter[tuple[int, int]](), Counter[tuple[int, int]]()  # taken: into a budget
+        self._hook, self._accountant, self._start = hook, accountant, new_start()
+        self.history: StepHistory = ()
+        self.is_due = False  # a noisy gradient waits for its step
         for noise, rate, steps in accountant.history:
-            self._count(noise, rate, steps)
+            self.count(noise, rate, steps)
 
     def __call__(self, optimizer: Any) -> None:
         self._hook(optimizer)
         noise, rate, _ = self._accountant.history[-1]
-        self._count(noise, rate, 1)
+        self.count(noise, rate)
+        self.is_due = True
 
-    def _count(self, noise: float, rate: float, steps: int) -> None:
-        self.counts[min(RATE_UNIT, math.ceil(rate * RATE_UNIT)), math.floor(noise * NOISE_UNIT + 1e-6)] += steps
+    def count(self, noise: float, rate: float, steps: int = 1) -> None:
+        """Count steps, with the rate rounded up and the noise down."""
+        made = NoisySteps(min(RATE_UNIT, math.ceil(rate * RATE_UNIT)), math.floor(noise * NOISE_UNIT + 1e-6), steps, self._start)
+        self.history = folded((*self.history, made), 0)
+
+
+def _living(*kinds: type) -> list[Any]:
+    """Return all objects of these classes and their subclasses."""
+    every = list(kinds)
+    for kind in every:
+        every += kind.__subclasses__()
+    return [one for one in gc.get_referrers(*every) if type(one) in every]
 
 
 def counter_of(model: nn.Module) -> StepCounter | None:
     """Return the counter of the Opacus optimizer that trains all of `model`; None without one. Raises ConfigError."""
-    if (optimizers := sys.modules.get("opacus.optimizers")) is None:
+    if "opacus" not in sys.modules:
         return None
-    trained = {id(value) for value in model.parameters() if value.requires_grad}
-    kinds = [optimizers.DPOptimizer]
-    for kind in kinds:
-        kinds += kind.__subclasses__()
+    from opacus.optimizers import DPOptimizer
+    from opacus.utils.uniform_sampler import DistributedUniformWithReplacementSampler, UniformWithReplacementSampler
+
     gc.collect()  # optimizers of a notebook's earlier cells
-    found = [one for one in gc.get_referrers(*kinds) if type(one) in kinds and trained <= set(map(id, one.params))]
-    if not found:
+    trained = {id(value) for value in model.parameters() if value.requires_grad}
+    if not (found := [one for one in _living(DPOptimizer) if trained <= set(map(id, one.params))]):
         return None
+    samplers = _living(UniformWithReplacementSampler, DistributedUniformWithReplacementSampler)
     hooks = (getattr(hook, "__self__", None) for layer in model.modules() for hook in layer._forward_hooks.values())
-    if len(found) > 1 or any(getattr(one, "grad_accumulation_allowed", False) for one in hooks):
-        raise ConfigError("this loop's epsilon can't be counted; call make_private once, and leave its poisson_sampling on.")
+    if len(found) > 1 or not samplers or any(getattr(one, "grad_accumulation_allowed", False) for one in hooks):
+        raise ConfigError(f"{UNCOUNTED}; call make_private once, leave its poisson_sampling on, and train with its loader.")
     [optimizer] = found
     if not isinstance(hook := optimizer.step_hook, StepCounter):
         accountant = inspect.getclosurevars(hook).nonlocals.get("self") if inspect.isfunction(hook) else None
         if not hasattr(accountant, "history"):
-            raise ConfigError("this loop's epsilon can't be counted; take the optimizer of PrivacyEngine.make_private as it is.")
+            raise ConfigError(f"{UNCOUNTED}; take the optimizer of PrivacyEngine.make_private as it is.")
         optimizer.step_hook = hook = StepCounter(hook, accountant)
-        if not optimizer.secure_mode:
-            torch.seed()
-            if optimizer.generator is not None:
-                optimizer.generator.seed()
-            say("gave torch a random seed: peers who know a script's seed can subtract its noise")
+    if not optimizer.secure_mode:
+        torch.seed()
+        for owner, device in ((optimizer, optimizer.params[0].device), *((one, "cpu") for one in samplers)):
+            owner.generator = torch.Generator(device)  # of their own, which a later `manual_seed` doesn't reach
+            owner.generator.seed()
+        say("gave torch and Opacus random seeds: peers who know a script's seed can subtract its noise")
     return hook
 
 
@@ -82,34 +94,32 @@ class LoopBudget:
         if counter is None and settings.private is not None:
             raise ConfigError(NO_OPACUS)
         self._counter, self._loop, self._is_over = counter, loop, False
-        self.budget = open_budget((settings.private or Private(EPSILON_MAX)) if counter else None, folder, settings.resume)
-        self._last = -1, counter.counts.total() if counter else 0  # steps of the loop and of Opacus, at the last step
+        self.budget = open_budget((settings.private or Private(EPSILON_MAX)) if counter else None, folder, settings)
         self._hook = register_optimizer_step_post_hook(self._check_step) if counter else None
+        if counter is not None:
+            counter.is_due = False
 
     def _check_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         """Count a step of the model that Opacus didn't make as a step without noise."""
-        ours = {id(value) for value in self._loop.model.parameters()}
-        if self._counter and any(id(value) in ours for group in optimizer.param_groups for value in group["params"]):
-            counts = self._counter.counts
-            if self._loop.steps != self._last[0] and counts.total() == self._last[1]:
-                if not counts[NO_NOISE]:
+        ours, counter = {id(value) for value in self._loop.model.parameters()}, self._counter
+        if counter and any(id(value) in ours for group in optimizer.param_groups for value in group["params"]):
+            if not counter.is_due:
+                if all(one.noise for one in counter.history):
                     say("an optimizer has made a step without Opacus, so the model isn't private; use that of make_private")
-                counts[NO_NOISE] += 1
-            self._last = self._loop.steps, counts.total()
+                counter.count(0, 1)
+            counter.is_due = False
 
     def close(self) -> None:
         """Stop watching optimizers."""
         if self._hook is not None:
             self._hook.remove()
 
-    def spent(self, missed: Account | None = None) -> Spent | None:
+    def spent(self, asked: Account | None = None) -> Spent | None:
         """Save all steps so far, and return the state of the budget. Call it after the model was copied. Raises DiskError."""
         if self.budget is None or self._counter is None:
             return None
-        counts = Counter(dict(self._counter.counts))
-        self.budget.counts += counts - self._counter.taken
-        self._counter.taken = counts
-        spent = self.budget.spent(missed)
+        self.budget.history = united(self.budget.history, self._counter.history)
+        spent = self.budget.spent(asked)
         if spent.is_over and not self._is_over:
             say(
                 f"the privacy budget of epsilon {spent.epsilon_max:g} is spent; peers get no later step, and theirs still come in"

@@ -170,6 +170,8 @@ class _LoopSteps:
         self.loop, self.steps, self.model, self.optimizer = loop, loop.steps, model.model, _FoundOptimizer(loop, model)
         self.home = loop.home()
         self._sparse, self._loss, self._lock, self._allows = model, loss, lock, allows
+        if allows is not None:  # the moments may have steps beyond the budget
+            self.optimizer.close()
         self._seen = model.working.clone()  # the part of the working model that the loop has
         self._round = 0  # steps between the last two copies
         self._diverged = False

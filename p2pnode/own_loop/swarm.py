@@ -73,7 +73,7 @@ def join(
             "join takes a whole number for samples, and for config a dictionary of the config file's keys."
         ) from None
     if samples and count < float(keys.get("samples_min", SAMPLES_MIN)):  # type: ignore[arg-type]
-        say(few_samples(count, is_private=counter_of(model) is not None))
+        say(few_samples(count, is_private=bool(keys.get("private"))))
     if invitation is not None:
         invitation = ",".join(read_join(invitation))
         swarm = decode(invitation).swarm if is_invitation(invitation) else swarm

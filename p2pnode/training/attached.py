@@ -80,6 +80,7 @@ class AttachedLoop:
         self._arrivals: asyncio.Queue[Streams | None] = asyncio.Queue()  # None: waiting ends
         self._last: Path | None = None  # the model that was handed over last; None: the checkpoint is newer
         self._steps = 0  # of that model or checkpoint
+        self._is_private: bool | None = None  # as the first loop was
         self._code = ""  # of entries, in ledger mode
         self._turns, self._told_to_finish = Turns(), False
 
@@ -149,6 +150,9 @@ class AttachedLoop:
             try:
                 last = None if self._last is None else (self._last, self._steps)
                 ready: Ready = await self._converse(Start(self._settings, self._blobs, last=last))
+                if self._is_private not in (None, ready.spent is not None):
+                    raise ConfigError("one loop of this node is private, and another isn't; take a new data folder")
+                self._is_private = ready.spent is not None
             except ConfigError as error:
                 self._hang_up()
                 if not self._stays:

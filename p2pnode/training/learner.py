@@ -193,7 +193,7 @@ class Learner:
         private = self.settings.private or private_of(self.task.private)
         if private is not None:
             check_private(self.task, first_order)
-        return open_budget(private, self.blobs.parent, self.settings.resume)
+        return open_budget(private, self.blobs.parent, self.settings)
 
     def _merger(self, rule: MergeRule, untrained_loss: float) -> Merger:
         model, settings = self.task.model, self.settings
@@ -208,18 +208,21 @@ class Learner:
         if budget is None:
             made = LocalSteps(task, task.model, self.samples, _random(self.settings, 3, steps), self.interrupt, self.heartbeat)
         else:
+            self.shard.rng.bit_generator.state = np.random.default_rng().bit_generator.state  # peers know the shard's seed
             made = PrivateSteps(task, self.samples, budget, self.interrupt, self.heartbeat)
         made.steps = steps
         return made
 
-    def spent(self, missed: Account | None = None) -> Spent | None:
+    def spent(self, asked: Account | None = None) -> Spent | None:
         """Return the state of the privacy budget, if any; see `Account`. Raises DiskError."""
-        return self.local.spent(missed) if isinstance(self.local, PrivateSteps) else None
+        return self.local.spent(asked) if isinstance(self.local, PrivateSteps) else None
 
     def _isolated_baseline(self, model: nn.Module) -> LocalSteps:
         """Make a copy that never merges, from a second task: the optimizer may take its parameters from the task's own model."""
         settings = self.settings
         twin = make(settings.task, replace(self.shard), settings.init_seed)
+        if {*map(id, twin.model.parameters())} & {id(value) for value in model.parameters() if value.requires_grad}:
+            raise ConfigError("measure_alone needs a second model; make the model inside the task's function.")
         placed(twin, self.device)
         load(twin.model, tensors.state_of(model))
         return self._local_steps_of(twin, 0)
@@ -424,12 +427,14 @@ class Learner:
             self.isolated_baseline.load_state_dict(saved, state["alone"], self.warnings)
         if self.ledger is not None:
             self.ledger.saved = state.get("probing")
-        if self.local.steps == saved.steps:
+        if self.local.steps == saved.steps and self.budget is None:
             put_back_generators(saved, state.get("generators"), self.device, self.shard.rng)
 
     def probe(self, job: TrainLocally) -> TrainedLocally:
         """Return our new entries, each added to the sum at once."""
         assert self.ledger is not None, "asked for where there is a ledger only"
+        if self.budget is not None and not job.count:  # steps that no entry follows would waste the budget
+            return TrainedLocally(job.first, b"", math.nan, steps=self.local.steps)
         self.ledger.use_log(job.log)
         made = self.ledger.probe(job, _random(self.settings, 6, job.first), self.interrupt)
         trouble = self.local.trouble or made.trouble

@@ -84,6 +84,7 @@ class TrainerSettings:
     cycle_s: float = 0.0
     is_invited: bool = False  # then the first weights lie beside the folder of blobs: `model_files.first_weights`
     private: Private | None = None
+    has_run: bool = False  # the node was started before
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,12 +10,14 @@ Sources: Abadi et al. 2016, arXiv 1607.00133; ghost clipping, Li et al. 2021, ar
 
 from __future__ import annotations
 
+import logging
 import math
 import os
+import random
 import threading
 import warnings
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from typing import Any
 
@@ -30,6 +32,7 @@ from p2pnode.private import coarse
 from p2pnode.protocols.api.jobs import NOISE_UNIT, RATE_UNIT, Account, Spent
 from p2pnode.tasks.balanced import BalancedCrossEntropy
 from p2pnode.tasks.evaluation import autocast
+from p2pnode.tasks.running_statistics import remember
 from p2pnode.tasks.samples import FAULTS_MAX, Samples, each_tensor, outputs_for
 from p2pnode.tasks.task import Task
 from p2pnode.tasks.user_errors import failure_location
@@ -39,7 +42,7 @@ from p2pnode.training.local_steps import LocalSteps
 from p2pnode.training.watchdog import Heartbeat
 
 DRIFT = 0.1  # standard deviation that the noise of all steps adds to a weight (measured: docs/figures/privacy.md)
-TESTED_SAMPLES, TOLERANCE = 8, 0.01  # of the first test: samples, and the relative error of norms and sum
+TESTED_SAMPLES, DISTURBANCE, TOLERANCE = 8, 0.02, 0.001  # of the first test; the last is the relative error of norms and sum
 
 
 def uniform(count: int) -> Tensor:
@@ -47,16 +50,56 @@ def uniform(count: int) -> Tensor:
     return torch.from_numpy(((np.frombuffer(os.urandom(8 * count), np.uint64) >> 12) + 0.5) * 2.0**-52)
 
 
+def _trained(model: nn.Module) -> list[nn.Parameter]:
+    return [value for value in model.parameters() if value.requires_grad]
+
+
+def _uses_each_once(loss: Tensor) -> bool:
+    """Tell whether no parameter enters `loss` twice. Opacus sees only its use in its own layer."""
+    seen, waiting = set[Any](), [loss.grad_fn]
+    while waiting:
+        for step, _ in waiting.pop().next_functions:  # type: ignore[union-attr]
+            if step in seen and hasattr(step, "variable"):
+                return False
+            if step is not None and step not in seen:
+                seen.add(step)
+                waiting.append(step)
+    return True
+
+
+def _buffers_of(model: nn.Module) -> Callable[[], list[str]]:
+    """Copy all buffers. Return a function that restores them, and names those that had changed."""
+    kept = [
+        (layer, f"{path}.{name}".lstrip("."), name, value.clone())
+        for path, layer in model.named_modules()
+        for name, value in layer.named_buffers(recurse=False)
+    ]
+
+    def restore() -> list[str]:
+        changed = [one for one in kept if not torch.equal(getattr(one[0], one[2]), one[3])]
+        for layer, _, name, value in changed:
+            setattr(layer, name, value.clone())
+        return [path for _, path, _, _ in changed]
+
+    return restore
+
+
 def check_private(task: Task, first_order: bool = True) -> None:
     """Raise ConfigError for scalars, and for layers that mix samples or keep their statistics. It names the replacement."""
     if task.reward or not first_order:
         raise ConfigError("scalars can't be private, since no sample's gradient is computed; take a loss and sparse updates.")
     model = task.model.train()
+    if task.optimizer(trained := _trained(model)) is task.optimizer(
+        trained
+    ):  # trials and `export --for-me` make steps without noise
+        raise ConfigError("a private task needs a new optimizer at each call; give a function that makes it of the parameters.")
     wrong = [
         f"'{name}' ({type(layer).__name__})"
         for name, layer in model.named_modules()
         if layer.training and (isinstance(layer, _BatchNorm) or getattr(layer, "track_running_stats", False))
     ]
+    if name := next((name for name, layer in model.named_modules() if getattr(layer, "max_norm", None)), None):
+        raise ConfigError(f"'{name}' can't be private, since samples change its weights directly; leave its max_norm out.")
     if wrong:
         more = f" and {len(wrong) - 3} more" if len(wrong) > 3 else ""
         raise ConfigError(
@@ -76,12 +119,16 @@ class PrivateSteps(LocalSteps):
             task = replace(task, loss=nn.functional.cross_entropy)
         super().__init__(task, task.model, samples, np.random.default_rng(0), interrupt, heartbeat)
         self.budget, self._loss = budget, 0.0
-        self._trained = [value for value in self.model.parameters() if value.requires_grad]
+        self._trained = _trained(self.model)
         self._hooks: Any = None
+        self._written = set[str]()  # buffers that samples have changed, which was undone
         if self.optimizer and self._wants_closure:
             raise ConfigError(
                 f"{type(self.optimizer).__name__} can't be private, since it needs a batch twice; take SGD or Adam."
             )
+        if not (budget.history or budget.noise_for(self.rate)):
+            private = budget.private
+            raise ConfigError(f"no noise keeps {private.steps} steps within epsilon {private.epsilon:g}; give fewer steps.")
         self.in_batches = self._test_batches()
 
     @property
@@ -90,9 +137,9 @@ class PrivateSteps(LocalSteps):
         size = self.budget.private.batch_size or self.task.batch_size * self.task.accumulate
         return min(RATE_UNIT, -(-RATE_UNIT * size // coarse(len(self.samples))))
 
-    def spent(self, missed: Account | None = None) -> Spent:
+    def spent(self, asked: Account | None = None) -> Spent:
         """Return the state of the budget, which is durable then. Raises DiskError."""
-        return self.budget.spent(missed, self.rate)
+        return self.budget.spent(asked, self.rate)
 
     def lr_factor(self) -> float:
         """Return the factor for the learning rates by which the noise of all steps adds up to `DRIFT`; 1 at most."""
@@ -110,9 +157,11 @@ class PrivateSteps(LocalSteps):
         self.budget.save()  # with a full disk no further step is spent
         rate, losses, factor = self.rate, list[float](), self.lr_factor()
         self.model.train()
+        for reseed in (torch.seed, np.random.seed, random.seed):  # of dropout and augmentation: draws shift with each sample
+            reseed()
         with self._hooked(self.in_batches):
             while len(losses) < steps and (noise := self.budget.noise_for(rate)) and not (losses and self.interrupt.is_set()):
-                self.budget.counts[rate, noise] += 1
+                self.budget.spend(rate, noise)
                 self.set_rates(age + len(losses), factor)
                 losses.append(self._noisy_step(rate / RATE_UNIT, noise / NOISE_UNIT))
                 self.steps += 1
@@ -145,7 +194,7 @@ class PrivateSteps(LocalSteps):
 
     def _add_each(self, indices: Sequence[int], total: list[Tensor]) -> tuple[list[float], list[float]]:
         """Add each sample's clipped gradient to `total`, one by one. Return the losses and the norms before clipping."""
-        losses, norms = [], []
+        losses, norms, restore = [], [], _buffers_of(self.model)
         for index in indices:
             try:
                 inputs, targets, _ = self.samples.take([index])
@@ -156,6 +205,7 @@ class PrivateSteps(LocalSteps):
                 why = "" if math.isfinite(norm + loss.item()) else "has a loss or a gradient that isn't finite"
             except Exception as error:
                 why = f"failed {failure_location(error)}"
+            self._written.update(restore())
             if not why:
                 torch._foreach_add_(total, gradients, alpha=min(1.0, self.budget.private.clip / (norm + 1e-6)))
                 losses.append(loss.item())
@@ -169,8 +219,13 @@ class PrivateSteps(LocalSteps):
         """Do as `_add_each` in two backward passes. Raises any error, with `total` unchanged."""
         inputs, targets, size = self.samples.take(indices)
         self._hooks.enable_hooks()
-        with autocast(self.task, self.samples.device):
+        restore = _buffers_of(self.model)
+        try:
             losses = self._losses(outputs_for(self.model, inputs), targets, size)
+        finally:
+            changed = restore()
+        if changed or not _uses_each_once(losses):
+            raise ValueError("Opacus can't do this batch")
         losses.sum().backward(retain_graph=True)  # type: ignore[no-untyped-call]
         self._hooks.disable_hooks()
         norms = self._hooks.get_norm_sample()
@@ -201,8 +256,10 @@ class PrivateSteps(LocalSteps):
         if not wanted:
             yield
             return
+        logging.root.addHandler(quiet := logging.NullHandler())  # else importing Opacus sets up this program's logging
         from opacus.grad_sample import GradSampleHooksFastGradientClipping as Hooks
 
+        logging.root.removeHandler(quiet)
         self._hooks = Hooks(self.model, loss_reduction="sum", strict=False, max_grad_norm=self.budget.private.clip)
         try:
             with warnings.catch_warnings():
@@ -226,29 +283,32 @@ class PrivateSteps(LocalSteps):
                 vars(value).update(_forward_counter=0, grad_sample=None, _norm_sample=None)
 
     def _test_batches(self) -> bool:
-        """Tell whether Opacus finds the gradients that samples have alone. Raises ConfigError if they change the model."""
+        """Tell whether Opacus finds the gradients that samples have alone. Raises ConfigError if they change the model.
+
+        The weights are disturbed meanwhile, since a layer that begins at zero hides faults.
+        """
         indices = np.unique(np.linspace(0, len(self.samples) - 1, TESTED_SAMPLES, dtype=int)).tolist()
         alone, together = ([torch.zeros_like(one, dtype=torch.float32) for one in self._trained] for _ in range(2))
-        kept = dict(self.model.named_parameters()) | dict(self.model.named_buffers())
-        versions = {name: (value, value._version) for name, value in kept.items()}
-        for layer in self.model.modules():
-            layer.training &= not isinstance(layer, _DropoutNd)
-        try:
+        with ExitStack() as undo, torch.random.fork_rng([]):
+            for last in (self.model.train, self.optimizer.zero_grad, remember(one.data for one in self._trained)):
+                undo.callback(last)
+            for layer in self.model.modules():
+                layer.training &= not isinstance(layer, _DropoutNd)
+            for one in self._trained:
+                one.data.add_(torch.randn_like(one), alpha=DISTURBANCE)
+            sums = {name: float(value.detach().double().sum()) for name, value in self.model.named_parameters()}
             norms = self._add_each(indices, alone)[1]
             if not norms:
                 raise ConfigError(
                     f"private training needs the loss of each sample alone, but {self.samples.trouble}; correct it."
                 )
-            for name, value in (*self.model.named_parameters(), *self.model.named_buffers()):
-                if name in versions and (value is not versions[name][0] or value._version != versions[name][1]):
-                    raise ConfigError(f"'{name}' can't be private, since the forward pass changes it; learn it by gradients.")
-            if self.task.precision is not None or any(one.dtype != torch.float32 for one in self._trained):
-                return False  # norms in half precision are too rough
+            moved = [name for name, value in self.model.named_parameters() if float(value.detach().double().sum()) != sums[name]]
+            if written := [*self._written, *moved]:
+                raise ConfigError(f"'{min(written)}' can't be private, since the forward pass changes it; learn it by gradients.")
+            if self.task.collate or self.task.precision or any(one.dtype != torch.float32 for one in self._trained):
+                return False  # padding follows the other samples; norms in half precision are too rough
             with suppress(Exception), self._hooked(True):  # Opacus can't do every model
                 found = self._add_batch([at for at in indices if at not in self.samples.unreadable], together)[1]
                 error = nn.utils.get_total_norm(torch._foreach_sub(alone, together)) / nn.utils.get_total_norm(alone)
                 return len(norms) > 1 and np.allclose(found, norms, TOLERANCE, 1e-6) and float(error) < TOLERANCE
-            return False
-        finally:
-            self.model.train()
-            self.optimizer.zero_grad()
+        return False

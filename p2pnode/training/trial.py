@@ -234,11 +234,7 @@ def _try_private(task: Task, private: Private, samples: Samples, tests: Samples)
     beat = Heartbeat()
     with _restored(task.model):
         local = PrivateSteps(task, samples, Budget(private), threading.Event(), beat)
-        rate, factor = local.rate, local.lr_factor()
-        if not (noise := local.budget.noise_for(rate)):
-            raise ConfigError(
-                f"no noise keeps {private.steps} steps within epsilon {private.epsilon:g}; give private fewer steps."
-            )
+        rate, factor, noise = local.rate, local.lr_factor(), local.budget.noise_for(local.rate)
         began = time.perf_counter()
         while local.steps < private.steps and time.perf_counter() < began + TRIAL_S:
             local.learn(1 + local.steps // 4, local.steps)

@@ -33,40 +33,58 @@ HISTORY_MAX = 256  # kinds of steps in a node's life: 5 kB in a record
 
 @frozen
 class NoisySteps:
-    """Steps of DP-SGD with one sampling `rate` and one `noise` multiplier, in units of 1/`RATE_UNIT` and 1/`NOISE_UNIT`."""
+    """Steps of DP-SGD with one sampling `rate` and one `noise` multiplier, in units of 1/`RATE_UNIT` and 1/`NOISE_UNIT`.
+
+    `start`: names the trainer's start that made them, higher for a later one; 0: all starts before those that are named.
+    """
 
     rate: int
     noise: int
     steps: int
+    start: int = 0
 
 
-def counted(history: Iterable[NoisySteps]) -> Counter[tuple[int, int]]:
-    """Return the numbers of steps by rate and noise."""
-    return Counter({(one.rate, one.noise): one.steps for one in history})
+StepHistory = tuple[NoisySteps, ...]
 
 
-def history_of(counts: Counter[tuple[int, int]]) -> tuple[NoisySteps, ...]:
-    """Return the reverse of `counted`."""
-    return tuple(NoisySteps(*kind, steps) for kind, steps in sorted(counts.items()))
+def folded(history: Iterable[NoisySteps], before: float) -> StepHistory:
+    """Return `history` in its order, with equal steps added up, and without the names of starts `before` this one."""
+    counts = Counter[tuple[int, int, int]]()
+    for one in history:
+        counts[one.start * (one.start >= before), one.rate, one.noise] += one.steps
+    return tuple(NoisySteps(rate, noise, steps, start) for (start, rate, noise), steps in sorted(counts.items()))
+
+
+def united(*histories: StepHistory) -> StepHistory:
+    """Return all steps of these histories of one node, each once: a grow-only counter (Shapiro et al. 2011)."""
+    starts = ({one.start for one in history} for history in histories)
+    before = max((min(named - {0}, default=0) for named in starts if 0 in named), default=0)
+    every = sorted((one for history in histories for one in folded(history, before)), key=lambda one: one.steps)
+    return folded({(one.start, one.rate, one.noise): one for one in every}.values(), 0)
+
+
+def steps_in(history: StepHistory) -> int:
+    """Return the number of all steps."""
+    return sum(one.steps for one in history)
 
 
 @frozen
 class Spent:
     """Privacy that a node has spent: all its steps, and their `epsilon` at `delta`. `is_over`: it may send no further step."""
 
-    history: tuple[NoisySteps, ...]
+    history: StepHistory
     epsilon: float
     epsilon_max: float
     delta: float
     is_over: bool
+    steps_max: int = 0
 
 
 @frozen
 class Account(Request[Spent]):
-    """Save the budget. `missed`: all steps that the node didn't know of at its start number `start`, and that peers told it."""
+    """Save the budget, with the steps that peers have told the node of (`heard`)."""
 
-    start: int
-    missed: tuple[NoisySteps, ...]
+    heard: StepHistory
 
 
 # --- models -------------------------------------------------------------------------------------------------------------

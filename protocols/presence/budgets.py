@@ -12,14 +12,23 @@ without a private member. Must never count a record that this node didn't sign.
 from __future__ import annotations
 
 import math
-from collections import Counter
 from contextlib import suppress
 from dataclasses import replace
 from hashlib import sha256
 from typing import Annotated, ClassVar
 
 from p2pnode.protocols.api.events import Event
-from p2pnode.protocols.api.jobs import HISTORY_MAX, Account, NoisySteps, Spent, Trained, TrainedLocally, counted, history_of
+from p2pnode.protocols.api.jobs import (
+    HISTORY_MAX,
+    Account,
+    NoisySteps,
+    Spent,
+    StepHistory,
+    Trained,
+    TrainedLocally,
+    steps_in,
+    united,
+)
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.saved_state import SavedState
 from p2pnode.protocols.api.turn import Turn
@@ -55,7 +64,7 @@ class Budget:
     @property
     def steps(self) -> int:
         """Number of all steps: higher in a newer record."""
-        return min(STEPS_MAX, sum(one.steps for one in self.history))
+        return min(STEPS_MAX, steps_in(self.history))
 
 
 _BUDGET = Layout(Budget)
@@ -90,9 +99,9 @@ class BudgetMode(LearningMode):
         self._spent = settings.spent
         self._records: dict[PeerId, dict[int, tuple[Budget, SignedRecord]]] = {}  # by author and start
         self._exchange = RecordExchange(KIND, KEY_BYTES, self._held)
-        self._known = counted(settings.spent.history if settings.spent else ())  # steps of earlier starts
-        self._missed = self._counted = Counter[tuple[int, int]]()  # those that only peers knew; those that the trainer has
-        self._asking: Counter[tuple[int, int]] | None = None  # the missed steps of the request that awaits its answer
+        self._heard: StepHistory = ()  # our steps, by the records of earlier starts
+        self._lacks = self._asking = False  # the trainer hasn't counted all of them; a request awaits its answer
+        self._asked = set[PeerId]()  # peers that may want records, once
         self._answered: dict[PeerId, float] = {}  # when the marks of a linked peer were last answered
         self._waits, self._heard_at = settings.spent is not None, math.inf
         self._ask_at = self._exchange_at = context.now
@@ -105,9 +114,11 @@ class BudgetMode(LearningMode):
 
     @property
     def _is_unsure(self) -> bool:
-        return self._waits or self._missed != self._counted
+        return self._waits or self._lacks
 
     def _hold(self, now: float) -> None:
+        if self._spent is not None and self._heard:
+            self._lacks = steps_in(united(self._spent.history, self._heard)) > steps_in(self._spent.history)
         is_held = self._is_unsure or (self._spent is not None and self._spent.is_over)
         if is_held != self._context.model.is_held:
             self._context.model.is_held, self._changed_at = is_held, now
@@ -118,7 +129,7 @@ class BudgetMode(LearningMode):
     @property
     def deadline(self) -> float:
         """Time of the next exchange of records, or of the next request to the trainer."""
-        ask_at = self._ask_at if self._is_unsure and self._asking is None else math.inf
+        ask_at = self._ask_at if self._is_unsure and not self._asking else math.inf
         return min(self._changed_at, ask_at, self._exchange_at if self._exchanges and self._context.active else math.inf)
 
     @property
@@ -128,24 +139,29 @@ class BudgetMode(LearningMode):
     def tick(self, turn: Turn) -> None:
         """Have the trainer count, and compare records with one peer."""
         self._changed_at = math.inf
-        if self._asking is None and turn.now >= self._ask_at and self._is_unsure:
-            self._asking = self._missed
-            turn.add(Account(self._context.start, history_of(self._missed)))
+        if not self._asking and turn.now >= self._ask_at and self._is_unsure:
+            self._asking = True
+            turn.add(Account(self._heard))
         if self._exchanges and self._context.active and turn.now >= self._exchange_at:
             authors = 0 if self._waits else len(self._records)
             self._exchange_at = turn.now + max(self._limits.presence_s_min, self._limits.presence_s * authors)
-            self._exchange.ask(self._context.randomness.choice(list(self._context.active)), turn)
+            self._ask(self._context.randomness.choice(list(self._context.active)), turn)
+
+    def _ask(self, peer: PeerId, turn: Turn) -> None:
+        self._asked.add(peer)
+        self._exchange.ask(peer, turn)
 
     def peer_active(self, link: Link, turn: Turn) -> None:
         """Compare records with a new peer."""
         if link.peer not in self._greeted and self._exchanges:
             self._greeted.add(link.peer)
-            self._exchange.ask(link.peer, turn)
+            self._ask(link.peer, turn)
 
     def peer_lost(self, peer: PeerId, turn: Turn) -> None:
         """Forget the link."""
         self._answered.pop(peer, None)
         self._greeted.discard(peer)
+        self._asked.discard(peer)
 
     def exclude(self, peer: PeerId, turn: Turn) -> None:
         """Drop the records of a peer that is no longer a member."""
@@ -154,8 +170,7 @@ class BudgetMode(LearningMode):
     def on_event(self, event: Event, turn: Turn) -> None:
         """Sign what is spent now, and tell all active peers before they get the update."""
         if isinstance(event, Spent):
-            assert self._asking is not None, "an answer that nobody asked for"
-            self._counted, self._asking, self._ask_at = self._asking, None, turn.now + ASK_S
+            self._asking, self._ask_at = False, turn.now + ASK_S
             self._waits &= turn.now < self._heard_at + SETTLE_S
         spent = event.spent if isinstance(event, Trained | TrainedLocally) else event
         if not isinstance(spent, Spent):
@@ -173,16 +188,18 @@ class BudgetMode(LearningMode):
         match message:
             case RecordMarks(RecordKind.BUDGET, marks) if self._may_answer(link, turn.now):
                 self._exchange.answer(link.peer, marks, turn)
+                theirs = [Held(signed) for _, signed in self._records.get(link.peer, {}).values()]
+                self._exchange.send(link.peer, theirs, turn)  # whatever the marks say: a member can forge equal keys
                 turn.send(link.peer, Records(KIND, (), b""))  # the end of the answer
             case Records(RecordKind.BUDGET, records, wanted):
-                for number, signed in enumerate(records):
-                    if self._take(signed) and number % 4 == 3:  # a new member gets all records at once
-                        link.charge(turn.now, self._limits)
-                if wanted:  # for few bytes a peer can ask for many
-                    for _ in range(0, len(self._records), 4):
-                        link.charge(turn.now, self._limits)
+                for _ in range(len(records) // 4 + sum(len(signed.body) for signed in records) // 1024):
+                    link.charge(turn.now, self._limits)
+                for signed in records:
+                    self._take(signed)
+                if wanted and link.peer in self._asked:
+                    self._asked.remove(link.peer)
                     self._exchange.send_wanted(link.peer, wanted, turn)
-                elif not records:
+                elif not (records or wanted):
                     self._heard_at = min(self._heard_at, turn.now)
                 self._hold(turn.now)
 
@@ -193,19 +210,23 @@ class BudgetMode(LearningMode):
         self._answered[link.peer] = now
         return True
 
-    def _take(self, signed: SignedRecord) -> bool:
-        """Keep a record and return True, if it is new. Raises RemoteError when it is malformed, or its author didn't sign it."""
-        one = _BUDGET.unpack(signed.body, self._limits)
+    def _take(self, signed: SignedRecord) -> None:
+        """Keep a record if it is new. Raises RemoteError when it is malformed, or its author didn't sign it."""
+        one, active = _BUDGET.unpack(signed.body, self._limits), self._context.active
         known = self._records.get(one.author, {}).get(one.start)
-        has_room = one.author in self._records or len(self._records) < self._limits.members_max or one.author == self._me
-        if (known is not None and one.steps <= known[0].steps) or one.author not in self._context.members or not has_room:
-            return False
+        is_full = one.author not in self._records and one.author != self._me and len(self._records) >= self._limits.members_max
+        if (
+            (known and one.steps <= known[0].steps)
+            or one.author not in self._context.members
+            or (is_full and one.author not in active)
+        ):
+            return
         check_record(signed, one.author, KIND, self._context.scope, self._context.identity.verify)
-        if one.author == self._me and one.start != self._context.start and self._spent is not None:
-            self._missed = self._missed + (counted(one.history) - self._known)
-            self._known |= counted(one.history)
+        if is_full:
+            del self._records[next(author for author in reversed(self._records) if author not in active)]
+        if one.author == self._me:
+            self._heard = united(self._heard, one.history)
         self._keep(one, signed)
-        return True
 
     def _keep(self, one: Budget, signed: SignedRecord) -> None:
         starts = self._records.setdefault(one.author, {})
@@ -215,7 +236,7 @@ class BudgetMode(LearningMode):
 
     def save(self, state: SavedState, now: float) -> SavedState:
         """Add the records to `state`."""
-        return replace(state, budgets=tuple(held.signed for held in self._held(self._me).values()))
+        return replace(state, budgets=tuple(signed for starts in self._records.values() for _, signed in starts.values()))
 
     def status(self) -> BudgetStatus:
         """Return this node's budget, and the epsilon of each private member."""

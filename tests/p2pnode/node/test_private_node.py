@@ -75,11 +75,11 @@ async def test_a_node_spends_its_budget_then_sends_nothing_and_still_receives(
     assert status["steps"] == steps_in(status) == 60
     assert (status["errors"], status["faults"], theirs.status()["faults"], status["trainer"]["state"]) == (0, {}, {}, "working")
     text = "epsilon 8 of 8 for each sample, delta 0.00001"
-    assert any(f"{text}; the privacy budget is spent" in line for line in screen(status, Path()))
+    assert any(f"{text}; 60 of 60 steps; the privacy budget is spent" in line for line in screen(status, Path()))
     assert scene({Path(): status | {"state": "running"}})["nodes"][0]["privacy"] == text
     assert sum("the privacy budget is spent" in line for line in caplog.messages) == 1
     assert (told["epsilon"], told["value"]) == (pytest.approx(status["privacy"]["epsilon"], abs=0.001), None)
-    assert status["best_metric"] is None
+    assert not (Path(status["data_dir"]) / "best.safetensors").exists()
     assert {one.classes for one in said if isinstance(one, Hello)} == {b""}
     assert {one.offer.samples for one in said if isinstance(one, SignedOffer)} <= {512}
 

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 import torch
-from opacus import PrivacyEngine
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -20,9 +19,11 @@ pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore:Secure RNG", 
 
 
 def private_loop(**options: Any) -> tuple[Any, ...]:
+    from opacus import PrivacyEngine
+
     torch.manual_seed(0)
     model, engine = nn.Linear(8, 2), PrivacyEngine(accountant="rdp")
-    loader = DataLoader(TensorDataset(torch.randn(640, 8), torch.arange(640) % 2), 32)
+    loader = DataLoader(TensorDataset(torch.randn(640, 8), torch.arange(640) % 2), 32, generator=torch.Generator().manual_seed(0))
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     return engine, *engine.make_private(
         module=model, optimizer=optimizer, data_loader=loader, noise_multiplier=1.5, max_grad_norm=1, **options
@@ -39,7 +40,7 @@ def test_peers_get_the_steps_within_the_budget_and_no_later_one(
         p2pnode.join(theirs, data_dir=tmp_path / "lab", config={**config, "protocol": protocol}) as lab,
         p2pnode.join(model, invitation=lab.invite(), data_dir=tmp_path / "clinic", config=private) as clinic,
     ):
-        assert torch.initial_seed() != 0
+        assert 0 not in (torch.initial_seed(), loader.batch_sampler.generator.initial_seed())
 
         def epoch() -> None:
             for inputs, labels in loader:
@@ -62,13 +63,13 @@ def test_peers_get_the_steps_within_the_budget_and_no_later_one(
         assert theirs.bias.abs().max() < 2
     assert "the privacy budget of epsilon 3 is spent" in capsys.readouterr().err
     later = private_loop()
-    with p2pnode.join(later[1], data_dir=tmp_path / "clinic", config=ALONE) as again:
+    with p2pnode.join(later[1], data_dir=tmp_path / "clinic", config={**ALONE, "private": {"epsilon": 900}}) as again:
         assert again.status()["privacy"]["epsilon"] == pytest.approx(engine.get_epsilon(1e-5), rel=0.01), "all steps are kept"
         later[2].original_optimizer.step()
         wait_for(lambda: again.status()["privacy"]["epsilon"] == 1000, "the end of all promises")
     assert "without Opacus" in capsys.readouterr().err
     with pytest.raises(p2pnode.ConfigError, match="was private"):
-        p2pnode.join(nn.Linear(8, 2), data_dir=tmp_path / "clinic", config=ALONE)
+        p2pnode.join(later[1], data_dir=tmp_path / "clinic", config=ALONE)
 
 
 def test_a_loop_whose_steps_cannot_be_counted_is_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -27,7 +27,7 @@ EXCHANGES: list[tuple[m.Request[Any], Any]] = [
     (m.Start(m.TrainerSettings("digits"), Path("/b")), m.Ready(b"s", 4, 4, 1, 10, 2, "cpu", ONE, (), 0)),
     (m.Interrupt(), None),
     (m.Start(m.TrainerSettings("digits", private=Private(8, 5)), Path("/b")), m.Ready(b"s", 4, 4, 1, 10, 2, "cpu", ONE, (), 0)),
-    (m.Account(7, (NoisySteps(1, 2, 3),)), m.Spent((NoisySteps(1, 2, 3),), 0.5, 8, 1e-5, False)),
+    (m.Account((NoisySteps(1, 2, 3),)), m.Spent((NoisySteps(1, 2, 3),), 0.5, 8, 1e-5, False)),
     (m.Train(20), m.Trained(ONE, 4, 20, float("inf"), seconds=0.5, write_error="full")),
     (m.Merge(1.0, (m.Input(ONE, 2.0),)), m.Merged(ONE, 4, True, (ONE,), ((ONE, "why"),), 1.0)),
     (m.EvaluateModel(), m.Evaluation(1.0, None, 0.5, 3, 0.1)),

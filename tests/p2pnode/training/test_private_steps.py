@@ -6,10 +6,10 @@ import math
 import threading
 from collections.abc import Callable
 from dataclasses import replace
+from functools import cache
 from pathlib import Path
 from typing import Any
 
-import dp_accounting as dp
 import pytest
 import torch
 from torch import nn
@@ -17,11 +17,11 @@ from torch import nn
 from p2pnode import BalancedCrossEntropy, ConfigError, Private, Shard, Task
 from p2pnode.errors import DiskError
 from p2pnode.private import coarse
-from p2pnode.protocols.api.jobs import NOISE_UNIT, RATE_UNIT, Account, NoisySteps
+from p2pnode.protocols.api.jobs import NOISE_UNIT, RATE_UNIT, Account, NoisySteps, steps_in
 from p2pnode.storage import durable
 from p2pnode.tasks.samples import Samples
 from p2pnode.training import private_steps
-from p2pnode.training.budget import Budget
+from p2pnode.training.budget import Budget, open_budget
 from p2pnode.training.learner import Learner
 from p2pnode.training.messages import TrainerSettings
 from p2pnode.training.private_steps import PrivateSteps, check_private
@@ -51,12 +51,30 @@ class Remembering(nn.Linear):
         self.register_buffer("last", torch.zeros(4))
 
     def forward(self, inputs: torch.Tensor) -> torch.Tensor:
-        self.last.copy_(inputs[0])
+        self.last.data.copy_(inputs[0])
         return super().forward(inputs)
+
+
+class Gated(nn.Module):
+    """Uses a weight twice, or mixes samples, behind a layer that begins at zero."""
+
+    def __init__(self, mixes: bool) -> None:
+        super().__init__()
+        self.mixes, self.first, self.gate = mixes, nn.Linear(4, 3), nn.Linear(3, 3).requires_grad_(mixes)
+        nn.init.zeros_(self.gate.weight)
+
+    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
+        out = self.first(inputs)
+        return out + self.gate(out - out.mean(0) if self.mixes else inputs @ self.first.weight.T)
 
 
 def mlp(*middle: nn.Module) -> nn.Module:
     return nn.Sequential(nn.Linear(4, 8), *middle, nn.Linear(8, 3))
+
+
+@cache
+def made_once() -> torch.optim.Optimizer:
+    return torch.optim.SGD(mlp().parameters())
 
 
 def task_of(model: nn.Module, count: int = 16, **changes: Any) -> Task:
@@ -76,8 +94,10 @@ def moved_by(local: PrivateSteps, steps: int = 1) -> torch.Tensor:
     return nn.utils.parameters_to_vector(local.model.parameters()).detach() - before
 
 
-def by_dp_accounting(*history: tuple[float, float, int], accountant: Any = dp.rdp.RdpAccountant) -> float:
-    made = accountant()
+def by_dp_accounting(*history: tuple[float, float, int], tight: bool = False) -> float:
+    import dp_accounting as dp
+
+    made = dp.pld.PLDAccountant() if tight else dp.rdp.RdpAccountant()
     for rate, noise, steps in history:
         made.compose(dp.PoissonSampledDpEvent(rate, dp.GaussianDpEvent(noise)), steps)
     return float(made.get_epsilon(1e-5))
@@ -89,6 +109,8 @@ TASKS: dict[str, tuple[Callable[[], nn.Module], Callable[[torch.Tensor], Any], b
     "weights of classes": (mlp, lambda labels: nn.CrossEntropyLoss(torch.tensor([1.0, 1.0, 500.0])), True),
     "a loss that mixes": (mlp, lambda labels: lambda out, targets: out.mean(0).square().sum() + 0 * targets.sum(), True),
     "a model that mixes": (lambda: mlp(Centred(), nn.Tanh()), lambda labels: nn.functional.cross_entropy, False),
+    "a hidden mix": (lambda: Gated(True), lambda labels: nn.functional.cross_entropy, False),
+    "a hidden second use": (lambda: Gated(False), lambda labels: nn.functional.cross_entropy, False),
     "in place": (lambda: mlp(nn.ReLU(inplace=True)), lambda labels: nn.functional.cross_entropy, False),
     "time first": (Recurrent, lambda labels: nn.functional.cross_entropy, False),
 }
@@ -123,6 +145,7 @@ def test_the_noise_is_as_large_as_the_budget_says_and_follows_no_seed() -> None:
         moves.append(moved_by(local, 4))
     [made] = local.spent().history
     assert float(moves[0].std()) == pytest.approx(made.noise / NOISE_UNIT * CLIP / 16 * math.sqrt(4), rel=0.03)
+    assert torch.initial_seed() != 0, "nor does dropout"
     assert abs(float(torch.cosine_similarity(*moves, 0))) < 0.05
 
 
@@ -147,15 +170,15 @@ def test_the_budget_holds_over_restarts_and_growing_data(tmp_path: Path) -> None
     assert {rate for rate, _, _ in history} == {16 / 128, 16 / 1024}
     assert 2.9 < spent.epsilon <= 3
     assert spent.epsilon == pytest.approx(by_dp_accounting(*history))
-    assert by_dp_accounting(*history, accountant=dp.pld.PLDAccountant) < spent.epsilon
+    assert by_dp_accounting(*history, tight=True) < spent.epsilon
     assert not steps_of(task_of(mlp()), Budget(Private(4, 70), tmp_path / "budget")).spent().is_over, "it may be raised"
 
 
 def test_missed_steps_count_once_also_in_a_new_training_process(tmp_path: Path) -> None:
-    missed = Account(7, (NoisySteps(RATE_UNIT // 10, 2000, 50),))
+    missed = Account((NoisySteps(RATE_UNIT // 10, 2000, 50, 7),))
     for _ in range(2):
-        assert Budget(Private(8), tmp_path / "budget").spent(missed).history == missed.missed
-    (tmp_path / "budget").write_bytes((tmp_path / "budget").read_bytes().replace(b"50", b"10", 1))
+        assert Budget(Private(8), tmp_path / "budget").spent(missed).history == missed.heard
+    (tmp_path / "budget").write_bytes((tmp_path / "budget").read_bytes().replace(b" 50,", b" 10,"))
     with pytest.raises(ConfigError, match="peers will tell"):
         Budget(Private(8), tmp_path / "budget")
 
@@ -178,6 +201,7 @@ def test_a_full_disk_hands_nothing_over_and_spends_no_more(tmp_path: Path, monke
         (lambda: task_of(mlp(nn.BatchNorm1d(8, affine=False))), r"'1' \(BatchNorm1d\) can't be private.* GroupNorm"),
         (lambda: task_of(Remembering()), "'last' can't be private"),
         (lambda: task_of(mlp(), optimizer=torch.optim.LBFGS), "LBFGS can't be private"),
+        (lambda: task_of(mlp(), optimizer=lambda _: made_once()), "a new optimizer"),
         (lambda: task_of(mlp(), loss=lambda out, targets: out[1].sum()), "loss of each sample alone"),
     ],
 )
@@ -199,11 +223,13 @@ def test_a_folder_is_private_for_ever_or_never(tmp_path: Path) -> None:
     start("plain", None)
     with pytest.raises(ConfigError, match="trained without privacy"):
         start("plain", Private(8))
+    with pytest.raises(ConfigError, match="trained without privacy"):
+        open_budget(Private(8), tmp_path / "killed", TrainerSettings("digits", has_run=True))
     start("private", Private(8))
     (tmp_path / "private/privacy.txt").unlink()
     with pytest.raises(ConfigError, match="was private, and now isn't"):
         start("private", None)
-    assert start("private", Private(8)).budget.counts.total() == 4, "the checkpoint has the steps too"
+    assert steps_in(start("private", Private(8)).budget.history) == 4, "the checkpoint has the steps too"
     with pytest.raises(ConfigError, match="scalars can't be private"):
         start("scalars", Private(8), "scalars")
 

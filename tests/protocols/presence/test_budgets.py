@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
-from p2pnode.protocols.api.jobs import NoisySteps, Spent
+from p2pnode.protocols.api.jobs import NoisySteps, Spent, folded, steps_in, united
 from p2pnode.protocols.gossip.settings import GossipSettings
 from p2pnode.protocols.presence.budgets import KIND, SETTLE_S, Budget, BudgetSettings
 from p2pnode.protocols.wire.codec import PENALTY_SIGNATURE, sign_record
@@ -14,16 +14,17 @@ from tests.support.core import SCOPE, SIZE, Bench, digest_of, identity, roster_o
 ANSWERED = Records(KIND, (), b"")
 
 
-def history(steps: int) -> tuple[NoisySteps, ...]:
-    return (NoisySteps(10**8, 2000, steps),)
+def history(*steps: int, first: int = 1) -> tuple[NoisySteps, ...]:
+    """The steps of some starts in a row."""
+    return tuple(NoisySteps(10**8, 2000, count, start) for start, count in enumerate(steps, first) if count)
 
 
-def spent(steps: int) -> Spent:
-    return Spent(history(steps), steps / 100, 8, 1e-5, steps >= 800)
+def spent(*steps: int) -> Spent:
+    return Spent(history(*steps), sum(steps) / 100, 8, 1e-5, sum(steps) >= 800)
 
 
-def record(author: int, start: int, steps: int, signer: int | None = None) -> SignedRecord:
-    one = Budget(identity(author).peer, start, 10 * steps, history(steps))
+def record(author: int, start: int, *steps: int, signer: int | None = None) -> SignedRecord:
+    one = Budget(identity(author).peer, start, 10 * sum(steps), history(*steps))
     return sign_record(identity(author if signer is None else signer), KIND, SCOPE, one)
 
 
@@ -57,11 +58,16 @@ def test_steps_that_a_backup_lacks_are_counted_also_when_they_are_heard_late() -
     bench.befriend(1, 2)
     bench.say(1, ANSWERED)
     assert trains_after(bench, 100)
-    bench.do(ev.Trained(digest_of("new"), SIZE, 600, 1.0, spent=spent(700)))
-    effects = bench.say(2, Records(KIND, (record(0, 5, 500), record(0, 9, 700), record(0, 3, 100)), b"")) + bench.wait(2)
-    assert bench.of(fx.Account, effects) == [fx.Account(9, history(400))]
-    assert not bench.of(fx.Train, effects)
-    assert not trains_after(bench, 1100)
+    bench.do(ev.Trained(digest_of("new"), SIZE, 600, 1.0, spent=spent(100, 0, 600)))
+    effects = bench.say(2, Records(KIND, (record(0, 5, 100, 400), record(0, 3, 100)), b"")) + bench.wait(2)
+    assert bench.of(fx.Account, effects) == [fx.Account(history(100, 400))]
+    assert not bench.of(fx.Train, effects + bench.do(spent(100, 400, 600)) + bench.wait(5))
+
+
+def test_histories_unite_whichever_starts_they_still_name() -> None:
+    backup, lost, restored = history(100), history(150, 350), history(100, 0, 600)
+    assert steps_in(united(lost, restored)) == steps_in(united(restored, backup, lost, lost)) == 1100
+    assert steps_in(united(folded(lost, 2), restored)) == steps_in(united(folded(united(lost, restored), 3), lost)) == 1100
 
 
 def test_a_forged_record_costs_its_sender_and_not_the_budget() -> None:
@@ -69,7 +75,7 @@ def test_a_forged_record_costs_its_sender_and_not_the_budget() -> None:
     bench.befriend(1)
     effects = bench.say(1, Records(KIND, (record(0, 5, 800, signer=1),), b""))
     assert PENALTY_SIGNATURE in [one.penalty for one in bench.of(fx.Report, effects)]
-    assert not any(one.missed for one in bench.of(fx.Account, bench.do(spent(100)) + bench.wait(2)))
+    assert not any(one.heard for one in bench.of(fx.Account, bench.do(spent(100)) + bench.wait(2)))
 
 
 def test_a_member_keeps_the_two_highest_records_of_members_over_a_restart() -> None:
@@ -80,6 +86,8 @@ def test_a_member_keeps_the_two_highest_records_of_members_over_a_restart() -> N
     bench.say(1, Records(KIND, (record(2, 4, 100), *kept, record(2, 5, 499), record(7, 1, 1)), b""))
     bench.restart()
     bench.befriend(2)
-    answer, end = bench.said(2, bench.say(2, RecordMarks(KIND, b"")))
-    assert (set(answer.records), end) == (kept, ANSWERED)
+    answer, own, end = bench.said(2, bench.say(2, RecordMarks(KIND, b"")))
+    assert (set(answer.records), set(own.records), end) == (kept, kept, ANSWERED)
     assert not bench.said(2, bench.say(2, RecordMarks(KIND, b""))), "few bytes don't buy many"
+    wanted = Records(KIND, (), Budget(identity(2).peer, 5, 0, ()).key)
+    assert [len(bench.said(2, bench.say(2, wanted))) for _ in range(2)] == [1, 0]
