@@ -1,6 +1,6 @@
 """Privacy budget of a training loop that Opacus has made private: counts the steps of its optimizer.
 
-Owns the way to Opacus' optimizer and accountant. Must never call a loop private whose steps it can't count.
+Owns the search for Opacus' optimizer and accountant. Must never call a loop private whose steps it can't count.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.own_loop.loop_model import LoopModel, say
 from p2pnode.private import EPSILON_MAX, Private
 from p2pnode.protocols.api.jobs import NOISE_UNIT, RATE_UNIT, Account, NoisySteps, Spent, StepHistory, folded, united
-from p2pnode.training.budget import new_start, open_budget
+from p2pnode.training.budget import CHECKPOINT_KEY, new_start, open_budget
 from p2pnode.training.messages import TrainerSettings
 
 UNCOUNTED = "this loop's epsilon can't be counted"
@@ -108,6 +108,11 @@ class LoopBudget:
                     say("an optimizer has made a step without Opacus, so the model isn't private; use that of make_private")
                 counter.count(0, 1)
             counter.is_due = False
+
+    def checkpoint(self) -> dict[str, Any]:
+        """Save all steps so far, and return them as a part of a checkpoint's state. Raises DiskError."""
+        self.spent()
+        return {} if self.budget is None else {CHECKPOINT_KEY: self.budget.rows}
 
     def close(self) -> None:
         """Stop watching optimizers."""

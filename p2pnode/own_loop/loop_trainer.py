@@ -37,7 +37,6 @@ from p2pnode.protocols.merging.merger import Kept, Merger, fitted, unmatched
 from p2pnode.storage.folder import FIRST_FILE, FOUNDERS_FILE
 from p2pnode.tasks.classes import names_in_config
 from p2pnode.tasks.running_statistics import measured_layers
-from p2pnode.training.budget import KEY
 from p2pnode.training.messages import (
     Account,
     Apply,
@@ -448,8 +447,7 @@ class LoopTrainer:
         if self._sum is not None:
             self._sum.checkpoint()
             self.steps, state = self._loop.steps, {"sum": self._sum.agreed.hex()}
-        if self._budget.spent() and self._budget.budget:
-            state[KEY] = self._budget.budget.rows
+        state |= self._budget.checkpoint()
         own = {"steps": str(self.steps), "schema": self._schema.digest.hex(), "partial": "yes"}
         whole = {f"model.{name}": value for name, value in self._whole().items()}
         digest, size = write_checkpoint(path, whole, state, {**metadata, **own}, self._connection.heartbeat.beat)

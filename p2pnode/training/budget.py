@@ -30,7 +30,7 @@ from p2pnode.training.model_files import CheckpointFile
 NOISES = [digits * 10**zeros for zeros in range(4) for digits in range(100, 1000)]  # three digits, from 0.1 to 999
 STARTS_KEPT = 8  # by name: steps that a backup lacks are counted exactly if they are heard of within so many starts (guess)
 WAS_PRIVATE = "the node in {} was private, and now isn't; set private again, or take a new data folder."
-KEY = "private"  # in a checkpoint's state: the steps that its model has seen, at least
+CHECKPOINT_KEY = "private"  # in a checkpoint's state: the steps that its model has seen, at least
 
 
 @lru_cache(4 * HISTORY_MAX)
@@ -61,7 +61,7 @@ def open_budget(private: Private | None, folder: Path, settings: TrainerSettings
     with suppress(ConfigError):  # the code that needs this file reports its faults
         if settings.resume is not None:
             saved = CheckpointFile(settings.resume)
-            kept, steps = saved.state.get(KEY), saved.steps
+            kept, steps = saved.state.get(CHECKPOINT_KEY), saved.steps
     if private is None:
         if kept is not None or path.exists():
             raise ConfigError(WAS_PRIVATE.format(folder))

@@ -1,6 +1,6 @@
 """Local steps of DP-SGD: samples drawn independently, each one's gradient clipped, and Gaussian noise added to their sum.
 
-Owns the guarantee that one sample moves a step's gradient by at most `clip`, whatever the task. So the loss is computed for each
+Owns the guarantee that one sample moves a step's gradient by at most `clip`. So the loss is computed for each
 sample alone, and a sample at fault counts as zero. Opacus' ghost clipping handles whole batches if a first test finds its
 gradients right; else samples go through the model one by one. Must never draw samples or noise from a seed: peers know the
 swarm's seeds, and torch's have 32 bits.
@@ -88,10 +88,8 @@ def check_private(task: Task, first_order: bool = True) -> None:
     """Raise ConfigError for scalars, and for layers that mix samples or keep their statistics. It names the replacement."""
     if task.reward or not first_order:
         raise ConfigError("scalars can't be private, since no sample's gradient is computed; take a loss and sparse updates.")
-    model = task.model.train()
-    if task.optimizer(trained := _trained(model)) is task.optimizer(
-        trained
-    ):  # trials and `export --for-me` make steps without noise
+    model, trained = task.model.train(), _trained(task.model)
+    if task.optimizer(trained) is task.optimizer(trained):  # trials and `export --for-me` make steps without noise
         raise ConfigError("a private task needs a new optimizer at each call; give a function that makes it of the parameters.")
     wrong = [
         f"'{name}' ({type(layer).__name__})"
@@ -177,12 +175,7 @@ class PrivateSteps(LocalSteps):
         drawn = (uniform(count) < rate).nonzero().flatten().tolist()
         total, losses = [torch.zeros_like(value, dtype=torch.float32) for value in self._trained], list[float]()
         for first in range(0, len(drawn), size):
-            try:
-                assert self.in_batches
-                losses += self._add_batch(drawn[first : first + size], total)[0]
-            except Exception:  # a sample at fault, or too little memory
-                self._forget_batch()
-                losses += self._add_each(drawn[first : first + size], total)[0]
+            losses += self._add(drawn[first : first + size], total)
         for value, summed in zip(self._trained, total, strict=True):
             gaussian = torch.special.ndtri(uniform(value.numel())).view(value.shape).mul_(noise * self.budget.private.clip)
             value.grad = gaussian.add_(summed.cpu()).div_(rate * coarse(count)).to(value)
@@ -191,6 +184,15 @@ class PrivateSteps(LocalSteps):
         self.optimizer.step()
         self._heartbeat.beat()
         return sum(losses) / len(losses) if losses else math.nan
+
+    def _add(self, indices: Sequence[int], total: list[Tensor]) -> list[float]:
+        """Add the samples' clipped gradients to `total`, as one batch if possible. Return their losses."""
+        if self.in_batches:
+            try:
+                return self._add_batch(indices, total)[0]
+            except Exception:  # a sample at fault, or too little memory
+                self._forget_batch()
+        return self._add_each(indices, total)[0]
 
     def _add_each(self, indices: Sequence[int], total: list[Tensor]) -> tuple[list[float], list[float]]:
         """Add each sample's clipped gradient to `total`, one by one. Return the losses and the norms before clipping."""

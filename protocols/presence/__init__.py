@@ -1,1 +1,1 @@
-"""Presence: members tell each other their names and a few figures, so that any node can describe the whole swarm."""
+"""Presence: members tell each other their names, a few figures, and what private members have spent of their budgets."""

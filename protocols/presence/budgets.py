@@ -48,7 +48,7 @@ ASK_S = 1.0  # between two counts while the node waits: a user's loop makes step
 
 
 @frozen
-class Budget:
+class BudgetRecord:
     """Record of `author` at its start number `start`: all its steps, and their `epsilon` in thousandths."""
 
     author: PeerId
@@ -67,7 +67,7 @@ class Budget:
         return min(STEPS_MAX, steps_in(self.history))
 
 
-_BUDGET = Layout(Budget)
+_BUDGET = Layout(BudgetRecord)
 
 
 @frozen
@@ -97,7 +97,7 @@ class BudgetMode(LearningMode):
     def __init__(self, settings: BudgetSettings, context: ModeContext) -> None:
         self._context, self._limits, self._me = context, context.limits, context.identity.peer
         self._spent = settings.spent
-        self._records: dict[PeerId, dict[int, tuple[Budget, SignedRecord]]] = {}  # by author and start
+        self._records: dict[PeerId, dict[int, tuple[BudgetRecord, SignedRecord]]] = {}  # by author and start
         self._exchange = RecordExchange(KIND, KEY_BYTES, self._held)
         self._heard: StepHistory = ()  # our steps, by the records of earlier starts
         self._lacks = self._asking = False  # the trainer hasn't counted all of them; a request awaits its answer
@@ -178,7 +178,7 @@ class BudgetMode(LearningMode):
         before, self._spent = self._spent, spent
         self._hold(turn.now)
         if before is None or before.history != spent.history:
-            own = Budget(self._me, self._context.start, math.ceil(1000 * spent.epsilon), spent.history)
+            own = BudgetRecord(self._me, self._context.start, math.ceil(1000 * spent.epsilon), spent.history)
             self._keep(own, signed := sign_record(self._context.identity, KIND, self._context.scope, own))
             for peer in self._context.active:
                 self._exchange.send(peer, [Held(signed)], turn)
@@ -228,7 +228,7 @@ class BudgetMode(LearningMode):
             self._heard = united(self._heard, one.history)
         self._keep(one, signed)
 
-    def _keep(self, one: Budget, signed: SignedRecord) -> None:
+    def _keep(self, one: BudgetRecord, signed: SignedRecord) -> None:
         starts = self._records.setdefault(one.author, {})
         starts[one.start] = one, signed
         if len(starts) > KEPT:

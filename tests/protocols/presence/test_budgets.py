@@ -6,7 +6,7 @@ from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.api.jobs import NoisySteps, Spent, folded, steps_in, united
 from p2pnode.protocols.gossip.settings import GossipSettings
-from p2pnode.protocols.presence.budgets import KIND, SETTLE_S, Budget, BudgetSettings
+from p2pnode.protocols.presence.budgets import KIND, SETTLE_S, BudgetRecord, BudgetSettings
 from p2pnode.protocols.wire.codec import PENALTY_SIGNATURE, sign_record
 from p2pnode.protocols.wire.messages import RecordMarks, Records, SignedOffer, SignedRecord
 from tests.support.core import SCOPE, SIZE, Bench, digest_of, identity, roster_of
@@ -24,7 +24,7 @@ def spent(*steps: int) -> Spent:
 
 
 def record(author: int, start: int, *steps: int, signer: int | None = None) -> SignedRecord:
-    one = Budget(identity(author).peer, start, 10 * sum(steps), history(*steps))
+    one = BudgetRecord(identity(author).peer, start, 10 * sum(steps), history(*steps))
     return sign_record(identity(author if signer is None else signer), KIND, SCOPE, one)
 
 
@@ -89,5 +89,5 @@ def test_a_member_keeps_the_two_highest_records_of_members_over_a_restart() -> N
     answer, own, end = bench.said(2, bench.say(2, RecordMarks(KIND, b"")))
     assert (set(answer.records), set(own.records), end) == (kept, kept, ANSWERED)
     assert not bench.said(2, bench.say(2, RecordMarks(KIND, b""))), "few bytes don't buy many"
-    wanted = Records(KIND, (), Budget(identity(2).peer, 5, 0, ()).key)
+    wanted = Records(KIND, (), BudgetRecord(identity(2).peer, 5, 0, ()).key)
     assert [len(bench.said(2, bench.say(2, wanted))) for _ in range(2)] == [1, 0]
