@@ -67,13 +67,11 @@ def join(
     if not isinstance(swarm, str):
         raise ConfigError(f"the second argument of join is the swarm's name, not {type(swarm).__name__}; leave it out.")
     try:
-        count, keys = max(1, int(samples or 1)), dict(config or {})
+        count, keys = max(0, int(samples or 0)), dict(config or {})
     except (TypeError, ValueError):
         raise ConfigError(
             "join takes a whole number for samples, and for config a dictionary of the config file's keys."
         ) from None
-    if samples and count < float(keys.get("samples_min", SAMPLES_MIN)):  # type: ignore[arg-type]
-        say(few_samples(count, is_private=bool(keys.get("private"))))
     if invitation is not None:
         invitation = ",".join(read_join(invitation))
         swarm = decode(invitation).swarm if is_invitation(invitation) else swarm
@@ -148,7 +146,7 @@ class Swarm:
                     write_first(folder, model, schema, first)
                 self._node = node = NodeProcess(folder, swarm, invitation, config)
                 connection = Connection(node.socket, self._on_end)
-                self._trainer = LoopTrainer(connection, self._loop, schema, samples, first, counter, resume=resume)
+                self._trainer = LoopTrainer(connection, self._loop, schema, max(1, samples), first, counter, resume=resume)
                 self._begin(node, self._trainer, swarm)
             except BaseException:
                 if self._ranks is not None:
@@ -163,6 +161,8 @@ class Swarm:
         if self._trainer is not None:
             has_changed = resumed is not None and not all(torch.equal(value, first[name]) for name, value in resumed.items())
             self._say_start(self._trainer.resumed_at, resume=resume, has_changed=has_changed)
+            if 0 < samples < float(config.get("samples_min", SAMPLES_MIN)):  # type: ignore[arg-type]  # 0: unknown
+                say(few_samples(samples, is_private=counter is not None))
 
     def _say_start(self, saved_at: float | None, *, resume: bool, has_changed: bool) -> None:
         """Tell the user where the model begins. `saved_at`: the time of the folder's last model, if it has one."""

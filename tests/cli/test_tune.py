@@ -74,6 +74,7 @@ def test_a_friend_who_comes_later_types_one_line_and_both_get_one_adapter(tmp_pa
             first.terminate()
         ours, theirs = json.loads(first.communicate()[0]), json.loads(second.stdout)
     assert first.returncode == 0
+    assert "only 18 samples" in second.stderr
     assert ours["after"]["mine"]["answer"] == "blue"
     assert ours["after"]["common"]["loss"] < ours["before"]["base"]["loss"] / 2
     assert theirs["before"]["common"]["loss"] != theirs["before"]["base"]["loss"], "it begins with the first one's work"

@@ -72,10 +72,9 @@ def test_peers_get_the_steps_within_the_budget_and_no_later_one(
         p2pnode.join(later[1], data_dir=tmp_path / "clinic", config=ALONE)
 
 
-def test_a_loop_whose_steps_cannot_be_counted_is_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_loop_whose_steps_cannot_be_counted_is_refused(tmp_path: Path) -> None:
     with pytest.raises(p2pnode.ConfigError, match="make_private before join"):
-        p2pnode.join(nn.Linear(8, 2), samples=5, data_dir=tmp_path, config={**ALONE, "private": {"epsilon": 3}})
-    assert "only 5 samples" in capsys.readouterr().err
+        p2pnode.join(nn.Linear(8, 2), data_dir=tmp_path, config={**ALONE, "private": {"epsilon": 3}})
     loop = private_loop(poisson_sampling=False)
     with pytest.raises(p2pnode.ConfigError, match="poisson_sampling"):
         p2pnode.join(loop[1], data_dir=tmp_path, config=ALONE)
