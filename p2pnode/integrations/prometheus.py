@@ -26,6 +26,7 @@ from p2pnode.web import in_thread, names_this_machine, serving
 log = logging.getLogger(__name__)
 
 ADDRESS = "127.0.0.1:9464"  # the port that OpenTelemetry's exporters for Prometheus have
+ACCEPT_MAX = 2048  # characters of the formats that a request accepts; each is parsed
 COUNTERS: Mapping[str, tuple[str, str]] = {  # measurements that only grow while the node runs: Prometheus' name and description
     "steps": ("steps", "Local steps that this node did."),
     "merges": ("merges", "Times that what others had learned came into the model."),
@@ -76,6 +77,8 @@ class Prometheus(Collector):
         """Answer a request, unless its `Host` is a foreign name that points to this machine (DNS rebinding)."""
         if is_loopback(self._host) and not names_this_machine(request.headers.get("Host", ""), self._host):
             raise web.HTTPForbidden(text="these metrics aren't known by that name; ask for them by the machine's address")
+        if sum(map(len, request.headers.getall("Accept", ()))) > ACCEPT_MAX:
+            raise web.HTTPRequestHeaderFieldsTooLarge(text="accept fewer formats")
         return await self._answer(request)
 
     def record(self, measurements: Measurements) -> None:

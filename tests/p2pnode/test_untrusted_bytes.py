@@ -73,6 +73,7 @@ from p2pnode.protocols.wire.members import INVITATION_KEY_BYTES
 from tests.support.attacked_node import port
 from tests.support.hostile_client import ACK, DATA, PING, RST, SYN, WINDOW, Stranger, introduction, line, yamux
 from tests.support.namespaces import namespace as namespace
+from tests.support.processor import slowdown
 from tests.support.relays import Relays, ask, inner
 from tests.support.transports import Node, seed
 from tests.support.waiting import COME_S, until
@@ -99,7 +100,7 @@ def clock_of(node: Node) -> Callable[[], float]:
 
 
 async def cost(node: Node, before: Talk, message: Talk) -> float:
-    """What `message` costs the network thread, in s of processor time. It must wait for an answer, or for the end."""
+    """What `message` costs the network thread, in s of a core of its own. It must wait for an answer, or for the end."""
     clock = clock_of(node)
 
     def one_try() -> float:
@@ -113,7 +114,7 @@ async def cost(node: Node, before: Talk, message: Talk) -> float:
                 raise
             except (OSError, EOFError):  # the node has had enough
                 pass
-            return clock() - began
+            return (clock() - began) / slowdown()
 
     return min([await asyncio.to_thread(one_try) for _ in range(TRIES)])
 

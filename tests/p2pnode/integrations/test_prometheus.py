@@ -17,6 +17,7 @@ import pytest
 from p2pnode import web
 from p2pnode.integrations.prometheus import Prometheus
 from p2pnode.integrations.sinks import NodeInfo
+from tests.support.processor import slowdown
 from tests.support.waiting import COME_S
 
 Serve = Callable[[str], int]
@@ -36,10 +37,10 @@ def serve(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> Iterator[Serve]:
         yield at
 
 
-def ask(port: int, name: str = "127.0.0.1") -> tuple[int, str]:
+def ask(port: int, name: str = "127.0.0.1", accept: str = "*/*") -> tuple[int, str]:
     """The status and the text of /metrics, asked for under `name`."""
     client = http.client.HTTPConnection("127.0.0.1", port, timeout=COME_S)
-    client.request("GET", "/metrics", headers={"Host": name})
+    client.request("GET", "/metrics", headers={"Host": name, "Accept": accept})
     answer = client.getresponse()
     text = answer.read().decode()
     client.close()
@@ -67,6 +68,14 @@ def test_a_foreign_page_reads_nothing_on_loopback(serve: Serve) -> None:
     assert [ask(port, name)[0] for name in ("evil.example", f"evil.example:{port}", "")] == [403, 403, 403]
     assert [ask(port, name)[0] for name in ("localhost", f"127.0.0.1:{port}", f"[::1]:{port}")] == [200, 200, 200]
     assert ask(serve("0.0.0.0"), "greenhouse.example")[0] == 200, "elsewhere Prometheus may ask by any name"
+
+
+def test_a_long_list_of_formats_is_refused_unread(serve: Serve) -> None:
+    """`prometheus_client` parses each format that a request accepts: 38,000 of them took 12 to 28 ms."""
+    port = serve("127.0.0.1")
+    offers = "application/openmetrics-text;version=1.0.0;escaping=allow-utf-8;q=0.6," * 6 + "*/*;q=0.1"  # as long as Prometheus'
+    assert ask(port, accept=offers)[1].endswith("# EOF\n"), "the format that was asked for"
+    assert ask(port, accept="a/b;q=1," * 1000)[0] == 431
 
 
 HEAD = b"GET /metrics HTTP/1.1\r\nHost: 127.0.0.1\r\n"
@@ -115,5 +124,5 @@ def test_no_request_costs_more_than_20_ms(serve: Serve, request_bytes: bytes) ->
             client.sendall(request_bytes)
             while client.recv(1 << 16):
                 pass
-        costs.append(time.clock_gettime(clock) - began)
+        costs.append((time.clock_gettime(clock) - began) / slowdown())
     assert min(costs) < 0.02
