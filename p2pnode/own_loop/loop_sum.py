@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import math
 import threading
+import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, TypeVar
@@ -101,9 +102,9 @@ class LoopSum:
         with self._lock:
             return _parts(self._model, self._model.common())
 
-    def newest(self) -> State | None:
+    def newest(self, fresh_s: float = 0.0) -> State | None:
         """Return the common model; None if the loop's own is better: no other node has entries, or much was learned since."""
-        return None if self.alone or self._steps.is_old else self.common()
+        return None if self.alone or self._steps.is_old(fresh_s) else self.common()
 
     def best(self) -> State:
         """Return the common model, or else the loop's own when it was copied last."""
@@ -174,12 +175,12 @@ class _LoopSteps:
             self.optimizer.close()
         self._seen = model.working.clone()  # the part of the working model that the loop has
         self._round = 0  # steps between the last two copies
+        self._copied_at = -math.inf
         self._diverged = False
 
-    @property
-    def is_old(self) -> bool:
-        """Tell whether the loop has gone on for more than two rounds since its model was copied."""
-        return self.loop.steps - self.steps > 2 * self._round
+    def is_old(self, fresh_s: float) -> bool:
+        """Tell whether the loop has gone on for more than two rounds, and for `fresh_s`, since its model was copied."""
+        return self.loop.steps - self.steps > 2 * self._round and time.monotonic() - self._copied_at >= fresh_s
 
     def learn(self, steps: int, age: int) -> float:
         """Wait until the loop has made so many steps from now on, and copy its model.
@@ -195,7 +196,7 @@ class _LoopSteps:
         )
         if self._allows is not None and not self._allows():
             return loss if math.isfinite(loss) else 0.0
-        self._round, self.steps = made - self.steps, made
+        self._round, self.steps, self._copied_at = made - self.steps, made, time.monotonic()
         rest = self._sparse.working - self._seen if self.loop.halves else 0.0
         self._seen = torch.cat([state[name].reshape(-1) for name in self._sparse.live])
         torch.add(self._seen, rest, out=self._sparse.working)

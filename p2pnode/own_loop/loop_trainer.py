@@ -108,7 +108,7 @@ class LoopTrainer:
         self._merger: Merger | None = None  # once there was a merge
         self._candidate: State = {}  # a merge's result, while it is judged
         self._is_added = False  # to the loop's model
-        self._merged: tuple[State, int] | None = None  # the last merge's result, and the loop's step at that time
+        self._merged: tuple[State, int, float] | None = None  # the last merge's result, the loop's step then, and the time
         self.resumed: State | None = None
         self._sum: LoopSum | None = None  # with sparse updates, and
         self._saved: CheckpointFile | None = None  # the last loop's checkpoint
@@ -177,12 +177,12 @@ class LoopTrainer:
                 return write_model(self._for_people(), path, {**metadata, "steps": str(self.steps), "partial": "yes"})
         raise ConfigError("a loop of your own exchanges models or sparse updates; set protocol to one of these")
 
-    def newest(self) -> State | None:
-        """Return the last merged model, unless much was learned since; with sparse updates the common one."""
+    def newest(self, fresh_s: float = 0.0) -> State | None:
+        """Return the last merged model, or the common one. None if it is two rounds behind and older than `fresh_s`."""
         if self._sum is not None:
-            return self._sum.newest()
-        merged, at = self._merged or (None, 0)
-        return merged if self._loop.steps - at <= 2 * self._round else None
+            return self._sum.newest(fresh_s)
+        merged, step, at = self._merged or (None, 0, 0.0)
+        return merged if self._loop.steps - step <= 2 * self._round or time.monotonic() - at < fresh_s else None
 
     def finish(self, state: State) -> None:
         """Take over the last model of a loop that has ended, for the last checkpoint, if it is valid."""
@@ -426,7 +426,7 @@ class LoopTrainer:
         self.offered.write(self._candidate)
         self._loop.keep()
         self._note(self._candidate, self.steps)
-        self._merged, self._unsaid = (self._candidate, self._loop.steps), True
+        self._merged, self._unsaid = (self._candidate, self._loop.steps, time.monotonic()), True
 
     def loss_of(self, model: Model) -> float:
         """See `ModelHost`. Always NaN: a loop has no data to test a model on."""

@@ -36,6 +36,7 @@ from p2pnode.training.model_files import write_first
 from p2pnode.training.service import Connection
 
 IDLE_S = 0.02  # between two looks for work while a loop makes no steps
+FRESH_S = 2.0  # `merged` shows a model this young however many steps it lacks: a small model makes 1,000 a second
 SAID_MAX = 8  # merges that are taken back and said one by one; a peer with other labels causes two a second
 NEW_FOLD = "a new fold needs a swarm of its own: another name, and another data_dir if you give one"
 
@@ -124,7 +125,7 @@ class Swarm:
         resume: bool = True,
     ) -> None:
         self.model, self.folder, self.report, self._invitation = model, folder, dict[str, float](), invitation
-        self._took_part = self._ended = False
+        self._took_part = self._ended = self._said_behind = False
         self._merges = Counter[bool]()  # by whether they were kept
         trained = frozenset(name for name, value in tensors.parameters_of(model).items() if value.requires_grad)
         if not trained:
@@ -214,7 +215,8 @@ class Swarm:
         """Make `model` the last merged one in this context, to test and to save it. Afterwards it is the loop's own again.
 
         Yields a dictionary for your measurements: `with swarm.merged() as report: report["accuracy"] = accuracy(model)`. It
-        becomes `report`, and the node shows its loss and accuracy.
+        becomes `report`, and the node shows its loss and accuracy. The model stays the loop's own before the first merge, and
+        when the merged one is far behind, which a line says once.
         """
         before, report = self.show_merged(), dict[str, float]()
         try:
@@ -228,7 +230,9 @@ class Swarm:
         parameters = tensors.parameters_of(self.model).items()
         frozen = {name for name, value in parameters if not value.requires_grad and name not in self._loop.names}
         before = {name: value.detach().clone() for name, value in tensors.named_tensors(self.model) if name not in frozen}
-        self._put_merged(lasting=False)
+        if not self._put_merged(lasting=False) and self._merges[True] and not (self._said_behind or self._ended):
+            self._said_behind = True
+            say("the merged model is far behind your loop, so you test and save your loop's own until the next merge")
         return before
 
     def show_own(self, before: tensors.State) -> None:
@@ -309,7 +313,8 @@ class Swarm:
 
     def _put_merged(self, *, lasting: bool) -> bool:
         """Put the merged model into `model`. Return False if much was learned since: then the loop's own is better."""
-        return self._loop.put(self._trainer.newest() if self._trainer is not None else None, lasting=lasting)
+        newest = None if self._trainer is None else self._trainer.newest(0.0 if lasting else FRESH_S)
+        return self._loop.put(newest, lasting=lasting)
 
     def _say_merge(self, kept: bool) -> None:
         """Tell the user of the 1st, 2nd, 4th, 8th… merge that was kept, and of those taken back, of which the first 8 all."""

@@ -32,7 +32,7 @@ from p2pnode.storage.folder import SOCKET_FILE, holder_of, socket_address
 from p2pnode.training.attached import LOOP_SOCKET
 from tests.p2pnode.own_loop.test_swarm import ALONE, network, trained
 from tests.support.processes import environment
-from tests.support.waiting import wait_for
+from tests.support.waiting import COME_S, wait_for
 
 KILLED = f"""
 import os, sys, torch, p2pnode
@@ -129,9 +129,43 @@ def test_a_merge_that_is_taken_back_names_the_peer(tmp_path: Path, capsys: pytes
             for _ in range(20):  # this loop dislikes every change
                 us.step(0.001 + 1e3 * float((ours[0].weight - network()[0].weight).detach().abs().sum()))  # type: ignore[index]
             said += capsys.readouterr().err
-            return "p2pnode: took back a merge with bob: the loss rose\n" in said
+            return "p2pnode: took back a merge with bob: the loss rose" in said  # the name comes seconds after the first models
 
         wait_for(is_said, "the line")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("protocol", ["sparse", "models"])
+def test_a_fast_loop_gets_the_merged_model_or_is_told_that_it_doesnt(
+    protocol: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A small model is many rounds ahead within milliseconds. `merged` then gave the loop's own model, in silence."""
+    ours, theirs = network(), network()
+    with (
+        p2pnode.join(theirs, data_dir=tmp_path / "bob", config={**ALONE, "protocol": protocol}) as bob,
+        p2pnode.join(ours, invitation=bob.invite(), data_dir=tmp_path / "us", config=ALONE) as us,
+    ):
+
+        def has_merged() -> bool:
+            trained(theirs, bob, 10)
+            trained(ours, us, 10)
+            return us._merges[True] > 0
+
+        def is_own() -> bool:
+            own = nn.utils.parameters_to_vector(ours.parameters())
+            with us.merged():
+                return torch.equal(nn.utils.parameters_to_vector(ours.parameters()), own)
+
+        wait_for(has_merged, "a merge")
+        us._loop.steps += 1_000_000  # before the node could ask for a copy
+        with torch.no_grad():
+            next(ours.parameters()).add_(0.01)
+        monkeypatch.setattr("p2pnode.own_loop.swarm.FRESH_S", COME_S)
+        assert not is_own()
+        assert "behind" not in capsys.readouterr().err
+        monkeypatch.setattr("p2pnode.own_loop.swarm.FRESH_S", 0.0)
+        assert [is_own(), is_own()] == [True, True]
+        assert capsys.readouterr().err.count("p2pnode: the merged model is far behind your loop") == 1
 
 
 @pytest.mark.long
