@@ -43,7 +43,7 @@ from p2pnode.config.loading import CONFIG_FILE, commented_toml, data_folder, loa
 from p2pnode.control import ask
 from p2pnode.errors import ConfigError, NotRunning, redact
 from p2pnode.storage.durable import FILE_MODE, write_whole
-from p2pnode.storage.folder import BUDGET_FILE, peer_id, prepare_folder
+from p2pnode.storage.folder import BUDGET_FILE, HANDED_ON_FILE, peer_id, prepare_folder
 
 if TYPE_CHECKING:
     from p2pnode.node.node import Node
@@ -397,6 +397,9 @@ def renew(
         kept = "last" if (old / BUDGET_FILE).exists() else "best"
         Screen().message(f"founded '{settings.swarm}' anew in {folder}, from the {kept} model in {old}")
         write_whole(folder / RENEWED_FILE, json.dumps({"folder": str(old), "without": left_out}).encode())
+    if (old / BUDGET_FILE).exists():  # last: after a failure the old node keeps its budget
+        write_whole(old / HANDED_ON_FILE, bytes(folder))
+        Screen().message(f"the new node continues the privacy budget; the node in {old} will train no more")
     run(data_dir=folder)
 
 
@@ -409,6 +412,8 @@ def _hand_on_budget(old: Path, new: Config) -> None:
     """Have the new node continue the privacy budget of the old node, if any: both have the same data. Raises ConfigError."""
     if not (old / BUDGET_FILE).exists():
         return
+    if (mark := old / HANDED_ON_FILE).exists():
+        raise ConfigError(f"the node in {old} has handed its privacy budget on to {mark.read_text()}; use that node")
     state = None
     with suppress(NotRunning):
         state = (ask(old, {"do": "status"}).get("privacy") or {}).get("state")
@@ -418,7 +423,6 @@ def _hand_on_budget(old: Path, new: Config) -> None:
     ask(old, {"do": "checkpoint"})  # answered after the last round
     prepare_folder(new.data_dir)
     write_whole(new.data_dir / BUDGET_FILE, (old / BUDGET_FILE).read_bytes())
-    Screen().message(f"the new node continues the privacy budget; keep the node in {old} paused or stopped, or both spend it")
 
 
 def _invitation_of(peer: str, folder: Path) -> str:

@@ -32,6 +32,7 @@ SOCKET_FILE = "control.sock"
 FIRST_FILE = "first.safetensors"  # the weights that this node began with
 FOUNDERS_FILE = "founders.safetensors"  # those that its swarm began with, from the member that invited it
 BUDGET_FILE = "privacy.txt"  # the noisy steps of a private node
+HANDED_ON_FILE = "privacy-handed-on.txt"  # names the folder that spends the rest of that budget, after `renew`
 ADAPTER_FILE = "adapter_config.json"  # of a model with a PEFT adapter, as PEFT names and reads it
 LOOPS = "loops"  # in the default data folder: the folders of training loops that name none, by swarm
 log = logging.getLogger(__name__)

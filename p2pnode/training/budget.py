@@ -23,7 +23,7 @@ from p2pnode.errors import ConfigError, DiskError
 from p2pnode.private import EPSILON_MAX, Private
 from p2pnode.protocols.api.jobs import HISTORY_MAX, NOISE_UNIT, RATE_UNIT, Account, NoisySteps, Spent, folded, steps_in, united
 from p2pnode.storage.durable import add_checksum, remove_checksum, write_whole
-from p2pnode.storage.folder import BUDGET_FILE
+from p2pnode.storage.folder import BUDGET_FILE, HANDED_ON_FILE
 from p2pnode.training.messages import TrainerSettings
 from p2pnode.training.model_files import CheckpointFile
 
@@ -106,10 +106,14 @@ class Budget:
         """Epsilon of all steps; `EPSILON_MAX` if they are too many kinds for a record."""
         return epsilon_of(self.history, self.private.delta) if len(self.history) <= HISTORY_MAX else EPSILON_MAX
 
+    @property
+    def _is_handed_on(self) -> bool:
+        return self._path is not None and self._path.with_name(HANDED_ON_FILE).exists()
+
     def noise_for(self, rate: int) -> int:
         """Return the least noise with which all remaining steps at this sampling `rate` fit the budget; 0 if it is spent."""
         left, history, private = self.private.steps - steps_in(self.history), self.history, self.private
-        if left <= 0 or len(history) >= HISTORY_MAX:
+        if left <= 0 or len(history) >= HISTORY_MAX or self._is_handed_on:
             return 0
         if rate not in self._noises:
             at = bisect_left(NOISES, True, key=lambda noise: (
@@ -137,5 +141,5 @@ class Budget:
             self.history, self._noises = history, {}
         self.save(always=asked is not None)
         history, private, epsilon = self.history, self.private, self.epsilon
-        is_over = not self.noise_for(rate) if rate else epsilon > private.epsilon
+        is_over = not self.noise_for(rate) if rate else epsilon > private.epsilon or self._is_handed_on
         return Spent(history[:HISTORY_MAX], epsilon, private.epsilon, private.delta, is_over, private.steps)

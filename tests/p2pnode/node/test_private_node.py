@@ -15,18 +15,21 @@ import pytest
 from p2pnode import Config, ConfigError, Node, Private, Shard, Task
 from p2pnode.cli.run import assignments
 from p2pnode.cli.status_view import screen
-from p2pnode.config.loading import commented_toml, load
+from p2pnode.config.loading import CONFIG_FILE, commented_toml, load
+from p2pnode.control import ask
 from p2pnode.dashboard.daemons import scene
 from p2pnode.protocols.wire.codec import decode
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.messages import Hello, SignedOffer
 from p2pnode.tasks.digits import digits
 from p2pnode.transport.memory import MemoryTransport
+from tests.p2pnode.own_loop.test_swarm import ALONE
 from tests.p2pnode.training.test_private_steps import by_dp_accounting
 from tests.support.daemons import Daemon
 from tests.support.nodes import make as make
 from tests.support.nodes import network as network
-from tests.support.waiting import until
+from tests.support.processes import bad_input, p2pnode, running, state_of
+from tests.support.waiting import until, wait_for
 
 
 def named_digits(shard: Shard) -> Task:
@@ -117,6 +120,38 @@ def test_the_budget_survives_a_kill_and_a_restored_backup(tmp_path: Path) -> Non
     assert (last["privacy"]["state"], steps_in(last)) == ("spent", 600)
     assert last["steps"] <= 600 - (steps_in(lost) - 150), "the lost steps aren't made again"
     assert 2.9 < last["privacy"]["epsilon"] <= 3
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("protocol", ["sparse", "models"])
+def test_after_renew_only_the_new_node_spends_the_budget(protocol: str, tmp_path: Path) -> None:
+    """The old node was only paused, so `resume`, its active hours or a restart made it spend the rest a second time."""
+    old, new, private = tmp_path / "old", tmp_path / "new", {"epsilon": 3, "steps": 100_000}
+    with ExitStack() as stack:
+
+        def start(name: str, **settings: Any) -> Daemon:
+            daemon = stack.enter_context(closing(Daemon(tmp_path / name, task="digits", protocol=protocol, **settings)))
+            daemon.invitation = daemon.wait_ready()
+            return daemon
+
+        def steps_when_spent(daemon: Daemon) -> int:
+            status = daemon.until(lambda status: status["privacy"]["state"] == "spent" or steps_in(status) > handed)
+            assert (status["errors"], status["trainer"]["state"]) == (0, "working")
+            return steps_in(status)
+
+        lab = start("lab", shard_index=1, cycle_s=0.3)
+        clinic = start("old", join=[lab.invitation], private=private, cycle_s=0.3)
+        clinic.until(lambda status: steps_in(status) >= 20)
+        (old / CONFIG_FILE).write_text(commented_toml(Config(task="digits", private=private, **ALONE)))
+        stack.enter_context(running("renew", new, "--data-dir", old))
+        wait_for(lambda: state_of(new) == "running", "the new node")
+        handed = steps_in(ask(new, {"do": "status"}))
+        assert handed == steps_in(clinic.status()) >= 20
+        ask(old, {"do": "resume"})
+        assert steps_when_spent(clinic) == handed
+        bad_input(p2pnode("renew", tmp_path / "third", "--data-dir", old), f"has handed its privacy budget on to {new}")
+        clinic.end()
+        assert steps_when_spent(start("old", private=private, cycle_s=0.3)) == handed
 
 
 @pytest.mark.parametrize(("least", "warns"), [({}, True), ({"samples_min": 31}, False)])
