@@ -313,7 +313,7 @@ class Swarm:
 
     def _put_merged(self, *, lasting: bool) -> bool:
         """Put the merged model into `model`. Return False if much was learned since: then the loop's own is better."""
-        newest = None if self._trainer is None else self._trainer.newest(0.0 if lasting else FRESH_S)
+        newest = None if self._trainer is None else self._trainer.newest(0.0 if lasting or self._ended else FRESH_S)
         return self._loop.put(newest, lasting=lasting)
 
     def _say_merge(self, kept: bool) -> None:

@@ -166,6 +166,9 @@ def test_a_fast_loop_gets_the_merged_model_or_is_told_that_it_doesnt(
         monkeypatch.setattr("p2pnode.own_loop.swarm.FRESH_S", 0.0)
         assert [is_own(), is_own()] == [True, True]
         assert capsys.readouterr().err.count("p2pnode: the merged model is far behind your loop") == 1
+        monkeypatch.setattr("p2pnode.own_loop.swarm.FRESH_S", COME_S)
+        us.close(keep=True)
+        assert is_own(), "after the end nothing would bring the loop's own model back"
 
 
 @pytest.mark.long
