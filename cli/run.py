@@ -23,8 +23,8 @@ import stat
 import threading
 import time
 import tomllib
-from collections.abc import Container, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Container, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import fields, replace
 from functools import partial
 from pathlib import Path
@@ -380,8 +380,8 @@ def renew(
     settings = replace(load({**flags, "data_dir": old}, file=config), data_dir=folder, join=())
     if with_ is not None:
         invitation = _invitation_of(peer_called(with_, old), old)
-        _hand_on_budget(old, settings)
-        _write(replace(settings, join=(invitation,)))
+        with _handing_on_budget(old, folder):
+            _write(replace(settings, join=(invitation,)))
     else:
         left_out = [peer_called(peer, old) for peer in without or ()]
         for peer in left_out:
@@ -391,15 +391,12 @@ def renew(
         with suppress(NotRunning):
             if settings.protocol == AUTO and (ask(old, {"do": "status"}).get("ledger") or {}).get("outgrown"):
                 settings = replace(settings, protocol="modest")
-        _hand_on_budget(old, settings)
-        settings = found_anew(old, settings)
-        _write(settings)
+        with _handing_on_budget(old, folder):
+            settings = found_anew(old, settings)
+            _write(settings)
         kept = "last" if (old / BUDGET_FILE).exists() else "best"
         Screen().message(f"founded '{settings.swarm}' anew in {folder}, from the {kept} model in {old}")
         write_whole(folder / RENEWED_FILE, json.dumps({"folder": str(old), "without": left_out}).encode())
-    if (old / BUDGET_FILE).exists():  # last: after a failure the old node keeps its budget
-        write_whole(old / HANDED_ON_FILE, bytes(folder))
-        Screen().message(f"the new node continues the privacy budget; the node in {old} will train no more")
     run(data_dir=folder)
 
 
@@ -408,21 +405,41 @@ def _write(settings: Config) -> None:
     write_whole(settings.data_dir / CONFIG_FILE, commented_toml(settings).encode())
 
 
-def _hand_on_budget(old: Path, new: Config) -> None:
-    """Have the new node continue the privacy budget of the old node, if any: both have the same data. Raises ConfigError."""
+@contextmanager
+def _handing_on_budget(old: Path, new: Path) -> Iterator[None]:
+    """Move the privacy budget, if any, to the node that this context makes; after a failure it stays. Raises ConfigError."""
     if not (old / BUDGET_FILE).exists():
+        yield
         return
     if (mark := old / HANDED_ON_FILE).exists():
-        raise ConfigError(f"the node in {old} has handed its privacy budget on to {mark.read_text()}; use that node")
-    state = None
+        raise ConfigError(f"the node in {old} has handed its privacy budget on to {mark.read_text()}; use that node, or, if it "
+                          f"has made no step, delete its folder and {mark}")  # fmt: skip
+    status: dict[str, Any] = {}
     with suppress(NotRunning):
-        state = (ask(old, {"do": "status"}).get("privacy") or {}).get("state")
-    if state in (None, "waiting"):
+        status = ask(old, {"do": "status"})
+    if (status.get("privacy") or {}).get("state") in (None, "waiting"):
         raise ConfigError(f"the node in {old} must hear from a peer what it has spent; run it until it has met one, then renew")
+
+    def copy() -> None:
+        with suppress(NotRunning):
+            ask(old, {"do": "checkpoint"})  # answered after the last round
+        write_whole(new / BUDGET_FILE, (old / BUDGET_FILE).read_bytes())
+
+    prepare_folder(new)
     ask(old, {"do": "pause"})
-    ask(old, {"do": "checkpoint"})  # answered after the last round
-    prepare_folder(new.data_dir)
-    write_whole(new.data_dir / BUDGET_FILE, (old / BUDGET_FILE).read_bytes())
+    try:
+        copy()
+        yield
+        write_whole(mark, bytes(new))
+        copy()  # a restart or the active hours may have ended the pause
+    except BaseException:
+        for path in (new / BUDGET_FILE, mark):
+            path.unlink(missing_ok=True)
+        raise
+    finally:
+        with suppress(NotRunning):
+            ask(old, {"do": "pause" if status["paused"] else "resume"})
+    Screen().message(f"the new node continues the privacy budget; the node in {old} will train no more")
 
 
 def _invitation_of(peer: str, folder: Path) -> str:

@@ -44,7 +44,7 @@ def check_running(status: Status) -> Iterator[Finding]:
             if privacy["state"] == "spent"
             else "connect it to a peer"
         )
-        yield warn("privacy", f"{privacy.get('text')}; {why}", advice)
+        yield warn("privacy", f"{privacy.get('text')}; {why}", "use the new node" if privacy.get("is_handed_on") else advice)
     if ignored := status.get("ignored"):
         advice = "compare with them how classes are numbered and how data is prepared; once that is mended, all count again"
         yield warn("members", str(ignored.get("text")).removesuffix("."), advice)

@@ -32,6 +32,7 @@ from p2pnode.protocols.membership.roster_sync import SHUT_OUT
 from p2pnode.protocols.presence.budgets import BudgetStatus
 from p2pnode.protocols.presence.mode import LINKS_MAX, Member, PresenceStatus
 from p2pnode.protocols.wire.identity import PeerId, peer_text
+from p2pnode.storage.folder import HANDED_ON_FILE
 from p2pnode.training.attached import OWN_LOOP
 from p2pnode.transport.interface import CIRCUIT, LOOPBACK, Traffic
 
@@ -192,7 +193,7 @@ def _running_status(parts: Components, driver: CoreDriver, report: NodeReport) -
         "bulk": seen.bulk,
         "active": parts.active_hours.status(),
         "budget": parts.data_budget.status(),
-        "privacy": _privacy(seen.of(BudgetStatus), is_loop=parts.config.task == OWN_LOOP),
+        "privacy": _privacy(seen.of(BudgetStatus), parts.config.data_dir, is_loop=parts.config.task == OWN_LOOP),
         "rates": {"upload": parts.config.rates.upload or None, "download": parts.config.rates.download or None},
         "protocol": parts.config.protocol,
         "byzantine_max": parts.config.byzantine_max,
@@ -220,16 +221,19 @@ def _running_status(parts: Components, driver: CoreDriver, report: NodeReport) -
     }
 
 
-def _privacy(seen: BudgetStatus | None, *, is_loop: bool) -> dict[str, Any] | None:
+def _privacy(seen: BudgetStatus | None, folder: Path, *, is_loop: bool) -> dict[str, Any] | None:
     """Return the privacy budget, with all steps, so that people can check its epsilon. None if the node isn't private."""
     if seen is None or (spent := seen.spent) is None:
         return None
     state = "spent" if spent.is_over else "waiting" if seen.waits else "learning"
     unsent = "; the figure includes steps of your loop beyond the limit, which weren't sent" * is_loop
+    is_handed_on = spent.is_over and (folder / HANDED_ON_FILE).exists()
+    over = "`renew` has handed the rest of the budget on to a new node, so this one only receives" if is_handed_on else IS_OVER
     return {
         "state": state,
+        "is_handed_on": is_handed_on,
         "text": said_of_budget(spent),
-        "why": {"spent": IS_OVER + unsent, "waiting": WAITS}.get(state),
+        "why": {"spent": over + unsent, "waiting": WAITS}.get(state),
         "steps": steps_in(spent.history),
         "steps_max": None if is_loop else spent.steps_max,
         **{name: getattr(spent, name) for name in ("epsilon", "epsilon_max", "delta")},

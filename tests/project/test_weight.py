@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.project.weigh import PRODUCT, files_now, weigh
 
-TOKENS_MAX = 391_200  # whoever raises it gives the reason in the same commit; whoever makes the code lighter lowers it
+TOKENS_MAX = 391_400  # whoever raises it gives the reason in the same commit; whoever makes the code lighter lowers it
 
 
 def test_the_code_is_no_heavier() -> None:

@@ -21,6 +21,7 @@ from p2pnode.dashboard.daemons import scene
 from p2pnode.protocols.wire.codec import decode
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.messages import Hello, SignedOffer
+from p2pnode.storage.folder import BUDGET_FILE
 from p2pnode.tasks.digits import digits
 from p2pnode.transport.memory import MemoryTransport
 from tests.p2pnode.own_loop.test_swarm import ALONE
@@ -142,13 +143,18 @@ def test_after_renew_only_the_new_node_spends_the_budget(protocol: str, tmp_path
         lab = start("lab", shard_index=1, cycle_s=0.3)
         clinic = start("old", join=[lab.invitation], private=private, cycle_s=0.3)
         clinic.until(lambda status: steps_in(status) >= 20)
+        (old / CONFIG_FILE).write_text(commented_toml(Config(task="missing.py:task", private=private, **ALONE)))
+        bad_input(p2pnode("renew", tmp_path / "failed", "--data-dir", old), "missing.py")
+        assert not (tmp_path / "failed" / BUDGET_FILE).exists()
+        before = steps_in(clinic.status())
+        clinic.until(lambda status: steps_in(status) > before)
         (old / CONFIG_FILE).write_text(commented_toml(Config(task="digits", private=private, **ALONE)))
         stack.enter_context(running("renew", new, "--data-dir", old))
         wait_for(lambda: state_of(new) == "running", "the new node")
         handed = steps_in(ask(new, {"do": "status"}))
         assert handed == steps_in(clinic.status()) >= 20
-        ask(old, {"do": "resume"})
         assert steps_when_spent(clinic) == handed
+        assert "`renew` has handed" in clinic.status()["privacy"]["why"]
         bad_input(p2pnode("renew", tmp_path / "third", "--data-dir", old), f"has handed its privacy budget on to {new}")
         clinic.end()
         assert steps_when_spent(start("old", private=private, cycle_s=0.3)) == handed
