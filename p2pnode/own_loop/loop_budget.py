@@ -9,6 +9,7 @@ import gc
 import inspect
 import math
 import sys
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -19,10 +20,11 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from p2pnode.errors import ConfigError
 from p2pnode.own_loop.loop_model import LoopModel, say
 from p2pnode.private import EPSILON_MAX, Private
-from p2pnode.protocols.api.jobs import NOISE_UNIT, RATE_UNIT, Account, NoisySteps, Spent, StepHistory, folded, united
-from p2pnode.training.budget import CHECKPOINT_KEY, new_start, open_budget
+from p2pnode.protocols.api.jobs import NOISE_UNIT, RATE_UNIT, Account, NoisySteps, Spent, StepHistory, folded, steps_in, united
+from p2pnode.training.budget import CHECKPOINT_KEY, Budget, open_budget
 from p2pnode.training.messages import TrainerSettings
 
+EXACT_MAX, NOISE_GRID = 16, 1.03  # after so many noises, as of a scheduler, they go down to powers of this: a record holds 256
 UNCOUNTED = "this loop's epsilon can't be counted"
 NO_OPACUS = "private is set, but Opacus doesn't train all of this model; call its PrivacyEngine.make_private before join."
 
@@ -31,7 +33,7 @@ class StepCounter:
     """Step hook of an Opacus optimizer, around `hook`, which tells `accountant`. `history`: all steps of the optimizer."""
 
     def __init__(self, hook: Any, accountant: Any) -> None:
-        self._hook, self._accountant, self._start = hook, accountant, new_start()
+        self._hook, self._accountant, self._start = hook, accountant, 0
         self.history: StepHistory = ()
         self.is_due = False  # a noisy gradient waits for its step
         for noise, rate, steps in accountant.history:
@@ -45,8 +47,19 @@ class StepCounter:
 
     def count(self, noise: float, rate: float, steps: int = 1) -> None:
         """Count steps, with the rate rounded up and the noise down."""
+        if len(self.history) >= EXACT_MAX and noise > 0:
+            noise = NOISE_GRID ** math.floor(math.log(noise, NOISE_GRID))
         made = NoisySteps(min(RATE_UNIT, math.ceil(rate * RATE_UNIT)), math.floor(noise * NOISE_UNIT + 1e-6), steps, self._start)
         self.history = folded((*self.history, made), 0)
+
+    def begin(self, budget: Budget) -> None:
+        """Name the steps after the start of `budget`, unless an earlier `join` has named them."""
+        self.is_due = False
+        if not self._start:
+            self._start, self.history = budget.start, tuple(replace(one, start=budget.start) for one in self.history)
+            if self.history and budget.history:
+                say(f"Opacus' accountant has {steps_in(self.history):,} steps from before join, which count twice if they are of "
+                    "this node's last run; next time load no checkpoint of Opacus, since join restores the model")  # fmt: skip
 
 
 def _living(*kinds: type) -> list[Any]:
@@ -96,8 +109,8 @@ class LoopBudget:
         self._counter, self._loop, self._is_over = counter, loop, False
         self.budget = open_budget((settings.private or Private(EPSILON_MAX)) if counter else None, folder, settings)
         self._hook = register_optimizer_step_post_hook(self._check_step) if counter else None
-        if counter is not None:
-            counter.is_due = False
+        if counter is not None and self.budget is not None:
+            counter.begin(self.budget)
 
     def _check_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         """Count a step of the model that Opacus didn't make as a step without noise."""

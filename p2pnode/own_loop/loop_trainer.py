@@ -211,6 +211,8 @@ class LoopTrainer:
             suits = is_float32 and not any(value.is_complex() for value in self._loop.model.parameters())
             settings = replace(settings, protocol="sparse" if suits and not measured_layers(self._loop.model) else "models")
         self._blobs, self._encoding = request.blobs, encoding_named(settled(settings.encoding, settings.protocol))
+        if request.is_private is (self._counter is None):
+            raise ConfigError("one loop of this node is private, and another isn't; take a new data folder.")
         self._settings, self._budget = settings, LoopBudget(self._counter, self._loop, settings, self._blobs.parent)
         with suppress(OSError):
             file = request.last[0] if request.last else settings.resume

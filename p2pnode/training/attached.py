@@ -149,9 +149,7 @@ class AttachedLoop:
                 raise LoopEnded(NO_LOOP if self._stays else "the training loop has ended without leaving the swarm")
             try:
                 last = None if self._last is None else (self._last, self._steps)
-                ready: Ready = await self._converse(Start(self._settings, self._blobs, last=last))
-                if self._is_private not in (None, ready.spent is not None):
-                    raise ConfigError("one loop of this node is private, and another isn't; take a new data folder")
+                ready: Ready = await self._converse(Start(self._settings, self._blobs, last=last, is_private=self._is_private))
                 self._is_private = ready.spent is not None
             except ConfigError as error:
                 self._hang_up()

@@ -71,11 +71,6 @@ def open_budget(private: Private | None, folder: Path, settings: TrainerSettings
     return Budget(private, path, kept or ())
 
 
-def new_start() -> int:
-    """Return a name for a start, as of `NoisySteps`."""
-    return time.time_ns() // 1000
-
-
 class Budget:
     """Budget in the file `path`; None: in memory only. `at_least`: the rows of a checkpoint. Raises ConfigError."""
 
@@ -93,7 +88,8 @@ class Budget:
             raise ConfigError(WAS_PRIVATE.format(path.parent))
         history = united(*(tuple(NoisySteps(*row) for row in rows) for rows in (self._saved["history"], at_least)))
         starts = sorted({0, *(one.start for one in history)})
-        self.history, self._start = folded(history, starts[-STARTS_KEPT:][0]), max(new_start(), starts[-1] + 1)
+        self.history = folded(history, starts[-STARTS_KEPT:][0])
+        self.start = max(time.time_ns() // 1000, starts[-1] + 1)  # as of `NoisySteps`; clocks can go back
         self._noises: dict[int, int] = {}  # by rate
 
     @property
@@ -123,7 +119,7 @@ class Budget:
 
     def spend(self, rate: int, noise: int) -> None:
         """Count one step."""
-        self.history = folded((*self.history, NoisySteps(rate, noise, 1, self._start)), 0)
+        self.history = folded((*self.history, NoisySteps(rate, noise, 1, self.start)), 0)
 
     def save(self, *, always: bool = False) -> None:
         """Make the steps so far durable. `always`: also if there are none. Raises DiskError."""

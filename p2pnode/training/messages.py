@@ -126,13 +126,14 @@ class Start(Request[Ready]):
 
     `blobs`: the folder where models are handed over; the node may delete any file there but that of the last model. `modules`:
     the folders with the user's modules, empty if the trainer knows them. `last`: the file of the model that an earlier process
-    handed over last, and its steps.
+    handed over last, and its steps. `is_private`: as the node's first loop was; None before it.
     """
 
     settings: TrainerSettings
     blobs: Path
     modules: tuple[str, ...] = ()
     last: tuple[Path, int] | None = None
+    is_private: bool | None = None
 
 
 @dataclass(frozen=True, slots=True)

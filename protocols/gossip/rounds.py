@@ -116,7 +116,8 @@ class Rounds:
         self.own.take_steps(event, turn)
         self._learned += event.steps
         self._step_s = (turn.now - self._training_began) / event.steps if event.steps else self._step_s
-        self._publish(turn)
+        if event.steps or event.spent is None or not event.spent.is_over:  # else it may be a new loop's model, beyond the budget
+            self._publish(turn)
         if not (self._settings.never_rests and self._merge_ready(turn)):
             self._rest(turn)
 
