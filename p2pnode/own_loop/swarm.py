@@ -226,11 +226,11 @@ class Swarm:
         self.tell(report)
 
     def show_merged(self) -> tensors.State:
-        """Put the merged model into `model`. Return the state for `show_own`."""
+        """Put the merged model into `model`, unless the swarm was left. Return the state for `show_own`."""
         parameters = tensors.parameters_of(self.model).items()
         frozen = {name for name, value in parameters if not value.requires_grad and name not in self._loop.names}
         before = {name: value.detach().clone() for name, value in tensors.named_tensors(self.model) if name not in frozen}
-        if not self._put_merged(lasting=False) and self._merges[True] and not (self._said_behind or self._ended):
+        if not (self._ended or self._put_merged(lasting=False) or self._said_behind) and self._merges[True]:
             self._said_behind = True
             say("the merged model is far behind your loop, so you test and save your loop's own until the next merge")
         return before
@@ -313,7 +313,7 @@ class Swarm:
 
     def _put_merged(self, *, lasting: bool) -> bool:
         """Put the merged model into `model`. Return False if much was learned since: then the loop's own is better."""
-        newest = None if self._trainer is None else self._trainer.newest(0.0 if lasting or self._ended else FRESH_S)
+        newest = None if self._trainer is None else self._trainer.newest(0.0 if lasting else FRESH_S)
         return self._loop.put(newest, lasting=lasting)
 
     def _say_merge(self, kept: bool) -> None:
