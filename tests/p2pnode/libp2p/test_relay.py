@@ -36,6 +36,10 @@ CHUNK = bytes(256 * 1024)
 
 @pytest.fixture
 async def world(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Relays]:
+    async def blocked(*_: object) -> None:
+        raise ConnectionRefusedError
+
+    monkeypatch.setattr(autonat, "dial_from", blocked)  # now and then a hole punch works on loopback, and ends the circuit
     monkeypatch.setattr(autonat, "RETRY_S_MIN", 0.1)
     monkeypatch.setattr(autonat, "RETRY_S_MAX", 0.5)
     made = Relays()
@@ -312,6 +316,7 @@ async def test_a_circuit_has_a_pace_and_an_end_and_an_idle_one_ends_sooner(world
         inner(relay)._relay.limits = bound
         while len(one.all(PeerDown)) < number:  # on a slow machine a circuit may end before there is a link
             tries = len(one.all(DialFailed))
+            assert tries < 1000, one.all(DialFailed)[-1]
             one.transport.dial(two.peer, circuits(two))
             await one.until(lambda: len(one.all(PeerDown)) == number or len(one.all(DialFailed)) > tries)  # noqa: B023
 
