@@ -24,7 +24,7 @@ from p2pnode.protocols.api.jobs import NOISE_UNIT, RATE_UNIT, Account, NoisyStep
 from p2pnode.training.budget import CHECKPOINT_KEY, Budget, open_budget
 from p2pnode.training.messages import TrainerSettings
 
-EXACT_MAX, NOISE_GRID = 16, 1.03  # after so many noises, as of a scheduler, they go down to powers of this: a record holds 256
+EXACT_MAX, NOISE_GRID = 16, 1.03  # a record holds 256 noises: after the first 16 they are rounded down to powers of 1.03
 UNCOUNTED = "this loop's epsilon can't be counted"
 NO_OPACUS = "private is set, but Opacus doesn't train all of this model; call its PrivacyEngine.make_private before join."
 

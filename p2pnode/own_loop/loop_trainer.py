@@ -211,7 +211,7 @@ class LoopTrainer:
             suits = is_float32 and not any(value.is_complex() for value in self._loop.model.parameters())
             settings = replace(settings, protocol="sparse" if suits and not measured_layers(self._loop.model) else "models")
         self._blobs, self._encoding = request.blobs, encoding_named(settled(settings.encoding, settings.protocol))
-        if request.is_private is (self._counter is None):
+        if request.is_private not in (None, self._counter is not None):
             raise ConfigError("one loop of this node is private, and another isn't; take a new data folder.")
         self._settings, self._budget = settings, LoopBudget(self._counter, self._loop, settings, self._blobs.parent)
         with suppress(OSError):

@@ -100,7 +100,7 @@ def clock_of(node: Node) -> Callable[[], float]:
 
 
 async def cost(node: Node, before: Talk, message: Talk) -> float:
-    """What `message` costs the network thread, in s of a core of its own. It must wait for an answer, or for the end."""
+    """Return the network thread's seconds for `message` on an unshared core. `message` must wait for an answer or the end."""
     clock = clock_of(node)
 
     def one_try() -> float:
