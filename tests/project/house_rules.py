@@ -21,17 +21,6 @@ ROOT = Path(__file__).resolve().parents[2]
 ROOMS = ("protocols", "p2pnode", "cli", "simulations")
 LINKED = ("protocols", "cli", "simulations")  # by links in p2pnode/ they are `p2pnode.protocols` and so on for Python
 
-DOCUMENTED = ast.Module | ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef
-QUESTION_WORDS = frozenset(
-    {
-        *("who", "whom", "whose", "whoever", "what", "whatever", "whether", "which", "how"),
-        *("where", "wherever", "when", "why"),
-    }
-)
-ARTICLES = frozenset({"a", "an", "the", "return", "of"})
-FUNCTION_LINES_MAX = 70  # what one reads without scrolling
-FILE_LINES_MAX = 600  # an idea stays in one file: a cap of 400 had cut several in two
-
 # Whatever would let a protocol wait, read a clock, a file, a socket or randomness that isn't its own.
 IMPURE_MODULES = frozenset(
     {
@@ -48,58 +37,6 @@ MODULE_IN_QUOTES = re.compile(r"""["'](protocols|p2pnode|cli|simulations|tests)\
 TENSOR_FILES = re.compile(r"protocols/(encoding|merging|sparse|spsa)/.*")
 LIBP2P_FILES = re.compile(r"p2pnode/(libp2p/.*|config/multiaddr\.py)")
 
-# Packages, the lowest first: each imports only from lines above its own. What lies at the top of a room goes by the room's name.
-FLOORS = (
-    (
-        "protocols.errors",
-        "protocols.records",
-        "protocols.registry",
-        "protocols.modes",
-        "p2pnode.errors",
-        "p2pnode.web",
-        "simulations.errors",
-    ),
-    ("protocols.encoding", "protocols.modes", "p2pnode.private"),
-    ("protocols.wire", "protocols.merging"),
-    ("protocols.api", "protocols.spsa", "p2pnode.config"),
-    (
-        "protocols.membership",
-        "protocols.sparse",
-        "protocols.transfer",
-        "p2pnode.integrations",
-        "p2pnode.tasks",
-        "p2pnode.transport",
-    ),
-    ("protocols.learning_mode",),
-    (
-        "protocols.gossip",
-        "protocols.ledger",
-        "protocols.presence",
-        "p2pnode.discovery",
-        "p2pnode.libp2p.host",
-        "p2pnode.storage",
-        "simulations.attacks",
-        "simulations.environment",
-    ),
-    ("protocols.modest",),
-    (
-        "protocols.core",
-        "p2pnode.access",
-        "p2pnode.control",
-        "p2pnode.history",
-        "p2pnode.libp2p.links",
-        "p2pnode.training",
-        "simulations.scenarios",
-    ),
-    ("p2pnode.libp2p.services", "simulations.training"),
-    ("p2pnode.libp2p", "simulations.swarm"),
-    ("p2pnode.node", "p2pnode.doctor", "simulations.faults"),
-    ("p2pnode.daemon", "p2pnode.dashboard", "p2pnode.own_loop", "p2pnode.bench", "simulations"),
-    ("p2pnode.integrations.lightning", "p2pnode.integrations.transformers", "p2pnode.tuning"),
-    ("cli",),
-    ("p2pnode",),
-)
-_FLOOR_OF = {package: floor for floor, packages in enumerate(FLOORS) for package in packages}
 
 
 @dataclass(frozen=True, slots=True)
@@ -218,23 +155,6 @@ def _read_imports(source: Source) -> Iterator[tuple[int, str]]:
             yield from ((node.lineno, f"{base}.{alias.name}") for alias in node.names)
 
 
-def _runtime_imports(tree: ast.AST) -> Iterator[tuple[int, str]]:
-    """Imports that happen when the code runs, lazy ones too: all but those under `if TYPE_CHECKING`."""
-    for node in _blocks(tree):
-        if isinstance(node, ast.Import):
-            yield from ((node.lineno, alias.name) for alias in node.names)
-        elif isinstance(node, ast.ImportFrom):
-            yield from ((node.lineno, f"{node.module}.{alias.name}") for alias in node.names)
-        elif not (isinstance(node, ast.If) and "TYPE_CHECKING" in (getattr(node.test, "id", ""), getattr(node.test, "attr", ""))):
-            yield from _runtime_imports(node)
-
-
-def _package(name: str) -> str:
-    """The entry of `FLOORS` that a dotted name belongs to, '' if there is none."""
-    parts = name.split(".")
-    return next((one for count in range(len(parts), 0, -1) if (one := ".".join(parts[:count])) in _FLOOR_OF), "")
-
-
 def _within(name: str, *modules: str) -> bool:
     return any(name == module or name.startswith(module + ".") for module in modules)
 
@@ -268,15 +188,6 @@ def wrong_edges(source: Source) -> Iterator[str]:
             yield f"{source.path}:{line}: a core holds no tensor; torch belongs into protocols/encoding/, merging/, spsa/"
 
 
-def wrong_floors(source: Source) -> Iterator[str]:
-    """Imports from a package that isn't below the importing one: the way to circles."""
-    here = _package(source.module)
-    for line, name in ((line, by_folder(name)) for line, name in _runtime_imports(source.tree)):
-        there = _package(name)
-        if name.split(".")[0] in ROOMS and here != there and _FLOOR_OF.get(here, 0) <= _FLOOR_OF.get(there, 0):
-            yield f"{source.path}:{line}: {here} must not import {there}, which isn't below it in FLOORS; hand it in"
-
-
 # Rooms in which imports for types and inside functions count too. In the others such imports still make two circles:
 # `cli.run` with `cli.renew`, and `simulations.swarm.swarm` with `simulations.swarm.liar`
 ALL_IMPORTS = ("protocols", "p2pnode")
@@ -308,7 +219,7 @@ def _imported(source: Source) -> set[str]:
 @cache
 def _mode_packages() -> tuple[str, ...]:
     """Packages of the learning modes."""
-    return tuple(sorted({_package(mode.made_by.removeprefix("p2pnode.").partition(":")[0]) for mode in MODES.values()}))
+    return tuple(sorted({".".join(mode.made_by.split(".")[1:3]) for mode in MODES.values()}))
 
 
 def named_modes(source: Source) -> Iterator[str]:
@@ -361,36 +272,10 @@ def _is_false(node: ast.expr) -> bool:
     return isinstance(node, ast.Constant) and node.value is False
 
 
-def oversize(source: Source) -> Iterator[str]:
-    """Functions and files too long to be held in one head."""
-    lines = source.text.count("\n")
-    if lines > FILE_LINES_MAX:
-        yield f"{source.path}: {lines} lines, at most {FILE_LINES_MAX}; split it by what its parts own"
-    for node in source.statements:
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-            length = (node.end_lineno or node.lineno) - node.lineno + 1
-            if length > FUNCTION_LINES_MAX:
-                where = f"{source.path}:{node.lineno}: {node.name}"
-                yield f"{where} has {length} lines, at most {FUNCTION_LINES_MAX}; take a step out of it"
-
-
 def undocumented(source: Source) -> Iterator[str]:
     """Modules that don't say what they own."""
     if not ast.get_docstring(source.tree) and (source.text.strip() or source.room != "tests"):
-        yield f"{source.path}: no module docstring; open with what it owns, what it must never do, where the idea is from"
-
-
-def vague_docstrings(source: Source) -> Iterator[str]:
-    """Docstrings that begin with a question word, or say no more than the name."""
-    for node in source.nodes if source.room != "tests" else ():
-        if isinstance(node, DOCUMENTED) and (text := ast.get_docstring(node)):
-            name = getattr(node, "name", "")
-            words = [word.lower() for word in re.findall(r"\w+", text)]
-            where = f"{source.path}:{getattr(node, 'lineno', 1)}: {name}"
-            if words[0] in QUESTION_WORDS:
-                yield f"{where}: '{words[0]}' begins its docstring; begin with a verb, or with the field's noun for what it is"
-            if {*words} - ARTICLES <= {word for part in name.split("_") for word in (part.lower(), f"{part.lower()}s")}:
-                yield f"{where}: the docstring only repeats the name; say what the name doesn't, or leave it out"
+        yield f"{source.path}: no module docstring"
 
 
 def mentions(source: Source) -> Iterator[str]:

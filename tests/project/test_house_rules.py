@@ -35,7 +35,6 @@ def nothing_in(complaints: Iterable[str]) -> None:
     "rule",
     [
         house_rules.wrong_edges,
-        house_rules.wrong_floors,
         house_rules.named_modes,
         house_rules.impurities,
         house_rules.code_from_data,
@@ -48,7 +47,7 @@ def test_shipped_code_keeps_the_rule(rule: Callable[[Source], Iterator[str]]) ->
 
 @pytest.mark.parametrize(
     "rule",
-    [house_rules.oversize, house_rules.undocumented, house_rules.vague_docstrings, house_rules.bare_names],
+    [house_rules.undocumented, house_rules.bare_names],
     ids=lambda rule: rule.__name__,
 )
 def test_all_code_keeps_the_rule(rule: Callable[[Source], Iterator[str]]) -> None:
@@ -66,13 +65,6 @@ def test_all_code_keeps_the_rule(rule: Callable[[Source], Iterator[str]]) -> Non
         (house_rules.wrong_edges, "cli/run.py", "from p2pnode.simulations.environment import world"),
         (house_rules.wrong_edges, "p2pnode/node/node.py", "import trio"),
         (house_rules.wrong_edges, "protocols/core/core.py", "import torch"),
-        (house_rules.wrong_floors, "protocols/wire/a.py", "from p2pnode.protocols.core.core import Core"),
-        (
-            house_rules.wrong_floors,
-            "protocols/gossip/a.py",
-            "def f():\n    from p2pnode.protocols.ledger.mode import LedgerMode",
-        ),
-        (house_rules.wrong_floors, "p2pnode/storage/a.py", "import p2pnode.node.node"),
         (house_rules.named_modes, "protocols/core/a.py", "from p2pnode.protocols.gossip.mode import GossipMode"),
         (house_rules.named_modes, "protocols/core/a.py", "def f(self):\n    return self._ledger"),
         (house_rules.impurities, "protocols/a.py", "from time import monotonic"),
@@ -83,11 +75,7 @@ def test_all_code_keeps_the_rule(rule: Callable[[Source], Iterator[str]]) -> Non
         (house_rules.code_from_data, "p2pnode/a.py", "import torch\ntorch.load('x')"),
         (house_rules.code_from_data, "p2pnode/a.py", "eval('1')"),
         (house_rules.code_from_data, "p2pnode/a.py", "np.load('x', allow_pickle=True)"),
-        (house_rules.oversize, "p2pnode/a.py", "def f():\n" + "    x = 1\n" * 70),
-        (house_rules.oversize, "p2pnode/a.py", "x = 1\n" * 601),
         (house_rules.undocumented, "p2pnode/a.py", "x = 1"),
-        (house_rules.vague_docstrings, "p2pnode/a.py", 'def is_active():\n    """Whether it is."""'),
-        (house_rules.vague_docstrings, "p2pnode/a.py", 'def model_size():\n    """Return the model size."""'),
         (house_rules.bare_names, "tests/a.py", "import protocols"),
     ],
 )

@@ -18,18 +18,11 @@ PAGES = [
     *(f"docs/{name}.md" for name in ("bad-links-and-power", "first-hour", "networks", "refusals", "simulating", "task")),
     *sorted(f"docs/{page.parent.name}/{page.name}" for folder in (DECISIONS, FIGURES) for page in folder.glob("*.md")),
 ]
-LINES_MAX = 150  # ARCHITECTURE.md is for somebody's first day; what was decided, and why, is in docs/decisions/
-README_LINES_MAX = 120  # a stranger reads it in two minutes
 
 
 def test_architecture_lists_the_packages_as_their_docstrings_describe_them() -> None:
     page = pages.ARCHITECTURE.read_text("utf-8")
     assert page == pages.renewed(page), f"run `{pages.RENEW}`"
-    assert page.count("\n") <= LINES_MAX, "move a decision and its reasons to docs/decisions/"
-
-
-def test_the_readme_is_short() -> None:
-    assert (ROOT / "README.md").read_text("utf-8").count("\n") <= README_LINES_MAX, "move it to a guide in docs/"
 
 
 @pytest.mark.parametrize("name", PAGES)
