@@ -2,7 +2,7 @@
 site_name: p2pnode
 docs_dir: docs
 site_dir: build/site
-hooks: [docs/site_files.py]
+hooks: [.ci/mkdocs_hooks.py]
 theme:
   name: readthedocs
   highlightjs: false  # it comes from another host

@@ -10,8 +10,8 @@ import os
 from contextlib import AsyncExitStack
 from importlib.resources import files
 
-from p2pnode.libp2p.probe import ProbeIdentity, probe
-from p2pnode.libp2p.transport import Libp2pTransport, Reachability
+from p2pnode.network.libp2p.probe import ProbeIdentity, probe
+from p2pnode.network.libp2p.transport import Libp2pTransport, Reachability
 
 
 async def main() -> None:

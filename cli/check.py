@@ -15,7 +15,7 @@ from p2pnode.cli.options import AsJson
 from p2pnode.cli.render import Screen, count, duration, number, size
 from p2pnode.cli.run import assignments
 from p2pnode.cli.status_view import score
-from p2pnode.private import SAMPLES_MIN, few_samples, private_of
+from p2pnode.config.privacy import SAMPLES_MIN, few_samples, private_of
 
 if TYPE_CHECKING:
     from p2pnode.training.trial import PrivateTrial

@@ -1,6 +1,6 @@
 """`p2pnode status | peers | invite | pause | resume | stop | export`: talk to the daemon of a data folder.
 
-Owns the requests; `status_view.py` formats the answers for people. Works through the control socket (`p2pnode.control`), so that
+Owns the requests; `status_view.py` formats the answers for people. Works through the control socket (`p2pnode.node.control`), so that
 the socket's permissions decide who may use it. Where no daemon runs, `invite`, `peers allow` and `peers ban` change the data
 folder, and the other members learn of it when the daemon runs again. An invitation is printed only on request, on stdout.
 """
@@ -24,9 +24,9 @@ from p2pnode.cli.render import Document, ExitStatus, Screen, counted, duration, 
 from p2pnode.config.config import check_peer, command
 from p2pnode.config.invitation import USES
 from p2pnode.config.loading import data_folder, load
-from p2pnode.control import ask
 from p2pnode.errors import ConfigError, NotRunning
-from p2pnode.storage.folder import ADAPTER_FILE, BUDGET_FILE
+from p2pnode.monitoring.client import ask
+from p2pnode.storage.directory import ADAPTER_FILE, BUDGET_FILE
 from p2pnode.storage.safetensors import read_header, rename
 
 STOP_S_MAX = 10.0  # a clean stop of a small model takes 5 s at most; a large one's takes as long as the daemon says
@@ -178,7 +178,7 @@ def request(asked: Document, data_dir: Path | None, file: Path | None = None, ct
     try:
         return ask(folder, asked)
     except NotRunning:
-        from p2pnode.access.joining import do_offline
+        from p2pnode.network.access.joining import do_offline
 
         return do_offline(load({"data_dir": data_dir}, file=file), asked)
 

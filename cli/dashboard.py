@@ -1,6 +1,6 @@
 """`p2pnode dashboard`: serves the page that shows nodes, and lets other commands start it.
 
-Owns the verb, the token that a data folder keeps for its page, and the address that is printed. The page is `p2pnode.dashboard`;
+Owns the verb, the token that a data folder keeps for its page, and the address that is printed. The page is `p2pnode.monitoring.dashboard`;
 it runs in a process of its own, beside the nodes that it shows.
 """
 
@@ -28,7 +28,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.storage.durable import write_whole
 
 if TYPE_CHECKING:
-    from p2pnode.dashboard.server import Address
+    from p2pnode.monitoring.dashboard.server import Address
 
 log = logging.getLogger("p2pnode.run")
 
@@ -54,8 +54,8 @@ def dashboard(
 
     Prints the page's address and serves it until Ctrl-C. The nodes needn't run: their history is shown as well.
     """
-    from p2pnode.dashboard.daemons import find_folders
-    from p2pnode.dashboard.server import Address
+    from p2pnode.monitoring.dashboard.daemons import find_folders
+    from p2pnode.monitoring.dashboard.server import Address
 
     found = find_folders(folders or [data_folder()])
     address = Address() if listen is None else Address.parse(listen)
@@ -63,8 +63,8 @@ def dashboard(
 
 
 async def _serve(folders: Sequence[Path], address: Address, screen: Screen, *, until_stdin_closes: bool) -> None:
-    from p2pnode.dashboard.daemons import Daemons
-    from p2pnode.dashboard.server import Dashboard
+    from p2pnode.monitoring.dashboard.daemons import Daemons
+    from p2pnode.monitoring.dashboard.server import Dashboard
 
     told = asyncio.Event()
     loop = asyncio.get_running_loop()
@@ -101,7 +101,7 @@ def page_beside(folder: Path, address: str | None) -> Iterator[Callable[[], None
     if address is None:
         yield lambda: None
         return
-    from p2pnode.dashboard.server import Address
+    from p2pnode.monitoring.dashboard.server import Address
 
     Address.parse(address)
     started: list[subprocess.Popen[bytes]] = []

@@ -19,7 +19,6 @@ from typing import Annotated, Any
 
 import typer
 
-from p2pnode.access.keyring import found_ahead
 from p2pnode.cli.demo_nodes import (
     LOSS_MARGIN,
     LOSS_MARGINS,
@@ -41,6 +40,7 @@ from p2pnode.cli.render import Document, ExitStatus, Screen
 from p2pnode.config.config import DEFAULT_MERGE, MERGE_RULES, Config
 from p2pnode.config.invitation import AUTO, FOUNDED, OF_MODELS, PROTOCOLS
 from p2pnode.errors import ConfigError
+from p2pnode.network.access.keyring import found_ahead
 
 POLL_S = 0.5  # between two status requests; a person can't read faster
 NODES_MAX = 64  # processes that load torch each; more nodes are for `p2pnode simulate`
@@ -182,9 +182,9 @@ def _handle_signals(learning: asyncio.Task[float], team: Team, screen: Screen) -
 
 async def _learn_watched(plan: Plan, screen: Screen, team: Team, began: float, address: str) -> float:
     """Do as `_learn`, with a page that shows all nodes. Nodes and page stay until a signal comes."""
-    from p2pnode.dashboard.daemons import Daemons
-    from p2pnode.dashboard.server import Address
-    from p2pnode.dashboard.server import Dashboard as Page
+    from p2pnode.monitoring.dashboard.daemons import Daemons
+    from p2pnode.monitoring.dashboard.server import Address
+    from p2pnode.monitoring.dashboard.server import Dashboard as Page
 
     async with Page(Daemons([node.config.data_dir for node in team]), Address.parse(address)) as page:
         screen.message(f"watch them at {page.url}")

@@ -13,6 +13,7 @@ import contextlib
 import json
 import os
 import signal
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -20,14 +21,13 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any, ClassVar
 
-from p2pnode.bench.children import spawn
 from p2pnode.cli.render import UNKNOWN, Document, Screen, count, number, percent, size, table
 from p2pnode.config.config import Config
 from p2pnode.config.invitation import OF_MODELS, PROTOCOLS
-from p2pnode.config.loading import commented_toml
-from p2pnode.control import ControlError, ask_async
-from p2pnode.errors import ConfigError, NotRunning
-from p2pnode.storage.folder import prepare_folder
+from p2pnode.config.loading import child_environment, commented_toml
+from p2pnode.errors import ConfigError, ControlError, NotRunning
+from p2pnode.monitoring.client import ask_async
+from p2pnode.storage.directory import prepare_folder
 
 START_S_MAX = 300.0  # for a daemon to print its address: a language model on a busy machine; if it ends, that is noticed at once
 ENDING_S_MAX = 1.0  # between the end of a daemon's control socket and the end of its process
@@ -62,8 +62,18 @@ class DemoNode:
         prepare_folder(folder)
         (folder / "config.toml").write_text(commented_toml(self.config), "utf-8")
         flags = ["--data-dir", str(folder), "--until-stdin-closes", "--json"]
+        if invitation:
+            flags += ["--join", "-"]
+        command = [sys.executable, "-P", "-m", "p2pnode", "run", *flags]
         with self.log.open("wb") as log:
-            self.process = await spawn(log, "p2pnode", "run", *flags, *(["--join", "-"] if invitation else []))
+            self.process = await asyncio.create_subprocess_exec(
+                *command,
+                stdin=asyncio.subprocess.PIPE,
+                stdout=asyncio.subprocess.PIPE,
+                stderr=log,
+                env=child_environment(),
+                start_new_session=True,  # Ctrl-C reaches only the demo, which stops the daemons.
+            )
         self.ended = asyncio.create_task(self.process.wait())
         assert self.process.stdin is not None
         assert self.process.stdout is not None

@@ -1,6 +1,6 @@
 """`p2pnode doctor`: finds out why nodes do or don't meet.
 
-Owns the output for people. The checks are in `p2pnode.doctor`.
+Owns the output for people. The checks are in `p2pnode.monitoring.doctor`.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from p2pnode.config.loading import data_folder, load
 from p2pnode.errors import ConfigError
 
 if TYPE_CHECKING:
-    from p2pnode.doctor.finding import Finding
+    from p2pnode.monitoring.doctor.finding import Finding
 
 FANCY = {"ok": "✓", "warn": "!", "fail": "✗", "unknown": "?"}
 PLAIN = {"ok": "ok  ", "warn": "warn", "fail": "FAIL", "unknown": "?   "}
@@ -44,8 +44,8 @@ def doctor(
     Checks this machine, the node's folder, its daemon if one runs, and every step of a connection to each address. Changes
     nothing.
     """
-    from p2pnode.doctor.examination import examine
-    from p2pnode.doctor.finding import document
+    from p2pnode.monitoring.doctor.examination import examine
+    from p2pnode.monitoring.doctor.finding import document
 
     settings: Config | ConfigError
     try:

@@ -20,7 +20,7 @@ from typing import NoReturn
 
 from p2pnode.cli.argv import hide_invitations
 from p2pnode.cli.render import ExitStatus
-from p2pnode.errors import NO_WINDOWS, ConfigError, NotRunning, redact
+from p2pnode.errors import NO_WINDOWS, ConfigError, ControlError, NotRunning, redact
 
 THREADS_S = 2.0  # for a task's threads to finish their work
 _SIGNALS = (signal.SIGINT, signal.SIGTERM)
@@ -93,8 +93,6 @@ def _end_threads(status: str | int | None) -> None:
 
 def explain(error: BaseException) -> tuple[ExitStatus, str]:
     """Return the exit status and the sentence for a command that raised `error`."""
-    from p2pnode.control import ControlError
-
     match error:
         case ConfigError():
             return ExitStatus.BAD_INPUT, str(error)

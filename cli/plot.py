@@ -24,7 +24,7 @@ from p2pnode.cli.options import AsJson, check_writable
 from p2pnode.cli.render import Screen, number, percent
 from p2pnode.config.loading import data_folder
 from p2pnode.errors import ConfigError
-from p2pnode.history.files import Curve
+from p2pnode.monitoring.history import Curve
 
 if TYPE_CHECKING:
     from rich.text import Text
@@ -175,7 +175,7 @@ def plot(
     as_json: AsJson = False,
 ) -> None:
     """Draw how nodes have learned: in the terminal, or into a file."""
-    from p2pnode.history.files import AXES, curves, with_history
+    from p2pnode.monitoring.history import AXES, curves, with_history
 
     screen = Screen(as_json)
     if out is not None:

@@ -1,6 +1,6 @@
 """`p2pnode init`, `run` and `renew`: create a node, run its daemon, and found its swarm anew.
 
-Owns the flags of a daemon's start, its log on stderr and the address it prints. The daemon itself is `p2pnode.daemon`. Never
+Owns the flags of a daemon's start, its log on stderr and the address it prints. The daemon itself is `p2pnode.node.daemon`. Never
 prints a second answer: after the address everything is log.
 
 Flags hold for one run only: without `--shard-count` a node learns from all data, and without `--budget` it may use up a metered
@@ -40,10 +40,10 @@ from p2pnode.cli.render import Document, Screen, counted
 from p2pnode.config.config import DEFAULT_SWARM, Config, check_peer, command, key_of
 from p2pnode.config.invitation import AUTO, OPEN, USES_MAX
 from p2pnode.config.loading import CONFIG_FILE, commented_toml, data_folder, load, parse, toml_value
-from p2pnode.control import ask
 from p2pnode.errors import ConfigError, NotRunning, redact
+from p2pnode.monitoring.client import ask
+from p2pnode.storage.directory import BUDGET_FILE, HANDED_ON_FILE, peer_id, prepare_folder
 from p2pnode.storage.durable import FILE_MODE, write_whole
-from p2pnode.storage.folder import BUDGET_FILE, HANDED_ON_FILE, peer_id, prepare_folder
 
 if TYPE_CHECKING:
     from p2pnode.node.node import Node
@@ -195,7 +195,7 @@ def run(
         log.warning("the last run here was told %s, this one isn't; say it again, or write it into %s", ", ".join(lines),
                     settings.data_dir / CONFIG_FILE)  # fmt: skip
     try:
-        from p2pnode.daemon import run_daemon
+        from p2pnode.node.daemon import run_daemon
         from p2pnode.training.attached import AttachedLoop
 
         trainer = None if loop_fd is None else partial(AttachedLoop, loop=socket.socket(fileno=loop_fd))

@@ -250,9 +250,9 @@ def _run_here(screen: Screen, scenario: Scenario, elsewhere: Elsewhere | None = 
 
 def _watched(screen: Screen, scenario: Scenario, address: str) -> bool:
     """Run one scenario while a page shows it, and keep the page until Ctrl-C."""
-    from p2pnode.dashboard.server import Address, Dashboard, Film
+    from p2pnode.monitoring.dashboard.server import Address, Dashboard, Film
+    from p2pnode.monitoring.web import in_thread
     from p2pnode.simulations.simulation import about, picture
-    from p2pnode.web import in_thread
 
     film = Film(about(scenario))
     with in_thread(Dashboard(film, Address.parse(address)), "dashboard") as page:

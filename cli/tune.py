@@ -1,6 +1,6 @@
 """`p2pnode tune`: friends fine-tune a language model together, each on texts that stay at home.
 
-Owns the flags and the lines for people. The work is in `p2pnode.tuning`.
+Owns the flags and the lines for people. The work is in `p2pnode.recipes.tuning`.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ from p2pnode.cli.render import Document, Screen, counted, size
 from p2pnode.cli.run import Name, Sets, assignments
 from p2pnode.config.invitation import decode, is_invitation
 from p2pnode.errors import ConfigError
-from p2pnode.tuning.examples import read_examples
+from p2pnode.recipes.tuning.examples import read_examples
 
 if TYPE_CHECKING:
-    from p2pnode.tuning.session import Choice, Session
+    from p2pnode.recipes.tuning.session import Choice, Session
 
 EPOCHS = 3
 SAY_S, SAVE_S = 30.0, 5.0  # between two lines of progress; between two looks whether the common model has changed
@@ -69,7 +69,7 @@ def tune(
     out = (out or Path(f"{data.stem}-tuned")).expanduser()
     invitation = read_invitations([source])[0] if is_invitation(source) or source.startswith("@") else None
     config = {**assignments(sets), "protocol": "sparse", **({"name": name} if name else {})}
-    from p2pnode.tuning.session import Friend, Session, load
+    from p2pnode.recipes.tuning.session import Friend, Session, load
 
     given = {"revision": revision, "rank": rank, "layers": layers and sorted(layers.split(","))}
     folder, title = out.absolute() / "node", decode(invitation).swarm if invitation else "default"
@@ -95,7 +95,7 @@ def tune(
 
 def _choice(source: str, invitation: str | None, folder: Path, given: dict[str, Any]) -> Choice:
     """Return what this swarm tunes. `given`: the founder's flags, which hold only when the swarm is founded."""
-    from p2pnode.tuning.session import Choice, choice_in, fetch_choice
+    from p2pnode.recipes.tuning.session import Choice, choice_in, fetch_choice
 
     if invitation is not None and given:
         raise ConfigError(f"the founder has chosen the {next(iter(given))}; leave that flag out")
@@ -109,7 +109,7 @@ def _choice(source: str, invitation: str | None, folder: Path, given: dict[str, 
 
 def _train(session: Session, steps: int, document: Document, screen: Screen, *, stay: bool) -> None:
     """Train between two tests, stay if wanted, and print the answer."""
-    from p2pnode.tuning.session import system_prompt
+    from p2pnode.recipes.tuning.session import system_prompt
 
     swarm, said = session.swarm, time.monotonic()
 

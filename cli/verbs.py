@@ -26,9 +26,8 @@ COMMANDS = {
     "p2pnode.cli.doctor": ("doctor",),
     "p2pnode.cli.simulate": ("simulate",),
     "p2pnode.cli.service": ("service",),
-    "p2pnode.cli.bench": ("bench",),
 }
-GROUPS = ("peers", "service", "bench")  # have commands of their own, and are called `group` in their module
+GROUPS = ("peers", "service")  # have commands of their own, and are called `group` in their module
 
 
 def application(wanted: str = "") -> typer.Typer:
@@ -56,7 +55,7 @@ def application(wanted: str = "") -> typer.Typer:
 
 def _version(wanted: bool) -> None:
     if wanted:
-        from p2pnode.libp2p.host import VERSION
+        from p2pnode.network.libp2p.host import VERSION
         from p2pnode.node.status import installed_version
 
         ours, torch = installed_version() or "from its source", installed_version("torch")

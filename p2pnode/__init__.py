@@ -12,21 +12,18 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from p2pnode.config.config import Config
+    from p2pnode.config.privacy import Private
     from p2pnode.errors import ConfigError
+    from p2pnode.loop.swarm import join
     from p2pnode.node.node import Node
-    from p2pnode.own_loop.swarm import join
-    from p2pnode.private import Private
     from p2pnode.protocols.spsa.recipe import Recipe
     from p2pnode.tasks.balanced import BalancedCrossEntropy
     from p2pnode.tasks.task import Metric, Shard, Task
-    from p2pnode.transport.memory import MemoryNetwork, MemoryTransport
 
 __all__ = [
     "BalancedCrossEntropy",
     "Config",
     "ConfigError",
-    "MemoryNetwork",
-    "MemoryTransport",
     "Metric",
     "Node",
     "Private",
@@ -40,15 +37,13 @@ _HOMES = {
     "BalancedCrossEntropy": "p2pnode.tasks.balanced",
     "Config": "p2pnode.config.config",
     "ConfigError": "p2pnode.errors",
-    "MemoryNetwork": "p2pnode.transport.memory",  # nodes in one process without a socket: to test programs that embed p2pnode
-    "MemoryTransport": "p2pnode.transport.memory",
     "Node": "p2pnode.node.node",
     "Metric": "p2pnode.tasks.task",
-    "Private": "p2pnode.private",
+    "Private": "p2pnode.config.privacy",
     "Recipe": "p2pnode.protocols.spsa.recipe",
     "Shard": "p2pnode.tasks.task",
     "Task": "p2pnode.tasks.task",
-    "join": "p2pnode.own_loop.swarm",
+    "join": "p2pnode.loop.swarm",
 }
 
 logging.getLogger("p2pnode").addHandler(logging.NullHandler())  # a library says nothing unless asked

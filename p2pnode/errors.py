@@ -62,3 +62,7 @@ class DiskError(ConfigError):
 
 class NotRunning(Exception):
     """Error for a data folder in which no daemon answers."""
+
+
+class ControlError(Exception):
+    """The daemon refused a request on its control socket."""

@@ -3,7 +3,7 @@
 A node learns in one or more *modes*. A core (`core/`) owns what all modes need: membership, links, the transfer of blobs, penalty
 points. It passes each mode a `ModeContext` at birth, then peers, messages and answers of the driver, and calls `tick` when its
 `deadline` has come. A mode answers with effects, in the turn that it is passed. `modes.py` lists all modes, and
-docs/examples/extensions/random_walk.py is a small one.
+examples/extensions/random_walk.py is a small one.
 
 Owns these types and no logic. A mode must never wait, read a clock, or keep a turn. It raises a fault of the sender as
 `RemoteError` from `on_message`, and adds faults of others (an author, not the peer that forwarded it) to `Turn.faults`.

@@ -314,7 +314,7 @@ def compare_with_faultless(
 # --- recording ---------------------------------------------------------------------------------------------------------
 # Takes pictures of a run while it goes on, for the dashboard: nodes, links, and how well each node has learned.
 #
-# Owns the content of the pictures, in the shape that `p2pnode.dashboard.daemons` gives them; their destination is an argument.
+# Owns the content of the pictures, in the shape that `p2pnode.monitoring.dashboard.daemons` gives them; their destination is an argument.
 # Must never change the simulation: a run has the same trace with and without pictures.
 
 

@@ -18,8 +18,8 @@ from typing import Any
 import hypothesis  # before anything is frozen: when imported it looks for referrers, and finds none that are
 import pytest
 
+from p2pnode.network import fault_log
 from p2pnode.tasks.compiler_import import postpone_compiler
-from p2pnode.transport import fault_log
 
 HERE = Path(__file__).resolve().parent
 
@@ -38,24 +38,24 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 # what takes longest, the longest first, as `--durations=0` told; one that is missing here only comes late
 LONG = (
-    *("p2pnode/own_loop/test_scripts", "soak/test_soak", "p2pnode/bench/test_bench", "project/test_extensions"),
-    *("p2pnode/test_daemon", "p2pnode/libp2p/test_relay", "p2pnode/libp2p/test_dht", "p2pnode/transport/test_contract"),
+    *("p2pnode/loop/test_scripts", "soak/test_soak", "benchmarks/performance/test_bench", "project/test_extensions"),
+    *("p2pnode/node/test_daemon", "p2pnode/network/libp2p/test_relay", "p2pnode/network/libp2p/test_dht", "p2pnode/network/test_contract"),
     *("cli/test_demo", "p2pnode/node/test_node", "simulations/test_runs", "cli/test_commands", "simulations/test_ledger_runs"),
-    *("p2pnode/transport/test_rates", "p2pnode/transport/test_queues", "p2pnode/doctor/test_peers", "simulations/test_seeds"),
-    *("p2pnode/training/test_client", "p2pnode/libp2p/test_transport", "p2pnode/access/test_joining", "project/test_secrecy"),
-    *("p2pnode/node/test_ledger_node", "p2pnode/access/test_nodes", "p2pnode/transport/test_gate", "p2pnode/libp2p/test_floods"),
-    *("p2pnode/libp2p/test_far_links", "p2pnode/libp2p/test_yamux_fast", "p2pnode/doctor/test_machine"),
+    *("p2pnode/network/test_rates", "p2pnode/network/test_queues", "p2pnode/monitoring/doctor/test_peers", "simulations/test_seeds"),
+    *("p2pnode/training/test_client", "p2pnode/network/libp2p/test_transport", "p2pnode/network/access/test_joining", "project/test_secrecy"),
+    *("p2pnode/node/test_ledger_node", "p2pnode/network/access/test_nodes", "p2pnode/network/test_gate", "p2pnode/network/libp2p/test_floods"),
+    *("p2pnode/network/libp2p/test_far_links", "p2pnode/network/libp2p/test_yamux_fast", "p2pnode/monitoring/doctor/test_machine"),
     *("protocols/spsa/test_sums", "simulations/test_faults", "protocols/ledger/test_mode", "p2pnode/node/test_data_budget"),
     *(
         "protocols/modest/test_rounds",
         "protocols/modest/test_misfortune",
-        "p2pnode/libp2p/test_patches",
+        "p2pnode/network/libp2p/test_patches",
         "p2pnode/test_untrusted_bytes",
     ),
-    *("protocols/core/test_hostile_frames", "p2pnode/own_loop/test_swarm", "protocols/ledger/test_compaction"),
-    *("project/test_house_rules", "p2pnode/test_ledger_daemons", "p2pnode/training/test_trainers"),
+    *("protocols/core/test_hostile_frames", "p2pnode/loop/test_swarm", "protocols/ledger/test_compaction"),
+    *("project/test_house_rules", "p2pnode/node/test_ledger_daemons", "p2pnode/training/test_trainers"),
     *("p2pnode/training/test_zeroth_order", "protocols/merging/test_real_models", "p2pnode/training/test_zeroth_order_client"),
-    *("p2pnode/doctor/test_daemons", "protocols/membership/test_partitions"),
+    *("p2pnode/monitoring/doctor/test_daemons", "protocols/membership/test_partitions"),
 )
 
 

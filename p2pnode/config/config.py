@@ -16,9 +16,9 @@ from typing import Any, TypeVar, get_type_hints
 
 from p2pnode.config import invitation
 from p2pnode.config.invitation import AUTO, FOUNDED, OF_MODELS, Exchange
+from p2pnode.config.privacy import EXAMPLE, SAMPLES_MIN, Private, private_of
 from p2pnode.config.units import Hours, Rates, format_size, parse_rate, parse_size, patience_s
 from p2pnode.errors import ConfigError
-from p2pnode.private import EXAMPLE, SAMPLES_MIN, Private, private_of
 from p2pnode.protocols.encoding import ENCODINGS
 from p2pnode.protocols.merging import RULES
 from p2pnode.protocols.modes import PROTOCOLS, Mode, users_of

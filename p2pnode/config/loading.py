@@ -22,8 +22,8 @@ from typing import Any, get_type_hints
 
 from p2pnode.config.config import Config, default_data_dir, key_of
 from p2pnode.config.invitation import pasted
+from p2pnode.config.privacy import EXAMPLE, Private
 from p2pnode.errors import ConfigError
-from p2pnode.private import EXAMPLE, Private
 
 ENV_PREFIX = "P2PNODE_"
 # no keys: image data of the built-in tasks; the config file's path; tracebacks of the command line

@@ -1,1 +1,1 @@
-"""Connects a node to other tools: metric sinks, one file each, bring its measurements to files, monitors and trackers."""
+"""Callbacks that connect the trainers of transformers and Lightning to a swarm."""

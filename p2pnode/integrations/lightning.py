@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from p2pnode.own_loop.callback import LoopCallback
+from p2pnode.integrations.callback import LoopCallback
 
 try:
     from lightning.pytorch import Callback, LightningModule, Trainer, callbacks

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
-from p2pnode.own_loop.callback import LoopCallback
+from p2pnode.integrations.callback import LoopCallback
 
 
 class _LossHook:

@@ -26,17 +26,20 @@ from pathlib import Path
 from threading import Thread
 from typing import Any
 
-from p2pnode.access import keyring
-from p2pnode.access.gate import WAITING, Access, OpenAccess
-from p2pnode.access.joining import join_or_found, settle, undo_join
-from p2pnode.access.keyring import Keyring
 from p2pnode.config.config import DEFAULT_TRAINER, Config
 from p2pnode.config.invitation import AUTO, FOUNDED, OF_MODELS, Exchange
 from p2pnode.config.multiaddr import EVERY_IPV6, network_ips, with_ipv6
+from p2pnode.config.privacy import coarse, few_samples
 from p2pnode.config.units import Rates, format_size
-from p2pnode.discovery.runner import Discovery, NodeContext, StaticAddresses, sources_of
 from p2pnode.errors import ConfigError
-from p2pnode.integrations.sinks import MetricsRecorder, NodeInfo
+from p2pnode.monitoring.sinks.recorder import MetricsRecorder, NodeInfo
+from p2pnode.network.access import keyring
+from p2pnode.network.access.gate import WAITING, Access, OpenAccess
+from p2pnode.network.access.joining import join_or_found, settle, undo_join
+from p2pnode.network.access.keyring import Keyring
+from p2pnode.network.dial_trace import ADDRESSES_MAX
+from p2pnode.network.discovery.runner import Discovery, NodeContext, StaticAddresses, sources_of
+from p2pnode.network.transport import Gate, OnEvent, Transport, TransportLimits
 from p2pnode.node.checkpointing import CheckpointWriter, recover, verified
 from p2pnode.node.daily_limits import ActiveHours, DataBudget
 from p2pnode.node.disk_writer import AccessWriter, DiskWriter, LedgerWriter
@@ -46,7 +49,6 @@ from p2pnode.node.ledger_jobs import LedgerJobs
 from p2pnode.node.status import installed_version, name_of
 from p2pnode.node.training_queue import TrainingQueue, threads_of
 from p2pnode.node.uploads import Uploads
-from p2pnode.private import coarse, few_samples
 from p2pnode.protocols.api.events import Admit
 from p2pnode.protocols.api.saved_state import ModelState, SavedState
 from p2pnode.protocols.api.settings import CoreSettings, swarm_digest
@@ -62,15 +64,13 @@ from p2pnode.protocols.wire.entries import SavedLedger
 from p2pnode.protocols.wire.identity import START_BITS, Identity, peer_text
 from p2pnode.storage.blobs import Blobs
 from p2pnode.storage.checkpoints import BestModel
-from p2pnode.storage.folder import FOUNDERS_FILE
+from p2pnode.storage.directory import FOUNDERS_FILE
 from p2pnode.storage.store import STATE_FILE, Store
 from p2pnode.tasks.loading import place_and_name
 from p2pnode.training import program_named
 from p2pnode.training.attached import OWN_LOOP, AttachedLoop
 from p2pnode.training.messages import Ready, Trainer, TrainerError, TrainerSettings, last_line
 from p2pnode.training.supervisor import TrainingProcess
-from p2pnode.transport.dial_trace import ADDRESSES_MAX
-from p2pnode.transport.interface import Gate, OnEvent, Transport, TransportLimits
 
 log = logging.getLogger(__name__)
 
@@ -205,9 +205,9 @@ async def _fetch_first_weights(config: Config, store: Store, access: Access | Op
         (store.folder / FOUNDERS_FILE).unlink(missing_ok=True)
     if not access.join or access.keyring.founded or (store.folder / FOUNDERS_FILE).exists():
         return False
-    await _loaded("p2pnode.libp2p.transport")
-    from p2pnode.libp2p.first_weights import fetch_first_weights
-    from p2pnode.libp2p.probe import ProbeIdentity
+    await _loaded("p2pnode.network.libp2p.transport")
+    from p2pnode.network.libp2p.initial_weights import fetch_first_weights
+    from p2pnode.network.libp2p.probe import ProbeIdentity
 
     gate = copy.copy(access)  # the swarm's keys come with the first link, once the node has started
     gate.changed = lambda change: None
@@ -388,8 +388,8 @@ def _free_port() -> str:
 
 
 async def _libp2p(config: Config, store: Store, listen: tuple[str, ...], gate: Gate, on_event: OnEvent) -> Transport:
-    await _loaded("p2pnode.libp2p.transport")
-    from p2pnode.libp2p.transport import Libp2pTransport, Reachability
+    await _loaded("p2pnode.network.libp2p.transport")
+    from p2pnode.network.libp2p.transport import Libp2pTransport, Reachability
 
     reachability = Reachability(config.announce, config.via, config.relay, config.upnp)
     transport = Libp2pTransport(

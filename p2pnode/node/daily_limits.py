@@ -31,9 +31,9 @@ from functools import partial
 from typing import Any
 
 from p2pnode.config.units import Hours, clock_text, format_size
+from p2pnode.network.transport import ByteQuota, Flow, Transport
 from p2pnode.node.disk_writer import DISK_ERRORS, DiskWriter
 from p2pnode.protocols.api.events import BulkAllowed
-from p2pnode.transport.interface import ByteQuota, Flow, Transport
 
 BULK_SHARE = 0.95  # of the budget; the rest lasts some hours of probes and offers
 DAY_S = 86_400

@@ -17,14 +17,14 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
-from p2pnode.access.gate import Access, Change
-from p2pnode.access.joining import note_addresses, save_change
 from p2pnode.errors import ConfigError
+from p2pnode.network.access.gate import Access, Change
+from p2pnode.network.access.joining import note_addresses, save_change
 from p2pnode.protocols.api.effects import Log, Trim
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.messages import Contact
+from p2pnode.storage.directory import InUseError
 from p2pnode.storage.durable import is_full
-from p2pnode.storage.folder import InUseError
 from p2pnode.storage.store import STATE_FILE, LedgerStore, Snapshot, Store
 
 T = TypeVar("T")

@@ -18,11 +18,13 @@ from dataclasses import dataclass
 from logging import DEBUG, ERROR, INFO, WARNING
 from typing import Any
 
-from p2pnode.access.gate import Access, OpenAccess
-from p2pnode.access.joining import refusal_hint
 from p2pnode.config.config import Config, command
-from p2pnode.discovery.runner import Discovery
-from p2pnode.integrations.sinks import MetricsRecorder, NodeInfo
+from p2pnode.monitoring.sinks.recorder import MetricsRecorder, NodeInfo
+from p2pnode.network.access.gate import Access, OpenAccess
+from p2pnode.network.access.joining import refusal_hint
+from p2pnode.network.discovery.runner import Discovery
+from p2pnode.network.fault_log import peer_fault, until_woken
+from p2pnode.network.transport import IDENTITY_IN_USE, NO_SUCH_NAME, NOT_LET_IN, OWN_ADDRESS, Transport
 from p2pnode.node.checkpointing import CheckpointWriter
 from p2pnode.node.daily_limits import ActiveHours, DataBudget
 from p2pnode.node.disk_writer import DiskWriter, LedgerWriter
@@ -39,8 +41,6 @@ from p2pnode.protocols.wire.identity import Identity, PeerId, author_of, peer_te
 from p2pnode.protocols.wire.members import Admission, Ban, Renewal
 from p2pnode.storage.blobs import Blobs
 from p2pnode.training.messages import Ready, Trainer
-from p2pnode.transport.fault_log import peer_fault, until_woken
-from p2pnode.transport.interface import IDENTITY_IN_USE, NO_SUCH_NAME, NOT_LET_IN, OWN_ADDRESS, Transport
 
 log = logging.getLogger(__name__)
 peers_log = logging.getLogger("p2pnode.peers")

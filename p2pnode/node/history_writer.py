@@ -1,6 +1,6 @@
 """History of a running node: tests of its model, merges, and bytes exchanged.
 
-Owns which events make a row, and how often; `p2pnode.history` owns the files. Writes in a thread, since a disk may be slow, and
+Owns which events make a row, and how often; `p2pnode.monitoring.history` owns the files. Writes in a thread, since a disk may be slow, and
 at most every `PAUSE_S`, so that merges of small models, several a second, become one row. Never keeps a node from learning: rows
 that can't be written are lost, and the status says why.
 """
@@ -15,8 +15,8 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from typing import Any
 
-from p2pnode.history.files import append
-from p2pnode.integrations.sinks import NodeInfo
+from p2pnode.monitoring.history import append
+from p2pnode.monitoring.sinks.recorder import NodeInfo
 from p2pnode.protocols.api.effects import Kind, Report
 from p2pnode.protocols.wire.identity import PeerId, peer_text
 from p2pnode.storage.checkpoints import Score

@@ -18,10 +18,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Self
 
-from p2pnode.access.joining import Admission, addresses_of
 from p2pnode.config.config import Config
-from p2pnode.discovery.runner import StaticAddresses
 from p2pnode.errors import ConfigError, NodeStartedByImport
+from p2pnode.network.access.joining import Admission, addresses_of
+from p2pnode.network.dial_trace import ADDRESSES_MAX, parse_dial_target
+from p2pnode.network.discovery.runner import StaticAddresses
 from p2pnode.node.assembly import Overrides, TransportFactory, build_node
 from p2pnode.node.driver import Components, CoreDriver
 from p2pnode.node.status import NodeReport, ReportStream, figures_of, measurements, report_of, roster_rows, status_document
@@ -34,7 +35,6 @@ from p2pnode.tasks.loading import spec_of
 from p2pnode.tasks.task import TaskFunction
 from p2pnode.training import is_trainer
 from p2pnode.training.messages import Trainer, TrainerSettings, level_of
-from p2pnode.transport.dial_trace import ADDRESSES_MAX, parse_dial_target
 
 log = logging.getLogger(__name__)
 
@@ -296,7 +296,7 @@ class Node:
         addresses = addresses[:ADDRESSES_MAX]
         if not all(isinstance(address, str) for address in addresses):
             raise ConfigError("'probe' takes addresses as texts")
-        from p2pnode.libp2p.probe import ProbeIdentity, probe  # heavy, and loaded already where the transport is libp2p
+        from p2pnode.network.libp2p.probe import ProbeIdentity, probe  # heavy, and loaded already where the transport is libp2p
 
         swarm, schema = swarm_digest(parts.config.swarm), parts.ready.schema_digest
         identity = ProbeIdentity(parts.records.store.seed, swarm, schema, parts.access, bounds=parts.config.bounds)

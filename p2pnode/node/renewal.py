@@ -20,11 +20,11 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file
 from torch import Tensor
 
-from p2pnode.access import keyring
-from p2pnode.access.joining import join_or_found
 from p2pnode.config.config import Config
 from p2pnode.config.invitation import AUTO
 from p2pnode.errors import ConfigError
+from p2pnode.network.access import keyring
+from p2pnode.network.access.joining import join_or_found
 from p2pnode.node.assembly import trainer_settings
 from p2pnode.protocols.sparse.model import UNIT, SparseModel
 from p2pnode.protocols.wire.entries import CHAIN_BYTES, PrefixHash

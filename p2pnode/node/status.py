@@ -19,8 +19,10 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Any
 
+from p2pnode.config.addresses import CIRCUIT
 from p2pnode.config.config import Config
 from p2pnode.config.invitation import BANNED, SPARSE_AUTHORS_MAX
+from p2pnode.network.transport import LOOPBACK, Traffic
 from p2pnode.node.driver import Components, CoreDriver
 from p2pnode.node.ledger_jobs import said_of
 from p2pnode.node.training_queue import IS_OVER, WAITS, said_of_budget
@@ -32,9 +34,8 @@ from p2pnode.protocols.membership.roster_sync import SHUT_OUT
 from p2pnode.protocols.presence.budgets import BudgetStatus
 from p2pnode.protocols.presence.mode import LINKS_MAX, Member, PresenceStatus
 from p2pnode.protocols.wire.identity import PeerId, peer_text
-from p2pnode.storage.folder import HANDED_ON_FILE
+from p2pnode.storage.directory import HANDED_ON_FILE
 from p2pnode.training.attached import OWN_LOOP
-from p2pnode.transport.interface import CIRCUIT, LOOPBACK, Traffic
 
 READER_REPORTS_MAX = 16  # waiting for one reader; the oldest are dropped
 

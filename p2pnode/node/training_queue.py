@@ -19,11 +19,11 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from p2pnode.config.config import CYCLE_S, Config
+from p2pnode.config.privacy import EPSILON_MAX, coarse
 from p2pnode.errors import ConfigError
 from p2pnode.node.checkpointing import CheckpointWriter
 from p2pnode.node.ledger_jobs import LedgerJob, LedgerJobs, why_in_vain
 from p2pnode.node.round_length import RoundLength
-from p2pnode.private import EPSILON_MAX, coarse
 from p2pnode.protocols.api.effects import Account, Compact, Fingerprint, Merge, Train, TrainLocally
 from p2pnode.protocols.api.events import Event, Hurry, Merged, Spent
 from p2pnode.protocols.core.snapshot import Snapshot
@@ -45,7 +45,7 @@ from p2pnode.training.messages import (
 log = logging.getLogger(__name__)
 
 UPKEEP_SHARE_MAX = 0.1  # of the time for checkpoints (guess)
-TESTS_SHARE_MAX = 0.03  # of the time for tests: with 0.1 they were the largest cost of a large model (docs/measure_node.py)
+TESTS_SHARE_MAX = 0.03  # of the time for tests: with 0.1 they were the largest cost of a large model (benchmarks/measure_node.py)
 HURRY_STEPS = 300  # after a start; then a node hurries up to twice the steps at which its test loss last fell …
 HURRY_GAIN = 0.01  # … by this share: less is chance (guess)
 IDLE_S = 2.0  # after so long without a job, a test delays nothing (guess)

@@ -15,13 +15,13 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
 
+from p2pnode.network.transport import Transport
 from p2pnode.protocols.api.effects import SendBlob
 from p2pnode.protocols.wire.codec import encode
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES
 from p2pnode.protocols.wire.messages import Gone
 from p2pnode.storage.blobs import Blobs
-from p2pnode.transport.interface import Transport
 
 log = logging.getLogger(__name__)
 

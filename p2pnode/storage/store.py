@@ -15,21 +15,18 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
 from itertools import starmap
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
+from p2pnode.config.addresses import CIRCUIT
 from p2pnode.errors import ConfigError
-from p2pnode.protocols.api.effects import Log
+from p2pnode.protocols.api.effects import Log, Recorded
 from p2pnode.protocols.wire.entries import EquivocationProof, PrefixHash, SavedLedger, SignedBatch
 from p2pnode.protocols.wire.identity import LogId, PeerId, author_of, is_past, log_id
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import Contact, RecordKind, SignedRecord
 from p2pnode.storage import durable
 from p2pnode.storage.checkpoints import Checkpoints
-from p2pnode.storage.folder import Lock, load_seed, prepare_folder
-from p2pnode.transport.interface import CIRCUIT
-
-if TYPE_CHECKING:
-    from p2pnode.access.gate import Change
+from p2pnode.storage.directory import Lock, load_seed, prepare_folder
 
 # --- database ----------------------------------------------------------------------------------------------------------
 # `state.db`: SQLite, opened so that damage is found and doesn't keep a node from starting.
@@ -73,6 +70,19 @@ _PASSING = {
 }  # fmt: skip
 
 Row = tuple[Any, ...]
+
+
+class AccessChange(Protocol):
+    """A change of who may join the swarm. At most one attribute is not None."""
+
+    @property
+    def allowed(self) -> PeerId | None: ...
+
+    @property
+    def disallowed(self) -> PeerId | None: ...
+
+    @property
+    def record(self) -> Recorded | None: ...
 
 
 class DamagedError(sqlite3.DatabaseError):
@@ -354,7 +364,7 @@ class Store:
         """Return the peers that a person let in here by peer id."""
         return frozenset(peer for peer, _ in rows(self._db, "allowed"))
 
-    def keep(self, change: Change) -> None:
+    def keep(self, change: AccessChange) -> None:
         """Make a change of access durable, except for keys. Raises sqlite3.Error."""
         with self._db:
             if change.allowed is not None:

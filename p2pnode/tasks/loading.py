@@ -26,7 +26,7 @@ from p2pnode.errors import ConfigError, NodeStartedByImport, nearest
 from p2pnode.tasks.task import Shard, Task, TaskFunction
 from p2pnode.tasks.user_errors import failure_location
 
-# Each as `module:function`. A new task is a file and a line here, as in docs/examples/extensions/spirals.py.
+# Each as `module:function`. A new task is a file and a line here, as in examples/extensions/spirals.py.
 BUILT_IN: Mapping[str, str] = {
     "digits": "p2pnode.tasks.digits:digits",
     "fashion-mnist": "p2pnode.tasks.images:fashion_mnist",

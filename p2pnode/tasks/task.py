@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import ArrayLike
 
+from p2pnode.config.privacy import Private
 from p2pnode.errors import ConfigError
-from p2pnode.private import Private
 from p2pnode.protocols.spsa.recipe import Recipe
 from p2pnode.tasks.partition import SPLITS, Indices, by_classes, by_owners, by_times, partition
 

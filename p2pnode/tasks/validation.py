@@ -20,8 +20,8 @@ from torch.nn.parameter import is_lazy
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, IterableDataset
 
+from p2pnode.config.privacy import private_of
 from p2pnode.errors import ConfigError
-from p2pnode.private import private_of
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.spsa.recipe import Recipe
 from p2pnode.tasks.evaluation import PRECISIONS, autocast, device_of, evaluation_batch, useless_samples

@@ -18,7 +18,7 @@ from typing import Any
 
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.ledger.settings import entry_code
-from p2pnode.storage.folder import socket_address
+from p2pnode.storage.directory import socket_address
 from p2pnode.training.child import Turns
 from p2pnode.training.codec import LENGTH_BYTES, answer_in, request_frame, words_in
 from p2pnode.training.messages import (

@@ -19,11 +19,11 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
+from p2pnode.config.privacy import EPSILON_MAX, Private
 from p2pnode.errors import ConfigError, DiskError
-from p2pnode.private import EPSILON_MAX, Private
 from p2pnode.protocols.api.jobs import HISTORY_MAX, NOISE_UNIT, RATE_UNIT, Account, NoisySteps, Spent, folded, steps_in, united
+from p2pnode.storage.directory import BUDGET_FILE, HANDED_ON_FILE
 from p2pnode.storage.durable import add_checksum, remove_checksum, write_whole
-from p2pnode.storage.folder import BUDGET_FILE, HANDED_ON_FILE
 from p2pnode.training.messages import TrainerSettings
 from p2pnode.training.model_files import CheckpointFile
 

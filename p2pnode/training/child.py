@@ -68,7 +68,7 @@ class Turns:
             await asyncio.wait(self._tasks)
 
 
-# Torch gets new memory for each step's large gradients. In huge pages that takes a sixth less of a step (docs/measure_node.py)
+# Torch gets new memory for each step's large gradients. In huge pages that takes a sixth less of a step (benchmarks/measure_node.py)
 HUGE_PAGES = "/sys/kernel/mm/transparent_hugepage"
 
 

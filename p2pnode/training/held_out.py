@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from p2pnode.protocols.sparse.opponents import Comparison
+from p2pnode.protocols.sparse.outliers import Comparison
 from p2pnode.tasks.balanced import BalancedCrossEntropy
 from p2pnode.tasks.evaluation import autocast, device_of, evaluating, evaluation_batch, metric_of, validation_indices
 from p2pnode.tasks.samples import Samples, outputs_for

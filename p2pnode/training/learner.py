@@ -23,8 +23,8 @@ import numpy as np
 import torch
 from torch import nn
 
+from p2pnode.config.privacy import private_of
 from p2pnode.errors import ConfigError, DiskError
-from p2pnode.private import private_of
 from p2pnode.protocols.encoding import encoding_named, settled, tensors, with_encoding
 from p2pnode.protocols.encoding.outline import ENTRIES
 from p2pnode.protocols.encoding.tensors import State
@@ -33,10 +33,10 @@ from p2pnode.protocols.merging.adaptive import Adaptive
 from p2pnode.protocols.merging.base import MergeRule
 from p2pnode.protocols.merging.merger import Merger, fitted, is_sound, unmatched
 from p2pnode.protocols.sparse.model import SparseModel
-from p2pnode.protocols.sparse.opponents import Comparison
+from p2pnode.protocols.sparse.outliers import Comparison
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.protocols.wire.merkle import Tree
-from p2pnode.storage.folder import FOUNDERS_FILE
+from p2pnode.storage.directory import FOUNDERS_FILE
 from p2pnode.storage.safetensors import COMPLEX
 from p2pnode.tasks.classes import class_names
 from p2pnode.tasks.evaluation import (

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
 
-from p2pnode.private import Private
+from p2pnode.config.privacy import Private
 from p2pnode.protocols.api.jobs import (
     Account,
     Adopt,

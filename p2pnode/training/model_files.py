@@ -46,8 +46,8 @@ from p2pnode.protocols.encoding.tensors import (
 )
 from p2pnode.protocols.merging.merger import Kept, Merger, ModelHost
 from p2pnode.protocols.wire.merkle import Digest, Tree
+from p2pnode.storage.directory import ADAPTER_FILE, FIRST_FILE
 from p2pnode.storage.durable import write_whole
-from p2pnode.storage.folder import ADAPTER_FILE, FIRST_FILE
 from p2pnode.storage.safetensors import Entry, write_tensors
 from p2pnode.training.messages import Input, Merged, TrainerSettings
 

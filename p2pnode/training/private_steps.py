@@ -27,8 +27,8 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 from torch.nn.modules.dropout import _DropoutNd
 
+from p2pnode.config.privacy import coarse
 from p2pnode.errors import ConfigError
-from p2pnode.private import coarse
 from p2pnode.protocols.api.jobs import NOISE_UNIT, RATE_UNIT, Account, Spent
 from p2pnode.tasks.balanced import BalancedCrossEntropy
 from p2pnode.tasks.evaluation import autocast

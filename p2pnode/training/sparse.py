@@ -18,7 +18,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pnode.protocols.sparse.model import OptimizerState, SparseModel
-from p2pnode.protocols.sparse.opponents import Comparison, Opponents
+from p2pnode.protocols.sparse.outliers import Comparison, Opponents
 from p2pnode.protocols.sparse.pace import steps_of, swarm_age
 from p2pnode.protocols.spsa.model import trainable
 from p2pnode.protocols.wire.identity import LogId

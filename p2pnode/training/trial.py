@@ -20,8 +20,8 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from p2pnode.config.privacy import Private, private_of
 from p2pnode.errors import ConfigError
-from p2pnode.private import Private, private_of
 from p2pnode.protocols.api.jobs import NOISE_UNIT, RATE_UNIT
 from p2pnode.protocols.encoding import encoding_named, settled
 from p2pnode.protocols.encoding.tensors import Role, parameters_of, schema_of, state_of

@@ -1,7 +1,7 @@
 """Token buckets: they allow a burst after a quiet time, and then a steady rate.
 
 Owns the rate limits that refuse what comes too fast, here and in `p2pnode`. Must never read a clock: `now` is an argument, in
-seconds. Bytes that wait for their turn instead of being refused are `p2pnode.transport.interface`'s.
+seconds. Bytes that wait for their turn instead of being refused are `p2pnode.network.transport`'s.
 """
 
 from __future__ import annotations

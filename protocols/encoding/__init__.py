@@ -1,7 +1,7 @@
 """Turns a model into bytes and back: encodings (codec, compression), the schema, the checks of what was received.
 
 Owns the list of encodings by name, and the test whether two nodes use the same. A new encoding is a class with the members of
-`base.Encoding`, and a line in `ENCODINGS`, as in docs/examples/extensions/deflated.py. Must never load torch here: the daemon
+`base.Encoding`, and a line in `ENCODINGS`, as in examples/extensions/deflated.py. Must never load torch here: the daemon
 names an encoding, and only its training process uses it.
 """
 

@@ -1,7 +1,7 @@
 """Merge rules: how a node's model and those it received become one. Pure tensor functions.
 
 Owns the list of rules by name. A new rule is a class with the members of `base.MergeRule`, and a line in `RULES`, as in
-docs/examples/extensions/median.py. Must never load torch here: the daemon names a rule, and only its training process uses it.
+examples/extensions/median.py. Must never load torch here: the daemon names a rule, and only its training process uses it.
 """
 
 from __future__ import annotations

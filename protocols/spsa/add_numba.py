@@ -340,5 +340,5 @@ def _keystreams(keys: Any, count: int) -> None:
 
 
 def keystreams(keys: Sequence[bytes], count: int) -> None:
-    """Make the directions' bits of `count` parameters and drop them: a lower bound for `add`, in `p2pnode bench scalars`."""
+    """Make the directions' bits of `count` parameters and drop them: a lower bound for `add`, in `python -m benchmarks.performance scalars`."""
     _keystreams(np.frombuffer(b"".join(keys), np.uint32).reshape(-1, 4), count)

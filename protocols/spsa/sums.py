@@ -6,7 +6,7 @@ never round. Sparse updates may add up to more than an int32 holds. Their sums b
 never wrap to the other sign.
 
 Measured in one run on one core of an EPYC, 10^6 parameters, in parameters times entries a nanosecond: `add_numba` 130,
-`add_numpy` 6.5, `add_torch` 2, `perturbed` for each entry 1.5, and adding `torch.randn` as MeZO does 0.27 (`p2pnode bench
+`add_numpy` 6.5, `add_torch` 2, `perturbed` for each entry 1.5, and adding `torch.randn` as MeZO does 0.27 (`python -m benchmarks.performance
 scalars`).
 """
 

@@ -54,8 +54,8 @@ from p2pnode.simulations.environment.disk import Blob, Checkpoint, Disk, Library
 from p2pnode.simulations.environment.network import Network, address_of
 from p2pnode.simulations.environment.world import Invited, SimulatedIdentity, World
 from p2pnode.simulations.scenarios.scenario import Scenario
+from p2pnode.simulations.swarm.attacker import Collusion, Liar, equivocation, garbage, handle_falsely, under_other_names
 from p2pnode.simulations.swarm.checks import Checks, LedgerChecks
-from p2pnode.simulations.swarm.liar import Collusion, Liar, equivocation, garbage, handle_falsely, under_other_names
 from p2pnode.simulations.training.learners import SWARM, Learners
 from p2pnode.simulations.training.trainers import Trainers
 from p2pnode.simulations.training.zeroth_order import HASTE, SimulatedLedgerJobs

@@ -25,7 +25,7 @@ from p2pnode.protocols.encoding.tensors import State, state_of
 from p2pnode.protocols.ledger.log_table import join_counts
 from p2pnode.protocols.records import frozen
 from p2pnode.protocols.sparse.model import SparseModel
-from p2pnode.protocols.sparse.opponents import Opponents
+from p2pnode.protocols.sparse.outliers import Opponents
 from p2pnode.protocols.sparse.pace import steps_of, swarm_age
 from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash

@@ -21,8 +21,7 @@ from p2pnode.cli import main, render, verbs
 from p2pnode.cli.render import ExitStatus
 from p2pnode.config.invitation import Invitation, decode, encode
 from p2pnode.config.loading import load
-from p2pnode.control import ControlError
-from p2pnode.errors import ConfigError, NotRunning
+from p2pnode.errors import ConfigError, ControlError, NotRunning
 from p2pnode.protocols.wire.identity import peer_from_text
 from p2pnode.training import PROGRAMS
 from tests.support.commands import command
@@ -87,7 +86,7 @@ def test_status_loads_no_other_command_and_no_part_of_a_node(tmp_path: Path) -> 
     assert done.returncode == render.ExitStatus.NOT_RUNNING
     assert "p2pnode.cli.status_view" in done.stderr
     assert not re.findall(
-        r"\| +(p2pnode\.(?:access|node|bench|transport|cli\.dashboard)\S*|numpy|multiaddr|rich)$", done.stderr, re.M
+        r"\| +(p2pnode\.(?:network|node|cli\.dashboard)\S*|numpy|multiaddr|rich)$", done.stderr, re.M
     )
 
 

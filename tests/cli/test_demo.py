@@ -144,7 +144,7 @@ def test_the_end_takes_no_longer_than_the_readme_says() -> None:
 
 @pytest.mark.parametrize("number", [pytest.param(signal.SIGINT, marks=pytest.mark.long), signal.SIGTERM])
 def test_a_signal_ends_the_nodes_in_order(played: Played, tmp_path: Path, number: signal.Signals) -> None:
-    """What daemons do then: tests/p2pnode/test_daemon.py."""
+    """What daemons do then: tests/p2pnode/node/test_daemon.py."""
     with played() as demo:
         assert list(tmp_path.glob("p2pnode-demo-*/node2/control.sock")), "the nodes live in the temporary folder"
         family = descendants(demo.pid)

@@ -16,12 +16,12 @@ from typing import Any
 
 import pytest
 
-from p2pnode.access.keyring import found_ahead
 from p2pnode.cli.render import ExitStatus
 from p2pnode.config.invitation import OF_MODELS, decode
-from p2pnode.control import Handler, control_server
+from p2pnode.network.access.keyring import found_ahead
+from p2pnode.node.control import Handler, control_server
 from p2pnode.storage.checkpoints import Checkpoint
-from p2pnode.storage.folder import Lock, peer_id
+from p2pnode.storage.directory import Lock, peer_id
 from p2pnode.storage.safetensors import Entry, read_header, write_tensors
 from p2pnode.storage.store import Store
 from tests.support.commands import command

@@ -13,7 +13,7 @@ from rich.console import Console
 from p2pnode.cli import status_view
 from p2pnode.cli.plot import in_terminal, to_file
 from p2pnode.errors import ConfigError
-from p2pnode.history.files import Curve, append, curves, with_history
+from p2pnode.monitoring.history import Curve, append, curves, with_history
 from tests.support.commands import command
 from tests.support.processes import bad_input
 

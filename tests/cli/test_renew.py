@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from p2pnode.access import keyring
-from p2pnode.access.joining import join_or_found
 from p2pnode.cli import run
 from p2pnode.config.config import Config
 from p2pnode.config.loading import CONFIG_FILE
-from p2pnode.control import ask
+from p2pnode.monitoring.client import ask
+from p2pnode.network.access import keyring
+from p2pnode.network.access.joining import join_or_found
 from p2pnode.node import renewal
 from p2pnode.storage.store import Store
 from tests.support.daemons import Daemon, close_all

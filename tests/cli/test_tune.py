@@ -12,7 +12,7 @@ import torch
 from safetensors.torch import load_file
 
 import p2pnode
-from p2pnode.storage.folder import FIRST_FILE
+from p2pnode.storage.directory import FIRST_FILE
 from tests.support.commands import command
 from tests.support.processes import P2PNODE, environment
 from tests.support.waiting import wait_for
@@ -104,7 +104,7 @@ def test_peft_reads_an_export_with_whole_layers_and_embeddings(tmp_path: Path) -
 
 
 def test_an_invitation_leaves_the_folder_of_another_swarm_as_it_is(tmp_path: Path) -> None:
-    from p2pnode.tuning.session import fetch_choice
+    from p2pnode.recipes.tuning.session import fetch_choice
 
     config = {"listen": ["/ip4/127.0.0.1/tcp/0"]}
     p2pnode.join(torch.nn.Linear(2, 2), data_dir=tmp_path / "ours", config=config).close()
@@ -118,7 +118,7 @@ def test_an_invitation_leaves_the_folder_of_another_swarm_as_it_is(tmp_path: Pat
 
 
 def test_friends_get_the_founders_commit_and_ollama_the_templates_system_prompt() -> None:
-    from p2pnode.tuning.session import Choice, load, system_prompt
+    from p2pnode.recipes.tuning.session import Choice, load, system_prompt
 
     try:
         model, tokeniser = load(Choice("HuggingFaceTB/SmolLM2-135M-Instruct"), 0)

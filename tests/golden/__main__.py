@@ -3,7 +3,7 @@
 import asyncio
 
 from tests import golden
-from tests.golden import directions, folders
+from tests.golden import directions
 
 golden.write()
 directions.write()

@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from p2pnode.control import ask
+from p2pnode.monitoring.client import ask
 from tests.support.processes import plain_daemon
 
 HERE = Path(__file__).parent

@@ -16,7 +16,7 @@ connects to us, whoever answers our dials, and all of the local network. These a
 | a probed peer's identify, its signed record | `libp2p/probe.py` | 8 KiB, signed by its own key | `test_a_probed_peer_…` |
 | multicast DNS | zeroconf, `discovery/mdns.py` | packets of 2 KiB | `test_a_packet_…` |
 | a router's answers (UPnP) | miniupnpc | a process of its own | `libp2p/test_upnp.py` |
-| HTTP: /metrics, the page | aiohttp, `p2pnode/web.py` | 40 headers of 8 KiB | `integrations/test_prometheus.py` |
+| HTTP: /metrics, the page | aiohttp, `p2pnode/monitoring/web.py` | 40 headers of 8 KiB | `integrations/test_prometheus.py` |
 
 The control socket reads nothing of strangers: its mode is 0600. Frames on a link come from admitted peers.
 """
@@ -56,24 +56,24 @@ from libp2p.security.noise.pb.noise_pb2 import NoiseHandshakePayload
 from libp2p.utils.varint import encode_varint_prefixed
 from multiaddr import Multiaddr
 
-from p2pnode.access.gate import Access
-from p2pnode.access.keyring import KEYS_MAX, PROOF_BYTES, Keyring, found
 from p2pnode.config.invitation import EXPIRY_BYTES, USES_BYTES
-from p2pnode.discovery.mdns import SERVICE, Mdns, tag_of, text_of
-from p2pnode.libp2p import probe
-from p2pnode.libp2p.host.host import disconnect
-from p2pnode.libp2p.host.trio_thread import TrioThread
-from p2pnode.libp2p.links.dialer import Hello, protocols
-from p2pnode.libp2p.services.dht import Dht, KadLimits, Lookup
-from p2pnode.libp2p.services.relay import RelayLimits, observed_endpoint
+from p2pnode.network.access.gate import Access
+from p2pnode.network.access.keyring import KEYS_MAX, PROOF_BYTES, Keyring, found
+from p2pnode.network.discovery.mdns import SERVICE, Mdns, tag_of, text_of
+from p2pnode.network.libp2p import probe
+from p2pnode.network.libp2p.host.host import disconnect
+from p2pnode.network.libp2p.host.trio_thread import TrioThread
+from p2pnode.network.libp2p.links.dialer import Hello, protocols
+from p2pnode.network.libp2p.services.dht import Dht, KadLimits, Lookup
+from p2pnode.network.libp2p.services.relay import RelayLimits, observed_endpoint
 from p2pnode.protocols.api.events import DialFailed
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.identity import KEY_BYTES, SIGNATURE_BYTES, Identity
 from p2pnode.protocols.wire.members import INVITATION_KEY_BYTES
 from tests.support.attacked_node import port
+from tests.support.cpu import slowdown
 from tests.support.hostile_client import ACK, DATA, PING, RST, SYN, WINDOW, Stranger, introduction, line, yamux
 from tests.support.namespaces import namespace as namespace
-from tests.support.processor import slowdown
 from tests.support.relays import Relays, ask, inner
 from tests.support.transports import Node, seed
 from tests.support.waiting import COME_S, until

@@ -35,7 +35,7 @@ CODE_FROM_TEXT = frozenset({"eval", "exec", "compile", "__import__"})
 CODE_WORDS = re.compile(rf"\b({'|'.join(CODE_FROM_TEXT)}|load|allow_pickle)\b")  # a file without them needs no closer look
 MODULE_IN_QUOTES = re.compile(r"""["'](protocols|p2pnode|cli|simulations|tests)\.[\w.]+(:\w+)?["']""")  # nor one without any
 TENSOR_FILES = re.compile(r"protocols/(encoding|merging|sparse|spsa)/.*")
-LIBP2P_FILES = re.compile(r"p2pnode/(libp2p/.*|config/multiaddr\.py)")
+LIBP2P_FILES = re.compile(r"p2pnode/(network/libp2p/.*|config/multiaddr\.py)")
 
 
 
@@ -183,7 +183,7 @@ def wrong_edges(source: Source) -> Iterator[str]:
         if _within(name, *ROOMS, "tests") and not _edge_allowed(source, name):
             yield f"{source.path}:{line}: {source.room} must not import {name}; move what both need to the side both may import"
         if _within(name, "libp2p", "trio", "multiaddr") and not LIBP2P_FILES.fullmatch(source.path):
-            yield f"{source.path}:{line}: {name} belongs into p2pnode/libp2p/; go through p2pnode/transport/interface.py"
+            yield f"{source.path}:{line}: {name} belongs into p2pnode/network/libp2p/; go through p2pnode/network/transport.py"
         if source.room == "protocols" and _within(name, "torch") and not TENSOR_FILES.fullmatch(source.path):
             yield f"{source.path}:{line}: a core holds no tensor; torch belongs into protocols/encoding/, merging/, spsa/"
 

@@ -24,7 +24,7 @@ _WORD = re.compile(r"[A-Za-z_]\w*")
 _PROSE = re.compile(r'"""(?s:.*?)"""|#.*')
 _CODE = re.compile(r"`([^`]+)`")
 _FENCED = re.compile(r"^```.*?^```", re.DOTALL | re.MULTILINE)
-_PATH = re.compile(rf"(?:{'|'.join((*ROOMS, 'tests', 'docs'))})/[\w./*-]*")
+_PATH = re.compile(rf"(?:{'|'.join((*ROOMS, 'tests', 'docs', 'examples', 'benchmarks'))})/[\w./*-]*")
 _MODULE = re.compile(r"p2pnode(\.\w+)+")
 _FILE = re.compile(r"\w+\.(py|toml|md)")
 _CLASS = re.compile(r"^class (\w+)(?:\[[^\]]*\])?(?:\(([^)]*)\))?:.*\n((?:[ \t].*\n|\n)*)", re.MULTILINE)
@@ -53,7 +53,7 @@ def renewed(page: str) -> str:
 def _names() -> frozenset[str]:
     """Every word in the sources outside docstrings and comments: identifiers, settings, environment variables, tasks."""
     found = {PurePosixPath(path).stem for path in house_rules.tracked()}
-    for source in house_rules.sources(*ROOMS, "tests", "docs"):
+    for source in house_rules.sources(*ROOMS, "tests", "examples", "benchmarks"):
         found.update(_WORD.findall(_PROSE.sub("", source.text)))
     return frozenset(found)
 

@@ -13,7 +13,7 @@ from typing import Any
 
 
 def tally(key: str, failed: int, of: int, **more: Any) -> None:
-    """Note that `failed` of `of` tries failed. `key`: what was tried, as `docs/reliability.py` lists it; `more`: JSON values."""
+    """Note that `failed` of `of` tries failed. `key`: what was tried, as `benchmarks/reliability.py` lists it; `more`: JSON values."""
     assert 0 <= failed <= of, f"{failed} of {of}"
     if path := os.environ.get("P2PNODE_TALLY"):
         line = json.dumps({"key": key, "failed": failed, "of": of, **more})

@@ -1,4 +1,4 @@
-"""The examples in docs/examples/extensions work: each is added to a copy of the tree as its docstring says, and tested there.
+"""The examples in examples/extensions work: each is added to a copy of the tree as its docstring says, and tested there.
 
 Owns the form of these docstrings. Three numbered steps say what a reader does:
 
@@ -29,7 +29,7 @@ import pytest
 from tests.project import house_rules
 from tests.project.house_rules import ROOMS, ROOT, Source
 
-FOLDER = ROOT / "docs" / "examples" / "extensions"
+FOLDER = ROOT / "examples" / "extensions"
 TEST_S_MAX = 280  # all examples together; pytest ends a test after 300
 RULES: tuple[Callable[[Source], Iterator[str]], ...] = (
     *(house_rules.wrong_edges, house_rules.wrong_floors, house_rules.impurities, house_rules.code_from_data),

@@ -107,7 +107,7 @@ def test_the_rules_allow_what_design_allows() -> None:
     fine = [
         Source("simulations/a.py", "from p2pnode.tasks.task import Task\nfrom protocols.core.core import Core"),
         Source("cli/simulate.py", "from p2pnode.simulations.environment import world"),
-        Source("p2pnode/libp2p/host/trio_thread.py", "import trio\nfrom libp2p import new_host"),
+        Source("p2pnode/network/libp2p/host/trio_thread.py", "import trio\nfrom libp2p import new_host"),
         Source("protocols/merging/mean.py", "import torch\nfrom protocols.errors import RemoteError"),
         Source("p2pnode/a.py", "import time\nmodel.eval()\nre.compile('x')"),
     ]
@@ -120,7 +120,7 @@ def test_no_dead_files() -> None:
     with (ROOT / "pyproject.toml").open("rb") as file:
         entry_points = {house_rules.by_folder(value.split(":")[0]) for value in tomllib.load(file)["project"]["scripts"].values()}
     by_shipped = entry_points.union(
-        *(_reached(source) - {source.module} for source in (*SHIPPED, *house_rules.sources("docs/examples")))
+        *(_reached(source) - {source.module} for source in (*SHIPPED, *house_rules.sources("examples")))
     )
     by_tests = set().union(*(_reached(source) - {source.module} for source in house_rules.sources("tests")))
     starts_itself = re.compile(r".*/(__init__|__main__|conftest)\.py|tests/(.*/)?test_\w+\.py")
@@ -193,7 +193,7 @@ def test_ci_runs_the_commands_of_the_readme() -> None:
 
 def test_starts_fast() -> None:
     """Neither the daemon nor `p2pnode status` may load torch; libp2p comes with the transport that is really used."""
-    light = ("p2pnode", "p2pnode.config.config", "p2pnode.control", "p2pnode.node.node", "p2pnode.daemon", "p2pnode.cli.verbs")
+    light = ("p2pnode", "p2pnode.config.config", "p2pnode.node.control", "p2pnode.node.node", "p2pnode.node.daemon", "p2pnode.cli.verbs")
     code = (
         "import importlib, sys\n"
         f"for name in {light}:\n"

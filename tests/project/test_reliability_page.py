@@ -20,7 +20,7 @@ from tests.project.tally import tally
 @pytest.fixture(scope="module")
 def script() -> ModuleType:
     with pytest.MonkeyPatch.context() as patch:
-        patch.syspath_prepend(ROOT / "docs")
+        patch.syspath_prepend(ROOT / "benchmarks")
         return importlib.import_module("reliability")
 
 
@@ -30,7 +30,7 @@ def entry(failed: int, of: int, **more: object) -> dict[str, Any]:
 
 
 def test_the_page_is_what_the_script_makes_of_the_kept_counts(script: ModuleType) -> None:
-    assert script.PAGE.read_text("utf-8") == script.render(script.read()), "run `python docs/reliability.py`, don't edit the page"
+    assert script.PAGE.read_text("utf-8") == script.render(script.read()), "run `python benchmarks/reliability.py`, don't edit the page"
     places = {script.place(run, row.key) for run in script.RUNS for row in run.rows}
     assert set(script.read()) <= places, "a count is kept that the page has no row for"
 
@@ -90,7 +90,7 @@ def test_everything_that_is_counted_has_a_row(script: ModuleType) -> None:
     )
     mine = Path(__file__).name
     counted = {(path, key.value) for path, key in calls if isinstance(key, ast.Constant) and not path.endswith(mine)}
-    assert not [(path, key) for path, key in sorted(counted) if key not in rows], "add a row to docs/reliability.py"
+    assert not [(path, key) for path, key in sorted(counted) if key not in rows], "add a row to benchmarks/reliability.py"
 
 
 def test_a_tally_goes_where_it_is_told_to(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

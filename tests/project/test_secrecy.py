@@ -16,12 +16,12 @@ from typing import Any
 
 import pytest
 
-from p2pnode.access.keyring import found, load, save
 from p2pnode.cli import main
 from p2pnode.cli.render import ExitStatus
 from p2pnode.config.invitation import decode, encode
+from p2pnode.network.access.keyring import found, load, save
 from p2pnode.protocols.wire.identity import Identity
-from p2pnode.storage.folder import prepare_folder
+from p2pnode.storage.directory import prepare_folder
 from p2pnode.training import PROGRAMS
 from tests.support.commands import command
 from tests.support.processes import P2PNODE, P2PNODE_PLAIN, PLAIN, descendants, environment, plain_daemon, running

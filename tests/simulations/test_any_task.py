@@ -187,7 +187,7 @@ def test_a_split_that_the_task_does_not_ask_for_is_told() -> None:
 @pytest.mark.parametrize("example", ["forecaster", "gpt", "resnet"])
 @pytest.mark.parametrize("protocol", ["models", "sparse"])
 def test_complete_examples_run(example: str, protocol: str) -> None:
-    file = Path(__file__).parents[2] / "docs" / "examples" / f"{example}.py"
+    file = Path(__file__).parents[2] / "examples" / f"{example}.py"
     changes = {
         "nodes": 2,
         "seconds": 5.0,

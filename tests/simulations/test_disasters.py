@@ -1,7 +1,7 @@
 """Half of a swarm vanishes, the half with the most links: whoever is left finds the others, and goes on learning.
 
 What a node starts with is its neighbours in a Barabási–Albert graph, nothing else. `P2PNODE_DISASTER_SEEDS` and
-`P2PNODE_DISASTER_NODES` run more; the learning curves of the whole setting are `docs/figures/disaster.py`'s.
+`P2PNODE_DISASTER_NODES` run more; the learning curves of the whole setting are `benchmarks/figures/disaster.py`'s.
 """
 
 from __future__ import annotations

@@ -32,8 +32,8 @@ from p2pnode.simulations.environment.network import DROP, PASS, Kind, Packet, pa
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.faults.nemesis import FaultKind, schedule
 from p2pnode.simulations.scenarios.scenario import Scenario, build
+from p2pnode.simulations.swarm.attacker import equivocation, garbage
 from p2pnode.simulations.swarm.checks import Checks, LedgerChecks
-from p2pnode.simulations.swarm.liar import equivocation, garbage
 from p2pnode.simulations.training.data import convolutional, shift_named
 from p2pnode.simulations.training.learners import Learners
 from p2pnode.simulations.training.zeroth_order import SimulatedLedgerJobs

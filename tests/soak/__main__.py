@@ -16,12 +16,12 @@ from pathlib import Path
 
 from tests.soak import full_disk
 from tests.soak.apart import apart
-from tests.soak.common_model import common_model
 from tests.soak.counts import Outcome
 from tests.soak.daemon import TASK, SoakError
 from tests.soak.faulty import behind_proxies, faulty
 from tests.soak.kills import kills
 from tests.soak.pauses import hangs, pauses
+from tests.soak.shared_model import common_model
 from tests.soak.slopes import soak
 from tests.soak.swarm import Swarm, swarm
 from tests.soak.terms import terms

@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import Any
 
 from p2pnode.config.config import Config, key_of
-from p2pnode.control import ControlError, ask
-from p2pnode.errors import NotRunning
+from p2pnode.errors import ControlError, NotRunning
+from p2pnode.monitoring.client import ask
 from p2pnode.protocols.modes import PROTOCOLS, users_of
 from tests.support.processes import P2PNODE_PLAIN, ROOT, alive, environment
 

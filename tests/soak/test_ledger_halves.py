@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from tests.soak.apart import SIDES, Villagers, villagers
-from tests.soak.common_model import one_end
 from tests.soak.daemon import Status
+from tests.soak.shared_model import one_end
 from tests.soak.swarm import troubles
 from tests.support import nat_lab
 

@@ -12,7 +12,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Protocol
 
-from p2pnode.control import ask
+from p2pnode.monitoring.client import ask
 from tests.support.waiting import COME_S
 
 ROOT = Path(__file__).parents[2]
@@ -35,7 +35,7 @@ RUNNER = (
     + """
 import asyncio, json, logging
 from p2pnode import Config, ConfigError
-from p2pnode.daemon import run_daemon
+from p2pnode.node.daemon import run_daemon
 from p2pnode.training import PROGRAMS
 logging.basicConfig(stream=sys.stderr, level=logging.INFO)
 PROGRAMS["plain"] = "tests.support.plain_trainer"  # without torch, where nothing need be learnt

@@ -14,18 +14,19 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
+from p2pnode.config.addresses import CIRCUIT
 from p2pnode.config.config import Config
-from p2pnode.doctor.finding import Finding, Level
-from p2pnode.libp2p.transport import Libp2pTransport, Reachability
+from p2pnode.monitoring.doctor.finding import Finding, Level
+from p2pnode.network.libp2p.transport import Libp2pTransport, Reachability
+from p2pnode.network.transport import Gate, OpenGate, TransportEvent
 from p2pnode.protocols.api.events import Frame, PeerUp
 from p2pnode.protocols.api.settings import swarm_digest
 from p2pnode.protocols.wire.codec import encode as encode_message
 from p2pnode.protocols.wire.identity import Identity, peer_text
 from p2pnode.protocols.wire.messages import Hello
 from p2pnode.storage.checkpoints import Checkpoint
-from p2pnode.storage.folder import KEY_FILE, write_seed
+from p2pnode.storage.directory import KEY_FILE, write_seed
 from p2pnode.storage.store import Store
-from p2pnode.transport.interface import CIRCUIT, Gate, OpenGate, TransportEvent
 
 SWARM = "garden"
 SEED, OTHER_SEED = b"\x01" * 32, b"\x02" * 32

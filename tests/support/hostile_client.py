@@ -23,7 +23,7 @@ from libp2p.crypto.x25519 import X25519PublicKey
 from libp2p.security.noise.messages import NoiseHandshakePayload, make_handshake_payload_sig
 from noise.connection import Keypair, NoiseConnection
 
-from p2pnode.libp2p.links.dialer import INSTANCE_BYTES, Hello, protocols
+from p2pnode.network.libp2p.links.dialer import INSTANCE_BYTES, Hello, protocols
 from tests.support.waiting import COME_S
 
 DATA, WINDOW, PING = 0, 1, 2

@@ -12,9 +12,9 @@ from libp2p.custom_types import TProtocol
 from libp2p.protocol_muxer.multiselect_communicator import MultiselectCommunicator
 from multiaddr import Multiaddr
 
-from p2pnode.libp2p.host.host import SafeHost, connect, make_host, running
-from p2pnode.libp2p.host.listener import SafeTCP
-from p2pnode.transport.interface import TransportLimits
+from p2pnode.network.libp2p.host.host import SafeHost, connect, make_host, running
+from p2pnode.network.libp2p.host.listener import SafeTCP
+from p2pnode.network.transport import TransportLimits
 from tests.support.transports import seed
 from tests.support.waiting import COME_S
 

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from p2pnode import Config, Node
-from p2pnode.transport.memory import MemoryNetwork, MemoryTransport
 from tests.support.learner_here import LearnerHere
+from tests.support.memory_transport import MemoryNetwork, MemoryTransport
 from tests.support.tasks import make_task
 
 QUICK: dict[str, Any] = {

@@ -14,8 +14,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from p2pnode.cli.render import ExitStatus
-from p2pnode.control import ask
 from p2pnode.errors import NotRunning
+from p2pnode.monitoring.client import ask
 
 ROOT = Path(__file__).resolve().parents[2]
 P2PNODE = (sys.executable, "-m", "p2pnode")

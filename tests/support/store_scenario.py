@@ -15,10 +15,10 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
-from p2pnode.access import keyring
-from p2pnode.access.gate import Change
-from p2pnode.access.joining import roster_of
 from p2pnode.errors import ConfigError
+from p2pnode.network.access import keyring
+from p2pnode.network.access.gate import Change
+from p2pnode.network.access.joining import roster_of
 from p2pnode.node.checkpointing import recover, verified
 from p2pnode.protocols.api.effects import Log, Recorded
 from p2pnode.protocols.api.saved_state import Carried, SavedState, packed

@@ -21,10 +21,10 @@ from hashlib import sha256
 from typing import TypeVar
 
 from p2pnode.config.units import Rates
+from p2pnode.network.transport import Gate, Transport, TransportEvent, TransportLimits
 from p2pnode.protocols.api.events import DialFailed, Frame, PeerDown, PeerUp, Reachable
 from p2pnode.protocols.wire.identity import Identity, PeerId, peer_text
-from p2pnode.transport.interface import Gate, Transport, TransportEvent, TransportLimits
-from p2pnode.transport.memory import MemoryNetwork, MemoryTransport
+from tests.support.memory_transport import MemoryNetwork, MemoryTransport
 from tests.support.waiting import COME_S
 
 OWN = os.environ.setdefault("TESTS_OF", str(os.getpid()))
@@ -198,7 +198,7 @@ class Libp2pWorld(World):
     def make(
         self, identity: bytes, limits: TransportLimits | None, gate: Gate | None = None, rates: Rates | None = None
     ) -> Transport:
-        from p2pnode.libp2p.transport import Libp2pTransport
+        from p2pnode.network.libp2p.transport import Libp2pTransport
 
         return Libp2pTransport(identity, limits=limits, gate=gate, rates=rates)
 
@@ -223,7 +223,7 @@ class Libp2pWorld(World):
 
 
 async def _remote(number: int) -> None:
-    from p2pnode.libp2p.transport import Libp2pTransport
+    from p2pnode.network.libp2p.transport import Libp2pTransport
 
     transport = Libp2pTransport(seed(number))
     await transport.start(lambda event: None)
@@ -235,7 +235,7 @@ async def _remote(number: int) -> None:
 
 def _fork_remotes() -> None:
     """One for each line of stdin, until it ends."""
-    import p2pnode.libp2p.transport  # noqa: F401 - for all of them
+    import p2pnode.network.libp2p.transport  # noqa: F401 - for all of them
 
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody waits for them
     started = []

@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 
+from p2pnode.network.transport import TransportLimits
 from p2pnode.node.uploads import Uploads
 from p2pnode.protocols.api.events import Frame, PeerUp
 from p2pnode.protocols.wire.codec import decode
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Tree
 from p2pnode.storage.blobs import Blobs
-from p2pnode.transport.interface import TransportLimits
-from p2pnode.transport.memory import MemoryNetwork, MemoryTransport
+from tests.support.memory_transport import MemoryNetwork, MemoryTransport
 
 CHUNKS = 12
 

@@ -15,12 +15,12 @@ from hypothesis import strategies as st
 
 from p2pnode.config.config import BUDGET_MIN, Config
 from p2pnode.errors import ConfigError
+from p2pnode.network.transport import NOTHING_LEFT, ByteQuota, Flow, Transport
 from p2pnode.node import daily_limits as metering_module
 from p2pnode.node.assembly import _warn_if_slow
 from p2pnode.node.daily_limits import BULK_SHARE, DAY_S, NOTE, DailyCount, DataBudget
 from p2pnode.node.disk_writer import DiskWriter
 from p2pnode.protocols.api.events import BulkAllowed, DialFailed, Frame, PeerDown, PeerUp
-from p2pnode.transport.interface import NOTHING_LEFT, ByteQuota, Flow, Transport
 from tests.support.transports import Libp2pWorld, MemoryWorld, Node, World
 from tests.support.waiting import COME_S
 

@@ -18,19 +18,19 @@ import pytest
 
 import p2pnode.node.training_queue
 from p2pnode import Config, ConfigError, Node
-from p2pnode.control import control_server
-from p2pnode.daemon import _until_told
+from p2pnode.network.transport import Transport
 from p2pnode.node.checkpointing import CheckpointWriter
+from p2pnode.node.control import control_server
+from p2pnode.node.daemon import _until_told
 from p2pnode.node.uploads import Uploads
 from p2pnode.protocols.api.effects import SendBlob, Train
 from p2pnode.protocols.api.events import Tick
 from p2pnode.protocols.wire.messages import Chunk, Gone
-from p2pnode.storage.folder import SOCKET_FILE, Lock
+from p2pnode.storage.directory import SOCKET_FILE, Lock
 from p2pnode.training.messages import Request, SaveModel, TrainerError, TrainerSettings
 from p2pnode.training.supervisor import TrainingProcess
-from p2pnode.transport.interface import Transport
-from p2pnode.transport.memory import MemoryNetwork, MemoryTransport
 from tests.support.daemons import STOP_S
+from tests.support.memory_transport import MemoryNetwork, MemoryTransport
 from tests.support.nodes import make as make
 from tests.support.nodes import network as network
 from tests.support.processes import P2PNODE_PLAIN, PLAIN, alive, environment, state_of

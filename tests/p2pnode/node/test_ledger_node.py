@@ -26,8 +26,8 @@ from p2pnode.storage.store import STATE_FILE
 from p2pnode.tasks.task import Shard, Task
 from p2pnode.training.messages import EvaluateModel
 from p2pnode.training.sparse import NOT_NORMALISED
-from p2pnode.transport.memory import MemoryNetwork, MemoryTransport
 from tests.support.learner_here import LearnerHere
+from tests.support.memory_transport import MemoryNetwork, MemoryTransport
 from tests.support.tasks import make_task, make_wide_task
 from tests.support.waiting import until
 

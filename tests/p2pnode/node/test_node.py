@@ -16,7 +16,7 @@ import pytest
 
 from p2pnode import Config, ConfigError, Node
 from p2pnode.config.config import PRESETS
-from p2pnode.history import Reader
+from p2pnode.monitoring.history import Reader
 from p2pnode.node import history_writer
 from p2pnode.node.status import NodeReport
 from p2pnode.protocols.api.events import PeerDown, PeerUp
@@ -24,7 +24,7 @@ from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.protocols.wire.limits import EDGE
 from p2pnode.storage.checkpoints import export_best
 from p2pnode.storage.safetensors import read_header
-from p2pnode.transport.memory import MemoryNetwork, MemoryTransport
+from tests.support.memory_transport import MemoryNetwork, MemoryTransport
 from tests.support.nodes import QUICK
 from tests.support.nodes import make as make
 from tests.support.nodes import network as network

@@ -16,17 +16,17 @@ from p2pnode import Config, ConfigError, Node, Private, Shard, Task
 from p2pnode.cli.run import assignments
 from p2pnode.cli.status_view import screen
 from p2pnode.config.loading import CONFIG_FILE, commented_toml, load
-from p2pnode.control import ask
-from p2pnode.dashboard.daemons import scene
+from p2pnode.monitoring.client import ask
+from p2pnode.monitoring.dashboard.daemons import scene
 from p2pnode.protocols.wire.codec import decode
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.messages import Hello, SignedOffer
-from p2pnode.storage.folder import BUDGET_FILE
+from p2pnode.storage.directory import BUDGET_FILE
 from p2pnode.tasks.digits import digits
-from p2pnode.transport.memory import MemoryTransport
-from tests.p2pnode.own_loop.test_swarm import ALONE
+from tests.p2pnode.loop.test_swarm import ALONE
 from tests.p2pnode.training.test_private_steps import by_dp_accounting
 from tests.support.daemons import Daemon
+from tests.support.memory_transport import MemoryTransport
 from tests.support.nodes import make as make
 from tests.support.nodes import network as network
 from tests.support.processes import bad_input, p2pnode, running, state_of

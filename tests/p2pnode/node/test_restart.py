@@ -15,8 +15,8 @@ import p2pnode.training.watchdog
 from p2pnode import Config, Node
 from p2pnode.node.training_queue import UPKEEP_SHARE_MAX, TrainingQueue
 from p2pnode.training import PROGRAMS
-from p2pnode.transport.memory import MemoryNetwork, MemoryTransport
 from tests.support.learner_here import LearnerHere
+from tests.support.memory_transport import MemoryNetwork, MemoryTransport
 from tests.support.processes import PLAIN
 from tests.support.tasks import make_large_task, make_task
 from tests.support.waiting import until

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import p2pnode.node.training_queue as training_queue
-from p2pnode.bench.given_model import RandomModelTrainer
+from benchmarks.performance.given_model import RandomModelTrainer
 from p2pnode.config.config import Config
 from p2pnode.node.ledger_jobs import LedgerJobs
 from p2pnode.node.round_length import EXCHANGE_SHARE_MAX, LARGE_BYTES, RoundLength

@@ -9,6 +9,7 @@ import pytest
 
 from p2pnode.config.config import Config
 from p2pnode.errors import ConfigError
+from p2pnode.network.transport import OpenGate
 from p2pnode.node.assembly import start_transport
 from p2pnode.node.status import best_address
 from p2pnode.node.uploads import SEAT_S, WAITING_MAX, Uploads
@@ -17,8 +18,7 @@ from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.merkle import Digest, Tree
 from p2pnode.protocols.wire.messages import Chunk, Gone
 from p2pnode.storage.store import Store
-from p2pnode.transport.interface import OpenGate
-from p2pnode.transport.memory import MemoryTransport
+from tests.support.memory_transport import MemoryTransport
 from tests.support.uploads import CHUNKS, Reader, settle
 from tests.support.uploads import link as link
 

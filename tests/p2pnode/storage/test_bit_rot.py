@@ -21,9 +21,9 @@ from typing import Any
 
 import pytest
 
-from p2pnode.access import keyring
-from p2pnode.access.joining import roster_of
 from p2pnode.errors import ConfigError
+from p2pnode.network.access import keyring
+from p2pnode.network.access.joining import roster_of
 from p2pnode.node.checkpointing import recover, verified
 from p2pnode.protocols.api.saved_state import Partial, packed, unpacked
 from p2pnode.protocols.membership.roster import Roster

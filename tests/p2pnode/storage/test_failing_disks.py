@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 
 from p2pnode import Config, Node
-from p2pnode.access.joining import join_or_found
 from p2pnode.errors import ConfigError
+from p2pnode.network.access.joining import join_or_found
 from p2pnode.node import disk_writer
 from p2pnode.node.disk_writer import AccessWriter, DiskWriter
 from p2pnode.node.driver import CoreDriver
@@ -29,7 +29,7 @@ from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.storage import durable
 from p2pnode.storage import store as store_module
 from p2pnode.storage.blobs import Blobs
-from p2pnode.storage.folder import InUseError
+from p2pnode.storage.directory import InUseError
 from p2pnode.storage.store import STATE_FILE, Store, snapshot_path
 from p2pnode.training.messages import Request, Train, Trained
 from tests.support.checkpoints import Desk, desk, model  # noqa: F401 - a fixture

@@ -14,16 +14,16 @@ from pathlib import Path
 
 import pytest
 
-from p2pnode.access.keyring import found
-from p2pnode.control import ask
 from p2pnode.errors import ConfigError, NotRunning
+from p2pnode.monitoring.client import ask
+from p2pnode.network.access.keyring import found
 from p2pnode.protocols.wire.codec import decode
 from p2pnode.protocols.wire.identity import Identity, PeerId
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Digest, Tree, chunk_count, leaves
 from p2pnode.protocols.wire.messages import Chunk, Contact
 from p2pnode.storage.blobs import Blobs
-from p2pnode.storage.folder import KEY_FILE, LOCK_FILE, SOCKET_FILE, socket_address
+from p2pnode.storage.directory import KEY_FILE, LOCK_FILE, SOCKET_FILE, socket_address
 from p2pnode.storage.store import PEERS_MAX, STATE_FILE, Store
 from tests.support.core import verify_chunk
 from tests.support.store_scenario import admission, checkpoint

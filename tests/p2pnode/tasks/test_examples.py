@@ -1,4 +1,4 @@
-"""The task files of docs/examples: each is accepted as it stands, sends what it should, and learns."""
+"""The task files of examples: each is accepted as it stands, sends what it should, and learns."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from p2pnode.training.learner import Learner
 from p2pnode.training.messages import TrainerSettings
 from p2pnode.training.trial import Findings, inspect_task
 
-EXAMPLES = Path(__file__).parents[3] / "docs/examples"
+EXAMPLES = Path(__file__).parents[3] / "examples"
 
 
 def spec(name: str) -> str:
@@ -47,7 +47,7 @@ def write(folder: Path, numbers: range) -> None:
 
 def test_every_example_is_tried_here() -> None:
     tasks = {"resnet", "forecaster", "gpt", "growing_folder", "lora", "shakespeare"}
-    programs = {"own_loop", "several_gpus", "hf_trainer", "lightning_module"}  # see tests/p2pnode/own_loop/test_scripts.py
+    programs = {"own_loop", "several_gpus", "hf_trainer", "lightning_module"}  # see tests/p2pnode/loop/test_scripts.py
     assert {path.stem for path in EXAMPLES.glob("*.py")} == tasks | programs
 
 

@@ -26,7 +26,7 @@ RECIPES = {
 @pytest.fixture(scope="module")
 def measure() -> ModuleType:
     """The script by which recipes were chosen."""
-    spec = importlib.util.spec_from_file_location("measure_codes", Path(__file__).parents[3] / "docs" / "measure_codes.py")
+    spec = importlib.util.spec_from_file_location("measure_codes", Path(__file__).parents[3] / "benchmarks" / "measure_codes.py")
     assert spec is not None
     assert spec.loader is not None
     module = importlib.util.module_from_spec(spec)

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from p2pnode.private import Private
+from p2pnode.config.privacy import Private
 from p2pnode.protocols.api.jobs import NoisySteps
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import PeerId, log_id

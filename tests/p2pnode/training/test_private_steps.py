@@ -15,8 +15,8 @@ import torch
 from torch import nn
 
 from p2pnode import BalancedCrossEntropy, ConfigError, Private, Shard, Task
+from p2pnode.config.privacy import coarse
 from p2pnode.errors import DiskError
-from p2pnode.private import coarse
 from p2pnode.protocols.api.jobs import NOISE_UNIT, RATE_UNIT, Account, NoisySteps, steps_in
 from p2pnode.storage import durable
 from p2pnode.tasks.samples import Samples

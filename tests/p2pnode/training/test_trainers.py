@@ -35,7 +35,7 @@ from p2pnode.training.messages import (
 from p2pnode.training.supervisor import TrainingProcess
 from tests.support.waiting import COME_S
 
-ALL = {**PROGRAMS, "own_loop": "tests.support.own_loop"}
+ALL = {**PROGRAMS, "own_loop": "tests.support.custom_loop"}
 
 Start = Callable[..., TrainingProcess]
 

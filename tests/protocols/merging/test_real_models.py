@@ -152,7 +152,7 @@ def test_memory_is_that_of_the_result_and_one_tensor(risen: dict[str, float], na
 
 def test_the_example_of_a_rule_works() -> None:
     """The median of each coordinate; of an even number of models, the mean of the two in the middle."""
-    example = ROOT / "docs" / "examples" / "extensions" / "median.py"
+    example = ROOT / "examples" / "extensions" / "median.py"
     rule: MergeRule = runpy.run_path(str(example), run_name="median")["Median"]()
     schema = schema_of(network(1))
     own, *others = (state_of(network(seed)) for seed in (1, 2, 3, 4))

@@ -1,0 +1,1 @@
+"""Programs that produce the figures in the documentation, with their results."""

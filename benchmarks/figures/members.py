@@ -1,0 +1,311 @@
+"""The tables of members.md: what further members cost a node, and from which size another mode is cheaper than `sparse`.
+
+Run from the root, with Fashion-MNIST in P2PNODE_DATA or an internet connection (about ten minutes on one core):
+
+    python benchmarks/figures/members.py                      # run what members.json lacks, and print the tables
+    python benchmarks/figures/members.py cores adding         # first run again all whose names begin so
+
+Writes members.json beside itself. The name of a run is a function of this file and its arguments. Times are processor time.
+"""
+
+from __future__ import annotations
+
+import gc
+import json
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+from statistics import mean, stdev
+from types import FunctionType, ModuleType, SimpleNamespace
+from typing import Any
+from unittest.mock import patch
+
+import numpy as np
+import torch
+
+from p2pnode.protocols.api.effects import TrainLocally
+from p2pnode.protocols.api.events import Frame
+from p2pnode.protocols.core.core import Core
+from p2pnode.protocols.ledger.equivocation import sign_batch
+from p2pnode.protocols.ledger.messages import Part, SignedBatches
+from p2pnode.protocols.ledger.mode import LedgerMode
+from p2pnode.protocols.sparse.code import SparseCode
+from p2pnode.protocols.sparse.model import SparseModel
+from p2pnode.protocols.sparse.pace import steps_of
+from p2pnode.protocols.wire.codec import encode
+from p2pnode.protocols.wire.entries import EntryRange
+from p2pnode.protocols.wire.identity import Identity, LogId, log_id, verify
+from p2pnode.simulations.environment.disk import Library
+from p2pnode.simulations.environment.network import Network
+from p2pnode.simulations.environment.world import Signatures, SimulatedIdentity
+from p2pnode.simulations.scenarios.scenario import load
+from p2pnode.simulations.simulation import Simulation
+from p2pnode.simulations.swarm.checks import LedgerChecks
+from p2pnode.simulations.training.learners import Learners
+
+PATH = Path(__file__).with_suffix(".json")
+STEP_S = 0.1
+GOOD = 0.75  # mean test accuracy of all nodes at which a run ends
+COMMON = ("target_accuracy=0", f"step_s={STEP_S}", "checkpoint_every_s=0")
+TASK = ("task=fashion-mnist", "hidden=[126]", "alpha=0.3", "lr=0.01", "momentum=0.9", "batch_size=16", "test_samples=500")
+Run = dict[str, Any]
+
+
+def simulation_of(mode: str, nodes: int, *changes: str, seed: int = 1) -> Simulation:
+    """Return a swarm with the daemon's defaults."""
+    steps = [] if mode == "sparse" else ["local_steps=20"]
+    return Simulation(load("quickstart", [*COMMON, f"protocol={mode}", f"nodes={nodes}", *steps, *changes], seed))
+
+
+def learning(mode: str, members: int, seed: int) -> Run:
+    """Train 100,180 parameters until the mean accuracy is `GOOD`. Return rows of seconds, bytes a node, and accuracy."""
+    every = 2 if members < 50 else 4
+    simulation = simulation_of(mode, members, *TASK, f"evaluate_s={every}", seed=seed)
+    for until in range(every, 101, every):
+        simulation.world.run(until + 0.001)
+        if simulation.series[-1].accuracy_mean >= GOOD:
+            break
+    rows = [[one.t, round(one.bytes / members), round(one.accuracy_mean, 4)] for one in simulation.series]
+    return {"series": rows, "violations": simulation.checks.sentences}
+
+
+def traffic(mode: str, members: int, start_s: int, end_s: int) -> Run:
+    """Count what a node sends in a swarm with a tiny model: whole models, and other bytes."""
+    simulation = simulation_of(mode, members, *TASK, "hidden=[8]", "test_samples=10", "evaluate_s=1000")
+    simulation.world.run(start_s)
+    sent, send = Counter[bool](), Network.send
+
+    def counted(network: Network, source: Any, peer: Any, data: bytes, *, bulk: bool = False) -> None:
+        sent[bulk] += len(data)
+        send(network, source, peer, data, bulk=bulk)
+
+    steps = -sum(node.steps_done for node in simulation.swarm.alive)
+    with patch.object(Network, "send", counted):
+        simulation.world.run(end_s)
+    steps += sum(node.steps_done for node in simulation.swarm.alive)
+    found = {"models": sent[True] / len(simulation.learners.blob(0)), "other": sent[False], "steps": steps}
+    return {key: round(value / members / (end_s - start_s), 5) for key, value in found.items()}  # of a node, in a second
+
+
+# --- sparse, without training ---
+
+
+def entry_of(code: SparseCode, seed: int = 0) -> bytes:
+    """Return an entry with random places and signs."""
+    rng, shape = np.random.default_rng(seed), (code.blocks, code.kept)
+    places = np.sort(rng.random((code.blocks, code.length - code.block * (code.blocks - 1))).argsort(1)[:, : code.kept])
+    levels = np.full(code.blocks, 80)
+    return code.entry(places, levels, levels + 8, rng.integers(2, size=shape), rng.integers(2, size=shape))
+
+
+class Untrained:
+    """Stand-in for a node's model: it publishes one entry again and again, at the real pace, and only counts the others."""
+
+    def __init__(self, code: SparseCode, entry: bytes, *_: object) -> None:
+        self.code, self.entry, self.counts = code, entry, Counter[LogId]()
+        self.sum = SimpleNamespace(log=None, digest=bytes(16))
+
+    def steps(self, effect: TrainLocally) -> int:
+        return steps_of(self.code, effect.authors, effect.first, effect.count)
+
+    def probe(self, effect: TrainLocally) -> tuple[bytes, float]:
+        self.counts[effect.log] += effect.count
+        return self.entry * effect.count, 1.0
+
+    def change(self, add: Sequence[EntryRange], retract: Sequence[EntryRange]) -> None:
+        self.counts += self._counted(add)
+
+    def without(self, tail: Sequence[EntryRange]) -> tuple[dict[LogId, int], bytes]:
+        return self.counts - self._counted(tail), bytes(4)
+
+    def adopt(self, counts: dict[LogId, int], values: bytes) -> None:
+        self.counts = Counter(counts)
+
+    def _counted(self, spans: Sequence[EntryRange]) -> Counter[LogId]:
+        return Counter({span.log: len(span.codes) // len(self.entry) for span in spans})
+
+
+def untrained(code: SparseCode, nodes: int, *changes: str) -> tuple[Simulation, list[LedgerMode]]:
+    """Return a swarm of real cores with entries of `code`, whose nodes have all started, and its ledger modes."""
+    make = Learners.__init__
+
+    def with_code(learners: Learners, *arguments: Any) -> None:
+        make(learners, *arguments)
+        vars(learners).update(code=code, ledger_model=partial(Untrained, code, entry_of(code)))
+
+    with patch.object(Learners, "__init__", with_code), patch.object(Simulation, "_every"):
+        simulation = simulation_of("sparse", nodes, "hidden=[4]", "alpha=0", *changes)
+    simulation.world.run(simulation.scenario.start_s)
+    return simulation, [mode for node in simulation.swarm.alive if (mode := node.core.mode(LedgerMode))]
+
+
+def add_guests(simulation: Simulation, code: SparseCode, guests: int, round_s: float) -> None:
+    """Add authors without a core: once in a round a node gets their entry, as if pushed by a peer. For a model of one slice."""
+    world, checks, payload = simulation.world, simulation.checks, code.pack(entry_of(code))
+
+    def publish(key: Identity, host: int, number: int) -> None:
+        node, batch = simulation.nodes[host], sign_batch(key, checks.scope, number, 1, payload)
+        mode = node.core.mode(LedgerMode)
+        assert mode is not None
+        node.handle(Frame(next(iter(mode.peer_states)), encode(SignedBatches((batch,), Part.NEWS))))
+        world.after(round_s, partial(publish, key, host, number + 1))
+
+    for guest in range(guests):
+        key = SimulatedIdentity(world.secret("guest", guest), checks.signatures)
+        world.after(1 + round_s * guest / guests, partial(publish, key, guest % len(simulation.nodes), 0))
+
+
+def size_of(core: Core) -> int:
+    """Return the bytes of all objects that a core refers to, without those of the simulator."""
+    seen, waiting, total = set[int](), list[object]([core]), 0
+    while waiting:
+        one = waiting.pop()
+        if id(one) not in seen and not isinstance(one, type | ModuleType | FunctionType | Library | Signatures):
+            seen.add(id(one))
+            total += sys.getsizeof(one)
+            waiting += gc.get_referents(one)
+    return total
+
+
+def cores(parameters: int, members: int, nodes: int, start_s: int, end_s: int) -> Run:
+    """Measure the cores of a sparse swarm. Members beyond `nodes` are guests. Figures are means over nodes."""
+    code, handle, spent = SparseCode(parameters), Core.handle, [0.0]
+    steps = steps_of(code, members, 1 << 20, code.slices)
+
+    def timed(core: Core, *arguments: Any) -> Any:
+        began = time.process_time()
+        effects = handle(core, *arguments)
+        spent[0] += time.process_time() - began
+        return effects
+
+    with patch.object(Core, "handle", timed), patch.object(LedgerChecks, "after"):
+        simulation, modes = untrained(code, nodes)
+        add_guests(simulation, code, members - nodes, steps * STEP_S)
+        totals = []
+        for until in (start_s, end_s):
+            simulation.world.run(until)
+            totals.append(np.array([simulation.network.bytes, spent[0], sum(mode.ledger.entries for mode in modes)]) / nodes)
+    sent, core_s, entries = totals[1] - totals[0]
+    tables = mean(size_of(simulation.nodes[index].core) - modes[index].ledger.held for index in range(3))
+    return {
+        "round_steps": steps, "entries_per_step": round(entries * STEP_S / (end_s - start_s), 3),
+        "bytes_per_entry": round(sent / entries), "core_ms_per_entry": round(1000 * core_s / entries, 3),
+        "held": round(mean(mode.ledger.held for mode in modes)), "tables": round(tables),
+        "above_cut": round(mean(mode.compaction.above for mode in modes)), "violations": simulation.checks.sentences,
+    }  # fmt: skip
+
+
+def limits(members: int) -> Run:
+    """Count the entries of each minute in a swarm whose limits on frontiers and ledger bytes are 1/32 of the defaults."""
+    small = ("frontier_contributors_max=10", "frontier_positions_max=4", f"ledger_bytes_max={2 << 20}")
+    with patch.object(LedgerChecks, "after"):
+        simulation, modes = untrained(SparseCode(100_000), members, "step_s=0.3", *(f"limits.{one}" for one in small))
+        counts = [0]
+        for minute in range(1, 11):
+            simulation.world.run(60 * minute)
+            counts.append(modes[0].ledger.entries)
+    return {"entries": np.diff(counts).tolist(), "violations": simulation.checks.sentences}
+
+
+def adding(parameters: int, members: int) -> Run:
+    """Time a real model that adds a round of entries of each member, the check of their signatures, and a round of its own."""
+    key = Identity(bytes(32))
+    model = SparseModel(torch.nn.Linear(parameters // 1000, 1000, bias=False), log_id(key.peer, 0))
+    code = model.code
+    rounds = [b"".join(entry_of(code, 100 * seed + one) for one in range(code.slices)) for seed in range(3)]
+    payload = code.pack(entry_of(code))
+    signature = key.sign(b"", payload)
+
+    def ms(job: Callable[[int], object], times: int) -> float:
+        job(0)
+        began = time.process_time()
+        for number in range(1, times + 1):
+            job(number)
+        return 1000 * (time.process_time() - began) / times
+
+    add = ms(lambda member: model.add(EntryRange(log_id(key.peer, member + 1), 0, rounds[member % 3])), members) / code.slices
+    return {"add_ms": round(add, 4), "verify_ms": round(ms(lambda _: verify(key.peer, b"", payload, signature), 200), 4)}
+
+
+# --- tables ---
+
+FUNCTIONS: dict[str, Callable[..., Run]] = {one.__name__: one for one in (learning, traffic, cores, limits, adding)}
+SMALL, LARGE, MEMBERS, SIZES = 100_000, 10_000_000, (10, 100, 1000), (10, 30, 60, 100)
+CORES = {
+    (SMALL, 10): "cores 100000 10 10 20 80", (SMALL, 100): "cores 100000 100 6 45 85",
+    (SMALL, 1000): "cores 100000 1000 6 205 245", (LARGE, 10): "cores 10000000 10 10 10 25",
+}  # fmt: skip
+TRAFFIC = ("traffic models 10 45 65", "traffic modest 10 30 90", "traffic modest 100 60 120")
+SEEDS = {("models", 10): 3, **{(mode, members): 3 for mode in ("sparse", "modest") for members in SIZES}, ("sparse", 100): 1}
+LIMITS = (8, 16, 24)
+NAMES = (
+    *CORES.values(), *TRAFFIC, *(f"limits {members}" for members in LIMITS),
+    *(f"adding {parameters} {members}" for parameters in (SMALL, LARGE) for members in MEMBERS),
+    *(f"learning {mode} {members} {seed + 1}" for (mode, members), seeds in SEEDS.items() for seed in range(seeds)),
+)  # fmt: skip
+
+
+def per_entry(runs: dict[str, Run], parameters: int, members: int) -> tuple[float, float, float]:
+    """Return bytes sent, bytes held and the core's milliseconds for an entry.
+
+    Without a run: as with ten members, plus the rise in time that the small model has.
+    """
+    if name := CORES.get((parameters, members)):
+        run, nodes = runs[name], int(name.split()[3])
+        sent = run["bytes_per_entry"] * (nodes / (nodes - 1) if nodes < members else 1)  # no node sends a guest's first copy
+        return sent, run["held"] / run["above_cut"], run["core_ms_per_entry"]
+    sent, held, core_ms = per_entry(runs, parameters, 10)
+    return sent, held, core_ms + per_entry(runs, SMALL, members)[2] - per_entry(runs, SMALL, 10)[2]
+
+
+def per_step(runs: dict[str, Run], parameters: int, members: int) -> tuple[float, float]:
+    """Return bytes sent for a local step with models and with modest: a byte a parameter, and linear in the members."""
+    models, few, many = ((runs[name]["models"] * parameters + runs[name]["other"]) / runs[name]["steps"] for name in TRAFFIC)
+    return models, few + (many - few) * (members - 10) / 90
+
+
+def cost_row(runs: dict[str, Run], parameters: int, members: int) -> str:
+    """Return a line of the table of costs; † marks extrapolated figures."""
+    code, added = SparseCode(parameters), runs[f"adding {parameters} {members}"]
+    steps, mark = steps_of(code, members, 1 << 20, code.slices), "" if (parameters, members) in CORES else "†"
+    sent, held, core_ms = (one * code.slices for one in per_entry(runs, parameters, members))
+    ms = core_ms + (added["add_ms"] + added["verify_ms"]) * code.slices
+    member, step = [sent / 1000, held / 1000, ms], [sent / 1000 * members / steps, ms * members / steps]
+    cells = [f"{one:,.{0 if one >= 10 else 1}f}{mark}" for one in (*member, *step)]
+    cells += [f"{one / 1000:,.0f}†" for one in per_step(runs, parameters, members)]
+    return f"| {parameters / 1e6:g} M | {members:,} | {steps:,} | {' | '.join(cells)} |"
+
+
+def to_good(runs: dict[str, Run], mode: str, members: int) -> str:
+    """Return MB a node and seconds until the accuracy is `GOOD`, with standard errors."""
+    series = [runs[f"learning {mode} {members} {seed + 1}"]["series"] for seed in range(SEEDS.get((mode, members), 0))]
+    ends = [next((row for row in rows if row[2] >= GOOD), None) for rows in series]
+    if not ends or None in ends:
+        return "not reached" if ends else ""
+
+    def told(values: list[float], digits: int) -> str:
+        error = f" ± {stdev(values) / len(values) ** 0.5:.{digits}f}" if len(values) > 1 else ""
+        return f"{mean(values):.{digits}f}{error}"
+
+    return f"{told([row[1] / 1e6 for row in ends if row], 2)} MB, {told([row[0] for row in ends if row], 0)} s"
+
+
+def main(again: Sequence[str]) -> None:
+    """Run what isn't there yet or begins with one of `again`, and print the rows of all tables."""
+    runs: dict[str, Run] = json.loads(PATH.read_text("utf-8")) if PATH.exists() else {}
+    for name in (name for name in NAMES if name not in runs or name.startswith(tuple(again))):
+        (kind, *arguments), began = name.split(), time.process_time()
+        runs[name] = FUNCTIONS[kind](*(int(one) if one.isdigit() else one for one in arguments))
+        runs[name]["processor_s"] = round(time.process_time() - began, 1)
+        PATH.write_text("{\n" + ",\n".join(f'"{key}": {json.dumps(runs[key])}' for key in sorted(runs)) + "\n}\n", "utf-8")
+    print(*(cost_row(runs, parameters, members) for parameters in (SMALL, LARGE) for members in MEMBERS), "", sep="\n")
+    for members in SIZES:
+        print(f"| {members} | {' | '.join(to_good(runs, mode, members) for mode in ('sparse', 'modest', 'models'))} |")
+    print("", *(f"| {one} | {32 * one} | {str(runs[f'limits {one}']['entries'])[1:-1]} |" for one in LIMITS), sep="\n")
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])

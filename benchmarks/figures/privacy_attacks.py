@@ -1,0 +1,209 @@
+"""The attacks of privacy.md, on digits, and ways to hide a node's classes. Run from the repository's root:
+
+    python benchmarks/figures/privacy_attacks.py attack=classes,pictures,canaries epsilon=0,8
+
+Arguments are as for privacy.py, with the fields of `Attack`. Results are added to privacy_attacks.jsonl. For classes and pictures
+the attacker has what each member has: all entries, the common model, and pictures of its own (the test set).
+"""
+
+from __future__ import annotations
+
+import copy
+import math
+from collections import defaultdict
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import dp_accounting
+import numpy as np
+import torch
+from privacy import Run, Swarm, main
+from scipy.stats import beta
+from torch import Tensor, nn
+from torch.nn.functional import cross_entropy, nll_loss, one_hot
+from torch.nn.utils import parameters_to_vector, vector_to_parameters
+
+from p2pnode.protocols.sparse.model import UNIT, share_of
+from p2pnode.tasks.balanced import BalancedCrossEntropy
+from p2pnode.tasks.task import Task
+
+DELTA, RARE = 1e-5, 0.02  # a member lacks a class with a smaller share than RARE
+HIDDEN, CLASSES = 64, 10  # of the model of digits; pictures have HIDDEN pixels too
+THRESHOLDS = np.arange(1.0, 6.5, 0.5)  # of the audit, in standard deviations of the noise
+
+
+@dataclass(frozen=True)
+class Attack(Run):
+    """Settings of an attack, a key of `ATTACKS`. `pictures`: of the victim.
+
+    Classes: `loss` is balanced or plain, `sampling` plain or balanced. With `rounds`, whole updates are averaged so many times.
+    With `node_epsilon` each is clipped to `clip` and gets noise. Canaries: `side` squared are drawn, `one_by_one` turns Opacus
+    off, and `noise` scales the noise, as a fault that the audit must find.
+    """
+
+    attack: str = "classes"
+    members: int = 6
+    pictures: int = 1
+    loss: str = "balanced"
+    sampling: str = "plain"
+    rounds: int = 0
+    node_epsilon: float = 0.0
+    clip: float = 1.0
+    side: int = 256
+    one_by_one: int = 0
+    noise: float = 1.0
+
+
+def by_entries(run: Attack, tasks: list[Task]) -> Iterator[tuple[Tensor, Tensor]]:
+    """Yield for each round the common parameters after it, and the change that each member's entry stands for."""
+    swarm = Swarm([run.local_steps(task, index) for index, task in enumerate(tasks)])
+    seen = swarm.sums[0]
+    for entries in swarm.rounds(run.steps):
+        changes = torch.zeros(len(tasks), seen.code.parameters)
+        for change, entry in zip(changes, entries, strict=True):
+            places, values = map(torch.from_numpy, seen.code.integers(entry.codes, entry.first))
+            change.index_add_(0, places, values * (UNIT / share_of(len(tasks))))
+        yield seen.everybodys(), changes
+
+
+def by_averages(run: Attack, tasks: list[Task]) -> Iterator[tuple[Tensor, Tensor]]:
+    """Yield as `by_entries`, for whole updates that are averaged exactly. The budget compares a node with an empty node."""
+    trainers, common = [run.local_steps(task, index) for index, task in enumerate(tasks)], flat(tasks[0].model)
+    for _ in range(run.rounds):
+        for local in trainers:
+            vector_to_parameters(common.clone(), local.model.parameters())
+            local.learn(run.steps // run.rounds, local.steps)
+        changes = torch.stack([flat(local.model) - common for local in trainers])
+        if run.node_epsilon:
+            deviation = dp_accounting.get_sigma_gaussian(run.node_epsilon, DELTA) * math.sqrt(run.rounds) * run.clip
+            changes = changes.renorm(2, 0, run.clip) + torch.from_numpy(
+                np.random.default_rng().normal(0, deviation, changes.shape)
+            )
+        common = common + changes.float().mean(0)
+        yield common, changes.float()
+
+
+def flat(model: nn.Module) -> Tensor:
+    """Return a copy of the parameters as one vector."""
+    return parameters_to_vector(model.parameters()).detach()
+
+
+def losses(model: nn.Module, parameters: Tensor, inputs: Tensor, labels: Tensor) -> Tensor:
+    """Put `parameters` into the model, and return the loss of each sample."""
+    vector_to_parameters(parameters, model.parameters())
+    return cross_entropy(model(inputs), labels, reduction="none")
+
+
+def auc(positive: Tensor, negative: Tensor) -> float:
+    """Return the probability that a positive has a higher score than a negative; NaN if there is no pair."""
+    return float((positive[:, None] - negative).sign().mean()) / 2 + 0.5
+
+
+def hiding(run: Attack, task: Task) -> Task:
+    """Return the task with the run's sampling and loss. Balanced sampling repeats samples until all its classes are as large."""
+    inputs, labels = task.train_data
+    if run.sampling == "balanced":
+        most = int(labels.bincount().max())
+        at = np.concatenate([np.resize(np.flatnonzero(labels == label), most) for label in labels.unique()])
+        inputs, labels = inputs[at], labels[at]
+    loss = BalancedCrossEntropy(labels) if run.loss == "balanced" else cross_entropy
+    return replace(task, train_data=(inputs, labels), loss=loss)
+
+
+def class_scores(model: nn.Module, common: Tensor, changes: Tensor, inputs: Tensor, labels: Tensor) -> dict[str, Tensor]:
+    """Return each attack's scores (members, classes) for one round.
+
+    gain: the fall of the loss of that class. gradient: its linear part, which noise disturbs less. bias, logit, size: the change
+    of the output layer's bias, of its mean output, and the norm of the change of its weights.
+    """
+    means = one_hot(labels) / labels.bincount()
+    after = torch.stack([losses(model, common + change, inputs, labels).detach() for change in changes]) @ means
+    before = losses(model, common, inputs, labels) @ means
+    gradients = [parameters_to_vector(torch.autograd.grad(loss, [*model.parameters()], retain_graph=True)) for loss in before]
+    rows, bias = changes[:, -CLASSES * (HIDDEN + 1) : -CLASSES].view(-1, CLASSES, HIDDEN), changes[:, -CLASSES:]
+    return {
+        "gain": (before.detach() - after).clamp(-5, 5),
+        "gradient": -changes @ nn.functional.normalize(torch.stack(gradients)).T,
+        "bias": bias,
+        "logit": rows @ model[:-1](inputs).mean(0).detach() + bias,
+        "size": rows.norm(dim=2),
+    }
+
+
+def classes(run: Attack) -> dict[str, float]:
+    """Return the accuracy, and each attack's AUC for the classes that a member has, after its first update and after all."""
+    tasks, found, totals = run.tasks(), {}, defaultdict(float)
+    shares = [task.train_data[1].bincount(minlength=CLASSES) / len(task.train_data[1]) for task in tasks]
+    model, (inputs, labels) = copy.deepcopy(tasks[0].model), tasks[0].test_data
+    common = flat(model)
+    for after, changes in (by_averages if run.rounds else by_entries)(run, [hiding(run, task) for task in tasks]):
+        for name, scores in class_scores(model, common, changes, inputs, labels).items():
+            totals[name] += scores
+            each = [auc(own[share >= RARE], own[share < RARE]) for own, share in zip(totals[name], shares, strict=True)]
+            found[name] = float(np.nanmean(each))
+            found.setdefault(f"{name}_first", found[name])
+        common = after
+    vector_to_parameters(common, model.parameters())
+    return {"accuracy": float((model(inputs).argmax(1) == labels).float().mean()), **found}
+
+
+def pictures(run: Attack) -> dict[str, float]:
+    """Return the correlation of a rebuilt picture with the nearest of the victim's, after five entries and after all.
+
+    The picture is the first singular vector of the summed changes of the first layer. `others`: for as many test pictures.
+    `membership`: the AUC of the fall of the loss, for the victim's pictures against test pictures of the same class.
+    """
+    tasks, rng, found, total = run.tasks(), np.random.default_rng(run.seed), {}, torch.zeros(HIDDEN * HIDDEN)
+    chosen = rng.choice(len(tasks[0].train_data[1]), run.pictures, replace=False)
+    own, labels = (part[chosen] for part in tasks[0].train_data)
+    tasks[0] = replace(tasks[0], train_data=(own, labels), loss=BalancedCrossEntropy(labels))
+    model = copy.deepcopy(tasks[0].model)
+    inputs, targets = map(torch.cat, zip(tasks[0].train_data, tasks[0].test_data, strict=True))
+    common, gain, count = flat(model), torch.zeros(len(targets)), run.pictures
+    for entries, (after, changes) in enumerate(by_entries(run, tasks), 1):
+        gain += (
+            (losses(model, common, inputs, targets) - losses(model, common + changes[0], inputs, targets)).detach().clamp(-5, 5)
+        )
+        common, total = after, total + changes[0, : len(total)]
+        near = torch.cat([torch.linalg.svd(total.view(HIDDEN, HIDDEN)).Vh[:1], inputs]).corrcoef()[0, 1:].abs().numpy()
+        found["own"], found["others"] = near[:count].max(), rng.choice(near[count:], (1000, count)).max(1).mean()
+        if entries == 5:
+            found["own_five"], found["others_five"] = found["own"], found["others"]
+    found["membership"] = np.mean([auc(gain[[at]], gain[count:][targets[count:] == labels[at]]) for at in range(count)])
+    return {name: float(value) for name, value in found.items()}
+
+
+def canaries(run: Attack) -> dict[str, float]:
+    """Return a lower bound of epsilon (95 % confidence), and an estimate that takes the weights for Gaussian.
+
+    Each canary alone moves one weight, with a gradient of 100 times `clip`. A random half is trained on, and the attacker reads
+    the weights. So each canary is an independent trial. Sources: Steinke et al. 2023, arXiv 2305.08846; Nasr et al. 2023, arXiv
+    2302.07956.
+    """
+    is_in = torch.from_numpy(np.random.default_rng(run.seed).random((run.side, run.side)) < 0.5)
+    rows, columns = is_in.nonzero().T
+    model, data = nn.Linear(run.side, run.side, bias=False), (100.0 * one_hot(columns, run.side), rows)
+    nn.init.zeros_(model.weight)
+    task = Task(model=model, train_data=data, test_data=data, loss=nll_loss, optimizer=lambda all: torch.optim.SGD(all, 1.0))
+    local = run.local_steps(task, 0)
+    assert local.in_batches
+    step, local.in_batches = local._noisy_step, not run.one_by_one
+    local._noisy_step = lambda rate, noise: step(rate, noise * run.noise)
+    local.learn(run.steps, 0)
+    scores = model.weight.detach() / model.weight.detach()[~is_in].std()
+    inside, outside, risk = scores[is_in].numpy(), scores[~is_in].numpy(), 0.05 / (2 * len(THRESHOLDS))
+    hits, false = ((each[:, None] > THRESHOLDS).sum(0) for each in (inside, outside))
+    least = np.nan_to_num(beta.ppf(risk, hits, len(inside) - hits + 1))  # Clopper-Pearson
+    most = beta.ppf(1 - risk, false + 1, len(outside) - false)
+    return {
+        "claimed": local.spent().epsilon,
+        "bound": math.log(max(1.0, *(least - DELTA) / most)),
+        "estimate": float(dp_accounting.get_epsilon_gaussian(1 / abs(float(inside.mean() - outside.mean())), DELTA)),
+    }
+
+
+ATTACKS = {"classes": classes, "pictures": pictures, "canaries": canaries}
+
+if __name__ == "__main__":
+    main(Attack(), lambda run: ATTACKS[run.attack](run), Path(__file__).with_suffix(".jsonl"))

@@ -1,0 +1,189 @@
+"""Runs many real nodes in one process, to measure the cost of each and the time until all know each other.
+
+Owns the nodes. Each is complete (core, driver, SQLite, blob store, libp2p host in a thread of its own), except that its models
+are random bytes that nobody trains. All join through the first node of the swarm.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import sys
+import tempfile
+import threading
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
+from functools import partial
+from pathlib import Path
+
+import networkx as nx
+import psutil
+
+from benchmarks.performance.children import BenchError, Child, Document, bench_config, progress, serve
+from benchmarks.performance.given_model import RandomModelTrainer
+from p2pnode.network.libp2p.transport import Libp2pTransport
+from p2pnode.network.transport import Gate
+from p2pnode.node.node import Node
+from p2pnode.protocols.wire.identity import PeerId, peer_text
+
+MODEL_BYTES = 4096
+SWITCH_S = 0.0002  # a thread that comes back from a socket waits so long for the interpreter, and there are hundreds of threads
+
+Seen = tuple[str, list[str], int]  # a node's id, those of its active peers, and the number of peers that it has ever known
+
+
+class CountingTransport(Libp2pTransport):
+    """The daemon's own transport, which also counts the dials that its core asks for."""
+
+    dials = 0
+
+    def dial(self, peer: PeerId | None, addresses: tuple[str, ...]) -> None:
+        self.dials += 1
+        super().dial(peer, addresses)
+
+
+async def main() -> None:
+    """Run the parent's commands until stdin closes."""
+    nodes: dict[Node, set[PeerId]] = {}  # each with the peers that it has ever known
+    transports: list[CountingTransport] = []
+
+    def transport(seed: bytes, gate: Gate) -> CountingTransport:
+        transports.append(CountingTransport(seed, gate=gate))
+        return transports[-1]
+
+    async def start(join: list[str]) -> list[str]:
+        """Start one more node. Returns its address."""
+        config = bench_config(Path(folder, str(len(nodes))), join=join)
+        node = await stack.enter_async_context(
+            Node(config, transport=transport, trainer=partial(RandomModelTrainer, size=MODEL_BYTES))
+        )
+        nodes[node] = set()
+        return [node.addresses[0]]
+
+    async def look() -> list[Seen]:
+        seen = []
+        for node, heard in nodes.items():
+            now = node._driver.snapshot()
+            heard.update(contact.peer for contact in now.known)
+            seen.append((node.peer_id, [peer_text(peer.peer) for peer in now.peers if peer.active], len(heard)))
+        return seen
+
+    def counts() -> Document:
+        """Return the sums over all nodes; bytes are those on the wire, with the overhead of Noise, Yamux and identify."""
+        return {
+            "cpu": time.process_time(),
+            "dials": sum(one.dials for one in transports),
+            "bytes_sent": sum(one.total.wire_bytes_sent or 0 for one in transports),
+        }
+
+    async def idle(seconds: float) -> Document:
+        """Measure `counts` for each of `seconds` without any work, and memory, threads and files afterwards."""
+        gc.collect()
+        before, began = counts(), time.perf_counter()
+        await asyncio.sleep(seconds)
+        return {
+            **{name: (value - before[name]) / (time.perf_counter() - began) for name, value in counts().items()},
+            "mib": memory_mib(psutil.Process()),
+            "threads": threading.active_count(),
+            "open_files": psutil.Process().num_fds(),
+            "links": sum(len(node.status()["peer_list"]) for node in nodes),
+        }
+
+    async def stop() -> None:
+        await asyncio.gather(*(node.stop() for node in nodes))
+
+    sys.setswitchinterval(SWITCH_S)
+    with tempfile.TemporaryDirectory(prefix="p2pnode-bench-") as folder:
+        async with AsyncExitStack() as stack:  # ends the nodes that weren't stopped
+            await serve(None, start, look, idle, stop)
+
+
+def memory_mib(process: psutil.Process) -> float:
+    """Return the resident memory of a process."""
+    return float(process.memory_info().rss / (1 << 20))
+
+
+# --- crowd -------------------------------------------------------------------------------------------------------------
+# `python -m benchmarks.performance hosts`: measures many nodes in few processes.
+#
+# Owns the order of the measurement and its document. The nodes run in child processes, so that other code doesn't count towards
+# their memory. One interpreter uses one core, so a large swarm is shared out among several.
+
+
+COUNT_EACH = 25  # nodes of one process: fifty keep its interpreter so busy that some time out
+IDLE_CPU_MAX = 0.01  # of a core, for an idle node (issue)
+POLL_S = 0.25  # between two calls of `look`
+
+
+async def measure(count: int, seconds: float, idle_s: float) -> Document:
+    """Start `count` nodes, wait at most `seconds` until they know each other, measure them idle. Raises BenchError."""
+    groups = [range(first, min(first + COUNT_EACH, count)) for first in range(0, count, COUNT_EACH)]
+    async with AsyncExitStack() as stack:
+        children = [
+            await Child.start(stack, f"the process of nodes {group[0]} to {group[-1]}", "benchmarks.performance.hosts") for group in groups
+        ]
+        progress(f"starting {count} nodes in {len(groups)} process{'es' if len(groups) > 1 else ''}")
+        began, base_mib, join = time.perf_counter(), [], list[str]()
+        for child, group in zip(children, groups, strict=True):
+            for number in group:
+                address = await child.ask("start", join)
+                join = join or address
+                if number == group[0]:  # it has loaded every module
+                    base_mib.append(memory_mib(psutil.Process(child.process.pid)))
+        start_s = time.perf_counter() - began
+        progress("waiting until all have heard of all")
+
+        async def look() -> list[Seen]:
+            return [seen for child in children for seen in await child.ask("look")]
+
+        connected_s, all_heard_s, heard_least = await meet(look, seconds)
+        progress(f"{idle_s:.0f} s of idleness")
+        total = Counter[str]()
+        for idle in await asyncio.gather(*(child.ask("idle", idle_s, seconds=idle_s + 60) for child in children)):
+            total.update(idle)
+        await asyncio.gather(*(child.ask("stop") for child in children))
+    return {
+        "ok": total["cpu"] / count <= IDLE_CPU_MAX,
+        "count": count,
+        "processes": len(groups),
+        "start_s": round(start_s, 1),
+        "connected_s": connected_s,
+        "all_heard_s": all_heard_s,
+        "heard_least": heard_least,
+        "idle_s": idle_s,
+        "idle_cpu_percent_per_node": round(100 * total["cpu"] / count, 3),
+        "dials_per_node_s": round(total["dials"] / count, 3),
+        "bytes_sent_per_node_s": round(total["bytes_sent"] / count, 1),
+        "first_node_mib": round(base_mib[0], 1),
+        "mib_per_node": round((total["mib"] - sum(base_mib)) / max(1, count - len(groups)), 2),
+        "threads": total["threads"],
+        "open_files": total["open_files"],
+        "links": total["links"] // 2,
+    }
+
+
+async def meet(look: Callable[[], Awaitable[list[Seen]]], seconds: float) -> tuple[float, float | None, int]:
+    """Wait until all nodes know each other, or `seconds` are over. `look` returns what each node sees.
+
+    Returns the seconds until all nodes were connected; the seconds until all knew each other, None if they never did; and the
+    fewest peers that any node has ever known. Raises BenchError when the nodes never were connected.
+    """
+    began, connected_s = time.perf_counter(), None
+    while True:
+        nodes = await look()
+        now, heard_least = round(time.perf_counter() - began, 1), min(heard for _, _, heard in nodes)
+        if connected_s is None and nx.is_connected(nx.from_dict_of_lists({node: peers for node, peers, _ in nodes})):
+            connected_s = now
+        if connected_s is not None and heard_least >= len(nodes) - 1:
+            return connected_s, now, heard_least
+        if now >= seconds:
+            if connected_s is None:
+                raise BenchError(f"{len(nodes)} nodes were not one overlay within {seconds:.0f} s")
+            return connected_s, None, heard_least
+        await asyncio.sleep(POLL_S)
+
+
+if __name__ == "__main__":
+    asyncio.run(main())

@@ -1,0 +1,180 @@
+"""One measurement of the simulator, or of gossipy at the same work: a process that prints one JSON document.
+
+Owns the work: samples, models, nodes, rounds. `python -m benchmarks.performance simulate` starts these processes one after the other, so that each
+has its own peak of memory. Speeds are by the clock, with as many threads as torch takes by itself, since users wait by the clock.
+Must never download anything.
+
+Both sides: SGD, an epoch in each update, one received model merged before it, all merges kept; tests of models aren't counted.
+Gossipy (`gossipy-dfl`, Polato 2022) hands models over in memory, and an update takes no time. It has no network, no keys, and no
+peers that come and go. Each of its nodes begins with another model; ours all with one, as daemons do.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import resource
+import sys
+import time
+from functools import cache
+from types import ModuleType
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn.functional import cross_entropy
+
+from p2pnode.simulations.fast import FastSimulation
+from p2pnode.simulations.scenarios.scenario import build
+from p2pnode.simulations.simulation import Simulation
+from p2pnode.tasks.task import Shard, Task
+
+INPUTS, CLASSES, KINDS = 784, 10, 3  # values of a sample; numbers of classes, and of kinds of samples in each class
+APART = 0.2  # between two kinds in each value, in units of the noise: few samples don't tell the kinds apart
+TEST_SAMPLES, BATCH, RATE = 2000, 32, 0.05
+BLOCK = 1000  # samples that are made at a time
+ROUND_S, TRAINED_S = 1.0, 0.1  # of each node: the length of a round, and the part of it that its local steps take
+SAMPLES = {"mlp": 600, "logreg": 60}  # of each node: those of Fashion-MNIST among 100 and among 1,000
+
+
+@cache
+def samples(count: int) -> tuple[Tensor, Tensor]:
+    """Return `count` samples and their labels; the last `TEST_SAMPLES` are for testing."""
+    chance = torch.Generator().manual_seed(0)
+    centres = APART * torch.randn(CLASSES * KINDS, INPUTS, generator=chance)
+    kinds = torch.randint(len(centres), (count,), generator=chance)
+    inputs = torch.randn(count, INPUTS, generator=chance)
+    for some, their_kinds in zip(torch.split(inputs, BLOCK), torch.split(kinds, BLOCK), strict=True):
+        some += centres[their_kinds]  # in blocks, since all at once would be the peak of memory, and hide that of the nodes
+    return inputs, kinds % CLASSES
+
+
+def _task(shard: Shard, each: int, model: nn.Module) -> Task:
+    inputs, labels = samples(shard.count * each + TEST_SAMPLES)
+    mine, tested = slice(shard.index * each, (shard.index + 1) * each), slice(shard.count * each, None)
+    test = (inputs[tested], labels[tested])
+    return Task(
+        model, (inputs[mine], labels[mine]), test, cross_entropy, lambda parameters: torch.optim.SGD(parameters, lr=RATE), BATCH
+    )
+
+
+def mlp(shard: Shard) -> Task:
+    """Make a perceptron 784-100-10: 79,510 parameters."""
+    return _task(shard, SAMPLES["mlp"], nn.Sequential(nn.Linear(INPUTS, 100), nn.ReLU(), nn.Linear(100, CLASSES)))
+
+
+def logreg(shard: Shard) -> Task:
+    """Make a logistic regression: 7,850 parameters."""
+    return _task(shard, SAMPLES["logreg"], nn.Linear(INPUTS, CLASSES))
+
+
+def ours(kind: str, nodes: int, rounds: int, fidelity: str) -> dict[str, Any]:
+    """Measure our simulator at this work."""
+    steps = -(-SAMPLES[kind] // BATCH)
+    samples(nodes * SAMPLES[kind] + TEST_SAMPLES)
+    before_mib, began = _peak_mib(), time.perf_counter()
+    scenario = build({
+        "name": kind, "task": f"{__name__}:{kind}", "nodes": nodes, "fidelity": fidelity,
+        "seconds": (rounds + 1) * ROUND_S, "start_s": ROUND_S, "cycle_s": ROUND_S,
+        "local_steps": steps, "step_s": TRAINED_S / steps, "same_init": True, "threads": torch.get_num_threads(),
+        "step_jitter": 0.0, "fan_out": 1, "merge_inputs_max": 1, "merge": "FedAvg", "merge_tolerance": 0.0, "merge_momentum": 0.0,
+        "evaluate_s": 1e6, "test_samples": TEST_SAMPLES, "checkpoint_every_s": 0.0,
+    })  # fmt: skip
+    simulation = FastSimulation(scenario) if fidelity == "fast" else Simulation(scenario)
+    settled: list[tuple[float, int]] = []  # seconds and local steps from the middle of the run on
+
+    def look(running: Simulation) -> None:
+        if running.world.now >= scenario.seconds / 2:
+            settled.append((time.perf_counter(), sum(node.steps_done for node in running.nodes.values())))
+
+    ready = time.perf_counter()
+    result = simulation.run(watch=look) if isinstance(simulation, Simulation) else simulation.run()
+    run_s, last = time.perf_counter() - ready - simulation.learners.testing_s, result.series[-1]
+    later = {}
+    if settled:
+        (middle_s, before), (end_s, after) = settled[0], settled[-1]
+        later["settled_updates_per_s"] = round((after - before) / steps / (end_s - middle_s), 1)
+    return {
+        **_figures(kind, nodes, last.steps * nodes / steps, run_s, last.accuracy_mean, before_mib),
+        "setup_s": round(ready - began, 1),
+        "events_per_s": round(result.events / run_s),
+        "parameters": result.parameters,
+        **later,
+    }
+
+
+def theirs(kind: str, nodes: int, rounds: int) -> dict[str, Any]:
+    """Measure gossipy at the same work. Raises ImportError where it isn't installed."""
+    sys.modules.setdefault("torchvision", ModuleType("torchvision"))  # only downloads for it, and fits few builds of torch
+    from gossipy import LOG, set_seed, simul
+    from gossipy.core import AntiEntropyProtocol, ConstantDelay, CreateModelMode, StaticP2PNetwork
+    from gossipy.data import DataDispatcher
+    from gossipy.data.handler import ClassificationDataHandler
+    from gossipy.model.handler import TorchModelHandler
+    from gossipy.model.nn import LogisticRegression, TorchMLP
+    from gossipy.node import GossipNode
+
+    LOG.setLevel(logging.ERROR)
+    set_seed(1)
+    inputs, labels = samples(nodes * SAMPLES[kind] + TEST_SAMPLES)
+    before_mib, began = _peak_mib(), time.perf_counter()
+    data = ClassificationDataHandler(
+        inputs[:-TEST_SAMPLES], labels[:-TEST_SAMPLES], inputs[-TEST_SAMPLES:], labels[-TEST_SAMPLES:]
+    )
+    dispatcher = DataDispatcher(data, n=nodes, eval_on_user=False)
+    dispatcher.has_test = lambda: False  # it would test after every round, which we don't measure
+    net = TorchMLP(INPUTS, CLASSES, (100,)) if kind == "mlp" else LogisticRegression(INPUTS, CLASSES)
+    handler = TorchModelHandler(
+        net, torch.optim.SGD, {"lr": RATE}, nn.CrossEntropyLoss(), 1, BATCH, create_model_mode=CreateModelMode.MERGE_UPDATE
+    )
+    length = 100  # of its time steps in a round
+    members = GossipNode.generate(dispatcher, StaticP2PNetwork(nodes), handler, length, True)
+    simulator = simul.GossipSimulator(members, dispatcher, length, AntiEntropyProtocol.PUSH, delay=ConstantDelay(1))
+    simulator.init_nodes(1)
+    simul.track = lambda steps, **_: _Steps(steps)
+    ready = time.perf_counter()
+    simulator.start(rounds)
+    run_s = time.perf_counter() - ready
+    with torch.no_grad():
+        found = [
+            node.model_handler.model(inputs[-TEST_SAMPLES:]).argmax(1) == labels[-TEST_SAMPLES:] for node in members.values()
+        ]
+    accuracy = float(torch.stack(found).float().mean())
+    updates = nodes * (rounds + 1)  # each node made one while it was set up
+    figures = _figures(kind, nodes, updates, run_s, accuracy, before_mib)
+    return {**figures, "updates_per_s": round(nodes * rounds / run_s, 1), "setup_s": round(ready - began, 1)}
+
+
+class _Steps(list[int]):
+    """Takes the place of gossipy's progress bar."""
+
+    def close(self) -> None:
+        """Do nothing."""
+
+
+def _figures(kind: str, nodes: int, updates: float, run_s: float, accuracy: float, before_mib: float) -> dict[str, Any]:
+    return {
+        "work": kind,
+        "nodes": nodes,
+        "updates": round(updates),
+        "updates_per_s": round(updates / run_s, 1),
+        "accuracy": round(accuracy, 3),
+        "peak_mib": round(_peak_mib()),
+        "growth_mib": round(_peak_mib() - before_mib),
+    }
+
+
+def _peak_mib() -> float:
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / (1 << 20 if sys.platform == "darwin" else 1 << 10)
+
+
+def main(side: str, kind: str, nodes: str, rounds: str) -> None:
+    """Print one measurement. `side`: faithful, fast or gossipy."""
+    measured = theirs(kind, int(nodes), int(rounds)) if side == "gossipy" else ours(kind, int(nodes), int(rounds), side)
+    print(json.dumps(measured))
+
+
+if __name__ == "__main__":
+    from benchmarks.performance import simulator_run  # imported once more, by the name under which its tasks are found
+
+    simulator_run.main(*sys.argv[1:])

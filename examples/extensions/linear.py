@@ -1,0 +1,133 @@
+"""Reads handwritten digits with one matrix, trained by numpy alone: an example of a trainer, for machines without torch.
+
+A node starts a trainer as a process of its own, and sends it the requests in `p2pnode/training/messages.py`. Models are passed as
+files.
+
+1. Copy this file to `p2pnode/training/linear.py`.
+2. Add it to `PROGRAMS` in `p2pnode/training/__init__.py`:
+
+    "linear": "p2pnode.training.linear",
+
+3. Run its contract test: `python -m pytest tests/p2pnode/training/test_trainers.py -k linear`
+4. Use it: `p2pnode run --set trainer=linear`
+
+A program with a training loop of its own keeps it: `LoopTrainer` answers beside it, as in `tests/support/custom_loop.py`.
+"""
+
+from __future__ import annotations
+
+from hashlib import sha256
+from importlib import resources
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from safetensors.numpy import load, save
+
+from p2pnode.errors import ConfigError, DiskError
+from p2pnode.protocols.wire.merkle import Tree
+from p2pnode.tasks.task import Shard
+from p2pnode.training import messages as m
+from p2pnode.training.service import Connection, serve
+
+SHAPE, SIZE, BATCH = (65, 10), 65 * 10 * 4, 32  # 64 pixels and a constant, 10 digits; bytes of a model; samples in a step
+SCHEMA = sha256(b"digits by one matrix").digest()[:16]  # nodes with the same one can merge
+
+
+class Linear:
+    """The model, its data, and the answers to a node's requests."""
+
+    def __init__(self, start: m.Start, connection: Connection) -> None:
+        self.settings, self.blobs, self.connection = start.settings, start.blobs, connection
+        data = load(resources.files("p2pnode.tasks").joinpath("digits.safetensors").read_bytes())
+        images, labels = data["images"].reshape(-1, 64) / np.float32(16), data["labels"].astype(np.int64)
+        images = np.hstack([images, np.ones((len(images), 1), np.float32)])
+        shard = Shard(self.settings.shard_index, self.settings.shard_count, self.settings.shard_seed, self.settings.alpha)
+        mine = shard.split(labels[:1437])
+        self.train, self.test = (images[mine], labels[mine]), (images[1437:], labels[1437:])
+        self.rng, self.weights, self.steps = shard.rng, np.zeros(SHAPE, np.float32), 0
+        if start.last is not None:  # an earlier process died
+            self.weights, self.steps = self.read(start.last[0]), start.last[1]
+        elif self.settings.resume is not None:
+            saved = load(self.settings.resume.read_bytes())
+            self.weights, self.steps = saved["weights"], int(saved["steps"])
+
+    def answer(self, request: m.Request[Any]) -> Any:
+        match request:
+            case m.Start():
+                digest, size, leaves = self.hand_over()
+                return m.Ready(SCHEMA, size, SIZE, SIZE // 4, len(self.train[0]), BATCH, "cpu", digest, leaves, self.steps)
+            case m.Train(steps):
+                losses = [self.step()]
+                while len(losses) < steps and not self.connection.interrupt.is_set():
+                    losses.append(self.step())
+                digest, size, leaves = self.hand_over()
+                return m.Trained(digest, size, len(losses), float(np.mean(losses)), leaves=leaves)
+            case m.Merge(own_weight, inputs):
+                return self.merge(own_weight, inputs)
+            case m.EvaluateModel():
+                loss, right, _ = self.score(*self.test)
+                return m.Evaluation(loss, right, None, len(self.test[0]), seconds=0.0)
+            case m.SaveModel(path, metadata):
+                self.write(path, metadata, ConfigError)
+                return None
+            case m.WriteCheckpoint(path, metadata):
+                data = self.write(path, metadata, DiskError)
+                return m.CheckpointResult(sha256(data).digest(), len(data), self.steps, seconds=0.0)
+        raise AssertionError(f"{type(request).__name__} is for models that are a sum of entries")
+
+    def score(self, images: Any, labels: Any) -> tuple[float, float, Any]:
+        """Return mean cross-entropy, accuracy and gradient."""
+        scores = images @ self.weights
+        chances = np.exp(scores - scores.max(1, keepdims=True))
+        chances /= chances.sum(1, keepdims=True)
+        right = np.eye(10, dtype=np.float32)[labels]
+        loss = -np.log((chances * right).sum(1) + 1e-9).mean()
+        return float(loss), float((scores.argmax(1) == labels).mean()), images.T @ (chances - right) / len(labels)
+
+    def step(self) -> float:
+        batch = self.rng.integers(len(self.train[0]), size=BATCH)
+        loss, _, gradient = self.score(self.train[0][batch], self.train[1][batch])
+        self.weights, self.steps = self.weights - np.float32(0.5) * gradient, self.steps + 1
+        self.connection.heartbeat.beat()  # else long work is taken for a hang
+        return loss
+
+    def merge(self, own_weight: float, inputs: Any) -> m.Merged:
+        """Replace the model by the weighted mean."""
+        total, weights, used, faults = own_weight * self.weights, own_weight, [], []
+        for one in inputs:
+            try:
+                total, weights = total + one.weight * self.read(self.blobs / one.digest.hex()), weights + one.weight
+                used.append(one.digest)
+            except FileNotFoundError:
+                continue  # nobody's fault
+            except ValueError as error:
+                faults.append((one.digest, str(error)))
+        self.weights = (total / weights).astype(np.float32)
+        digest, size, leaves = self.hand_over()
+        return m.Merged(digest, size, bool(used), tuple(used), tuple(faults), self.score(*self.train)[0], leaves=leaves)
+
+    def read(self, path: Path) -> Any:
+        """Read a model from a file, which may be a stranger's. Raise ValueError if it isn't valid."""
+        weights = np.frombuffer(path.read_bytes(), np.float32).reshape(SHAPE)
+        if not np.isfinite(weights).all():
+            raise ValueError("it has values that aren't finite")
+        return weights
+
+    def hand_over(self) -> tuple[Any, int, tuple[bytes, ...]]:
+        """Write the model to the folder where the node finds it."""
+        tree = Tree.of(self.weights.tobytes())
+        (self.blobs / tree.digest.hex()).write_bytes(self.weights.tobytes())
+        return tree.digest, SIZE, tree.levels[0]
+
+    def write(self, path: Path, metadata: dict[str, str], failure: type[ConfigError]) -> bytes:
+        data = save({"weights": self.weights, "steps": np.array(self.steps)}, {**metadata, "steps": str(self.steps)})
+        try:
+            path.write_bytes(data)
+        except OSError as error:
+            raise failure(f"{path} can't be written: {error}; make room there.") from None
+        return data
+
+
+if __name__ == "__main__":
+    serve(lambda start, connection: Linear(start, connection).answer)

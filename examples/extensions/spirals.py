@@ -1,0 +1,42 @@
+"""Two spirals, told apart by a small network: an example of a task, which is a model, data and a loss.
+
+`p2pnode run --task examples/extensions/spirals.py:spirals` learns it from here. To make it a built-in task:
+
+1. Copy this file to `p2pnode/tasks/spirals.py`.
+2. Add it to `BUILT_IN` in `p2pnode/tasks/loading.py`:
+
+    "spirals": "p2pnode.tasks.spirals:spirals",
+
+3. Run its contract test: `python -m pytest tests/p2pnode/tasks/test_contract.py -k spirals`
+4. Let four nodes learn it: `p2pnode demo --task spirals`
+"""
+
+from __future__ import annotations
+
+import math
+
+import torch
+from torch import nn
+from torch.nn.functional import cross_entropy
+
+from p2pnode.tasks.task import Shard, Task
+
+TRAIN_SAMPLES, TEST_SAMPLES = 2000, 500
+
+
+def spirals(shard: Shard) -> Task:
+    """Return an MLP 2-64-64-2, this shard of the training points, and all test points."""
+    chance = torch.Generator().manual_seed(0)  # every node must have the same points before they are divided
+    count = TRAIN_SAMPLES + TEST_SAMPLES
+    labels = torch.randint(2, (count,), generator=chance)
+    angle = 3 * math.pi * torch.rand(count, generator=chance).sqrt()
+    turned = angle + math.pi * labels
+    points = torch.stack([angle * turned.cos(), angle * turned.sin()], 1) / 5 + 0.05 * torch.randn(count, 2, generator=chance)
+    mine = torch.from_numpy(shard.split(labels[:TRAIN_SAMPLES].numpy()))
+    return Task(
+        model=nn.Sequential(nn.Linear(2, 64), nn.ReLU(), nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 2)),
+        train_data=(points[mine], labels[mine]),
+        test_data=(points[TRAIN_SAMPLES:], labels[TRAIN_SAMPLES:]),
+        loss=cross_entropy,
+        optimizer=lambda parameters: torch.optim.Adam(parameters, lr=0.01),
+    )

@@ -1,0 +1,55 @@
+"""A script with Hugging Face's Trainer. The two lines with `SwarmCallback` in them make it peer-to-peer.
+
+    pip install 'p2pnode[transformers]'
+    python examples/hf_trainer.py                       # `p2pnode invite --data-dir node` prints an invitation
+    python examples/hf_trainer.py 1 node2 INVITATION    # elsewhere: learns the other half of the classes
+
+Each knows only half of the digits, and both learn all of them.
+"""
+
+import os
+import sys
+
+import torch
+from transformers import Trainer, TrainingArguments, ViTConfig, ViTForImageClassification
+
+import p2pnode
+from p2pnode.integrations.transformers import SwarmCallback
+from p2pnode.tasks.digits import digits
+
+half, folder, invitation = [*sys.argv[1:], *("0", "node", None)[len(sys.argv) - 1 :]]
+
+data = digits(p2pnode.Shard())
+train, test = (
+    [{"pixel_values": image.view(1, 8, 8), "labels": label} for image, label in zip(*pairs, strict=True)]
+    for pairs in (data.train_data, data.test_data)
+)
+mine = [sample for sample in train if sample["labels"] % 2 == int(half)]
+
+torch.manual_seed(1)  # start alike, if you can
+model = ViTForImageClassification(
+    ViTConfig(
+        image_size=8, patch_size=2, num_channels=1, hidden_size=32, intermediate_size=64, num_hidden_layers=2,
+        num_attention_heads=2, num_labels=10,
+    )
+)  # fmt: skip
+
+
+def accuracy(predictions):
+    return {"accuracy": float((predictions.predictions.argmax(1) == predictions.label_ids).mean())}
+
+
+trainer = Trainer(
+    model,
+    TrainingArguments(
+        f"{folder}-trainer", max_steps=int(os.environ.get("TRAIN_STEPS", "5000")), learning_rate=2e-3,
+        per_device_train_batch_size=32, eval_strategy="steps", eval_steps=500, save_strategy="no", logging_steps=500,
+        disable_tqdm=True, report_to=[],
+    ),
+    train_dataset=mine,
+    eval_dataset=test,
+    compute_metrics=accuracy,
+    callbacks=[SwarmCallback("digits", invitation=invitation, data_dir=folder)],
+)  # fmt: skip
+trainer.train()
+print(f"at the end {trainer.evaluate()['eval_accuracy']:.3f}", flush=True)

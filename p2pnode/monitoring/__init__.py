@@ -1,0 +1,1 @@
+"""Observes nodes: status, history, metric sinks, the dashboard and `p2pnode doctor`."""

@@ -1,0 +1,437 @@
+"""Finds the first peers: asks all sources at once, for ever; no failure is fatal.
+
+Owns when each source is asked, and its part of the status. Never dials and never chooses peers: addresses go to the core as
+`Join`, and the core remembers when it tried which. A source may fail, hang, end, or answer with junk or with too much. It is
+called again, later each time, with jitter, so that nodes that start together don't ask together. A success resets the delay;
+other sources aren't affected.
+
+A `PollSource` is asked while peers are missing; if it also announces us, it is asked now and then besides. A `PushSource` reports
+addresses by itself; these are kept, and offered to the core again when peers are missing.
+
+Idea: "discovery by fallback, not by doctrine".
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+import time
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import Any, Protocol, runtime_checkable
+
+from p2pnode.config.config import Config
+from p2pnode.network.transport import Transport
+from p2pnode.protocols.api.token_buckets import TokenBucket
+from p2pnode.protocols.registry import find
+from p2pnode.protocols.wire.identity import PeerId, peer_from_text, peer_text
+from p2pnode.protocols.wire.messages import Contact
+
+# --- source ------------------------------------------------------------------------------------------------------------
+# Interfaces of a source: an object that finds addresses where members of our swarm may be.
+#
+# Owns `PollSource`, `PushSource`, and what a source may know of its node. A source must never dial, nor judge an address: it only
+# reports addresses.
+
+
+Found = Callable[[Sequence[str]], None]  # takes multiaddrs that end with /p2p/ID
+
+
+@runtime_checkable
+class PollSource(Protocol):
+    """Source that is asked for addresses."""
+
+    announces: bool  # asking also announces us, so it is asked now and then even when no peers are missing
+
+    async def find(self) -> Sequence[str]:
+        """Return addresses of possible members: multiaddrs that end with /p2p/ID. The status shows an exception; we ask again."""
+
+
+@runtime_checkable
+class PushSource(Protocol):
+    """Source that reports addresses by itself."""
+
+    async def listen(self, found: Found) -> None:
+        """Call `found` with each new address, until cancelled; without any, once a minute, to show that the source works."""
+
+
+class SourceType(Protocol):
+    """Class of sources, as `SOURCES` names them."""
+
+    def __call__(self, node: NodeContext) -> PollSource | PushSource:
+        """Make the source of a node."""
+
+    def enabled(self, config: Config) -> bool:
+        """Tell whether the node's config switches this source on."""
+
+
+@dataclass(frozen=True, slots=True)
+class NodeContext:
+    """Facts that a source may know of its node. `rendezvous`: 20 bytes for its swarm; `known_peers`: those it has met."""
+
+    config: Config
+    peer: PeerId
+    rendezvous: bytes
+    transport: Transport
+    known_peers: Callable[[], Awaitable[Sequence[Contact]]]
+
+
+# --- sources without a network of their own ------------------------------------------------------------------------------
+# Addresses that a person gave, peers that the node has met, and members that announce themselves in the DHT of public helpers
+# (`via`; the DHT itself is the transport's). A given address isn't forgotten when no peer answers there.
+
+
+class Dht:
+    """Source of members that announce themselves under the swarm's key."""
+
+    announces = True
+
+    def __init__(self, node: NodeContext) -> None:
+        self._node = node
+
+    @staticmethod
+    def enabled(config: Config) -> bool:
+        """Tell whether the node knows a helper, or is one."""
+        return bool(config.via or config.relay)
+
+    async def find(self) -> Sequence[str]:
+        """See `PollSource.find`. Raises OSError when no helper answers."""
+        return await self._node.transport.meet(self._node.rendezvous)
+
+
+STATIC_ADDRESSES_MAX = 64  # as many as the config takes; the oldest is forgotten first
+
+
+class StaticAddresses:
+    """Source of the addresses that a person gave, at the start or later."""
+
+    announces = False
+
+    def __init__(self) -> None:
+        self._addresses = deque[str](maxlen=STATIC_ADDRESSES_MAX)
+
+    def add(self, address: str) -> None:
+        """Add an address."""
+        if address not in self._addresses:
+            self._addresses.append(address)
+
+    async def find(self) -> Sequence[str]:
+        """See `PollSource.find`."""
+        return tuple(self._addresses)
+
+
+class KnownPeers:
+    """Source of peers that were reached, in earlier runs and in this one."""
+
+    announces = False
+
+    def __init__(self, node: NodeContext) -> None:
+        self._known_peers = node.known_peers
+
+    @staticmethod
+    def enabled(config: Config) -> bool:
+        """Return True: this source costs nothing."""
+        return True
+
+    async def find(self) -> Sequence[str]:
+        """See `PollSource.find`."""
+        found = []
+        for contact in await self._known_peers():
+            name = f"/p2p/{peer_text(contact.peer)}"
+            found += [address.removesuffix(name) + name for address in contact.addresses]
+        return found
+
+
+# --- sources -----------------------------------------------------------------------------------------------------------
+# Sources of first peers, by name.
+#
+# Owns the list. A new source is a class in a file of its own and a line in `SOURCES`, as in
+# examples/extensions/address_file.py. A node must never need any of them: without a source it waits for others to find it.
+
+
+# Each as `module:class`. `p2pnode status` shows the name.
+SOURCES: Mapping[str, str] = {
+    "remembered": "p2pnode.network.discovery.runner:KnownPeers",
+    "mdns": "p2pnode.network.discovery.mdns:MdnsSource",
+    "dht": "p2pnode.network.discovery.runner:Dht",
+}
+
+
+def sources_of(node: NodeContext) -> dict[str, PollSource | PushSource]:
+    """Return the sources that the node's config switches on, by name."""
+    classes: dict[str, SourceType] = {name: find("discovery source", SOURCES, name) for name in SOURCES}
+    return {name: made(node) for name, made in classes.items() if made.enabled(node.config)}
+
+
+log = logging.getLogger(__name__)
+
+RETRY_S_MIN = 5.0  # the core redials a seed after seconds anyway; a source is asked for new addresses
+RETRY_S_MAX = 300.0  # for a source that fails, or repeats its answer
+ANSWER_S_MAX = 45.0  # for an answer: a walk through a DHT takes 30 s at most
+SILENCE_S_MAX = 120.0  # since the last call of `found`, after which a push source has hung: eight of `mdns.CHECK_S`
+CLOSE_S_MAX = 1.0  # for a source to end once cancelled; a clean stop takes 5 s at most
+CHECK_S = 1.0  # between two checks for missing peers
+JITTER = 0.3  # of a pause, to both sides
+ADDRESSES_MAX = 64  # taken from one answer
+ITEMS_MAX = 256  # of an answer that are read, in search of usable ones
+ADDRESS_CHARACTERS_MAX = 256  # as peers accept
+PUSHED_MAX = 64  # addresses kept of one push source; the oldest make room
+PUSHED_PER_S_MAX = 1.0  # new addresses of one push source passed on at once, after a burst of `PUSHED_MAX`; more wait
+
+
+@dataclass(slots=True)
+class SourceState:
+    """State of a source. Times in seconds of the monotonic clock."""
+
+    name: str
+    source: PollSource | PushSource
+    found: int = 0
+    last_success: float | None = None
+    error: str | None = None  # until the next success
+    last_error: str | None = None
+    last_failure: float | None = None
+    next_try: float | None = None
+    unanswered: asyncio.Task[Any] | None = None  # a question that could not be cancelled
+    pushed: dict[str, None] = field(default_factory=dict)  # addresses, the oldest first
+
+    def fail(self, why: str) -> None:
+        """Note a failure, and log it unless it repeats the last one."""
+        if self.error != why:
+            log.info("discovery by %s failed: %s", self.name, why)
+        self.error = self.last_error = why
+        self.found, self.last_failure = len(self.pushed), time.monotonic()
+
+
+class SourceError(Exception):
+    """A source failed; the text says how."""
+
+
+class Discovery:
+    """Calls every source until it is cancelled.
+
+    `sources`: by the names in the status. `needs_peers`: tells whether the core wants more peers.
+    """
+
+    def __init__(
+        self,
+        sources: Mapping[str, PollSource | PushSource],
+        found: Callable[[tuple[str, ...]], None],
+        needs_peers: Callable[[], bool],
+        rng: random.Random,
+    ) -> None:
+        self._found, self._ask_need, self._rng = found, needs_peers, rng
+        self._needs_peers = True
+        self._need_arose = asyncio.Event()
+        self._states = [SourceState(name, source) for name, source in sources.items()]
+
+    def status(self, now: float) -> list[dict[str, object]]:
+        """Return the state of each source, as JSON types; times in seconds from `now` (monotonic clock)."""
+        return [
+            {
+                "source": state.name,
+                "listens": isinstance(state.source, PushSource),
+                "found": state.found,
+                "error": state.error,
+                "last_error": state.last_error,
+                "last_error_s": None if state.last_failure is None else round(now - state.last_failure, 3),
+                "last_success_s": None if state.last_success is None else round(now - state.last_success, 3),
+                "next_try_s": None if state.next_try is None else round(max(0.0, state.next_try - now), 3),
+            }
+            for state in self._states
+        ]
+
+    async def run(self) -> None:
+        """Call all sources until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._watch_need())
+            for state in self._states:
+                if isinstance(state.source, PollSource):
+                    group.create_task(self._poll(state.source, state))
+                else:
+                    group.create_task(self._listen(state.source, state))
+                    group.create_task(self._repeat_pushed(state))
+
+    # --- time -----------------------------------------------------------------------------------------------------------
+
+    async def _watch_need(self) -> None:
+        """Notice when peers go missing."""
+        while True:
+            before = self._needs_peers
+            try:
+                self._needs_peers = self._ask_need()
+            except Exception:  # a bug of ours, which shows elsewhere; then we look for peers in any case
+                log.debug("the core can't say whether peers are missing", exc_info=True)
+                self._needs_peers = True
+            if self._needs_peers and not before:
+                self._need_arose.set()  # wakes those that wait now
+                self._need_arose.clear()
+            await asyncio.sleep(CHECK_S)
+
+    def _pause_s(self, count: int) -> float:
+        """Return the seconds until the next try, after `count` useless tries in a row."""
+        return min(RETRY_S_MIN * 2.0 ** min(count, 16), RETRY_S_MAX) * self._rng.uniform(1 - JITTER, 1 + JITTER)
+
+    async def _retry_later(self, state: SourceState, failures: int) -> None:
+        pause_s = self._pause_s(failures)
+        state.next_try = time.monotonic() + pause_s
+        await asyncio.sleep(pause_s)
+
+    async def _until_needed(self, seconds: float | None) -> bool:
+        """Wait `seconds`, or until peers go missing; return whether they did."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                return await self._need_arose.wait()
+        return False
+
+    # --- poll sources ---------------------------------------------------------------------------------------------------
+
+    async def _poll(self, source: PollSource, state: SourceState) -> None:
+        failures = repeats = 0
+        last: tuple[str, ...] | None = None
+        while True:
+            if not (self._needs_peers or source.announces):
+                state.next_try = None
+                await self._until_needed(None)
+                repeats = 0
+            try:
+                answer = await self._ask(source, state)
+            except SourceError as error:
+                state.fail(str(error))
+                await self._retry_later(state, failures)
+                failures += 1
+                continue
+            failures, repeats, last = 0, repeats + 1 if answer == last else 0, answer
+            state.error, state.found, state.last_success = None, len(answer), time.monotonic()
+            if answer:
+                self._found(answer)
+            pause_s = self._pause_s(repeats if self._needs_peers else 16)
+            state.next_try = time.monotonic() + pause_s
+            if await self._until_needed(pause_s):
+                repeats = 0
+
+    async def _ask(self, source: PollSource, state: SourceState) -> tuple[str, ...]:
+        """Return one answer's addresses. Raises SourceError for any failure of the source."""
+        if state.unanswered and not state.unanswered.done():
+            raise SourceError("still busy with a question that it did not answer in time")
+        async with _running(source.find) as task:
+            state.unanswered = task
+            await asyncio.wait((task,), timeout=ANSWER_S_MAX)
+            if not task.done():
+                raise SourceError(f"no answer within {ANSWER_S_MAX:g} s")
+            if why := _failure(task):
+                raise SourceError(why)
+        addresses = usable(task.result())
+        if not addresses and task.result() not in ((), []):
+            raise SourceError("answered with no address that can be used")
+        return addresses
+
+    # --- push sources ---------------------------------------------------------------------------------------------------
+
+    async def _listen(self, source: PushSource, state: SourceState) -> None:
+        failures = 0
+        while True:
+            state.next_try = None
+            began = time.monotonic()
+            async with _running(lambda: source.listen(self._take_pushed(state))) as task:
+                state.fail(await _why_it_ends(task, state))
+            if (state.last_success or 0.0) >= began:
+                failures = 0
+            await self._retry_later(state, failures)
+            failures += 1
+
+    def _take_pushed(self, state: SourceState) -> Found:
+        """Make the function that a push source calls with its addresses."""
+        budget = TokenBucket(PUSHED_PER_S_MAX, PUSHED_MAX)
+
+        def found(addresses: Sequence[str]) -> None:
+            now = time.monotonic()
+            new: list[str] = []
+            for address in usable(addresses):
+                if address not in state.pushed and budget.take(now):
+                    new.append(address)
+                state.pushed.pop(address, None)
+                state.pushed[address] = None
+            while len(state.pushed) > PUSHED_MAX:
+                del state.pushed[next(iter(state.pushed))]
+            state.error, state.found, state.last_success = None, len(state.pushed), now
+            if new:
+                self._found(tuple(new))
+
+        return found
+
+    async def _repeat_pushed(self, state: SourceState) -> None:
+        """Offer a push source's addresses to the core again while peers are missing."""
+        repeats = 0
+        while True:
+            if self._needs_peers:
+                await asyncio.sleep(self._pause_s(repeats))
+                repeats += 1
+            if not self._needs_peers:
+                await self._until_needed(None)
+                repeats = 0
+            if state.pushed:
+                self._found(tuple(state.pushed))
+
+
+@asynccontextmanager
+async def _running(work: Callable[[], Awaitable[object]]) -> AsyncIterator[asyncio.Task[Any]]:
+    """Run a source's method as a task; after the block cancel it, and wait for its end, `CLOSE_S_MAX` at most."""
+
+    async def call() -> object:  # the call itself may raise
+        return await work()
+
+    task = asyncio.create_task(call())
+    try:
+        yield task
+    finally:
+        if task.cancel():
+            await asyncio.wait((task,), timeout=CLOSE_S_MAX)
+
+
+async def _why_it_ends(task: asyncio.Task[Any], state: SourceState) -> str:
+    """Wait until a listening task has ended, or hasn't called `found` for `SILENCE_S_MAX`; return the reason."""
+    began = time.monotonic()
+    while not task.done():
+        if (left := max(began, state.last_success or 0.0) + SILENCE_S_MAX - time.monotonic()) <= 0:
+            return f"no sign of life for {SILENCE_S_MAX:g} s"
+        await asyncio.wait((task,), timeout=left)
+    return _failure(task) or "stopped listening"
+
+
+def _failure(task: asyncio.Task[Any]) -> str:
+    """Return why a finished task has failed, '' if it hasn't."""
+    if task.cancelled():
+        return "gave itself up"
+    if (error := task.exception()) is None:
+        return ""
+    text = " ".join(str(error)[:200].split())
+    return f"{type(error).__name__}: {text}" if text else type(error).__name__
+
+
+def usable(answer: object) -> tuple[str, ...]:
+    """Return the usable addresses of an answer: short, printable, naming a peer; each once, a few in all. Never raises."""
+    if isinstance(answer, str | bytes) or not isinstance(answer, Iterable):
+        return ()
+    good: dict[str, None] = {}
+    try:
+        for item in islice(answer, ITEMS_MAX):
+            if isinstance(item, str) and _is_address(item):
+                good[item] = None
+    except Exception:  # reading an answer runs the source's own code, which may raise anything
+        log.debug("an answer can't be read", exc_info=True)
+    return tuple(islice(good, ADDRESSES_MAX))
+
+
+def _is_address(text: str) -> bool:
+    if len(text) > ADDRESS_CHARACTERS_MAX or not (text.isascii() and text.isprintable()) or " " in text:
+        return False
+    where, _, peer = text.rpartition("/p2p/")
+    try:
+        peer_from_text(peer)
+    except ValueError:
+        return False
+    return where.startswith("/")

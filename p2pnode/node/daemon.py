@@ -1,0 +1,126 @@
+"""Process of `p2pnode run`: a node, its control socket, and the signals that end it.
+
+Owns the process's signal handlers while it runs, and the verbs of the control API. Prints nothing: its caller gets the start
+through a callback, and the log through `logging`. Ends cleanly on SIGTERM, SIGINT, SIGHUP or the verb `stop`, within 5 s, or as
+long as saving a large model takes. Never ends because of a peer, a disk or the training process.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import signal
+from collections.abc import AsyncIterator, Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from p2pnode.config.config import Config
+from p2pnode.config.invitation import pasted
+from p2pnode.errors import ConfigError, redact
+from p2pnode.node.assembly import TransportFactory
+from p2pnode.node.control import control_server
+from p2pnode.node.node import Node
+from p2pnode.tasks.task import TaskFunction
+from p2pnode.training.attached import NO_LOOP, OWN_LOOP
+from p2pnode.training.messages import Trainer, TrainerError, TrainerSettings
+
+log = logging.getLogger(__name__)
+
+_NEEDS = {"export": "path", "join": "address", "probe": "addresses"}
+START_S_MAX = 8.0  # that a request waits for a node that is starting; clients give up after 10
+_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)  # the last: its terminal was closed
+
+
+async def run_daemon(
+    config: Config,
+    ready: Callable[[Node], None] | None = None,
+    task: TaskFunction | str | None = None,
+    transport: TransportFactory | None = None,
+    trainer: Callable[[TrainerSettings, Path], Trainer] | None = None,
+) -> None:
+    """Run a node until it is told to stop. `ready` is called once it takes part. Raises ConfigError when it can't start."""
+    async with _until_told() as told:
+        # the socket answers as long as the node holds its folder, even while a long start or stop lasts
+        node = Node(
+            config, task, transport, trainer, lambda node: control_server(config.data_dir, partial(_answer, node, told.set))
+        )
+        starting = asyncio.create_task(node.start())
+        waiting = asyncio.create_task(told.wait())
+        try:
+            await asyncio.wait((starting, waiting), return_when=asyncio.FIRST_COMPLETED)
+            if not starting.done():
+                return  # told to stop while it was starting
+            await starting
+            if ready is not None:
+                ready(node)
+            await waiting
+            log.info("stopping")
+        finally:
+            starting.cancel()
+            waiting.cancel()
+            await asyncio.gather(starting, waiting, return_exceptions=True)
+            await node.stop()
+
+
+@contextlib.asynccontextmanager
+async def _until_told() -> AsyncIterator[asyncio.Event]:
+    """Yield an event that the signals set, except signals that the parent has had ignored: `nohup`, or a script's `&`."""
+    told = asyncio.Event()
+    loop = asyncio.get_running_loop()
+    before = {number: handler for number in _SIGNALS if (handler := signal.getsignal(number)) is not signal.SIG_IGN}
+    for number in before:
+        loop.add_signal_handler(number, told.set)
+    try:
+        yield told
+    finally:
+        for number, handler in before.items():
+            loop.remove_signal_handler(number)
+            signal.signal(number, handler or signal.SIG_DFL)
+
+
+async def _answer(node: Node, stop: Callable[[], None], request: dict[str, Any]) -> dict[str, Any]:
+    """Return the answer to one request of the control API. Raises ConfigError with a sentence for people."""
+    if request["do"] not in ("status", "peers", "stop"):  # a script asks as soon as it has started the daemon
+        await node.until_started(START_S_MAX)
+    match request:
+        case {"do": "status"}:
+            return node.status()
+        case {"do": "peers"}:
+            status = node.status()
+            told = {key: status.get(key, []) for key in ("allowed", "banned")}
+            return {"peers": status.get("peer_list", []), "roster": node.roster, **told}
+        case {"do": "stop"}:
+            stop()
+            return {"stopping": True, "pid": os.getpid(), "saves": node.saves_at_end, "within_s": node.stop_s_max}
+        case _ if node.state != "running":
+            waits = node.state == "starting" and node.config.task == OWN_LOOP
+            raise ConfigError(NO_LOOP if waits else f"the node is {node.state}; try again in a moment")
+        case {"do": "export", "path": str(text)}:
+            path = Path(text)
+            if not path.is_absolute():
+                raise ConfigError(f"'{path}' is a relative path; give the absolute path")
+            try:
+                await node.export(path, for_me=request.get("for_me") is True)
+            except TrainerError as error:
+                text = f"the training process can't write the model: {str(error).strip().splitlines()[-1]}"
+                raise ConfigError(text) from None
+            return {"path": str(path), "bytes": path.stat().st_size}  # noqa: ASYNC240 - one stat of a file just written
+        case {"do": "checkpoint"}:
+            await node.checkpoint()
+            return {"steps": node.status()["steps"]}
+        case {"do": "join", "address": str(address)}:
+            await node.join(address)
+            return {"joining": redact("".join(pasted(address)) or address)}
+        case {"do": "pause" | "resume" as verb}:
+            return {"paused": node.pause(verb == "pause")}
+        case {"do": "probe", "addresses": list(addresses)}:
+            return {"traces": await node.walk(addresses)}
+        case {"do": "invite" | "allow" | "ban" | "came_with" | "renew" | "renewals"}:
+            return node.admission.do(request)
+        case {"do": "export" | "join" | "probe" as verb}:
+            raise ConfigError(f"'{verb}' lacks its {_NEEDS[verb]}")
+    verbs = "status, peers, stop, export, checkpoint, join, pause, resume, probe, invite, allow, ban"
+    raise ConfigError(f"unknown request '{str(request['do'])[:40]}'; it is one of {verbs}")

@@ -1,0 +1,1 @@
+"""Complete training jobs that are built on `p2pnode.join`."""

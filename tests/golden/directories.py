@@ -1,0 +1,64 @@
+"""Data folders as nodes of each release left them, one for each way of learning: every later version must go on from them.
+
+Owns how they are made and what was true of them (`facts.json`). `python -m tests.golden` writes those of this version anew; do it
+only while that isn't released. Afterwards a change of format comes with code that reads these.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+import tempfile
+from functools import partial
+from importlib.metadata import version
+from pathlib import Path
+from typing import Any
+
+from p2pnode import Config, Node
+from tests.support.learner_here import LearnerHere
+from tests.support.memory_transport import MemoryNetwork, MemoryTransport
+from tests.support.tasks import make_task
+from tests.support.waiting import until
+
+FOLDERS = Path(__file__).with_name("folders")  # in it a folder for each release
+FACTS = "facts.json"
+PROTOCOLS = ("models", "sparse", "scalars")
+KEPT = ("peer_id", "swarm", "age", "sequence", "ledger_entries")
+SETTINGS: dict[str, Any] = {
+    "cycle_s": 0.05, "evaluate_every_s": 0.2, "threads": 1, "shard_count": 2,
+    "mdns": False, "upnp": False,
+}  # fmt: skip
+
+
+def make_node(folder: Path, protocol: str, network: MemoryNetwork, **more: Any) -> Node:
+    """A node as those that made the folders."""
+    own = {"ledger": {"local_steps": 5, "run_entries": 16, "run_s": 0.3}, "models": {"local_steps": 5}}.get(protocol, {})
+    config = Config(**SETTINGS, **own, protocol=protocol, data_dir=folder, name=folder.name, **more)
+    return Node(config, make_task, lambda seed, gate: MemoryTransport(network, seed, gate=gate), LearnerHere)
+
+
+async def write() -> None:
+    """Write this version's folders anew: of founders, whom another member has taught something."""
+    release = FOLDERS / version("p2pnode")
+    shutil.rmtree(release, ignore_errors=True)
+    with tempfile.TemporaryDirectory(prefix="p2pnode-golden-") as place:
+        for protocol in PROTOCOLS:
+            network, folder = MemoryNetwork(), Path(place) / protocol
+            one = make_node(folder, protocol, network, swarm="golden")
+            async with one:
+                invitation = one.admission.invitation
+                assert invitation is not None
+                other = make_node(Path(place) / f"other {protocol}", protocol, network, join=[invitation], shard_index=1)
+                async with other:
+                    await other.join(one.addresses[0])
+                    await until(partial(_taught, one))
+            facts = {key: one.status()[key] for key in KEPT}
+            shutil.copytree(folder, release / protocol, ignore=shutil.ignore_patterns("lock"))
+            (release / protocol / FACTS).write_text(json.dumps(facts, indent=1) + "\n", "utf-8")
+
+
+def _taught(node: Node) -> bool:
+    """Whether it has something from another member."""
+    status = node.status()
+    scalars = status["ledger"]
+    return bool(scalars["authors"] > 1 and scalars["own_steps"] > 20 if scalars else status["merges"])

@@ -1,0 +1,206 @@
+"""Loops as people run them: folds in one script, notebook cells that are run again or interrupted, and `kill -9`."""
+
+from __future__ import annotations
+
+import logging
+import re
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from functools import partial
+from itertools import count
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
+
+import p2pnode
+from p2pnode.errors import ConfigError
+from p2pnode.loop import node_process
+from p2pnode.loop.loop_model import LoopModel, say
+from p2pnode.monitoring.client import ask
+from p2pnode.protocols.encoding.tensors import parameters_of
+from p2pnode.storage.directory import SOCKET_FILE, holder_of, socket_address
+from p2pnode.training.attached import LOOP_SOCKET
+from tests.p2pnode.loop.test_swarm import ALONE, network, trained
+from tests.support.processes import environment
+from tests.support.waiting import COME_S, wait_for
+
+KILLED = f"""
+import os, sys, torch, p2pnode
+model = torch.nn.Linear(4, 2)
+swarm = p2pnode.join(model, data_dir=sys.argv[1], config={ALONE | {"protocol": "models"}})
+while swarm.status()["steps"] < 50:
+    for _ in range(50):
+        swarm.step(1.0)
+os.kill(os.getpid(), 9)
+"""
+
+
+@contextmanager
+def ctrl_c_at_call(number: int) -> Iterator[None]:
+    """Press Ctrl-C when this thread makes its `number`th call in our code."""
+    calls = count(1)
+
+    def look(frame: FrameType, event: str, argument: object) -> None:
+        if event == "c_call" and frame.f_globals["__name__"].startswith("p2pnode.loop") and next(calls) == number:
+            signal.raise_signal(signal.SIGINT)
+
+    sys.setprofile(look)
+    try:
+        yield
+    finally:
+        sys.setprofile(None)
+
+
+@pytest.mark.parametrize("level", [None, logging.INFO, logging.ERROR])
+def test_a_line_is_on_stderr_once_however_logging_is_set(
+    level: int | None, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(level or logging.WARNING, "p2pnode")
+    monkeypatch.setattr(logging.root, "handlers", [] if level is None else [logging.StreamHandler()])
+    say("something changed")
+    assert capsys.readouterr().err == "p2pnode: something changed\n"
+
+
+def test_ctrl_c_waits_for_the_end_of_a_change() -> None:
+    model = nn.Linear(2, 1)
+    loop = LoopModel(model, frozenset({"weight", "bias"}))
+    before = loop.copy()
+
+    def interrupted() -> str:
+        signal.raise_signal(signal.SIGINT)
+        loop.add({name: torch.ones_like(value) for name, value in before.items()}, {})
+        return "done"
+
+    with ThreadPoolExecutor(1) as beside:
+        work = beside.submit(loop.between_steps, interrupted)
+        with pytest.raises(KeyboardInterrupt):
+            wait_for(lambda: loop.step(1.0), "the interrupt")
+        assert work.result() == "done"
+    assert torch.equal(model.bias, before["bias"] + 1)
+    assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("protocol", ["models", "sparse"])
+def test_a_cell_that_is_interrupted_and_run_again(protocol: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    config, model = {**ALONE, "protocol": protocol}, network()
+    first = p2pnode.join(model, data_dir=tmp_path / "n", config=config)
+    assert not capsys.readouterr().err, "nothing has changed"
+    for calls in range(1, 200, 5):
+        with pytest.raises(KeyboardInterrupt), ctrl_c_at_call(calls):
+            trained(model, first, 1000)
+    steps = first.steps
+    wait_for(lambda: trained(model, first, 20) or first.status()["steps"] > steps, "a round after the interrupts")  # type: ignore[func-returns-value]
+    again = network()
+    with p2pnode.join(again, data_dir=tmp_path / "n", config=config) as second:
+        assert second.steps == first.steps
+        assert all(torch.equal(one, other) for one, other in zip(again.parameters(), model.parameters(), strict=True))
+    line = (
+        rf"p2pnode: continues from step {first.steps:,} of \d\d:\d\d in \S+ \(resume=False starts anew; a new fold needs a swarm"
+    )
+    assert re.fullmatch(line + ".*\n", capsys.readouterr().err)
+    assert "ERROR" not in (tmp_path / "n" / "node.log").read_text()
+    p2pnode.join(network(), data_dir=tmp_path / "n", config=config, resume=False).close()
+    assert capsys.readouterr().err.startswith("p2pnode: starts from your weights, but peers may bring back")
+
+
+@pytest.mark.long
+def test_a_merge_that_is_taken_back_names_the_peer(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    ours, theirs = network(), network()
+    with (
+        p2pnode.join(theirs, data_dir=tmp_path / "bob", config={**ALONE, "name": "bob", "protocol": "models"}) as bob,
+        p2pnode.join(ours, invitation=bob.invite(), data_dir=tmp_path / "us", config=ALONE) as us,
+    ):
+        said = ""
+
+        def is_said() -> bool:
+            nonlocal said
+            trained(theirs, bob, 20)
+            for _ in range(20):  # this loop dislikes every change
+                us.step(0.001 + 1e3 * float((ours[0].weight - network()[0].weight).detach().abs().sum()))  # type: ignore[index]
+            said += capsys.readouterr().err
+            return "p2pnode: took back a merge with bob: the loss rose" in said  # the name comes seconds after the first models
+
+        wait_for(is_said, "the line")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("protocol", ["sparse", "models"])
+def test_a_fast_loop_gets_the_merged_model_or_is_told_that_it_doesnt(
+    protocol: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A small model is many rounds ahead within milliseconds. `merged` then gave the loop's own model, in silence."""
+    ours, theirs = network(), network()
+    with (
+        p2pnode.join(theirs, data_dir=tmp_path / "bob", config={**ALONE, "protocol": protocol}) as bob,
+        p2pnode.join(ours, invitation=bob.invite(), data_dir=tmp_path / "us", config=ALONE) as us,
+    ):
+
+        def has_merged() -> bool:
+            trained(theirs, bob, 10)
+            trained(ours, us, 10)
+            return us._merges[True] > 0
+
+        def is_own() -> bool:
+            own = nn.utils.parameters_to_vector(ours.parameters())
+            with us.merged():
+                return torch.equal(nn.utils.parameters_to_vector(ours.parameters()), own)
+
+        wait_for(has_merged, "a merge")
+        us._loop.steps += 1_000_000  # before the node could ask for a copy
+        with torch.no_grad():
+            next(ours.parameters()).add_(0.01)
+        monkeypatch.setattr("p2pnode.loop.swarm.FRESH_S", COME_S)
+        assert not is_own()
+        assert "behind" not in capsys.readouterr().err
+        monkeypatch.setattr("p2pnode.loop.swarm.FRESH_S", 0.0)
+        assert [is_own(), is_own()] == [True, True]
+        assert capsys.readouterr().err.count("p2pnode: the merged model is far behind your loop") == 1
+        monkeypatch.setattr("p2pnode.loop.swarm.FRESH_S", COME_S)
+        us.close(keep=True)
+        assert is_own(), "after the end nothing would bring the loop's own model back"
+
+
+@pytest.mark.long
+def test_a_killed_loop_is_no_error_of_its_node(tmp_path: Path) -> None:
+    assert subprocess.run([sys.executable, "-c", KILLED, tmp_path / "n"], env=environment(), check=False).returncode == -9
+    wait_for(lambda: not holder_of(tmp_path / "n"), "the node's end")
+    log = (tmp_path / "n" / "node.log").read_text()
+    assert "the training loop has ended" in log
+    assert "ERROR" not in log
+
+
+class SavesCopies(nn.Linear):
+    def state_dict(self, *_: Any, **__: Any) -> Any:
+        return {"weight": self.weight.detach().clone()}
+
+
+@pytest.mark.parametrize("layer", [SavesCopies(2, 2), checkpoint_wrapper(nn.Linear(2, 2))], ids=["copies", "checkpointing"])
+def test_merges_reach_all_parameters_whatever_state_dict_returns(layer: nn.Module) -> None:
+    for model in (layer, nn.Sequential(layer)):
+        loop = LoopModel(model, frozenset(parameters_of(model)))
+        loop.add({name: -value for name, value in loop.copy().items()}, {})
+        assert not any(value.any() for value in model.parameters())
+        for value in model.parameters():
+            nn.init.ones_(value)
+
+
+def test_a_suspended_daemon_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(node_process, "ask", partial(ask, timeout=0.05))
+    with socket.socket(socket.AF_UNIX) as loops, socket.socket(socket.AF_UNIX) as control:
+        for silent, name in ((loops, LOOP_SOCKET), (control, SOCKET_FILE)):
+            with socket_address(tmp_path, name) as address:
+                silent.bind(address)
+            silent.listen()
+        with pytest.raises(ConfigError, match="doesn't answer"):
+            p2pnode.join(network(), data_dir=tmp_path)

@@ -1,0 +1,263 @@
+"""Sparse updates beside a training loop: what it learned goes out, what others learned comes in, and all share one model."""
+
+from __future__ import annotations
+
+import socket
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import Future
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from p2pnode.errors import ConfigError
+from p2pnode.loop.loop_model import LoopModel
+from p2pnode.loop.loop_trainer import LoopTrainer
+from p2pnode.protocols.encoding import tensors
+from p2pnode.protocols.ledger.settings import entry_code
+from p2pnode.protocols.sparse.code import SLICE
+from p2pnode.protocols.wire.entries import EntryRange
+from p2pnode.protocols.wire.identity import PeerId, author_of, log_id
+from p2pnode.training.messages import (
+    Apply,
+    Fingerprint,
+    Request,
+    RestoreSum,
+    SaveModel,
+    Start,
+    TrainerSettings,
+    TrainLocally,
+    WriteCheckpoint,
+)
+from p2pnode.training.service import Connection
+
+WEIGHTS = 400
+
+
+class Loop:
+    """A training loop that learns to have `wish` for all its weights, and what answers beside it."""
+
+    def __init__(
+        self,
+        author: int,
+        wish: float,
+        folder: Path,
+        stack: ExitStack,
+        dtype: torch.dtype = torch.float32,
+        *,
+        weights: int = WEIGHTS,
+        begins: float = 0.0,
+        resume: bool = True,
+        saved: Path | None = None,
+    ) -> None:
+        self.log, self._wish = log_id(PeerId(bytes([author]) * 32), 0), wish
+        self.model = nn.Linear(weights, 1, bias=False, dtype=dtype)
+        nn.init.constant_(self.model.weight, begins)
+        ours, node = socket.socketpair()
+        stack.enter_context(ours)
+        stack.enter_context(node)
+        self.loop = LoopModel(self.model, frozenset({"weight"}))
+        schema = tensors.schema_of(self.model)
+        self.trainer = LoopTrainer(Connection(ours, lambda: None), self.loop, schema, 1, self.loop.copy(), resume=resume)
+        settings = TrainerSettings("own-loop", protocol="sparse", swarm=bytes(16), author=author_of(self.log), resume=saved)
+        (folder / str(author) / "blobs").mkdir(parents=True, exist_ok=True)
+        self.ready = self.trainer.answer(Start(settings, folder / str(author) / "blobs"))
+
+    def restore(self, *spans: EntryRange) -> Loop:
+        """What the node does next, and `join`."""
+        self.trainer.answer(RestoreSum(None, tuple((span.log, span.first + 1) for span in spans)))
+        self.trainer.answer(Apply(spans))
+        self.trainer.answer(Fingerprint())
+        self.trainer.restored.result(0)
+        self.loop.put(self.trainer.resumed)
+        return self
+
+    def ask(self, request: Request[Any]) -> Any:
+        """The answer, beside a loop that makes steps."""
+        done: Future[Any] = Future()
+
+        def answer() -> None:
+            try:
+                done.set_result(self.trainer.answer(request))
+            except BaseException as error:
+                done.set_exception(error)
+
+        threading.Thread(target=answer, daemon=True).start()
+        while not done.done():
+            self.step()
+            time.sleep(0.001)  # as long as a step takes elsewhere
+        return done.result()
+
+    def step(self) -> None:
+        with torch.no_grad():
+            self.model.weight += 0.05 * (self._wish - self.model.weight)
+        self.loop.step(float((self._wish - self.model.weight.detach()).abs().max()))
+
+    @property
+    def entry_bytes(self) -> int:
+        return entry_code(self.ready.code).entry_bytes
+
+    @property
+    def common(self) -> torch.Tensor:
+        assert self.trainer._sum is not None
+        return self.trainer._sum.common()["weight"]
+
+
+@pytest.fixture
+def two(tmp_path: Path) -> Iterator[tuple[Loop, Loop]]:
+    """One wants twos, one wants threes."""
+    with ExitStack() as stack:
+        yield Loop(1, 2.0, tmp_path, stack).restore(), Loop(2, 3.0, tmp_path, stack).restore()
+
+
+def test_two_loops_hand_in_what_they_learn_and_share_one_model(two: tuple[Loop, Loop]) -> None:
+    one, other = two
+    assert one.ready.schema_digest == other.ready.schema_digest
+    for step in range(40):
+        for here, there in ((one, other), (other, one)):
+            codes = here.ask(TrainLocally(step, 1, authors=2)).codes
+            there.ask(Apply((EntryRange(here.log, step, codes),)))
+    assert one.ask(Fingerprint()) == other.ask(Fingerprint())
+    assert torch.equal(one.common, other.common)
+    assert 2.2 < float(one.common.mean()) < 2.8, "between what the two wish for"
+    own = [float(each.model.weight.detach().mean()) for each in two]
+    assert own[0] < own[1], "each loop's own model stays its own"
+
+
+def test_a_loop_without_steps_hands_in_the_rest_and_then_nothing(two: tuple[Loop, Loop]) -> None:
+    one, _ = two
+    one.ask(TrainLocally(0, 1, authors=2))
+    one.step, sent = one.loop.idle, 1
+    while one.ask(TrainLocally(sent, 1, authors=2)).codes:
+        sent += 1
+        assert sent < 200
+    assert torch.allclose(one.common, one.model.weight, rtol=0.05)
+    del one.step
+    assert one.ask(TrainLocally(sent, 1, authors=2)).codes
+
+
+def test_a_loop_that_diverges_gets_the_common_model_and_hands_in_nothing(two: tuple[Loop, Loop]) -> None:
+    one, _ = two
+    assert one.ask(TrainLocally(0, 1)).codes
+    with torch.no_grad():
+        one.model.weight.fill_(torch.nan)
+    assert one.ask(TrainLocally(1, 1)).codes == b""
+    assert one.model.weight.isfinite().all()
+    assert one.ask(TrainLocally(1, 1)).codes
+
+
+class Elements(TorchDispatchMode):
+    """Counts what torch computes in this thread; `index_add_` returns all, and changes a few."""
+
+    count = 0
+
+    def __torch_dispatch__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result = function(*args, **(kwargs or {}))
+        if isinstance(result, torch.Tensor) and not function.is_view and function is not torch.ops.aten.index_add_.default:
+            self.count += result.numel()
+        return result
+
+
+def test_a_round_of_a_large_model_takes_a_few_looks_at_it_however_many_its_entries(tmp_path: Path) -> None:
+    """With one for each entry T5-small, which has 231 in a round, handed in nothing for minutes."""
+    entries = 20
+    with ExitStack() as stack:
+        one, done = Loop(1, 1.0, tmp_path, stack, weights=entries * SLICE).restore(), threading.Event()
+        stack.callback(done.set)
+        threading.Thread(target=lambda: all(one.step() is None for _ in iter(done.is_set, True)), daemon=True).start()
+        with Elements() as computed:
+            assert len(one.trainer.answer(TrainLocally(0, entries)).codes) == entries * one.entry_bytes
+    assert computed.count < 25 * entries * SLICE
+
+
+def test_with_adam_what_the_loss_feels_is_handed_in(two: tuple[Loop, Loop]) -> None:
+    """All weights move alike. Only of the first twenty-five, which have gradients to speak of, anything is said."""
+    one, _ = two
+    optimizer = torch.optim.Adam(one.model.parameters(), 0.01)
+    sizes = torch.full((1, WEIGHTS), 1e-6)
+    sizes[:, :25] = 1.0
+
+    def step() -> None:
+        one.model.weight.grad = sizes.clone()
+        optimizer.step()
+        one.loop.step(1.0)
+
+    one.step = step  # type: ignore[method-assign]
+    one.ask(TrainLocally(0, 1))
+    assert one.common.count_nonzero() == one.common[:, :25].count_nonzero() == 25
+
+
+def test_who_is_alone_keeps_what_its_loop_has_and_the_next_start_goes_on_from_it(two: tuple[Loop, Loop], tmp_path: Path) -> None:
+    one, _ = two
+    codes = one.ask(TrainLocally(0, 1)).codes
+    assert one.trainer.newest() is None, "the common model has a small part of it"
+    one.ask(SaveModel(tmp_path / "model.safetensors", {}))
+    one.ask(WriteCheckpoint(tmp_path / "checkpoint", {}))
+    learned = tensors_in(tmp_path / "model.safetensors")["weight"]
+    assert learned.min() > 0.2
+    with ExitStack() as stack:  # its weights are drawn anew, and there was no seed
+        again = Loop(1, 1.0, tmp_path, stack, begins=0.3, saved=tmp_path / "checkpoint").restore(EntryRange(one.log, 0, codes))
+        assert again.ready.schema_digest == one.ready.schema_digest
+        assert torch.equal(again.common, one.common)
+        assert torch.equal(again.model.weight, learned)
+
+
+def test_a_loop_that_ends_with_a_broken_model_leaves_the_last_good_one(two: tuple[Loop, Loop], tmp_path: Path) -> None:
+    one, _ = two
+    one.ask(TrainLocally(0, 1))
+    one.trainer.finish({"weight": torch.full((1, WEIGHTS), torch.nan)})
+    one.ask(SaveModel(tmp_path / "model.safetensors", {}))
+    assert tensors_in(tmp_path / "model.safetensors")["weight"].min() > 0.2
+
+
+def test_with_others_the_common_model_is_what_is_saved_and_gone_on_from(two: tuple[Loop, Loop], tmp_path: Path) -> None:
+    one, other = two
+    theirs = EntryRange(other.log, 0, other.ask(TrainLocally(0, 1)).codes)
+    mine = EntryRange(one.log, 0, one.ask(TrainLocally(0, 1)).codes)
+    one.ask(Apply((theirs,)))
+    newest = one.trainer.newest()
+    assert newest is not None
+    assert torch.equal(newest["weight"], one.common)
+    for _ in range(200):
+        one.step()
+    assert one.trainer.newest() is None, "much was learned since, and perhaps the node is gone"
+    with ExitStack() as stack:
+        again = Loop(1, 1.0, tmp_path, stack, begins=0.3).restore(mine, theirs)
+        assert torch.equal(again.model.weight, one.common)
+        older = Loop(1, 1.0, tmp_path, stack, begins=0.3, resume=False).restore(mine, theirs)
+        assert torch.equal(older.model.weight, one.common), "an older checkpoint would undo what others have learned since"
+
+
+def test_a_checkpoint_of_ones_own_is_gone_on_from_while_nobody_else_is_in_it(two: tuple[Loop, Loop], tmp_path: Path) -> None:
+    one, _ = two
+    mine = EntryRange(one.log, 0, one.ask(TrainLocally(0, 1)).codes)
+    with ExitStack() as stack:
+        again = Loop(1, 1.0, tmp_path, stack, begins=0.3, resume=False).restore(mine)
+        assert float(again.model.weight.detach().max()) == pytest.approx(0.3)
+        assert again.ask(TrainLocally(1, 1)).codes
+
+
+def test_an_infinite_loss_costs_a_healthy_loop_nothing(two: tuple[Loop, Loop]) -> None:
+    """As of a step that a GradScaler leaves out."""
+    one, _ = two
+    one.loop.step(float("inf"))
+    assert one.ask(TrainLocally(0, 1)).codes
+    assert float(one.model.weight.detach().min()) > 0.2
+
+
+def tensors_in(path: Path) -> dict[str, torch.Tensor]:
+    from safetensors.torch import load_file
+
+    found: dict[str, torch.Tensor] = load_file(path)
+    return found
+
+
+def test_what_cannot_be_is_said_in_a_sentence(tmp_path: Path) -> None:
+    with ExitStack() as stack, pytest.raises(ConfigError, match=r"can't learn by sparse updates: 'weight' is torch.bfloat16"):
+        Loop(1, 1.0, tmp_path, stack, torch.bfloat16)

@@ -1,0 +1,170 @@
+"""What comes into a loop's model, and what goes out: differences between two steps, in one process or in a job of several."""
+
+from __future__ import annotations
+
+import math
+import socket
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+
+from p2pnode.errors import ConfigError
+from p2pnode.loop.loop_model import LoopModel, Ranks
+from p2pnode.loop.loop_trainer import LoopTrainer
+from p2pnode.protocols.encoding import encoding_named, tensors
+from p2pnode.protocols.wire.merkle import Digest
+from p2pnode.training.messages import (
+    EvaluateModel,
+    Input,
+    Merge,
+    Merged,
+    Start,
+    Train,
+    TrainerSettings,
+    WriteCheckpoint,
+)
+from p2pnode.training.model_files import CheckpointFile, write_blob
+from p2pnode.training.service import Connection
+
+ROOT = Path(__file__).parents[3]
+PLAIN = encoding_named("plain")
+
+
+@pytest.fixture
+def loop(tmp_path: Path) -> Iterator[tuple[LoopModel, LoopTrainer, nn.Linear]]:
+    """A model of two weights, 1 and 1, whose loss is their distance from 3; and what answers beside it."""
+    model = nn.Linear(2, 1, bias=False)
+    nn.init.ones_(model.weight)
+    ours, node = socket.socketpair()
+    one = LoopModel(model, frozenset({"weight"}))
+    trainer = LoopTrainer(Connection(ours, lambda: None), one, tensors.schema_of(model), 1, one.copy())
+    trainer.answer(Start(TrainerSettings("own-loop", merge="FedAvg"), tmp_path))
+    with ours, node:
+        yield one, trainer, model
+
+
+def answered(loop: LoopModel, work: Callable[[], Any], step: Callable[[], float]) -> Any:
+    """What `work` gives, beside a loop that makes steps."""
+    done: Future[Any] = Future()
+    threading.Thread(target=lambda: done.set_result(work()), daemon=True).start()
+    while not done.done():
+        loop.step(step())
+    return done.result()
+
+
+def merge_of(folder: Path, model: nn.Module, weight: float) -> Merge:
+    """A request to merge with a model whose weights are all `weight`."""
+    state = {"weight": torch.full((1, 2), weight)}
+    digest = Digest(write_blob(folder, PLAIN.encode(tensors.schema_of(model), state)).digest)
+    return Merge(1.0, (Input(digest, 1.0),))
+
+
+def test_what_was_learned_meanwhile_stays(loop: tuple[LoopModel, LoopTrainer, nn.Linear], tmp_path: Path) -> None:
+    one, trainer, model = loop
+    answered(one, lambda: trainer.answer(Train(10)), lambda: 2.0)
+    with torch.no_grad():
+        model.weight += torch.tensor([0.5, 0.0])  # learned since peers got it
+    result: Merged = answered(one, lambda: trainer.answer(merge_of(tmp_path, model, 3.0)), lambda: 2.0)
+    assert (result.kept, len(result.used)) == (True, 1)
+    assert model.weight.tolist() == [[2.5, 2.0]]
+    assert trainer.known["weight"].tolist() == [[2.0, 2.0]], "peers get what was merged"
+
+
+def test_a_merge_that_makes_the_loss_much_worse_is_taken_back(
+    loop: tuple[LoopModel, LoopTrainer, nn.Linear], tmp_path: Path
+) -> None:
+    one, trainer, model = loop
+
+    def loss() -> float:
+        return float((model.weight.detach() - 1).abs().max())
+
+    answered(one, lambda: trainer.answer(Train(200)), lambda: 0.1 + loss())
+    for weight, judged in (
+        (3.0, 1.1),
+        (99.0, None),
+    ):  # the second isn't even tried: that would spoil an optimizer
+        result = answered(one, partial(trainer.answer, merge_of(tmp_path, model, weight)), lambda: 0.1 + loss())
+        assert not result.kept
+        assert math.isnan(result.loss) if judged is None else result.loss == pytest.approx(judged)
+        assert model.weight.tolist() == [[1.0, 1.0]]
+        assert trainer.known["weight"].tolist() == [[1.0, 1.0]]
+
+
+def test_a_model_that_diverged_is_not_what_the_next_start_goes_on_from(
+    loop: tuple[LoopModel, LoopTrainer, nn.Linear], tmp_path: Path
+) -> None:
+    _, trainer, _ = loop
+    trainer.finish({"weight": torch.full((1, 2), torch.nan)})
+    trainer.answer(WriteCheckpoint(tmp_path / "checkpoint", {}))
+    assert CheckpointFile(tmp_path / "checkpoint").tensor("model.weight").tolist() == [[1.0, 1.0]]
+
+
+def test_what_is_unfrozen_later_is_told(loop: tuple[LoopModel, LoopTrainer, nn.Linear]) -> None:
+    """As by Lightning's `BackboneFinetuning`: peers never get it."""
+    one, trainer, model = loop
+    model.register_parameter("bias", nn.Parameter(torch.zeros(1)))
+    with pytest.warns(UserWarning, match="'bias' was frozen when this loop joined"):
+        answered(one, lambda: trainer.answer(Train(10)), lambda: 2.0)
+
+
+@pytest.mark.parametrize(
+    ("measured", "loss", "accuracy"),
+    [
+        ({"train_loss": 0.1, "val_loss": 0.3, "train_accuracy": 0.9, "val_accuracy": 0.7}, 0.3, 0.7),  # Lightning tells of both
+        ({"train/loss": 0.1, "val/loss": 0.3, "val/accuracy": 0.7}, 0.3, 0.7),
+        ({"eval_loss": 0.3, "eval_top5_accuracy": 0.9, "eval_accuracy": 0.7}, 0.3, 0.7),
+        ({"top5_accuracy": 0.9, "accuracy": 0.7}, math.nan, 0.7),
+        ({"train_loss": 0.1}, math.nan, math.nan),
+    ],
+)
+def test_a_loops_own_test_is_what_the_node_shows(
+    loop: tuple[LoopModel, LoopTrainer, nn.Linear], measured: dict[str, float], loss: float, accuracy: float
+) -> None:
+    _, trainer, _ = loop
+    trainer.test = measured
+    found = trainer.answer(EvaluateModel())
+    assert (found.test_loss, found.test_metric) == (pytest.approx(loss, nan_ok=True), pytest.approx(accuracy, nan_ok=True))
+
+
+def test_losses_of_batches_that_the_loop_leaves_out_do_not_count(loop: tuple[LoopModel, LoopTrainer, nn.Linear]) -> None:
+    one = loop[0]
+    one._losses.extend([1.0, float("inf"), torch.tensor(3.0), float("nan")])
+    assert one.mean_loss() == 2.0
+    one.forget_losses()
+    one._losses.append(float("inf"))
+    assert one.mean_loss() == float("inf"), "training has diverged"
+
+
+def test_a_merge_between_two_backward_passes_leaves_the_graph_whole() -> None:
+    """As in a GAN, whose loop steps after each of its optimizers."""
+    model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 1))
+    one = LoopModel(model, frozenset(name for name, _ in model.named_parameters()))
+    loss = model(torch.ones(1, 2)).sum()
+    one.add({name: torch.ones_like(value) for name, value in model.named_parameters()}, {})
+    one.take_back()
+    loss.backward()
+
+
+def test_layers_that_are_replaced_are_named_once_and_nothing_is_written_to_them() -> None:
+    model = nn.Sequential(nn.Linear(2, 3))
+    one = LoopModel(model, frozenset({"0.weight", "0.bias"}))
+    state = one.copy()
+    model[0] = nn.Linear(2, 5)
+    with pytest.warns(UserWarning, match="the model has other layers than when this loop joined"):
+        assert not one.put(state)
+    assert one.end() == {}
+
+
+def test_a_process_of_a_job_is_told_to_make_its_group_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert Ranks.of(nn.Linear(1, 1)) is None
+    monkeypatch.setenv("RANK", "1")
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    with pytest.raises(ConfigError, match=r"call torch.distributed.init_process_group before p2pnode.join"):
+        Ranks.of(nn.Linear(1, 1))

@@ -1,0 +1,172 @@
+"""Changes to a model last, wherever its optimizer keeps copies of the weights; and nothing else in the optimizer changes."""
+
+from __future__ import annotations
+
+import copy
+import gc
+import threading
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import torch
+from torch import Tensor, nn
+from torch.optim import SGD, Adagrad, Optimizer
+
+from p2pnode.loop.loop_model import UNDONE_MAX, LoopModel
+from p2pnode.protocols.encoding import tensors
+
+Step = Callable[[], None]
+
+
+class InState(Optimizer):
+    """As apex and torchao: masters are made at the first step, beside moments of the same dtype."""
+
+    def __init__(self, model: nn.Module) -> None:
+        super().__init__(model.parameters(), {})
+
+    def step(self) -> None:  # type: ignore[override]
+        for value in self.param_groups[0]["params"]:
+            state = self.state[value]
+            state.setdefault("exp_avg", torch.zeros(value.shape))
+            value.data.copy_(state.setdefault("master", value.detach().float().clone()))
+
+
+def separate(model: nn.Module) -> Step:
+    """As Megatron: a plain optimizer that knows only the masters."""
+    optimizer = SGD([nn.Parameter(value.detach().float()) for value in model.parameters()], 0.0)
+
+    def step() -> None:
+        for value, master in zip(model.parameters(), optimizer.param_groups[0]["params"], strict=True):
+            value.data.copy_(master.detach())
+
+    return step
+
+
+def flat(model: nn.Module) -> Step:
+    """As DeepSpeed and fairseq: all masters in one tensor."""
+    optimizer = SGD([nn.utils.parameters_to_vector(model.parameters()).detach().float()], 0.0)
+
+    def step() -> None:
+        parts = optimizer.param_groups[0]["params"][0].split([value.numel() for value in model.parameters()])
+        for value, master in zip(model.parameters(), parts, strict=True):
+            value.data.copy_(master.view(value.shape))
+
+    return step
+
+
+def looped(dtype: torch.dtype) -> tuple[nn.Module, LoopModel]:
+    gc.collect()  # the optimizers of other tests
+    model = nn.Sequential(nn.Linear(6, 5), nn.LayerNorm(5), nn.LayerNorm(5)).to(dtype)  # equal tensors of ones and of zeros
+    return model, LoopModel(model, frozenset(tensors.parameters_of(model)))
+
+
+def changes(loop: LoopModel) -> dict[str, Tensor]:
+    return {name: torch.full_like(value, 1.0 + number) for number, (name, value) in enumerate(loop.copy().items())}
+
+
+def same(one: dict[str, Tensor], other: dict[str, Tensor]) -> bool:
+    return all(torch.equal(one[name], other[name]) for name in one)
+
+
+@pytest.mark.parametrize(
+    ("optimizer", "dtype"),
+    [(lambda model: InState(model).step, torch.float16), (lambda model: InState(model).step, torch.float32),
+     (separate, torch.bfloat16), (flat, torch.float16)],
+    ids=["state", "float32", "separate", "flat"],
+)  # fmt: skip
+def test_a_resumed_model_a_merge_and_its_undoing_last(optimizer: Callable[[nn.Module], Step], dtype: torch.dtype) -> None:
+    model, loop = looped(dtype)
+    step, resumed = optimizer(model), {name: torch.randn_like(value) for name, value in loop.copy().items()}
+    loop.put(resumed)
+    step()
+    assert same(loop.copy(), resumed)
+    loop.add(changes(loop), {})
+    merged = loop.copy()
+    step()
+    assert same(loop.copy(), merged)
+    assert not same(merged, resumed)
+    loop.take_back()
+    step()
+    assert same(loop.copy(), resumed)
+
+
+def test_moments_and_the_optimizer_of_an_equal_model_stay_as_they_are() -> None:
+    model, loop = looped(torch.float32)
+    ours, twin = Adagrad(model.parameters()), copy.deepcopy(model)
+    theirs, before = InState(twin), loop.copy()
+    theirs.step()
+    loop.add(changes(loop), {})
+    theirs.step()
+    assert not any(state["sum"].any() for state in ours.state.values()), "zeros, as the biases were"
+    assert same(dict(twin.state_dict()), before)
+
+
+def test_copies_that_no_optimizer_holds_are_named(capsys: pytest.CaptureFixture[str]) -> None:
+    model, loop = looped(torch.float16)
+    hidden = loop.copy()
+    for _ in range(UNDONE_MAX):
+        loop.add(changes(loop), {})
+        loop.step(1.0)
+    assert not capsys.readouterr().err
+    for _ in range(2 * UNDONE_MAX):
+        model.load_state_dict(hidden)
+        loop.add(changes(loop), {})
+        model.load_state_dict(hidden)
+        loop.step(1.0)
+    assert capsys.readouterr().err.count("p2pnode: each step undoes what peers have added") == 1
+
+
+def test_masters_in_two_places_get_a_merge_once() -> None:
+    model, loop = looped(torch.float16)
+    optimizer = SGD([value.detach().float() for value in model.parameters()])
+    vars(optimizer)["masters"] = optimizer.param_groups[0]["params"]
+    before, change = loop.copy(), changes(loop)
+    loop.add(change, {})
+    assert same(loop.copy(), {name: before[name] + change[name] for name in before})
+
+
+def test_an_equal_model_in_the_same_optimizer_stays_as_it_is() -> None:
+    model, loop = looped(torch.float32)
+    twin, before = copy.deepcopy(model), loop.copy()
+    _optimizer = SGD([*model.parameters(), *twin.parameters()])
+    loop.add(changes(loop), {})
+    assert same(dict(twin.state_dict()), before)
+
+
+def test_slow_weights_that_agree_in_their_first_values_undo_no_training() -> None:
+    model = nn.Embedding(3, 4, padding_idx=0)
+    loop, optimizer = LoopModel(model, frozenset({"weight"})), SGD(model.parameters())
+    optimizer.state[model.weight]["slow"] = model.weight.detach().clone()
+    for _ in range(2):
+        loop.add(changes(loop), {})
+    learned = model.weight.data[1:].add_(5).clone()
+    loop.add(changes(loop), {})
+    assert torch.equal(model.weight[1:], learned + 1)
+
+
+def test_equal_layers_get_their_own_masters_in_any_order() -> None:
+    model, loop = looped(torch.float16)
+    optimizer, resumed = InState(model), {name: torch.randn_like(value) for name, value in loop.copy().items()}
+    optimizer.param_groups[0]["params"].reverse()
+    optimizer.step()
+    loop.put(resumed)
+    optimizer.step()
+    assert same(loop.copy(), resumed)
+
+
+def test_the_search_leaves_other_threads_alone() -> None:
+    (_, loop), done = looped(torch.float32), threading.Event()
+
+    def build() -> None:
+        while not done.is_set():
+            tuple(number for number in range(1000))
+
+    with ThreadPoolExecutor(1) as beside:
+        building = beside.submit(build)
+        try:
+            for _ in range(2):
+                loop.add(changes(loop), {})
+        finally:
+            done.set()
+        building.result()

@@ -1,0 +1,158 @@
+"""Scripts with loops of their own: the documents' examples learn from each other; a job of several processes is one node."""
+
+from __future__ import annotations
+
+import socket
+import threading
+import time
+from importlib.util import find_spec
+from multiprocessing.process import BaseProcess
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+
+from p2pnode.errors import ControlError, NotRunning
+from p2pnode.loop.loop_model import LoopModel
+from p2pnode.loop.loop_trainer import LoopTrainer
+from p2pnode.monitoring.client import ask
+from p2pnode.protocols.encoding import encoding_named, tensors
+from p2pnode.protocols.wire.merkle import Digest
+from p2pnode.training.messages import Input, Merge, Start, Train, TrainerSettings
+from p2pnode.training.model_files import write_blob
+from p2pnode.training.service import Connection
+from tests.support.scripts import forked, run_script
+from tests.support.waiting import COME_S, wait_for
+
+pytestmark = pytest.mark.long
+EXAMPLES = Path(__file__).parents[3] / "examples"
+ENDLESS = {"TRAIN_STEPS": 10**6, "TRAIN_SECONDS": 10**6}
+OFTEN = {"P2PNODE_CYCLE_S": 0.05, "P2PNODE_LOCAL_STEPS": 5}  # so that they learn from each other within seconds
+
+
+@pytest.mark.parametrize(
+    ("name", "other", "amount", "package"),
+    [
+        ("own_loop", "several_gpus", {"TRAIN_SECONDS": 10}, "torch"),
+        ("lightning_module", "lightning_module", {"TRAIN_STEPS": 500}, "lightning"),
+        ("hf_trainer", "hf_trainer", {"TRAIN_STEPS": 100}, "transformers"),
+    ],
+)
+def test_loops_that_each_know_half_of_the_classes_learn_all(
+    name: str, other: str, amount: dict[str, int], package: str, tmp_path: Path
+) -> None:
+    """Examples of the documents, as they stand: a plain loop, a job of two processes, and stock scripts."""
+    if find_spec(package) is None:  # to import it takes seconds
+        pytest.skip("pip install --no-deps -r constraints-frameworks.txt")
+    one, said = tmp_path / "a", tmp_path / "said"
+    with forked(run_script, EXAMPLES / f"{name}.py", "0", one, said=tmp_path / "first", **ENDLESS, **OFTEN) as first:
+        arguments, count = ("1", tmp_path / "b", invitation_of(one, first)), 2 if other == "several_gpus" else 1
+        for times in (1, 2, 4, 8, 16):  # on a slow machine the loop may end before its node has met the other
+            longer = {name: times * value for name, value in amount.items()}
+            with forked(run_script, EXAMPLES / f"{other}.py", *arguments, said=said, count=count, **longer, **OFTEN) as learner:
+                end_well(learner)
+            # Transformers' model needs 1,200 steps to learn that, and its callback does what Lightning's does.
+            if ask(one, {"do": "status"})["merges"] and (package == "transformers" or float(said.read_text().split()[-1]) > 0.55):
+                break
+        else:
+            pytest.fail("alone it would be at most half, and it never was more")
+        wait_for(lambda: accuracy_at(one) is not None, "what the script measures, in the node's status")
+
+
+def test_loops_learn_from_each_other_by_sparse_updates(tmp_path: Path) -> None:
+    """The same plain loop, each with half of the classes. Both have one model."""
+    often = {key: value for key, value in OFTEN.items() if key != "P2PNODE_LOCAL_STEPS"}
+    one, two, settings = tmp_path / "a", tmp_path / "b", {**ENDLESS, **often, "P2PNODE_PROTOCOL": "sparse"}
+    with forked(run_script, EXAMPLES / "own_loop.py", "0", one, said=tmp_path / "first", **settings) as first:
+        arguments = ("1", two, invitation_of(one, first))
+        with forked(run_script, EXAMPLES / "own_loop.py", *arguments, said=tmp_path / "second", **settings):
+            wait_for(lambda: min(accuracy_at(one) or 0, accuracy_at(two) or 0) > 0.8, "what alone would be at most half")
+            assert ask(one, {"do": "status"})["ledger"]["authors"] == 2
+
+
+def end_well(processes: list[BaseProcess]) -> None:
+    for process in processes:
+        process.join(COME_S)
+        assert process.exitcode == 0, process
+
+
+def invitation_of(folder: Path, script: list[BaseProcess]) -> str:
+    """By the node in that folder, as soon as the script has started it."""
+    end = time.monotonic() + COME_S
+    while True:
+        try:
+            return str(ask(folder, {"do": "invite"})["invitation"])
+        except (NotRunning, ControlError):
+            assert time.monotonic() < end, "no node came up"
+            assert script[0].is_alive()
+            time.sleep(0.2)
+
+
+def accuracy_at(folder: Path) -> float | None:
+    """What the node says of the model; None while there is no node, or nothing was measured."""
+    try:
+        found: float | None = ask(folder, {"do": "status"})["test_accuracy"]
+    except (NotRunning, KeyError):  # it is starting
+        return None
+    return found
+
+
+# --- a job of several processes -------------------------------------------------------------------------------------------
+
+
+def take_part(kind: str, folder: Path) -> None:
+    """One process of a job: the first merges, and all end with the same."""
+    from torch.distributed.device_mesh import init_device_mesh
+    from torch.distributed.fsdp import fully_shard
+
+    from p2pnode.loop.loop_model import Ranks
+
+    torch.manual_seed(0)
+    model: nn.Module = nn.Sequential(nn.Linear(3, 5), nn.Linear(5, 2))
+    start = {name: value.clone() for name, value in model.state_dict().items()}
+    if kind == "ddp":
+        model = nn.parallel.DistributedDataParallel(model)
+    else:
+        fully_shard(model, mesh=init_device_mesh("cpu", (2,)))
+    names = frozenset(tensors.parameters_of(model))
+    ranks = Ranks.of(model)
+    assert ranks is not None
+    assert ranks.sharded == (kind == "fsdp")
+    loop, schema, finished = LoopModel(model, names, ranks), tensors.schema_of(model, names), threading.Event()
+    first = loop.copy()
+    assert all(torch.equal(first[name], value) for name, value in start.items())
+    if ranks.leads:
+
+        def work() -> None:
+            ours, node = socket.socketpair()
+            trainer = LoopTrainer(Connection(ours, lambda: None), loop, schema, 1, first)
+            trainer.answer(Start(TrainerSettings("own-loop", merge="FedAvg"), folder))
+            other = {name: value + 0.2 for name, value in start.items()}
+            digest = Digest(write_blob(folder, encoding_named("plain").encode(schema, other)).digest)
+            assert trainer.answer(Train(10)).steps >= 10
+            assert trainer.answer(Merge(1.0, (Input(digest, 1.0),))).kept
+            with ours, node:
+                finished.set()
+
+        threading.Thread(target=work, daemon=True).start()
+    while not ranks.agree(int(finished.is_set())):
+        for _ in range(10):
+            loop.step(1.0)
+    now = {name: tensors.whole(value) for name, value in tensors.state_of(model, names).items()}
+    assert all(torch.allclose(now[name], value + 0.1) for name, value in start.items()), "half of the difference"
+    assert loop.put({name: torch.zeros_like(value) for name, value in start.items()} if ranks.leads else None)
+    assert not any(value.any() for value in map(tensors.whole, tensors.state_of(model, names).values()))
+
+
+def in_a_job(kind: str, folder: Path) -> None:
+    """The group ends when nothing of the model is left."""
+    torch.distributed.init_process_group("gloo")
+    take_part(kind, folder)
+    torch.distributed.destroy_process_group()
+
+
+@pytest.mark.parametrize("kind", ["ddp", "fsdp"])
+def test_all_processes_of_a_job_get_what_the_first_one_merged(kind: str, tmp_path: Path) -> None:
+    with forked(in_a_job, kind, tmp_path, said=tmp_path / "said", count=2) as processes:
+        end_well(processes)

@@ -1,0 +1,210 @@
+"""Two lines in a loop of one's own: it gives and takes, never waits, and goes on where it was."""
+
+from __future__ import annotations
+
+import asyncio
+import multiprocessing
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from torch import nn
+from torch.nn.functional import cross_entropy
+
+import p2pnode
+from p2pnode import Config
+from p2pnode.config.invitation import Invitation, encode
+from p2pnode.errors import ConfigError, ControlError
+from p2pnode.loop import node_process
+from p2pnode.loop.swarm import Swarm
+from p2pnode.monitoring.client import ask_async
+from p2pnode.node.daemon import run_daemon
+from p2pnode.protocols.wire.identity import peer_from_text
+from p2pnode.training import model_files
+from p2pnode.training.attached import LOOP_SOCKET
+from p2pnode.training.model_files import write_blob
+from tests.support.processes import SOMEBODY
+from tests.support.waiting import COME_S
+
+ROOT = Path(__file__).parents[3]
+ALONE: dict[str, Any] = {"listen": ["/ip4/127.0.0.1/tcp/0"], "mdns": False, "upnp": False}
+INPUTS = torch.randn(200, 4, generator=torch.Generator().manual_seed(0))
+LABELS = INPUTS[:, :2].argmax(1)
+
+
+def network(classes: int = 2) -> nn.Module:
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(4, 8), nn.ReLU(), nn.Linear(8, classes))
+
+
+def trained(model: nn.Module, swarm: Swarm, steps: int) -> None:
+    """What anybody's loop looks like."""
+    optimizer = torch.optim.SGD(model.parameters(), 0.05)
+    for _ in range(steps):
+        loss = cross_entropy(model(INPUTS), LABELS)
+        loss.backward()  # type: ignore[no-untyped-call]
+        optimizer.step()
+        optimizer.zero_grad()
+        swarm.step(loss)
+
+
+async def in_a_notebook(work: Callable[[], dict[str, Any]]) -> dict[str, Any]:
+    """Where an event loop runs already."""
+    return work()
+
+
+@pytest.fixture(scope="module")
+def after_one_run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, dict[str, torch.Tensor]]]:
+    """The data folder of a loop that made 200 steps, and its model."""
+    folder, model = tmp_path_factory.mktemp("loop") / "node", network()
+    with p2pnode.join(model, "greenhouse", samples=200, data_dir=folder, config=ALONE) as swarm:
+        assert swarm.invite().startswith("p2pnode1")
+        trained(model, swarm, 200)
+        status = asyncio.run(in_a_notebook(swarm.status))
+        assert (status["swarm"], status["samples"], status["task"]) == ("greenhouse", 200, "own-loop")
+        began = time.process_time()
+        for _ in range(10_000):
+            swarm.step()
+        assert time.process_time() - began < 1.0, "a step that has nothing to do takes under 0.1 ms of a slow processor"
+        assert multiprocessing.get_context("fork").Process(target=int).start() is None, "a DataLoader's worker, say"
+        assert swarm.status()["swarm"] == "greenhouse", "the node is the loop's, whatever a forked process does"
+    return folder, {name: value.clone() for name, value in model.state_dict().items()}
+
+
+@pytest.mark.long
+def test_the_next_start_goes_on(after_one_run: tuple[Path, dict[str, torch.Tensor]]) -> None:
+    folder, before = after_one_run
+    model = network()
+    with p2pnode.join(model, data_dir=folder, config=ALONE) as swarm:
+        assert swarm.steps == 10_200
+        assert swarm.status()["swarm"] == "greenhouse"
+        assert all(torch.equal(value, before[name]) for name, value in model.state_dict().items())
+
+
+@pytest.mark.long
+def test_another_model_is_refused_in_one_sentence(after_one_run: tuple[Path, dict[str, torch.Tensor]]) -> None:
+    with pytest.raises(ConfigError, match="holds has other layers than yours; name another data_dir"):
+        p2pnode.join(network(3), data_dir=after_one_run[0], config=ALONE)
+
+
+@pytest.mark.parametrize(
+    ("said", "told"),
+    [
+        ("p2pnode: the folder is in use\n2026-12-21 INFO of the node that has it\n", "the folder is in use"),
+        ("", "no reason given"),
+    ],
+)
+def test_a_node_that_cannot_start_says_why(said: str, told: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Also where another one writes to the same log, and after a failure that was told another day."""
+    folder = tmp_path / "node"
+    folder.mkdir(mode=0o700)
+    (folder / node_process.LOG_FILE).write_text("p2pnode: what was wrong yesterday\n")
+    monkeypatch.setattr(node_process, "_command", lambda *_: [sys.executable, "-c", f"import sys; sys.stderr.write({said!r})"])
+    node = node_process.NodeProcess(folder, "greenhouse", None, {})
+    with node.socket, pytest.raises(ConfigError, match=f"^{told}$"):
+        node.wait_until_ready(Future(), "greenhouse")
+
+
+def test_a_program_without_standard_streams_has_a_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The socket to the node mustn't get the number of one: in the node's process that is a pipe."""
+    answer = "import socket, sys; socket.socket(fileno=int(sys.argv[1])).send(b'here'); print('{}')"
+    monkeypatch.setattr(node_process, "_command", lambda _, fd, *rest: [sys.executable, "-c", answer, str(fd)])
+    stdin = os.dup(0)
+    os.close(0)
+    try:
+        node = node_process.NodeProcess(tmp_path / "node", "greenhouse", None, {})
+    finally:
+        os.dup2(stdin, 0)
+        os.close(stdin)
+    with node.socket:
+        node.wait_until_ready(Future(), "greenhouse")
+        assert node.socket.recv(4) == b"here"
+    node.part()
+
+
+@pytest.mark.parametrize(
+    ("given", "others", "told"),
+    [
+        (["greenhouse"], {}, "join takes the model that your loop trains, a torch.nn.Module, not str"),
+        ([nn.Linear(1, 1), torch.optim.SGD], {}, "the second argument of join is the swarm's name, not type; leave it out"),
+        ([nn.Linear(1, 1)], {"samples": "ten"}, "a whole number for samples"),
+        ([nn.Linear(1, 1)], {"config": "node.toml"}, "for config a dictionary"),
+    ],
+)
+def test_what_join_cannot_take_is_refused_in_one_sentence(given: list[Any], others: dict[str, Any], told: str) -> None:
+    with pytest.raises(ConfigError, match=told):
+        p2pnode.join(*given, **others)
+
+
+def test_nobody_elses_swarm_names_a_folder_elsewhere() -> None:
+    """Who invites chooses the swarm's name, which is the folder's where there is no data_dir."""
+    invitation = encode(
+        Invitation(
+            "/tmp/elsewhere",
+            b"swarm-id",
+            peer_from_text(SOMEBODY),
+            (),
+            2**31,
+            b"sixteen is a key",
+            b"sixteen secrets!",
+            20,
+            bytes(64),
+        )
+    )
+    with pytest.raises(ConfigError, match="can't name a folder; give a data_dir"):
+        p2pnode.join(network(), invitation=f"Hi, here it is: “{invitation[:70]}\n{invitation[70:]}”", config=ALONE)
+
+
+async def until_alone(folder: Path) -> None:
+    """Until the daemon there has noticed that its loop has left."""
+    while "no training loop is connected" not in (await ask_async(folder, {"do": "status"}))["trainer"]["state"]:  # noqa: ASYNC110
+        await asyncio.sleep(0.02)
+
+
+async def test_a_daemon_that_runs_by_itself_takes_one_loop_after_the_other(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """`p2pnode run --task own-loop`: the node stays when a loop leaves, and tells the next one where the last has been."""
+    config, model, started = Config(task="own-loop", data_dir=tmp_path, swarm="greenhouse", **ALONE), network(), asyncio.Event()
+    monkeypatch.setattr(model_files, "write_blob", lambda folder, pieces: (time.sleep(0.2), write_blob(folder, pieces))[1])
+    monkeypatch.setattr(p2pnode.node.daemon, "START_S_MAX", 0.1)
+    others = {*threading.enumerate()}
+    daemon = asyncio.create_task(run_daemon(config, lambda node: started.set()))
+    async with asyncio.timeout(COME_S):
+        while not (tmp_path / LOOP_SOCKET).exists():  # noqa: ASYNC110 - it says nothing before a loop has come
+            await asyncio.sleep(0.02)
+        with pytest.raises(ControlError, match="no training loop is connected"):
+            await ask_async(tmp_path, {"do": "invite"})
+        first = await asyncio.to_thread(p2pnode.join, model, data_dir=tmp_path)
+        await started.wait()
+        with pytest.raises(ConfigError, match="another training loop has that node"):
+            await asyncio.to_thread(Swarm, network(), "default", 1, None, tmp_path, {})
+        await asyncio.to_thread(trained, model, first, 100)
+        await asyncio.to_thread(first.close)
+        await until_alone(tmp_path)
+        await ask_async(tmp_path, {"do": "export", "path": str(tmp_path / "out.safetensors")})
+        exported = load_file(tmp_path / "out.safetensors")
+        assert all(torch.equal(value, exported[name]) for name, value in model.state_dict().items())
+
+        again = network()
+        with pytest.raises(ConfigError, match="holds has other layers than yours"):
+            await asyncio.to_thread(p2pnode.join, network(3), data_dir=tmp_path)
+        with pytest.raises(ConfigError, match="is in swarm 'greenhouse', not 'field'"):
+            await asyncio.to_thread(p2pnode.join, again, "field", data_dir=tmp_path)
+        left = {*threading.enumerate()} - others
+        assert not [one for one in left if one.name == "p2pnode-merges"], "nobody else writes to that folder"
+        second = await asyncio.to_thread(p2pnode.join, again, "greenhouse", data_dir=tmp_path)
+        assert second.steps == 100
+        assert all(torch.equal(value, model.state_dict()[name]) for name, value in again.state_dict().items())
+        await asyncio.to_thread(second.close)
+        await until_alone(tmp_path)
+        assert not (await ask_async(tmp_path, {"do": "stop"}))["saves"], "the loop has had its last model kept"
+        await daemon

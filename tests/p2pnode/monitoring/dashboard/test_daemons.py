@@ -1,0 +1,122 @@
+"""Running nodes as one picture: what each says of itself, what it has heard of others, and what a person may ask of them."""
+
+from __future__ import annotations
+
+import json
+from contextlib import AbstractAsyncContextManager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from p2pnode.errors import ConfigError
+from p2pnode.monitoring.dashboard.daemons import EVENTS_MAX, Daemons, find_folders, scene
+from p2pnode.monitoring.history import append
+from p2pnode.node.control import control_server
+from p2pnode.storage.directory import KEY_FILE
+
+ALICE, BOB, CAROL = ("12D3KooWAlice000", "12D3KooWBob00000", "12D3KooWCarol000")
+
+
+def status(peer: str, name: str, **more: Any) -> dict[str, Any]:
+    return {"peer_id": peer, "name": name, "state": "running", "peers": 1, "test_metric": 0.9, "metric": "accuracy", **more}
+
+
+def link(peer: str, **more: Any) -> dict[str, Any]:
+    return {"peer_id": peer, "active": True, "via": "direct", "round_trip_s": 0.02, "bytes_sent": 10, "bytes_received": 5, **more}
+
+
+def member(peer: str, name: str, *links: str, **more: Any) -> dict[str, Any]:
+    return {"id": peer, "name": name, "age": 7, "metric": "accuracy", "value": 0.8, "seconds_ago": 3.2, "links": [*links], **more}
+
+
+def test_a_node_draws_the_whole_swarm() -> None:
+    """Alice runs here and knows Bob, who told her of himself and of his link with Carol."""
+    heard = [member(ALICE, "an old name"), member(BOB, "bob", ALICE, CAROL), member(CAROL, "carol", BOB, "12D3KooWStranger")]
+    drawn = scene({Path("alice"): status(ALICE, "alice", peer_list=[link(BOB)], members=heard)})
+    assert [(node["name"], node.get("own", False), node["value"]) for node in drawn["nodes"]] == [
+        ("alice", True, 0.9),
+        ("bob", False, 0.8),
+        ("carol", False, 0.8),
+    ]
+    assert drawn["links"] == [{"ends": [ALICE, BOB], "via": "direct", "ms": 20.0, "bytes": 15}, {"ends": [BOB, CAROL]}]
+    assert drawn["findings"] == []
+
+
+def test_the_latest_word_about_a_member_counts() -> None:
+    heard = [[member(CAROL, "carol", seconds_ago=ago, value=value)] for ago, value in ((9, 0.1), (2, 0.5), (4, 0.3))]
+    said = {Path(str(n)): status(f"12D3KooWNumber{n}", str(n), members=members) for n, members in enumerate(heard)}
+    said = {Path("first"): status(ALICE, "alice", peer_list=[link(CAROL)])} | said  # who has only met her
+    assert [node["value"] for node in scene(said)["nodes"] if node["id"] == CAROL] == [0.5]
+
+
+def test_the_worst_finding_comes_first_with_the_way_to_mend_it() -> None:
+    refused = status(BOB, "bob", budget={"state": "spent", "until": "00:00 UTC"})
+    failing = status(CAROL, "carol", trainer={"state": "failing: no memory"}, budget={"state": "spent"})
+    found = scene({Path("/x/alice"): None, Path("b"): refused, Path("c"): failing})["findings"]
+    assert [(one["node"], one["level"]) for one in found] == [
+        ("alice", "fail"),
+        ("carol", "fail"),
+        ("bob", "warn"),
+        ("carol", "warn"),
+    ]
+    assert "p2pnode run --data-dir /x/alice" in found[0]["next"]
+    assert "no memory" in found[1]["text"]
+
+
+@pytest.fixture
+def folders(tmp_path: Path) -> list[Path]:
+    made = [tmp_path / name for name in ("alice", "bob")]
+    for folder in made:
+        folder.mkdir()
+        (folder / KEY_FILE).touch()
+    return made
+
+
+async def test_nodes_are_asked_over_their_sockets_and_their_histories_read(folders: list[Path]) -> None:
+    asked: list[dict[str, Any]] = []
+
+    def control(folder: Path, peer: str) -> AbstractAsyncContextManager[None]:
+        async def answer(request: dict[str, Any]) -> dict[str, Any]:
+            asked.append(request | {"of": peer})
+            return status(peer, folder.name) if request["do"] == "status" else {"paused": True}
+
+        return control_server(folder, answer)
+
+    merges = [{"time": 10.0 + n, "event": "merge", "id": ALICE, "from": [BOB]} for n in range(3 * EVENTS_MAX)]
+    append(folders[0], [{"time": 1.0, "event": "test", "id": ALICE, "name": "alice", "metrics": {"accuracy": 0.5}}, *merges])
+    append(folders[1], [{"time": 2.0, "event": "test", "id": BOB, "name": "bob", "metrics": {"accuracy": 0.4}}])
+    nodes = Daemons(folders)
+    async with control(folders[0], ALICE), control(folders[1], BOB):
+        await nodes.look()
+        place, text = nodes.feed.since(0)
+        news = json.loads(text)
+        assert [node["name"] for node in news["scenes"][0]["nodes"]] == ["alice", "bob"]
+        assert [row["id"] for row in news["rows"] if row["event"] == "test"] == [ALICE, BOB]
+        assert len(news["rows"]) == 2 + EVENTS_MAX, "old merges are nobody's news"
+        append(folders[1], [{"time": 3.0, "event": "test", "id": BOB, "name": "bob", "metrics": {"accuracy": 0.6}}])
+        await nodes.look()
+        assert [row["metrics"] for row in json.loads(nodes.feed.since(place)[1])["rows"]] == [{"accuracy": 0.6}]
+        asked.clear()
+        await nodes.act({"do": "pause", "node": BOB})
+        await nodes.act({"do": "resume"})
+        assert asked == [{"do": "pause", "of": BOB}, {"do": "resume", "of": ALICE}, {"do": "resume", "of": BOB}]
+        with pytest.raises(ConfigError, match="doesn't run on this machine"):
+            await nodes.act({"do": "pause", "node": CAROL})
+    await nodes.look()
+    (ended,) = json.loads(nodes.feed.since(0)[1])["scenes"]
+    assert [(node["name"], node["value"], node["down"]) for node in ended["nodes"]] == [
+        ("alice", 0.5, "stopped"),
+        ("bob", 0.6, "stopped"),
+    ]
+    assert len(ended["findings"]) == 2
+    with pytest.raises(ConfigError, match="doesn't run on this machine"):
+        await nodes.act({"do": "pause"})
+
+
+def test_folders_inside_a_folder_are_found(folders: list[Path], tmp_path: Path) -> None:
+    assert find_folders([tmp_path]) == find_folders(folders) == folders
+    (tmp_path / "empty").mkdir()
+    for wrong in ("empty", "nowhere"):
+        with pytest.raises(ConfigError, match="is no data folder of a node"):
+            find_folders([tmp_path / wrong])

@@ -1,0 +1,70 @@
+"""Who may see the page and act by it: addresses, tokens, and browsers that a foreign page has sent."""
+
+from __future__ import annotations
+
+import pytest
+
+from p2pnode.config.multiaddr import is_loopback
+from p2pnode.errors import ConfigError
+from p2pnode.monitoring.dashboard.server import HOST, Address, refusal
+
+TOKEN = "a token that nobody guesses"
+MINE = {"Host": "127.0.0.1:8642"}
+KEY = {"Authorization": f"Bearer {TOKEN}"}
+
+
+@pytest.mark.parametrize(
+    ("text", "host", "port", "local"),
+    [
+        ("8642", HOST, 8642, True),
+        ("127.0.0.1", "127.0.0.1", None, True),
+        ("localhost:0", "localhost", 0, True),
+        ("0.0.0.0:80", "0.0.0.0", 80, False),
+        ("[::1]:80", "::1", 80, True),
+        ("::", "::", None, False),
+        ("pi.local:8642", "pi.local", 8642, False),
+    ],
+)
+def test_addresses(text: str, host: str, port: int | None, local: bool) -> None:
+    address = Address.parse(text)
+    assert (address.host, address.port, is_loopback(address.host)) == (host, port, local)
+
+
+@pytest.mark.parametrize("text", ["", ":8642", "127.0.0.1:http", "127.0.0.1:99999"])
+def test_what_is_no_address(text: str) -> None:
+    with pytest.raises(ConfigError, match="is no address for a page"):
+        Address.parse(text)
+
+
+def test_on_this_machine_everybody_may_look_and_only_who_has_the_token_may_act() -> None:
+    assert not refusal("/news", MINE, HOST, TOKEN)
+    assert refusal("/do", MINE, HOST, TOKEN)
+    assert refusal("/do", MINE | {"Authorization": "Bearer é"}, HOST, TOKEN)
+    assert not refusal("/do", MINE | KEY, HOST, TOKEN)
+
+
+def test_from_other_machines_it_takes_the_token_to_look() -> None:
+    asked = {"Host": "192.0.2.7:8642"}
+    assert refusal("/news", asked, "0.0.0.0", TOKEN)
+    assert not refusal("/news", asked | KEY, "0.0.0.0", TOKEN)
+
+
+@pytest.mark.parametrize(
+    "headers",
+    [
+        {"Host": "evil.example:8642"},  # a name that its owner has led to this machine
+        {"Host": ""},
+        MINE | {"Origin": "http://evil.example"},
+        MINE | {"Origin": "null"},
+        MINE | {"Origin": "http://127.0.0.1:9999"},  # another program's page on this machine
+        MINE | {"Sec-Fetch-Site": "cross-site"},
+        MINE | {"Sec-Fetch-Site": "same-site"},
+    ],
+)
+def test_foreign_pages_get_nothing(headers: dict[str, str]) -> None:
+    assert refusal("/news", headers | KEY, HOST, TOKEN)
+
+
+def test_the_page_itself_and_a_forwarded_port_get_all() -> None:
+    for host in ("localhost:9000", "127.0.0.1:8642", "[::1]:8642"):
+        assert not refusal("/news", {"Host": host, "Origin": f"http://{host}", "Sec-Fetch-Site": "same-origin"}, HOST, TOKEN)

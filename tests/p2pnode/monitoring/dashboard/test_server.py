@@ -1,0 +1,184 @@
+"""The page's server, asked by real clients: its headers, its bounds, and what is refused."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+from collections.abc import AsyncIterator
+from contextlib import AbstractContextManager
+from typing import Any
+from urllib.parse import urlsplit
+
+import aiohttp
+import pytest
+
+from p2pnode.errors import ConfigError
+from p2pnode.monitoring import web
+from p2pnode.monitoring.dashboard import server
+from p2pnode.monitoring.dashboard.server import READERS_MAX, Address, Dashboard, Feed, Film, files
+from p2pnode.monitoring.web import CONNECTIONS_MAX
+from tests.support.waiting import COME_S, until
+
+
+class Page:
+    """A page that is served, and what a client of it needs."""
+
+    def __init__(self, film: Film, dashboard: Dashboard, client: aiohttp.ClientSession) -> None:
+        self.film, self.dashboard, self.client = film, dashboard, client
+        parts = urlsplit(dashboard.url)
+        self.root, self.host, self.port = f"http://{parts.netloc}", str(parts.hostname), parts.port or 0
+        self.answers: list[aiohttp.ClientResponse] = []
+        self.key = {"Authorization": f"Bearer {parts.fragment}"}
+
+    async def read(self) -> aiohttp.StreamReader:
+        """A new reader of the news."""
+        self.answers.append(await self.client.get(f"{self.root}/news"))
+        return self.answers[-1].content
+
+
+async def next_news(stream: aiohttp.StreamReader) -> Any:
+    async with asyncio.timeout(COME_S):
+        while not (line := await stream.readline()).startswith(b"data: "):
+            assert line, "the stream has ended"
+    return json.loads(line[6:])
+
+
+@pytest.fixture
+async def page(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Page]:
+    monkeypatch.setattr(server, "LOOK_S", 0.02)
+    film = Film({})
+    film.feed = Feed({"title": "a run"})  # which keeps the newest picture alone, as that of running nodes does
+    connector = aiohttp.TCPConnector(limit=0)
+    async with (
+        Dashboard(film, Address("127.0.0.1", 0)) as dashboard,
+        aiohttp.ClientSession(connector=connector, read_bufsize=1 << 20) as client,
+    ):
+        made = Page(film, dashboard, client)
+        yield made
+        for answer in made.answers:
+            answer.close()
+
+
+async def test_every_answer_forbids_foreign_pages_and_foreign_content(page: Page) -> None:
+    for path, status in (("/", 200), ("/main.js", 200), ("/../guard.py", 404), ("/news", 200), ("/do", 403)):
+        async with page.client.get(page.root + path) as answer:
+            assert answer.status == status, path
+            policy = answer.headers["Content-Security-Policy"]
+            assert "default-src 'none'" in policy
+            assert "frame-ancestors 'none'" in policy
+            assert answer.headers["X-Content-Type-Options"] == "nosniff"
+            assert "aiohttp" not in answer.headers["Server"]
+
+
+@pytest.mark.parametrize(
+    ("accepted", "encoding"),
+    [("gzip, br", "gzip"), ("gzip;q=0.5", "gzip"), ("identity", None), ("gzip;q=0, br", None), ("", None)],
+)
+async def test_files_are_compressed_only_for_clients_that_accept_it(page: Page, accepted: str, encoding: str | None) -> None:
+    async with page.client.get(page.root + "/main.js", headers={"Accept-Encoding": accepted}) as answer:
+        assert answer.headers.get("Content-Encoding") == encoding
+        assert await answer.read() == files()["/main.js"][1]
+
+
+def test_the_page_needs_nothing_from_elsewhere() -> None:
+    for path, (_, data) in files().items():
+        text = data.decode()
+        assert not re.findall(r"https?://(?!www\.w3\.org/2000/svg)[^\s\"']+", text), path
+
+
+async def test_news_come_as_they_happen(page: Page) -> None:
+    page.film.feed.show({"at": 1})
+    stream = await page.read()
+    assert await next_news(stream) == {"about": {"title": "a run"}, "scenes": [{"at": 1}], "rows": []}
+    page.film.feed.show({"at": 2})
+    assert (await next_news(stream))["scenes"] == [{"at": 2}]
+
+
+async def test_who_asks_wrongly_is_told_why(page: Page) -> None:
+    async def do(body: Any, **headers: str) -> tuple[int, str]:
+        async with page.client.post(f"{page.root}/do", data=body, headers=headers) as answer:
+            return answer.status, (await answer.json())["error"]
+
+    assert await do('{"do": "pause"}') == (403, "open the whole address that the terminal has printed, with what is behind the #")
+    assert (await do('{"do": "stop"}', **page.key))[0] == 400
+    assert (await do("x" * 100_000, **page.key))[0] == 413
+    assert await do('{"do": "pause"}', **page.key) == (409, "simulated nodes take no orders")
+    async with page.client.get(page.root, headers={"Host": "evil.example"}) as answer:
+        assert answer.status == 403
+
+
+async def test_a_slow_reader_loses_pictures_and_holds_nobody_up(page: Page) -> None:
+    """It takes nothing while 30 MB of pictures pass, of which less than 1 MB waits for it."""
+    reader, writer = await asyncio.open_connection(page.host, page.port, limit=1 << 10)
+    writer.write(f"GET /news HTTP/1.1\r\nHost: {page.host}\r\n\r\n".encode())
+    await reader.readline()
+    stream = await page.read()
+    await next_news(stream)
+    for at in range(300):
+        page.film.feed.show({"at": at, "text": "x" * 100_000})
+        if at % 30 == 0:
+            while (await next_news(stream))["scenes"][-1]["at"] < at:
+                pass
+    waiting = [connection.transport.get_write_buffer_size() for connection in page.dashboard._readers]
+    assert len(waiting) == 2
+    assert sum(waiting) < 1_000_000
+    writer.close()
+
+
+async def test_pages_and_connections_have_bounds(page: Page) -> None:
+    streams = [await page.read() for _ in range(READERS_MAX)]
+    async with page.client.get(f"{page.root}/news") as answer:
+        assert answer.status == 503
+    others = [await asyncio.open_connection(page.host, page.port) for _ in range(CONNECTIONS_MAX)]
+    async with asyncio.timeout(COME_S):
+        assert await others[-1][0].read() == b"", "one too many is closed at once"
+    page.film.feed.show({"at": 1})
+    assert await next_news(streams[0])
+    for _, writer in others:
+        writer.close()
+
+
+async def test_who_says_nothing_is_let_go(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(web, "REQUEST_S_MAX", 0.05)
+    async with Dashboard(Film({}), Address("127.0.0.1", 0)) as dashboard:
+        reader, writer = await asyncio.open_connection("127.0.0.1", urlsplit(dashboard.url).port)
+        writer.write(b"GET / HTTP/1.1\r\n")
+        async with asyncio.timeout(COME_S):
+            assert await reader.read() == b""
+        writer.close()
+
+
+async def test_nobody_is_asked_while_nobody_watches(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server, "LOOK_S", 0.01)
+    looks = 0
+
+    class Counting(Film):
+        async def look(self) -> None:
+            nonlocal looks
+            looks += 1
+
+    async with Dashboard(Counting({}), Address("127.0.0.1", 0)) as dashboard, aiohttp.ClientSession() as client:
+        root = dashboard.url.partition("#")[0]
+        async with client.get(root) as answer:
+            assert answer.status == 200
+        assert not looks
+        async with client.get(f"{root}news"):
+            await until(lambda: looks > 2, "looks for a reader")
+        await until(lambda: not dashboard._readers, "the end of the reader")
+        await asyncio.sleep(0.05)
+        before = looks
+        await asyncio.sleep(0.05)
+        assert looks == before
+
+
+def test_a_page_beside_a_busy_program_and_an_address_in_use() -> None:
+    def beside(address: Address) -> AbstractContextManager[Dashboard]:
+        return web.in_thread(Dashboard(Film({}), address), "dashboard")
+
+    with beside(Address("127.0.0.1", 0)) as dashboard:
+        port = urlsplit(dashboard.url).port
+        with pytest.raises(ConfigError, match="nothing can be served"), beside(Address("203.0.113.1")):
+            pass
+        with pytest.raises(ConfigError, match="nothing can be served"), beside(Address("127.0.0.1", port)):
+            pass

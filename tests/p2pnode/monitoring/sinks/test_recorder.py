@@ -1,0 +1,171 @@
+"""Measurements reach files and monitors, and no sink can harm a node: it may fail, hang or be wrong."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+import threading
+import urllib.request
+from collections.abc import Callable
+from dataclasses import fields
+from pathlib import Path
+
+import pytest
+
+from p2pnode import ConfigError, Node
+from p2pnode.monitoring.sinks import recorder as sinks
+from p2pnode.monitoring.sinks.prometheus import COUNTERS, GAUGES, Prometheus
+from p2pnode.monitoring.sinks.recorder import Measurements, MetricsRecorder, NodeInfo
+from p2pnode.node.status import NodeReport
+from tests.project.house_rules import ROOT
+from tests.support.nodes import make as make
+from tests.support.nodes import network as network
+from tests.support.waiting import until
+
+
+@pytest.fixture
+def info(tmp_path: Path) -> NodeInfo:
+    return NodeInfo("alice", "12D3KooWAlice", "greenhouse", tmp_path)
+
+
+def served(text: str) -> str:
+    """What Prometheus is told at the address that the log names."""
+    (address,) = re.findall(r"http://\S+/metrics", text)
+    with urllib.request.urlopen(address, timeout=5) as answer:
+        return answer.read().decode()
+
+
+async def test_a_node_serves_its_newest_numbers(make: Callable[..., Node], caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO, "p2pnode.integrations")
+    async with make("alice", metrics=["prometheus:127.0.0.1:0"]) as node:
+        await until(lambda: node.status()["metrics"][0]["recorded"] > 2)
+        page = await asyncio.to_thread(served, caplog.text)
+        steps, peer_id = node.report().steps, node.peer_id
+    assert f'name="alice",peer_id="{peer_id}",swarm="test"' in page
+    found = re.search(r"^p2pnode_steps_total (\S+)$", page, re.MULTILINE)
+    assert found
+    assert 0 < float(found[1]) <= steps
+    assert "\n# TYPE p2pnode_test_accuracy_ratio gauge\n" in page
+
+
+def test_every_measurement_has_a_name_for_prometheus_and_grafana_asks_for_no_other() -> None:
+    measured = {field.name for field in fields(NodeReport)} | {"merges_refused", "errors", "trainer_restarts"}
+    assert COUNTERS.keys() | GAUGES.keys() == measured
+    named = {f"p2pnode_{name}_total" for name, _ in COUNTERS.values()} | {f"p2pnode_{name}" for name, _ in GAUGES.values()}
+    asked = set(re.findall(r"p2pnode_\w+", (ROOT / "docs" / "grafana.json").read_text("utf-8")))
+    assert asked - {"p2pnode_node_info"} <= named
+    assert len(asked) > 10
+
+
+@pytest.mark.parametrize(
+    ("setting", "says"),
+    [
+        ("promethius", "there is no metric sink 'promethius'; take one of prometheus, "),
+        ("prometheus:9464", "'9464' is no address for prometheus; write prometheus:HOST:PORT"),
+        ("prometheus:127.0.0.1:70000", "write prometheus:HOST:PORT"),
+        ("lacking", "'lacking' needs the package nobody_has_this; run pip install nobody_has_this"),
+    ],
+)
+async def test_a_setting_that_can_never_work_ends_the_start(
+    make: Callable[..., Node], monkeypatch: pytest.MonkeyPatch, setting: str, says: str
+) -> None:
+    if setting == "lacking":
+        monkeypatch.setattr(sinks, "SINKS", {"lacking": "nobody_has_this:Sink"})
+    with pytest.raises(ConfigError, match=re.escape(says)) as error:
+        await make("alice", metrics=[setting]).start()
+    assert "\n" not in str(error.value)
+
+
+class Moody:
+    """A sink that does what `mood` says."""
+
+    mood: Callable[[Measurements], None]
+
+    def __init__(self, node: NodeInfo, target: str) -> None: ...
+
+    def record(self, measurements: Measurements) -> None:
+        Moody.mood(measurements)
+
+    def close(self) -> None: ...
+
+
+class Kept:
+    """A sink that works."""
+
+    taken: list[Measurements]
+
+    def __init__(self, node: NodeInfo, target: str) -> None:
+        Kept.taken = []
+
+    def record(self, measurements: Measurements) -> None:
+        Kept.taken.append(measurements)
+
+    def close(self) -> None: ...
+
+
+@pytest.fixture
+def moody(monkeypatch: pytest.MonkeyPatch) -> Callable[[Callable[[Measurements], None]], None]:
+    monkeypatch.setattr(sinks, "SINKS", {"moody": f"{__name__}:Moody", "kept": f"{__name__}:Kept"})
+    return lambda mood: monkeypatch.setattr(Moody, "mood", staticmethod(mood), raising=False)
+
+
+async def test_a_sink_that_fails_is_told_of_once_and_used_again(
+    info: NodeInfo, moody: Callable[[Callable[[Measurements], None]], None], caplog: pytest.LogCaptureFixture
+) -> None:
+    calls: list[Measurements] = []
+
+    def fail_at_first(measurements: Measurements) -> None:
+        calls.append(measurements)
+        if len(calls) < 4:
+            raise OSError("no route to the tracker")
+
+    moody(fail_at_first)
+    metrics = MetricsRecorder(["moody", "kept"], info)
+    await metrics.start()
+    running = asyncio.create_task(metrics.run(lambda: {"steps": len(calls)}))
+    for count in range(1, 4):
+        metrics.model_tested()
+        await until(lambda count=count: len(calls) == count)
+    assert metrics.status()[0]["error"] == "OSError: no route to the tracker"
+    metrics.model_tested()
+    await until(lambda: metrics.status()[0] == {"sink": "moody", "recorded": 1, "dropped": 0, "error": None})
+    running.cancel()
+    await metrics.stop()
+    assert [record.message for record in caplog.records if "moody" in record.message] == [
+        "metrics: 'moody' fails (OSError: no route to the tracker); it is tried again with the next measurements"
+    ]
+    assert len(Kept.taken) == 4, "the other goes on"
+
+
+async def test_a_sink_that_hangs_holds_up_nobody(
+    info: NodeInfo, moody: Callable[[Callable[[Measurements], None]], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sinks, "BUSY_S_MAX", 0.05)
+    monkeypatch.setattr(sinks, "PAUSE_S_MAX", 0.005)
+    let_go = threading.Event()
+    moody(lambda _: let_go.wait() and None)
+    metrics = MetricsRecorder(["moody", "kept"], info)
+    await metrics.start()
+    running = asyncio.create_task(metrics.run(lambda: {"steps": 1}))
+    await until(lambda: metrics.status()[0]["dropped"] > 3)
+    assert "no answer for more than" in metrics.status()[0]["error"]
+    assert metrics.status()[1]["error"] is None
+    assert metrics.status()[1]["recorded"] > sinks.WAITING_MAX
+    running.cancel()
+    await metrics.stop()
+    let_go.set()
+
+
+def test_a_taken_port_is_told_and_tried_again(info: NodeInfo, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO, "p2pnode.integrations")
+    first = Prometheus(info, "127.0.0.1:0")
+    port = re.findall(r":(\d+)/metrics", caplog.text)[0]
+    second = sinks.SinkThread(f"prometheus:127.0.0.1:{port}", info)
+    second.opened.result(5)
+    assert "address already in use" in second.status()["error"]
+    first.close()
+    second.put({"steps": 3})
+    second.put(None)
+    second.join(5)
+    assert second.status() == {"sink": "prometheus", "recorded": 1, "dropped": 0, "error": None}

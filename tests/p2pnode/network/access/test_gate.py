@@ -1,0 +1,495 @@
+"""Who may come in, decided without a network: two gates talk to each other, or to somebody who makes things up."""
+
+from __future__ import annotations
+
+import itertools
+import threading
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from p2pnode.config.invitation import SKEW_S_MAX, Invitation
+from p2pnode.network.access import keyring
+from p2pnode.network.access.gate import ALLOWED_MAX, INVITED, JOINING, WAITING, Access, Change
+from p2pnode.network.access.keyring import EPOCH_JUMP_MAX, KEYS_MAX, Key, Keyring, found
+from p2pnode.network.transport import GATE_BYTES_MAX, OpenGate
+from p2pnode.protocols.api.effects import Recorded
+from p2pnode.protocols.membership.roster import Roster
+from p2pnode.protocols.wire.codec import sign_record
+from p2pnode.protocols.wire.identity import Identity, PeerId
+from p2pnode.protocols.wire.members import LAYOUTS, Ban, Invite, founding, sign_invite
+from p2pnode.protocols.wire.messages import RecordKind, SignedRecord
+
+NOW = 1_800_000_000.0
+numbers = itertools.count(1)
+
+
+def somebody() -> Identity:
+    return Identity(next(numbers).to_bytes(32, "big"))
+
+
+def some_peer() -> PeerId:
+    return somebody().peer
+
+
+class Clock:
+    """The time that all gates of a test see."""
+
+    def __init__(self) -> None:
+        self.now = NOW
+
+    def __call__(self) -> float:
+        return self.now
+
+
+@pytest.fixture
+def clock() -> Clock:
+    return Clock()
+
+
+# --- what their cores do ------------------------------------------------------------------------------------------------
+
+
+def gate(identity: Identity, ring: Keyring, clock: Callable[[], float], roster: Roster | None = None, **more: Any) -> Access:
+    """The gate of a node whose core signs who has come in."""
+    records = [(RecordKind.ADMISSION, founding(identity, ring.founded))] if ring.founded else []
+    made = Access(identity, ring, roster or Roster(ring.swarm_id, records), clock=clock, **more)
+    made.admitted = partial(admit, made)
+    return made
+
+
+def admit(member: Access, peer: PeerId, invite: Invite, ticket: bytes) -> None:
+    record = member.roster.admission(member.identity, peer, invite, ticket, member._clock())
+    take(member, RecordKind.ADMISSION, [record] if record else [])
+
+
+def take(member: Access, kind: RecordKind, records: list[SignedRecord]) -> None:
+    fresh, fault = member.roster.add(kind, records)
+    assert fault is None
+    for record, said in fresh:
+        member.recorded(Recorded(kind, record, said, by_us=False))
+
+
+def tell(one: Access, *others: Access) -> None:
+    """These have links to `one`, and hear who is a member."""
+    for other, kind in itertools.product(others, LAYOUTS):
+        take(other, kind, [held.signed for held in one.roster.held(kind, other.peer).values()])
+
+
+def ban(member: Access, peer: PeerId, *others: Access) -> bytes:
+    """A member bans a peer, and these hear of it at once. The swarm's new key."""
+    secret = member.keyring.new_key().encode()
+    member.disallow(peer)
+    take(member, RecordKind.BAN, member.roster.ban(member.identity, [peer], secret))
+    tell(member, *others)
+    return secret
+
+
+def founder(clock: Callable[[], float]) -> Access:
+    identity = somebody()
+    return gate(identity, found(identity, "greenhouse"), clock)
+
+
+def with_invitation(one: Invitation, clock: Callable[[], float], identity: Identity | None = None) -> Access:
+    """Somebody who hasn't used this invitation yet."""
+    return gate(identity or somebody(), Keyring(one.swarm, one.swarm_id, (), one), clock)
+
+
+def invited(by: Access, clock: Clock, seconds: int = 3600, uses: int = 20) -> Access:
+    """Somebody with a fresh invitation who hasn't used it yet."""
+    return with_invitation(by.keyring.invite(by.identity, (), int(clock()) + seconds, uses), clock)
+
+
+def meet(dialler: Access, listener: Access) -> bool:
+    """Whether a dial becomes a link, as a transport asks."""
+    if dialler.tag != listener.tag or not (dialler.allows(listener.peer) and listener.allows(dialler.peer)):
+        return False
+    credentials = dialler.credentials(listener.peer)
+    answer = listener.verify(dialler.peer, credentials)
+    assert len(credentials) <= GATE_BYTES_MAX
+    assert answer is None or len(answer) <= GATE_BYTES_MAX
+    return answer is not None and dialler.verify_reply(listener.peer, answer) == ""
+
+
+def members(clock: Clock, count: int) -> list[Access]:
+    """Members who have all met."""
+    first = founder(clock)
+    everybody = [first]
+    for _ in range(count - 1):
+        clock.now += 1  # so that each comes later than the one before
+        everybody.append(invited(first, clock))
+        assert meet(everybody[-1], first)
+        tell(first, *everybody[1:])
+        assert all(meet(everybody[-1], other) for other in everybody[:-1])
+    return everybody
+
+
+def newcomer_with_keys_of(member: Access) -> Access:
+    """The same person under a fresh identity, with the keys of before."""
+    return gate(somebody(), replace(member.keyring, founded=b""), member._clock)
+
+
+# --- coming in ----------------------------------------------------------------------------------------------------------
+
+
+def test_an_invitation_lets_in_and_gives_the_keys(clock: Clock) -> None:
+    alice = founder(clock)
+    bob = invited(alice, clock)
+    assert (alice.status, bob.status, alice.is_alone) == (INVITED, JOINING, True)
+    assert not meet(alice, bob), "who isn't let in yet lets nobody in"
+    assert meet(bob, alice)
+    assert bob.keyring.keys == alice.keyring.keys
+    assert (bob.status, alice.is_alone) == (INVITED, False)
+    assert bob.unused_invitation is not None, "another may have to let it in, should Alice forget it"
+    tell(alice, bob)
+    assert bob.keyring.invitation is bob.unused_invitation is None
+    carol = invited(bob, clock)
+    assert meet(carol, alice), "any member takes the invitation of any other"
+    assert meet(carol, bob)
+    assert meet(bob, carol)
+
+
+def test_who_was_let_in_by_one_is_a_member_for_all(clock: Clock) -> None:
+    alice, bob, carol = members(clock, 3)
+    dave = invited(bob, clock)
+    assert meet(dave, carol)
+    tell(carol, alice, bob, dave)
+    for member in (alice, bob, carol, dave):
+        assert [*member.roster.members] == [*alice.roster.members], "in the same order"
+        assert {*member.roster.members} == {one.peer for one in (alice, bob, carol, dave)}
+        assert member.roster.members[dave.peer].invite.by == bob.peer
+        assert member.roster.members[dave.peer].by == carol.peer
+
+
+def test_an_invitation_that_is_used_up_lets_nobody_in(clock: Clock) -> None:
+    alice, other = members(clock, 2)
+    one = alice.keyring.invite(alice.identity, (), int(NOW) + 3600, 2)
+    bob, carol, late = (with_invitation(one, clock) for _ in range(3))
+    assert meet(bob, alice)
+    tell(alice, bob)
+    assert meet(with_invitation(bob.keyring.invite(bob.identity, (), int(NOW) + 3600, 9), clock), bob), "its guests count, too"
+    tell(bob, alice, other)
+    for member in (alice, bob, other):
+        assert not meet(carol, member)
+        assert not meet(late, member)
+        assert not meet(invited(bob, clock), member)
+    assert carol.status == JOINING
+    more = with_invitation(replace(one, uses=5), clock)
+    assert not meet(more, alice), "its maker has signed the number"
+    assert meet(bob, alice), "who is in stays in"
+    assert meet(invited(alice, clock), other)
+
+
+def test_an_expired_invitation_is_refused_and_so_is_one_with_another_date(clock: Clock) -> None:
+    alice = founder(clock)
+    bob, late = invited(alice, clock, 60), invited(alice, clock, 60)
+    clock.now += 60 + SKEW_S_MAX
+    assert meet(bob, alice), "clocks may differ"
+    clock.now += 1
+    assert not meet(late, alice)
+    old = late.keyring.invitation
+    assert old is not None
+    redated = with_invitation(replace(old, expires=old.expires + 10_000), clock, late.identity)
+    assert not meet(redated, alice), "the secret is that of another date"
+
+
+def test_an_allowed_peer_needs_the_name_of_who_lets_it_in_and_no_secret(clock: Clock) -> None:
+    alice, carol = members(clock, 2)
+    ring = Keyring("greenhouse", alice.keyring.swarm_id, (), Invitation("greenhouse", alice.keyring.swarm_id, alice.peer, (), 0))
+    bob = gate(somebody(), ring, clock, named=[alice.peer])
+    assert bob.status == WAITING
+    assert not meet(bob, alice)
+    alice.allow(bob.peer)
+    carol.allow(bob.peer)
+    assert not meet(bob, carol), "somebody it was not told of may be anybody"
+    assert meet(bob, alice)
+    assert bob.status == INVITED
+    assert alice.roster.members[bob.peer].invite.by == alice.peer
+    tell(alice, bob, carol)
+    assert bob.keyring.invitation is None
+    assert meet(bob, carol)
+    stranger = gate(somebody(), ring, clock, named=[alice.peer])
+    assert not meet(stranger, alice)
+
+
+def test_another_swarm_and_nonsense_stay_out(clock: Clock) -> None:
+    alice, eve = founder(clock), founder(clock)
+    assert alice.tag != eve.tag
+    assert alice.rendezvous != eve.rendezvous
+    assert alice.verify(eve.peer, eve.credentials(alice.peer)) is None
+    assert "doesn't prove" in eve.verify_reply(alice.peer, alice._message(alice.keyring, keyring.LISTENER, eve.peer, None, ()))
+    same_id = gate(eve.identity, Keyring("greenhouse", alice.keyring.swarm_id, eve.keyring.keys), clock)
+    assert same_id.tag == alice.tag
+    assert not meet(same_id, alice)
+    assert not meet(alice, same_id)
+    bob = invited(alice, clock)
+    assert not meet(bob, eve), "nobody who lacks the invitation's secret gives keys"
+    impostor = gate(eve.identity, same_id.keyring, clock, allowed=frozenset({bob.peer}))
+    assert not meet(bob, impostor)
+    assert bob.status == JOINING
+    for words in (b"", OpenGate().credentials(alice.peer), b"\x01", b"\x02" + bytes(100), bytes(GATE_BYTES_MAX + 1)):
+        assert alice.verify(eve.peer, words) is None
+        assert "makes no sense" in alice.verify_reply(eve.peer, words)
+
+
+@given(st.binary(max_size=400), st.booleans())
+def test_whatever_is_said_at_the_gate_nothing_raises_and_nobody_comes_in(words: bytes, versioned: bool) -> None:
+    alice = founder(lambda: NOW)
+    said = b"\x01" * versioned + words
+    assert alice.verify(some_peer(), said) is None
+    assert alice.verify_reply(some_peer(), said) != ""
+
+
+def test_a_proof_is_of_no_use_to_anybody_else(clock: Clock) -> None:
+    alice = founder(clock)
+    bob, mallory = newcomer_with_keys_of(alice), some_peer()
+    credentials, answer = bob.credentials(alice.peer), alice.verify(bob.peer, bob.credentials(alice.peer))
+    assert answer is not None
+    assert alice.verify(mallory, credentials) is None, "overheard, and said by another"
+    assert alice.verify(bob.peer, bob.credentials(mallory)) is None, "said to another, and passed on"
+    assert alice.verify(bob.peer, answer) is None, "an answer is no credentials"
+    assert alice.verify_reply(bob.peer, credentials) != "", "and a credentials no answer"
+    carol = founder(clock)
+    assert carol.verify(bob.peer, credentials) is None
+
+
+@given(st.data())
+def test_one_changed_bit_keeps_out(data: st.DataObject) -> None:
+    alice = founder(lambda: NOW)
+    bob = newcomer_with_keys_of(alice)
+    credentials = bytearray(bob.credentials(alice.peer))
+    assert alice.verify(bob.peer, bytes(credentials)) is not None
+    credentials[data.draw(st.integers(0, len(credentials) - 1))] ^= 1 << data.draw(st.integers(0, 7))
+    assert alice.verify(some_peer(), bytes(credentials)) is None
+    assert alice.verify(bob.peer, bytes(credentials)) is None
+
+
+# --- bans ---------------------------------------------------------------------------------------------------------------
+
+
+def test_who_is_banned_comes_back_neither_as_itself_nor_as_another(clock: Clock) -> None:
+    alice, bob, eve = members(clock, 3)
+    invitation = invited(eve, clock)
+    ban(alice, eve.peer, bob)
+    again = newcomer_with_keys_of(eve)
+    for member in (alice, bob):
+        assert not meet(eve, member)
+        assert not meet(member, eve)
+        assert not meet(again, member)
+        assert not meet(member, again)
+        assert not meet(invitation, member), "what it gave away before is void"
+        assert not meet(invited(eve, clock), member), "and it can make no more"
+    assert meet(alice, bob)
+    assert meet(invited(bob, clock), alice), "the others go on"
+
+
+def test_a_member_that_was_away_returns_and_gets_the_new_key(clock: Clock) -> None:
+    alice, bob, eve, carol = members(clock, 4)
+    ban(alice, eve.peer, bob)
+    old = carol.keyring.keys
+    assert meet(carol, bob)
+    assert carol.keyring.keys == bob.keyring.keys != old
+    assert not meet(newcomer_with_keys_of(eve), carol)
+
+
+def test_a_member_that_was_away_is_believed_when_it_is_the_one_that_is_dialled(clock: Clock) -> None:
+    alice, bob, eve = members(clock, 3)
+    ban(alice, eve.peer)
+    keys = alice.keyring.keys
+    assert meet(alice, bob)
+    assert alice.keyring.keys == keys, "it has nothing to teach"
+
+
+def test_bans_at_the_same_time_end_with_the_same_keys_and_both_out(clock: Clock) -> None:
+    alice, bob, eve, mallory = members(clock, 4)
+    ban(alice, eve.peer, mallory)  # they hear of each other's ban, not of their own
+    ban(bob, mallory.peer, eve)
+    tell(alice, bob)
+    tell(bob, alice)
+    assert alice.keyring.keys == bob.keyring.keys
+    for out in (eve, mallory):
+        again = newcomer_with_keys_of(out)
+        for member in (alice, bob):
+            assert not meet(again, member)
+            assert not meet(member, again)
+            assert not meet(invited(again, clock), member)
+
+
+def test_a_local_allow_outranks_a_ban_here_and_gives_nothing_for_elsewhere(clock: Clock) -> None:
+    alice, bob, eve = members(clock, 3)
+    bob.allow(eve.peer)
+    secret = ban(alice, eve.peer, bob)
+    records = len(bob.roster.held(RecordKind.ADMISSION, alice.peer))
+    assert meet(eve, bob)
+    assert secret not in [key.encode() for key in eve.keyring.keys], "or it would walk in anywhere"
+    assert len(bob.roster.held(RecordKind.ADMISSION, alice.peer)) == records, "it is no member for that"
+    assert not meet(eve, alice)
+    alice.allow(eve.peer)
+    assert meet(eve, alice)
+    ban(alice, eve.peer)
+    assert not meet(eve, alice), "the later word counts"
+
+
+def test_a_banned_peer_pushes_no_key_out(clock: Clock) -> None:
+    alice, bob, eve = members(clock, 3)
+    secret = ban(alice, eve.peer)
+    flood = tuple(Key(9 + n, bytes([n]) * 16) for n in range(KEYS_MAX))
+    words = eve._message(eve.keyring, keyring.LISTENER, bob.peer, None, flood)
+    bob.verify_reply(eve.peer, words)  # it hasn't heard of the ban
+    assert len(bob.keyring.keys) == 1, "so many at once are none"
+    assert meet(bob, alice)
+    assert secret in [key.encode() for key in bob.keyring.keys]
+    assert not meet(newcomer_with_keys_of(eve), bob)
+
+
+def test_keys_that_make_no_sense_are_left_out(clock: Clock) -> None:
+    alice = founder(clock)
+    keys = alice.keyring.keys
+    for secret in (b"", bytes(19), bytes(64), Key(2 + EPOCH_JUMP_MAX, bytes(16)).encode()):
+        alice.add_key(secret)
+    assert alice.keyring.keys == keys
+    for _ in range(3 * KEYS_MAX):
+        ban(alice, some_peer())
+    assert len(alice.keyring.keys) == KEYS_MAX
+    assert alice.keyring.keys[-1].epoch == 3 * KEYS_MAX + 1
+
+
+def test_an_old_invitation_in_a_start_command_opens_nothing_to_those_banned_since(clock: Clock) -> None:
+    alice, bob, eve = members(clock, 3)
+    invitation = alice.keyring.invite(alice.identity, (), int(NOW) + 3600)
+    ban(alice, eve.peer, bob)
+    again = gate(bob.identity, bob.keyring, clock, bob.roster, invitation=invitation, named=[alice.peer])
+    assert not meet(again, newcomer_with_keys_of(eve))
+    assert meet(again, alice)
+
+
+def test_a_member_comes_back_however_many_bans_it_has_missed(clock: Clock) -> None:
+    alice, bob = members(clock, 2)
+    for _ in range(KEYS_MAX):
+        ban(alice, some_peer())
+    assert not {*bob.keyring.keys} & {*alice.keyring.keys}
+    assert meet(bob, alice)
+    assert meet(alice, bob)
+    tell(alice, bob)
+    assert bob.keyring.keys == alice.keyring.keys
+
+
+# --- attacks by members and those who were -------------------------------------------------------------------------------
+
+
+def test_an_invitation_for_one_admits_one_whatever_somebody_makes_of_it(clock: Clock) -> None:
+    alice, mallory = founder(clock), somebody()
+    one = alice.keyring.invite(alice.identity, (), int(NOW) + 3600, 1)
+    assert meet(with_invitation(one, clock), alice)
+    made = sign_invite(mallory, one.swarm_id, one.seed, 1000, one.expires)
+    for other in (one, replace(one, uses=1000), replace(one, peer=mallory.peer, uses=1000, signature=made.signature)):
+        assert not meet(with_invitation(other, clock), alice)
+    assert len(alice.roster.members) == 2
+
+
+def test_who_has_the_keys_can_use_no_invitation_that_it_only_reads_of(clock: Clock) -> None:
+    alice, bob = members(clock, 2)
+    seen, keys = alice.roster.members[bob.peer].invite, bob.keyring
+    secret = keys.secret(seen.id, seen.expires)
+    made = Invitation(keys.swarm, keys.swarm_id, seen.by, (), seen.expires, bytes(16), secret, seen.uses, seen.signature)
+    mallory = gate(somebody(), replace(keys, invitation=made), clock)
+    meet(mallory, alice)
+    assert mallory.peer not in alice.roster.members
+
+
+def test_a_member_banned_by_a_later_one_may_tell_its_own_bans_but_gets_no_key(clock: Clock) -> None:
+    alice, bob, carol = members(clock, 3)
+    ban(carol, bob.peer, alice)
+    assert meet(bob, alice)
+    assert bob.keyring.keys != alice.keyring.keys
+    ban(alice, bob.peer)
+    assert not meet(bob, alice)
+
+
+def test_keys_that_a_banned_member_makes_up_replace_none(clock: Clock) -> None:
+    alice, bob, away = members(clock, 3)
+    ban(alice, bob.peer)
+    keys = alice.keyring.keys
+    for epoch in range(900, 900 + KEYS_MAX):
+        said = Ban(some_peer(), bob.peer, Key(epoch, bytes(16)).encode(), b"", b"")
+        take(alice, RecordKind.BAN, [sign_record(bob.identity, RecordKind.BAN, alice.keyring.swarm_id, said)])
+    assert alice.keyring.keys == keys
+    assert meet(away, alice)
+    assert not meet(newcomer_with_keys_of(bob), alice)
+
+
+# --- bounds, threads, what is kept --------------------------------------------------------------------------------------
+
+
+def test_whom_people_allow_is_bounded(clock: Clock) -> None:
+    alice = founder(clock)
+    for number in range(ALLOWED_MAX + 5):
+        alice.allow(PeerId(number.to_bytes(32, "big")))
+    assert len(alice.allowed) == ALLOWED_MAX
+
+
+def test_every_change_is_told_once(clock: Clock) -> None:
+    alice = founder(clock)
+    bob = invited(alice, clock)
+    said: list[Change] = []
+    bob.changed = said.append
+    invitation = bob.keyring.invitation
+    for _ in range(3):
+        assert meet(bob, alice)
+    tell(alice, bob, bob)
+    [first, *records, last] = said
+    assert first == Change(keyring=replace(bob.keyring, invitation=invitation))
+    assert [one.record.said for one in records if one.record] == [*bob.roster.members.values()]
+    assert last == Change(keyring=bob.keyring), "the invitation is forgotten"
+    stranger = some_peer()
+    bob.allow(stranger)
+    ban(bob, stranger)
+    tell(bob, alice)
+    tell(alice, bob)
+    allowed, disallowed, record, keys = said[len(records) + 2 :]
+    assert (allowed, disallowed, keys) == (Change(allowed=stranger), Change(disallowed=stranger), Change(keyring=bob.keyring))
+    assert record.record is not None
+    assert [record.record.said] == bob.roster.banned[stranger]
+
+
+def test_threads_may_ask_while_things_change(clock: Clock) -> None:
+    alice, bob = members(clock, 2)
+    stop = threading.Event()
+    answers: set[bool] = set()
+
+    def ask() -> None:
+        while not stop.is_set():
+            answers.add(meet(bob, alice))  # False when so many bans came in between that no key is left that both know
+
+    threads = [threading.Thread(target=ask) for _ in range(4)]
+    for thread in threads:
+        thread.start()
+    for _ in range(50):
+        ban(alice, some_peer(), bob)
+    stop.set()
+    for thread in threads:
+        thread.join()
+    assert True in answers
+    assert all(not thread.is_alive() for thread in threads)
+    assert alice.keyring.keys == bob.keyring.keys
+    assert meet(bob, alice)
+
+
+def test_no_key_is_ever_shown(clock: Clock) -> None:
+    alice = founder(clock)
+    bob = invited(alice, clock)
+    assert bob.keyring.invitation is not None
+    secret = ban(alice, some_peer())
+    secrets = [secret, secret[4:], alice.keyring.keys[0].value, bob.keyring.invitation.secret]
+    told: list[Change] = []
+    alice.changed = told.append
+    ban(alice, some_peer())
+    for shown in (alice.keyring, bob.keyring, vars(alice), alice.keyring.keys, alice, vars(bob), alice.roster.banned, told):
+        for secret in secrets:
+            assert secret.hex() not in repr(shown)
+            assert repr(secret)[2:-1] not in repr(shown)

@@ -1,0 +1,254 @@
+"""Strangers at the door, over real libp2p on loopback: none comes in, and members are served meanwhile.
+
+`ACCESS_ATTEMPTS=1000` makes as many attempts in all as the issue asks for; the suite makes fewer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
+from dataclasses import replace
+
+import pytest
+import trio
+from libp2p import new_host
+from libp2p.abc import INetStream
+from libp2p.custom_types import TProtocol
+from libp2p.identity.identify.identify import ID as IDENTIFY
+from libp2p.identity.identify.identify import parse_identify_response
+from libp2p.network.stream.exceptions import StreamEOF
+from libp2p.peer.peerinfo import info_from_p2p_addr
+from multiaddr import Multiaddr
+
+from p2pnode.config.invitation import SKEW_S_MAX
+from p2pnode.network.access.gate import Access
+from p2pnode.network.access.keyring import Keyring, found
+from p2pnode.network.libp2p.links.dialer import protocols
+from p2pnode.network.transport import NOT_LET_IN, Gate, OpenGate
+from p2pnode.protocols.api.events import DialFailed, Frame, PeerUp
+from p2pnode.protocols.membership.roster import Roster
+from p2pnode.protocols.wire.identity import Identity, PeerId, peer_text
+from p2pnode.protocols.wire.members import founding
+from p2pnode.protocols.wire.messages import RecordKind
+from tests.support.hostile_client import line
+from tests.support.transports import Libp2pWorld, Node, seed
+from tests.support.waiting import COME_S
+
+ATTEMPTS = int(os.environ.get("ACCESS_ATTEMPTS", "40"))
+KINDS = 8
+
+
+def identity(number: int) -> PeerId:
+    return Identity(seed(number)).peer
+
+
+def gate(number: int, ring: Keyring) -> Access:
+    """Of a node that knows no other member yet."""
+    us = Identity(seed(number))
+    records = [(RecordKind.ADMISSION, founding(us, ring.founded))] if ring.founded else []
+    return Access(us, ring, Roster(ring.swarm_id, records))
+
+
+class Swarm:
+    """Alice and Bob, who are members and linked, and the gates of everybody who would like to be."""
+
+    def __init__(self, world: Libp2pWorld) -> None:
+        self.world = world
+        self.gate = gate(1, found(Identity(seed(1)), "greenhouse"))
+        self.members = [identity(1), identity(2)]
+        self.alice: Node
+        self.bob: Node
+
+    async def open(self) -> None:
+        self.alice = await self.world.node(1, gate=self.gate)
+        self.bob = await self.world.node(2, gate=self.invited(2))
+        await self.world.link(self.bob, self.alice)
+
+    def invited(self, number: int, seconds: float = 3600) -> Access:
+        ring = self.gate.keyring
+        one = ring.invite(self.gate.identity, (), int(time.time() + seconds))
+        return gate(number, Keyring(ring.swarm, ring.swarm_id, (), one))
+
+    def comers(self) -> set[PeerId]:
+        """Who ever had a link to a member, besides the members."""
+        links = [*self.alice.all(PeerUp), *self.bob.all(PeerUp)]
+        return {event.peer for event in links} - set(self.members)
+
+
+@pytest.fixture
+async def swarm() -> AsyncIterator[Swarm]:
+    world = Libp2pWorld()
+    made = Swarm(world)
+    await made.open()
+    yield made
+    await world.close()
+
+
+async def refusals(one: Node, peer: PeerId, addresses: tuple[str, ...], times: int) -> list[str]:
+    """Dial so often, one after the other. Why each came to nothing."""
+    for number in range(1, times + 1):
+        one.transport.dial(peer, addresses)
+        await one.next(DialFailed, number)
+    assert one.all(PeerUp) == []
+    return [event.reason for event in one.all(DialFailed)]
+
+
+# --- the strangers ------------------------------------------------------------------------------------------------------
+
+
+async def plaintext_to_us(swarm: Swarm, times: int) -> list[str]:
+    """A peer that offers anything but Noise. What we said to each offer."""
+    port = int(swarm.alice.transport.addresses[0].split("/")[4])
+    said = []
+    for number in range(times):
+        offer = ("/plaintext/2.0.0", "/secio/1.0.0", "/tls/1.0.0", "/noise/ix")[number % 4]
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        writer.write(line("/multistream/1.0.0") + line(offer))
+        async with asyncio.timeout(COME_S):
+            assert await reader.readexactly(len(line("/multistream/1.0.0"))) == line("/multistream/1.0.0")
+            said.append((await reader.readexactly(len(line("na"))))[1:].decode().strip())
+        writer.close()
+        await writer.wait_closed()
+    return said
+
+
+async def plaintext_from_us(swarm: Swarm, times: int) -> list[str]:
+    """We dial one who speaks plaintext only."""
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        try:
+            while asked := await reader.readuntil(b"\n"):
+                known = asked[1:].strip() in (b"/multistream/1.0.0", b"/plaintext/2.0.0")
+                writer.write(asked if known else line("na"))
+        except (asyncio.IncompleteReadError, OSError):
+            writer.close()
+
+    server = await asyncio.start_server(serve, "127.0.0.1", 0)
+    host, port = server.sockets[0].getsockname()[:2]
+    async with server:
+        one = await swarm.world.node(11, gate=swarm.invited(11))
+        return await refusals(one, identity(99), (f"/ip4/{host}/tcp/{port}",), times)
+
+
+async def another_key(swarm: Swarm, times: int) -> list[str]:
+    """We dial somebody and another one answers."""
+    eve = await swarm.world.node(12, gate=OpenGate())
+    one = await swarm.world.node(13, gate=swarm.invited(13))
+    address = eve.transport.addresses[0].rpartition("/p2p/")[0]
+    reasons = await refusals(one, identity(99), (address,), times)
+    assert set(reasons) == {"another peer answers there"}
+    return reasons
+
+
+async def with_gate(swarm: Swarm, number: int, gate: Gate, times: int) -> list[str]:
+    one = await swarm.world.node(number, gate=gate)
+    return await refusals(one, swarm.alice.peer, swarm.alice.transport.addresses, times)
+
+
+async def banned(swarm: Swarm, times: int) -> list[str]:
+    """A member that was shut out, as itself and under a new name with its old keys."""
+    old = replace(swarm.gate.keyring, founded=b"")
+    secret = swarm.gate.keyring.new_key().encode()
+    swarm.gate.roster.add(RecordKind.BAN, swarm.gate.roster.ban(swarm.gate.identity, [identity(17)], secret))
+    swarm.gate.add_key(secret)
+    as_itself, renamed = gate(17, old), gate(18, old)
+    half = times // 2
+    return await with_gate(swarm, 17, as_itself, half) + await with_gate(swarm, 18, renamed, times - half)
+
+
+def stranger_kinds(swarm: Swarm) -> dict[str, Callable[[int], Awaitable[list[str]]]]:
+    ring = swarm.gate.keyring
+    other_keys = Keyring(ring.swarm, ring.swarm_id, (ring.new_key(),))  # it has heard our protocols' names
+    expired = swarm.invited(16, -SKEW_S_MAX - 1)
+    return {
+        "plaintext to us": lambda times: plaintext_to_us(swarm, times),
+        "plaintext from us": lambda times: plaintext_from_us(swarm, times),
+        "another key": lambda times: another_key(swarm, times),
+        "another swarm": lambda times: with_gate(swarm, 14, gate(14, found(Identity(seed(14)), "greenhouse")), times),
+        "another secret": lambda times: with_gate(swarm, 15, gate(15, other_keys), times),
+        "an expired invitation": lambda times: with_gate(swarm, 16, expired, times),
+        "banned": lambda times: banned(swarm, times),
+        "the untagged protocol": lambda times: with_gate(swarm, 19, OpenGate(), times),
+    }
+
+
+async def serve_meanwhile(swarm: Swarm, gaps: list[float]) -> None:
+    """Bob asks Alice something, over and over; how long each answer took."""
+    while True:
+        count, began = len(swarm.bob.all(Frame)), time.monotonic()
+        assert swarm.bob.transport.send(swarm.alice.peer, b"ping")
+        await swarm.alice.next(Frame, count + 1)
+        assert swarm.alice.transport.send(swarm.bob.peer, b"pong")
+        await swarm.bob.next(Frame, count + 1)
+        gaps.append(time.monotonic() - began)
+        await asyncio.sleep(0.02)
+
+
+async def test_no_stranger_comes_in_and_members_are_served(swarm: Swarm) -> None:
+    gaps: list[float] = []
+    serving = asyncio.create_task(serve_meanwhile(swarm, gaps))
+    kinds = stranger_kinds(swarm)
+    assert len(kinds) == KINDS
+    times = -(-ATTEMPTS // KINDS)
+    began = time.monotonic()
+    answers = dict(zip(kinds, await asyncio.gather(*(kind(times) for kind in kinds.values())), strict=True))
+    seconds = time.monotonic() - began
+    assert not serving.done(), "a member was cut off"
+    serving.cancel()
+    assert swarm.comers() == set()
+    assert {kind: len(reasons) for kind, reasons in answers.items()} == dict.fromkeys(kinds, times)
+    assert set(answers["plaintext to us"]) == {"na"}
+    for kind in ("another secret", "an expired invitation", "banned"):
+        assert set(answers[kind]) <= {NOT_LET_IN, "no answer in time"}, kind
+        assert answers[kind].count(NOT_LET_IN) > times // 2, f"{kind}: the gate has been reached"
+    assert len(gaps) > 5
+    print(f"{times * KINDS} attempts, 0 links, {seconds:.1f} s; {len(gaps)} answers to a member meanwhile, "
+          f"half within {1000 * sorted(gaps)[len(gaps) // 2]:.0f} ms, all within {1000 * max(gaps):.0f} ms")  # fmt: skip
+    assert sorted(gaps)[len(gaps) // 2] < 1.0
+    late = await swarm.world.node(3, gate=gate(3, replace(swarm.gate.keyring, founded=b"")))
+    await swarm.world.link(late, swarm.alice)
+
+
+# --- what a stranger learns ---------------------------------------------------------------------------------------------
+
+
+async def _look(address: str, tag: str) -> tuple[list[str], dict[str, bool]]:
+    """As a libp2p program that isn't ours: what identify lists, and which protocols can be opened."""
+    control, bulk = protocols(tag)
+    untagged = protocols("")
+    answers: dict[str, bool] = {}
+    host = new_host()
+    async with host.run([Multiaddr("/ip4/127.0.0.1/tcp/0")]):
+        target = info_from_p2p_addr(Multiaddr(address))
+        await host.connect(target)
+        stream = await host.new_stream(target.peer_id, [IDENTIFY])
+        listed = list(parse_identify_response(await _all(stream)).protocols)
+        for name in (*untagged, control, bulk, TProtocol("/ipfs/ping/1.0.0"), TProtocol("/ipfs/kad/1.0.0")):
+            try:
+                opened = await host.new_stream(target.peer_id, [name])
+            except Exception:
+                answers[str(name)] = False
+            else:
+                answers[str(name)] = True
+                await opened.reset()
+        await host.close()
+    return listed, answers
+
+
+async def _all(stream: INetStream) -> bytes:
+    data = b""
+    with trio.fail_after(COME_S), suppress(StreamEOF):
+        while piece := await stream.read(4096):
+            data += piece
+    return data
+
+
+async def test_a_stranger_learns_that_somebody_listens_and_nothing_else(swarm: Swarm) -> None:
+    listed, answers = await asyncio.to_thread(trio.run, _look, swarm.alice.transport.addresses[0], "0" * 16)
+    assert sorted(listed) == ["/ipfs/id/1.0.0", "/ipfs/ping/1.0.0"]
+    assert [name for name, opened in answers.items() if opened] == ["/ipfs/ping/1.0.0"]
+    assert swarm.comers() == set()
+    assert peer_text(swarm.alice.peer) in swarm.alice.transport.addresses[0]

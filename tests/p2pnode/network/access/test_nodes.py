@@ -1,0 +1,224 @@
+"""Nodes of an invited swarm, whole, in one process over the in-memory transport: they come in, one is banned, one was away."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import shutil
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from benchmarks.performance.given_model import RandomModelTrainer
+from p2pnode import Config, ConfigError, Node
+from p2pnode.config.invitation import BANNED, Exchange, decode, encode
+from p2pnode.errors import redact
+from p2pnode.network.access.gate import INVITED, JOINING, WAITING, Access
+from p2pnode.network.access.joining import do_offline
+from p2pnode.network.access.keyring import load
+from p2pnode.protocols.wire.identity import Identity, peer_text
+from p2pnode.storage.directory import peer_id, prepare_folder
+from p2pnode.storage.store import Store
+from tests.support.learner_here import LearnerHere
+from tests.support.memory_transport import MemoryNetwork, MemoryTransport
+from tests.support.nodes import QUICK
+from tests.support.waiting import until
+
+Make = Callable[..., Node]
+SETTINGS: dict[str, Any] = {**QUICK, "open": False, "evaluate_every_s": 1.0, "cycle_s": 0.2}
+
+
+@pytest.fixture
+def make(tmp_path: Path) -> Make:
+    network = MemoryNetwork()
+
+    def make_node(name: str, **settings: Any) -> Node:
+        config = Config(**{**SETTINGS, "name": name, "data_dir": tmp_path / name, **settings})
+        return Node(
+            config,
+            transport=lambda seed, gate: MemoryTransport(network, seed, gate=gate),
+            trainer=lambda settings, blobs: RandomModelTrainer(settings, blobs, 1024),  # what they learn is not the point
+        )
+
+    return make_node
+
+
+def peers(node: Node) -> set[str]:
+    return {row["peer_id"] for row in node.status()["peer_list"]}
+
+
+def keys(node: Node) -> int:
+    access = node._running.access
+    assert isinstance(access, Access)
+    return len(access.keyring.keys)
+
+
+async def test_one_is_banned_everywhere_and_for_ever_and_one_who_was_away_comes_back(
+    make: Make, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    alice = make("alice", swarm="greenhouse")
+    async with alice:
+        invitation = alice.admission.invite()
+        bob, eve, carol = (make(name, join=[invitation]) for name in ("bob", "eve", "carol"))
+        async with bob:
+            async with eve:
+                async with carol:
+                    everybody = {node.peer_id for node in (alice, bob, eve, carol)}
+                    for node in (alice, bob, eve, carol):
+                        await until(lambda node=node: peers(node) == everybody - {node.peer_id})
+                        assert node.status()["access"] == INVITED
+                        assert node.status()["swarm"] == "greenhouse"
+                        await until(lambda node=node: {row["peer_id"] for row in node.roster} == everybody)
+                    carol_id, eve_id = carol.peer_id, eve.peer_id
+                alice.admission.ban(eve_id)
+                await until(lambda: not peers(eve))
+                await until(lambda: [row["peer_id"] for row in bob.status()["banned"]] == [eve_id])
+                assert bob.status()["banned"] == [{"peer_id": eve_id, "by": alice.peer_id}]
+                await eve.join(alice.addresses[0])
+                await eve.join(bob.addresses[0])
+                await asyncio.sleep(0.7)
+                assert eve_id not in peers(alice) | peers(bob)
+                assert keys(eve) == 1, "nobody told it the new key"
+                assert eve.status()["access"] == BANNED
+                assert keys(alice) == keys(bob) == 2
+            shutil.copytree(
+                tmp_path / "eve", tmp_path / "renamed", ignore=shutil.ignore_patterns("identity.key", "*.sock", "lock")
+            )
+            renamed = make("renamed")
+            stale = make("stale", join=[invitation])
+            async with renamed, stale:
+                await renamed.join(alice.addresses[0])
+                await renamed.join(bob.addresses[0])
+                await asyncio.sleep(0.7)
+                assert not peers(renamed), "a new name with the old keys"
+                assert not peers(stale), "an invitation of before the ban"
+                assert stale.status()["access"] == JOINING
+                refused = "doesn't let this node in: the invitation has expired, is used up, or a ban"
+                said = [line for line in caplog.messages if refused in line]
+                assert len(said) == 1, "once is enough"
+                with pytest.raises(ConfigError, match="isn't let in itself yet"):
+                    stale.admission.invite()
+            async with make("carol") as carol:
+                assert carol.peer_id == carol_id
+                await until(lambda: peers(carol) == {alice.peer_id, bob.peer_id})
+                await until(lambda: keys(carol) == 2)
+                await until(lambda: carol.status()["banned"] == [{"peer_id": eve_id, "by": alice.peer_id}])
+                async with make("dave", join=[carol.admission.invite()]) as dave:
+                    await until(lambda: peers(dave) == {alice.peer_id, bob.peer_id, carol.peer_id})
+    for name in ("alice", "bob", "carol", "dave"):
+        ring = load(tmp_path / name)
+        assert ring is not None
+        assert len(ring.keys) == 2
+    async with make("alice") as alice:
+        assert [row["peer_id"] for row in alice.status()["banned"]] == [eve_id]
+        assert alice.status()["errors"] == 0
+
+
+async def test_an_invitation_for_one_lets_one_in_and_says_why_it_keeps_others_out(
+    make: Make, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with make("alice", swarm="greenhouse") as alice:
+        invitation = alice.admission.invite(uses=1)
+        async with make("bob", join=[invitation]) as bob:
+            await until(lambda: len(alice.roster) == len(bob.roster) == 2)
+            assert [row["invited_by"] for row in bob.roster] == [None, alice.peer_id]
+            with pytest.raises(ConfigError, match="has admitted as many as it may"):
+                bob.admission.invite()
+            async with make("carol", join=[invitation]) as carol:
+                await until(lambda: "the invitation has expired, is used up, or a ban has ended it" in caplog.text)
+                assert not peers(carol)
+                assert carol.status()["access"] == JOINING
+            assert bob.admission.invitation is None, "it may invite nobody"
+
+
+async def test_a_start_that_fails_costs_nobody_his_swarm(make: Make, tmp_path: Path) -> None:
+    async with make("alice", swarm="greenhouse") as alice, make("bob", swarm="farm"):
+        invitation = alice.admission.invite()
+    lost = Node(
+        make("bob", join=[invitation]).config,
+        "nowhere.py:make_task",
+        lambda seed, gate: MemoryTransport(MemoryNetwork(), seed),
+        LearnerHere,
+    )
+    with pytest.raises(ConfigError, match="nowhere"):
+        await lost.start()
+    kept = load(tmp_path / "bob")
+    assert kept is not None
+    assert (kept.swarm, len(kept.keys)) == ("farm", 1)
+
+
+@pytest.mark.parametrize("trouble", ["the gradients of another swarm", "a file in the way"])
+async def test_nor_does_one_that_finds(make: Make, tmp_path: Path, trouble: str) -> None:
+    async with make("alice", swarm="greenhouse") as alice, make("bob", swarm="farm"):
+        invitation = alice.admission.invite()
+    if trouble == "a file in the way":
+        shutil.rmtree(tmp_path / "bob" / "blobs")
+        (tmp_path / "bob" / "blobs").touch()
+    else:
+        store = Store(tmp_path / "bob")
+        store.ledger.load(b"farm")
+        store.close()
+    invitation = encode(replace(decode(invitation), exchange=Exchange("scalars")))
+    with pytest.raises(ConfigError, match=r"go back to that one|can't be used"):
+        await make("bob", join=[invitation], protocol="scalars").start()
+    kept = load(tmp_path / "bob")
+    assert kept is not None
+    assert (kept.swarm, len(kept.keys)) == ("farm", 1)
+
+
+async def test_somebody_is_allowed_by_peer_id(make: Make, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO, "p2pnode")
+    alice, bob = make("alice", swarm="greenhouse"), make("bob")
+    prepare_folder(bob.config.data_dir)
+    bob_id = peer_id(bob.config.data_dir)
+    async with alice:
+        with pytest.raises(ConfigError, match="a multiaddr alone lets nobody in"):
+            await make("nobody", join=[alice.addresses[0]]).start()
+        where = alice.admission.allow(bob_id)
+        assert redact(where) == "p2pnode1…"
+        assert decode(where).secret == b""
+        async with make("bob", join=[where]) as bob, make("eve", join=[where]) as eve:
+            await until(lambda: peers(bob) == {alice.peer_id})
+            assert bob.status()["access"] == INVITED
+            assert f"a member must run `p2pnode peers allow {bob_id}`" in caplog.text
+            assert f"a member must run `p2pnode peers allow {eve.peer_id}`" in caplog.text
+            assert eve.status()["access"] == WAITING
+            assert not peers(eve)
+            alice.admission.allow(eve.peer_id)
+            await until(lambda: alice.peer_id in peers(eve))
+        assert set(alice.status()["allowed"]) == {bob_id, eve_peer(alice, bob_id)}
+        assert "it is a member" in caplog.text
+
+
+def eve_peer(alice: Node, bob_id: str) -> str:
+    """The other one whom Alice allowed."""
+    return next(str(peer) for peer in alice.status()["allowed"] if peer != bob_id)
+
+
+async def test_a_ban_while_the_node_rests_is_told_when_it_runs_again(make: Make) -> None:
+    alice = make("alice")
+    await alice.start()
+    invitation = alice.admission.invite()
+    async with make("bob", join=[invitation]) as bob, make("eve", join=[invitation]) as eve:
+        await until(lambda: len(peers(alice)) == len(peers(bob)) == len(peers(eve)) == 2)
+        await alice.stop()
+        made = do_offline(alice.config, {"do": "ban", "peer": eve.peer_id})
+        assert made == {"banned": [eve.peer_id], "at_rest": True}
+        assert eve.peer_id in peers(bob), "nobody could tell Bob yet"
+        async with make("alice") as alice:
+            await alice.join(bob.addresses[0])
+            await until(lambda: bob.status()["banned"] == [{"peer_id": eve.peer_id, "by": alice.peer_id}])
+            await until(lambda: not peers(eve))
+            assert keys(bob) == keys(alice) == 2
+
+
+async def test_who_was_banned_a_moment_before_the_stop_stays_so(make: Make) -> None:
+    strangers = [peer_text(Identity(bytes([number]) * 32).peer) for number in range(8)]
+    async with make("alice", swarm="greenhouse") as alice:
+        for stranger in strangers:
+            alice.admission.ban(stranger)
+    async with make("alice") as alice:
+        assert {row["peer_id"] for row in alice.status()["banned"]} == set(strangers)

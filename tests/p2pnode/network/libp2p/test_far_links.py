@@ -1,0 +1,108 @@
+"""Far and thin lines: real transports, and between them a proxy that delays or throttles (`tests/support/proxy.py`)."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import AsyncIterator, Iterator
+
+import pytest
+from multiaddr import Multiaddr
+
+from p2pnode.config.units import Rates
+from p2pnode.network.transport import TransportLimits
+from p2pnode.protocols.api.events import DialFailed, Frame, PeerDown, PeerUp
+from tests.support.proxy import DELAY, THROTTLE, Fault, Proxy
+from tests.support.relays import NOWHERE, Relays, circuits, inner, link
+from tests.support.transports import Libp2pWorld, Node
+
+
+@pytest.fixture
+async def world() -> AsyncIterator[Libp2pWorld]:
+    made = Libp2pWorld()
+    yield made
+    await made.close()
+
+
+@pytest.fixture
+async def relays() -> AsyncIterator[Relays]:
+    made = Relays()
+    yield made
+    await made.close()
+
+
+@pytest.fixture
+def line() -> Iterator[Proxy]:
+    made = Proxy()
+    yield made
+    made.close()
+
+
+async def meet(one: Node, two: Node, line: Proxy) -> None:
+    """Have `one` dial `two` over the line."""
+    line.target = int(two.transport.addresses[0].split("/")[4])
+    one.transport.dial(two.peer, (f"/ip4/127.0.0.1/tcp/{line.port}",))
+    await one.until(lambda: bool(one.all(PeerUp) or one.all(DialFailed)), 30)
+    assert one.all(DialFailed) == []
+    await two.next(PeerUp)
+
+
+@pytest.mark.long
+async def test_a_peer_behind_a_satellite_can_be_dialled(world: Libp2pWorld, line: Proxy) -> None:
+    """0.9 s there and back, and ten times that until the link is up."""
+    one, two = await world.node(1), await world.node(2)
+    line.apply(Fault(DELAY, delay_s=0.45))
+    await meet(one, two, line)
+
+
+async def test_who_is_far_away_and_can_be_reached_needs_no_relay(relays: Relays, line: Proxy) -> None:
+    relay = await relays.relay()
+    one, two = await relays.hidden(1, relay), await relays.hidden(2, relay)
+    await link(one, two)
+    line.target = int(inner(two).local_addresses[0].split("/")[4])
+    line.apply(Fault(DELAY, delay_s=0.2))
+
+    async def dial_plainly() -> bool:
+        punch, engine = inner(one)._hole_puncher, inner(one)._engine
+        (relayed,) = engine.links()
+        return bool(await punch._dial_directly(relayed, [Multiaddr(f"/ip4/127.0.0.1/tcp/{line.port}")]))
+
+    assert await inner(one)._thread.call(dial_plainly)
+
+
+@pytest.mark.long
+async def test_a_far_helper_is_in_the_address_that_is_printed_at_the_start(relays: Relays, line: Proxy) -> None:
+    """An invitation has no other way to a node that can't be reached."""
+    relay = await relays.relay()
+    where, _, name = relay.transport.addresses[0].partition("/p2p/")
+    line.target = int(where.rpartition("/")[2])
+    line.apply(Fault(DELAY, delay_s=0.2))
+    node = await relays.add(1, announce=NOWHERE, via=[f"/ip4/127.0.0.1/tcp/{line.port}/p2p/{name}"])
+    assert circuits(node)
+
+
+async def test_a_chunk_may_take_long_as_long_as_it_moves(world: Libp2pWorld, line: Proxy) -> None:
+    """A thin line that several share; here a chunk takes 3 s where a second is given."""
+    hasty = TransportLimits(read_s_max=1.0, write_s_max=1.0, control_read_s_max=1.0)
+    one, two = await world.node(1, hasty), await world.node(2, hasty)
+    await meet(one, two, line)
+    line.apply(Fault(THROTTLE, bytes_per_s=90_000))
+    one.transport.send(two.peer, bytes(hasty.bulk_frame_bytes_max), bulk=True)
+    began = time.monotonic()
+    await two.until(lambda: bool(two.all(Frame) or two.all(PeerDown)))
+    assert one.all(PeerDown) == two.all(PeerDown) == []
+    assert time.monotonic() - began > 2
+
+
+@pytest.mark.long
+async def test_a_rate_that_we_read_at_is_used_up_by_a_peer_far_away(world: Libp2pWorld, line: Proxy) -> None:
+    rate = 100_000
+    one, two = await world.node(1), await world.node(2, rates=Rates(download=rate))
+    line.apply(Fault(DELAY, delay_s=0.15))
+    await meet(one, two, line)
+    began = time.monotonic()
+    for _ in range(4):
+        one.transport.send(two.peer, bytes(rate), bulk=True)
+    await two.next(Frame, 4)
+    took = time.monotonic() - began
+    assert 3.6 < took < 9, "it took 14 s with a window for near peers"
+    assert two.all(PeerDown) == []

@@ -1,0 +1,207 @@
+"""Who gets through the limiter: caps, rates, whom a newcomer replaces. And a listener that nothing ends."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import resource
+import socket
+from collections.abc import AsyncIterator
+from dataclasses import replace
+
+import pytest
+
+from p2pnode.network.libp2p.host.listener import InboundConnection, InboundLimiter, address_groups, multiaddr_text
+from p2pnode.network.transport import TransportLimits
+from tests.support.attacked_node import engine, exchange, port
+from tests.support.transports import Libp2pWorld
+from tests.support.waiting import COME_S
+
+LIMITS = TransportLimits(
+    connections_max=20, pending_connections_max=10, address_connections_max=3, subnet_connections_max=5, pending_s_min=1
+)
+
+
+class Clock:
+    now = 1000.0
+
+    def __call__(self) -> float:
+        return self.now
+
+
+@pytest.fixture
+def clock() -> Clock:
+    return Clock()
+
+
+@pytest.fixture
+async def world() -> AsyncIterator[Libp2pWorld]:
+    made = Libp2pWorld()
+    yield made
+    await made.close()
+
+
+def enter(limiter: InboundLimiter, host: str, port: int = 1) -> InboundConnection:
+    connection = limiter.admit(host, port)
+    assert connection is not None
+    return connection
+
+
+@pytest.mark.parametrize(
+    ("host", "expected"),
+    [
+        ("192.0.2.7", ("192.0.2.7", "192.0.2.0/24", False)),
+        ("::ffff:192.0.2.7", ("192.0.2.7", "192.0.2.0/24", False)),
+        ("127.0.0.1", ("127.0.0.1", "127.0.0.0/24", True)),
+        ("2001:db8:1:2:3:4:5:6", ("20010db800010002::/64", "20010db80001::/48", False)),
+        ("fe80::1%eth0", ("fe80000000000000::/64", "fe8000000000::/48", False)),
+        ("::1", ("0::/64", "0::/48", True)),
+        ("strange", ("strange", "strange", False)),
+    ],
+)
+def test_an_address_counts_for_itself_and_its_subnet(host: str, expected: tuple[str, str, bool]) -> None:
+    assert address_groups(host) == expected
+
+
+def test_endpoints_as_multiaddresses() -> None:
+    assert multiaddr_text(("192.0.2.7", 4001)) == "/ip4/192.0.2.7/tcp/4001"
+    assert multiaddr_text(("fe80::1%eth0", 4001)) == "/ip6/fe80::1/tcp/4001"
+    assert multiaddr_text(None) == ""
+
+
+def test_an_address_has_so_many_connections_and_its_oldest_guest_makes_room(clock: Clock) -> None:
+    limiter = InboundLimiter(LIMITS, clock)
+    first, second, third = (enter(limiter, "192.0.2.7", number) for number in range(3))
+    assert limiter.admit("192.0.2.7", 4) is None, "all are on their first second"
+    clock.now += 1
+    enter(limiter, "192.0.2.7", 5)
+    assert first not in limiter._connections
+    assert second in limiter._connections
+    limiter.mark_in_use(("192.0.2.7", 1))
+    clock.now += 1
+    enter(limiter, "192.0.2.7", 6)
+    assert third not in limiter._connections, "a link stays, the oldest guest goes"
+    assert second in limiter._connections
+    assert len(limiter) == 3
+
+
+def test_a_subnet_has_so_many_connections_and_others_are_not_touched(clock: Clock) -> None:
+    limiter = InboundLimiter(LIMITS, clock)
+    other = enter(limiter, "198.51.100.1")
+    neighbours = [enter(limiter, f"192.0.2.{number}") for number in range(5)]
+    clock.now += 1
+    enter(limiter, "192.0.2.99")
+    assert neighbours[0] not in limiter._connections
+    assert other in limiter._connections
+    links = InboundLimiter(LIMITS, clock)
+    for number in range(5):
+        links.mark_in_use(enter(links, f"192.0.2.{number}").remote)
+    clock.now += 1
+    assert links.admit("192.0.2.99", 1) is None, "links aren't turned out"
+
+
+def test_when_all_places_are_taken_the_busiest_subnet_loses_its_oldest_guest(clock: Clock) -> None:
+    limiter = InboundLimiter(LIMITS, clock)
+    lone = enter(limiter, "198.51.100.1")
+    crowd = [enter(limiter, f"192.0.2.{number}") for number in range(4)]
+    for number in range(5):
+        enter(limiter, f"203.0.{number}.1")
+    clock.now += 1
+    enter(limiter, "203.0.113.1")
+    assert crowd[0] not in limiter._connections
+    assert lone in limiter._connections
+    assert limiter.pending_count == LIMITS.pending_connections_max
+
+
+def test_an_address_that_had_a_link_takes_precedence(clock: Clock, caplog: pytest.LogCaptureFixture) -> None:
+    limiter = InboundLimiter(LIMITS, clock)
+    friend = enter(limiter, "198.51.100.1")
+    limiter.mark_in_use(("198.51.100.1", 1))
+    limiter.remove(friend)
+    strangers = [enter(limiter, f"203.0.{number}.1") for number in range(10)]
+    assert limiter.admit("203.0.113.1", 1) is None, "a flood is no quicker than a handshake"
+    again = enter(limiter, "198.51.100.1", 2)
+    assert strangers[0] not in limiter._connections, "but somebody we know need not wait"
+    clock.now += 1
+    for number in range(20, 29):
+        enter(limiter, f"203.0.{number}.1")
+    assert again in limiter._connections
+    assert 'addr=/ip4/203.0.0.1/tcp/1 reason="others wait, and it has no link"' in caplog.text
+    assert 'addr=/ip4/203.0.113.1/tcp/1 reason="too many connections"' in caplog.text
+
+
+def test_one_address_connects_only_so_often(clock: Clock) -> None:
+    limits = replace(LIMITS, address_accepts_burst=4, address_accepts_per_s=0.5)
+    limiter = InboundLimiter(limits, clock)
+    for _ in range(4):
+        limiter.remove(enter(limiter, "192.0.2.7"))
+    assert limiter.admit("192.0.2.7", 1) is None
+    limiter.remove(enter(limiter, "192.0.2.8"))
+    clock.now += 2
+    limiter.remove(enter(limiter, "192.0.2.7"))
+    assert limiter.admit("192.0.2.7", 1) is None
+    assert len(limiter) == 0
+
+
+def test_caps_and_rates_do_not_hold_for_this_machine_unless_wanted(clock: Clock) -> None:
+    limiter = InboundLimiter(LIMITS, clock)
+    for number in range(10):
+        enter(limiter, "127.0.0.1", number)
+    assert limiter.admit("127.0.0.1", 11) is None, "the cap of all guests does"
+    capped = InboundLimiter(replace(LIMITS, loopback_capped=True), clock)
+    for number in range(3):
+        enter(capped, "127.0.0.1", number)
+    assert capped.admit("127.0.0.1", 4) is None
+
+
+def test_the_books_are_bounded_and_empty_when_all_have_left(clock: Clock) -> None:
+    limiter = InboundLimiter(replace(LIMITS, addresses_remembered_max=100), clock)
+    for number in range(1000):
+        connection = enter(limiter, f"10.{number // 250}.{number % 250}.1")
+        limiter.mark_in_use(connection.remote)
+        limiter.remove(connection)
+        limiter.remove(connection)
+    assert len(limiter) == 0
+    assert len(limiter._linked_addresses) == len(limiter._accepts) == 100
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        {"pending_connections_max": 200},
+        {"address_connections_max": 40},
+        {"link_setup_s_max": 0.0},
+        {"dial_address_s_max": 21.0},
+        {"stream_window_bytes_max": 1024},
+        {"connection_bytes_max": 1024 * 1024},
+    ],
+)
+def test_limits_that_contradict_each_other_are_refused(wrong: dict[str, float]) -> None:
+    with pytest.raises(ValueError, match=next(iter(wrong))):
+        TransportLimits(**wrong)  # type: ignore[arg-type]
+
+
+async def test_a_process_without_file_descriptors_accepts_again_when_it_has_some(
+    world: Libp2pWorld, caplog: pytest.LogCaptureFixture
+) -> None:
+    node, honest = await world.node(1), await world.node(2)
+    await exchange(honest, node)
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    used = len(os.listdir("/proc/self/fd"))
+    waiting = [socket.socket() for _ in range(30)]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (used + 30, hard))
+    try:
+        for sock in waiting:
+            sock.setblocking(False)
+            assert sock.connect_ex(("127.0.0.1", port(node))) in (0, errno.EINPROGRESS)
+        async with asyncio.timeout(COME_S):
+            while "ulimit -n" not in caplog.text:  # noqa: ASYNC110  (a log has no event)
+                await asyncio.sleep(0.05)
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+    for sock in waiting:
+        sock.close()
+    assert await exchange(honest, node) < 5
+    assert caplog.text.count("ulimit -n") == 1, "one line, not one for every attempt"
+    assert engine(node).tcp.limiter.pending_count == 0

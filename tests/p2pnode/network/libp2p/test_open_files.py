@@ -1,0 +1,41 @@
+"""The limit on open files, in a process of its own."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+from p2pnode.network.transport import TransportLimits, files_needed
+
+CODE = """
+import asyncio, resource, sys
+from p2pnode.errors import ConfigError
+from p2pnode.network.libp2p.transport import Libp2pTransport
+
+async def start(soft, hard):
+    resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+    transport = Libp2pTransport(bytes(32))
+    try:
+        await transport.start(lambda event: None)
+    except ConfigError as error:
+        print(error)
+    else:
+        print(*resource.getrlimit(resource.RLIMIT_NOFILE))
+    await transport.stop()
+
+for limits in sys.argv[1:]:
+    asyncio.run(start(*map(int, limits.split(":"))))
+"""
+NEED = files_needed(TransportLimits())
+
+
+@pytest.mark.long
+def test_the_limit_is_raised_or_named() -> None:
+    """The hard limit only falls, so the tightest comes last."""
+    command = (sys.executable, "-c", CODE, f"{NEED}:1000", "64:1000", "64:64")
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    *raised, named = done.stdout.splitlines()
+    assert raised == [f"{NEED} 1000", "1000 1000"], done.stderr
+    assert named.startswith(f"this process may open only 64 files, and 128 connections need {NEED}: raise the limit")

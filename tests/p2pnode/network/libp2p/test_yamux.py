@@ -1,0 +1,189 @@
+"""The corrected Yamux: a peer can't send more than it was granted, ping times are right, and reading never waits for writing."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+import pytest
+import trio
+from libp2p.abc import INetStream
+from libp2p.custom_types import TProtocol
+from libp2p.exceptions import BaseLibp2pError
+from libp2p.stream_muxer.yamux.yamux import FLAG_ACK, FLAG_SYN, TYPE_DATA, TYPE_PING, YAMUX_HEADER_FORMAT
+
+from p2pnode.network.libp2p.host.yamux import SafeYamux
+from tests.support.libp2p_hosts import ECHO, LIMITS, echo, host, meet, open_stream, run
+from tests.support.waiting import COME_S
+
+
+async def _flood(muxed: SafeYamux, stream: Any) -> None:
+    """Send on `stream` for as long as the connection lasts, whatever window was granted."""
+    piece = bytes(64 * 1024)
+    header = struct.pack(YAMUX_HEADER_FORMAT, 0, TYPE_DATA, 0, stream.muxed_stream.stream_id, len(piece))
+    for _ in range(1000):
+        await muxed._write_frame(header + piece)
+
+
+async def _announce(muxed: SafeYamux, stream: Any) -> None:
+    """One frame of 16 MiB, which the package would read."""
+    await muxed._write_frame(struct.pack(YAMUX_HEADER_FORMAT, 0, TYPE_DATA, 0, stream.muxed_stream.stream_id, 16 << 20))
+
+
+async def _swarm(muxed: SafeYamux, stream: Any) -> None:
+    """More streams than anybody needs."""
+    for number in range(100):
+        await muxed._write_frame(struct.pack(YAMUX_HEADER_FORMAT, 0, TYPE_DATA, FLAG_SYN, 101 + 2 * number, 0))
+
+
+@pytest.mark.parametrize("attack", [_flood, _announce, _swarm])
+def test_a_peer_that_sends_more_than_it_was_granted_is_cut_off(attack: Callable[[SafeYamux, Any], Awaitable[None]]) -> None:
+    async def deaf(stream: INetStream) -> None:
+        await trio.sleep_forever()
+
+    async def test() -> None:
+        async with host(1) as one, host(2) as two, host(3) as three:
+            two.set_stream_handler(ECHO, echo)
+            two.set_stream_handler(TProtocol("/test/deaf"), deaf)
+            bystander = await meet(three, two)
+            connection = await meet(one, two)
+            stream = await open_stream(one, connection, TProtocol("/test/deaf"))
+            (theirs,) = two.get_network().get_connections(one.get_id())
+            muxed: Any = theirs.muxed_conn
+            with suppress(BaseLibp2pError):  # cut off before the end
+                await attack(connection.muxed_conn, stream)
+            most = 0
+            while not muxed.is_closed:
+                most = max(most, sum(map(len, muxed.stream_buffers.values())))
+                assert len(muxed.streams) <= LIMITS.connection_streams_max
+                await trio.sleep(0.001)
+            assert most <= 2 * LIMITS.stream_window_bytes_max
+            fine = await open_stream(three, bystander)
+            await fine.write(b"hello")
+            assert await fine.read(100) == b"hello"
+
+    run(test)
+
+
+def test_the_unread_bytes_of_all_streams_together_are_bounded() -> None:
+    async def deaf(stream: INetStream) -> None:
+        await trio.sleep_forever()
+
+    async def test() -> None:
+        limits = replace(LIMITS, connection_streams_max=8, connection_bytes_max=4 << 20)
+        async with host(1) as one, host(2, limits) as two:
+            two.set_stream_handler(ECHO, deaf)
+            connection = await meet(one, two)
+            streams = [await open_stream(one, connection) for _ in range(8)]
+            (theirs,) = two.get_network().get_connections(one.get_id())
+            muxed: Any = theirs.muxed_conn
+            for stream in muxed.streams.values():
+                stream.recv_window = 1 << 20  # as after a time of quick reading
+            most = 0
+            piece = bytes(64 * 1024)
+            with suppress(BaseLibp2pError):
+                for _ in range(16):
+                    for stream in streams:
+                        header = struct.pack(YAMUX_HEADER_FORMAT, 0, TYPE_DATA, 0, stream.muxed_stream.stream_id, len(piece))
+                        await connection.muxed_conn._write_frame(header + piece)
+                        most = max(most, sum(map(len, muxed.stream_buffers.values())))
+            await muxed.event_closed.wait()
+            assert 2 << 20 < most <= 4 << 20
+
+    run(test)
+
+
+def test_a_streams_window_grows_to_its_limit_and_no_further() -> None:
+    async def test() -> None:
+        grown: list[int] = []
+
+        async def swallow(stream: Any) -> None:
+            for _ in range(400):
+                await stream.read(1 << 20)
+                grown.append(stream.muxed_stream.target_recv_window)
+
+        async with host(1) as one, host(2) as two:
+            two.set_stream_handler(ECHO, swallow)
+            stream = await open_stream(one, await meet(one, two))
+            for _ in range(400):
+                await stream.write(bytes(65_507))
+            assert max(grown) <= LIMITS.stream_window_bytes_max
+
+    run(test)
+
+
+def test_a_pong_that_comes_before_the_ping_is_written_tells_the_round_trip() -> None:
+    """The package notes when a ping went only after it went: the first answer was then as old as the machine's clock."""
+
+    async def test() -> None:
+        async with host(1) as one, host(2) as two:
+            muxed = (await meet(one, two)).muxed_conn
+            write, answered = muxed.secured_conn.write, trio.Event()
+
+            async def late(data: bytes) -> None:
+                await write(data)
+                if data[1] == TYPE_PING and data[3] == FLAG_SYN:  # ours, not an answer to the other's: ours would wait behind it
+                    await muxed._ping_event.wait()
+                    answered.set()
+
+            muxed.secured_conn.write = late
+            with trio.fail_after(COME_S):
+                await answered.wait()
+            assert 0 < muxed.rtt() < 5
+
+    run(test)
+
+
+def test_reading_never_waits_for_writing(monkeypatch: pytest.MonkeyPatch) -> None:
+    """In the package, two nodes that send each other models and a ping wait for each other for ever.
+
+    Every answer leaves, also one that is made while others are written: no later frame comes to take it along.
+    """
+    monkeypatch.setattr("libp2p.stream_muxer.yamux.yamux.RTT_MEASURE_INTERVAL", 1e6)
+
+    async def deaf(stream: INetStream) -> None:
+        await trio.sleep_forever()
+
+    async def test() -> None:
+        async with host(1) as one, host(2) as two:
+            two.set_stream_handler(TProtocol("/test/deaf"), deaf)
+            connection = await meet(one, two)
+            stream = await open_stream(one, connection, TProtocol("/test/deaf"))
+            (theirs,) = two.get_network().get_connections(one.get_id())
+            received = theirs.muxed_conn.stream_buffers[stream.muxed_stream.stream_id]
+            session = theirs.muxed_conn.secured_conn
+            with trio.fail_after(COME_S):
+                while not theirs.muxed_conn.rtt():  # noqa: ASYNC110  (it pings once)
+                    await trio.sleep(0.01)
+            write, written, may_write = session.write, [], trio.Event()
+
+            async def held(data: bytes) -> None:
+                await may_write.wait()
+                written.append(data)
+                await write(data)
+
+            def pongs() -> list[int]:
+                frames = struct.iter_unpack(YAMUX_HEADER_FORMAT, b"".join(written))
+                return [
+                    value for _, kind, flags, _, value in frames if (kind, flags) == (TYPE_PING, FLAG_ACK) and value in values
+                ]
+
+            values = range(1000, 1100)  # the package pings too, with small numbers
+            session.write = held
+            for value in values:
+                await connection.muxed_conn._write_frame(struct.pack(YAMUX_HEADER_FORMAT, 0, TYPE_PING, FLAG_SYN, 0, value))
+            await stream.write(bytes(1000))
+            with trio.fail_after(COME_S):
+                while len(received) < 1000:  # noqa: ASYNC110  (the package has no event for it)
+                    await trio.sleep(0.01)
+            assert written == []
+            may_write.set()
+            with trio.fail_after(COME_S):
+                while len(pongs()) < 100:  # noqa: ASYNC110
+                    await trio.sleep(0.01)
+            assert pongs() == list(values)
+
+    run(test)

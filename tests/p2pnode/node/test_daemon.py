@@ -1,0 +1,283 @@
+"""Daemons as processes, over libp2p on loopback: what a start, an end and a kill promise."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from p2pnode.config.invitation import decode
+from p2pnode.errors import ControlError, NotRunning
+from p2pnode.monitoring.client import ask
+from p2pnode.protocols.wire.identity import Identity, peer_text
+from p2pnode.storage.directory import SOCKET_FILE
+from tests.support.daemons import AUDIT, CODE_FROM_DATA, START_S, STOP_S, Daemon, close_all
+
+
+@pytest.fixture
+def daemon(tmp_path: Path) -> Iterator[Callable[..., Daemon]]:
+    started: list[Daemon] = []
+
+    def start(name: str, trainer: str = "plain", **settings: Any) -> Daemon:
+        calm = {"cycle_s": 0.1} if trainer == "plain" else {}  # one that learns nothing is in no hurry
+        started.append(Daemon(tmp_path / name, trainer=trainer, **{**calm, **settings}))
+        return started[-1]
+
+    yield start
+    close_all(started)
+
+
+def gone(pid: int) -> bool:
+    try:
+        os.kill(pid, 0)
+    except ProcessLookupError:
+        return True
+    return Path(f"/proc/{pid}/stat").read_text().split(")")[1].split()[0] == "Z"
+
+
+def status_of(one: Daemon) -> dict[str, Any] | None:
+    """None while it doesn't answer yet."""
+    try:
+        return one.status()
+    except NotRunning:
+        return None
+
+
+@pytest.mark.parametrize("code", ["import pickle; pickle.loads(b'cos\\ngetpid\\n.')", "exec('1')", "os.system('true')"])
+def test_code_from_data_would_be_noticed(code: str) -> None:
+    """Every daemon here is audited from its start on (T5); `close` looks into its log."""
+    done = subprocess.run(
+        [sys.executable, "-c", f"{AUDIT}\nimport os\nsys.addaudithook(audit)\n{code}"], capture_output=True, text=True, check=True
+    )
+    assert CODE_FROM_DATA in done.stderr
+
+
+@pytest.mark.long
+def test_a_clean_stop_and_a_start_go_on_from_model_age_and_sequence(daemon: Callable[..., Daemon]) -> None:
+    """And who is told of a node that is away starts all the same, and finds it when it is there again."""
+    first = daemon("a")
+    invitation = first.wait_ready()
+    before = first.until(lambda s: s["steps"] >= 10)
+    trainer = before["trainer"]["pid"]
+    assert first.end() < STOP_S
+    assert first.process.returncode == 0
+    assert gone(trainer)
+    assert not (first.folder / SOCKET_FILE).exists()
+    assert not [path for path in first.folder.iterdir() if path.name.endswith(".tmp")]
+    with pytest.raises(NotRunning):
+        first.status()
+    other = daemon("b", join=[invitation])
+    other.wait_ready()
+    other.until(lambda s: s["age"] > 0)
+    second = daemon("a")
+    second.wait_ready()
+    assert second.address == first.address, "the address that somebody wrote down still holds"
+    after = second.status()
+    assert after["sequence"] > before["sequence"]
+    assert after["age"] >= after["steps"] >= before["steps"]
+    other.until(lambda s: s["peers"] == 1)
+    assert second.end(signal.SIGINT) < STOP_S
+    assert second.process.returncode == 0
+    assert other.end(signal.SIGHUP) < STOP_S, "its terminal was closed"
+    assert other.process.returncode == 0
+
+
+@pytest.mark.long
+def test_a_training_cycle_of_ten_seconds_is_cut_short_and_saved(daemon: Callable[..., Daemon], tmp_path: Path) -> None:
+    """The model is 400 steps old by then: a younger one has fewer steps in a cycle than twenty."""
+    task = tmp_path / "slow.py"
+    task.write_text("import itertools, time\nsteps = itertools.count()\ndef step(): time.sleep(0.5 * (next(steps) >= 420))\n")
+    settings = {"task": str(task), "checkpoint_every_s": 1000}
+    first = daemon("a", **settings)
+    first.wait_ready()
+    steps = first.until(lambda s: s["steps"] >= 420)["steps"]
+    time.sleep(2.0)
+    assert first.status()["steps"] == steps, "the next cycle isn't over"
+    assert first.end() < STOP_S
+    task.write_text("import time\ndef step(): time.sleep(1)\n")
+    log = first.log.read_text()
+    assert not [line for line in log.splitlines() if "hand over" in line or "checkpoint" in line], "nothing to complain about"
+    second = daemon("a", **settings)
+    second.wait_ready()
+    assert steps < second.status()["steps"] == second.status()["age"] < steps + 20
+    assert second.end() < STOP_S
+
+
+@pytest.mark.long
+def test_sigkill_leaves_no_trainer_and_never_reuses_a_number(daemon: Callable[..., Daemon]) -> None:
+    said = 0
+    for _ in range(2):
+        one = daemon("a")
+        one.wait_ready()
+        begun = one.status()["sequence"]
+        assert begun > said
+        status = one.until(lambda s, begun=begun: s["sequence"] > begun + 3)
+        one.end(signal.SIGKILL)
+        said = status["sequence"]
+        end = time.monotonic() + 5
+        while not gone(status["trainer"]["pid"]):
+            assert time.monotonic() < end, "the training process outlived its daemon"
+            time.sleep(0.02)
+
+
+@pytest.mark.long  # the demo shows it too
+def test_a_daemon_learns_with_another(daemon: Callable[..., Daemon]) -> None:
+    """What p2pnode is for. Alone, each knows one class only."""
+    a = daemon("a", "torch", shard_index=0, local_steps=5)
+    b = daemon("b", "torch", shard_index=1, local_steps=5, join=[a.wait_ready()])
+    b.wait_ready()
+    for one, other in ((a, b), (b, a)):
+        status = one.until(lambda s: s["merges"] > 2 and (s["test_accuracy"] or 0) > 0.75)
+        assert status["faults"] == {}
+        assert status["errors"] == 0
+        assert [row["peer_id"] for row in status["peer_list"]] == [other.status()["peer_id"]]
+        assert status["peer_list"][0]["bytes_received"] > 0
+        assert status["bytes_written"] is not None, "the kernel tells of both processes"
+        roster = ask(one.folder, {"do": "peers"})["roster"]
+        founder = a.status()["peer_id"]
+        assert [(row["peer_id"], row["invited_by"]) for row in roster] == [(founder, None), (b.status()["peer_id"], founder)]
+    a.end(signal.SIGKILL)
+    age = b.status()["age"]
+    b.until(lambda s: s["peers"] == 0 and s["age"] > age)
+    assert b.end() < STOP_S
+    assert b.process.returncode == 0
+
+
+@pytest.mark.long
+def test_three_daemons_meet_through_one_address_and_go_on_without_it(daemon: Callable[..., Daemon]) -> None:
+    a = daemon("a")
+    address = a.wait_ready()
+    b, c = (daemon(name, join=[address]) for name in "bc")
+    for one in (b, c):
+        one.wait_ready()
+    for one in (a, b, c):
+        status = one.until(lambda s: s["peers"] == 2 and s["merges"] > 2)
+        assert (status["faults"], status["errors"]) == ({}, 0)
+        assert {row["peer_id"] for row in status["peer_list"]} == {o.status()["peer_id"] for o in (a, b, c) if o is not one}
+    a.end(signal.SIGKILL)
+    b.until(lambda s: s["peers"] == 1)
+    merges = b.status()["merges"]
+    b.until(lambda s: s["merges"] > merges)
+    c.process.send_signal(signal.SIGSTOP)
+    try:
+        assert b.end() < STOP_S, "a peer that hangs delays no stop"
+        assert b.process.returncode == 0
+    finally:
+        c.process.send_signal(signal.SIGCONT)
+    assert c.end() < STOP_S
+
+
+@pytest.mark.long
+def test_strangers_refuse_each_other_on_both_sides_and_keep_running(daemon: Callable[..., Daemon], tmp_path: Path) -> None:
+    (tmp_path / "wide.py").write_text("SCHEMA = b'w' * 16\n")
+    a = daemon("a", open=True)
+    address = a.wait_ready()
+    b = daemon("b", swarm="other", join=[address], open=True)
+    c = daemon("c", task=str(tmp_path / "wide.py"), join=[address], open=True)
+    ids = {}
+    for one in (a, b, c):
+        if one is not a:
+            one.wait_ready()
+        ids[one.folder.name] = one.status()["peer_id"]
+    end = time.monotonic() + 30
+    for here, there, why in (
+        ("a", "b", "another swarm"),
+        ("b", "a", "another swarm"),
+        ("a", "c", "another schema"),
+        ("c", "a", "another schema"),
+    ):
+        log = {"a": a, "b": b, "c": c}[here].log
+        while not any(ids[there] in line and "refused" in line and why in line for line in log.read_text().splitlines()):
+            assert time.monotonic() < end, f"{here} said nothing of {there}: {log.read_text()}"
+            time.sleep(0.05)
+    for one in (a, b, c):
+        age = one.status()["age"]
+        status = one.until(lambda s, age=age: s["age"] > age)
+        assert status["peers"] == 0
+        assert status["faults"] == {}
+
+
+@pytest.mark.parametrize(
+    ("settings", "sentence"),
+    [
+        pytest.param(
+            {"data_dir": "{tmp}/file/below"},
+            "can't be used (Not a directory); choose another with --data-dir",
+            marks=pytest.mark.long,
+        ),
+        ({"merge": "Krumm"}, "merge is 'Krumm'"),
+    ],
+    ids=lambda value: next(iter(value)) if isinstance(value, dict) else "",
+)
+def test_bad_input_is_one_sentence(
+    daemon: Callable[..., Daemon], tmp_path: Path, settings: dict[str, Any], sentence: str
+) -> None:
+    (tmp_path / "file").write_text("")
+    one = daemon("a", **json.loads(json.dumps(settings).replace("{tmp}", str(tmp_path))))
+    assert one.process.wait(START_S) == 1
+    last = one.log.read_text().splitlines()[-1]
+    assert last.startswith("p2pnode: ")
+    assert sentence in last
+
+
+@pytest.mark.long
+def test_the_control_api(daemon: Callable[..., Daemon], tmp_path: Path) -> None:
+    """Of a daemon in a folder where one was stopped while it was starting; and a third is refused there."""
+    one = daemon("a")
+    while not (one.folder / "blobs").exists():
+        time.sleep(0.01)
+    assert one.end() < STOP_S
+    assert one.process.returncode == 0, "nothing is left of it"
+    one = daemon("a")
+    while not status_of(one):
+        time.sleep(0.01)
+    assert ask(one.folder, {"do": "invite", "seconds": 60})["swarm"] == "test", "a script needn't wait for the start"
+    invitation = one.wait_ready()
+    third = daemon("a")
+    assert third.process.wait(START_S) == 1
+    assert f"in use by process {one.process.pid}" in third.log.read_text()
+    address = one.address
+    told = ask(one.folder, {"do": "peers"})
+    assert [row["peer_id"] for row in told.pop("roster")] == [one.status()["peer_id"]]
+    assert told == {"peers": [], "allowed": [], "banned": []}
+    out = tmp_path / "out.safetensors"
+    assert ask(one.folder, {"do": "export", "path": str(out)}) == {"path": str(out), "bytes": out.stat().st_size}
+    assert ask(one.folder, {"do": "join", "address": address}) == {"joining": address}
+    assert ask(one.folder, {"do": "join", "address": invitation}) == {"joining": "p2pnode1…"}
+    made = ask(one.folder, {"do": "invite", "seconds": 60})
+    assert made["swarm"] == "test"
+    assert 0 < made["expires"] - time.time() <= 60
+    assert decode(made["invitation"]).join == (address,)
+    peer = peer_text(Identity(b"s" * 32).peer)
+    where = decode(ask(one.folder, {"do": "allow", "peer": peer})["join"])
+    assert (where.join, where.secret) == ((address,), b"")
+    assert ask(one.folder, {"do": "ban", "peer": peer}) == {"banned": [peer]}
+    status = one.status()
+    assert (status["access"], status["allowed"]) == ("invited", [])
+    assert status["banned"] == [{"peer_id": peer, "by": status["peer_id"]}]
+    for request, sentence in (
+        ({"do": "invite", "seconds": 0}, "lasts from a second to 366 days"),
+        ({"do": "invite", "uses": 0}, "admits from 1 to 1,000 nodes"),
+        ({"do": "allow"}, "'allow' lacks its peer"),
+        ({"do": "ban", "peer": "somebody"}, "no peer id"),
+        ({"do": "ban", "peer": status["peer_id"]}, "that is this node itself"),
+        ({"do": "export", "path": "here"}, "give the absolute path"),
+        ({"do": "export"}, "lacks its path"),
+        ({"do": "join", "address": "/ip4/1.2.3.4/tcp/1"}, "names no peer"),
+        ({"do": "dance"}, "one of status, peers, stop, export, checkpoint, join, pause, resume, probe, invite, allow, ban"),
+    ):
+        with pytest.raises(ControlError, match=sentence):
+            ask(one.folder, request)
+    for verb, paused in (("pause", True), ("resume", False)):
+        assert ask(one.folder, {"do": verb}) == {"paused": paused}
+        assert (one.status()["paused"], one.status()["errors"]) == (paused, 0)
+    assert ask(one.folder, {"do": "stop"}) == {"stopping": True, "pid": one.process.pid, "saves": True, "within_s": 5.0}
+    assert one.process.wait(STOP_S) == 0

@@ -1,0 +1,97 @@
+"""Daemons that exchange gradients, as processes over libp2p on loopback: what a kill at any moment must not do.
+
+P2PNODE_KILLS=50 is the full form of the kill test (about five minutes).
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+import re
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from p2pnode.errors import NotRunning
+from p2pnode.monitoring.client import ask
+from tests.support.commands import command
+from tests.support.daemons import START_S, STOP_S, TASK, Daemon, close_all
+
+KILLS = int(os.environ.get("P2PNODE_KILLS", "2"))
+MOMENT_S = 0.6  # a kill comes so long after new entries at most: a few rounds, and two or three runs
+SCALARS: dict[str, Any] = {
+    "protocol": "scalars", "local_steps": 5, "cycle_s": 0.02, "run_entries": 16, "run_s": 0.2, "task": TASK,
+    "evaluate_every_s": 5, "open": True,
+}  # fmt: skip
+
+
+@pytest.fixture
+def daemon(tmp_path: Path) -> Iterator[Callable[..., Daemon]]:
+    started: list[Daemon] = []
+
+    def start(name: str, **settings: Any) -> Daemon:
+        started.append(Daemon(tmp_path / name, **{**SCALARS, **settings}))
+        return started[-1]
+
+    yield start
+    close_all(started)
+
+
+def theirs(status: dict[str, Any]) -> int:
+    """How many entries of the other a daemon has, as its status says."""
+    return int(status["ledger_entries"]) - int(status["ledger"]["own_steps"]) + int(status["ledger"]["unsaid"])
+
+
+def steps_of(folder: Path, seconds: float = START_S) -> int:
+    """How many entries the daemon has measured, as soon as it says so."""
+    end = time.monotonic() + seconds
+    while True:
+        try:
+            return int(ask(folder, {"do": "status"})["ledger"]["own_steps"])
+        except (NotRunning, TimeoutError, KeyError):  # KeyError: it answers, and is still starting
+            assert time.monotonic() < end, "no daemon"
+            time.sleep(0.02)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(120 + 30 * KILLS)
+def test_a_daemon_killed_at_any_moment_loses_nothing_that_a_peer_has(daemon: Callable[..., Daemon]) -> None:
+    rng = random.Random(KILLS)
+    peer = daemon("peer")
+    address = peer.wait_ready()
+    held = 0
+    for kill in range(KILLS):
+        victim = daemon("victim", join=[address], shard_index=1)
+        if kill % 5 == 4:  # while it starts
+            time.sleep(rng.uniform(0, 4))
+        else:
+            before = steps_of(victim.folder)
+            while steps_of(victim.folder) <= before:
+                time.sleep(0.01)
+            time.sleep(rng.uniform(0, MOMENT_S))
+        victim.end(9)
+        status = peer.status()
+        assert theirs(status) >= held, "what it had handed in stays"
+        held = theirs(status)
+    last = daemon("victim", join=[address], shard_index=1)
+    last.wait_ready()
+    last.until(lambda status: status["ledger"]["own_steps"] > held)
+    for one in (peer, last):
+        assert json.loads(command("pause", "--data-dir", one.folder, "--json").stdout) == {"paused": True}
+    ends = [one.until(lambda status: status["ledger"]["settled"] and status["ledger"]["authors"] == 2) for one in (peer, last)]
+    while len({end["state_digest"] for end in ends}) > 1:
+        time.sleep(0.05)
+        ends = [one.until(lambda status: status["ledger"]["settled"]) for one in (peer, last)]
+    assert [end["ledger"]["forked"] for end in ends] == [[], []]
+    assert len({end["ledger_digest"] for end in ends}) == 1
+    steps = ends[1]["ledger"]["own_steps"]
+    assert theirs(ends[0]) == steps >= held, "its entries of all starts are known to both"
+    assert re.search(r"gradients +[\d,]+ of 2 nodes", command("status", "--data-dir", last.folder).stdout)
+    assert "learning" in command("resume", "--data-dir", last.folder).stderr
+    last.until(lambda status: status["ledger"]["own_steps"] > steps)
+    assert last.end() < STOP_S
+    assert peer.end() < STOP_S

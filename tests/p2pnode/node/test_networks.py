@@ -1,0 +1,129 @@
+"""Real daemons in networks as people have them: small MTUs, IPv6 only, local names, equal addresses, a machine that sleeps.
+
+Each network is a namespace of the test's own. Nothing leaves this machine.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from p2pnode.monitoring.client import ask
+from p2pnode.monitoring.doctor.examination import examine
+from p2pnode.monitoring.doctor.finding import Level
+from p2pnode.network import fault_log
+from tests.support.doctor import NOBODY, config_of, folder_of, hello, member, named, says
+from tests.support.namespaces import namespace, shell  # noqa: F401 - a fixture
+from tests.support.processes import P2PNODE_PLAIN, SOMEBODY, environment
+from tests.support.waiting import wait_for
+
+in_namespace = pytest.mark.usefixtures("namespace")
+
+
+@contextmanager
+def daemon(folder: Path, *flags: str) -> Iterator[str]:
+    """Run a daemon with stdout in a file, as `p2pnode run > join.txt` does. Yield the line by which others join."""
+    out = folder.with_suffix(".out")
+    words = [*P2PNODE_PLAIN, "run", "--data-dir", str(folder), "--set", "trainer=plain", "--protocol", "models", *flags]
+    with out.open("w") as stdout, folder.with_suffix(".log").open("w") as log:
+        process = subprocess.Popen(words, env=environment(), stdout=stdout, stderr=log)
+    try:
+        wait_for(lambda: out.read_text().endswith("\n"), "the daemon's line")
+        yield out.read_text()
+    finally:
+        process.kill()
+        process.wait()
+
+
+def status(folder: Path) -> dict[str, Any]:
+    return ask(folder, {"do": "status"})
+
+
+def wire(address: str) -> None:
+    assert shell("ip link add home type veth peer name router && ip link set router up && ip link set home up")
+    assert shell(f"ip address add {address} dev home {'nodad' if ':' in address else ''}")
+
+
+def drop_packets_above(size: int) -> None:
+    """Make loopback an Ethernet whose larger packets vanish without a word."""
+    rule = f"table ip hole {{ chain in {{ type filter hook input priority 0; meta length > {size} drop; }}; }}"
+    if not shell(f"ip link set lo mtu 1500 gso_max_segs 1 && echo '{rule}' | nft -f -"):
+        pytest.skip("no packet filter (nft) can be set up here")
+
+
+@pytest.mark.long
+@in_namespace
+@pytest.mark.parametrize(("mtu", "level", "words"), [(1280, Level.OK, "packets come back"), (700, Level.FAIL, "large packets")])
+async def test_doctor_sends_full_sized_packets(mtu: int, level: Level, words: str, tmp_path: Path) -> None:
+    wire("10.7.0.1/24")
+    drop_packets_above(mtu)
+    folder = folder_of(tmp_path)
+    async with member(hello(), listen="/ip4/10.7.0.1/tcp/0") as address:
+        findings = await examine(folder, config_of(folder), [address])
+    says(named(findings, "peer"), level, words)
+    untested = [one.text for one in findings if one.id == "untested"]
+    assert len(untested) == (level is Level.OK)
+    assert "packets" not in "".join(untested)
+
+
+@pytest.mark.long
+@in_namespace
+def test_nodes_with_ipv6_only_meet_also_after_a_restart(tmp_path: Path) -> None:
+    wire("2001:db8::5/64")
+    assert shell("ip address add 172.17.0.1/16 dev router")  # Docker's bridge leads nowhere
+    with daemon(tmp_path / "a") as line:
+        told = status(tmp_path / "a")["addresses"]
+        assert told[0].startswith("/ip6/2001:db8::5/")
+    with daemon(tmp_path / "a"), daemon(tmp_path / "b", "--join", line):
+        assert status(tmp_path / "a")["addresses"] == told
+        wait_for(lambda: status(tmp_path / "b")["peers"], "a link")
+
+
+@pytest.mark.long
+@in_namespace
+def test_a_local_name_is_resolved_and_what_cannot_be_dialled_is_named(tmp_path: Path) -> None:
+    wire("172.17.0.2/16")
+    others = [f"/dns4/nobody.invalid/tcp/4001/p2p/{NOBODY}", f"/ip4/172.17.0.2/tcp/4002/p2p/{SOMEBODY}"]
+    with (
+        daemon(tmp_path / "a", "--listen", "/ip4/0.0.0.0/tcp/4001", "--set", "announce=/dns/localhost/tcp/4001") as line,
+        daemon(tmp_path / "b", "--listen", "/ip4/0.0.0.0/tcp/4002", "--join", line, *(f"--join={one}" for one in others)),
+    ):
+        wait_for(lambda: len((seen := status(tmp_path / "b"))["refusals"]) == 2 and seen["peers"], "a link and two reasons")
+        findings = asyncio.run(examine(tmp_path / "b", config_of(tmp_path / "b")))
+        of_founder = asyncio.run(examine(tmp_path / "a", config_of(tmp_path / "a")))
+    log = (tmp_path / "b.log").read_text()
+    assert log.count("can't be resolved here") == log.count("this node's own address too") == 1
+    assert "PEER_FAULT" not in log, "fail2ban would shut this machine out"
+    says(named(findings, "peer", others[0]), Level.FAIL, "can't be resolved")
+    says(named(findings, "peer", others[1]), Level.FAIL, "this machine's own address")
+    says(named(of_founder, "peer"), Level.OK, "is connected", "full-sized packets come back")
+
+
+async def test_doctor_lists_what_it_has_not_tested(tmp_path: Path) -> None:
+    folder = folder_of(tmp_path)
+    says(named(await examine(folder, config_of(folder)), "untested"), Level.UNKNOWN, "full-sized packets", "whether the task")
+
+
+async def test_a_machine_that_has_slept_blames_no_peer(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+    slept, clock = [0.0], fault_log._clock
+    monkeypatch.setattr(fault_log, "_clock", lambda: clock() + slept[0])
+    monkeypatch.setattr(fault_log, "_faults", fault_log.FaultLog())
+    monkeypatch.setattr(fault_log, "LOOK_S", 0.01)
+    woken = asyncio.create_task(fault_log.until_woken())
+    await asyncio.sleep(0)
+    fault_log.peer_fault("", "", "before")
+    slept[0] = 3600.0
+    fault_log.peer_fault("", "", "seen first by another thread")
+    assert await woken == pytest.approx(3600.0, abs=10.0)
+    fault_log.peer_fault("", "", "just after")
+    fault_log.peer_fault("", "", "forged", penalty=10.0)
+    slept[0] += fault_log.EXCUSED_S
+    fault_log.peer_fault("", "", "later")
+    assert re.findall(r'reason="(.*?)"', caplog.text) == ["before", "forged", "later"]

@@ -1,0 +1,168 @@
+"""Members who learn something else than the others: they are told, ignored, and come back once that is mended."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Sequence
+from dataclasses import replace
+
+import numpy as np
+import pytest
+import torch
+
+from p2pnode.protocols.sparse.model import SparseModel
+from p2pnode.protocols.sparse.outliers import Comparison, Opponents
+from p2pnode.protocols.sparse.pace import steps_of
+from p2pnode.protocols.wire.entries import EntryRange
+from p2pnode.protocols.wire.identity import PeerId, author_of, log_id
+from p2pnode.tasks.balanced import BalancedCrossEntropy
+from p2pnode.tasks.digits import digits
+from p2pnode.tasks.samples import Samples
+from p2pnode.tasks.task import Shard, Task
+from p2pnode.training.held_out import HeldOut
+from p2pnode.training.local_steps import LocalSteps
+from p2pnode.training.watchdog import Heartbeat
+
+CPU = torch.device("cpu")
+
+
+def task_of(index: int, members: int, shift: int = 0, alpha: float | None = None) -> Task:
+    """Digits. `shift`: what this member calls a 0."""
+    task = digits(Shard(index, members, 0, alpha))
+    (x, y), (tested, right) = task.train_data, task.test_data  # type: ignore[misc]
+    labels = (y + shift) % 10
+    return replace(task, train_data=(x, labels), test_data=(tested, (right + shift) % 10), loss=BalancedCrossEntropy(labels))
+
+
+class Member:
+    """One node's trained model with what decides whom it hears. `lies`: it sends the opposite of what it learned."""
+
+    def __init__(self, index: int, task: Task, *, lies: bool = False) -> None:
+        torch.manual_seed(0)
+        for layer in task.model:  # type: ignore[union-attr]
+            if hasattr(layer, "reset_parameters"):
+                layer.reset_parameters()  # type: ignore[operator]
+        self.index, self.lies, self.entries = index, lies, 0
+        self.sparse = SparseModel(task.model, log_id(PeerId(bytes([index]) * 32), 0))
+        self.opponents = Opponents(self.sparse, lambda values: self.compare(values))
+        self.learns(task)
+
+    def learns(self, task: Task) -> None:
+        """Learn from this data from now on, with the model that there is."""
+        task = replace(task, model=self.sparse.model)
+        rng = np.random.default_rng(self.index)
+        with self.sparse.shown(self.sparse.base):
+            held_out = HeldOut(task, task.model, Samples.of(task, "test_data", CPU), rng)
+        self.compare = lambda values: held_out.compare(self.sparse.shown(values))
+        steps = getattr(self, "local", None)
+        self.local = LocalSteps(task, task.model, Samples.of(task, "train_data", CPU), rng, threading.Event(), Heartbeat())
+        self.local.steps = steps.steps if steps else 0
+
+    def round(self, members: int) -> EntryRange | None:
+        """Train, decide, and make an update, if any is to be sent."""
+        authors = members - len(self.sparse.ignored)
+        self.local.learn(steps_of(self.sparse.code, authors, self.entries), self.local.steps)
+        if self.lies:
+            learned = self.sparse.working - self.sparse.common()
+            self.sparse.working.sub_(2 * learned)
+            return self._published(authors)
+        self.opponents.look(self.local.steps)
+        with self.opponents.publishing():
+            return None if self.opponents.is_silent else self._published(authors)
+
+    def _published(self, authors: int) -> EntryRange:
+        self.entries += 1
+        return self.sparse.publish(self.entries - 1, authors, self.local.optimizer.state)
+
+    @property
+    def accuracy(self) -> float:
+        """Return the common model's, as this member sees it, on its own data."""
+        with self.sparse.shown():
+            [inputs, targets] = self.local.task.test_data  # type: ignore[misc]
+            return float((self.sparse.model(inputs).argmax(1) == targets).float().mean())
+
+    @property
+    def ignores(self) -> set[int]:
+        return {author[0] for author in self.sparse.ignored}
+
+
+def learn(members: Sequence[Member], rounds: int) -> None:
+    """Have all learn together; updates arrive between two rounds."""
+    for _ in range(rounds):
+        for entry in [one.round(len(members)) for one in members]:
+            for other in members if entry else ():
+                if author_of(entry.log) != author_of(other.sparse.log):  # type: ignore[union-attr]
+                    other.sparse.add(entry)  # type: ignore[arg-type]
+    assert len({one.sparse.digest for one in members}) == 1, "the sum doesn't depend on who ignores whom"
+
+
+def test_who_numbers_classes_differently_learns_alone_until_that_is_mended() -> None:
+    """Alone, the others have some 0.92, and today's common model without this rule 0.89. 4 s."""
+    odd, *others = members = [Member(index, task_of(index, 3, shift=not index)) for index in range(3)]
+    learn(members, 30)
+    assert odd.opponents.is_silent
+    assert odd.ignores == {1, 2}
+    found = odd.opponents.ignored
+    assert found is not None
+    assert found.is_alone
+    assert found.common < 0.5 < found.own
+    assert min(one.accuracy for one in members) > 0.9
+    assert all(one.ignores <= {0} for one in others)
+    odd.learns(task_of(0, 3))
+    learn(members, 100)
+    assert not any(one.ignores for one in members)
+    assert min(one.accuracy for one in members) > 0.95
+
+
+def test_two_who_ignore_each_other_meet_again() -> None:
+    """Nobody sends anything then, so one of them has to begin. 4 s."""
+    one, other = members = [Member(index, task_of(index, 2, shift=index)) for index in range(2)]
+    learn(members, 30)
+    assert (one.ignores, other.ignores) == ({1}, {0})
+    assert min(one.accuracy, other.accuracy) > 0.9
+    other.learns(task_of(1, 2))
+    learn(members, 250)
+    assert not one.ignores | other.ignores
+    assert min(one.accuracy, other.accuracy) > 0.95
+
+
+def test_a_liar_costs_the_others_nothing() -> None:
+    """1.5 s."""
+    members = [Member(index, task_of(index, 4), lies=not index) for index in range(4)]
+    learn(members, 40)
+    assert all(one.ignores == {0} for one in members[1:])
+    assert min(one.accuracy for one in members[1:]) > 0.93
+
+
+@pytest.mark.parametrize("alpha", [0.1, 0.3])
+def test_honest_members_with_skewed_data_ignore_nobody(alpha: float) -> None:
+    """1 s."""
+    members = [Member(index, task_of(index, 4, alpha=alpha)) for index in range(4)]
+    learn(members, 40)
+    assert not any(one.ignores for one in members)
+
+
+def test_a_restart_and_a_snapshot_leave_the_own_model_to_who_is_alone() -> None:
+    """0.5 s."""
+    members = [Member(index, task_of(index, 3, shift=not index)) for index in range(3)]
+    learn(members, 30)
+    odd, working = members[0], members[0].sparse.working.clone()
+    again = Member(0, task_of(0, 3, shift=1))
+    again.sparse.sums.load(odd.sparse.sums.values.clone())
+    again.sparse.counts = dict(odd.sparse.counts)
+    again.opponents.resume(odd.opponents.position(), working)
+    assert again.opponents.ignored == odd.opponents.ignored
+    assert again.accuracy == odd.accuracy > 0.9
+    with again.sparse.replacing_sum():
+        again.sparse.sums.load(None)
+        again.sparse.counts = {}
+    torch.testing.assert_close(again.sparse.working, working)
+    assert again.accuracy == odd.accuracy
+
+
+def test_what_cannot_be_compared_is_no_reason_to_ignore_anybody() -> None:
+    model = Member(0, task_of(0, 2)).sparse
+    opponents = Opponents(model, lambda values: Comparison(0.0))
+    opponents.look(1000)
+    assert opponents.ignored is None
+    assert not opponents.is_silent

@@ -1,0 +1,90 @@
+"""What a common model costs real daemons, while some are killed and the line between the halves of the swarm breaks.
+
+Owns the order of these events, and the count: all bytes that cross a home's network device, headers of TCP and IP included, by
+whichever process of a daemon that was killed. The daemons are those of `tests.soak.apart`, and learn by sparse updates.
+"""
+
+from __future__ import annotations
+
+import signal
+import time
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from p2pnode.monitoring.client import ask
+from tests.soak import daemon as soak
+from tests.soak.apart import SIDES, Villagers, villagers
+from tests.soak.counts import Outcome
+from tests.soak.daemon import SoakError, Status
+from tests.soak.swarm import troubles
+
+KILLED = (0, 2)  # one in each half
+ONE_END = "ends with one model"
+LEARNING: dict[str, Any] = {
+    "protocol": "sparse",
+    "cycle_s": 0.5,
+    "shard_count": len(SIDES),
+    "checkpoint_every_s": 600.0,
+    "evaluate_every_s": 100.0,
+}
+
+
+def common_model(folder: Path, outcome: Outcome, task: str, seconds: float) -> None:
+    """Learn `task` for so long. After each quarter something happens: kills, a partition, its end."""
+    with villagers(folder, **LEARNING, task=task) as made:
+        began = time.monotonic()
+        for number, event in enumerate((partial(_kill, made), made.village.cut, made.village.mend), 1):
+            _wait_until(began + number * seconds / 4)
+            event()
+        _wait_until(began + seconds)
+        try:
+            ending = one_end(made, tested=True)
+            wrong = [f"{one.name}: {trouble}" for one in made.daemons for trouble in troubles(one.said())]
+            outcome.tried(ONE_END, "; ".join(wrong))
+        except SoakError as error:
+            ending = made.daemons[0].status()
+            outcome.tried(ONE_END, str(error))
+        outcome.figures |= {key: ending[key] for key in ("ledger_entries", "test_loss", "test_accuracy", "state_digest")}
+        outcome.figures["own_entries"] = [one.status()["ledger"]["own_steps"] for one in made.daemons]
+        outcome.figures["mb_sent_and_received"] = [_moved_mb(made, number) for number in range(len(SIDES))]
+
+
+def one_end(made: Villagers, *, tested: bool = False) -> Status:
+    """Pause all, and wait until all say the same of the ledger and of the model. Its status at the last. Raises SoakError.
+
+    `tested`: wait until that model was tested, too.
+    """
+    for one in made.daemons:
+        ask(one.folder, {"do": "pause"})
+    first, *others = made.daemons
+
+    def agrees(status: Status) -> bool:
+        ours = first.status()
+        ready = all(each["ledger"][key] for each in (status, ours) for key in ("settled", *(["tested"] if tested else [])))
+        return ready and all(status[key] == ours[key] for key in ("ledger_digest", "state_digest"))
+
+    return [one.until(agrees, "the ledger and the model of the first") for one in others][-1]
+
+
+def _kill(made: Villagers) -> None:
+    """Two daemons end in the middle of what they do, and are started again."""
+    for number in KILLED:
+        one = made.daemons[number]
+        one.signal(signal.SIGKILL)
+        one.wait(soak.UNTIL_S_MAX, "SIGKILL")
+        one.settings.pop("join", None)  # a member finds the others again by what it has kept
+        one.start()
+    for number in KILLED:
+        made.daemons[number].ready()
+
+
+def _wait_until(at: float) -> None:
+    time.sleep(max(0.0, at - time.monotonic()))
+
+
+def _moved_mb(made: Villagers, number: int) -> tuple[float, float]:
+    """What a home's network device has sent and received."""
+    folder = Path("/proc") / str(made.village.homes[number].pid) / "net" / "dev"
+    (row,) = (line.split() for line in folder.read_text().splitlines() if line.lstrip().startswith("out:"))
+    return round(int(row[9]) / 1e6, 2), round(int(row[1]) / 1e6, 2)

@@ -1,0 +1,60 @@
+"""A training loop that a node has started: it trains all the time, and `LoopTrainer` answers beside it."""
+
+from __future__ import annotations
+
+import threading
+from copy import deepcopy
+from typing import Any
+
+import torch
+from torch import nn
+from torch.nn.functional import cross_entropy
+
+from p2pnode.loop.loop_model import LoopModel
+from p2pnode.loop.loop_trainer import LoopTrainer
+from p2pnode.protocols.encoding import tensors
+from p2pnode.tasks.compiler_import import postpone_compiler
+from p2pnode.training.messages import EvaluateModel, Evaluation, Request
+from p2pnode.training.service import Connection
+
+POINTS = torch.randn(800, 2, generator=torch.Generator().manual_seed(0))
+LABELS = (POINTS.sum(1) > 0).long()  # the last 200 are for testing
+
+
+class TestedLoop(LoopTrainer):
+    """One that tests the model when it is asked to."""
+
+    __test__ = False
+
+    def answer(self, request: Request[Any]) -> Any:
+        if not isinstance(request, EvaluateModel):
+            return super().answer(request)
+        model = deepcopy(self._loop.model)  # the loop's own is trained meanwhile
+        outputs = torch.func.functional_call(model, self.known, (POINTS[600:],))
+        right = float((outputs.argmax(1) == LABELS[600:]).float().mean())
+        return Evaluation(float(cross_entropy(outputs, LABELS[600:])), right, None, 200, 0.0)
+
+
+def main() -> None:
+    postpone_compiler()  # which the optimizer would import
+    torch.manual_seed(7)
+    model = nn.Sequential(nn.Linear(2, 8), nn.ReLU(), nn.Linear(8, 2))
+    optimizer = torch.optim.SGD(model.parameters(), 0.05)
+    connection, loop = Connection.of_child(), LoopModel(model, frozenset(tensors.parameters_of(model)))
+    trainer = TestedLoop(connection, loop, tensors.schema_of(model), 600, loop.copy())
+    threading.Thread(target=trainer.serve, daemon=True).start()
+    trainer.began.result()
+    loop.put(trainer.resumed)
+    loop.steps = trainer.steps
+    while True:
+        batch = torch.randint(600, (20,))
+        loss = cross_entropy(model(POINTS[batch]), LABELS[batch])
+        loss.backward()  # type: ignore[no-untyped-call]
+        optimizer.step()
+        optimizer.zero_grad()
+        loop.step(loss)
+        connection.heartbeat.beat()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,329 @@
+"""The in-memory transport behaves as the libp2p one does, without a socket: for tests, and for swarms in one process.
+
+Owns the queues between transports of one asyncio loop; its wire bytes are the frames' content and nothing else. Must never be
+more forgiving than libp2p: one contract suite (`tests/p2pnode/network/`) holds both to the same behaviour.
+
+Idea: the mock network that httpcore ships.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+
+from p2pnode.config.units import Rates
+from p2pnode.errors import ConfigError
+from p2pnode.network.transport import (
+    ANOTHER_PROTOCOL,
+    GATE_BYTES_MAX,
+    HUNG_UP,
+    NO_ANSWER,
+    NO_MORE_BULK,
+    NOT_LET_IN,
+    NOTHING_LEFT,
+    ByteQuota,
+    Flow,
+    Gate,
+    OnEvent,
+    OpenGate,
+    Traffic,
+    TrafficCounter,
+    Transport,
+    TransportLimits,
+    check_frame,
+    piece_bytes,
+    plan_dial,
+    why_no_dial,
+)
+from p2pnode.protocols.api.events import DialFailed, Frame, PeerDown, PeerUp
+from p2pnode.protocols.wire.identity import Identity, PeerId, peer_text
+
+BULK_RECENT_S = 10.0  # a transfer whose last bytes crossed so recently may still go on: a peer answers a want within seconds
+
+
+@dataclass(slots=True, eq=False)
+class _LinkEnd:
+    """One side of a link between two memory transports."""
+
+    owner: MemoryTransport
+    control: deque[bytes] = field(default_factory=deque)
+    bulk: deque[bytes] = field(default_factory=deque)
+    bulk_bytes: int = 0
+    last_bulk_at: float = float("-inf")  # when a bulk frame last left this side
+    bulk_bytes_moved: int = 0  # of the first bulk frame, when it crosses in pieces
+    next_piece: asyncio.TimerHandle | None = None  # moves the next piece of that frame
+    room_wanted: bool = False  # the full queue has refused a bulk frame
+    closing: str | None = None
+    traffic: Traffic = field(default_factory=Traffic)
+    up: bool = True
+    other: _LinkEnd = field(init=False)
+
+
+class MemoryNetwork:
+    """Connects memory transports in one asyncio loop: no sockets, no clock but for deadlines, and the same order in every run.
+
+    `freeze` and `kill` imitate two faults of real peers: a stopped process (SIGSTOP) and a killed one (SIGKILL).
+    """
+
+    def __init__(self) -> None:
+        self.hosts: dict[str, MemoryTransport] = {}  # by address
+
+    def freeze(self, peer: PeerId) -> None:
+        """Make `peer` stop reading and answering; its links stay."""
+        for host in self.hosts.values():
+            host.frozen |= host.peer == peer
+
+    def kill(self, peer: PeerId) -> None:
+        """Make `peer` disappear without a goodbye: others see broken links, and its own driver gets no event."""
+        for host in self.hosts.values():
+            if host.peer == peer:
+                host.vanish("connection lost")
+
+
+class MemoryTransport(Transport):
+    """Links to the other transports of a `MemoryNetwork`. `identity_seed`: 32 bytes, as for libp2p."""
+
+    def __init__(
+        self,
+        network: MemoryNetwork,
+        identity_seed: bytes,
+        limits: TransportLimits | None = None,
+        gate: Gate | None = None,
+        rates: Rates | None = None,
+    ) -> None:
+        self.peer = Identity(identity_seed).peer
+        self._gate = gate or OpenGate()
+        self.listening = self.frozen = False
+        self._network = network
+        self._limits = limits or TransportLimits()
+        self._address = f"/memory/{len(network.hosts)}"
+        network.hosts[self._address] = self
+        self._links: dict[PeerId, _LinkEnd] = {}
+        self._dials: dict[PeerId, tuple[tuple[str, ...], asyncio.TimerHandle]] = {}
+        self._counter = TrafficCounter(rates or Rates())
+        self._on_flow: Callable[[Flow], None] = lambda flow: None
+        self._loop: asyncio.AbstractEventLoop | None = None
+
+    async def start(self, on_event: OnEvent) -> None:
+        if self._loop is not None:
+            raise ConfigError("this transport was started before: make a new one")
+        self._loop = asyncio.get_running_loop()
+        self._on_event = on_event
+        self.listening = True
+
+    def dial(self, peer: PeerId | None, addresses: tuple[str, ...]) -> None:
+        if not self.listening or self._loop is None:
+            return
+        target = plan_dial(peer, addresses, self._limits)
+        reason = why_no_dial(target, self._limits, self._gate, self.peer, self._links, self._dials)
+        if self.closed and target.peer is not None:
+            reason = NOTHING_LEFT
+        if reason or target.peer is None:
+            self._loop.call_soon(self._emit, DialFailed(target.peer, addresses, reason))
+            return
+        timer = self._loop.call_later(self._limits.dial_s_max, self._dial_failed, target.peer, NO_ANSWER)
+        self._dials[target.peer] = (addresses, timer)
+        self._loop.call_soon(self._connect, target.peer, target.addresses)
+
+    def _dial_failed(self, peer: PeerId, reason: str) -> None:
+        if (dial := self._dials.pop(peer, None)) is not None:
+            dial[1].cancel()
+            self._emit(DialFailed(peer, dial[0], reason))
+
+    def _connect(self, peer: PeerId, addresses: tuple[str, ...]) -> None:
+        if not self.listening or peer not in self._dials:
+            return
+        found = [
+            host for address in addresses if (host := self._network.hosts.get(address)) and host.listening and not host.closed
+        ]
+        remote = next((host for host in found if host.peer == peer), None)
+        if remote is None:
+            self._dial_failed(peer, "another peer answers there" if found else "nobody listens there")
+        elif remote.frozen:
+            return  # no answer: the dial ends at its deadline
+        elif reason := self._why_not_admitted(remote):
+            self._dial_failed(peer, reason)
+        elif self.peer in remote._dials and remote.peer < self.peer:
+            remote._link(self)  # both dial at once: the lower peer's connection survives
+        else:
+            self._link(remote)
+
+    def _why_not_admitted(self, remote: MemoryTransport) -> str:
+        """Return why ours or the remote gate refuses this link, '' when neither does."""
+        if self._gate.tag != remote._gate.tag:
+            return ANOTHER_PROTOCOL
+        credentials, answer = self._gate.credentials(remote.peer), None
+        if len(credentials) <= GATE_BYTES_MAX and remote._gate.allows(self.peer):
+            answer = remote._gate.verify(self.peer, credentials)
+        if answer is None or len(answer) > GATE_BYTES_MAX:
+            return NOT_LET_IN
+        return self._gate.verify_reply(remote.peer, answer)
+
+    def _link(self, remote: MemoryTransport) -> None:
+        ours, theirs = _LinkEnd(self), _LinkEnd(remote)
+        ours.other, theirs.other = theirs, ours
+        for end in (ours, theirs):
+            host, other = end.owner, end.other.owner
+            if (old := host._links.get(other.peer)) is not None:
+                self._close_link(old, "the peer dialled anew", "connection lost")
+            if (dial := host._dials.pop(other.peer, None)) is not None:
+                dial[1].cancel()
+            host._links[other.peer] = end
+        remote._emit(PeerUp(self.peer, self._address, False))
+        self._emit(PeerUp(remote.peer, remote._address, True))
+
+    def send(self, peer: PeerId, frame: bytes, *, bulk: bool = False) -> bool:
+        check_frame(frame, bulk, self._limits)
+        end = self._links.get(peer)
+        if end is None or end.closing is not None or self._loop is None:
+            return False
+        if bulk:
+            if end.bulk_bytes + len(frame) > self._limits.bulk_queue_bytes_max:
+                end.room_wanted = True
+                return False
+            end.bulk_bytes += len(frame)
+            end.bulk.append(frame)
+        else:
+            if len(end.control) >= self._limits.control_queue_frames_max:
+                end.control.popleft()
+                end.traffic.frames_dropped += 1
+            end.control.append(frame)
+        self._loop.call_soon(self._pump, end)
+        return True
+
+    def has_bulk_queued(self, peer: PeerId) -> bool:
+        return peer in self._links and bool(self._links[peer].bulk)
+
+    def _pump(self, end: _LinkEnd) -> None:
+        """Deliver one control frame, and begin to move the next piece of bulk. Called for every queued frame, and by `hangup`."""
+        if self._stands_still(end):
+            return
+        if end.control:
+            self._count(end, len(end.control[0]))
+            if end.up:
+                self._deliver(end, end.control.popleft(), bulk=False)
+        ours, theirs = self._counter, end.other.owner._counter
+        if end.up and end.bulk and end.next_piece is None and ours.flow is theirs.flow is Flow.ALL:
+            size = piece_bytes(min(ours.up.rate, theirs.down.rate), len(end.bulk[0]) - end.bulk_bytes_moved)
+            loop = asyncio.get_running_loop()
+            wait = max(pacer.book(size, loop.time()) for pacer in (ours.up, theirs.down))
+            end.next_piece = loop.call_later(wait, self._move_piece, end, size)
+        if end.up and end.closing is not None and not end.control and not end.bulk:
+            self._close_link(end, end.closing, HUNG_UP)
+
+    def _stands_still(self, end: _LinkEnd) -> bool:
+        return not end.up or self.frozen or end.other.owner.frozen
+
+    def _deliver(self, end: _LinkEnd, frame: bytes, *, bulk: bool) -> None:
+        end.traffic.bytes_sent += len(frame)
+        remote = end.other.owner
+        try:
+            check_frame(frame, bulk, remote._limits)
+        except ValueError as error:
+            self._close_link(end.other, str(error), "connection lost")
+            return
+        end.other.traffic.bytes_received += len(frame)
+        remote._emit(Frame(self.peer, frame))
+
+    def _move_piece(self, end: _LinkEnd, size: int) -> None:
+        """Move `size` bytes of the first bulk frame; deliver the frame when it is complete."""
+        end.next_piece = None
+        for pacer in (self._counter.up, end.other.owner._counter.down):
+            pacer.refund(size)  # the booking is returned: `_count` below spends these bytes
+        if self._stands_still(end):
+            return
+        end.last_bulk_at = asyncio.get_running_loop().time()
+        self._count(end, size)
+        end.bulk_bytes_moved += size
+        if end.up and end.bulk_bytes_moved == len(end.bulk[0]):
+            end.bulk_bytes_moved = 0
+            frame = end.bulk.popleft()
+            end.bulk_bytes -= len(frame)
+            if (
+                end.room_wanted
+                and end.bulk_bytes <= self._limits.bulk_queue_bytes_max // 2
+                and self._bulk_room_callback is not None
+            ):
+                end.room_wanted = False
+                self._bulk_room_callback(end.other.owner.peer)
+            self._deliver(end, frame, bulk=True)
+        self._pump(end)
+
+    def _count(self, end: _LinkEnd, size: int) -> None:
+        now = asyncio.get_running_loop().time()
+        other = end.other.owner
+        if self._counter.sent(size, now):
+            self._apply_quota()
+        if other._counter.received(size, now):
+            other._apply_quota()
+
+    def set_quota(self, quota: ByteQuota, changed: Callable[[Flow], None]) -> None:
+        if self._loop is not None:
+            self._on_flow = changed
+            if self._counter.set_quota(quota):
+                self._loop.call_soon(self._apply_quota)
+
+    def _apply_quota(self) -> None:
+        """Close links or resume bulk after the quota has changed."""
+        loop, flow = asyncio.get_running_loop(), self._counter.flow
+        for end in list(self._links.values()):
+            recent = max(end.last_bulk_at, end.other.last_bulk_at) > loop.time() - BULK_RECENT_S
+            if flow is Flow.NOTHING:
+                self._close_link(end, NOTHING_LEFT, HUNG_UP)
+            elif flow is Flow.CONTROL and (recent or end.bulk or end.other.bulk):
+                self._close_link(end, NO_MORE_BULK, HUNG_UP)
+            elif flow is Flow.ALL:
+                for side in (end, end.other):
+                    loop.call_soon(side.owner._pump, side)
+        for peer in list(self._dials) if flow is Flow.NOTHING else ():
+            self._dial_failed(peer, NOTHING_LEFT)
+        loop.call_soon(self._on_flow, flow)
+
+    @property
+    def closed(self) -> bool:
+        """True when the quota is used up, so that nothing may cross."""
+        return self._counter.flow is Flow.NOTHING
+
+    def hangup(self, peer: PeerId, reason: str) -> None:
+        end = self._links.get(peer)
+        if end is None or end.closing is not None or self._loop is None:
+            return
+        end.closing = reason
+        self._loop.call_soon(self._pump, end)
+        self._loop.call_later(self._limits.hangup_s_max, self._close_link, end, reason, HUNG_UP)
+
+    def _close_link(self, end: _LinkEnd, reason: str, other_reason: str) -> None:
+        """Close a link on both sides, each with its own reason."""
+        for side, why in ((end, reason), (end.other, other_reason)):
+            if side.up:
+                side.up = False
+                peer = side.other.owner.peer
+                del side.owner._links[peer]
+                side.owner._counter.past.add(side.traffic)
+                side.owner._emit(PeerDown(peer, why))
+
+    def vanish(self, reason: str) -> None:
+        """Close all links and dials at once; this side's driver gets no event."""
+        self.listening = False
+        self._on_event = None
+        for _, timer in self._dials.values():
+            timer.cancel()
+        self._dials.clear()
+        for end in list(self._links.values()):
+            self._close_link(end, reason, reason)
+
+    async def stop(self) -> None:
+        self.vanish(HUNG_UP)
+
+    @property
+    def addresses(self) -> tuple[str, ...]:
+        return (f"{self._address}/p2p/{peer_text(self.peer)}",) if self.listening else ()
+
+    def traffic(self) -> dict[PeerId, Traffic]:
+        return {peer: replace(end.traffic) for peer, end in self._links.items()}
+
+    @property
+    def total(self) -> Traffic:
+        return self._counter.total(self.traffic().values())
