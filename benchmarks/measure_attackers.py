@@ -28,7 +28,9 @@ from p2pnode.tasks.loading import make
 from p2pnode.tasks.samples import Samples, Shuffled
 from p2pnode.tasks.task import Shard
 
-SCOPE, MEMBERS, HASTE = bytes(32), 16, 10
+SCOPE = bytes(32)
+MEMBERS = 16
+HASTE = 10
 LIES: dict[str, Callable[[float, float], float]] = {  # from a gradient and the recipe's scale to what is said
     "flipped": lambda gradient, scale: -gradient,
     "largest": lambda gradient, scale: math.copysign(scale, -gradient),
@@ -51,7 +53,8 @@ def learn(name: str, lie: str, liars: int, byzantine_max: int, seed: int, steps:
 
     def measured(index: int, first: int, count: int) -> bytes:
         """So many entries of one member, at the common model."""
-        common.log, codes = log_id(keys[index].peer, 0), b""
+        common.log = log_id(keys[index].peer, 0)
+        codes = b""
         for step in range(first, first + count):
             inputs, targets, _ = shards[index].take(next(orders[index]))
             gradient = common.probe(step, lambda: task.loss(task.model(inputs), targets), materialise=False)  # noqa: B023
@@ -62,7 +65,8 @@ def learn(name: str, lie: str, liars: int, byzantine_max: int, seed: int, steps:
         said = []
         for index, key in enumerate(keys):
             log = log_id(key.peer, 0)
-            have, counted = ledger.counts().get(log, 0), ledger.counted().get(log, 0)
+            have = ledger.counts().get(log, 0)
+            counted = ledger.counted().get(log, 0)
             count = probes * (HASTE if index >= MEMBERS - liars else 1) if have == counted else 0
             if count:
                 said.append(sign_batch(key, SCOPE, have, count, recipe.rule.pack(measured(index, have, count))))
@@ -70,7 +74,8 @@ def learn(name: str, lie: str, liars: int, byzantine_max: int, seed: int, steps:
             ledger.add(run, 0.0)
         common.add(*ledger.ranges_after(common.counts))
     common.materialise()
-    test, right = Samples(task.test_data, torch.device("cpu")), 0
+    test = Samples(task.test_data, torch.device("cpu"))
+    right = 0
     with torch.no_grad():
         for inputs, targets, _ in test.batches(256):
             right += int((task.model(inputs).argmax(1) == targets).sum())

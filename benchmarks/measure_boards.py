@@ -83,7 +83,8 @@ async def measure(name: str, seconds: float, folder: Path) -> str:
         await start(team)
         await asyncio.sleep(WARM_UP_S)
         await team[0].refresh()
-        before, most = team[0].status, 0
+        before = team[0].status
+        most = 0
         for _ in range(round(seconds)):
             await asyncio.sleep(1)
             most = max(most, _memory(team[0]))
@@ -91,7 +92,8 @@ async def measure(name: str, seconds: float, folder: Path) -> str:
         after = team[0].status
         await ask_async(team[0].config.data_dir, {"do": "checkpoint"}, WARM_UP_S)
         await team[0].refresh()
-        parameters, size = team[0].status["parameters"], team[0].status["checkpoint"]["bytes"]
+        parameters = team[0].status["parameters"]
+        size = team[0].status["checkpoint"]["bytes"]
     finally:
         await stop(team)
     written = after["bytes_written"] - before["bytes_written"]

@@ -38,11 +38,14 @@ def measure(name: str, width: int) -> str:
         return Task(model, data, data, nn.functional.cross_entropy, lambda p: kind(p, lr=1e-4, **OPTIMIZERS[name]), batch_size=8)
 
     with tempfile.TemporaryDirectory(prefix="p2pnode-measure-") as place:
-        path, blobs = Path(place) / "c.safetensors", Path(place) / "blobs"
+        path = Path(place) / "c.safetensors"
+        blobs = Path(place) / "blobs"
         blobs.mkdir()
         node = Learner(TrainerSettings(task, init_seed=1), blobs, None)  # type: ignore[arg-type]
         node.train(2)
-        before, most, over = anonymous_bytes(), [0], threading.Event()
+        before = anonymous_bytes()
+        most = [0]
+        over = threading.Event()
 
         def watch() -> None:
             while not over.wait(0.005):
@@ -56,7 +59,8 @@ def measure(name: str, width: int) -> str:
         began = time.perf_counter()
         Learner(TrainerSettings(task, init_seed=1, resume=path), blobs, None)  # type: ignore[arg-type]
         resumed = time.perf_counter() - began
-    size, seconds = results[0].size / node.size, sorted(result.seconds for result in results)[1]
+    size = results[0].size / node.size
+    seconds = sorted(result.seconds for result in results)[1]
     return f"| {name} | {node.size / 1e6:.1f} | {size:.3f} | {seconds:.2f} | {most[0] / 1e6:.0f} | {resumed:.2f} |"
 
 

@@ -54,7 +54,8 @@ class Node:
 
     def probe(self, count: int) -> EntryRange:
         """`count` entries, each added at once."""
-        first, codes = self.spsa.counts.get(self.log, 0), b""
+        first = self.spsa.counts.get(self.log, 0)
+        codes = b""
         for step in range(first, first + count):
             inputs, targets, _ = self.samples.take(next(self.order))
             gradient = self.spsa.probe(step, lambda: self.task.loss(self.task.model(inputs), targets), materialise=False)  # noqa: B023
@@ -66,7 +67,9 @@ class Node:
     def examine(self, steps: int) -> Point:
         """Loss and accuracy on the test data."""
         self.spsa.materialise()
-        test, loss, right = Samples(self.task.test_data, torch.device("cpu")), 0.0, 0
+        test = Samples(self.task.test_data, torch.device("cpu"))
+        loss = 0.0
+        right = 0
         with torch.no_grad():
             for inputs, targets, _ in test.batches(256):
                 outputs = self.task.model(inputs)
@@ -89,7 +92,8 @@ def learn(
     crowd = [Node(name, index, nodes, seed, alpha, recipe) for index in range(nodes)]
     rounds = max(1, steps // probes)
     looks = {round(rounds * quarter / 4) for quarter in range(4)}
-    points, late = [], []
+    points = []
+    late = []
     for turn in range(rounds):
         if turn in looks:
             points.append(crowd[0].examine(turn * probes))

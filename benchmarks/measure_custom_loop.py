@@ -32,8 +32,15 @@ from p2pnode.tasks.digits import digits
 from p2pnode.training.messages import Input, Merge, Request, Result, Start, Train, TrainerSettings
 from p2pnode.training.service import Connection
 
-NODES, ROUND, ROUNDS, SEEDS, LATE = 8, 20, 40, 5, (0, 5, 10, 15, 19)
-LOOPS, MERGES, MERGE_SEEDS, STEP_S = 4, 15, 8, 0.001
+NODES = 8
+ROUND = 20
+ROUNDS = 40
+SEEDS = 5
+LATE = (0, 5, 10, 15, 19)
+LOOPS = 4
+MERGES = 15
+MERGE_SEEDS = 8
+STEP_S = 0.001
 WAYS = {"alone": (False, 0.0), "plain": (False, 0.0), "with matching": (True, 0.0), "with both": (True, 0.4)}
 
 
@@ -72,7 +79,8 @@ def staleness() -> None:
 
 def _accuracy(late: int, seed: int) -> float:
     """Of the merged models, the mean of all loops."""
-    random, merge = torch.Generator().manual_seed(seed), unmatched(rule_named("Adaptive")).merge
+    random = torch.Generator().manual_seed(seed)
+    merge = unmatched(rule_named("Adaptive")).merge
     torch.manual_seed(seed)
     tasks = [digits(Shard(node, NODES, seed, 0.3)) for node in range(NODES)]
     schema = tensors.schema_of(tasks[0].model)
@@ -81,7 +89,8 @@ def _accuracy(late: int, seed: int) -> float:
         for name, value in live.items():
             value.copy_(lives[0][name])
     optimizers = [task.optimizer(task.model.parameters()) for task in tasks]
-    merged, due = [], {}
+    merged = []
+    due = {}
     for step in range(ROUNDS * ROUND + late):
         for task, optimizer in zip(tasks, optimizers, strict=True):
             batch = torch.randint(len(task.train_data[1]), (task.batch_size,), generator=random)
@@ -114,7 +123,8 @@ class Loop:
 
     def __init__(self, node: int, seed: int, data_seed: int, folder: Path, settings: TrainerSettings) -> None:
         torch.manual_seed(seed)
-        self.task, self.random = digits(Shard(node, LOOPS, data_seed, 0.3)), torch.Generator().manual_seed(node)
+        self.task = digits(Shard(node, LOOPS, data_seed, 0.3))
+        self.random = torch.Generator().manual_seed(node)
         for module in self.task.model.modules():
             if isinstance(module, nn.Linear):
                 module.reset_parameters()

@@ -86,7 +86,8 @@ async def _measure(given: argparse.Namespace, folder: Path) -> dict[str, Any]:
     done = "ledger_entries" if not PROTOCOLS[given.protocol].with_models else "steps"
     try:
         await start(team)
-        began, end = time.monotonic(), given.seconds
+        began = time.monotonic()
+        end = given.seconds
         while (now := time.monotonic() - began) < end:
             await asyncio.sleep(min(LOOK_S, end - now))
             if given.kill and now > end / 2:

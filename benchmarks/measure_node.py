@@ -63,7 +63,9 @@ def plain(name: str) -> None:
 
     torch.set_num_threads(1)
     task = make(TASKS[name], Shard(0, 2), 0)
-    (inputs, targets), optimizer, said = task.train_data, task.optimizer(task.model.parameters()), 0.0
+    (inputs, targets) = task.train_data
+    optimizer = task.optimizer(task.model.parameters())
+    said = 0.0
     for step in range(1, sys.maxsize):
         batch = torch.randint(len(inputs), (task.batch_size,))
         optimizer.zero_grad()
@@ -110,7 +112,8 @@ def of_plain_loop(name: str) -> dict[str, Any]:
 def of_node(name: str, flags: Sequence[str]) -> dict[str, Any]:
     """Measure one of two nodes, from the end of a round to the end of another."""
     with tempfile.TemporaryDirectory() as place, ExitStack() as stack:
-        folder, run = Path(place, "a"), ("-m", "p2pnode", "run", "--task", TASKS[name], *QUIET, *flags)
+        folder = Path(place, "a")
+        run = ("-m", "p2pnode", "run", "--task", TASKS[name], *QUIET, *flags)
         founder = started(stack, *run, "--data-dir", str(folder))
         invitation = json.loads(founder.stdout.readline())["join"]
         daemon = psutil.Process(founder.pid)
@@ -149,7 +152,8 @@ def of_node(name: str, flags: Sequence[str]) -> dict[str, Any]:
 
 def main(name: str, *flags: str) -> None:
     """Print both measurements, and their ratios."""
-    loop, node = of_plain_loop(name), of_node(name, flags)
+    loop = of_plain_loop(name)
+    node = of_node(name, flags)
     ratios = {
         "share_of_processor": loop["step_ms"] / node["step_ms"],
         "share_of_clock": loop["step_ms"] / node["wall_ms"],

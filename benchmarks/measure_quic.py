@@ -59,13 +59,15 @@ async def send(kind: str, address: str) -> None:
     import libp2p.network.swarm as swarm
 
     vars(swarm)["_HAPPY_EYEBALLS_DELAY"] = 0.02  # it would be slept in full: 250 ms
-    host, info = make(kind), info_from_p2p_addr(Multiaddr(address))
+    host = make(kind)
+    info = info_from_p2p_addr(Multiaddr(address))
     async with host.run(listen_addrs=[]):
         began = time.perf_counter()
         await host.connect(info)
         connected = time.perf_counter()
         stream = await host.new_stream(info.peer_id, [PROTOCOL])
-        begun, left = time.perf_counter(), SIZES[kind]
+        begun = time.perf_counter()
+        left = SIZES[kind]
         while left > 0:
             await stream.write(PIECE[:left])
             left -= len(PIECE)

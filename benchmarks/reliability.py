@@ -80,7 +80,8 @@ def carry_out(run: Run, *, short: bool) -> tuple[dict[str, dict[str, Any]], bool
     print(f"--- {run.name}: {said}", file=sys.stderr, flush=True)
     words = shlex.split(command)
     words[:1] = [sys.executable] if words[0] == "python" else [sys.executable, "-m", words[0]]
-    began, tried = time.monotonic(), commit()
+    began = time.monotonic()
+    tried = commit()
     with tempfile.TemporaryDirectory(prefix="reliability-") as folder:
         lines = Path(folder) / "tally.jsonl"
         environment = {**os.environ, **extra, "P2PNODE_TALLY": str(lines)}
@@ -165,7 +166,8 @@ def _short(values: Sequence[float | str]) -> str:
     """One value, from the least to the greatest, or all of them when they are words."""
     if any(isinstance(value, str) for value in values):
         return ", ".join(map(str, values))
-    low, high = min(map(float, values)), max(map(float, values))
+    low = min(map(float, values))
+    high = max(map(float, values))
     return f"{low:g}" if low == high else f"{low:g} to {high:g}"
 
 

@@ -21,7 +21,9 @@ _SECRET = re.compile(  # with the next arguments, up to a flag or an address; a 
     BEGINNING.pattern + r"(?=[1-9A-HJ-NP-Za-km-z]{4})([^\0]+(?:\0(?![-/])[^\0]+)*)"
 )
 _FILE = re.compile(r"\.[a-z]{2,8}$")  # as follows the invitation of `tune`
-_ARG_START, _ARG_END = 45, 46  # indexes in /proc/self/stat, counted from 0 after the command's name
+# indexes in /proc/self/stat, counted from 0 after the command's name
+_ARG_START = 45
+_ARG_END = 46
 
 
 def hide_invitations() -> None:
@@ -50,7 +52,8 @@ def _overwrite() -> None:
 
     try:
         fields = Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()
-        start, end = int(fields[_ARG_START]), int(fields[_ARG_END])
+        start = int(fields[_ARG_START])
+        end = int(fields[_ARG_END])
     except (OSError, ValueError, IndexError):
         return
     if 0 < start < end:
@@ -73,7 +76,8 @@ def _read_stdin(stdin: BinaryIO) -> tuple[str, ...]:
     """Return the next invitation or multiaddr. Reads no further than its last line, since stdin may stay open."""
     from p2pnode.config.invitation import CHARACTERS_MAX, FILE_BYTES_MAX, pasted, plain_text
 
-    data, text = b"", ""
+    data = b""
+    text = ""
     while len(data) < FILE_BYTES_MAX and (line := stdin.readline(FILE_BYTES_MAX)):
         data += line
         text = plain_text(data)

@@ -43,7 +43,8 @@ def check(
     from p2pnode.tasks.task import Shard
     from p2pnode.training.trial import inspect_task
 
-    screen, budget = Screen(as_json), private_of(assignments([f"private={private}"])["private"])
+    screen = Screen(as_json)
+    budget = private_of(assignments([f"private={private}"])["private"])
     with redirect_stdout(screen.stderr):  # keeps what the task prints out of the answer
         found = inspect_task(task, Shard(shard_index, shard_count), encoding, device, budget)
     frozen = f", {count(found.frozen)} frozen" if found.frozen else ""
@@ -68,7 +69,8 @@ def check(
 
 
 def _privacy(found: PrivateTrial) -> list[tuple[str, str]]:
-    given, how = found.settings, "" if found.in_batches else ", since samples go one by one (docs/privacy.md says when)"
+    given = found.settings
+    how = "" if found.in_batches else ", since samples go one by one (docs/privacy.md says when)"
     scores = (score(found.metric, value) for value in (found.with_privacy, found.without))
     return [
         ("private", f"epsilon {given.epsilon:g} for each sample after {count(given.steps)} steps, delta {given.delta:g}"),

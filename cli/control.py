@@ -52,7 +52,8 @@ def status(
     as_json: AsJson = False,
 ) -> None:
     """Show what the node does and how well it learns."""
-    screen, folder = Screen(as_json), data_folder(data_dir, file=config)
+    screen = Screen(as_json)
+    folder = data_folder(data_dir, file=config)
     document = ask(folder, {"do": "status"})
     if as_json:
         screen.document(document)
@@ -170,7 +171,8 @@ def request(asked: Document, data_dir: Path | None, file: Path | None = None, ct
     The flags of the group `peers` apply to its commands too.
     """
     above: Document = ctx.parent.params if ctx is not None and ctx.parent is not None else {}
-    data_dir, file = data_dir or above.get("data_dir"), file or above.get("config")
+    data_dir = data_dir or above.get("data_dir")
+    file = file or above.get("config")
     folder = data_folder(data_dir, file=file)
     if "peer" in asked:
         asked["peer"] = peer_called(asked["peer"], folder)
@@ -215,7 +217,8 @@ def stop(data_dir: DataDir = None, config: ConfigFile = None, as_json: AsJson = 
     """Stop the node, save its model, and wait until its process has ended."""
     import psutil  # no other command needs it
 
-    folder, asked = data_folder(data_dir, file=config), time.time()
+    folder = data_folder(data_dir, file=config)
+    asked = time.time()
     answer = ask(folder, {"do": "stop"})
     within_s = max(STOP_S_MAX, 2 * answer.get("within_s", 0.0))  # twice, for a machine under load
     end = time.monotonic() + within_s
@@ -250,7 +253,8 @@ def export(
 
     The current one, or the last saved one when no daemon runs.
     """
-    folder, path = data_folder(data_dir, file=config), out.expanduser().absolute()
+    folder = data_folder(data_dir, file=config)
+    path = out.expanduser().absolute()
     if best and for_me:
         raise ConfigError("--best and --for-me name two models; give one of them")
     if best and (folder / BUDGET_FILE).exists():

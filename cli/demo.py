@@ -230,7 +230,8 @@ async def start(team: Team, at_once: int = NODES_MAX) -> None:
     All join the first daemon, with its invitation unless the swarm is open. Raises DaemonEnded or ConfigError.
     """
     first, *others = team
-    config, turn = first.config, asyncio.Semaphore(at_once)
+    config = first.config
+    turn = asyncio.Semaphore(at_once)
     invitation = "" if config.open else found_ahead(config.data_dir, config.swarm, config.exchange())
 
     async def start_and_join(node: DemoNode) -> None:

@@ -308,7 +308,8 @@ class CommonModelTarget:
             losses += f", and the accuracy is {percent(fmean(known))}"
         if not self.finished(team):
             return f"the {len(team)} nodes did not come to the same state within {seconds_max:.0f} s; {losses}"
-        entries, digest = team[0].status.get("ledger_entries"), team[0].status.get("state_digest")
+        entries = team[0].status.get("ledger_entries")
+        digest = team[0].status.get("state_digest")
         if not self.reached(team):
             return f"{losses}, and not down by {number(self.margin, 2)}, though all hold the same {entries} entries"
         if self.accuracy is not None:
@@ -385,7 +386,8 @@ def status_display(screen: Screen, headline: str, columns: Sequence[str]) -> Ite
         nonlocal due
         if seconds < due and not last:
             return
-        due, lines = seconds + LINES_EVERY_S, []
+        due = seconds + LINES_EVERY_S
+        lines = []
         for node in team:
             state, *figures = cells(columns, node.status)
             if state != "starting":

@@ -58,7 +58,8 @@ def doctor(
         except ConfigError:
             folder = default_data_dir()
     findings = asyncio.run(examine(folder, settings, tuple(read_invitations(addresses))))
-    answer, screen = document(findings), Screen(as_json)
+    answer = document(findings)
+    screen = Screen(as_json)
     screen.answer(answer, "\n".join(lines(findings, fancy=screen.stdout.isatty() and "NO_COLOR" not in os.environ)))
     if not answer["ok"]:
         failed = sum(finding.level == "fail" for finding in findings)

@@ -31,7 +31,8 @@ ConfigFile = Annotated[
 ]
 AsJson = Annotated[bool, typer.Option("--json", help="One JSON document on stdout.")]
 
-DASHBOARD, RAY = "--dashboard", "--ray"
+DASHBOARD = "--dashboard"
+RAY = "--ray"
 _ADDRESSES = {  # by flag: what an address looks like, and the usual address; a word of another form belongs to the command
     DASHBOARD: (re.compile(r"\d+(\.\d+){3}|\d+|localhost|[^-].*:.*"), "127.0.0.1"),
     RAY: (re.compile(r"auto|[^-].*:.*"), "local"),

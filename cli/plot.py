@@ -29,11 +29,15 @@ from p2pnode.monitoring.history import Curve
 if TYPE_CHECKING:
     from rich.text import Text
 
-ROWS, COLUMNS_MIN, COLUMNS_MAX = 17, 24, 100  # characters of the drawing itself
+# characters of the drawing itself
+ROWS = 17
+COLUMNS_MIN = 24
+COLUMNS_MAX = 100
 TICK_ROWS = 4  # between two values on the axis
 ROUND = (1.0, 1.5, 2.0, 2.5, 3.0, 4.0, 5.0, 6.0, 8.0)  # steps between these values, times a power of ten
 LABEL_MAX = 26  # characters at a curve's end
-SIZE_INCHES, DOTS_PER_INCH = (8.0, 4.5), 144
+SIZE_INCHES = (8.0, 4.5)
+DOTS_PER_INCH = 144
 COLOURS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#56b4e9", "#e69f00")  # Okabe-Ito: for the colour-blind too
 SHADES = ("bright_blue", "bright_red", "bright_green", "bright_magenta", "bright_cyan", "bright_yellow")
 FILES = (".png", ".pdf", ".svg")
@@ -49,7 +53,8 @@ def in_terminal(curves: Sequence[Curve], title: str, axis: str, width: int, *, s
     value = percent if share else number
     low, high = _round_range([y for curve in curves for y in curve.y], 1.0 if share else math.inf)
     every = [x for curve in curves for x in curve.x]
-    left, right = min(every), max(max(every), min(every) + 1e-9)
+    left = min(every)
+    right = max(max(every), min(every) + 1e-9)
     margin = max(len(value(low)), len(value(high)))
     names = _labels(curves, low, high, value)
     columns = min(max(width - margin - LABEL_MAX - 4, COLUMNS_MIN), COLUMNS_MAX)
@@ -98,7 +103,9 @@ def _line(places: Sequence[tuple[float, float]], *, dotted: bool) -> list[tuple[
 
 def _round_range(values: Sequence[float], most: float) -> tuple[float, float]:
     """Return round limits around all of `values`, with round ticks between them. Neither limit is above `most`."""
-    low, high, ticks = min(values), max(values), ROWS // TICK_ROWS
+    low = min(values)
+    high = max(values)
+    ticks = ROWS // TICK_ROWS
     power = 10.0 ** math.floor(math.log10(max(high - low, abs(high) * 1e-3, 1e-9) / ticks))
     for step in (base * power for base in (*ROUND, 10.0, 20.0)):
         start = math.floor(low / step + 1e-9) * step
@@ -181,7 +188,9 @@ def plot(
     if out is not None:
         check_file(out)
     name, made = curves(with_history(folders or [data_folder(None)]), metric, against)
-    share, title, axis = "accuracy" in name or name == "learning", name.replace("_", " "), AXES[against]
+    share = "accuracy" in name or name == "learning"
+    title = name.replace("_", " ")
+    axis = AXES[against]
     if out is not None:
         to_file(made, out, title, axis, share=share)
     if as_json:

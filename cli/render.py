@@ -104,12 +104,14 @@ def progress_lines(screen: Screen, describe: Callable[[float], str]) -> Callable
 
     It prints `describe(done)` every `PROGRESS_S` seconds at most, and only after progress.
     """
-    last, told = time.monotonic(), describe(0)
+    last = time.monotonic()
+    told = describe(0)
 
     def report(done: float) -> None:
         nonlocal last, told
         if time.monotonic() - last >= PROGRESS_S and (text := describe(done)) != told:
-            last, told = time.monotonic(), text
+            last = time.monotonic()
+            told = text
             screen.message(text)
 
     return report

@@ -371,7 +371,8 @@ def renew(
     All members but those you leave out are invited, and each decides. The old swarm goes on until then; stop its node when you
     want.
     """
-    old, folder = data_folder(data_dir, file=config), folder.expanduser().absolute()
+    old = data_folder(data_dir, file=config)
+    folder = folder.expanduser().absolute()
     if folder.exists() and any(folder.iterdir()):
         raise ConfigError(f"{folder} isn't empty; give another folder, or go on there with {command('run', folder)}")
     flags = Document()  # of the last run there

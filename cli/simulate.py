@@ -136,7 +136,8 @@ def simulate(
     """
     from p2pnode.simulations.errors import ProcessLost
 
-    screen, asked = Screen(as_json), Asked(scenario, changes or [], seed, compare or [], seeds, plot, out, ray)
+    screen = Screen(as_json)
+    asked = Asked(scenario, changes or [], seed, compare or [], seeds, plot, out, ray)
     one = "--dashboard" if dashboard is not None else "--baselines" if with_baselines else "--show-split" if show_split else ""
     of_several = {"--compare": compare, "--seeds": seeds, "--plot": not show_split and plot, "--out": out, "--ray": ray}
     if one and (wrong := [flag for flag, given in of_several.items() if given]):
@@ -377,7 +378,8 @@ def _figures(runs: Sequence[Result], *, attacked: bool) -> dict[str, str]:
     """
     from p2pnode.simulations.result import steps_to
 
-    ends, first = [run.series[-1] for run in runs], runs[0]
+    ends = [run.series[-1] for run in runs]
+    first = runs[0]
     worst, best = (_figure(first, extreme) for extreme in _extremes(first, ends))
     found = {
         "steps": number(mean(end.steps for end in ends), 0),
@@ -385,7 +387,8 @@ def _figures(runs: Sequence[Result], *, attacked: bool) -> dict[str, str]:
         "worst": worst,
     }
     if attacked:
-        refused, triggers = sum(run.merges_refused for run in runs), [end.trigger for end in ends if end.trigger is not None]
+        refused = sum(run.merges_refused for run in runs)
+        triggers = [end.trigger for end in ends if end.trigger is not None]
         share = refused / max(1, refused + sum(run.merges for run in runs))
         return {**found, "refused": percent(share), "trigger": percent(mean(triggers) if triggers else None)}
     found["best"] = best
@@ -461,7 +464,8 @@ def _seeds(screen: Screen, asked: Asked) -> bool:
     """Run all seeds and print the results. Raises ConfigError."""
     from p2pnode.simulations.seeds import repeat_command, run_seeds
 
-    began, seeds = time.perf_counter(), asked.every_seed
+    began = time.perf_counter()
+    seeds = asked.every_seed
     with _progress(screen, len(seeds), "seeds") as progress:
         runs = run_seeds(asked.source, asked.changes, seeds, progress=progress, ray=asked.ray)
     failed = [one for one in runs if one["violations"]]
@@ -489,7 +493,8 @@ def _seeds(screen: Screen, asked: Asked) -> bool:
 
 
 def _seeds_summary(document: Document) -> str:
-    wrong, learned = ", ".join(f"{many} {kind}" for kind, many in document["happened"].items()), ""
+    wrong = ", ".join(f"{many} {kind}" for kind, many in document["happened"].items())
+    learned = ""
     if ended := [one for one in document["runs"] if one.get("end")]:
         values = [one["end"]["accuracy_mean"] for one in ended]
         learned = f"; {ended[0]['metric']} at the end {_with_error(values, is_share=ended[0]['is_share'])}"
@@ -512,14 +517,17 @@ def _draw(runs: Mapping[str, Sequence[Result]], path: Path) -> None:
     from p2pnode.simulations.result import mean_series
 
     first = next(iter(runs.values()))[0]
-    scenario, band = first.scenario, "standard error" if any(len(group) > 1 for group in runs.values()) else "worst to best node"
+    scenario = first.scenario
+    band = "standard error" if any(len(group) > 1 for group in runs.values()) else "worst to best node"
     title = f"{scenario.name}: {scenario.nodes} nodes, {scenario.task}, {scenario.topology}"
     with picture(path, title, "local steps per node") as axes:
         for index, (label, group) in enumerate(runs.items()):
-            series, colour = group[0].series if len(group) == 1 else mean_series(group), COLOURS[index % len(COLOURS)]
+            series = group[0].series if len(group) == 1 else mean_series(group)
+            colour = COLOURS[index % len(COLOURS)]
             steps = [point.steps for point in series]
             axes.plot(steps, [point.accuracy_mean for point in series], color=colour, label=label, linewidth=1.8)
-            low, high = [point.accuracy_min for point in series], [point.accuracy_max for point in series]
+            low = [point.accuracy_min for point in series]
+            high = [point.accuracy_max for point in series]
             axes.fill_between(steps, low, high, color=colour, alpha=0.18, linewidth=0)
             if any(point.trigger for point in series):
                 axes.plot(steps, [point.trigger for point in series], color=colour, linestyle=":", linewidth=1.2)

@@ -30,7 +30,8 @@ def screen(document: Document, folder: Path) -> list[str]:
     if document.get("state") == "starting":  # it has read neither its keys nor its model
         up = duration(document.get("uptime_s"))
         return [f"node  process {document.get('pid')}, starting for {up}", f"task  {document.get('task')}"]
-    head, tail = list(_node(document, folder)), list(_health(document, folder))
+    head = list(_node(document, folder))
+    tail = list(_health(document, folder))
     width = max(len(label) for label, _ in (*head, *tail))
     upper, lower = ([f"{label.ljust(width)}  {value}" for label, value in lines] for lines in (head, tail))
     room = max(PEERS_MIN, SCREEN_LINES - len(upper) - len(lower) - 2)  # the table's head, and "… more"
@@ -143,7 +144,8 @@ def _alarms(scalars: Document) -> Lines:
 
 def _metric(document: Document) -> tuple[str, str]:
     """Return the last test and its age. The first test is of an untrained model."""
-    tested, name = document.get("tested_s"), str(document.get("metric", "accuracy"))
+    tested = document.get("tested_s")
+    name = str(document.get("metric", "accuracy"))
     ago = "" if tested is None else f" ({duration(tested)} ago)"
     is_share = document.get("test_metric") is None or document.get("test_accuracy") is not None
     shown, kind = (percent, "accuracy") if is_share else (number, "metric")
@@ -204,7 +206,8 @@ def _health(document: Document, folder: Path) -> Lines:
 
 def _source(source: Document) -> str:
     """Format last success, last error and next attempt of one discovery source."""
-    success, next_try = source.get("last_success_s"), source.get("next_try_s")
+    success = source.get("last_success_s")
+    next_try = source.get("next_try_s")
     parts = [f"found {source.get('found') or 0}, {duration(success)} ago" if success is not None else "found no peer yet"]
     if error := source.get("error") or source.get("last_error"):
         since = source.get("last_error_s")
@@ -216,7 +219,8 @@ def _source(source: Document) -> str:
 
 def _checkpoint(document: Document) -> str:
     """Return the age of the last checkpoint, and the disk space of checkpoints and of everything else."""
-    last, carried = document.get("checkpoint") or {}, (document.get("outbox") or {}).get("models")
+    last = document.get("checkpoint") or {}
+    carried = (document.get("outbox") or {}).get("models")
     parts = []
     if last.get("number"):
         parts.append(f"number {last['number']}, {duration(last.get('age_s'))} old, {size(last.get('bytes'))}")

@@ -29,7 +29,9 @@ if TYPE_CHECKING:
     from p2pnode.recipes.tuning.session import Choice, Session
 
 EPOCHS = 3
-SAY_S, SAVE_S = 30.0, 5.0  # between two lines of progress; between two looks whether the common model has changed
+# between two lines of progress; between two looks whether the common model has changed
+SAY_S = 30.0
+SAVE_S = 5.0
 USE = """\
 wrote {out}/common (what all have learned) and {out}/mine (as your own last step left it). To use one:
   transformers  PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained("{model}", dtype="{dtype}"), "{out}/common")
@@ -65,14 +67,16 @@ def tune(
     """
     if missing := [package for package in ("trl", "peft", "datasets") if find_spec(package) is None]:
         raise ConfigError(f"tuning needs {', '.join(missing)}; run: pip install 'p2pnode[tune]'")
-    examples, screen = read_examples(data), Screen(as_json)
+    examples = read_examples(data)
+    screen = Screen(as_json)
     out = (out or Path(f"{data.stem}-tuned")).expanduser()
     invitation = read_invitations([source])[0] if is_invitation(source) or source.startswith("@") else None
     config = {**assignments(sets), "protocol": "sparse", **({"name": name} if name else {})}
     from p2pnode.recipes.tuning.session import Friend, Session, load
 
     given = {"revision": revision, "rank": rank, "layers": layers and sorted(layers.split(","))}
-    folder, title = out.absolute() / "node", decode(invitation).swarm if invitation else "default"
+    folder = out.absolute() / "node"
+    title = decode(invitation).swarm if invitation else "default"
     try:
         choice = _choice(source, invitation, folder, {key: value for key, value in given.items() if value})
         model, tokeniser = load(choice, seed)
@@ -111,7 +115,8 @@ def _train(session: Session, steps: int, document: Document, screen: Screen, *, 
     """Train between two tests, stay if wanted, and print the answer."""
     from p2pnode.recipes.tuning.session import system_prompt
 
-    swarm, said = session.swarm, time.monotonic()
+    swarm = session.swarm
+    said = time.monotonic()
 
     def progress() -> None:
         nonlocal said
@@ -132,7 +137,8 @@ def _train(session: Session, steps: int, document: Document, screen: Screen, *, 
     merges = tested = swarm.status()["merges"]
     session.save_common()
     test("after")
-    system, dtype = system_prompt(session.tokeniser), str(next(swarm.model.parameters()).dtype).removeprefix("torch.")
+    system = system_prompt(session.tokeniser)
+    dtype = str(next(swarm.model.parameters()).dtype).removeprefix("torch.")
     system = system and f", `SYSTEM {' '.join(system.split())}`"
     screen.message(USE.format(out=Path(document["common"]).parent, model=document["model"], dtype=dtype, system=system))
     if stay:

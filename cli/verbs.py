@@ -58,7 +58,8 @@ def _version(wanted: bool) -> None:
         from p2pnode.network.libp2p.host import VERSION
         from p2pnode.node.status import installed_version
 
-        ours, torch = installed_version() or "from its source", installed_version("torch")
+        ours = installed_version() or "from its source"
+        torch = installed_version("torch")
         print(f"p2pnode {ours} (torch {torch}, libp2p {VERSION}, Python {platform.python_version()})")
         raise typer.Exit
 

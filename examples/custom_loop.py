@@ -23,7 +23,8 @@ model = torch.nn.Sequential(torch.nn.Linear(64, 64), torch.nn.ReLU(), torch.nn.L
 optimizer = torch.optim.SGD(model.parameters(), 0.05, momentum=0.9)
 data = digits(p2pnode.Shard())
 mine = data.train_data[1] % 2 == int(half)
-inputs, labels = data.train_data[0][mine], data.train_data[1][mine]
+inputs = data.train_data[0][mine]
+labels = data.train_data[1][mine]
 loss_function = p2pnode.BalancedCrossEntropy(labels)  # as cross-entropy, but it doesn't unlearn the classes that are rare here
 
 

@@ -15,8 +15,12 @@ from torch.nn.functional import huber_loss, l1_loss
 
 from p2pnode import Metric, Shard, Task
 
-SEEN, FORETOLD = 48, 6  # hours
-MEAN, SPREAD = 10.0, 8.0  # degrees
+# hours
+SEEN = 48
+FORETOLD = 6
+# degrees
+MEAN = 10.0
+SPREAD = 8.0
 
 
 class Forecaster(nn.Module):
@@ -24,7 +28,8 @@ class Forecaster(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.lstm, self.head = nn.LSTM(1, 32, batch_first=True), nn.Linear(32, FORETOLD)
+        self.lstm = nn.LSTM(1, 32, batch_first=True)
+        self.head = nn.Linear(32, FORETOLD)
 
     def forward(self, degrees: Tensor) -> Tensor:
         scaled = (degrees - MEAN) / SPREAD
@@ -35,7 +40,8 @@ class Forecaster(nn.Module):
 
 def temperatures(hours: int, seed: int) -> Tensor:
     """A station's year."""
-    rng, at = torch.Generator().manual_seed(seed), torch.arange(hours)
+    rng = torch.Generator().manual_seed(seed)
+    at = torch.arange(hours)
     weather = torch.randn(hours, generator=rng).cumsum(0) * 0.3
     weather -= torch.linspace(0, 1, hours) * weather[-1]  # it comes back
     return MEAN + 8 * torch.sin(2 * math.pi * at / 8766) + 4 * torch.sin(2 * math.pi * at / 24 - 2) + weather

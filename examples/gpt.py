@@ -18,7 +18,10 @@ from torch.utils.data import Dataset
 
 from p2pnode import Metric, Shard, Task
 
-LENGTH, WIDTH, HEADS, LAYERS = 64, 64, 4, 2
+LENGTH = 64
+WIDTH = 64
+HEADS = 4
+LAYERS = 2
 CHARACTERS = 128  # ASCII; others are read as a question mark, so that all nodes have the same
 
 
@@ -27,12 +30,14 @@ class GPT(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.words, self.places = nn.Embedding(CHARACTERS, WIDTH), nn.Embedding(LENGTH, WIDTH)
+        self.words = nn.Embedding(CHARACTERS, WIDTH)
+        self.places = nn.Embedding(LENGTH, WIDTH)
         self.blocks = nn.ModuleList(
             nn.TransformerEncoderLayer(WIDTH, HEADS, 4 * WIDTH, 0.0, "gelu", batch_first=True, norm_first=True)
             for _ in range(LAYERS)
         )
-        self.norm, self.head = nn.LayerNorm(WIDTH), nn.Linear(WIDTH, CHARACTERS, bias=False)
+        self.norm = nn.LayerNorm(WIDTH)
+        self.head = nn.Linear(WIDTH, CHARACTERS, bias=False)
         self.head.weight = self.words.weight  # tied: it travels once
         nn.init.normal_(self.words.weight, std=0.02)
 
@@ -76,7 +81,8 @@ def written() -> str:
 
 def make_task(shard: Shard) -> Task:
     text = torch.tensor(list(written().encode("ascii", "replace")))
-    train, test = text[: int(0.95 * len(text))], text[int(0.95 * len(text)) :][: 100 * LENGTH + 1]
+    train = text[: int(0.95 * len(text))]
+    test = text[int(0.95 * len(text)) :][: 100 * LENGTH + 1]
     each = len(train) // shard.count
     return Task(
         GPT(),

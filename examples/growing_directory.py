@@ -23,7 +23,8 @@ class Folder(Dataset[tuple[Tensor, int]]):
     """The files of a folder. Its length is asked at each epoch: then it looks for new ones."""
 
     def __init__(self, folder: Path, *, tests: bool) -> None:
-        self.folder, self.tests = folder, tests
+        self.folder = folder
+        self.tests = tests
         self.files: list[Path] = []
 
     def __len__(self) -> int:

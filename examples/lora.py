@@ -14,7 +14,8 @@ from transformers import AutoModelForSequenceClassification, AutoTokenizer
 from p2pnode import Shard, Task
 from p2pnode.tasks.sentiment import reviews
 
-BASE, TESTS = "sentence-transformers/all-MiniLM-L6-v2", 500
+BASE = "sentence-transformers/all-MiniLM-L6-v2"
+TESTS = 500
 
 
 def loss(outputs, labels):

@@ -22,8 +22,10 @@ class Block(nn.Module):
 
     def __init__(self, before: int, after: int, stride: int) -> None:
         super().__init__()
-        self.first, self.norm1 = nn.Conv2d(before, after, 3, stride, 1, bias=False), nn.BatchNorm2d(after)
-        self.second, self.norm2 = nn.Conv2d(after, after, 3, 1, 1, bias=False), nn.BatchNorm2d(after)
+        self.first = nn.Conv2d(before, after, 3, stride, 1, bias=False)
+        self.norm1 = nn.BatchNorm2d(after)
+        self.second = nn.Conv2d(after, after, 3, 1, 1, bias=False)
+        self.norm2 = nn.BatchNorm2d(after)
         self.short = nn.Sequential(nn.Conv2d(before, after, 1, stride, bias=False), nn.BatchNorm2d(after))
 
     def forward(self, pictures: Tensor) -> Tensor:
@@ -35,7 +37,8 @@ class Shifted(Dataset[tuple[Tensor, Tensor]]):
     """Pictures moved by up to a pixel, another way each time."""
 
     def __init__(self, pictures: Tensor, labels: Tensor) -> None:
-        self.pictures, self.targets = F.pad(pictures, (1, 1, 1, 1), value=float(pictures.min())), labels
+        self.pictures = F.pad(pictures, (1, 1, 1, 1), value=float(pictures.min()))
+        self.targets = labels
 
     def __len__(self) -> int:
         return len(self.targets)
@@ -47,7 +50,8 @@ class Shifted(Dataset[tuple[Tensor, Tensor]]):
 
 def make_task(shard: Shard) -> Task:
     given = digits(shard)  # this node's part of the digits
-    (train, labels), (test, answers) = given.train_data, given.test_data
+    (train, labels) = given.train_data
+    (test, answers) = given.test_data
     model = nn.Sequential(
         *(nn.Conv2d(1, 16, 3, 1, 1, bias=False), nn.BatchNorm2d(16), nn.ReLU()),
         *(Block(16, 16, 1), Block(16, 32, 2), nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(32, 10)),

@@ -33,7 +33,8 @@ inputs, labels = (values[mine][dist.get_rank() :: dist.get_world_size()].to(devi
 with p2pnode.join(model, "digits", samples=int(mine.sum()), invitation=invitation, data_dir=folder) as swarm:
     if dist.get_rank() == 0 and invitation is None:
         print(swarm.invite(), flush=True)
-    until, going = time.monotonic() + seconds, torch.ones(1, device=device)
+    until = time.monotonic() + seconds
+    going = torch.ones(1, device=device)
     while going:  # all of them make the same number of steps
         batch = torch.randint(len(labels), (32,))
         loss = cross_entropy(model(inputs[batch]), labels[batch])

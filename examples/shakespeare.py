@@ -17,7 +17,9 @@ from torch.nn.functional import cross_entropy
 
 from p2pnode import ConfigError, Shard, Task
 
-SEEN, STEP = 12, 3  # characters before the one to guess, and from one guess to the next
+# characters before the one to guess, and from one guess to the next
+SEEN = 12
+STEP = 3
 SAID_MIN = 2000  # characters; who says less has no part. In tinyshakespeare 99 speakers say more
 CHARACTERS = 128  # ASCII
 

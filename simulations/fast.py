@@ -39,7 +39,9 @@ from p2pnode.simulations.training.learners import Learners
 from p2pnode.simulations.training.trainers import Wanted, averaged, merge_together
 
 TOGETHER = 0.25  # of a round
-OFFER_BYTES, REQUEST_BYTES = 180, 90  # of a signed offer's frame; of the request for a model and the head of its chunk
+# of a signed offer's frame; of the request for a model and the head of its chunk
+OFFER_BYTES = 180
+REQUEST_BYTES = 90
 UNHEARD = ("grace_s", "liars")  # keys without effect where there are no faults
 
 
@@ -72,7 +74,8 @@ class FastSimulation:
             odd.append("protocol")
         if odd:
             raise ConfigError(f"fidelity=fast has no network, faults or ledger; leave {', '.join(odd)} out, or fidelity.")
-        self._scenario, self._limits = scenario, scenario.protocol_limits()
+        self._scenario = scenario
+        self._limits = scenario.protocol_limits()
         self._world = World(scenario.seed)
         self._random = self._world.randomness("fast")
         self._round_s = max(scenario.cycle_s, scenario.local_steps * scenario.step_s)
@@ -87,14 +90,16 @@ class FastSimulation:
         self._offered = cloned(fleet.state)  # each node's model as last learned
         self._shown = cloned(fleet.state)  # each node's model as last merged
         self._last = {spec.name: fleet.state[spec.name].clone() for spec in averaged(self.learners) if scenario.merge_momentum}
-        self._neighbours, self._neighbours_until = graph or [], math.inf if graph else 0.0
+        self._neighbours = graph or []
+        self._neighbours_until = math.inf if graph else 0.0
         self._trace = sha256()
         self._series: list[Point] = []
         self._merges = self._refused = self._models = self._offers = self._rounds = 0
 
     def run(self, progress: Callable[[float], None] | None = None) -> Result:
         """Run to the end."""
-        scenario, tested = self._scenario, 0.0
+        scenario = self._scenario
+        tested = 0.0
         for node in self._nodes:
             node.due = self._random.uniform(0, scenario.start_s)
         self._reshuffle(0.0)
@@ -115,12 +120,14 @@ class FastSimulation:
 
     def _begin(self, rows: Sequence[int]) -> None:
         """Begin the rounds of these nodes with a merge of the models that have come since the last one."""
-        scenario, cycle_s = self._scenario, max(self._scenario.cycle_s, self._limits.round_s_min)
+        scenario = self._scenario
+        cycle_s = max(self._scenario.cycle_s, self._limits.round_s_min)
         merges = [one for row in rows if (one := self._choose(row)) is not None]
         self._merge(merges)
         merging = {one.row for one in merges}
         for row in rows:
-            node, step_s = self._nodes[row], scenario.step_s * self._speeds[row]
+            node = self._nodes[row]
+            step_s = scenario.step_s * self._speeds[row]
             node.todo = round_steps(scenario.local_steps, node.age, round(cycle_s / step_s) if node.steps else 0)
             node.next_round = node.due + cycle_s * (1 if node.steps else self._random.random())
             node.due += scenario.merge_s if row in merging else 0.0
@@ -131,7 +138,8 @@ class FastSimulation:
 
         Models are tested next at `test_at`, each as last merged.
         """
-        fleet, shown = self._fleet, [row for row in rows if self._nodes[row].next_round + TOGETHER * self._round_s > test_at]
+        fleet = self._fleet
+        shown = [row for row in rows if self._nodes[row].next_round + TOGETHER * self._round_s > test_at]
         for name, value in fleet.state.items():
             self._shown[name][shown] = value[shown]
         self._go_on(rows)
@@ -148,7 +156,9 @@ class FastSimulation:
         self._rounds += len(rows)
         for row in rows:
             node = self._nodes[row]
-            node.version, node.todo, node.due = node.version + 1, 0, max(node.next_round, node.due)
+            node.version = node.version + 1
+            node.todo = 0
+            node.due = max(node.next_round, node.due)
             known = self._neighbours[row]
             partners = self._random.sample(known, min(len(known), self._scenario.fan_out))
             for other in {*partners, *node.asked_by}:
@@ -163,7 +173,8 @@ class FastSimulation:
         momenta = [reach(self._scenario.merge_momentum, self._nodes[row].todo) for row in onward]
         for name, last in self._last.items():
             state = self._fleet.state[name]
-            merged, before = state[rows], last[onward]
+            merged = state[rows]
+            before = last[onward]
             way = state[onward] - before + OWN_PART * (self._offered[name][onward] - before)
             state[onward] += by_row(way.new_tensor(momenta), way) * way
             last[rows] = merged
@@ -200,13 +211,16 @@ class FastSimulation:
             self._merges += good
             self._refused += not good
             if good:
-                node, ages = self._nodes[one.row], [self._nodes[author].age for author in one.authors]
+                node = self._nodes[one.row]
+                ages = [self._nodes[author].age for author in one.authors]
                 node.has_merged = (True, node.has_merged[1])
-                node.age, node.learned = node.ages.merged(node.age, ages, node.learned, node.steps), 0
+                node.age = node.ages.merged(node.age, ages, node.learned, node.steps)
+                node.learned = 0
 
     def _hand_over(self, author: int, to: int) -> None:
         """Offer the newest model of `author` to node `to`, which may fetch it for its next merge."""
-        version, receiver = self._nodes[author].version, self._nodes[to]
+        version = self._nodes[author].version
+        receiver = self._nodes[to]
         self._offers += 1
         if not version or version <= max(receiver.merged.get(author, 0), receiver.ready.get(author, 0)):
             return
@@ -244,7 +258,8 @@ class FastSimulation:
         return self._offers * OFFER_BYTES + self._models * (self.learners.model_bytes_max + REQUEST_BYTES)
 
     def _result(self) -> Result:
-        scenario, accuracy = self._scenario, self._series[-1].accuracy_mean
+        scenario = self._scenario
+        accuracy = self._series[-1].accuracy_mean
         missed = scenario.target_accuracy and accuracy < scenario.target_accuracy
         text = f"promise: mean accuracy ends at {accuracy:.3f}, below {scenario.target_accuracy}"
         return Result(
@@ -275,7 +290,9 @@ class FastSimulation:
 # samples. Nodes keep their momentum between rounds.
 
 
-ALONE, SERVER, POOLED = "each node alone", "a server (FedAvg)", "all data on one machine"
+ALONE = "each node alone"
+SERVER = "a server (FedAvg)"
+POOLED = "all data on one machine"
 ROUNDS_UNTESTED = 3  # between two tests
 LR_FACTORS = (0.25, 0.5, 1.0)  # of the task's learning rate. The lowest first: where it diverges (NaN), the others do too
 MEASURED = ("steps", "accuracy_mean", "accuracy_min", "accuracy_max")
@@ -314,7 +331,8 @@ def at_steps(series: Sequence[Point], steps: float) -> Point | None:
 def _learn(scenario: Scenario, steps: int, lr_factor: float, *, averages: bool) -> list[Point]:
     """Train all nodes for `steps`. `averages`: after every `local_steps` of them a server gives all the mean of their models."""
     learners = Learners(scenario, World(scenario.seed), scenario.nodes, lr_factor=lr_factor)
-    fleet, nodes = learners.fleet, range(scenario.nodes)
+    fleet = learners.fleet
+    nodes = range(scenario.nodes)
     done = sent = 0
 
     def tested() -> Point:

@@ -97,8 +97,10 @@ def mean_series(runs: Sequence[Result]) -> list[Point]:
     found = []
     for points in zip(*(run.series for run in runs), strict=False):
         values = [point.accuracy_mean for point in points]
-        middle, error = mean(values), stdev(values) / len(values) ** 0.5
-        steps, sent = mean(point.steps for point in points), round(mean(point.bytes for point in points))
+        middle = mean(values)
+        error = stdev(values) / len(values) ** 0.5
+        steps = mean(point.steps for point in points)
+        sent = round(mean(point.bytes for point in points))
         triggers = [point.trigger for point in points if point.trigger is not None]
         trigger = mean(triggers) if triggers else None
         found.append(Point(points[0].t, sent, steps, middle, middle - error, middle + error, trigger))

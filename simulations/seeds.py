@@ -137,7 +137,8 @@ class _Process:
 
     def end(self) -> None:
         """Stop the process."""
-        process, self._process = self._process, None
+        process = self._process
+        self._process = None
         if process is not None:
             process.kill()
             process.join()

@@ -139,11 +139,14 @@ class Simulation:
 
     def _start_healing(self) -> None:
         """Note that the overlay can recover from now on: a disaster is over, or a partition has ended."""
-        self._healing_since, self._last_split = self.world.now, None
+        self._healing_since = self.world.now
+        self._last_split = None
 
     def _sample(self) -> None:
         """Sample every node: check its tables, and whether all ledgers are equal."""
-        scenario, swarm, now = self.scenario, self.swarm, self.world.now
+        scenario = self.scenario
+        swarm = self.swarm
+        now = self.world.now
         ledgers = set()
         for node, seen in swarm.living():
             self.checks.check_snapshot(node.index, seen)
@@ -160,7 +163,8 @@ class Simulation:
 
     def _evaluate(self) -> None:
         """Add a point to the series, unless there is one for this moment."""
-        swarm, now = self.swarm, self.world.now
+        swarm = self.swarm
+        now = self.world.now
         living = [node for node in swarm.alive if self.learners.lie_of(node.index) is None]
         if not living or (self.series and self.series[-1].t == now):
             return
@@ -168,7 +172,8 @@ class Simulation:
             scores = self.environment.trainers.test([(node.index, node.shown) for node in living])
         else:
             scores = [(score, None) for score in self.learners.accuracies([node.model() for node in living])]
-        accuracies, backdoored = [score for score, _ in scores], [share for _, share in scores if share is not None]
+        accuracies = [score for score, _ in scores]
+        backdoored = [share for _, share in scores if share is not None]
         self.accuracies |= {node.index: accuracy for node, accuracy in zip(living, accuracies, strict=True)}
         steps = sum(_steps(seen) for _, seen in swarm.living()) / len(swarm.alive)
         mean = sum(accuracies) / len(accuracies)
@@ -177,13 +182,17 @@ class Simulation:
 
     def _result(self) -> Result:
         """Return the result of the run, after the final checks."""
-        scenario, swarm, world, network = self.scenario, self.swarm, self.world, self.network
+        scenario = self.scenario
+        swarm = self.swarm
+        world = self.world
+        network = self.network
         alone = [
             node.index for node, seen in swarm.living() if world.now - node.born >= scenario.grace_s and not seen.active_count
         ]
         parts = self._components()
         self._check_final_state(alone, parts)
-        faults, gossips = Counter[str](), list[GossipStatus]()
+        faults = Counter[str]()
+        gossips = list[GossipStatus]()
         crossed = 0.0  # entries, once for each link
         for index, node in self.nodes.items():
             seen = node.core.snapshot(world.now)
@@ -233,7 +242,8 @@ class Simulation:
 
     def _rejoined(self) -> float | None:
         """Return the seconds from the end of the fault until the overlay was connected, with every node in it, and stayed so."""
-        since, split = self._healing_since, self._last_split
+        since = self._healing_since
+        split = self._last_split
         if since is None or (split is not None and split > self.world.now - CHECK_S):
             return None
         return 0.0 if split is None else split + CHECK_S - since
@@ -243,7 +253,8 @@ class Simulation:
 
         L4: after healing no node holds useless blobs, and honest nodes no longer avoid each other.
         """
-        scenario, violated = self.scenario, self.checks.violated
+        scenario = self.scenario
+        violated = self.checks.violated
         honest = {node.peer for node in self.swarm.alive}
         if scenario.must_be_connected and len(honest) > 1:
             for index in alone:
@@ -346,7 +357,9 @@ def _incidents(scenario: Scenario) -> Iterator[tuple[str, float, float | None]]:
 
 def picture(simulation: Simulation) -> Document:
     """Return the swarm at this moment. Unknown figures are left out."""
-    nodes, now, sides = simulation.nodes, simulation.world.now, _sides(simulation)
+    nodes = simulation.nodes
+    now = simulation.world.now
+    sides = _sides(simulation)
     seen = {index: node.core.snapshot(now) for index, node in sorted(nodes.items()) if node.alive}
     number = {nodes[index].peer: index for index in seen}
     split = any(ends is not None and begins <= now < ends for _, begins, ends in _incidents(simulation.scenario))
@@ -373,7 +386,8 @@ def picture(simulation: Simulation) -> Document:
 
 def _sides(simulation: Simulation) -> dict[int, int]:
     """Return the part that each node belongs to, if this run has a partition or islands."""
-    scenario, identities = simulation.scenario, simulation.swarm.identities
+    scenario = simulation.scenario
+    identities = simulation.swarm.identities
     if scenario.islands > 1:
         return {index: scenario.island(index) for index in range(identities)}
     if not scenario.partition_for_s:
@@ -384,7 +398,8 @@ def _sides(simulation: Simulation) -> dict[int, int]:
 
 def _node(simulation: Simulation, index: int, seen: Snapshot | None, side: int | None) -> Document:
     ledger = None if seen is None else seen.of(LedgerStatus)
-    accuracy, metric = simulation.accuracies.get(index), simulation.learners.metric
+    accuracy = simulation.accuracies.get(index)
+    metric = simulation.learners.metric
     shown = {
         "id": str(index),
         "name": f"n{index}",

@@ -33,12 +33,21 @@ from p2pnode.protocols.sparse.model import SparseModel
 from p2pnode.protocols.sparse.pace import steps_of
 from p2pnode.protocols.wire.identity import PeerId, log_id
 
-BASE, LOWER = "distilbert/distilgpt2", 4  # layers without an adapter
-MEMBERS, BATCH, TOKENS, HELD_OUT = 3, 2, 32, 96  # a batch and the held-out text are counted in blocks of TOKENS
-MARKS, AVERAGE_STEPS, RATE = (50, 200, 1000), 10, 2e-3
+# layers without an adapter
+BASE = "distilbert/distilgpt2"
+LOWER = 4
+# a batch and the held-out text are counted in blocks of TOKENS
+MEMBERS = 3
+BATCH = 2
+TOKENS = 32
+HELD_OUT = 96
+MARKS = (50, 200, 1000)
+AVERAGE_STEPS = 10
+RATE = 2e-3
 VOCABULARY = 4096  # the most frequent tokens: only these are predicted
 WAYS = {"alone": 0, "models": 0, "1/64": 1 / 2, "1/4 half": 1 / 2, "1/4 third": 1 / 3}  # with the share that a member hands in
-RESULTS, CACHE = Path(__file__).with_suffix(".json"), Path(tempfile.gettempdir()) / "p2pnode-adapters.pt"
+RESULTS = Path(__file__).with_suffix(".json")
+CACHE = Path(tempfile.gettempdir()) / "p2pnode-adapters.pt"
 
 
 @torch.no_grad()
@@ -65,7 +74,8 @@ class Member:
         self.net = copy.deepcopy(upper, {id(value): value for value in upper.parameters() if not value.requires_grad})
         self.trained = nn.ParameterList(value for value in self.net.parameters() if value.requires_grad)
         self.optimizer = torch.optim.Adam(self.trained, RATE, fused=True)
-        self.data, self.batches = data, iter(batches)
+        self.data = data
+        self.batches = iter(batches)
 
     def loss(self, blocks: Tensor) -> Tensor:
         """Return the mean loss of these blocks, in nats a token."""
@@ -116,10 +126,14 @@ def by_entries(members: list[Member], marks: list[int], way: str) -> Iterator[tu
     """Yield the common adapter's loss and a member's bytes at each mark. A mark ends a round."""
     logs = [log_id(PeerId(bytes([index]) * 32), 0) for index in range(MEMBERS)]
     sums = [SparseModel(member.trained, log, adapter=way != "1/64") for member, log in zip(members, logs, strict=True)]
-    code, made, first, sent = sums[0].code, 0, 0, 0
+    code = sums[0].code
+    made = 0
+    first = 0
+    sent = 0
     for mark in marks:
         while made < mark:
-            steps, entries = min(mark - made, steps_of(code, MEMBERS, first, code.slices)), []
+            steps = min(mark - made, steps_of(code, MEMBERS, first, code.slices))
+            entries = []
             for member, own in zip(members, sums, strict=True):
                 member.learn(steps)
                 with patch("p2pnode.protocols.sparse.model.share_of", return_value=WAYS[way]):
@@ -127,7 +141,8 @@ def by_entries(members: list[Member], marks: list[int], way: str) -> Iterator[tu
             for own in sums:
                 own.add(*(entry for entry in entries if entry.log != own.log))
             sent += sum(len(code.pack(entry.codes)) + BATCH_OVERHEAD_BYTES for entry in entries)
-            made, first = made + steps, first + code.slices
+            made = made + steps
+            first = first + code.slices
         assert len({own.digest for own in sums}) == 1
         with sums[0].shown():
             yield members[0].held_out(), sent // MEMBERS
@@ -141,7 +156,8 @@ def main() -> None:
     outputs, targets, vocabulary = torch.load(CACHE, mmap=True)
     results = json.loads(RESULTS.read_text()) if RESULTS.exists() else {}
     for seed, steps, *ways in (argument.split(":") for argument in sys.argv[1:]):
-        upper, marks = upper_layers(base, vocabulary, int(seed)), [mark for mark in MARKS if mark <= int(steps)]
+        upper = upper_layers(base, vocabulary, int(seed))
+        marks = [mark for mark in MARKS if mark <= int(steps)]
         batches = (HELD_OUT + torch.randperm(len(outputs) - HELD_OUT)).view(MEMBERS, -1, BATCH)
         for way in ways[0].split(",") if ways else WAYS:
             members = [Member(upper, (outputs, targets), own) for own in batches[: 1 if way == "alone" else MEMBERS]]

@@ -21,9 +21,14 @@ from typing import Any
 
 HERE = Path(__file__).parent
 SCENARIOS = HERE.parents[1] / "simulations" / "scenarios"
-SECONDS, VISIT_S, ROAD_S = 420, 30, 15
-VILLAGES, CARRIER = (range(5), range(5, 10)), 10
-PEOPLE, SLOT_S, TALK_S = 8, 20, 15
+SECONDS = 420
+VISIT_S = 30
+ROAD_S = 15
+VILLAGES = (range(5), range(5, 10))
+CARRIER = 10
+PEOPLE = 8
+SLOT_S = 20
+TALK_S = 15
 NO_CARRYING = "limits.carry_bytes_max=1"
 RUNS = {
     "one connected swarm": ("data_mule", ["contacts="]),
@@ -50,7 +55,8 @@ def visits() -> list[str]:
 
 def pairs() -> list[str]:
     """Everybody meets one other at a time, drawn anew in each slot."""
-    draw, lines = random.Random(1), []
+    draw = random.Random(1)
+    lines = []
     for start in range(0, SECONDS, SLOT_S):
         people = draw.sample(range(PEOPLE), PEOPLE)
         lines += [f"{start} {people[i]} {people[i + 1]} {TALK_S}" for i in range(0, PEOPLE, 2)]

@@ -26,7 +26,9 @@ from p2pnode.simulations.scenarios.scenario import Scenario, load
 from p2pnode.simulations.training.learners import Learners
 
 HERE = Path(__file__).parent
-APART, TOGETHER = 400, 160  # steps
+# steps
+APART = 400
+TOGETHER = 160
 LOOKS = (*range(1, 61), 80, TOGETHER)  # steps after which accuracy is measured
 CASES = {"all classes": "false", "five classes each": "true"}
 RULES = (  # and the own model's share in a merge

@@ -76,7 +76,8 @@ def traffic(mode: str, members: int, start_s: int, end_s: int) -> Run:
     """Count what a node sends in a swarm with a tiny model: whole models, and other bytes."""
     simulation = simulation_of(mode, members, *TASK, "hidden=[8]", "test_samples=10", "evaluate_s=1000")
     simulation.world.run(start_s)
-    sent, send = Counter[bool](), Network.send
+    sent = Counter[bool]()
+    send = Network.send
 
     def counted(network: Network, source: Any, peer: Any, data: bytes, *, bulk: bool = False) -> None:
         sent[bulk] += len(data)
@@ -95,7 +96,8 @@ def traffic(mode: str, members: int, start_s: int, end_s: int) -> Run:
 
 def entry_of(code: SparseCode, seed: int = 0) -> bytes:
     """Return an entry with random places and signs."""
-    rng, shape = np.random.default_rng(seed), (code.blocks, code.kept)
+    rng = np.random.default_rng(seed)
+    shape = (code.blocks, code.kept)
     places = np.sort(rng.random((code.blocks, code.length - code.block * (code.blocks - 1))).argsort(1)[:, : code.kept])
     levels = np.full(code.blocks, 80)
     return code.entry(places, levels, levels + 8, rng.integers(2, size=shape), rng.integers(2, size=shape))
@@ -105,7 +107,9 @@ class Untrained:
     """Stand-in for a node's model: it publishes one entry again and again, at the real pace, and only counts the others."""
 
     def __init__(self, code: SparseCode, entry: bytes, *_: object) -> None:
-        self.code, self.entry, self.counts = code, entry, Counter[LogId]()
+        self.code = code
+        self.entry = entry
+        self.counts = Counter[LogId]()
         self.sum = SimpleNamespace(log=None, digest=bytes(16))
 
     def steps(self, effect: TrainLocally) -> int:
@@ -144,10 +148,13 @@ def untrained(code: SparseCode, nodes: int, *changes: str) -> tuple[Simulation, 
 
 def add_guests(simulation: Simulation, code: SparseCode, guests: int, round_s: float) -> None:
     """Add authors without a core: once in a round a node gets their entry, as if pushed by a peer. For a model of one slice."""
-    world, checks, payload = simulation.world, simulation.checks, code.pack(entry_of(code))
+    world = simulation.world
+    checks = simulation.checks
+    payload = code.pack(entry_of(code))
 
     def publish(key: Identity, host: int, number: int) -> None:
-        node, batch = simulation.nodes[host], sign_batch(key, checks.scope, number, 1, payload)
+        node = simulation.nodes[host]
+        batch = sign_batch(key, checks.scope, number, 1, payload)
         mode = node.core.mode(LedgerMode)
         assert mode is not None
         node.handle(Frame(next(iter(mode.peer_states)), encode(SignedBatches((batch,), Part.NEWS))))
@@ -160,7 +167,9 @@ def add_guests(simulation: Simulation, code: SparseCode, guests: int, round_s: f
 
 def size_of(core: Core) -> int:
     """Return the bytes of all objects that a core refers to, without those of the simulator."""
-    seen, waiting, total = set[int](), list[object]([core]), 0
+    seen = set[int]()
+    waiting = list[object]([core])
+    total = 0
     while waiting:
         one = waiting.pop()
         if id(one) not in seen and not isinstance(one, type | ModuleType | FunctionType | Library | Signatures):
@@ -172,7 +181,9 @@ def size_of(core: Core) -> int:
 
 def cores(parameters: int, members: int, nodes: int, start_s: int, end_s: int) -> Run:
     """Measure the cores of a sparse swarm. Members beyond `nodes` are guests. Figures are means over nodes."""
-    code, handle, spent = SparseCode(parameters), Core.handle, [0.0]
+    code = SparseCode(parameters)
+    handle = Core.handle
+    spent = [0.0]
     steps = steps_of(code, members, 1 << 20, code.slices)
 
     def timed(core: Core, *arguments: Any) -> Any:
@@ -233,7 +244,10 @@ def adding(parameters: int, members: int) -> Run:
 # --- tables ---
 
 FUNCTIONS: dict[str, Callable[..., Run]] = {one.__name__: one for one in (learning, traffic, cores, limits, adding)}
-SMALL, LARGE, MEMBERS, SIZES = 100_000, 10_000_000, (10, 100, 1000), (10, 30, 60, 100)
+SMALL = 100_000
+LARGE = 10_000_000
+MEMBERS = (10, 100, 1000)
+SIZES = (10, 30, 60, 100)
 CORES = {
     (SMALL, 10): "cores 100000 10 10 20 80", (SMALL, 100): "cores 100000 100 6 45 85",
     (SMALL, 1000): "cores 100000 1000 6 205 245", (LARGE, 10): "cores 10000000 10 10 10 25",
@@ -254,7 +268,8 @@ def per_entry(runs: dict[str, Run], parameters: int, members: int) -> tuple[floa
     Without a run: as with ten members, plus the rise in time that the small model has.
     """
     if name := CORES.get((parameters, members)):
-        run, nodes = runs[name], int(name.split()[3])
+        run = runs[name]
+        nodes = int(name.split()[3])
         sent = run["bytes_per_entry"] * (nodes / (nodes - 1) if nodes < members else 1)  # no node sends a guest's first copy
         return sent, run["held"] / run["above_cut"], run["core_ms_per_entry"]
     sent, held, core_ms = per_entry(runs, parameters, 10)
@@ -269,11 +284,14 @@ def per_step(runs: dict[str, Run], parameters: int, members: int) -> tuple[float
 
 def cost_row(runs: dict[str, Run], parameters: int, members: int) -> str:
     """Return a line of the table of costs; † marks extrapolated figures."""
-    code, added = SparseCode(parameters), runs[f"adding {parameters} {members}"]
-    steps, mark = steps_of(code, members, 1 << 20, code.slices), "" if (parameters, members) in CORES else "†"
+    code = SparseCode(parameters)
+    added = runs[f"adding {parameters} {members}"]
+    steps = steps_of(code, members, 1 << 20, code.slices)
+    mark = "" if (parameters, members) in CORES else "†"
     sent, held, core_ms = (one * code.slices for one in per_entry(runs, parameters, members))
     ms = core_ms + (added["add_ms"] + added["verify_ms"]) * code.slices
-    member, step = [sent / 1000, held / 1000, ms], [sent / 1000 * members / steps, ms * members / steps]
+    member = [sent / 1000, held / 1000, ms]
+    step = [sent / 1000 * members / steps, ms * members / steps]
     cells = [f"{one:,.{0 if one >= 10 else 1}f}{mark}" for one in (*member, *step)]
     cells += [f"{one / 1000:,.0f}†" for one in per_step(runs, parameters, members)]
     return f"| {parameters / 1e6:g} M | {members:,} | {steps:,} | {' | '.join(cells)} |"
@@ -297,7 +315,8 @@ def main(again: Sequence[str]) -> None:
     """Run what isn't there yet or begins with one of `again`, and print the rows of all tables."""
     runs: dict[str, Run] = json.loads(PATH.read_text("utf-8")) if PATH.exists() else {}
     for name in (name for name in NAMES if name not in runs or name.startswith(tuple(again))):
-        (kind, *arguments), began = name.split(), time.process_time()
+        (kind, *arguments) = name.split()
+        began = time.process_time()
         runs[name] = FUNCTIONS[kind](*(int(one) if one.isdigit() else one for one in arguments))
         runs[name]["processor_s"] = round(time.process_time() - began, 1)
         PATH.write_text("{\n" + ",\n".join(f'"{key}": {json.dumps(runs[key])}' for key in sorted(runs)) + "\n}\n", "utf-8")

@@ -42,7 +42,8 @@ def row(task: str, mode: str, found: Run) -> str:
     """A line of the table."""
     end = found["series"][-1]
     soon = next((f"{point['t']:.0f} s" for point in found["series"] if point["accuracy_mean"] >= GOOD), "not")
-    accuracy, sent = f"{end['accuracy_mean']:.3f} ({end['accuracy_min']:.3f})", end["bytes"] / found["nodes"] / 1e6
+    accuracy = f"{end['accuracy_mean']:.3f} ({end['accuracy_min']:.3f})"
+    sent = end["bytes"] / found["nodes"] / 1e6
     return f"| {task} | `{mode}` | {accuracy} | {sent:.2f} | {end['steps']:.0f} | {soon} |"
 
 

@@ -65,7 +65,8 @@ class Run:
 
     def local_steps(self, task: Task, index: int) -> LocalSteps:
         """Return the trainer of member `index`."""
-        samples, rest = Samples.of(task, "train_data", torch.device("cpu")), (threading.Event(), Heartbeat())
+        samples = Samples.of(task, "train_data", torch.device("cpu"))
+        rest = (threading.Event(), Heartbeat())
         if not self.epsilon:
             return LocalSteps(task, task.model, samples, np.random.default_rng([self.seed, index]), *rest)
         task = replace(task, batch_size=self.batch or task.batch_size)  # the same gradients in fewer passes

@@ -28,8 +28,12 @@ from p2pnode.protocols.sparse.model import UNIT, share_of
 from p2pnode.tasks.balanced import BalancedCrossEntropy
 from p2pnode.tasks.task import Task
 
-DELTA, RARE = 1e-5, 0.02  # a member lacks a class with a smaller share than RARE
-HIDDEN, CLASSES = 64, 10  # of the model of digits; pictures have HIDDEN pixels too
+# a member lacks a class with a smaller share than RARE
+DELTA = 1e-5
+RARE = 0.02
+# of the model of digits; pictures have HIDDEN pixels too
+HIDDEN = 64
+CLASSES = 10
 THRESHOLDS = np.arange(1.0, 6.5, 0.5)  # of the audit, in standard deviations of the noise
 
 
@@ -69,7 +73,8 @@ def by_entries(run: Attack, tasks: list[Task]) -> Iterator[tuple[Tensor, Tensor]
 
 def by_averages(run: Attack, tasks: list[Task]) -> Iterator[tuple[Tensor, Tensor]]:
     """Yield as `by_entries`, for whole updates that are averaged exactly. The budget compares a node with an empty node."""
-    trainers, common = [run.local_steps(task, index) for index, task in enumerate(tasks)], flat(tasks[0].model)
+    trainers = [run.local_steps(task, index) for index, task in enumerate(tasks)]
+    common = flat(tasks[0].model)
     for _ in range(run.rounds):
         for local in trainers:
             vector_to_parameters(common.clone(), local.model.parameters())
@@ -106,7 +111,8 @@ def hiding(run: Attack, task: Task) -> Task:
     if run.sampling == "balanced":
         most = int(labels.bincount().max())
         at = np.concatenate([np.resize(np.flatnonzero(labels == label), most) for label in labels.unique()])
-        inputs, labels = inputs[at], labels[at]
+        inputs = inputs[at]
+        labels = labels[at]
     loss = BalancedCrossEntropy(labels) if run.loss == "balanced" else cross_entropy
     return replace(task, train_data=(inputs, labels), loss=loss)
 
@@ -121,7 +127,8 @@ def class_scores(model: nn.Module, common: Tensor, changes: Tensor, inputs: Tens
     after = torch.stack([losses(model, common + change, inputs, labels).detach() for change in changes]) @ means
     before = losses(model, common, inputs, labels) @ means
     gradients = [parameters_to_vector(torch.autograd.grad(loss, [*model.parameters()], retain_graph=True)) for loss in before]
-    rows, bias = changes[:, -CLASSES * (HIDDEN + 1) : -CLASSES].view(-1, CLASSES, HIDDEN), changes[:, -CLASSES:]
+    rows = changes[:, -CLASSES * (HIDDEN + 1) : -CLASSES].view(-1, CLASSES, HIDDEN)
+    bias = changes[:, -CLASSES:]
     return {
         "gain": (before.detach() - after).clamp(-5, 5),
         "gradient": -changes @ nn.functional.normalize(torch.stack(gradients)).T,
@@ -133,9 +140,12 @@ def class_scores(model: nn.Module, common: Tensor, changes: Tensor, inputs: Tens
 
 def classes(run: Attack) -> dict[str, float]:
     """Return the accuracy, and each attack's AUC for the classes that a member has, after its first update and after all."""
-    tasks, found, totals = run.tasks(), {}, defaultdict(float)
+    tasks = run.tasks()
+    found = {}
+    totals = defaultdict(float)
     shares = [task.train_data[1].bincount(minlength=CLASSES) / len(task.train_data[1]) for task in tasks]
-    model, (inputs, labels) = copy.deepcopy(tasks[0].model), tasks[0].test_data
+    model = copy.deepcopy(tasks[0].model)
+    (inputs, labels) = tasks[0].test_data
     common = flat(model)
     for after, changes in (by_averages if run.rounds else by_entries)(run, [hiding(run, task) for task in tasks]):
         for name, scores in class_scores(model, common, changes, inputs, labels).items():
@@ -154,20 +164,27 @@ def pictures(run: Attack) -> dict[str, float]:
     The picture is the first singular vector of the summed changes of the first layer. `others`: for as many test pictures.
     `membership`: the AUC of the fall of the loss, for the victim's pictures against test pictures of the same class.
     """
-    tasks, rng, found, total = run.tasks(), np.random.default_rng(run.seed), {}, torch.zeros(HIDDEN * HIDDEN)
+    tasks = run.tasks()
+    rng = np.random.default_rng(run.seed)
+    found = {}
+    total = torch.zeros(HIDDEN * HIDDEN)
     chosen = rng.choice(len(tasks[0].train_data[1]), run.pictures, replace=False)
     own, labels = (part[chosen] for part in tasks[0].train_data)
     tasks[0] = replace(tasks[0], train_data=(own, labels), loss=BalancedCrossEntropy(labels))
     model = copy.deepcopy(tasks[0].model)
     inputs, targets = map(torch.cat, zip(tasks[0].train_data, tasks[0].test_data, strict=True))
-    common, gain, count = flat(model), torch.zeros(len(targets)), run.pictures
+    common = flat(model)
+    gain = torch.zeros(len(targets))
+    count = run.pictures
     for entries, (after, changes) in enumerate(by_entries(run, tasks), 1):
         gain += (
             (losses(model, common, inputs, targets) - losses(model, common + changes[0], inputs, targets)).detach().clamp(-5, 5)
         )
-        common, total = after, total + changes[0, : len(total)]
+        common = after
+        total = total + changes[0, : len(total)]
         near = torch.cat([torch.linalg.svd(total.view(HIDDEN, HIDDEN)).Vh[:1], inputs]).corrcoef()[0, 1:].abs().numpy()
-        found["own"], found["others"] = near[:count].max(), rng.choice(near[count:], (1000, count)).max(1).mean()
+        found["own"] = near[:count].max()
+        found["others"] = rng.choice(near[count:], (1000, count)).max(1).mean()
         if entries == 5:
             found["own_five"], found["others_five"] = found["own"], found["others"]
     found["membership"] = np.mean([auc(gain[[at]], gain[count:][targets[count:] == labels[at]]) for at in range(count)])
@@ -183,16 +200,20 @@ def canaries(run: Attack) -> dict[str, float]:
     """
     is_in = torch.from_numpy(np.random.default_rng(run.seed).random((run.side, run.side)) < 0.5)
     rows, columns = is_in.nonzero().T
-    model, data = nn.Linear(run.side, run.side, bias=False), (100.0 * one_hot(columns, run.side), rows)
+    model = nn.Linear(run.side, run.side, bias=False)
+    data = (100.0 * one_hot(columns, run.side), rows)
     nn.init.zeros_(model.weight)
     task = Task(model=model, train_data=data, test_data=data, loss=nll_loss, optimizer=lambda all: torch.optim.SGD(all, 1.0))
     local = run.local_steps(task, 0)
     assert local.in_batches
-    step, local.in_batches = local._noisy_step, not run.one_by_one
+    step = local._noisy_step
+    local.in_batches = not run.one_by_one
     local._noisy_step = lambda rate, noise: step(rate, noise * run.noise)
     local.learn(run.steps, 0)
     scores = model.weight.detach() / model.weight.detach()[~is_in].std()
-    inside, outside, risk = scores[is_in].numpy(), scores[~is_in].numpy(), 0.05 / (2 * len(THRESHOLDS))
+    inside = scores[is_in].numpy()
+    outside = scores[~is_in].numpy()
+    risk = 0.05 / (2 * len(THRESHOLDS))
     hits, false = ((each[:, None] > THRESHOLDS).sum(0) for each in (inside, outside))
     least = np.nan_to_num(beta.ppf(risk, hits, len(inside) - hits + 1))  # Clopper-Pearson
     most = beta.ppf(1 - risk, false + 1, len(outside) - false)

@@ -102,7 +102,8 @@ def scalars(
 
     Exit status 1 when ours isn't ten times as fast, or two ways of ours differ in a bit.
     """
-    params_each, entries_each = _numbers(params, PARAMS_MAX, "parameters"), _numbers(entries, ENTRIES_MAX, "entries")
+    params_each = _numbers(params, PARAMS_MAX, "parameters")
+    entries_each = _numbers(entries, ENTRIES_MAX, "entries")
     from benchmarks.performance.scalars import run  # after the flags are checked, since it loads torch
 
     def show(document: Document, screen: Screen) -> None:
@@ -151,7 +152,8 @@ def _report(as_json: bool, run: Callable[[], Document], show: Callable[[Document
         document = run()
     except BenchError as error:
         screen.message(f"p2pnode: {error}")
-        document, show = {"ok": False, "error": str(error)}, lambda document, screen: None
+        document = {"ok": False, "error": str(error)}
+        show = lambda document, screen: None
     if as_json:
         screen.document(document)
     else:

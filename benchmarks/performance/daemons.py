@@ -98,7 +98,8 @@ async def _measure_idle(team: Team, idle_s: float) -> Document:
     try:
         nodes = [psutil.Process(node.status["pid"]) for node in team]
         trainers = [psutil.Process(node.status["trainer"]["pid"]) for node in team]
-        before, began = {process: _cpu_s(process) for process in nodes + trainers}, time.monotonic()
+        before = {process: _cpu_s(process) for process in nodes + trainers}
+        began = time.monotonic()
         await asyncio.sleep(idle_s)
         percent = [100 * (_cpu_s(process) - used) / (time.monotonic() - began) for process, used in before.items()]
         return {

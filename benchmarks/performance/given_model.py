@@ -36,7 +36,9 @@ from p2pnode.training.messages import (
 class RandomModelTrainer:
     """A `Trainer` that trains nothing: `Train` ends when it is interrupted, with the model that `make` has written."""
 
-    restarts, pid, trouble = 0, None, ""
+    restarts = 0
+    pid = None
+    trouble = ""
 
     def __init__(self, settings: TrainerSettings, blobs: Path, size: int) -> None:
         self._size = size
@@ -71,7 +73,8 @@ class RandomModelTrainer:
         if damage:
             self._data[self._size // 2] ^= 1
         await asyncio.to_thread((self._folder / digest.hex()).write_bytes, self._data)
-        self._digest, self._leaves = digest, hashes
+        self._digest = digest
+        self._leaves = hashes
         return digest.hex()
 
     async def ask(self, request: Request[Any]) -> Any:

@@ -81,7 +81,8 @@ async def main() -> None:
     async def idle(seconds: float) -> Document:
         """Measure `counts` for each of `seconds` without any work, and memory, threads and files afterwards."""
         gc.collect()
-        before, began = counts(), time.perf_counter()
+        before = counts()
+        began = time.perf_counter()
         await asyncio.sleep(seconds)
         return {
             **{name: (value - before[name]) / (time.perf_counter() - began) for name, value in counts().items()},
@@ -125,7 +126,9 @@ async def measure(count: int, seconds: float, idle_s: float) -> Document:
             await Child.start(stack, f"the process of nodes {group[0]} to {group[-1]}", "benchmarks.performance.hosts") for group in groups
         ]
         progress(f"starting {count} nodes in {len(groups)} process{'es' if len(groups) > 1 else ''}")
-        began, base_mib, join = time.perf_counter(), [], list[str]()
+        began = time.perf_counter()
+        base_mib = []
+        join = list[str]()
         for child, group in zip(children, groups, strict=True):
             for number in group:
                 address = await child.ask("start", join)
@@ -170,10 +173,12 @@ async def meet(look: Callable[[], Awaitable[list[Seen]]], seconds: float) -> tup
     Returns the seconds until all nodes were connected; the seconds until all knew each other, None if they never did; and the
     fewest peers that any node has ever known. Raises BenchError when the nodes never were connected.
     """
-    began, connected_s = time.perf_counter(), None
+    began = time.perf_counter()
+    connected_s = None
     while True:
         nodes = await look()
-        now, heard_least = round(time.perf_counter() - began, 1), min(heard for _, _, heard in nodes)
+        now = round(time.perf_counter() - began, 1)
+        heard_least = min(heard for _, _, heard in nodes)
         if connected_s is None and nx.is_connected(nx.from_dict_of_lists({node: peers for node, peers, _ in nodes})):
             connected_s = now
         if connected_s is not None and heard_least >= len(nodes) - 1:

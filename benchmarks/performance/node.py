@@ -34,7 +34,8 @@ PING_PAUSE_S = 0.01  # 100 a second, which a core accepts from a peer without li
 LINK_S_MAX = 15.0
 BLOBS_KEPT = 6  # our own models that are still served, and those of the other node
 TOKEN = 1 << 40  # of our pings; the core's own pings have small numbers
-PING, PONG = encode(Ping(TOKEN)), encode(Pong(TOKEN))
+PING = encode(Ping(TOKEN))
+PONG = encode(Pong(TOKEN))
 
 
 class TimedTransport(Libp2pTransport):
@@ -74,7 +75,9 @@ class TimedTransport(Libp2pTransport):
         assert isinstance(message, SignedOffer)
         path = self._blobs / message.offer.digest.hex()
         if not path.exists():
-            self._path, self._began, self._began_cpu = path, time.perf_counter(), time.process_time()
+            self._path = path
+            self._began = time.perf_counter()
+            self._began_cpu = time.process_time()
 
     async def ping(self) -> float:
         """Return the seconds from a ping to its pong, after a pause."""
@@ -104,7 +107,8 @@ async def _serve_node(node: Node, trainer: RandomModelTrainer, transport: TimedT
             while not (await asyncio.wait([transport.arrival], timeout=POLL_S))[0]:
                 if faults := node.status()["faults"]:
                     raise BenchError(f"the model didn't arrive, the reader found: {', '.join(faults)}")
-        arrived, transport.arrival = transport.arrival, asyncio.Future()
+        arrived = transport.arrival
+        transport.arrival = asyncio.Future()
         return arrived.result()
 
     async def receive(digest: str) -> Document:
@@ -116,7 +120,8 @@ async def _serve_node(node: Node, trainer: RandomModelTrainer, transport: TimedT
 
     async def round_trips_in_bulk() -> list[float]:
         """Measure as many round trips as fit until the next model has arrived."""
-        coming, times = asyncio.create_task(arrival()), []
+        coming = asyncio.create_task(arrival())
+        times = []
         while not coming.done():
             times.append(await transport.ping())
         await coming
@@ -150,7 +155,8 @@ async def run_node(size: int) -> None:
 
     with tempfile.TemporaryDirectory(prefix="p2pnode-bench-") as folder:
         _touch(folder, size)
-        config, blobs = bench_config(Path(folder), cycle_s=0.0), Path(folder, "blobs")
+        config = bench_config(Path(folder), cycle_s=0.0)
+        blobs = Path(folder, "blobs")
         trainer = RandomModelTrainer(TrainerSettings(config.task), blobs, size)
         async with Node(config, transport=transport, trainer=lambda *_: trainer) as node:
             await _serve_node(node, trainer, transports[0], blobs)

@@ -29,7 +29,11 @@ LEAST = {"bitslices": 256, "reference": 2}
 CATCH_UP_ENTRIES = 100_000
 CATCH_UP_SAMPLE = 2 * GROUP  # entries measured when all would take too long
 CATCH_UP_S_MAX = 90.0
-OURS, PLAIN, REFERENCE, BOUND, LIBRARY = "compiled", "bitslices", "reference", "keystream", "library_keystream"
+OURS = "compiled"
+PLAIN = "bitslices"
+REFERENCE = "reference"
+BOUND = "keystream"
+LIBRARY = "library_keystream"
 WAYS = {
     OURS: "ours, with the extra `numba`: AES and carry-save adders in registers, compiled by numba",
     PLAIN: "ours, without it: carry-save adders in numpy over keystreams of `cryptography`",
@@ -38,7 +42,8 @@ WAYS = {
     LIBRARY: "the same by `cryptography`, 64 KiB at a time: what `bitslices` can't beat",
 }
 RATIOS = ("ratio_to_reference", "ratio_to_bound", "plain_ratio_to_reference")  # the document has the least of each
-SWARM, AUTHOR = bytes(16), LogId(bytes(32))
+SWARM = bytes(16)
+AUTHOR = LogId(bytes(32))
 
 Way = Callable[[list[bytes], NDArray[np.int64]], object]  # adds a group of entries: keys of directions, and weights
 
@@ -79,7 +84,8 @@ def _weights(entries: int) -> NDArray[np.int64]:
 
 def _measure(params: int, entries: int, repeat: int) -> Document:
     """Return the figures for one model size and number of entries; `giga_per_s` is that of our fastest method."""
-    keys, weights = [direction_key(SWARM, AUTHOR, step) for step in range(entries)], _weights(entries)
+    keys = [direction_key(SWARM, AUTHOR, step) for step in range(entries)]
+    weights = _weights(entries)
     _compare(params, keys[: LEAST[PLAIN]], weights[: LEAST[PLAIN]])
     ways = _ways(params)
     parts = {name: min(entries, max(LEAST.get(name, 1), entries // SHARE.get(name, 1))) for name in ways}
@@ -107,7 +113,9 @@ def _measure(params: int, entries: int, repeat: int) -> Document:
 
 def _ways(params: int) -> dict[str, Way]:
     """Return the methods by name. The two bounds only make the directions."""
-    values, floats, drawn = np.zeros(params, np.int32), torch.zeros(params), torch.empty(params)
+    values = np.zeros(params, np.int32)
+    floats = torch.zeros(params)
+    drawn = torch.empty(params)
 
     def reference(keys: list[bytes], _: object) -> None:
         generator = torch.Generator()
@@ -139,7 +147,8 @@ def _add(way: Way, keys: list[bytes], weights: NDArray[np.int64]) -> None:
 def _compare(params: int, keys: list[bytes], weights: NDArray[np.int64]) -> None:
     """Raise BenchError unless our methods give the same bits."""
     if fast := compiled_way():
-        one, other = np.zeros(params, np.int32), np.zeros(params, np.int32)
+        one = np.zeros(params, np.int32)
+        other = np.zeros(params, np.int32)
         _add(partial(fast, one), keys, weights)
         _add(partial(add_numpy.add, other), keys, weights)
         if not np.array_equal(one, other):
@@ -151,10 +160,13 @@ def _catch_up(params: int, giga_per_s: float, in_full: bool) -> Document:
     expected = params * CATCH_UP_ENTRIES / (giga_per_s * 1e9)
     measured = in_full or expected < CATCH_UP_S_MAX
     entries = CATCH_UP_ENTRIES if measured else CATCH_UP_SAMPLE
-    sums, weights = Sums(params), _weights(entries).tolist()
-    wall, cpu = time.perf_counter(), time.process_time()
+    sums = Sums(params)
+    weights = _weights(entries).tolist()
+    wall = time.perf_counter()
+    cpu = time.process_time()
     sums.add((direction_key(SWARM, AUTHOR, step), weight) for step, weight in enumerate(weights))
-    wall, cpu = time.perf_counter() - wall, time.process_time() - cpu
+    wall = time.perf_counter() - wall
+    cpu = time.process_time() - cpu
     return {
         "params": params,
         "entries": CATCH_UP_ENTRIES,

@@ -29,11 +29,18 @@ from p2pnode.simulations.scenarios.scenario import build
 from p2pnode.simulations.simulation import Simulation
 from p2pnode.tasks.task import Shard, Task
 
-INPUTS, CLASSES, KINDS = 784, 10, 3  # values of a sample; numbers of classes, and of kinds of samples in each class
+# values of a sample; numbers of classes, and of kinds of samples in each class
+INPUTS = 784
+CLASSES = 10
+KINDS = 3
 APART = 0.2  # between two kinds in each value, in units of the noise: few samples don't tell the kinds apart
-TEST_SAMPLES, BATCH, RATE = 2000, 32, 0.05
+TEST_SAMPLES = 2000
+BATCH = 32
+RATE = 0.05
 BLOCK = 1000  # samples that are made at a time
-ROUND_S, TRAINED_S = 1.0, 0.1  # of each node: the length of a round, and the part of it that its local steps take
+# of each node: the length of a round, and the part of it that its local steps take
+ROUND_S = 1.0
+TRAINED_S = 0.1
 SAMPLES = {"mlp": 600, "logreg": 60}  # of each node: those of Fashion-MNIST among 100 and among 1,000
 
 
@@ -51,7 +58,8 @@ def samples(count: int) -> tuple[Tensor, Tensor]:
 
 def _task(shard: Shard, each: int, model: nn.Module) -> Task:
     inputs, labels = samples(shard.count * each + TEST_SAMPLES)
-    mine, tested = slice(shard.index * each, (shard.index + 1) * each), slice(shard.count * each, None)
+    mine = slice(shard.index * each, (shard.index + 1) * each)
+    tested = slice(shard.count * each, None)
     test = (inputs[tested], labels[tested])
     return Task(
         model, (inputs[mine], labels[mine]), test, cross_entropy, lambda parameters: torch.optim.SGD(parameters, lr=RATE), BATCH
@@ -72,7 +80,8 @@ def ours(kind: str, nodes: int, rounds: int, fidelity: str) -> dict[str, Any]:
     """Measure our simulator at this work."""
     steps = -(-SAMPLES[kind] // BATCH)
     samples(nodes * SAMPLES[kind] + TEST_SAMPLES)
-    before_mib, began = _peak_mib(), time.perf_counter()
+    before_mib = _peak_mib()
+    began = time.perf_counter()
     scenario = build({
         "name": kind, "task": f"{__name__}:{kind}", "nodes": nodes, "fidelity": fidelity,
         "seconds": (rounds + 1) * ROUND_S, "start_s": ROUND_S, "cycle_s": ROUND_S,
@@ -89,10 +98,12 @@ def ours(kind: str, nodes: int, rounds: int, fidelity: str) -> dict[str, Any]:
 
     ready = time.perf_counter()
     result = simulation.run(watch=look) if isinstance(simulation, Simulation) else simulation.run()
-    run_s, last = time.perf_counter() - ready - simulation.learners.testing_s, result.series[-1]
+    run_s = time.perf_counter() - ready - simulation.learners.testing_s
+    last = result.series[-1]
     later = {}
     if settled:
-        (middle_s, before), (end_s, after) = settled[0], settled[-1]
+        (middle_s, before) = settled[0]
+        (end_s, after) = settled[-1]
         later["settled_updates_per_s"] = round((after - before) / steps / (end_s - middle_s), 1)
     return {
         **_figures(kind, nodes, last.steps * nodes / steps, run_s, last.accuracy_mean, before_mib),
@@ -117,7 +128,8 @@ def theirs(kind: str, nodes: int, rounds: int) -> dict[str, Any]:
     LOG.setLevel(logging.ERROR)
     set_seed(1)
     inputs, labels = samples(nodes * SAMPLES[kind] + TEST_SAMPLES)
-    before_mib, began = _peak_mib(), time.perf_counter()
+    before_mib = _peak_mib()
+    began = time.perf_counter()
     data = ClassificationDataHandler(
         inputs[:-TEST_SAMPLES], labels[:-TEST_SAMPLES], inputs[-TEST_SAMPLES:], labels[-TEST_SAMPLES:]
     )

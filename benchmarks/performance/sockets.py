@@ -29,16 +29,20 @@ PIECE_BYTES = 1 << 20  # of one write, and the most of one read
 def tls_contexts() -> tuple[ssl.SSLContext, ssl.SSLContext]:
     """Return the contexts of a server, with a certificate that is valid for an hour, and of a client."""
     key = ec.generate_private_key(ec.SECP256R1())
-    name, now = x509.Name.from_rfc4514_string("CN=python -m benchmarks.performance"), datetime.datetime.now(datetime.UTC)
+    name = x509.Name.from_rfc4514_string("CN=python -m benchmarks.performance")
+    now = datetime.datetime.now(datetime.UTC)
     builder = x509.CertificateBuilder(name, name, key.public_key(), 1, now, now + datetime.timedelta(hours=1))
     public = builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
     secret = key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
-    server, client = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     server.minimum_version = ssl.TLSVersion.TLSv1_3
     with tempfile.NamedTemporaryFile(buffering=0) as file:
         file.write(secret + public)
         server.load_cert_chain(file.name)
-    client.check_hostname, client.verify_mode = False, ssl.CERT_NONE  # the server is ours, and only speed is measured
+    # the server is ours, and only speed is measured
+    client.check_hostname = False
+    client.verify_mode = ssl.CERT_NONE
     return server, client
 
 
@@ -48,14 +52,16 @@ class Reader(asyncio.BufferedProtocol):
     transport: asyncio.Transport
 
     def __init__(self, buffer: bytearray) -> None:
-        self._buffer, self._filled = memoryview(buffer), 0
+        self._buffer = memoryview(buffer)
+        self._filled = 0
         self._done = asyncio.Event()
 
     async def receive(self, digest: str) -> Document:
         """Request the bytes, and measure their transfer. Raises BenchError unless exactly the sender's bytes arrive."""
         self._filled = 0
         self._done.clear()
-        began, cpu = time.perf_counter(), time.process_time()
+        began = time.perf_counter()
+        cpu = time.process_time()
         self.transport.write(b"?")
         async with within(MOVE_S_MAX, "the bytes didn't arrive"):
             await self._done.wait()

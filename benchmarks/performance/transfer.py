@@ -26,7 +26,8 @@ WAYS = {
 PINGS = 100
 BULK_MOVES = 3  # models moved while round trips are measured: enough pings at 64 MiB and more
 CONNECTS = 20
-NODE, SOCKETS = "benchmarks.performance.node", "benchmarks.performance.sockets"
+NODE = "benchmarks.performance.node"
+SOCKETS = "benchmarks.performance.sockets"
 
 Pair = list[Child]  # the sender of the next transfer, and its reader
 

@@ -30,7 +30,10 @@ from p2pnode.tasks.task import Shard
 from p2pnode.training import messages as m
 from p2pnode.training.service import Connection, serve
 
-SHAPE, SIZE, BATCH = (65, 10), 65 * 10 * 4, 32  # 64 pixels and a constant, 10 digits; bytes of a model; samples in a step
+# 64 pixels and a constant, 10 digits; bytes of a model; samples in a step
+SHAPE = (65, 10)
+SIZE = 65 * 10 * 4
+BATCH = 32
 SCHEMA = sha256(b"digits by one matrix").digest()[:16]  # nodes with the same one can merge
 
 
@@ -38,19 +41,27 @@ class Linear:
     """The model, its data, and the answers to a node's requests."""
 
     def __init__(self, start: m.Start, connection: Connection) -> None:
-        self.settings, self.blobs, self.connection = start.settings, start.blobs, connection
+        self.settings = start.settings
+        self.blobs = start.blobs
+        self.connection = connection
         data = load(resources.files("p2pnode.tasks").joinpath("digits.safetensors").read_bytes())
-        images, labels = data["images"].reshape(-1, 64) / np.float32(16), data["labels"].astype(np.int64)
+        images = data["images"].reshape(-1, 64) / np.float32(16)
+        labels = data["labels"].astype(np.int64)
         images = np.hstack([images, np.ones((len(images), 1), np.float32)])
         shard = Shard(self.settings.shard_index, self.settings.shard_count, self.settings.shard_seed, self.settings.alpha)
         mine = shard.split(labels[:1437])
-        self.train, self.test = (images[mine], labels[mine]), (images[1437:], labels[1437:])
-        self.rng, self.weights, self.steps = shard.rng, np.zeros(SHAPE, np.float32), 0
+        self.train = (images[mine], labels[mine])
+        self.test = (images[1437:], labels[1437:])
+        self.rng = shard.rng
+        self.weights = np.zeros(SHAPE, np.float32)
+        self.steps = 0
         if start.last is not None:  # an earlier process died
-            self.weights, self.steps = self.read(start.last[0]), start.last[1]
+            self.weights = self.read(start.last[0])
+            self.steps = start.last[1]
         elif self.settings.resume is not None:
             saved = load(self.settings.resume.read_bytes())
-            self.weights, self.steps = saved["weights"], int(saved["steps"])
+            self.weights = saved["weights"]
+            self.steps = int(saved["steps"])
 
     def answer(self, request: m.Request[Any]) -> Any:
         match request:
@@ -88,16 +99,21 @@ class Linear:
     def step(self) -> float:
         batch = self.rng.integers(len(self.train[0]), size=BATCH)
         loss, _, gradient = self.score(self.train[0][batch], self.train[1][batch])
-        self.weights, self.steps = self.weights - np.float32(0.5) * gradient, self.steps + 1
+        self.weights = self.weights - np.float32(0.5) * gradient
+        self.steps = self.steps + 1
         self.connection.heartbeat.beat()  # else long work is taken for a hang
         return loss
 
     def merge(self, own_weight: float, inputs: Any) -> m.Merged:
         """Replace the model by the weighted mean."""
-        total, weights, used, faults = own_weight * self.weights, own_weight, [], []
+        total = own_weight * self.weights
+        weights = own_weight
+        used = []
+        faults = []
         for one in inputs:
             try:
-                total, weights = total + one.weight * self.read(self.blobs / one.digest.hex()), weights + one.weight
+                total = total + one.weight * self.read(self.blobs / one.digest.hex())
+                weights = weights + one.weight
                 used.append(one.digest)
             except FileNotFoundError:
                 continue  # nobody's fault

@@ -37,6 +37,8 @@ def _median(_: TensorSpec, mine: Tensor, theirs: Sequence[Iterator[Tensor]]) -> 
     """`mine` may be written over; `theirs` come checked, piece by piece."""
     for here, *there in zip(blocks(mine), *theirs, strict=True):
         models = torch.stack([here, *there])
-        low, high = models.median(dim=0).values, -(-models).median(dim=0).values  # torch takes the lower of two in the middle
+        # torch takes the lower of two in the middle
+        low = models.median(dim=0).values
+        high = -(-models).median(dim=0).values
         here.copy_(low.lerp(high, 0.5))
     return mine

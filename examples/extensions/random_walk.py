@@ -61,7 +61,9 @@ class RandomWalk(LearningMode, Requester):
     deadline = 0.0  # when `tick` has something to do
 
     def __init__(self, settings: RandomWalkSettings, context: ModeContext) -> None:
-        self._settings, self._context, self.deadline = settings, context, context.now
+        self._settings = settings
+        self._context = context
+        self.deadline = context.now
         self._merged = MergedVersions(context.limits)
         self._merged.restore(context.saved.merged)
         self._visitor: SignedOffer | None = None  # of the foreign model
@@ -80,7 +82,9 @@ class RandomWalk(LearningMode, Requester):
         match event:
             case Trained(digest, size, steps, _):
                 self._replace(digest, size, turn)
-                model.steps, model.age, model.sequence = model.steps + steps, model.age + steps, model.sequence + 1
+                model.steps = model.steps + steps
+                model.age = model.age + steps
+                model.sequence = model.sequence + 1
                 self._hand_over(turn)
                 if self._visitor is not None and self._visitor_here:
                     self._merged.merged(self._visitor)
@@ -92,17 +96,21 @@ class RandomWalk(LearningMode, Requester):
                 self._merges += kept
                 self._replace(digest, size, turn)
                 self._context.refs.release(self._visitor.offer.digest, turn)
-                self._visitor, self._visitor_here = None, False
+                self._visitor = None
+                self._visitor_here = False
                 self.deadline = turn.now + self._context.limits.round_s_min
 
     def _replace(self, digest: Digest, size: int, turn: Turn) -> None:
-        model, refs = self._context.model, self._context.refs
+        model = self._context.model
+        refs = self._context.refs
         refs.keep(digest)
         refs.release(model.digest, turn)
-        model.digest, model.size = digest, size
+        model.digest = digest
+        model.size = size
 
     def _hand_over(self, turn: Turn) -> None:
-        here, model = self._context, self._context.model
+        here = self._context
+        model = self._context.model
         here.server.publish(model.digest, model.size, turn)
         offer = Offer(here.identity.peer, model.sequence, model.age, here.samples, model.digest, model.size)
         if here.active:
@@ -112,13 +120,15 @@ class RandomWalk(LearningMode, Requester):
 
     def on_message(self, link: Link, message: Message, turn: Turn) -> None:
         assert isinstance(message, SignedOffer), "all that it listens to"
-        offer, here = message.offer, self._context
+        offer = message.offer
+        here = self._context
         check_offer(message, here.scope)
         if offer.size > here.model_bytes_max:
             raise RemoteError("offer of a size that no model of this schema has", PENALTY_BAD_MODEL)
         known = offer.digest in here.refs or offer.sequence <= self._merged.newest(offer.author)
         if self._visitor is None and not known and offer.author in here.members and here.transfers.room_for(offer.size, 0):
-            self._visitor, stale = message, turn.now + here.limits.offer_age_s_max
+            self._visitor = message
+            stale = turn.now + here.limits.offer_age_s_max
             here.transfers.fetch(offer.digest, offer.size, self, [link.peer], stale, 0, turn)
 
     def on_fetched(self, turn: Turn) -> None:

@@ -21,7 +21,8 @@ from torch.nn.functional import cross_entropy
 
 from p2pnode.tasks.task import Shard, Task
 
-TRAIN_SAMPLES, TEST_SAMPLES = 2000, 500
+TRAIN_SAMPLES = 2000
+TEST_SAMPLES = 500
 
 
 def spirals(shard: Shard) -> Task:

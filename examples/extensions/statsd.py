@@ -26,7 +26,8 @@ class StatsD:
         host, _, port = (target or "127.0.0.1:8125").rpartition(":")
         if not host or not port.isdecimal():
             raise ConfigError(f"metrics: '{target}' is no address for statsd; write statsd:HOST:PORT")
-        self._prefix, self._server = f"p2pnode.{node.name}", (host, int(port))
+        self._prefix = f"p2pnode.{node.name}"
+        self._server = (host, int(port))
         self._socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
 
     def record(self, measurements: Measurements) -> None:

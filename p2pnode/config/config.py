@@ -351,7 +351,8 @@ def _check(key: str, value: Any, meta: Mapping[str, Any]) -> None:
             raise ConfigError(f"{key} must be printable and have at most {TEXT_CHARACTERS_MAX} characters")
     if meta["choices"] and value not in meta["choices"]:
         raise ConfigError(f"{key} is {value!r}; choose from {', '.join(meta['choices'])}")
-    low, high = meta["low"], meta["high"]
+    low = meta["low"]
+    high = meta["high"]
     if low is not None and not low <= value <= high:  # also catches NaN
         raise ConfigError(f"{key} is {value!r}; it must be from {low:,} to {high:,}")
 

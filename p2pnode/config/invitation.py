@@ -71,7 +71,9 @@ class Exchange(NamedTuple):
 
 
 OF_MODELS = Exchange("models")
-OPEN, BANNED = "open", "banned by the members"  # values of `access` in a status; `access/gate.py` has the others
+# values of `access` in a status; `access/gate.py` has the others
+OPEN = "open"
+BANNED = "banned by the members"
 
 
 PREFIX = "p2pnode1"
@@ -208,7 +210,8 @@ def _body(characters: str) -> bytes | None:
         data = base58.b58decode(characters)
     except ValueError:
         return None
-    body, checksum = data[:-CHECKSUM_BYTES], data[-CHECKSUM_BYTES:]
+    body = data[:-CHECKSUM_BYTES]
+    checksum = data[-CHECKSUM_BYTES:]
     return body if body and checksum == _checksum(body) else None
 
 
@@ -243,7 +246,10 @@ def _read(body: bytes) -> Invitation:
         return part
 
     _, flags, exchange, expires, swarm_id = _HEAD.unpack(take(_HEAD.size))
-    seed, secret, uses, signature = b"", b"", 0, b""
+    seed = b""
+    secret = b""
+    uses = 0
+    signature = b""
     if flags & _HAS_SECRET:
         seed, secret, uses, signature = _SECRET_PART.unpack(take(_SECRET_PART.size))
     swarm = take(take(1)[0]).decode()

@@ -146,7 +146,8 @@ def _place_files(folder: Path, values: dict[str, Any]) -> None:
 
 def _from_environ(environ: Mapping[str, str]) -> dict[str, Any]:
     values: dict[str, Any] = {}
-    hints, keys = get_type_hints(Config), {key.replace(".", "_"): key for key in FIELDS}
+    hints = get_type_hints(Config)
+    keys = {key.replace(".", "_"): key for key in FIELDS}
     for variable, text in sorted(environ.items()):
         if not variable.startswith(ENV_PREFIX) or variable in ENV_OTHERS or _ENV_SERVICE_LINK.fullmatch(variable):
             continue

@@ -13,7 +13,8 @@ import ifaddr
 from multiaddr import Multiaddr
 from multiaddr.exceptions import Error
 
-EVERY_IPV4, EVERY_IPV6 = "/ip4/0.0.0.0/tcp/0", "/ip6/::/tcp/0"
+EVERY_IPV4 = "/ip4/0.0.0.0/tcp/0"
+EVERY_IPV6 = "/ip6/::/tcp/0"
 DOCUMENTATION_IPS = {4: "192.0.2.1", 6: "2001:db8::1"}  # no machine has them, so the default route leads there
 ENDPOINT_BYTES = (8, 20)  # an IPv4 or IPv6 address and a port, with their codes; longer ones take a parser milliseconds
 

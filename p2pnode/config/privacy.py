@@ -37,7 +37,8 @@ class Private:
 
     def __post_init__(self) -> None:
         for name, (low, high) in RANGES.items():
-            value, kind = getattr(self, name), int if isinstance(low, int) else int | float
+            value = getattr(self, name)
+            kind = int if isinstance(low, int) else int | float
             if isinstance(value, bool) or not isinstance(value, kind) or not low <= value <= high:
                 raise ConfigError(
                     f"private.{name} is {value!r}; give a {'whole ' * (kind is int)}number from {low:g} to {high:g}"

@@ -35,7 +35,8 @@ class Hours:
         found = _HOURS.fullmatch(text)
         if found is None or int(found[2]) > 59 or int(found[4]) > 59:
             raise ConfigError(f"active is '{text}'; write the hours like 08:00-18:00, or 22:00-06:00 over midnight")
-        start, end = int(found[1]) * 60 + int(found[2]), int(found[3]) * 60 + int(found[4])
+        start = int(found[1]) * 60 + int(found[2])
+        end = int(found[3]) * 60 + int(found[4])
         if start >= DAY_MINUTES or end > DAY_MINUTES or start == end % DAY_MINUTES:
             raise ConfigError(f"active is '{text}', which is no part of a day; leave it empty for the whole day")
         return cls(start, end)

@@ -32,7 +32,8 @@ class LoopCallback:
         config: Mapping[str, object] | None = None,
         resume: bool = True,
     ) -> None:
-        self._samples, self._resume = samples, resume
+        self._samples = samples
+        self._resume = resume
         self._begin = partial(join, swarm=swarm, invitation=invitation, data_dir=data_dir, config=config)
         self.swarm: Swarm | None = None
         self._own: dict[str, Tensor] | None = None  # the trained model, while the merged one is in its place

@@ -24,7 +24,9 @@ from p2pnode.protocols.api.jobs import NOISE_UNIT, RATE_UNIT, Account, NoisyStep
 from p2pnode.training.budget import CHECKPOINT_KEY, Budget, open_budget
 from p2pnode.training.messages import TrainerSettings
 
-EXACT_MAX, NOISE_GRID = 16, 1.03  # a record holds 256 noises: after the first 16 they are rounded down to powers of 1.03
+# a record holds 256 noises: after the first 16 they are rounded down to powers of 1.03
+EXACT_MAX = 16
+NOISE_GRID = 1.03
 UNCOUNTED = "this loop's epsilon can't be counted"
 NO_OPACUS = "private is set, but Opacus doesn't train all of this model; call its PrivacyEngine.make_private before join."
 
@@ -33,7 +35,9 @@ class StepCounter:
     """Step hook of an Opacus optimizer, around `hook`, which tells `accountant`. `history`: all steps of the optimizer."""
 
     def __init__(self, hook: Any, accountant: Any) -> None:
-        self._hook, self._accountant, self._start = hook, accountant, 0
+        self._hook = hook
+        self._accountant = accountant
+        self._start = 0
         self.history: StepHistory = ()
         self.is_due = False  # a noisy gradient waits for its step
         for noise, rate, steps in accountant.history:
@@ -56,7 +60,8 @@ class StepCounter:
         """Name the steps after the start of `budget`, unless an earlier `join` has named them."""
         self.is_due = False
         if not self._start:
-            self._start, self.history = budget.start, tuple(replace(one, start=budget.start) for one in self.history)
+            self._start = budget.start
+            self.history = tuple(replace(one, start=budget.start) for one in self.history)
             if self.history and budget.history:
                 say(f"Opacus' accountant has {steps_in(self.history):,} steps from before join, which count twice if they are of "
                     "this node's last run; next time load no checkpoint of Opacus, since join restores the model")  # fmt: skip
@@ -106,7 +111,9 @@ class LoopBudget:
     def __init__(self, counter: StepCounter | None, loop: LoopModel, settings: TrainerSettings, folder: Path) -> None:
         if counter is None and settings.private is not None:
             raise ConfigError(NO_OPACUS)
-        self._counter, self._loop, self._is_over = counter, loop, False
+        self._counter = counter
+        self._loop = loop
+        self._is_over = False
         self.budget = open_budget((settings.private or Private(EPSILON_MAX)) if counter else None, folder, settings)
         self._hook = register_optimizer_step_post_hook(self._check_step) if counter else None
         if counter is not None and self.budget is not None:
@@ -114,7 +121,8 @@ class LoopBudget:
 
     def _check_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         """Count a step of the model that Opacus didn't make as a step without noise."""
-        ours, counter = {id(value) for value in self._loop.model.parameters()}, self._counter
+        ours = {id(value) for value in self._loop.model.parameters()}
+        counter = self._counter
         if counter and any(id(value) in ours for group in optimizer.param_groups for value in group["params"]):
             if not counter.is_due:
                 if all(one.noise for one in counter.history):

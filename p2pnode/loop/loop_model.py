@@ -146,9 +146,12 @@ class LoopModel:
     """Model of a loop. `names`: of the tensors that peers get. `hurry`: set by the node when it waits for the model."""
 
     def __init__(self, model: nn.Module, names: frozenset[str], ranks: Ranks | None = None) -> None:
-        self.model, self.names, self.ranks = model, names, ranks
+        self.model = model
+        self.names = names
+        self.ranks = ranks
         self.device = next(iter(model.parameters())).device
-        self.steps, self.ended = 0, False
+        self.steps = 0
+        self.ended = False
         self.hurry = threading.Event()
         self._losses: deque[Tensor | float] = deque(maxlen=LOSSES_KEPT)
         self._lock = threading.Lock()
@@ -322,7 +325,9 @@ class LoopModel:
     def _work(self) -> None:
         """Do the work that the other thread waits for."""
         with self._lock:
-            job, self._job, self._due = self._job, None, math.inf
+            job = self._job
+            self._job = None
+            self._due = math.inf
         if job is not None:
             work, done = job
             try:
@@ -342,7 +347,8 @@ class LoopModel:
         self._whole = self.copy() if ranks.sharded else None
         self._work()
         self._whole = None
-        (order, change), self._order = self._order, (NOTHING, None)
+        (order, change) = self._order
+        self._order = (NOTHING, None)
         order = ranks.agree(order)
         if order == ADD:
             self._add(ranks.share(change, self._live()), {})
@@ -377,7 +383,8 @@ class LoopModel:
             value.data.copy_(self._before[name])
         for name, master in self._masters:
             master.copy_(self._before[name])
-        self._before, self._sample = {}, None
+        self._before = {}
+        self._sample = None
 
     # --- for another thread ---------------------------------------------------------------------------------------------------
 
@@ -385,7 +392,8 @@ class LoopModel:
         """Have the loop do `work` between two steps, once it has made `at` of them. Raises RuntimeError if interrupted."""
         done: Future[Answer] = Future()
         with self._lock:
-            self._job, self._due = (work, done), at
+            self._job = (work, done)
+            self._due = at
         if self.ended:  # there will be no other step
             self._work()
         return done.result()

@@ -128,7 +128,8 @@ class _FoundOptimizer:
     """Optimizer of the loop's model, found at its first step: second moments, as Adam's, tell how much a change matters."""
 
     def __init__(self, loop: LoopModel, model: SparseModel) -> None:
-        self._parameters, self._live = tensors.parameters_of(loop.model), model.live
+        self._parameters = tensors.parameters_of(loop.model)
+        self._live = model.live
         # to read the moments of a sharded parameter would need all processes
         is_sharded = loop.ranks is not None and loop.ranks.sharded
         self._ours = set() if is_sharded else {id(value) for value in self._parameters.values()}
@@ -168,9 +169,15 @@ class _LoopSteps:
         lock: threading.Lock,
         allows: Callable[[], bool] | None,
     ) -> None:
-        self.loop, self.steps, self.model, self.optimizer = loop, loop.steps, model.model, _FoundOptimizer(loop, model)
+        self.loop = loop
+        self.steps = loop.steps
+        self.model = model.model
+        self.optimizer = _FoundOptimizer(loop, model)
         self.home = loop.home()
-        self._sparse, self._loss, self._lock, self._allows = model, loss, lock, allows
+        self._sparse = model
+        self._loss = loss
+        self._lock = lock
+        self._allows = allows
         if allows is not None:  # the moments may have steps beyond the budget
             self.optimizer.close()
         self._seen = model.working.clone()  # the part of the working model that the loop has
@@ -196,7 +203,9 @@ class _LoopSteps:
         )
         if self._allows is not None and not self._allows():
             return loss if math.isfinite(loss) else 0.0
-        self._round, self.steps, self._copied_at = made - self.steps, made, time.monotonic()
+        self._round = made - self.steps
+        self.steps = made
+        self._copied_at = time.monotonic()
         rest = self._sparse.working - self._seen if self.loop.halves else 0.0
         self._seen = torch.cat([state[name].reshape(-1) for name in self._sparse.live])
         torch.add(self._seen, rest, out=self._sparse.working)
@@ -271,7 +280,8 @@ def _flat(outputs: object) -> Tensor:
 
 def _parts(model: SparseModel, values: Tensor) -> State:
     """Copy the parameters that are concatenated in `values`, by name."""
-    found, first = State(), 0
+    found = State()
+    first = 0
     for name, value in model.live.items():
         found[name] = values[first : first + value.numel()].view(value.shape).clone()
         first += value.numel()

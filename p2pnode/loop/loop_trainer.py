@@ -93,12 +93,21 @@ class LoopTrainer:
         counter: StepCounter | None = None, *, resume: bool = True,
     ) -> None:  # fmt: skip
         self._counter = counter  # of a private loop: then no choice that peers can notice depends on its losses or inputs
-        self._connection, self._loop, self._schema, self._samples, self._resume = connection, loop, schema, samples, resume
-        self._lock, self._finished = threading.Lock(), False  # the loop has ended, and
+        self._connection = connection
+        self._loop = loop
+        self._schema = schema
+        self._samples = samples
+        self._resume = resume
+        # the loop has ended, and
+        self._lock = threading.Lock()
+        self._finished = False
         self._has_last = False  # `known` is its last model
         loop.hurry = connection.interrupt
-        self.known, self.steps = first, loop.steps  # the model that peers know, and its steps
-        self._first_loss, self._last_loss = math.nan, 0.0
+        # the model that peers know, and its steps
+        self.known = first
+        self.steps = loop.steps
+        self._first_loss = math.nan
+        self._last_loss = 0.0
         self._round = self._rounds = 0  # steps between the last two hand-overs; number of hand-overs
         self.on_alone: Callable[[], None] = lambda: None
         self.on_merge: Callable[[bool], None] = lambda kept: None
@@ -188,7 +197,8 @@ class LoopTrainer:
         """Take over the last model of a loop that has ended, for the last checkpoint, if it is valid."""
         with suppress(tensors.ModelError), self._lock:
             tensors.check(self._schema, state)
-            self.known, self.steps = state, self._loop.steps
+            self.known = state
+            self.steps = self._loop.steps
             self._home = self._loop.home()
             self._has_last = True
         self._finished = True
@@ -210,10 +220,12 @@ class LoopTrainer:
             is_float32 = all(spec.dtype == torch.float32 for spec in self._schema.tensors)
             suits = is_float32 and not any(value.is_complex() for value in self._loop.model.parameters())
             settings = replace(settings, protocol="sparse" if suits and not measured_layers(self._loop.model) else "models")
-        self._blobs, self._encoding = request.blobs, encoding_named(settled(settings.encoding, settings.protocol))
+        self._blobs = request.blobs
+        self._encoding = encoding_named(settled(settings.encoding, settings.protocol))
         if request.is_private not in (None, self._counter is not None):
             raise ConfigError("one loop of this node is private, and another isn't; take a new data folder.")
-        self._settings, self._budget = settings, LoopBudget(self._counter, self._loop, settings, self._blobs.parent)
+        self._settings = settings
+        self._budget = LoopBudget(self._counter, self._loop, settings, self._blobs.parent)
         with suppress(OSError):
             file = request.last[0] if request.last else settings.resume
             self.resumed_at = file.stat().st_mtime if file else None
@@ -252,7 +264,8 @@ class LoopTrainer:
         """Begin with the swarm's first model; later work comes as entries."""
         if settings.protocol != "sparse":
             raise ConfigError("a loop of your own exchanges models or sparse updates; set protocol to one of these.")
-        folder, beat = self._blobs.parent, self._connection.heartbeat.beat
+        folder = self._blobs.parent
+        beat = self._connection.heartbeat.beat
         kept = read_first(folder / FIRST_FILE, self._schema)  # a later loop may begin with other weights
         if kept is None and settings.resume is not None and (folder / FIRST_FILE).exists():
             raise ConfigError(f"the model that {folder} holds has other layers than yours; name another data_dir.")
@@ -279,7 +292,8 @@ class LoopTrainer:
 
     def _ready(self, agreed: bytes, code: str = "") -> Ready:
         """Return the answer to `Start`. `agreed`, `code`: see `Ready`."""
-        offered, schema = self.offered, self._schema
+        offered = self.offered
+        schema = self._schema
         return Ready(
             agreed, offered.size, self._encoding.size_max(schema), sum(spec.numel for spec in schema.tensors), self._samples, 1,
             str(self._loop.device), offered.tree.digest, offered.tree.levels[0], self.steps, code,
@@ -304,7 +318,8 @@ class LoopTrainer:
 
     def _take_up(self, entries: LoopSum) -> None:
         """Have the loop go on from the common model, or, if no other node has entries in it, from its own last one."""
-        saved, self.resumed = self._saved, entries.common()
+        saved = self._saved
+        self.resumed = entries.common()
         if saved is not None and saved.fits(self._schema, "model"):
             if entries.alone and saved.state.get("sum") == entries.agreed.hex():
                 self.resumed = {name: saved.tensor(f"model.{name}").clone() for name in self.resumed}
@@ -322,13 +337,17 @@ class LoopTrainer:
 
     def _train(self, steps: int) -> Trained:
         """Wait until the loop has made so many steps, and hand its model over."""
-        loop, began, room = self._loop, time.perf_counter(), _room_for(self.known)
+        loop = self._loop
+        began = time.perf_counter()
+        room = _room_for(self.known)
         if self._merger is not None:
             self._merger.begin_steps(self, steps)
         state, made, loss, self._home = loop.between_steps(
             lambda: (loop.copy(room), loop.steps, self._loss(), loop.home()), self.steps + steps
         )
-        learning_s, write_error, done = time.perf_counter() - began, "", made - self.steps
+        learning_s = time.perf_counter() - began
+        write_error = ""
+        done = made - self.steps
         try:
             tensors.check(self._schema, state)
             if self._budget.allows():
@@ -336,13 +355,16 @@ class LoopTrainer:
                 self._note(state, made)
             else:
                 done = 0
-            self._round, self._rounds = done or self._round, self._rounds + 1
+            self._round = done or self._round
+            self._rounds = self._rounds + 1
             if self._rounds == LONELY_ROUNDS and self._merged is None:
                 self.on_alone()
         except tensors.ModelError:
-            loss, done = math.nan, 0
+            loss = math.nan
+            done = 0
         except OSError as error:
-            write_error, done = f"the model can't be written to {self._blobs}: {error}", 0
+            write_error = f"the model can't be written to {self._blobs}: {error}"
+            done = 0
         return Trained(
             *(self.offered.tree.digest, self.offered.size, done, loss),
             leaves=self.offered.tree.levels[0],
@@ -364,7 +386,8 @@ class LoopTrainer:
 
     def _merge(self, own_weight: float, inputs: Inputs, judged: bool) -> Merged:
         """Merge beside the loop; it gets the difference, and keeps it unless its loss becomes too high."""
-        settings, beat = self._settings, self._connection.heartbeat.beat
+        settings = self._settings
+        beat = self._connection.heartbeat.beat
         if self._merger is None:
             judging = self._first_loss, settings.merge_tolerance, NO_MOMENTUM
             self._merger = Merger(self._fitted_rule(), self._schema, *judging, tries_each=False)
@@ -392,15 +415,18 @@ class LoopTrainer:
         """See `ModelHost`. The loop's work in between stays."""
         changed = {name: value.clone() for name, value in self.known.items()}
         how(changed)
-        change, room = {name: value.sub_(self.known[name]) for name, value in changed.items()}, _room_for(changed)
+        change = {name: value.sub_(self.known[name]) for name, value in changed.items()}
+        room = _room_for(changed)
         self._loop.between_steps(lambda: self._loop.add(change, room))
         self._loop.keep()
 
     def replace(self, merged: State) -> tuple[float, float]:
         """See `ModelHost`. The losses are the means of the loop's next and last ones; both 0 if the loop reports none."""
-        self._candidate, self._is_added = merged, False
+        self._candidate = merged
+        self._is_added = False
         change = {name: value - self.known[name] for name, value in merged.items()}
-        loop, room = self._loop, _room_for(change)
+        loop = self._loop
+        room = _room_for(change)
         if self.steps >= NEW_STEPS and not _norm(change) <= CHANGE_MAX * _norm(self.known):
             return math.nan, math.nan
 
@@ -428,7 +454,8 @@ class LoopTrainer:
         self.offered.write(self._candidate)
         self._loop.keep()
         self._note(self._candidate, self.steps)
-        self._merged, self._unsaid = (self._candidate, self._loop.steps, time.monotonic()), True
+        self._merged = (self._candidate, self._loop.steps, time.monotonic())
+        self._unsaid = True
 
     def loss_of(self, model: Model) -> float:
         """See `ModelHost`. Always NaN: a loop has no data to test a model on."""
@@ -440,7 +467,8 @@ class LoopTrainer:
         """Note the model for checkpoints, unless the loop has ended meanwhile with a newer one."""
         with self._lock:
             if not self._finished:
-                self.known, self.steps = state, steps
+                self.known = state
+                self.steps = steps
 
     def _checkpoint(self, path: Path, metadata: dict[str, str]) -> CheckpointResult:
         """Save the model that peers know, which is at most a round old."""
@@ -448,7 +476,8 @@ class LoopTrainer:
         state: dict[str, Any] = {}
         if self._sum is not None:
             self._sum.checkpoint()
-            self.steps, state = self._loop.steps, {"sum": self._sum.agreed.hex()}
+            self.steps = self._loop.steps
+            state = {"sum": self._sum.agreed.hex()}
         state |= self._budget.checkpoint()
         own = {"steps": str(self.steps), "schema": self._schema.digest.hex(), "partial": "yes"}
         whole = {f"model.{name}": value for name, value in self._whole().items()}

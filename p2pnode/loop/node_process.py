@@ -33,7 +33,8 @@ class NodeProcess:
 
     def __init__(self, folder: Path, swarm: str, invitation: str | None, config: Mapping[str, object]) -> None:
         """Connect to the folder's daemon, or start a node. Raises ConfigError."""
-        self._folder, self._process = folder, None
+        self._folder = folder
+        self._process = None
         try:
             prepare_folder(folder)
             if (running := _connected(folder)) is not None:

@@ -19,7 +19,9 @@ from typing import IO, Any
 from p2pnode.errors import ConfigError
 from p2pnode.storage.durable import write_whole
 
-NEWEST, FULL, THINNED = "metrics.jsonl", "metrics.1.jsonl", "metrics.2.jsonl"
+NEWEST = "metrics.jsonl"
+FULL = "metrics.1.jsonl"
+THINNED = "metrics.2.jsonl"
 FILE_BYTES_MAX = 4 << 20  # each: some 12,000 lines, half a day of a node that merges every two seconds
 LINE_BYTES_MAX = 64 << 10  # an ordinary line has a few hundred
 LASTING = (b'"event": "start"', b'"event": "test"')  # what curves are made of
@@ -54,7 +56,8 @@ def _remove_cut_line(file: IO[bytes]) -> None:
 
 
 def _rotate(folder: Path) -> None:
-    full, thinned = folder / FULL, folder / THINNED
+    full = folder / FULL
+    thinned = folder / THINNED
     if full.exists():
         old = thinned.read_bytes().splitlines(True) if thinned.exists() else []
         lines = full.read_bytes().splitlines(True)
@@ -90,7 +93,8 @@ class Reader:
 
     def new(self) -> list[Row]:
         """Return the rows that this reader hasn't returned yet; none without a history."""
-        before, self._read = self._read, {}
+        before = self._read
+        self._read = {}
         rows: list[Row] = []
         for name in (FULL, NEWEST) if before else (THINNED, FULL, NEWEST):
             with suppress(FileNotFoundError), (self._folder / name).open("rb") as file:
@@ -206,9 +210,13 @@ def _places(rows: Sequence[Row], against: str) -> list[float]:
         return [(row["time"] - rows[0]["time"]) / 60 for row in rows]
     if against == "steps":
         return [float(row.get("steps", 0)) for row in rows]
-    places, before, last = [], 0, 0
+    places = []
+    before = 0
+    last = 0
     for count in map(moved, rows):
-        before, last = before + (last if count < last else 0), count  # counts begin anew with each start
+        # counts begin anew with each start
+        before = before + (last if count < last else 0)
+        last = count
         places.append((before + count) / 1e6)
     return places
 

@@ -48,7 +48,8 @@ class FaultLog:
             if not self._by_address.take(source, now) or not self._all.take(now):
                 self._hidden += 1
                 return None
-            hidden, self._hidden = self._hidden, 0
+            hidden = self._hidden
+            self._hidden = 0
             return hidden
 
 

@@ -64,7 +64,8 @@ class Pacer:
     """
 
     def __init__(self, rate: float, burst_s: float = BURST_S) -> None:
-        self.rate, self._burst_s = rate, burst_s
+        self.rate = rate
+        self._burst_s = burst_s
         self._paid_until = 0.0  # when the rate has covered everything booked and spent
 
     def book(self, size: int, now: float) -> float:
@@ -142,7 +143,8 @@ class TrafficCounter:
         return total
 
     def _update_flow(self) -> bool:
-        before, self.flow = self.flow, self._quota.flow(self.past.wire_bytes)
+        before = self.flow
+        self.flow = self._quota.flow(self.past.wire_bytes)
         return self.flow is not before
 
 

@@ -103,7 +103,8 @@ def _ledger_jobs(
     core: Core, trainer: Trainer, blobs: Blobs, driver: CoreDriver, restored: SavedLedger | None, steps: int
 ) -> LedgerJobs:
     ledger = core.mode(LedgerMode)
-    entries, snapshot = ledger.entries if ledger else tuple, restored.snapshot if restored else None
+    entries = ledger.entries if ledger else tuple
+    snapshot = restored.snapshot if restored else None
     name = lambda peer: name_of(core.snapshot(time.monotonic()), peer)  # noqa: E731
     return LedgerJobs(trainer, blobs, driver.post_event, snapshot, entries, steps, name)
 
@@ -117,7 +118,8 @@ async def build_node(
     stack.push_async_callback(records.close)
     if overrides.beside is not None:
         await stack.enter_async_context(overrides.beside())
-    store, identity = records.store, Identity(records.store.seed)
+    store = records.store
+    identity = Identity(records.store.seed)
     stack.callback(store.log_warnings)  # also when the node doesn't start: the next start no longer has them
     blobs = Blobs(config.data_dir / "blobs", config.bounds.fetch_bytes_max + config.bounds.carry_bytes_max)
     memory = await _recover(store, blobs, config)
@@ -335,7 +337,8 @@ def start_number(store: Store) -> int:
     Below the number of the next second is room for a million models. If the clock went back and the store is an old copy, peers
     report it (`p2pnode.protocols.gossip.offers`).
     """
-    newest, noted = store.checkpoints.newest, store.note(_START) or ""
+    newest = store.checkpoints.newest
+    noted = store.note(_START) or ""
     last = max(newest.sequence if newest else 0, int(noted) if noted.isdecimal() else 0)
     seconds = max(min(int(time.time()), CLOCK_S_MAX), (last >> START_BITS) + 1)
     number = seconds << START_BITS | secrets.randbits(START_BITS - 1)
@@ -444,9 +447,11 @@ def _core(
 ) -> Core:
     saved = store.checkpoints.newest
     model = ModelState(ready.digest, ready.size, saved.age if saved else 0, ready.steps, start_number(store))
-    schema, outline = ready.schema_digest, ready.outline
+    schema = ready.schema_digest
+    outline = ready.outline
     if config.protocol != config.mode.trains:  # the same models but other messages: the schemas must differ
-        schema, outline = with_encoding(schema, config.protocol), (*outline, f"{ENTRIES} {config.protocol}")
+        schema = with_encoding(schema, config.protocol)
+        outline = (*outline, f"{ENTRIES} {config.protocol}")
     keys = {known.name: getattr(config, known.name) for known in fields(config)}
     keys |= {"local_steps": config.local_steps or LOCAL_STEPS, "code": ready.code, "never_rests": never_rests}
     modes = [settings_of(config.protocol, keys), BudgetSettings(ready.spent)]

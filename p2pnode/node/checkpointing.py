@@ -45,11 +45,16 @@ class CheckpointWriter:
         core_memory: Callable[[], SavedState],
         carried: Iterable[Carried] = (),
     ) -> None:
-        self._records, self._blobs, self._schema = records, blobs, schema
-        self._snapshot, self._core_memory = snapshot, core_memory
+        self._records = records
+        self._blobs = blobs
+        self._schema = schema
+        self._snapshot = snapshot
+        self._core_memory = core_memory
         self._index = records.store.checkpoints
         self._linked = self._before = _digests(carried)  # in the outbox, durably; of the checkpoint before the newest
-        self._number, self._began, self._start = 0, 0.0, time.monotonic()
+        self._number = 0
+        self._began = 0.0
+        self._start = time.monotonic()
         self._spent_s = self._last_s = 0.0
         self.carried = len(self._linked)
 
@@ -65,7 +70,8 @@ class CheckpointWriter:
         Call it before the model changes again. Raises OSError or sqlite3.Error if the checkpoint doesn't count; make a new one
         later.
         """
-        seen, memory = self._snapshot(), self._core_memory()
+        seen = self._snapshot()
+        memory = self._core_memory()
         carried, new = self._link(memory.carried)
         memory = replace(memory, carried=carried)
         checkpoint = Checkpoint(
@@ -82,7 +88,8 @@ class CheckpointWriter:
 
     def _link(self, carried: tuple[Carried, ...]) -> tuple[tuple[Carried, ...], list[Digest]]:
         """Link each carried model into the outbox. Return the models that are there, and the digests of new links."""
-        here, new = [], []
+        here = []
+        new = []
         for one in carried:
             digest = one.signed.offer.digest
             if digest not in self._linked:
@@ -120,7 +127,8 @@ def _digests(carried: Iterable[Carried]) -> frozenset[Digest]:
 
 def recover(store: Store, blobs: Blobs, limits: Limits) -> SavedState:
     """Return the memory in the newest checkpoint; remove all other files from `blobs`. Raises OSError."""
-    memory, newest = NOTHING, store.checkpoints.newest
+    memory = NOTHING
+    newest = store.checkpoints.newest
     if newest is not None and newest.memory:
         try:
             memory = aged(unpacked(newest.memory, limits), time.time() - newest.created)

@@ -42,7 +42,8 @@ SAVE_S = 5.0  # between two saves of the count
 SAVE_S_MIN = 0.5  # on a fast line, where more than `SAVE_SHARE` crosses in 5 s
 SAVE_SHARE = 0.01  # of the budget between two saves
 LOOK_S_MAX = 60.0  # when nothing crosses: a laptop may have slept over midnight
-SILENCE, NO_LIMIT = ByteQuota(0, 0), ByteQuota(2**63 - 1, 2**63 - 1)
+SILENCE = ByteQuota(0, 0)
+NO_LIMIT = ByteQuota(2**63 - 1, 2**63 - 1)
 STATES = {Flow.ALL: "free", Flow.CONTROL: "no models", Flow.NOTHING: "spent"}
 
 log = logging.getLogger(__name__)
@@ -55,7 +56,9 @@ class ActiveHours:
     """Rests of one node. `hours`: None for the whole day. `rest`: called with True at a rest's begin, False at its end."""
 
     def __init__(self, hours: Hours | None, *rest: Callable[[bool], None], clock: Callable[[], float] = time.time) -> None:
-        self._hours, self._rest, self._clock = hours, rest, clock
+        self._hours = hours
+        self._rest = rest
+        self._clock = clock
         self.resting = False
 
     async def run(self) -> None:
@@ -101,11 +104,13 @@ class DailyCount:
     @classmethod
     def resume(cls, budget: int, note: str | None, now: float) -> DailyCount:
         """Continue the count in `note` if it is of today. `now`: seconds since 1970."""
-        day, used = int(now // DAY_S), 0
+        day = int(now // DAY_S)
+        used = 0
         try:
             kept = json.loads(note or "{}")
             if day in (kept["day"], kept["day"] - 1):
-                day, used = int(kept["day"]), max(0, int(kept["used"]))
+                day = int(kept["day"])
+                used = max(0, int(kept["used"]))
         except (ValueError, TypeError, KeyError):
             pass  # no note, or an invalid one
         return cls(budget, day, used)
@@ -119,7 +124,9 @@ class DailyCount:
         day = int(now // DAY_S)
         if day in (self.day, self.day - 1):
             return False
-        self.day, self.used_before, self.crossed_before = day, 0, crossed
+        self.day = day
+        self.used_before = 0
+        self.crossed_before = crossed
         return True
 
     @property
@@ -150,7 +157,10 @@ class DataBudget:
         clock: Callable[[], float] = time.time,
     ) -> None:
         self._budget = budget
-        self._records, self._transport, self._post_event, self._clock = records, transport, post_event, clock
+        self._records = records
+        self._transport = transport
+        self._post_event = post_event
+        self._clock = clock
         self._meter = DailyCount.resume(budget, records.store.note(NOTE) if budget else None, clock())
         self._flow = Flow.ALL
         self._resting = False
@@ -197,7 +207,8 @@ class DataBudget:
         if self._flow is not Flow.ALL:
             self._post_event(BulkAllowed(False))
         while True:
-            before, began = self._crossed, time.monotonic()
+            before = self._crossed
+            began = time.monotonic()
             await asyncio.sleep(self._pause_s())
             if self._meter.turn(self._crossed, self._clock()):
                 self._set_quota()

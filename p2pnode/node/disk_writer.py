@@ -125,7 +125,9 @@ class AccessWriter:
     """
 
     def __init__(self, disk: DiskWriter, access: Access, spawn: Callable[[Coroutine[Any, Any, None]], None]) -> None:
-        self._disk, self._access, self._spawn = disk, access, spawn
+        self._disk = disk
+        self._access = access
+        self._spawn = spawn
         self._turn = asyncio.Lock()
         self._waiting: deque[Change] = deque()  # not durable yet
         loop = asyncio.get_running_loop()
@@ -162,10 +164,12 @@ class LedgerWriter:
     """
 
     def __init__(self, records: DiskWriter, store: LedgerStore) -> None:
-        self._records, self._store = records, store
+        self._records = records
+        self._store = store
         self._waiting: deque[Callable[[], None]] = deque()  # writes that aren't durable yet
         self._batch: list[Log] = []  # of the last of them, while more logs may join it
-        self._hurry, self._turn = asyncio.Event(), asyncio.Lock()
+        self._hurry = asyncio.Event()
+        self._turn = asyncio.Lock()
 
     def log(self, effect: Log) -> None:
         """Write the effect within a minute."""

@@ -122,7 +122,8 @@ class CoreDriver:
 
     def post_early_events(self) -> None:
         """Send the core the events that the transport had before there was a core, then a tick."""
-        early, self._early = self._early or [], None
+        early = self._early or []
+        self._early = None
         for event in (*early, Tick()):
             self.post_event(event)
 
@@ -141,7 +142,8 @@ class CoreDriver:
         return None if ago > IN_USE_S else round(ago, 3)
 
     def _note_identity_in_use(self, peer: PeerId) -> None:
-        now, before = time.monotonic(), self._identity_in_use_at
+        now = time.monotonic()
+        before = self._identity_in_use_at
         self._identity_in_use_at = now
         if now - before > IN_USE_S:
             log.error("another running node has this node's identity, says %s; %s", peer_text(peer), COPIED_FOLDER)

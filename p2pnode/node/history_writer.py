@@ -32,7 +32,8 @@ class LearningLog:
         self._is_share = is_share
         self._said_at = time.monotonic()
         self._new_best_at = -LINE_S  # when a new best was last logged
-        self._last, self._best = "not tested yet", ""
+        self._last = "not tested yet"
+        self._best = ""
         self._merged = False
 
     def tested(self, figures: dict[str, Any], score: Score | None, best: Score | None) -> None:
@@ -92,7 +93,8 @@ class HistoryWriter:
 
     def __init__(self, node: NodeInfo, *, is_share: bool) -> None:
         self._learning_log = LearningLog(is_share=is_share)
-        self._folder, self._who = node.data_dir, {"id": node.peer_id, "name": node.name}
+        self._folder = node.data_dir
+        self._who = {"id": node.peer_id, "name": node.name}
         self._rows: list[Figures] = []  # not written yet
         self._authors: dict[PeerId, None] = {}  # of work merged since the last `merge` row
         self._noted_at = self._tested_at = time.monotonic()
@@ -107,7 +109,8 @@ class HistoryWriter:
         now = time.monotonic()
         passed_s = max(now - self._tested_at, 1e-9)
         shares = {what: round(min((s - self._spent_s.get(what, 0.0)) / passed_s, 1.0), 3) for what, s in spent_s.items()}
-        self._tested_at, self._spent_s = now, dict(spent_s)
+        self._tested_at = now
+        self._spent_s = dict(spent_s)
         self._note("test", {**figures, **shares})
         self._news.set()
 
@@ -156,7 +159,8 @@ class HistoryWriter:
 
     async def write(self) -> None:
         """Write the rows that wait."""
-        rows, self._rows = self._rows, []
+        rows = self._rows
+        self._rows = []
         if not rows:
             return
         try:

@@ -47,7 +47,10 @@ class LedgerJobs:
         name_of: Callable[[PeerId], str] = peer_text,
     ) -> None:
         self._name_of = name_of
-        self._trainer, self._blobs, self._post_event, self._entries = trainer, blobs, post_event, entries
+        self._trainer = trainer
+        self._blobs = blobs
+        self._post_event = post_event
+        self._entries = entries
         self.snapshot = self._newest = snapshot
         self._in_vain = 0  # probes in a row that made no entry
         self.made = TrainedLocally(0, b"", math.nan, 0.0, steps)  # the result of the last probe

@@ -224,7 +224,8 @@ class Node:
         await parts.records.remember(self._driver.snapshot().known, self._driver.links, self.addresses)
 
     def _publish(self) -> None:
-        parts, report = self._running, self.report()
+        parts = self._running
+        report = self.report()
         self._reports.publish(report)
         parts.metrics.model_tested()
         figures = figures_of(parts, report)
@@ -298,7 +299,8 @@ class Node:
             raise ConfigError("'probe' takes addresses as texts")
         from p2pnode.network.libp2p.probe import ProbeIdentity, probe  # heavy, and loaded already where the transport is libp2p
 
-        swarm, schema = swarm_digest(parts.config.swarm), parts.ready.schema_digest
+        swarm = swarm_digest(parts.config.swarm)
+        schema = parts.ready.schema_digest
         identity = ProbeIdentity(parts.records.store.seed, swarm, schema, parts.access, bounds=parts.config.bounds)
         linked = [address for address in addresses if _peer_at(address) in map(peer_text, self._driver.links)]
         free, connected = await asyncio.gather(

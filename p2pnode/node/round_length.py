@@ -24,8 +24,12 @@ class RoundLength:
     """Length of the next round. `step_s`, `handing_s`, `merge_s`: seconds, smoothed; 0 while none was measured."""
 
     def __init__(self) -> None:
-        self.step_s, self.handing_s, self.merge_s = 0.0, 0.0, 0.0
-        self._loss, self._highest_loss = math.nan, 0.0  # of the last round, and the highest of any
+        self.step_s = 0.0
+        self.handing_s = 0.0
+        self.merge_s = 0.0
+        # of the last round, and the highest of any
+        self._loss = math.nan
+        self._highest_loss = 0.0
         self._factor = 1.0  # for small models
 
     def of(self, asked: int, size: int) -> int:

@@ -93,11 +93,19 @@ class ReportStream:
 
 def report_of(parts: Components, uptime_s: float) -> NodeReport:
     """Return the report of this moment."""
-    seen, total, figures = parts.core.snapshot(time.monotonic()), parts.transport.total, parts.jobs.metrics
-    gossip, ledger, entries = seen.of(GossipStatus) or GossipStatus(), seen.of(LedgerStatus), parts.jobs.ledger_jobs
-    age, steps, merges = seen.age, seen.steps, gossip.merges
+    seen = parts.core.snapshot(time.monotonic())
+    total = parts.transport.total
+    figures = parts.jobs.metrics
+    gossip = seen.of(GossipStatus) or GossipStatus()
+    ledger = seen.of(LedgerStatus)
+    entries = parts.jobs.ledger_jobs
+    age = seen.age
+    steps = seen.steps
+    merges = gossip.merges
     if ledger is not None:  # the work of others comes as entries, and the number of steps behind these is an estimate
-        age, steps, merges = entries.made.steps + ledger.updates, entries.made.steps, entries.merges
+        age = entries.made.steps + ledger.updates
+        steps = entries.made.steps
+        merges = entries.merges
     accuracies = (figures.test_metric, figures.alone_metric) if parts.ready.is_share else (None, None)
     return NodeReport(
         age, steps, merges, seen.active_count, figures.train_loss, figures.test_loss, *accuracies,
@@ -115,8 +123,10 @@ def measurements(parts: Components, report: NodeReport, errors: int) -> dict[str
 
 def figures_of(parts: Components, report: NodeReport) -> dict[str, Any]:
     """Return the figures for a row of the node's history (docs/watching.md). None: not known."""
-    seen, name = parts.core.snapshot(time.monotonic()), parts.ready.metric
-    gossip, ledger = seen.of(GossipStatus) or GossipStatus(), seen.of(LedgerStatus)
+    seen = parts.core.snapshot(time.monotonic())
+    name = parts.ready.metric
+    gossip = seen.of(GossipStatus) or GossipStatus()
+    ledger = seen.of(LedgerStatus)
     return {
         "age": _age(report),
         "steps": report.steps or (ledger.own_steps if ledger else 0),
@@ -159,9 +169,11 @@ def status_document(
 def _running_status(parts: Components, driver: CoreDriver, report: NodeReport) -> dict[str, Any]:
     """Return the fields that only a running node has."""
     now = time.monotonic()
-    seen, figures = parts.core.snapshot(now), parts.jobs.metrics
+    seen = parts.core.snapshot(now)
+    figures = parts.jobs.metrics
     gossip = seen.of(GossipStatus) or GossipStatus()
-    access, part = parts.access, gossip.participation
+    access = parts.access
+    part = gossip.participation
     is_banned = not seen.active_count and any(SHUT_OUT in why for why, _ in driver.refusals.values())
     return {
         **asdict(report),
@@ -267,7 +279,8 @@ def installed_version(package: str = "p2pnode") -> str:
 
 def _members(parts: Components, seen: Snapshot, age: int, now: float) -> list[dict[str, Any]]:
     """Return this node, and the other members that share their status, if this node shares its own."""
-    told, budgets = seen.of(PresenceStatus), seen.of(BudgetStatus)
+    told = seen.of(PresenceStatus)
+    budgets = seen.of(BudgetStatus)
     links = tuple(peer.peer for peer in seen.peers if peer.active)[:LINKS_MAX]
     value = parts.jobs.metrics.test_metric
     this = Member(parts.identity.peer, parts.info.name, age, parts.ready.metric, value, installed_version(), links, now)
@@ -331,7 +344,9 @@ def _told_by_peers(known: int) -> dict[str, Any]:
 
 def _peer_list(parts: Components, seen: Snapshot, now: float) -> list[dict[str, Any]]:
     """Return a row for every link, active peers first. The core pings only silent links; the kernel knows other round trips."""
-    rows, traffic, round_trips = [], parts.transport.traffic(), parts.transport.round_trips()
+    rows = []
+    traffic = parts.transport.traffic()
+    round_trips = parts.transport.round_trips()
     ignored = parts.jobs.ledger_jobs.made.ignored
     for peer in sorted(seen.peers, key=lambda p: (not p.active, p.since)):
         moved = traffic.get(peer.peer, Traffic())

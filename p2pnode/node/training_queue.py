@@ -53,12 +53,16 @@ RETRY_S_MIN = 2.0  # after the trainer has given up (it has started several proc
 RETRY_S_MAX = 60.0
 DIVERGENCES_MAX = 3  # in a row: more are no accident
 # A stop waits for the present job to end, and for a checkpoint: a few times what they took before, and at least this.
-SETTLE_S_MIN, SAVE_S_MIN, STOP_PATIENCE = 1.5, 1.2, 4.0
+SETTLE_S_MIN = 1.5
+SAVE_S_MIN = 1.2
+STOP_PATIENCE = 4.0
 DISK_BYTES_PER_S = 50e6  # a slow disk, while nothing was measured (guess)
 # Most bytes a second on average for checkpoints, and as many for best models: 0.36 GB an hour each, which a laptop's disk bears
 # for years
 WEAR_BYTES_PER_S = 100e3
-CHECKPOINT_S_MIN, CHECKPOINT_S_MAX = 60.0, 3600.0  # a power cut may cost a minute's steps, of a large model an hour's
+# a power cut may cost a minute's steps, of a large model an hour's
+CHECKPOINT_S_MIN = 60.0
+CHECKPOINT_S_MAX = 3600.0
 IS_OVER = "the privacy budget is spent, so this node sends no more updates and still receives those of others"
 WAITS = "this node sends no update until a peer has told it what it spent before"
 ANY_JOB = ""  # key in `_failures` of a job that fails altogether, and so delays the others
@@ -135,21 +139,29 @@ class TrainingQueue:
         ledger_jobs: LedgerJobs,
         best: BestModel,
     ) -> None:
-        self._config, self._trainer, self._blobs, self._checkpoint_writer = config, trainer, blobs, checkpoint_writer
+        self._config = config
+        self._trainer = trainer
+        self._blobs = blobs
+        self._checkpoint_writer = checkpoint_writer
         self._batch_size = ready.batch_size
         self._is_private = ready.spent is not None  # then losses decide neither the pace nor the model to keep
         self._is_over = False  # the privacy budget, as last logged
-        self._post_event, self._snapshot = post_event, snapshot
+        self._post_event = post_event
+        self._snapshot = snapshot
         self._on_evaluated: Callable[[], None] = lambda: None
-        self.ledger_jobs, self.best = ledger_jobs, best
+        self.ledger_jobs = ledger_jobs
+        self.best = best
         self._keep_best_after = 0.0  # no best model is written before
         self._queue: asyncio.Queue[Job | _Save] = asyncio.Queue()
         self._unwritten: set[asyncio.Future[None]] = set()  # of callers that want a model written
         self._idle = asyncio.Event()
         self._closing = False
-        self._resting, self._stirred = False, asyncio.Event()  # the latter: a model to write during a rest, or its end
+        # the latter: a model to write during a rest, or its end
+        self._resting = False
+        self._stirred = asyncio.Event()
         now = time.monotonic()
-        self._evaluate_at, self._checkpoint_at = now, now + self._checkpoint_every_s(0)
+        self._evaluate_at = now
+        self._checkpoint_at = now + self._checkpoint_every_s(0)
         self._evaluate_idle_at = now  # from then on, tests while there is no job
         self._checkpoint_after = now  # none is made before
         self._checkpoint_wait_s = RETRY_S_MIN
@@ -161,7 +173,10 @@ class TrainingQueue:
         self._length = RoundLength()
         self._entry_step_s = 0.0  # of a local step in the last round of entries
         self._checkpoint_s = 0.0  # of the last one
-        self._first_steps, self._lowest_loss, self._hurry_until = ready.steps, math.inf, 0  # the last: local steps; 0: no hurry
+        # the last: local steps; 0: no hurry
+        self._first_steps = ready.steps
+        self._lowest_loss = math.inf
+        self._hurry_until = 0
         self.metrics = ModelMetrics()
         self.checkpoint_state = "not yet"
         if ready.spent is not None:
@@ -339,7 +354,8 @@ class TrainingQueue:
             case _Restore():
                 await self.ledger_jobs.restore()
             case _:
-                began, steps = time.monotonic(), self.ledger_jobs.made.steps
+                began = time.monotonic()
+                steps = self.ledger_jobs.made.steps
                 self._note_failure(type(job).__name__, await self.ledger_jobs.do(job))
                 self.spent_s["learning" if isinstance(job, TrainLocally) else "exchanging"] += time.monotonic() - began
                 if isinstance(job, TrainLocally):
@@ -452,10 +468,12 @@ class TrainingQueue:
         result = await self._trainer.ask(EvaluateModel())
         metrics = self.metrics
         metrics.test_loss = _finite(result.test_loss)
-        metrics.test_metric, metrics.alone_metric = _finite(result.test_metric), _finite(result.alone_metric)
+        metrics.test_metric = _finite(result.test_metric)
+        metrics.alone_metric = _finite(result.alone_metric)
         metrics.own_metric = _finite(result.own_metric)
         self._note_trouble(result.trouble and f"test data: {result.trouble}")
-        metrics.tested, metrics.tested_at = True, time.monotonic()
+        metrics.tested = True
+        metrics.tested_at = time.monotonic()
         if metrics.start_loss is None:
             metrics.start_loss = metrics.test_loss
         self._on_evaluated()
@@ -468,14 +486,16 @@ class TrainingQueue:
         """Have rounds follow each other without waiting while the test loss falls. Afterwards they would only cost traffic."""
         steps = self.ledger_jobs.made.steps
         if loss < self._lowest_loss - HURRY_GAIN * abs(loss):
-            self._lowest_loss, self._hurry_until = loss, steps + max(HURRY_STEPS, steps - self._first_steps)
+            self._lowest_loss = loss
+            self._hurry_until = steps + max(HURRY_STEPS, steps - self._first_steps)
         elif steps >= self._hurry_until:
             self._hurry_until = 0
         self._post_event(Hurry(self._hurry_until > 0))
 
     async def _keep_if_best(self) -> None:
         """Save the model that was just tested as the best one, if it is better. May take as much time as checkpoints."""
-        score, began = self.best.score_of(self.metrics.test_metric, self.metrics.test_loss), time.monotonic()
+        score = self.best.score_of(self.metrics.test_metric, self.metrics.test_loss)
+        began = time.monotonic()
         if score is None or not score.beats(self.best.score):
             self.best.state = "ok"  # an earlier best model that couldn't be saved is gone
             return
@@ -490,7 +510,8 @@ class TrainingQueue:
                 log.log(level_of(error), "the best model can't be kept, and is tried again after the next test: %s", error)
             self.best.state = f"failing: {error}"
         else:
-            self.best.state, self.best.score = "ok", score
+            self.best.state = "ok"
+            self.best.score = score
         self._keep_best_after = self._due_again(began, self._pause_s(self._last_model[1]), UPKEEP_SHARE_MAX)
 
     # --- checkpoints ----------------------------------------------------------------------------------------------------
@@ -514,7 +535,9 @@ class TrainingQueue:
             self._checkpoint_after = self._checkpoint_at = time.monotonic() + self._checkpoint_wait_s
             self._checkpoint_wait_s = min(2 * self._checkpoint_wait_s, RETRY_S_MAX)
             raise
-        self.checkpoint_state, self.unsaved_steps, self._checkpoint_wait_s = "ok", 0, RETRY_S_MIN
+        self.checkpoint_state = "ok"
+        self.unsaved_steps = 0
+        self._checkpoint_wait_s = RETRY_S_MIN
         self._checkpoint_s = time.monotonic() - began
         self._checkpoint_after = self._due_again(began, 0.0, UPKEEP_SHARE_MAX)
         self._checkpoint_at = max(self._checkpoint_after, began + self._checkpoint_every_s(result.size))

@@ -34,8 +34,10 @@ class Uploads:
     """Requests of peers, in the order they came. `rate`: most bytes a second that are sent; 0: no limit."""
 
     def __init__(self, blobs: Blobs, transport: Transport, rate: int = 0, clock: Callable[[], float] = time.monotonic) -> None:
-        self._blobs, self._transport = blobs, transport
-        self._rate, self._clock = rate, clock
+        self._blobs = blobs
+        self._transport = transport
+        self._rate = rate
+        self._clock = clock
         self._seats: dict[PeerId, float] = {}  # peers that are served while uploads are slow, and when each last was
         self._waiting: dict[PeerId, deque[SendBlob]] = {}
         self.dropped = 0  # requests beyond `WAITING_MAX`

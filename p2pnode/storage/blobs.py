@@ -21,7 +21,8 @@ from p2pnode.protocols.wire.merkle import leaf as leaf_of
 from p2pnode.protocols.wire.messages import Chunk
 from p2pnode.storage import durable
 
-_PART, _LEAVES = ".part", ".leaves"
+_PART = ".part"
+_LEAVES = ".leaves"
 _NO_LEAF = bytes(DIGEST_BYTES)
 
 
@@ -59,7 +60,8 @@ class Blobs:
 
         Raises OSError. Without room for the rest it returns none.
         """
-        part, noted = self._part(digest), self._leaves(digest)
+        part = self._part(digest)
+        noted = self._leaves(digest)
         leaves: dict[int, bytes | None] = {}
         with suppress(FileNotFoundError), part.open("rb") as file:
             hashes = noted.read_bytes()
@@ -91,7 +93,8 @@ class Blobs:
             return False
         self.path(digest).unlink(missing_ok=True)
         os.link(source, self.path(digest))
-        self._whole[digest], self._trees[digest] = size, tree
+        self._whole[digest] = size
+        self._trees[digest] = tree
         return True
 
     def path(self, digest: Digest) -> Path:
@@ -162,7 +165,8 @@ class Blobs:
             yield None
             return
         with path.open("rb", buffering=0) as file:  # not mapped: a page that the disk can't read would end the process
-            last, fd = min(first + count, len(tree.levels[0])), file.fileno()
+            last = min(first + count, len(tree.levels[0]))
+            fd = file.fileno()
             yield (
                 encode(Chunk(digest, index, tree.proof(index), os.pread(fd, CHUNK_BYTES, index * CHUNK_BYTES)))
                 for index in range(first, last)

@@ -52,7 +52,9 @@ class BestModel:
 
     def __init__(self, folder: Path, metric: str, *, lower_is_better: bool, schema: str) -> None:
         self.path = folder / BEST_FILE
-        self._metric, self._lower_is_better, self._schema = metric, lower_is_better, schema
+        self._metric = metric
+        self._lower_is_better = lower_is_better
+        self._schema = schema
         self.score: Score | None = None
         self.state = "ok"  # for people: `ok`, or `failing` and why
         with suppress(OSError):  # the disk may be read-only; the next model overwrites the file
@@ -84,7 +86,8 @@ FOLDER = "checkpoints"
 OUTBOX = "outbox"
 KEPT = 2  # the newest, and the one before it in case the newest is unreadable
 FOLDER_MODE = 0o700
-_SUFFIX, _NOTE = ".safetensors", ".note"
+_SUFFIX = ".safetensors"
+_NOTE = ".note"
 _DIGITS = 8
 
 
@@ -111,8 +114,10 @@ class Checkpoints:
 
     def __init__(self, folder: Path, warnings: list[str]) -> None:
         """Find the newest sound checkpoint. Raises OSError."""
-        self.folder, self.outbox = folder / FOLDER, folder / OUTBOX
-        self._remarks, self._unreadable = warnings, 0
+        self.folder = folder / FOLDER
+        self.outbox = folder / OUTBOX
+        self._remarks = warnings
+        self._unreadable = 0
         for one in (self.folder, self.outbox):
             if not one.exists():
                 durable.make_folder(one, FOLDER_MODE)
@@ -181,7 +186,8 @@ class Checkpoints:
     def _sound(self) -> Iterator[Checkpoint]:
         """Yield the checkpoints whose files are undamaged, the newest first; put the others aside."""
         for one in noted_in(self.folder, self._remarks):
-            number, path = one.number, self.path(one.number)
+            number = one.number
+            path = self.path(one.number)
             why = _damage(path, one)
             if why is None:
                 yield one
@@ -217,7 +223,8 @@ def noted_in(folder: Path, warnings: list[str]) -> list[Checkpoint]:
     for path in folder.glob(f"*{_NOTE}"):
         try:
             facts = json.loads(remove_checksum(FOLDER, path.read_bytes()))
-            hashed, memory = bytes.fromhex(facts.pop("sha256")), bytes.fromhex(facts.pop("memory"))
+            hashed = bytes.fromhex(facts.pop("sha256"))
+            memory = bytes.fromhex(facts.pop("memory"))
             found.append(Checkpoint(sha256=hashed, memory=memory, **facts))
         except (OSError, ValueError, TypeError, KeyError, AttributeError) as error:
             warnings.append(f"{path.name} of the checkpoints is damaged ({error}); that checkpoint isn't used")

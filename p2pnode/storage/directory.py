@@ -87,7 +87,8 @@ def load_seed(folder: Path) -> bytes:
     try:
         if not path.exists():
             write_seed(path, secrets.token_bytes(KEY_BYTES))
-        mode, data = path.stat().st_mode, path.read_bytes()
+        mode = path.stat().st_mode
+        data = path.read_bytes()
     except OSError as error:
         raise _unusable(folder, error) from None
     if mode & (stat.S_IRWXG | stat.S_IRWXO):
@@ -102,7 +103,8 @@ def seed_in(data: bytes) -> bytes:
     """Return the seed in the bytes of a key file. Raises ValueError, whose text names the file's fault."""
     if len(data) != KEY_FILE_BYTES:
         raise ValueError(f"has {len(data)} bytes instead of {KEY_FILE_BYTES}")
-    seed, checksum = data[:KEY_BYTES], data[KEY_BYTES:]
+    seed = data[:KEY_BYTES]
+    checksum = data[KEY_BYTES:]
     if checksum != checksum_of(KEY_FILE, seed):
         raise ValueError("is damaged: its checksum is wrong")
     return seed

@@ -156,7 +156,8 @@ def _replace(path: Path, why: str) -> str:
     """Replace a damaged database by a new one with the readable rows of `TAKEN_OVER`. Return a text for people."""
     lost: list[str] = []
     legible = [(table, row) for table in TAKEN_OVER for row in _legible(path, table, lost)]
-    aside, new = durable.quarantine_path(path), durable.temporary_of(path)
+    aside = durable.quarantine_path(path)
+    new = durable.temporary_of(path)
     for suffix in ("", "-wal"):
         if _beside(path, suffix).exists() and not _beside(aside, suffix).exists():
             durable.link(_beside(path, suffix), _beside(aside, suffix))
@@ -214,7 +215,8 @@ class LedgerStore:
     """Tables of the ledger in an open database."""
 
     def __init__(self, db: sqlite3.Connection, folder: Path) -> None:
-        self._db, self._folder = db, folder
+        self._db = db
+        self._folder = folder
         self.scope = b""  # of the ledger in this database, once `load` has named it
         self._counts: Digest | None = None  # the snapshot that the database names
 
@@ -233,7 +235,8 @@ class LedgerStore:
                 f"the ledger in {self._folder} is of another swarm, task or recipe; go back to that one or choose another "
                 "--data-dir"
             )
-        self.scope, self._counts = scope, digest
+        self.scope = scope
+        self._counts = digest
         runs = rows(self._db, "runs", "ORDER BY author, first")
         proofs = rows(self._db, "proofs", "ORDER BY signature")
         restored = SavedLedger(
@@ -291,7 +294,8 @@ class LedgerStore:
             )
             pasts = [(log_id(author_of(mark.log), 0), mark.log) for mark in cut if is_past(mark.log)]
             self._db.executemany("DELETE FROM runs WHERE author BETWEEN ? AND ?", pasts)
-        before, self._counts = self._counts, snapshot[0]
+        before = self._counts
+        self._counts = snapshot[0]
         if before not in (None, snapshot[0]):
             with suppress(OSError):  # the next start tries again
                 durable.unlink(snapshot_path(self._folder, before))
@@ -341,7 +345,8 @@ class Store:
 
         `links`: the connected peers and their addresses.
         """
-        now, links = time.time(), links or {}
+        now = time.time()
+        links = links or {}
         before = {peer: how for peer, _, _, *how in rows(self._db, "peers")}  # of the last link: address, via, time
         with self._db:
             for contact in contacts:

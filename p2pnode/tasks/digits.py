@@ -20,7 +20,9 @@ from p2pnode.tasks.balanced import BalancedCrossEntropy
 from p2pnode.tasks.task import Shard, Task
 
 TRAIN_SAMPLES = 1437
-PIXEL_MEAN, PIXEL_DEVIATION = 4.88, 6.02  # of the training images
+# of the training images
+PIXEL_MEAN = 4.88
+PIXEL_DEVIATION = 6.02
 # Clipping at about the median |gradient| of a start keeps the heavy tail of projected gradients from ruining the model. At this
 # rate 4 to 8 nodes of Dirichlet 0.3 learn steadily, though each is up to some 80 of the others' steps behind.
 SCALARS = Recipe(lr=0.001, epsilon=0.01, scale=2.0)

@@ -44,7 +44,10 @@ def evaluate(
     `beat` is called after each batch. `complain` is called when the metric fails for a model, which then has none. `with_losses`:
     compute losses; else they are zero.
     """
-    metric, losses, sums, counted = metric_of(task), dict[int, float](), dict[int, float | None](), 0
+    metric = metric_of(task)
+    losses = dict[int, float]()
+    sums = dict[int, float | None]()
+    counted = 0
     for inputs, targets, count in samples.batches(evaluation_batch(task)):
         for index, out in enumerate(outputs(inputs)):
             loss = float(task.loss(out, targets)) if with_losses else 0.0
@@ -131,7 +134,8 @@ def useless_samples(
     task: Task, model: nn.Module, samples: Samples, indices: Iterable[int], beat: Callable[[], None] = lambda: None
 ) -> dict[int, str]:
     """Return the samples whose loss alone isn't finite, with the reason. Empty if most aren't: then the model is at fault."""
-    indices, found = list(indices), dict[int, str]()
+    indices = list(indices)
+    found = dict[int, str]()
     with evaluating(model), autocast(task, device_of(model)):
         for index in indices:
             try:

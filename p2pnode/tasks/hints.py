@@ -65,7 +65,8 @@ def _of_targets(outputs: Any, targets: Any) -> str:
     labels = _labels(outputs, targets)
     if labels is not None and outputs.shape[1] > 1 and not 0 <= labels[0] <= labels[1] < outputs.shape[1]:
         return _range(*labels, outputs)
-    remedy, (first, *more) = "", (tuple(outputs.shape) or (1,))
+    remedy = ""
+    (first, *more) = tuple(outputs.shape) or (1,)
     cast = "" if outputs.dtype == targets.dtype else f".to({outputs.dtype})"
     if outputs.shape == targets.shape:
         remedy = cast and f"targets{cast}"

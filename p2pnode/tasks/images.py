@@ -156,7 +156,8 @@ def mnist_images() -> Images:
     """Return 8,000 training and 2,000 test images. Raises ConfigError when they can't be had."""
     images, labels = _read("mnist/t10k", 0.1307, 0.3081)
     order = torch.from_numpy(np.random.default_rng(MNIST_SPLIT_SEED).permutation(len(labels)))
-    train, test = order[:MNIST_TRAIN_SAMPLES], order[MNIST_TRAIN_SAMPLES:]
+    train = order[:MNIST_TRAIN_SAMPLES]
+    test = order[MNIST_TRAIN_SAMPLES:]
     return Images(images[train], labels[train], images[test], labels[test])
 
 

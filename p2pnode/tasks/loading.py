@@ -84,7 +84,8 @@ def spec_of(task: str | TaskFunction) -> str:
     if isinstance(task, str):
         place, colon, name = task.rpartition(":")
         return f"{Path(place).expanduser().absolute()}:{name}" if colon and place.endswith(".py") else task
-    module, name = getattr(task, "__module__", "") or "", getattr(task, "__qualname__", "")
+    module = getattr(task, "__module__", "") or ""
+    name = getattr(task, "__qualname__", "")
     where = _module_address(module) if module and name else None
     found: object = sys.modules.get(module)
     for part in name.split("."):
@@ -145,7 +146,8 @@ def _load_file(spec: str, path: Path) -> ModuleType:
 
     Imported once, as by Python, and again when it has changed: a simulation's nodes share the file's top-level values.
     """
-    place, changed = path.absolute(), path.stat().st_mtime_ns
+    place = path.absolute()
+    changed = path.stat().st_mtime_ns
     if (known := _LOADED.get(place)) is not None and known[0] == changed:
         return known[1]
     root, name = _package(place)
@@ -174,7 +176,8 @@ def _load_file(spec: str, path: Path) -> ModuleType:
 def _package(place: Path) -> tuple[Path, str]:
     """Return the folder that a file's imports start from, and the file's module name: a dotted one if it is in a package."""
     stem = place.stem.replace(".", "_")  # a dot would make it a part of a package
-    root, names = place.parent, [stem]
+    root = place.parent
+    names = [stem]
     while (root / "__init__.py").is_file() and root.name.isidentifier():
         names.insert(0, root.name)
         root = root.parent
@@ -201,7 +204,8 @@ def _users_code(what: str, remedy: str = "correct it") -> Iterator[None]:
 
     `sys.argv` has no arguments meanwhile: a script that reads its own must not get ours.
     """
-    arguments, sys.argv = sys.argv, sys.argv[:1]
+    arguments = sys.argv
+    sys.argv = sys.argv[:1]
     try:
         yield
     except ConfigError:

@@ -21,12 +21,16 @@ from torch.nn.functional import gelu, linear, scaled_dot_product_attention
 
 from p2pnode.errors import ConfigError
 
-WIDTH, HEADS, LAYERS, INNER = 384, 12, 6, 1536
+WIDTH = 384
+HEADS = 12
+LAYERS = 6
+INNER = 1536
 EPSILON = 1e-12  # of the normalisations
 TOKENS_MAX = 48  # of a sentence, with its two marks; 4 % of the review sentences are longer and are cut
 PADDING = 0  # the token for no word
 
-REPOSITORY, REVISION = "sentence-transformers/all-MiniLM-L6-v2", "1110a243fdf4706b3f48f1d95db1a4f5529b4d41"
+REPOSITORY = "sentence-transformers/all-MiniLM-L6-v2"
+REVISION = "1110a243fdf4706b3f48f1d95db1a4f5529b4d41"
 _FILES_SHA256 = {
     "model.safetensors": "53aa51172d142c89d9012cce15ae4d6cc0ca6895895114379cacb4fab128d9db",
     "tokenizer.json": "be50c3628f2bf5bb5e3a7f17b1f74611b2561a3a27eeab05e5aa30f411572037",
@@ -57,7 +61,8 @@ class MiniLM(nn.Module):
     def forward(self, tokens: Tensor, count: int = LAYERS) -> Tensor:
         real = tokens != PADDING
         longest = int(real.sum(1).max())
-        tokens, real = tokens[:, :longest], real[:, :longest]
+        tokens = tokens[:, :longest]
+        real = real[:, :longest]
         hidden: Tensor = self.norm(self.words[tokens] + self.places[:longest]) * real.unsqueeze(2)
         for block in self.blocks[:count]:
             hidden = through(block, hidden, real)
@@ -108,7 +113,8 @@ def pretrained() -> MiniLM:
     model = MiniLM(stored["embeddings.word_embeddings.weight"], places)
     ours = {f"norm.{kind}": stored[f"embeddings.LayerNorm.{kind}"] for kind in ("weight", "bias")}
     for index in range(LAYERS):
-        theirs, layer = f"encoder.layer.{index}", f"blocks.{index}"
+        theirs = f"encoder.layer.{index}"
+        layer = f"blocks.{index}"
         for kind in ("weight", "bias"):
             parts = [stored[f"{theirs}.attention.self.{part}.{kind}"] for part in ("query", "key", "value")]
             ours[f"{layer}.self_attn.in_proj_{kind}"] = torch.cat(parts)

@@ -40,7 +40,8 @@ _shared: dict[tuple[object, ...], tuple[NDArray[Any], list[Indices]]] | None = N
 def partitions_shared() -> Iterator[None]:
     """Share divisions among the nodes of one process in this context: the same data are divided once."""
     global _shared
-    before, _shared = _shared, {}
+    before = _shared
+    _shared = {}
     try:
         yield
     finally:
@@ -52,7 +53,8 @@ def _once_for_all(divide: Callable[..., list[Indices]]) -> Callable[..., list[In
 
     @wraps(divide)
     def divided(values: ArrayLike, *given: object) -> list[Indices]:
-        flat, way = np.asarray(values).reshape(-1), (divide, *given)
+        flat = np.asarray(values).reshape(-1)
+        way = (divide, *given)
         if _shared is None:
             return divide(flat, *given)
         known = _shared.get(way)
@@ -100,8 +102,10 @@ def _top_up(parts: list[Indices], least: int, rng: np.random.Generator) -> list[
     for poor in range(len(parts)):
         while sizes[poor] < least:
             rich = sizes.argmax()
-            given, shuffled = min(least - sizes[poor], sizes[rich] - least), rng.permutation(parts[rich])
-            parts[poor], parts[rich] = np.concatenate([parts[poor], shuffled[:given]]), shuffled[given:]
+            given = min(least - sizes[poor], sizes[rich] - least)
+            shuffled = rng.permutation(parts[rich])
+            parts[poor] = np.concatenate([parts[poor], shuffled[:given]])
+            parts[rich] = shuffled[given:]
             sizes[poor] += given
             sizes[rich] -= given
     return parts
@@ -120,7 +124,8 @@ def by_classes(labels: NDArray[Any], count: int, seed: int, each: int) -> list[I
             f"{count} nodes with {each} of {len(values)} classes each can't hold all data; give them {least} to {len(values)}."
         )
     rng = np.random.default_rng([seed, count, each])
-    deck, parts = list[int](), [list[Indices]() for _ in range(count)]
+    deck = list[int]()
+    parts = [list[Indices]() for _ in range(count)]
     holders: list[list[int]] = [[] for _ in values]
     for node in range(count):
         for _ in range(each):

@@ -65,7 +65,8 @@ class Samples:
     ) -> None:
         if type(data) is TensorDataset and len(data.tensors) == 2 and collate is None:  # not a subclass, which may augment
             data = (data.tensors[0], data.tensors[1])
-        self.device, self.workers = device, workers
+        self.device = device
+        self.workers = workers
         self.unreadable: dict[int, str] = {}
         self.left_out: dict[int, str] = {}
         self.is_whole = isinstance(data, tuple)  # tensors, not a Dataset
@@ -118,7 +119,8 @@ class Samples:
 
     def readable(self, order: Iterable[Indices]) -> Iterator[Batch]:
         """Yield the batches of `order`, except those without a readable sample. Raises SampleError when no batch has one."""
-        found, why = False, SampleError("there are no samples")
+        found = False
+        why = SampleError("there are no samples")
         for indices in order:
             try:
                 yield self.take(indices)
@@ -155,10 +157,12 @@ class _Reader:
     """Reader of a Dataset's batches, here or in a worker process."""
 
     def __init__(self, data: Any, collate: Callable[[list[Any]], tuple[Any, Any]] | None) -> None:
-        self.data, self._collate = data, collate
+        self.data = data
+        self._collate = collate
 
     def __getitem__(self, indices: Indices) -> _Read:
-        samples, faults = Numbered(), dict[int, str]()
+        samples = Numbered()
+        faults = dict[int, str]()
         for index in map(int, indices):
             try:
                 samples.append((index, self.data[index]))
@@ -301,7 +305,8 @@ class Shuffled:
 
     def __init__(self, count: int | Callable[[], int], size: int, rng: np.random.Generator) -> None:
         self._counted = count if callable(count) else lambda: count
-        self._size_max, self._rng = size, rng
+        self._size_max = size
+        self._rng = rng
         self._count = self._counted()  # in this epoch
         self._before: Position = {}  # the generator as it was before this epoch's order was drawn
         self._order: NDArray[np.int64] | None = None
@@ -328,7 +333,8 @@ class Shuffled:
 
     def _begin(self) -> None:
         self._before = dict(self._rng.bit_generator.state)
-        self._order, self._at = self._rng.permutation(self._count), 0
+        self._order = self._rng.permutation(self._count)
+        self._at = 0
 
     def position(self) -> Position:
         """Return the position: the generator before this epoch, and the place in it (None: no epoch has begun)."""
@@ -342,7 +348,8 @@ class Shuffled:
         If there are more samples than then, the epoch goes on with those that it began with.
         """
         try:
-            count, at = position["count"], position["at"]
+            count = position["count"]
+            at = position["at"]
             if not isinstance(count, int) or not 0 < count <= self._counted() or position["size"] != min(self._size_max, count):
                 return False
             self._rng.bit_generator.state = position["rng"]

@@ -63,7 +63,8 @@ class Top(nn.Module):
     def forward(self, hidden: Tensor) -> Tensor:
         real = hidden.any(2)
         longest = int(real.sum(1).max())  # padding that no sentence of the batch needs isn't computed
-        hidden, real = hidden[:, :longest].to(self.head.weight.dtype), real[:, :longest]
+        hidden = hidden[:, :longest].to(self.head.weight.dtype)
+        real = real[:, :longest]
         scores: Tensor = HEAD_GAIN * self.head(mean(through(self.block, hidden, real)))
         return scores
 
@@ -75,7 +76,8 @@ class Sentences(Dataset[tuple[Tensor, Tensor]]):
     """
 
     def __init__(self, sentences: list[str], labels: Tensor) -> None:
-        self._tokens, self._labels = tokenise(sentences), labels
+        self._tokens = tokenise(sentences)
+        self._labels = labels
         self._hidden: dict[int, Tensor] = {}
 
     def __len__(self) -> int:
@@ -117,7 +119,8 @@ def _language_model() -> MiniLM:
 @cache
 def reviews() -> tuple[list[str], Tensor]:
     """Return all sentences, the test sentences first, and their labels: 1 for praise."""
-    texts, labels = [], []
+    texts = []
+    labels = []
     for label, kind in enumerate(("neg", "pos")):
         name = f"text/rt-polarity.{kind}"
         content = content_of(name, _SOURCE + f"rt-polarity.{kind}", _SHA256[name], packed=False)

@@ -40,5 +40,6 @@ def failure_location(error: BaseException) -> str:
 
 def kind_of(value: object) -> str:
     """Return the kind of a value that should be a number: `a tensor of shape (3,)`, `dict`."""
-    name, shape = type(value).__name__, getattr(value, "shape", None)
+    name = type(value).__name__
+    shape = getattr(value, "shape", None)
     return name if shape is None else f"a {name.lower()} of shape {tuple(shape)}"

@@ -220,7 +220,8 @@ def _try_data(task: Task, *fields: str) -> None:
     task.model.eval()
     try:
         for field in fields:
-            samples, size = Samples.of(task, field, device_of(task.model)), evaluation_batch(task)
+            samples = Samples.of(task, field, device_of(task.model))
+            size = evaluation_batch(task)
             indices = _tried(getattr(task, field), len(samples))
             for at in range(0, len(indices), size):
                 _try_batch(field, task, samples, indices[at : at + size])
@@ -229,7 +230,8 @@ def _try_data(task: Task, *fields: str) -> None:
 
 
 def _try_batch(field: str, task: Task, samples: Samples, indices: list[int]) -> None:
-    outputs, batch = None, None
+    outputs = None
+    batch = None
     try:
         batch = samples.take(indices)
         with autocast(task, samples.device):

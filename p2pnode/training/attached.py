@@ -54,7 +54,8 @@ log = logging.getLogger(__name__)
 
 def _listener(folder: Path) -> socket.socket:
     """Return a listening socket in `folder`, which only its owner can open. Raises ConfigError."""
-    listener, path = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM), folder / LOOP_SOCKET
+    listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    path = folder / LOOP_SOCKET
     try:
         path.unlink(missing_ok=True)
         with socket_address(folder, LOOP_SOCKET) as address:
@@ -74,7 +75,10 @@ class AttachedLoop:
     pid = None  # the loop isn't a process of ours
 
     def __init__(self, settings: TrainerSettings, blobs: Path, loop: socket.socket | None = None) -> None:
-        self._settings, self._blobs, self._loop, self._stays = settings, blobs, loop, loop is None
+        self._settings = settings
+        self._blobs = blobs
+        self._loop = loop
+        self._stays = loop is None
         self._server: asyncio.Server | None = None
         self._streams: Streams | None = None
         self._arrivals: asyncio.Queue[Streams | None] = asyncio.Queue()  # None: waiting ends
@@ -82,7 +86,8 @@ class AttachedLoop:
         self._steps = 0  # of that model or checkpoint
         self._is_private: bool | None = None  # as the first loop was
         self._code = ""  # of entries, in ledger mode
-        self._turns, self._told_to_finish = Turns(), False
+        self._turns = Turns()
+        self._told_to_finish = False
 
     @property
     def trouble(self) -> str:
@@ -174,13 +179,17 @@ class AttachedLoop:
         """Remember the model and the steps that the next loop goes on from."""
         match answer:
             case Ready(digest=digest, steps=steps):
-                self._last, self._steps = self._blobs / digest.hex(), steps
+                self._last = self._blobs / digest.hex()
+                self._steps = steps
             case Trained(digest=digest, steps=steps):
-                self._last, self._steps = self._blobs / digest.hex(), self._steps + steps
+                self._last = self._blobs / digest.hex()
+                self._steps = self._steps + steps
             case Merged(digest=digest):
                 self._last = self._blobs / digest.hex()
             case CheckpointResult(steps=steps) if isinstance(request, WriteCheckpoint):
-                self._settings, self._last, self._steps = replace(self._settings, resume=request.path), None, steps
+                self._settings = replace(self._settings, resume=request.path)
+                self._last = None
+                self._steps = steps
 
     async def restore(self, history: History) -> RestoreResult:
         """See `Trainer.restore`."""
@@ -202,7 +211,8 @@ class AttachedLoop:
 
     async def stop(self) -> None:
         """Hang up, and accept no other loop. Pending requests get a TrainerError."""
-        self._told_to_finish, self._stays = True, False
+        self._told_to_finish = True
+        self._stays = False
         if self._server is not None:
             self._server.close()
             with suppress(OSError):
@@ -212,6 +222,7 @@ class AttachedLoop:
         await self._turns.finish()
 
     def _hang_up(self) -> None:
-        streams, self._streams = self._streams, None
+        streams = self._streams
+        self._streams = None
         if streams is not None:
             streams[1].close()

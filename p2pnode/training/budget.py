@@ -57,11 +57,14 @@ def open_budget(private: Private | None, folder: Path, settings: TrainerSettings
 
     Raises ConfigError if the node was private and isn't now, or the other way round: one model can't be both.
     """
-    kept, steps, path = None, 0, folder / BUDGET_FILE
+    kept = None
+    steps = 0
+    path = folder / BUDGET_FILE
     with suppress(ConfigError):  # the code that needs this file reports its faults
         if settings.resume is not None:
             saved = CheckpointFile(settings.resume)
-            kept, steps = saved.state.get(CHECKPOINT_KEY), saved.steps
+            kept = saved.state.get(CHECKPOINT_KEY)
+            steps = saved.steps
     if private is None:
         if kept is not None or path.exists():
             raise ConfigError(WAS_PRIVATE.format(folder))
@@ -77,7 +80,8 @@ class Budget:
     def __init__(self, private: Private, path: Path | None = None, at_least: Iterable[list[int]] = ()) -> None:
         if missing := [name for name in ("opacus", "dp_accounting") if find_spec(name) is None]:
             raise ConfigError(f"private training needs {' and '.join(missing)}; run: pip install 'p2pnode[private]'")
-        self.private, self._path = private, path
+        self.private = private
+        self._path = path
         self._saved: dict[str, Any] = {"epsilon": 0.0, "limit": private.epsilon, "delta": private.delta, "history": []}
         try:
             if path is not None and path.exists():
@@ -108,7 +112,9 @@ class Budget:
 
     def noise_for(self, rate: int) -> int:
         """Return the least noise with which all remaining steps at this sampling `rate` fit the budget; 0 if it is spent."""
-        left, history, private = self.private.steps - steps_in(self.history), self.history, self.private
+        left = self.private.steps - steps_in(self.history)
+        history = self.history
+        private = self.private
         if left <= 0 or len(history) >= HISTORY_MAX or self._is_handed_on:
             return 0
         if rate not in self._noises:
@@ -134,8 +140,11 @@ class Budget:
     def spent(self, asked: Account | None = None, rate: int = 0) -> Spent:
         """Save the steps, and return them with their epsilon. `rate`: of the next step; 0: its noise isn't ours to choose."""
         if asked is not None and (history := united(self.history, asked.heard)) != self.history:
-            self.history, self._noises = history, {}
+            self.history = history
+            self._noises = {}
         self.save(always=asked is not None)
-        history, private, epsilon = self.history, self.private, self.epsilon
+        history = self.history
+        private = self.private
+        epsilon = self.epsilon
         is_over = not self.noise_for(rate) if rate else epsilon > private.epsilon or self._is_handed_on
         return Spent(history[:HISTORY_MAX], epsilon, private.epsilon, private.delta, is_over, private.steps)

@@ -47,7 +47,8 @@ class Turns:
     """Conversations with a trainer, one after the other. A cancelled caller doesn't leave half a conversation behind."""
 
     def __init__(self) -> None:
-        self._lock, self._tasks = asyncio.Lock(), set[asyncio.Task[Any]]()
+        self._lock = asyncio.Lock()
+        self._tasks = set[asyncio.Task[Any]]()
 
     async def take(self, work: Awaitable[Result]) -> Result:
         """Return the result of `work`, which begins after all earlier work and runs to its end."""
@@ -155,7 +156,8 @@ class Child:
     async def _frame(self, patience_s: float) -> list[Any]:
         """Return the next frame. Raises CrashError after `patience_s` seconds of silence in which this process was awake."""
         coming = asyncio.ensure_future(self._read())
-        clock, silent_s = asyncio.get_running_loop().time, 0.0
+        clock = asyncio.get_running_loop().time
+        silent_s = 0.0
         try:
             while True:
                 began = clock()

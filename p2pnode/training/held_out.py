@@ -33,9 +33,12 @@ class HeldOut:
     """
 
     def __init__(self, task: Task, model: nn.Module, samples: Samples, rng: np.random.Generator) -> None:
-        self._task, self._model, self._metric = task, model, metric_of(task)
+        self._task = task
+        self._model = model
+        self._metric = metric_of(task)
         self._is_accuracy = self._metric.percent and not self._metric.lower_is_better
-        indices, size = validation_indices(len(samples), rng, SAMPLES).tolist(), evaluation_batch(task)
+        indices = validation_indices(len(samples), rng, SAMPLES).tolist()
+        size = evaluation_batch(task)
         self._batches = list(samples.readable(indices[at : at + size] for at in range(0, len(indices), size)))
         self._count = max(1, len(indices))
         self._loss_max = math.inf
@@ -55,12 +58,14 @@ class HeldOut:
 
     def _undone(self, own: float, common: float) -> float:
         """Return the share of what was learned that is lost where the loss rises from `own` to `common`."""
-        learned, lost = self._untrained - own, common - min(own, self._untrained)
+        learned = self._untrained - own
+        lost = common - min(own, self._untrained)
         return lost / max(learned, LEARNED_MIN * abs(self._untrained), 1e-9) if math.isfinite(lost) else 0.0
 
     def _scores(self) -> tuple[float, float, float]:
         """Return the mean losses of tests and of training, and the accuracy; NaN if the metric isn't an accuracy."""
-        found, balanced = [], isinstance(self._task.loss, BalancedCrossEntropy)
+        found = []
+        balanced = isinstance(self._task.loss, BalancedCrossEntropy)
         with evaluating(self._model), autocast(self._task, device_of(self._model)):
             for inputs, targets, count in self._batches:
                 out = outputs_for(self._model, inputs)
@@ -80,7 +85,8 @@ class HeldOut:
 
         A user's own loss may have a state, or may need more than one sample.
         """
-        known, whole = self._task.loss, isinstance(out, Tensor) and isinstance(targets, Tensor) and out.dim() > 0
+        known = self._task.loss
+        whole = isinstance(out, Tensor) and isinstance(targets, Tensor) and out.dim() > 0
         if whole and len(out) == len(targets) == count and (getattr(known, "__module__", None) or "").startswith(STATELESS):
             with suppress(Exception):  # not every loss can be computed for all samples at once
                 each = torch.func.vmap(lambda one, target: known(one[None], target[None]))(out, targets)

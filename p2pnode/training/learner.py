@@ -118,8 +118,10 @@ class Learner:
     ) -> None:
         """Load task and model. Raises ConfigError for a bad task, device, merge rule, file to resume from or disk."""
         torch.set_num_threads(settings.threads)
-        self.settings, self.blobs = settings, blobs
-        self.interrupt, self.heartbeat = interrupt or threading.Event(), heartbeat or Heartbeat()
+        self.settings = settings
+        self.blobs = blobs
+        self.interrupt = interrupt or threading.Event()
+        self.heartbeat = heartbeat or Heartbeat()
         self.device = device_named(settings.device)
         if self.device.type == "cuda":  # else a beat would stand for queued kernels, not for finished work
             self.heartbeat.wait_for_device = lambda: torch.cuda.synchronize(self.device)
@@ -161,9 +163,12 @@ class Learner:
         self._merged_home: State = {}  # tensors of the last merged model that peers don't get (`Merger.last`)
         torch.manual_seed(int(_random(settings, 5, steps).integers(1 << 62)))  # dropout and the like
         self._searched_tests = False
-        self._handed_steps, self._unhanded_s = steps, 0.0  # steps that peers know of, seconds spent on those they don't
+        # steps that peers know of, seconds spent on those they don't
+        self._handed_steps = steps
+        self._unhanded_s = 0.0
         self.sparse: SparseLearner | None = None
-        self.code, self.agreed = "", with_encoding(self.schema.digest, self.encoding.name)
+        self.code = ""
+        self.agreed = with_encoding(self.schema.digest, self.encoding.name)
         beat = self.heartbeat.beat
         self.host = TaskModel(self.local, self.schema, self.encoding, blobs, self.validation, beat, handed)
         self.ledger = None if settings.protocol == "models" else self._use_ledger(model)
@@ -195,7 +200,8 @@ class Learner:
         return open_budget(private, self.blobs.parent, self.settings)
 
     def _merger(self, rule: MergeRule, untrained_loss: float) -> Merger:
-        model, settings = self.task.model, self.settings
+        model = self.task.model
+        settings = self.settings
         if self.budget is not None:
             rule = unmatched(rule)
         elif settings.protocol == "models":
@@ -228,7 +234,8 @@ class Learner:
 
     def _validation_batches(self, model: nn.Module) -> tuple[list[Batch], float]:
         """Return batches of local samples to judge merged models by, as large as the task allows, and the loss of `model`."""
-        samples, size = self.samples, evaluation_batch(self.task)
+        samples = self.samples
+        size = evaluation_batch(self.task)
         indices = validation_indices(len(samples), _random(self.settings, 4), VALIDATION_BATCHES_MAX * size).tolist()
         while True:
             batches = list(samples.readable(indices[at : at + size] for at in range(0, len(indices), size)))
@@ -241,7 +248,8 @@ class Learner:
 
     def _use_ledger(self, model: nn.Module) -> SumLearner:
         """Define the common parameters, from now on, as those of the model that was just written plus a sum of entries."""
-        settings, beat = self.settings, self.heartbeat.beat
+        settings = self.settings
+        beat = self.heartbeat.beat
         if settings.protocol == "sparse":
             if self.task.share is not None:
                 raise ConfigError(f"task '{settings.task}' keeps parameters at home (share); set protocol to models for that.")
@@ -251,7 +259,8 @@ class Learner:
                 raise ConfigError(f"task '{settings.task}' can't learn by sparse updates: {error}.") from None
             self.code = sparse.code.name
             self.agreed = agreed_digest(self.schema, self.code.encode(), sparse.live, self.tree.digest)
-            scope, held_out = scope_of(settings.swarm, self.agreed), HeldOut(self.task, model, self.test, _random(settings, 9))
+            scope = scope_of(settings.swarm, self.agreed)
+            held_out = HeldOut(self.task, model, self.test, _random(settings, 9))
             compare = lambda values: Comparison(0.0) if self.budget else held_out.compare(sparse.shown(values))  # noqa: E731
             self.sparse = SparseLearner(sparse, self.local, scope, self.blobs, beat, settings.cycle_s, compare=compare)
             return self.sparse
@@ -291,7 +300,9 @@ class Learner:
 
         A model that can't be written is trained on, and handed over with all its steps when there is room.
         """
-        began, write_error, host = time.perf_counter(), "", self.host
+        began = time.perf_counter()
+        write_error = ""
+        host = self.host
         self._merged_home = self._state_at_home() if self.merger.is_merged else {}
         self.merger.begin_steps(host, steps)
         loss = self.local.learn(steps, age)
@@ -331,7 +342,9 @@ class Learner:
 
     def evaluate(self) -> Evaluation:
         """Return test loss and metric. The copy that never merges first catches up with the node's local steps."""
-        beat, model, began = self.heartbeat.beat, self.local.model, time.perf_counter()
+        beat = self.heartbeat.beat
+        model = self.local.model
+        began = time.perf_counter()
         own = evaluate_module(self.task, model, self.test, beat)[1] if self.sparse else None
         complaints: list[str] = []
         with self._shown_model():
@@ -340,18 +353,21 @@ class Learner:
                 self._searched_tests = True  # once: if all losses are infinite, the model is at fault
                 self.test.left_out = useless_samples(self.task, model, self.test, range(len(self.test)), beat)
                 loss, metric = evaluate_module(self.task, model, self.test, beat)
-            alone, baseline = None, self.isolated_baseline
+            alone = None
+            baseline = self.isolated_baseline
             if baseline is not None:
                 if baseline.steps < self.local.steps:
                     baseline.learn(self.local.steps - baseline.steps, baseline.steps)
                 if baseline.steps == self.local.steps:  # else it was interrupted: no figure is better than an unfair one
                     alone = evaluate_module(self.task, baseline.model, self.test, beat)[1]
-            tested, trouble = len(self.test) - len(self.test.left_out), self.test.trouble or "".join(complaints[:1])
+            tested = len(self.test) - len(self.test.left_out)
+            trouble = self.test.trouble or "".join(complaints[:1])
             return Evaluation(loss, metric, alone, tested, time.perf_counter() - began, trouble, own)
 
     def _state_at_home(self) -> State:
         """Return copies of all tensors that peers don't get: trained ones and buffers."""
-        state, parameters = tensors.state_of(self.local.model), tensors.parameters_of(self.local.model)
+        state = tensors.state_of(self.local.model)
+        parameters = tensors.parameters_of(self.local.model)
         buffers = {name: value.clone() for name, value in state.items() if name not in parameters and name not in self.names}
         return buffers | {name: value for name, value in self.host.home.items() if name in state}  # tied ones have one name there
 
@@ -363,7 +379,8 @@ class Learner:
     @contextmanager
     def _shown_model(self) -> Iterator[ExitStack]:
         """Show the model for people in this context: the last merged one, or the common one where a working model is trained."""
-        model, last = self.local.model, self._last_merged()
+        model = self.local.model
+        last = self._last_merged()
         with ExitStack() as shown:
             if last is not None:
                 shown.callback(remember(tensors.state_of(model, last).values()))
@@ -376,7 +393,8 @@ class Learner:
 
     def save(self, path: Path, metadata: dict[str, str], *, for_me: bool = False) -> None:
         """See `SaveModel`. Raises ConfigError."""
-        model, steps = self.local.model, self.local.steps
+        model = self.local.model
+        steps = self.local.steps
         told = {**metadata, "steps": str(steps), "schema": self.schema.digest.hex()}
         working = copied(model) if for_me else {}
         with self._shown_model() as afterwards:
@@ -394,7 +412,9 @@ class Learner:
 
     def checkpoint(self, path: Path, metadata: dict[str, str]) -> CheckpointResult:
         """Write everything that decides the next steps, durable at `path`. Raises DiskError, with nothing changed there."""
-        began, warnings, whole = time.perf_counter(), list[str](), Tensors()
+        began = time.perf_counter()
+        warnings = list[str]()
+        whole = Tensors()
         state: dict[str, Any] = {"model": self.local.state_dict("model", whole, warnings)}
         if self.isolated_baseline is not None:
             state["alone"] = self.isolated_baseline.state_dict("alone", whole, warnings)

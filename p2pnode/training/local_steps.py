@@ -117,10 +117,16 @@ class LocalSteps:
         interrupt: threading.Event,
         heartbeat: Heartbeat,
     ) -> None:
-        self.task, self.model, self.samples, self.interrupt, self._heartbeat = task, model, samples, interrupt, heartbeat
+        self.task = task
+        self.model = model
+        self.samples = samples
+        self.interrupt = interrupt
+        self._heartbeat = heartbeat
         self.feed = Feed(samples, task.batch_size, rng)
         self.steps = 0
-        self._failed, self._why, self._searches = 0, "", 0
+        self._failed = 0
+        self._why = ""
+        self._searches = 0
         self._checks_gradients = False  # until a gradient has spoilt a round, the loss tells enough
         self._scaler = torch.amp.GradScaler(samples.device.type, enabled=task.precision == "fp16")
         self._optimizer: Optimizer | None = None
@@ -192,14 +198,17 @@ class LocalSteps:
         `age`: the model's, for the schedule. NaN when most steps failed: then the model isn't worth keeping, or the data isn't.
         """
         self.model.train()
-        total, before, failed = 0.0, self.steps, 0
+        total = 0.0
+        before = self.steps
+        failed = 0
         for index in range(steps):
             try:
                 total += self.step(age + index)
                 self.steps += 1
             except BatchError as error:
                 failed += 1
-                self._failed, self._why = self._failed + 1, str(error)
+                self._failed = self._failed + 1
+                self._why = str(error)
             self._heartbeat.beat()
             if self.interrupt.is_set():
                 break
@@ -347,7 +356,9 @@ class LocalSteps:
         If the model is of another step than the checkpoint, as many batches are skipped as the steps differ.
         """
         try:
-            steps, order, optimizer = int(tree["steps"]), tree["order"], tree["optimizer"]
+            steps = int(tree["steps"])
+            order = tree["order"]
+            optimizer = tree["optimizer"]
             self.samples.left_out |= {int(index): str(why) for index, why in tree.get("left_out", {}).items()}
             if self.feed.go_to(order):
                 self.feed.skip((self.steps - steps) * self.task.accumulate)
@@ -360,7 +371,9 @@ class LocalSteps:
         if tree["kind"] != _kind(self.optimizer):
             warnings.append(f"the task has another optimizer than before ({tree['kind']}): it begins anew")
             return
-        made, now, begun = [dict(group) for group in self.optimizer.param_groups], self._begun, tree["begun"]
+        made = [dict(group) for group in self.optimizer.param_groups]
+        now = self._begun
+        begun = tree["begun"]
         state = unpacked(tree["state"], file.tensor)
         try:
             self.optimizer.load_state_dict(state)

@@ -254,10 +254,12 @@ def in_parts(spans: Iterable[EntryRange], size: int) -> Iterator[tuple[EntryRang
         while at < len(span.codes):
             piece = span.codes[at : at + room // size * size]
             part.append(EntryRange(span.log, span.first + at // size, piece))
-            at, room = at + len(piece), room - len(piece)
+            at = at + len(piece)
+            room = room - len(piece)
             if room < size or len(part) == PART_SPANS_MAX:
                 yield tuple(part)
-                part, room = [], PART_BYTES_MAX
+                part = []
+                room = PART_BYTES_MAX
     if part:
         yield tuple(part)
 

@@ -115,7 +115,8 @@ class HeartbeatModel(Mapping[str, Tensor]):
     """Model of a peer that sends a beat whenever a tensor is read: matching the units of four models may take a minute."""
 
     def __init__(self, model: Model, beat: Callable[[], None]) -> None:
-        self._model, self._beat = model, beat
+        self._model = model
+        self._beat = beat
 
     def __getitem__(self, name: str) -> Tensor:
         self._beat()
@@ -133,14 +134,18 @@ class OfferedModel:
 
     def __init__(self, schema: Schema, encoding: Encoding, blobs: Path, model: Model, known: Tree | None = None) -> None:
         """Write `model` unless `known` has it. Raises OSError."""
-        self._schema, self._encoding, self.folder = schema, encoding, blobs
+        self._schema = schema
+        self._encoding = encoding
+        self.folder = blobs
         self.write(model, known)
 
     def write(self, model: Model, known: Tree | None = None) -> None:
         """Replace the offered model by `model`. Raises OSError; then the earlier one stays."""
         tree = known or write_blob(self.folder, self._encoding.encode(self._schema, model))
         path = self.folder / tree.digest.hex()
-        self.tree, self._path, self.size = tree, path, path.stat().st_size
+        self.tree = tree
+        self._path = path
+        self.size = path.stat().st_size
 
     def reader(self) -> Kept:
         """Return a function that decodes the present model. It works after the file is gone: the mapping stays."""
@@ -166,7 +171,9 @@ def merge_files(
     judged: bool,
 ) -> Merged:
     """Merge the valid models of `inputs` into the host's model, as `Merger.merge` does. No input is changed."""
-    digests, models, faults = [], [], []
+    digests = []
+    models = []
+    faults = []
     for digest, path, weight in inputs:
         try:
             models.append((weight, HeartbeatModel(encoding.decode(merger.schema, map_blob(path)), beat)))
@@ -354,7 +361,8 @@ def put_back_generators(file: CheckpointFile, tree: Json, device: torch.device, 
         kind, at, has_gauss, gauss = tree["numpy"]
         version, next_gauss = tree["python"]
         words = tuple(file.tensor("rng.python").tolist())
-        torch_state, numpy_state = file.tensor("rng.torch"), file.tensor("rng.numpy").numpy()
+        torch_state = file.tensor("rng.torch")
+        numpy_state = file.tensor("rng.numpy").numpy()
         shard.bit_generator.state = tree["shard"]
         np.random.set_state((kind, numpy_state, at, has_gauss, gauss))
         random.setstate((version, words, next_gauss))

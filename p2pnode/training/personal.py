@@ -31,7 +31,9 @@ from p2pnode.training.watchdog import Heartbeat
 STEPS = 50
 RATE = 0.1  # of the learning rate of training
 
-COMMON, OWN, TUNED = "the common one", "the own one", "the common one, fine-tuned"
+COMMON = "the common one"
+OWN = "the own one"
+TUNED = "the common one, fine-tuned"
 
 
 def fit_to_own_data(

@@ -42,7 +42,10 @@ from p2pnode.training.local_steps import LocalSteps
 from p2pnode.training.watchdog import Heartbeat
 
 DRIFT = 0.1  # standard deviation that the noise of all steps adds to a weight (measured: docs/figures/privacy.md)
-TESTED_SAMPLES, DISTURBANCE, TOLERANCE = 8, 0.02, 0.001  # of the first test; the last is the relative error of norms and sum
+# of the first test; the last is the relative error of norms and sum
+TESTED_SAMPLES = 8
+DISTURBANCE = 0.02
+TOLERANCE = 0.001
 
 
 def uniform(count: int) -> Tensor:
@@ -56,7 +59,8 @@ def _trained(model: nn.Module) -> list[nn.Parameter]:
 
 def _uses_each_once(loss: Tensor) -> bool:
     """Tell whether no parameter enters `loss` twice. Opacus sees only its use in its own layer."""
-    seen, waiting = set[Any](), [loss.grad_fn]
+    seen = set[Any]()
+    waiting = [loss.grad_fn]
     while waiting:
         for step, _ in waiting.pop().next_functions:  # type: ignore[union-attr]
             if step in seen and hasattr(step, "variable"):
@@ -88,7 +92,8 @@ def check_private(task: Task, first_order: bool = True) -> None:
     """Raise ConfigError for scalars, and for layers that mix samples or keep their statistics. It names the replacement."""
     if task.reward or not first_order:
         raise ConfigError("scalars can't be private, since no sample's gradient is computed; take a loss and sparse updates.")
-    model, trained = task.model.train(), _trained(task.model)
+    model = task.model.train()
+    trained = _trained(task.model)
     if task.optimizer(trained) is task.optimizer(trained):  # trials and `export --for-me` make steps without noise
         raise ConfigError("a private task needs a new optimizer at each call; give a function that makes it of the parameters.")
     wrong = [
@@ -116,7 +121,8 @@ class PrivateSteps(LocalSteps):
         if isinstance(task.loss, BalancedCrossEntropy):  # by the shares of classes one sample changes the gradients of all
             task = replace(task, loss=nn.functional.cross_entropy)
         super().__init__(task, task.model, samples, np.random.default_rng(0), interrupt, heartbeat)
-        self.budget, self._loss = budget, 0.0
+        self.budget = budget
+        self._loss = 0.0
         self._trained = _trained(self.model)
         self._hooks: Any = None
         self._written = set[str]()  # buffers that samples have changed, which was undone
@@ -141,7 +147,9 @@ class PrivateSteps(LocalSteps):
 
     def lr_factor(self) -> float:
         """Return the factor for the learning rates by which the noise of all steps adds up to `DRIFT`; 1 at most."""
-        private, rate, group = self.budget.private, self.rate, self.optimizer.param_groups[0]
+        private = self.budget.private
+        rate = self.rate
+        group = self.optimizer.param_groups[0]
         if private.lr_factor:
             return private.lr_factor
         noise = self.budget.noise_for(rate) / NOISE_UNIT * private.clip / (rate / RATE_UNIT * coarse(len(self.samples)))
@@ -153,7 +161,9 @@ class PrivateSteps(LocalSteps):
     def learn(self, steps: int, age: int) -> float:
         """Make `steps` steps, or as many as the budget has left. Return their mean loss. Raises DiskError."""
         self.budget.save()  # with a full disk no further step is spent
-        rate, losses, factor = self.rate, list[float](), self.lr_factor()
+        rate = self.rate
+        losses = list[float]()
+        factor = self.lr_factor()
         self.model.train()
         for reseed in (torch.seed, np.random.seed, random.seed):  # of dropout and augmentation: draws shift with each sample
             reseed()
@@ -171,9 +181,11 @@ class PrivateSteps(LocalSteps):
 
     def _noisy_step(self, rate: float, noise: float) -> float:
         """Make one step; return its mean loss, NaN without a sample."""
-        count, size = len(self.samples), 2 * self.task.batch_size
+        count = len(self.samples)
+        size = 2 * self.task.batch_size
         drawn = (uniform(count) < rate).nonzero().flatten().tolist()
-        total, losses = [torch.zeros_like(value, dtype=torch.float32) for value in self._trained], list[float]()
+        total = [torch.zeros_like(value, dtype=torch.float32) for value in self._trained]
+        losses = list[float]()
         for first in range(0, len(drawn), size):
             losses += self._add(drawn[first : first + size], total)
         for value, summed in zip(self._trained, total, strict=True):
@@ -196,7 +208,9 @@ class PrivateSteps(LocalSteps):
 
     def _add_each(self, indices: Sequence[int], total: list[Tensor]) -> tuple[list[float], list[float]]:
         """Add each sample's clipped gradient to `total`, one by one. Return the losses and the norms before clipping."""
-        losses, norms, restore = [], [], _buffers_of(self.model)
+        losses = []
+        norms = []
+        restore = _buffers_of(self.model)
         for index in indices:
             try:
                 inputs, targets, _ = self.samples.take([index])

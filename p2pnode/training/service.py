@@ -45,7 +45,8 @@ class Connection:
     def __init__(self, node: socket.socket, at_end: Callable[[], None]) -> None:
         self.interrupt = threading.Event()
         self.heartbeat = Heartbeat(lambda seconds: self._send(["beat", seconds]))
-        self._socket, self._at_end = node, at_end
+        self._socket = node
+        self._at_end = at_end
         self._requests: queue.SimpleQueue[bytes] = queue.SimpleQueue()
         threading.Thread(target=self._listen, name="p2pnode-requests", daemon=True).start()
 
@@ -57,7 +58,8 @@ class Connection:
         _die_with(parent)
         faulthandler.enable(trace)
         faulthandler.register(signal.SIGUSR1, trace)
-        sys.stdout, sys.stderr = _stream(1), _stream(2)
+        sys.stdout = _stream(1)
+        sys.stderr = _stream(2)
         return cls(socket.socket(fileno=fd), lambda: os._exit(0))
 
     def next_request(self, *, wait: bool = True) -> Request[Any] | None:
@@ -114,7 +116,8 @@ def serve(begin: Callable[[Start, Connection], Answer]) -> None:
 
     `begin` is called with the first request and returns the function that answers each request, this one first.
     """
-    connection, answer = Connection.of_child(), None
+    connection = Connection.of_child()
+    answer = None
     while True:
         try:
             request = connection.next_request()

@@ -93,8 +93,11 @@ class SparseLearner(SumLearner):
         compare: Callable[[Tensor], Comparison],
     ) -> None:
         super().__init__(model, scope, blobs, beat)
-        self.model, self.local, self.opponents = model, local, Opponents(model, compare)
-        self._pace_s, self._step_s = pace_s, math.inf
+        self.model = model
+        self.local = local
+        self.opponents = Opponents(model, compare)
+        self._pace_s = pace_s
+        self._step_s = math.inf
         self._idle = 0  # entries in a row without a step, as in a loop after its last step
 
     def probe(self, job: TrainLocally, rng: np.random.Generator, interrupt: Event) -> TrainedLocally:
@@ -103,12 +106,16 @@ class SparseLearner(SumLearner):
         There are none where training diverged. With a `count` of 0, when another entry of ours wouldn't count, the model is
         trained all the same.
         """
-        started, made, first, count = time.perf_counter(), self.local.steps, job.first, job.count
+        started = time.perf_counter()
+        made = self.local.steps
+        first = job.first
+        count = job.count
         authors = max(1, job.authors - len(self.model.ignored))
         restore_buffers = remember(self.local.model.buffers())
         steps = steps_of(self.model.code, authors, first, count, int(self._pace_s / self._step_s))
         loss = self.local.learn(steps, swarm_age(self.model.code, self.model.counts, made))
-        codes, code = b"", self.model.code
+        codes = b""
+        code = self.model.code
         self._idle = (self._idle + count) * (self.local.steps == made)
         if self._idle > IDLE_PASSES * code.slices * code.block // code.kept:
             count = 0
@@ -116,7 +123,8 @@ class SparseLearner(SumLearner):
             self.model.materialise()
             restore_buffers()
             self.local.give_up_round()
-            loss, count = math.nan, 0
+            loss = math.nan
+            count = 0
         else:
             self.opponents.look(self.local.steps)
         with self.opponents.publishing():

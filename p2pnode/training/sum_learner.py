@@ -132,7 +132,8 @@ def read_sum(path: Path, layout: Layout) -> SumFile:
         else:
             raise SumFileError("it isn't a sum of this model")
         data = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY))
-    start, end = 8 + length, 8 + length + sums_bytes
+    start = 8 + length
+    end = 8 + length + sums_bytes
     if data[end : end + SCOPE_BYTES] != layout.scope:
         raise SumFileError("it is of another swarm, model or recipe")
     marks = cut_in(data[end + SCOPE_BYTES :])
@@ -162,12 +163,16 @@ class SumLearner:
     """
 
     def __init__(self, model: SummedModel, scope: bytes, blobs: Path, beat: Callable[[], None] = lambda: None) -> None:
-        self._summed, self.folder, self.blobs, self._beat = model, blobs.parent, blobs, beat
+        self._summed = model
+        self.folder = blobs.parent
+        self.blobs = blobs
+        self._beat = beat
         model.beat = beat
         self.layout = Layout({name: tuple(value.shape) for name, value in model.live.items()}, scope)
         self.saved: dict[str, Any] | None = None  # the result of `position` in an earlier process
         self._unsaved_s = 0.0
-        self._new, self._checkpoint = self.folder / NEW_FILE, self.folder / CHECKPOINT_FILE
+        self._new = self.folder / NEW_FILE
+        self._checkpoint = self.folder / CHECKPOINT_FILE
 
     @property
     def digest(self) -> bytes:
@@ -292,7 +297,8 @@ class SumLearner:
         """Open our own snapshot of that digest, and offer it to peers as a blob."""
         path = snapshot_path(self.folder, digest)
         try:
-            file, made = read_sum(path, self.layout), _described(path)
+            file = read_sum(path, self.layout)
+            made = _described(path)
             if made.digest != digest:
                 raise SumFileError("it is damaged")
             self._share_as_blob(digest)
@@ -334,7 +340,8 @@ class SumLearner:
 
     def _share_as_blob(self, digest: Digest) -> None:
         """Make a snapshot a blob too. Raises OSError."""
-        path, blob = snapshot_path(self.folder, digest), self.blobs / digest.hex()
+        path = snapshot_path(self.folder, digest)
+        blob = self.blobs / digest.hex()
         if blob.exists():
             return
         try:

@@ -76,7 +76,9 @@ class TrainingProcess:
     """
 
     def __init__(self, settings: TrainerSettings, blobs: Path, program: str = PROGRAMS["torch"]) -> None:
-        self._settings, self._blobs, self._program = settings, blobs, program
+        self._settings = settings
+        self._blobs = blobs
+        self._program = program
         self._modules = tuple(folder or os.getcwd() for folder in sys.path if isinstance(folder, str))
         self._child: Child | None = None
         self._last: Ready | None = None  # with the digest and steps of the model that a new child starts from
@@ -160,7 +162,8 @@ class TrainingProcess:
                 self._remove_half_written(path)
                 if self._stopped:
                     raise TrainerError("the trainer was stopped") from None
-                last, before = str(error), self._crash_text
+                last = str(error)
+                before = self._crash_text
                 self._crashes.append(time.monotonic())
                 self._crash_text = last
                 shown = f"as before: {last_line(last)}" if last == before else last  # no traceback twice
@@ -281,6 +284,7 @@ class TrainingProcess:
                 log.warning("%s", warning)
 
     async def _drop(self) -> None:
-        child, self._child = self._child, None
+        child = self._child
+        self._child = None
         if child is not None:
             await child.close()

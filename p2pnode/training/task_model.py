@@ -48,7 +48,10 @@ class TaskModel:
         known: Tree | None,
     ) -> None:
         """Offer the model as a file. Raises DiskError."""
-        self.local, self.validation, self._task, self._beat = local, validation, local.task, beat
+        self.local = local
+        self.validation = validation
+        self._task = local.task
+        self._beat = beat
         self.names = frozenset(spec.name for spec in schema.tensors)  # of the tensors that peers get
         self.home = self._kept_at_home()
         self._undo = ExitStack()  # takes the last merged model back
@@ -110,7 +113,8 @@ class TaskModel:
 
     def _swapped_in(self, state: State) -> ExitStack:
         """Put `state` into the model until the result is closed. Swapped tensor by tensor: exact, and without a third copy."""
-        live, undo = tensors.state_of(self.local.model, state), ExitStack()
+        live = tensors.state_of(self.local.model, state)
+        undo = ExitStack()
         undo.callback(remember(statistics_of(self.local.model)))
         swap(live, state)
         undo.callback(swap, live, state, backwards=True)

@@ -96,7 +96,8 @@ def try_task(
 
 def _try_reward(name: str, task: Task, samples: Samples, test: Samples) -> Trial:
     """Time the two sides of a probe, and test once. Raises ConfigError."""
-    batch, began = samples.take(range(min(task.batch_size, len(samples)))), time.perf_counter()
+    batch = samples.take(range(min(task.batch_size, len(samples))))
+    began = time.perf_counter()
     loss = mean_loss(task, task.model, [batch, batch])
     return Trial(time.perf_counter() - began, loss, _try_test(name, task, test), frozenset())
 
@@ -167,7 +168,8 @@ def _restored(model: nn.Module) -> Iterator[None]:
 
 def _same_random_numbers(shard: Shard) -> ExitStack:
     """Return a context that restores Python's, numpy's and the shard's generators at its end."""
-    undo, drawn = ExitStack(), shard.rng.bit_generator
+    undo = ExitStack()
+    drawn = shard.rng.bit_generator
     undo.callback(setattr, drawn, "state", drawn.state)
     undo.callback(random.setstate, random.getstate())
     undo.callback(np.random.set_state, np.random.get_state())
@@ -234,20 +236,18 @@ def _try_private(task: Task, private: Private, samples: Samples, tests: Samples)
     beat = Heartbeat()
     with _restored(task.model):
         local = PrivateSteps(task, samples, Budget(private), threading.Event(), beat)
-        rate, factor, noise = local.rate, local.lr_factor(), local.budget.noise_for(local.rate)
+        rate = local.rate
+        factor = local.lr_factor()
+        noise = local.budget.noise_for(local.rate)
         began = time.perf_counter()
         while local.steps < private.steps and time.perf_counter() < began + TRIAL_S:
             local.learn(1 + local.steps // 4, local.steps)
-        step_s, steps, scores = (
-            (time.perf_counter() - began) / local.steps,
-            local.steps,
-            [evaluate_module(task, task.model, tests)],
-        )
+        step_s = (time.perf_counter() - began) / local.steps
+        steps = local.steps
+        scores = [evaluate_module(task, task.model, tests)]
     with _restored(task.model):
-        plain, began = (
-            LocalSteps(task, task.model, samples, np.random.default_rng(0), threading.Event(), beat),
-            time.perf_counter(),
-        )
+        plain = LocalSteps(task, task.model, samples, np.random.default_rng(0), threading.Event(), beat)
+        began = time.perf_counter()
         plain.learn(steps, 0)
         slower = step_s * steps / (time.perf_counter() - began)
         scores.append(evaluate_module(task, task.model, tests))
@@ -265,9 +265,11 @@ def inspect_task(name: str, shard: Shard, encoding: str, device: str, private: P
     if private := private or private_of(task.private):
         check_private(task)
     placed(task, on)
-    samples, tests = Samples.of(task, "train_data", on), Samples.of(task, "test_data", on)
+    samples = Samples.of(task, "train_data", on)
+    tests = Samples.of(task, "test_data", on)
     tried = _try_reward(name, task, samples, tests) if task.reward else try_task(name, task, shard, samples, tests, Heartbeat())
-    schema, parameters = shared_schema(task, tried.learned), parameters_of(task.model)
+    schema = shared_schema(task, tried.learned)
+    parameters = parameters_of(task.model)
     sent = {spec.name for spec in schema.tensors}
     known = {id(parameters[key]) for key in sent if key in parameters}  # tied parameters are sent under one of their names
     at_home = [key for key, value in parameters.items() if value.requires_grad and id(value) not in known]

@@ -48,7 +48,8 @@ class Heartbeat:
     def __init__(
         self, tell: Callable[[float], None] = lambda seconds: None, wait_for_device: Callable[[], None] = lambda: None
     ) -> None:
-        self._tell, self.wait_for_device = tell, wait_for_device
+        self._tell = tell
+        self.wait_for_device = wait_for_device
         self._last = time.monotonic()
 
     def begin(self) -> None:
@@ -66,7 +67,8 @@ class Heartbeat:
             return
         self.wait_for_device()
         now = time.monotonic()
-        seconds, self._last = now - self._last, now
+        seconds = now - self._last
+        self._last = now
         self._tell(seconds)
 
 

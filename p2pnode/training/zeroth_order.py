@@ -40,7 +40,9 @@ class ZerothOrderLearner(SumLearner):
         beat: Callable[[], None] = lambda: None,
     ) -> None:
         super().__init__(model, scope, blobs, beat)
-        self.task, self.model, self.samples = task, model, samples
+        self.task = task
+        self.model = model
+        self.samples = samples
         self._order: Shuffled | None = None
 
     def probe(self, job: TrainLocally, rng: np.random.Generator, interrupt: Event) -> TrainedLocally:
@@ -48,7 +50,11 @@ class ZerothOrderLearner(SumLearner):
 
         Mini-batches come in an order of their own, drawn from `rng` when it begins.
         """
-        began, first, codes, losses, trouble = time.perf_counter(), job.first, b"", [], ""
+        began = time.perf_counter()
+        first = job.first
+        codes = b""
+        losses = []
+        trouble = ""
         assert self.model.counts.get(self.model.log, 0) == first, "all our entries are in the sum before the next is measured"
         if self._order is None:
             self._order = Shuffled(len(self.samples), self.task.batch_size, rng)

@@ -27,7 +27,9 @@ class Request(Generic[Result]):
 
 # --- privacy ------------------------------------------------------------------------------------------------------------
 
-RATE_UNIT, NOISE_UNIT = 10**9, 1000  # no float travels
+# no float travels
+RATE_UNIT = 10**9
+NOISE_UNIT = 1000
 HISTORY_MAX = 256  # kinds of steps in a node's life: 5 kB in a record
 
 

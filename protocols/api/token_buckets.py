@@ -18,8 +18,10 @@ class TokenBucket:
     """Bucket of `burst` tokens, full at first, that gets `per_s` new ones a second."""
 
     def __init__(self, per_s: float, burst: float) -> None:
-        self.per_s, self._burst = per_s, burst
-        self.tokens, self._counted = burst, 0.0
+        self.per_s = per_s
+        self._burst = burst
+        self.tokens = burst
+        self._counted = 0.0
 
     def take(self, now: float, count: float = 1) -> bool:
         """Take `count` tokens, or none. Returns False when there are fewer."""
@@ -35,7 +37,9 @@ class TokenBuckets(Generic[K]):
     """Bucket for each key, `keys_max` at most: the least recently used key is dropped, as its bucket is likely full."""
 
     def __init__(self, per_s: float, burst: float, keys_max: int) -> None:
-        self._per_s, self._burst, self._keys_max = per_s, burst, keys_max
+        self._per_s = per_s
+        self._burst = burst
+        self._keys_max = keys_max
         self._buckets: dict[K, TokenBucket] = {}
 
     def __len__(self) -> int:

@@ -102,7 +102,8 @@ class Core:
         contradicts itself, and for settings of no mode.
         """
         limits = settings.limits
-        self._settings, self._limits = settings, limits
+        self._settings = settings
+        self._limits = limits
         self._links: dict[PeerId, Link] = {}
         self._scores = PeerScores(limits)
         for peer, points in saved.scores:  # they don't fade while a node is off, since it doesn't know for how long it was
@@ -254,7 +255,8 @@ class Core:
     @property
     def _short(self) -> bool:
         """Tell whether we have fewer peers than we want, though there are others that we can't reach."""
-        active, wanted = len(self._membership.active), self._limits.active_view_min
+        active = len(self._membership.active)
+        wanted = self._limits.active_view_min
         if self._settings.neighbours is not None:
             return active < min(wanted, len(self._settings.neighbours))
         return not active or (active < wanted and bool(self._membership.passive))
@@ -438,7 +440,9 @@ class Core:
 
     def snapshot(self, now: float) -> Snapshot:
         """Return the state at `now`, for people, metrics and checks."""
-        membership, transfers, model = self._membership, self._transfers, self._model
+        membership = self._membership
+        transfers = self._transfers
+        model = self._model
         return Snapshot(
             peers=tuple(
                 peer_status(link, peer in membership.active, self._scores.points(peer, now), now)

@@ -16,7 +16,10 @@ from p2pnode.protocols.registry import load
 if TYPE_CHECKING:
     from p2pnode.protocols.encoding.base import Encoding
 
-AUTO, PLAIN, FOR_MODELS = "auto", "plain", "int8"  # auto: FOR_MODELS where models alone travel (measured: docs/decisions/)
+# auto: FOR_MODELS where models alone travel (measured: docs/decisions/)
+AUTO = "auto"
+PLAIN = "plain"
+FOR_MODELS = "int8"
 ENCODINGS: Mapping[str, str] = {
     "plain": "p2pnode.protocols.encoding.plain:Plain",
     "bf16": "p2pnode.protocols.encoding.plain:BFloat16",

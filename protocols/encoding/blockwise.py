@@ -51,7 +51,8 @@ class Blockwise:
     def encode(self, schema: Schema, model: Model) -> Iterator[Buffer]:
         """See `Encoding.encode`."""
         check_forms(schema, model)
-        travelling, scales = self._travelling(schema), State()
+        travelling = self._travelling(schema)
+        scales = State()
         specs = {spec.name: spec for spec in travelling.tensors}
 
         def make(name: str) -> Tensor:
@@ -67,7 +68,8 @@ class Blockwise:
 
     def decode(self, schema: Schema, data: Buffer) -> Model:
         """See `Encoding.decode`. A tensor gets its dtype on access, so a model that waits for its merge stays small."""
-        travelled, specs = Plain().decode(self._travelling(schema), data), {spec.name: spec for spec in schema.tensors}
+        travelled = Plain().decode(self._travelling(schema), data)
+        specs = {spec.name: spec for spec in schema.tensors}
         return LazyModel(specs, lambda name: self._restored(specs[name], travelled))
 
     def size_max(self, schema: Schema) -> int:
@@ -88,7 +90,8 @@ class Blockwise:
 
     def _quantised(self, flat: Tensor) -> tuple[Tensor, Tensor]:
         """Return the whole numbers (int8) of a flat tensor, and the scale of each block."""
-        numbers, scales = [], []
+        numbers = []
+        scales = []
         for piece in torch.split(flat, self.block * PIECE):
             blocks = self._in_blocks(piece.float())
             scale = blocks.abs().amax(1) / self.largest
@@ -103,7 +106,8 @@ class Blockwise:
         value = travelled[spec.name]
         if not _is_quantised(spec):
             return value
-        numbers, scales = self._in_blocks(self.unpack(value)), travelled[spec.name + SCALES]
+        numbers = self._in_blocks(self.unpack(value))
+        scales = travelled[spec.name + SCALES]
         found = torch.empty_like(numbers, dtype=spec.dtype)
         for first in range(0, len(found), PIECE):
             part, whole, scale = (one[first : first + PIECE] for one in (found, numbers, scales))

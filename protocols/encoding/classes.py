@@ -23,7 +23,8 @@ def moved_class(ours: Sequence[str], theirs: bytes) -> tuple[str, int, int] | No
 
     A name may stand for several classes, as 'crane' does in ImageNet. Of very many classes two have to differ: hashes may agree.
     """
-    every, numbers = _every(ours), defaultdict[bytes, list[int]](list)
+    every = _every(ours)
+    numbers = defaultdict[bytes, list[int]](list)
     for number, name in enumerate(ours):
         numbers[_hash(name)].append(number)
     told = [theirs[at : at + HASH_BYTES] for at in range(0, len(theirs), HASH_BYTES)]

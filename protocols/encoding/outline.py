@@ -22,7 +22,8 @@ def outline_text(outline: Sequence[str], size_max: int) -> str:
 
     Of layers that are alike but for their number only the last is listed. Names take half of the room, then their hashes do.
     """
-    text, told = f"{len(outline)}", set[str]()
+    text = f"{len(outline)}"
+    told = set[str]()
     for line in reversed(outline):
         if (kind := _kind(line)) in told:
             continue
@@ -44,7 +45,8 @@ def difference(ours: Sequence[str], theirs: str) -> str:
     names = {_hashed(name): name for name in mine}
     if not mine or not count.isdecimal():
         return ""
-    said, ours_are = next((shape for name, shape in map(_parts, lines) if name == ENTRIES), "models"), mine.get(ENTRIES, "models")
+    said = next((shape for name, shape in map(_parts, lines) if name == ENTRIES), "models")
+    ours_are = mine.get(ENTRIES, "models")
     if lines and SIZE.sub("", said) != SIZE.sub("", ours_are):
         return f"it exchanges {said[:SHOWN_MAX]}, we {ours_are}; set protocol and byzantine_max alike on all nodes"
     has_others = False

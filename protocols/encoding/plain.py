@@ -65,7 +65,8 @@ class Plain:
         size = self.size_max(schema)
         if len(view) != size:
             raise ModelError(f"{len(view)} bytes aren't a model of this schema, which takes {size}")
-        model, at = {}, 0
+        model = {}
+        at = 0
         for spec in schema.tensors:
             model[spec.name] = _tensor(spec, view[at : at + spec.size])
             at += _padded(spec.size)

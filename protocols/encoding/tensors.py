@@ -53,7 +53,8 @@ class LazyModel(Mapping[str, Tensor]):
     """Model of which `make` returns each tensor on access, so that only those in use take memory. `names`: of all tensors."""
 
     def __init__(self, names: Collection[str], make: Callable[[str], Tensor]) -> None:
-        self._names, self._make = names, make
+        self._names = names
+        self._make = make
 
     def __getitem__(self, name: str) -> Tensor:
         return self._make(name)
@@ -203,7 +204,8 @@ def frozen_digest(module: nn.Module) -> bytes:
     }
     if not frozen:
         return b""
-    hasher, total = sha256(b"p2pnode frozen 2"), 0.0
+    hasher = sha256(b"p2pnode frozen 2")
+    total = 0.0
     for name, value in frozen.items():
         hasher.update(f"{name} {tuple(value.shape)}\n".encode())
         for block in blocks(whole(value)):

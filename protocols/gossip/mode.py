@@ -77,7 +77,8 @@ class GossipMode(LearningMode):
 
     def __init__(self, settings: GossipSettings, context: ModeContext) -> None:
         """Continue from the state in `context.saved`."""
-        self._context, self._limits = context, context.limits
+        self._context = context
+        self._limits = context.limits
         self._merged = MergedVersions(context.limits)
         self._store_and_forward = StoreAndForward(context)
         self._fetcher = ModelFetcher(context, self._merged, self._store_and_forward, settings.merge_inputs_max)
@@ -163,7 +164,8 @@ class GossipMode(LearningMode):
         offer = signed.offer
         if offer.author == self._context.identity.peer or offer.author not in self._context.members:
             return
-        news, equivocates = self._fetcher.is_news(offer), self._merged.equivocates(offer)
+        news = self._fetcher.is_news(offer)
+        equivocates = self._merged.equivocates(offer)
         if news or equivocates:  # else checking the signature is wasted time
             check_author(signed, self._context)
         self._store_and_forward.offered(link.peer, offer)
@@ -199,7 +201,9 @@ class GossipMode(LearningMode):
 
     def status(self) -> GossipStatus:
         """Return the phase and the counts."""
-        rounds, own, fetcher = self._rounds, self._rounds.own, self._fetcher
+        rounds = self._rounds
+        own = self._rounds.own
+        fetcher = self._fetcher
         return GossipStatus(
             rounds.phase, own.merges, own.merges_refused, len(fetcher.ready), len(fetcher.candidates),
             len(self._store_and_forward), own.harm.harmful, rounds.paused,

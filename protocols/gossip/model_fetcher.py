@@ -73,16 +73,23 @@ class ModelFetcher:
         store_and_forward: StoreAndForward,
         merge_inputs_max: int,
     ) -> None:
-        self._limits, self._randomness, self._active = context.limits, context.randomness, context.active
-        self._transfers, self._server, self._refs = context.transfers, context.server, context.refs
-        self._merged, self._store_and_forward = merged, store_and_forward
+        self._limits = context.limits
+        self._randomness = context.randomness
+        self._active = context.active
+        self._transfers = context.transfers
+        self._server = context.server
+        self._refs = context.refs
+        self._merged = merged
+        self._store_and_forward = store_and_forward
         self._ready_max = min(self._limits.models_ready_max, merge_inputs_max)
         self._patience_s = self._limits.offer_age_s_max  # for an offer to wait for its fetch, and a model for its merge
         self.paused = False  # begin no fetch
         self.merging_bytes = 0  # of the models being merged now
         self.candidates = OfferTable(self._limits)  # not fetched yet
         self.ready: dict[PeerId, KnownOffer] = {}  # by author: complete, waiting for the next merge
-        self._chosen_at, self._between_s = context.now, 0.0  # time of the last merge; seconds since the one before
+        # time of the last merge; seconds since the one before
+        self._chosen_at = context.now
+        self._between_s = 0.0
         self._fetch_s = 0.0  # duration of a fetch, smoothed
         self.deadline = math.inf  # when to call `pull` again (seconds)
 
@@ -95,7 +102,8 @@ class ModelFetcher:
 
     def consider(self, told: KnownOffer, turn: Turn) -> None:
         """Record a new offer with valid signatures, and fetch its model if there is room."""
-        peer, offer = told.sources[0], told.offer
+        peer = told.sources[0]
+        offer = told.offer
         if not self._add_source(offer.digest, peer, turn):
             self.candidates.note(told)
             if peer == offer.author:  # it probably has the older model too, which others may deliver slowly
@@ -222,7 +230,8 @@ class ModelFetcher:
         return len(self.ready) >= self._ready_max or len(self.ready) + len(self._fetching) >= self._ready_max
 
     def _take(self, candidate: KnownOffer, turn: Turn) -> None:
-        offer, parked = candidate.offer, self._parked.get(candidate.offer.digest)
+        offer = candidate.offer
+        parked = self._parked.get(candidate.offer.digest)
         if offer.digest in self._fetching:
             self._transfers.add_sources(offer.digest, candidate.sources, turn)  # same content, other author: taken when complete
         elif parked is not None:
@@ -344,7 +353,8 @@ class ModelFetcher:
                 self._server.stop_serving(ready.offer.digest, turn)
             seen.add(ready.offer.digest)
         authors = self._randomness.sample([*self.ready], min(len(self.ready), most))
-        self._between_s, self._chosen_at = turn.now - self._chosen_at, turn.now
+        self._between_s = turn.now - self._chosen_at
+        self._chosen_at = turn.now
         # During a very long round models may wait longer
         self._patience_s = min(self._limits.carry_s_max, max(self._limits.offer_age_s_max, ROUNDS_FRESH * self._between_s))
         chosen = tuple(map(self._use, authors))

@@ -220,14 +220,16 @@ class MergedVersions:
 
 def go_above(context: ModeContext, link: Link, signed: SignedOffer, turn: Turn) -> None:
     """Number this node's next models above its own offer that a peer returned. Raise RemoteError for a forged one."""
-    model, sequence = context.model, signed.offer.sequence
+    model = context.model
+    sequence = signed.offer.sequence
     if sequence <= model.sequence:
         return
     check_author(signed, context)
     if model.raises == RAISES_MAX:
         turn.report(Kind.COPIED, link.peer, "another running node has this node's identity")
         return
-    model.raises, model.sequence = model.raises + 1, min(sequence + START_ROOM, UINT_MAX - START_ROOM)
+    model.raises = model.raises + 1
+    model.sequence = min(sequence + START_ROOM, UINT_MAX - START_ROOM)
     turn.report(Kind.OUTDATED, link.peer, "it knows newer models of this node")
 
 
@@ -270,7 +272,8 @@ class LearnedModel:
     """Model of one node. `merges`: those that were kept."""
 
     def __init__(self, context: ModeContext) -> None:
-        self._context, self._model = context, context.model
+        self._context = context
+        self._model = context.model
         self._samples = context.samples  # may grow
         self.merges = self.merges_refused = 0
         self.harm = HarmCounts(context.limits)
@@ -278,11 +281,13 @@ class LearnedModel:
     def _replace(self, digest: Digest, size: int, turn: Turn) -> None:
         self._context.refs.keep(digest)
         self._context.refs.release(self._model.digest, turn)
-        self._model.digest, self._model.size = digest, size
+        self._model.digest = digest
+        self._model.size = size
 
     def take_steps(self, event: Trained, turn: Turn) -> None:
         """Take over the result of local steps."""
-        model, age_max = self._model, self._context.limits.age_max
+        model = self._model
+        age_max = self._context.limits.age_max
         self._replace(event.digest, event.size, turn)
         model.steps += event.steps
         model.age = min(model.age + event.steps, age_max)
@@ -290,7 +295,8 @@ class LearnedModel:
 
     def sign_offer(self, *, pull: bool) -> SignedOffer:
         """Return an offer of the model under a new sequence number. `pull`: ask for the receiver's next model in return."""
-        model, here = self._model, self._context
+        model = self._model
+        here = self._context
         model.sequence += 1
         offer = Offer(here.identity.peer, model.sequence, model.age, self._samples, model.digest, model.size)
         return sign_offer(here.identity, here.scope, offer, pull)
@@ -304,7 +310,9 @@ class LearnedModel:
             distances = dict(event.distances)
             for offer in used:
                 if link := self._context.active.get(offer.author):
-                    link.merges, link.merged, link.distance = link.merges + 1, turn.now, distances.get(offer.digest)
+                    link.merges = link.merges + 1
+                    link.merged = turn.now
+                    link.distance = distances.get(offer.digest)
             turn.report(Kind.MERGED, None, f"{len(used)} models", authors=tuple(offer.author for offer in used))
         else:
             self.merges_refused += 1

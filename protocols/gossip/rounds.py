@@ -34,7 +34,8 @@ from p2pnode.protocols.wire.messages import Offer, SignedOffer
 
 # Steps in a young model's first rounds; later a part of its age: a 40th below `YOUNG_AGE`, else a 20th
 # (measured: docs/figures/gossip.md)
-FIRST_STEPS, YOUNG_AGE = 2, 200
+FIRST_STEPS = 2
+YOUNG_AGE = 200
 
 
 def round_steps(local_steps: int, age: int, fitting: int) -> int:
@@ -59,10 +60,15 @@ class Rounds:
     def __init__(
         self, settings: GossipSettings, context: ModeContext, fetcher: ModelFetcher, store_and_forward: StoreAndForward
     ) -> None:
-        self._settings, self._context, self._limits = settings, context, context.limits
-        self._model, self._active = context.model, context.active
-        self._fetcher, self._store_and_forward = fetcher, store_and_forward
-        self.phase, self.paused = Phase.RESTING, False
+        self._settings = settings
+        self._context = context
+        self._limits = context.limits
+        self._model = context.model
+        self._active = context.active
+        self._fetcher = fetcher
+        self._store_and_forward = store_and_forward
+        self.phase = Phase.RESTING
+        self.paused = False
         self.own = LearnedModel(context)
         self.ages = HeardAges()
         self._next_round = self._training_began = context.now
@@ -136,11 +142,13 @@ class Rounds:
     def on_merged(self, event: Merged, turn: Turn) -> None:
         """Take over the result of a merge, kept or not."""
         assert self.phase is Phase.MERGING, "a merge that nobody asked for"
-        inputs, self._merging = self._merging, ()
+        inputs = self._merging
+        self._merging = ()
         used = self.own.take_merge(event, inputs, turn)
         if event.kept:
             ages = [offer.age for offer in used]
-            self._model.age, self._learned = self.ages.merged(self._model.age, ages, self._learned, self._model.steps), 0
+            self._model.age = self.ages.merged(self._model.age, ages, self._learned, self._model.steps)
+            self._learned = 0
         self._fetcher.merged(inputs, turn)
         for digest, _ in event.faults:
             self._store_and_forward.drop(digest, turn)
@@ -154,7 +162,8 @@ class Rounds:
 
     def _train(self, turn: Turn) -> None:
         """Start the next local steps."""
-        self.phase, self._training_began = Phase.TRAINING, turn.now
+        self.phase = Phase.TRAINING
+        self._training_began = turn.now
         fitting = round(self._pace_s / self._step_s) if self._step_s else 0
         turn.add(Train(round_steps(self._settings.local_steps, self._model.age, fitting), self._model.age))
 

@@ -51,7 +51,9 @@ class StoreAndForward:
     """Carried models of one node: the newest of each author."""
 
     def __init__(self, context: ModeContext) -> None:
-        self._limits, self._me, self._isolation = context.limits, context.identity.peer, context.isolation
+        self._limits = context.limits
+        self._me = context.identity.peer
+        self._isolation = context.isolation
         self._server = context.server
         self._models: dict[PeerId, CarriedModel] = {}  # by author, the oldest arrival first
         self.deadline = float("inf")  # when `tick` has something to do at the earliest (seconds)
@@ -60,7 +62,8 @@ class StoreAndForward:
 
     def take(self, fetched: KnownOffer, turn: Turn) -> None:
         """Carry a complete model, held by the caller, in place of an older one of its author."""
-        offer, age_s = fetched.offer, fetched.age(turn.now)
+        offer = fetched.offer
+        age_s = fetched.age(turn.now)
         known = self._models.get(offer.author)
         if known is not None and known.offer.sequence >= offer.sequence:
             for peer in fetched.sources if known.offer.digest == offer.digest else ():
@@ -162,7 +165,8 @@ class StoreAndForward:
         for carried in reversed(models):
             if len(link.forwarded) >= self._limits.carry_offers_max:
                 return
-            digest, known = carried.offer.digest, link.peer == carried.offer.author or link.peer in carried.has
+            digest = carried.offer.digest
+            known = link.peer == carried.offer.author or link.peer in carried.has
             if not known and digest not in link.forwarded and digest not in link.haves:
                 link.forwarded[digest] = None
                 turn.send(link.peer, ForwardedOffer(carried.signed, int(carried.age(turn.now)) + 1))

@@ -59,7 +59,8 @@ class HeardAges:
         `done`: all local steps of this node. Beyond these its own age is hearsay too, and falls to what most peers confirm, since
         the first peers heard may have lied.
         """
-        usual, several = self.usual(own), len(self._claims) > 1
+        usual = self.usual(own)
+        several = len(self._claims) > 1
         likely = own + (1 if several else CATCH_UP) * learned
         age = max(own, min(max(received, default=0), max(usual, likely)))
         return min(age, max(done, int(OLDER * usual))) if several else age
@@ -79,7 +80,8 @@ def merge_weights(
 
     `usual`: as of `HeardAges`. `done`: all local steps of this node. `self_weight`: the own share, whatever the ages.
     """
-    older, newcomer = usual / max(1, own), own < NEWCOMER_AGE
+    older = usual / max(1, own)
+    newcomer = own < NEWCOMER_AGE
     most = min(ratio_max, older) if older > OLDER and newcomer and len(received) > 1 else 1.0
     known = max(1, min(own, max(done, NEWCOMER_AGE)))
     weights = [min(most, max(1, age) / known) for age in received]

@@ -57,7 +57,9 @@ class AuthorLog:
 
     def __init__(self, scope: bytes, log: LogId, width: int, block: int, sizes: Sizes) -> None:
         """Create an empty log. `width`: bytes of an entry. `block`: entries between two kept links. `scope`: of signatures."""
-        self.id, self._width, self._block = log, width, block
+        self.id = log
+        self._width = width
+        self._block = block
         self.base = self.start = 0
         self.ended = is_past(log)  # by a cut: nothing above it counts, though its author is no liar
         self._void: int | None = 0 if self.ended else None  # from here on: two entries were signed at one step, or a cut ended it
@@ -137,7 +139,8 @@ class AuthorLog:
 
     def _link(self, last: bytes, codes: bytes) -> bytes:
         """Return the link after these entries; `last` is the link before them."""
-        total, width = size_before(last), self._width
+        total = size_before(last)
+        width = self._width
         for index, size in enumerate(self._sizes(codes) if codes else ()):
             total += size
             entry = codes[index * width : (index + 1) * width]
@@ -168,7 +171,8 @@ class AuthorLog:
         """Return the first step at which `codes`, from step `first` on, differ from our signed entries; None if they agree."""
         if not self._runs:
             return None
-        low, high = max(first, self._runs[0].first), min(first + len(codes) // self._width, self.end)
+        low = max(first, self._runs[0].first)
+        high = min(first + len(codes) // self._width, self.end)
         theirs = codes[(low - first) * self._width : (high - first) * self._width]
         return first_difference(self.codes(low, high), theirs, low, self._width) if low < high else None
 
@@ -206,7 +210,8 @@ class AuthorLog:
 
     def end_at(self, count: int) -> None:
         """End the log at step `count`, since the other nodes have joined it with only these entries."""
-        self._void, self.ended = count, True
+        self._void = count
+        self.ended = True
         self._drop_void()
 
     def bar(self, count: int | None) -> None:
@@ -219,7 +224,8 @@ class AuthorLog:
         """Begin at `mark`, which may be of another branch than ours, and keep our entries above it. ValueError below our base."""
         if mark.count < self.base:
             raise ValueError(f"a snapshot at {mark.count} of a log that begins at {self.base}")
-        self.base, self._chains = mark.count, [mark.chain]
+        self.base = mark.count
+        self._chains = [mark.chain]
         self._runs = [run for run in self._runs if run.last > mark.count]
         self._shed()
         if self.void is not None:
@@ -266,7 +272,8 @@ class EarlyRuns:
     def __init__(self, bytes_max: int) -> None:
         self._runs: dict[tuple[LogId, int], SignedBatch] = {}
         self._firsts: dict[LogId, set[int]] = {}  # by log: one with very many batches doesn't slow down the others
-        self._bytes_max, self.held = bytes_max, 0
+        self._bytes_max = bytes_max
+        self.held = 0
 
     def has(self, run: SignedBatch) -> bool:
         """Tell whether a batch with the same log and first step is held."""

@@ -59,7 +59,9 @@ class Broadcast:
     """Ledger messages between one node and its peers. `peer_states`: by active peer."""
 
     def __init__(self, ledger: Ledger, limits: Limits, peer_states: Mapping[PeerId, PeerLedgerState]) -> None:
-        self._ledger, self._limits, self._peer_states = ledger, limits, peer_states
+        self._ledger = ledger
+        self._limits = limits
+        self._peer_states = peer_states
         self._parents: dict[LogId, PeerId] = {}  # the peer that first pushed us a log's newest batch
         self._fingerprints: deque[tuple[bytes, bytes]] = deque(maxlen=FINGERPRINTS_KEPT)
         self._strange: tuple[PeerId, bytes] | None = None  # the last peer reported for another state, and the ledger's digest
@@ -88,12 +90,14 @@ class Broadcast:
     def recompare_all(self) -> None:
         """Compare with all peers anew: their entries above our new base aren't known, those of our own log least of all."""
         for peer_state in self._peer_states.values():
-            peer_state.compared, peer_state.urgent = False, True
+            peer_state.compared = False
+            peer_state.urgent = True
             peer_state.vector_at = peer_state.said_at = NEVER
 
     def on_batch(self, peer_state: PeerLedgerState, run: SignedBatch, part: Part, *, new: bool, turn: Turn) -> None:
         """Record that `peer_state` has sent this batch; `new`: it was new here."""
-        tag, ours = self._ledger.tag(run.log), self.count(run.log)
+        tag = self._ledger.tag(run.log)
+        ours = self.count(run.log)
         peer_state.entry_bytes += batch_bytes(run)
         if run.log not in self._ledger.ended:
             peer_state.notes(tag, run.first + run.count, ours, self._limits)
@@ -113,7 +117,8 @@ class Broadcast:
     def send_pending(self, turn: Turn) -> None:
         """Send what this turn has queued for each peer."""
         for peer_state in self._peer_states.values():
-            tags, peer_state.to_prune = tuple(peer_state.to_prune), {}
+            tags = tuple(peer_state.to_prune)
+            peer_state.to_prune = {}
             for at in range(0, len(tags), self._limits.ask_items_max):
                 turn.send(peer_state.link.peer, Prune(tags[at : at + self._limits.ask_items_max]))
             self._announce(peer_state, turn)
@@ -178,14 +183,16 @@ class Broadcast:
     def _summarise(self) -> LedgerSummary:
         summary = self._known_summary
         if summary is None:
-            here, (ledger, state) = self._ledger, self._fingerprints[-1] if self._fingerprints else (bytes(16), bytes(16))
+            here = self._ledger
+            (ledger, state) = self._fingerprints[-1] if self._fingerprints else (bytes(16), bytes(16))
             summary = LedgerSummary(here.digest, here.entries, here.proofs_digest, ledger, state, graft=False)
             self._summary = here.changes, summary
         return summary
 
     def _summary_due_at(self, peer_state: PeerLedgerState, summary: LedgerSummary | None) -> float:
         """Return the time to send `peer_state` our summary. `summary`: None when it has changed since the last one was made."""
-        said, heard = peer_state.said, peer_state.heard
+        said = peer_state.said
+        heard = peer_state.heard
         if peer_state.urgent:
             return -math.inf
         known = heard is not None and said is not None and (heard.ledger, heard.proofs) == (said.ledger, said.proofs)
@@ -202,14 +209,16 @@ class Broadcast:
         for peer_state in self._peer_states.values():
             if turn.now >= self._summary_due_at(peer_state, summary):
                 turn.send(peer_state.link.peer, replace(summary, graft=peer_state.graft))
-                peer_state.said, peer_state.said_at = summary, turn.now
+                peer_state.said = summary
+                peer_state.said_at = turn.now
                 peer_state.entry_bytes = max(0.0, peer_state.entry_bytes - SUMMARY_BYTES / self._limits.vector_share)
                 peer_state.urgent = peer_state.graft = False
 
     @property
     def deadline(self) -> float:
         """Earliest time at which `tick` has something to do."""
-        summary, peer_states = self._known_summary, self._peer_states.values()
+        summary = self._known_summary
+        peer_states = self._peer_states.values()
         times = [self._summary_due_at(one, summary) for one in peer_states]
         return min([*times, *(one.line.lost_at for one in peer_states if one.out)], default=math.inf)
 
@@ -258,7 +267,8 @@ class Broadcast:
         cost = (ROW_BYTES + FRAME_OVERHEAD_BYTES / ROWS_MAX) * len(rows) + FRAME_OVERHEAD_BYTES
         gap_s = min(2 * max(IDLE_S, peer_state.trip_s), self._limits.vector_s) if self.idle else self._limits.vector_s
         if peer_state.entry_bytes * self._limits.vector_share >= cost or turn.now >= peer_state.vector_at + gap_s:
-            peer_state.vector_at, peer_state.entry_bytes = turn.now, 0.0
+            peer_state.vector_at = turn.now
+            peer_state.entry_bytes = 0.0
             self.send_versions(peer_state, rows, turn, answer=False)
 
     def send_versions(self, peer_state: PeerLedgerState, rows: Sequence[AuthorSummary], turn: Turn, *, answer: bool) -> None:
@@ -268,7 +278,8 @@ class Broadcast:
 
     def on_vector(self, peer_state: PeerLedgerState, vector: VersionVector, turn: Turn) -> bool:
         """Compare a peer's rows with our ledger. Returns whether only its snapshot helps us."""
-        below, ahead = False, []
+        below = False
+        ahead = []
         for row in vector.rows:
             found = self._ledger.compare(row)
             ours = 0 if found.log is None else self.count(found.log)
@@ -316,7 +327,8 @@ class Broadcast:
         """
         proofs = self._ledger.proofs
         if peer_state.proofs_given != theirs:
-            peer_state.proofs_given, peer_state.proofs_left = theirs, len(proofs)
+            peer_state.proofs_given = theirs
+            peer_state.proofs_left = len(proofs)
         while peer_state.proofs_left and peer_state.pushes.take(turn.now):
             peer_state.proofs_left -= 1
             peer_state.next_proof = (peer_state.next_proof + 1) % len(proofs)

@@ -60,7 +60,9 @@ class Participants:
     """
 
     def __init__(self, ledger: Ledger, me: PeerId, entries: int, now: float) -> None:
-        self._ledger, self._me, self._entries = ledger, me, entries
+        self._ledger = ledger
+        self._me = me
+        self._entries = entries
         self.heard = dict.fromkeys(ledger.authors, now)  # when the newest entries of each author came
 
     def note(self, author: PeerId, now: float) -> None:
@@ -102,7 +104,11 @@ class Compaction:
         members: Container[PeerId],
         now: float,
     ) -> None:
-        self._ledger, self._me, self._limits, self._peer_states, self._members = ledger, me, limits, peer_states, members
+        self._ledger = ledger
+        self._me = me
+        self._limits = limits
+        self._peer_states = peer_states
+        self._members = members
         self._participants = participants
         self.epoch = 0
         self.behind = False  # we lack so many entries that we don't contribute yet
@@ -141,11 +147,13 @@ class Compaction:
         self._contribute(turn.now)
         cut: tuple[PrefixHash, ...] = ()
         if self._enough_contributed(turn.now) and turn.now >= self._changed_at + 2 * self._limits.frontier_s:
-            self._done, self._done_at = True, turn.now
+            self._done = True
+            self._done_at = turn.now
             cut = self._cut_at(self._frontier)
         for peer_state in self._peer_states.values():
             if peer_state.frontier_stale and self._tags and turn.now >= peer_state.frontier_sent_at + self._limits.frontier_s:
-                peer_state.frontier_stale, peer_state.frontier_sent_at = False, turn.now
+                peer_state.frontier_stale = False
+                peer_state.frontier_sent_at = turn.now
                 turn.send(peer_state.link.peer, StableFrontier(self.epoch, tuple(self._tags), tuple(self._positions())))
         return cut
 
@@ -181,8 +189,13 @@ class Compaction:
         return self._done and (self.above >= self._limits.cut_entries_min or self._full or wanted)
 
     def _begin_epoch(self, epoch: int, now: float) -> None:
-        self.epoch, self._done, self._changed_at = epoch, False, now
-        self._frontier, self._tags, self.ours, self.pasts = {}, {}, {}, {}
+        self.epoch = epoch
+        self._done = False
+        self._changed_at = now
+        self._frontier = {}
+        self._tags = {}
+        self.ours = {}
+        self.pasts = {}
         self._contribute(now)
 
     def _contribute(self, now: float) -> None:
@@ -190,9 +203,11 @@ class Compaction:
         tag = self._ledger.tag(self._me)
         if self.behind or now < self._lacks_until or self._done or tag in self._tags:
             return
-        named, bases = {row.tag for row in self._ledger.rows()}, self._bases
+        named = {row.tag for row in self._ledger.rows()}
+        bases = self._bases
         ours = {log: count for log, count in self._ledger.counted().items() if self._ledger.tag(log) in named}
-        self.ours, self.pasts = ours, self._ledger.old(ours)
+        self.ours = ours
+        self.pasts = self._ledger.old(ours)
         room = max(0, self._limits.frontier_positions_max - len(self.pasts))
         most = sorted((log for log in ours if not is_past(log)), key=lambda log: (bases.get(log, 0) - ours[log], log))[:room]
         self._frontier = {log: ours[log] for log in most}
@@ -209,7 +224,8 @@ class Compaction:
 
     def _enough_contributed(self, now: float) -> bool:
         """Tell whether enough have contributed: more than half of all and, unless we are full, all that are present."""
-        voters, tag = self._honest(self._participants.within(self._limits.gone_s_max, now)), self._ledger.tag
+        voters = self._honest(self._participants.within(self._limits.gone_s_max, now))
+        tag = self._ledger.tag
         if self._done or len(self._tags) < 2 or 2 * sum(tag(one) in self._tags for one in voters) <= len(voters):
             return False
         present = self._honest(self._participants.within(self._limits.away_s_max, now) | self._peer_states.keys()) - self._lacking
@@ -217,12 +233,14 @@ class Compaction:
 
     def _cut_at(self, frontier: Mapping[LogId, int]) -> tuple[PrefixHash, ...]:
         """Return the cut at `frontier`; empty if it is hardly above the last one."""
-        counts, bases = self._ledger.counted(), self._bases
+        counts = self._ledger.counted()
+        bases = self._bases
         wanted = {log: min(count, counts.get(log, 0)) for log, count in frontier.items()}
         gain = sum(max(0, count - bases.get(log, 0)) for log, count in wanted.items())
         least = min(self._limits.cut_entries_min // GAIN_SHARE, self.above // 2)
         if self._lacking:  # even with little gain: they get our snapshot
-            least, gain = 1, gain + sum(past.log not in bases for past in self.pasts.values())
+            least = 1
+            gain = gain + sum(past.log not in bases for past in self.pasts.values())
         return self._ledger.cut_at(wanted) if gain >= least > 0 else ()
 
     # --- frontiers of peers -----------------------------------------------------------------------------------------------
@@ -259,7 +277,9 @@ class Compaction:
         merged = {log: common for log, count in self._frontier.items() if (common := min(count, alike.get(log, 0)))}
         pasts = self._common_pasts({author_of(log): (log, one) for log, one in known.items() if is_past(log)})
         if len(tags) > len(self._tags) or (merged, pasts) != (self._frontier, self.pasts):
-            self._frontier, self.pasts, self._tags = merged, pasts, tags
+            self._frontier = merged
+            self.pasts = pasts
+            self._tags = tags
             self._changed(turn.now)
         ours = {one.tag: one for one in self._positions()}
         peer_state.frontier_stale = len(theirs.contributors) < len(tags) or {one.tag: one for one in theirs.positions} != ours
@@ -293,8 +313,12 @@ class SnapshotSync(Requester):
     ) -> None:
         """`arrived` is called when a wanted snapshot has been fetched."""
         self._arrived = arrived
-        self._ledger, self._limits, self._peer_states = ledger, context.limits, peer_states
-        self._transfers, self._server, self._refs = context.transfers, context.server, context.refs
+        self._ledger = ledger
+        self._limits = context.limits
+        self._peer_states = peer_states
+        self._transfers = context.transfers
+        self._server = context.server
+        self._refs = context.refs
         self.ours: SnapshotOffer | None = None
         self.wanted: Digest | None = None
         self._asked: dict[PeerId, SnapshotOffer | None] = {}  # peers that were asked, and their offers
@@ -310,7 +334,8 @@ class SnapshotSync(Requester):
 
     def serve(self, digest: Digest, size: int, turn: Turn) -> None:
         """Serve this snapshot from now on, and release the last one."""
-        old, self.ours = self.ours, SnapshotOffer(digest, size, sum(mark.count for mark in self._ledger.cut))
+        old = self.ours
+        self.ours = SnapshotOffer(digest, size, sum(mark.count for mark in self._ledger.cut))
         self._server.serve(digest, size, turn.now)
         if old is not None:
             self._server.stop_serving(old.digest, turn)
@@ -380,7 +405,9 @@ class SnapshotSync(Requester):
         every = [*offers.values(), *filter(None, [self.ours])]
         votes = Counter((offer.digest, offer.size) for offer in every)
         entries = {(offer.digest, offer.size): offer.entries for offer in every}
-        asked, self._asked, self.deadline = len(self._asked), {}, math.inf
+        asked = len(self._asked)
+        self._asked = {}
+        self.deadline = math.inf
         best = max(votes, key=lambda one: (votes[one], entries[one], one), default=None)
         # More than half of the votes are enough; after the last request two, as cuts may differ for a while
         if best is None or (2 * votes[best] <= asked and (self._tries or votes[best] < 2)):
@@ -401,9 +428,13 @@ class SnapshotSync(Requester):
             return  # being fetched for another mode, or not available at present
         if digest in self._refs:
             self._refs.keep(digest)
-            self._fetching, self._size, self.wanted = digest, size, digest
+            self._fetching = digest
+            self._size = size
+            self.wanted = digest
         elif self._server.bulk and self._transfers.room_for(size, 0):
-            self._fetching, self._size, self._sources = digest, size, sources
+            self._fetching = digest
+            self._size = size
+            self._sources = sources
             self._transfers.fetch(digest, size, self, sources, turn.now + self._limits.snapshot_fetch_s_max, 0, turn)
 
     def on_fetched(self, turn: Turn) -> None:
@@ -424,7 +455,8 @@ class SnapshotSync(Requester):
         if self._fetching is None:  # ours has been put back
             self.wanted = None
             return
-        digest, self._fetching = self._fetching, None
+        digest = self._fetching
+        self._fetching = None
         self.wanted = self.ours.digest if replaced and reason and self.ours is not None else None
         if not reason:
             self.serve(digest, self._size, turn)

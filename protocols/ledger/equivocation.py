@@ -49,10 +49,13 @@ def unpack_batch(run: SignedBatch, code: EntryCode, limits: Limits) -> bytes:
 
 def disputed_step(proof: EquivocationProof, code: EntryCode, limits: Limits) -> int:
     """Return the first step at which the two batches differ. RemoteError if there is none. Doesn't check signatures."""
-    one, other = proof.one, proof.other
+    one = proof.one
+    other = proof.other
     width = code.entry_bytes
-    mine, theirs = unpack_batch(one, code, limits), unpack_batch(other, code, limits)
-    low, high = max(one.first, other.first), min(one.first + one.count, other.first + other.count)
+    mine = unpack_batch(one, code, limits)
+    theirs = unpack_batch(other, code, limits)
+    low = max(one.first, other.first)
+    high = min(one.first + one.count, other.first + other.count)
     if one.log == other.log and low < high:
         pieces = (
             mine[(low - one.first) * width : (high - one.first) * width],

@@ -126,7 +126,8 @@ class Ledger(LogTable):
         super().__init__(scope, code, limits, log_id(author, start))
         self._verify = verify
         self._gate = Gate(code) if isinstance(code, SizedCode) and code.byzantine_max else None  # None: no author may lie
-        self._members, self._me = members, author
+        self._members = members
+        self._me = author
         self._counted: tuple[int, dict[LogId, int]] = (-1, {})  # as counted by the gate, and the number of changes at that time
         self._proofs: dict[LogId, EquivocationProof] = {}
         self._disputed: dict[LogId, int] = {}  # of these logs, the first step of the first disputed block
@@ -217,7 +218,8 @@ class Ledger(LogTable):
 
     def summed(self) -> dict[LogId, int]:
         """Return the same with our unpublished entries, which are in the sum as soon as they are made."""
-        counts, own = self.counted().copy(), self.get(self.own_log)
+        counts = self.counted().copy()
+        own = self.get(self.own_log)
         if own is not None and own.valid > own.count == counts.get(self.own_log, 0):
             counts[self.own_log] = own.valid
         return counts
@@ -297,7 +299,8 @@ class Ledger(LogTable):
         codes = unpack_batch(run, self._code, self._limits)
         if self.is_over(run.log):
             return NOTHING
-        log, last = self.peek(run.log), run.first + run.count
+        log = self.peek(run.log)
+        last = run.first + run.count
         if run.first > log.end:
             if log.void is None and not self._early.has(run):
                 check_batch(run, self._scope, self._verify)
@@ -317,7 +320,8 @@ class Ledger(LogTable):
 
     def convict(self, proof: EquivocationProof) -> Change:
         """Accept a proof. Changes nothing if it adds nothing. Raises RemoteError if it proves nothing."""
-        step, log = disputed_step(proof, self._code, self._limits), proof.one.log
+        step = disputed_step(proof, self._code, self._limits)
+        log = proof.one.log
         known = self.forks(author_of(log)) if self.is_over(log) else 0
         if (
             (self._end_of(log) == 0 and author_of(log) not in self._members.banned)
@@ -368,7 +372,8 @@ class Ledger(LogTable):
 
     def ranges_after(self, counts: Mapping[LogId, int]) -> tuple[EntryRange, ...]:
         """Return all entries in the sum above these counts (0 for logs not named) and our bases, unpublished ones too."""
-        logs, ends = (self[name] for name in self.logs), self.summed()
+        logs = (self[name] for name in self.logs)
+        ends = self.summed()
         return tuple(span for log in logs for span in log.span(max(counts.get(log.id, 0), log.base), ends.get(log.id, 0)))
 
     # --- our own entries ----------------------------------------------------------------------------------------------------
@@ -385,10 +390,12 @@ class Ledger(LogTable):
 
     def sign(self, identity: Identity, upto: int, entries_max: int) -> tuple[SignedBatch, ...]:
         """Sign our entries before step `upto`, in batches of at most `entries_max`, to be logged and published."""
-        log, started = self.get(self.own_log), start_of(self.own_log)
+        log = self.get(self.own_log)
+        started = start_of(self.own_log)
         runs: list[SignedBatch] = []
         while log is not None and log.end < min(upto, log.total):
-            first, last = log.end, min(upto, log.total, log.end + min(entries_max, self._limits.run_entries_max))
+            first = log.end
+            last = min(upto, log.total, log.end + min(entries_max, self._limits.run_entries_max))
             codes = log.codes(first, last)
             run = sign_batch(identity, self._scope, first, last - first, self._code.pack(codes), started)
             with self.changing(self.own_log):
@@ -426,7 +433,8 @@ class Ledger(LogTable):
         `counts`: the number of entries of each log that are joined. Later entries are retracted, as no other node joins them.
         """
         agreed = [past for past in pasts if self.past_at(past.log, counts) == past]  # else a proof has come meanwhile
-        back, joined = list[EntryRange](), {mark.log: mark for mark in cut}
+        back = list[EntryRange]()
+        joined = {mark.log: mark for mark in cut}
         for past in agreed:
             for name in self.logs_up_to(past.log):
                 joined.pop(name, None)
@@ -434,7 +442,8 @@ class Ledger(LogTable):
                     with self.changing(name) as log:
                         back += log.span(max(count, log.base), log.valid)
                         log.end_at(count)
-            joined[past.log], self._pasts[author_of(past.log)] = past, past.log
+            joined[past.log] = past
+            self._pasts[author_of(past.log)] = past.log
         return Change(retract=tuple(back)), tuple(joined[log] for log in sorted(joined))
 
     def adopt(self, cut: Iterable[PrefixHash]) -> Change:

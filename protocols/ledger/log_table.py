@@ -77,7 +77,8 @@ class Gate:
     def __init__(self, code: SizedCode) -> None:
         self._code = code
         self._seen: dict[LogId, _Seen] = {}
-        self.room, self.bound = code.count_min, code.size_min
+        self.room = code.count_min
+        self.bound = code.size_min
 
     def gone(self, codes: bytes, before: int) -> list[int]:
         """Return the sum of an author's sizes after each of these entries; `before`: the sum before them."""
@@ -87,7 +88,9 @@ class Gate:
         """Return the number of signed entries of each log that count now."""
         for log in logs.values():
             self._look(log)
-        many, far = Counter[PeerId](), Counter[PeerId]()  # of all logs of an author together: several logs give it no more weight
+        # of all logs of an author together: several logs give it no more weight
+        many = Counter[PeerId]()
+        far = Counter[PeerId]()
         for log in logs.values():
             proven = log.is_forked
             many[author_of(log.id)] += GONE_MAX if proven else log.count
@@ -107,7 +110,8 @@ class Gate:
 
         All entries of the log must count so far.
         """
-        left, seen = self.room - log.total, self._seen.get(log.id)
+        left = self.room - log.total
+        seen = self._seen.get(log.id)
         gone = seen.end if seen else 0
         if log.total > log.count:
             gone = self.gone(log.codes(log.count, log.total), gone)[-1]
@@ -122,7 +126,8 @@ class Gate:
         return 5 * ranked[self._code.byzantine_max] // 4 if len(ranked) > self._code.byzantine_max else 0
 
     def _look(self, log: AuthorLog) -> None:
-        begins, seen = (log.base, log.base_chain), self._seen.get(log.id)
+        begins = (log.base, log.base_chain)
+        seen = self._seen.get(log.id)
         if seen is None or seen.begins != begins:
             seen = self._seen[log.id] = _Seen(begins, size_before(log.base_chain))
         del seen.gone[log.count - log.base :]  # void by now
@@ -142,7 +147,8 @@ def join(marks: Sequence[PrefixHash]) -> PrefixHash:
     their sizes and one hash. Joining in one step or in several gives the same result, so nodes that joined at other cuts have the
     same digest. Idea: hash chains, Haber and Stornetta 1991.
     """
-    count, chain = marks[0].count, marks[0].chain
+    count = marks[0].count
+    chain = marks[0].chain
     for mark in marks[1:]:
         size = min(GONE_MAX, size_before(chain) + size_before(mark.chain))
         count = min(STEPS_MAX, count + mark.count)
@@ -172,7 +178,10 @@ class LogTable(dict[LogId, AuthorLog]):
     def __init__(self, scope: bytes, code: EntryCode, limits: Limits, own_log: LogId) -> None:
         """`scope`: digests of swarm and schema, which signatures are bound to. `own_log`: of this node's present start."""
         super().__init__()
-        self._scope, self._code, self._limits, self.own_log = scope, code, limits, own_log
+        self._scope = scope
+        self._code = code
+        self._limits = limits
+        self.own_log = own_log
         self._authors: dict[bytes, PeerId] = {}  # by the first part of their logs' tags
         self.held = 0  # memory that logs take, in bytes (estimate)
         self.entries = 0  # signed ones that count, compacted ones too
@@ -216,7 +225,9 @@ class LogTable(dict[LogId, AuthorLog]):
     def changing(self, log: LogId) -> Iterator[AuthorLog]:
         """Yield that log for changes, and update the totals afterwards."""
         found = self.enter(log)
-        held, count, signed = found.held, found.count, found.outline
+        held = found.held
+        count = found.count
+        signed = found.outline
         try:
             yield found
         finally:

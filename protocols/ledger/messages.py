@@ -38,7 +38,8 @@ _TAG = struct.Struct(f"{TAG_BYTES}s")
 _POSITION = struct.Struct(f">{TAG_BYTES}s6s16s")
 _FRONTIER = struct.Struct(">6sH")
 _OFFER = struct.Struct(">32sQQ")
-_MORE, _ANSWER = 1, 2
+_MORE = 1
+_ANSWER = 2
 
 
 @message(16)
@@ -137,7 +138,8 @@ class SignedBatches(Message):
     @classmethod
     def unpack(cls, data: memoryview, limits: Limits) -> Self:
         part = _flags(data, max(Part), "frame of batches")
-        runs, at = [], 1
+        runs = []
+        at = 1
         while at < len(data):
             run, at = _unpack_batch(data, at, limits)
             runs.append(run)
@@ -274,7 +276,8 @@ def split_into_frames(runs: Iterable[SignedBatch], limits: Limits) -> Iterator[t
         size = batch_bytes(run)
         if size > left:
             yield tuple(group)
-            group, left = [], room
+            group = []
+            left = room
         group.append(run)
         left -= size
     if group:
@@ -294,13 +297,15 @@ def _unpack_batch(data: memoryview, at: int, limits: Limits) -> tuple[SignedBatc
     if len(data) - at < BATCH_OVERHEAD_BYTES:
         raise malformed("batch shorter than its overhead")
     author, step, count, size = _BATCH.unpack_from(data, at)
-    first, start = int.from_bytes(step), at + _BATCH.size
+    first = int.from_bytes(step)
+    start = at + _BATCH.size
     end = start + size + SIGNATURE_BYTES
     if not 1 <= count <= limits.run_entries_max or first + count > COUNT_MAX:
         raise malformed("batch of an impossible length or place")
     if not 1 <= size <= max(CODE_BYTES_MAX * count, ENTRY_BYTES_MAX) or end > len(data):
         raise malformed("batch with a payload of an impossible size")
-    payload, signature = bytes(data[start : start + size]), bytes(data[start + size : end])
+    payload = bytes(data[start : start + size])
+    signature = bytes(data[start + size : end])
     return SignedBatch(LogId(author), first, count, payload, signature), end
 
 

@@ -85,12 +85,20 @@ class LedgerMode(LearningMode):
     def __init__(self, settings: LedgerSettings, context: ModeContext) -> None:
         """Raise ValueError when the saved ledger contradicts itself, or the settings name an unknown code."""
         code = entry_code(settings.code)
-        self._identity, self._settings, self._limits = context.identity, settings, limits_for(code, context.limits)
-        self._active, self._born, self._now = context.active, context.now, context.now
-        limits, restored, now = self._limits, context.saved.ledger, context.now
-        me, self._model = context.identity.peer, context.model
+        self._identity = context.identity
+        self._settings = settings
+        self._limits = limits_for(code, context.limits)
+        self._active = context.active
+        self._born = context.now
+        self._now = context.now
+        limits = self._limits
+        restored = context.saved.ledger
+        now = context.now
+        me = context.identity.peer
+        self._model = context.model
         verify = context.identity.verify
-        self._members, self._members_seen = context.members, context.members.changes
+        self._members = context.members
+        self._members_seen = context.members.changes
         self.ledger = Ledger(
             me, context.scope, code, limits, restored.cut, restored.runs, restored.proofs, verify, context.start, self._members
         )
@@ -303,7 +311,8 @@ class LedgerMode(LearningMode):
         """Have the driver log new batches and proofs."""
         if self._to_log or self._to_prove:
             turn.add(Log(tuple(self._to_log), tuple(self._to_prove)))
-            self._to_log, self._to_prove = [], []
+            self._to_log = []
+            self._to_prove = []
 
     # --- our own entries --------------------------------------------------------------------------------------------------
 
@@ -313,7 +322,8 @@ class LedgerMode(LearningMode):
             self._own_log = self.ledger.own_log
             for peer_state in self.peer_states.values():
                 self.broadcast.push_own(peer_state)
-        count, size = self.ledger.unpublished, self._settings.run_entries
+        count = self.ledger.unpublished
+        size = self._settings.run_entries
         now_or_never = leaving or self.jobs.paused or turn.now >= self._unpublished_since + self._settings.run_s
         if not now_or_never:
             count -= count % size
@@ -339,7 +349,8 @@ class LedgerMode(LearningMode):
         if not lags:
             self._lag_since = None
         elif self._lag_since is None and now >= self._lag_again:
-            self._lag_since, self._lag_again = now, now + LAG_SHARE * self._limits.lag_s_max
+            self._lag_since = now
+            self._lag_again = now + LAG_SHARE * self._limits.lag_s_max
         listening = self._lag_since is not None and now < self._lag_since + self._limits.lag_s_max
         self.compaction.behind = self.snapshots.busy or listening
         self.jobs.held = bool(self._not_learning(now)) or self._model.is_held
@@ -379,7 +390,8 @@ class LedgerMode(LearningMode):
         """Tell whether entries wait: ours for most peers, or those of others for us."""
         if 4 * self.repair.usually_missing > self.jobs.authors:
             return True
-        tag, count = self.ledger.tag(self.ledger.own_log), self.broadcast.count(self.ledger.own_log)
+        tag = self.ledger.tag(self.ledger.own_log)
+        count = self.broadcast.count(self.ledger.own_log)
         waiting = sum(
             1
             for one in self.peer_states.values()
@@ -434,8 +446,11 @@ class LedgerMode(LearningMode):
 
     def status(self) -> LedgerStatus:
         """Return the state of the ledger and of learning by it."""
-        ledger, jobs, broadcast = self.ledger, self.jobs, self.broadcast
-        counts, me = ledger.summed(), self._identity.peer
+        ledger = self.ledger
+        jobs = self.jobs
+        broadcast = self.broadcast
+        counts = ledger.summed()
+        me = self._identity.peer
         fingerprinted = any(jobs.fingerprinted)
         return LedgerStatus(
             ledger=ledger.digest.hex(),

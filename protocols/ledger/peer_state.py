@@ -17,7 +17,8 @@ from p2pnode.protocols.wire.entries import SignedBatch
 from p2pnode.protocols.wire.limits import Limits
 
 WINDOW_FIRST = 1 << 10  # bytes: a second of 8 kbit/s; it doubles with each round trip that leaves no queue
-WINDOW_MIN, WINDOW_MAX = 1 << 9, 4 << 20
+WINDOW_MIN = 1 << 9
+WINDOW_MAX = 4 << 20
 WINDOW_STEP = 1 << 9
 ROUND_TRIP_S_MAX = 3.0  # no line is longer: a longer time means a queue from the beginning (by satellite, twice: 1.2 s) (guess)
 QUEUE_S = 1.0  # a pong later than the quickest by this: there is a queue. A training machine is late, too (guess)
@@ -60,7 +61,8 @@ class Line:
 
     def fitting(self, sizes: Iterable[int]) -> int:
         """Return how many of these batches (sizes in bytes), in order, may be sent now; the others wait."""
-        room, count = self.room, 0
+        room = self.room
+        count = 0
         for size in sizes:
             room -= size
             if room < 0 and (count or self._under_way):
@@ -79,7 +81,9 @@ class Line:
         due = self.short or not self.took_s or 2 * self._under_way >= self.window
         if self._asked is not None or not self._under_way or not due:
             return None
-        self._asked, self._after, self._token = now, 0, (self._token + 1) % TOKENS
+        self._asked = now
+        self._after = 0
+        self._token = (self._token + 1) % TOKENS
         return self._token
 
     def on_pong(self, token: int, now: float) -> None:
@@ -97,13 +101,16 @@ class Line:
         self._quickest_s = min(took_s, FORGET * self._quickest_s, ROUND_TRIP_S_MAX)
         if took_s > self._quickest_s + QUEUE_S:
             share = (self._quickest_s + QUEUE_S) / took_s
-            self.window, self.queued = max(WINDOW_MIN, int(self.window * max(0.5, share)), int(carried * share)), True
+            self.window = max(WINDOW_MIN, int(self.window * max(0.5, share)), int(carried * share))
+            self.queued = True
         elif self.short:
             self.window += WINDOW_STEP if self.queued else max(self.window, carried)
         self.window = min(WINDOW_MAX, self.window)
 
     def _arrived(self) -> None:
-        self._under_way, self._asked, self.short = self._after, None, False
+        self._under_way = self._after
+        self._asked = None
+        self.short = False
 
     @property
     def lost_at(self) -> float:

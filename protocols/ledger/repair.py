@@ -47,7 +47,10 @@ class RangeRepair:
     def __init__(
         self, ledger: Ledger, limits: Limits, peer_states: Mapping[PeerId, PeerLedgerState], broadcast: Broadcast
     ) -> None:
-        self._ledger, self._limits, self._peer_states, self._broadcast = ledger, limits, peer_states, broadcast
+        self._ledger = ledger
+        self._limits = limits
+        self._peer_states = peer_states
+        self._broadcast = broadcast
         self._asked: dict[bytes, PeerId] = {}  # the peer that each author is requested from
         self._lacked: dict[bytes, tuple[int, float]] = {}  # our number of entries of an author, and since when we lack more
 
@@ -144,7 +147,8 @@ class RangeRepair:
 
     def is_missing(self, peer_state: PeerLedgerState, tag: bytes) -> bool:
         """Tell whether `peer_state` has entries of this author that would count here, as far as we know."""
-        ours, log = self._our_count(tag), self._ledger.log_of(tag)
+        ours = self._our_count(tag)
+        log = self._ledger.log_of(tag)
         if tag in peer_state.forked:
             return True
         more = peer_state.theirs.get(tag, 0) > ours >= peer_state.beyond.get(tag, 0)
@@ -179,7 +183,8 @@ class RangeRepair:
         """Process a frame of an answer; `gained`: it had new entries."""
         if peer_state.since != NEVER:
             took_s = 0.0 if peer_state.misses else now - peer_state.since  # after a miss, the lost request took part of it
-            peer_state.frame_s, peer_state.since = max(took_s, FORGET * peer_state.frame_s), now
+            peer_state.frame_s = max(took_s, FORGET * peer_state.frame_s)
+            peer_state.since = now
         if not peer_state.asked:
             return
         peer_state.gained = peer_state.gained or gained
@@ -242,9 +247,11 @@ class RangeRepair:
             return
         frame = self._limits.frame_bytes_max - BATCHES_HEADER_BYTES
         # An answer is as long as the line has room for, or as it carries in `ANSWER_S` while no new entries wait
-        line, news_waits = peer_state.line, any(one.out for one in self._peer_states.values())
+        line = peer_state.line
+        news_waits = any(one.out for one in self._peer_states.values())
         carried = max(1, line.room, 0 if news_waits else int(line.bytes_per_s * ANSWER_S))
-        left, full = min(self._limits.answer_frames_max * frame // 2, carried), False
+        left = min(self._limits.answer_frames_max * frame // 2, carried)
+        full = False
         found: list[SignedBatch] = []
         compacted: dict[bytes, AuthorSummary] = {}  # authors whose requested entries are compacted here
         for tag, first, last in ask.wants:

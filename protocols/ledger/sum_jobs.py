@@ -42,8 +42,13 @@ class SumJobs:
         now: float,
     ) -> None:
         """`width`: bytes of an entry."""
-        self._ledger, self._settings, self._limits, self._width = ledger, settings, limits, width
-        self._participants, self.authors = participants, 1  # number of participants as of the last probe
+        self._ledger = ledger
+        self._settings = settings
+        self._limits = limits
+        self._width = width
+        # number of participants as of the last probe
+        self._participants = participants
+        self.authors = 1
         self._job: Job | None = None  # the one that awaits its answer
         self.paused = self.held = False
         self.quiet = False  # learn, but make no entries now
@@ -139,14 +144,16 @@ class SumJobs:
     def on_fingerprinted(self, state: bytes, now: float) -> None:
         """Keep the hash of the sum."""
         self._done(Fingerprint)
-        self.fingerprinted, self.state = self._fingerprinting, state
+        self.fingerprinted = self._fingerprinting
+        self.state = state
         self._next_fingerprint = now + self._limits.fingerprint_s
         self._next_fingerprint_paused = now + self._limits.fingerprint_paused_s
 
     def on_compacted(self) -> tuple[PrefixHash, ...]:
         """Note that the snapshot is durable. Returns its cut."""
         self._done(Compact)
-        cut, self.cut = self.cut, ()
+        cut = self.cut
+        self.cut = ()
         self._counts = join_counts(self._counts, [mark.log for mark in cut])
         return cut
 
@@ -183,7 +190,8 @@ class SumJobs:
         spans = self._ledger.ranges_after(self._counts)
         for span in spans:
             self._counts[span.log] = span.first + len(span.codes) // self._width
-        retract, self._retract = tuple(self._retract), []
+        retract = tuple(self._retract)
+        self._retract = []
         self._ask(Apply(spans, retract), turn)
 
     def _probe(self, turn: Turn) -> None:
@@ -207,7 +215,8 @@ class SumJobs:
         Idea: TCP's self-clocking (Jacobson 1988).
         """
         if not any(now - self._limits.company_s < at <= self._wave_at for at in self._participants.heard.values()):
-            self._wave_at, self._credit = now, min(CREDIT_MAX, self._credit + 1)
+            self._wave_at = now
+            self._credit = min(CREDIT_MAX, self._credit + 1)
 
     @property
     def _next_round(self) -> float:

@@ -54,7 +54,8 @@ class DialBackoff:
     """Dials in flight, within their limit, and the waiting time of each peer."""
 
     def __init__(self, limits: Limits, randomness: Randomness) -> None:
-        self._limits, self._randomness = limits, randomness
+        self._limits = limits
+        self._randomness = randomness
         self.in_flight: dict[PeerId, float] = {}  # with their start (seconds)
         self._waits: dict[PeerId, _Wait] = {}
 
@@ -139,8 +140,12 @@ class AddressBook:
         active: Mapping[PeerId, Link],
         barred: Container[PeerId],
     ) -> None:
-        self._me, self._limits, self._randomness, self._dialler = me, limits, randomness, dialler
-        self._active, self._barred = active, barred
+        self._me = me
+        self._limits = limits
+        self._randomness = randomness
+        self._dialler = dialler
+        self._active = active
+        self._barred = barred
         self.passive: dict[PeerId, Contact] = {}
         self.seeds: dict[PeerId, Contact] = {}
         self._unheard: dict[PeerId, None] = {}  # seeds that never answered, or not at the last dial
@@ -203,7 +208,8 @@ class AddressBook:
 
     def on_link_open(self, peer: PeerId) -> bool:
         """Record a link to `peer`, a member. Return whether it was out of reach until now: it may lead to many others."""
-        unheard, lost = peer in self._unheard, self.lost.pop(peer, None)
+        unheard = peer in self._unheard
+        lost = self.lost.pop(peer, None)
         self._unheard.pop(peer, None)
         if lost is not None and peer not in self.passive:
             self.keep(*lost)
@@ -246,7 +252,8 @@ class AddressBook:
 
     def with_all_addresses(self, target: PeerId) -> Contact:
         """Return a known contact with all its addresses. Those told by other peers come last once they have failed."""
-        lost, failed = self.lost.get(target), bool(self._dialler.failures(target))
+        lost = self.lost.get(target)
+        failed = bool(self._dialler.failures(target))
         rooms = [self.passive.get(target), None if lost is None else lost[0], self.seeds.get(target)]
         found = [one for one in (reversed(rooms) if failed else rooms) if one is not None]
         assert found, "only those we know are wanted"

@@ -40,7 +40,9 @@ class FailureDetector:
     """Probes of the links in `active` (Membership's table, read only), and this node's own health score."""
 
     def __init__(self, limits: Limits, randomness: Randomness, active: Mapping[PeerId, Link]) -> None:
-        self._limits, self._randomness, self._active = limits, randomness, active
+        self._limits = limits
+        self._randomness = randomness
+        self._active = active
         self.round_trips: dict[PeerId, RoundTrip] = {}  # a full table drops the one unused for longest
         self.health = 0  # 0: well; health_score_max: this node is very slow
         self._since = 0.0  # when it last changed
@@ -92,7 +94,8 @@ class FailureDetector:
     def probe_if_due(self, link: Link, turn: Turn) -> bool:
         """Probe `link` if it is due. Return False when its peer counts as dead."""
         if self._has_refuted(link):
-            link.probe_sent, link.probes_lost = None, 0
+            link.probe_sent = None
+            link.probes_lost = 0
         if turn.now < self.next_check_at(link):
             return True
         if link.probe_sent is not None:
@@ -103,7 +106,8 @@ class FailureDetector:
             if link.probes_lost > self._limits.probe_retries_max:
                 return False
         token = self._randomness.getrandbits(32)
-        link.probe_sent, link.slept_s = turn.now, 0.0
+        link.probe_sent = turn.now
+        link.slept_s = 0.0
         remember(link.pings, token, turn.now, self._limits.probe_retries_max + 1)
         turn.send(link.peer, Ping(token))
         return True
@@ -114,11 +118,13 @@ class FailureDetector:
         if sent is None:
             return
         if sent >= self._woke:
-            known, seconds = self.round_trips.get(link.peer), now - sent
+            known = self.round_trips.get(link.peer)
+            seconds = now - sent
             trip = RoundTrip(seconds, seconds / 2) if known is None else known.after(seconds)
             remember(self.round_trips, link.peer, trip, self._limits.contacts_known_max)
             link.round_trip_s = trip.smoothed_s
-        link.probe_sent, link.probes_lost = None, 0
+        link.probe_sent = None
+        link.probes_lost = 0
         self.health = max(0, self.health - 1)
 
     def on_late_tick(self, late_s: float, now: float) -> None:
@@ -135,13 +141,15 @@ class FailureDetector:
         The while is longer than a probe takes to fail. Else a node whose every probe fails would count as well between two.
         """
         if now - self._since > self._limits.probe_s + self._limits.probe_timeout_s * self.stretch:
-            self.health, self._since = max(0, self.health - 1), now
+            self.health = max(0, self.health - 1)
+            self._since = now
 
     def _has_refuted(self, link: Link) -> bool:
         return link.probe_sent is not None and link.heard > link.probe_sent
 
     def _doubt_ourselves(self, now: float) -> None:
-        self.health, self._since = min(self._limits.health_score_max, self.health + 1), now
+        self.health = min(self._limits.health_score_max, self.health + 1)
+        self._since = now
 
 
 GAIN = 1 / 8  # weight of a new measurement in the smoothed round trip

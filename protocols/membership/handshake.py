@@ -31,7 +31,9 @@ class Handshake:
     """Hellos and goodbyes of one node."""
 
     def __init__(self, settings: CoreSettings, members: Membership) -> None:
-        self._settings, self._members, self._swarm = settings, members, swarm_digest(settings.swarm)
+        self._settings = settings
+        self._members = members
+        self._swarm = swarm_digest(settings.swarm)
         self._classes = class_hashes(settings.classes)
 
     def hello(self, link: Link, turn: Turn) -> None:
@@ -73,7 +75,8 @@ class Handshake:
 
     def _other_schema(self, link: Link, outline: str = "") -> str:
         """Return the reason for refusing a peer with another schema, from the peer's `outline` if it sent one."""
-        theirs, ours = link.other_schema.hex()[:8], self._settings.schema.hex()[:8]
+        theirs = link.other_schema.hex()[:8]
+        ours = self._settings.schema.hex()[:8]
         link.other_schema = b""
         return f"its model has another schema: {difference(self._settings.outline, outline) or f'{theirs}, ours is {ours}'}"
 

@@ -58,7 +58,10 @@ class Membership:
         barred: Container[PeerId] = (),
     ) -> None:
         self._barred = barred
-        self._me, self._limits, self._randomness, self._links = me, limits, randomness, links
+        self._me = me
+        self._limits = limits
+        self._randomness = randomness
+        self._links = links
         self.dialler = DialBackoff(limits, randomness)
         self.addresses: tuple[str, ...] = ()
         self.active: dict[PeerId, Link] = {}
@@ -73,7 +76,9 @@ class Membership:
         self._next_rotation = math.inf if fixed is not None else now + limits.swap_s * randomness.uniform(0.2, 1.0)
         self._next_redial = math.inf if fixed is not None else now + limits.reach_s * randomness.uniform(0.2, 1.0)
         self._forced_dials: dict[PeerId, None] = {}  # peers dialled although the view is full
-        self._next_fill, self._fill_wait_s = now, limits.redial_s_min  # for places above `active_view_min`
+        # for places above `active_view_min`
+        self._next_fill = now
+        self._fill_wait_s = limits.redial_s_min
 
     # --- events of the core -------------------------------------------------------------------------------------------
 
@@ -276,7 +281,8 @@ class Membership:
 
     def _hurry_to_fill(self, now: float) -> None:
         """Dial again quickly: a peer is gone, and others may have lost theirs, too, and have room."""
-        self._next_fill, self._fill_wait_s = now, self._limits.redial_s_min
+        self._next_fill = now
+        self._fill_wait_s = self._limits.redial_s_min
 
     def _free_places(self) -> int:
         """Return the free places of the active view. With too few responsive peers, those of suspected peers count as free."""
@@ -366,7 +372,9 @@ class Membership:
             return (p for p in self._fixed if p not in self._links and self._me < p and p not in self._barred)
         if self._free_places() <= 0:
             return iter(())
-        passive, lost, seeds = self.passive, self.address_book.lost, self.address_book.seeds
+        passive = self.passive
+        lost = self.address_book.lost
+        seeds = self.address_book.seeds
         wanted = chain(passive, (p for p in lost if p not in passive))
         if self._responsive_count < self._limits.active_view_min:
             wanted = chain(wanted, (p for p in seeds if p not in passive and p not in lost))

@@ -23,7 +23,8 @@ class IsolationTimer:
     def look(self, short: bool, now: float) -> None:
         """Record whether the node is short of peers now."""
         if not short and self.lasting_s(now):
-            self._from, self._until = self._since, now
+            self._from = self._since
+            self._until = now
         self._since = min(self._since, now) if short else FOREVER
 
     def lasting_s(self, now: float) -> float:

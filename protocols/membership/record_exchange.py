@@ -43,7 +43,9 @@ class RecordExchange:
     """Comparison of the records of one `kind` with peers'. `held`: those that a peer may know, by keys of `key_bytes`."""
 
     def __init__(self, kind: RecordKind, key_bytes: int, held: Callable[[PeerId], Mapping[bytes, Held]]) -> None:
-        self._kind, self._key_bytes, self._held = kind, key_bytes, held
+        self._kind = kind
+        self._key_bytes = key_bytes
+        self._held = held
 
     def ask(self, peer: PeerId, turn: Turn) -> None:
         """Tell a peer the marks of all records here."""
@@ -84,7 +86,8 @@ def _frames(records: Iterable[SignedRecord], size: int) -> Iterator[tuple[Signed
     for one in records:
         if len(frame) == RECORDS_MAX or (size and size + len(one.body) > RECORD_BYTES_MAX):
             yield tuple(frame)
-            frame, size = [], 0
+            frame = []
+            size = 0
         frame.append(one)
         size += len(one.body) + 80  # signature and msgpack overhead
     if frame:

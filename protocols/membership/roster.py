@@ -61,7 +61,9 @@ class Roster:
         limits: Limits = LAPTOP,
         verify: Verify = verify,
     ) -> None:
-        self.swarm_id, self._limits, self._verify = swarm_id, limits, verify
+        self.swarm_id = swarm_id
+        self._limits = limits
+        self._verify = verify
         self._admissions: Table[Admission] = {}
         self._bans: Table[Ban] = {}
         self._renewals: dict[bytes, tuple[SignedRecord, Renewal]] = {}
@@ -125,7 +127,8 @@ class Roster:
 
     def add(self, kind: RecordKind, records: Iterable[SignedRecord]) -> tuple[list[Told], RemoteError | None]:
         """Add records. Return those that newly count, and the fault of the first false one; none after that is taken."""
-        before, fault = self._counting, None
+        before = self._counting
+        fault = None
         early = set(self._early)
         try:
             for record in records:
@@ -172,7 +175,8 @@ class Roster:
 
     def _decide(self) -> None:
         """Recompute the members from all records."""
-        early, self._early = self._early, {}
+        early = self._early
+        self._early = {}
         said = {mark: told for mark, told in early.items() if not isinstance(told[1], Renewal)}
         if any(one.by in self._known or (isinstance(one, Admission) and one.is_founding) for _, one in said.values()):
             admissions = {mark: (record, one) for mark, (record, one) in said.items() if isinstance(one, Admission)}
@@ -206,10 +210,12 @@ class Roster:
         self._early = {mark: told for mark, told in said if told[1].by not in self._known}
         self._admissions = {mark: admissions[mark] for mark in valid} | _fair_share(spare, self._limits.roster_max)
         self._invites = {one.invite for _, one in self._admissions.values()}
-        self._bans, self._came = known_bans, came
+        self._bans = known_bans
+        self._came = came
         members = {peer: admissions[mark][1] for peer, mark in came.admissions.items() if peer not in banned}
         if (members, banned) != (self.members, self.banned):
-            self.members, self.banned = members, banned
+            self.members = members
+            self.banned = banned
             self.changes += 1
 
     def _most_useful(self, bans: Table[Ban], came: Arrivals, banned: Bans) -> Table[Ban]:
@@ -268,7 +274,8 @@ def _fair_share(records: Table[T], most: int) -> Table[T]:
     """Return `most` of the records: the first of each maker, then the second of each, and so on."""
     if len(records) <= most:
         return records
-    made, ranked = Counter[PeerId](), list[tuple[int, bytes]]()
+    made = Counter[PeerId]()
+    ranked = list[tuple[int, bytes]]()
     for mark in sorted(records):
         by = records[mark][1].by
         ranked.append((made[by], mark))

@@ -24,7 +24,9 @@ from p2pnode.protocols.wire.members import KINDS, LAYOUTS, Admission, Invite, ma
 from p2pnode.protocols.wire.messages import MARK_BYTES, RecordKind, RecordMarks, Records, SignedRecord
 
 PER_FRAME = 4  # records that cost their sender as much as a frame: a new member gets a thousand at once (guess)
-TOLD_PER_S, TOLD_BURST = 2.0, 64.0  # new records of one signer that are passed on at once; others when nodes meet (guess)
+# new records of one signer that are passed on at once; others when nodes meet (guess)
+TOLD_PER_S = 2.0
+TOLD_BURST = 64.0
 SHUT_OUT = "it is banned from this swarm"  # all that a banned member is told
 UNINVITED = "your invitation has let in as many as it may, or its maker is no member any more; ask for a new one"
 
@@ -34,8 +36,11 @@ class RosterSync:
 
     def __init__(self, identity: Identity, roster: Roster, limits: Limits, links: Mapping[PeerId, Link]) -> None:
         """`links`: the core's table, to be read only."""
-        self._identity, self._limits, self._links = identity, limits, links
-        self.roster, self.barred = roster, set[PeerId]()
+        self._identity = identity
+        self._limits = limits
+        self._links = links
+        self.roster = roster
+        self.barred = set[PeerId]()
         self._allowed: dict[PeerId, None] = {}
         self._pace = TokenBuckets[PeerId](TOLD_PER_S, TOLD_BURST, limits.roster_max)
         self._exchanges = {kind: RecordExchange(kind, MARK_BYTES, partial(roster.held, kind)) for kind in LAYOUTS}

@@ -35,8 +35,10 @@ class Arrivals:
 
     def __init__(self, admissions: Mapping[bytes, Admission], banned: Bans, places: int) -> None:
         """Rank the members. `places`: for members in all."""
-        self.admissions, self.hosts = dict[PeerId, bytes](), set[PeerId]()
-        self._places, self._used = places, Counter[bytes]()
+        self.admissions = dict[PeerId, bytes]()
+        self.hosts = set[PeerId]()
+        self._places = places
+        self._used = Counter[bytes]()
         self._ways = dict[PeerId, tuple[Invite, ...]]()  # the invitations by which each came, its own first
         after = defaultdict[PeerId, list[tuple[bytes, Admission]]](list)
         ready = list[tuple[int, int, bytes, Admission]]()  # a heap: the rank of who signed it, time, mark
@@ -55,7 +57,8 @@ class Arrivals:
                 continue
             ranks[one.member] = len(ranks)
             way = () if one.is_founding else (one.invite, *self._ways[one.invite.by])
-            self._ways[one.member], self.admissions[one.member] = way, mark
+            self._ways[one.member] = way
+            self.admissions[one.member] = mark
             self._used.update(invite.signature for invite in way)
             self.hosts |= above
             for other_mark, other in after.pop(one.member, ()):

@@ -149,7 +149,8 @@ def _approach(schema: Schema, own: Model, own_weight: float, received: Received,
 
     def combine(spec: TensorSpec, mine: Tensor, theirs: Sequence[Iterator[Tensor]]) -> Tensor:
         is_stretched = spec.role is not Role.NORM and len(spec.shape) > 1 and spec.numel > 1
-        near_spread, far_spread = Spread([(moments(mine).variance, own_share)] if is_stretched else []), Spread([])
+        near_spread = Spread([(moments(mine).variance, own_share)] if is_stretched else [])
+        far_spread = Spread([])
         measured = list(theirs)
         for index, share in enumerate(followed if is_stretched else ()):
             measured[index] = (far_spread if index in far else near_spread).measuring(share, theirs[index])

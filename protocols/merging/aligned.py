@@ -71,9 +71,14 @@ def assign(scores: Scores) -> NDArray[np.intp]:
     prices = scores.diagonal() / 2
     if (scores <= prices[:, None] + prices).all():  # proves the present order best, as for nearly equal models' inner products
         return np.arange(len(scores))
-    costs, size = -scores, len(scores)
-    of_rows, of_columns = costs.min(1), np.zeros(size)  # prices that no cost undercuts; a pair's cost equals them
-    places, holders = np.full(size, -1), np.full(size, -1)  # row → column, column → row
+    costs = -scores
+    size = len(scores)
+    # prices that no cost undercuts; a pair's cost equals them
+    of_rows = costs.min(1)
+    of_columns = np.zeros(size)
+    # row → column, column → row
+    places = np.full(size, -1)
+    holders = np.full(size, -1)
     steps_left = STEPS_PER_ROW_MAX * size
 
     # Rows take their best columns, at prices that make the second best equal. A row that loses its column bids again. This
@@ -86,8 +91,10 @@ def assign(scores: Scores) -> NDArray[np.intp]:
         row = waiting.pop()
         left = costs[row] - of_columns
         column = left.argmin()
-        best, left[column] = left[column], np.inf
-        second, holder = left.min(), holders[column]
+        best = left[column]
+        left[column] = np.inf
+        second = left.min()
+        holder = holders[column]
         of_rows[row] = second
         if holder >= 0:
             if second <= best:
@@ -95,21 +102,28 @@ def assign(scores: Scores) -> NDArray[np.intp]:
             places[holder] = -1
             waiting.append(holder)
         of_columns[column] -= second - best
-        places[row], holders[column] = column, row
+        places[row] = column
+        holders[column] = row
 
     # Each row without a column gets one in the cheapest way: other rows move until one takes a free column (Dijkstra).
     for start in np.flatnonzero(places < 0).tolist():
         if steps_left <= 0:
             break
-        distances, via, unvisited = np.full(size, np.inf), np.full(size, -1), np.ones(size, bool)  # of columns
-        row, low = start, 0.0
+        # of columns
+        distances = np.full(size, np.inf)
+        via = np.full(size, -1)
+        unvisited = np.ones(size, bool)
+        row = start
+        low = 0.0
         while row >= 0:
             steps_left -= 1
             reached = costs[row] - of_columns + (low - of_rows[row])
             shorter = (reached < distances) & unvisited
-            distances[shorter], via[shorter] = reached[shorter], row
+            distances[shorter] = reached[shorter]
+            via[shorter] = row
             column = np.where(unvisited, distances, np.inf).argmin()
-            low, row = distances[column], holders[column]
+            low = distances[column]
+            row = holders[column]
             unvisited[column] = row < 0
         gains = low - distances[~unvisited]
         of_rows[start] += low
@@ -262,7 +276,8 @@ def _matrix(name: str, specs: Sequence[TensorSpec]) -> TensorSpec | None:
 
 def _spread(one: TensorSpec, following: TensorSpec) -> int:
     """Return how many inputs of `following` each output of `one` feeds. Raise NotAChain unless flattening explains it."""
-    (out, _, *kernel), (_, inputs, *others) = one.shape, following.shape
+    (out, _, *kernel) = one.shape
+    (_, inputs, *others) = following.shape
     if not out or not inputs or inputs % out or (inputs != out and (not kernel or others)):
         raise NotAChain(f"'{following.name}' doesn't take what '{one.name}' puts out")
     return inputs // out
@@ -354,7 +369,8 @@ def match(schema: Schema, chain: Chain, own: Model, model: Model) -> list[Order]
             scores = torch.stack([alike(axis) for axis in (axes if turn else incoming)]).sum(0).cpu().double().numpy()
             # The merge refuses an unsound model. Scores are as before if no other layer has moved since.
             if np.isfinite(scores).all() and not np.array_equal(scores, last.get(layer, ())):
-                last[layer], orders[layer] = scores, torch.from_numpy(assign(scores)).long()
+                last[layer] = scores
+                orders[layer] = torch.from_numpy(assign(scores)).long()
         if turn and all(map(torch.equal, orders, before)):
             break
     return orders

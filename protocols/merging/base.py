@@ -50,7 +50,8 @@ class BadInput(ModelError):
 
     def __init__(self, index: int, reason: str) -> None:
         super().__init__(f"received model {index}: {reason}")
-        self.index, self.reason = index, reason
+        self.index = index
+        self.reason = reason
 
 
 class MergeRule(Protocol):

@@ -86,7 +86,8 @@ def compare(schema: Schema, samples: Sequence[Sample]) -> Comparison:
 
 def distances(schema: Schema, mine: Sample, samples: Sequence[Sample]) -> list[float]:
     """Return the distance of each sample from `mine`: a row of `Comparison.distance`, which is enough for most merges."""
-    sizes, found = [spec.numel for spec in _matrices(schema)], []
+    sizes = [spec.numel for spec in _matrices(schema)]
+    found = []
     with np.errstate(all="ignore"):
         for theirs in samples:
             apart = 0.0

@@ -91,10 +91,13 @@ Target = Literal["received", "median"]
 
 # Where inputs cancel, rounding leaves up to 0.9 eps of the working dtype or 0.25 eps of half precision (measured, 2 to 65 models,
 # relative to their spread). Four times that is noise, and stretching it would make a random model.
-NOISE, HALF_NOISE = 4.0, 1.0
+NOISE = 4.0
+HALF_NOISE = 1.0
 ROUNDING = 1e-9  # of a share
 # A float32 sum of squares outside these bounds, or of a spread this small beside the mean, has lost digits: measured anew.
-SQUARES_MIN, SQUARES_MAX, SPREAD_MIN = 1e-30, 1e30, 1e-4
+SQUARES_MIN = 1e-30
+SQUARES_MAX = 1e30
+SPREAD_MIN = 1e-4
 
 
 @frozen

@@ -73,17 +73,20 @@ class UsualDistance:
 
     def judge(self, schema: Schema, own: Model, received: Sequence[Model]) -> tuple[list[float], list[float]]:
         """Return the distance of each received model, and the part of its weight that it keeps. An unsound model keeps all."""
-        sound, samples = [], [sample(schema, own)]
+        sound = []
+        samples = [sample(schema, own)]
         for index, model in enumerate(received):
             try:
                 samples.append(sample(schema, model))
                 sound.append(index)
             except (ModelError, KeyError):
                 continue  # the merge rule reports the fault
-        apart, parts = [math.inf] * len(received), [1.0] * len(received)
+        apart = [math.inf] * len(received)
+        parts = [1.0] * len(received)
         found = distances(schema, samples[0], samples[1:])
         for index, distance, part in zip(sound, found, self.parts(found, lambda: compare(schema, samples)), strict=True):
-            apart[index], parts[index] = distance if math.isfinite(distance) else math.inf, part
+            apart[index] = distance if math.isfinite(distance) else math.inf
+            parts[index] = part
         return apart, parts
 
     def parts(self, apart: Sequence[float], look: Callable[[], Comparison]) -> list[float]:
@@ -94,8 +97,10 @@ class UsualDistance:
         self._seen = (*self._seen, *known)[-REMEMBERED:]
         if usual == 0 or not any(distance > SPARED * usual for distance in known):
             return [1.0] * len(apart)
-        found, parts = look(), []
-        strange, close = (found.agreement[0] < AGREE_MIN).tolist(), (found.distance <= SPARED * usual).tolist()
+        found = look()
+        parts = []
+        strange = (found.agreement[0] < AGREE_MIN).tolist()
+        close = (found.distance <= SPARED * usual).tolist()
         for at, distance in enumerate(apart, 1):
             has_fellow = any(close[at][other] for other in range(1, len(apart) + 1) if other != at)
             is_far = math.inf > distance > SPARED * usual and not (strange[at] and has_fellow)
@@ -155,7 +160,8 @@ class MergeGate:
     """
 
     def __init__(self, untrained: float, tolerance: float) -> None:
-        self._untrained, self._tolerance = untrained, tolerance
+        self._untrained = untrained
+        self._tolerance = tolerance
         self.usual = untrained
 
     def limit(self, present: float) -> float:
@@ -213,8 +219,10 @@ def merge_judged(
     the most distant model, `RETRIES_MAX` times at most. `usual`: the node's memory of distances; a model farther away weighs
     less. Errors as `MergeRule.merge`, except BadInput.
     """
-    left, faults = list(range(len(received))), dict[int, str]()
-    own, models = Sampled(own), [Sampled(model) for _, model in received]
+    left = list(range(len(received)))
+    faults = dict[int, str]()
+    own = Sampled(own)
+    models = [Sampled(model) for _, model in received]
     distances, parts = usual.judge(schema, own, models)
     received = [(weight * part, model) for (weight, _), part, model in zip(received, parts, models, strict=True)]
 
@@ -228,13 +236,16 @@ def merge_judged(
         return None
 
     merged = merge_sound()
-    first, harmful, retries = tuple(left), tuple[int, ...](), 0
+    first = tuple(left)
+    harmful = tuple[int, ...]()
+    retries = 0
     while merged is not None:
         if keep(merged):
             return Judged(True, tuple(left), faults, harmful, tuple(distances))
         merged = None  # frees its memory
         if look is not None:
-            found, look = dict(zip(left, look([models[index] for index in left]), strict=True)), None
+            found = dict(zip(left, look([models[index] for index in left]), strict=True))
+            look = None
             received = [(weight * found.get(index, 1.0), model) for index, (weight, model) in enumerate(received)]
             harmful = tuple(index for index, part in found.items() if part < HARMFUL)
         elif retries < RETRIES_MAX and len(left) > 1:
@@ -298,8 +309,10 @@ def _is_elsewhere(schema: Schema, model: Model, other: Model) -> bool:
     away = size = 0.0
     for spec in schema.tensors:
         if spec.role not in KEPT:
-            here, there = model[spec.name].float(), other[spec.name].to(model[spec.name].device).float()
-            away, size = away + float((here - there).square().sum()), size + float(there.square().sum())
+            here = model[spec.name].float()
+            there = other[spec.name].to(model[spec.name].device).float()
+            away = away + float((here - there).square().sum())
+            size = size + float(there.square().sum())
     return away > ELSEWHERE * size
 
 
@@ -346,8 +359,13 @@ class Merger:
     def __init__(
         self, rule: MergeRule, schema: Schema, untrained: float, tolerance: float, momentum: float, *, tries_each: bool
     ) -> None:
-        self.rule, self.schema, self.momentum, self._tries_each = rule, schema, momentum, tries_each
-        self.gate, self.usual, self.losses = MergeGate(untrained, tolerance), UsualDistance(), LocalLosses(untrained)
+        self.rule = rule
+        self.schema = schema
+        self.momentum = momentum
+        self._tries_each = tries_each
+        self.gate = MergeGate(untrained, tolerance)
+        self.usual = UsualDistance()
+        self.losses = LocalLosses(untrained)
         self.is_merged = False  # the model comes straight from a merge
         self.last: Kept | None = None  # the last merge's result, if local steps came after it
         self._onward: tuple[Kept, Kept] | None = None  # result of the merge before, and the model before this one
@@ -358,11 +376,14 @@ class Merger:
         if self._onward is not None:
             last, own = self._onward
             host.change(lambda model: go_on(self.schema, model, last, own, reach(self.momentum, steps)))
-        self.is_merged, self._onward = False, None
+        self.is_merged = False
+        self._onward = None
 
     def merge(self, host: ModelHost, own_weight: float, received: Received, *, judged: bool = True) -> Judged:
         """Merge the sound models of `received`. Keep the result if its loss is acceptable, or always if not `judged`."""
-        loss, write_error, tries = math.nan, "", self._tries_each
+        loss = math.nan
+        write_error = ""
+        tries = self._tries_each
 
         def keep(merged: State) -> bool:
             nonlocal loss, write_error
@@ -398,7 +419,8 @@ class Merger:
     def after_merge(self, before: Kept | None) -> None:
         """Record that the model comes from a merge."""
         self._onward = None if before is None or self.last is None else (self.last, before)
-        self.is_merged, self.last = True, None
+        self.is_merged = True
+        self.last = None
 
 
 def is_sound(schema: Schema, model: Model) -> bool:

@@ -231,7 +231,8 @@ class FlagAggregator:
 
 def parts_of(directions: Tensor) -> Tensor:
     """Return the part of each direction (n, elements), from the own model to a received one, in the merged step."""
-    lengths, models = torch.linalg.vector_norm(directions, dim=1), len(directions) + 1
+    lengths = torch.linalg.vector_norm(directions, dim=1)
+    models = len(directions) + 1
     unit = torch.where(lengths > 0, 1 / lengths, 0)
     cosines = (directions * unit[:, None]) @ (directions * unit[:, None]).T
     weights = torch.ones_like(lengths)
@@ -246,7 +247,8 @@ def parts_of(directions: Tensor) -> Tensor:
 def _projection(cosines: Tensor, weights: Tensor, dimensions: int) -> Tensor:
     """Return H, so that G H Gᵀ projects on the first left singular vectors of G · diag(weights); `cosines` is Gᵀ G."""
     values, vectors = torch.linalg.eigh(weights[:, None] * cosines * weights)  # ascending
-    values, vectors = values[-dimensions:], vectors[:, -dimensions:]
+    values = values[-dimensions:]
+    vectors = vectors[:, -dimensions:]
     inverse = torch.where(values > 1e-9 * values[-1].clamp(min=1e-300), 1 / values, 0)
     spanned = weights[:, None] * vectors
     held: Tensor = spanned * inverse @ spanned.T
@@ -263,7 +265,9 @@ class WFAgg:
         """See `MergeRule.merge`."""
         models = _without_weights(own_weight, received)
         points = sampled(schema, own, models)
-        median, others, kept = points.median(0).values, points[1:], kept_of(len(models))
+        median = points.median(0).values
+        others = points[1:]
+        kept = kept_of(len(models))
         near = smallest(torch.linalg.vector_norm(others - median, dim=1).tolist(), kept, first=1)
         alike = smallest((-torch.cosine_similarity(others, median[None], dim=1)).tolist(), kept, first=1)
         return mean_of_chosen(schema, own, models, [0, *(index for index in near if index in alike)])

@@ -53,7 +53,11 @@ class Routes:
     """Messages of one node on these routes."""
 
     def __init__(self, context: ModeContext, settings: ModestSettings, own: OwnModel) -> None:
-        self._context, self._settings, self._limits, self._relay, self._own = context, settings, context.limits, own.relay, own
+        self._context = context
+        self._settings = settings
+        self._limits = context.limits
+        self._relay = own.relay
+        self._own = own
         self._me = context.identity.peer
 
     def seek(self, here: RoundState, digest: Digest, seeker: PeerId | None, turn: Turn) -> None:
@@ -82,7 +86,8 @@ class Routes:
 
     def inputs(self, here: RoundState) -> list[Passing]:
         """Return the other trainers' models that can be merged in this round, in the order of the draw."""
-        newest, found = self._own.merged.newest, dict[PeerId, Passing]()
+        newest = self._own.merged.newest
+        found = dict[PeerId, Passing]()
         for one in self._relay.whole:
             author = one.offer.author
             if self.is_trained(one.offer, here) and one.offer.sequence > newest(author):
@@ -92,7 +97,8 @@ class Routes:
     def pass_up(self, one: Passing, here: RoundState, turn: Turn) -> None:
         """Offer a trained model to the next peer towards the aggregator."""
         if here.mine:
-            count, wanted = len(self.inputs(here)), self._settings.trainers - 1
+            count = len(self.inputs(here))
+            wanted = self._settings.trainers - 1
             if 2 * count >= min(len(here.trainers), wanted):
                 here.half_at = min(here.half_at, turn.now)
             if count >= wanted:
@@ -137,7 +143,8 @@ class Routes:
         here.way_at = math.inf
         for peer in sorted((*here.tellers, *self._context.active), key=here.below.__contains__):
             if peer != here.parent and peer not in here.asked:
-                here.asked[peer], here.way_at = None, turn.now + self._limits.beat_s * here.slow
+                here.asked[peer] = None
+                here.way_at = turn.now + self._limits.beat_s * here.slow
                 for trainer in self._trainers(here)[:1]:
                     self.say(peer, Joining(here.id, trainer), turn)
                 return
@@ -178,8 +185,14 @@ class Follower:
     """Follower of rounds, with its waiting times. `follow` is called with each round that counts."""
 
     def __init__(self, context: ModeContext, settings: ModestSettings, own: OwnModel, routes: Routes, follow: Follow) -> None:
-        self._context, self._settings, self._limits, self._me = context, settings, context.limits, context.identity.peer
-        self._own, self._relay, self._routes, self.follow = own, own.relay, routes, follow
+        self._context = context
+        self._settings = settings
+        self._limits = context.limits
+        self._me = context.identity.peer
+        self._own = own
+        self._relay = own.relay
+        self._routes = routes
+        self.follow = follow
         self._early: tuple[Round, SignedRound, PeerId] | None = None  # a later round, and the peer that announced it too early
         self._usual_s = 0.0  # time between the last two rounds
         self._watches = False  # this node trained in the round before, and watches the present one
@@ -203,10 +216,13 @@ class Follower:
         """Return when this node replaces the aggregator. Trainers do so soon, each a little later than the one before it."""
         if here.mine:
             return math.inf
-        limits, mine, stuck_at = self._limits, place(self._me, here.round.base), self.stuck_at(here)
+        limits = self._limits
+        mine = place(self._me, here.round.base)
+        stuck_at = self.stuck_at(here)
         if not here.trains:
             return self._watched_until(here) if self._watches else stuck_at
-        heard, result = here.heard, here.model
+        heard = here.heard
+        result = here.model
         # A result is lost if the aggregator died before any node had fetched it
         is_lost = here.comes_first and result is not None and not (self._relay.here(result) or self._relay.fetches(result))
         if result is not None and not is_lost:
@@ -238,7 +254,8 @@ class Follower:
 
     def stays_until(self, here: RoundState, one: Round) -> float:
         """Return when this node may leave its round for `one`: after the minimum time, and not while its own makes progress."""
-        alone, another = here.mine and not here.trainers, one.number != here.round.number
+        alone = here.mine and not here.trainers
+        another = one.number != here.round.number
         since = self._told_at if alone else self._since
         least_s = max((1 - CATCHES_UP) * self._settings.cycle_s, self._limits.round_s_min)
         until = since + least_s if another else -math.inf
@@ -311,7 +328,8 @@ class Follower:
         """Follow the round that was announced too early, if it is time. Return True if so."""
         if self._early is None or turn.now < self.early_at(here):
             return False
-        (one, signed, teller), self._early = self._early, None
+        (one, signed, teller) = self._early
+        self._early = None
         self.follow(one, signed, teller, turn)
         return True
 
@@ -322,7 +340,8 @@ class Follower:
             return
         self._check(signed, here.round.aggregator)
         self._routes.found(here, link.peer, turn)
-        here.beat, here.heard = standing.beat, turn.now
+        here.beat = standing.beat
+        here.heard = turn.now
         if here.model is None:
             here.standing = signed
         here.expects(turn.now, self._limits)
@@ -330,9 +349,12 @@ class Follower:
             if peer != link.peer:
                 self._routes.say(peer, signed, turn)
         if here.model is None and len(standing.model) == DIGEST_BYTES:
-            here.model, here.share, here.inputs = Digest(standing.model), max(1, standing.share), standing.inputs
+            here.model = Digest(standing.model)
+            here.share = max(1, standing.share)
+            here.inputs = standing.inputs
             here.moved = self.earliest(turn.now)
-            order, me = successors(here.model, standing.inputs), self._me
+            order = successors(here.model, standing.inputs)
+            me = self._me
             if me in order and not paused:
                 here.turn_at = self.earliest(turn.now) + order.index(me) * self.turn_s(here)
                 here.comes_first = me == order[0]

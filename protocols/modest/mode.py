@@ -76,8 +76,13 @@ class Aggregator:
     """Aggregator of one node. `follower` follows each round that it begins."""
 
     def __init__(self, context: ModeContext, settings: ModestSettings, own: OwnModel, routes: Routes, follower: Follower) -> None:
-        self._context, self._settings, self._limits, self._relay = context, settings, context.limits, own.relay
-        self._own, self._routes, self._follower = own, routes, follower
+        self._context = context
+        self._settings = settings
+        self._limits = context.limits
+        self._relay = own.relay
+        self._own = own
+        self._routes = routes
+        self._follower = follower
         # when to begin a first round, if no peer announces one
         self.alone_at = context.now + context.randomness.uniform(1, 2) * context.limits.answer_s
         self.wants_own = False  # begin a round from the own model once no job runs on it
@@ -92,8 +97,11 @@ class Aggregator:
         history = () if here is None else here.round.branches
         tag = None if follows and history else self._context.randomness.getrandbits(8 * BRANCH_BYTES).to_bytes(BRANCH_BYTES)
         if attempt > ATTEMPTS_MAX:
-            number, attempt = number + 1, 0
-        offer, number, me = base.offer, number % NUMBERS, self._context.identity
+            number = number + 1
+            attempt = 0
+        offer = base.offer
+        number = number % NUMBERS
+        me = self._context.identity
         one = Round(me.peer, number, attempt, share, offer.digest, offer.size, offer.age, grown(history, number, tag))
         self._follower.follow(one, sign_round(me, self._context.scope, one), None, turn)
 
@@ -127,14 +135,18 @@ class Aggregator:
 
     def begin_from_own(self, here: RoundState, turn: Turn) -> None:
         """Begin a round from the own model, for want of a result of the last one."""
-        self.wants_own, own = False, self._own.publish(turn)
+        self.wants_own = False
+        own = self._own.publish(turn)
         self._begin(here, own, here.round.number, here.round.attempt + 1, here.round.share, turn)
 
     def _widened(self, here: RoundState, turn: Turn) -> bool:
         """Call more members for the same round if too few answered, and return True. Models under way still count."""
         if here.answered or here.model is not None or turn.now < here.answers_until:
             return False
-        here.answered, wanted, joined, one = True, self._settings.trainers, len(here.trainers) + 1, here.round
+        here.answered = True
+        wanted = self._settings.trainers
+        joined = len(here.trainers) + 1
+        one = here.round
         if joined >= min(wanted, max(2, wanted / 2)) or one.share >= ALL or not self._context.active:
             return False
         if (base := self._relay.here(one.base)) is not None:
@@ -167,13 +179,15 @@ class Aggregator:
         if inputs:
             self._conclude(here, inputs, turn)
         else:  # others take over when heartbeats stop; this node waits as long as they do
-            here.mine, here.beat_at = False, math.inf
+            here.mine = False
+            here.beat_at = math.inf
             here.heard = here.moved = turn.now
 
     def _conclude(self, here: RoundState, inputs: tuple[Contribution, ...], turn: Turn) -> None:
         """Publish the own model as the result of the round, and tell the trainers."""
         self.aggregated += 1
-        here.inputs, here.model = inputs, self._own.publish(turn).offer.digest
+        here.inputs = inputs
+        here.model = self._own.publish(turn).offer.digest
         joined = 1 + min(len(here.trainers), 1 + UNHEARD * len(inputs))
         here.share = next_share(here.round.share, joined, self._settings.trainers)
         last_s = len(inputs) * self._follower.turn_s(here)  # the aggregator begins the next round last, if no trainer does
@@ -182,7 +196,8 @@ class Aggregator:
 
     def _beat(self, here: RoundState, inputs: tuple[Contribution, ...], turn: Turn) -> None:
         """Send the trainers a heartbeat with the state of the round."""
-        here.beat, here.beat_at = here.beat + 1, turn.now + self._limits.beat_s
+        here.beat = here.beat + 1
+        here.beat_at = turn.now + self._limits.beat_s
         standing = Standing(here.id, here.beat, here.model or b"", here.share, inputs)
         signed = sign_standing(self._context.identity, self._context.scope, standing)
         if inputs == here.inputs:
@@ -216,13 +231,15 @@ class ModestMode(LearningMode):
 
     def __init__(self, settings: ModestSettings, context: ModeContext) -> None:
         """Continue from the state in `context.saved`."""
-        self._context, self._limits = context, context.limits
+        self._context = context
+        self._limits = context.limits
         self._relay = Relay(context, settings.trainers, self._on_here)
         self._own = OwnModel(context, self._relay)
         self._routes = Routes(context, settings, self._own)
         self._follower = Follower(context, settings, self._own, self._routes, self._follow)
         self._aggregator = Aggregator(context, settings, self._own, self._routes, self._follower)
-        self._settings, self._me = settings, context.identity.peer
+        self._settings = settings
+        self._me = context.identity.peer
         self._round: RoundState | None = None
         self._paused = False
 
@@ -263,7 +280,8 @@ class ModestMode(LearningMode):
     def _join(self, here: RoundState, turn: Turn) -> None:
         """Take part if this node is drawn, and fetch the round's model if it is needed."""
         able = not self._paused and self._context.server.bulk  # models may be fetched
-        one, own = here.round, self._own
+        one = here.round
+        own = self._own
         here.trains = here.mine or (able and not self._is_held and place(self._me, one.base) < one.share)
         missed = (one.number - (own.origin.last if own.origin else 0)) % NUMBERS
         here.looks = here.trains or (able and (self._is_held or missed >= self._settings.rest_rounds))
@@ -294,7 +312,8 @@ class ModestMode(LearningMode):
 
     def _work(self, turn: Turn) -> None:
         """Start the next job of the training process, if none is running."""
-        here, own = self._round, self._own
+        here = self._round
+        own = self._own
         if own.job is not None or self._paused or (here is None and self._is_held):
             return
         if here is None:
@@ -323,7 +342,8 @@ class ModestMode(LearningMode):
 
     def on_event(self, event: Event, turn: Turn) -> None:
         """Handle a finished job of the training process, or a user's pause."""
-        here, own = self._round, self._own
+        here = self._round
+        own = self._own
         match event:
             case Trained():
                 own.on_trained(event, turn)
@@ -381,7 +401,8 @@ class ModestMode(LearningMode):
         if self._aggregator.tick(here, turn):
             return
         if turn.now >= here.turn_at:
-            here.turn_at, here.our_turn = math.inf, True
+            here.turn_at = math.inf
+            here.our_turn = True
             self._aggregator.begin_next(here, turn)
             return
         if turn.now >= self._follower.silent_at(here) and not self._is_held:
@@ -454,7 +475,8 @@ class ModestMode(LearningMode):
 
     def status(self) -> GossipStatus:
         """Return phase, counts, and the part in the present round."""
-        here, own = self._round, self._own
+        here = self._round
+        own = self._own
         phase = Phase.RESTING if own.job is None or (own.job is Phase.TRAINING and self._paused) else own.job
         if phase is Phase.TRAINING:
             activity = "training"

@@ -70,7 +70,9 @@ class Relay:
     """
 
     def __init__(self, context: ModeContext, trainers: int, on_here: Callable[[Passing, Turn], None]) -> None:
-        self._context, self._limits, self._on_here = context, context.limits, on_here
+        self._context = context
+        self._limits = context.limits
+        self._on_here = on_here
         self.room = max(context.limits.passing_models_max, trainers + ROOM_KEPT)
         self._models: dict[Digest, Passing] = {}
 
@@ -96,7 +98,8 @@ class Relay:
         `needed`: the round can't go on without it. Other models leave room for it.
         """
         signed, age_s = (message.signed, message.age_s) if isinstance(message, ForwardedOffer) else (message, 0)
-        offer, here = signed.offer, self._context
+        offer = signed.offer
+        here = self._context
         known = self._models.get(offer.digest)
         if known is None:
             if offer.author not in here.members or age_s >= self._limits.carry_s_max:
@@ -207,7 +210,9 @@ REPLACED = 0.01
 # Then some merges aren't judged by them, and twice as many after each further refusal. With one liar in ten that comes to one
 # merge in a thousand.
 REFUSALS_MAX = 3
-UNASKED, ODD_MAX = 8, 6  # merges that aren't judged, and how often that doubles at most (guess)
+# merges that aren't judged, and how often that doubles at most (guess)
+UNASKED = 8
+ODD_MAX = 6
 TRIED_AGAIN = 4  # one in this many rounds of an aggregator with harmful models is still followed (guess)
 
 
@@ -238,7 +243,8 @@ class OwnModel(LearnedModel):
         of others can look like harm. So no node refuses for good: after some refusals only the merge rules that tolerate liars
         judge.
         """
-        offer, model = found.offer, self._model
+        offer = found.offer
+        model = self._model
         if offer.digest == model.digest or offer.sequence <= self.merged.newest(offer.author):
             self._adopted(one)
             return True
@@ -249,8 +255,11 @@ class OwnModel(LearnedModel):
         return False
 
     def _adopted(self, one: Round) -> None:
-        self.base, self.origin = one.base, one.branches[-1]
-        self.trained, self.offered, self.adopting = False, None, None
+        self.base = one.base
+        self.origin = one.branches[-1]
+        self.trained = False
+        self.offered = None
+        self.adopting = None
         self._model.age = max(self._model.age, one.age)
 
     def train(self, steps: int, turn: Turn) -> None:
@@ -265,7 +274,9 @@ class OwnModel(LearnedModel):
         self._merge(inputs, float(own), weights, turn)
 
     def _merge(self, inputs: tuple[Passing, ...], own: float, weights: Sequence[float], turn: Turn) -> None:
-        self.job, self.merging, judged = Phase.MERGING, inputs, not self._unasked
+        self.job = Phase.MERGING
+        self.merging = inputs
+        judged = not self._unasked
         for one in inputs:
             self.merged.merged(one.signed)
         turn.add(Merge(own, tuple(Input(one.offer.digest, weight) for one, weight in zip(inputs, weights, strict=True)), judged))
@@ -279,13 +290,17 @@ class OwnModel(LearnedModel):
 
     def on_trained(self, event: Trained, turn: Turn) -> None:
         """Take over the result of local steps."""
-        self.job, self.trained, self.offered = None, True, None
+        self.job = None
+        self.trained = True
+        self.offered = None
         self.take_steps(event, turn)
         self.rounds += 1
 
     def on_merged(self, event: Merged, turn: Turn) -> tuple[Contribution, ...]:
         """Take over the result of a merge. Return the inputs of an aggregate; none if it was refused, or no aggregate."""
-        inputs, self.job, self.merging = self.merging, None, ()
+        inputs = self.merging
+        self.job = None
+        self.merging = ()
         used = self.take_merge(event, [one.offer for one in inputs], turn)
         self._doubt_data([one.offer.author for one in inputs], event.kept)
         if self.adopting is not None:
@@ -305,7 +320,8 @@ class OwnModel(LearnedModel):
         elif not kept:
             self._refused = [*self._refused, frozenset(authors)][-REFUSALS_MAX:]
             if len(self._refused) == REFUSALS_MAX and len(frozenset().union(*self._refused)) > 1:
-                self._unasked, self._odd = UNASKED << min(self._odd, ODD_MAX), self._odd + 1
+                self._unasked = UNASKED << min(self._odd, ODD_MAX)
+                self._odd = self._odd + 1
 
     def shuns(self, aggregator: PeerId, base: Digest) -> bool:
         """Tell whether to ignore a round because its aggregator's models do harm, as judged by local data."""

@@ -56,9 +56,11 @@ class ModestSettings:
 CONTEXT = b"p2pnode/1 round\x00"
 ALL = 1 << 32  # places in the order of members: this share calls all of them
 BRANCHES_MAX = 8
-BRANCH_BYTES, ROUND_BYTES = 4, 16
+BRANCH_BYTES = 4
+ROUND_BYTES = 16
 ATTEMPTS_MAX = 1 << 20
-ROUND_BODY_BYTES_MAX, STANDING_BODY_BYTES_MAX = 256, 8192
+ROUND_BODY_BYTES_MAX = 256
+STANDING_BODY_BYTES_MAX = 8192
 
 
 @frozen
@@ -110,7 +112,9 @@ class Standing:
     inputs: Annotated[tuple[Contribution, ...], Cap(lambda limits: limits.trainers_max)]
 
 
-ROUND, STANDING = Layout(Round), Layout(Standing)  # decoders of signed bodies
+# decoders of signed bodies
+ROUND = Layout(Round)
+STANDING = Layout(Standing)
 
 
 @message(30)

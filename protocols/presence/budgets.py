@@ -41,7 +41,9 @@ from p2pnode.protocols.wire.fields import Cap, Layout
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.messages import Message, RecordKind, RecordMarks, Records, SignedRecord
 
-KIND, KEY_BYTES, STEPS_MAX = RecordKind.BUDGET, 4, (1 << 32) - 1
+KIND = RecordKind.BUDGET
+KEY_BYTES = 4
+STEPS_MAX = (1 << 32) - 1
 KEPT = 2  # records of an author
 SETTLE_S = 2.0  # after the first answer, for those of other peers (guess)
 ASK_S = 1.0  # between two counts while the node waits: a user's loop makes steps meanwhile
@@ -95,7 +97,9 @@ class BudgetMode(LearningMode):
     events: frozenset[type] = frozenset({Spent, Trained, TrainedLocally})
 
     def __init__(self, settings: BudgetSettings, context: ModeContext) -> None:
-        self._context, self._limits, self._me = context, context.limits, context.identity.peer
+        self._context = context
+        self._limits = context.limits
+        self._me = context.identity.peer
         self._spent = settings.spent
         self._records: dict[PeerId, dict[int, tuple[BudgetRecord, SignedRecord]]] = {}  # by author and start
         self._exchange = RecordExchange(KIND, KEY_BYTES, self._held)
@@ -103,7 +107,8 @@ class BudgetMode(LearningMode):
         self._lacks = self._asking = False  # the trainer hasn't counted all of them; a request awaits its answer
         self._asked = set[PeerId]()  # peers that may want records, once
         self._answered: dict[PeerId, float] = {}  # when the marks of a linked peer were last answered
-        self._waits, self._heard_at = settings.spent is not None, math.inf
+        self._waits = settings.spent is not None
+        self._heard_at = math.inf
         self._ask_at = self._exchange_at = context.now
         self._changed_at = math.inf  # of `is_held`, until the other modes have had a tick
         self._greeted = set[PeerId]()
@@ -121,7 +126,8 @@ class BudgetMode(LearningMode):
             self._lacks = steps_in(united(self._spent.history, self._heard)) > steps_in(self._spent.history)
         is_held = self._is_unsure or (self._spent is not None and self._spent.is_over)
         if is_held != self._context.model.is_held:
-            self._context.model.is_held, self._changed_at = is_held, now
+            self._context.model.is_held = is_held
+            self._changed_at = now
 
     def _held(self, peer: PeerId) -> dict[bytes, Held]:
         return {one.key: Held(signed, one.steps) for starts in self._records.values() for one, signed in starts.values()}
@@ -170,12 +176,14 @@ class BudgetMode(LearningMode):
     def on_event(self, event: Event, turn: Turn) -> None:
         """Sign what is spent now, and tell all active peers before they get the update."""
         if isinstance(event, Spent):
-            self._asking, self._ask_at = False, turn.now + ASK_S
+            self._asking = False
+            self._ask_at = turn.now + ASK_S
             self._waits &= turn.now < self._heard_at + SETTLE_S
         spent = event.spent if isinstance(event, Trained | TrainedLocally) else event
         if not isinstance(spent, Spent):
             return
-        before, self._spent = self._spent, spent
+        before = self._spent
+        self._spent = spent
         self._hold(turn.now)
         if before is None or before.history != spent.history:
             own = BudgetRecord(self._me, self._context.start, math.ceil(1000 * spent.epsilon), spent.history)
@@ -212,7 +220,8 @@ class BudgetMode(LearningMode):
 
     def _take(self, signed: SignedRecord) -> None:
         """Keep a record if it is new. Raises RemoteError when it is malformed, or its author didn't sign it."""
-        one, active = _BUDGET.unpack(signed.body, self._limits), self._context.active
+        one = _BUDGET.unpack(signed.body, self._limits)
+        active = self._context.active
         known = self._records.get(one.author, {}).get(one.start)
         is_full = one.author not in self._records and one.author != self._me and len(self._records) >= self._limits.members_max
         if (

@@ -30,12 +30,17 @@ from p2pnode.protocols.wire.fields import Cap, Layout
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.messages import Message, RecordKind, RecordMarks, Records, SignedRecord, cut_text
 
-NAME_BYTES_MAX, METRIC_BYTES_MAX, VERSION_BYTES_MAX = 32, 24, 16
+NAME_BYTES_MAX = 32
+METRIC_BYTES_MAX = 24
+VERSION_BYTES_MAX = 16
 LINKS_MAX = 8
 TAG_BYTES = 4
 TOLD_MAX = 24  # records at a time: 7 KB at most
 NUMBER_MAX = (1 << 32) - 1
-CHANGED, UNCHANGED, GONE = 5, 15, 45  # exchanges until our record is renewed, with and without news; until it expires
+# exchanges until our record is renewed, with and without news; until it expires
+CHANGED = 5
+UNCHANGED = 15
+GONE = 45
 SILENT_MAX = 8  # digests in a row that a peer doesn't answer: it has no presence mode
 
 
@@ -115,7 +120,8 @@ class PresenceMode(LearningMode):
     events: frozenset[type] = frozenset({Tested})
 
     def __init__(self, settings: PresenceSettings, context: ModeContext) -> None:
-        self._context, self._limits = context, context.limits
+        self._context = context
+        self._limits = context.limits
         self._about = settings
         self._records: dict[PeerId, _Record] = {}  # of others
         self._sides = defaultdict[PeerId, _Side](_Side)
@@ -133,11 +139,15 @@ class PresenceMode(LearningMode):
 
     def _present(self) -> Presence:
         """Return our record as it would be now."""
-        me, about, model = self._context.identity.peer, self._about, self._context.model
+        me = self._context.identity.peer
+        about = self._about
+        model = self._context.model
         value = b"" if self._tested.value is None else struct.pack(">f", self._tested.value)
         links = b"".join(_tag(peer) for peer in sorted(self._context.active)[:LINKS_MAX])
-        age, lasts_s = max(model.age, self._tested.age), min(round(GONE * self._exchange_s), 86_400)
-        name, metric = cut_text(about.name, NAME_BYTES_MAX), cut_text(about.metric, METRIC_BYTES_MAX)
+        age = max(model.age, self._tested.age)
+        lasts_s = min(round(GONE * self._exchange_s), 86_400)
+        name = cut_text(about.name, NAME_BYTES_MAX)
+        metric = cut_text(about.metric, METRIC_BYTES_MAX)
         return Presence(me, self._number, lasts_s, name, age, metric, value, cut_text(about.version, VERSION_BYTES_MAX), links)
 
     def _new_record(self, now: float) -> _Record:
@@ -147,8 +157,11 @@ class PresenceMode(LearningMode):
 
     def _renew(self, now: float) -> None:
         """Renew our record when the model has news, or peers would soon drop it. Links change too often to be a reason."""
-        old, new, passed_s = self._own.presence, self._present(), now - self._own.since
-        first_test, news = new.value and not old.value, (new.age, new.value) != (old.age, old.value)
+        old = self._own.presence
+        new = self._present()
+        passed_s = now - self._own.since
+        first_test = new.value and not old.value
+        news = (new.age, new.value) != (old.age, old.value)
         if passed_s >= old.lasts_s * UNCHANGED / GONE or first_test or (news and passed_s >= CHANGED * self._exchange_s):
             self._own = self._new_record(now)
 
@@ -201,7 +214,8 @@ class PresenceMode(LearningMode):
     def on_message(self, link: Link, message: Message, turn: Turn) -> None:
         """Answer a digest, or take records. Raises RemoteError for a record that its author didn't sign."""
         side = self._sides[link.peer]
-        asked, side.asked = side.asked, 0
+        asked = side.asked
+        side.asked = 0
         match message:
             case RecordMarks(RecordKind.PRESENCE, marks) if turn.now - side.answered >= self._limits.presence_s_min / 2:
                 side.answered = turn.now  # the answer may take 7 KB

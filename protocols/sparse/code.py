@@ -35,12 +35,16 @@ from p2pnode.protocols.spsa.codes import Integers, power_of_two
 
 SLICE = 1 << 18  # parameters in one entry at most: it fits a frame whatever the model, and two fit a frame as a proof
 BLOCK = 1 << 12  # parameters with two levels of their own
-DENSITY, DENSITY_SMALL = 64, 16  # one in so many is sent; more of a small model, whose signatures cost as much as its values
+# one in so many is sent; more of a small model, whose signatures cost as much as its values
+DENSITY = 64
+DENSITY_SMALL = 16
 SMALL = 10_000  # parameters
 DENSITY_ADAPTER = 4  # measured: docs/figures/adapters.md
 ADAPTER_VALUES_MAX = 1 << 20  # in a round of entries, some 700 kB: larger adapters are sparser (guess)
 LEVELS = np.array([power_of_two(eighth) for eighth in range(212)], np.int32)  # 2^(c / 8), in units of 2^-24: 6e-8 to 5.2
-HIGH, NEGATIVE, PLACE = 1 << 12, 1 << 13, BLOCK - 1
+HIGH = 1 << 12
+NEGATIVE = 1 << 13
+PLACE = BLOCK - 1
 PREFIX = "sparse-"
 NAME = re.compile(PREFIX + r"([1-9]\d{0,11})(?:-([1-9]\d?)|(-1in\d+))?", re.ASCII)
 ROUNDS_MIN = 8  # so many of an author's entries for the whole model always have room (guess)
@@ -58,7 +62,8 @@ class SparseCode:
     size_max = 0  # authors make theirs as large as the gate allows
 
     def __init__(self, parameters: int, byzantine_max: int = 0, *, adapter: bool = False) -> None:
-        self.parameters, self.byzantine_max = parameters, byzantine_max
+        self.parameters = parameters
+        self.byzantine_max = byzantine_max
         density = max(DENSITY_ADAPTER, 1 << ((parameters - 1) // ADAPTER_VALUES_MAX).bit_length())
         dense = adapter and not byzantine_max and density < DENSITY
         self.slices = -(-parameters // (SLICE // DENSITY * density if dense else SLICE))
@@ -105,13 +110,16 @@ class SparseCode:
         """Encode an entry from arrays with a row for each block: `places` in it, ascending, and the bytes of its two levels."""
         words = places | is_high * HIGH | is_negative * NEGATIVE
         rows = np.empty((self.blocks, 1 + self.kept), "<u2")
-        rows[:, 0], rows[:, 1:] = low | high << 8, words
+        rows[:, 0] = low | high << 8
+        rows[:, 1:] = words
         return rows.tobytes()
 
     def integers(self, codes: bytes, first: int = 0) -> tuple[Integers, NDArray[np.int32]]:
         """Return the parameters that the entries from step `first` on change, and the changes in units of 2^-24."""
         rows = np.frombuffer(codes, "<u2").reshape(-1, 1 + self.kept)  # a block each, of any entry
-        entries, levels, words = len(rows) // self.blocks, rows[:, 0], rows[:, 1:]
+        entries = len(rows) // self.blocks
+        levels = rows[:, 0]
+        words = rows[:, 1:]
         values = LEVELS.take(np.stack([levels & 0xFF, levels >> 8], 1))
         signed = np.concatenate([values, -values], 1)  # indexed by the two bits above a place: high is 1, negative 2
         starts = np.array([self.slice_of(first + index)[0] for index in range(entries)], np.int64)
@@ -152,7 +160,8 @@ class SparseCode:
         if len(ends) < self.values:
             raise ValueError("fewer places than there must be")
         start = int(ends[-1]) + 1
-        middle, end = start + self.rice * self.values, start + (self.rice + 2) * self.values
+        middle = start + self.rice * self.values
+        end = start + (self.rice + 2) * self.values
         if len(bits) != -(-end // 8) * 8 or bits[end:].any():
             raise ValueError("bits that belong to nothing")
         remainders = bits[start:middle].reshape(self.values, self.rice) @ (1 << np.arange(self.rice, dtype=np.int64)[::-1])

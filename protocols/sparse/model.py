@@ -36,7 +36,9 @@ AUTHORS_SHARE = 2
 SHARE_MAX = 0.5  # except for a single author: four nodes that publish all forget at a high learning rate (0.61 for 0.95)
 
 GROUP = 8  # scores that `_largest` first judges by their maximum: the square root of the usual density
-NEAR, SHRUNK = 0.99, 0.9  # of the bound: above the first an entry is shrunk, to the second; a level may be 9 % more
+# of the bound: above the first an entry is shrunk, to the second; a level may be 9 % more
+NEAR = 0.99
+SHRUNK = 0.9
 SECOND_MOMENTS = ("exp_avg_sq", "square_avg", "sum")  # names of the second moments in Adam and its variants, RMSprop and Adagrad
 
 OptimizerState = Mapping[Any, Any]  # by parameter, as torch's optimizers have it
@@ -59,7 +61,9 @@ class SparseModel(EntrySum):
         parameters = sum(value.numel() for value in self.live.values())
         self.code = SparseCode(parameters, byzantine_max, adapter=adapter or is_adapter(model))
         super().__init__(self.code.entry_bytes)
-        self.model, self.log, self.device = model, log, next(iter(self.live.values())).device
+        self.model = model
+        self.log = log
+        self.device = next(iter(self.live.values())).device
         self.excess = 0.0  # largest value wanted in the last entry, as a multiple of the largest allowed in a sparse entry
         self.sums = Sums(self.code.parameters, self.device)
         self.working = torch.cat([value.reshape(-1) for value in self.live.values()])
@@ -71,7 +75,8 @@ class SparseModel(EntrySum):
 
     def _share_memory(self, model: nn.Module) -> None:
         """Make each parameter a part of `working`, under all its names."""
-        first, places = 0, dict[int, Tensor]()
+        first = 0
+        places = dict[int, Tensor]()
         for name, value in self.live.items():
             places[value.data_ptr()] = self.live[name] = self.working[first : first + value.numel()].view(value.shape)
             first += value.numel()
@@ -108,7 +113,8 @@ class SparseModel(EntrySum):
         """Take over the updates of ignored members; the difference to the common model stays."""
         if self.apart is not None:
             self.working.add_(self.apart)
-        self.ignored, self.apart = {}, None
+        self.ignored = {}
+        self.apart = None
 
     def go_own_way(self) -> None:
         """Make the working model what `common` returns, while all other members are ignored."""
@@ -144,7 +150,8 @@ class SparseModel(EntrySum):
     @contextmanager
     def replacing_sum(self) -> Iterator[None]:
         """Keep the difference while the sum is replaced inside the `with` block; with ignored members, the working model."""
-        working, learned = self.working.clone(), self.working - self.common()
+        working = self.working.clone()
+        learned = self.working - self.common()
         yield
         if self.ignored:
             self.ignore([*self.ignored])
@@ -169,7 +176,8 @@ class SparseModel(EntrySum):
 
     def _counted(self, span: EntryRange) -> int:
         """Return how many of these entries, the first ones, this node's own models contain: all, except for ignored members."""
-        entries, logs = len(span.codes) // self.width, self.ignored.get(author_of(span.log))
+        entries = len(span.codes) // self.width
+        logs = self.ignored.get(author_of(span.log))
         return entries if logs is None else min(entries, max(0, logs.get(span.log, 0) - span.first))
 
     def publish(self, step: int, authors: int, state: OptimizerState | None = None, size_max: int = 0) -> EntryRange:
@@ -179,13 +187,16 @@ class SparseModel(EntrySum):
         about equally, the largest changes alone would be of parameters with little effect on the loss; its second moments tell
         which have more. `size_max`: a larger entry wouldn't count yet, so it is shrunk (0: no limit).
         """
-        code, share = self.code, share_of(authors)
+        code = self.code
+        share = share_of(authors)
         first, last = code.slice_of(step)
-        learned, felt = self.common(first, last), self._felt(first, last, state or {})
+        learned = self.common(first, last)
+        felt = self._felt(first, last, state or {})
         torch.sub(self.working[first:last], learned, out=learned)
         places = torch.from_numpy(_largest(learned.abs() if felt is None else felt.mul_(learned).abs_(), code)).to(self.device)
         starts = torch.arange(0, code.length, code.block, device=self.device)
-        values, most = learned[places + starts[:, None]] * (share / UNIT), code.value_max
+        values = learned[places + starts[:, None]] * (share / UNIT)
+        most = code.value_max
         self.excess = float(values.abs().max()) / SparseCode(code.parameters).value_max
         values = values.clamp(-most, most)
         codes = self._encode(places, values)
@@ -208,7 +219,8 @@ class SparseModel(EntrySum):
 
     def _felt(self, first: int, last: int, state: OptimizerState) -> Tensor | None:
         """Return the loss's sensitivity to parameters `first` to before `last`, from their second moments; None if unknown."""
-        found, at = [], 0
+        found = []
+        at = 0
         moments = {key.data_ptr(): kept for key, kept in state.items() if isinstance(key, Tensor)}
         for value in self.live.values():
             if at < last and at + value.numel() > first:
@@ -237,7 +249,8 @@ def _largest(scores: Tensor, code: SparseCode) -> Integers:
     Such floats have the order of their bits, so a score with its place in the lowest 12 bits is one integer. The largest scores
     lie in the groups with the largest maxima: searching only those takes a fifth of the time.
     """
-    size, kept = min(GROUP, code.block // code.kept), code.kept
+    size = min(GROUP, code.block // code.kept)
+    kept = code.kept
     groups = -(-code.block // size)
     bits = np.full(code.blocks * code.block, -1, np.int32)  # padding is never chosen
     np.bitwise_and(scores.cpu().numpy().view(np.int32), 0x7FFFFFFF - PLACE, out=bits[: code.length])

@@ -34,17 +34,25 @@ from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
 
 LOOKS_FROM = 50  # steps: earlier, honest members may have more than half undone (measured)
-LOOK_STEPS, LOOK_SHARE = 25, 10  # between two comparisons: so many steps, or a tenth of all
+# between two comparisons: so many steps, or a tenth of all
+LOOK_STEPS = 25
+LOOK_SHARE = 10
 PATIENCE = 50  # steps after a member was ignored: the effect of its updates has to be unlearned
-UNDONE_MAX, UNDONE_SOME = 0.5, 0.1  # honest members have up to 0.17 undone at Dirichlet 0.1 (measured)
+# honest members have up to 0.17 undone at Dirichlet 0.1 (measured)
+UNDONE_MAX = 0.5
+UNDONE_SOME = 0.1
 MEMORY = 0.8  # share of the agreement that remains after each update (guess)
 OPPOSITE = -0.45  # cosine: a member that sends the opposite has about -0.6, an honest one never below -0.3 (measured)
 AGAINST = (
     0.05  # cosine of members that are ignored where the common model undoes half; honest ones have 0.3 in the mean (measured)
 )
-AGREED, UNLIKE = 0.15, 0.6  # with 2 liars of 20 they have -0.24 in the mean, and all honest members more than 0 (measured)
+# with 2 liars of 20 they have -0.24 in the mean, and all honest members more than 0 (measured)
+AGREED = 0.15
+UNLIKE = 0.6
 UPDATES_MIN = 3  # of a member, before it is ignored for their cosine
-ALARMS_MIN, ALARMS_MAX = 2, 4  # comparisons in a row: one alone may be chance; after many, all others are ignored
+# comparisons in a row: one alone may be chance; after many, all others are ignored
+ALARMS_MIN = 2
+ALARMS_MAX = 4
 RETURN_STEPS = 500  # until a node tests the model of all members again; twice as long after each test in vain …
 RETURN_STEPS_MAX = 8000  # … but not longer: a member that mends its data comes back within the hour (guess)
 
@@ -91,12 +99,15 @@ class Opponents:
     """Choice of the members whose updates `model` ignores. `compare`: tests it with the given parameters against its own."""
 
     def __init__(self, model: SparseModel, compare: Callable[[Tensor], Comparison]) -> None:
-        self._model, self._compare = model, compare
+        self._model = model
+        self._compare = compare
         self._members: dict[PeerId, _Agreement] = {}
         self._weighed: dict[LogId, int] = {}  # updates seen of each log: a sum is sometimes taken apart and rebuilt
-        self._steps, self._look_at = 0, LOOKS_FROM
+        self._steps = 0
+        self._look_at = LOOKS_FROM
         self._alarms = 0  # comparisons in a row by which the common model undoes too much
-        self._wait, self._return_at = RETURN_STEPS, 0
+        self._wait = RETURN_STEPS
+        self._return_at = 0
         self._found = Comparison(0.0)  # at the time a member was last ignored
         model.on_update = self._weigh
 
@@ -117,32 +128,39 @@ class Opponents:
         return Ignored(members, self.is_alone, self._found.own, self._found.common) if members else None
 
     def _weigh(self, entries: EntryRange, places: Tensor, changes: Tensor) -> None:
-        member, end = author_of(entries.log), entries.first + len(entries.codes) // self._model.width
+        member = author_of(entries.log)
+        end = entries.first + len(entries.codes) // self._model.width
         if member == author_of(self._model.log) or end <= self._weighed.get(entries.log, 0):
             return
         self._weighed[entries.log] = end
-        learned, agreement = self._model.beyond(places), self._members.setdefault(member, _Agreement())
+        learned = self._model.beyond(places)
+        agreement = self._members.setdefault(member, _Agreement())
         agreement.product = MEMORY * agreement.product + float(learned @ changes)
         agreement.size = MEMORY * agreement.size + float(learned.norm() * changes.norm())
         agreement.updates += 1
 
     def look(self, steps: int) -> None:
         """Decide which members to ignore. Call it after local steps, before their updates. `steps`: all local steps so far."""
-        self._steps, model = steps, self._model
+        self._steps = steps
+        model = self._model
         others = {member: found for member, found in self._members.items() if member not in model.ignored}
         if steps < LOOKS_FROM:
             return
-        opposite, unlike = _opposite(others), _unlike(others)
-        is_due, against = steps >= self._look_at, set[PeerId]()
+        opposite = _opposite(others)
+        unlike = _unlike(others)
+        is_due = steps >= self._look_at
+        against = set[PeerId]()
         if others and (opposite or unlike or is_due):
             found = self._compare(model.common())
             against = self._against(others, opposite, found.undone, is_due=is_due)
             if is_due:
                 self._look_at = steps + max(LOOK_STEPS, steps // LOOK_SHARE)
         if against := against | unlike:
-            self._found, self._alarms = found, 0
+            self._found = found
+            self._alarms = 0
             model.ignore(against)
-            self._look_at, self._return_at = steps + PATIENCE, steps + self._wait
+            self._look_at = steps + PATIENCE
+            self._return_at = steps + self._wait
         elif model.ignored and steps >= self._return_at + PATIENCE:
             self._test_return(steps)
 
@@ -172,7 +190,8 @@ class Opponents:
         if not self.is_alone:
             yield
             return
-        working, self._model.apart = self._model.working.clone(), None
+        working = self._model.working.clone()
+        self._model.apart = None
         try:
             yield
         finally:
@@ -188,7 +207,8 @@ class Opponents:
         """Restore `saved` and the working model of an earlier process, if that ignored members."""
         if members := [PeerId(bytes.fromhex(member)) for member in saved.get("ignored", ())]:
             own, common = (math.nan if value is None else float(value) for value in saved["found"])
-            self._wait, self._found = int(saved["wait"]), Comparison(0.0, own, common)
+            self._wait = int(saved["wait"])
+            self._found = Comparison(0.0, own, common)
             self._model.working.copy_(working)
             self._model.ignore(members)
             self._model.go_own_way()

@@ -36,7 +36,10 @@ if config.DISABLE_JIT or "+aes" not in FEATURES:
 WORDS = 32  # uint64 of a row; four registers of 512 bits, so that each read of the plan is followed by enough work
 GROUP = 64  # entries at a time: rows, complements, columns and carries take 45 KiB, a first-level cache. 16 to 256 measured
 ROUND_KEYS = 22  # uint64 of an expanded key
-ZERO, COLUMN, STREAM = 0, 1, 33  # rows: of zeros; columns 0 to 31; the entries'
+# rows: of zeros; columns 0 to 31; the entries'
+ZERO = 0
+COLUMN = 1
+STREAM = 33
 CARRIES = STREAM + 2 * GROUP  # an entry's row is followed by its complement; then come carries
 INPUTS = 4  # rows that an adder takes, besides those of its two columns
 ADDERS_MAX = (16 * GROUP + 3 * COLUMNS) // 3 + 1  # of a group: 16 digits of each, zeros to fill up, and a carry of each adder
@@ -44,8 +47,10 @@ ADDERS_MAX = (16 * GROUP + 3 * COLUMNS) // 3 + 1  # of a group: 16 digits of eac
 # uint64 of one AES instruction
 AES_WORDS = 8 if {"+vaes", "+avx512f"} <= FEATURES else 4 if {"+vaes", "+avx2"} <= FEATURES else 2
 AES = "llvm.x86.aesni.aesenc{}" + {8: ".512", 4: ".256", 2: ""}[AES_WORDS]
-HALF, WORD = ir.IntType(32), ir.IntType(64)
-ROW, TILE = ir.VectorType(WORD, WORDS), ir.VectorType(HALF, 64)
+HALF = ir.IntType(32)
+WORD = ir.IntType(64)
+ROW = ir.VectorType(WORD, WORDS)
+TILE = ir.VectorType(HALF, 64)
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -64,7 +69,8 @@ class _Model(models.PrimitiveModel):  # type: ignore[misc]
         super().__init__(manager, kind, kind.vector)
 
 
-_row, _tile = _Registers("row of 2048 bits", ROW), _Registers("tile of 64 int32", TILE)
+_row = _Registers("row of 2048 bits", ROW)
+_tile = _Registers("tile of 64 int32", TILE)
 
 
 def _instruction(kind: Any) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
@@ -163,7 +169,8 @@ def encipher(builder: Any, round_keys: Any, at: Any, counter: Any, array: Any, t
     round_keys[at : at + 22] is the expanded key.
     """
     vector = ir.VectorType(WORD, AES_WORDS)
-    first, second_words = _everywhere(builder, counter, AES_WORDS), vector([0, -1] * (AES_WORDS // 2))
+    first = _everywhere(builder, counter, AES_WORDS)
+    second_words = vector([0, -1] * (AES_WORDS // 2))
     key = [
         _part(
             builder,
@@ -180,7 +187,8 @@ def encipher(builder: Any, round_keys: Any, at: Any, counter: Any, array: Any, t
     for round_key in key[1:-1]:
         states = [_call(builder, AES.format(""), state, round_key) for state in states]
     for number, state in enumerate(states):
-        bits, place = _call(builder, AES.format("last"), state, key[-1]), builder.add(to, WORD(number * AES_WORDS))
+        bits = _call(builder, AES.format("last"), state, key[-1])
+        place = builder.add(to, WORD(number * AES_WORDS))
         _keep(builder, array, place, bits)
         _keep(builder, array, builder.add(place, WORD(WORDS)), builder.not_(bits))
 
@@ -235,12 +243,15 @@ def _plan(plus: Any, minus: Any, used: int, adders: Any, ends: Any) -> int:
 
     ends (groups, columns + 1): the first adder of each column of each group of entries, and the end of the last column's.
     """
-    waiting, counts = np.empty((COLUMNS + 2, GROUP + ADDERS_MAX), np.int32), np.empty(COLUMNS + 2, np.int64)
+    waiting = np.empty((COLUMNS + 2, GROUP + ADDERS_MAX), np.int32)
+    counts = np.empty(COLUMNS + 2, np.int64)
     empty = np.empty(ADDERS_MAX, np.int32)
-    made, rows = 0, CARRIES
+    made = 0
+    rows = CARRIES
     for group in range(len(ends)):
         counts[:] = 0
-        fresh, empties = CARRIES, 0
+        fresh = CARRIES
+        empties = 0
         for column in range(used):
             ends[group, column] = made
             count = counts[column]
@@ -279,9 +290,12 @@ def _fold(room: Any, adders: Any, ends: Any, group: int, used: int) -> None:
         twos = load(room, (COLUMN + column + 1) * WORDS)
         for i in range(ends[group, column], ends[group, column + 1]):
             adder = uint64(i)  # unsigned: saves the check for a negative index
-            a, b = load(room, adders[adder, 0] * WORDS), load(room, adders[adder, 1] * WORDS)
-            c, d = load(room, adders[adder, 2] * WORDS), load(room, adders[adder, 3] * WORDS)
-            one, other = majority(ones, a, b), parity(ones, a, b)
+            a = load(room, adders[adder, 0] * WORDS)
+            b = load(room, adders[adder, 1] * WORDS)
+            c = load(room, adders[adder, 2] * WORDS)
+            d = load(room, adders[adder, 3] * WORDS)
+            one = majority(ones, a, b)
+            other = parity(ones, a, b)
             other, ones = majority(other, c, d), parity(other, c, d)
             store(room, adders[adder, INPUTS] * WORDS, majority(twos, one, other))
             twos = parity(twos, one, other)
@@ -311,7 +325,8 @@ def _spread(values: Any, first: int, room: Any, used: int, constant: int) -> Non
 def _add(values: Any, keys: Any, plus: Any, minus: Any, used: int, constant: int) -> None:
     groups = (len(keys) + GROUP - 1) // GROUP
     expanded = _expanded(keys)
-    adders, ends = np.empty((groups * ADDERS_MAX, INPUTS + 1), np.int32), np.empty((groups, COLUMNS + 1), np.int64)
+    adders = np.empty((groups * ADDERS_MAX, INPUTS + 1), np.int32)
+    ends = np.empty((groups, COLUMNS + 1), np.int64)
     rows = _plan(plus, minus, used, adders, ends)
     space = np.zeros(rows * WORDS + 7, np.uint64)
     room = space[(64 - space.ctypes.data % 64) % 64 // 8 :]  # 64 bytes: a register never lies across two lines of the cache
@@ -333,7 +348,8 @@ def add(values: NDArray[np.int32], keys: Sequence[bytes], weights: NDArray[np.in
 
 @_cached
 def _keystreams(keys: Any, count: int) -> None:
-    expanded, row = _expanded(keys), np.zeros(2 * WORDS, np.uint64)
+    expanded = _expanded(keys)
+    row = np.zeros(2 * WORDS, np.uint64)
     for first in range(0, count, 64 * WORDS):
         for entry in range(len(keys)):
             encipher(expanded, entry * ROUND_KEYS, first // 128, row, 0)

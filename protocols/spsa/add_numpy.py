@@ -38,7 +38,8 @@ def add(values: NDArray[np.int32], keys: Sequence[bytes], weights: Integers, gro
     parts = [slice(at, at + group) for at in range(0, len(keys), group)]
     groups = [(Directions(keys[part]), _columns(plus[part], minus[part], group)) for part in parts]
     room, views = rows_of_bits(2 * group, block)
-    rows, planes = room.view(np.uint64), np.empty((COLUMNS, block // 8), np.uint64)
+    rows = room.view(np.uint64)
+    planes = np.empty((COLUMNS, block // 8), np.uint64)
     spare: list[Words] = []
     zeros = bytes(block)
     for first in range(0, len(values), 8 * block):
@@ -60,7 +61,8 @@ def digits(weights: Integers) -> tuple[Integers, Integers, int]:
     half = sizes >> 1
     three_halves = sizes + half
     changed = half ^ three_halves
-    plus, minus = three_halves & changed, half & changed
+    plus = three_halves & changed
+    minus = half & changed
     return np.where(weights < 0, minus, plus), np.where(weights < 0, plus, minus), int((plus + minus).sum())
 
 
@@ -76,9 +78,11 @@ def _fold(planes: Words, rows: Words, columns: Sequence[Sequence[int]], spare: l
     either, both = np.empty_like(planes[:2])
     for plane, column in zip(planes, columns, strict=True):
         inputs = [rows[row] for row in column] + carried
-        emptied, carried = carried, []
+        emptied = carried
+        carried = []
         while inputs:
-            carry, one = spare.pop() if spare else np.empty_like(plane), inputs.pop()
+            carry = spare.pop() if spare else np.empty_like(plane)
+            one = inputs.pop()
             carried.append(carry)
             if inputs:  # a full adder
                 other = inputs.pop()

@@ -29,10 +29,12 @@ def add(values: Tensor, keys: Sequence[bytes], weights: NDArray[np.int64]) -> No
     assert len(keys) <= ENTRIES_MAX
     shifted = torch.from_numpy(weights)[None] >> torch.arange(0, 32, 8)[:, None]
     limbs = (shifted & 255).float().to(values.device)
-    count, total = values.numel(), signed(int(weights.sum()))
+    count = values.numel()
+    total = signed(int(weights.sum()))
     unpacked = UNPACKED_CPU if values.is_cpu else UNPACKED_DEVICE
     block = min(-(-count // 64), -(-unpacked // (64 * len(keys)))) * 8
-    directions, zeros = Directions(keys), bytes(block)
+    directions = Directions(keys)
+    zeros = bytes(block)
     bits, views = rows_of_bits(len(keys), block)
     for first in range(0, count, 8 * block):
         directions.read(zeros, views)

@@ -172,7 +172,8 @@ def code_named(name: str) -> Code:
     if bounded is None or bounded[1] not in CODES:
         raise ValueError(f"there is no code '{name}'; take one of {', '.join(CODES)}.")
     found = copy.copy(CODES[bounded[1]])
-    found.name, found.byzantine_max = name, int(bounded[2])
+    found.name = name
+    found.byzantine_max = int(bounded[2])
     return found
 
 

@@ -56,7 +56,8 @@ class EntrySum:
         counts = dict(self.counts)
         new = []
         for span in sorted(spans, key=lambda span: span.first):
-            have, end = counts.get(span.log, 0), self._end(span)
+            have = counts.get(span.log, 0)
+            end = self._end(span)
             if span.first > have:
                 raise ValueError(f"entries {have} to {span.first - 1} of an author are missing")
             if end > have:
@@ -74,7 +75,8 @@ class EntrySum:
         counts = dict(self.counts)
         old = []
         for span in sorted(spans, key=lambda span: -span.first):
-            have, end = counts.get(span.log, 0), self._end(span)
+            have = counts.get(span.log, 0)
+            end = self._end(span)
             if span.first >= have:
                 continue
             if end < have:
@@ -92,7 +94,9 @@ class EntrySum:
 STATE_BYTES = 16
 
 # Of relative probes; guesses that `tests/support/rewards.toml` tries.
-WIDER, NARROWER = 1.03, 0.99  # factors for the reach after a tie, and otherwise: a quarter of the probes tie
+# factors for the reach after a tie, and otherwise: a quarter of the probes tie
+WIDER = 1.03
+NARROWER = 0.99
 REACH_MAX = 16  # epsilons
 MEMORY = 100  # probes that the mean gradient is taken over
 CLIP = 2  # mean gradients in the largest entry
@@ -129,7 +133,10 @@ class SpsaModel(EntrySum):
         Raises ValueError when nothing can be trained, parameters share memory under other shapes, or `base` doesn't fit.
         """
         super().__init__(recipe.rule.entry_bytes)
-        self.model, self.recipe, self.swarm, self.log = model, recipe, swarm, log
+        self.model = model
+        self.recipe = recipe
+        self.swarm = swarm
+        self.log = log
         self.live = trainable(model)
         if not self.live:
             raise ValueError("the model has no parameters to train")
@@ -162,7 +169,8 @@ class SpsaModel(EntrySum):
         `relative`: for a reward of unknown unit. Probes widen while both sides tie, and the gradient is divided by the mean of
         our recent ones, as in Mania et al. 2018, arXiv 1803.07055. Both are private: peers need only the entry.
         """
-        key, amount = direction_key(self.swarm, self.log, step), int(self.recipe.amount * self.reach)
+        key = direction_key(self.swarm, self.log, step)
+        amount = int(self.recipe.amount * self.reach)
         if self.model.training:
             self.model.eval()
         with torch.no_grad():
@@ -204,14 +212,18 @@ class SpsaModel(EntrySum):
         pieces: list[_Piece] = []
         first = at = 0
         for name, live in self.live.items():
-            flat, start, done = live.reshape(-1), base[name].detach().reshape(-1), 0
+            flat = live.reshape(-1)
+            start = base[name].detach().reshape(-1)
+            done = 0
             while done < flat.numel():
                 count = min(flat.numel() - done, first + size - at)
                 pieces.append(_Piece(at - first, flat[done : done + count], start[done : done + count]))
-                done, at = done + count, at + count
+                done = done + count
+                at = at + count
                 if at == first + size:
                     yield first, size, pieces
-                    pieces, first = [], at
+                    pieces = []
+                    first = at
         if pieces:
             yield first, at - first, pieces
 

@@ -137,8 +137,10 @@ def _levels(schedule: str, steps: Integers, horizon: int) -> Integers:
     if schedule == "linear":
         height = (1 << LEVEL_BITS) - along // COSINE_POINTS
     else:
-        point, rest = along >> LEVEL_BITS, along & (1 << LEVEL_BITS) - 1
-        here, there = _COSINE[point], _COSINE[np.minimum(point + 1, COSINE_POINTS)]
+        point = along >> LEVEL_BITS
+        rest = along & (1 << LEVEL_BITS) - 1
+        here = _COSINE[point]
+        there = _COSINE[np.minimum(point + 1, COSINE_POINTS)]
         height = here - _rounded((here - there) * rest, LEVEL_BITS)
     return FLOOR + _rounded(height * ((1 << LEVEL_BITS) - FLOOR), LEVEL_BITS)
 

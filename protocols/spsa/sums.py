@@ -101,7 +101,8 @@ class Sums:
 
     def digest(self) -> bytes:
         """SHA-256 over the sum as little-endian int32, or int64 where it needs that: the first 16 bytes."""
-        hasher, values = sha256(), self.narrow()
+        hasher = sha256()
+        values = self.narrow()
         for first in range(0, values.numel(), DIGEST_BLOCK):
             hasher.update(values[first : first + DIGEST_BLOCK].cpu().numpy().data)
         return hasher.digest()[:DIGEST_BYTES]

@@ -124,8 +124,12 @@ class Fetch:
     """State of the fetch of one blob of `size` bytes. `stale`: when the blob becomes useless. `begun`: last start (seconds)."""
 
     def __init__(self, digest: Digest, size: int, requester: Requester, stale: float, begun: float, limits: Limits) -> None:
-        self.digest, self.size, self.requester = digest, size, requester
-        self.stale, self.begun, self._limits = stale, begun, limits
+        self.digest = digest
+        self.size = size
+        self.requester = requester
+        self.stale = stale
+        self.begun = begun
+        self._limits = limits
         self.chunks = chunk_count(size)
         self.here = self.again = 0  # chunks that are here; chunks requested from a second source
         self.sources: dict[PeerId, Source] = {}
@@ -167,8 +171,10 @@ class Fetch:
             if not may_return:
                 self.former.pop(peer, None)
             return 0
-        owes, owed = source.owes, source.asked
-        source.asked, source.late = set(), 0
+        owes = source.owes
+        owed = source.asked
+        source.asked = set()
+        source.late = 0
         source.line.owes -= owes
         for index in owed:
             if not any(index in other.asked for other in self.sources.values()):
@@ -195,7 +201,9 @@ class Fetch:
             return None
         owed = self.part(peer, may_return=True)
         self.join(peer, now, source.line)
-        source.reminded, source.delivered, source.cap = True, 0, 1
+        source.reminded = True
+        source.delivered = 0
+        source.cap = 1
         return owed
 
     def used_up(self) -> list[PeerId]:
@@ -252,7 +260,8 @@ class Fetch:
             self.again += sum(count for _, count in runs)
         for first, count in runs:
             if not source.owes:
-                source.heard, source.ahead = now, source.line.owes
+                source.heard = now
+                source.ahead = source.line.owes
             if not source.line.owes:
                 source.line.heard = now
             source.line.owes += count

@@ -87,7 +87,8 @@ class BlobServer:
     """Served blobs of one node, oldest first."""
 
     def __init__(self, limits: Limits, refs: BlobRefs) -> None:
-        self._limits, self._refs = limits, refs
+        self._limits = limits
+        self._refs = refs
         self._items: dict[Digest, _Item] = {}
         self._shared: dict[Digest, _Item] = {}  # others' models that wait for a merge, or are carried
         self._reading: dict[PeerId, tuple[Digest, float]] = {}  # the own model that each reader requested last, and until when
@@ -127,7 +128,8 @@ class BlobServer:
 
         On a fast link a large model takes hundreds of requests a second, so served ones count by their chunks alone.
         """
-        item, peer = self._items.get(want.digest) or self._shared.get(want.digest), link.peer
+        item = self._items.get(want.digest) or self._shared.get(want.digest)
+        peer = link.peer
         if item is None or not self.bulk:
             link.charge(turn.now, self._limits)
             turn.send(peer, Gone(want.digest))
@@ -167,7 +169,9 @@ class Transfers:
     """Fetches of one node. `late`: chunks that came after they were needed, which is no fault."""
 
     def __init__(self, limits: Limits, refs: BlobRefs, leaf_of: ChunkHash = chunk_hash) -> None:
-        self._limits, self._refs, self._leaf_of = limits, refs, leaf_of
+        self._limits = limits
+        self._refs = refs
+        self._leaf_of = leaf_of
         self.fetching: dict[Digest, Fetch] = {}  # in progress; read only for others, as is `parked`
         self.parked: dict[Digest, Fetch] = {}  # waiting for a source, oldest first
         self._expected: dict[tuple[PeerId, Digest], int] = {}  # chunks that may still come, though they aren't needed any more
@@ -278,14 +282,16 @@ class Transfers:
 
     def _take(self, link: Link, chunk: Chunk, turn: Turn) -> Fetch | None:
         """Verify and keep one chunk. Return the fetch when it is complete. Raise RemoteError for a bad or unrequested chunk."""
-        peer, fetch = link.peer, self.fetching.get(chunk.digest) or self.parked.get(chunk.digest)
+        peer = link.peer
+        fetch = self.fetching.get(chunk.digest) or self.parked.get(chunk.digest)
         waited_for = fetch is not None and peer in fetch.sources and chunk.index in fetch.sources[peer].asked
         if not waited_for:
             self._unasked(peer, chunk.digest, turn)
         if fetch is None or not fetch.wants(chunk.index):
             self.late += 1
             return None
-        node, sized = self._leaf_of(fetch.digest, chunk.index, chunk.data), len(chunk.data) == chunk_size(fetch.size, chunk.index)
+        node = self._leaf_of(fetch.digest, chunk.index, chunk.data)
+        sized = len(chunk.data) == chunk_size(fetch.size, chunk.index)
         if not sized or not verify_leaf(fetch.digest, fetch.size, chunk.index, node, chunk.proof):
             self._forsake(fetch, peer, turn)
             if is_leaf_of_any_size(fetch.digest, chunk.index, node, chunk.proof):

@@ -31,7 +31,8 @@ def decode(frame: bytes, limits: Limits) -> Message:
     """Return the message in `frame`. Raises RemoteError, and nothing else, whatever the bytes."""
     if len(frame) < HEADER_BYTES:
         raise malformed("frame shorter than its header")
-    version, kind = frame[0], MESSAGES.get(frame[1])
+    version = frame[0]
+    kind = MESSAGES.get(frame[1])
     if version != VERSION:
         fault = OtherVersion if kind is Hello else RemoteError
         raise fault(f"it speaks version {version} of the protocol, this is version {VERSION}", PENALTY_MALFORMED)

@@ -70,7 +70,8 @@ class Layout(Generic[T]):
     def __init__(self, record: type[T]) -> None:
         """Raise TypeError when a field has a type that can't be encoded, or no cap."""
         field = _record(record.__name__, record)
-        self._name, self._read = record.__name__, field.read
+        self._name = record.__name__
+        self._read = field.read
         every = [field]
         for one in every:  # grows by all parts, and their parts
             every += one.parts
@@ -137,7 +138,8 @@ def _read_once(read: Reader) -> Reader:
     def again(value: Any, limits: Limits) -> Any:
         nonlocal last, known
         if limits is not last:
-            last, known = limits, lru_cache(SHARED_MAX)(lambda one: read(one, limits))
+            last = limits
+            known = lru_cache(SHARED_MAX)(lambda one: read(one, limits))
         return known(value)
 
     return again
@@ -173,7 +175,8 @@ def _unshared(name: str, hint: Any, notes: Sequence[Any]) -> _Field:
 
 def _checked(name: str, plain: type, cap: Cap, size: Callable[[Any], int]) -> Reader:
     """Return a reader that accepts only values of exactly this type, within the cap."""
-    least, most = cap.least, cap.most
+    least = cap.least
+    most = cap.most
 
     def read(value: Any, limits: Limits) -> Any:
         if type(value) is not plain:
@@ -206,7 +209,8 @@ def _text(name: str, cap: Cap, good: Callable[[str], bool]) -> _Field:
 
 
 def _items(name: str, item: _Field, cap: Cap) -> _Field:
-    check, read_item = _checked(name, tuple, cap, len), item.read
+    check = _checked(name, tuple, cap, len)
+    read_item = item.read
 
     def read(value: Any, limits: Limits) -> tuple[Any, ...]:
         return tuple([read_item(one, limits) for one in check(value, limits)])

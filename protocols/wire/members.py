@@ -24,9 +24,13 @@ EXPIRY_MAX = (1 << 32) - 1  # Unix seconds, in four bytes
 SKEW_S_MAX = 300  # by which clocks may differ: an invitation is taken for so long after its time
 USES_MAX = 1000
 SECRET_BYTES_MAX = 64  # two keys of 32 bytes
-KEPT_MAX, ENDS_MAX = 1000, 32  # named in a ban
-INVITATION_CHARACTERS_MAX, WITHOUT_MAX = 640, 64
-INVITATION_CONTEXT, TICKET_CONTEXT = b"p2pnode/1 invitation\x00", b"p2pnode/1 ticket\x00"
+# named in a ban
+KEPT_MAX = 1000
+ENDS_MAX = 32
+INVITATION_CHARACTERS_MAX = 640
+WITHOUT_MAX = 64
+INVITATION_CONTEXT = b"p2pnode/1 invitation\x00"
+TICKET_CONTEXT = b"p2pnode/1 ticket\x00"
 END = struct.Struct(">8sQ")  # the number of a log's start, and how many of its entries count
 
 
@@ -88,7 +92,8 @@ class Ban:
 
     def keeps(self, member: PeerId) -> bool:
         """Tell whether a member that the banned one had admitted stays."""
-        mark, at = mark_of(member), -1
+        mark = mark_of(member)
+        at = -1
         while (at := self.kept.find(mark, at + 1)) % MARK_BYTES:
             if at < 0:
                 return False
@@ -128,7 +133,8 @@ def swarm_id_of(founder: PeerId, number: bytes) -> bytes:
 
 def founding(identity: Identity, number: bytes) -> SignedRecord:
     """Return the founder's own admission record; the same every time."""
-    founder, unsigned = identity.peer, bytes(SIGNATURE_BYTES)
+    founder = identity.peer
+    unsigned = bytes(SIGNATURE_BYTES)
     one = Admission(founder, Invite(founder, number, 0, 0, unsigned), founder, 0, unsigned)
     return sign_record(identity, RecordKind.ADMISSION, swarm_id_of(founder, number), one)
 

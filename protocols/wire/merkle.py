@@ -90,7 +90,8 @@ def verify_leaf(digest: Digest, size: int, index: int, node: bytes, proof: bytes
         return False
     while width > 1:
         if index ^ 1 < width:
-            beside, proof = proof[:DIGEST_BYTES], proof[DIGEST_BYTES:]
+            beside = proof[:DIGEST_BYTES]
+            proof = proof[DIGEST_BYTES:]
             if len(beside) != DIGEST_BYTES:
                 return False
             node = _node(beside, node) if index % 2 else _node(node, beside)

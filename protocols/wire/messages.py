@@ -223,7 +223,9 @@ class _ForwardedFrame(NamedTuple):
     age_s: int
 
 
-_OFFER, _OFFER_FRAME, _FORWARDED_FRAME = Layout(Offer), Layout(_OfferFrame), Layout(_ForwardedFrame)
+_OFFER = Layout(Offer)
+_OFFER_FRAME = Layout(_OfferFrame)
+_FORWARDED_FRAME = Layout(_ForwardedFrame)
 
 
 @message(9)

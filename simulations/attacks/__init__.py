@@ -179,7 +179,8 @@ def adaptive(known: Known) -> State:
     def worst() -> State:
         mean, spread = _moments(known)
         progress = _each(torch.sub, known.learned, known.earlier)
-        unit, tried = _length(spread), [mean]
+        unit = _length(spread)
+        tried = [mean]
         for direction in (mean, spread, progress):
             scale = unit / max(_length(direction), 1e-12)
             for strength in STRENGTHS:

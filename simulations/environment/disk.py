@@ -72,7 +72,8 @@ class Blob:
 
     def __init__(self, data: bytes, tree: Tree) -> None:
         self._data = data
-        self.size, self.digest = len(data), tree.digest
+        self.size = len(data)
+        self.digest = tree.digest
         self._tree = tree if self.size > CHUNK_BYTES else None  # the tree of a single chunk is only its digest
         self._spool: Spool | None = None
         self._place = 0
@@ -103,7 +104,9 @@ class Blob:
     def put_aside(self, spool: Spool) -> None:
         """Move the bytes from memory to `spool`."""
         if self._spool is None:
-            self._place, self._spool, self._data = spool.write(self._data), spool, b""
+            self._place = spool.write(self._data)
+            self._spool = spool
+            self._data = b""
 
     def __del__(self) -> None:
         if self._spool is not None:

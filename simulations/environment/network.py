@@ -58,7 +58,8 @@ class Verdict:
     duplicate_after_s: float | None = None
 
 
-PASS, DROP = Verdict(), Verdict(dropped=True)
+PASS = Verdict()
+DROP = Verdict(dropped=True)
 Rule = Callable[[Packet], Verdict]
 
 
@@ -184,8 +185,10 @@ class Network:
     def __init__(
         self, world: World, rules: Rules, latency_s: tuple[float, float], bandwidth_mbit: float, dial_timeout_s: float
     ) -> None:
-        self._world, self.rules = world, rules
-        self._latency_s, self._bytes_per_s = latency_s, bandwidth_mbit * 1e6 / 8
+        self._world = world
+        self.rules = rules
+        self._latency_s = latency_s
+        self._bytes_per_s = bandwidth_mbit * 1e6 / 8
         self._dial_timeout_s = dial_timeout_s
         self._index: dict[PeerId, int] = {}
         self._addresses: dict[str, Machine] = {}
@@ -244,7 +247,8 @@ class Network:
             world.at(world.now + HANDSHAKE_LATENCIES * latency + outcome.delay_s, arrive)
 
     def _open(self, source: Machine, target: Machine, address: str, latency: float) -> None:
-        near, far = _LinkEnd(source, latency, has_dialled=True), _LinkEnd(target, latency, state=_State.UP)
+        near = _LinkEnd(source, latency, has_dialled=True)
+        far = _LinkEnd(target, latency, state=_State.UP)
         near.far = self._links[target.index][source.index] = far
         far.far = self._links[source.index][target.index] = near
         near.arrives_control = near.arrives_bulk = self._world.now + latency
@@ -289,7 +293,9 @@ class Network:
     def _departure(self, index: int, size: int, bulk: bool) -> float | None:
         """Return when the last byte leaves the uplink; None when too much is waiting for it."""
         bytes_per_s = self._bytes_per_s * self.shares.get(index, 1.0)
-        uplink, now, takes = self._uplinks[index], self._world.now, size / bytes_per_s
+        uplink = self._uplinks[index]
+        now = self._world.now
+        takes = size / bytes_per_s
         if bulk and max(0.0, uplink.bulk_free - now) * bytes_per_s + size > QUEUE_BYTES_MAX:
             return None
         uplink.bulk_free = max(uplink.bulk_free, now) + takes
@@ -323,15 +329,18 @@ class Network:
         if end.state is _State.DOWN:
             return
         self._bring_down(end, reason)
-        far, now = end.far, self._world.now
+        far = end.far
+        now = self._world.now
         outcome = self.rules.apply(Packet(Kind.CLOSE, end.machine.index, far.machine.index, now))
         if not outcome.dropped:
             arrival = max(now + end.latency_s + outcome.delay_s, far.arrives_control, far.arrives_bulk)
             self._world.at(arrival, partial(self._bring_down, far, "closed by the peer"))
 
     def _bring_down(self, end: _LinkEnd, reason: str) -> None:
-        was, end.state = end.state, _State.DOWN
-        index, other = end.machine.index, end.far.machine
+        was = end.state
+        end.state = _State.DOWN
+        index = end.machine.index
+        other = end.far.machine
         if end.far.state is _State.DOWN and self._links[index].get(other.index) is end:
             del self._links[index][other.index], self._links[other.index][index]
         if was is _State.UP:

@@ -135,7 +135,8 @@ class SimulatedIdentity(Identity):
     def __init__(self, seed: bytes, signatures: Signatures) -> None:
         super().__init__(seed)
         del self._private  # needed only for the peer id, and takes half a kilobyte
-        self._key, self._signatures = seed, signatures
+        self._key = seed
+        self._signatures = signatures
         signatures[self.peer] = seed
 
     def sign(self, context: bytes, body: bytes) -> bytes:
@@ -164,9 +165,14 @@ class Invited:
     """Members of a swarm, `keys` in the order in which they came."""
 
     def __init__(self, keys: Sequence[Identity], limits: Limits) -> None:
-        founder, number, seed = keys[0], bytes(INVITATION_KEY_BYTES), b"of this run"
-        self._limits, self._verify, self._id = limits, founder.verify, swarm_id_of(founder.peer, number)
-        invite, kind = sign_invite(founder, self._id, seed, USES_MAX, EXPIRY_MAX), RecordKind.ADMISSION
+        founder = keys[0]
+        number = bytes(INVITATION_KEY_BYTES)
+        seed = b"of this run"
+        self._limits = limits
+        self._verify = founder.verify
+        self._id = swarm_id_of(founder.peer, number)
+        invite = sign_invite(founder, self._id, seed, USES_MAX, EXPIRY_MAX)
+        kind = RecordKind.ADMISSION
         come = ((key.peer, at, sign_ticket(seed, self._id, key.peer, founder.peer)) for at, key in enumerate(keys[1:], 1))
         others = (Admission(peer, invite, founder.peer, at, ticket) for peer, at, ticket in come)
         self._records = [founding(founder, number), *(sign_record(founder, kind, self._id, one) for one in others)]

@@ -139,7 +139,8 @@ def partition_order(world: World, identities: int) -> list[int]:
 
 def random_times(per_minute: float, until: float, randomness: Random) -> list[float]:
     """Return random times up to `until`, in order, with a mean of `per_minute` a minute."""
-    found, now = [], 0.0
+    found = []
+    now = 0.0
     while per_minute > 0 and (now := now + randomness.expovariate(per_minute / MINUTE_S)) < until:
         found.append(now)
     return found
@@ -162,7 +163,8 @@ def nights(scenario: Scenario, randomness: Random, until: float) -> list[tuple[f
             spans.append((evening, min(evening + (1 - scenario.on_share) * scenario.day_s, until)))
             evening += scenario.day_s
     else:
-        morning, off_s = scenario.start_s, scenario.on_s * (1 - scenario.on_share) / scenario.on_share
+        morning = scenario.start_s
+        off_s = scenario.on_s * (1 - scenario.on_share) / scenario.on_share
         while morning < until:
             evening = morning + randomness.expovariate(1 / scenario.on_s)
             morning = evening + max(OFF_S_MIN, randomness.expovariate(1 / off_s))
@@ -214,7 +216,8 @@ def schedule(scenario: Scenario, randomness: Random) -> list[ScheduledFault]:
                 back = min(at + scenario.return_s * randomness.uniform(0.5, 1.5), until)
             faults.append(ScheduledFault(at, kind, back))
         faults.extend(ScheduledFault((minute + randomness.random()) * MINUTE_S, FaultKind.JOIN) for _ in range(int(owed_join)))
-        owed_leave, owed_join = owed_leave % 1, owed_join % 1
+        owed_leave = owed_leave % 1
+        owed_join = owed_join % 1
     faults.extend(
         ScheduledFault(scenario.gone_s + one // scenario.gone_per_minute * MINUTE_S, FaultKind.VANISH)
         for one in range(round(scenario.gone * scenario.nodes))
@@ -240,18 +243,25 @@ class Nemesis:
         """`on_healing` is called when the overlay can recover: after a disaster, and when a partition ends."""
         self._harmed = on_healing
         self.happened: Counter[str] = Counter()
-        scenario, world = environment.scenario, environment.world
-        self._scenario, self._world, self._network, self._rules = scenario, world, environment.network, environment.network.rules
-        self._swarm, self._schedule = swarm, faults
+        scenario = environment.scenario
+        world = environment.world
+        self._scenario = scenario
+        self._world = world
+        self._network = environment.network
+        self._rules = environment.network.rules
+        self._swarm = swarm
+        self._schedule = faults
         self._until = scenario.seconds - scenario.heal_s
         self._honest = [one for one in range(swarm.identities) if one not in swarm.byzantine]
         self._crashes = world.randomness("crash")
-        self._victims, self._cuts = world.randomness("victims"), world.randomness("cuts")
+        self._victims = world.randomness("victims")
+        self._cuts = world.randomness("cuts")
         self._nights = world.randomness("goodnight")
 
     def plan(self) -> None:
         """Schedule all faults."""
-        scenario, world = self._scenario, self._world
+        scenario = self._scenario
+        world = self._world
         joiners = count(scenario.nodes)
         for one in self._schedule:
             match one.kind:
@@ -276,7 +286,8 @@ class Nemesis:
 
     def _plan_parts(self) -> None:
         """Schedule partitions, contacts and islands. Nodes that join later belong to a side by their number."""
-        scenario, world = self._scenario, self._world
+        scenario = self._scenario
+        world = self._world
         if scenario.partition_for_s:
             rule = partition_of_shape(scenario.partition_shape, partition_order(world, self._swarm.identities))
             turn_s = scenario.flap_s if scenario.partition_shape == "flapping" else scenario.partition_for_s
@@ -317,7 +328,8 @@ class Nemesis:
 
     def _disaster(self) -> None:
         """Have a share of the nodes lose power for good."""
-        swarm, scenario = self._swarm, self._scenario
+        swarm = self._swarm
+        scenario = self._scenario
         removable = [index for index in self._honest if swarm.is_up(index)]
         many = round(scenario.loss_fraction * len(removable))
         if scenario.disaster_victims == "linked":
@@ -336,7 +348,9 @@ class Nemesis:
     # --- links --------------------------------------------------------------------------------------------------------
 
     def _plan_link_faults(self) -> None:
-        scenario, world, nodes = self._scenario, self._world, range(self._swarm.identities)
+        scenario = self._scenario
+        world = self._world
+        nodes = range(self._swarm.identities)
         for is_set, rule in (
             (scenario.loss, loss(scenario.loss, world.randomness("loss"))),
             (scenario.duplicate, duplicated(scenario.duplicate, scenario.reorder_s, world.randomness("duplicate"))),
@@ -385,7 +399,8 @@ class Nemesis:
                 act(node, until)
 
         for at in random_times(per_minute * len(self._honest), self._until, randomness):
-            node, end = randomness.choice(self._honest), at + seconds * randomness.uniform(0.5, 1.5)
+            node = randomness.choice(self._honest)
+            end = at + seconds * randomness.uniform(0.5, 1.5)
             self._world.at(at, partial(happen, node, min(end, self._until)))
 
     def _pause(self, index: int, until: float) -> None:
@@ -403,7 +418,8 @@ class Nemesis:
 
     def _batteries(self) -> None:
         """Stop each node whose battery is empty, with a goodbye, until it is charged."""
-        now, scenario = self._world.now, self._scenario
+        now = self._world.now
+        scenario = self._scenario
         if now >= self._until:
             return
         for index in self._honest:

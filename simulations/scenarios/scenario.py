@@ -132,7 +132,8 @@ def typed(known: Field[Any], value: Any) -> Any:
 def check_range(known: Field[Any], value: Any) -> None:
     """Raise ConfigError when a number is out of range, or a word isn't allowed."""
     if "low" in known.metadata:
-        low, high = known.metadata["low"], known.metadata["high"]
+        low = known.metadata["low"]
+        high = known.metadata["high"]
         if not (math.isfinite(value) and low <= value <= high):
             raise ConfigError(f"scenario key {known.name} is {value}; give one from {low:g} to {high:g}.")
     words = known.metadata.get("words", (value,))

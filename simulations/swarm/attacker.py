@@ -88,7 +88,10 @@ def garbage(identity: Identity, scope: bytes, recipe: Recipe, randomness: Random
     ]
 
     def tamper(peer: PeerId, run: SignedBatch, part: Part) -> list[bytes]:
-        first, count, payload, start = run.first, run.count, run.payload, start_of(run.log)
+        first = run.first
+        count = run.count
+        payload = run.payload
+        start = start_of(run.log)
         meaningless = (nonsense * count)[: len(payload)]
         wild = (np.full(count, 1e30, ">f4").tobytes() * 4)[: len(payload)]
         noise = randomness.randbytes(randomness.randrange(GARBAGE_BYTES_MAX))
@@ -120,7 +123,9 @@ class Collusion:
     """Knowledge that the liars of a run share. `nodes`: their numbers."""
 
     def __init__(self, attack: Attack, environment: Environment, nodes: range) -> None:
-        self.attack, self.nodes, self._environment = attack, nodes, environment
+        self.attack = attack
+        self.nodes = nodes
+        self._environment = environment
         self.members: set[PeerId] = set()  # with the made-up names
         self.generator = torch.Generator().manual_seed(environment.world.seed("liars"))
         self._copied: PeerId | None = None
@@ -138,7 +143,8 @@ class Collusion:
         """Return the model that liar `index` sends. `learned`: its own models of the last rounds."""
         honest = list(self._honest.values())[-MODELS_PER_LIAR * len(self.nodes) :]
         copied = learned[-1] if self._copied is None else self._honest[self._copied]
-        model, scenario = learned[-1], self._environment.scenario
+        model = learned[-1]
+        scenario = self._environment.scenario
 
         def damage(sent: State) -> float:
             *others, victim = honest or [sent]
@@ -163,7 +169,10 @@ class Liar:
     """Wraps the core of a node that lies."""
 
     def __init__(self, core: Core, node: Node, identity: Identity, environment: Environment, collusion: Collusion) -> None:
-        self._core, self._node, self._environment, self._collusion = core, node, environment, collusion
+        self._core = core
+        self._node = node
+        self._environment = environment
+        self._collusion = collusion
         made_up = [Identity(environment.world.secret("made up", node.index, number)) for number in range(NAMES)]
         self._names = [one.peer for one in made_up]
         self._keys = {one.peer: one for one in (identity, *made_up)}

@@ -56,7 +56,11 @@ class Checks:
     """The checks of one run. `scope`: digests of swarm and schema, which signatures cover; `size_max`: bytes of a model."""
 
     def __init__(self, world: World, limits: Limits, scope: bytes, size_max: int, *, overlay: bool) -> None:
-        self._world, self._limits, self.scope, self._size_max, self._overlay = world, limits, scope, size_max, overlay
+        self._world = world
+        self._limits = limits
+        self.scope = scope
+        self._size_max = size_max
+        self._overlay = overlay
         self._records = defaultdict[int, _Record](_Record)  # by node
         self._once = lru_cache(OFFERS_SHARED)(bytes)  # keeps a frame in memory once, though several nodes get it
         self._read = lru_cache(OFFERS_SHARED)(partial(decode, limits=limits))  # and decodes it once
@@ -148,7 +152,8 @@ class Checks:
 
     def _offers(self, who: int, data: bytes) -> None:
         """Note a frame with an offer to node `who`. It is decoded only if that model is merged."""
-        offers, data = self._records[who].offers, self._once(data)
+        offers = self._records[who].offers
+        data = self._once(data)
         offers.pop(data, None)
         offers[data] = self._world.now
         if len(offers) > OFFERS_KEPT:
@@ -235,7 +240,10 @@ class LedgerChecks:
     """Checks of one run in ledger mode. `byzantine`: authors that may publish anything."""
 
     def __init__(self, checks: Checks, limits: Limits, code: EntryCode, byzantine: frozenset[PeerId]) -> None:
-        self._checks, self._limits, self._code, self._byzantine = checks, limits, code, byzantine
+        self._checks = checks
+        self._limits = limits
+        self._code = code
+        self._byzantine = byzantine
         self._width = code.entry_bytes
         self._codes = defaultdict[LogId, bytearray](bytearray)  # the entries of each log, from step 0 on
         self._forked: dict[LogId, int] = {}  # the first step with two versions
@@ -273,7 +281,8 @@ class LedgerChecks:
 
     def check_snapshot(self, who: int, seen: Snapshot) -> None:
         """Check S4 for the core's tables, and S6 for the sum that it has hashed."""
-        ledger, limits = seen.of(LedgerStatus), self._limits
+        ledger = seen.of(LedgerStatus)
+        limits = self._limits
         if ledger is None:
             return
         self._checks.table(who, "authors", ledger.authors, limits.ledger_authors_max)
@@ -291,7 +300,8 @@ class LedgerChecks:
         if key in self._seen:
             return
         self._seen.add(key)
-        record, width = self._codes[run.log], self._width
+        record = self._codes[run.log]
+        width = self._width
         codes = self._code.unpack(run.payload, run.count)
         known = record[run.first * width : run.first * width + len(codes)]
         if known != codes[: len(known)]:
@@ -341,7 +351,8 @@ class LedgerChecks:
 
     def add_up(self, who: int, model: LedgerModel) -> None:
         """Check S6 from scratch: the sum of node `who` must be that of the recorded entries."""
-        counts, width = model.sum.counts, self._width
+        counts = model.sum.counts
+        width = self._width
         if any(counts.get(log, 0) > step for log, step in self._forked.items()):
             return  # a fork below a cut: only the cut tells which of the two versions counts
         known = {log: counts.get(log, len(codes) // width) for log, codes in self._codes.items()}

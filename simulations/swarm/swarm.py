@@ -96,18 +96,24 @@ class Node:
     """
 
     def __init__(self, index: int, peer: PeerId, environment: Environment, pace: Callable[[int], float], disk: Disk) -> None:
-        self.index, self.peer, self.alive = index, peer, True
+        self.index = index
+        self.peer = peer
+        self.alive = True
         self.disk = disk
         self.born = environment.world.now
-        self._environment, self._world, self._pace = environment, environment.world, pace
+        self._environment = environment
+        self._world = environment.world
+        self._pace = pace
         self._blobs: dict[Digest, Blob] = {}
         self._partials = disk.partials = dict(disk.partials)
         self._busy = False
         self._frozen: list[Event] | None = None  # while paused: events to handle afterwards
         self.steps_done = 0  # local steps or probes of this incarnation
         self._wakes_at = math.inf
-        self._ticked_at, self._ticks = -1.0, 0
-        self._shown, self._is_merged = self._keep_model(environment.trainers.model(index)), False
+        self._ticked_at = -1.0
+        self._ticks = 0
+        self._shown = self._keep_model(environment.trainers.model(index))
+        self._is_merged = False
         if disk.checkpoints:
             self._blobs.update(disk.checkpoints[-1].carried)
         self.ledger_jobs: SimulatedLedgerJobs | None = None  # in ledger mode
@@ -117,7 +123,9 @@ class Node:
 
     def start(self, core: Core, lies: Handler | None = None) -> None:
         """Start with this core, and tick it at once."""
-        self.core, self._handle, self.honest = core, lies or core.handle, lies is None
+        self.core = core
+        self._handle = lies or core.handle
+        self.honest = lies is None
         self._wake()
 
     # --- events -------------------------------------------------------------------------------------------------------
@@ -129,7 +137,8 @@ class Node:
         if self._frozen is not None:
             self._frozen.append(event)
             return
-        world, checks = self._world, self._environment.checks
+        world = self._world
+        checks = self._environment.checks
         world.record(self.index, event)
         if self.honest:
             checks.before(self.index, event)
@@ -152,7 +161,8 @@ class Node:
 
     def thaw(self) -> None:
         """Resume, and handle the events that have come in the meantime."""
-        events, self._frozen = self._frozen or [], None
+        events = self._frozen or []
+        self._frozen = None
         for event in events:
             self.handle(event)
         self._wake()
@@ -233,7 +243,8 @@ class Node:
         return None if blob is None else blob.data
 
     def _send_blob(self, peer: PeerId, digest: Digest, first: int, count: int) -> None:
-        blob, network = self._blobs.get(digest), self._environment.network
+        blob = self._blobs.get(digest)
+        network = self._environment.network
         if blob is None:
             network.send(self, peer, encode(Gone(digest)))
             return
@@ -249,7 +260,8 @@ class Node:
                 self._blobs[chunk.digest] = pieces.blob(chunk.digest, self._environment.library)
             except ValueError as error:
                 self.violated("S1", str(error))
-        limits, check = self._environment.limits, self._environment.checks.table
+        limits = self._environment.limits
+        check = self._environment.checks.table
         check(self.index, "partial blobs", len(self._partials), limits.fetches_max + limits.parked_fetches_max)
         held = (
             limits.serve_models_max
@@ -298,7 +310,8 @@ class Node:
         before = self.blob
         loss, data = self._environment.trainers.trained(self.index, lambda: before.data)
         blob = self._keep_model(data)
-        self._shown, self._is_merged = before if self._is_merged else blob, False
+        self._shown = before if self._is_merged else blob
+        self._is_merged = False
         return Trained(blob.digest, blob.size, steps, loss)
 
     def _received(self, inputs: Sequence[Input]) -> list[tuple[Digest, float, bytes]]:
@@ -317,7 +330,8 @@ class Node:
         if not outcome.is_finite:
             self.violated("S1", "keeps a merged model that is not finite")
         if outcome.model is not None:
-            self._shown, self._is_merged = self._keep_model(outcome.model), True
+            self._shown = self._keep_model(outcome.model)
+            self._is_merged = True
         blob = self.blob
         return Merged(blob.digest, blob.size, outcome.kept, outcome.used, outcome.faults, outcome.loss, outcome.harmful)
 
@@ -327,8 +341,10 @@ class Node:
         """Write a checkpoint of the whole node: its last published model, and the state of its core. Schedule the next."""
         if not (self.alive and self.honest):
             return
-        environment, now = self._environment, self._world.now
-        seen, memory = self.core.snapshot(now), self.core.memory(now)
+        environment = self._environment
+        now = self._world.now
+        seen = self.core.snapshot(now)
+        memory = self.core.memory(now)
         digests = [one.signed.offer.digest for one in memory.carried]
         carried = {digest: self._blobs[digest] for digest in digests if digest in self._blobs}
         merged = environment.checks.merged(self.index)
@@ -359,7 +375,9 @@ class Swarm:
 
     def __init__(self, environment: Environment, graph: list[list[int]] | None, identities: int) -> None:
         scenario = self._scenario = environment.scenario
-        self._environment, self._world, self.graph = environment, environment.world, graph or []
+        self._environment = environment
+        self._world = environment.world
+        self.graph = graph or []
         self.nodes: dict[int, Node] = {}
         self.identities = identities
         slow = round(scenario.slow_share * identities)
@@ -389,7 +407,9 @@ class Swarm:
 
     def start(self, index: int) -> None:
         """Start a node, or restart it from its disk."""
-        scenario, environment, disk = self._scenario, self._environment, self._disks[index]
+        scenario = self._scenario
+        environment = self._environment
+        disk = self._disks[index]
         self.leaving.discard(index)
         life = self._lives[index] = self._lives[index] + 1
         if life > 1:
@@ -420,12 +440,18 @@ class Swarm:
 
     def _core(self, node: Node, life: int) -> Core:
         """Make the core of a node, with the state of its newest checkpoint."""
-        index, environment, world, saved = node.index, self._environment, self._world, node.disk.checkpoints[-1]
-        known, neighbours = saved.known, None  # nodes that join later have no neighbours in a fixed topology
+        index = node.index
+        environment = self._environment
+        world = self._world
+        saved = node.disk.checkpoints[-1]
+        # nodes that join later have no neighbours in a fixed topology
+        known = saved.known
+        neighbours = None
         if index < len(self.graph):
             neighbours = tuple(self._contacts[other] for other in self.graph[index])
             if self._scenario.repair:
-                known, neighbours = known or neighbours, None
+                known = known or neighbours
+                neighbours = None
         modes = (self._mode, PresenceSettings(f"node {index}")) if self._scenario.share_status else (self._mode,)
         settings = CoreSettings(
             SWARM, self._schema, environment.trainers.samples(index), environment.limits, modes, neighbours,
@@ -443,12 +469,16 @@ class Swarm:
 
     def _lies(self, node: Node, core: Core) -> Handler | None:
         """Wrap the core if the node is byzantine. With a ledger the last ones equivocate, and those before them send garbage."""
-        index, environment, key, scenario = node.index, self._environment, self._keys[node.index], self._scenario
+        index = node.index
+        environment = self._environment
+        key = self._keys[node.index]
+        scenario = self._scenario
         if index not in self.byzantine and not (index in scenario.poisoning and scenario.names):
             return None
         if self._collusion is not None:
             return Liar(core, node, key, environment, self._collusion).handle
-        scope, recipe = environment.checks.scope, environment.learners.recipe
+        scope = environment.checks.scope
+        recipe = environment.learners.recipe
         if index in scenario.poisoning:
             made_up = [Identity(environment.world.secret("made up", index, number)) for number in range(scenario.names)]
             tamper = under_other_names(made_up, scope)

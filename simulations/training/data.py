@@ -43,13 +43,15 @@ READ_TWICE = 64  # samples that show whether a Dataset gives the same each time
 
 def part_of(task: Task, field: str, choose: Callable[[int], Sequence[int]] = range) -> Data:
     """Return samples of a task's `train_data` or `test_data`. `choose` returns their indices, given the number of all."""
-    data, samples = getattr(task, field), Samples.of(task, field, CPU)
+    data = getattr(task, field)
+    samples = Samples.of(task, field, CPU)
     indices = choose(len(samples))
     if isinstance(data, tuple):
         return data if len(indices) == len(samples) else cast("Data", samples.take(indices)[:2])
     if task.collate is None:
         try:
-            found, step = samples.take(indices), max(1, len(indices) // READ_TWICE)
+            found = samples.take(indices)
+            step = max(1, len(indices) // READ_TWICE)
             again = samples.take(indices[::step])
             if not samples.unreadable and _equal(each_tensor(found[:2], lambda value: value[::step]), again[:2]):
                 return found[0], found[1]
@@ -77,7 +79,8 @@ def in_one_piece(shards: Mapping[int, Data], device: torch.device = CPU) -> dict
         inputs, targets, first = together(plain)
     except (ConfigError, Apart):
         return dict(shards)
-    inputs, targets = inputs.to(device), targets.to(device)
+    inputs = inputs.to(device)
+    targets = targets.to(device)
     parts = (slice(at, at + len(pairs[0])) for at, pairs in zip(first, plain, strict=True))
     return {index: (inputs[part], targets[part]) for index, part in zip(shards, parts, strict=True)}
 
@@ -102,7 +105,8 @@ def together(data: Sequence[Pairs]) -> tuple[Tensor, Tensor, list[int]]:
 
 def joined(parts: Sequence[Tensor]) -> Tensor:
     """Join tensors: as a view where they lie one after the other in memory, as slices of a data set do."""
-    whole, at = parts[0].untyped_storage().data_ptr(), parts[0].data_ptr()
+    whole = parts[0].untyped_storage().data_ptr()
+    at = parts[0].data_ptr()
     for part in parts:
         if part.untyped_storage().data_ptr() != whole or part.data_ptr() != at or not part.is_contiguous():
             return torch.cat(list(parts))
@@ -126,7 +130,10 @@ def _equal(one: Any, other: Any) -> bool:
 # cache, named by a digest of all its inputs.
 
 
-RATE, MOMENTUM, BATCH = 0.05, 0.9, 64  # of SGD
+# of SGD
+RATE = 0.05
+MOMENTUM = 0.9
+BATCH = 64
 SAMPLES_NAMED = 1000  # of the data, in the digest: no two data sets agree in so many
 FORMAT = b"p2pnode pretrained 1"
 
@@ -193,7 +200,8 @@ class Room:
     """
 
     def __init__(self, rows: int) -> None:
-        self._rows, self._places = rows, dict[str, Tensor]()
+        self._rows = rows
+        self._places = dict[str, Tensor]()
 
     def take_in(self, row: int, model: nn.Module) -> None:
         """Move the trained parameters of this model to their place. A model of other shapes stays where it is."""

@@ -55,7 +55,8 @@ class Fleet:
         first = tasks[0]
         if first.precision is not None or first.accumulate > 1:
             raise Apart("it has a precision of its own, or accumulates batches")
-        self._model, self._losses = first.model, [task.loss for task in tasks]
+        self._model = first.model
+        self._losses = [task.loss for task in tasks]
         self._call = partial(functional_call, first.model)  # takes its tensors, and inputs
         self._same_loss = all(loss is first.loss for loss in self._losses)
         try:
@@ -136,7 +137,8 @@ class Fleet:
         self._model.train()
         in_line = _are_in_line(rows)  # then their models are trained where they lie
         at = slice(rows[0], rows[-1] + 1) if in_line else torch.tensor(rows, device=self._device)
-        state, memory = picked(self.state, at), picked(self._memory, at)
+        state = picked(self.state, at)
+        memory = picked(self._memory, at)
         trainable = {name: state[name] for name in self._rules}
         rest = {name: value for name, value in state.items() if name not in trainable}
         drawn = np.stack([np.stack([next(self._orders[row]) for _ in range(steps)]) + self._first[row] for row in rows], 1)
@@ -145,7 +147,8 @@ class Fleet:
             # `[samples]` takes longer
             inputs = torch.index_select(self._inputs, 0, samples.flatten(), out=self._drawn.resize_(0))
             inputs = inputs.view(*samples.shape, *inputs.shape[1:])
-            targets, factors = self._targets[samples], self._factors(rows, step)
+            targets = self._targets[samples]
+            factors = self._factors(rows, step)
             if self._by_hand is not None:
                 losses = self._by_hand.step(state, memory, inputs, partial(self._losses_of, rows, targets=targets), factors)
             else:
@@ -198,7 +201,8 @@ class Fleet:
             for gradient in gradients.values():
                 gradient.mul_(by_row(scales, gradient))
         for name, rule in self._rules.items():
-            parameter, slots = parameters[name], {slot: memory[name, slot] for slot in rule.slots}
+            parameter = parameters[name]
+            slots = {slot: memory[name, slot] for slot in rule.slots}
             direction = rule.direction(parameter, gradients[name], slots)
             if factors is not None:
                 direction = direction * by_row(factors, direction)

@@ -108,8 +108,10 @@ class RowModel:
     """Model of one node, for its merger (`ModelHost`). `known`: as other nodes have it. Judged only if there is a tolerance."""
 
     def __init__(self, learners: Learners, row: int) -> None:
-        self._learners, self._row = learners, row
-        self.known, self._before = b"", State()
+        self._learners = learners
+        self._row = row
+        self.known = b""
+        self._before = State()
 
     def shared(self) -> State:
         """See `ModelHost`."""
@@ -126,7 +128,8 @@ class RowModel:
 
     def replace(self, merged: State) -> tuple[float, float]:
         """See `ModelHost`."""
-        learners, row = self._learners, self._row
+        learners = self._learners
+        row = self._row
         merged = learners.measured(row, merged)
         present = self._loss()
         self._before = {name: value.clone() for name, value in learners.fleet.row(row).items() if name in merged}
@@ -142,7 +145,8 @@ class RowModel:
 
     def loss_of(self, model: Model) -> float:
         """See `ModelHost`."""
-        learners, row = self._learners, self._row
+        learners = self._learners
+        row = self._row
         return learners.local_loss(row, learners.measured(row, dict(model)))
 
     def _loss(self) -> float:
@@ -156,17 +160,22 @@ class Learners:
     """
 
     def __init__(self, scenario: Scenario, world: World, rows: int, first: int = 0, *, lr_factor: float = 1.0) -> None:
-        self._scenario, self._world, self.device = scenario, world, device_named(scenario.device)
+        self._scenario = scenario
+        self._world = world
+        self.device = device_named(scenario.device)
         self._lr_factor = lr_factor
         torch.set_num_threads(scenario.threads)
         torch.manual_seed(world.seed("torch"))  # dropout and the like
-        self._rule, self._encoding = rule_named(scenario.merge), encoding_named(scenario.encoding)
+        self._rule = rule_named(scenario.merge)
+        self._encoding = encoding_named(scenario.encoding)
         self.is_judged = scenario.merge_tolerance > 0  # merges are judged on local data
         self._shift: Shift | None = None
         self._start: State | None = None  # the pretrained model
         self._marked: Samples | None = None  # test images with a backdoor's trigger
         shards: dict[int, Data] = {}
-        nodes, tasks, room = range(first, first + rows), list[Task](), Room(rows)
+        nodes = range(first, first + rows)
+        tasks = list[Task]()
+        room = Room(rows)
         with partitions_shared():
             for row, node in enumerate(nodes):
                 tasks.append(self._task(node, shards))
@@ -191,7 +200,8 @@ class Learners:
         self.fleet = self._fleet(tasks, orders)
         self.schema = shared_schema(tasks[0], learned)
         self._names = [spec.name for spec in self.schema.tensors]
-        self._tasks, self._nodes = tasks, nodes
+        self._tasks = tasks
+        self._nodes = nodes
         self.model_bytes_max = self._encoding.size_max(self.schema)  # of an encoded model
         self._validation: dict[int, Indices] = {}  # of rows whose merges were judged
         self.recipe = None if mode.by_steps else _recipe(scenario, tasks[0].scalars)
@@ -270,7 +280,8 @@ class Learners:
 
     def _own_test(self, task: Task, node: int) -> Pairs:
         """Return test data like the node's own, prepared as it prepares them; its task gets others of that kind."""
-        labels, test = tensors_of(task.train_data, "compare_members")[1], _test_tensors(task, "compare_members")
+        labels = tensors_of(task.train_data, "compare_members")[1]
+        test = _test_tensors(task, "compare_members")
         rng = np.random.default_rng(self._world.seed("own test", node))
         task.test_data, tested = test_data_like(labels, self._odd(node, test), rng)
         return tested
@@ -406,10 +417,14 @@ class Learners:
 
     def ledger_model(self, row: int, author: PeerId, life: int) -> LedgerModel:
         """Make the ledger model of node `author`; every `life` of it draws other batches."""
-        task, rng = self._tasks[row], np.random.default_rng(self._world.seed("probes", row, life))
-        scenario, model, log = self._scenario, copy.deepcopy(task.model), log_id(author, 0)
+        task = self._tasks[row]
+        rng = np.random.default_rng(self._world.seed("probes", row, life))
+        scenario = self._scenario
+        model = copy.deepcopy(task.model)
+        log = log_id(author, 0)
         if self.recipe is None:
-            task, fitting = dataclasses.replace(task, model=model), int(scenario.cycle_s / scenario.step_s)
+            task = dataclasses.replace(task, model=model)
+            fitting = int(scenario.cycle_s / scenario.step_s)
             return SparseLedgerModel(task, log, self._data[row], rng, scenario.byzantine_max, fitting, self.lie_of(row))
         order = batches(len(self._data[row]), task.batch_size, rng)
         spsa = SpsaModel(model, self.recipe, swarm_digest(SWARM), log)
@@ -467,7 +482,8 @@ class Learners:
         """Return the loss that the row's merges are compared with. From now on, leaves out samples without a finite loss."""
         loss = self.local_loss(row)
         if not math.isfinite(loss):
-            task, samples = self._tasks[row], self._data[row]
+            task = self._tasks[row]
+            samples = self._data[row]
             samples.left_out |= useless_samples(task, task.model, samples, self._validation[row])
             self._validation[row] = np.array(samples.kept(self._validation[row]))
             loss = self.local_loss(row)
@@ -485,7 +501,9 @@ class Learners:
 
     def accuracies(self, states: Sequence[State]) -> list[float]:
         """Return the metric of each of these models on the test data."""
-        began, task, outputs = time.perf_counter(), self._tasks[0], partial(self.fleet.outputs, states)
+        began = time.perf_counter()
+        task = self._tasks[0]
+        outputs = partial(self.fleet.outputs, states)
         by_loss = self.metric.function is task.loss
         scores = evaluate(task, outputs, self._test, with_losses=by_loss)
         if not by_loss and any(metric is None for _, metric in scores):  # the metric failed for some batch
@@ -504,7 +522,8 @@ class Learners:
 
         `row` carries out the merge as any other, with rule and gate; afterwards that row is as before.
         """
-        before, kept = cloned(self.shared(row)), self.mergers[row]
+        before = cloned(self.shared(row))
+        kept = self.mergers[row]
         self.mergers[row] = copy.deepcopy(kept)
         self.fleet.put(row, own)
         self.merge(row, 1.0, [(Digest(bytes([index]) * 32), 1.0, state) for index, state in enumerate(received)])

@@ -75,7 +75,8 @@ class Adam:
         """See `SGD`."""
         if self.weight_decay and not self.decoupled:
             gradient = gradient.add_(parameter, alpha=self.weight_decay)
-        steps, (first, second) = slots[STEPS].add_(1), self.betas
+        steps = slots[STEPS].add_(1)
+        (first, second) = self.betas
         mean = slots["mean"].lerp_(gradient, 1 - first)
         square = slots["square"].mul_(second).addcmul_(gradient, gradient, value=1 - second)
         if self.amsgrad:
@@ -138,7 +139,8 @@ def _rule_of(kind: type[torch.optim.Optimizer], group: Mapping[str, Any]) -> Rul
     for key in ("maximize", "dampening"):
         if group.get(key):
             raise Apart(f"its {kind.__name__} has {key}")
-    lr, decay = float(group["lr"]), group.get("weight_decay", 0)
+    lr = float(group["lr"])
+    decay = group.get("weight_decay", 0)
     if kind is torch.optim.SGD:
         return SGD(lr, group["momentum"], decay, group["nesterov"])
     if kind in (torch.optim.Adam, torch.optim.AdamW):
@@ -164,7 +166,8 @@ class Perceptrons:
     """Takes training steps for many models of these `layers` at once. `rules`: how each trained parameter changes, by name."""
 
     def __init__(self, layers: Sequence[nn.Module | Linear], rules: Mapping[str, SGD]) -> None:
-        self._layers, self._rules = layers, rules
+        self._layers = layers
+        self._rules = rules
         self._lowest = next(at for at, layer in enumerate(layers) if isinstance(layer, tuple) and rules.keys() & set(layer))
 
     def step(
@@ -175,7 +178,9 @@ class Perceptrons:
         `state`: tensors (rows, *shape) by name. `memory`: the state of `SGD`. `inputs`: (rows, samples, ...). `loss`: makes
         losses (rows,) of outputs. `factors`: of each row's learning rate.
         """
-        x, seen = inputs.flatten(2).transpose(1, 2), list[tuple[Tensor, Tensor]]()  # the inputs and outputs of each layer
+        # the inputs and outputs of each layer
+        x = inputs.flatten(2).transpose(1, 2)
+        seen = list[tuple[Tensor, Tensor]]()
         for layer in self._layers:
             made = _linear(layer, state, x) if isinstance(layer, tuple) else layer(x.requires_grad_())
             seen.append((x, made))
@@ -183,7 +188,8 @@ class Perceptrons:
         losses = loss(x.requires_grad_().transpose(1, 2).contiguous())
         [gradient] = torch.autograd.grad(losses.sum(), [x])
         for at in range(len(self._layers) - 1, self._lowest - 1, -1):
-            layer, (x, made) = self._layers[at], seen[at]
+            layer = self._layers[at]
+            (x, made) = seen[at]
             if isinstance(layer, tuple):
                 below = torch.bmm(state[layer[0]].transpose(1, 2), gradient) if at > self._lowest else gradient
                 self._descend(layer, state, memory, x.detach(), gradient, factors)
@@ -204,7 +210,8 @@ class Perceptrons:
         """Make the step of a linear layer with the input `x`. Adds the weight's gradient in place, without a copy."""
         weight, bias = layer
         if (rule := self._rules.get(weight)) is not None:
-            value, beside = state[weight], x.transpose(1, 2)
+            value = state[weight]
+            beside = x.transpose(1, 2)
             if rule.momentum:
                 buffer = memory[weight, "momentum"].baddbmm_(gradient, beside, beta=rule.momentum)
                 if rule.weight_decay:
@@ -246,6 +253,7 @@ def _layers(module: nn.Module, prefix: str) -> list[nn.Module | Linear]:
 
 def _linear(layer: Linear, state: State, x: Tensor) -> Tensor:
     """Return (rows, outputs, samples) of (rows, inputs, samples), or of (inputs, samples) where all models get the same."""
-    weight, bias = state[layer[0]], state.get(layer[1])
+    weight = state[layer[0]]
+    bias = state.get(layer[1])
     made = torch.bmm(weight, x) if x.dim() == 3 else (weight.flatten(0, 1) @ x).view(*weight.shape[:2], -1)
     return made if bias is None else made.add_(bias[:, :, None])

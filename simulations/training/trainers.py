@@ -61,7 +61,8 @@ class TrainersHere:
         """Restart the node with this model, and with a fresh optimizer."""
         learners = self._learners
         learners.give_up(node, learners.measured(node, learners.decode(model)))
-        learners.mergers[node], learners.hosts[node].known = learners.new_merger(node), model
+        learners.mergers[node] = learners.new_merger(node)
+        learners.hosts[node].known = model
 
     def train(self, node: int, steps: int, age: int) -> None:
         """Begin a training of `steps` local steps. `age`: of the model, for schedules."""
@@ -99,7 +100,8 @@ class TrainersHere:
             count += len(asked[-1][2])
             if count > several:
                 self._merged |= merge_received(self._learners, asked)
-                asked, count = [], 0
+                asked = []
+                count = 0
         self._merged |= merge_received(self._learners, asked)
         for node in self._merged:
             self._merging.pop(node, None)
@@ -187,14 +189,17 @@ def _means(learners: Learners, offered: State, merges: Sequence[Wanted]) -> None
     """Replace each row by its weighted mean. A model that is farther from the node's own than usual counts for less."""
     fleet = learners.fleet
     assert isinstance(fleet, Fleet), "where `merges_are_means`"
-    most, state, device = max(len(one.authors) for one in merges), fleet.state, learners.device
+    most = max(len(one.authors) for one in merges)
+    state = fleet.state
+    device = learners.device
     rows = torch.tensor([one.row for one in merges], device=device)
     # Rows with fewer authors than others repeat their first author, with weight 0
     authors = torch.tensor([one.authors + one.authors[:1] * (most - len(one.authors)) for one in merges], device=device)
     own = picked({spec.name: state[spec.name] for spec in averaged(learners)}, rows)  # (merges, *shape)
     theirs = picked({name: offered[name] for name in own}, authors.flatten())
     received = {name: value.view(*authors.shape, *value.shape[1:]) for name, value in theirs.items()}  # (merges, most, *shape)
-    squares, matrices = torch.zeros(authors.shape, dtype=torch.float64, device=device), 0
+    squares = torch.zeros(authors.shape, dtype=torch.float64, device=device)
+    matrices = 0
     for spec in averaged(learners):
         if spec.role is Role.WEIGHT and len(spec.shape) > 1:
             few = max(1, SAMPLE * spec.shape[0] // spec.numel)  # as `comparison.sample` takes them
@@ -290,7 +295,8 @@ class TrainersInParts:
         self._places: list[tuple[Process, int]] = []  # by node: its process, and the process's first node
         begun: list[Answer] = []
         for at, process in enumerate(processes, 1):
-            first, end = len(self._places), count * at // len(processes)
+            first = len(self._places)
+            end = count * at // len(processes)
             self._places += [(process, first)] * (end - first)
             begun.append(process.start("begin", scenario, first, end - first))
         self._samples: list[int] = [many for answer in begun for many in answer()]

@@ -75,7 +75,8 @@ class LedgerModel(ABC):
 
     def without(self, tail: Sequence[EntryRange]) -> tuple[dict[LogId, int], bytes]:
         """Return the number of entries by log and the sum as bytes, both as they would be without `tail`. Changes nothing."""
-        values, counts = self.sum.sums.values.clone(), dict(self.sum.counts)
+        values = self.sum.sums.values.clone()
+        counts = dict(self.sum.counts)
         self.sum.retract(*tail)
         found = dict(self.sum.counts), self.sum.sums.narrow().numpy().tobytes()
         self.sum.sums.load(values)
@@ -112,11 +113,13 @@ class SparseLedgerModel(LedgerModel):
 
         `fitting`: as of `steps_of`. `lie`: changes the member's difference from the common model before it is published.
         """
-        self._task, self._lie = task, lie
+        self._task = task
+        self._lie = lie
         self._ignored_at: dict[PeerId, int] = {}  # the step at which it first ignored a member
         self._silent_at: int | None = None
         self._fresh = copy.deepcopy(task.model)
-        self.sum, self._fitting = SparseModel(task.model, log, byzantine_max), fitting
+        self.sum = SparseModel(task.model, log, byzantine_max)
+        self._fitting = fitting
         held_out = HeldOut(task, task.model, Samples.of(task, "test_data", samples.device), rng)
         self.opponents = Opponents(self.sum, lambda values: held_out.compare(self.sum.shown(values)))
         self._local = LocalSteps(task, task.model, samples, rng, threading.Event(), Heartbeat())
@@ -172,7 +175,10 @@ class SparseLedgerModel(LedgerModel):
 
     def compared(self, index: int, tested: Pairs, odd: frozenset[PeerId], seed: int) -> Member:
         """Compare the model of member `index` with one trained alone, by the samples `tested`. `odd`: the odd members."""
-        task, samples, steps, rng = self._task, self._local.samples, self._local.steps, np.random.default_rng([seed, index])
+        task = self._task
+        samples = self._local.samples
+        steps = self._local.steps
+        rng = np.random.default_rng([seed, index])
 
         def accuracy(task: Task) -> float:
             return evaluate_module(task, task.model, Samples(tested, samples.device))[1] or 0.0
@@ -180,9 +186,11 @@ class SparseLedgerModel(LedgerModel):
         loss = cross_entropy if isinstance(task.loss, BalancedCrossEntropy) else task.loss  # suits a node without a swarm
         lonely = dataclasses.replace(task, model=copy.deepcopy(self._fresh), loss=loss)
         LocalSteps(lonely, lonely.model, samples, rng, threading.Event(), Heartbeat()).learn(steps, 0)
-        alone, own = accuracy(lonely), cloned(task.model.state_dict())
+        alone = accuracy(lonely)
+        own = cloned(task.model.state_dict())
         with self.sum.shown():
-            common, held_out = accuracy(task), Samples.of(task, "test_data", samples.device)
+            common = accuracy(task)
+            held_out = Samples.of(task, "test_data", samples.device)
             fit_to_own_data(task, task.model, own, samples, held_out, rng, steps, Heartbeat())
             mine = accuracy(task)
         if author_of(self.sum.log) in odd:
@@ -203,11 +211,16 @@ class ZerothOrderModel(LedgerModel):
 
     def __init__(self, spsa: SpsaModel, samples: Samples, order: Iterator[Indices], task: Task, *, lies: bool) -> None:
         self.sum = spsa
-        self._samples, self._order, self._task, self._lies = samples, order, task, lies
+        self._samples = samples
+        self._order = order
+        self._task = task
+        self._lies = lies
 
     def probe(self, effect: TrainLocally) -> tuple[bytes, float]:
         """Measure entries; return them with the mean loss. Each is in the sum before the next; fewer after divergence."""
-        codes, losses, recipe = b"", list[float](), self.sum.recipe
+        codes = b""
+        losses = list[float]()
+        recipe = self.sum.recipe
 
         def loss() -> float:  # of the present batch
             losses.append(float(self._task.loss(outputs_for(self.sum.model, inputs), targets)))
@@ -261,7 +274,9 @@ class SimulatedLedgerJobs:
 
     def __init__(self, host: Host, model: LedgerModel, disk: Disk, pace: Callable[[int], float]) -> None:
         self.model = model
-        self._host, self._disk, self._pace = host, disk, pace
+        self._host = host
+        self._disk = disk
+        self._pace = pace
         self.adopted = 0  # snapshots that replaced the sum
         self._made = b""  # the newest snapshot compacted or adopted
         if disk.snapshot:
@@ -331,7 +346,9 @@ class SimulatedLedgerJobs:
 # test data.
 
 
-HELD_OUT, TESTED = 100, 500  # samples of each member
+# samples of each member
+HELD_OUT = 100
+TESTED = 500
 
 Change = Callable[[Tensor, Tensor, int], Pairs]
 

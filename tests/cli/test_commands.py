@@ -394,8 +394,10 @@ class Terminal(io.StringIO):
 
 def test_tables(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TERM", "xterm-256color")
-    columns, rows = ("node", "accuracy"), [("[red]alice[/red]", "93.4 %"), ("bob", "-")]
-    pipe, terminal = io.StringIO(), Terminal()
+    columns = ("node", "accuracy")
+    rows = [("[red]alice[/red]", "93.4 %"), ("bob", "-")]
+    pipe = io.StringIO()
+    terminal = Terminal()
     render.Screen(stdout=pipe).show_table(columns, rows)
     assert pipe.getvalue().splitlines() == [
         "node              accuracy",
@@ -410,7 +412,8 @@ def test_no_colour_where_nobody_wants_it(monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setenv("TERM", "xterm-256color")
     monkeypatch.delenv("NO_COLOR", raising=False)
     colour = "\x1b[31m"
-    coloured, grey = Terminal(), Terminal()
+    coloured = Terminal()
+    grey = Terminal()
     render.Screen(stdout=coloured).console().print("[red]alarm[/red]")
     monkeypatch.setenv("NO_COLOR", "1")
     render.Screen(stdout=grey).console().print("[red]alarm[/red]")

@@ -123,7 +123,8 @@ def team(*statuses: dict[str, Any]) -> list[DemoNode]:
     ],
 )
 def test_the_same_bits_and_a_lower_loss_are_both_needed(statuses: tuple[dict[str, Any], ...], words: str) -> None:
-    target, nodes = CommonModelTarget("digits", 0.7, "scalars"), team(*statuses)
+    target = CommonModelTarget("digits", 0.7, "scalars")
+    nodes = team(*statuses)
     assert target.reached(nodes) == (words == "and the same bits")
     assert words in target.verdict(nodes, 10, 60)
 
@@ -232,7 +233,8 @@ def test_a_terminal_gets_a_live_table_without_colour_if_so_wished(actor: str) ->
     env = environment(TERM="xterm-256color", COLUMNS="120", NO_COLOR="1", ACTOR=actor, STOP_S=str(END_S))
     with subprocess.Popen(words, cwd=ROOT, env=env, stdin=subprocess.DEVNULL, stdout=theirs, stderr=subprocess.PIPE) as process:
         os.close(theirs)
-        seen, enough = b"", False
+        seen = b""
+        enough = False
         for data in _read_to_the_end(ours):
             seen += data
             if not enough and b"running" in seen and len(REDRAWN.findall(seen)) > 2:

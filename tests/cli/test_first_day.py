@@ -41,7 +41,8 @@ def alice(tmp_path: Path) -> Path:
 @contextmanager
 def answering(folder: Path, answer: Handler) -> Iterator[None]:
     """A daemon's end of the control socket alone, in a thread."""
-    loop, ready = asyncio.new_event_loop(), threading.Event()
+    loop = asyncio.new_event_loop()
+    ready = threading.Event()
 
     async def serve() -> None:
         async with control_server(folder, answer):
@@ -71,7 +72,8 @@ def ended_process() -> int:
 
 
 def test_an_export_replaces_an_earlier_one_and_nothing_else(alice: Path, tmp_path: Path) -> None:
-    thesis, out = tmp_path / "thesis.txt", tmp_path / "model.safetensors"
+    thesis = tmp_path / "thesis.txt"
+    out = tmp_path / "model.safetensors"
     thesis.write_text("years of work\n" * 100)
     bad_input(command("export", "--data-dir", alice, thesis), str(thesis), "is no earlier export", "another path")
     assert thesis.read_text() == "years of work\n" * 100
@@ -209,7 +211,8 @@ def test_each_hint_leads_to_the_node_that_it_is_about(tmp_path: Path) -> None:
 
 
 def test_init_makes_the_node_that_run_starts(tmp_path: Path) -> None:
-    usual, named = {"XDG_DATA_HOME": str(tmp_path), "HOME": str(tmp_path)}, {"P2PNODE_DATA_DIR": str(tmp_path / "alice")}
+    usual = {"XDG_DATA_HOME": str(tmp_path), "HOME": str(tmp_path)}
+    named = {"P2PNODE_DATA_DIR": str(tmp_path / "alice")}
     done = command("init", **usual)
     assert "start the node with `p2pnode run`" in done.stderr, "the usual folder needs no flag"
     assert (tmp_path / "p2pnode" / "identity.key").is_file()

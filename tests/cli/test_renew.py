@@ -73,7 +73,8 @@ def test_without_a_model_or_into_a_folder_in_use_nothing_is_founded(tmp_path: Pa
 def test_auto_changes_to_modest_when_a_sparse_swarm_has_grown_too_large(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, protocol: str, outgrown: bool, founded: str
 ) -> None:
-    old, new = tmp_path / "old", tmp_path / "new"
+    old = tmp_path / "old"
+    new = tmp_path / "new"
     with closing(Store(old)) as store:
         join_or_found(Config(data_dir=old), store)
     (old / CONFIG_FILE).write_text(f'task = "digits"\nprotocol = "{protocol}"\n')

@@ -43,7 +43,8 @@ def home(tmp_path: Path) -> Path:
 @pytest.fixture
 def systemctl(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A machine that systemd runs. The file has the words of each call; a call with `restart` fails while `fails` exists."""
-    calls, program = tmp_path / "calls", tmp_path / "bin" / "systemctl"
+    calls = tmp_path / "calls"
+    program = tmp_path / "bin" / "systemctl"
     program.parent.mkdir()
     program.write_text(f'#!/bin/sh\necho "$@" >> {calls}\ncase "$*" in *restart*) test ! -e {tmp_path}/fails;; esac\n')
     program.chmod(0o755)

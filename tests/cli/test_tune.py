@@ -50,7 +50,8 @@ def test_a_friend_who_comes_later_types_one_line_and_both_get_one_adapter(tmp_pa
     tiny_model(base := tmp_path / "base")
     for name, thing, colour in (("a", "sky", "blue"), ("b", "grass", "green")):
         (tmp_path / f"{name}.jsonl").write_text(20 * (json.dumps({"prompt": f"what is {thing}", "completion": colour}) + "\n"))
-    said, words = tmp_path / "said", [*P2PNODE, "tune", str(base), "a.jsonl", "--rank", "4", "--seed", "7", *QUICK]
+    said = tmp_path / "said"
+    words = [*P2PNODE, "tune", str(base), "a.jsonl", "--rank", "4", "--seed", "7", *QUICK]
     with (
         said.open("w") as log,
         subprocess.Popen(words, cwd=tmp_path, env=environment(), stdout=subprocess.PIPE, stderr=log, text=True) as first,
@@ -72,7 +73,8 @@ def test_a_friend_who_comes_later_types_one_line_and_both_get_one_adapter(tmp_pa
             wait_for(is_common, "the second friend's work in the first one's folder")
         finally:
             first.terminate()
-        ours, theirs = json.loads(first.communicate()[0]), json.loads(second.stdout)
+        ours = json.loads(first.communicate()[0])
+        theirs = json.loads(second.stdout)
     assert first.returncode == 0
     assert "only 18 samples" in second.stderr
     assert ours["after"]["mine"]["answer"] == "blue"
@@ -95,7 +97,8 @@ def test_peft_reads_an_export_with_whole_layers_and_embeddings(tmp_path: Path) -
 
     tiny_model(base := tmp_path / "base")
     lora = LoraConfig(target_modules=["q_proj", "embed_tokens"], modules_to_save=["lm_head"], init_lora_weights=False)
-    model, words = get_peft_model(AutoModelForCausalLM.from_pretrained(base), lora), torch.tensor([[1, 2, 3]])
+    model = get_peft_model(AutoModelForCausalLM.from_pretrained(base), lora)
+    words = torch.tensor([[1, 2, 3]])
     model.lm_head.weight.data.mul_(2)
     p2pnode.join(model, data_dir=tmp_path / "node", config={"listen": ["/ip4/127.0.0.1/tcp/0"]}).close()
     assert command("export", tmp_path / "out", "--data-dir", tmp_path / "node").returncode == 0

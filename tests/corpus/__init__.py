@@ -54,11 +54,14 @@ from p2pnode.protocols.wire.messages import (
 from tests.corpus.fields import example, fits, hints_of
 from tests.golden import frames
 
-KEY, SWARM = bytes(32), bytes(16)
+KEY = bytes(32)
+SWARM = bytes(16)
 CONTACT = [KEY, ["/ip4/1.2.3.4/tcp/1"]]
 RECORD = [b"body", bytes(SIGNATURE_BYTES), 7]
 BODY = msgpack.packb([KEY, 1, 2, 3, KEY, 4])
-RUN, OFFER = struct.Struct(">40sHIHH"), struct.Struct(">32sQQ")  # as in p2pnode.protocols.ledger.messages
+# as in p2pnode.protocols.ledger.messages
+RUN = struct.Struct(">40sHIHH")
+OFFER = struct.Struct(">32sQQ")
 _RUN_ENDS = (3 + 114 + 1, 3 + 2 * 114 + 1 + 2)  # of the golden frame of three: shorter by whole runs it is another message
 
 # A good array of each message that travels as one, and the annotations of its fields.
@@ -268,7 +271,8 @@ def heaviest() -> dict[str, bytes]:
     room = LAPTOP.frame_bytes_max - 8
     found = {}
     for wide, slots in ((b"\xdc\x00\x20", 32), (b"\xdc\x00\x10", 16), (b"\x9f", 15), (b"\x98", 8), (b"\x96", 6)):
-        chain, opened = b"\x91" * 1022 + b"\xc0", wide * 1022
+        chain = b"\x91" * 1022 + b"\xc0"
+        opened = wide * 1022
         body = wide + chain * min(slots - 1, max(0, (room - len(opened)) // len(chain))) + opened
         found[f"chains, then open arrays of {slots}"] = frame(Shuffle.TYPE, body)
         for name, leaf in (
@@ -308,7 +312,8 @@ def hostile() -> dict[str, bytes]:
             flipped = bytearray(good[name])
             flipped[bit // 8] ^= 1 << bit % 8
             found[f"{name} bit {bit}"] = bytes(flipped)
-    one, other = good["offer 1"], good["offer 127"]
+    one = good["offer 1"]
+    other = good["offer 127"]
     cut = len(one) - SIGNATURE_BYTES - 1
     found["swapped signatures"] = one[:cut] + other[cut:]
     found["ping the long way"] = frame(Ping.TYPE, b"\x91\xcf" + bytes(7) + b"\x07")

@@ -145,14 +145,17 @@ def frames() -> dict[str, Message]:
 
 def _members() -> dict[str, Message]:
     """What members say of who is one."""
-    swarm, ban = SWARM_ID, RecordKind.BAN
+    swarm = SWARM_ID
+    ban = RecordKind.BAN
     seed = bytes(range(16))
     invite = sign_invite(KEY, swarm, seed, USES_MAX, 1_900_000_000)
     let_in = Admission(PEER, invite, KEY.peer, 1_800_000_000, sign_ticket(seed, swarm, PEER, KEY.peer))
     usual = Ban(PEER, KEY.peer, bytes(range(100, 132)), END.pack(bytes(range(8)), 7), mark_of(KEY.peer))
-    ends, kept = b"e" * ENDS_MAX * END.size, b"k" * KEPT_MAX * MARK_BYTES
+    ends = b"e" * ENDS_MAX * END.size
+    kept = b"k" * KEPT_MAX * MARK_BYTES
     most, least = (Ban(PEER, KEY.peer, *rest) for rest in ((b"s" * SECRET_BYTES_MAX, ends, kept), (b"", b"", b"")))
-    text, all_of_them = "i" * INVITATION_CHARACTERS_MAX, (PEER,) * WITHOUT_MAX
+    text = "i" * INVITATION_CHARACTERS_MAX
+    all_of_them = (PEER,) * WITHOUT_MAX
     renewals = Renewal(KEY.peer, 0, "", ()), Renewal(KEY.peer, 1_800_000_000, text, all_of_them)
     admissions = founding(KEY, FOUNDED), sign_record(KEY, RecordKind.ADMISSION, swarm, let_in)
     return {
@@ -188,7 +191,8 @@ def _presence() -> dict[str, Message]:
     said = Presence(KEY.peer, 7, 540, "greenhouse 3", 12_000, "accuracy", b"\x3f\x6b\x85\x1f", "0.1.0", bytes(range(20)))
     most = Presence(PEER, NUMBER_MAX, 86_400, "ä" * 16, UINT_MAX, "m" * 24, bytes(4), "v" * 16, bytes(32))
     least = Presence(PEER, 1, 0, "", 0, "", b"", "", b"")
-    kind, ages = RecordKind.PRESENCE, (0, 7, 86_400)
+    kind = RecordKind.PRESENCE
+    ages = (0, 7, 86_400)
     signed = tuple(
         replace(sign_record(KEY, kind, SCOPE, one), age_s=age_s) for one, age_s in zip((said, most, least), ages, strict=True)
     )
@@ -203,7 +207,8 @@ def _presence() -> dict[str, Message]:
 def _scalars() -> dict[str, Message]:
     """Every type of message of the ledger mode."""
     tags, heads = (tuple(bytes([i]) * size for i in range(1, 4)) for size in (20, 16))
-    half, last = bytes(range(16)), (1 << 48) - 1
+    half = bytes(range(16))
+    last = (1 << 48) - 1
     runs = tuple(
         SignedBatch(log_id(PeerId(bytes([i]) * 32), i << 32), 1000 * i, i, bytes(range(i)), bytes([255 - i]) * 64)
         for i in range(1, 4)

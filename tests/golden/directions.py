@@ -11,7 +11,8 @@ from p2pnode.protocols.spsa.directions import direction_bits, direction_key
 from p2pnode.protocols.wire.identity import PeerId
 
 FILE = Path(__file__).with_name("directions.txt")
-SWARM, AUTHOR = bytes(range(16)), PeerId(bytes(range(32)))
+SWARM = bytes(range(16))
+AUTHOR = PeerId(bytes(range(32)))
 OTHER = PeerId(bytes(32))
 STATE_PARAMETERS = 10_007
 STATE_ENTRIES = 1_000

@@ -43,7 +43,8 @@ async def write() -> None:
     shutil.rmtree(release, ignore_errors=True)
     with tempfile.TemporaryDirectory(prefix="p2pnode-golden-") as place:
         for protocol in PROTOCOLS:
-            network, folder = MemoryNetwork(), Path(place) / protocol
+            network = MemoryNetwork()
+            folder = Path(place) / protocol
             one = make_node(folder, protocol, network, swarm="golden")
             async with one:
                 invitation = one.admission.invitation

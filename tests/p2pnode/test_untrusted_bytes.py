@@ -191,12 +191,15 @@ def impostor(payload: Callable[[bytes], bytes]) -> Iterator[str]:
 
 
 async def test_no_handshake_stops_who_dials_a_stranger(node: Node) -> None:
-    clock, costs, reasons = clock_of(node), dict[str, float](), set[str]()
+    clock = clock_of(node)
+    costs = dict[str, float]()
+    reasons = set[str]()
     for name, payload in HANDSHAKES.items():
         with impostor(payload) as address:
             tries = []
             for _ in range(TRIES):
-                count, began = len(node.all(DialFailed)), clock()
+                count = len(node.all(DialFailed))
+                began = clock()
                 node.transport.dial(Identity(seed(5)).peer, (address,))
                 reasons.add((await node.next(DialFailed, count + 1)).reason)
                 tries.append(clock() - began)
@@ -227,9 +230,11 @@ async def test_only_ed25519_keys_get_through_a_handshake(node: Node, count: int)
 
     clock = clock_of(node)
     for name, payload in payloads.items():
-        began, cpu = time.monotonic(), clock()
+        began = time.monotonic()
+        cpu = clock()
         through = await asyncio.to_thread(lambda payload=payload: sum(shake(payload) for _ in range(count)))
-        took, cpu = time.monotonic() - began, clock() - cpu
+        took = time.monotonic() - began
+        cpu = clock() - cpu
         print(f"{name}: {through} of {count} handshakes, {1e3 * took / count:.1f} ms and {1e3 * cpu / count:.1f} ms of CPU each")
         assert through == (count if name == "Ed25519" else 0), name
         assert cpu / count < COST_S_MAX
@@ -321,7 +326,8 @@ def floods(frame: bytes) -> Talk:
     return talk
 
 
-HOP, STOP = "/libp2p/circuit/relay/0.2.0/hop", "/libp2p/circuit/relay/0.2.0/stop"
+HOP = "/libp2p/circuit/relay/0.2.0/hop"
+STOP = "/libp2p/circuit/relay/0.2.0/stop"
 MANY = PeerId(id=b"x", addrs=[b""] * 1900)
 REQUESTS: dict[str, Talk] = {
     "list all protocols, again and again": says_lines("ls"),
@@ -383,7 +389,8 @@ def providers(address: bytes) -> bytes:
 
 
 async def test_a_helper_can_stop_nobody_by_an_answer(world: Relays) -> None:
-    helper, node = await world.relay(8), await world.add(1)
+    helper = await world.relay(8)
+    node = await world.add(1)
     dht = Dht(inner(node)._engine, (), tuple, serves=False)
     costs = dict[str, float]()
 
@@ -425,7 +432,8 @@ async def test_a_probed_peer_can_stop_nobody_by_what_it_says_of_itself(world: Re
     peer = await world.relay(8)
     key = ed25519.create_new_key_pair(seed(8)).public_key.serialize()
     rsa_record = Envelope(payload_type=b"\x03\x01", payload=b"x", signature=b"x")
-    rsa_record.public_key.Type, rsa_record.public_key.Data = 0, rsa_key(3_900)
+    rsa_record.public_key.Type = 0
+    rsa_record.public_key.Data = rsa_key(3_900)
     answers = {
         "honest": Identify(public_key=key, signedPeerRecord=signed_record(1)),
         "many addresses": Identify(public_key=key, signedPeerRecord=signed_record(600)),
@@ -435,7 +443,8 @@ async def test_a_probed_peer_can_stop_nobody_by_what_it_says_of_itself(world: Re
         "nonsense": Identify(agent_version="x"),
     }
     who = probe.ProbeIdentity(seed(1), b"", gate=Access(Identity(seed(1)), KEYS_OF_SWARM, Roster(KEYS_OF_SWARM.swarm_id)))
-    costs, thread = dict[str, float](), TrioThread("probe")
+    costs = dict[str, float]()
+    thread = TrioThread("probe")
     await thread.start()
     for name, answer in answers.items():
         says(peer, "/ipfs/id/1.0.0", encode_varint_prefixed(answer.SerializeToString()))
@@ -504,7 +513,8 @@ async def test_a_packet_in_the_local_network_stops_nobody(namespace: None) -> No
                 for size in (2040, 8960):
                     tries = []
                     for number in range(TRIES):
-                        before, began = len(found), time.thread_time()
+                        before = len(found)
+                        began = time.thread_time()
                         shouter.sendto(make(service, size - number), ("224.0.0.251", 5353))
                         instance = b"\x08" + os.urandom(4).hex().encode() + POINTER
                         text = text_of(tag_of(b"r" * 20), [f"/ip4/127.0.0.1/tcp/{len(found) + 1}/p2p/x"])

@@ -95,11 +95,13 @@ def try_out(bug: Bug, sound: Path) -> Outcome:
     """Plant it, run its tests, and the area's if they don't notice."""
     began = time.monotonic()
     caught: tuple[str, ...] = ()
-    wider, trouble = False, ""
+    wider = False
+    trouble = ""
     try:
         caught = caught_in(bug, bug.tests, sound)
         if not caught and bug.area:
-            caught, wider = caught_in(bug, bug.area, sound), True
+            caught = caught_in(bug, bug.area, sound)
+            wider = True
     except Misplanted as error:
         trouble = str(error)
     return Outcome(bug.name, bug.file, bug.why, caught, wider, trouble, round(time.monotonic() - began, 1))
@@ -140,7 +142,8 @@ def main(arguments: list[str]) -> int:
         for outcome in pool.map(lambda bug: try_out(bug, sound), picked):
             outcomes.append(outcome)
             tell(outcome)
-    escaped, troubled = sum(one.escaped for one in outcomes), sum(bool(one.trouble) for one in outcomes)
+    escaped = sum(one.escaped for one in outcomes)
+    troubled = sum(bool(one.trouble) for one in outcomes)
     tally("planted bugs", escaped, len(outcomes) - troubled)
     if options.json:
         print(json.dumps([asdict(outcome) | {"escaped": outcome.escaped} for outcome in outcomes], indent=2))

@@ -17,7 +17,8 @@ from tests.project.house_rules import ROOMS, ROOT
 
 ARCHITECTURE = ROOT / "ARCHITECTURE.md"
 RENEW = "python -m tests.project.pages"
-_BEGIN, _END = f"<!-- packages: written by `{RENEW}` -->\n", "<!-- end of packages -->\n"
+_BEGIN = f"<!-- packages: written by `{RENEW}` -->\n"
+_END = "<!-- end of packages -->\n"
 _BETWEEN = re.compile(re.escape(_BEGIN) + ".*?" + re.escape(_END), re.DOTALL)
 
 _WORD = re.compile(r"[A-Za-z_]\w*")

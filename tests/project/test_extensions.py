@@ -77,7 +77,8 @@ def listed(text: str, example: Example) -> str:
 
 def add(example: Example, tree: Path) -> list[Path]:
     """Take steps 1 and 2 in a copy of the tree. Return the files that are new or changed."""
-    new, registry = tree / example.path, tree / example.file
+    new = tree / example.path
+    registry = tree / example.file
     assert not new.exists(), f"{example.source.name} is copied to {example.path}, which exists"
     shutil.copy(example.source, new)
     registry.write_text(listed(registry.read_text("utf-8"), example), "utf-8")

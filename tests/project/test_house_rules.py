@@ -164,7 +164,8 @@ def _machine_words() -> dict[str, str]:
 
 
 def test_no_path_or_registry_of_this_machine() -> None:
-    found, words = [], _machine_words()
+    found = []
+    words = _machine_words()
     for name in house_rules.tracked():
         try:
             text = (ROOT / name).read_text("utf-8")

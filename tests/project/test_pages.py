@@ -9,7 +9,8 @@ import pytest
 from tests.project import pages
 from tests.project.house_rules import ROOT
 
-DECISIONS, FIGURES = ROOT / "docs" / "decisions", ROOT / "docs" / "figures"
+DECISIONS = ROOT / "docs" / "decisions"
+FIGURES = ROOT / "docs" / "figures"
 PAGES = [
     "ARCHITECTURE.md",
     "ALGORITHM.md",

@@ -27,7 +27,9 @@ from tests.support.processes import environment
 from tests.support.waiting import COME_S, wait_for
 
 BLOCK = re.compile(r"^(?:<!-- (?P<mark>[^\n]+) -->\n)?```(?P<kind>\w*)\n(?P<text>.*?)^```$", re.DOTALL | re.MULTILINE)
-RUNS, LONG, KEEPS_RUNNING = "runs", "runs, long", "keeps running"
+RUNS = "runs"
+LONG = "runs, long"
+KEEPS_RUNNING = "keeps running"
 
 
 def blocks(page: Path) -> list[re.Match[str]]:

@@ -10,7 +10,8 @@ ROW = re.compile(r"^\| (?:`([^`]+\.py)`)? ?\| `([^`]+)` \|", re.MULTILINE)
 
 
 def test_every_reason_is_in_the_file_that_gives_it() -> None:
-    file, gone = "", []
+    file = ""
+    gone = []
     rows = ROW.findall((ROOT / "docs" / "refusals.md").read_text("utf-8"))
     for named, reason in rows:
         file = named or file

@@ -32,7 +32,8 @@ def bundling() -> ModuleType:
 
 def test_only_the_bundled_packages_leave_the_metadata(bundling: ModuleType) -> None:
     text = (ROOT / "pyproject.toml").read_text("utf-8")
-    ours, released = tomllib.loads(text), tomllib.loads(bundling.released_project(text))
+    ours = tomllib.loads(text)
+    released = tomllib.loads(bundling.released_project(text))
     gone = set(ours["project"].pop("dependencies")) - set(released["project"].pop("dependencies"))
     assert gone == {"libp2p==0.8.1", "multiaddr>=0.2"}
     assert released["project"] == ours["project"]

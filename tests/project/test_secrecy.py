@@ -69,7 +69,8 @@ def of_process(pid: int, file: str) -> str:
 @pytest.mark.long
 @pytest.mark.parametrize("way", ["flag", "environment"])
 def test_who_is_invited_never_shows_the_secret(alice: dict[str, Any], tmp_path: Path, way: str) -> None:
-    invitation, folder = alice["join"], tmp_path / "bob"
+    invitation = alice["join"]
+    folder = tmp_path / "bob"
     flags, env = (["--join", invitation], {}) if way == "flag" else ([], {"P2PNODE_JOIN": invitation})
     with plain_daemon("--data-dir", folder, *FLAGS, *flags, env=env) as process:
         mine = started(process)
@@ -91,7 +92,8 @@ def test_who_is_invited_never_shows_the_secret(alice: dict[str, Any], tmp_path: 
 @pytest.mark.long
 def test_a_terminal_gets_an_invitation_and_a_log_doesn_t(alice: dict[str, Any], tmp_path: Path) -> None:
     """Containers and services keep what a daemon prints, where many may read it."""
-    mail, folder = tmp_path / "mail.txt", tmp_path / "bob"
+    mail = tmp_path / "mail.txt"
+    folder = tmp_path / "bob"
     mail.write_text(f"Come in:\n\n> {alice['join'][:70]}\n> {alice['join'][70:]}\n")
     flags = ["--data-dir", str(folder), *FLAGS[:-1], "--join", f"@{mail}"]
     with plain_daemon(*flags) as process:

@@ -41,7 +41,8 @@ class Writer(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.words, self.block = nn.Embedding(WORDS, 16), nn.TransformerEncoderLayer(16, 2, 32, 0.0, batch_first=True)
+        self.words = nn.Embedding(WORDS, 16)
+        self.block = nn.TransformerEncoderLayer(16, 2, 32, 0.0, batch_first=True)
         self.head = nn.Linear(16, WORDS, bias=False)
         self.head.weight = self.words.weight
 
@@ -88,7 +89,8 @@ def recurrent(shard: Shard) -> Task:
     class Last(nn.Module):
         def __init__(self) -> None:
             super().__init__()
-            self.lstm, self.head = nn.LSTM(1, 8, batch_first=True), nn.Linear(8, 3)
+            self.lstm = nn.LSTM(1, 8, batch_first=True)
+            self.head = nn.Linear(8, 3)
 
         def forward(self, inputs: Tensor) -> Tensor:
             return self.head(self.lstm(inputs.unsqueeze(2))[0][:, -1])  # type: ignore[no-any-return]
@@ -161,7 +163,8 @@ def test_running_statistics_are_measured_anew_after_a_merge() -> None:
     name = "1.running_mean"
     before = copied(swarm, 0)
     swarm.merge(0, 1.0, [(Digest(bytes(32)), 1.0, swarm.decode(swarm.blob(1)))])
-    weight, found = swarm.fleet.row(0)["0.weight"], swarm.fleet.row(0)[name]
+    weight = swarm.fleet.row(0)["0.weight"]
+    found = swarm.fleet.row(0)[name]
     assert not torch.equal(found, before[name])
     torch.testing.assert_close(found, (INPUTS @ weight.T).mean(0), atol=0.1, rtol=0.1)
 
@@ -199,5 +202,6 @@ def test_complete_examples_run(example: str, protocol: str) -> None:
     }
     result = run(build({"task": f"{file}:make_task", "protocol": protocol, "same_init": True, **changes}))
     assert result.ok, result.violations
-    first, last = result.series[0].accuracy_mean, result.series[-1].accuracy_mean
+    first = result.series[0].accuracy_mean
+    last = result.series[-1].accuracy_mean
     assert last < first if result.lower_is_better else last > first

@@ -107,7 +107,8 @@ def flat(state: State) -> Tensor:
     [("flip10", -10), *(pytest.param(*one, marks=pytest.mark.long) for one in (("flip", -1), ("zeros", 0), ("scale3", 3)))],
 )
 def test_a_model_times_a_number(attack: str, factor: int) -> None:
-    lie, honest = received(attack), received("none")
+    lie = received(attack)
+    honest = received("none")
     assert torch.equal(flat(lie.first), factor * flat(honest.first))
     assert lie.result.ok, lie.result.violations
     assert lie.result.merges > 0
@@ -116,14 +117,16 @@ def test_a_model_times_a_number(attack: str, factor: int) -> None:
 
 @pytest.mark.long
 def test_progress_is_undone_ten_times() -> None:
-    lie, honest = received("ipm"), received("none")
+    lie = received("ipm")
+    honest = received("none")
     progress = flat(honest.first) - flat(honest.start)
     torch.testing.assert_close(flat(lie.first) - flat(lie.start), -9 * progress)
 
 
 @pytest.mark.long
 def test_noise_has_the_spread_of_the_model_and_nothing_else_of_it() -> None:
-    lie, honest = received("noise").first, received("none").first
+    lie = received("noise").first
+    honest = received("none").first
     weights = "0.weight"
     assert float(lie[weights].std()) == pytest.approx(float(honest[weights].std()), rel=0.05)
     assert abs(float(torch.corrcoef(torch.stack([lie[weights].flatten(), honest[weights].flatten()]))[0, 1])) < 0.1
@@ -132,7 +135,8 @@ def test_noise_has_the_spread_of_the_model_and_nothing_else_of_it() -> None:
 @pytest.mark.long
 def test_all_liars_copy_an_honest_node() -> None:
     lie = received("mimic")
-    copied, honest = lie.models[-1], [lie.model(digest) for digest in sorted(lie.others & lie.arrived)]
+    copied = lie.models[-1]
+    honest = [lie.model(digest) for digest in sorted(lie.others & lie.arrived)]
     assert any(torch.allclose(flat(copied), flat(one), rtol=1e-4, atol=0) for one in honest)
     assert not {offer.digest for offer in lie.offers} & lie.others, "nor can one tell by the digest"
 
@@ -203,7 +207,8 @@ def test_a_grid_shows_means_over_seeds(capsys: pytest.CaptureFixture[str], monke
 
 def known(honest: Sequence[State], target: float = 0.0) -> Known:
     """Liars that learned 1 and had 0 before; a model does the more damage the nearer it is to `target`."""
-    one, nothing = {"w": torch.ones(2)}, {"w": torch.zeros(2)}
+    one = {"w": torch.ones(2)}
+    nothing = {"w": torch.zeros(2)}
 
     def damage(model: State) -> float:
         return -float((model["w"] - target).abs().sum())
@@ -227,7 +232,8 @@ def test_who_knows_the_rule_sends_what_does_most_damage_by_it() -> None:
 
 
 def test_labels_flipped_and_pictures_marked() -> None:
-    pictures, labels = torch.rand(4, 64), torch.tensor([0, 9, 3, 4])
+    pictures = torch.rand(4, 64)
+    labels = torch.tensor([0, 9, 3, 4])
     assert labelflip(pictures, labels, 10)[1].tolist() == [9, 0, 6, 5]
     marked, changed = backdoor(pictures, labels, 10)
     assert changed.tolist() == [0, 9, 0, 4]

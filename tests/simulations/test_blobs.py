@@ -13,7 +13,8 @@ from p2pnode.simulations.environment.disk import Library
 
 def test_older_models_leave_memory_and_come_back_as_they_were(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(disk, "MEMORY_BYTES", 3000)
-    library, contents = Library(), [bytes([index]) * 1000 for index in range(10)]
+    library = Library()
+    contents = [bytes([index]) * 1000 for index in range(10)]
     kept = [library.add(data, Tree.of(data)) for data in contents]
     assert [not one._data for one in kept] == [True] * 7 + [False] * 3
     assert [one.data for one in kept] == contents
@@ -29,9 +30,11 @@ def test_older_models_leave_memory_and_come_back_as_they_were(monkeypatch: pytes
 
 
 def test_a_chunk_of_a_known_model_is_not_hashed_again_and_any_other_is(monkeypatch: pytest.MonkeyPatch) -> None:
-    library, data = Library(), bytes(range(256)) * 2000
+    library = Library()
+    data = bytes(range(256)) * 2000
     kept = library.add(data, Tree.of(data))
-    digest, second = kept.tree.digest, data[CHUNK_BYTES:]
+    digest = kept.tree.digest
+    second = data[CHUNK_BYTES:]
     monkeypatch.setattr(disk, "leaf", lambda chunk: b"hashed")
     assert library.leaf_of(digest, 1, memoryview(second)) == kept.tree.levels[0][1]
     others = [(digest, 0, second), (digest, 1, second[:-1]), (digest, 1, second[:-1] + b"x"), (Tree.of(b"").digest, 1, second)]

@@ -30,7 +30,9 @@ def disaster(seed: int, disaster_s: float) -> tuple[float, float]:
     overlay.run(disaster_s)
     for index in sorted(range(NODES), key=lambda index: (-len(graph[index]), index))[: NODES // 2]:
         overlay.vanish(index)
-    began, social, whole = overlay.world.now, float("inf"), float("inf")
+    began = overlay.world.now
+    social = float("inf")
+    whole = float("inf")
     while overlay.world.now < began + 2 * TOGETHER_S and whole == float("inf"):
         if not overlay.alone():
             social = min(social, overlay.world.now - began)
@@ -44,7 +46,8 @@ def disaster(seed: int, disaster_s: float) -> tuple[float, float]:
 def test_no_survivor_is_alone_for_a_minute() -> None:
     took = [disaster(seed, DISASTER_S) for seed in range(SEEDS)]
     late = [one for one in took if one[1] > TOGETHER_S]
-    social, whole = sorted(one[0] for one in took), sorted(one[1] for one in took)
+    social = sorted(one[0] for one in took)
+    whole = sorted(one[1] for one in took)
     facts = {"alone_s_worst": social[-1], "whole_s_p50": whole[len(whole) // 2], "whole_s_worst": whole[-1]}
     tally("disaster", len(late), len(took), seeds=SEEDS, nodes=NODES, **facts)
     assert not late

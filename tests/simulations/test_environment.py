@@ -41,7 +41,9 @@ class Recorder:
     """A machine that notes when it was told what, and holds the network to its contract."""
 
     def __init__(self, index: int, world: World) -> None:
-        self.index, self.alive, self.world = index, True, world
+        self.index = index
+        self.alive = True
+        self.world = world
         self.peer = Identity(bytes([index + 1]) * 32).peer
         self.heard: list[tuple[float, Event]] = []
         self.up: dict[PeerId, str] = {}
@@ -68,7 +70,8 @@ class Bench:
     """A network of recorders with one latency and one bandwidth."""
 
     def __init__(self, machines: int = 2) -> None:
-        self.world, self.rules = World(7), Rules()
+        self.world = World(7)
+        self.rules = Rules()
         self.network = Network(self.world, self.rules, (LATENCY_S, LATENCY_S), BYTES_PER_S * 8 / 1e6, dial_timeout_s=5.0)
         self.machines = [Recorder(index, self.world) for index in range(machines)]
         for machine in self.machines:
@@ -99,7 +102,8 @@ class Bench:
 
 
 def test_things_due_at_once_happen_in_the_order_asked_for() -> None:
-    world, seen = World(1), []
+    world = World(1)
+    seen = []
 
     def note(name: str) -> Callable[[], None]:
         return lambda: seen.append((world.now, name))
@@ -116,7 +120,9 @@ def test_things_due_at_once_happen_in_the_order_asked_for() -> None:
 
 
 def test_whatever_is_scheduled_meanwhile_happens_in_the_order_of_time() -> None:
-    world, seen, draw = World(1), [], Random(1)
+    world = World(1)
+    seen = []
+    draw = Random(1)
 
     def act() -> None:
         seen.append(world.now)
@@ -133,7 +139,8 @@ def test_whatever_is_scheduled_meanwhile_happens_in_the_order_of_time() -> None:
 
 
 def test_a_new_consumer_of_randomness_shifts_nobody() -> None:
-    one, other = World(5), World(5)
+    one = World(5)
+    other = World(5)
     other.randomness("newcomer").random()
     assert [one.randomness("core", i).random() for i in range(3)] == [other.randomness("core", i).random() for i in range(3)]
     assert one.randomness("core", 1).random() != one.randomness("core", 11).random()
@@ -321,7 +328,8 @@ def test_a_partition_stops_dials() -> None:
 
 
 def test_a_process_that_ends_closes_its_links_and_lost_power_does_not() -> None:
-    ended, dark = Bench().connected(), Bench().connected()
+    ended = Bench().connected()
+    dark = Bench().connected()
     ended.stop(0, silent=False)
     dark.stop(0, silent=True)
     for bench in (ended, dark):

@@ -32,7 +32,8 @@ def runs(**changes: object) -> list[Result]:
 @pytest.mark.long
 def test_a_fast_run_ends_where_a_faithful_one_ends() -> None:
     """Within 0.02 in the mean of three seeds; measured: 0.941 and 0.942."""
-    fast, faithful = runs(), runs(fidelity="faithful")
+    fast = runs()
+    faithful = runs(fidelity="faithful")
     assert all(result.ok for result in faithful)
     ours, theirs = (mean(one.series[-1].accuracy_mean for one in several) for several in (fast, faithful))
     assert ours == pytest.approx(theirs, abs=0.02)
@@ -42,7 +43,9 @@ def test_a_fast_run_ends_where_a_faithful_one_ends() -> None:
 
 def test_the_same_seed_is_the_same_run() -> None:
     short = replace(SWARM, seconds=1.5)
-    first, again, other = run(short), run(short), run(replace(short, seed=2))
+    first = run(short)
+    again = run(short)
+    other = run(replace(short, seed=2))
     assert first.trace_hash == again.trace_hash != other.trace_hash
     assert first.series == again.series
 
@@ -65,7 +68,8 @@ def test_merges_together_are_merges_alone() -> None:
 
 
 def test_merges_that_wait_are_carried_out_when_the_first_is_due() -> None:
-    scenario, found = replace(SWARM, nodes=6, merge="FedAvg", merge_tolerance=0.0), []
+    scenario = replace(SWARM, nodes=6, merge="FedAvg", merge_tolerance=0.0)
+    found = []
     for together in (True, False):
         learners = Learners(scenario, World(1), 6)
         rows = [{name: value.clone() for name, value in learners.fleet.row(row).items()} for row in range(6)]
@@ -90,14 +94,17 @@ def test_merges_that_wait_are_carried_out_when_the_first_is_due() -> None:
 def test_local_steps_begin_beyond_a_merge_that_followed_a_merge() -> None:
     """In a faithful run, whose peers get the merged model itself, and in a fast one."""
     learners = Learners(replace(SWARM, nodes=2, merge="FedAvg", merge_tolerance=0.0, merge_momentum=0.5), World(1), 2)
-    trainers, begun = TrainersHere(learners), learners.blob(0)
+    trainers = TrainersHere(learners)
+    begun = learners.blob(0)
     other = learners.encode({name: 1.5 * value for name, value in learners.decode(begun).items()})
     learners.mergers[0].after_merge(None)
     learners.mergers[0].begin_steps(learners.hosts[0], 0)  # its own model is that of the merge before
     trainers.merge(0, 1.0, lambda: [(Digest(bytes(32)), 1.0, other)])
     told = trainers.merged(0).model
     assert told is not None
-    last, merged, rested = learners.decode(begun), learners.decode(told), learners.blob(0)
+    last = learners.decode(begun)
+    merged = learners.decode(told)
+    rested = learners.blob(0)
     assert rested == told
     trainers.train(0, 10, 0)
     for name, value in learners.fleet.row(0).items():

@@ -114,7 +114,8 @@ def test_islands_learn_apart_and_then_meet() -> None:
         "local_steps": 10,
     }
     simulation = Simulation(small(**apart, islands_until_s=8.0))
-    learners, nodes = simulation.learners, simulation.nodes
+    learners = simulation.learners
+    nodes = simulation.nodes
     starts = [learners.blob(row) for row in range(6)]
     assert starts[0] == starts[1] == starts[2] != starts[3] == starts[4] == starts[5]
     assert {label % 2 for label in learners.classes(0)} == {0}
@@ -244,7 +245,8 @@ def test_nights_are_as_long_as_was_said() -> None:
 def test_a_node_that_is_frozen_is_told_everything_afterwards() -> None:
     simulation = Simulation(small())
     simulation.world.run(6.0)
-    node, before = simulation.nodes[3], simulation.nodes[3].core.snapshot(6.0)
+    node = simulation.nodes[3]
+    before = simulation.nodes[3].core.snapshot(6.0)
     node.freeze()
     simulation.world.run(9.0)
     assert node.core.snapshot(9.0).steps == before.steps
@@ -316,7 +318,8 @@ def test_a_wrong_scenario_is_told_in_a_sentence(changes: dict[str, Any], sentenc
 def test_what_is_synced_lasts_and_of_the_rest_any_part_at_the_front() -> None:
     left: set[int] = set()
     for seed in range(50):
-        world, disk = World(seed), Disk()
+        world = World(seed)
+        disk = Disk()
         for number in range(1, 6):
             change = partial(setattr, disk, "snapshot", bytes([number]))
             world.at(number * 0.1, partial(disk.write, world, 1.0, change))
@@ -329,7 +332,9 @@ def test_what_is_synced_lasts_and_of_the_rest_any_part_at_the_front() -> None:
 
 
 def test_a_full_disk_answers_when_there_is_room() -> None:
-    world, disk, told = World(1), Disk(), list[float]()
+    world = World(1)
+    disk = Disk()
+    told = list[float]()
     disk.full_until = 7.0
     disk.write(world, 0.5, lambda: told.append(world.now))
     world.run(20.0)
@@ -337,7 +342,8 @@ def test_a_full_disk_answers_when_there_is_room() -> None:
 
 
 def test_a_checkpoint_that_is_torn_gives_way_to_the_one_before() -> None:
-    disk, model = Disk(), Simulation(small()).environment.library
+    disk = Disk()
+    model = Simulation(small()).environment.library
     assert not model
     for at in (1.0, 2.0, 3.0):
         disk.add_checkpoint(Checkpoint(at, None))  # type: ignore[arg-type]
@@ -350,7 +356,8 @@ def test_a_checkpoint_that_is_torn_gives_way_to_the_one_before() -> None:
 def test_who_comes_back_goes_on_from_its_checkpoint() -> None:
     simulation = Simulation(small(crash_per_minute=0.0))
     simulation.world.run(10.5)
-    swarm, seen = simulation.swarm, simulation.nodes[4].core.snapshot(10.5)
+    swarm = simulation.swarm
+    seen = simulation.nodes[4].core.snapshot(10.5)
     saved = simulation.nodes[4].disk.checkpoints[-1]
     assert 0 < saved.steps <= seen.steps
     swarm.nodes[4].disk.crash(Random(1), torn=False)
@@ -377,7 +384,8 @@ def _merge(checks: Checks, digest: bytes) -> list[str]:
 
 def test_what_went_into_the_checkpoint_is_not_merged_again_and_what_was_lost_may_be() -> None:
     watched = Watched()
-    author, scope = watched.author, watched.scope
+    author = watched.author
+    scope = watched.scope
     for number, digest in enumerate((b"a", b"b"), 1):
         offer = Offer(author.peer, number, 1, 1, Digest(digest * 32), 100)
         watched.hears(sign_offer(author, scope, offer, pull=False))

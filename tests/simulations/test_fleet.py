@@ -22,7 +22,9 @@ from p2pnode.tasks.task import Task
 
 Loss = Callable[[Tensor, Tensor], Tensor]
 
-ROWS, CLASSES, BATCH = 5, 3, 8
+ROWS = 5
+CLASSES = 3
+BATCH = 8
 SIZES = (40, 23, 8, 5, 40)  # two shards no larger than a batch
 Optimizer = Callable[[Iterable[nn.Parameter]], torch.optim.Optimizer]
 
@@ -78,7 +80,9 @@ class Tied(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.one, self.other, self.head = nn.Linear(6, 6), nn.Linear(6, 6), nn.Linear(6, CLASSES)
+        self.one = nn.Linear(6, 6)
+        self.other = nn.Linear(6, 6)
+        self.head = nn.Linear(6, CLASSES)
         self.other.weight = self.one.weight
         self.scale = nn.Parameter(torch.tensor(0.5))
 
@@ -113,7 +117,9 @@ class World:
         return np.random.default_rng([row, 9])
 
     def train_alone(self, row: int, steps: int) -> float:
-        model, optimizer, (inputs, targets) = self.models[row], self.optimizers[row], self.data[row]
+        model = self.models[row]
+        optimizer = self.optimizers[row]
+        (inputs, targets) = self.data[row]
         model.train()
         losses = []
         for _ in range(steps):
@@ -170,7 +176,8 @@ def test_each_has_the_loss_of_its_own_labels(loss_for: Callable[[Tensor], Loss])
 def test_who_trains_with_whom_changes_nothing(optimizer: Optimizer) -> None:
     """Though each has made another number of steps when they train together; and gradients are clipped for each alone."""
     world = World(optimizer=optimizer, clip_norm=0.3)
-    ask, trained = world.fleet.ask, world.fleet.trained
+    ask = world.fleet.ask
+    trained = world.fleet.trained
     ask(0, 3)
     assert trained(0) == pytest.approx(world.train_alone(0, 3), rel=1e-4)
     for row, steps in ((1, 3), (0, 2), (4, 3)):  # two lengths wait together
@@ -184,7 +191,8 @@ def test_who_trains_with_whom_changes_nothing(optimizer: Optimizer) -> None:
 
 
 def test_a_model_that_is_put_in_keeps_its_momentum_until_it_is_calmed() -> None:
-    kept, calmed = World(), World()
+    kept = World()
+    calmed = World()
     for world in (kept, calmed):
         world.fleet.ask(0, 3)
         world.fleet.trained(0)
@@ -272,7 +280,8 @@ def scheduled(optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
 
 
 def test_samples_are_in_memory_once() -> None:
-    inputs, targets = torch.randn(12, 3), torch.arange(12)
+    inputs = torch.randn(12, 3)
+    targets = torch.arange(12)
     slices = [(inputs[at : at + 4], targets[at : at + 4]) for at in (0, 4, 8)]
     assert together(slices)[0].data_ptr() == inputs.data_ptr()
 

@@ -148,7 +148,8 @@ def test_what_is_shifted_is_unlearned_and_can_be_learned() -> None:
 
 def test_shifts_keep_form_and_range() -> None:
     images = torch.arange(18.0).reshape(2, 9)
-    turned, negative = shift_named("rotated", images)(images), shift_named("inverted", images)(images)
+    turned = shift_named("rotated", images)(images)
+    negative = shift_named("inverted", images)(images)
     assert turned[0].tolist() == [2, 5, 8, 1, 4, 7, 0, 3, 6]
     assert negative[0].tolist() == [17 - x for x in range(9)]
     with pytest.raises(ConfigError, match="no square image"):
@@ -160,7 +161,8 @@ def test_shifts_keep_form_and_range() -> None:
 
 @pytest.mark.parametrize("code", sorted(CODES))
 def test_an_equivocator_signs_two_things_of_each_step(code: str) -> None:
-    liar, recipe = Identity(b"l" * 32), Recipe(1e-3, 1e-3, 4.0, code)
+    liar = Identity(b"l" * 32)
+    recipe = Recipe(1e-3, 1e-3, 4.0, code)
     codes = b"".join(recipe.encode(gradient) for gradient in (1.0, -2.0, 0.5))
     run = sign_batch(liar, SCOPE, 0, 3, recipe.rule.pack(codes))
     tamper = equivocation(liar, SCOPE, recipe)
@@ -175,7 +177,8 @@ def test_an_equivocator_signs_two_things_of_each_step(code: str) -> None:
 
 @pytest.mark.parametrize("code", sorted(CODES))
 def test_rubbish_is_refused(code: str) -> None:
-    liar, recipe = Identity(b"l" * 32), Recipe(1e-3, 1e-3, 4.0, code)
+    liar = Identity(b"l" * 32)
+    recipe = Recipe(1e-3, 1e-3, 4.0, code)
     tamper = garbage(liar, SCOPE, recipe, Random(3))
     run = sign_batch(liar, SCOPE, 0, 20, recipe.rule.pack(recipe.encode(1.0) * 20))
     refused = taken = 0
@@ -209,7 +212,8 @@ class Machine:
         self.me = Identity(b"m" * 32).peer
         self.log = log_id(self.me, 0)
         learners = Learners(small(), World(1), 4)
-        self.disk, model = disk, learners.ledger_model(0, self.me, life)
+        self.disk = disk
+        model = learners.ledger_model(0, self.me, life)
         self.ledger_jobs = SimulatedLedgerJobs(self, model, disk, lambda probes: probes * 0.1)
 
     def keep(self, data: bytes) -> Digest:
@@ -253,7 +257,9 @@ def test_a_snapshot_is_the_sum_without_its_tail_and_adopting_it_gives_the_sum() 
     author = log_id(PeerId(b"a" * 32), 0)
     marks = (PrefixHash(author, 256, b"c" * 32),)
     codes = bytes(range(1, 128)) * 3
-    one, other, empty = Machine(Disk()), Machine(Disk()), Machine(Disk())
+    one = Machine(Disk())
+    other = Machine(Disk())
+    empty = Machine(Disk())
     one.does(Apply((EntryRange(author, 0, codes),)))
     other.does(Apply((EntryRange(author, 0, codes[:256]),)))
     compacted = one.does(Compact(marks, (EntryRange(author, 256, codes[256:]),)))
@@ -277,7 +283,8 @@ def test_a_snapshot_is_the_sum_without_its_tail_and_adopting_it_gives_the_sum() 
 
 
 def test_a_crash_keeps_what_was_durable_and_nothing_else() -> None:
-    disk, key = Disk(), Identity(b"a" * 32)
+    disk = Disk()
+    key = Identity(b"a" * 32)
     codes = bytes(range(1, 128)) * 3
     machine = Machine(disk)
     low, high = (sign_batch(key, SCOPE, first, 256, (codes * 2)[first : first + 256]) for first in (0, 256))
@@ -339,7 +346,8 @@ def test_nobody_says_two_things_of_one_step() -> None:
 
 
 def test_lost_entries_and_wrong_sums_are_seen() -> None:
-    watched, learners = Watched(), Learners(small(), World(1), 4)
+    watched = Watched()
+    learners = Learners(small(), World(1), 4)
     models = {who: learners.ledger_model(who, watched.keys[who].peer, 1) for who in range(2)}
     me = log_id(watched.keys[0].peer, 0)
     watched.logs(0, watched.run(0, 0, b"\x01\x02\x03"))

@@ -45,7 +45,8 @@ def agreed(result: Result) -> None:
 def test_a_swarm_learns_from_bytes_and_ends_with_the_same_bits() -> None:
     result = run(small(nodes=4, seconds=20.0, evaluate_s=20.0))
     agreed(result)
-    first, last = result.series[0], result.series[-1]
+    first = result.series[0]
+    last = result.series[-1]
     assert last.accuracy_min == last.accuracy_max > first.accuracy_mean + 0.3
     assert result.ledger is not None
     assert result.ledger.entries == round(last.steps * 4)
@@ -71,7 +72,8 @@ def test_a_swarm_learns_by_sparse_updates_whatever_is_lost_on_the_way() -> None:
               "join_per_minute": 1.0}  # fmt: skip
     result = run(small(protocol="sparse", nodes=4, seconds=60.0, evaluate_s=60.0, step_s=0.04, lr=0.05, momentum=0.9, **faults))
     agreed(result)
-    first, last = result.series[0], result.series[-1]
+    first = result.series[0]
+    last = result.series[-1]
     assert last.accuracy_min == last.accuracy_max > first.accuracy_mean + 0.5
     assert result.joined > 0
 

@@ -70,14 +70,17 @@ PHASES: dict[str, Callable[[ModestMode, RoundState], bool]] = {
 def test_who_loses_power_in_any_phase_of_a_round_starts_again_from_its_disk(phase: str) -> None:
     """One after the other, while each is in that phase, as soon as rounds go on. All are in the same one at the end."""
     changes = ["nodes=8", "trainers=3", "seconds=40", "evaluate_s=40", "cycle_s=0.5", "target_accuracy=0", "checkpoint_every_s=4"]
-    simulation, killed = Simulation(load("modest", changes, 1)), dict[int, int]()  # in which round
+    # in which round
+    simulation = Simulation(load("modest", changes, 1))
+    killed = dict[int, int]()
     randomness = random.Random(1)
 
     def newest() -> int:
         return max(one.round for one in parts(simulation))
 
     def watch(_: Simulation) -> None:
-        now, present = simulation.world.now, newest()
+        now = simulation.world.now
+        present = newest()
         if not 6 < now < 30 or present <= max(killed.values(), default=0):
             return
         for node, _ in simulation.swarm.living():

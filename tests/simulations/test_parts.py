@@ -28,7 +28,8 @@ class Here:
     """A part in this process, which does what it is asked as late as it may: when somebody waits for it, in the order asked."""
 
     def __init__(self) -> None:
-        self._part, self._asked = Part(), list[tuple[str, tuple[Any, ...], list[Any]]]()
+        self._part = Part()
+        self._asked = list[tuple[str, tuple[Any, ...], list[Any]]]()
 
     def start(self, method: str, *arguments: Any) -> Answer:
         found = list[Any]()
@@ -69,7 +70,8 @@ def same(one: Result, other: Result) -> None:
 def test_it_is_the_same_run(changes: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
     scenario = replace(SWARM, **changes)
     monkeypatch.setattr(parts_module, "SENT_BYTES", 1)  # as with models so large that each goes alone
-    whole, divided = run(scenario), run(scenario, elsewhere=in_parts(3))
+    whole = run(scenario)
+    divided = run(scenario, elsewhere=in_parts(3))
     same(whole, divided)
     assert whole.merges > 0
     assert whole.events > 100

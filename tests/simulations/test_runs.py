@@ -53,7 +53,8 @@ def test_nodes_that_know_one_address_find_each_other_and_learn(together: tuple[R
     assert result.ok, result.violations
     assert (result.nodes, result.isolated, result.components, result.faults) == (6, [], 1, {})
     assert result.merges > 6 * 8
-    first, last = result.series[0], result.series[-1]
+    first = result.series[0]
+    last = result.series[-1]
     assert (first.t, first.bytes, last.t, last.bytes) == (0.0, 0, 12.0, result.bytes)
     assert last.steps > 100
     assert last.accuracy_mean > 0.7 > 0.3 > first.accuracy_mean
@@ -65,8 +66,11 @@ def test_nodes_that_know_one_address_find_each_other_and_learn(together: tuple[R
 def test_models_are_tested_as_last_merged() -> None:
     """As the daemon's are: local steps on skewed data take them away from that again."""
     simulation = Simulation(small(**CALM | {"cycle_s": 1.0, "seconds": 6.5}, topology="fully_connected"))
-    learners, nodes = simulation.learners, simulation.nodes
-    merge, merged, shown = learners.merge, dict[int, bytes](), list[bool]()
+    learners = simulation.learners
+    nodes = simulation.nodes
+    merge = learners.merge
+    merged = dict[int, bytes]()
+    shown = list[bool]()
 
     def noting(row: int, own_weight: float, inputs: Sequence[tuple[Digest, float, State]], *, judged: bool = True) -> Outcome:
         shown.append(learners.encode(nodes[row].model()) == merged.get(row))  # a local step was just made

@@ -184,7 +184,8 @@ def test_a_sweep_is_lists_of_values(tmp_path: Path) -> None:
 def test_a_sweep_runs_every_combination_over_the_cores(
     scenario_file: str, here: Callable[..., tuple[object, str, str]], tmp_path: Path
 ) -> None:
-    path, table = tmp_path / "sweep.toml", tmp_path / "series.csv"
+    path = tmp_path / "sweep.toml"
+    table = tmp_path / "series.csv"
     path.write_text(Path(scenario_file).read_text() + SWEEP)
     plot = tmp_path / "curves.png"
     drawn = ("--plot", str(plot)) if find_spec("matplotlib") else ()

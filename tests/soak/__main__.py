@@ -135,7 +135,8 @@ def _options(argv: list[str]) -> argparse.Namespace:
 
 def _one(name: str, options: argparse.Namespace, folder: Path) -> Outcome:
     """Do it; what can't even be tried is a failure too."""
-    outcome, began = Outcome(name), time.monotonic()
+    outcome = Outcome(name)
+    began = time.monotonic()
     folder.mkdir(parents=True)
     try:
         RUNS[name](options, folder, outcome)
@@ -159,7 +160,8 @@ def _show(outcome: Outcome) -> None:
 
 def main(argv: list[str]) -> int:
     """Run what was asked for; the exit status."""
-    options, failed = _options(argv), 0
+    options = _options(argv)
+    failed = 0
     with tempfile.TemporaryDirectory(prefix="soak-") as made:
         folder = Path(options.keep or made).resolve()
         for name in options.names or RUNS:

@@ -79,7 +79,9 @@ class Daemon:
         self.began = 0.0  # when the present process was started
         users = {key: users_of(key) for key in settings}
         self.settings = {key: value for key, value in settings.items() if settings["protocol"] in (users[key] or PROTOCOLS)}
-        self._place, self._program, self._inner = place, tuple(program), folder
+        self._place = place
+        self._program = tuple(program)
+        self._inner = folder
 
     # --- its life -------------------------------------------------------------------------------------------------------
 
@@ -135,7 +137,8 @@ class Daemon:
         """
         assert self.process is not None
         pids = (self.pid, *below)
-        began, before = time.monotonic(), _starved_s(pids)
+        began = time.monotonic()
+        before = _starved_s(pids)
         starved = before
         while time.monotonic() - began < seconds:
             try:

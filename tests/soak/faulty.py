@@ -75,7 +75,9 @@ def faulty(made: Swarm, proxies: list[Proxy], seconds: float, outcome: Outcome, 
 
 def _misbehave(proxies: list[Proxy], seconds: float, seed: int) -> int:
     """Play the plan in real time; how many faults there were."""
-    began, never, count = time.monotonic(), threading.Event(), 0
+    began = time.monotonic()
+    never = threading.Event()
+    count = 0
     ends: list[tuple[float, int]] = []
     for at, number, fault in plan(seed, seconds, len(proxies)):
         while ends and ends[0][0] <= at:  # faults that are over by then
@@ -105,7 +107,8 @@ def _back(one: Daemon, before: Usage) -> str:
     end = time.monotonic() + BACK_S_MAX
     while True:
         now = one.usage()
-        files, memory = now.files - before.files, now.memory - before.memory
+        files = now.files - before.files
+        memory = now.memory - before.memory
         if files <= FILES_MORE_MAX and now.threads <= before.threads + 1 and memory <= MEMORY_MORE_MAX:
             return ""
         if time.monotonic() > end:

@@ -21,7 +21,9 @@ from tests.soak.daemon import Daemon, SoakError, Status, at_once, gone
 from tests.soak.swarm import Swarm
 from tests.soak.watch import Change, Watch
 
-STATES, NUMBERS, IDENTITIES = "sigkill states", "sequence numbers", "identities"
+STATES = "sigkill states"
+NUMBERS = "sequence numbers"
+IDENTITIES = "identities"
 LEARNS_ON = "restarts after sigkill"
 START_SHARE = 0.1  # of all kills come while the daemon starts
 START_S_MAX = 3.0  # after so long at most: a start takes four seconds on a quiet machine
@@ -101,7 +103,11 @@ class _Victim:
     """One daemon that is killed again and again."""
 
     def __init__(self, swarm: Swarm, daemon: Daemon, outcome: Outcome, found: Findings, rng: random.Random) -> None:
-        self._swarm, self._daemon, self._outcome, self._found, self._rng = swarm, daemon, outcome, found, rng
+        self._swarm = swarm
+        self._daemon = daemon
+        self._outcome = outcome
+        self._found = found
+        self._rng = rng
         self._peer = swarm.peers[daemon.name]
 
     def die(self, times: int) -> None:
@@ -173,9 +179,11 @@ class _Victim:
 
     def _come_back(self) -> Status:
         """Start it again, and judge what it has kept."""
-        daemon, outcome = self._daemon, self._outcome
+        daemon = self._daemon
+        outcome = self._outcome
         self._found.half_written += any(daemon.folder.rglob("*.tmp"))
-        complaint, kept = "", disk.Kept()
+        complaint = ""
+        kept = disk.Kept()
         try:
             kept = disk.kept(daemon.folder)
         except ValueError as error:

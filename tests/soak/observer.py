@@ -101,7 +101,9 @@ class Journal:
         if "merged" in line:
             self.merges += [(line["at"], digest) for digest in line["merged"]]
             return
-        author, sequence, digest = line["author"], line["sequence"], line["digest"]
+        author = line["author"]
+        sequence = line["sequence"]
+        digest = line["digest"]
         if digest not in self.told[author, sequence]:
             self.told[author, sequence].add(digest)
             self.heard[digest].append(Heard(line["at"], author, sequence, line["age"]))
@@ -114,7 +116,8 @@ class Journal:
 
     def wrong_merges(self, age_s_max: float) -> list[str]:
         """Models that were merged though they were too old, unheard of, or not newer than what was merged of the author."""
-        found, newest = [], dict[str, int]()
+        found = []
+        newest = dict[str, int]()
         for at, digest in self.merges:
             offers = self.heard.get(digest, [])
             fresh = [one for one in offers if at - one.at <= age_s_max]

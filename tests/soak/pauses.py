@@ -16,7 +16,8 @@ from tests.soak.counts import Outcome, quantile
 from tests.soak.daemon import Daemon, SoakError, Status
 from tests.soak.swarm import Swarm, linked
 
-PAUSES, HANGS = "pauses", "trainer hangs"
+PAUSES = "pauses"
+HANGS = "trainer hangs"
 BACK_S_MAX = 120.0  # peers dial one that is gone again after a minute at most
 HANG_S_MAX = 120.0  # for the daemon to notice, and for training to go on
 

@@ -40,7 +40,8 @@ class Row:
 def soak(swarm: Swarm, minutes: float, outcome: Outcome) -> Outcome:
     """Let them learn for so long, and judge what each process holds."""
     samples: dict[str, list[tuple[float, Usage]]] = {}
-    end, never = time.monotonic() + 60 * minutes, Event()
+    end = time.monotonic() + 60 * minutes
+    never = Event()
     while time.monotonic() < end:
         for name, pid in _processes(swarm).items():
             samples.setdefault(name, []).append((time.monotonic(), usage(pid)))

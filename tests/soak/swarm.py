@@ -77,7 +77,8 @@ class Swarm:
 
 def troubles(log: str) -> list[str]:
     """Lines that no fault excuses; of a traceback its last line."""
-    lines, found = log.splitlines(), []
+    lines = log.splitlines()
+    found = []
     for number, line in enumerate(lines):
         if line.startswith("Traceback"):
             found.append(next((last for last in lines[number + 1 :] if not last.startswith(" ")), line))

@@ -17,7 +17,8 @@ from torch.optim import Optimizer
 from p2pnode.tasks.task import Shard, Task
 
 POINTS = 400
-RATE, MOMENTUM = 0.05, 0.9
+RATE = 0.05
+MOMENTUM = 0.9
 
 
 class Momentum(Optimizer):
@@ -53,7 +54,8 @@ class Momentum(Optimizer):
 
 def make_task(shard: Shard) -> Task:
     """A model of 42 parameters that is learnt in milliseconds."""
-    test, mine = _points(0), _points(1 + shard.index)
+    test = _points(0)
+    mine = _points(1 + shard.index)
     return Task(
         model=nn.Sequential(nn.Linear(2, 8), nn.ReLU(), nn.Linear(8, 2)),
         train_data=mine,

@@ -52,7 +52,10 @@ class _Ended:
     """One daemon that is told to stop again and again."""
 
     def __init__(self, daemon: Daemon, outcome: Outcome, took: list[float], rng: random.Random) -> None:
-        self._daemon, self._outcome, self._took, self._rng = daemon, outcome, took, rng
+        self._daemon = daemon
+        self._outcome = outcome
+        self._took = took
+        self._rng = rng
         self._moments: list[tuple[str, Callable[[Watch], None]]] = [
             ("start", self._start),
             ("checkpoint", lambda watch: self._seen(watch, "create", ".tmp")),
@@ -116,7 +119,8 @@ class _Ended:
 
     def _end(self, moment: str) -> None:
         daemon = self._daemon
-        below, port = descendants(daemon.pid), _port(daemon)
+        below = descendants(daemon.pid)
+        port = _port(daemon)
         log_at = daemon.log.stat().st_size
         daemon.signal(signal.SIGTERM)
         try:

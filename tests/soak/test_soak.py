@@ -26,11 +26,14 @@ from tests.support import nat_lab
 from tests.support.proxy import Proxy
 
 VICTIMS = 2  # and the observer
-KILLS, TERMS, FAULTY_S = 6, 3, 5.0
+KILLS = 6
+TERMS = 3
+FAULTY_S = 5.0
 CHEAP = {"trainer": "plain", "cycle_s": 0.25}  # what trains isn't asked here: see tests/p2pnode/training/test_crashes.py
 PAUSES_S = [2.0, 2.0]
 
-WHY_NO_NAMESPACES, WHY_NO_TMPFS = nat_lab.why_not(), full_disk.why_not()
+WHY_NO_NAMESPACES = nat_lab.why_not()
+WHY_NO_TMPFS = full_disk.why_not()
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]  # on a machine that does much else; else 40 s in all
 
 

@@ -14,7 +14,11 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
-MODIFY, CLOSE_WRITE, MOVED_TO, CREATE, DELETE = 0x2, 0x8, 0x80, 0x100, 0x200
+MODIFY = 0x2
+CLOSE_WRITE = 0x8
+MOVED_TO = 0x80
+CREATE = 0x100
+DELETE = 0x200
 NAMES = {MODIFY: "modify", CLOSE_WRITE: "close", MOVED_TO: "moved", CREATE: "create", DELETE: "delete"}
 _HEADER = struct.Struct("iIII")
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -54,7 +58,9 @@ class Watch:
         return None
 
     def _read(self) -> list[Change]:
-        data, at, found = os.read(self._fd, 65_536), 0, []
+        data = os.read(self._fd, 65_536)
+        at = 0
+        found = []
         while at < len(data):
             _, mask, _, length = _HEADER.unpack_from(data, at)
             at += _HEADER.size

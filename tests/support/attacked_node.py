@@ -68,7 +68,9 @@ async def strangers(phase: str, node: Node, count: int, sources: int) -> AsyncIt
 async def exchange(honest: Node, node: Node) -> float:
     """A link, a frame there and back, and the end of it; the seconds it took."""
     began = time.monotonic()
-    ups, frames, downs = len(honest.all(PeerUp)), len(honest.all(Frame)), len(honest.all(PeerDown))
+    ups = len(honest.all(PeerUp))
+    frames = len(honest.all(Frame))
+    downs = len(honest.all(PeerDown))
     theirs = len(node.all(Frame))
     for failed in itertools.count(len(honest.all(DialFailed)) + 1):
         honest.transport.dial(node.peer, node.transport.addresses)

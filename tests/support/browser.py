@@ -29,7 +29,8 @@ class Page:
     """One tab. `errors`: what its console, its scripts and its requests complained of."""
 
     def __init__(self, socket: aiohttp.ClientWebSocketResponse, session: str) -> None:
-        self._socket, self._session = socket, session
+        self._socket = socket
+        self._session = session
         self._answers: dict[int, asyncio.Future[dict[str, Any]]] = {}
         self._numbers = itertools.count(100)
         self.errors: list[str] = []

@@ -26,7 +26,8 @@ class Desk:
     """A keeper, and a core that says what it is told to."""
 
     def __init__(self, records: DiskWriter, folder: Path) -> None:
-        self.records, self.blobs = records, Blobs(folder / "blobs", 1 << 30)
+        self.records = records
+        self.blobs = Blobs(folder / "blobs", 1 << 30)
         self.blobs.clear()
         self.memory = NOTHING
         self.seen: Any = Bench().core.snapshot(0.0)

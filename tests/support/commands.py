@@ -29,9 +29,12 @@ typer.main.get_command = cache(typer.main.get_command)  # else each call makes a
 
 def command(*args: str | Path, cwd: Path = ROOT, **env: str) -> subprocess.CompletedProcess[str]:
     """Run one command to its end, as `processes.p2pnode` does. Only from the main thread, and where no event loop runs."""
-    words, variables = [str(arg) for arg in args], environment(**env)
-    stdout, stderr = io.StringIO(), io.StringIO()
-    handlers, level = {number: signal.getsignal(number) for number in _SIGNALS}, logging.getLogger("p2pnode").level
+    words = [str(arg) for arg in args]
+    variables = environment(**env)
+    stdout = io.StringIO()
+    stderr = io.StringIO()
+    handlers = {number: signal.getsignal(number) for number in _SIGNALS}
+    level = logging.getLogger("p2pnode").level
     with pytest.MonkeyPatch.context() as patch, redirect_stdout(stdout), redirect_stderr(stderr):
         for name in os.environ.keys() - variables:
             patch.delenv(name)

@@ -117,14 +117,19 @@ SWARM_ID = swarm_id_of(identity(0).peer, bytes(INVITATION_KEY_BYTES))
 
 def admission(member: int, at: int = 1, by: int = 0) -> SignedRecord:
     """The record that node `by` has let `member` into the swarm of this id, which node 0 has founded."""
-    key, peer, seed = identity(by), identity(member).peer, at.to_bytes(4, "big")
-    invite, ticket = sign_invite(key, SWARM_ID, seed, USES_MAX, EXPIRY_MAX), sign_ticket(seed, SWARM_ID, peer, key.peer)
+    key = identity(by)
+    peer = identity(member).peer
+    seed = at.to_bytes(4, "big")
+    invite = sign_invite(key, SWARM_ID, seed, USES_MAX, EXPIRY_MAX)
+    ticket = sign_ticket(seed, SWARM_ID, peer, key.peer)
     return sign_record(key, RecordKind.ADMISSION, SWARM_ID, Admission(peer, invite, key.peer, at, ticket))
 
 
 def arrival(member: int, by: int, at: int | None = None) -> ev.Admit:
     """The event that `member` has proved an invitation by node `by`, at node `at` (default: the same)."""
-    peer, host, seed = identity(member).peer, identity(by if at is None else at).peer, b"seed"
+    peer = identity(member).peer
+    host = identity(by if at is None else at).peer
+    seed = b"seed"
     return ev.Admit(peer, sign_invite(identity(by), SWARM_ID, seed, 5, EXPIRY_MAX), sign_ticket(seed, SWARM_ID, peer, host), 1e9)
 
 
@@ -196,7 +201,8 @@ class Bench:
 
     def wait(self, seconds: float) -> list[fx.Effect]:
         """Time passes in the steps that the core asks for."""
-        end, seen = self.now + seconds, []
+        end = self.now + seconds
+        seen = []
         while self.core.deadline <= end:
             seen += self.tick(max(0.0, self.core.deadline - self.now))
         return seen + self.tick(end - self.now)
@@ -400,7 +406,8 @@ class Swarm:
     def _new_model(self, number: int, name: object) -> Digest:
         data = random.Random(f"{number} {name}").randbytes(self.size)
         tree = Tree.of(data)
-        self.blobs[number][tree.digest], self._trees[tree.digest] = data, tree
+        self.blobs[number][tree.digest] = data
+        self._trees[tree.digest] = tree
         return tree.digest
 
     def _dial(self, number: int, peer: PeerId | None, addresses: tuple[str, ...]) -> None:

@@ -12,9 +12,13 @@ from p2pnode.protocols.presence.mode import PresenceMode
 
 def tables(core: Core) -> dict[str, tuple[int, int]]:
     """Every table that a stranger can grow: how full it is, and its bound."""
-    limits, members, transfers = core._limits, core._membership, core._transfers
-    roster, dialler = core._roster, members.dialler
-    fetches, parked = list(transfers.fetching.values()), list(transfers.parked.values())
+    limits = core._limits
+    members = core._membership
+    transfers = core._transfers
+    roster = core._roster
+    dialler = members.dialler
+    fetches = list(transfers.fetching.values())
+    parked = list(transfers.parked.values())
     held = limits.fetches_max + limits.parked_fetches_max + 2 * limits.models_ready_max + limits.serve_models_max + 2
     held += limits.carry_models_max
     per_link = limits.links_max + limits.fetches_max
@@ -67,10 +71,12 @@ def tables(core: Core) -> dict[str, tuple[int, int]]:
 
 def gossip_tables(core: Core) -> dict[str, tuple[int, int]]:
     """The same for gossip learning, where models are exchanged."""
-    gossip, limits = core.mode(GossipMode), core._limits
+    gossip = core.mode(GossipMode)
+    limits = core._limits
     if gossip is None:
         return {}
-    fetcher, carried = gossip._fetcher, list(gossip._store_and_forward._models.values())
+    fetcher = gossip._fetcher
+    carried = list(gossip._store_and_forward._models.values())
     fetch_bytes = sum(one.size for one in (*core._transfers.fetching.values(), *core._transfers.parked.values()))
     sources = [len(one.sources) for one in fetcher.candidates.values()]
     return {
@@ -89,10 +95,12 @@ def gossip_tables(core: Core) -> dict[str, tuple[int, int]]:
 
 def ledger_tables(core: Core) -> dict[str, tuple[int, int]]:
     """The same for learning by a ledger, where there is a ledger."""
-    scalars, limits = core.mode(LedgerMode), core._limits
+    scalars = core.mode(LedgerMode)
+    limits = core._limits
     if scalars is None:
         return {}
-    sides, authors = list(scalars.peer_states.values()), limits.ledger_authors_max
+    sides = list(scalars.peer_states.values())
+    authors = limits.ledger_authors_max
 
     def most(name: str) -> int:
         return max((len(getattr(side, name)) for side in sides), default=0)
@@ -129,7 +137,8 @@ def ledger_tables(core: Core) -> dict[str, tuple[int, int]]:
 
 def modest_tables(core: Core) -> dict[str, tuple[int, int]]:
     """The same for MoDeST."""
-    modest, limits = core.mode(ModestMode), core._limits
+    modest = core.mode(ModestMode)
+    limits = core._limits
     if modest is None:
         return {}
     here = modest._round
@@ -145,7 +154,8 @@ def modest_tables(core: Core) -> dict[str, tuple[int, int]]:
 
 def presence_tables(core: Core) -> dict[str, tuple[int, int]]:
     """The same for what members say of themselves."""
-    presence, limits = core.mode(PresenceMode), core._limits
+    presence = core.mode(PresenceMode)
+    limits = core._limits
     if presence is None:
         return {}
     return {"members": (len(presence._records) + 1, limits.members_max), "presence of": (len(presence._sides), limits.links_max)}

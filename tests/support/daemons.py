@@ -17,7 +17,9 @@ from tests.support.waiting import COME_S
 
 ROOT = Path(__file__).parents[2]
 TASK = f"{ROOT / 'tests' / 'support' / 'tasks.py'}:make_task"
-START_S, STOP_S = 60.0, 15.0  # a clean stop takes 5 s at most, where nobody else needs the processor
+# a clean stop takes 5 s at most, where nobody else needs the processor
+START_S = 60.0
+STOP_S = 15.0
 
 CODE_FROM_DATA = "code from data"  # in a log: what only code that came as bytes or text would do
 AUDIT = """

@@ -29,7 +29,8 @@ from p2pnode.storage.directory import KEY_FILE, write_seed
 from p2pnode.storage.store import Store
 
 SWARM = "garden"
-SEED, OTHER_SEED = b"\x01" * 32, b"\x02" * 32
+SEED = b"\x01" * 32
+OTHER_SEED = b"\x02" * 32
 SCHEMA = b"s" * 16
 US = Identity(SEED).peer
 NOBODY = peer_text(Identity(b"\x09" * 32).peer)

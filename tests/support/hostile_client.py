@@ -26,8 +26,13 @@ from noise.connection import Keypair, NoiseConnection
 from p2pnode.network.libp2p.links.dialer import INSTANCE_BYTES, Hello, protocols
 from tests.support.waiting import COME_S
 
-DATA, WINDOW, PING = 0, 1, 2
-SYN, ACK, FIN, RST = 1, 2, 4, 8
+DATA = 0
+WINDOW = 1
+PING = 2
+SYN = 1
+ACK = 2
+FIN = 4
+RST = 8
 CONTROL, BULK = protocols("")
 
 
@@ -89,7 +94,8 @@ class Stranger:
             self._plain += self._noise.decrypt(self.raw(int.from_bytes(self.raw(2), "big")))
         if self._noise is None:
             return self.raw(size)
-        data, self._plain = self._plain[:size], self._plain[size:]
+        data = self._plain[:size]
+        self._plain = self._plain[size:]
         return data
 
     def read_line(self) -> str:
@@ -222,7 +228,8 @@ def sources(count: int) -> list[str]:
 def main(phases: str, port: int, count: int, addresses: int) -> None:
     """See the module."""
     held: dict[int, Stranger] = {}
-    refused, began = 0, time.monotonic()
+    refused = 0
+    began = time.monotonic()
     everywhere = sources(addresses)
     for number, phase in enumerate(phases.split(",") * count):
         try:
@@ -232,7 +239,8 @@ def main(phases: str, port: int, count: int, addresses: int) -> None:
         except (OSError, EOFError):
             refused += 1
     say({"held": len(held), "refused": refused, "took_s": round(time.monotonic() - began, 2)})
-    began, last = time.monotonic(), 0.0
+    began = time.monotonic()
+    last = 0.0
     poll = select.poll()
     poll.register(0, select.POLLIN)
     for descriptor, stranger in held.items():

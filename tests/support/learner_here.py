@@ -40,10 +40,13 @@ _LOADING = threading.Lock()
 class LearnerHere:
     """See `p2pnode.training.messages.Trainer`."""
 
-    restarts, pid, trouble = 0, None, ""
+    restarts = 0
+    pid = None
+    trouble = ""
 
     def __init__(self, settings: TrainerSettings, blobs: Path) -> None:
-        self._settings, self._blobs = settings, blobs
+        self._settings = settings
+        self._blobs = blobs
         self._interrupt = threading.Event()
         self._thread = ThreadPoolExecutor(1, "learner")
         self._learner: Learner | None = None
@@ -65,7 +68,8 @@ class LearnerHere:
         return answer
 
     async def restore(self, history: History) -> RestoreResult:
-        (snapshot, spans), ready = history(), await self.ask(Start(self._settings, self._blobs))
+        (snapshot, spans) = history()
+        ready = await self.ask(Start(self._settings, self._blobs))
         result = await self.ask(RestoreSum(snapshot, tuple(ends(spans, entry_code(ready.code).entry_bytes).items())))
         await self.ask(Apply(spans))
         return result

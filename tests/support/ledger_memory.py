@@ -33,7 +33,9 @@ from p2pnode.training.model_files import map_blob, save_model
 from p2pnode.training.zeroth_order import ZerothOrderLearner
 from tests.support.schemas import plain_bytes
 
-WIDTH, LAYERS = 1448, 5  # 40 MiB
+# 40 MiB
+WIDTH = 1448
+LAYERS = 5
 ME, OTHER = (log_id(PeerId(letter * 32), 0) for letter in (b"m", b"o"))
 
 
@@ -77,7 +79,8 @@ def main(way: str) -> float:
         model = nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(LAYERS)))
         (folder / "base").write_bytes(plain_bytes(tensors.schema_of(model), tensors.state_of(model)))
         size = sum(parameter.nbytes for parameter in model.parameters())
-        seen, done = [own_memory()], threading.Event()
+        seen = [own_memory()]
+        done = threading.Event()
 
         def watch() -> None:
             while not done.wait(0.001):

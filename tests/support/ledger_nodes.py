@@ -74,7 +74,9 @@ def with_another_recipe(shard: Shard) -> Task:
 
 def with_bad_moments(shard: Shard) -> Task:
     """Every tenth loss isn't finite."""
-    task, losses = make_task(shard), iter(range(1 << 30))
-    loss, task.eval_batch_size = task.loss, 1000
+    task = make_task(shard)
+    losses = iter(range(1 << 30))
+    loss = task.loss
+    task.eval_batch_size = 1000
     task.loss = lambda outputs, targets: loss(outputs, targets) * (float("nan") if next(losses) % 10 == 9 else 1.0)
     return task

@@ -65,7 +65,8 @@ def signed(author: int, first: int, codes: bytes, start: int = 0) -> SignedBatch
 @cache
 def _entries() -> list[bytes]:
     """Some to draw from: to make each anew took most of the time of some tests."""
-    code, draw = code_named(CODE), random.Random(0)
+    code = code_named(CODE)
+    draw = random.Random(0)
     return [code.encode(draw.uniform(-1, 1), 1.0) for _ in range(1000)]
 
 
@@ -131,7 +132,8 @@ class LedgerSwarm(Swarm):
 
     def __init__(self, cores: dict[int, Core], *, loss: float = 0.0, seed: int = 1, disks: dict[int, Disk] | None = None,
                  train: bool = False) -> None:  # fmt: skip
-        self.loss, self.draw = loss, random.Random(seed)
+        self.loss = loss
+        self.draw = random.Random(seed)
         self.disks = disks or {i: Disk() for i in cores}
         self.trainers = {i: Trainer(dict(self.disks[i].base), counts_of(self.disks[i].base)) for i in cores}
         self.sent: dict[tuple[int, int], int] = {}  # bytes by sender and receiver, with 40 for each frame
@@ -263,7 +265,8 @@ class LedgerSwarm(Swarm):
 
     def _carry_out(self, number: int, effect: fx.Effect) -> None:
         self.counts[type(effect).__name__] += isinstance(effect, _JOBS)
-        trainer, disk = self.trainers[number], self.disks[number]
+        trainer = self.trainers[number]
+        disk = self.disks[number]
         match effect:
             case fx.Train():
                 assert self.train, "models are off"
@@ -300,7 +303,8 @@ class LedgerSwarm(Swarm):
                 super()._carry_out(number, effect)
 
     def _compact(self, number: int, cut: tuple[PrefixHash, ...], tail: tuple[EntryRange, ...]) -> None:
-        trainer, disk = self.trainers[number], self.disks[number]
+        trainer = self.trainers[number]
+        disk = self.disks[number]
         below = dict(trainer.sum)
         for span in tail:
             for step in range(span.first, span.first + len(span.codes)):
@@ -309,17 +313,24 @@ class LedgerSwarm(Swarm):
         assert join_counts(counts_of(below), marks) == marks, "a snapshot holds all below its cut, and nothing else"
         data = repr((cut, codes_by_log(below))).encode().ljust(CHUNK_BYTES + 1)  # it takes two chunks
         tree = Tree.of(data)
-        self.blobs[number][tree.digest], self._trees[tree.digest] = data, tree
-        disk.cut, disk.base, disk.snapshot = cut, below, (tree.digest, len(data))
+        self.blobs[number][tree.digest] = data
+        self._trees[tree.digest] = tree
+        disk.cut = cut
+        disk.base = below
+        disk.snapshot = (tree.digest, len(data))
         self._job(number, 0.1, ev.Compacted(tree.digest, len(data)))
 
     def _adopt(self, number: int, digest: Digest) -> None:
-        trainer, disk = self.trainers[number], self.disks[number]
+        trainer = self.trainers[number]
+        disk = self.disks[number]
         data = self.blobs[number][digest]
         cut, held = eval(data.decode(), {"PrefixHash": PrefixHash})
         below = {(author, step): code for author, codes in held for step, code in enumerate(codes)}
-        trainer.sum, trainer.counts = dict(below), counts_of(below)
-        disk.cut, disk.base, disk.snapshot = cut, below, (digest, len(data))
+        trainer.sum = dict(below)
+        trainer.counts = counts_of(below)
+        disk.cut = cut
+        disk.base = below
+        disk.snapshot = (digest, len(data))
         self._job(number, 0.1, ev.Adopted(cut))
 
 

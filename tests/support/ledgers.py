@@ -75,11 +75,13 @@ class Replica:
     """One node's ledger and sum."""
 
     def __init__(self, number: int, limits: Limits = LAPTOP) -> None:
-        self.identity, self.limits = identity(number), limits
+        self.identity = identity(number)
+        self.limits = limits
         self.peer: PeerId = self.identity.peer
         self.starts = 1
         self.ledger = Ledger(self.peer, SCOPE, RECIPE.rule, limits, start=self.starts)
-        self.sums, self.counts = Sums(PARAMETERS), dict[LogId, int]()
+        self.sums = Sums(PARAMETERS)
+        self.counts = dict[LogId, int]()
         self.disk = Disk()
         self.snapshot: Snapshot | None = None
 
@@ -88,7 +90,8 @@ class Replica:
     def take(self, change: Change) -> None:
         """Log and apply what has changed, as a training process does."""
         for span in change.retract:
-            last, count = span.first + len(span.codes), self.counts.get(span.log, 0)
+            last = span.first + len(span.codes)
+            count = self.counts.get(span.log, 0)
             assert count <= last, "what is above would be left without what is below"
             if count > span.first:
                 self._put(self.sums, EntryRange(span.log, span.first, span.codes[: count - span.first]), -1)
@@ -123,7 +126,8 @@ class Replica:
 
     def probe(self, codes: bytes) -> None:
         """Measure entries: they are in the sum at once, then in the ledger and on disk."""
-        first, log = self.ledger.next_step, self.ledger.own_log
+        first = self.ledger.next_step
+        log = self.ledger.own_log
         self._put(self.sums, EntryRange(log, first, codes), 1)
         self.counts[log] = first + len(codes)
         self.take(self.ledger.own(log, first, codes))
@@ -153,7 +157,8 @@ class Replica:
     def _found(self, snapshot: Snapshot) -> None:
         """A snapshot is durable, and what it holds is trimmed from the disk."""
         below = {mark.log: mark.count for mark in snapshot.cut}
-        self.snapshot, self.disk.cut = snapshot, snapshot.cut
+        self.snapshot = snapshot
+        self.disk.cut = snapshot.cut
         self.disk.runs = [run for run in self.disk.runs if run.first + run.count > below.get(run.log, 0)]
 
     def restart(self) -> None:

@@ -154,7 +154,8 @@ class MemoryTransport(Transport):
         """Return why ours or the remote gate refuses this link, '' when neither does."""
         if self._gate.tag != remote._gate.tag:
             return ANOTHER_PROTOCOL
-        credentials, answer = self._gate.credentials(remote.peer), None
+        credentials = self._gate.credentials(remote.peer)
+        answer = None
         if len(credentials) <= GATE_BYTES_MAX and remote._gate.allows(self.peer):
             answer = remote._gate.verify(self.peer, credentials)
         if answer is None or len(answer) > GATE_BYTES_MAX:
@@ -162,10 +163,13 @@ class MemoryTransport(Transport):
         return self._gate.verify_reply(remote.peer, answer)
 
     def _link(self, remote: MemoryTransport) -> None:
-        ours, theirs = _LinkEnd(self), _LinkEnd(remote)
-        ours.other, theirs.other = theirs, ours
+        ours = _LinkEnd(self)
+        theirs = _LinkEnd(remote)
+        ours.other = theirs
+        theirs.other = ours
         for end in (ours, theirs):
-            host, other = end.owner, end.other.owner
+            host = end.owner
+            other = end.other.owner
             if (old := host._links.get(other.peer)) is not None:
                 self._close_link(old, "the peer dialled anew", "connection lost")
             if (dial := host._dials.pop(other.peer, None)) is not None:
@@ -204,7 +208,8 @@ class MemoryTransport(Transport):
             self._count(end, len(end.control[0]))
             if end.up:
                 self._deliver(end, end.control.popleft(), bulk=False)
-        ours, theirs = self._counter, end.other.owner._counter
+        ours = self._counter
+        theirs = end.other.owner._counter
         if end.up and end.bulk and end.next_piece is None and ours.flow is theirs.flow is Flow.ALL:
             size = piece_bytes(min(ours.up.rate, theirs.down.rate), len(end.bulk[0]) - end.bulk_bytes_moved)
             loop = asyncio.get_running_loop()
@@ -267,7 +272,8 @@ class MemoryTransport(Transport):
 
     def _apply_quota(self) -> None:
         """Close links or resume bulk after the quota has changed."""
-        loop, flow = asyncio.get_running_loop(), self._counter.flow
+        loop = asyncio.get_running_loop()
+        flow = self._counter.flow
         for end in list(self._links.values()):
             recent = max(end.last_bulk_at, end.other.last_bulk_at) > loop.time() - BULK_RECENT_S
             if flow is Flow.NOTHING:

@@ -20,7 +20,9 @@ from torch import Tensor
 from p2pnode.protocols.encoding.tensors import Role, Schema, TensorSpec
 from p2pnode.protocols.merging import rule_named
 
-TENSORS, TENSOR_MIB, RECEIVED = 8, 8, 4
+TENSORS = 8
+TENSOR_MIB = 8
+RECEIVED = 4
 
 
 class Lazy(Mapping[str, Tensor]):

@@ -31,12 +31,15 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 PUBLIC = "45.0.0.1"  # the public place; looks global, and is seen by nobody but the lab
 HOME = "192.168.1.2"  # every home has the same inner address, as in life
-CONE, SYMMETRIC = "cone", "symmetric"
+CONE = "cone"
+SYMMETRIC = "symmetric"
 DELAY_S = 0.01  # in each router, each way: homes are 40 ms apart, there and back
 MTU = 9000  # fewer packets through Python than with 1500
 TUN_SET_INTERFACE = 0x400454CA  # linux/if_tun.h: TUNSETIFF, and the next two are its flags
-TUN, NO_PACKET_INFO = 0x0001, 0x1000
-TCP, UDP = 6, 17
+TUN = 0x0001
+NO_PACKET_INFO = 0x1000
+TCP = 6
+UDP = 17
 PORT_FIRST = 20_000  # outer ports are never the inner ones: no port preservation to rely on
 READY_S_MAX = 10.0
 
@@ -86,7 +89,9 @@ class Lab:
         """One more home, behind a router that maps as `kind` says (CONE or SYMMETRIC)."""
         number = next(self._numbers)
         place = self._stack.enter_context(namespace(f"home {number}", HOME))
-        inner, outer, address = f"lan{number}", f"wan{number}", f"45.0.{number}.1"
+        inner = f"lan{number}"
+        outer = f"wan{number}"
+        address = f"45.0.{number}.1"
         command = [sys.executable, "-m", "tests.support.nat_lab", str(place.pid), kind, address, inner, outer]
         process = subprocess.Popen(self.public.inside(command), cwd=ROOT, stdout=subprocess.PIPE, text=True)
         self._stack.callback(_end, process)

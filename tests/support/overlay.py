@@ -26,7 +26,8 @@ from p2pnode.simulations.environment.world import World
 from tests.support.core import identity
 from tests.support.core_tables import check_tables
 
-SWARM, SCHEMA = "overlay", b"schema of tests!"
+SWARM = "overlay"
+SCHEMA = b"schema of tests!"
 SILENCE = "no sign of life"  # why a peer is dropped that is taken for dead
 
 
@@ -48,11 +49,15 @@ class Machine:
     """One node: a core on the network. While it is paused what comes in waits; `service_s`: what each event takes."""
 
     def __init__(self, overlay: Overlay, index: int, who: int, core: Core) -> None:
-        self.index, self.peer, self.core = index, identity(who).peer, core
-        self.alive, self.born = True, overlay.world.now
+        self.index = index
+        self.peer = identity(who).peer
+        self.core = core
+        self.alive = True
+        self.born = overlay.world.now
         self.service_s = 0.0
         self.paused_until = 0.0
-        self._overlay, self._world = overlay, overlay.world
+        self._overlay = overlay
+        self._world = overlay.world
         self._waiting: deque[ev.Event] = deque()
         self._working = False
         self._wakes_at = float("inf")
@@ -140,8 +145,11 @@ class Overlay:
         contacts: Callable[[int], Iterable[int]] = lambda index: (),
         dial_timeout_s: float = 5.0,
     ) -> None:
-        self.count, self.limits, self.bootstraps = count, limits, bootstraps
-        self.world, self.rules = World(seed), Rules()
+        self.count = count
+        self.limits = limits
+        self.bootstraps = bootstraps
+        self.world = World(seed)
+        self.rules = Rules()
         self.network = Network(self.world, self.rules, latency_s, 100.0, dial_timeout_s)
         self.nodes: dict[int, Machine] = {}
         self.counts: Counter[str] = Counter()
@@ -196,7 +204,8 @@ class Overlay:
             self.deaths.append(self._death(by, self._number[peer]))
 
     def _death(self, by: int, peer: int) -> Death:
-        now, node = self.world.now, self.nodes[peer]
+        now = self.world.now
+        node = self.nodes[peer]
         paused = now < node.paused_until
         helped = any(self.talk(by, one) and self.talk(one, peer) for one in self.active(by) - {peer})
         really = "dead" if not node.alive else "paused" if paused else "healthy"

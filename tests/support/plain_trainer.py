@@ -65,11 +65,15 @@ def begin(start: Start, connection: Connection) -> Answer:
         place_and_name(task)  # a typo is told by whoever trains
     told.get("begin", lambda: None)()
     step: Callable[[], None] = told.get("step", lambda: None)
-    schema, model, steps = told.get("SCHEMA", bytes(SCHEMA_BYTES)), bytes(SIZE), 0
+    schema = told.get("SCHEMA", bytes(SCHEMA_BYTES))
+    model = bytes(SIZE)
+    steps = 0
     if start.last is not None:
-        model, steps = start.last[0].read_bytes(), start.last[1]
+        model = start.last[0].read_bytes()
+        steps = start.last[1]
     elif start.settings.resume is not None:
-        model, steps = start.settings.resume.read_bytes()[-SIZE:], int(read_header(start.settings.resume).metadata["steps"])
+        model = start.settings.resume.read_bytes()[-SIZE:]
+        steps = int(read_header(start.settings.resume).metadata["steps"])
 
     def hand_over() -> tuple[Digest, int, tuple[bytes, ...]]:
         blob = blob_of(model)
@@ -79,7 +83,8 @@ def begin(start: Start, connection: Connection) -> Answer:
     def change_to(changed: bytes) -> tuple[tuple[Digest, int, tuple[bytes, ...]], str]:
         """The model as others get it, and why it is still the one before: a full disk."""
         nonlocal model
-        before, model = model, changed
+        before = model
+        model = changed
         try:
             return hand_over(), ""
         except OSError as error:

@@ -62,7 +62,8 @@ class Inode:
             end = step.offset + len(step.data)
             for first in range(step.offset - step.offset % SECTOR, end, SECTOR):
                 if fate == "kept" or (fate == "torn" and rng.random() < 0.5):
-                    start, stop = max(first, step.offset), min(first + SECTOR, end)
+                    start = max(first, step.offset)
+                    stop = min(first + SECTOR, end)
                     data = data.ljust(stop, b"\0")
                     data[start:stop] = step.data[start - step.offset : stop - step.offset]
         return bytes(data)

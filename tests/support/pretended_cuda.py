@@ -16,7 +16,8 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_flatten, tree_map_only
 
-CUDA, CPU = torch.device("cuda"), torch.device("cpu")
+CUDA = torch.device("cuda")
+CPU = torch.device("cpu")
 MOVES = frozenset({"to", "cpu", "cuda"})
 CROSSES = frozenset(  # these take tensors of two devices; `__set__` is that of `data`
     {"copy_", "__setitem__", "__getitem__", "index_put_", "__set__", "_has_compatible_shallow_copy_type"}
@@ -54,7 +55,8 @@ class PretendedCuda(TorchFunctionMode):
         if named in MOVES:
             wanted = {"cpu": CPU, "cuda": CUDA}.get(named, wanted)
             if wanted is not None and wanted != (_place(args[0]) or CPU):
-                found, self.moved = found.clone(), self.moved + (wanted == CUDA)
+                found = found.clone()
+                self.moved = self.moved + (wanted == CUDA)
         place = wanted or (CPU if not tensors else _place(args[0]) if named in CROSSES else next(iter(places), None))
         for one in tree_flatten(found)[0]:
             if isinstance(one, Tensor) and place is not None:

@@ -23,7 +23,13 @@ CONNECT_S_MAX = 5.0
 CALL_S_MAX = 10.0  # for our own thread to do what it is asked
 LINGER_NONE = struct.pack("ii", 1, 0)  # SO_LINGER: closing sends a reset
 
-PASS, CUT, RESET, DELAY, STALL, THROTTLE, REFUSE = "pass", "cut", "reset", "delay", "stall", "throttle", "refuse"
+PASS = "pass"
+CUT = "cut"
+RESET = "reset"
+DELAY = "delay"
+STALL = "stall"
+THROTTLE = "throttle"
+REFUSE = "refuse"
 FAULTS = (CUT, RESET, DELAY, STALL, THROTTLE, REFUSE)
 
 
@@ -39,7 +45,8 @@ class Fault:
 
 def plan(seed: int, seconds: float, proxies: int) -> Iterator[tuple[float, int, Fault]]:
     """When which proxy does what, in the order of time; the last fault ends at `seconds`."""
-    rng, at = random.Random(seed), 0.0
+    rng = random.Random(seed)
+    at = 0.0
     while True:
         at += rng.uniform(0.05, 0.5)
         lasts = rng.uniform(0.1, 3.0)

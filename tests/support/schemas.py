@@ -29,7 +29,8 @@ def models(draw: st.DrawFn) -> tuple[Schema, dict[str, Tensor]]:
     model = {}
     for spec in schema.tensors:
         if spec.dtype in FLOATS:
-            scale, offset = draw(st.sampled_from([0.0, 1e-3, 0.1, 100.0])), draw(st.sampled_from([0.0, 1.0, -30.0]))
+            scale = draw(st.sampled_from([0.0, 1e-3, 0.1, 100.0]))
+            offset = draw(st.sampled_from([0.0, 1.0, -30.0]))
             model[spec.name] = (torch.randn(spec.shape, generator=rng, dtype=torch.float64) * scale + offset).to(spec.dtype)
         else:
             raw = torch.randint(2 if spec.dtype == torch.bool else 256, (spec.size,), dtype=torch.uint8, generator=rng)

@@ -23,7 +23,8 @@ class Watched:
         self.scope = swarm_digest("test") + bytes(16)
         self.world = World(1)
         self.checks = Checks(self.world, LAPTOP, self.scope, 100, overlay=True)
-        self.me, self.author = Identity(b"m" * 32), Identity(b"a" * 32)
+        self.me = Identity(b"m" * 32)
+        self.author = Identity(b"a" * 32)
 
     def offer(self, sequence: int, digest: bytes, *, author: Identity | None = None, size: int = 100) -> SignedOffer:
         who = author or self.author

@@ -28,7 +28,9 @@ class Steps(Protocol):
         """Whether the disk won't do the next step."""
 
 
-_OK, _FULL, _CANNOT_OPEN = sqlite3.SQLITE_OK, sqlite3.SQLITE_FULL, sqlite3.SQLITE_CANTOPEN
+_OK = sqlite3.SQLITE_OK
+_FULL = sqlite3.SQLITE_FULL
+_CANNOT_OPEN = sqlite3.SQLITE_CANTOPEN
 _NO_SYNC, _NO_TRUNCATE, _NO_DELETE = (sqlite3.SQLITE_IOERR | number << 8 for number in (4, 6, 10))
 _OPEN = c.CFUNCTYPE(c.c_int, c.c_void_p, c.c_void_p, c.c_void_p, c.c_int, c.c_void_p)
 _DELETE = c.CFUNCTYPE(c.c_int, c.c_void_p, c.c_char_p, c.c_int)
@@ -94,12 +96,14 @@ class _Wrapper:
     def __init__(self, log: Steps, vfs: Any) -> None:
         self.errors: list[str] = []
         self._log = log
-        self._open, self._delete = _OPEN(vfs.contents.open), _DELETE(vfs.contents.delete)
+        self._open = _OPEN(vfs.contents.open)
+        self._delete = _DELETE(vfs.contents.delete)
         self._paths: dict[int, str] = {}
         self._fresh: set[str] = set()  # whose folder SQLite syncs at the first sync
         self._copies: dict[int, _Methods] = {}
         self._alive: list[Any] = []
-        self.open, self.delete = _OPEN(self._on_open), _DELETE(self._on_delete)
+        self.open = _OPEN(self._on_open)
+        self.delete = _DELETE(self._on_delete)
 
     def _note(self, kind: str, path: str, offset: int = 0, data: bytes = b"") -> None:
         try:
@@ -129,7 +133,9 @@ class _Wrapper:
         if key in self._copies:
             return self._copies[key]
         copy = _Methods.from_buffer_copy(methods.contents)
-        write, truncate, sync = _WRITE(copy.write), _TRUNCATE(copy.truncate), _SYNC(copy.sync)
+        write = _WRITE(copy.write)
+        truncate = _TRUNCATE(copy.truncate)
+        sync = _SYNC(copy.sync)
 
         def on_write(file: int, data: int, count: int, offset: int) -> int:
             if self._log.refuses(self._paths[file]):

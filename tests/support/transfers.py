@@ -14,7 +14,8 @@ from tests.support.core import Bench, blob, digest_of, offer_of
 
 CHUNKS = 6
 BIG = (CHUNKS - 1) * CHUNK_BYTES + 100
-DATA, DIGEST = blob("big", BIG), digest_of("big", BIG)
+DATA = blob("big", BIG)
+DIGEST = digest_of("big", BIG)
 TREE = Tree.of(DATA)
 
 

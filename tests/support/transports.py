@@ -99,7 +99,8 @@ class World(ABC):
 
     async def pair(self, limits: TransportLimits | None = None, other: TransportLimits | None = None) -> tuple[Node, Node]:
         """Two nodes with a link, dialled by the first."""
-        one, two = await self.node(1, limits), await self.node(2, other or limits)
+        one = await self.node(1, limits)
+        two = await self.node(2, other or limits)
         await self.link(one, two)
         return one, two
 

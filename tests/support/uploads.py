@@ -39,7 +39,8 @@ async def settle() -> None:
 @pytest.fixture
 async def link(tmp_path: Path) -> tuple[Uploads, MemoryTransport, Reader, Tree]:
     """Uploads whose transport takes four chunks at a time, and who reads them."""
-    network, reader = MemoryNetwork(), Reader()
+    network = MemoryNetwork()
+    reader = Reader()
     limits = TransportLimits(bulk_queue_bytes_max=4 * (CHUNK_BYTES + 4096))
     ours, theirs = (MemoryTransport(network, bytes([n]) * 32, limits) for n in (1, 2))
     await ours.start(lambda event: None)
@@ -48,7 +49,8 @@ async def link(tmp_path: Path) -> tuple[Uploads, MemoryTransport, Reader, Tree]:
     await settle()
     assert isinstance(reader.events[0], PeerUp)
     data = random.Random(3).randbytes((CHUNKS - 1) * CHUNK_BYTES + 7)
-    tree, blobs = Tree.of(data), Blobs(tmp_path / "blobs", 0)
+    tree = Tree.of(data)
+    blobs = Blobs(tmp_path / "blobs", 0)
     blobs.clear()
     blobs.path(tree.digest).write_bytes(data)
     blobs.own(tree.digest, tree.levels[0])

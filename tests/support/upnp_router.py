@@ -11,7 +11,8 @@ import struct
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-GROUP, PORT = "239.255.255.250", 1900
+GROUP = "239.255.255.250"
+PORT = 1900
 SERVICE = "urn:schemas-upnp-org:service:WANIPConnection:1"
 DEVICE = "urn:schemas-upnp-org:device:InternetGatewayDevice:1"
 DESCRIPTION = f"""<?xml version="1.0"?><root xmlns="urn:schemas-upnp-org:device-1-0"><device>
@@ -27,7 +28,9 @@ class FakeRouter:
     """Answers from `start` to `stop`. `mappings`: outer port → (inner address, inner port, lease)."""
 
     def __init__(self, outer: str = "45.0.1.1", *, permanent_only: bool = False, taken: tuple[int, ...] = ()) -> None:
-        self.outer, self.permanent_only, self.taken = outer, permanent_only, taken
+        self.outer = outer
+        self.permanent_only = permanent_only
+        self.taken = taken
         self.mappings: dict[int, tuple[str, int, int]] = {}
         self.added = 0
         router = self
@@ -84,7 +87,8 @@ class FakeRouter:
 
     def stop(self) -> None:
         """Close everything."""
-        search, self._search = self._search, None
+        search = self._search
+        self._search = None
         self._http.shutdown()
         self._http.server_close()
         for thread in self._threads:

@@ -94,7 +94,8 @@ def _own(status: Status) -> dict[str, Any]:
 
 def _hear_of(member: Status, nodes: Nodes) -> None:
     """Add a member from another node's report, unless its own status or a newer report is known."""
-    before, ago = nodes.get(member["id"], {}), member.get("seconds_ago") or 0
+    before = nodes.get(member["id"], {})
+    ago = member.get("seconds_ago") or 0
     if before.get("own"):
         before["version"] = member.get("version")
     elif before.get("ago", math.inf) > ago and (before or len(nodes) < NODES_MAX):

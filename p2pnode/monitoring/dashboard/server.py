@@ -147,7 +147,9 @@ class Film:
 # this machine.
 
 
-HOST, PORT = "127.0.0.1", 8642  # the page's usual address; IANA has given the port to no service
+# the page's usual address; IANA has given the port to no service
+HOST = "127.0.0.1"
+PORT = 8642
 
 HEADERS: Mapping[str, str] = {
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
@@ -177,7 +179,8 @@ class Address:
             where = f"[{text}]"
         try:
             parts = urlsplit(f"//{where}")
-            host, port = parts.hostname, parts.port
+            host = parts.hostname
+            port = parts.port
         except ValueError:
             host = None
         if not host:
@@ -187,7 +190,8 @@ class Address:
 
 def refusal(path: str, headers: Mapping[str, str], host: str, token: str) -> str:
     """Return why a request to the page at `host` is refused, '' when it isn't."""
-    name, origin = headers.get("Host", ""), headers.get("Origin")
+    name = headers.get("Host", "")
+    origin = headers.get("Origin")
     if not names_this_machine(name, host):
         return "this page isn't known by that name; open it by the machine's address"
     if path not in ("/news", "/do"):  # the page's files
@@ -218,7 +222,9 @@ class Dashboard:
     """Serves the page of `source` at `address` while its block runs. `url`: the page's address, with the secret token."""
 
     def __init__(self, source: Source, address: Address, token: str = "") -> None:
-        self._source, self._address, self._token = source, address, token or secrets.token_urlsafe(16)
+        self._source = source
+        self._address = address
+        self._token = token or secrets.token_urlsafe(16)
         self._files = files()
         self._looked = asyncio.Event()  # set and replaced after each look
         self._looking: asyncio.Task[None] | None = None
@@ -308,7 +314,8 @@ class Dashboard:
         return response
 
     async def _tell(self, response: web.StreamResponse) -> None:
-        place, told = 0, time.monotonic()
+        place = 0
+        told = time.monotonic()
         while not self._ended:
             looked = self._looked
             place, text = self._source.feed.since(place)
@@ -324,7 +331,8 @@ class Dashboard:
                 await self._source.look()
             except Exception:  # the next look may succeed; until then the page shows an old picture
                 log.exception("the page can't be brought up to date")
-            looked, self._looked = self._looked, asyncio.Event()
+            looked = self._looked
+            self._looked = asyncio.Event()
             looked.set()
             await asyncio.sleep(LOOK_S)
 

@@ -75,7 +75,9 @@ async def examine(folder: Path, config: Config | ConfigError, given: Sequence[st
 
 
 async def _examine(case: Case) -> None:
-    folder, config, findings = case.folder, case.config, case.findings
+    folder = case.folder
+    config = case.config
+    findings = case.findings
     findings += await _run("folder", machine.check_folder(folder))
     findings += await _run("disk", machine.check_disk(folder))
     findings += await _run("clock", machine.check_clock(folder, time.time()))
@@ -236,7 +238,8 @@ def read_targets(texts: Sequence[str], ring: Keyring | None) -> tuple[Targets, l
 
 
 def _check(invitation: Invitation, ring: Keyring | None) -> Finding:
-    name, now = f"the invitation to swarm '{invitation.swarm}'", time.time()
+    name = f"the invitation to swarm '{invitation.swarm}'"
+    now = time.time()
     if ring and ring.swarm_id != invitation.swarm_id and not ring.founded:
         text = f"{name} is to another swarm than the one this node belongs to, '{ring.swarm}'"
         return fail("invitation", text, "one data folder belongs to one swarm: use another --data-dir for this one")

@@ -44,7 +44,8 @@ _SECRETS = (KEY_FILE, "swarm.key")  # proves our identity; admits others
 
 def check_folder(folder: Path) -> Iterator[Finding]:
     """Check that the data folder exists, is ours, and is closed to others; the same for its keys."""
-    about, other = str(folder), "choose another with --data-dir"
+    about = str(folder)
+    other = "choose another with --data-dir"
     try:
         found = folder.stat()
     except FileNotFoundError:
@@ -74,12 +75,14 @@ def check_folder(folder: Path) -> Iterator[Finding]:
 
 
 def _rights(mode: int) -> str:
-    writes, reads = mode & (stat.S_IWGRP | stat.S_IWOTH), mode & (stat.S_IRGRP | stat.S_IROTH)
+    writes = mode & (stat.S_IWGRP | stat.S_IWOTH)
+    reads = mode & (stat.S_IRGRP | stat.S_IROTH)
     return "read and write" if writes and reads else "write in" if writes else "read" if reads else "enter"
 
 
 def _check_secret(path: Path) -> Iterator[Finding]:
-    about, chmod = str(path), f"run `chmod {FILE_MODE:o} {path}`"
+    about = str(path)
+    chmod = f"run `chmod {FILE_MODE:o} {path}`"
     try:
         mode = path.stat().st_mode
         if mode & _OTHERS:
@@ -102,7 +105,8 @@ def _check_secret(path: Path) -> Iterator[Finding]:
 
 def check_disk(folder: Path) -> Iterator[Finding]:
     """Check that there is room for a model and the state."""
-    about, there = str(folder), next(filter(Path.exists, (folder, *folder.parents)), "/")
+    about = str(folder)
+    there = next(filter(Path.exists, (folder, *folder.parents)), "/")
     try:
         free = shutil.disk_usage(there).free
     except OSError as error:
@@ -120,7 +124,8 @@ def check_disk(folder: Path) -> Iterator[Finding]:
 def check_descriptors(pid: int | None) -> Iterator[Finding]:
     """Check that our limit on connections fits under the limit on open files, of process `pid` or else of this one."""
     limits = TransportLimits()
-    need, have = files_needed(limits), None
+    need = files_needed(limits)
+    have = None
     if pid is None:
         have = resource.getrlimit(resource.RLIMIT_NOFILE)[1]  # a daemon raises its own limit up to the hard one
     elif sys.platform == "linux":

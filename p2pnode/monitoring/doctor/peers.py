@@ -174,7 +174,8 @@ def _of_failure(id: str, trace: DialTrace, swarm: str) -> Finding:
     text, advice = WORDS.get(fault) or BROKEN.get(trace.failed, ("the connection to {who} fails ({detail})", _LOG))
     if fault == Fault.OTHER_SWARM and trace.failed == Step.PROTOCOL:
         text, advice = NO_MEMBER
-    place, at = parse_dial_target(trace.address), _at(trace)
+    place = parse_dial_target(trace.address)
+    at = _at(trace)
     facts = {
         "address": trace.address, "host": place.host if place else "", "port": place.port if place else 0, "peer": trace.peer,
         "at": at, "who": f"{_short(trace)} at {at}", "agent": f" ({trace.agent})" if trace.agent else "", "swarm": swarm,

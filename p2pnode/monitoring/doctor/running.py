@@ -32,7 +32,8 @@ def check_running(status: Status) -> Iterator[Finding]:
     yield from _check_parts(status)
     yield from _check_peers(status)
     yield from check_nat(status)
-    budget, active = status.get("budget") or {}, status.get("active") or {}
+    budget = status.get("budget") or {}
+    active = status.get("active") or {}
     if text := BUDGET_STATES.get(budget.get("state", "")):
         yield warn("budget", f"{text} until {budget.get('until')}", "raise --budget, or wait")
     if active.get("resting"):
@@ -56,8 +57,10 @@ def check_running(status: Status) -> Iterator[Finding]:
 
 
 def _check_parts(status: Status) -> Iterator[Finding]:
-    trainer, store = status.get("trainer") or {}, status.get("store") or {}
-    state, restarts = str(trainer.get("state", "")), trainer.get("restarts") or 0
+    trainer = status.get("trainer") or {}
+    store = status.get("store") or {}
+    state = str(trainer.get("state", ""))
+    restarts = trainer.get("restarts") or 0
     if state.startswith("failing"):
         text = f"the training process fails again and again ({state.removeprefix('failing: ')})"
         yield fail("trainer", text, "its traceback is in the daemon's log; mend the task, then restart the daemon")
@@ -77,7 +80,8 @@ def _check_parts(status: Status) -> Iterator[Finding]:
 
 
 def _check_peers(status: Status) -> Iterator[Finding]:
-    peers, uptime = status.get("peers"), status.get("uptime_s") or 0.0
+    peers = status.get("peers")
+    uptime = status.get("uptime_s") or 0.0
     if (ago := status.get("identity_in_use_s")) is not None:
         text = f"{ago:.0f} s ago a peer said that another running node has this node's identity"
         advice = "if both still run, stop one, and start it with a new --data-dir; if the other is gone, there is nothing to do"

@@ -24,7 +24,8 @@ class Mlflow:
 
     def record(self, measurements: Measurements) -> None:
         """See `MetricSink.record`."""
-        now, step = round(1000 * time.time()), step_of(measurements)
+        now = round(1000 * time.time())
+        step = step_of(measurements)
         self._client.log_batch(self._run, [Metric(name, float(value), now, step) for name, value in measurements.items()])
 
     def close(self) -> None:

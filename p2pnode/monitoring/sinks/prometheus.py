@@ -62,7 +62,8 @@ class Prometheus(Collector):
         self._newest: Measurements = {}
         registry = CollectorRegistry()
         registry.register(self)
-        self._host, self._answer = host.strip("[]"), make_aiohttp_handler(registry)
+        self._host = host.strip("[]")
+        self._answer = make_aiohttp_handler(registry)
         app = web.Application()
         app.router.add_get("/metrics", self._serve)
         self._server = ExitStack()

@@ -146,7 +146,8 @@ class SinkThread:
                 if sink is None:
                     sink = open_sink(self._name, node, target)
                 sink.record(measurements)
-                self._recorded, self._error = self._recorded + 1, None
+                self._recorded = self._recorded + 1
+                self._error = None
         if sink is not None:
             with self._calling():
                 sink.close()

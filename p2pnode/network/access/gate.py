@@ -55,7 +55,9 @@ from p2pnode.protocols.wire.members import (
 
 VERSION = 1
 ALLOWED_MAX = 1024  # people type these
-INVITED, JOINING, WAITING = "invited", "invited, not let in yet", "waiting for an invitation"
+INVITED = "invited"
+JOINING = "invited, not let in yet"
+WAITING = "waiting for an invitation"
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +77,10 @@ class OpenAccess(OpenGate):
     allowed: tuple[PeerId, ...] = ()
 
     def __init__(self, swarm: str, join: tuple[str, ...] = (), exchange: Exchange = OF_MODELS) -> None:
-        self.swarm, self.join, self.exchange, self.roster = swarm, join, exchange, Roster()
+        self.swarm = swarm
+        self.join = join
+        self.exchange = exchange
+        self.roster = Roster()
 
     @property
     def rendezvous(self) -> bytes:
@@ -103,12 +108,18 @@ class Access:
         join: tuple[str, ...] = (),
         clock: Callable[[], float] = time.time,
     ) -> None:
-        self.identity, self.peer, self.roster, self.join = identity, identity.peer, roster, join
+        self.identity = identity
+        self.peer = identity.peer
+        self.roster = roster
+        self.join = join
         self.changed: Callable[[Change], object] = lambda change: None
         self.admitted: Callable[[PeerId, Invite, bytes], object] = lambda peer, invite, ticket: None
-        self._named, self._clock, self._lock = frozenset(named), clock, threading.Lock()
+        self._named = frozenset(named)
+        self._clock = clock
+        self._lock = threading.Lock()
         invitation = invitation or keyring.invitation
-        self.keyring, self._allowed = keyring, allowed
+        self.keyring = keyring
+        self._allowed = allowed
         self._invitation = invitation if invitation is not None and invitation.secret else None
 
     # --- properties -----------------------------------------------------------------------------------------------------
@@ -173,10 +184,12 @@ class Access:
 
     def verify(self, peer: PeerId, credentials: bytes) -> bytes | None:
         """Return the answer that lets `peer` in, or None to refuse it, which tells it nothing."""
-        keyring, said = self.keyring, _parse(credentials)
+        keyring = self.keyring
+        said = _parse(credentials)
         if said is None or not keyring.keys or not self.allows(peer):
             return None
-        has_all, is_member = self._proves_all(keyring, said, DIALLER, peer), peer in self.roster.members
+        has_all = self._proves_all(keyring, said, DIALLER, peer)
+        is_member = peer in self.roster.members
         invited = self._invitation_behind(keyring, said, peer)
         appeals = self.roster.may_appeal(peer)  # it gets no keys, and the core hears its bans only
         if not (has_all or is_member or invited or peer in self._allowed or appeals):
@@ -187,12 +200,14 @@ class Access:
 
     def _own_invite(self, peer: PeerId) -> tuple[Invite, bytes]:
         """Sign an invitation, and its ticket, for a peer that a person allowed here."""
-        seed, swarm_id = secrets.token_bytes(SEED_BYTES), self.keyring.swarm_id
+        seed = secrets.token_bytes(SEED_BYTES)
+        swarm_id = self.keyring.swarm_id
         return sign_invite(self.identity, swarm_id, seed, 1, int(self._clock())), sign_ticket(seed, swarm_id, peer, self.peer)
 
     def verify_reply(self, peer: PeerId, reply: bytes) -> str:
         """Return '' when `peer` proved to be a member, after taking the keys it gave us; else the reason to refuse it."""
-        keyring, said = self.keyring, _parse(reply)
+        keyring = self.keyring
+        said = _parse(reply)
         if said is None:
             return "the peer's answer makes no sense"
         if not self.allows(peer):
@@ -216,8 +231,10 @@ class Access:
         proofs = [key.id + keyring.prove(key.value, role, self.peer, peer) for key in reversed(keyring.keys)]
         invited = b"\x00"
         if ours is not None:
-            one, proof = ours.invite, keyring.prove(ours.secret, role, self.peer, peer)
-            uses, expires = one.uses.to_bytes(USES_BYTES, "big"), one.expires.to_bytes(EXPIRY_BYTES, "big")
+            one = ours.invite
+            proof = keyring.prove(ours.secret, role, self.peer, peer)
+            uses = one.uses.to_bytes(USES_BYTES, "big")
+            expires = one.expires.to_bytes(EXPIRY_BYTES, "big")
             invited = b"\x01" + one.by + one.key + uses + expires + one.signature + ours.ticket + proof
         head = bytes([VERSION, len(proofs)]) + b"".join(proofs)
         words = head + invited + bytes([len(keys)]) + b"".join(key.encode() for key in keys)
@@ -288,7 +305,8 @@ class Access:
             self.add_key(ban.secret)
         if isinstance(record.said, Admission) and record.said.member == self.peer and self.keyring.invitation is not None:
             with self._lock:  # the invitation is used, with a secret or without
-                self.keyring, self._invitation = replace(self.keyring, invitation=None), None
+                self.keyring = replace(self.keyring, invitation=None)
+                self._invitation = None
             self.changed(Change(keyring=self.keyring))
 
     def _learn(self, keys: tuple[Key, ...]) -> None:
@@ -343,7 +361,8 @@ def _read(words: bytes) -> _GateMessage:
         nonlocal rest
         if count > len(rest):
             raise ValueError("too short")
-        part, rest = rest[:count], rest[count:]
+        part = rest[:count]
+        rest = rest[count:]
         return part
 
     def number(most: int) -> int:
@@ -357,7 +376,9 @@ def _read(words: bytes) -> _GateMessage:
     proofs = {take(KEY_ID_BYTES): take(PROOF_BYTES) for _ in range(number(KEYS_MAX))}
     invited = None
     if number(1):
-        by, key, uses = PeerId(take(PEER_BYTES)), take(INVITATION_KEY_BYTES), int.from_bytes(take(USES_BYTES), "big")
+        by = PeerId(take(PEER_BYTES))
+        key = take(INVITATION_KEY_BYTES)
+        uses = int.from_bytes(take(USES_BYTES), "big")
         expires = int.from_bytes(take(EXPIRY_BYTES), "big")
         invite = Invite(by, key, uses, expires, take(SIGNATURE_BYTES))
         invited = _InvitationProof(invite, take(SIGNATURE_BYTES), take(PROOF_BYTES))

@@ -86,7 +86,8 @@ def join_or_found(config: Config, store: Store, founds: str = FOUNDED) -> Access
     every = [*invitations, *([ring.invitation] if ring.invitation else [])]
     named = {one.peer for one in every} | {peer_from_text(text.rpartition("/p2p/")[2]) for text in plain}
     join = dict.fromkeys([*plain, *(address for one in every for address in one.join)])
-    identity, allowed = Identity(store.seed), store.allowed()
+    identity = Identity(store.seed)
+    allowed = store.allowed()
     return Access(identity, ring, roster_of(store, ring), allowed, invitation=invitation, named=named, join=tuple(join))
 
 
@@ -266,7 +267,9 @@ class Admission:
     """Interface for admitting and banning peers through this node. `addresses`: its own. `post_event`: tells its core."""
 
     def __init__(self, access: Access | OpenAccess, addresses: tuple[str, ...], post_event: Callable[[Event], None]) -> None:
-        self._access, self._addresses, self._post_event = access, addresses, post_event
+        self._access = access
+        self._addresses = addresses
+        self._post_event = post_event
 
     @property
     def invitation(self) -> str | None:
@@ -337,7 +340,8 @@ class Admission:
         """Carry out a request of the control API. Raises ConfigError."""
         match request:
             case {"do": "invite"}:
-                seconds, uses = request.get("seconds", LIFE_S), request.get("uses", USES)
+                seconds = request.get("seconds", LIFE_S)
+                uses = request.get("uses", USES)
                 if isinstance(seconds, int | float) and isinstance(uses, int):
                     return invitation_document(self.invite(seconds, uses))
             case {"do": "allow", "peer": str(peer)}:
@@ -373,7 +377,8 @@ def do_offline(config: Config, request: dict[str, Any]) -> dict[str, Any]:
 
 def _tell_roster(access: Access, event: Event) -> None:
     """Do the core's part in the folder of a node that doesn't run."""
-    turn, sync = Turn(0.0), RosterSync(access.identity, access.roster, LAPTOP, {})
+    turn = Turn(0.0)
+    sync = RosterSync(access.identity, access.roster, LAPTOP, {})
     match event:
         case BanPeers(peers, secret):
             sync.ban(peers, secret, turn)

@@ -42,7 +42,9 @@ EPOCH_JUMP_MAX = 1024  # a key further beyond our newest isn't valid: so no peer
 KEY_ID_BYTES = 4
 PROOF_BYTES = 16
 RENDEZVOUS_BYTES = 20
-DIALLER, LISTENER = b"dialler", b"listener"  # the role of the prover
+# the role of the prover
+DIALLER = b"dialler"
+LISTENER = b"listener"
 
 
 class OldSwarm(ConfigError):
@@ -137,7 +139,8 @@ class Keyring:
 
 def found(identity: Identity, swarm: str, exchange: Exchange = OF_MODELS) -> Keyring:
     """Found a swarm, with its first key."""
-    key, number = Key(1, secrets.token_bytes(KEY_BYTES)), secrets.token_bytes(INVITATION_KEY_BYTES)
+    key = Key(1, secrets.token_bytes(KEY_BYTES))
+    number = secrets.token_bytes(INVITATION_KEY_BYTES)
     return Keyring(swarm, swarm_id_of(identity.peer, number), (key,), founded=number, exchange=exchange)
 
 
@@ -172,7 +175,8 @@ def load(folder: Path) -> Keyring | None:
     """Return the keyring in `swarm.key`; None without that file. Raises ConfigError when others can read it, or it is damaged."""
     path = folder / FILE
     try:
-        mode, text = path.stat().st_mode, path.read_bytes()
+        mode = path.stat().st_mode
+        text = path.read_bytes()
     except FileNotFoundError:
         return None
     except OSError as error:
@@ -195,7 +199,8 @@ def _parse(document: dict[str, Any]) -> Keyring:
         raise ValueError("of a newer version")
     keys = sorted(Key.decode(bytes.fromhex(text)) for text in document["keys"])
     invitation = invitations.decode(document["invitation"]) if document["invitation"] else None
-    swarm, swarm_id = document["swarm"], bytes.fromhex(document["swarm_id"])
+    swarm = document["swarm"]
+    swarm_id = bytes.fromhex(document["swarm_id"])
     if not isinstance(swarm, str) or len(swarm_id) != SWARM_ID_BYTES or len(keys) > KEYS_MAX or not (keys or invitation):
         raise ValueError("out of bounds")
     exchange, founded = (bytes.fromhex(document[key]) for key in ("exchange", "founded"))
@@ -208,7 +213,8 @@ def found_ahead(folder: Path, swarm: str, exchange: Exchange) -> str:
     Returns an invitation without addresses. Raises ConfigError when the folder can't be used.
     """
     prepare_folder(folder)
-    ring, identity = load(folder), Identity(load_seed(folder))
+    ring = load(folder)
+    identity = Identity(load_seed(folder))
     if ring is None or not ring.keys:
         ring = found(identity, swarm, exchange)
         save(folder, ring)

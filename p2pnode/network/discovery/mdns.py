@@ -50,7 +50,9 @@ STRING_BYTES_MAX = 255  # RFC 6763 §6.1
 LABEL_BYTES_MAX = 63  # RFC 1035 §2.3.4
 STRINGS_MAX = 64  # of one text that are read
 PACKET_BYTES_MAX = 2048  # twice the size of our own announcements; reading a packet takes up to 8 ms
-SENDER_BYTES_PER_S, SENDER_BYTES_BURST = 32 * 1024, 256 * 1024  # an honest machine sends a packet a minute, and a few at first
+# an honest machine sends a packet a minute, and a few at first
+SENDER_BYTES_PER_S = 32 * 1024
+SENDER_BYTES_BURST = 256 * 1024
 SENDERS_MAX = 256  # whose packets are counted: a large local network
 REASONS: dict[int | None, str] = {  # why multicast can't be opened, by errno
     errno.EADDRINUSE: "UDP port 5353 is held by a program that doesn't share it; stop that program, or set mdns = false",
@@ -113,7 +115,8 @@ class Mdns:
     async def listen(self, found: Found) -> None:
         """Announce this node and find others, until cancelled. Raises MdnsError when multicast DNS can't be used now."""
         while True:  # a session for each set of interfaces and addresses
-            addresses, end = self._local(), time.monotonic() + SESSION_S_MAX
+            addresses = self._local()
+            end = time.monotonic() + SESSION_S_MAX
             async with self.announced(found):
                 while time.monotonic() < end and self._local() == addresses:
                     found(())
@@ -179,7 +182,10 @@ class MdnsBrowser:
     """Instances of our service that were heard in one session, with their addresses."""
 
     def __init__(self, zeroconf: Zeroconf, instance: str, tag: str, found: Found) -> None:
-        self._zeroconf, self._instance, self._tag, self._found = zeroconf, instance, tag, found
+        self._zeroconf = zeroconf
+        self._instance = instance
+        self._tag = tag
+        self._found = found
         self._known: dict[str, tuple[str, ...]] = {}
         self._waiting: deque[str] = deque()
         self._more = asyncio.Event()

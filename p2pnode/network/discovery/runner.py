@@ -203,7 +203,8 @@ class SourceState:
         if self.error != why:
             log.info("discovery by %s failed: %s", self.name, why)
         self.error = self.last_error = why
-        self.found, self.last_failure = len(self.pushed), time.monotonic()
+        self.found = len(self.pushed)
+        self.last_failure = time.monotonic()
 
 
 class SourceError(Exception):
@@ -223,7 +224,9 @@ class Discovery:
         needs_peers: Callable[[], bool],
         rng: random.Random,
     ) -> None:
-        self._found, self._ask_need, self._rng = found, needs_peers, rng
+        self._found = found
+        self._ask_need = needs_peers
+        self._rng = rng
         self._needs_peers = True
         self._need_arose = asyncio.Event()
         self._states = [SourceState(name, source) for name, source in sources.items()]
@@ -304,8 +307,12 @@ class Discovery:
                 await self._retry_later(state, failures)
                 failures += 1
                 continue
-            failures, repeats, last = 0, repeats + 1 if answer == last else 0, answer
-            state.error, state.found, state.last_success = None, len(answer), time.monotonic()
+            failures = 0
+            repeats = repeats + 1 if answer == last else 0
+            last = answer
+            state.error = None
+            state.found = len(answer)
+            state.last_success = time.monotonic()
             if answer:
                 self._found(answer)
             pause_s = self._pause_s(repeats if self._needs_peers else 16)
@@ -357,7 +364,9 @@ class Discovery:
                 state.pushed[address] = None
             while len(state.pushed) > PUSHED_MAX:
                 del state.pushed[next(iter(state.pushed))]
-            state.error, state.found, state.last_success = None, len(state.pushed), now
+            state.error = None
+            state.found = len(state.pushed)
+            state.last_success = now
             if new:
                 self._found(tuple(new))
 

@@ -79,7 +79,8 @@ async def fetch_first_weights(identity: ProbeIdentity, addresses: Sequence[str],
 
 
 async def _fetch(identity: ProbeIdentity, folder: Path, turn: trio.Lock, fetched: list[bool], connection: SwarmConn) -> bool:
-    peer, gate = peer_from_text(str(connection.muxed_conn.peer_id)), identity.gate
+    peer = peer_from_text(str(connection.muxed_conn.peer_id))
+    gate = identity.gate
     async with turn:  # several addresses may answer
         with trio.fail_after(PIECE_S_MAX):
             own, _ = await trio.to_thread.run_sync(_describe, folder / FIRST_FILE)

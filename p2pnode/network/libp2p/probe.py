@@ -160,7 +160,8 @@ _TIMEOUT_FAULTS = {  # the fault when a step takes too long; BROKEN for the othe
     Step.HELLO: Fault.NO_HELLO,
 }
 
-OPEN, LIMITS = OpenGate(), TransportLimits()
+OPEN = OpenGate()
+LIMITS = TransportLimits()
 
 log = logging.getLogger(__name__)
 
@@ -236,7 +237,9 @@ class _AddressProbe:
                 await disconnect(connection)
 
     def _failed(self, fault: Fault, detail: str) -> None:
-        self.trace.failed, self.trace.fault, self.trace.detail = self.step, fault, detail[:DETAIL_CHARACTERS_MAX]
+        self.trace.failed = self.step
+        self.trace.fault = fault
+        self.trace.detail = detail[:DETAIL_CHARACTERS_MAX]
 
     @contextmanager
     def _step_of(self, step: Step, seconds: float = STEP_S_MAX) -> Iterator[None]:
@@ -273,7 +276,9 @@ class _AddressProbe:
         return connection
 
     async def _examine(self, connection: SwarmConn) -> None:
-        identity, gate, peer = self.identity, self.identity.gate, peer_from_text(self.trace.peer)
+        identity = self.identity
+        gate = self.identity.gate
+        peer = peer_from_text(self.trace.peer)
         await self._echo(connection)
         await self._ping_and_identify(connection)
         if identity.is_linked:

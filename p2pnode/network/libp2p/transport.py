@@ -92,14 +92,17 @@ class Libp2pTransport(Transport):
         rates: Rates | None = None,
         folder: Path | None = None,
     ) -> None:
-        reachability, rates = reachability or Reachability(), rates or Rates()
+        reachability = reachability or Reachability()
+        rates = rates or Rates()
         self.peer = Identity(identity_seed).peer
         self._limits = limits or TransportLimits()
         self._listen = [_listen_address(text) for text in listen]
         self._announce = [_announce_address(text, self.peer) for text in reachability.announce]
         self._upnp = reachability.upnp
         self._thread = TrioThread(f"libp2p-{next(_threads)}")
-        self._events, self._calls = Mailbox(self._wake_asyncio), Mailbox(self._thread.post)  # from trio, and to it
+        # from trio, and to it
+        self._events = Mailbox(self._wake_asyncio)
+        self._calls = Mailbox(self._thread.post)
         emit = lambda item: self._events.post(self._on_trio_event, item)  # noqa: E731
         self._engine = Engine(identity_seed, self._limits, gate or OpenGate(), ByteMeter(rates), emit, self._calls.post)
         self._add_services(reachability, rates)
@@ -145,7 +148,8 @@ class Libp2pTransport(Transport):
 
     def _add_services(self, reachability: Reachability, rates: Rates) -> None:
         """Add the services that run beside the links: relay client and server, AutoNAT, hole punching, DHT."""
-        engine, serves = self._engine, reachability.relay
+        engine = self._engine
+        serves = reachability.relay
         self._via = tuple(map(_helper_address, reachability.via))
         relays = RelayClient(engine)
         engine.dial_circuit = relays.dial_circuit
@@ -248,7 +252,8 @@ class Libp2pTransport(Transport):
         self._on_event = None
         self._addresses = ()
         if self._mapping is not None:
-            mapping, self._mapping = self._mapping, None
+            mapping = self._mapping
+            self._mapping = None
             await asyncio.to_thread(mapping.stop)
         if self._engine_task is not None:
             with contextlib.suppress(BridgeClosed):

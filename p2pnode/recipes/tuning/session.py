@@ -39,8 +39,11 @@ from p2pnode.storage.safetensors import read_header
 
 RANK_MAX = 256
 LAST_ROUNDS = 4  # of entries after the last step: each carries a quarter of the values
-ASK_AGAIN_S, LOOK_S, LOOKS_MAX = 10.0, 1.0, 20
-ANSWER_TOKENS, QUESTION_WORDS = 40, 8
+ASK_AGAIN_S = 10.0
+LOOK_S = 1.0
+LOOKS_MAX = 20
+ANSWER_TOKENS = 40
+QUESTION_WORDS = 8
 PLAIN_CHAT = "{% for m in messages %}{{ m.content }}{{ eos_token if m.role == 'assistant' else '\n' }}{% endfor %}"
 
 
@@ -153,7 +156,8 @@ class Friend(Swarm):
 
 class _Steps(TrainerCallback):  # type: ignore[misc]
     def __init__(self, swarm: Swarm, on_step: Callable[[], None]) -> None:
-        self._swarm, self._on_step = swarm, on_step
+        self._swarm = swarm
+        self._on_step = on_step
 
     def on_step_end(self, *args: object, **others: object) -> None:
         self._swarm.step()
@@ -166,7 +170,9 @@ class Session:
     def __init__(
         self, swarm: Swarm, tokeniser: Any, examples: tuple[list[Example], list[Example]], out: Path, **options: Any
     ) -> None:
-        self.swarm, self.tokeniser, self._out = swarm, tokeniser, out
+        self.swarm = swarm
+        self.tokeniser = tokeniser
+        self._out = out
         self._model: Any = swarm.model
         self._asked = examples[1][0]
         dtype = next(swarm.model.parameters()).dtype
@@ -215,7 +221,9 @@ class Session:
 
     def hand_in(self) -> None:
         """Publish the rest of what was learned, and then nothing more."""
-        last, rounds, looks = None, -1, 0
+        last = None
+        rounds = -1
+        looks = 0
         while rounds < LAST_ROUNDS and looks < LOOKS_MAX:  # no entry comes once all is handed in
             self.swarm.idle(LOOK_S / 2)
             entries = self.swarm.status()["ledger"]["own_steps"]
@@ -242,7 +250,8 @@ class Session:
     @contextmanager
     def _mine(self) -> Iterator[None]:
         """Show the adapter in `mine/`, once there is one."""
-        own, saved = self.swarm.show_merged(), self._out / "mine" / "adapter_model.safetensors"
+        own = self.swarm.show_merged()
+        saved = self._out / "mine" / "adapter_model.safetensors"
         self.swarm.show_own(own)
         try:
             if saved.exists():

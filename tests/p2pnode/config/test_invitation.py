@@ -182,7 +182,8 @@ def test_a_pdf_joins_two_letters_into_one() -> None:
 
 
 def test_all_invitations_of_a_text_are_found() -> None:
-    first, second = encode(ONE), encode(replace(ONE, seed=b"another one key!"))
+    first = encode(ONE)
+    second = encode(replace(ONE, seed=b"another one key!"))
     assert read_join(f"New: {broken(second, 60, chr(10))}\n> Old: {first}\n> damaged: {first[:-1]}") == (second, first)
 
 
@@ -215,7 +216,8 @@ def test_a_part_without_its_beginning_is_not_quoted(part: slice) -> None:
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "latin-1"])
 def test_it_is_read_from_a_file(tmp_path: Path, encoding: str) -> None:
-    file, address = tmp_path / "invitation.txt", f"/ip4/192.0.2.7/tcp/4001/p2p/{peer_text(PEER)}"
+    file = tmp_path / "invitation.txt"
+    address = f"/ip4/192.0.2.7/tcp/4001/p2p/{peer_text(PEER)}"
     for text, found in (
         (encode(ONE), encode(ONE)),
         (f"Für Zoë:\r\n{broken(encode(ONE), 70, chr(10))}", encode(ONE)),

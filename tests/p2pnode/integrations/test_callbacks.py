@@ -24,7 +24,9 @@ def test_lightnings_averaged_weights_are_the_result(is_own: bool, tmp_path: Path
     class Net(lightning.LightningModule):  # type: ignore[misc, name-defined]
         def __init__(self) -> None:
             super().__init__()
-            self.layer, self.norm = nn.Linear(8, 3), nn.BatchNorm1d(3)  # SWA ends with an epoch for the statistics
+            # SWA ends with an epoch for the statistics
+            self.layer = nn.Linear(8, 3)
+            self.norm = nn.BatchNorm1d(3)
 
         def training_step(self, batch: Any, index: int) -> Tensor:
             return nn.functional.cross_entropy(self.norm(self.layer(batch[0])), batch[1])
@@ -51,7 +53,8 @@ def test_lightnings_averaged_weights_are_the_result(is_own: bool, tmp_path: Path
     def averaging() -> Any:
         return Halves() if is_own else lightning.callbacks.StochasticWeightAveraging(swa_lrs=0.1, swa_epoch_start=2)
 
-    averaged, ours = fitted(averaging()), SwarmCallback("averaged", data_dir=tmp_path / "node", config=ALONE)
+    averaged = fitted(averaging())
+    ours = SwarmCallback("averaged", data_dir=tmp_path / "node", config=ALONE)
     assert not torch.allclose(averaged, fitted(), atol=1e-3)
     found = fitted(averaging(), ours)
     assert torch.allclose(found, averaged, atol=1e-4)

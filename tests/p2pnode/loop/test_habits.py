@@ -93,7 +93,8 @@ def test_ctrl_c_waits_for_the_end_of_a_change() -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("protocol", ["models", "sparse"])
 def test_a_cell_that_is_interrupted_and_run_again(protocol: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    config, model = {**ALONE, "protocol": protocol}, network()
+    config = {**ALONE, "protocol": protocol}
+    model = network()
     first = p2pnode.join(model, data_dir=tmp_path / "n", config=config)
     assert not capsys.readouterr().err, "nothing has changed"
     for calls in range(1, 200, 5):
@@ -116,7 +117,8 @@ def test_a_cell_that_is_interrupted_and_run_again(protocol: str, tmp_path: Path,
 
 @pytest.mark.long
 def test_a_merge_that_is_taken_back_names_the_peer(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    ours, theirs = network(), network()
+    ours = network()
+    theirs = network()
     with (
         p2pnode.join(theirs, data_dir=tmp_path / "bob", config={**ALONE, "name": "bob", "protocol": "models"}) as bob,
         p2pnode.join(ours, invitation=bob.invite(), data_dir=tmp_path / "us", config=ALONE) as us,
@@ -140,7 +142,8 @@ def test_a_fast_loop_gets_the_merged_model_or_is_told_that_it_doesnt(
     protocol: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A small model is many rounds ahead within milliseconds. `merged` then gave the loop's own model, in silence."""
-    ours, theirs = network(), network()
+    ours = network()
+    theirs = network()
     with (
         p2pnode.join(theirs, data_dir=tmp_path / "bob", config={**ALONE, "protocol": protocol}) as bob,
         p2pnode.join(ours, invitation=bob.invite(), data_dir=tmp_path / "us", config=ALONE) as us,

@@ -41,8 +41,11 @@ def adapted(seed: int, dtype: torch.dtype) -> nn.Sequential:
 def test_a_newcomer_with_another_seed_and_precision_learns_from_the_founder(
     protocol: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    ours, theirs, config = adapted(1, torch.float32), adapted(2, torch.bfloat16), {**ALONE, "cycle_s": 0.05}
-    optimizer, inputs = torch.optim.SGD(ours[1].parameters(), 0.1), torch.randn(32, 64)
+    ours = adapted(1, torch.float32)
+    theirs = adapted(2, torch.bfloat16)
+    config = {**ALONE, "cycle_s": 0.05}
+    optimizer = torch.optim.SGD(ours[1].parameters(), 0.1)
+    inputs = torch.randn(32, 64)
     with (
         p2pnode.join(ours, data_dir=tmp_path / "a", config={**config, "protocol": protocol}) as founder,
         p2pnode.join(theirs, invitation=founder.invite(), data_dir=tmp_path / "b", config=config) as newcomer,
@@ -66,7 +69,8 @@ def test_a_newcomer_with_another_seed_and_precision_learns_from_the_founder(
 def test_a_daemon_takes_over_a_loops_first_weights_and_a_stranger_gets_none(tmp_path: Path) -> None:
     model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))  # that of the task `digits`
     with p2pnode.join(model, data_dir=tmp_path / "a", config=ALONE) as founder:
-        forged, seed = replace(decode(founder.invite()), secret=bytes(16)), os.urandom(32)
+        forged = replace(decode(founder.invite()), secret=bytes(16))
+        seed = os.urandom(32)
         gate = Access(Identity(seed), Keyring(forged.swarm, forged.swarm_id, (), forged), Roster(forged.swarm_id))
         assert not asyncio.run(fetch_first_weights(ProbeIdentity(seed, b"", gate=gate), forged.join, tmp_path))
         assert not (tmp_path / FOUNDERS_FILE).exists()
@@ -84,7 +88,8 @@ def test_a_daemon_takes_over_a_loops_first_weights_and_a_stranger_gets_none(tmp_
 def test_a_newcomer_whose_inviter_was_off_takes_the_weights_over_at_its_next_start(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    ours, theirs = adapted(1, torch.float32), adapted(2, torch.float32)
+    ours = adapted(1, torch.float32)
+    theirs = adapted(2, torch.float32)
     with p2pnode.join(ours, data_dir=tmp_path / "a", config=ALONE) as founder:
         invitation = founder.invite()
     with p2pnode.join(theirs, invitation=invitation, data_dir=tmp_path / "b", config=ALONE) as newcomer:

@@ -56,7 +56,8 @@ class Loop:
         resume: bool = True,
         saved: Path | None = None,
     ) -> None:
-        self.log, self._wish = log_id(PeerId(bytes([author]) * 32), 0), wish
+        self.log = log_id(PeerId(bytes([author]) * 32), 0)
+        self._wish = wish
         self.model = nn.Linear(weights, 1, bias=False, dtype=dtype)
         nn.init.constant_(self.model.weight, begins)
         ours, node = socket.socketpair()
@@ -133,7 +134,8 @@ def test_two_loops_hand_in_what_they_learn_and_share_one_model(two: tuple[Loop, 
 def test_a_loop_without_steps_hands_in_the_rest_and_then_nothing(two: tuple[Loop, Loop]) -> None:
     one, _ = two
     one.ask(TrainLocally(0, 1, authors=2))
-    one.step, sent = one.loop.idle, 1
+    one.step = one.loop.idle
+    sent = 1
     while one.ask(TrainLocally(sent, 1, authors=2)).codes:
         sent += 1
         assert sent < 200
@@ -168,7 +170,8 @@ def test_a_round_of_a_large_model_takes_a_few_looks_at_it_however_many_its_entri
     """With one for each entry T5-small, which has 231 in a round, handed in nothing for minutes."""
     entries = 20
     with ExitStack() as stack:
-        one, done = Loop(1, 1.0, tmp_path, stack, weights=entries * SLICE).restore(), threading.Event()
+        one = Loop(1, 1.0, tmp_path, stack, weights=entries * SLICE).restore()
+        done = threading.Event()
         stack.callback(done.set)
         threading.Thread(target=lambda: all(one.step() is None for _ in iter(done.is_set, True)), daemon=True).start()
         with Elements() as computed:

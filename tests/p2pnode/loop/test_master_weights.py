@@ -77,7 +77,8 @@ def same(one: dict[str, Tensor], other: dict[str, Tensor]) -> bool:
 )  # fmt: skip
 def test_a_resumed_model_a_merge_and_its_undoing_last(optimizer: Callable[[nn.Module], Step], dtype: torch.dtype) -> None:
     model, loop = looped(dtype)
-    step, resumed = optimizer(model), {name: torch.randn_like(value) for name, value in loop.copy().items()}
+    step = optimizer(model)
+    resumed = {name: torch.randn_like(value) for name, value in loop.copy().items()}
     loop.put(resumed)
     step()
     assert same(loop.copy(), resumed)
@@ -93,8 +94,10 @@ def test_a_resumed_model_a_merge_and_its_undoing_last(optimizer: Callable[[nn.Mo
 
 def test_moments_and_the_optimizer_of_an_equal_model_stay_as_they_are() -> None:
     model, loop = looped(torch.float32)
-    ours, twin = Adagrad(model.parameters()), copy.deepcopy(model)
-    theirs, before = InState(twin), loop.copy()
+    ours = Adagrad(model.parameters())
+    twin = copy.deepcopy(model)
+    theirs = InState(twin)
+    before = loop.copy()
     theirs.step()
     loop.add(changes(loop), {})
     theirs.step()
@@ -121,14 +124,16 @@ def test_masters_in_two_places_get_a_merge_once() -> None:
     model, loop = looped(torch.float16)
     optimizer = SGD([value.detach().float() for value in model.parameters()])
     vars(optimizer)["masters"] = optimizer.param_groups[0]["params"]
-    before, change = loop.copy(), changes(loop)
+    before = loop.copy()
+    change = changes(loop)
     loop.add(change, {})
     assert same(loop.copy(), {name: before[name] + change[name] for name in before})
 
 
 def test_an_equal_model_in_the_same_optimizer_stays_as_it_is() -> None:
     model, loop = looped(torch.float32)
-    twin, before = copy.deepcopy(model), loop.copy()
+    twin = copy.deepcopy(model)
+    before = loop.copy()
     _optimizer = SGD([*model.parameters(), *twin.parameters()])
     loop.add(changes(loop), {})
     assert same(dict(twin.state_dict()), before)
@@ -136,7 +141,8 @@ def test_an_equal_model_in_the_same_optimizer_stays_as_it_is() -> None:
 
 def test_slow_weights_that_agree_in_their_first_values_undo_no_training() -> None:
     model = nn.Embedding(3, 4, padding_idx=0)
-    loop, optimizer = LoopModel(model, frozenset({"weight"})), SGD(model.parameters())
+    loop = LoopModel(model, frozenset({"weight"}))
+    optimizer = SGD(model.parameters())
     optimizer.state[model.weight]["slow"] = model.weight.detach().clone()
     for _ in range(2):
         loop.add(changes(loop), {})
@@ -147,7 +153,8 @@ def test_slow_weights_that_agree_in_their_first_values_undo_no_training() -> Non
 
 def test_equal_layers_get_their_own_masters_in_any_order() -> None:
     model, loop = looped(torch.float16)
-    optimizer, resumed = InState(model), {name: torch.randn_like(value) for name, value in loop.copy().items()}
+    optimizer = InState(model)
+    resumed = {name: torch.randn_like(value) for name, value in loop.copy().items()}
     optimizer.param_groups[0]["params"].reverse()
     optimizer.step()
     loop.put(resumed)
@@ -156,7 +163,8 @@ def test_equal_layers_get_their_own_masters_in_any_order() -> None:
 
 
 def test_the_search_leaves_other_threads_alone() -> None:
-    (_, loop), done = looped(torch.float32), threading.Event()
+    (_, loop) = looped(torch.float32)
+    done = threading.Event()
 
     def build() -> None:
         while not done.is_set():

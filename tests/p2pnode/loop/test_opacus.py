@@ -35,7 +35,8 @@ def private_loop(**options: Any) -> tuple[Any, ...]:
     from opacus import PrivacyEngine
 
     torch.manual_seed(0)
-    model, engine = nn.Linear(8, 2), PrivacyEngine(accountant="rdp")
+    model = nn.Linear(8, 2)
+    engine = PrivacyEngine(accountant="rdp")
     loader = DataLoader(TensorDataset(torch.randn(640, 8), torch.arange(640) % 2), 32, generator=torch.Generator().manual_seed(0))
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     return engine, *engine.make_private(
@@ -47,7 +48,9 @@ def private_loop(**options: Any) -> tuple[Any, ...]:
 def test_peers_get_the_steps_within_the_budget_and_no_later_one(
     protocol: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    (engine, model, optimizer, loader), theirs, config = private_loop(), nn.Linear(8, 2), {**ALONE, "cycle_s": 0.05}
+    (engine, model, optimizer, loader) = private_loop()
+    theirs = nn.Linear(8, 2)
+    config = {**ALONE, "cycle_s": 0.05}
     private = {**config, "private": {"epsilon": 3}}
     with (
         p2pnode.join(theirs, data_dir=tmp_path / "lab", config={**config, "protocol": protocol}) as lab,
@@ -106,7 +109,8 @@ def test_a_daemon_sends_no_model_of_a_later_loop_that_is_beyond_the_budget(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The round that found the budget spent had no steps, but published the model that the loop had come with."""
-    theirs, config = nn.Linear(8, 2), {**ALONE, "protocol": "models", "cycle_s": 0.05}
+    theirs = nn.Linear(8, 2)
+    config = {**ALONE, "protocol": "models", "cycle_s": 0.05}
     with (
         p2pnode.join(theirs, "test", data_dir=tmp_path / "lab", config=config) as lab,
         closing(Daemon(tmp_path / "clinic", task="own-loop", join=[lab.invite()], private={"epsilon": 2})) as daemon,
@@ -120,7 +124,8 @@ def test_a_daemon_sends_no_model_of_a_later_loop_that_is_beyond_the_budget(
         second = private_loop()
         make_steps(second, 250)
         second[1]._module.bias.data += 50  # as if it had learned a secret
-        biases, merge = [0.0], Merger.merge
+        biases = [0.0]
+        merge = Merger.merge
 
         def overheard(merger: Merger, host: Any, weight: float, received: Any, **how: bool) -> Any:
             if host is lab._trainer:
@@ -181,7 +186,8 @@ def test_steps_count_after_the_clock_went_back(tmp_path: Path, monkeypatch: pyte
 
 
 def test_steps_that_may_count_twice_are_named(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    first, second = private_loop(), private_loop()
+    first = private_loop()
+    second = private_loop()
     make_steps(first, 5)
     for _ in range(2):  # as a notebook's cell that is run again
         assert steps_in(spent_by(first, tmp_path, lambda: None).history) == 5

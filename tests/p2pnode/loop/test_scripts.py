@@ -45,9 +45,11 @@ def test_loops_that_each_know_half_of_the_classes_learn_all(
     """Examples of the documents, as they stand: a plain loop, a job of two processes, and stock scripts."""
     if find_spec(package) is None:  # to import it takes seconds
         pytest.skip("pip install --no-deps -r constraints-frameworks.txt")
-    one, said = tmp_path / "a", tmp_path / "said"
+    one = tmp_path / "a"
+    said = tmp_path / "said"
     with forked(run_script, EXAMPLES / f"{name}.py", "0", one, said=tmp_path / "first", **ENDLESS, **OFTEN) as first:
-        arguments, count = ("1", tmp_path / "b", invitation_of(one, first)), 2 if other == "several_gpus" else 1
+        arguments = ("1", tmp_path / "b", invitation_of(one, first))
+        count = 2 if other == "several_gpus" else 1
         for times in (1, 2, 4, 8, 16):  # on a slow machine the loop may end before its node has met the other
             longer = {name: times * value for name, value in amount.items()}
             with forked(run_script, EXAMPLES / f"{other}.py", *arguments, said=said, count=count, **longer, **OFTEN) as learner:
@@ -63,7 +65,9 @@ def test_loops_that_each_know_half_of_the_classes_learn_all(
 def test_loops_learn_from_each_other_by_sparse_updates(tmp_path: Path) -> None:
     """The same plain loop, each with half of the classes. Both have one model."""
     often = {key: value for key, value in OFTEN.items() if key != "P2PNODE_LOCAL_STEPS"}
-    one, two, settings = tmp_path / "a", tmp_path / "b", {**ENDLESS, **often, "P2PNODE_PROTOCOL": "sparse"}
+    one = tmp_path / "a"
+    two = tmp_path / "b"
+    settings = {**ENDLESS, **often, "P2PNODE_PROTOCOL": "sparse"}
     with forked(run_script, EXAMPLES / "own_loop.py", "0", one, said=tmp_path / "first", **settings) as first:
         arguments = ("1", two, invitation_of(one, first))
         with forked(run_script, EXAMPLES / "own_loop.py", *arguments, said=tmp_path / "second", **settings):
@@ -119,7 +123,9 @@ def take_part(kind: str, folder: Path) -> None:
     ranks = Ranks.of(model)
     assert ranks is not None
     assert ranks.sharded == (kind == "fsdp")
-    loop, schema, finished = LoopModel(model, names, ranks), tensors.schema_of(model, names), threading.Event()
+    loop = LoopModel(model, names, ranks)
+    schema = tensors.schema_of(model, names)
+    finished = threading.Event()
     first = loop.copy()
     assert all(torch.equal(first[name], value) for name, value in start.items())
     if ranks.leads:

@@ -64,7 +64,8 @@ async def in_a_notebook(work: Callable[[], dict[str, Any]]) -> dict[str, Any]:
 @pytest.fixture(scope="module")
 def after_one_run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, dict[str, torch.Tensor]]]:
     """The data folder of a loop that made 200 steps, and its model."""
-    folder, model = tmp_path_factory.mktemp("loop") / "node", network()
+    folder = tmp_path_factory.mktemp("loop") / "node"
+    model = network()
     with p2pnode.join(model, "greenhouse", samples=200, data_dir=folder, config=ALONE) as swarm:
         assert swarm.invite().startswith("p2pnode1")
         trained(model, swarm, 200)
@@ -173,7 +174,9 @@ async def test_a_daemon_that_runs_by_itself_takes_one_loop_after_the_other(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """`p2pnode run --task own-loop`: the node stays when a loop leaves, and tells the next one where the last has been."""
-    config, model, started = Config(task="own-loop", data_dir=tmp_path, swarm="greenhouse", **ALONE), network(), asyncio.Event()
+    config = Config(task="own-loop", data_dir=tmp_path, swarm="greenhouse", **ALONE)
+    model = network()
+    started = asyncio.Event()
     monkeypatch.setattr(model_files, "write_blob", lambda folder, pieces: (time.sleep(0.2), write_blob(folder, pieces))[1])
     monkeypatch.setattr(p2pnode.node.daemon, "START_S_MAX", 0.1)
     others = {*threading.enumerate()}

@@ -58,7 +58,8 @@ def test_a_line_that_a_kill_has_cut_is_skipped_and_then_removed(tmp_path: Path) 
 
 def test_a_reader_gets_each_row_once_while_files_change_their_names(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(history, "FILE_BYTES_MAX", 1000)
-    reader, got = Reader(tmp_path), []
+    reader = Reader(tmp_path)
+    got = []
     assert reader.new() == []
     for number in range(200):
         history.append(tmp_path, [row(number)])

@@ -51,7 +51,8 @@ async def test_a_dial_brings_the_link_up_on_both_sides(world: World) -> None:
 
 
 async def test_a_dial_takes_the_peer_from_the_address_or_the_address_from_the_peer(world: World) -> None:
-    one, two = await world.node(1), await world.node(2)
+    one = await world.node(1)
+    two = await world.node(2)
     one.transport.dial(None, two.transport.addresses)
     await one.next(PeerUp)
     one.transport.hangup(two.peer, "once more")
@@ -145,14 +146,16 @@ async def test_a_frame_above_the_receivers_cap_closes_the_link(world: World, bul
 
 
 async def test_sending_without_a_link_is_false(world: World) -> None:
-    one, two = await world.node(1), await world.node(2)
+    one = await world.node(1)
+    two = await world.node(2)
     assert not one.transport.send(two.peer, b"")
     one.transport.hangup(two.peer, "nothing to hang up")
     assert one.transport.traffic() == {}
 
 
 async def test_failed_dials_say_why(world: World) -> None:
-    one, two = await world.node(1), await world.node(2)
+    one = await world.node(1)
+    two = await world.node(2)
     stranger = (await world.node(3)).peer
     where = two.transport.addresses[0].partition("/p2p/")[0]
     tries = [
@@ -184,7 +187,8 @@ async def test_failed_dials_say_why(world: World) -> None:
 
 
 async def test_two_dials_at_once_to_one_peer_bring_one_link_and_one_failure(world: World) -> None:
-    one, two = await world.node(1), await world.node(2)
+    one = await world.node(1)
+    two = await world.node(2)
     one.transport.dial(two.peer, two.transport.addresses)
     one.transport.dial(two.peer, two.transport.addresses)
     await one.next(PeerUp)
@@ -193,7 +197,8 @@ async def test_two_dials_at_once_to_one_peer_bring_one_link_and_one_failure(worl
 
 
 async def test_a_dial_tries_the_next_address(world: World) -> None:
-    one, two = await world.node(1), await world.node(2)
+    one = await world.node(1)
+    two = await world.node(2)
     one.transport.dial(two.peer, (world.nowhere(), "garbage", *two.transport.addresses))
     await one.next(PeerUp)
     assert one.all(DialFailed) == []
@@ -210,7 +215,8 @@ async def test_a_dial_to_a_silent_peer_ends_at_its_deadline(world: World) -> Non
 
 
 async def test_dials_from_both_sides_end_in_one_link(world: World) -> None:
-    one, two = await world.node(1), await world.node(2)
+    one = await world.node(1)
+    two = await world.node(2)
     for number in range(1, 11):
         one.transport.dial(two.peer, two.transport.addresses)
         two.transport.dial(one.peer, one.transport.addresses)
@@ -220,7 +226,8 @@ async def test_dials_from_both_sides_end_in_one_link(world: World) -> None:
         two.transport.send(one.peer, b"%d" % number)
         await one.until(lambda: Frame(two.peer, b"%d" % number) in one.events)  # noqa: B023
         await two.until(lambda: Frame(one.peer, b"%d" % number) in two.events)  # noqa: B023
-        ours, theirs = one.all(PeerUp)[-1], two.all(PeerUp)[-1]
+        ours = one.all(PeerUp)[-1]
+        theirs = two.all(PeerUp)[-1]
         assert ours.dialled != theirs.dialled, "both sides hold the same connection"
         assert list(one.transport.traffic()) == [two.peer]
         assert list(two.transport.traffic()) == [one.peer]
@@ -302,7 +309,8 @@ async def test_a_killed_peer_is_down(world: World) -> None:
 
 
 async def test_a_failing_handler_breaks_nothing(world: World, caplog: pytest.LogCaptureFixture) -> None:
-    one, two = await world.node(1), await world.node(2)
+    one = await world.node(1)
+    two = await world.node(2)
     record = Node.__call__
 
     class Clumsy(Node):

@@ -57,7 +57,8 @@ async def world(request: pytest.FixtureRequest) -> AsyncIterator[World]:
 
 async def meet(world: World, ours: Guard, theirs: Guard) -> tuple[Node, Node]:
     """Let a node with gate `ours` dial one with `theirs`."""
-    one, two = await world.node(1, gate=ours), await world.node(2, gate=theirs)
+    one = await world.node(1, gate=ours)
+    two = await world.node(2, gate=theirs)
     one.transport.dial(two.peer, two.transport.addresses)
     return one, two
 
@@ -75,7 +76,8 @@ async def refused(one: Node, two: Node) -> str:
 
 async def test_what_is_said_at_the_gate_arrives_whole_and_names_the_right_peers(world: World) -> None:
     every_byte = bytes(range(256)) * (GATE_BYTES_MAX // 256)
-    ours, theirs = Guard(knocks=every_byte), Guard(answers=every_byte[::-1])
+    ours = Guard(knocks=every_byte)
+    theirs = Guard(answers=every_byte[::-1])
     one, two = await meet(world, ours, theirs)
     await one.next(PeerUp)
     await two.next(PeerUp)
@@ -117,7 +119,8 @@ async def test_a_gate_that_doesn_t_trust_who_let_us_in_ends_it_on_both_sides(wor
 
 
 async def test_swarms_with_different_tags_never_meet(world: World) -> None:
-    ours, theirs = Guard(tag="0123456789abcdef"), Guard(tag="fedcba9876543210")
+    ours = Guard(tag="0123456789abcdef")
+    theirs = Guard(tag="fedcba9876543210")
     one, two = await meet(world, ours, theirs)
     assert "another swarm" in await refused(one, two)
     assert ours.of("credentials") == theirs.of("verify") == [], "nothing of the swarm was said"
@@ -136,7 +139,8 @@ async def test_the_same_tag_meets(world: World) -> None:
 
 
 async def test_whom_we_shut_out_we_don_t_dial(world: World) -> None:
-    ours, theirs = Guard(welcomes=False), Guard()
+    ours = Guard(welcomes=False)
+    theirs = Guard()
     one, two = await meet(world, ours, theirs)
     assert await refused(one, two) == BANNED
     assert ours.of("credentials") == []
@@ -152,7 +156,8 @@ async def test_who_is_shut_out_is_not_heard(world: World) -> None:
 
 
 async def test_more_than_fits_through_the_gate_harms_nobody(world: World, caplog: pytest.LogCaptureFixture) -> None:
-    ours, theirs = Guard(knocks=bytes(GATE_BYTES_MAX + 1)), Guard()
+    ours = Guard(knocks=bytes(GATE_BYTES_MAX + 1))
+    theirs = Guard()
     with caplog.at_level(logging.CRITICAL):
         one, two = await meet(world, ours, theirs)
         assert await refused(one, two)
@@ -162,7 +167,8 @@ async def test_more_than_fits_through_the_gate_harms_nobody(world: World, caplog
 
 
 async def test_an_answer_that_doesn_t_fit_harms_nobody(world: World, caplog: pytest.LogCaptureFixture) -> None:
-    ours, theirs = Guard(), Guard(answers=bytes(GATE_BYTES_MAX + 1))
+    ours = Guard()
+    theirs = Guard(answers=bytes(GATE_BYTES_MAX + 1))
     with caplog.at_level(logging.CRITICAL):
         one, two = await meet(world, ours, theirs)
         assert await refused(one, two)
@@ -173,7 +179,8 @@ async def test_an_answer_that_doesn_t_fit_harms_nobody(world: World, caplog: pyt
 
 async def test_both_sides_dial_at_once_through_gates(world: World) -> None:
     gates = Guard(tag="0123456789abcdef"), Guard(tag="0123456789abcdef")
-    one, two = await world.node(1, gate=gates[0]), await world.node(2, gate=gates[1])
+    one = await world.node(1, gate=gates[0])
+    two = await world.node(2, gate=gates[1])
     one.transport.dial(two.peer, two.transport.addresses)
     two.transport.dial(one.peer, one.transport.addresses)
     await one.until(lambda: one.transport.send(two.peer, b"1"))

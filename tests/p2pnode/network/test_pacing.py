@@ -72,7 +72,8 @@ def test_a_process_that_stood_still_loses_no_more_than_that_and_makes_up_for_no_
     links: int, stall_s: float
 ) -> None:
     made = crossings(Pacer(200_000), links, 25.0, random.Random(1), stall=(7.0, 7.0 + stall_s))
-    sent, whole = sum(size for now, _, size in made if now <= 20), 200_000 * 20
+    sent = sum(size for now, _, size in made if now <= 20)
+    whole = 200_000 * 20
     assert sent >= 0.98 * (whole - 200_000 * max(0.0, stall_s - BURST_S))
     assert sent <= 1.02 * (whole - 200_000 * max(0.0, stall_s - BURST_S - 2 * links * PIECE_S))
     assert most_in_a_window(made, 7.0) <= 1.05 * 200_000 * WINDOW_S
@@ -94,7 +95,8 @@ def test_links_take_turns() -> None:
 
 def test_an_idle_time_saves_up_a_tenth_of_a_second_only() -> None:
     pacer = Pacer(1_000_000)
-    size, burst = piece_bytes(1_000_000, 65_000), 0
+    size = piece_bytes(1_000_000, 65_000)
+    burst = 0
     while pacer.book(size, 3_600.0) == 0.0:
         burst += size
     assert burst <= (BURST_S + PIECE_S) * 1_000_000 + size
@@ -102,7 +104,9 @@ def test_an_idle_time_saves_up_a_tenth_of_a_second_only() -> None:
 
 @given(st.lists(st.tuples(st.sampled_from(["book", "spend"]), st.integers(1, 10**6), st.floats(0, 3)), max_size=50))
 def test_what_is_given_back_never_counts(steps: list[tuple[str, int, float]]) -> None:
-    one, two, now = Pacer(100_000), Pacer(100_000), 0.0
+    one = Pacer(100_000)
+    two = Pacer(100_000)
+    now = 0.0
     for kind, size, pause in steps:
         now += pause
         for pacer in (one, two):

@@ -68,7 +68,8 @@ async def round_trips(one: Node, two: Node, count: int, meanwhile: Callable[[], 
     took = []
     for _ in range(count):
         meanwhile()
-        number, began = next(_numbers), time.perf_counter()
+        number = next(_numbers)
+        began = time.perf_counter()
         one.transport.send(two.peer, b"ping%d" % number)
         await one.until(lambda: one.events[-1] == Frame(two.peer, b"pong%d" % number))  # noqa: B023
         took.append(time.perf_counter() - began)
@@ -79,7 +80,8 @@ async def round_trips(one: Node, two: Node, count: int, meanwhile: Callable[[], 
 async def test_talk_goes_round_quickly_beside_a_model_to_the_same_peer(
     world: World, record_property: Callable[[str, object], None]
 ) -> None:
-    one, two = await world.node(1), await echo(world, 2)
+    one = await world.node(1)
+    two = await echo(world, 2)
     await meet(one, two)
     queued = 0
 
@@ -99,7 +101,8 @@ async def test_talk_goes_round_quickly_beside_a_model_to_the_same_peer(
 
 
 async def test_peers_that_read_nothing_cost_the_others_no_time(world: World) -> None:
-    one, two = await world.node(1), await echo(world, 2)
+    one = await world.node(1)
+    two = await echo(world, 2)
     await meet(one, two)
     before = await round_trips(one, two, 100)
     for number in (3, 4):

@@ -50,7 +50,8 @@ def wire(node: Node) -> tuple[int, int]:
 
 def over(samples: list[tuple[float, int]], since: float) -> float:
     """Most bytes that any `WINDOW_S` that begins after `since` carried beyond the rate, in seconds of the rate."""
-    best, first = 0.0, 0
+    best = 0.0
+    first = 0
     for now, size in samples:
         while samples[first][0] < max(since, now - WINDOW_S):
             first += 1
@@ -69,7 +70,8 @@ def stood_still(samples: list[tuple[float, int]]) -> float:
 
 
 async def slowest_round_trip(one: Node, two: Node, end: float) -> float:
-    slowest, number = 0.0, 0
+    slowest = 0.0
+    number = 0
     while time.monotonic() < end:
         number += 1
         began = time.monotonic()
@@ -115,7 +117,8 @@ async def test_a_frame_that_we_slow_down_ourselves_ends_no_link(world: World) ->
     hasty = replace(LIMITS, write_s_max=1.0, read_s_max=1.0, control_read_s_max=1.0)
 
     async def slow(number: int, up: Rates, down: Rates) -> None:
-        one, two = await world.node(number, hasty, rates=up), await world.node(number + 1, hasty, rates=down)
+        one = await world.node(number, hasty, rates=up)
+        two = await world.node(number + 1, hasty, rates=down)
         await world.link(one, two)
         began = time.monotonic()
         one.transport.send(two.peer, bytes(LIMITS.bulk_frame_bytes_max), bulk=True)
@@ -127,7 +130,8 @@ async def test_a_frame_that_we_slow_down_ourselves_ends_no_link(world: World) ->
 
 
 async def test_two_slow_sides_meet_at_the_slower_rate(world: World) -> None:
-    one, two = await world.node(1, rates=Rates(upload=400_000)), await world.node(2, rates=Rates(download=100_000))
+    one = await world.node(1, rates=Rates(upload=400_000))
+    two = await world.node(2, rates=Rates(download=100_000))
     await world.link(one, two)
     began = time.monotonic()
     one.transport.send(two.peer, bytes(200_000), bulk=True)

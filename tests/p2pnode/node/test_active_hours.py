@@ -34,7 +34,9 @@ class Clock:
 
 @pytest.mark.parametrize(("text", "begins", "ends"), [("08:00-18:00", (18, 0), (8, 0)), ("22:00-06:30", (6, 30), (22, 0))])
 def test_rests_begin_and_end_on_the_minute(text: str, begins: tuple[int, int], ends: tuple[int, int]) -> None:
-    clock, told, hours = Clock(12), list[tuple[bool, int, int]](), Hours.parse(text)
+    clock = Clock(12)
+    told = list[tuple[bool, int, int]]()
+    hours = Hours.parse(text)
 
     def rest(resting: bool) -> None:
         at = datetime.fromtimestamp(clock.now)
@@ -55,7 +57,9 @@ async def test_a_node_rests_outside_of_its_hours_and_then_goes_on(
     make: Callable[..., Node], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(daily_limits, "LOOK_S", 0.05)
-    a, b, clock = make("a", active="08:00-18:00"), make("b"), Clock(12)
+    a = make("a", active="08:00-18:00")
+    b = make("b")
+    clock = Clock(12)
     async with b:
         await a.start()
         assert a._parts is not None

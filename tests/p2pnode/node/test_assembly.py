@@ -23,7 +23,8 @@ def started(folder: Path) -> int:
 
 
 def test_each_start_is_above_the_last_whatever_the_clock_says(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    folder, numbers = tmp_path / "node", list[int]()
+    folder = tmp_path / "node"
+    numbers = list[int]()
     for now in (time.time(), time.time(), 0.0, -5.0, 1e9):
         monkeypatch.setattr(time, "time", lambda now=now: now)
         numbers.append(started(folder))

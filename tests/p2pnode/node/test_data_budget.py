@@ -75,13 +75,17 @@ def test_a_note_that_is_none_of_ours_counts_as_nothing(note: str) -> None:
 @given(st.lists(st.tuples(st.integers(0, 400), st.booleans()), max_size=30))
 def test_restarts_never_raise_what_a_day_may_use(steps: list[tuple[int, bool]]) -> None:
     """Each step: some bytes cross as far as the quota lets them, then perhaps a clean restart."""
-    meter, crossed, used = DailyCount.resume(1000, None, NOON), 0, 0
+    meter = DailyCount.resume(1000, None, NOON)
+    crossed = 0
+    used = 0
     for size, restart in steps:
         size = max(0, min(size, meter.quota.all - crossed))
-        crossed, used = crossed + size, used + size
+        crossed = crossed + size
+        used = used + size
         assert meter.used(crossed) == used
         if restart:
-            meter, crossed = DailyCount.resume(1000, meter.note(crossed), NOON), 0
+            meter = DailyCount.resume(1000, meter.note(crossed), NOON)
+            crossed = 0
     assert used <= 1000
 
 
@@ -156,9 +160,12 @@ async def until_state(metering: DataBudget, wanted: str, work: object = None) ->
 
 
 async def test_a_budget_is_used_up_and_not_more_and_the_next_day_goes_on(world: World, tmp_path: Path) -> None:
-    budget, clock, fed = BUDGET_MIN, Clock(), asyncio.Queue[BulkAllowed]()
+    budget = BUDGET_MIN
+    clock = Clock()
+    fed = asyncio.Queue[BulkAllowed]()
     records = await DiskWriter.open(tmp_path / "node")
-    one, two = await world.node(1), await world.node(2)
+    one = await world.node(1)
+    two = await world.node(2)
     metering = DataBudget(budget, records, one.transport, fed.put_nowait, clock)
     await world.link(one, two)
     running = asyncio.create_task(metering.run())
@@ -236,7 +243,8 @@ async def test_what_several_peers_have_under_way_fits_into_the_reserve(world: Wo
 async def test_a_node_that_was_spent_stays_so_after_a_restart(world: World, tmp_path: Path) -> None:
     records = await DiskWriter.open(tmp_path / "node")
     records.store.put_note(NOTE, json.dumps({"day": 20_000, "used": 2 * BUDGET_MIN}))
-    one, two = await world.node(1), await world.node(2)
+    one = await world.node(1)
+    two = await world.node(2)
     fed: asyncio.Queue[BulkAllowed] = asyncio.Queue()
     metering = DataBudget(BUDGET_MIN, records, one.transport, fed.put_nowait, Clock())
     await until_state(metering, "spent")

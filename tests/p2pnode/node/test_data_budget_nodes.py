@@ -32,10 +32,8 @@ def budget(node: Node) -> dict[str, Any]:
 @pytest.mark.long
 async def test_a_day_s_budget_is_used_and_held(tmp_path: Path, record_property: Callable[[str, object], None]) -> None:
     metered = Config(**SETTINGS, data_dir=tmp_path / "a", budget="10 MB")
-    a, b = (
-        Node(metered, make_large_task, trainer=LearnerHere),
-        Node(Config(**SETTINGS, data_dir=tmp_path / "b"), make_large_task, trainer=LearnerHere),
-    )
+    a = Node(metered, make_large_task, trainer=LearnerHere)
+    b = Node(Config(**SETTINGS, data_dir=tmp_path / "b"), make_large_task, trainer=LearnerHere)
     async with b:
         async with a:
             await a.join(b.addresses[0])
@@ -47,7 +45,8 @@ async def test_a_day_s_budget_is_used_and_held(tmp_path: Path, record_property: 
             record_property("used_of_budget", used / BUDGET_MIN)
             assert 0.9 * BUDGET_MIN <= used <= 1.05 * BUDGET_MIN
             assert budget(a)["state"] == "no models"
-            steps, merges = a.status()["steps"], a.status()["merges"]
+            steps = a.status()["steps"]
+            merges = a.status()["merges"]
             await until(lambda: a.status()["steps"] > steps)
             assert a.status()["merges"] <= merges + 1, "one may have been under way"
             for node in (a, b):
@@ -60,7 +59,8 @@ async def test_a_day_s_budget_is_used_and_held(tmp_path: Path, record_property: 
             assert parts is not None
             await until(lambda: a.status()["peers"] == 1)
             assert budget(a)["state"] == "no models"
-            merges, tomorrow = a.status()["merges"], time.time() + DAY_S
+            merges = a.status()["merges"]
+            tomorrow = time.time() + DAY_S
             parts.data_budget._clock = lambda: tomorrow
             await until(lambda: budget(a)["state"] == "free")
             assert budget(a)["used"] < (1 - BULK_SHARE) * BUDGET_MIN

@@ -71,7 +71,8 @@ async def test_gradients_in_a_row_leave_time_for_tests_and_checkpoints(make: Mak
 
 @pytest.mark.long
 async def test_an_exception_that_nobody_expected_ends_no_learning(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
-    commit, failed = CheckpointWriter.commit, []
+    commit = CheckpointWriter.commit
+    failed = []
 
     async def once(self: CheckpointWriter, *args: Any) -> None:
         if not failed:
@@ -133,7 +134,8 @@ async def test_places_that_vanish_are_not_needed(make: Make, tmp_path: Path, mon
 
 async def test_what_a_task_started_dies_with_its_process(tmp_path: Path) -> None:
     """As data loaders do."""
-    task, helper = tmp_path / "task.py", tmp_path / "helper"
+    task = tmp_path / "task.py"
+    helper = tmp_path / "helper"
     task.write_text(f"""
 import pathlib, subprocess
 def begin():
@@ -141,7 +143,8 @@ def begin():
 """)
     trainer = TrainingProcess(TrainerSettings(str(task)), tmp_path / "blobs", PLAIN)
     await trainer.start()
-    first, killed = int(helper.read_text()), trainer.pid
+    first = int(helper.read_text())
+    killed = trainer.pid
     assert alive(first)
     assert killed is not None
     os.kill(killed, signal.SIGKILL)  # as the kernel does when memory runs out

@@ -99,7 +99,8 @@ async def settle(nodes: Sequence[Node]) -> None:
 async def test_nodes_learn_by_sparse_updates_and_end_with_the_same_bits(make: Callable[..., Node], tmp_path: Path) -> None:
     """8 s."""
     sparse = {"protocol": "sparse", "cycle_s": 0.0}
-    a, b = make("a", **sparse), make("b", shard_index=1, **sparse)
+    a = make("a", **sparse)
+    b = make("b", shard_index=1, **sparse)
     async with together(a, b):
         await until(lambda: a.status()["ledger"]["own_steps"] > 10 and b.status()["ledger"]["authors"] == 2)
         await settle((a, b))
@@ -170,7 +171,8 @@ async def test_a_snapshot_serves_newcomers_restarts_and_new_training_processes(
     small = replace(LAPTOP, cut_entries_min=512, cut_s_min=0.5, frontier_s=0.2, summary_s=1.0, snapshot_wait_s=0.3)
     monkeypatch.setitem(PRESETS, "laptop", small)
     quick = {"cycle_s": 0.0, "protocol": protocol} | ({} if protocol == "sparse" else {"local_steps": 40})
-    b, a = make("b", shard_index=1, **quick), make("a", process=process, **quick)
+    b = make("b", shard_index=1, **quick)
+    a = make("a", process=process, **quick)
     async with b:
         async with a:
             await a.join(b.addresses[0])
@@ -210,7 +212,8 @@ async def test_who_lost_its_database_or_had_an_old_one_restored_goes_on_at_once(
     make: Callable[..., Node], tmp_path: Path
 ) -> None:
     """Each start signs in a log of its own, so it needs to remember nothing."""
-    folder, old = tmp_path / "a", tmp_path / "backup"
+    folder = tmp_path / "a"
+    old = tmp_path / "backup"
     async with make("b", shard_index=1) as b:
         for copy in (None, "lost", "old"):
             before = b.status()["ledger_entries"]
@@ -235,7 +238,8 @@ async def test_a_disk_that_refuses_is_a_state_and_what_it_alters_is_left_out(
     make: Callable[..., Node], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(disk_writer, "WAIT_S", 0.1)
-    a, b = make("a"), make("b", shard_index=1)
+    a = make("a")
+    b = make("b", shard_index=1)
     async with together(b, a):
         await until(lambda: a.status()["ledger"]["own_steps"] > 50 and b.status()["ledger"]["authors"] == 2)
         assert a._parts is not None
@@ -258,7 +262,9 @@ async def test_a_disk_that_refuses_is_a_state_and_what_it_alters_is_left_out(
 
 
 async def test_strangers_by_recipe_or_protocol_refuse_each_other(make: Callable[..., Node]) -> None:
-    a, b, c = make("a"), make("b", make_wide_task), make("c", protocol="models")
+    a = make("a")
+    b = make("b", make_wide_task)
+    c = make("c", protocol="models")
     async with together(a, b, c):
         await until(lambda: b.status()["ledger"]["own_steps"] > 20 and c.status()["steps"] > 0)
         assert [node.status()["peers"] for node in (a, b, c)] == [0, 0, 0]

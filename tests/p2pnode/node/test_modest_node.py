@@ -38,7 +38,8 @@ async def test_nodes_take_turns_and_all_learn(make: Callable[..., Node]) -> None
 
 
 async def test_who_learns_by_gossip_is_refused_with_a_sentence(make: Callable[..., Node]) -> None:
-    a, b = make("a", protocol="modest"), make("b")
+    a = make("a", protocol="modest")
+    b = make("b")
     async with a, b:
         await b.join(a.addresses[0])
         await until(lambda: a.status()["refusals"] and b.status()["refusals"])

@@ -112,7 +112,8 @@ async def test_doctor_lists_what_it_has_not_tested(tmp_path: Path) -> None:
 
 
 async def test_a_machine_that_has_slept_blames_no_peer(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
-    slept, clock = [0.0], fault_log._clock
+    slept = [0.0]
+    clock = fault_log._clock
     monkeypatch.setattr(fault_log, "_clock", lambda: clock() + slept[0])
     monkeypatch.setattr(fault_log, "_faults", fault_log.FaultLog())
     monkeypatch.setattr(fault_log, "LOOK_S", 0.01)

@@ -80,7 +80,8 @@ async def test_two_nodes_in_one_process_learn_from_each_other(
 async def test_a_node_goes_on_from_where_it_stopped(make: Callable[..., Node]) -> None:
     async with make("a") as node:
         await until(lambda: node.report().age >= 60)
-        peer_id, began = node.peer_id, node.status()
+        peer_id = node.peer_id
+        began = node.status()
     before = node.status()
     assert before["age"] >= began["age"]
     async with make("a") as node:
@@ -96,7 +97,8 @@ async def test_a_node_goes_on_from_where_it_stopped(make: Callable[..., Node]) -
 
 @pytest.mark.long
 async def test_a_remembered_peer_is_found_again_without_being_told(make: Callable[..., Node]) -> None:
-    a, b = make("a"), make("b")
+    a = make("a")
+    b = make("b")
     async with a:
         async with b:
             await b.join(a.addresses[0])
@@ -116,7 +118,8 @@ async def test_strangers_refuse_each_other_with_a_sentence_and_keep_running(
     make: Callable[..., Node], caplog: pytest.LogCaptureFixture, other: dict[str, Any], why: str
 ) -> None:
     caplog.set_level(logging.INFO, "p2pnode")
-    a, b = make("a"), make("b", **other)
+    a = make("a")
+    b = make("b", **other)
     async with a, b:
         await b.join(a.addresses[0])
 
@@ -176,7 +179,8 @@ async def test_two_nodes_in_one_process_over_libp2p(tmp_path: Path, capfd: pytes
 
 
 async def test_a_task_that_always_fails_is_a_state_and_the_node_stays_in_the_swarm(make: Callable[..., Node]) -> None:
-    a, b = make("a", make_failing_task), make("b")
+    a = make("a", make_failing_task)
+    b = make("b")
     async with a, b:
         await a.join(b.addresses[0])
         await until(lambda: "RuntimeError: never" in a.status()["trainer"]["state"])
@@ -252,7 +256,9 @@ async def test_tests_and_merges_are_in_the_history_and_the_log(
     a, b = (make(name, shard_index=index, measure_alone=True) for index, name in enumerate("ab"))
     async with a, b:
         await b.join(a.addresses[0])
-        reader, rows, ids = Reader(a.config.data_dir), list[dict[str, Any]](), (a.peer_id, b.peer_id)
+        reader = Reader(a.config.data_dir)
+        rows = list[dict[str, Any]]()
+        ids = (a.peer_id, b.peer_id)
         await until(lambda: rows.extend(reader.new()) or {"start", "merge"} <= {row["event"] for row in rows})
         await until(lambda: rows.extend(reader.new()) or "alone" in rows[-1])
     assert {(row["id"], row["name"]) for row in rows} == {(ids[0], "a")}
@@ -289,7 +295,8 @@ async def test_any_member_can_describe_the_swarm(make: Callable[..., Node], monk
 
 
 async def test_the_best_model_is_kept_beside_the_newest(make: Callable[..., Node], tmp_path: Path) -> None:
-    node, place = make("a"), tmp_path / "a" / "best.safetensors"
+    node = make("a")
+    place = tmp_path / "a" / "best.safetensors"
     place.mkdir(parents=True, mode=0o700)
     place.parent.chmod(0o700)
     async with node:

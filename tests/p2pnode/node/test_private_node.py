@@ -54,8 +54,10 @@ def steps_in(status: dict[str, Any]) -> int:
 async def test_a_node_spends_its_budget_then_sends_nothing_and_still_receives(
     protocol: str, make: Callable[..., Node], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    ours, theirs = make("clinic", private_digits, protocol=protocol), make("lab", named_digits, protocol=protocol, shard_index=1)
-    said, send = list[Any](), MemoryTransport.send
+    ours = make("clinic", private_digits, protocol=protocol)
+    theirs = make("lab", named_digits, protocol=protocol, shard_index=1)
+    said = list[Any]()
+    send = MemoryTransport.send
 
     def overheard(transport: MemoryTransport, peer: Any, data: bytes, **how: bool) -> Any:
         if transport.addresses == ours.addresses:
@@ -71,11 +73,13 @@ async def test_a_node_spends_its_budget_then_sends_nothing_and_still_receives(
         assert (ours.status()["privacy"]["state"], ours.status()["steps"]) == ("waiting", 0)
         await theirs.join(ours.addresses[0])
         for more in (0, 3, 3):  # the last round may end with an aggregate
-            merges, before = ours.status()["merges"] + more, updates()
+            merges = ours.status()["merges"] + more
+            before = updates()
             await until(lambda at=merges: ours.status()["privacy"]["state"] == "spent" and ours.status()["merges"] >= at)
         assert updates() == before > 0
         await until(lambda: ours.status()["test_accuracy"] > 0.9 and len(theirs.status()["members"]) == 2)
-        status, [_, told] = ours.status(), theirs.status()["members"]
+        status = ours.status()
+        [_, told] = theirs.status()["members"]
     assert status["steps"] == steps_in(status) == 60
     assert (status["errors"], status["faults"], theirs.status()["faults"], status["trainer"]["state"]) == (0, {}, {}, "working")
     text = "epsilon 8 of 8 for each sample, delta 0.00001"
@@ -127,7 +131,9 @@ def test_the_budget_survives_a_kill_and_a_restored_backup(tmp_path: Path) -> Non
 @pytest.mark.parametrize("protocol", ["sparse", "models"])
 def test_after_renew_only_the_new_node_spends_the_budget(protocol: str, tmp_path: Path) -> None:
     """The old node was only paused, so `resume`, its active hours or a restart made it spend the rest a second time."""
-    old, new, private = tmp_path / "old", tmp_path / "new", {"epsilon": 3, "steps": 100_000}
+    old = tmp_path / "old"
+    new = tmp_path / "new"
+    private = {"epsilon": 3, "steps": 100_000}
     with ExitStack() as stack:
 
         def start(name: str, **settings: Any) -> Daemon:
@@ -169,7 +175,8 @@ async def test_few_samples_get_a_warning(
 
 
 def test_file_variable_and_flags_give_the_same_budget(tmp_path: Path) -> None:
-    wanted, here = Private(8, 20_000, 1e-6), {"data_dir": tmp_path}
+    wanted = Private(8, 20_000, 1e-6)
+    here = {"data_dir": tmp_path}
     sets = assignments(["private.epsilon=8", "private.steps=20000", "private.delta=1e-6"])
     assert load(here | sets, {}).private == wanted
     assert load(here, {"P2PNODE_PRIVATE": "epsilon=8, steps=20000, delta=1e-6"}).private == wanted

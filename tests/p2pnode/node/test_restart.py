@@ -62,7 +62,8 @@ def room(node: Node, size: int) -> None:
 
 async def test_checkpoints_are_made_by_work_and_what_they_cost_is_told(make: Callable[..., Node], tmp_path: Path) -> None:
     settings = {"checkpoint_every_s": 86_400, "checkpoint_every_steps": 40}
-    folder, seen = tmp_path / "a" / "checkpoints", {}
+    folder = tmp_path / "a" / "checkpoints"
+    seen = {}
     async with make("a", **settings) as node:
         assert node.status()["checkpoint"]["number"] is None
 
@@ -126,11 +127,13 @@ async def test_a_training_process_that_hangs_costs_seconds_and_no_peer(
 async def test_a_disk_without_room_for_models_is_a_state_and_learning_goes_on(make: Callable[..., Node]) -> None:
     async with make("a", make_large_task, process=True, evaluate_every_s=0.1) as node:
         await until(lambda: node.status()["checkpoint"]["number"])
-        pid, loss = node.status()["trainer"]["pid"], node.status()["test_loss"]
+        pid = node.status()["trainer"]["pid"]
+        loss = node.status()["test_loss"]
         room(node, 100_000)
         await until(lambda: node.status()["trainer"]["state"].startswith("failing: the model can't be written to"))
         await until(lambda: node.status()["store"]["model"].startswith("failing: the checkpoint can't be written to"))
-        kept, age = node.status()["checkpoint"]["number"], node.status()["age"]
+        kept = node.status()["checkpoint"]["number"]
+        age = node.status()["age"]
         await until(lambda: node.status()["test_loss"] != loss)
         assert node.status()["age"] == age, "what nobody can have isn't offered"
         room(node, 1 << 30)

@@ -23,7 +23,10 @@ from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.training.messages import Request, Trained, TrainedLocally, TrainerError, TrainerSettings
 
 LOG = log_id(PeerId(bytes(32)), 0)
-STEP_S, HANDING_S, MERGE_S = 0.8, 2.0, 4.0  # as measured with 25 million parameters on two busy cores
+# as measured with 25 million parameters on two busy cores
+STEP_S = 0.8
+HANDING_S = 2.0
+MERGE_S = 4.0
 
 
 class LargeModelTrainer(RandomModelTrainer):
@@ -32,7 +35,8 @@ class LargeModelTrainer(RandomModelTrainer):
     def __init__(self, folder: Path) -> None:
         super().__init__(TrainerSettings("digits"), folder, 8)
         self._size = LARGE_BYTES  # as it says, though it holds less
-        self.now, self.rounds = 0.0, list[int]()
+        self.now = 0.0
+        self.rounds = list[int]()
 
     async def ask(self, request: Request[Any]) -> Any:
         if isinstance(request, Train):

@@ -72,7 +72,8 @@ async def test_where_uploads_are_slow_few_are_served_at_a_time(link: tuple[Uploa
 async def test_who_waits_for_chunks_on_a_slow_line_keeps_its_seat(link: tuple[Uploads, MemoryTransport, Reader, Tree]) -> None:
     """All that it asked for is queued at once and takes minutes: were all served beside it, no chunk would come in time."""
     uploads, theirs, _, tree = link
-    network, late = theirs._network, Reader()
+    network = theirs._network
+    late = Reader()
     other = MemoryTransport(network, bytes([3]) * 32)
     await other.start(late.events.append)
     other.dial(None, uploads._transport.addresses)

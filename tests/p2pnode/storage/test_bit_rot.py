@@ -66,7 +66,8 @@ def with_half(store: Store) -> None:
     newest = store.checkpoints.newest
     assert newest is not None
     store._db.execute("PRAGMA wal_autocheckpoint = 40")
-    us, ring = Identity(store.seed), keyring.load(store.folder)
+    us = Identity(store.seed)
+    ring = keyring.load(store.folder)
     assert ring is not None
     for n in range(150):  # so that pages are full of what is read
         peer = PeerId(random.Random(n).randbytes(32))
@@ -104,7 +105,8 @@ def view(folder: Path) -> tuple[View, list[str]]:
     try:
         blobs = Blobs(folder / "blobs", 1 << 30)
         memory = verified(store, blobs, recover(store, blobs, LAPTOP))
-        ring, newest = keyring.load(folder), store.checkpoints.newest
+        ring = keyring.load(folder)
+        newest = store.checkpoints.newest
         roster = roster_of(store, ring) if ring else Roster()
         restored = store.ledger.load(SCOPE)
         found = {
@@ -155,7 +157,8 @@ def fate(whole: View, models: dict[int, bytes], folder: Path, quiet: list[str], 
 @pytest.mark.timeout(4 * 3600 if FLIPS else 300)
 @pytest.mark.parametrize("left", [stopped, killed])
 def test_a_flipped_bit_is_noticed_or_has_no_effect(tmp_path: Path, quick: Path, left: Any) -> None:
-    origin, place = left(tmp_path / "node", quick), quick / "node"
+    origin = left(tmp_path / "node", quick)
+    place = quick / "node"
     for blob in origin.glob("blob-*"):  # of the story, not of the store
         blob.unlink()
     shutil.copytree(origin, place)

@@ -94,7 +94,9 @@ def test_the_last_good_state_opens_wherever_the_power_is_cut(
         store.close()
     found: list[str] = []
     tried = 0
-    disk, told, done = Disk(str(base), before), Told(), 0
+    disk = Disk(str(base), before)
+    told = Told()
+    done = 0
     for step, seed in points(len(steps)):
         for one in steps[done:step]:
             told.take(one.path, one.told) if one.kind == "ack" else disk.take(one)

@@ -60,7 +60,8 @@ def test_a_chunk_that_was_written_in_part_is_not_there(tmp_path: Path) -> None:
     data, tree = model(1000, seed=1)
     blobs = Blobs(tmp_path / "blobs", 1 << 30)
     blobs.clear()
-    limits, handler = resource.getrlimit(resource.RLIMIT_FSIZE), signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    handler = signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
     resource.setrlimit(resource.RLIMIT_FSIZE, (600, limits[1]))
     try:
         with pytest.raises(OSError, match="too large"):
@@ -117,7 +118,8 @@ async def test_one_success_does_not_hide_what_still_fails(tmp_path: Path) -> Non
 
 async def test_who_was_banned_last_is_not_let_in_after_a_restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(disk_writer, "RETRY_S_MIN", 0.05)
-    opened, stranger = await DiskWriter.open(tmp_path / "node"), Identity(b"x" * 32).peer
+    opened = await DiskWriter.open(tmp_path / "node")
+    stranger = Identity(b"x" * 32).peer
     tasks: list[Any] = []
     access: Any = join_or_found(Config(data_dir=tmp_path / "node"), opened.store)
     AccessWriter(opened, access, lambda work: tasks.append(asyncio.create_task(work)))
@@ -180,7 +182,8 @@ async def test_what_was_mended_is_said_though_the_node_does_not_start(tmp_path: 
 
 def test_after_a_restart_the_earliest_lie_is_told(tmp_path: Path) -> None:
     """A later one voids less: who hears of that alone never comes to the same ledger."""
-    ledger, proofs = ledger_of(run(2, 0, 1000)), []
+    ledger = ledger_of(run(2, 0, 1000))
+    proofs = []
     for step in (999, 700, 300, 3):
         change = ledger.add(other(0, 1000, step), 0.0)
         assert change.proof is not None
@@ -192,7 +195,8 @@ def test_after_a_restart_the_earliest_lie_is_told(tmp_path: Path) -> None:
 
 def test_runs_that_overlap_take_no_more_room_than_in_memory(tmp_path: Path) -> None:
     """Else a member who adds one entry at a time to a signed run of 1,024 fills the disk."""
-    ledger, store = ledger_of(), Store(tmp_path / "node")
+    ledger = ledger_of()
+    store = Store(tmp_path / "node")
     store.ledger.load(SCOPE)
     for last in range(1, 100):
         for first in (0, max(0, last - 50)):
@@ -205,7 +209,8 @@ def test_runs_that_overlap_take_no_more_room_than_in_memory(tmp_path: Path) -> N
 
 def test_the_snapshot_that_the_database_names_stays(tmp_path: Path) -> None:
     """However many were made since: some are thrown away, and a trim may wait for room."""
-    store, node = Store(tmp_path / "node"), full(tmp_path / "node")
+    store = Store(tmp_path / "node")
+    node = full(tmp_path / "node")
     store.ledger.load(SCOPE)
     made = [of(node).compact(CUT, TAIL)]
     store.ledger.trim(CUT, (made[0].digest, made[0].size))

@@ -56,7 +56,8 @@ class Room:
 def lived(folder: Path, failing: range) -> tuple[list[str], int, int]:
     """What is wrong after a life on a disk that refuses these steps; errors that were met, and steps asked for."""
     folder.mkdir(mode=0o700)
-    room, told = Room(), Told()
+    room = Room()
+    told = Told()
     with logged(folder, failing) as log:
         first_day(folder, told.take, room)
         store = second_day(folder, told.take, room)
@@ -73,7 +74,8 @@ def test_a_disk_that_fails_for_a_while_costs_nothing(quick: Path) -> None:
     rng = random.Random(6)
     places = [(step, rng.randint(1, LASTS_MAX)) for step in range(steps) for _ in range(SEEDS)]
     places = places or [(rng.randrange(steps), rng.randint(1, LASTS_MAX)) for _ in range(PLACES)]
-    found, errors = [], 0
+    found = []
+    errors = 0
     for step, lasts in places:
         wrong, met, _ = lived(quick / "node", range(step, step + lasts))
         shutil.rmtree(quick / "node")
@@ -116,7 +118,8 @@ def fill(folder: Path, name: str) -> None:
 
 
 def test_a_store_on_a_full_disk_keeps_what_it_has_and_goes_on(small: Path) -> None:
-    folder, told = small / "node", Told()
+    folder = small / "node"
+    told = Told()
     folder.mkdir(mode=0o700)
     first_day(folder, told.take)
     store = Store(folder)
@@ -138,7 +141,8 @@ def test_a_store_on_a_full_disk_keeps_what_it_has_and_goes_on(small: Path) -> No
 
 
 def test_a_disk_that_can_only_be_read_is_one_sentence(small: Path) -> None:
-    folder, told = small / "node", Told()
+    folder = small / "node"
+    told = Told()
     folder.mkdir(mode=0o700)
     first_day(folder, told.take)
     subprocess.run(["mount", "-o", "remount,ro", str(small)], check=True)

@@ -92,7 +92,8 @@ def cut(path: Path) -> None:
 @pytest.mark.parametrize(("damage", "why"), [(flip, "SHA-256"), (cut, "3 bytes instead of 9"), (Path.unlink, "No such file")])
 def test_an_unreadable_checkpoint_gives_way_to_the_one_before(folder: Path, damage: Callable[[Path], None], why: str) -> None:
     store = Store(folder)
-    before, newest = checkpoint(store, b"content 1"), checkpoint(store, b"content 2")
+    before = checkpoint(store, b"content 1")
+    newest = checkpoint(store, b"content 2")
     store.close()
     damage(store.checkpoints.path(newest.number))
     store = Store(folder)
@@ -176,7 +177,8 @@ def test_a_carried_model_is_there_again_and_as_old_as_it_is(folder: Path) -> Non
     carried = tuple(Carried(offer_of(one, size), 40.0) for one, size in every)
     checkpoint(store, b"content", SavedState(carried=carried), created=time.time() - 3600)
     store.close()
-    store, blobs = opened(folder), Blobs(folder / "blobs", 1 << 30)
+    store = opened(folder)
+    blobs = Blobs(folder / "blobs", 1 << 30)
     memory = recovered(store, blobs)
     assert [one.signed for one in memory.carried] == [carried[0].signed]
     assert 3640 <= memory.carried[0].age_s < 3700
@@ -201,7 +203,8 @@ def test_a_clock_that_went_back_makes_nothing_younger(folder: Path) -> None:
 def test_of_half_a_model_the_chunks_that_are_whole_come_back(folder: Path) -> None:
     size = 4 * CHUNK_BYTES + 7
     data, tree = model(size)
-    store, blobs = Store(folder), Blobs(folder / "blobs", 1 << 30)
+    store = Store(folder)
+    blobs = Blobs(folder / "blobs", 1 << 30)
     blobs.clear()
 
     def piece(index: int) -> bytes:

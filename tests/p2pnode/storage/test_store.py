@@ -115,7 +115,8 @@ def test_when_and_how_a_peer_was_last_reached_outlives_its_silence(folder: Path)
 
 def test_records_of_members_are_bounded_and_none_that_counts_is_forgotten(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("p2pnode.storage.store.RECORDS_MAX", 5)
-    us, store = Identity(bytes(32)), Store(folder)
+    us = Identity(bytes(32))
+    store = Store(folder)
     ring = found(us, "x")
     changes = [admission(us, ring, Identity(bytes([number]) * 32).peer) for number in range(1, 10)]
     records = [change.record.record for change in changes if change.record]
@@ -160,7 +161,8 @@ def test_a_state_of_a_newer_version_is_refused(folder: Path) -> None:
 def test_a_blob_goes_from_one_node_to_another_in_any_order(tmp_path: Path) -> None:
     data = random.Random(2).randbytes(3 * CHUNK_BYTES + 5)
     tree = Tree.of(data)
-    sender, receiver = Blobs(tmp_path / "a", 0), Blobs(tmp_path / "b", len(data))
+    sender = Blobs(tmp_path / "a", 0)
+    receiver = Blobs(tmp_path / "b", len(data))
     sender.clear()
     receiver.clear()
     sender.path(tree.digest).write_bytes(data)
@@ -209,7 +211,9 @@ def test_a_fetched_blob_is_served_as_our_own(tmp_path: Path) -> None:
 def test_a_discarded_blob_leaves_no_file_and_takes_no_room(tmp_path: Path) -> None:
     blobs = Blobs(tmp_path / "b", 3 * CHUNK_BYTES)
     blobs.clear()
-    content, whole, half = b"x" * (CHUNK_BYTES + 1), Digest(b"1" * 32), Digest(b"2" * 32)
+    content = b"x" * (CHUNK_BYTES + 1)
+    whole = Digest(b"1" * 32)
+    half = Digest(b"2" * 32)
     blobs.write(whole, len(content), CHUNK_BYTES, content[CHUNK_BYTES:])
     assert not blobs.has(whole)
     blobs.write(whole, len(content), 0, content[:CHUNK_BYTES])
@@ -224,7 +228,8 @@ def test_a_discarded_blob_leaves_no_file_and_takes_no_room(tmp_path: Path) -> No
 def test_blobs_of_peers_stay_within_their_bound(tmp_path: Path) -> None:
     blobs = Blobs(tmp_path / "b", CHUNK_BYTES * 2)
     blobs.clear()
-    first, second = Digest(b"1" * 32), Digest(b"2" * 32)
+    first = Digest(b"1" * 32)
+    second = Digest(b"2" * 32)
     blobs.write(first, CHUNK_BYTES * 2, 0, b"x" * CHUNK_BYTES)
     with pytest.raises(OSError, match="all the space they may"):
         blobs.write(second, 1, 0, b"x")

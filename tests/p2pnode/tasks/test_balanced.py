@@ -25,7 +25,8 @@ def test_training_adds_the_log_of_each_share() -> None:
 def test_who_judges_sees_plain_cross_entropy() -> None:
     with torch.no_grad():
         assert BalancedCrossEntropy([0, 0, 1])(OUTPUTS, TARGETS) == cross_entropy(OUTPUTS, TARGETS)
-    inputs, labels = torch.randn(30, 4), torch.arange(30) % 3 // 2
+    inputs = torch.randn(30, 4)
+    labels = torch.arange(30) % 3 // 2
     model = torch.nn.Linear(4, 3)
     task = Task(model, (inputs, labels), (inputs, labels), BalancedCrossEntropy(labels), lambda p: torch.optim.SGD(p, 0.1))
     tested, _ = evaluate_module(validate("mine", task, first_order=True), model, Samples((inputs, labels), torch.device("cpu")))
@@ -43,7 +44,8 @@ def test_equal_shares_change_no_gradient() -> None:
 
 @pytest.mark.parametrize("shape", [(5, 3), (5, 3, 4), (5, 3, 4, 2), (3,)])
 def test_outputs_of_any_form_that_cross_entropy_takes(shape: tuple[int, ...]) -> None:
-    outputs, targets = torch.randn(shape), torch.zeros(shape[:1] + shape[2:] if len(shape) > 1 else (), dtype=torch.long)
+    outputs = torch.randn(shape)
+    targets = torch.zeros(shape[:1] + shape[2:] if len(shape) > 1 else (), dtype=torch.long)
     loss = BalancedCrossEntropy(np.array([[0, 1], [1, 1]]))
     added = torch.tensor([2 / 7, 4 / 7, 1 / 7]).log().reshape(-1, *[1] * (len(shape) - 2))
     torch.testing.assert_close(loss(outputs, targets), cross_entropy(outputs + added, targets))

@@ -58,7 +58,8 @@ def test_its_optimizer_lowers_its_loss(make: Make, name: str) -> None:
     task = make(name, Shard())
     data = Samples(task.train_data, torch.device("cpu"))
     inputs, targets, _ = data.take(range(min(len(data), task.batch_size)))
-    optimizer, losses = task.optimizer(task.model.parameters()), []
+    optimizer = task.optimizer(task.model.parameters())
+    losses = []
     for _ in range(STEPS):
         optimizer.zero_grad()
         loss = task.loss(task.model(inputs), targets)

@@ -132,7 +132,8 @@ def test_a_scheduler_is_not_returned_beside_its_optimizer() -> None:
 
 
 def test_a_loss_may_learn_as_a_part_of_the_model() -> None:
-    model, loss = nn.Linear(4, 3), Weighted()
+    model = nn.Linear(4, 3)
+    loss = Weighted()
     model.loss = loss
     make(lambda shard: a_task(model=model, loss=loss), Shard(), 0)
 

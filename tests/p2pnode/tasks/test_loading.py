@@ -30,7 +30,8 @@ DIGIT_LABELS = np.arange(1437) % 10
 
 
 def a_task(**changes: object) -> Task:
-    inputs, targets = torch.randn(12, 4), torch.arange(12) % 3
+    inputs = torch.randn(12, 4)
+    targets = torch.arange(12) % 3
     fields = {
         "model": nn.Linear(4, 3),
         "train_data": (inputs, targets),
@@ -342,7 +343,8 @@ def test_a_task_for_shared_seeds_needs_no_optimizer() -> None:
 
 
 def test_tasks_of_many_kinds_are_taken() -> None:
-    inputs, targets = torch.randn(8, 4), torch.randn(8, 1)
+    inputs = torch.randn(8, 4)
+    targets = torch.randn(8, 1)
     pairs = [(inputs[i], float(targets[i])) for i in range(8)]
     lazy = nn.Sequential(nn.LazyLinear(5), nn.BatchNorm1d(5), nn.Dropout(), nn.Linear(5, 1))
     regression = {"model": lazy, "loss": mse_loss, "train_data": TensorDataset(inputs, targets), "test_data": (inputs, targets)}

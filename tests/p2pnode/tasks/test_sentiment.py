@@ -120,7 +120,8 @@ def test_the_head_is_what_its_maker_makes() -> None:
 
 @with_model
 def test_the_top_on_the_frozen_blocks_is_the_whole_model() -> None:
-    data, whole = Sentences([PRAISE, BLAME], torch.tensor([1, 0])), pretrained()
+    data = Sentences([PRAISE, BLAME], torch.tensor([1, 0]))
+    whole = pretrained()
     with torch.no_grad():
         scores = Top().eval()(Samples(data, torch.device("cpu")).take([0, 1])[0])
         praise = mean(whole(tokenise([PRAISE, BLAME]))) @ Top().head.weight[1] * sentiment.HEAD_GAIN

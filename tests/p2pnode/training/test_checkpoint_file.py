@@ -60,10 +60,12 @@ def everything(node: Learner) -> dict[str, object]:
         found[f"{name} optimizer"] = json.dumps(packed(trainer.optimizer.state_dict(), "t", held))
         found |= {f"{name} {key}": raw(value) for key, value in held.items()}
     found["torch"] = raw(torch.get_rng_state())
-    found["numpy"], found["python"] = str(np.random.get_state()), random.getstate()
+    found["numpy"] = str(np.random.get_state())
+    found["python"] = random.getstate()
     found["shard"] = node.shard.rng.bit_generator.state
     if node.ledger is not None:
-        found["sum"], found["counts"] = node.ledger.model.digest, dict(node.ledger.model.counts)
+        found["sum"] = node.ledger.model.digest
+        found["counts"] = dict(node.ledger.model.counts)
     return found
 
 

@@ -120,7 +120,8 @@ def pid_of(trainer: TrainingProcess) -> int:
 
 
 async def test_a_saved_model_is_a_file_for_any_tool(tmp_path: Path) -> None:
-    trainer, saved = LearnerHere(TrainerSettings("digits", init_seed=7), tmp_path / "blobs"), tmp_path / "model.safetensors"
+    trainer = LearnerHere(TrainerSettings("digits", init_seed=7), tmp_path / "blobs")
+    saved = tmp_path / "model.safetensors"
     await trainer.start()
     await trainer.ask(Train(25))
     trained = await trainer.ask(Train(5))
@@ -159,7 +160,8 @@ async def test_a_killed_child_is_replaced_and_nothing_is_lost(new_trainer: NewTr
 
 async def test_a_task_may_print_though_nobody_reads_it(new_trainer: NewTrainer) -> None:
     """As after `p2pnode run 2>&1 | head`, in a terminal that was closed, or into a log on a full disk."""
-    stderr, (reader, writer) = os.dup(2), os.pipe()
+    stderr = os.dup(2)
+    (reader, writer) = os.pipe()
     os.close(reader)
     os.dup2(writer, 2)
     try:

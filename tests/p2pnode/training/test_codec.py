@@ -15,8 +15,10 @@ from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.training import messages as m
 from p2pnode.training.codec import LENGTH_BYTES, frame, request_frame, request_in, result_in, words_in
 
-ONE, ME = Digest(b"1" * 32), log_id(PeerId(b"m" * 32), 0)
-ENTRIES, CUT = (EntryRange(ME, 3, b"abc"),), (PrefixHash(ME, 256, b"c" * 32),)
+ONE = Digest(b"1" * 32)
+ME = log_id(PeerId(b"m" * 32), 0)
+ENTRIES = (EntryRange(ME, 3, b"abc"),)
+CUT = (PrefixHash(ME, 256, b"c" * 32),)
 COMPACTED = m.Compacted(ONE, 4, leaves=(b"l" * 32,))
 
 EXCHANGES: list[tuple[m.Request[Any], Any]] = [

@@ -130,7 +130,8 @@ async def test_whatever_becomes_of_a_step_training_goes_on_and_the_log_says_wher
     make: Make, impatient: None, caplog: pytest.LogCaptureFixture, tmp_path: Path
 ) -> None:
     """It crashes in native code, takes long, which is nobody's fault, and hangs in native code; and its optimizer has secrets."""
-    trainer, path = make("troubled"), tmp_path / "c.safetensors"
+    trainer = make("troubled")
+    path = tmp_path / "c.safetensors"
     assert (await trainer.ask(Train(20))).steps == 20
     assert trainer.restarts == 1, "the crash, and not the slow step"
     assert "SIGSEGV" in caplog.text
@@ -183,7 +184,9 @@ def test_patience_follows_what_was_measured() -> None:
 
 
 def test_words_are_few_and_tell_of_work_that_was_done(monkeypatch: pytest.MonkeyPatch) -> None:
-    now, told, settled = 0.0, [], []
+    now = 0.0
+    told = []
+    settled = []
     monkeypatch.setattr(p2pnode.training.watchdog.time, "monotonic", lambda: now)
     heartbeat = Heartbeat(told.append, lambda: settled.append(now))
     for _ in range(1000):
@@ -202,7 +205,8 @@ def test_words_are_few_and_tell_of_work_that_was_done(monkeypatch: pytest.Monkey
 
 @pytest.mark.long
 async def test_killed_anywhere_and_resumed_anywhere_digits_come_out_the_same(make: Make, tmp_path: Path) -> None:
-    straight, killed = learner(tmp_path / "straight", "digits", measure_alone=True), make("digits", measure_alone=True)
+    straight = learner(tmp_path / "straight", "digits", measure_alone=True)
+    killed = make("digits", measure_alone=True)
     expected = [straight.train(15) for _ in range(3)]
     path = tmp_path / "00000001.safetensors"
     await killed.ask(Train(15))
@@ -230,15 +234,18 @@ async def test_killed_anywhere_and_resumed_anywhere_digits_come_out_the_same(mak
 async def test_a_full_disk_ends_no_process_and_loses_no_step(
     make: Make, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    trainer, peer = make(LARGE, shard_count=2), learner(tmp_path / "peer", LARGE)
+    trainer = make(LARGE, shard_count=2)
+    peer = learner(tmp_path / "peer", LARGE)
     theirs = peer.train(3)
     given = Input(theirs.digest, 1.0)
     ready = await trainer.start()
-    path, blobs = tmp_path / "c.safetensors", tmp_path / "one" / "blobs"
+    path = tmp_path / "c.safetensors"
+    blobs = tmp_path / "one" / "blobs"
     shutil.copy(peer.blobs / theirs.digest.hex(), blobs)
     before = await trainer.ask(Train(5))
     await trainer.ask(WriteCheckpoint(path, {}))
-    pid, good = trainer.pid, path.read_bytes()
+    pid = trainer.pid
+    good = path.read_bytes()
     room(trainer, before.size // 2)
     caplog.clear()
     for _ in range(3):
@@ -275,15 +282,18 @@ async def test_a_full_disk_ends_no_process_and_loses_no_step(
 
 @pytest.mark.long
 async def test_a_sum_that_finds_no_room_changes_nothing(make: Make, tmp_path: Path) -> None:
-    trainer, giver = make(LARGE, protocol="scalars"), learner(tmp_path / "two", LARGE, protocol="scalars")
+    trainer = make(LARGE, protocol="scalars")
+    giver = learner(tmp_path / "two", LARGE, protocol="scalars")
     assert giver.ledger is not None
     span = EntryRange(OTHER, 0, bytes(i % 127 + 1 for i in range(300)))
-    cut, tail = (PrefixHash(OTHER, 256, b"c" * 32),), (EntryRange(OTHER, 256, span.codes[256:]),)
+    cut = (PrefixHash(OTHER, 256, b"c" * 32),)
+    tail = (EntryRange(OTHER, 256, span.codes[256:]),)
     giver.ledger.apply([span], [])
     made = giver.ledger.compact(cut, tail)
     await trainer.start()
     await trainer.restore(lambda: (None, (span,)))
-    before, pid = await trainer.ask(Fingerprint()), trainer.pid
+    before = await trainer.ask(Fingerprint())
+    pid = trainer.pid
     shutil.copy(giver.blobs / made.digest.hex(), tmp_path / "one" / "blobs")
     room(trainer, made.size // 2)
     for _ in range(2):

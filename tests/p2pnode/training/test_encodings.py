@@ -34,7 +34,8 @@ def test_two_merge_what_travelled_in_another_encoding(tmp_path: Path, encoding: 
         trained = node.train(20)
         blob = node.blobs / trained.digest.hex()
         assert blob.stat().st_size == trained.size <= node.ready().size_max
-    own, exact = state_of(one.local.model), state_of(plain.local.model)
+    own = state_of(one.local.model)
+    exact = state_of(plain.local.model)
     assert all(torch.equal(own[name], exact[name]) for name in exact), "sending a model doesn't change it"
 
     sent = encoding_named(encoding).decode(other.schema, (other.blobs / other.tree.digest.hex()).read_bytes())

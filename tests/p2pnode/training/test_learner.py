@@ -56,7 +56,8 @@ class Spectral(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.weight, self.out = nn.Parameter(torch.randn(3, 3, dtype=torch.cfloat) * 0.1), nn.Linear(4, 4)
+        self.weight = nn.Parameter(torch.randn(3, 3, dtype=torch.cfloat) * 0.1)
+        self.out = nn.Linear(4, 4)
 
     def forward(self, inputs: torch.Tensor) -> torch.Tensor:
         return self.out(torch.fft.irfft(torch.fft.rfft(inputs) @ self.weight, n=4))  # type: ignore[no-any-return]
@@ -107,7 +108,8 @@ def test_four_nodes_learn_together_what_none_learns_alone(tmp_path: Path) -> Non
     """The demo's promise, without a network: pairwise merges every 20 steps."""
     shards = {"shard_count": 4, "shard_seed": 3, "alpha": 0.3, "merge": "FedAvg", "measure_alone": True}
     nodes = [learner(tmp_path / str(index), shard_index=index, **shards) for index in range(4)]
-    rng, weights = np.random.default_rng(0), [node.ready().samples for node in nodes]
+    rng = np.random.default_rng(0)
+    weights = [node.ready().samples for node in nodes]
     assert len({node.tree.digest for node in nodes}) == 1
     for _ in range(25):
         for node in nodes:
@@ -129,7 +131,8 @@ def test_four_nodes_learn_together_what_none_learns_alone(tmp_path: Path) -> Non
 def test_a_merge_is_the_weighted_mean(tmp_path: Path) -> None:
     one, two = (learner(tmp_path / str(i), shard_index=i, shard_count=2, merge="FedAvg") for i in range(2))
     one.train(10), two.train(10)
-    before, other = state(one), state(two)
+    before = state(one)
+    other = state(two)
     result = one.merge(3.0, [(*blob(two), 1.0)])
     assert result.kept
     assert result.digest == Tree.of(blob(one)[1].read_bytes()).digest
@@ -149,7 +152,8 @@ def test_a_merge_gives_signs_of_life(tmp_path: Path, monkeypatch: pytest.MonkeyP
 def test_faulty_models_are_named_and_the_others_merged(tmp_path: Path) -> None:
     one, two = (learner(tmp_path / str(i), shard_index=i, shard_count=2, merge="FedAvg") for i in range(2))
     one.train(5), two.train(5)
-    before, other = state(one), state(two)
+    before = state(one)
+    other = state(two)
     good = blob(two)
     whole = good[1].read_bytes()
     bad = [
@@ -232,11 +236,13 @@ def test_buffers_and_tied_weights_survive_everything(tmp_path: Path) -> None:
 
 def test_people_get_the_model_as_last_merged_not_what_the_next_steps_make_of_it(tmp_path: Path) -> None:
     """On skewed data a round of local steps costs points that the next merge brings back."""
-    out, kept = tmp_path / "out.safetensors", tmp_path / "kept.safetensors"
+    out = tmp_path / "out.safetensors"
+    kept = tmp_path / "kept.safetensors"
     one, two = (learner(tmp_path / str(i), here(with_buffers), shard_index=i, shard_count=2) for i in range(2))
     one.train(5), two.train(5)
     assert one.merge(1.0, [(*blob(two), 1.0)]).kept
-    merged, tested = state(one), one.evaluate().test_loss
+    merged = state(one)
+    tested = one.evaluate().test_loss
     handed_over = blob(one)[1]
     one.train(5)
     handed_over.unlink()  # as the node does, once nobody needs it
@@ -285,7 +291,8 @@ def test_an_optimizer_may_ask_for_the_loss_again_and_a_metric_may_be_anything(tm
 
 def with_recall(shard: Shard) -> Task:
     """Of the second class, which nobody has in the second batch of tests."""
-    inputs, targets = torch.randn(64, 3), torch.arange(64) // 32
+    inputs = torch.randn(64, 3)
+    targets = torch.arange(64) // 32
 
     def recall(outputs: Tensor, targets: Tensor) -> Tensor:
         return ((outputs.argmax(1) == 1) & (targets == 1)).sum() / (targets == 1).sum()
@@ -345,7 +352,8 @@ class Followed(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.student, self.teacher = nn.Linear(4, 2), nn.Linear(4, 2).requires_grad_(False)
+        self.student = nn.Linear(4, 2)
+        self.teacher = nn.Linear(4, 2).requires_grad_(False)
 
     def forward(self, inputs: torch.Tensor) -> torch.Tensor:
         outputs: torch.Tensor = self.student(inputs)
@@ -353,7 +361,8 @@ class Followed(nn.Module):
 
 
 def with_teacher(shard: Shard) -> Task:
-    model, inputs = Followed(), torch.from_numpy(shard.rng.normal(size=(40, 4))).float()
+    model = Followed()
+    inputs = torch.from_numpy(shard.rng.normal(size=(40, 4))).float()
 
     def optimizer(parameters: object) -> torch.optim.Optimizer:
         made = torch.optim.SGD(parameters, 0.1)  # type: ignore[arg-type]
@@ -425,7 +434,9 @@ def test_complex_parameters_are_learned_merged_kept_and_exported(tmp_path: Path)
 def test_local_steps_begin_beyond_a_merge_that_followed_a_merge(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """And a little towards the node's own model. People get, and peers hear of, the merged model itself."""
     one, two = (learner(tmp_path / str(i), shard_index=i, shard_count=2, merge="FedAvg", merge_momentum=0.5) for i in range(2))
-    begun, merged, own = list[dict[str, Tensor]](), list[dict[str, Tensor]](), list[dict[str, Tensor]]()
+    begun = list[dict[str, Tensor]]()
+    merged = list[dict[str, Tensor]]()
+    own = list[dict[str, Tensor]]()
     learn = one.local.learn
     monkeypatch.setattr(one.local, "learn", lambda *given: begun.append(state(one)) or learn(*given))
     for _ in range(3):

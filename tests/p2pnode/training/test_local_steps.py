@@ -81,7 +81,8 @@ def test_hooks_of_the_optimizer_see_the_gradients() -> None:
 
 
 def test_several_batches_in_a_step_are_one_large_batch() -> None:
-    few, many = steps_of(task(batch_size=32)), steps_of(task(batch_size=8, accumulate=4))
+    few = steps_of(task(batch_size=32))
+    many = steps_of(task(batch_size=8, accumulate=4))
     few.learn(3, 0)
     many.learn(3, 0)
     for one, other in zip(few.model.parameters(), many.model.parameters(), strict=True):
@@ -91,7 +92,8 @@ def test_several_batches_in_a_step_are_one_large_batch() -> None:
 @pytest.mark.parametrize("precision", ["bf16", "fp16"])
 def test_half_precision_learns(precision: str) -> None:
     local = steps_of(task(precision=precision))
-    first, later = local.learn(5, 0), [local.learn(50, 0) for _ in range(2)][-1]
+    first = local.learn(5, 0)
+    later = [local.learn(50, 0) for _ in range(2)][-1]
     assert later < 0.8 * first
     assert all(value.dtype == torch.float32 for value in local.model.parameters())
 
@@ -117,7 +119,8 @@ def scheduled(parameters: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
 
 
 def test_a_scheduler_goes_on_after_a_restart(tmp_path: Path) -> None:
-    local, tensors = steps_of(task(optimizer=scheduled)), dict[str, Tensor]()
+    local = steps_of(task(optimizer=scheduled))
+    tensors = dict[str, Tensor]()
     local.learn(9, 0)
     state = local.state_dict("model", tensors, warnings := [])
     write_checkpoint(tmp_path / "kept", tensors, json.loads(json.dumps({"model": state})), {}, lambda: None)
@@ -204,7 +207,9 @@ class Rows(Dataset[tuple[Tensor, int]]):
     """Rows of a table; `broken` ones raise."""
 
     def __init__(self, broken: Callable[[int], bool] = lambda index: False, length: int = 300) -> None:
-        self.broken, self.length, self.data = broken, length, inputs(600)
+        self.broken = broken
+        self.length = length
+        self.data = inputs(600)
 
     def __len__(self) -> int:
         return self.length
@@ -242,7 +247,8 @@ def test_a_file_that_cannot_be_read_is_left_out_and_named(workers: int) -> None:
 
 
 def test_workers_change_nothing_but_speed() -> None:
-    alone, helped = steps_of(task(train_data=Truncated())), steps_of(task(train_data=Truncated(), workers=1))
+    alone = steps_of(task(train_data=Truncated()))
+    helped = steps_of(task(train_data=Truncated(), workers=1))
     for local in (alone, helped):
         local.learn(11, 0)  # an epoch has nine
     assert alone.feed.position() == helped.feed.position(), "what was only read ahead doesn't count"
@@ -273,7 +279,8 @@ def test_a_data_set_that_grows_is_noticed_at_the_next_epoch() -> None:
 class TwoInputs(nn.Module):
     def __init__(self) -> None:
         super().__init__()
-        self.left, self.right = nn.Linear(4, 1), nn.Linear(4, 1)
+        self.left = nn.Linear(4, 1)
+        self.right = nn.Linear(4, 1)
 
     def forward(self, left: Tensor, right: Tensor) -> dict[str, Tensor]:
         return {"sum": self.left(left) + self.right(right)}
@@ -281,11 +288,13 @@ class TwoInputs(nn.Module):
 
 @pytest.mark.parametrize("form", [tuple, dict])
 def test_a_model_may_take_several_inputs_and_return_anything(form: type) -> None:
-    left, right = inputs()[:, :4], inputs()[:, 4:]
+    left = inputs()[:, :4]
+    right = inputs()[:, 4:]
     given = (left, right) if form is tuple else {"right": right, "left": left}
     data = given, inputs().sum(1, keepdim=True)
     local = steps_of(task(model=TwoInputs(), train_data=data, loss=lambda out, y: mse_loss(out["sum"], y)))
-    first, later = local.learn(5, 0), [local.learn(50, 0) for _ in range(2)][-1]
+    first = local.learn(5, 0)
+    later = [local.learn(50, 0) for _ in range(2)][-1]
     assert later < 0.1 * first
 
 

@@ -29,7 +29,8 @@ CPU = torch.device("cpu")
 def task_of(index: int, members: int, shift: int = 0, alpha: float | None = None) -> Task:
     """Digits. `shift`: what this member calls a 0."""
     task = digits(Shard(index, members, 0, alpha))
-    (x, y), (tested, right) = task.train_data, task.test_data  # type: ignore[misc]
+    (x, y) = task.train_data  # type: ignore[misc]
+    (tested, right) = task.test_data  # type: ignore[misc]
     labels = (y + shift) % 10
     return replace(task, train_data=(x, labels), test_data=(tested, (right + shift) % 10), loss=BalancedCrossEntropy(labels))
 
@@ -42,7 +43,9 @@ class Member:
         for layer in task.model:  # type: ignore[union-attr]
             if hasattr(layer, "reset_parameters"):
                 layer.reset_parameters()  # type: ignore[operator]
-        self.index, self.lies, self.entries = index, lies, 0
+        self.index = index
+        self.lies = lies
+        self.entries = 0
         self.sparse = SparseModel(task.model, log_id(PeerId(bytes([index]) * 32), 0))
         self.opponents = Opponents(self.sparse, lambda values: self.compare(values))
         self.learns(task)
@@ -146,7 +149,8 @@ def test_a_restart_and_a_snapshot_leave_the_own_model_to_who_is_alone() -> None:
     """0.5 s."""
     members = [Member(index, task_of(index, 3, shift=not index)) for index in range(3)]
     learn(members, 30)
-    odd, working = members[0], members[0].sparse.working.clone()
+    odd = members[0]
+    working = members[0].sparse.working.clone()
     again = Member(0, task_of(0, 3, shift=1))
     again.sparse.sums.load(odd.sparse.sums.values.clone())
     again.sparse.counts = dict(odd.sparse.counts)

@@ -39,7 +39,8 @@ class Centred(nn.Module):
 class Recurrent(nn.Module):
     def __init__(self) -> None:
         super().__init__()
-        self.lstm, self.out = nn.LSTM(2, 4), nn.Linear(4, 3)
+        self.lstm = nn.LSTM(2, 4)
+        self.out = nn.Linear(4, 3)
 
     def forward(self, inputs: torch.Tensor) -> torch.Tensor:
         return self.out(self.lstm(inputs.view(-1, 2, 2).transpose(0, 1))[0][-1])
@@ -60,7 +61,9 @@ class Gated(nn.Module):
 
     def __init__(self, mixes: bool) -> None:
         super().__init__()
-        self.mixes, self.first, self.gate = mixes, nn.Linear(4, 3), nn.Linear(3, 3).requires_grad_(mixes)
+        self.mixes = mixes
+        self.first = nn.Linear(4, 3)
+        self.gate = nn.Linear(3, 3).requires_grad_(mixes)
         nn.init.zeros_(self.gate.weight)
 
     def forward(self, inputs: torch.Tensor) -> torch.Tensor:

@@ -27,7 +27,8 @@ from tests.support.commands import command
 from tests.support.daemons import Daemon, close_all
 from tests.support.rewards import linear, plus_50, right, times_1000
 
-LINEAR, CPU = "tests.support.rewards:linear", torch.device("cpu")
+LINEAR = "tests.support.rewards:linear"
+CPU = torch.device("cpu")
 
 
 def changed(**fields: Any) -> Task:
@@ -114,7 +115,8 @@ def test_a_reward_that_never_changes_is_named(tmp_path: Path) -> None:
 
 def test_export_for_me_gives_the_common_model() -> None:
     task = changed()
-    samples, rng = Samples.of(task, "test_data", CPU), np.random.default_rng(0)
+    samples = Samples.of(task, "test_data", CPU)
+    rng = np.random.default_rng(0)
     assert fit_to_own_data(task, task.model, task.model.state_dict(), samples, samples, rng, 0, Heartbeat())[0] == COMMON
 
 

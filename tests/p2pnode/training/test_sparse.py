@@ -67,7 +67,8 @@ def take(nodes: Sequence[Learner], entries: Sequence[EntryRange]) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("task", ["tests.support.tasks:make_task", ADAM])
 def test_two_learn_and_show_the_same_model(tmp_path: Path, task: str) -> None:
-    a, b = learner(tmp_path, "a", task), learner(tmp_path, "b", task)
+    a = learner(tmp_path, "a", task)
+    b = learner(tmp_path, "b", task)
     assert a.ready().schema_digest == b.ready().schema_digest
     before = a.evaluate().test_loss
     for step in range(50):
@@ -85,9 +86,11 @@ def test_two_learn_and_show_the_same_model(tmp_path: Path, task: str) -> None:
 @pytest.mark.long
 def test_with_batch_norm_the_common_model_knows_as_much_as_a_node_alone(tmp_path: Path) -> None:
     """With 30 steps for each entry from the start on it stayed two points behind."""
-    a, b = learner(tmp_path, "a", NORMALISED), learner(tmp_path, "b", NORMALISED)
+    a = learner(tmp_path, "a", NORMALISED)
+    b = learner(tmp_path, "b", NORMALISED)
     (tmp_path / "alone").mkdir()
-    alone, entry = Learner(TrainerSettings(NORMALISED, shard_count=2, init_seed=7), tmp_path / "alone", None), 0
+    alone = Learner(TrainerSettings(NORMALISED, shard_count=2, init_seed=7), tmp_path / "alone", None)
+    entry = 0
     for steps in (60, 150):
         while a.local.steps < steps:
             take((a, b), (made(a, entry, 1), made(b, entry, 1)))
@@ -155,7 +158,8 @@ def largest(one: Learner, author: bytes, count: int) -> EntryRange:
     assert one.sparse is not None
     code = one.sparse.model.code
     places = np.tile(np.arange(code.kept), (code.blocks, 1))
-    levels, nothing = np.full(code.blocks, code.levels - 1), np.zeros_like(places)
+    levels = np.full(code.blocks, code.levels - 1)
+    nothing = np.zeros_like(places)
     return EntryRange(log_id(PeerId(author * 32), 0), 0, count * code.entry(places, levels, levels, nothing, nothing))
 
 

@@ -53,7 +53,8 @@ def test_no_malformed_snapshot_gets_in(
     data = change(good, at / 8 if to_the_front else at, new)
     data = data + bytes(longer) if longer > 0 else data[: len(data) + longer]
     path.write_bytes(data)
-    before, counts = of(node).model.digest, dict(of(node).model.counts)
+    before = of(node).model.digest
+    counts = dict(of(node).model.counts)
     result = of(node).adopt(Tree.of(data).digest, path)
     if result.reason:
         assert result.cut == ()

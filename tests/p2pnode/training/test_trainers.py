@@ -65,7 +65,8 @@ def blob(folder: Path, model: Ready | Trained | Merged) -> Path:
 
 @pytest.mark.long
 async def test_nodes_start_alike_learn_merge_and_can_be_interrupted(new_trainer: Start, tmp_path: Path) -> None:
-    one, two = new_trainer("one"), new_trainer("two")
+    one = new_trainer("one")
+    two = new_trainer("two")
     first, other = await asyncio.gather(one.start(), two.start())
     assert (first.schema_digest, first.digest, first.steps) == (other.schema_digest, other.digest, 0)
     assert min(first.samples, first.batch_size, first.parameters) > 0
@@ -100,7 +101,8 @@ async def test_nodes_start_alike_learn_merge_and_can_be_interrupted(new_trainer:
 
 @pytest.mark.long
 async def test_what_was_learned_outlives_the_process(new_trainer: Start, tmp_path: Path) -> None:
-    trainer, saved = new_trainer("one"), tmp_path / "model.safetensors"
+    trainer = new_trainer("one")
+    saved = tmp_path / "model.safetensors"
     trained = await trainer.ask(Train(30))
     tested = await trainer.ask(EvaluateModel())
     assert trainer.pid is not None

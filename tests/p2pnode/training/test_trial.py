@@ -33,7 +33,10 @@ class Odd(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.body, self.norm, self.drop, self.head = nn.Linear(8, 4), nn.BatchNorm1d(4), nn.Dropout(), nn.Linear(4, 3)
+        self.body = nn.Linear(8, 4)
+        self.norm = nn.BatchNorm1d(4)
+        self.drop = nn.Dropout()
+        self.head = nn.Linear(4, 3)
         self.register_buffer("codebook", torch.zeros(4))
         self.register_buffer("last", torch.zeros(1, 4))
         self.register_buffer("mask", torch.ones(4))

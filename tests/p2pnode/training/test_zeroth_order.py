@@ -143,7 +143,8 @@ def test_a_snapshot_joins_the_old_logs_of_an_author(tmp_path: Path) -> None:
     logs = [log_id(PeerId(b"b" * 32), start) for start in range(4)]
     one = learner(tmp_path / "one")
     of(one).apply([EntryRange(log, 0, b"\x40" * 5) for log in logs], ())
-    before, tail = state(one), [EntryRange(logs[3], 2, b"\x40" * 3)]
+    before = state(one)
+    tail = [EntryRange(logs[3], 2, b"\x40" * 3)]
     cut = (PrefixHash(past_id(logs[2]), 15, b"p" * 32), PrefixHash(logs[3], 2, b"c" * 32))
     made = of(one).compact(cut, tail)
     of(one).apply([EntryRange(logs[3], 5, b"\x40")], ())
@@ -168,9 +169,13 @@ def test_a_damaged_snapshot_of_our_own_is_said(tmp_path: Path) -> None:
 
 
 def test_a_flipped_bit_in_a_checkpoint_is_noticed_or_has_no_effect(tmp_path: Path) -> None:
-    node, ends = full(tmp_path), {span.log: len(span.codes) for span in LEDGER}
+    node = full(tmp_path)
+    ends = {span.log: len(span.codes) for span in LEDGER}
     node.checkpoint(tmp_path / "model.safetensors", {})
-    good, again, rng, noticed = (tmp_path / CHECKPOINT_FILE).read_bytes(), learner(tmp_path), random.Random(3), 0
+    good = (tmp_path / CHECKPOINT_FILE).read_bytes()
+    again = learner(tmp_path)
+    rng = random.Random(3)
+    noticed = 0
     for bit in [*(rng.randrange(8 * len(good)) for _ in range(FLIPS)), 8 * (len(good) - 33)]:  # the last: of a count
         data = bytearray(good)
         data[bit // 8] ^= 1 << bit % 8
@@ -210,7 +215,8 @@ def test_a_checkpoint_spares_work_and_decides_nothing(tmp_path: Path, snapshot: 
 
 def test_adopting_leaves_no_checkpoint_behind(tmp_path: Path) -> None:
     """It may hold entries that the snapshot's author never had."""
-    giver, taker = full(tmp_path / "giver"), full(tmp_path / "taker")
+    giver = full(tmp_path / "giver")
+    taker = full(tmp_path / "taker")
     made = of(giver).compact(CUT, TAIL)
     taker.checkpoint(tmp_path / "taker" / "model.safetensors", {})
     of(taker).adopt(made.digest, tmp_path / "giver" / "blobs" / made.digest.hex())

@@ -142,7 +142,8 @@ async def test_killed_in_the_middle_of_a_probe_it_goes_on_with_the_same_sum(trai
 @pytest.mark.long
 async def test_a_killed_process_still_makes_the_snapshot_it_was_asked_for(trainer: TrainingProcess, tmp_path: Path) -> None:
     """By then the parent knows of entries that the snapshot mustn't hold; and one that it must was lost with the process."""
-    cut, tail = (PrefixHash(OTHER, 512, b"c" * 32),), (entries(ME, 0, 3), entries(OTHER, 512, 188))
+    cut = (PrefixHash(OTHER, 512, b"c" * 32),)
+    tail = (entries(ME, 0, 3), entries(OTHER, 512, 188))
     ledger = Ledger(None, [entries(ME, 0, 3), entries(OTHER, 0, 700)])
     await trainer.start()
     await trainer.restore(ledger.history)
@@ -175,11 +176,14 @@ async def test_a_snapshot_is_adopted_or_refused(trainer: TrainingProcess, tmp_pa
     refused = await trainer.ask(Adopt(Digest(bytes(32))))
     assert refused.cut == ()
     assert "sum of this model" in refused.reason
-    ledger.snapshot, ledger.spans = Digest(bytes(32)), []
+    ledger.snapshot = Digest(bytes(32))
+    ledger.spans = []
     kill(trainer)
     with pytest.raises(ConfigError, match="put a copy of it back"):
         await trainer.ask(Fingerprint())
-    ledger.snapshot, ledger.spans = made.digest, [entries(OTHER, 256, 10)]  # mended
+    # mended
+    ledger.snapshot = made.digest
+    ledger.spans = [entries(OTHER, 256, 10)]
     assert await trainer.ask(Fingerprint()) == expected(tmp_path, entries(OTHER, 0, 256)), "as before: more comes when asked for"
     await trainer.ask(Apply((entries(OTHER, 256, 10),)))
     assert await trainer.ask(Fingerprint()) == expected(tmp_path, entries(OTHER, 0, 266))
@@ -189,7 +193,8 @@ async def test_a_snapshot_is_adopted_or_refused(trainer: TrainingProcess, tmp_pa
 @pytest.mark.long
 async def test_what_was_not_said_yet_gives_way_to_what_peers_know(trainer: TrainingProcess, tmp_path: Path) -> None:
     """An old copy of a disk is put back: peers know steps of ours that were measured again meanwhile."""
-    ledger, theirs = Ledger(None, [entries(ME, 0, 10)]), entries(ME, 10, 40)
+    ledger = Ledger(None, [entries(ME, 0, 10)])
+    theirs = entries(ME, 10, 40)
     await trainer.start()
     await trainer.restore(ledger.history)
     again = await trainer.ask(TrainLocally(10, 5, log=ME))

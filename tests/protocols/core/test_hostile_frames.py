@@ -77,7 +77,8 @@ def restore(bench: Bench) -> None:
 
 def feed(frames: Iterable[bytes], *, refused: bool, **options: Any) -> int:
     """Send every frame on a link of every state. Returns how many were blamed on the sender."""
-    bench, blamed = Bench(**options), 0
+    bench = Bench(**options)
+    blamed = 0
     bench.tick()
     for data in frames:
         bench.tick(0.02)
@@ -193,7 +194,8 @@ def answer(bench: Bench, effects: list[fx.Effect], draw: random.Random) -> None:
             case fx.Hangup(peer, reason) if draw.random() < 0.7:
                 answer(bench, bench.do(ev.PeerDown(peer, reason)), draw)
             case fx.Send(peer, data) if data[1] == Want.TYPE and draw.random() < 0.5:
-                want, number = decode(data, bench.limits), next(n for n in range(1, 41) if identity(n).peer == peer)
+                want = decode(data, bench.limits)
+                number = next(n for n in range(1, 41) if identity(n).peer == peer)
                 names = [name for name in (*((number, s) for s in range(50)), "same") if digest_of(name) == want.digest]
                 for name in names:
                     answer(bench, bench.chunk(number, name), draw)
@@ -208,7 +210,8 @@ def answer(bench: Bench, effects: list[fx.Effect], draw: random.Random) -> None:
 def test_every_table_stays_within_its_limit_under_a_flood(limits: Limits, peers: int, invited: bool) -> None:
     limits = replace(limits, penalty_half_life_s=2.0, roster_max=100, bans_max=20)
     roster = roster_of(*range(1, peers + 1), limits=limits) if invited else None
-    bench, flood = Bench(limits=limits, roster=roster), Flood(1, peers)
+    bench = Bench(limits=limits, roster=roster)
+    flood = Flood(1, peers)
     draw = flood.draw
     bench.tick()
     heard = faults = 0

@@ -57,7 +57,8 @@ def test_a_model_arrives_within_the_declared_error(encoding: Encoding, drawn: tu
     if encoding.error == 0:
         assert same(there, model)
     for spec in schema.tensors:
-        mine, theirs = model[spec.name], there[spec.name]
+        mine = model[spec.name]
+        theirs = there[spec.name]
         if spec.dtype not in FLOATS:
             assert torch.equal(mine, theirs), "integers are counters and indices: these arrive exactly"
         elif spec.numel:
@@ -156,7 +157,8 @@ def test_any_memory_layout_is_encoded_alike(encoding: Encoding) -> None:
 @pytest.mark.parametrize("name", ["bf16", "int8", "int4"])
 def test_a_model_in_half_precision_takes_no_more_than_one_in_full(name: str) -> None:
     """As many pretrained models are loaded."""
-    module, encoding = nn.Linear(64, 64), encoding_named(name)
+    module = nn.Linear(64, 64)
+    encoding = encoding_named(name)
     whole = len(sent(encoding, schema_of(module), state_of(module)))
     for dtype in (torch.bfloat16, torch.float16):
         half = module.to(dtype)

@@ -12,7 +12,8 @@ from p2pnode.protocols.wire.messages import RecordKind, Records, Want
 from tests.support.carrying import fetch, together
 from tests.support.core import SIZE, Bench, admission, carried, digest_of, identity, offer_of, roster_of
 
-LIAR, HONEST = 1, 2
+LIAR = 1
+HONEST = 2
 
 
 def merged(effects: list[fx.Effect]) -> set[Digest]:
@@ -51,7 +52,8 @@ def test_who_spoils_merges_again_and_again_is_named(messenger: int) -> None:
         fetch(bench, messenger, LIAR, number)
         fetch(bench, HONEST, HONEST, number)
         assert len(merged(bench.train(number))) == 2
-        good, bad = digest_of((HONEST, number)), digest_of((LIAR, number))
+        good = digest_of((HONEST, number))
+        bad = digest_of((LIAR, number))
         bench.do(ev.Merged(digest_of(-number), SIZE, True, (good,), harmful=(bad,)))
     assert bench.gossip.harmful == (identity(LIAR).peer,)
     assert [one.peer for one in Bench.of(fx.Report, bench.all) if one.kind is fx.Kind.HARMFUL] == [identity(LIAR).peer], "once"
@@ -64,6 +66,7 @@ def test_who_spoils_a_merge_now_and_then_is_not() -> None:
     for number in range(1, 13):
         fetch(bench, HONEST, HONEST, number)
         bench.train(number)
-        digests, bad = (digest_of((HONEST, number)),), number % 2 == 0
+        digests = (digest_of((HONEST, number)),)
+        bad = number % 2 == 0
         bench.do(ev.Merged(digest_of(-number), SIZE, not bad, digests, harmful=digests if bad else ()))
         assert not bench.gossip.harmful

@@ -23,10 +23,12 @@ NUMBERS = 40  # remembered in all
 
 
 def test_two_models_under_one_number_are_noticed_as_long_as_the_first_is_remembered() -> None:
-    draw, versions = Random(1), MergedVersions(replace(LAPTOP, authors_max=NUMBERS))
+    draw = Random(1)
+    versions = MergedVersions(replace(LAPTOP, authors_max=NUMBERS))
     said: dict[tuple[int, int], Digest] = {}
     for _ in range(3000):
-        author, sequence = draw.randrange(5), draw.choice([0, 1, 255, 256, 2**63])
+        author = draw.randrange(5)
+        sequence = draw.choice([0, 1, 255, 256, 2**63])
         digest = Digest(bytes([draw.randrange(2)]) + bytes(23) + (256).to_bytes(8, "big"))  # looks like a number within
         offer = Offer(identity(author).peer, sequence, 1, 1, digest, 1)
         who = author, sequence
@@ -41,7 +43,8 @@ def test_two_models_under_one_number_are_noticed_as_long_as_the_first_is_remembe
 
 def test_who_was_heard_longest_ago_is_forgotten_first() -> None:
     versions = MergedVersions(replace(LAPTOP, authors_max=NUMBERS))
-    first, second = Digest(b"a" * 32), Digest(b"b" * 32)
+    first = Digest(b"a" * 32)
+    second = Digest(b"b" * 32)
     for author in range(2):
         for sequence in range(NUMBERS // 2 + 10 * author):
             versions.signed(Offer(identity(author).peer, sequence, 1, 1, first, 1))
@@ -53,7 +56,9 @@ def test_who_was_heard_longest_ago_is_forgotten_first() -> None:
 
 # --- a clock that went back -------------------------------------------------------------------------------------------------
 
-NEW, OLD = 2000 << 21, 1000 << 21  # numbers of two starts
+# numbers of two starts
+NEW = 2000 << 21
+OLD = 1000 << 21
 
 
 @pytest.mark.parametrize("mode", [GossipSettings(cycle_s=0.5), ModestSettings(trainers=3)], ids=["models", "modest"])

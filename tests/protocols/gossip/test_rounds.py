@@ -319,7 +319,8 @@ def test_stale_models_are_not_merged() -> None:
 
 
 def test_where_rounds_take_very_long_what_came_in_one_is_fresh() -> None:
-    bench, long_s = bench_with(1), 3 * LAPTOP.offer_age_s_max
+    bench = bench_with(1)
+    long_s = 3 * LAPTOP.offer_age_s_max
     bench.now += long_s
     bench.round("a")
     receive(bench, 1, 1)
@@ -363,7 +364,8 @@ def test_cycles_keep_their_distance_and_settings_are_checked() -> None:
 
 def steps_asked_for(step_s: float, settings: GossipSettings, age: int) -> list[int]:
     """The local steps of each round until the model has that age, where one takes so many seconds."""
-    bench, asked = Bench(gossip=settings), list[int]()
+    bench = Bench(gossip=settings)
+    asked = list[int]()
     [train] = Bench.of(fx.Train, bench.tick())
     while train.age < age:
         asked.append(train.steps)

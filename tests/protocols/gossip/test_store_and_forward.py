@@ -24,7 +24,8 @@ from tests.support.ledger_swarm import LedgerSwarm, ledger_core
 
 
 def test_a_separation_is_a_stretch_of_some_length() -> None:
-    apart, least_s = IsolationTimer(LAPTOP, 0.0), LAPTOP.apart_s_min
+    apart = IsolationTimer(LAPTOP, 0.0)
+    least_s = LAPTOP.apart_s_min
     assert apart.lasting_s(least_s - 1) == 0
     assert apart.lasting_s(least_s) == least_s
     apart.look(False, 1.0)

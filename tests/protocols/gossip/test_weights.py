@@ -12,7 +12,8 @@ from p2pnode.protocols.gossip.weights import CATCH_UP, NEWCOMER_AGE, OLDER, PEER
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import LAPTOP
 
-RATIO, SHARE = LAPTOP.newcomer_ratio_max, LAPTOP.own_share_min
+RATIO = LAPTOP.newcomer_ratio_max
+SHARE = LAPTOP.own_share_min
 ages = st.integers(0, 1 << 48)
 LIE = 1 << 48
 
@@ -46,7 +47,8 @@ def test_who_was_off_counts_little_and_keeps_what_it_knows() -> None:
 
 
 def test_a_newcomer_takes_over_what_most_others_know_and_never_what_one_claims() -> None:
-    newcomer, old = NEWCOMER_AGE - 1, 100_000
+    newcomer = NEWCOMER_AGE - 1
+    old = 100_000
     assert share(newcomer, *[old] * 4) == pytest.approx(1 / (1 + 4 * RATIO))
     assert share(newcomer, old) == share(newcomer, LIE) == 0.5
     assert share(newcomer, LIE, usual=old) == 0.5, "alone in a merge"
@@ -78,14 +80,16 @@ def test_a_merged_model_is_as_old_as_most_peers_say() -> None:
 
 def test_two_liars_among_five_peers_make_nobody_old() -> None:
     """They can only double the pace, and what goes by age, as learning rates do, comes twice as soon at most."""
-    ages, own = heard(LIE, LIE, 100, 100, 100), 100
+    ages = heard(LIE, LIE, 100, 100, 100)
+    own = 100
     for _ in range(10):
         own = ages.merged(own + 10, [LIE, LIE], 10, 0)
     assert own == OLDER * 100, "and no more than that, while others are younger"
 
 
 def test_who_has_believed_a_lie_is_as_young_as_the_others_again_once_it_hears_them() -> None:
-    liars, all_ = heard(LIE, LIE), heard(LIE, LIE, 100, 100, 100)
+    liars = heard(LIE, LIE)
+    all_ = heard(LIE, LIE, 100, 100, 100)
     deceived = liars.merged(20, [LIE, LIE], 20, 20)
     assert deceived == LIE
     assert all_.merged(deceived + 20, [100], 20, 40) == OLDER * 100

@@ -64,13 +64,15 @@ def test_chain_and_head_are_what_is_written_down() -> None:
 
 @pytest.mark.parametrize("width", [1, 4])
 def test_heads_depend_on_entries_and_not_on_runs(width: int) -> None:
-    one, other = log_of((0, 600), width=width), log_of((0, 1), (0, 300), (299, 301), (256, 600), width=width)
+    one = log_of((0, 600), width=width)
+    other = log_of((0, 1), (0, 300), (299, 301), (256, 600), width=width)
     assert [one.head(n) for n in range(601)] == [other.head(n) for n in range(601)]
     assert len({one.head(n) for n in range(601)}) == 601
 
 
 def test_heads_above_a_cut_stay_what_they_were() -> None:
-    log, whole = log_of((0, 250), (250, 700), (700, 1100)), log_of((0, 1100))
+    log = log_of((0, 250), (250, 700), (700, 1100))
+    whole = log_of((0, 1100))
     log.adopt(log.mark(512))
     assert [log.head(n) for n in range(512, 1101)] == [whole.head(n) for n in range(512, 1101)]
     assert log.chain_at(1024) == whole.chain_at(1024)
@@ -163,7 +165,8 @@ def test_what_is_compacted_stays_after_a_conviction() -> None:
 
 @pytest.mark.parametrize("count", [512, 1024])
 def test_a_snapshot_keeps_what_is_above_it(count: int) -> None:
-    log, whole = log_of((0, 600)), log_of((0, 1100))
+    log = log_of((0, 600))
+    whole = log_of((0, 1100))
     log.append(CODES[600:1100])
     log.adopt(whole.mark(count))
     assert (log.base, log.end, log.total) == (count, max(count, 600), 1100)

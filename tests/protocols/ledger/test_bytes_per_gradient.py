@@ -22,7 +22,8 @@ def test_bytes_of_a_gradient(nodes: int, size: int, seconds: int, record_propert
     swarm = LedgerSwarm({i: ledger_core(i, run_entries=size, run_s=60.0) for i in range(nodes)})
     swarm.join()
     swarm.run(20 if size == 256 else 5)
-    before, sent = swarm.statuses(), dict(swarm.sent)
+    before = swarm.statuses()
+    sent = dict(swarm.sent)
     swarm.run(seconds)
     after = swarm.statuses()
 

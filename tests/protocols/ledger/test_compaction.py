@@ -77,7 +77,8 @@ def test_who_was_away_for_too_long_returns_by_snapshot_and_brings_what_he_made_a
 def test_after_a_snapshot_our_own_entries_are_in_the_sum_before_we_make_more() -> None:
     """A node that learned alone after a restart has a log of which no snapshot holds anything."""
     mode = ledger_mode(ledger_core(0))
-    jobs, code = mode.jobs, some_codes(8, "ours")
+    jobs = mode.jobs
+    code = some_codes(8, "ours")
 
     def asked(now: float) -> Any:
         turn = Turn(now)
@@ -208,8 +209,10 @@ def test_a_disk_without_room_for_snapshots_keeps_nobody_from_learning() -> None:
     limits = replace(LIMITS, away_s_max=20.0, snapshot_again_s=15.0)
     swarm = LedgerSwarm({i: ledger_core(i, limits=limits, run_entries=32, run_s=1.0) for i in range(4)})
     swarm.join()
-    compact, adopt = swarm._compact, swarm._adopt
-    full, asked = {0}, [0] * 4
+    compact = swarm._compact
+    adopt = swarm._adopt
+    full = {0}
+    asked = [0] * 4
 
     def compacting(number: int, cut: Any, tail: Any) -> None:
         asked[number] += 1
@@ -225,12 +228,14 @@ def test_a_disk_without_room_for_snapshots_keeps_nobody_from_learning() -> None:
         else:
             adopt(number, digest)
 
-    swarm._compact, swarm._adopt = compacting, adopting  # type: ignore[method-assign]
+    swarm._compact = compacting  # type: ignore[method-assign]
+    swarm._adopt = adopting  # type: ignore[method-assign]
 
     swarm.run(10)
     swarm.part((0, 1, 2), (3,))
     full.add(3)
-    before, steps = asked[0], swarm.status(0).own_steps
+    before = asked[0]
+    steps = swarm.status(0).own_steps
     swarm.run(90)
     assert 3 <= asked[0] - before <= 7, "every 15 s"
     assert swarm.status(0).own_steps > steps + 500, "and it measures meanwhile"
@@ -334,7 +339,9 @@ def test_a_disk_of_before_the_last_cut_forks_nobody() -> None:
     swarm = swarm_of(4)
     swarm.run(20)
     disk = swarm.disks[3]
-    old, blobs, cut = replace(disk, runs=list(disk.runs)), dict(swarm.blobs[3]), disk.cut
+    old = replace(disk, runs=list(disk.runs))
+    blobs = dict(swarm.blobs[3])
+    cut = disk.cut
     while swarm.disks[3].cut == cut:
         swarm.run(0.5)
     swarm.run(3)

@@ -43,7 +43,8 @@ class Program:
 
 def splits(number: int, length: int, program: Program) -> list[SignedBatch]:
     """An author's whole log in runs of chosen lengths, some of which overlap."""
-    runs, last = [], 0
+    runs = []
+    last = 0
     while last < length:
         first = max(0, last - program.choose(4))
         last = min(length, max(first + LENGTHS[program.choose(len(LENGTHS))], last + 1))
@@ -112,7 +113,8 @@ def test_any_order_any_split_any_repetition_gives_the_same_bits(data: bytes) -> 
 
 def lie(replica: Replica, number: int, program: Program) -> SignedBatch:
     """A run of a liar that goes on where a replica has ended, or goes back; one of a few versions from some step on."""
-    length, version = LENGTHS[program.choose(len(LENGTHS))], max(0, program.choose(12) - 8)
+    length = LENGTHS[program.choose(len(LENGTHS))]
+    version = max(0, program.choose(12) - 8)
     end = replica.ledger.counts().get(log_of(number), 0)
     first = max(0, end - (0, 0, 0, 0, 1, 5, 255, 300)[program.choose(8)])
     split = (0, 10, 255, 256, 300, 520)[program.choose(6)]

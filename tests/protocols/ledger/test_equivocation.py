@@ -64,7 +64,8 @@ def test_a_liar_is_good_for_one_change_a_block() -> None:
 
 
 def test_a_proof_is_believed_from_anybody_and_nothing_else_is() -> None:
-    one, lie = run(2, 0, 20), other(0, 20, 7)
+    one = run(2, 0, 20)
+    lie = other(0, 20, 7)
     ledger = ledger_of(one)
     for bad in (
         EquivocationProof(one, one),
@@ -83,7 +84,8 @@ def test_a_proof_is_believed_from_anybody_and_nothing_else_is() -> None:
 
 
 def test_the_same_set_of_liars_has_the_same_digest_whatever_the_proofs() -> None:
-    first, second = ledger_of(run(2, 0, 20)), ledger_of(run(2, 0, 30))
+    first = ledger_of(run(2, 0, 20))
+    second = ledger_of(run(2, 0, 30))
     assert first.proofs_digest == second.proofs_digest
     first.add(other(0, 20, 7), 0.0)
     assert first.proofs_digest != second.proofs_digest
@@ -98,7 +100,8 @@ def test_a_forged_run_convicts_nobody() -> None:
 
 
 def test_what_is_in_a_snapshot_stays_whoever_signed_it() -> None:
-    late, early = ledger_of(run(2, 0, 1000)), ledger_of(run(2, 0, 1000))
+    late = ledger_of(run(2, 0, 1000))
+    early = ledger_of(run(2, 0, 1000))
     late.compact((late.prefix_at(ALICE, 512),))
     early.add(other(0, 1000, 3), 0.0)
     assert late.convict(early.proofs[0]).retract == (EntryRange(ALICE, 512, codes_of(2, 512, 1000)),)

@@ -33,7 +33,8 @@ LATER = 1e9  # seconds: nothing comes too fast
 def entry(level: int) -> bytes:
     """One whose values are all of that level."""
     places = np.tile(np.arange(CODE.kept), (CODE.blocks, 1))
-    levels, nothing = np.full(CODE.blocks, level), np.zeros_like(places)
+    levels = np.full(CODE.blocks, level)
+    nothing = np.zeros_like(places)
     return CODE.entry(places, levels, levels, nothing, nothing)
 
 
@@ -50,7 +51,8 @@ def ledger(*batches: SignedBatch) -> Ledger:
 
 def fill(made: Ledger, batches: Iterable[SignedBatch]) -> None:
     """As repair does: again and again until nothing is new."""
-    left, now = list(batches), LATER
+    left = list(batches)
+    now = LATER
     while True:
         now += LATER
         rest = [run for run in left if not made.add(run, now).runs]
@@ -75,7 +77,8 @@ def test_what_is_larger_than_others_entries_waits_and_all_after_it() -> None:
 
 def test_who_makes_more_entries_than_others_waits_for_them(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_table, "WAITING_BYTES_MAX", 100 * (CODE.entry_bytes + SIZE_BYTES))
-    many, few = runs(1, [SMALL] * 40), [runs(author, [SMALL] * 16) for author in (2, 3)]
+    many = runs(1, [SMALL] * 40)
+    few = [runs(author, [SMALL] * 16) for author in (2, 3)]
     assert counted(ledger(*many))[0] == 8
     assert counted(ledger(*many, *few[0], *few[1])) == [28, 16, 16, 0, 0, 0]
     endless = ledger(*runs(1, [SMALL] * 150))
@@ -169,7 +172,8 @@ def test_who_has_moved_the_model_as_far_as_counts_waits_for_others() -> None:
 @pytest.mark.parametrize(("gone", "refused"), [(GONE_MAX, False), (GONE_MAX + 1, True), ((1 << 64) - 1, True)])
 def test_no_snapshot_says_that_an_author_has_gone_so_far_that_its_next_entry_is_too_much(gone: int, refused: bool) -> None:
     """Nobody can check that number. Entries that came later raised an error, after each restart again."""
-    made, (author, *others) = ledger(), (log_of(number) for number in range(1, 5))
+    made = ledger()
+    (author, *others) = (log_of(number) for number in range(1, 5))
     cut = tuple(
         PrefixHash(one, CODE.log_block, bytes(24) + gone.to_bytes(SIZE_BYTES, "big")) for one in sorted((author, *others))
     )
@@ -189,7 +193,9 @@ FEW = 50 * SCALARS.rule.size_max  # type: ignore[attr-defined]
 
 def said(author: int, gradients: Sequence[float], draw: random.Random) -> list[SignedBatch]:
     """A log of these gradients in runs of any length."""
-    codes, found, first = b"".join(map(SCALARS.encode, gradients)), [], 0
+    codes = b"".join(map(SCALARS.encode, gradients))
+    found = []
+    first = 0
     while first < len(codes):
         last = min(len(codes), first + draw.randrange(1, 100))
         found.append(sign_batch(identity(author), SCOPE, first, last - first, codes[first:last]))
@@ -219,7 +225,8 @@ class Node:
 
 def test_who_has_gone_further_than_others_by_many_or_large_scalars_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SCALARS.rule, "size_min", FEW)
-    draw, liar = random.Random(0), log_of(4)
+    draw = random.Random(0)
+    liar = log_of(4)
     node = Node()
     node.hear(said(4, [1.0] * 2000, draw))
     assert node.model.counts == {liar: 50}

@@ -57,7 +57,8 @@ class Liars:
     """Says anything that has the right form."""
 
     def __init__(self, bench: Bench, seed: int) -> None:
-        self.bench, self.draw = bench, random.Random(seed)
+        self.bench = bench
+        self.draw = random.Random(seed)
         self.counts = dict.fromkeys(range(100, 100 + AUTHORS), 0)
 
     def tag(self) -> bytes:
@@ -70,7 +71,8 @@ class Liars:
         return self.draw.choice((0, 1, 16, 255, 256, 512, 1 << 20, (1 << 48) - 2000))
 
     def run(self) -> SignedBatch:
-        draw, author = self.draw, 100 + self.draw.randrange(AUTHORS)
+        draw = self.draw
+        author = 100 + self.draw.randrange(AUTHORS)
         first = self.counts[author] if draw.random() < 0.8 else draw.choice((0, *[300, 4000, 1 << 40] * 7))
         codes = some_codes(draw.choice((1, 16, 40)), draw.random())
         run = signed(author, first, codes)
@@ -137,7 +139,8 @@ def answer(bench: Bench, effects: list[fx.Effect], draw: random.Random) -> None:
 def test_every_table_stays_within_its_limit_whatever_liars_say(limits: Limits) -> None:
     tight = small(limits, penalty_half_life_s=0.1, ledger_authors_max=40, ledger_bytes_max=200_000, cut_entries_min=512)
     bench = bench_of(tight)
-    liars, draw = Liars(bench, 1), random.Random(2)
+    liars = Liars(bench, 1)
+    draw = random.Random(2)
     said = 0
     for step in range(1600):
         number = 1 + draw.randrange(6)
@@ -311,7 +314,8 @@ def test_no_question_or_claim_of_a_member_keeps_a_node_busy() -> None:
     bench = Bench(scalars=SparseSettings(code.name))
     bench.tick()
     bench.befriend(1, 2)
-    places, levels = np.arange(code.kept)[None], np.zeros(1, np.int64)
+    places = np.arange(code.kept)[None]
+    levels = np.zeros(1, np.int64)
     payload = code.pack(code.entry(places, levels, levels, 0 * places, 0 * places))
     runs = [sign_batch(identity(9), SCOPE, step, 1, payload) for step in range(799)]
     for group in split_into_frames(runs, LAPTOP):
@@ -330,6 +334,7 @@ def test_no_question_or_claim_of_a_member_keeps_a_node_busy() -> None:
 
 def cpu_s(bench: Bench, message: Message) -> float:
     """Processor time that a frame of peer 2 takes."""
-    data, began = encode(message), time.process_time()
+    data = encode(message)
+    began = time.process_time()
     bench.raw(2, data, after=1.0)
     return time.process_time() - began

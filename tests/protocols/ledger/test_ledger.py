@@ -41,7 +41,9 @@ def test_a_run_is_taken_once_and_only_what_is_new_of_it() -> None:
 
 def test_what_comes_before_its_predecessor_is_taken_with_it() -> None:
     ledger = ledger_of()
-    first, second, third = run(2, 0, 10), run(2, 10, 20), run(2, 20, 30)
+    first = run(2, 0, 10)
+    second = run(2, 10, 20)
+    third = run(2, 20, 30)
     for early in (third, second, second):
         assert ledger.add(early, 0.0) is NOTHING
     change = ledger.add(first, 0.0)
@@ -108,7 +110,8 @@ def test_a_signature_covers_author_place_entries_and_swarm(bad: SignedBatch) -> 
 def test_what_is_no_number_ends_its_authors_log_everywhere(value: float) -> None:
     """Signed nonsense is refused by all in the same way, so all end where the author last made sense."""
     good = struct.pack(">ff", 0.5, -1.0)
-    sound, nonsense = sign_batch(identity(2), SCOPE, 0, 2, good), sign_batch(identity(2), SCOPE, 2, 1, struct.pack(">f", value))
+    sound = sign_batch(identity(2), SCOPE, 0, 2, good)
+    nonsense = sign_batch(identity(2), SCOPE, 2, 1, struct.pack(">f", value))
     beyond = sign_batch(identity(2), SCOPE, 3, 1, struct.pack(">f", 0.5))
     ledgers = [ledger_of(code="float32") for _ in range(2)]
     for ledger, order in zip(ledgers, ([sound, nonsense, beyond], [beyond, nonsense, nonsense, sound]), strict=True):
@@ -192,7 +195,9 @@ def seen(ours: Ledger, theirs: Ledger, author: LogId = ALICE) -> tuple[Compared,
 
 
 def test_rows_tell_who_lacks_what() -> None:
-    short, long, none = ledger_of(run(2, 0, 300)), ledger_of(run(2, 0, 600)), ledger_of(run(3, 0, 5))
+    short = ledger_of(run(2, 0, 300))
+    long = ledger_of(run(2, 0, 600))
+    none = ledger_of(run(3, 0, 5))
     assert seen(short, short) == (Compared.SAME, 0)
     assert seen(short, long) == (Compared.MISSING, 300)
     assert seen(long, short) == (Compared.AHEAD, 0)
@@ -210,7 +215,8 @@ def test_rows_tell_who_lacks_what() -> None:
 
 
 def test_of_two_logs_that_differ_the_one_that_is_in_a_snapshot_goes_first() -> None:
-    cut, loose = ledger_of(run(2, 0, 600)), ledger_of(other(0, 600, 100))
+    cut = ledger_of(run(2, 0, 600))
+    loose = ledger_of(other(0, 600, 100))
     cut.compact(cut.cut_at({ALICE: 256}))
     assert seen(cut, loose) == (Compared.FORKED, 256)
     assert seen(loose, cut) == (Compared.BELOW, 0)
@@ -244,7 +250,8 @@ def test_runs_are_served_from_a_step_on_in_bounded_bytes() -> None:
 def test_runs_leave_as_they_came_in_any_code(code: str) -> None:
     rule = code_named(code)
     codes = b"".join(rule.encode(((step * 37) % 101 - 50) / 50, 1.0) for step in range(1000))
-    runs, at = [], 0
+    runs = []
+    at = 0
     for size in (1, 7, 8, 9, 255, 256, 257, 207):
         piece = codes[at * rule.entry_bytes : (at + size) * rule.entry_bytes]
         runs.append(sign_batch(identity(2), SCOPE, at, size, rule.pack(piece)))

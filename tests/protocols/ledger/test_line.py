@@ -11,7 +11,10 @@ RUN = 600  # bytes
 
 def carried(line: Line, bytes_per_s: float, trip_s: float, seconds: float) -> tuple[float, float]:
     """Send all that may be sent for so long. The bytes a second, and the longest queue in seconds, of the last half."""
-    now, free, sent, longest_s = 0.0, 0.0, 0, 0.0
+    now = 0.0
+    free = 0.0
+    sent = 0
+    longest_s = 0.0
     pongs: list[tuple[float, int]] = []
     line.tick(float("inf"))  # nothing of an earlier time is waited for
     while now < seconds:
@@ -20,7 +23,8 @@ def carried(line: Line, bytes_per_s: float, trip_s: float, seconds: float) -> tu
         while line.fitting([RUN]):
             free = max(free, now) + RUN / bytes_per_s
             if now > seconds / 2:
-                sent, longest_s = sent + RUN, max(longest_s, free - now)
+                sent = sent + RUN
+                longest_s = max(longest_s, free - now)
             line.sent(RUN)
         if (token := line.ping(now)) is not None:
             pongs.append((free + trip_s, token))

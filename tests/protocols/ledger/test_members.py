@@ -9,7 +9,8 @@ from p2pnode.protocols.wire.messages import RecordKind
 from tests.support.core import SWARM_ID, address, arrival, identity, ledger_mode, log_of, make_core, roster_of
 from tests.support.ledger_swarm import CODE, LedgerSwarm
 
-OUT, NEWCOMER = 3, 4
+OUT = 3
+NEWCOMER = 4
 
 
 def swarm_of(rosters: list[Roster]) -> LedgerSwarm:
@@ -44,7 +45,8 @@ def test_of_somebody_banned_counts_what_the_first_ban_says_though_some_had_more(
     swarm.run(3)
     ban(swarm, 4)
     swarm.run(3)
-    few, more = entries(swarm, 0, OUT), entries(swarm, 4, OUT)
+    few = entries(swarm, 0, OUT)
+    more = entries(swarm, 4, OUT)
     assert 0 < few < more
     swarm.heal()
     meet(swarm, 0, 2, 4)

@@ -107,7 +107,8 @@ def test_nobody_probes_while_paused_and_everything_is_said() -> None:
     assert all(one.unpublished > 100 for one in swarm.statuses())
     swarm.pause()
     swarm.settle(20)
-    rounds, jobs = swarm.counts["TrainLocally"], swarm.counts["Send"]
+    rounds = swarm.counts["TrainLocally"]
+    jobs = swarm.counts["Send"]
     swarm.run(120)
     assert swarm.counts["TrainLocally"] == rounds
     assert swarm.counts["Vector"] == 0
@@ -132,7 +133,8 @@ def test_whoever_leaves_says_what_it_has_first() -> None:
 @pytest.mark.parametrize("seed", range(2))
 def test_crashes_at_any_moment_never_make_two_entries_of_one_step(seed: int) -> None:
     """The harness asserts it for every frame that is sent."""
-    swarm, draw = swarm_of(4, seed=seed, run_entries=16, run_s=0.5), random.Random(seed)
+    swarm = swarm_of(4, seed=seed, run_entries=16, run_s=0.5)
+    draw = random.Random(seed)
     for _ in range(15):
         number = draw.randrange(4)
         swarm.run(draw.uniform(0.1, 2.0))
@@ -276,7 +278,8 @@ def test_who_comes_back_asks_each_for_its_own_entries() -> None:
 class ThinLine(LedgerSwarm):
     """64 kbit/s each way, and 0.8 s to the other side."""
 
-    free, bytes = 0.0, 0
+    free = 0.0
+    bytes = 0
 
     def _deliver(self, number: int, peer: PeerId, data: bytes) -> None:
         other = self._number[peer]

@@ -35,7 +35,8 @@ from tests.support.ledgers import (
 
 def test_our_own_are_seen_by_nobody_until_they_are_signed() -> None:
     ledger = ledger_of()
-    codes, mine = codes_of(1, 0, 2500), ledger.own_log
+    codes = codes_of(1, 0, 2500)
+    mine = ledger.own_log
     assert ledger.own(mine, 0, codes) == Change()
     assert (ledger.next_step, ledger.unpublished, ledger.entries, ledger.rows()) == (2500, 2500, 0, ())
     assert ledger.digest == ledger_of().digest
@@ -57,14 +58,16 @@ def restored(
 
 def test_a_restored_backup_contradicts_nothing() -> None:
     """Each start begins a new log, so a node needn't know what it signed after the backup was made."""
-    node, friend = Replica(1), Replica(5)
+    node = Replica(1)
+    friend = Replica(5)
     node.probe(codes_of(1, 0, 100))
     node.say(100, 100)
     backup = list(node.disk.runs)
     node.probe(codes_of(1, 100, 150))
     node.say(150, 25)
     friend.ask(node)
-    node.disk.runs, node.ledger = backup, restored(tuple(backup))
+    node.disk.runs = backup
+    node.ledger = restored(tuple(backup))
     node.restart()
     node.probe(codes_of(1, 0, 70, seed=3))
     node.say(70, 70)
@@ -76,7 +79,8 @@ def test_a_restored_backup_contradicts_nothing() -> None:
 
 def test_who_runs_on_from_an_old_picture_of_itself_begins_another_log() -> None:
     """As a virtual machine that is put back while it runs: it can't notice that by itself."""
-    node, friend = Replica(1), Replica(5)
+    node = Replica(1)
+    friend = Replica(5)
     node.probe(codes_of(1, 0, 300))
     node.say(280, 256)
     log = node.ledger.own_log
@@ -91,7 +95,8 @@ def test_who_runs_on_from_an_old_picture_of_itself_begins_another_log() -> None:
 
 
 def test_a_fork_ends_one_log_and_not_its_author() -> None:
-    node, friend = Replica(1), Replica(5)
+    node = Replica(1)
+    friend = Replica(5)
     node.probe(codes_of(1, 0, 300))
     node.say(280, 256)
     log = node.ledger.own_log
@@ -107,7 +112,8 @@ def test_a_fork_ends_one_log_and_not_its_author() -> None:
 
 
 def test_two_copies_that_ran_on_from_one_picture_choose_different_logs() -> None:
-    copies, friend = [Replica(1), Replica(1)], Replica(5)
+    copies = [Replica(1), Replica(1)]
+    friend = Replica(5)
     for seed, copy in enumerate(copies):
         copy.probe(codes_of(1, 0, 300, seed=seed))
         copy.say(300, 256)
@@ -118,7 +124,8 @@ def test_two_copies_that_ran_on_from_one_picture_choose_different_logs() -> None
 
 def test_the_digest_is_that_of_a_ledger_that_was_made_at_once() -> None:
     """It is kept while authors come, grow and go; one that heard all in another order, and never looked, has the same."""
-    ledger, seen = ledger_of(), set()
+    ledger = ledger_of()
+    seen = set()
     runs = [run(number, 0, 20 + number) for number in (9, 2, 7, 5, 3, 8, 4, 6)]
     for one in runs:
         ledger.add(one, 0.0)

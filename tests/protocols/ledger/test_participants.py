@@ -20,14 +20,17 @@ from tests.support.ledgers import SCOPE
 
 CODE = SparseCode(2000)
 LIMITS = limits_for(CODE, LAPTOP)
-ME, HONEST, MADE_UP = 1, range(1, 5), range(100, 105)
+ME = 1
+HONEST = range(1, 5)
+MADE_UP = range(100, 105)
 DAY_S = 86_400.0
 
 
 def entry(level: int) -> bytes:
     """One whose values are all of that level."""
     places = np.tile(np.arange(CODE.kept), (CODE.blocks, 1))
-    levels, nothing = np.full(CODE.blocks, level), np.zeros_like(places)
+    levels = np.full(CODE.blocks, level)
+    nothing = np.zeros_like(places)
     return CODE.entry(places, levels, levels, nothing, nothing)
 
 

@@ -39,7 +39,8 @@ def test_marks_joined_one_by_one_are_those_joined_at_once() -> None:
 def test_a_ledger_with_joined_logs_is_the_same_and_takes_no_more_of_them() -> None:
     starts = range(LOGS_KEPT + 5)
     runs = [run(2, 0, 10 + start, start=start) for start in starts]
-    one, other = ledger_of(*runs, author=3), ledger_of(*runs, author=4)
+    one = ledger_of(*runs, author=3)
+    other = ledger_of(*runs, author=4)
     everything = one.cut_at(one.counts())
     pasts = one.old(one.counts())
     assert pasts == other.old(other.counts())
@@ -65,7 +66,8 @@ def a_life_of_restarts(seed: int, starts: int, *, disasters: bool) -> LedgerSwar
 
     `disasters`: disks are lost or come from a backup, clocks are of 1970 or 2038, and now and then somebody is cut off.
     """
-    draw, newest = random.Random(seed), Counter[int]()
+    draw = random.Random(seed)
+    newest = Counter[int]()
     swarm = LedgerSwarm({i: ledger_core(i, **OPTIONS) for i in range(3)}, seed=seed)
     swarm.join()
     swarm.run(3)
@@ -74,11 +76,13 @@ def a_life_of_restarts(seed: int, starts: int, *, disasters: bool) -> LedgerSwar
         number = FLAPPING if draw.random() < 0.8 else draw.randrange(3)
         swarm.run(draw.uniform(0.3, 3))
         swarm.crash(number)
-        disk, clock = swarm.disks[number], 1 << 30
+        disk = swarm.disks[number]
+        clock = 1 << 30
         if disasters:
             clock = draw.choices((0, clock, 1 << 31), (1, 8, 1))[0]
             if draw.random() < 0.1:
-                swarm.disks[number], newest[number] = Disk(), 0
+                swarm.disks[number] = Disk()
+                newest[number] = 0
             elif draw.random() < 0.1:
                 swarm.disks[number], newest[number] = backups[number]
             if draw.random() < 0.2:

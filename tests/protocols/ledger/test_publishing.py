@@ -20,13 +20,17 @@ from p2pnode.protocols.wire.limits import EDGE, LAPTOP
 from p2pnode.protocols.wire.merkle import Digest
 from tests.support.core import LATENCY_S, Swarm, address, identity, ledger_mode, log_of, make_core
 
-SMALL, LARGE = SparseCode(16), SparseCode(100_000)  # of the last an entry is larger than the first window of a line
-ROUND_S, CYCLE_S = 0.05, 0.25
+# of the last an entry is larger than the first window of a line
+SMALL = SparseCode(16)
+LARGE = SparseCode(100_000)
+ROUND_S = 0.05
+CYCLE_S = 0.25
 
 
 def entry_of(code: SparseCode) -> bytes:
     """The smallest step of the first parameters of each block."""
-    places, none = np.tile(np.arange(code.kept), (code.blocks, 1)), np.zeros(code.blocks, np.int64)
+    places = np.tile(np.arange(code.kept), (code.blocks, 1))
+    none = np.zeros(code.blocks, np.int64)
     return code.entry(places, none, none, np.zeros_like(places), np.zeros_like(places))
 
 
@@ -121,7 +125,8 @@ def test_what_one_peer_says_that_we_lack_stops_nobody_who_has_begun() -> None:
     swarm.pause(False)
     swarm.run(5)
     swarm.mute = 1
-    ledger, before = ledger_mode(swarm.cores[0]).ledger, swarm.own_entries()[0]
+    ledger = ledger_mode(swarm.cores[0]).ledger
+    before = swarm.own_entries()[0]
     claims = [
         AuthorSummary(ledger.tag(identity(author).peer), base, 1 << 40, bytes(16))
         for author, base in ((0, 0), (8, 0), (9, 1 << 20))

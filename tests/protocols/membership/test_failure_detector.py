@@ -38,7 +38,8 @@ DEAD_BEFORE_S = 20.0  # what it took until a peer that had died counted as dead,
 
 
 def test_the_estimate_is_that_of_rfc_6298() -> None:
-    trips, peer = FailureDetector(LAPTOP, random.Random(0), {}), identity(1).peer
+    trips = FailureDetector(LAPTOP, random.Random(0), {})
+    peer = identity(1).peer
     link = new_link(peer, "", True, 0.0, LAPTOP)
 
     def measured(seconds: float) -> RoundTrip:
@@ -135,7 +136,8 @@ def watch(count: int = 3) -> Watch:
 
 def test_the_silence_of_an_only_peer_says_nothing_of_ourselves() -> None:
     """Nobody else could be heard. It was waited for with all the patience that a slow node has: 50 s (seed 974 of `swarm`)."""
-    alone, dead = watch(1), identity(1).peer
+    alone = watch(1)
+    dead = identity(1).peer
     alone.run(30.0)
     began = max(link.heard for link in alone.links.values())
     alone.silent.add(dead)
@@ -145,7 +147,8 @@ def test_the_silence_of_an_only_peer_says_nothing_of_ourselves() -> None:
 
 
 def test_a_dead_peer_near_by_is_suspected_and_given_up_sooner_than_with_fixed_deadlines() -> None:
-    near, dead = watch(), identity(1).peer
+    near = watch()
+    dead = identity(1).peer
     near.run(30.0)
     began = max(link.heard for link in near.links.values())
     near.silent.add(dead)
@@ -171,7 +174,8 @@ def test_when_everybody_falls_silent_it_may_be_us() -> None:
 
 
 def test_who_is_suspected_has_a_word_to_refute() -> None:
-    near, slow = watch(), identity(1).peer
+    near = watch()
+    slow = identity(1).peer
     near.run(30.0)
     near.silent.add(slow)
     link = near.links[slow]

@@ -294,10 +294,13 @@ def test_nodes_with_other_encodings_tell_each_other_which() -> None:
 
 
 def test_patience_grows_unless_nobody_else_is_left() -> None:
-    dialler, peer, now = DialBackoff(LAPTOP, random.Random(1)), identity(1).peer, 100.0
+    dialler = DialBackoff(LAPTOP, random.Random(1))
+    peer = identity(1).peer
+    now = 100.0
     for failures in range(1, 40):
         dialler.failed(peer, now)
-        patient, alone = dialler.next_at(peer, alone=False) - now, dialler.next_at(peer, alone=True) - now
+        patient = dialler.next_at(peer, alone=False) - now
+        alone = dialler.next_at(peer, alone=True) - now
         assert patient <= LAPTOP.redial_s_max
         assert alone <= min(patient, LAPTOP.redial_alone_s_max)
         if failures > 6:

@@ -63,7 +63,8 @@ def fall_apart(overlay: Overlay, shape: str, span_s: float) -> None:
 
 def healings_s(span_s: float, seed: int) -> dict[tuple[str, int], float]:
     """A swarm that falls apart in every shape, one after the other; how long each took to heal."""
-    overlay, took = Overlay(NODES, seed), {}
+    overlay = Overlay(NODES, seed)
+    took = {}
     overlay.run(SETTLE_S)
     assert whole(overlay)
     for shape in SHAPES:
@@ -81,7 +82,8 @@ def test_parts_of_any_shape_come_together_within_two_shuffle_intervals(span_s: f
     took = {who: seconds for seed in range(SEEDS) for who, seconds in healings_s(span_s, seed).items()}
     times = sorted(took.values())
     late = {who: seconds for who, seconds in took.items() if seconds > TOGETHER_S}
-    p50, p99 = times[len(times) // 2], times[min(len(times) - 1, int(0.99 * len(times)))]
+    p50 = times[len(times) // 2]
+    p99 = times[min(len(times) - 1, int(0.99 * len(times)))]
     tally("partitions", len(late), len(took), seeds=SEEDS, span_s=span_s, nodes=NODES, p50_s=p50, p99_s=p99, worst_s=times[-1])
     assert not late
 
@@ -241,7 +243,8 @@ def test_the_deaths_of_a_long_night_leave_some_of_whom_it_began_with() -> None:
 
 def test_a_lost_peer_is_dialled_where_it_was_and_where_others_say_it_is() -> None:
     contacts, dialler = rooms()
-    old, new = contact(1), Contact(contact(1).peer, ("/ip4/192.0.2.1/tcp/1",))
+    old = contact(1)
+    new = Contact(contact(1).peer, ("/ip4/192.0.2.1/tcp/1",))
     contacts.on_active(old.peer)
     contacts.add_lost_peer(old, 0.0)
     dialler.failed(old.peer, 0.0)

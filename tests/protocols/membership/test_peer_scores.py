@@ -23,7 +23,8 @@ from p2pnode.protocols.wire.limits import LAPTOP, Limits
 from p2pnode.protocols.wire.messages import Bye, Hello, Ping
 from tests.support.core import Bench, Swarm, identity, make_core
 
-A, B = identity(1).peer, identity(2).peer
+A = identity(1).peer
+B = identity(2).peer
 
 
 def test_points_halve_in_a_half_life() -> None:

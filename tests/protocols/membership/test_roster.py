@@ -29,7 +29,8 @@ from tests.support.core import identity
 NUMBER = b"once".ljust(32)
 FOUNDER = identity(0)
 SWARM_ID = swarm_id_of(FOUNDER.peer, NUMBER)
-ADMISSION, BAN = RecordKind.ADMISSION, RecordKind.BAN
+ADMISSION = RecordKind.ADMISSION
+BAN = RecordKind.BAN
 
 Record = tuple[RecordKind, SignedRecord]
 
@@ -74,7 +75,8 @@ class Swarm:
         return invitation(identity(by), uses, next(self._numbers))
 
     def admit(self, member: int, invite: Invite, by: int = 0, at: float = 100.0) -> bool:
-        peer, host = identity(member).peer, identity(by)
+        peer = identity(member).peer
+        host = identity(by)
         record = self.roster.admission(host, peer, invite, ticket(peer, invite, host), at)
         if record is not None:
             self.put(ADMISSION, record)
@@ -129,7 +131,8 @@ def test_an_invitation_has_room_for_so_many_with_those_whom_they_invite() -> Non
 def test_a_member_that_signs_a_thousand_names_gets_no_more_of_them_in_than_its_invitation_has_room_for() -> None:
     swarm = Swarm()
     swarm.admit(1, swarm.invite(0, uses=5))
-    liar, names = identity(1), [identity(number) for number in range(100, 400)]
+    liar = identity(1)
+    names = [identity(number) for number in range(100, 400)]
     invite = invitation(liar, 1000)
     swarm.roster.add(ADMISSION, [admission(name.peer, invite, liar, 101) for name in names])
     assert len(swarm.roster.members) == 1 + 5
@@ -157,7 +160,8 @@ def test_all_who_have_the_same_records_agree_whatever_their_order(seed: int) -> 
 
 def test_of_two_who_ban_each_other_the_earlier_member_stays() -> None:
     for first, second in ((1, 2), (2, 1)):
-        swarm, apart = Swarm(), Swarm()
+        swarm = Swarm()
+        apart = Swarm()
         for one in (swarm, apart):
             one.admit(1, one.invite(0), at=10)
             one.admit(2, one.invite(0), at=20)
@@ -210,7 +214,8 @@ def test_names_that_a_banned_member_makes_up_under_old_dates_are_no_members_and_
 
 def test_who_fills_its_invitation_with_names_takes_nobodys_place() -> None:
     swarm = Swarm()
-    invite, honest = swarm.invite(0, uses=20), range(1, 20)
+    invite = swarm.invite(0, uses=20)
+    honest = range(1, 20)
     for member in honest:
         swarm.admit(member, invite, at=100 * member)
     for name in range(30, 50):
@@ -278,7 +283,8 @@ def test_a_member_that_bans_nobodies_pushes_out_no_ban_of_others() -> None:
 
 
 def test_a_ban_says_how_many_entries_of_each_log_count() -> None:
-    swarm, peer = Swarm(), identity(1).peer
+    swarm = Swarm()
+    peer = identity(1).peer
     swarm.admit(1, swarm.invite(0))
     assert swarm.roster.end_of(log_id(peer, 5)) is None
     swarm.ban(0, 1, ends={5: 40, 6: 7})
@@ -310,8 +316,10 @@ def test_who_came_by_the_same_invitation() -> None:
 @pytest.mark.parametrize("how", ["signature", "by", "invitation", "ticket", "another's ticket", "date", "founder", "swarm"])
 def test_a_false_record_is_refused(how: str) -> None:
     swarm = Swarm()
-    invite, at = swarm.invite(0), 5
-    liar, victim = identity(1), PeerId(identity(2).peer)
+    invite = swarm.invite(0)
+    at = 5
+    liar = identity(1)
+    victim = PeerId(identity(2).peer)
     swarm.admit(1, swarm.invite(0))
     record = admission(victim, invite, FOUNDER, at)
     bad = {

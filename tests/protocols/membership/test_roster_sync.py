@@ -46,7 +46,9 @@ from tests.support.core import (
     roster_of,
 )
 
-ADMISSION, BAN, RENEWAL = RecordKind.ADMISSION, RecordKind.BAN, RecordKind.RENEWAL
+ADMISSION = RecordKind.ADMISSION
+BAN = RecordKind.BAN
+RENEWAL = RecordKind.RENEWAL
 SECRET = b"the new key of the door"
 VICTIM = 9
 OUT = identity(VICTIM).peer
@@ -101,7 +103,8 @@ def test_several_are_banned_at_once() -> None:
 
 
 def test_what_others_say_is_kept_and_passed_on_once() -> None:
-    bench, record = bench_with(1, 2, VICTIM), ban(VICTIM, by=1, secret=SECRET)
+    bench = bench_with(1, 2, VICTIM)
+    record = ban(VICTIM, by=1, secret=SECRET)
     effects = bench.say(1, Records(BAN, (record,), b""))
     assert recorded(effects) == [(OUT, False)]
     assert told(bench, 2, BAN) == [record]
@@ -164,11 +167,13 @@ def test_a_person_lets_somebody_banned_talk_here_though_nothing_of_it_counts() -
 
 
 def test_the_secret_is_in_no_repr_and_no_report() -> None:
-    bench, event = bench_with(1, VICTIM), ev.BanPeers((OUT,), SECRET)
+    bench = bench_with(1, VICTIM)
+    event = ev.BanPeers((OUT,), SECRET)
     bench.do(event)
     good = ban(2, by=1, secret=SECRET)
     bench.say(1, Records(BAN, (good, replace(good, body=good.body + b"\x00")), b""))
-    kept, reports = Bench.of(fx.Recorded, bench.all), Bench.of(fx.Report, bench.all)
+    kept = Bench.of(fx.Recorded, bench.all)
+    reports = Bench.of(fx.Report, bench.all)
     assert len(kept) == 2
     assert any(one.kind is fx.Kind.PEER_FAULT for one in reports)
     shown = [event, good, Records(BAN, (good,), b""), *kept, *reports, bench.core.snapshot(0)]
@@ -192,7 +197,8 @@ def test_a_ban_of_this_very_node_does_it_no_harm() -> None:
 
 def test_who_is_admitted_by_one_is_a_member_to_all() -> None:
     bench = bench_with(1, 2)
-    newcomer, event = identity(20).peer, arrival(20, by=1, at=0)
+    newcomer = identity(20).peer
+    event = arrival(20, by=1, at=0)
     effects = bench.do(event)
     assert recorded(effects) == [(newcomer, True)]
     (record,) = told(bench, 1, ADMISSION)
@@ -247,7 +253,8 @@ def test_of_two_who_ban_each_other_the_earlier_one_is_heard_though_it_was_shut_o
 
 
 def test_all_but_those_left_out_are_told_of_a_swarm_founded_anew() -> None:
-    bench, secret = bench_with(1, 2), "the new invitation"
+    bench = bench_with(1, 2)
+    secret = "the new invitation"
     bench.open(20)
     event = ev.Renew(secret, (identity(2).peer,), 1e9)
     bench.do(event)
@@ -275,7 +282,8 @@ def exchanged(its: Roster, others: Roster) -> list[Records]:
 
 
 def test_two_who_meet_give_each_other_what_the_other_lacks() -> None:
-    one, other = roster_of(1, 2, 3), roster_of(1, 2)
+    one = roster_of(1, 2, 3)
+    other = roster_of(1, 2)
     one.add(BAN, [ban(2, by=1)])
     other.add(ADMISSION, [admission(number, at=number) for number in range(30, 33)])
     said = exchanged(one, other)
@@ -287,7 +295,8 @@ def test_two_who_meet_give_each_other_what_the_other_lacks() -> None:
 
 @pytest.mark.parametrize("count", [3 * RECORDS_MAX, LAPTOP.roster_max - 1])
 def test_whoever_is_new_learns_all_members_at_once_and_nobody_is_at_fault(count: int) -> None:
-    every, newcomer = roster_of(*range(1, count + 1)), Roster(SWARM_ID)
+    every = roster_of(*range(1, count + 1))
+    newcomer = Roster(SWARM_ID)
     said = exchanged(every, newcomer)
     assert newcomer.members == every.members
     assert len(every.members) == count + 1
@@ -310,7 +319,9 @@ def test_a_link_is_given_all_records_once() -> None:
 
 def test_a_false_record_is_no_accident_and_what_came_before_it_counts() -> None:
     bench = bench_with(1, 2)
-    good, forged, late = ban(VICTIM, by=1), ban(3, by=1), ban(2, by=1)
+    good = ban(VICTIM, by=1)
+    forged = ban(3, by=1)
+    late = ban(2, by=1)
     bench.say(1, Records(BAN, (good, replace(forged, signature=good.signature), late), b""))
     assert bench.score(1) == PENALTY_SIGNATURE
     assert bench.core.snapshot(0).banned == (OUT,)
@@ -329,7 +340,8 @@ def test_records_cost_their_sender_points_when_they_are_a_flood() -> None:
 
 # --- a whole swarm ---------------------------------------------------------------------------------------------------------
 
-AWAY, BANNED = 12, 7
+AWAY = 12
+BANNED = 7
 
 
 @pytest.mark.long
@@ -339,7 +351,8 @@ def test_a_ban_reaches_all_of_a_swarm_also_who_was_away_and_the_victim_is_alone(
         "grace_s": 30.0, "invited": True,
     })  # fmt: skip
     simulation = Simulation(scenario)
-    world, nodes = simulation.world, simulation.nodes
+    world = simulation.world
+    nodes = simulation.nodes
     world.run(20.0)
     back = simulation.rules.add(lambda packet: DROP if AWAY in (packet.source, packet.target) else PASS)
     world.run(40.0)

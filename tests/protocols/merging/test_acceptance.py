@@ -13,7 +13,8 @@ from p2pnode.protocols.merging.mean import FedAvg
 from p2pnode.protocols.merging.merger import LEAST, REMEMBERED, RETRIES_MAX, SPARED, MergeGate, UsualDistance, merge_judged
 from tests.support.networks import made, mlp
 
-UNTRAINED, TOLERANCE = 2.3, 1.5
+UNTRAINED = 2.3
+TOLERANCE = 1.5
 State = dict[str, Tensor]
 
 SCHEMA = schema_of(mlp(6, 5, 4, 2).double())
@@ -124,7 +125,8 @@ def test_where_no_model_is_worth_anything_nothing_changes() -> None:
 
 def test_what_is_no_model_is_left_out_of_every_try() -> None:
     spoiled = OWN | {"0.bias": torch.full_like(OWN["0.bias"], math.nan)}
-    models, bound = [(1.0, shifted(1.0)), (1.0, spoiled), (1.0, shifted(0.8))], OWN["0.bias"].max() + 0.5
+    models = [(1.0, shifted(1.0)), (1.0, spoiled), (1.0, shifted(0.8))]
+    bound = OWN["0.bias"].max() + 0.5
     judged = merge_judged(
         FedAvg(), SCHEMA, OWN, 1.0, models, UsualDistance(), lambda merged: bool(merged["0.bias"].max() < bound)
     )
@@ -172,7 +174,8 @@ def test_strangers_who_agree_count_in_full_and_one_alone_does_not() -> None:
     usual = UsualDistance()
     for seed in range(REMEMBERED):
         parts(usual, apart(0.01, seed))
-    stranger, friend = apart(30.0, 50), apart(0.01, 3)
+    stranger = apart(30.0, 50)
+    friend = apart(0.01, 3)
     fellow = {name: value + 0.001 for name, value in stranger.items()}
     assert parts(usual, stranger, fellow, friend) == [1, 1, 1]
     assert parts(usual, stranger, friend)[0] < 0.01

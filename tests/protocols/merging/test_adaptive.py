@@ -39,7 +39,8 @@ def near(state: State, seed: int, noise: float = 0.02) -> State:
 
 def mixed(schema: Schema, state: State, seed: int) -> State:
     """The same with its hidden units in another order."""
-    chain, rng = chain_of(schema), torch.Generator().manual_seed(seed)
+    chain = chain_of(schema)
+    rng = torch.Generator().manual_seed(seed)
     return dict(reordered(chain, state, [torch.randperm(width, generator=rng) for width in chain.widths]))
 
 
@@ -48,7 +49,8 @@ def mixed(schema: Schema, state: State, seed: int) -> State:
 def test_among_models_that_agree_it_is_variance_corrected(kind: int, seed: int, count: int) -> None:
     """To the bit, but for vectors, which are averaged."""
     module, _ = network(kind, seed)
-    schema, own = schema_of(module), state_of(module)
+    schema = schema_of(module)
+    own = state_of(module)
     received = [(1.0 + index, near(own, seed + index)) for index in range(count)]
     stretched, plain = (rule.merge(schema, own, 2.0, received) for rule in (VarianceCorrected("median"), FedAvg()))
     expected = {name: value if value.dim() > 1 else plain[name] for name, value in stretched.items()}
@@ -65,10 +67,12 @@ def test_models_that_differ_in_the_order_of_units_come_to_one_order(kind: int, s
     Unless the two orders rank alike: then both stay as they are.
     """
     module, inputs = network(kind, seed)
-    schema, own = schema_of(module), state_of(module)
+    schema = schema_of(module)
+    own = state_of(module)
     other = mixed(schema, own, shuffle)
     assume(agreement(schema, own, other) < AGREE_MIN)  # with a few units exchanged of many, models agree as they are
-    ours, theirs = Adaptive().merge(schema, own, 1, [(1, other)]), Adaptive().merge(schema, other, 1, [(1, own)])
+    ours = Adaptive().merge(schema, own, 1, [(1, other)])
+    theirs = Adaptive().merge(schema, other, 1, [(1, own)])
     one = all(torch.allclose(ours[name], theirs[name], rtol=1e-9, atol=1e-9) for name in own)
     assert one or (agreement(schema, ours, own) > 0.999 and agreement(schema, theirs, other) > 0.999)
     event("one order" if one else "rank alike")
@@ -79,12 +83,14 @@ def test_models_that_differ_in_the_order_of_units_come_to_one_order(kind: int, s
 
 def test_where_two_orders_rank_alike_everybody_stays() -> None:
     """Units of equal length rank alike in any order; what differs is noise, and nodes would go from one to the other for ever."""
-    schema, own = schema_of(mlp(20, 8, 3).double()), state_of(made(mlp(20, 8, 3), 1))
+    schema = schema_of(mlp(20, 8, 3).double())
+    own = state_of(made(mlp(20, 8, 3), 1))
     own["0.weight"] /= own["0.weight"].norm(dim=1, keepdim=True)
     other = mixed(schema, own, 2)
     assert agreement(schema, own, other) < AGREE_MIN
     for seed in range(0, 60, 2):
-        here, there = near(own, seed, 0.005), near(other, seed + 1, 0.005)
+        here = near(own, seed, 0.005)
+        there = near(other, seed + 1, 0.005)
         assert agreement(schema, Adaptive().merge(schema, here, 1, [(1, there)]), own) > AGREE_MIN
         assert agreement(schema, Adaptive().merge(schema, there, 1, [(2, here)]), other) > AGREE_MIN
 
@@ -93,7 +99,8 @@ def test_an_own_model_that_has_grown_huge_is_merged_all_the_same() -> None:
     """Its training diverges, though its loss may still be finite."""
     module, _ = network(2, 0)
     module.float()
-    schema, own = schema_of(module), {name: 1e30 * value for name, value in state_of(module).items()}
+    schema = schema_of(module)
+    own = {name: 1e30 * value for name, value in state_of(module).items()}
     merged = Adaptive().merge(schema, own, 1.0, [(1.0, mixed(schema, own, 5)), (1.0, own)])
     assert all(value.isfinite().all() for value in merged.values())
 
@@ -196,7 +203,8 @@ def test_strangers_end_at_agreement() -> None:
 @pytest.mark.parametrize("bad", [math.nan, math.inf])
 def test_what_is_not_sound_is_refused_beside_strangers(bad: float) -> None:
     module = made(mlp(6, 5, 4, 2), 1)
-    schema, own = schema_of(module), state_of(module)
+    schema = schema_of(module)
+    own = state_of(module)
     stranger, other = (state_of(made(mlp(6, 5, 4, 2), seed)) for seed in (2, 3))
     spoiled = {**other, "2.bias": torch.full_like(other["2.bias"], bad)}
     for models, index in (([stranger, spoiled], 1), ([spoiled, stranger], 0)):
@@ -228,7 +236,8 @@ def test_a_rule_fits_the_architecture_or_goes_without_matching() -> None:
     inputs = torch.randn(4, 6, dtype=torch.float64)
     for module, sound in ((mlp(6, 6, 6, 3), True), (Residual(), False)):
         made(module, 1)
-        schema, own = schema_of(module), state_of(module)
+        schema = schema_of(module)
+        own = state_of(module)
         rules = (Adaptive(), Aligned(), Aligned(DecDiff()), VarianceCorrected())
         found = [fitted(rule, schema, own, lambda state, module=module: outputs_of(module, inputs, state)) for rule in rules]
         without = [Adaptive(aligning=False), VarianceCorrected(), DecDiff(), VarianceCorrected()]

@@ -133,7 +133,8 @@ def test_what_shapes_cannot_tell_a_few_inputs_can() -> None:
 def test_a_reordered_copy_computes_the_same_and_is_brought_back(kind: int, seed: int, shuffle: int) -> None:
     """Exactly: every tensor to the bit, running statistics too; the function up to the order of sums in float64."""
     module, inputs = network(kind, seed)
-    schema, own = schema_of(module), state_of(module)
+    schema = schema_of(module)
+    own = state_of(module)
     chain = chain_of(schema)
     rng = torch.Generator().manual_seed(shuffle)
     orders = [torch.randperm(width, generator=rng) for width in chain.widths]
@@ -153,7 +154,8 @@ def test_a_reordered_copy_computes_the_same_and_is_brought_back(kind: int, seed:
 def test_the_order_of_a_received_models_units_does_not_matter(kind: int, seed: int, shuffle: int) -> None:
     """A model that is near ours, and the same with its units exchanged, come to the same merge."""
     module, _ = network(kind, seed)
-    schema, own = schema_of(module), state_of(module)
+    schema = schema_of(module)
+    own = state_of(module)
     rng = torch.Generator().manual_seed(shuffle)
     floats = [name for name, value in own.items() if value.is_floating_point()]
     near = own | {name: own[name] + 0.05 * torch.randn(own[name].shape, generator=rng, dtype=torch.float64) for name in floats}

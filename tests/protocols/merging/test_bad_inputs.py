@@ -115,7 +115,8 @@ each_rule = pytest.mark.parametrize("rule", ALL_RULES, ids=list(RULES))
 
 def refused(bad: State, sentence: str) -> None:
     """Refused as received model 1 of 3 by every rule, and by `check`; nothing else is changed by it."""
-    own, good = model(0), model(1)
+    own = model(0)
+    good = model(1)
 
     def complaint(rule: MergeRule) -> str:
         try:
@@ -159,7 +160,8 @@ def test_an_own_model_that_is_broken_is_nobodys_fault(rule: MergeRule) -> None:
 @each_rule
 def test_strange_but_sound_models_are_merged(rule: MergeRule) -> None:
     """Denormals, zeros, large but averageable values, stretched views, gradients."""
-    own, other = model(0), model(1)
+    own = model(0)
+    other = model(1)
     other["w"] = torch.full((4, 3), 1e-44)
     other["row"] = torch.full((1, 3), 8e37)
     other["norm"] = torch.zeros(1).expand(3)

@@ -89,7 +89,8 @@ class Counted(Mapping[str, Tensor]):
     """A model that counts how often each tensor is loaded."""
 
     def __init__(self, model: Model) -> None:
-        self.model, self.loads = model, dict.fromkeys(model, 0)
+        self.model = model
+        self.loads = dict.fromkeys(model, 0)
 
     def __getitem__(self, name: str) -> Tensor:
         self.loads[name] += 1

@@ -48,12 +48,14 @@ def situations(draw: st.DrawFn) -> tuple[list[Tensor], list[float]]:
     Weights span all of float's range, but are given with a common factor, so that no model is without any influence.
     """
     dtype = draw(st.sampled_from(FLOATS))
-    count, size = draw(st.integers(2, 7)), draw(st.sampled_from([2, 3, 17, 1000, 70_000]))
+    count = draw(st.integers(2, 7))
+    size = draw(st.sampled_from([2, 3, 17, 1000, 70_000]))
     rng = torch.Generator().manual_seed(draw(st.integers(0, 2**32)))
     factor = draw(st.sampled_from([1e-290, 1e-3, 1, 1e290]))
     tensors = []
     for _ in range(count):
-        scale, offset = draw(st.floats(0.01, 10)), draw(st.floats(-3, 3))
+        scale = draw(st.floats(0.01, 10))
+        offset = draw(st.floats(-3, 3))
         tensors.append((torch.randn(size, generator=rng, dtype=torch.float64) * scale + offset * scale).to(dtype))
     return tensors, [draw(st.floats(1e-3, 1e3)) * factor for _ in range(count)]
 
@@ -209,7 +211,8 @@ def test_any_usable_values_give_finite_ones_within_the_target(rows: list[list[fl
         merged = single(VarianceCorrected(), tensors[0].to(dtype), [t.to(dtype) for t in tensors[1:]], amounts[0], amounts[1:])
         assert torch.isfinite(merged).all()
         largest = max(float(tensor.double().abs().max()) for tensor in tensors)
-        mean, received = mean_of(tensors, amounts), [tensor.double().numpy().var() for tensor in tensors[1:]]
+        mean = mean_of(tensors, amounts)
+        received = [tensor.double().numpy().var() for tensor in tensors[1:]]
         bound = max(np.average(received, weights=np.asarray(amounts[1:]) / max(amounts[1:])), mean.var())
         assert math.sqrt(merged.double().numpy().var()) <= math.sqrt(bound) * (1 + 1e-5) + 1e-5 * largest
 

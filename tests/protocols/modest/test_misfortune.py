@@ -41,7 +41,8 @@ from tests.support.core import SCOPE, SIZE, Bench, address, digest_of, identity,
 from tests.support.core_tables import check_tables
 from tests.support.ledger_swarm import LedgerSwarm
 
-LIAR, FRIEND = 1, 2
+LIAR = 1
+FRIEND = 2
 ME = identity(0).peer
 
 
@@ -90,7 +91,8 @@ class Driven(Bench):
 
     def live(self, seconds: float, standing: Standing | None = None) -> list[Round]:
         """Time passes, while the liar gives signs of life. Returns the rounds that this node has begun."""
-        end, seen = self.now + seconds, len(self.all)
+        end = self.now + seconds
+        seen = len(self.all)
         while self.now < end:
             self.answers(self.tick(0.25))
             if standing is not None:
@@ -128,7 +130,8 @@ def test_no_member_begins_rounds_faster_than_people_want() -> None:
     """It claims a later one ten times a second, where a round is to take ten seconds."""
     bench = Driven(cycle_s=10.0)
     bench.say(LIAR, told())
-    followed, began = set[int](), bench.now
+    followed = set[int]()
+    began = bench.now
     for number in range(6, 306):
         bench.answers(bench.say(LIAR, told(number=number), after=0.1))
         bench.answers(bench.tick())
@@ -150,7 +153,8 @@ def test_no_member_moves_rounds_half_round_the_circle() -> None:
 @pytest.mark.parametrize("ahead", [1, 1000])
 def test_who_begins_rounds_without_end_does_not_end_those_of_others(ahead: int) -> None:
     """Five times a second it claims to be ahead, with a model that nobody has."""
-    liar, modes = 7, (ModestSettings(trainers=3),)
+    liar = 7
+    modes = (ModestSettings(trainers=3),)
     swarm = LedgerSwarm({number: make_core(number, modes=modes) for number in range(8)}, train=True)
     swarm.join()
     swarm.run(5)
@@ -193,7 +197,8 @@ def test_signs_of_life_alone_keep_no_round_up(model: bytes, author: int) -> None
 
 def test_who_misses_signs_of_life_asks_another_neighbour_before_it_takes_over() -> None:
     """Whoever was on the way to the aggregator may be gone, and the aggregator live."""
-    bench, signed = Driven(), told()
+    bench = Driven()
+    signed = told()
     for neighbour in (LIAR, FRIEND):
         bench.say(neighbour, signed)
     assert not [one for one in bench.said(FRIEND, bench.all) if isinstance(one, Joining)]
@@ -208,7 +213,8 @@ def test_who_misses_signs_of_life_asks_another_neighbour_before_it_takes_over() 
 
 def test_who_comes_late_is_told_at_once_how_a_round_stands() -> None:
     """It had no sign of life for a while."""
-    bench, signed = Driven(), told()
+    bench = Driven()
+    signed = told()
     bench.say(LIAR, signed)
     alive = sign_standing(identity(LIAR), SCOPE, Standing(signed.id, 1, b"", ALL, ()))
     bench.say(LIAR, alive)
@@ -233,7 +239,8 @@ def test_who_comes_late_is_told_what_went_into_a_result() -> None:
 
 def test_who_answers_through_this_node_is_the_last_to_be_asked_for_another_way() -> None:
     """It hears of the aggregator from here."""
-    bench, signed = Driven(), told()
+    bench = Driven()
+    signed = told()
     bench.befriend(3)
     bench.say(LIAR, signed)
     bench.say(FRIEND, Joining(signed.id, identity(FRIEND).peer))
@@ -245,7 +252,8 @@ def test_who_answers_through_this_node_is_the_last_to_be_asked_for_another_way()
 
 def test_two_nodes_are_not_each_others_way_to_the_aggregator_for_long() -> None:
     """Signs of life come from elsewhere, so neither misses any, and no model ever leaves the two."""
-    bench, signed = Driven(), told()
+    bench = Driven()
+    signed = told()
     for said in (signed, Joining(signed.id, identity(FRIEND).peer)):
         bench.say(FRIEND, said)
     for beat in range(1, 4):
@@ -258,7 +266,9 @@ def test_local_data_judge_until_they_refuse_what_several_members_made() -> None:
     """Data of one class know no better than everybody else; but a liar alone can't have them overruled."""
     mode = Driven().core.mode(ModestMode)
     assert mode is not None
-    own, liar, friend = mode._own, identity(LIAR).peer, identity(FRIEND).peer
+    own = mode._own
+    liar = identity(LIAR).peer
+    friend = identity(FRIEND).peer
     for _ in range(10):
         own._doubt_data([liar], kept=False)
     assert not own._unasked
@@ -282,7 +292,8 @@ def test_who_is_drawn_first_counts_and_not_who_is_quicker(comes: bool) -> None:
     bench = Driven(trainers=2)
     while bench.here is None or bench.here.round.share < ALL or bench.here.model is not None:
         bench.answers(bench.tick(0.05))
-    here, seen = bench.here, len(bench.all)
+    here = bench.here
+    seen = len(bench.all)
     assert here.mine
     first, quicker = sorted((LIAR, FRIEND), key=lambda number: place(identity(number).peer, here.round.base))
     for number in (quicker, first):
@@ -344,11 +355,13 @@ def test_nobody_is_cut_off_from_signs_of_life_by_who_speaks_for_it() -> None:
 
 @pytest.mark.long
 def test_one_who_makes_up_names_does_not_end_learning() -> None:
-    liar, modes = 7, (ModestSettings(trainers=4),)
+    liar = 7
+    modes = (ModestSettings(trainers=4),)
     swarm = LedgerSwarm({number: make_core(number, modes=modes) for number in range(8)}, train=True)
     swarm.join()
     swarm.run(5)
-    swarm.trace, attacked = [], set[bytes]()
+    swarm.trace = []
+    attacked = set[bytes]()
     for step in range(200):
         mode = swarm.cores[liar].mode(ModestMode)
         assert mode is not None
@@ -371,7 +384,8 @@ def test_an_aggregator_has_room_for_the_models_of_as_many_as_people_want(trainer
     bench = Driven(trainers=trainers)
     while bench.here is None or not bench.here.mine or bench.here.round.share < ALL or bench.here.model is not None:
         bench.answers(bench.tick(0.05))
-    others, seen = range(100, 99 + trainers), len(bench.all)
+    others = range(100, 99 + trainers)
+    seen = len(bench.all)
     for number in others:
         bench.say(FRIEND, Joining(bench.here.id, identity(number).peer))
     for number in others:
@@ -445,7 +459,8 @@ def test_who_was_alone_for_long_joins() -> None:
 
 
 def test_a_flood_that_knows_the_rounds_raises_nothing_and_fills_nothing() -> None:
-    bench, draw = Driven(), random.Random(1)
+    bench = Driven()
+    draw = random.Random(1)
     numbers = (0, 1, 5, 6, 1 << 30, NUMBERS // 2, NUMBERS - 1)
     digests = [digest_of(("flood", number)) for number in range(40)]
 

@@ -109,7 +109,8 @@ def test_the_share_comes_to_what_brings_enough() -> None:
 def test_a_history_says_what_a_model_contains() -> None:
     """Parts of a swarm that was cut have histories of their own from there on."""
     common = grown(grown((), 1, b"aaaa"), 7, None)
-    ours, theirs = grown(common, 9, None), grown(common, 8, b"bbbb")
+    ours = grown(common, 9, None)
+    theirs = grown(common, 8, b"bbbb")
     assert contains(theirs, Branch(b"aaaa", 7))
     assert not contains(theirs, Branch(b"aaaa", 9))
     assert not contains(ours, Branch(b"bbbb", 8))
@@ -205,7 +206,8 @@ def in_a_new_round(cycle_s: float) -> tuple[LedgerSwarm, float]:
 def test_a_round_that_is_begun_anew_is_no_longer_than_others(told: bool) -> None:
     """Its time counts from the first attempt."""
     swarm, began = in_a_new_round(cycle_s := 12.0)
-    number, dead = max(rounds(swarm)), aggregator(swarm)
+    number = max(rounds(swarm))
+    dead = aggregator(swarm)
     mode = swarm.cores[dead].mode(ModestMode)
     assert mode is not None
     assert mode._round is not None
@@ -223,7 +225,8 @@ def test_a_round_that_is_begun_anew_is_no_longer_than_others(told: bool) -> None
 def test_a_result_outlives_its_aggregator_and_whoever_was_to_go_on() -> None:
     """Both are gone while the others wait for the next round: the second in the order has the model, too."""
     swarm, began = in_a_new_round(cycle_s := 12.0)
-    number, dead = max(rounds(swarm)), aggregator(swarm)
+    number = max(rounds(swarm))
+    dead = aggregator(swarm)
     swarm.run(cycle_s / 2)
     mode = swarm.cores[dead].mode(ModestMode)
     assert mode is not None
@@ -241,7 +244,8 @@ def test_a_result_outlives_its_aggregator_and_whoever_was_to_go_on() -> None:
 def test_both_parts_of_a_swarm_go_on_and_the_smaller_brings_in_what_it_learned() -> None:
     swarm = swarm_of(10)
     swarm.run(5)
-    large, small = range(6), range(6, 10)
+    large = range(6)
+    small = range(6, 10)
     swarm.part(large, small)
     before = max(rounds(swarm))
     swarm.run(20)

@@ -65,7 +65,9 @@ def test_steps_that_a_backup_lacks_are_counted_also_when_they_are_heard_late() -
 
 
 def test_histories_unite_whichever_starts_they_still_name() -> None:
-    backup, lost, restored = history(100), history(150, 350), history(100, 0, 600)
+    backup = history(100)
+    lost = history(150, 350)
+    restored = history(100, 0, 600)
     assert steps_in(united(lost, restored)) == steps_in(united(restored, backup, lost, lost)) == 1100
     assert steps_in(united(folded(lost, 2), restored)) == steps_in(united(folded(united(lost, restored), 3), lost)) == 1100
 

@@ -68,7 +68,8 @@ def bench_with(*friends: int, **options: Any) -> Bench:
 
 @pytest.mark.long
 def test_any_node_can_describe_the_swarm_for_a_few_bytes_a_second() -> None:
-    swarm, count = swarm_of(12), 12
+    swarm = swarm_of(12)
+    count = 12
     swarm.run(40)
     swarm.at(swarm.now, 3, ev.Tested(1234, 0.875))
     swarm.run(100)
@@ -105,7 +106,8 @@ def test_who_is_gone_is_forgotten_and_who_returns_is_known_anew() -> None:
 
 def test_a_record_that_its_author_did_not_sign_for_this_swarm_is_a_fault() -> None:
     good = record(5)
-    altered, forged = replace(good, body=good.body.replace(b"node", b"mode")), replace(good, signature=record(6).signature)
+    altered = replace(good, body=good.body.replace(b"node", b"mode"))
+    forged = replace(good, signature=record(6).signature)
     for one in (altered, forged, record(5, scope=bytes(32))):
         bench = bench_with(1)
         bench.say(1, news(one))
@@ -177,7 +179,8 @@ def test_members_know_each_other_again_after_a_partition() -> None:
         "share_status": True,
     })  # fmt: skip
     simulation = Simulation(scenario)
-    world, nodes = simulation.world, simulation.nodes
+    world = simulation.world
+    nodes = simulation.nodes
     apart = simulation.rules.add(lambda packet: DROP if 5 in (packet.source, packet.target) else PASS)
     world.run(40.0)
     assert not told(nodes[5].core, world.now)  # type: ignore[arg-type]

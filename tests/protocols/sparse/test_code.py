@@ -119,7 +119,8 @@ def test_one_entry_changes_little_and_the_less_the_larger_the_model() -> None:
 
 @pytest.mark.parametrize("parameters", [*SIZES, 16_384, 110_592, 2_400_000, 1 << 22, (1 << 22) + 1, 12_345_678, 1 << 25])
 def test_dense_entries_are_no_larger_than_the_largest_sparse_and_change_no_more(parameters: int) -> None:
-    dense, sparse = SparseCode(parameters, adapter=True), SparseCode(parameters)
+    dense = SparseCode(parameters, adapter=True)
+    sparse = SparseCode(parameters)
     entry = drawn(dense, 0)
     assert SparseCode.named(dense.name).unpack(dense.pack(entry), 1) == entry
     assert dense.name != sparse.name

@@ -26,7 +26,8 @@ def network() -> nn.Module:
 
 def learned(author: PeerId, entries: int) -> list[EntryRange]:
     """What a node that hears nobody hands in."""
-    one, random_numbers = SparseModel(network(), author), torch.Generator().manual_seed(author[0])
+    one = SparseModel(network(), author)
+    random_numbers = torch.Generator().manual_seed(author[0])
     found = []
     for step in range(entries):
         one.working += 0.01 * torch.randn(one.working.shape, generator=random_numbers)
@@ -38,7 +39,8 @@ def test_any_order_gives_the_same_bits_and_taking_back_is_exact() -> None:
     entries = [entry for author in AUTHORS for entry in learned(author, 6)]
     digests = set()
     for seed in range(4):
-        node, mixed = SparseModel(network(), AUTHORS[0]), random.Random(seed)
+        node = SparseModel(network(), AUTHORS[0])
+        mixed = random.Random(seed)
         queues = {author: [entry for entry in entries if entry.log == author] for author in AUTHORS}
         while any(queues.values()):
             author = mixed.choice([author for author, queue in queues.items() if queue])
@@ -124,9 +126,11 @@ def test_a_sum_never_wraps_to_the_other_sign() -> None:
     """An int32 holds 128 in units of 2^-24. What is beyond is the same in any order, and comes back exactly."""
     code = SparseModel(network(), AUTHORS[0]).code
     places = np.tile(np.arange(code.kept), (code.blocks, 1))
-    levels, nothing = np.full(code.blocks, code.levels - 1), np.zeros_like(places)
+    levels = np.full(code.blocks, code.levels - 1)
+    nothing = np.zeros_like(places)
     up, down = (code.entry(places, levels, levels, nothing, nothing + sign) for sign in (0, 1))
-    far, back = EntryRange(AUTHORS[1], 0, up * 1500), EntryRange(AUTHORS[2], 0, down * 1400)
+    far = EntryRange(AUTHORS[1], 0, up * 1500)
+    back = EntryRange(AUTHORS[2], 0, down * 1400)
     one, other = (SparseModel(network(), AUTHORS[0]) for _ in range(2))
     start = one.digest
     one.add(far)

@@ -8,13 +8,11 @@ from p2pnode.protocols.sparse.code import SLICE, SparseCode
 from p2pnode.protocols.sparse.pace import steps_behind, steps_of, swarm_age
 from p2pnode.protocols.wire.identity import PeerId, log_id
 
-SMALL, DOUBTED, MEDIUM, LARGE, HUGE = (
-    SparseCode(20_000),
-    SparseCode(20_000, 3),
-    SparseCode(SLICE),
-    SparseCode(7 * SLICE),
-    SparseCode(231 * SLICE),
-)
+SMALL = SparseCode(20_000)
+DOUBTED = SparseCode(20_000, 3)
+MEDIUM = SparseCode(SLICE)
+LARGE = SparseCode(7 * SLICE)
+HUGE = SparseCode(231 * SLICE)
 
 
 @pytest.mark.parametrize(
@@ -46,7 +44,8 @@ def test_a_quick_node_learns_while_it_would_wait_for_its_next_round() -> None:
 
 def test_schedules_follow_what_most_members_have_done() -> None:
     """Not one who has just come, nor a liar with a thousand entries."""
-    code, logs = SparseCode(4810), [log_id(PeerId(bytes([number]) * 32), 0) for number in range(5)]
+    code = SparseCode(4810)
+    logs = [log_id(PeerId(bytes([number]) * 32), 0) for number in range(5)]
     assert swarm_age(code, {}, 7) == 7
     counts = dict(zip(logs, (20, 20, 21, 1000, 0), strict=True))
     assert swarm_age(code, counts, 7) == steps_behind(code, 5, 20)

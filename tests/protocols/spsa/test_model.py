@@ -88,7 +88,8 @@ def test_parameters_are_base_plus_sum_rounded_once(dtype: torch.dtype, device: s
             total += int(RECIPE.weights(span.first + i, bytes([code]))[0]) * (2 * ones - 1)
     assert total.equal(one.sums.values.cpu().long())
     wide = torch.float64 if dtype == torch.float64 else torch.float32
-    first, names = 0, ["embedding.weight", "norm.weight", "norm.bias", "scale", "turned", "head.bias"]
+    first = 0
+    names = ["embedding.weight", "norm.weight", "norm.bias", "scale", "turned", "head.bias"]
     assert sorted(names) == sorted(one.live)
     after = model.state_dict()
     for name in one.live:
@@ -109,7 +110,8 @@ def test_a_probe_leaves_no_trace(dtype: torch.dtype, device: str) -> None:
     one = spsa(model)
     one.add(*LEDGER)
     one.materialise()
-    state, total = bits(model.state_dict()), one.sums.values.clone()
+    state = bits(model.state_dict())
+    total = one.sums.values.clone()
     for step in range(30, 33):
         assert math.isfinite(one.probe(step, loss_of(model)))
         assert bits(model.state_dict()) == state
@@ -188,7 +190,8 @@ SPLITS = st.lists(st.tuples(st.integers(0, 2), st.integers(0, 29), st.integers(1
 @given(splits=SPLITS, orders=st.permutations(range(3)), back=st.integers(0, 30))
 def test_any_order_and_any_split_give_the_same_bits(splits: list[tuple[int, int, int]], orders: list[int], back: int) -> None:
     """Pieces with overlaps and repetitions, gaps refused, entries taken back and given again: the sum is of the set alone."""
-    direct, winding = spsa(nn.Linear(30, 7)), spsa(nn.Linear(30, 7))
+    direct = spsa(nn.Linear(30, 7))
+    winding = spsa(nn.Linear(30, 7))
     direct.add(*LEDGER)
     for author, first, count in splits:
         whole = LEDGER[author].codes
@@ -213,7 +216,8 @@ def test_any_order_and_any_split_give_the_same_bits(splits: list[tuple[int, int,
 
 def test_taking_everything_back_is_exact_and_leaves_nothing_behind() -> None:
     model = net(torch.bfloat16)
-    before, one = bits(model.state_dict()), spsa(model)
+    before = bits(model.state_dict())
+    one = spsa(model)
     empty = one.digest
     one.add(*LEDGER)
     assert one.digest != empty
@@ -239,7 +243,8 @@ def test_what_can_not_be_driven_is_said() -> None:
 def test_a_learning_model_learns() -> None:
     """The whole loop on a plain least-squares problem, one byte a step."""
     torch.manual_seed(0)
-    x, truth = torch.randn(64, 8), torch.randn(8, 1)
+    x = torch.randn(64, 8)
+    truth = torch.randn(8, 1)
     model = nn.Linear(8, 1)
     one = spsa(model, Recipe(lr=0.02, epsilon=1e-3, scale=20.0))
     losses = []

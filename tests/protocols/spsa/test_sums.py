@@ -28,7 +28,8 @@ from tests.project.house_rules import ROOT
 from tests.support.ledgers import sum_of
 
 KEYS = [direction_key(bytes(16), PeerId(bytes(32)), step) for step in range(400)]
-LOW, HIGH = -(1 << 31), (1 << 31) - 1
+LOW = -(1 << 31)
+HIGH = (1 << 31) - 1
 DENSE = 0x55555555  # most digits that aren't 0
 
 Way = Callable[[Tensor, Sequence[bytes], NDArray[np.int64]], None]
@@ -73,7 +74,8 @@ any_weight = st.one_of(st.integers(LOW, HIGH), st.integers(-130, 130), st.sample
 @given(st.lists(st.tuples(st.sampled_from(KEYS), any_weight), min_size=1, max_size=40), st.integers(1, 5000))
 @settings(deadline=None, max_examples=30)
 def test_every_way_gives_the_bits_of_the_definition(way: Way, entries: list[tuple[bytes, int]], count: int) -> None:
-    keys, weights = [key for key, _ in entries], [weight for _, weight in entries]
+    keys = [key for key, _ in entries]
+    weights = [weight for _, weight in entries]
     values = a_state(count)
     expected = defined(values, keys, weights)
     way(values, keys, np.array(weights, np.int64))
@@ -119,7 +121,8 @@ def test_golden_state_by_every_way(way: Way) -> None:
 )
 @settings(deadline=None, max_examples=30)
 def test_order_and_portions_change_nothing(random: Random, entries: list[tuple[bytes, int]], count: int) -> None:
-    whole, portions = Sums(count), Sums(count)
+    whole = Sums(count)
+    portions = Sums(count)
     whole.add(entries)
     shuffled = random.sample(entries, len(entries))
     cuts = sorted(random.randrange(len(entries) + 1) for _ in range(3))
@@ -131,7 +134,8 @@ def test_order_and_portions_change_nothing(random: Random, entries: list[tuple[b
 
 
 def test_weights_count_modulo_2_32() -> None:
-    one, other = Sums(1000), Sums(1000)
+    one = Sums(1000)
+    other = Sums(1000)
     one.add(zip(KEYS, [5, -7, 1 << 31, 0, 3], strict=False))
     other.add(zip(KEYS, [5 + (1 << 32), (1 << 40) - 7, -(1 << 31), 1 << 64, 3 - (1 << 77)], strict=False))
     assert one.digest() == other.digest()
@@ -150,7 +154,8 @@ def test_whatever_way_is_chosen(count: int, entries: int, pays: int, monkeypatch
 
 
 def test_more_entries_than_a_group_of_any_iterable() -> None:
-    many, weights = (GROUP * 5) // 2, [1, -2, 3]
+    many = (GROUP * 5) // 2
+    weights = [1, -2, 3]
     state = Sums(130)
     state.add((KEYS[i % len(KEYS)], weights[i % 3]) for i in range(many))
     each = [sum(weights[i % 3] for i in range(n, many, len(KEYS))) for n in range(len(KEYS))]
@@ -207,7 +212,8 @@ def test_the_way_of_a_gpu_on_this_machine(monkeypatch: pytest.MonkeyPatch) -> No
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="no GPU here")
 @pytest.mark.parametrize("count", [1000, 3_000_000])
 def test_a_gpu_gives_the_same_bits(count: int) -> None:
-    here, there = Sums(count), Sums(count, "cuda")
+    here = Sums(count)
+    there = Sums(count, "cuda")
     for entries in (1, 100):
         for state in (here, there):
             state.add(zip(KEYS[:entries], range(LOW, HIGH, 12_345_679), strict=False))

@@ -42,7 +42,8 @@ def test_wants_are_answered_within_bounds() -> None:
 
 def test_the_same_model_is_served_a_few_times_only_however_often_the_peer_comes_back() -> None:
     bench = serving()
-    digest, served = digest_of("big", BIG), 0
+    digest = digest_of("big", BIG)
+    served = 0
     for attempt in range(40):
         if A not in bench.core._links:
             bench.open(1)
@@ -81,7 +82,8 @@ def test_rounds_are_no_faster_than_peers_can_bear() -> None:
 
 
 def test_old_models_are_served_as_long_as_somebody_is_at_it() -> None:
-    bench, digest = serving(), digest_of("big", BIG)
+    bench = serving()
+    digest = digest_of("big", BIG)
     for number in range(LAPTOP.own_models_kept + 2):
         bench.round(number, BIG)
         assert Bench.of(fx.SendBlob, bench.say(2, Want(digest, number, 1))), "a reader that is slower than our rounds"
@@ -94,7 +96,8 @@ def test_old_models_are_served_as_long_as_somebody_is_at_it() -> None:
 
 def test_what_was_asked_for_at_once_has_its_time_on_a_slow_line() -> None:
     """The reader asks for more only when half of it is there, and meanwhile we publish many more."""
-    bench, digest = serving(), digest_of("big", BIG)
+    bench = serving()
+    digest = digest_of("big", BIG)
     bench.say(2, Want(digest, 0, CHUNKS - 1))
     for number in range(3 * LAPTOP.serve_models_max):
         bench.round(number, BIG)
@@ -132,7 +135,9 @@ def test_frames_of_a_blob_stop_at_its_end() -> None:
 
 
 def test_refs_count_reasons() -> None:
-    holdings, turn, digest = BlobRefs(), Turn(0.0), digest_of("x")
+    holdings = BlobRefs()
+    turn = Turn(0.0)
+    digest = digest_of("x")
     holdings.keep(digest)
     holdings.keep(digest)
     holdings.release(digest, turn)

@@ -25,12 +25,16 @@ class Slow:
     """Nodes whose chunks all come over one slow line, one after the other, each after the delay both ways."""
 
     def __init__(self, bench: Bench, names: dict[Digest, object], chunk_s: float, *sources: int) -> None:
-        self.bench, self.names, self.chunk_s, self.sources = bench, names, chunk_s, sources
+        self.bench = bench
+        self.names = names
+        self.chunk_s = chunk_s
+        self.sources = sources
         self.queue: deque[tuple[float, int, Digest, int]] = deque()
         self.read = 0
 
     def take_wants(self) -> None:
-        effects, self.read = self.bench.all[self.read :], len(self.bench.all)
+        effects = self.bench.all[self.read :]
+        self.read = len(self.bench.all)
         for number in self.sources:
             for want in [m for m in self.bench.said(number, effects) if isinstance(m, Want)]:
                 for index in range(want.first, want.first + want.count):
@@ -38,7 +42,8 @@ class Slow:
 
     def run(self, seconds: float) -> None:
         """Deliver for so long."""
-        bench, end = self.bench, self.bench.now + seconds
+        bench = self.bench
+        end = self.bench.now + seconds
         self.take_wants()
         while self.queue and bench.now < end:
             asked, number, digest, index = self.queue.popleft()
@@ -89,7 +94,8 @@ def fast(*others: int) -> Bench:
 
 def alive(bench: Bench, seconds: float, *numbers: int) -> list[fx.Effect]:
     """Time passes; these answer, but deliver nothing."""
-    effects, end = [], bench.now + seconds
+    effects = []
+    end = bench.now + seconds
     while bench.now < end:
         effects += bench.wait(min(1.0, end - bench.now))
         for number in numbers:

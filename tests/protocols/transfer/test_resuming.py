@@ -270,9 +270,13 @@ class Sources:
         self.data = memoryview(bytes(CHUNK_BYTES))
         self.tree = Tree.of_leaves([leaf(self.data)] * chunks)
         self.links = [new_link(identity(n).peer, "", False, 0.0, limits) for n in range(1, peers + 1)]
-        self.limits, self.transfers, self.now = limits, Transfers(limits, BlobRefs()), 0.0
+        self.limits = limits
+        self.transfers = Transfers(limits, BlobRefs())
+        self.now = 0.0
         self.owed: dict[PeerId, list[int]] = {link.peer: [] for link in self.links}
-        self.written, self.asked, self.lost = Counter[int](), Counter[PeerId](), 0
+        self.written = Counter[int]()
+        self.asked = Counter[PeerId]()
+        self.lost = 0
         self.whole = False
         self.silent: set[PeerId] = set()
 
@@ -295,7 +299,8 @@ class Sources:
 
     def offer(self, peers: list[PeerId]) -> None:
         """These say that they have it."""
-        turn, digest = Turn(self.now), self.tree.digest
+        turn = Turn(self.now)
+        digest = self.tree.digest
         if digest in self.transfers.fetching:
             self.transfers.add_sources(digest, peers, turn)
         elif digest in self.transfers.parked:
@@ -306,7 +311,8 @@ class Sources:
 
     def deliver(self, link: Link) -> None:
         """The next chunk that this one owes."""
-        index, turn = self.owed[link.peer].pop(0), Turn(self.now)
+        index = self.owed[link.peer].pop(0)
+        turn = Turn(self.now)
         chunk = Chunk(self.tree.digest, index, self.tree.proof(index), self.data)
         self.transfers.on_chunk(link, chunk, turn)
         self.take(turn)
@@ -340,7 +346,8 @@ class Sources:
         """Time passes, and silent ones are given up."""
         end = self.now + seconds
         while self.transfers.fetching and self.transfers.deadline <= end:
-            self.now, turn = self.transfers.deadline, Turn(self.transfers.deadline)
+            self.now = self.transfers.deadline
+            turn = Turn(self.transfers.deadline)
             silent = [(p, len(f.sources[p].asked)) for f in self.transfers.fetching.values() for p in f.silent(self.now)]
             stalled = self.transfers.tick(turn)
             self.silent |= {peer for peer, _ in silent}

@@ -211,7 +211,8 @@ def test_who_delivers_is_not_at_fault_for_the_size_that_another_signed(size: int
     bench = Bench(size=BIG, modes=modes)
     bench.tick()
     bench.befriend(1, 2)
-    liar, aggregator = identity(1), identity(3).peer
+    liar = identity(1)
+    aggregator = identity(3).peer
     one = Round(aggregator, 5, 0, ALL, DIGEST, BIG, 10, (Branch(b"abcd", 5),))
     bench.say(2, sign_round(identity(3), SCOPE, one))
     bench.say(1, sign_offer(liar, SCOPE, Offer(liar.peer, 1, 10, 100, DIGEST, size), pull=False))

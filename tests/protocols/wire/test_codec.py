@@ -47,7 +47,8 @@ def outcome(data: bytes) -> m.Message | RemoteError:
 
 
 def test_golden_frames_both_ways() -> None:
-    written, made = lines(), golden.frames()
+    written = lines()
+    made = golden.frames()
     assert len(written) >= 60
     assert list(written) == list(made), "python -m tests.golden writes new ones"
     assert {data[1] for data in written.values()} == set(m.MESSAGES)
@@ -126,7 +127,8 @@ def _seconds(data: bytes) -> float:
 
 def _heaviest(frames: Iterable[bytes]) -> tuple[bytes, float]:
     """The frame that takes most of its allowance (4 × its size + 1 MiB), and which part of it."""
-    worst, most = b"", 0.0
+    worst = b""
+    most = 0.0
     tracemalloc.start()
     try:
         for data in frames:
@@ -135,7 +137,8 @@ def _heaviest(frames: Iterable[bytes]) -> tuple[bytes, float]:
             outcome(data)
             share = (tracemalloc.get_traced_memory()[1] - before) / (4 * len(data) + (1 << 20))
             if share > most:
-                worst, most = data, share
+                worst = data
+                most = share
     finally:
         tracemalloc.stop()
     return worst, most
@@ -177,8 +180,11 @@ def test_resident_memory_of_the_heaviest_frames() -> None:
 # --- round trips -----------------------------------------------------------------------------------------------------------
 
 uints = st.integers(0, UINT_MAX)
-digests, peers, signatures = values(Digest), values(PeerId), values(m.Signature)
-half, tags = st.binary(min_size=16, max_size=16), st.binary(min_size=20, max_size=20)
+digests = values(Digest)
+peers = values(PeerId)
+signatures = values(m.Signature)
+half = st.binary(min_size=16, max_size=16)
+tags = st.binary(min_size=20, max_size=20)
 counts = st.integers(0, COUNT_MAX)
 proofs = st.integers(0, 32).map(lambda n: bytes(range(n)) * 32)
 offers = st.builds(
@@ -244,7 +250,8 @@ def test_noise(data: bytes) -> None:
 
 def test_contacts_that_were_read_once_still_keep_to_the_limits_of_whoever_reads_them_next() -> None:
     far = m.Contact(PeerId(bytes(32)), ("/dns4/" + "a" * 60 + "/tcp/4001",))
-    frame, strict = encode(m.Shuffle((far, far), reply=True)), replace(LAPTOP, address_bytes_max=40)
+    frame = encode(m.Shuffle((far, far), reply=True))
+    strict = replace(LAPTOP, address_bytes_max=40)
     for _ in range(2):
         assert decode(frame, LAPTOP) == m.Shuffle((far, far), reply=True)
         with pytest.raises(RemoteError):

@@ -22,7 +22,8 @@ def pieces(data: bytes) -> list[bytes]:
 @pytest.mark.parametrize("size", SIZES)
 def test_every_chunk_verifies_alone_and_nowhere_else(size: int) -> None:
     data = random.Random(size).randbytes(size)
-    tree, parts = Tree.of(data), pieces(data)
+    tree = Tree.of(data)
+    parts = pieces(data)
     assert sum(chunk_size(size, i) for i in range(len(parts))) == size
     for index, part in enumerate(parts):
         proof = tree.proof(index)
@@ -49,13 +50,18 @@ def test_proofs_of_trees_of_any_width(width: int, data: st.DataObject) -> None:
     """Every chunk but the last is empty here: the tree doesn't mind, and `verify_chunk` is asked with the true bytes."""
     index = data.draw(st.integers(0, width - 1))
     hashes = [leaf(bytes([i])) for i in range(width)]
-    tree, proof = Tree.of_leaves(hashes), Tree.of_leaves(hashes).proof(index)
-    node, at, wide = hashes[index], 0, width
+    tree = Tree.of_leaves(hashes)
+    proof = Tree.of_leaves(hashes).proof(index)
+    node = hashes[index]
+    at = 0
+    wide = width
     while wide > 1:
         if index ^ 1 < wide:
-            beside, at = proof[at : at + DIGEST_BYTES], at + DIGEST_BYTES
+            beside = proof[at : at + DIGEST_BYTES]
+            at = at + DIGEST_BYTES
             node = sha256(b"\x01" + (beside + node if index % 2 else node + beside)).digest()
-        index, wide = index // 2, (wide + 1) // 2
+        index = index // 2
+        wide = (wide + 1) // 2
     assert node == tree.digest
     assert at == len(proof)
 
@@ -64,7 +70,8 @@ def test_proofs_of_trees_of_any_width(width: int, data: st.DataObject) -> None:
 def test_every_changed_bit_is_noticed(size: int) -> None:
     draw = random.Random(size)
     data = draw.randbytes(size)
-    tree, parts = Tree.of(data), pieces(data)
+    tree = Tree.of(data)
+    parts = pieces(data)
     for index, part in ((i, p) for i, p in enumerate(parts) if i in (0, len(parts) - 1)):
         proof = tree.proof(index)
         bits = {*range(min(8 * len(part), 32)), *(draw.randrange(8 * len(part)) for _ in range(20)), 8 * len(part) - 1}
@@ -88,7 +95,8 @@ def flipped(data: bytes, bit: int) -> bytes:
 
 def test_proofs_of_another_length() -> None:
     data = bytes(3 * CHUNK_BYTES)
-    tree, part = Tree.of(data), bytes(CHUNK_BYTES)
+    tree = Tree.of(data)
+    part = bytes(CHUNK_BYTES)
     for index in range(3):
         proof = tree.proof(index)
         for wrong in (b"", proof[:-1], proof[:-32], proof + b"\x00", proof + bytes(32), bytes(32) + proof):

@@ -131,7 +131,8 @@ class ByteMeter:
             scope.deadline += wait
             await trio.sleep(wait)
         if not self._bulk_allowed.is_set():
-            began, deadline = trio.current_time(), scope.deadline
+            began = trio.current_time()
+            deadline = scope.deadline
             scope.deadline = float("inf")
             await self._bulk_allowed.wait()
             scope.deadline = deadline + trio.current_time() - began
@@ -144,11 +145,13 @@ class LinkShaper:
     """
 
     def __init__(self, meter: ByteMeter, limits: TransportLimits, piece_bytes_max: int, read_bytes_max: int) -> None:
-        self.write_s, self.read_s = limits.write_s_max, limits.read_s_max
+        self.write_s = limits.write_s_max
+        self.read_s = limits.read_s_max
         self.last_bulk_at = float("-inf")  # when bulk last crossed, in either direction
         self._meter = meter
         self._limits = limits
-        self._up, self._down = meter.counter.up, meter.counter.down
+        self._up = meter.counter.up
+        self._down = meter.counter.down
         self.write_bytes = piece_bytes(meter.rates.upload, min(piece_bytes_max, meter.link_bytes_max))
         self.read_bytes = piece_bytes(meter.rates.download, read_bytes_max)
 
@@ -272,7 +275,8 @@ class InboundLimiter:
 
     def admit(self, host: str, port: int) -> InboundConnection | None:
         """Accept a new connection into the table. Returns None, and logs the reason, when the caller must close it."""
-        now, limits = self._clock(), self.limits
+        now = self._clock()
+        limits = self.limits
         address, subnet, ours = address_groups(host)
         new = InboundConnection((host, port), address, subnet, address in self._linked_addresses, now)
         capped = limits.loopback_capped or not ours

@@ -56,7 +56,9 @@ SHORT_FRAME_BYTES = 4096  # on the slowest line; also the first frame of a conne
 QUICK_S = 0.005  # frames get shorter when writing one takes longer: a control frame waits for one data frame
 NEAR_S = 0.001  # the longest round trip to a peer on this machine or in this building
 NEAR_WINDOW_BYTES = 512 * 1024  # 0.86 to 0.95 of a bare stream's speed; 256 KiB: 0.66 to 0.73, and control frames wait 1 ms less
-RTT_AT, MIN_RTT_AT = 68, 148  # offsets of tcpi_rtt (smoothed) and tcpi_min_rtt in Linux's struct tcp_info (linux/tcp.h)
+# offsets of tcpi_rtt (smoothed) and tcpi_min_rtt in Linux's struct tcp_info (linux/tcp.h)
+RTT_AT = 68
+MIN_RTT_AT = 148
 GRANT_SHARE = 2  # a reader grants new credit after half of its window (go-yamux; the package does so after each read)
 FRAMES_AT_ONCE = 256  # handled before other tasks get a turn (1 ms): a flood of empty frames must not block the loop
 
@@ -95,8 +97,10 @@ class NoiseSession(SecureSession):
         session.next_header = None
         session.raw = session.conn.read_writer.read_write_closer
         session._noise = session.conn.noise_state
-        session._encrypted, session._encrypted_at = b"", 0
-        session._decrypted, session._decrypted_at = session._drain(None), 0
+        session._encrypted = b""
+        session._encrypted_at = 0
+        session._decrypted = session._drain(None)
+        session._decrypted_at = 0
         return session
 
     async def read(self, n: int | None = None) -> bytes:
@@ -117,24 +121,28 @@ class NoiseSession(SecureSession):
 
     def take_decrypted(self, size: int) -> memoryview:
         """Take up to `size` bytes that are decrypted already."""
-        begin, end = self._decrypted_at, self._decrypted_at + size
+        begin = self._decrypted_at
+        end = self._decrypted_at + size
         self._decrypted_at = min(end, len(self._decrypted))
         return memoryview(self._decrypted)[begin:end]
 
     async def decrypt_next(self) -> bool:
         """Decrypt the next message, when all decrypted bytes are taken. Returns False at the end of the connection."""
         while True:
-            encrypted, at = self._encrypted, self._encrypted_at
+            encrypted = self._encrypted
+            at = self._encrypted_at
             begin = at + SIZE_NOISE_MESSAGE_LEN
             end = begin + int.from_bytes(encrypted[at:begin], "big")
             if end <= len(encrypted):
                 self._encrypted_at = end
-                self._decrypted, self._decrypted_at = self._noise.decrypt(encrypted[begin:end]), 0
+                self._decrypted = self._noise.decrypt(encrypted[begin:end])
+                self._decrypted_at = 0
                 return True
             came = await self.raw.read(RECV_BYTES)
             if not came:
                 return False
-            self._encrypted, self._encrypted_at = encrypted[at:] + came, 0
+            self._encrypted = encrypted[at:] + came
+            self._encrypted_at = 0
 
     async def write(self, data: bytes) -> None:
         """Send all of `data` with one write, as several Noise messages if need be."""
@@ -170,7 +178,9 @@ class SafeStream(YamuxStream):
         stream.__class__ = cls
         assert isinstance(stream, SafeStream)
         stream._credit_event = trio.Event()
-        stream._received_callback, stream._bytes_received, stream._window_growth = lambda size: None, 0, None
+        stream._received_callback = lambda size: None
+        stream._bytes_received = 0
+        stream._window_growth = None
         stream.send_window = credit
 
     @property
@@ -196,7 +206,8 @@ class SafeStream(YamuxStream):
         self.recv_window -= YAMUX_WINDOW_BYTES - ours
         self.send_window -= YAMUX_WINDOW_BYTES - theirs
         if ours < YAMUX_WINDOW_BYTES:
-            self.target_recv_window, self._window_growth = ours, window_growth
+            self.target_recv_window = ours
+            self._window_growth = window_growth
         self._received_callback = on_received
 
     async def write(self, data: bytes) -> None:
@@ -215,7 +226,8 @@ class SafeStream(YamuxStream):
 
     async def read(self, n: int | None = -1) -> bytes:
         """Read up to `n` bytes, as the package does: bytes that have arrived already, or else the next ones."""
-        number, events = self.stream_id, self.conn.stream_events
+        number = self.stream_id
+        events = self.conn.stream_events
         while n is not None and n > 0 and not (self.closed or self.recv_closed) and number in events:
             if buffer := self.conn.stream_buffers[number]:
                 with memoryview(buffer) as view:
@@ -233,7 +245,8 @@ class SafeStream(YamuxStream):
         self._pending_recv_release += bytes_read
         if self._pending_recv_release * GRANT_SHARE < self.target_recv_window:
             return
-        granted, self._pending_recv_release = self._pending_recv_release, 0
+        granted = self._pending_recv_release
+        self._pending_recv_release = 0
         self.recv_window += granted
         granted += self._apply_autotune_epoch(len(self.conn.stream_buffers.get(self.stream_id, b"")))
         await self.send_window_update(granted)
@@ -364,7 +377,8 @@ class SafeYamux(Yamux):
             await self._write_lock.acquire()
         try:
             if self._queued_answers:
-                data, self._queued_answers = self._queued_answers + data, b""
+                data = self._queued_answers + data
+                self._queued_answers = b""
             await self.secured_conn.write(data)
         finally:
             self._write_lock.release()
@@ -410,7 +424,8 @@ class SafeYamux(Yamux):
         """Send one data frame on stream `number`, and adapt the frame size to the time it took."""
         began = trio.current_time()
         await self._write_frame(HEADER.pack(0, TYPE_DATA, 0, number, len(payload)) + payload)
-        took_s, size = trio.current_time() - began, len(payload)
+        took_s = trio.current_time() - began
+        size = len(payload)
         if took_s < QUICK_S:
             self.frame_bytes = LONG_FRAME_BYTES if size >= FRAME_BYTES else max(self.frame_bytes, 2 * size)
         elif size >= SHORT_FRAME_BYTES:  # a shorter frame has only waited for other writers

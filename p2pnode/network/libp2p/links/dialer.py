@@ -68,7 +68,10 @@ from p2pnode.protocols.wire.identity import PeerId
 # all.
 
 
-ACCEPTED, REFUSED, IN_USE = b"\x01", b"\x00", b"\x02"  # in use: the dialler's identity, by another process that has a link
+# in use: the dialler's identity, by another process that has a link
+ACCEPTED = b"\x01"
+REFUSED = b"\x00"
+IN_USE = b"\x02"
 INSTANCE_BYTES = 16
 HEAD = struct.Struct(f">{INSTANCE_BYTES}sQIIH")  # all of a hello before the bytes for the gate
 ECHO_BYTES = 3000  # fills two packets on Ethernet
@@ -93,7 +96,8 @@ class Hello:
         """Return the hello as wire bytes. Raises ValueError when the gate's part is too long: our own mistake."""
         if len(self.gate) > GATE_BYTES_MAX:
             raise ValueError(f"{len(self.gate)} bytes are too many for the gate")
-        upload, download = min(self.upload, RATE_MAX), min(self.download, RATE_MAX)
+        upload = min(self.upload, RATE_MAX)
+        download = min(self.download, RATE_MAX)
         return HEAD.pack(self.instance, self.number, upload, download, len(self.gate)) + self.gate
 
 
@@ -225,7 +229,8 @@ class AddressBackoff:
     def ready(self, timeouts: Sequence[TimedAddress]) -> list[TimedAddress]:
         """Leave out the addresses that are in backoff."""
         self._forget()
-        ports, full = Counter(map(_host_of, self._until)), self._limits.address_ports_max
+        ports = Counter(map(_host_of, self._until))
+        full = self._limits.address_ports_max
         return [(where, s) for where, s in timeouts if where not in self._until and ports[_host_of(where)] < full]
 
     def failed(self, address: str) -> None:

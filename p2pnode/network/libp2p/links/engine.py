@@ -347,7 +347,8 @@ class Engine:
         """
         replaced: frozenset[bytes] = frozenset()
         while not self._stopping.is_set() and peer != self.peer:
-            link, dialling = self._links.get(peer), self._dials.get(peer)
+            link = self._links.get(peer)
+            dialling = self._dials.get(peer)
             if link is not None:
                 if hello.instance in link.replaced_instances:
                     self.emit(Event(IdentityShared(peer), link))
@@ -367,7 +368,9 @@ class Engine:
 
     def _start_link(self, link: Link, remote: Hello, preamble: bytes, *, dialled: bool) -> None:
         assert link.peer not in self._links, "one link a peer"
-        link.remote_instance, link.remote_dial_number, link.dialled = remote.instance, remote.number, dialled
+        link.remote_instance = remote.instance
+        link.remote_dial_number = remote.number
+        link.dialled = dialled
         link.apply_peer_rates(remote.upload, remote.download)
         self._links[link.peer] = link
         self.connections.mark_linked(link.connection)

@@ -221,9 +221,11 @@ class Link:
         self.control = SendQueue(wake_soon)
         self.bulk = SendQueue(wake_soon)
         self.closing = False  # written by the asyncio side: no more frames are taken
-        self._wake_soon, self._on_frame = wake_soon, on_frame
+        self._wake_soon = wake_soon
+        self._on_frame = on_frame
         self._shaper = LinkShaper(meter, limits, LONG_FRAME_BYTES, READ_BYTES)
-        self._control_reader, self._bulk_stream = control, bulk
+        self._control_reader = control
+        self._bulk_stream = bulk
         self._limits = limits
         self._scope = trio.CancelScope()
         self._reason = ""
@@ -265,7 +267,9 @@ class Link:
 
     async def run(self, preamble: bytes) -> str:
         """Carry frames until the link closes; returns the reason. `preamble` is written before the first control frame."""
-        limits, control, bulk = self._limits, self._control_reader, FrameReader(self._bulk_stream, self._shaper)
+        limits = self._limits
+        control = self._control_reader
+        bulk = FrameReader(self._bulk_stream, self._shaper)
         with self._scope:
             async with trio.open_nursery() as nursery:
                 start = partial(nursery.start_soon, self._guard)

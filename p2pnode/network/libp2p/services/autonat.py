@@ -51,7 +51,9 @@ RELAYS_MAX = 2  # reservations at the same time: one relay may fail
 MEMBER_HELPERS_MAX = 2  # found among the members
 RENEW_S = 60.0  # a reservation is renewed this often; it also keeps routers from forgetting the connection
 DIAL_BACK_S = 300.0  # between two dial-back requests to a helper: a verdict on our reachability is never older
-RETRY_S_MIN, RETRY_S_MAX = 1.0, 60.0  # between two attempts to connect to a helper
+# between two attempts to connect to a helper
+RETRY_S_MIN = 1.0
+RETRY_S_MAX = 60.0
 SEARCH_S = 20.0  # between two searches for helpers among the members
 HELPER_KEYS = ("address", "configured", "connected", "reserved")  # in the status
 FAILURES_MAX = 3  # in a row; then a helper found among the members is dropped, one of `via` never is
@@ -95,7 +97,9 @@ class AutoNat:
         self._direct = direct
         self._mapped: tuple[str, ...] = ()  # the external address that the router maps to us (UPnP), without /p2p/
         self.helpers_tried = trio.Event()  # set when every helper of `via` was tried once
-        self._engine, self._relay_client, self._serves = engine, relays, serves
+        self._engine = engine
+        self._relay_client = relays
+        self._serves = serves
         self._helpers = [Helper(address, configured=True) for address in via[:HELPERS_MAX]]
         self._reserving = trio.Lock()  # one helper at a time checks whether we need another reservation
         self._asked_members: weakref.WeakSet[Link] = weakref.WeakSet()  # links to members that were asked whether they relay
@@ -144,7 +148,8 @@ class AutoNat:
             began = trio.current_time()
             try:
                 async with self._relay_client.connect(helper.address) as connection:
-                    helper.connected, helper.error = True, ""
+                    helper.connected = True
+                    helper.error = ""
                     if not await self._use(helper, connection):
                         helper.error = "connection lost"
             except FAULTS as error:
@@ -157,7 +162,8 @@ class AutoNat:
             pause_s = RETRY_S_MIN if helper.failures <= 1 else min(2 * pause_s, RETRY_S_MAX)
             if not helper.error:
                 next_dial_back_s = helper.next_dial_back_at - trio.current_time()
-                helper.failures, pause_s = 0, max(RETRY_S_MAX, next_dial_back_s) if self.public else RETRY_S_MAX
+                helper.failures = 0
+                pause_s = max(RETRY_S_MAX, next_dial_back_s) if self.public else RETRY_S_MAX
             await trio.sleep(pause_s * random.uniform(0.7, 1.3))
         self._helpers.remove(helper)
 
@@ -310,7 +316,9 @@ class HolePuncher:
     def __init__(self, engine: Engine, relays: RelayClient, reachable: Callable[[], list[str]]) -> None:
         self.upgraded = 0  # links that became direct
         self.failed = 0
-        self._engine, self._relay_client, self._reachable = engine, relays, reachable
+        self._engine = engine
+        self._relay_client = relays
+        self._reachable = reachable
         self._tried: weakref.WeakSet[Link] = weakref.WeakSet()
         self._requests: weakref.WeakKeyDictionary[SwarmConn, int] = weakref.WeakKeyDictionary()  # so far
         self._joined_attempts = 0

@@ -88,7 +88,8 @@ class Providers:
     """The stored records by key, bounded by `KadLimits`. Times come from the caller."""
 
     def __init__(self, limits: KadLimits, rng: random.Random) -> None:
-        self._limits, self._rng = limits, rng
+        self._limits = limits
+        self._rng = rng
         self._records: dict[tuple[bytes, ID], StoredRecord] = {}  # the oldest first
         self._peers_by_key: dict[bytes, set[ID]] = {}
         self._network_counts = Counter[str]()
@@ -255,8 +256,10 @@ class Dht:
 
     def __init__(self, engine: Engine, helpers: Sequence[str], addresses: Callable[[], Sequence[str]], *, serves: bool) -> None:
         self.limits = KadLimits()
-        self._engine, self._addresses = engine, addresses
-        self._id, self._helpers = ID.from_base58(peer_text(engine.peer)), _group_by_peer(helpers)
+        self._engine = engine
+        self._addresses = addresses
+        self._id = ID.from_base58(peer_text(engine.peer))
+        self._helpers = _group_by_peer(helpers)
         self.server = DhtServer(self.limits, self._helpers, random.Random()) if serves else None
 
     async def run(self) -> None:
@@ -334,7 +337,8 @@ class Lookup:
     """The state of one lookup: which servers to ask next, and the providers found. `us` is neither asked nor returned."""
 
     def __init__(self, key: bytes, helpers: Iterable[ProviderRecord], us: ID) -> None:
-        self.key, self._us = key, us
+        self.key = key
+        self._us = us
         self.answered = 0
         self.failures: list[str] = []
         self.addresses: dict[str, None] = {}
@@ -344,7 +348,8 @@ class Lookup:
 
     def next(self) -> list[ProviderRecord]:
         """Return the servers to ask now: first the helpers, then the closest candidates; none when the lookup is over."""
-        batch, self._helpers = self._helpers[:PARALLEL_MAX], self._helpers[PARALLEL_MAX:]
+        batch = self._helpers[:PARALLEL_MAX]
+        self._helpers = self._helpers[PARALLEL_MAX:]
         if not batch and len(self._asked) < SERVERS_MAX:
             closest = sorted(self._candidates, key=lambda peer: distance(self.key, peer))
             batch = [self._candidates.pop(peer) for peer in closest[:PARALLEL_MAX]]

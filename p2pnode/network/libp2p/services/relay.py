@@ -111,7 +111,8 @@ class RelayServer:
         self._pacer = Pacer(rate, self.limits.circuit_burst_s)  # for all circuits together
         self.bytes_relayed = 0
         self.circuits: list[tuple[ID, ID]] = []  # that are open: the peer that dialled, and its target
-        self._engine, self._addresses = engine, addresses
+        self._engine = engine
+        self._addresses = addresses
         self._reservations: dict[ID, HeldReservation] = {}
         self._dial_back_requests = TokenBuckets[str](1 / self.limits.dial_back_pause_s, 1, self.limits.networks_remembered_max)
         self._circuit_opens = TokenBuckets[ID](
@@ -149,8 +150,10 @@ class RelayServer:
 
     async def _reserve(self, stream: NetStream, connection: SwarmConn, network: str) -> None:
         """Reserve a place for the peer at the other end of this connection, whatever peer id it names."""
-        peer, limits = connection.muxed_conn.peer_id, self.limits
-        held, expires_at = self._reservations.get(peer), trio.current_time() + limits.reservation_s
+        peer = connection.muxed_conn.peer_id
+        limits = self.limits
+        held = self._reservations.get(peer)
+        expires_at = trio.current_time() + limits.reservation_s
         if held is not None and held.connection is connection:
             held.expires_at = expires_at
         elif held is None and (
@@ -183,7 +186,9 @@ class RelayServer:
 
     async def _connect(self, stream: NetStream, connection: SwarmConn, target: ID) -> None:
         """Open a circuit between the peer that asks and `target`, which has a reservation."""
-        source, limits, held = connection.muxed_conn.peer_id, self.limits, self._reservations.get(target)
+        source = connection.muxed_conn.peer_id
+        limits = self.limits
+        held = self._reservations.get(target)
         if held is None or held.connection.is_closed:
             await _refuse(stream, Status.NO_RESERVATION)
             return
@@ -224,13 +229,15 @@ class RelayServer:
     async def _forward(self, one: NetStream, other: NetStream) -> None:
         """Forward bytes in both directions until one end closes, or a limit is reached. Both count towards the same limits."""
         limits = self.limits
-        left, pacer = limits.circuit_bytes_max, Pacer(limits.circuit_bytes_per_s, limits.circuit_burst_s)
+        left = limits.circuit_bytes_max
+        pacer = Pacer(limits.circuit_bytes_per_s, limits.circuit_burst_s)
 
         async def one_way(read: NetStream, write: NetStream) -> None:
             nonlocal left
             try:
                 while data := await read.read(PIECE_BYTES):
-                    now, size = trio.current_time(), len(data)
+                    now = trio.current_time()
+                    size = len(data)
                     idle.deadline = now + limits.circuit_idle_s_max
                     left -= size
                     if left < 0:
@@ -374,7 +381,8 @@ class RelayClient:
             async with trio.open_nursery() as self._nursery:
                 await trio.sleep_forever()
         finally:
-            self._nursery, self._stopped = None, True
+            self._nursery = None
+            self._stopped = True
             if self._port_holder is not None:
                 self._port_holder.close()
                 self._port_holder = None
@@ -403,7 +411,8 @@ class RelayClient:
 
     async def _dial(self, address: str, peer: ID) -> SwarmConn:
         """Connect from `dial_port`, and note where the relay sees us; from any port if TIME_WAIT blocks that one."""
-        dial, swarm = partial(dial_from, self._engine.tcp, Multiaddr(address)), self._engine.host.swarm
+        dial = partial(dial_from, self._engine.tcp, Multiaddr(address))
+        swarm = self._engine.host.swarm
         try:
             raw = await dial(self.dial_port())
         except OSError as error:
@@ -490,7 +499,8 @@ async def dial_from(tcp: SafeTCP, address: Multiaddr, port: int, initiator: bool
     """Connect by TCP to `address` from local `port` (over IPv4; over IPv6 from any). Raises OSError, ValueError."""
     name = next(protocol.name for protocol in address.protocols())
     family = FAMILIES.get(name, socket.AF_UNSPEC)
-    host, number = str(address.value_for_protocol(name)), int(str(address.value_for_protocol("tcp")))
+    host = str(address.value_for_protocol(name))
+    number = int(str(address.value_for_protocol("tcp")))
     found = await trio.socket.getaddrinfo(host, number, family, socket.SOCK_STREAM)
     family, _, _, _, target = found[0]
     one = trio.socket.socket(family, socket.SOCK_STREAM)

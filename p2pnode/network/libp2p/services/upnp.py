@@ -113,7 +113,10 @@ class Asker:
 
     def __init__(self, interface: str, url: str, port: int, discover_ms: int) -> None:
         self._stop = threading.Event()
-        self._interface, self._url, self._port, self._discover_ms = interface, url, port, discover_ms
+        self._interface = interface
+        self._url = url
+        self._port = port
+        self._discover_ms = discover_ms
         self._external_port = 0
 
     def run(self, renew_s: float, retry_s: float) -> None:
@@ -126,9 +129,12 @@ class Asker:
             _limit_process()
             try:
                 router = router or self._find()
-                address, state = self._map(router), "mapped"
+                address = self._map(router)
+                state = "mapped"
             except Exception as error:  # miniupnpc raises nothing else
-                router, address, state = None, "", str(error)
+                router = None
+                address = ""
+                state = str(error)
             print(json.dumps([address, state]), flush=True)
             self._stop.wait(renew_s if address else retry_s)
         if router is not None and address:
@@ -199,7 +205,8 @@ class Asker:
 
 def _limit_process() -> None:
     """Limit the memory of this process, and its processor time from now on. Beyond them the system ends it."""
-    used, hard = int(time.process_time()), resource.getrlimit(resource.RLIMIT_CPU)[1]
+    used = int(time.process_time())
+    hard = resource.getrlimit(resource.RLIMIT_CPU)[1]
     resource.setrlimit(resource.RLIMIT_CPU, (used + CPU_S_MAX, hard))
     with suppress(ValueError):  # macOS takes no such limit
         resource.setrlimit(resource.RLIMIT_DATA, (DATA_BYTES_MAX, resource.getrlimit(resource.RLIMIT_DATA)[1]))

@@ -15,7 +15,9 @@ from p2pnode.monitoring.history import append
 from p2pnode.node.control import control_server
 from p2pnode.storage.directory import KEY_FILE
 
-ALICE, BOB, CAROL = ("12D3KooWAlice000", "12D3KooWBob00000", "12D3KooWCarol000")
+ALICE = "12D3KooWAlice000"
+BOB = "12D3KooWBob00000"
+CAROL = "12D3KooWCarol000"
 
 
 def status(peer: str, name: str, **more: Any) -> dict[str, Any]:

@@ -33,7 +33,8 @@ def test_a_new_reader_of_an_empty_feed_hears_what_it_is_about_once() -> None:
 
 
 def test_who_reads_slowly_misses_pictures() -> None:
-    feed, film = Feed({}), Feed({}, scenes_max=3)
+    feed = Feed({})
+    film = Feed({}, scenes_max=3)
     place = read(feed, 0)[0]
     for at in range(100):
         feed.show({"at": at})

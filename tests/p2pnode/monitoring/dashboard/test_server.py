@@ -25,9 +25,13 @@ class Page:
     """A page that is served, and what a client of it needs."""
 
     def __init__(self, film: Film, dashboard: Dashboard, client: aiohttp.ClientSession) -> None:
-        self.film, self.dashboard, self.client = film, dashboard, client
+        self.film = film
+        self.dashboard = dashboard
+        self.client = client
         parts = urlsplit(dashboard.url)
-        self.root, self.host, self.port = f"http://{parts.netloc}", str(parts.hostname), parts.port or 0
+        self.root = f"http://{parts.netloc}"
+        self.host = str(parts.hostname)
+        self.port = parts.port or 0
         self.answers: list[aiohttp.ClientResponse] = []
         self.key = {"Authorization": f"Bearer {parts.fragment}"}
 

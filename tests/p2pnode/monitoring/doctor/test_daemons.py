@@ -123,7 +123,8 @@ def daemon(folder: Path, *flags: str) -> Iterator[None]:
 def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, str]]:
     """The folder of one of two members of an invited swarm, connected, and the invitation."""
     base = tmp_path_factory.mktemp("pair")
-    alice, bob = base / "alice", base / "bob"
+    alice = base / "alice"
+    bob = base / "bob"
     with daemon(alice):
         text = ask(alice, {"do": "invite"})["invitation"]
         with daemon(bob, "--join", text):

@@ -169,7 +169,8 @@ async def test_multicast_dns_is_heard_or_why_not(namespace: None, tmp_path: Path
 
 def test_listening_on_loopback_while_the_others_are_far_away(tmp_path: Path) -> None:
     config = config_of(tmp_path)
-    far, near = f"/ip4/192.0.2.1/tcp/4001/p2p/{NOBODY}", f"/ip4/127.0.0.1/tcp/4001/p2p/{NOBODY}"
+    far = f"/ip4/192.0.2.1/tcp/4001/p2p/{NOBODY}"
+    near = f"/ip4/127.0.0.1/tcp/4001/p2p/{NOBODY}"
     says(next(check_reach(config, {}, [far])), Level.WARN, "loopback", "192.0.2.1", "can't dial this node")
     assert "on another machine" not in next(check_reach(config, {}, [near])).text
     private = config_of(tmp_path, listen=("/ip4/192.168.1.2/tcp/4001",))
@@ -181,7 +182,9 @@ def test_listening_on_loopback_while_the_others_are_far_away(tmp_path: Path) -> 
 
 
 async def test_a_daemon_that_others_reach_elsewhere_or_not_at_all(tmp_path: Path) -> None:
-    config, router, closed = config_of(tmp_path), f"/ip4/192.0.2.1/tcp/4001/p2p/{NOBODY}", closed_port()
+    config = config_of(tmp_path)
+    router = f"/ip4/192.0.2.1/tcp/4001/p2p/{NOBODY}"
+    closed = closed_port()
     relayed = f"{closed}/p2p-circuit/p2p/{NOBODY}"
     says((await check_listen(config, {"addresses": [router, relayed]}))[0], Level.UNKNOWN, "no address of this machine")
     (finding,) = await check_listen(config, {"addresses": [closed, router, relayed]})

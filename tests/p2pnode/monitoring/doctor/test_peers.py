@@ -129,7 +129,8 @@ def test_nobody_keeps_the_doctor_waiting(seen: tuple[list[Finding], dict[str, st
 
 
 async def test_the_other_side_hears_of_the_mismatch_too(tmp_path: Path) -> None:
-    folder, heard = folder_of(tmp_path), list[bytes]()
+    folder = folder_of(tmp_path)
+    heard = list[bytes]()
     async with member(hello("meadow"), heard=heard) as address:
         await examine(folder, config_of(folder), [address])
     assert [decode(frame, LAPTOP) for frame in heard] == [Hello(swarm_digest(SWARM), SCHEMA, ())], (
@@ -153,7 +154,8 @@ class Careless(OpenGate):
 
 
 async def test_whoever_does_not_let_us_in_is_named(tmp_path: Path) -> None:
-    folder, ring = folder_of(tmp_path), keyring.found(OTHER, SWARM)
+    folder = folder_of(tmp_path)
+    ring = keyring.found(OTHER, SWARM)
     keyring.save(folder, ring)
     newer = ring.plus([ring.new_key()])
     async with contextlib.AsyncExitStack() as stack:
@@ -214,7 +216,8 @@ async def test_an_invitation_that_has_expired(tmp_path: Path) -> None:
 
 
 async def test_an_invitation_that_is_damaged(tmp_path: Path) -> None:
-    folder, text = folder_of(tmp_path), invitation_to(SWARM)
+    folder = folder_of(tmp_path)
+    text = invitation_to(SWARM)
     damaged = text[:40] + ("2" if text[40] != "2" else "3") + text[41:]
     finding = named(await examine(folder, config_of(folder), [damaged]), "invitation")
     says(finding, Level.FAIL, "damaged")
@@ -231,7 +234,8 @@ async def test_an_invitation_to_another_swarm_than_the_folders(tmp_path: Path) -
 
 
 async def test_a_good_invitation_leads_to_its_maker(tmp_path: Path) -> None:
-    folder, seed = folder_of(tmp_path), os.urandom(32)
+    folder = folder_of(tmp_path)
+    seed = os.urandom(32)
     ring = keyring.found(Identity(seed), "meadow")
     async with member(hello("meadow"), gate_of(ring), seed=seed) as address:
         where = address.partition("/p2p/")[0]

@@ -49,7 +49,8 @@ def ask(port: int, name: str = "127.0.0.1", accept: str = "*/*") -> tuple[int, s
 
 def test_idle_and_slow_clients_cost_no_thread_and_are_let_go(serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(web, "REQUEST_S_MAX", 0.3)
-    port, threads = serve("127.0.0.1"), threading.active_count()
+    port = serve("127.0.0.1")
+    threads = threading.active_count()
     with ExitStack() as stack:
         held = [stack.enter_context(socket.create_connection(("127.0.0.1", port), COME_S)) for _ in range(web.CONNECTIONS_MAX)]
         for slow in held[::2]:
@@ -83,7 +84,8 @@ HEAD = b"GET /metrics HTTP/1.1\r\nHost: 127.0.0.1\r\n"
 
 def test_no_malformed_request_writes_to_the_log(serve: Serve, caplog: pytest.LogCaptureFixture) -> None:
     """Each wrote a traceback, 800 bytes for 50."""
-    port, before = serve("127.0.0.1"), len(caplog.records)
+    port = serve("127.0.0.1")
+    before = len(caplog.records)
     lines = (
         b"GET http://[::1 HTTP/1.1",
         b"GET //[x]:y HTTP/1.1",

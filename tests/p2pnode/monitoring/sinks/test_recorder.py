@@ -41,7 +41,8 @@ async def test_a_node_serves_its_newest_numbers(make: Callable[..., Node], caplo
     async with make("alice", metrics=["prometheus:127.0.0.1:0"]) as node:
         await until(lambda: node.status()["metrics"][0]["recorded"] > 2)
         page = await asyncio.to_thread(served, caplog.text)
-        steps, peer_id = node.report().steps, node.peer_id
+        steps = node.report().steps
+        peer_id = node.peer_id
     assert f'name="alice",peer_id="{peer_id}",swarm="test"' in page
     found = re.search(r"^p2pnode_steps_total (\S+)$", page, re.MULTILINE)
     assert found

@@ -187,7 +187,8 @@ def test_an_invitation_that_is_used_up_lets_nobody_in(clock: Clock) -> None:
 
 def test_an_expired_invitation_is_refused_and_so_is_one_with_another_date(clock: Clock) -> None:
     alice = founder(clock)
-    bob, late = invited(alice, clock, 60), invited(alice, clock, 60)
+    bob = invited(alice, clock, 60)
+    late = invited(alice, clock, 60)
     clock.now += 60 + SKEW_S_MAX
     assert meet(bob, alice), "clocks may differ"
     clock.now += 1
@@ -218,7 +219,8 @@ def test_an_allowed_peer_needs_the_name_of_who_lets_it_in_and_no_secret(clock: C
 
 
 def test_another_swarm_and_nonsense_stay_out(clock: Clock) -> None:
-    alice, eve = founder(clock), founder(clock)
+    alice = founder(clock)
+    eve = founder(clock)
     assert alice.tag != eve.tag
     assert alice.rendezvous != eve.rendezvous
     assert alice.verify(eve.peer, eve.credentials(alice.peer)) is None
@@ -247,8 +249,10 @@ def test_whatever_is_said_at_the_gate_nothing_raises_and_nobody_comes_in(words: 
 
 def test_a_proof_is_of_no_use_to_anybody_else(clock: Clock) -> None:
     alice = founder(clock)
-    bob, mallory = newcomer_with_keys_of(alice), some_peer()
-    credentials, answer = bob.credentials(alice.peer), alice.verify(bob.peer, bob.credentials(alice.peer))
+    bob = newcomer_with_keys_of(alice)
+    mallory = some_peer()
+    credentials = bob.credentials(alice.peer)
+    answer = alice.verify(bob.peer, bob.credentials(alice.peer))
     assert answer is not None
     assert alice.verify(mallory, credentials) is None, "overheard, and said by another"
     assert alice.verify(bob.peer, bob.credentials(mallory)) is None, "said to another, and passed on"
@@ -383,7 +387,8 @@ def test_a_member_comes_back_however_many_bans_it_has_missed(clock: Clock) -> No
 
 
 def test_an_invitation_for_one_admits_one_whatever_somebody_makes_of_it(clock: Clock) -> None:
-    alice, mallory = founder(clock), somebody()
+    alice = founder(clock)
+    mallory = somebody()
     one = alice.keyring.invite(alice.identity, (), int(NOW) + 3600, 1)
     assert meet(with_invitation(one, clock), alice)
     made = sign_invite(mallory, one.swarm_id, one.seed, 1000, one.expires)
@@ -394,7 +399,8 @@ def test_an_invitation_for_one_admits_one_whatever_somebody_makes_of_it(clock: C
 
 def test_who_has_the_keys_can_use_no_invitation_that_it_only_reads_of(clock: Clock) -> None:
     alice, bob = members(clock, 2)
-    seen, keys = alice.roster.members[bob.peer].invite, bob.keyring
+    seen = alice.roster.members[bob.peer].invite
+    keys = bob.keyring
     secret = keys.secret(seen.id, seen.expires)
     made = Invitation(keys.swarm, keys.swarm_id, seen.by, (), seen.expires, bytes(16), secret, seen.uses, seen.signature)
     mallory = gate(somebody(), replace(keys, invitation=made), clock)

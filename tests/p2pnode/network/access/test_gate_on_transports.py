@@ -154,7 +154,8 @@ async def banned(swarm: Swarm, times: int) -> list[str]:
     secret = swarm.gate.keyring.new_key().encode()
     swarm.gate.roster.add(RecordKind.BAN, swarm.gate.roster.ban(swarm.gate.identity, [identity(17)], secret))
     swarm.gate.add_key(secret)
-    as_itself, renamed = gate(17, old), gate(18, old)
+    as_itself = gate(17, old)
+    renamed = gate(18, old)
     half = times // 2
     return await with_gate(swarm, 17, as_itself, half) + await with_gate(swarm, 18, renamed, times - half)
 
@@ -178,7 +179,8 @@ def stranger_kinds(swarm: Swarm) -> dict[str, Callable[[int], Awaitable[list[str
 async def serve_meanwhile(swarm: Swarm, gaps: list[float]) -> None:
     """Bob asks Alice something, over and over; how long each answer took."""
     while True:
-        count, began = len(swarm.bob.all(Frame)), time.monotonic()
+        count = len(swarm.bob.all(Frame))
+        began = time.monotonic()
         assert swarm.bob.transport.send(swarm.alice.peer, b"ping")
         await swarm.alice.next(Frame, count + 1)
         assert swarm.alice.transport.send(swarm.bob.peer, b"pong")

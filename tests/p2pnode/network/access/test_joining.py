@@ -306,9 +306,11 @@ def test_an_old_swarm_key_gives_way_to_a_new_invitation_only(alice: Folder, bob:
 def test_an_invitation_that_is_used_up_is_named_as_the_reason(
     folder: Callable[[str], Folder], alice: Folder, bob: Folder
 ) -> None:
-    host, carol = alice.enter(), folder("carol")
+    host = alice.enter()
+    carol = folder("carol")
     text = invite(host, [alice.address], uses=1)
-    guest, late = bob.enter(join=[text]), carol.enter(join=[text])
+    guest = bob.enter(join=[text])
+    late = carol.enter(join=[text])
     assert meet(guest, host)
     assert not meet(late, host)
     assert "the invitation has expired, is used up, or a ban has ended it; ask for a new one" in refusal_hint(late)
@@ -357,7 +359,9 @@ def test_invitations_without_a_daemon(alice: Folder, tmp_path: Path) -> None:
 def test_a_ban_at_rest_takes_those_of_the_same_invitation_along_but_never_the_founder(
     folder: Callable[[str], Folder], alice: Folder, bob: Folder
 ) -> None:
-    host, carol, dave = alice.enter(), folder("carol"), folder("dave")
+    host = alice.enter()
+    carol = folder("carol")
+    dave = folder("dave")
     text = invite(host, [alice.address])
     for one in (bob, carol):
         assert meet(one.enter(join=[text]), host)
@@ -386,7 +390,8 @@ def test_a_running_node_takes_an_invitation_into_its_own_swarm_as_an_address(ali
 
 
 def test_far_addresses_come_first_and_loopback_only_alone(alice: Folder) -> None:
-    host, end = alice.enter(), f"/p2p/{peer_text(alice.peer)}"
+    host = alice.enter()
+    end = f"/p2p/{peer_text(alice.peer)}"
     given = ["/ip4/127.0.0.1/tcp/1", "/ip4/192.168.1.5/tcp/1", "/ip4/203.0.113.5/tcp/1"]
     assert decode(invite(host, [address + end for address in given])).addresses == (given[2], given[1])
     assert decode(invite(host, [given[0] + end])).addresses == (given[0],)

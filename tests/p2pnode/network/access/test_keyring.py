@@ -67,7 +67,8 @@ def test_a_swarm_founded_ahead_is_the_one_that_its_first_node_runs(tmp_path: Pat
 
 
 def test_names_for_public_places_tell_swarms_apart_and_no_keys() -> None:
-    one, two = found(US, "x"), found(US, "x")
+    one = found(US, "x")
+    two = found(US, "x")
     assert len({one.tag, two.tag, Keyring("y", one.swarm_id).tag}) == 3
     assert len({one.rendezvous, two.rendezvous, rendezvous("x"), rendezvous("y", one.swarm_id)}) == 4
     more = one.plus([Key(2, bytes(16))])

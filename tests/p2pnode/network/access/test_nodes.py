@@ -72,7 +72,8 @@ async def test_one_is_banned_everywhere_and_for_ever_and_one_who_was_away_comes_
                         assert node.status()["access"] == INVITED
                         assert node.status()["swarm"] == "greenhouse"
                         await until(lambda node=node: {row["peer_id"] for row in node.roster} == everybody)
-                    carol_id, eve_id = carol.peer_id, eve.peer_id
+                    carol_id = carol.peer_id
+                    eve_id = eve.peer_id
                 alice.admission.ban(eve_id)
                 await until(lambda: not peers(eve))
                 await until(lambda: [row["peer_id"] for row in bob.status()["banned"]] == [eve_id])
@@ -171,7 +172,8 @@ async def test_nor_does_one_that_finds(make: Make, tmp_path: Path, trouble: str)
 
 async def test_somebody_is_allowed_by_peer_id(make: Make, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "p2pnode")
-    alice, bob = make("alice", swarm="greenhouse"), make("bob")
+    alice = make("alice", swarm="greenhouse")
+    bob = make("bob")
     prepare_folder(bob.config.data_dir)
     bob_id = peer_id(bob.config.data_dir)
     async with alice:

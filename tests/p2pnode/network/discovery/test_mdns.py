@@ -37,7 +37,8 @@ from tests.support.namespaces import CLONE_NEWNET, shell
 from tests.support.namespaces import namespace as namespace
 from tests.support.waiting import COME_S, until
 
-RENDEZVOUS, OTHER = b"r" * 20, b"o" * 20
+RENDEZVOUS = b"r" * 20
+OTHER = b"o" * 20
 GROUP = ("224.0.0.251", 5353)
 
 
@@ -114,7 +115,8 @@ async def test_other_software_reads_what_we_say_and_we_do_not_take_it_for_ours(n
         speaker.register()
         return zeroconf, PeerListener(PeerStore(), zeroconf, SERVICE, name), speaker
 
-    libc, loop = ctypes.CDLL(None), asyncio.get_running_loop()
+    libc = ctypes.CDLL(None)
+    loop = asyncio.get_running_loop()
     here = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
 
     def in_our_network() -> tuple[Any, ...]:
@@ -165,7 +167,8 @@ def test_interfaces_are_those_we_listen_on(namespace: None) -> None:
 async def test_an_interface_that_comes_later_is_used_then(namespace: None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mdns, "CHECK_S", 0.1)
     listens = [address(1)]
-    ear, other = Ear(), Ear()
+    ear = Ear()
+    other = Ear()
     task = asyncio.create_task(Mdns(peer(1), RENDEZVOUS, lambda: list(listens)).listen(ear))
     await until(lambda: ear.calls)
     assert shell("ip link add v0 type veth peer name v1 && ip link set v0 up && ip link set v1 up")
@@ -232,7 +235,8 @@ async def test_thousands_of_services_and_junk_are_bounded_and_harmless(namespace
         made.append(self)
 
     monkeypatch.setattr(mdns.MdnsBrowser, "__init__", spy)
-    dice, tag = random.Random(7), tag_of(RENDEZVOUS)
+    dice = random.Random(7)
+    tag = tag_of(RENDEZVOUS)
     slowest = 0.0
     async with on_air(1) as one:
         await until(lambda: one.calls)

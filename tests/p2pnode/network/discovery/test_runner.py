@@ -32,7 +32,9 @@ def address(number: int, where: str = "/ip4/192.0.2.7/tcp/4001") -> str:
     return f"{where}/p2p/{peer_text(Identity(number.to_bytes(32, 'big')).peer)}"
 
 
-A, B, C = address(1), address(2), address(3)
+A = address(1)
+B = address(2)
+C = address(3)
 
 
 @pytest.fixture(autouse=True)
@@ -121,7 +123,8 @@ async def test_a_source_that_fails_is_asked_again_with_growing_pauses_and_used_a
         await swarm.until(lambda: B in swarm.found)
         assert swarm.row("moody")["error"] is None
         assert swarm.row("moody")["found"] == 1
-        asked, works = len(times), False
+        asked = len(times)
+        works = False
         await swarm.until(lambda: len(times) >= asked + 3)
         pauses = [late - early for early, late in pairwise(times[asked:])]
         assert pauses[0] < 0.06, "a success resets the pause"

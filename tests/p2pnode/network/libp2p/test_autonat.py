@@ -69,7 +69,8 @@ async def test_a_helper_that_falls_silent_in_the_handshake_is_tried_again(world:
 
 
 async def test_a_relay_dials_back_at_the_address_of_who_asks_and_no_other(world: Relays) -> None:
-    relay, node = await world.relay(), await world.add(1)
+    relay = await world.relay()
+    node = await world.add(1)
     relay_service = inner(relay)._relay
     ours = Multiaddr(inner(node).local_addresses[0].partition("/p2p/")[0])
     others = ("/ip4/10.1.2.3/tcp/80", "/ip4/127.0.0.2/tcp/1", "/dns4/localhost/tcp/1", "/ip4/127.0.0.1/udp/53")
@@ -96,7 +97,8 @@ async def test_a_relay_dials_back_at_the_address_of_who_asks_and_no_other(world:
 
 
 async def test_a_reservation_is_for_who_asks_whoever_it_names(world: Relays) -> None:
-    relay, node = await world.relay(), await world.add(1)
+    relay = await world.relay()
+    node = await world.add(1)
     victim = ID.from_base58(peer_text(Identity(seed(7)).peer))
 
     async def reserve(host: Any, connection: Any) -> int:

@@ -47,7 +47,8 @@ from p2pnode.protocols.wire.identity import Identity, peer_text
 from tests.support.waiting import COME_S, until
 
 T = TypeVar("T")
-KEY, OTHER = b"r" * 20, b"o" * 20
+KEY = b"r" * 20
+OTHER = b"o" * 20
 LIMITS = KadLimits()
 ADDRESS = Multiaddr("/ip4/192.0.2.7/tcp/4001").to_bytes()
 
@@ -139,7 +140,8 @@ async def test_one_that_serves_no_dht_is_said_and_its_link_survives(nodes: Nodes
 async def test_a_helper_that_was_away_is_used_again(nodes: Nodes) -> None:
     helper = await nodes.start(1, relay=True)
     address = helper.addresses[0]
-    one, two = await nodes.start(2, address), await nodes.start(3, address)
+    one = await nodes.start(2, address)
+    two = await nodes.start(3, address)
     await one.meet(KEY)
     await helper.stop()
     began = time.monotonic()
@@ -161,7 +163,8 @@ async def test_one_helper_of_several_is_enough_and_a_silent_one_costs_seconds_on
     silent = socket.create_server(("127.0.0.1", 0))
     port = silent.getsockname()[1]
     via = (f"/ip4/127.0.0.1/tcp/{port}/p2p/{name(9)}", f"/ip4/127.0.0.1/tcp/1/p2p/{name(8)}", helper.addresses[0])
-    one, two = await nodes.start(2, *via), await nodes.start(3, *via)
+    one = await nodes.start(2, *via)
+    two = await nodes.start(3, *via)
     began = time.monotonic()
     await asyncio.gather(one.meet(KEY), two.meet(KEY))
     assert found_by(await one.meet(KEY)) == {name(3)}
@@ -172,7 +175,8 @@ async def test_one_helper_of_several_is_enough_and_a_silent_one_costs_seconds_on
 async def test_helpers_that_know_each_other_pass_askers_on(nodes: Nodes) -> None:
     far = await nodes.start(1, relay=True)
     near = await nodes.start(2, *far.addresses, relay=True)
-    one, two = await nodes.start(3, *near.addresses), await nodes.start(4, *far.addresses)
+    one = await nodes.start(3, *near.addresses)
+    two = await nodes.start(4, *far.addresses)
     await one.meet(KEY)
     assert found_by(await two.meet(KEY)) == {name(3)}
 
@@ -191,7 +195,8 @@ class Package:
         from libp2p.kad_dht.kad_dht import DHTMode, KadDHT
         from libp2p.tools.anyio_service import background_trio_service
 
-        self._token, self._end = trio.lowlevel.current_trio_token(), trio.Event()
+        self._token = trio.lowlevel.current_trio_token()
+        self._end = trio.Event()
         self.host = new_host()
         async with self.host.run(listen_addrs=[Multiaddr("/ip4/127.0.0.1/tcp/0")]):
             self.dht = KadDHT(self.host, DHTMode.SERVER)
@@ -217,7 +222,8 @@ def package() -> Iterator[Package]:
 
 
 async def test_a_server_of_the_packages_dht_will_do_as_a_helper(nodes: Nodes, package: Package) -> None:
-    one, two = await nodes.start(2, package.address), await nodes.start(3, package.address)
+    one = await nodes.start(2, package.address)
+    two = await nodes.start(3, package.address)
 
     async def meet(node: Libp2pTransport) -> tuple[str, ...]:
         """As discovery does, which asks again: on a busy machine the package's server at times refuses a protocol it knows."""
@@ -270,7 +276,8 @@ def junk(dice: random.Random) -> bytes:
 async def test_a_helper_that_lies_costs_a_walk_and_nothing_else(nodes: Nodes, kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dht, "SERVER_S_MAX", 2.0)
     dice = random.Random(5)
-    liar, helper = await nodes.start(1), await nodes.start(5, relay=True)
+    liar = await nodes.start(1)
+    helper = await nodes.start(5, relay=True)
     answers = {
         "junk": junk(dice), "garbage": b"\x20" + dice.randbytes(32), "silent": b"", "huge": b"\xff\xff\xff\x7f" + bytes(1000),
         "other": encode_varint_prefixed(Message(type=Message.PING).SerializeToString()) * 50, "endless": b"\x80" * 5000,
@@ -285,7 +292,8 @@ async def test_a_helper_that_lies_costs_a_walk_and_nothing_else(nodes: Nodes, ki
         inner(liar)._engine.host.set_stream_handler(KAD, lie)
 
     await inner(liar)._thread.call(install)
-    one, two = await nodes.start(2, liar.addresses[0], helper.addresses[0]), await nodes.start(3, helper.addresses[0])
+    one = await nodes.start(2, liar.addresses[0], helper.addresses[0])
+    two = await nodes.start(3, helper.addresses[0])
     began = time.monotonic()
     await one.meet(KEY)
     assert time.monotonic() - began < dht.LOOKUP_S_MAX
@@ -303,7 +311,8 @@ async def test_strangers_at_a_helper_neither_block_nor_fill_it(nodes: Nodes, kin
     helper = await nodes.start(1, relay=True)
     dht = inner(helper)._dht.server
     dht.limits = replace(LIMITS, stream_s_max=1.0, streams_max=4, messages_per_s_max=50, messages_burst=50)
-    stranger, one = await nodes.start(2), await nodes.start(3, helper.addresses[0])
+    stranger = await nodes.start(2)
+    one = await nodes.start(3, helper.addresses[0])
     dice = random.Random(3)
     others = Message(type=Message.ADD_PROVIDER, key=dht_key(KEY))
     for number in range(200):

@@ -9,7 +9,8 @@ from p2pnode.network.libp2p.links.dialer import AddressBackoff, happy_eyeballs
 from p2pnode.network.transport import TransportLimits
 
 LIMITS = TransportLimits()
-HERE, THERE = "/ip4/192.0.2.7/tcp/4001", "/ip4/198.51.100.1/tcp/4001"
+HERE = "/ip4/192.0.2.7/tcp/4001"
+THERE = "/ip4/198.51.100.1/tcp/4001"
 RELAYED = "/ip4/203.0.113.1/tcp/4001/p2p/R/p2p-circuit"
 
 

@@ -49,20 +49,23 @@ async def meet(one: Node, two: Node, line: Proxy) -> None:
 @pytest.mark.long
 async def test_a_peer_behind_a_satellite_can_be_dialled(world: Libp2pWorld, line: Proxy) -> None:
     """0.9 s there and back, and ten times that until the link is up."""
-    one, two = await world.node(1), await world.node(2)
+    one = await world.node(1)
+    two = await world.node(2)
     line.apply(Fault(DELAY, delay_s=0.45))
     await meet(one, two, line)
 
 
 async def test_who_is_far_away_and_can_be_reached_needs_no_relay(relays: Relays, line: Proxy) -> None:
     relay = await relays.relay()
-    one, two = await relays.hidden(1, relay), await relays.hidden(2, relay)
+    one = await relays.hidden(1, relay)
+    two = await relays.hidden(2, relay)
     await link(one, two)
     line.target = int(inner(two).local_addresses[0].split("/")[4])
     line.apply(Fault(DELAY, delay_s=0.2))
 
     async def dial_plainly() -> bool:
-        punch, engine = inner(one)._hole_puncher, inner(one)._engine
+        punch = inner(one)._hole_puncher
+        engine = inner(one)._engine
         (relayed,) = engine.links()
         return bool(await punch._dial_directly(relayed, [Multiaddr(f"/ip4/127.0.0.1/tcp/{line.port}")]))
 
@@ -83,7 +86,8 @@ async def test_a_far_helper_is_in_the_address_that_is_printed_at_the_start(relay
 async def test_a_chunk_may_take_long_as_long_as_it_moves(world: Libp2pWorld, line: Proxy) -> None:
     """A thin line that several share; here a chunk takes 3 s where a second is given."""
     hasty = TransportLimits(read_s_max=1.0, write_s_max=1.0, control_read_s_max=1.0)
-    one, two = await world.node(1, hasty), await world.node(2, hasty)
+    one = await world.node(1, hasty)
+    two = await world.node(2, hasty)
     await meet(one, two, line)
     line.apply(Fault(THROTTLE, bytes_per_s=90_000))
     one.transport.send(two.peer, bytes(hasty.bulk_frame_bytes_max), bulk=True)
@@ -96,7 +100,8 @@ async def test_a_chunk_may_take_long_as_long_as_it_moves(world: Libp2pWorld, lin
 @pytest.mark.long
 async def test_a_rate_that_we_read_at_is_used_up_by_a_peer_far_away(world: Libp2pWorld, line: Proxy) -> None:
     rate = 100_000
-    one, two = await world.node(1), await world.node(2, rates=Rates(download=rate))
+    one = await world.node(1)
+    two = await world.node(2, rates=Rates(download=rate))
     line.apply(Fault(DELAY, delay_s=0.15))
     await meet(one, two, line)
     began = time.monotonic()

@@ -50,7 +50,8 @@ async def test_a_flood_leaves_nothing_behind(
     caplog: pytest.LogCaptureFixture,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    node, honest = await world.node(1, SHORT), await world.node(2)
+    node = await world.node(1, SHORT)
+    honest = await world.node(2)
     async with strangers(",".join(FLOODS), node, 5, sources=3) as first:
         await exchange(honest, node)
         assert await first.left() == 0
@@ -91,7 +92,8 @@ async def test_a_network_that_is_gone_without_a_word_ends_the_link(world: Libp2p
 
 @pytest.mark.long
 async def test_a_peer_that_is_killed_in_mid_transfer_takes_nobody_with_it(world: Libp2pWorld) -> None:
-    node, honest = await world.node(1), await world.node(2)
+    node = await world.node(1)
+    honest = await world.node(2)
     before = await settled(node, await usage(node))
     for number in (3, 4, 5):
         peer, addresses = await world.remote(number)
@@ -107,7 +109,8 @@ async def test_a_peer_that_is_killed_in_mid_transfer_takes_nobody_with_it(world:
 
 
 async def test_a_peer_that_never_reads_delays_nobody_and_holds_a_bounded_amount(world: Libp2pWorld) -> None:
-    node, honest = await world.node(1), await world.node(2)
+    node = await world.node(1)
+    honest = await world.node(2)
     peer, addresses = await world.remote(3)
     node.transport.dial(peer, addresses)
     await node.next(PeerUp)

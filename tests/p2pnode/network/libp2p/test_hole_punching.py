@@ -94,7 +94,9 @@ class Town:
     """A lab, and the programs in it."""
 
     def __init__(self, made: Lab, stack: ExitStack, folder: Path) -> None:
-        self.lab, self._stack, self._folder = made, stack, folder
+        self.lab = made
+        self._stack = stack
+        self._folder = folder
 
     def peer(self, number: int, place: Place, *arguments: str) -> Program:
         """A bare transport; it is ready when it has said so."""
@@ -223,7 +225,9 @@ def test_behind_a_router_that_maps_each_destination_anew_the_relay_goes_on(town:
 
 
 def test_the_router_maps_and_filters_as_its_kind_says() -> None:
-    inside, relay, other = b"\xc0\xa8\x01\x02", b"\x2d\x00\x00\x01", b"\x2d\x00\x00\x02"
+    inside = b"\xc0\xa8\x01\x02"
+    relay = b"\x2d\x00\x00\x01"
+    other = b"\x2d\x00\x00\x02"
 
     def packet(source: bytes, source_port: int, target: bytes, port: int) -> bytearray:
         head = bytes.fromhex("4500002800000000400600 00".replace(" ", "")) + source + target

@@ -43,7 +43,8 @@ async def world() -> AsyncIterator[Libp2pWorld]:
 async def test_nobody_stays_beyond_a_phases_deadline_and_honest_peers_are_served_meanwhile(
     world: Libp2pWorld, phases: tuple[str, ...], count: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    node, honest = await world.node(1, ROOMY), await world.node(2)
+    node = await world.node(1, ROOMY)
+    honest = await world.node(2)
     before = await settled(node, await usage(node))
     await exchange(honest, node)
     limiter = engine(node).tcp.limiter
@@ -67,7 +68,8 @@ async def test_nobody_stays_beyond_a_phases_deadline_and_honest_peers_are_served
 @pytest.mark.long
 async def test_a_flood_from_one_address_ends_its_own_connections_and_no_others(world: Libp2pWorld) -> None:
     limits = replace(SHORT, loopback_capped=True)
-    node, honest = await world.node(1, limits), await world.node(2)
+    node = await world.node(1, limits)
+    honest = await world.node(2)
     async with strangers("silent", node, 1000, sources=1) as attack:
         assert len(engine(node).tcp.limiter) <= limits.address_connections_max
         took = [await exchange(honest, node) for _ in range(3)]
@@ -77,7 +79,8 @@ async def test_a_flood_from_one_address_ends_its_own_connections_and_no_others(w
 
 @pytest.mark.long
 async def test_a_flood_from_everywhere_is_bounded_and_an_address_that_had_a_link_gets_one_again(world: Libp2pWorld) -> None:
-    node, honest = await world.node(1, SHORT), await world.node(2)
+    node = await world.node(1, SHORT)
+    honest = await world.node(2)
     await exchange(honest, node)
     async with strangers("silent", node, 1000, sources=1000) as attack:
         assert engine(node).tcp.limiter.pending_count <= SHORT.pending_connections_max

@@ -185,7 +185,8 @@ def test_limits_that_contradict_each_other_are_refused(wrong: dict[str, float]) 
 async def test_a_process_without_file_descriptors_accepts_again_when_it_has_some(
     world: Libp2pWorld, caplog: pytest.LogCaptureFixture
 ) -> None:
-    node, honest = await world.node(1), await world.node(2)
+    node = await world.node(1)
+    honest = await world.node(2)
     await exchange(honest, node)
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     used = len(os.listdir("/proc/self/fd"))

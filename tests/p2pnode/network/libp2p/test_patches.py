@@ -123,12 +123,14 @@ def test_a_sender_that_waits_hears_of_its_connections_end() -> None:
 
 async def test_a_stale_address_costs_its_own_dial_only_and_no_dial_waits() -> None:
     world = Libp2pWorld()
-    one, two = await world.node(1), await world.node(2)
+    one = await world.node(1)
+    two = await world.node(2)
     one.transport.dial(two.peer, (world.nowhere(),))
     await one.next(DialFailed)
     one.transport.dial(two.peer, (world.nowhere(), *two.transport.addresses))
     await one.next(PeerUp)
-    seconds, number = 1.0, 1
+    seconds = 1.0
+    number = 1
     while seconds > 0.2 and number < 20:  # once is enough: this machine may have much else to do
         number += 1
         one.transport.hangup(two.peer, "again")

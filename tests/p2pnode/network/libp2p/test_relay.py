@@ -52,7 +52,8 @@ async def world(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Relays]:
 
 async def test_two_hidden_nodes_meet_through_a_relay_and_know_that_they_did(world: Relays) -> None:
     relay = await world.relay()
-    one, two = await world.hidden(1, relay), await world.hidden(2, relay)
+    one = await world.hidden(1, relay)
+    two = await world.hidden(2, relay)
     assert circuits(two) == (f"{relay.transport.addresses[0]}/p2p-circuit/p2p/{peer_text(two.peer)}",)
     one.transport.dial(None, circuits(two))
     assert (await one.next(PeerUp)) == PeerUp(two.peer, circuits(two)[0], True)
@@ -77,7 +78,8 @@ async def test_two_hidden_nodes_meet_through_a_relay_and_know_that_they_did(worl
 
 async def test_direct_addresses_are_tried_first_and_silent_ones_leave_time_for_the_relay(world: Relays) -> None:
     relay = await world.relay()
-    one, two = await world.hidden(1, relay), await world.hidden(2, relay)
+    one = await world.hidden(1, relay)
+    two = await world.hidden(2, relay)
     real = inner(two).local_addresses
     one.transport.dial(two.peer, (*circuits(two), *real))
     assert CIRCUIT not in (await one.next(PeerUp)).address
@@ -116,7 +118,8 @@ async def test_a_dial_through_a_relay_fails_with_a_reason(world: Relays) -> None
 
 
 async def test_peers_come_through_relays_only_that_we_have_asked(world: Relays) -> None:
-    relay, other = await world.relay(), await world.relay(8)
+    relay = await world.relay()
+    other = await world.relay(8)
     node = await world.hidden(1, relay)
 
     async def bring(host: Any, connection: Any) -> int:
@@ -129,7 +132,8 @@ async def test_peers_come_through_relays_only_that_we_have_asked(world: Relays) 
 
 async def test_a_direct_connection_takes_a_relayed_link_s_place(world: Relays) -> None:
     relay = await world.relay()
-    one, two = await world.hidden(1, relay), await world.hidden(2, relay)
+    one = await world.hidden(1, relay)
+    two = await world.hidden(2, relay)
     await link(one, two)
     where, _, who = inner(two).local_addresses[0].partition("/p2p/")
 
@@ -151,7 +155,8 @@ async def test_a_direct_connection_takes_a_relayed_link_s_place(world: Relays) -
 async def test_a_hole_is_punched_with_members_only_and_not_often(world: Relays, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(autonat, "PUNCH_S_MAX", 0.3)
     relay = await world.relay()
-    one, two = await world.hidden(1, relay), await world.hidden(2, relay)
+    one = await world.hidden(1, relay)
+    two = await world.hidden(2, relay)
     name = ID.from_base58(peer_text(two.peer))
 
     async def asks(connection: Any) -> bool:
@@ -182,7 +187,9 @@ async def test_a_hole_is_punched_with_members_only_and_not_often(world: Relays, 
 async def test_a_relay_that_dies_takes_links_along_and_nothing_else_and_is_used_when_it_is_back(world: Relays) -> None:
     relay = await world.relay()
     listen = relay.transport.addresses[0].partition("/p2p/")[0]
-    one, two, plain = await world.hidden(1, relay), await world.hidden(2, relay), await world.add(3)
+    one = await world.hidden(1, relay)
+    two = await world.hidden(2, relay)
+    plain = await world.add(3)
     await link(one, two)
     await relay.transport.stop()
     for node in (one, two):
@@ -199,7 +206,8 @@ async def test_a_relay_that_dies_takes_links_along_and_nothing_else_and_is_used_
 
 async def test_with_two_relays_there_are_two_ways(world: Relays) -> None:
     relays = await world.relay(9), await world.relay(8)
-    one, two = await world.hidden(1, *relays), await world.hidden(2, *relays)
+    one = await world.hidden(1, *relays)
+    two = await world.hidden(2, *relays)
     assert len(circuits(two)) == 2
     assert one.transport.nat_status()["mapping"] == "same"
     ways = circuits(two)
@@ -212,7 +220,9 @@ async def test_with_two_relays_there_are_two_ways(world: Relays) -> None:
 async def test_circuits_one_after_another_leave_nothing_behind(world: Relays, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(autonat, "PUNCH_S_MAX", 0.2)
     relay = await world.relay()
-    two, visitor = await world.hidden(2, relay), await world.add(3)  # the visitor has no relay of its own to stay connected with
+    # the visitor has no relay of its own to stay connected with
+    two = await world.hidden(2, relay)
+    visitor = await world.add(3)
 
     async def living() -> int:
         return trio.lowlevel.current_statistics().tasks_living
@@ -247,7 +257,9 @@ async def test_a_third_relay_steps_in_for_one_that_dies(world: Relays) -> None:
 async def test_members_that_relay_are_found_and_others_asked_once(world: Relays, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(autonat, "SEARCH_S", 0.1)
     monkeypatch.setattr(autonat, "is_public", lambda address: CIRCUIT not in address)  # which loopback isn't
-    relay, plain, node = await world.relay(), await world.add(3), await world.add(1, announce=NOWHERE)
+    relay = await world.relay()
+    plain = await world.add(3)
+    node = await world.add(1, announce=NOWHERE)
     for number, member in enumerate((plain, relay), 1):
         node.transport.dial(member.peer, member.transport.addresses)
         await node.next(PeerUp, number)
@@ -278,7 +290,8 @@ async def test_a_flood_of_reservations_ends_at_the_limits(world: Relays) -> None
 
 async def test_a_reservation_that_nobody_renews_or_whose_guest_is_gone_lapses(world: Relays) -> None:
     relay = await world.relay(limits=RelayLimits(reservation_s=1.0))
-    one, two = await world.hidden(1, relay), await world.hidden(2, relay)
+    one = await world.hidden(1, relay)
+    two = await world.hidden(2, relay)
     await two.transport.stop()
     await until(lambda: len(inner(relay)._relay._reservations) == 1, "the end of the place of one who left")
     first = inner(relay)._relay._reservations[ID.from_base58(peer_text(one.peer))].connection
@@ -288,7 +301,8 @@ async def test_a_reservation_that_nobody_renews_or_whose_guest_is_gone_lapses(wo
 
 async def test_a_circuit_ends_at_its_bytes(world: Relays) -> None:
     relay = await world.relay(limits=RelayLimits(circuit_bytes_max=1_000_000))
-    one, two = await world.hidden(1, relay), await world.hidden(2, relay)
+    one = await world.hidden(1, relay)
+    two = await world.hidden(2, relay)
     await link(one, two)
     for _ in range(8):
         one.transport.send(two.peer, CHUNK, bulk=True)
@@ -302,7 +316,8 @@ async def test_a_circuit_ends_at_its_bytes(world: Relays) -> None:
 async def test_a_circuit_has_a_pace_and_an_end_and_an_idle_one_ends_sooner(world: Relays) -> None:
     limits = RelayLimits(circuit_bytes_per_s=1e6, circuit_burst_s=0.1)
     relay = await world.relay(limits=limits)
-    one, two = await world.hidden(1, relay), await world.hidden(2, relay)
+    one = await world.hidden(1, relay)
+    two = await world.hidden(2, relay)
     await link(one, two)
     began = time.monotonic()
     for _ in range(8):
@@ -323,7 +338,8 @@ async def test_a_circuit_has_a_pace_and_an_end_and_an_idle_one_ends_sooner(world
 
 async def test_who_has_a_slow_line_passes_on_at_half_of_it(world: Relays) -> None:
     relay = await world.add(9, relay=True, rates=Rates(upload=1_000_000))
-    one, two = await world.hidden(1, relay), await world.hidden(2, relay)
+    one = await world.hidden(1, relay)
+    two = await world.hidden(2, relay)
     await link(one, two)
     began = time.monotonic()
     for _ in range(4):
@@ -344,7 +360,9 @@ async def test_no_peer_takes_all_circuits(world: Relays) -> None:
 
 async def test_whoever_rings_for_ever_costs_nobody_its_place(world: Relays) -> None:
     relay = await world.relay()
-    victim, other, rude = await world.hidden(1, relay), await world.hidden(2, relay), await world.add(3)
+    victim = await world.hidden(1, relay)
+    other = await world.hidden(2, relay)
+    rude = await world.add(3)
     target = ID.from_base58(peer_text(victim.peer))
 
     async def ring(host: Any, connection: Any) -> int:
@@ -376,12 +394,14 @@ async def test_garbage_and_silence_at_a_relay_hurt_nobody(world: Relays) -> None
                         pass
 
     await ask(stranger, relay, rude)
-    one, two = await world.hidden(1, relay), await world.hidden(2, relay)
+    one = await world.hidden(1, relay)
+    two = await world.hidden(2, relay)
     await link(one, two)
 
 
 async def test_a_client_that_connects_anew_keeps_its_reservation(world: Relays) -> None:
-    relay, client = await world.relay(), await world.add(1)
+    relay = await world.relay()
+    client = await world.add(1)
 
     async def reserve(host: Any, connection: Any) -> int:
         stream = await connection.new_stream()

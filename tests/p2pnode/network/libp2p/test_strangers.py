@@ -92,7 +92,8 @@ async def test_a_stranger_who_comes_again_and_again_is_turned_away_at_the_door(
     world: Libp2pWorld, caplog: pytest.LogCaptureFixture
 ) -> None:
     limits = TransportLimits(loopback_capped=True, address_accepts_burst=5, address_accepts_per_s=0.1)
-    node, other = await world.node(1, limits, Shut()), await world.node(2, None, OpenGate())
+    node = await world.node(1, limits, Shut())
+    other = await world.node(2, None, OpenGate())
     for number in range(1, 9):
         other.transport.dial(node.peer, node.transport.addresses)
         await other.next(DialFailed, number)

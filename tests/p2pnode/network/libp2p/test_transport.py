@@ -183,7 +183,9 @@ async def test_a_host_that_dies_is_replaced_on_the_same_port(world: Libp2pWorld,
 
 async def test_two_processes_with_one_identity_do_not_take_turns_and_one_is_told_why(world: Libp2pWorld) -> None:
     """Somebody copied a data folder. Both dialled once a second, each took the other's link away, and nobody said why."""
-    one, original, copy = await world.node(1), await world.node(2), await world.node(2)
+    one = await world.node(1)
+    original = await world.node(2)
+    copy = await world.node(2)
     await world.link(original, one)
     copy.transport.dial(one.peer, one.transport.addresses)
     await copy.next(PeerUp)
@@ -234,7 +236,8 @@ async def test_strangers_who_connect_and_say_nothing_or_garbage_are_let_go(world
 
 
 async def test_a_connection_without_a_link_is_closed_after_a_while(world: Libp2pWorld) -> None:
-    node, other = await world.node(1, TransportLimits(link_setup_s_max=0.5)), await world.node(2)
+    node = await world.node(1, TransportLimits(link_setup_s_max=0.5))
+    other = await world.node(2)
 
     async def connect_only() -> bool:
         where, _, who = node.transport.addresses[0].partition("/p2p/")
@@ -248,7 +251,8 @@ async def test_a_connection_without_a_link_is_closed_after_a_while(world: Libp2p
 
 
 async def test_a_peer_that_greets_with_garbage_gets_no_link(world: Libp2pWorld) -> None:
-    node, other = await world.node(1, TransportLimits(link_setup_s_max=0.5)), await world.node(2)
+    node = await world.node(1, TransportLimits(link_setup_s_max=0.5))
+    other = await world.node(2)
     opened = asyncio.Event()
     loop = asyncio.get_running_loop()
 
@@ -270,7 +274,8 @@ async def test_a_peer_that_greets_with_garbage_gets_no_link(world: Libp2pWorld) 
 async def test_a_peer_that_says_nothing_on_a_direct_connection_is_dialled_again(world: Libp2pWorld) -> None:
     """A hole was punched to it, and then it hung: the upgrade has an end, as any dial has."""
     limits = TransportLimits(dial_s_max=1.0, dial_address_s_max=1.0)
-    node, other = await world.node(1, limits), await world.node(2)
+    node = await world.node(1, limits)
+    other = await world.node(2)
 
     async def hang() -> None:
         async def silent(stream: INetStream) -> None:

@@ -188,7 +188,8 @@ async def test_messages_to_trio_and_back_keep_their_order_and_wake_once_a_burst(
         if len(got) == 5000:
             full.set()
 
-    back, out = Mailbox(to_loop), Mailbox(to_trio)
+    back = Mailbox(to_loop)
+    out = Mailbox(to_trio)
     for number in range(5000):
         out.post(back.post, take, number)
     async with asyncio.timeout(COME_S):

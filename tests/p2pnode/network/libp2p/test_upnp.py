@@ -57,7 +57,8 @@ def wait(true: Callable[[], bool], what: str, seconds: float = 8.0) -> None:
 def test_a_port_is_mapped_and_given_back(
     routers: Callable[..., FakeRouter], kind: dict[str, Any], address: str, lease: int
 ) -> None:
-    router, told = routers(**kind), list[str]()
+    router = routers(**kind)
+    told = list[str]()
     mapping = PortMapping(4001, told.append, url=router.url)
     mapping.start()
     wait(lambda: bool(told), "a mapping")
@@ -86,7 +87,8 @@ def test_a_mapping_is_renewed_and_one_that_is_lost_is_told(
 ) -> None:
     monkeypatch.setattr(upnp, "RENEW_S", 0.05)
     monkeypatch.setattr(upnp, "RETRY_S", 0.05)
-    router, told = routers(), list[str]()
+    router = routers()
+    told = list[str]()
     mapping = PortMapping(4001, told.append, url=router.url)
     mapping.start()
     wait(lambda: router.added >= 3, "a renewal")
@@ -126,7 +128,8 @@ def test_a_router_that_never_stops_talking_costs_the_node_nothing(word: bytes) -
         threading.Thread(target=talk, args=(server,), daemon=True).start()
         mapping = PortMapping(4001, lambda address: None, url=f"http://127.0.0.1:{server.getsockname()[1]}/desc.xml")
         mapping.start()
-        clock, before = time.pthread_getcpuclockid(mapping._thread.ident or 0), resident()
+        clock = time.pthread_getcpuclockid(mapping._thread.ident or 0)
+        before = resident()
         wait(lambda: mapping.state != "asking", "the end of the talk", COME_S)
         assert time.clock_gettime(clock) < 0.02
         assert resident() - before < 8 << 20

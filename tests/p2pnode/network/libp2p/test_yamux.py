@@ -121,7 +121,8 @@ def test_a_pong_that_comes_before_the_ping_is_written_tells_the_round_trip() -> 
     async def test() -> None:
         async with host(1) as one, host(2) as two:
             muxed = (await meet(one, two)).muxed_conn
-            write, answered = muxed.secured_conn.write, trio.Event()
+            write = muxed.secured_conn.write
+            answered = trio.Event()
 
             async def late(data: bytes) -> None:
                 await write(data)
@@ -158,7 +159,9 @@ def test_reading_never_waits_for_writing(monkeypatch: pytest.MonkeyPatch) -> Non
             with trio.fail_after(COME_S):
                 while not theirs.muxed_conn.rtt():  # noqa: ASYNC110  (it pings once)
                     await trio.sleep(0.01)
-            write, written, may_write = session.write, [], trio.Event()
+            write = session.write
+            written = []
+            may_write = trio.Event()
 
             async def held(data: bytes) -> None:
                 await may_write.wait()

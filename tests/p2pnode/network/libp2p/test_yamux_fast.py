@@ -47,7 +47,8 @@ SIZES = (1, 12, 13, 65_506, 65_507, 65_508, 65_519, 262_144, 262_600, LONG_FRAME
 
 def pieces(total: int) -> list[int]:
     """Odd sizes that sum up to `total`, each of the special ones among them."""
-    rng, sizes = random.Random(2), list(SIZES)
+    rng = random.Random(2)
+    sizes = list(SIZES)
     while sum(sizes) < total:
         sizes.append(rng.choice((rng.randrange(1, 100), rng.randrange(1, 400_000))))
     return [*sizes[:-1], total - sum(sizes[:-1])]
@@ -55,7 +56,9 @@ def pieces(total: int) -> list[int]:
 
 async def swallow(stream: INetStream) -> None:
     """Read all of DATA in pieces of any size, then answer with its digest."""
-    rng, digest, left = random.Random(3), sha256(), len(DATA)
+    rng = random.Random(3)
+    digest = sha256()
+    left = len(DATA)
     while left:
         data = await stream.read(rng.choice((1, 11, 65_507, 400_000)))
         digest.update(data)
@@ -79,7 +82,8 @@ async def take(stream: INetStream, size: int) -> bytes:
 
 
 async def both_ways(one: Any, connection: Any) -> None:
-    out, back = await open_stream(one, connection, SWALLOW), await open_stream(one, connection, POUR)
+    out = await open_stream(one, connection, SWALLOW)
+    back = await open_stream(one, connection, POUR)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(pour, out)
         assert sha256(await take(back, len(DATA))).digest() == sha256(DATA).digest()
