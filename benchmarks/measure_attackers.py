@@ -1,11 +1,11 @@
 """What lying members do to learning by scalars, and what `byzantine_max` leaves of it: real entries and ledgers, no network.
 
-    python benchmarks/measure_attackers.py digits --lies flipped largest constant --liars 1 2 --byzantine_max 0 2 --seeds 3
+    python benchmarks/measure_attackers.py digits --lies flipped largest constant --attackers 1 2 --byzantine_max 0 2 --seeds 3
 
-Sixteen members know unequal shares of a task's classes. In each round an honest one hands in `--probes` gradients, measured where
-the common model was when the round began, and a liar ten times as many, as long as they count: *flipped*, the opposite of what it
-measured; *largest*, the same as large as can be written; *constant*, always the largest. Prints the common model's accuracy, mean
-and standard error over seeds, and how many of the liars' entries counted for each of an honest member.
+Sixteen members know unequal shares of a task's classes. In each round an honest one publishes `--probes` gradients, measured where
+the shared model was when the round began, and an attacker ten times as many, as long as they count: *flipped*, the opposite of what it
+measured; *largest*, the same as large as can be written; *constant*, always the largest. Prints the shared model's accuracy, mean
+and standard error over seeds, and how many of the attackers' entries counted for each of an honest member.
 """
 
 from __future__ import annotations
@@ -38,8 +38,8 @@ LIES: dict[str, Callable[[float, float], float]] = {  # from a gradient and the 
 }
 
 
-def learn(name: str, lie: str, liars: int, byzantine_max: int, seed: int, steps: int, probes: int) -> tuple[float, float]:
-    """The accuracy after `steps` gradients of each honest member, and a liar's entries that count for each of an honest one."""
+def learn(name: str, lie: str, attackers: int, byzantine_max: int, seed: int, steps: int, probes: int) -> tuple[float, float]:
+    """The accuracy after `steps` gradients of each honest member, and an attacker's entries that count for each of an honest one."""
     keys = [Identity(sha256(b"%d %d" % (seed, index)).digest()) for index in range(MEMBERS)]
     task = make(name, Shard(0, MEMBERS, seed, 0.3), seed)
     assert task.scalars is not None, f"task '{name}' has no recipe"
@@ -52,13 +52,13 @@ def learn(name: str, lie: str, liars: int, byzantine_max: int, seed: int, steps:
     orders = [Shuffled(len(shard), task.batch_size, np.random.default_rng([seed, index])) for index, shard in enumerate(shards)]
 
     def measured(index: int, first: int, count: int) -> bytes:
-        """So many entries of one member, at the common model."""
+        """So many entries of one member, at the shared model."""
         common.log = log_id(keys[index].peer, 0)
         codes = b""
         for step in range(first, first + count):
             inputs, targets, _ = shards[index].take(next(orders[index]))
             gradient = common.probe(step, lambda: task.loss(task.model(inputs), targets), materialise=False)  # noqa: B023
-            codes += recipe.encode(LIES[lie](gradient, recipe.scale) if index >= MEMBERS - liars else gradient)
+            codes += recipe.encode(LIES[lie](gradient, recipe.scale) if index >= MEMBERS - attackers else gradient)
         return codes
 
     for _ in range(steps // probes):
@@ -67,7 +67,7 @@ def learn(name: str, lie: str, liars: int, byzantine_max: int, seed: int, steps:
             log = log_id(key.peer, 0)
             have = ledger.counts().get(log, 0)
             counted = ledger.counted().get(log, 0)
-            count = probes * (HASTE if index >= MEMBERS - liars else 1) if have == counted else 0
+            count = probes * (HASTE if index >= MEMBERS - attackers else 1) if have == counted else 0
             if count:
                 said.append(sign_batch(key, SCOPE, have, count, recipe.rule.pack(measured(index, have, count))))
         for run in said:
@@ -80,7 +80,7 @@ def learn(name: str, lie: str, liars: int, byzantine_max: int, seed: int, steps:
         for inputs, targets, _ in test.batches(256):
             right += int((task.model(inputs).argmax(1) == targets).sum())
     honest, others = (
-        [common.counts.get(log_id(key.peer, 0), 0) for key in part] for part in (keys[: MEMBERS - liars], keys[MEMBERS - liars :])
+        [common.counts.get(log_id(key.peer, 0), 0) for key in part] for part in (keys[: MEMBERS - attackers], keys[MEMBERS - attackers :])
     )
     return right / len(test), float(np.mean(others) / np.mean(honest)) if others else 0.0
 
@@ -90,23 +90,23 @@ def main(arguments: Sequence[str] | None = None) -> None:
     asked = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     asked.add_argument("task")
     asked.add_argument("--lies", nargs="+", default=list(LIES), choices=list(LIES))
-    asked.add_argument("--liars", nargs="+", type=int, default=[0, 1, 2])
+    asked.add_argument("--attackers", nargs="+", type=int, default=[0, 1, 2])
     asked.add_argument("--byzantine_max", nargs="+", type=int, default=[0, 2])
     asked.add_argument("--seeds", type=int, default=3)
     asked.add_argument("--steps", type=int, default=400, help="gradients of each honest member")
     asked.add_argument("--probes", type=int, default=20, help="gradients of a round")
     given = asked.parse_args(arguments)
     torch.set_num_threads(1)
-    for liars, byzantine_max, lie in product(given.liars, given.byzantine_max, given.lies):
-        if not liars and lie != given.lies[0]:
+    for attackers, byzantine_max, lie in product(given.attackers, given.byzantine_max, given.lies):
+        if not attackers and lie != given.lies[0]:
             continue
         runs = [
-            learn(given.task, lie, liars, byzantine_max, seed, given.steps, given.probes) for seed in range(1, 1 + given.seeds)
+            learn(given.task, lie, attackers, byzantine_max, seed, given.steps, given.probes) for seed in range(1, 1 + given.seeds)
         ]
         ends, shares = np.array(runs).T
         error = f" ± {np.std(ends, ddof=1) / math.sqrt(len(ends)):.3f}" if len(ends) > 1 else ""
         print(
-            f"{liars} {lie if liars else 'lie':8} at most {byzantine_max}: {ends.mean():.3f}{error}, counted {shares.mean():.2f}",
+            f"{attackers} {lie if attackers else 'lie':8} at most {byzantine_max}: {ends.mean():.3f}{error}, counted {shares.mean():.2f}",
             flush=True,
         )
 

@@ -20,7 +20,7 @@ from typing import Any
 import psutil
 
 from p2pnode.cli.demo import Plan, start
-from p2pnode.cli.demo_nodes import CommonModelTarget, DemoNode, stop
+from p2pnode.cli.demo_nodes import SharedModelTarget, DemoNode, stop
 from p2pnode.monitoring.client import ask_async
 from p2pnode.node.training_queue import CHECKPOINT_S_MAX, CHECKPOINT_S_MIN, WEAR_BYTES_PER_S
 
@@ -68,17 +68,17 @@ def _memory(node: DemoNode) -> int:
     return sum(process.memory_full_info().pss for process in _processes(node))
 
 
-async def measure(name: str, seconds: float, folder: Path) -> str:
+async def measure(name: str, seconds: float, directory: Path) -> str:
     """One line of the table."""
-    plan = Plan(2, seconds, f"{FILE}:{name}", 0.0, 0, "sparse", CommonModelTarget("digits", 1.0, "sparse"))
+    plan = Plan(2, seconds, f"{FILE}:{name}", 0.0, 0, "sparse", SharedModelTarget("digits", 1.0, "sparse"))
     more: dict[str, Any] = {
-        "protocol": "sparse",
+        "mode": "sparse",
         "measure_alone": False,
         "limits": "edge",
         "threads": 1,
         "checkpoint_every_s": 3600.0,
     }
-    team = [DemoNode(replace(plan.config(index, folder), **more)) for index in range(2)]
+    team = [DemoNode(replace(plan.config(index, directory), **more)) for index in range(2)]
     try:
         await start(team)
         await asyncio.sleep(WARM_UP_S)

@@ -18,17 +18,17 @@ from statistics import fmean
 from typing import Any
 
 from p2pnode.cli.demo import Plan, start
-from p2pnode.cli.demo_nodes import CommonModelTarget, DemoNode, stop
+from p2pnode.cli.demo_nodes import SharedModelTarget, DemoNode, stop
 
 WARM_UP_S = 30.0  # from the first gradients until nobody greets anybody any more
 Figures = dict[str, Any]
 
 
-async def measure(run_entries: int, nodes: int, seconds: float, pace_s: float, probes: int, folder: Path) -> str:
+async def measure(run_entries: int, nodes: int, seconds: float, pace_s: float, probes: int, directory: Path) -> str:
     """One swarm, from start to stop; a line of figures."""
-    plan = Plan(nodes, seconds, "digits", 0.3, 0, "scalars", CommonModelTarget("digits", 1.0, "scalars"))
+    plan = Plan(nodes, seconds, "digits", 0.3, 0, "scalars", SharedModelTarget("digits", 1.0, "scalars"))
     more: Figures = {"run_entries": run_entries, "run_s": 3600.0, "cycle_s": pace_s, "local_steps": probes}
-    team = [DemoNode(replace(plan.config(index, folder), evaluate_every_s=3600.0, **more)) for index in range(nodes)]
+    team = [DemoNode(replace(plan.config(index, directory), evaluate_every_s=3600.0, **more)) for index in range(nodes)]
     try:
         await start(team)
         await asyncio.sleep(WARM_UP_S)
@@ -62,8 +62,8 @@ def main() -> None:
     parser.add_argument("--probes", type=int, default=20, help="in a row (local_steps)")
     args = parser.parse_args()
     for run_entries in args.run_entries:
-        with tempfile.TemporaryDirectory() as folder:
-            print(asyncio.run(measure(run_entries, args.nodes, args.seconds, args.pace, args.probes, Path(folder))), flush=True)
+        with tempfile.TemporaryDirectory() as directory:
+            print(asyncio.run(measure(run_entries, args.nodes, args.seconds, args.pace, args.probes, Path(directory))), flush=True)
 
 
 if __name__ == "__main__":

@@ -51,9 +51,9 @@ def times() -> None:
         model = nn.Sequential(*(nn.Linear(width, width) for _ in range(layers)))
         loop = LoopModel(model, frozenset(tensors.parameters_of(model)))
         ours, node = socket.socketpair()
-        with tempfile.TemporaryDirectory() as folder, node:
+        with tempfile.TemporaryDirectory() as directory, node:
             trainer = LoopTrainer(Connection(ours, lambda: None), loop, tensors.schema_of(model), 1, loop.copy())
-            first = trainer.answer(Start(TrainerSettings("own-loop"), Path(folder)))
+            first = trainer.answer(Start(TrainerSettings("custom-loop"), Path(directory)))
             print(f"{first.parameters / 1e6:.1f} million parameters")
             other = Merge(1.0, (Input(first.digest, 1.0),))
             for name, request in (("nothing to do", None), ("a copy for peers", Train(1)), ("a merge", other)):
@@ -119,9 +119,9 @@ def _accuracy(late: int, seed: int) -> float:
 
 
 class Loop:
-    """A training loop on one part of the digits, with its trainer. `seed`: of its first weights."""
+    """A training loop on one part of the digits, with its trainer. `seed`: of its initial weights."""
 
-    def __init__(self, node: int, seed: int, data_seed: int, folder: Path, settings: TrainerSettings) -> None:
+    def __init__(self, node: int, seed: int, data_seed: int, directory: Path, settings: TrainerSettings) -> None:
         torch.manual_seed(seed)
         self.task = digits(Shard(node, LOOPS, data_seed, 0.3))
         self.random = torch.Generator().manual_seed(node)
@@ -135,7 +135,7 @@ class Loop:
         self.trainer = LoopTrainer(
             Connection(ours, lambda: None), self.loop, schema, len(self.task.train_data[1]), self.loop.copy()
         )
-        self.trainer.answer(Start(settings, folder))
+        self.trainer.answer(Start(settings, directory))
 
     def does(self, request: Request[Result]) -> Result:
         """Make steps until the trainer has answered."""
@@ -166,7 +166,7 @@ def merges() -> None:
 
 
 def _merged_accuracy(seed: int, momentum: float, *, alike: bool, alone: bool) -> float:
-    settings = TrainerSettings("own-loop", merge_momentum=momentum, encoding="plain")
+    settings = TrainerSettings("custom-loop", merge_momentum=momentum, encoding="plain")
     with tempfile.TemporaryDirectory() as name:
         seeds = [seed if alike else 100 * seed + node for node in range(LOOPS)]
         loops = [Loop(node, own, seed, Path(name), settings) for node, own in enumerate(seeds)]

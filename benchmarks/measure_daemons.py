@@ -1,6 +1,6 @@
 """What real daemons learn of a task in a given time, and what it costs them in bytes: scalars, sparse updates, or models.
 
-    python benchmarks/measure_daemons.py sentiment --protocol scalars --seconds 600
+    python benchmarks/measure_daemons.py sentiment --mode scalars --seconds 600
 
 Four daemons on this machine over loopback, even shards, one thread each. Prints now and then how many steps or entries there are
 and the nodes' mean test loss and accuracy; at the end a JSON document. But for models, learning is paused at the end and the
@@ -24,7 +24,7 @@ from p2pnode.cli.demo_nodes import DemoNode, kill_now, stop
 from p2pnode.config.config import Config
 from p2pnode.errors import ControlError, NotRunning
 from p2pnode.monitoring.client import ask_async
-from p2pnode.protocols.modes import PROTOCOLS
+from p2pnode.protocols.modes import LEARNING_MODES
 
 LOOK_S = 20.0
 SETTLE_S_MAX = 300.0  # and for the last test, on a machine that does other things as well
@@ -32,11 +32,11 @@ KEYS = ("name", "steps", "merges", "bytes_sent", "bytes_received", "start_loss",
 SCALAR_KEYS = ("ledger_entries", "bytes_per_gradient", "state_digest")
 
 
-def _config(given: argparse.Namespace, index: int, folder: Path) -> Config:
+def _config(given: argparse.Namespace, index: int, directory: Path) -> Config:
     return Config(
         swarm="measured",
         name=f"node{index + 1}",
-        data_dir=folder / f"node{index + 1}",
+        data_dir=directory / f"node{index + 1}",
         task=given.task,
         listen=("/ip4/127.0.0.1/tcp/0",),
         mdns=False,
@@ -45,8 +45,8 @@ def _config(given: argparse.Namespace, index: int, folder: Path) -> Config:
         shard_count=given.nodes,
         alpha=given.alpha,
         threads=1,
-        protocol=given.protocol,
-        **{key: getattr(given, key) for key in ("local_steps", "run_entries") if key in PROTOCOLS[given.protocol].keys},
+        mode=given.mode,
+        **{key: getattr(given, key) for key in ("local_steps", "run_entries") if key in LEARNING_MODES[given.mode].keys},
         cycle_s=given.cycle_s,
         evaluate_every_s=given.evaluate_every_s,
         checkpoint_every_s=600.0,
@@ -63,7 +63,7 @@ async def _pause(node: DemoNode) -> None:
         await ask_async(node.config.data_dir, {"do": "pause"}, 10.0)
 
 
-async def _start_anew(node: DemoNode) -> None:
+async def _start_again(node: DemoNode) -> None:
     """Kill the daemon and its training process in the middle of what they do, and start them again."""
     kill_now([node])
     if node.ended is not None:
@@ -80,10 +80,10 @@ def _same_bits(team: list[DemoNode]) -> bool:
     return len({node.status.get("state_digest") or node.config.name for node in team}) == 1
 
 
-async def _measure(given: argparse.Namespace, folder: Path) -> dict[str, Any]:
-    team = [DemoNode(_config(given, index, folder)) for index in range(given.nodes)]
+async def _measure(given: argparse.Namespace, directory: Path) -> dict[str, Any]:
+    team = [DemoNode(_config(given, index, directory)) for index in range(given.nodes)]
     looks: list[dict[str, Any]] = []
-    done = "ledger_entries" if not PROTOCOLS[given.protocol].with_models else "steps"
+    done = "ledger_entries" if not LEARNING_MODES[given.mode].with_models else "steps"
     try:
         await start(team)
         began = time.monotonic()
@@ -92,7 +92,7 @@ async def _measure(given: argparse.Namespace, folder: Path) -> dict[str, Any]:
             await asyncio.sleep(min(LOOK_S, end - now))
             if given.kill and now > end / 2:
                 given.kill = False
-                await asyncio.gather(*(_start_anew(node) for node in team[: given.nodes // 2]))
+                await asyncio.gather(*(_start_again(node) for node in team[: given.nodes // 2]))
             await asyncio.gather(*(node.refresh() for node in team))
             for node in team:
                 node.check()
@@ -100,13 +100,13 @@ async def _measure(given: argparse.Namespace, folder: Path) -> dict[str, Any]:
             look |= {"accuracy": _mean(team, "test_accuracy"), "done": [node.status.get(done) for node in team]}
             looks.append(look)
             print(look, flush=True)
-        if not PROTOCOLS[given.protocol].with_models:
+        if not LEARNING_MODES[given.mode].with_models:
             await asyncio.gather(*(_pause(node) for node in team))
             while not _settled(team) and time.monotonic() - began < end + SETTLE_S_MAX:
                 await asyncio.sleep(1)
                 await asyncio.gather(*(node.refresh() for node in team))
-        document = {"task": given.task, "protocol": given.protocol, "seconds": round(time.monotonic() - began), "looks": looks}
-        keys = (*KEYS, *(SCALAR_KEYS if not PROTOCOLS[given.protocol].with_models else ()))
+        document = {"task": given.task, "mode": given.mode, "seconds": round(time.monotonic() - began), "looks": looks}
+        keys = (*KEYS, *(SCALAR_KEYS if not LEARNING_MODES[given.mode].with_models else ()))
         return {
             **document,
             "settled": _settled(team),
@@ -121,7 +121,7 @@ def main() -> None:
     """What the module's text says."""
     asked = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     asked.add_argument("task")
-    asked.add_argument("--protocol", default="scalars")
+    asked.add_argument("--mode", default="scalars")
     asked.add_argument("--seconds", type=float, default=600)
     asked.add_argument("--nodes", type=int, default=4)
     asked.add_argument("--alpha", type=float, default=0.0)
@@ -131,8 +131,8 @@ def main() -> None:
     asked.add_argument("--evaluate-every-s", type=float, default=60.0)
     asked.add_argument("--kill", action="store_true", help="half of the nodes, at half the time; they start again")
     given = asked.parse_args()
-    with tempfile.TemporaryDirectory(prefix="p2pnode-measure-") as folder:
-        print(json.dumps(asyncio.run(_measure(given, Path(folder)))))
+    with tempfile.TemporaryDirectory(prefix="p2pnode-measure-") as directory:
+        print(json.dumps(asyncio.run(_measure(given, Path(directory)))))
 
 
 if __name__ == "__main__":

@@ -1,11 +1,11 @@
 """Time and memory of a node beside a plain training loop with the same steps, in one run.
 
-    P2PNODE_DATA=FOLDER python benchmarks/measure_node.py small        # digits, small (0.1 million parameters) or large (25 million)
+    P2PNODE_DATA=DIRECTORY python benchmarks/measure_node.py small        # digits, small (0.1 million parameters) or large (25 million)
 
-Two daemons with default settings and one thread each learn together. After a warm-up, the processor time of one training process
+Two daemons with default settings and one thread each learn together. After a warm-up, the CPU time of one training process
 is divided by its steps, and compared with that of a plain loop. Memory is the PSS of a daemon and its training process: the
 median and the largest of five looks a second. The plain loop runs twice at once, so that it shares libraries and caches as the
-nodes do. The accuracy is that of the common model after these steps. Prints one JSON document. Further arguments go to `p2pnode
+nodes do. The accuracy is that of the shared model after these steps. Prints one JSON document. Further arguments go to `p2pnode
 run`.
 """
 
@@ -55,7 +55,7 @@ def large(shard: Shard) -> Task:
 
 
 def plain(name: str) -> None:
-    """Train as anybody would, until killed. Print steps and processor seconds once a second."""
+    """Train as anybody would, until killed. Print steps and CPU seconds once a second."""
     import torch
 
     from p2pnode import Shard
@@ -77,7 +77,7 @@ def plain(name: str) -> None:
 
 
 def cpu_s(process: psutil.Process) -> float:
-    """Return the processor seconds that a process has used."""
+    """Return the CPU seconds that a process has used."""
     return sum(process.cpu_times()[:2])
 
 
@@ -112,18 +112,18 @@ def of_plain_loop(name: str) -> dict[str, Any]:
 def of_node(name: str, flags: Sequence[str]) -> dict[str, Any]:
     """Measure one of two nodes, from the end of a round to the end of another."""
     with tempfile.TemporaryDirectory() as place, ExitStack() as stack:
-        folder = Path(place, "a")
+        directory = Path(place, "a")
         run = ("-m", "p2pnode", "run", "--task", TASKS[name], *QUIET, *flags)
-        founder = started(stack, *run, "--data-dir", str(folder))
-        invitation = json.loads(founder.stdout.readline())["join"]
-        daemon = psutil.Process(founder.pid)
+        creator = started(stack, *run, "--data-dir", str(directory))
+        invitation = json.loads(creator.stdout.readline())["join"]
+        daemon = psutil.Process(creator.pid)
         start_s = cpu_s(daemon)
-        ask(folder, {"do": "pause"})
+        ask(directory, {"do": "pause"})
         started(stack, *run, "--data-dir", f"{place}/b", "--shard-index", "1", "--join", invitation).stdout.readline()
-        ask(folder, {"do": "resume"})
+        ask(directory, {"do": "resume"})
 
         def status_when(is_true: Callable[[dict[str, Any]], bool], look_s: float = 0.05) -> dict[str, Any]:
-            while not is_true(status := ask(folder, {"do": "status"}, 60)):
+            while not is_true(status := ask(directory, {"do": "status"}, 60)):
                 time.sleep(look_s)
             return status
 
@@ -133,9 +133,9 @@ def of_node(name: str, flags: Sequence[str]) -> dict[str, Any]:
         first = status_when(lambda now: now["merges"])
         trainer = psutil.Process(first["trainer"]["pid"])
         before = counters(status_when(lambda now: now["steps"] > first["steps"]))
-        used = memory([daemon, trainer], lambda: ask(folder, {"do": "status"}, 60)["steps"] >= STEPS[name])
-        after = counters(ask(folder, {"do": "status"}, 60))
-        for one in (folder, Path(place, "b")):
+        used = memory([daemon, trainer], lambda: ask(directory, {"do": "status"}, 60)["steps"] >= STEPS[name])
+        after = counters(ask(directory, {"do": "status"}, 60))
+        for one in (directory, Path(place, "b")):
             ask(one, {"do": "pause"})
         paused = time.monotonic()
         status = status_when(lambda now: now["tested_s"] < time.monotonic() - paused - 1.5, 0.5)
@@ -155,7 +155,7 @@ def main(name: str, *flags: str) -> None:
     loop = of_plain_loop(name)
     node = of_node(name, flags)
     ratios = {
-        "share_of_processor": loop["step_ms"] / node["step_ms"],
+        "share_of_cpu": loop["step_ms"] / node["step_ms"],
         "share_of_clock": loop["step_ms"] / node["wall_ms"],
         "memory": node["mib"] / loop["mib"],
         "most_memory": node["most_mib"] / loop["most_mib"],

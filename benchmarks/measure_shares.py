@@ -39,26 +39,26 @@ def make_task(shard):
 """
 
 
-def _config(folder: Path, index: int, every_s: float) -> Config:
+def _config(directory: Path, index: int, every_s: float) -> Config:
     return Config(
         swarm="measured",
         name=f"node{index + 1}",
-        data_dir=folder / f"node{index + 1}",
-        task=f"{folder}/task.py:make_task",
+        data_dir=directory / f"node{index + 1}",
+        task=f"{directory}/task.py:make_task",
         listen=("/ip4/127.0.0.1/tcp/0",),
         mdns=False,
         upnp=False,
         shard_index=index,
         shard_count=2,
         threads=1,
-        protocol="models",
+        mode="models",
         evaluate_every_s=every_s,
         checkpoint_every_s=3600.0,
     )
 
 
-async def _measure(folder: Path, seconds: float) -> None:
-    team = [DemoNode(_config(folder, index, seconds / 5)) for index in range(2)]
+async def _measure(directory: Path, seconds: float) -> None:
+    team = [DemoNode(_config(directory, index, seconds / 5)) for index in range(2)]
     try:
         await start(team)
         end = time.monotonic() + seconds
@@ -78,11 +78,11 @@ def main() -> None:
     asked.add_argument("--seconds", type=float, default=300)
     given = asked.parse_args()
     with tempfile.TemporaryDirectory(prefix="p2pnode-measure-") as name:
-        folder = Path(name)
-        (folder / "task.py").write_text(TASK.format(width=given.width))
-        asyncio.run(_measure(folder, given.seconds))
+        directory = Path(name)
+        (directory / "task.py").write_text(TASK.format(width=given.width))
+        asyncio.run(_measure(directory, given.seconds))
         for node in "node1", "node2":
-            for row in read(folder / node):
+            for row in read(directory / node):
                 if row["event"] == "test":
                     print(node, {key: row.get(key) for key in ("steps", "merges", "learning", "exchanging", "bytes_sent")})
 

@@ -82,8 +82,8 @@ def carry_out(run: Run, *, short: bool) -> tuple[dict[str, dict[str, Any]], bool
     words[:1] = [sys.executable] if words[0] == "python" else [sys.executable, "-m", words[0]]
     began = time.monotonic()
     tried = commit()
-    with tempfile.TemporaryDirectory(prefix="reliability-") as folder:
-        lines = Path(folder) / "tally.jsonl"
+    with tempfile.TemporaryDirectory(prefix="reliability-") as directory:
+        lines = Path(directory) / "tally.jsonl"
         environment = {**os.environ, **extra, "P2PNODE_TALLY": str(lines)}
         done = subprocess.run(words, cwd=ROOT, env=environment, stdout=sys.stderr)
         counted = [json.loads(line) for line in lines.read_text("utf-8").splitlines()] if lines.exists() else []
@@ -230,7 +230,7 @@ def main(arguments: Sequence[str]) -> int:
         found, ended_well = carry_out(run, short=options.short)
         promises = [row.key for row in run.rows if not row.control]
         sound = sound and ended_well and not any(found[key]["failed"] for key in promises if key in found)
-        kept = read()  # anew: another of these commands may have written meanwhile
+        kept = read()  # again: another of these commands may have written meanwhile
         kept |= {place(run, row.key): found[row.key] for row in run.rows if row.key in found}
         KEPT.write_text(json.dumps(kept, indent=1, sort_keys=True) + "\n", "utf-8")
         PAGE.write_text(render(read()), "utf-8")

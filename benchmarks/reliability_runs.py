@@ -85,7 +85,7 @@ RUNS = (
                 "training cut anywhere and resumed from the checkpoint; fails if the model differs in a bit",
             ),
             Row(
-                "a training process killed and started anew: the same bits",
+                "a training process killed and started again: the same bits",
                 "training process killed and resumed; fails if the model differs in a bit",
             ),
         ),
@@ -133,11 +133,11 @@ RUNS = (
         "python -m pytest -q --timeout=0 tests/protocols/membership/test_failure_detector.py",
         (
             Row("dead_noticed", "peer that vanishes silently; fails if it isn't noticed in time"),
-            Row("grey_nodes", "peer declared dead while some nodes stand still for 5 to 20 s; fails if it was healthy"),
-            Row("grey_nodes_without_health", "the same, by nodes that take no account of their own health", control=True),
+            Row("gray_nodes", "peer declared dead while some nodes stand still for 5 to 20 s; fails if it was healthy"),
+            Row("gray_nodes_without_health", "the same, by nodes that take no account of their own health", control=True),
         ),
-        {"P2PNODE_GREY_HOURS": "2"},
-        {"P2PNODE_GREY_HOURS": "0.3"},
+        {"P2PNODE_GRAY_HOURS": "2"},
+        {"P2PNODE_GRAY_HOURS": "0.3"},
     ),
     Run(
         "kills",

@@ -17,7 +17,7 @@ from typing import BinaryIO
 
 from p2pnode.errors import BEGINNING, ConfigError, redact
 
-_SECRET = re.compile(  # with the next arguments, up to a flag or an address; a folder "p2pnode-1" is none
+_SECRET = re.compile(  # with the next arguments, up to a flag or an address; a directory "p2pnode-1" is none
     BEGINNING.pattern + r"(?=[1-9A-HJ-NP-Za-km-z]{4})([^\0]+(?:\0(?![-/])[^\0]+)*)"
 )
 _FILE = re.compile(r"\.[a-z]{2,8}$")  # as follows the invitation of `tune`

@@ -1,8 +1,8 @@
-"""`p2pnode status | peers | invite | pause | resume | stop | export`: talk to the daemon of a data folder.
+"""`p2pnode status | peers | invite | pause | resume | stop | export`: talk to the daemon of a data directory.
 
 Owns the requests; `status_view.py` formats the answers for people. Works through the control socket (`p2pnode.node.control`), so that
 the socket's permissions decide who may use it. Where no daemon runs, `invite`, `peers allow` and `peers ban` change the data
-folder, and the other members learn of it when the daemon runs again. An invitation is printed only on request, on stdout.
+directory, and the other members learn of it when the daemon runs again. An invitation is printed only on request, on stdout.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from p2pnode.cli.options import AsJson, ConfigFile, DataDir
 from p2pnode.cli.render import Document, ExitStatus, Screen, counted, duration, size, table
 from p2pnode.config.config import check_peer, command
 from p2pnode.config.invitation import USES
-from p2pnode.config.loading import data_folder, load
+from p2pnode.config.loading import data_directory, load
 from p2pnode.errors import ConfigError, NotRunning
 from p2pnode.monitoring.client import ask
 from p2pnode.storage.directory import ADAPTER_FILE, BUDGET_FILE
@@ -53,19 +53,19 @@ def status(
 ) -> None:
     """Show what the node does and how well it learns."""
     screen = Screen(as_json)
-    folder = data_folder(data_dir, file=config)
-    document = ask(folder, {"do": "status"})
+    directory = data_directory(data_dir, file=config)
+    document = ask(directory, {"do": "status"})
     if as_json:
         screen.document(document)
     elif watching:
-        _watch(screen, folder, swarm=swarm)
+        _watch(screen, directory, swarm=swarm)
     elif swarm:
         screen.show_table(status_view.MEMBER_COLUMNS, status_view.member_rows(document.get("members") or ()))
     else:
-        screen.text("\n".join(status_view.screen(document, folder)))
+        screen.text("\n".join(status_view.screen(document, directory)))
 
 
-def _watch(screen: Screen, folder: Path, *, swarm: bool) -> None:
+def _watch(screen: Screen, directory: Path, *, swarm: bool) -> None:
     """Redraw the status, or the swarm, until Ctrl-C. Raises ConfigError without a terminal."""
     if not screen.animated:
         raise ConfigError("--watch redraws a terminal, and there is none; leave it out")
@@ -73,10 +73,10 @@ def _watch(screen: Screen, folder: Path, *, swarm: bool) -> None:
     from rich.text import Text
 
     def look() -> Any:
-        document = ask(folder, {"do": "status"})
+        document = ask(directory, {"do": "status"})
         if swarm:
             return table(status_view.MEMBER_COLUMNS, status_view.member_rows(document.get("members") or ()))
-        return Text("\n".join(status_view.screen(document, folder)), no_wrap=True, overflow="ellipsis")
+        return Text("\n".join(status_view.screen(document, directory)), no_wrap=True, overflow="ellipsis")
 
     with suppress(KeyboardInterrupt), Live(console=screen.console(), auto_refresh=False, vertical_overflow="crop") as live:
         while True:
@@ -89,7 +89,7 @@ def peers(ctx: typer.Context, data_dir: DataDir = None, config: ConfigFile = Non
     """List connected peers; allow or ban one."""
     if ctx.invoked_subcommand is not None:
         return
-    document = ask(data_folder(data_dir, file=config), {"do": "peers"})
+    document = ask(data_directory(data_dir, file=config), {"do": "peers"})
     lines = [line for peer in document["peers"] for line in status_view.peer_lines(peer)]
     lines += status_view.roster_lines(document["roster"])
     notes = [] if document["peers"] else ["no peers yet; the node keeps trying"]
@@ -134,7 +134,7 @@ def ban(
     if all_invited is None:
         others = request({"do": "came_with", "peer": peer}, data_dir, config, ctx)["came_with"]
         if others:
-            names = {one["peer_id"]: one["name"] for one in _roster(data_folder(data_dir, file=config))}
+            names = {one["peer_id"]: one["name"] for one in _roster(data_directory(data_dir, file=config))}
             listed = ", ".join(names.get(one, one) for one in others)
             screen.message(f"joined with the same invitation, or were invited by those: {listed}")
         asks = bool(others) and sys.stdin.isatty() and not as_json
@@ -166,86 +166,86 @@ def invite(
 
 
 def request(asked: Document, data_dir: Path | None, file: Path | None = None, ctx: typer.Context | None = None) -> Document:
-    """Have the daemon carry out what is `asked`, or do it on the data folder when no daemon runs. Raises ConfigError.
+    """Have the daemon carry out what is `asked`, or do it on the data directory when no daemon runs. Raises ConfigError.
 
     The flags of the group `peers` apply to its commands too.
     """
     above: Document = ctx.parent.params if ctx is not None and ctx.parent is not None else {}
     data_dir = data_dir or above.get("data_dir")
     file = file or above.get("config")
-    folder = data_folder(data_dir, file=file)
+    directory = data_directory(data_dir, file=file)
     if "peer" in asked:
-        asked["peer"] = peer_called(asked["peer"], folder)
-        check_peer(asked["peer"], folder)
+        asked["peer"] = peer_called(asked["peer"], directory)
+        check_peer(asked["peer"], directory)
     try:
-        return ask(folder, asked)
+        return ask(directory, asked)
     except NotRunning:
         from p2pnode.network.access.joining import do_offline
 
         return do_offline(load({"data_dir": data_dir}, file=file), asked)
 
 
-def peer_called(text: str, folder: Path) -> str:
+def peer_called(text: str, directory: Path) -> str:
     """Return the id of the one member with this name, else `text` itself."""
     with suppress(ConfigError):
-        check_peer(text, folder)
+        check_peer(text, directory)
         return text  # a peer id counts before a name that looks the same
-    named = [str(one["peer_id"]) for one in _roster(folder) if one["name"] == text]
+    named = [str(one["peer_id"]) for one in _roster(directory) if one["name"] == text]
     if len(named) > 1:
         raise ConfigError(f"{len(named)} members are called '{text}'; give the id of one: {', '.join(named)}")
     return named[0] if named else text
 
 
-def _roster(folder: Path) -> list[Document]:
+def _roster(directory: Path) -> list[Document]:
     """Return the members and who invited them; empty while no daemon runs."""
     with suppress(NotRunning):
-        return list(ask(folder, {"do": "peers"})["roster"])
+        return list(ask(directory, {"do": "peers"})["roster"])
     return []
 
 
 def pause(data_dir: DataDir = None, config: ConfigFile = None, as_json: AsJson = False) -> None:
     """Learn no more, and begin no exchange, until `resume`. What is here is still offered, served and applied."""
-    Screen(as_json).answer(ask(data_folder(data_dir, file=config), {"do": "pause"}), message="paused")
+    Screen(as_json).answer(ask(data_directory(data_dir, file=config), {"do": "pause"}), message="paused")
 
 
 def resume(data_dir: DataDir = None, config: ConfigFile = None, as_json: AsJson = False) -> None:
     """Learn again."""
-    Screen(as_json).answer(ask(data_folder(data_dir, file=config), {"do": "resume"}), message="learning")
+    Screen(as_json).answer(ask(data_directory(data_dir, file=config), {"do": "resume"}), message="learning")
 
 
 def stop(data_dir: DataDir = None, config: ConfigFile = None, as_json: AsJson = False) -> None:
     """Stop the node, save its model, and wait until its process has ended."""
     import psutil  # no other command needs it
 
-    folder = data_folder(data_dir, file=config)
+    directory = data_directory(data_dir, file=config)
     asked = time.time()
-    answer = ask(folder, {"do": "stop"})
+    answer = ask(directory, {"do": "stop"})
     within_s = max(STOP_S_MAX, 2 * answer.get("within_s", 0.0))  # twice, for a machine under load
     end = time.monotonic() + within_s
     with suppress(psutil.NoSuchProcess):
         process = psutil.Process(answer["pid"])
         while process.status() != psutil.STATUS_ZOMBIE:  # a zombie has ended, though its parent hasn't noticed yet
             if time.monotonic() > end:
-                raise TimeoutError(f"the daemon in {folder} has not stopped within {within_s:.0f} s; its log says why")
+                raise TimeoutError(f"the daemon in {directory} has not stopped within {within_s:.0f} s; its log says why")
             time.sleep(0.02)
-    from p2pnode.storage.checkpoints import FOLDER, noted_in  # imports numpy, which other commands don't need
+    from p2pnode.storage.checkpoints import DIRECTORY, noted_in  # imports numpy, which other commands don't need
 
-    saved = not answer["saves"] or any(one.created >= asked for one in noted_in(folder / FOLDER, []))
+    saved = not answer["saves"] or any(one.created >= asked for one in noted_in(directory / DIRECTORY, []))
     message = "stopped" if saved else "stopped without a last checkpoint: its log says why; the one before stays"
-    Screen(as_json).answer({"stopped": True, "saved": saved, "data_dir": str(folder)}, message=message)
+    Screen(as_json).answer({"stopped": True, "saved": saved, "data_dir": str(directory)}, message=message)
     if not saved:
         raise typer.Exit(ExitStatus.FAILED)
 
 
 def export(
-    out: Annotated[Path, typer.Argument(metavar="OUT.safetensors", help="File to write; for a PEFT adapter, a folder.")],
+    out: Annotated[Path, typer.Argument(metavar="OUT.safetensors", help="File to write; for a PEFT adapter, a directory.")],
     data_dir: DataDir = None,
     config: ConfigFile = None,
     best: Annotated[
         bool, typer.Option("--best", help="The one that did best on this node's test data, in place of the newest.")
     ] = False,
     for_me: Annotated[
-        bool, typer.Option("--for-me", help="The common model fine-tuned on this node's own data, if that does better there.")
+        bool, typer.Option("--for-me", help="The shared model fine-tuned on this node's own data, if that does better there.")
     ] = False,
     as_json: AsJson = False,
 ) -> None:
@@ -253,49 +253,49 @@ def export(
 
     The current one, or the last saved one when no daemon runs.
     """
-    folder = data_folder(data_dir, file=config)
+    directory = data_directory(data_dir, file=config)
     path = out.expanduser().absolute()
     if best and for_me:
         raise ConfigError("--best and --for-me name two models; give one of them")
-    if best and (folder / BUDGET_FILE).exists():
+    if best and (directory / BUDGET_FILE).exists():
         raise ConfigError("a private node keeps no best model, since that choice would tell of its test data; leave --best out")
-    is_adapter = (folder / ADAPTER_FILE).exists()
+    is_adapter = (directory / ADAPTER_FILE).exists()
     if is_adapter and path.suffix != ".safetensors":
         with suppress(OSError):  # the next check says it
             path.mkdir(exist_ok=True)
         path /= PEFT_WEIGHTS
     if path.is_dir() or not path.parent.is_dir() or not os.access(path.parent, os.W_OK):
-        raise ConfigError(f"can't write {path}; give the path of a file in a folder you may write to")
+        raise ConfigError(f"can't write {path}; give the path of a file in a directory you may write to")
     if path.exists() and not _replaceable(path):
         raise ConfigError(f"{path} is there already and is no earlier export; give another path, or remove it first")
     try:
         asked = {"do": "export", "path": str(path), "for_me": for_me}
-        document = _export_best(folder, path) if best else ask(folder, asked, EXPORT_S_MAX)
+        document = _export_best(directory, path) if best else ask(directory, asked, EXPORT_S_MAX)
     except NotRunning:
         if for_me:
-            raise ConfigError(f"a model is fitted to your data by a running node; start it: {command('run', folder)}") from None
-        document = _export_saved(folder, path)
+            raise ConfigError(f"a model is fitted to your data by a running node; start it: {command('run', directory)}") from None
+        document = _export_saved(directory, path)
     told = read_header(path).metadata
     strict = ", strict=False" if told.get("partial") else ""  # then the task brings the rest
     message = f"wrote {path}, {size(document['bytes'])}; to use it:\n  from safetensors.torch import load_file\n"
     if for_me:
         which = f"of three models, {told['chosen']} does best on your test data: {told['metric']} {float(told['value']):.4g}"
-        if (folder / BUDGET_FILE).exists():
+        if (directory / BUDGET_FILE).exists():
             which += "\nthe privacy budget doesn't cover this file; keep it as you keep your data"
         message = f"{which}\n{message}"
         document |= {"chosen": told["chosen"], "metric": told["metric"], "value": float(told["value"])}
     message += f'  model.load_state_dict(load_file("{path}"){strict})'
     if is_adapter and path.name == PEFT_WEIGHTS:
-        shutil.copyfile(folder / ADAPTER_FILE, path.with_name(ADAPTER_FILE))
+        shutil.copyfile(directory / ADAPTER_FILE, path.with_name(ADAPTER_FILE))
         rename(path, PEFT_ADAPTER_NAME, rb"\1")
         message = f'wrote {path.parent}; to use it:\n  PeftModel.from_pretrained(base, "{path.parent}")'
     elif is_adapter:
-        message += "\nPEFT reads a folder: give its name, without .safetensors"
+        message += "\nPEFT reads a directory: give its name, without .safetensors"
     Screen(as_json).answer(document, message=message)
 
 
 def _replaceable(path: Path) -> bool:
-    """Tell whether `path` may be overwritten: only an earlier export, or an empty file."""
+    """Return True if `path` may be overwritten: only an earlier export, or an empty file."""
     try:
         if path.is_file() and path.stat().st_size:
             read_header(path)
@@ -304,29 +304,29 @@ def _replaceable(path: Path) -> bool:
         return False
 
 
-def _export_best(folder: Path, path: Path) -> Document:
+def _export_best(directory: Path, path: Path) -> Document:
     """Export the best model so far, with or without a daemon."""
     from p2pnode.storage.checkpoints import export_best
 
     try:
-        size = export_best(folder, path)
+        size = export_best(directory, path)
     except FileNotFoundError:
-        raise ConfigError(f"no model was tested yet in {folder}; wait for the first test, or leave --best out") from None
+        raise ConfigError(f"no model was tested yet in {directory}; wait for the first test, or leave --best out") from None
     told = read_header(path).metadata
     return {"path": str(path), "bytes": size, "metric": told.get("metric"), "value": float(told.get("value", "nan"))}
 
 
-def _export_saved(folder: Path, path: Path) -> Document:
+def _export_saved(directory: Path, path: Path) -> Document:
     """Export the model of the last checkpoint. Raises NotRunning without a checkpoint."""
     from p2pnode.storage import checkpoints  # imports numpy, which other commands don't need
 
     try:
-        return {"path": str(path), "bytes": checkpoints.export(folder, path)}
+        return {"path": str(path), "bytes": checkpoints.export(directory, path)}
     except FileNotFoundError:
-        start = command("run", folder)
-        raise NotRunning(f"no daemon runs in {folder} and none has saved a model there; start one with {start}") from None
+        start = command("run", directory)
+        raise NotRunning(f"no daemon runs in {directory} and none has saved a model there; start one with {start}") from None
     except ValueError as error:
-        start = command("run", folder)
-        raise ConfigError(f"the model in {folder} can't be read ({error}); {start} goes on from the one before") from None
+        start = command("run", directory)
+        raise ConfigError(f"the model in {directory} can't be read ({error}); {start} goes on from the one before") from None
     except OSError as error:
         raise ConfigError(f"can't write {path} ({error.strerror}); give another path") from None

@@ -1,6 +1,6 @@
 """`p2pnode dashboard`: serves the page that shows nodes, and lets other commands start it.
 
-Owns the verb, the token that a data folder keeps for its page, and the address that is printed. The page is `p2pnode.monitoring.dashboard`;
+Owns the verb, the token that a data directory keeps for its page, and the address that is printed. The page is `p2pnode.monitoring.dashboard`;
 it runs in a process of its own, beside the nodes that it shows.
 """
 
@@ -23,7 +23,7 @@ import typer
 
 from p2pnode.cli.options import AsJson
 from p2pnode.cli.render import Screen
-from p2pnode.config.loading import child_environment, data_folder
+from p2pnode.config.loading import child_environment, data_directory
 from p2pnode.errors import ConfigError
 from p2pnode.storage.durable import write_whole
 
@@ -33,15 +33,15 @@ if TYPE_CHECKING:
 log = logging.getLogger("p2pnode.run")
 
 END_S_MAX = 3.0  # for a page to end with its node
-NICE = 10  # a page beside a node gets only the processor time that nodes leave
+NICE = 10  # a page beside a node gets only the CPU time that nodes leave
 TOKEN_FILE = "dashboard.token"  # noqa: S105 - so that a bookmark still works after a restart
 TOKEN_CHARACTERS = 22
 
 
 def dashboard(
-    folders: Annotated[
+    directories: Annotated[
         list[Path] | None,
-        typer.Argument(metavar="DIR", help="Data folders of nodes, or folders that hold such. [default: the node's usual one]"),
+        typer.Argument(metavar="DIR", help="Data directories of nodes, or directories that hold such. [default: the node's usual one]"),
     ] = None,
     listen: Annotated[
         str | None,
@@ -54,15 +54,15 @@ def dashboard(
 
     Prints the page's address and serves it until Ctrl-C. The nodes needn't run: their history is shown as well.
     """
-    from p2pnode.monitoring.dashboard.daemons import find_folders
+    from p2pnode.monitoring.dashboard.daemons import find_directories
     from p2pnode.monitoring.dashboard.server import Address
 
-    found = find_folders(folders or [data_folder()])
+    found = find_directories(directories or [data_directory()])
     address = Address() if listen is None else Address.parse(listen)
     asyncio.run(_serve(found, address, Screen(as_json), until_stdin_closes=until_stdin_closes))
 
 
-async def _serve(folders: Sequence[Path], address: Address, screen: Screen, *, until_stdin_closes: bool) -> None:
+async def _serve(directories: Sequence[Path], address: Address, screen: Screen, *, until_stdin_closes: bool) -> None:
     from p2pnode.monitoring.dashboard.daemons import Daemons
     from p2pnode.monitoring.dashboard.server import Dashboard
 
@@ -74,9 +74,9 @@ async def _serve(folders: Sequence[Path], address: Address, screen: Screen, *, u
     if until_stdin_closes:
         os.nice(NICE)
         stop_when_stdin_closes()
-    async with Dashboard(Daemons(folders), address, token_of(folders[0])) as page:
+    async with Dashboard(Daemons(directories), address, token_of(directories[0])) as page:
         text = f"watch it at {page.url}" if until_stdin_closes else page.url
-        screen.answer({"url": page.url, "data_dirs": [str(folder) for folder in folders]}, text)
+        screen.answer({"url": page.url, "data_dirs": [str(directory) for directory in directories]}, text)
         await told.wait()
 
 
@@ -92,8 +92,8 @@ def stop_when_stdin_closes() -> None:
 
 
 @contextmanager
-def page_beside(folder: Path, address: str | None) -> Iterator[Callable[[], None]]:
-    """Yield a function that starts the page of the node in `folder`. Raises ConfigError for an invalid address.
+def page_beside(directory: Path, address: str | None) -> Iterator[Callable[[], None]]:
+    """Yield a function that starts the page of the node in `directory`. Raises ConfigError for an invalid address.
 
     The page has a process of its own, so that requests take no time from the node; it ends with this block. `address`: None for
     no page.
@@ -107,7 +107,7 @@ def page_beside(folder: Path, address: str | None) -> Iterator[Callable[[], None
     started: list[subprocess.Popen[bytes]] = []
 
     def start() -> None:
-        words = (sys.executable, "-P", "-m", "p2pnode", "dashboard", str(folder), "--listen", address, "--until-stdin-closes")
+        words = (sys.executable, "-P", "-m", "p2pnode", "dashboard", str(directory), "--listen", address, "--until-stdin-closes")
         page = subprocess.Popen(words, stdin=subprocess.PIPE, stdout=2, start_new_session=True, env=child_environment())
         started.append(page)
         threading.Thread(target=_tell_of_the_end, args=(page,), name="dashboard", daemon=True).start()
@@ -129,9 +129,9 @@ def _tell_of_the_end(page: subprocess.Popen[bytes]) -> None:
         log.warning("the page has ended with status %d; the node goes on without it", status)
 
 
-def token_of(folder: Path) -> str:
-    """Return the token of this folder's page, a new one if the folder has none. Raises ConfigError."""
-    path = folder / TOKEN_FILE
+def token_of(directory: Path) -> str:
+    """Return the token of this directory's page, a new one if the directory has none. Raises ConfigError."""
+    path = directory / TOKEN_FILE
     with suppress(OSError, UnicodeDecodeError):
         if len(token := path.read_text("ascii").strip()) >= TOKEN_CHARACTERS:
             return token

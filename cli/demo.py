@@ -25,7 +25,7 @@ from p2pnode.cli.demo_nodes import (
     TARGET_ACCURACY,
     TARGETS,
     AccuracyTarget,
-    CommonModelTarget,
+    SharedModelTarget,
     DaemonEnded,
     DemoNode,
     DemoTarget,
@@ -38,7 +38,7 @@ from p2pnode.cli.demo_nodes import (
 from p2pnode.cli.options import AsJson, Dashboard
 from p2pnode.cli.render import Document, ExitStatus, Screen
 from p2pnode.config.config import DEFAULT_MERGE, MERGE_RULES, Config
-from p2pnode.config.invitation import AUTO, FOUNDED, OF_MODELS, PROTOCOLS
+from p2pnode.config.invitation import AUTO, CREATED, OF_MODELS, LEARNING_MODES
 from p2pnode.errors import ConfigError
 from p2pnode.network.access.keyring import found_ahead
 
@@ -58,17 +58,17 @@ class Plan:
     task: str
     alpha: float
     seed: int
-    protocol: str
+    mode: str
     target: DemoTarget
 
-    def config(self, index: int, folder: Path) -> Config:
+    def config(self, index: int, directory: Path) -> Config:
         """Return node `index`'s config, counted from 0. Raises ConfigError."""
         from p2pnode.tasks.loading import spec_of
 
         return Config(
             swarm=f"demo-{self.seed}",
             name=f"node{index + 1}",
-            data_dir=folder / f"node{index + 1}",
+            data_dir=directory / f"node{index + 1}",
             task=spec_of(self.task),
             listen=("/ip4/127.0.0.1/tcp/0",),
             mdns=False,
@@ -95,13 +95,13 @@ def demo(
     ] = "digits",
     alpha: Annotated[float, typer.Option(min=0, help="Dirichlet concentration of labels: 0.3 is far from IID, 0 IID.")] = 0.3,
     seed: Annotated[int, typer.Option(min=0, help="Of the split of the data and the common start.")] = 0,
-    protocol: Annotated[
+    mode: Annotated[
         str,
         typer.Option(help="What they exchange: sparse, models, modest or scalars. auto: models if --merge is given."),
     ] = AUTO,
     merge: Annotated[str, typer.Option(help=f"Merge rule for models: {', '.join(MERGE_RULES)}.")] = DEFAULT_MERGE,
     as_json: AsJson = False,
-    keep: Annotated[Path | None, typer.Option(help="Keep the nodes' data folders here.", metavar="DIR")] = None,
+    keep: Annotated[Path | None, typer.Option(help="Keep the nodes' data directories here.", metavar="DIR")] = None,
     dashboard: Dashboard = None,
 ) -> None:
     """Run real daemons on this machine that learn together; watch them.
@@ -112,35 +112,35 @@ def demo(
 
     With a page the nodes stay after that, until Ctrl-C.
     """
-    if protocol == AUTO:
-        protocol = FOUNDED if merge == DEFAULT_MERGE else OF_MODELS.protocol
-    plan = Plan(nodes, seconds, task, alpha, seed, protocol, _target(protocol, task, merge, target_accuracy))
+    if mode == AUTO:
+        mode = CREATED if merge == DEFAULT_MERGE else OF_MODELS.mode
+    plan = Plan(nodes, seconds, task, alpha, seed, mode, _target(mode, task, merge, target_accuracy))
     raise typer.Exit(asyncio.run(_run(plan, Screen(as_json), keep, dashboard)))
 
 
-def _target(protocol: str, task: str, merge: str, target: float | None) -> DemoTarget:
+def _target(mode: str, task: str, merge: str, target: float | None) -> DemoTarget:
     """Return the target for these options. Raises ConfigError before any daemon is started."""
     from p2pnode.tasks.loading import place_and_name
 
     place_and_name(task)
-    if (mode := PROTOCOLS.get(protocol)) is None:
-        raise ConfigError(f"--protocol is '{protocol}'; choose from {', '.join(PROTOCOLS)}")
-    if not mode.by_steps and target is not None:
-        raise ConfigError(f"with --protocol {protocol} the demo looks at the test loss; leave out --target-accuracy")
-    if not mode.with_models:
-        accuracy = None if not mode.by_steps else TARGETS.get(task) if target is None else target
-        return CommonModelTarget(task, LOSS_MARGINS.get(task, LOSS_MARGIN), protocol, accuracy)
+    if (spec := LEARNING_MODES.get(mode)) is None:
+        raise ConfigError(f"--mode is '{mode}'; choose from {', '.join(LEARNING_MODES)}")
+    if not spec.by_steps and target is not None:
+        raise ConfigError(f"with --mode {mode} the demo looks at the test loss; leave out --target-accuracy")
+    if not spec.with_models:
+        accuracy = None if not spec.by_steps else TARGETS.get(task) if target is None else target
+        return SharedModelTarget(task, LOSS_MARGINS.get(task, LOSS_MARGIN), mode, accuracy)
     if merge not in MERGE_RULES:
         raise ConfigError(f"there is no merge rule '{merge}'; take one of {', '.join(MERGE_RULES)}")
-    return AccuracyTarget(task, merge, TARGETS.get(task, TARGET_ACCURACY) if target is None else target, protocol)
+    return AccuracyTarget(task, merge, TARGETS.get(task, TARGET_ACCURACY) if target is None else target, mode)
 
 
 async def _run(plan: Plan, screen: Screen, keep: Path | None, dashboard: str | None) -> ExitStatus:
     """Start the nodes, watch them until the end, stop them, and print the answer."""
     began = time.monotonic()
     failure = seconds = None
-    with _folder(keep) as folder:
-        team = [DemoNode(plan.config(index, Path(folder))) for index in range(plan.nodes)]
+    with _directory(keep) as directory:
+        team = [DemoNode(plan.config(index, Path(directory))) for index in range(plan.nodes)]
         learning = asyncio.create_task(
             _learn(plan, screen, team, began) if dashboard is None else _learn_watched(plan, screen, team, began, dashboard)
         )
@@ -248,8 +248,8 @@ async def start(team: Team, at_once: int = NODES_MAX) -> None:
         raise errors.exceptions[0] from None
 
 
-def _folder(keep: Path | None) -> contextlib.AbstractContextManager[str | Path]:
-    """Return the folder for the nodes' data folders: temporary, or the user's. Raises ConfigError when it can't be used."""
+def _directory(keep: Path | None) -> contextlib.AbstractContextManager[str | Path]:
+    """Return the directory for the nodes' data directories: temporary, or the user's. Raises ConfigError when it can't be used."""
     try:
         if keep is None:
             return tempfile.TemporaryDirectory(prefix="p2pnode-demo-", ignore_cleanup_errors=True)
@@ -271,7 +271,7 @@ def _document(plan: Plan, team: Team, seconds: float, failure: str | None) -> Do
         "task": plan.task,
         "alpha": plan.alpha,
         "seed": plan.seed,
-        "protocol": plan.protocol,
+        "mode": plan.mode,
         **{key: _rounded(value) for key, value in plan.target.figures(team).items()},
         "nodes": nodes,
     }

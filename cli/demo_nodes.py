@@ -23,11 +23,11 @@ from typing import Any, ClassVar
 
 from p2pnode.cli.render import UNKNOWN, Document, Screen, count, number, percent, size, table
 from p2pnode.config.config import Config
-from p2pnode.config.invitation import OF_MODELS, PROTOCOLS
+from p2pnode.config.invitation import OF_MODELS, LEARNING_MODES
 from p2pnode.config.loading import child_environment, commented_toml
 from p2pnode.errors import ConfigError, ControlError, NotRunning
 from p2pnode.monitoring.client import ask_async
-from p2pnode.storage.directory import prepare_folder
+from p2pnode.storage.directory import prepare_directory
 
 START_S_MAX = 300.0  # for a daemon to print its address: a language model on a busy machine; if it ends, that is noticed at once
 ENDING_S_MAX = 1.0  # between the end of a daemon's control socket and the end of its process
@@ -58,10 +58,10 @@ class DemoNode:
 
         Raises DaemonEnded or, on bad input, ConfigError.
         """
-        folder = self.config.data_dir
-        prepare_folder(folder)
-        (folder / "config.toml").write_text(commented_toml(self.config), "utf-8")
-        flags = ["--data-dir", str(folder), "--until-stdin-closes", "--json"]
+        directory = self.config.data_dir
+        prepare_directory(directory)
+        (directory / "config.toml").write_text(commented_toml(self.config), "utf-8")
+        flags = ["--data-dir", str(directory), "--until-stdin-closes", "--json"]
         if invitation:
             flags += ["--join", "-"]
         command = [sys.executable, "-P", "-m", "p2pnode", "run", *flags]
@@ -203,15 +203,15 @@ class AccuracyTarget:
     task: str
     merge: str
     target: float
-    protocol: str = OF_MODELS.protocol
+    mode: str = OF_MODELS.mode
 
     node_keys: ClassVar[tuple[str, ...]] = NODE_KEYS
     columns: ClassVar[tuple[str, ...]] = COLUMNS
 
     @property
     def settings(self) -> Document:
-        few = {"trainers": TRAINERS} if "trainers" in PROTOCOLS[self.protocol].keys else {}
-        return {"protocol": self.protocol, "merge": self.merge, "measure_alone": True, **few}
+        few = {"trainers": TRAINERS} if "trainers" in LEARNING_MODES[self.mode].keys else {}
+        return {"mode": self.mode, "merge": self.merge, "measure_alone": True, **few}
 
     @property
     def headline(self) -> str:
@@ -221,7 +221,7 @@ class AccuracyTarget:
         """Do nothing: these nodes need no instructions."""
 
     def finished(self, team: Team) -> bool:
-        """Tell whether the target is reached, and the accuracy of each node alone is known."""
+        """Return True if the target is reached, and the accuracy of each node alone is known."""
         return self.reached(team) and None not in _each(team, "alone_accuracy")
 
     def reached(self, team: Team) -> bool:
@@ -241,7 +241,7 @@ class AccuracyTarget:
 
 
 @dataclass(frozen=True, slots=True)
-class CommonModelTarget:
+class SharedModelTarget:
     """All nodes end with the same bits, and the model has learned enough.
 
     Enough is a test accuracy of at least `accuracy`; without `accuracy`, a mean test loss that has fallen by at least `margin`.
@@ -249,7 +249,7 @@ class CommonModelTarget:
 
     task: str
     margin: float
-    protocol: str
+    mode: str
     accuracy: float | None = None
 
     node_keys: ClassVar[tuple[str, ...]] = (*NODE_KEYS, "ledger_entries", "bytes_per_gradient", "state_digest")
@@ -257,15 +257,15 @@ class CommonModelTarget:
     @property
     def columns(self) -> tuple[str, ...]:
         """Columns shown for each node."""
-        return SPARSE_COLUMNS if PROTOCOLS[self.protocol].by_steps else SCALAR_COLUMNS
+        return SPARSE_COLUMNS if LEARNING_MODES[self.mode].by_steps else SCALAR_COLUMNS
 
     @property
     def settings(self) -> Document:
-        return {"protocol": self.protocol, "measure_alone": self.accuracy is not None}
+        return {"mode": self.mode, "measure_alone": self.accuracy is not None}
 
     @property
     def headline(self) -> str:
-        how = "by sparse updates" if PROTOCOLS[self.protocol].by_steps else "a byte a gradient"
+        how = "by sparse updates" if LEARNING_MODES[self.mode].by_steps else "a byte a gradient"
         fall = f"the test loss must fall by {number(self.margin, 2)}"
         wanted = fall if self.accuracy is None else f"target {percent(self.accuracy)}"
         return f"learn {self.task} together, {how}; {wanted}"
@@ -277,7 +277,7 @@ class CommonModelTarget:
             await asyncio.gather(*(_pause(node) for node in team if not _scalars(node).get("paused")))
 
     def finished(self, team: Team) -> bool:
-        """Tell whether all nodes have stopped measuring, hold the same gradients, and have tested the result."""
+        """Return True if all nodes have stopped measuring, hold the same gradients, and have tested the result."""
         quiet = all(_scalars(node).get(key) for node in team for key in ("paused", "settled", "tested"))
         return quiet and _digests_equal(team)
 
@@ -285,7 +285,7 @@ class CommonModelTarget:
         return self.finished(team) and self._learned(team)
 
     def _learned(self, team: Team, *, more: bool = False) -> bool:
-        """Tell whether the model is good enough; with `more`, whether it exceeds that by a margin."""
+        """Return True if the model is good enough; with `more`, whether it exceeds that by a margin."""
         if self.accuracy is None:
             before, after = _losses(team)
             return before is not None and after is not None and before - after >= self.margin * (MARGIN_FACTOR if more else 1)
@@ -320,7 +320,7 @@ class CommonModelTarget:
         return f"{same} after {seconds:.0f} s; {losses}"
 
 
-DemoTarget = AccuracyTarget | CommonModelTarget
+DemoTarget = AccuracyTarget | SharedModelTarget
 
 
 def _each(team: Team, key: str) -> list[Any]:

@@ -16,7 +16,7 @@ from p2pnode.cli.argv import read_invitations
 from p2pnode.cli.options import AsJson, ConfigFile, DataDir
 from p2pnode.cli.render import ExitStatus, Screen
 from p2pnode.config.config import Config, default_data_dir
-from p2pnode.config.loading import data_folder, load
+from p2pnode.config.loading import data_directory, load
 from p2pnode.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ def doctor(
 ) -> None:
     """Find out why nodes do or don't meet, and what to do about it.
 
-    Checks this machine, the node's folder, its daemon if one runs, and every step of a connection to each address. Changes
+    Checks this machine, the node's directory, its daemon if one runs, and every step of a connection to each address. Changes
     nothing.
     """
     from p2pnode.monitoring.doctor.examination import examine
@@ -50,14 +50,14 @@ def doctor(
     settings: Config | ConfigError
     try:
         settings = load({"data_dir": data_dir}, file=config)
-        folder = settings.data_dir
+        directory = settings.data_dir
     except ConfigError as error:  # a finding like any other
         settings = error
         try:
-            folder = data_folder(data_dir, file=config)
+            directory = data_directory(data_dir, file=config)
         except ConfigError:
-            folder = default_data_dir()
-    findings = asyncio.run(examine(folder, settings, tuple(read_invitations(addresses))))
+            directory = default_data_dir()
+    findings = asyncio.run(examine(directory, settings, tuple(read_invitations(addresses))))
     answer = document(findings)
     screen = Screen(as_json)
     screen.answer(answer, "\n".join(lines(findings, fancy=screen.stdout.isatty() and "NO_COLOR" not in os.environ)))

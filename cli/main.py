@@ -28,7 +28,7 @@ _SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 def main() -> NoReturn:
     """Run the command line. Always ends in `sys.exit` with an `ExitStatus`."""
-    _mend_streams()
+    _fix_streams()
     if sys.platform == "win32":
         print(f"p2pnode: {NO_WINDOWS}", file=sys.stderr)
         sys.exit(ExitStatus.BAD_INPUT)
@@ -57,7 +57,7 @@ def main() -> NoReturn:
     sys.exit(status)
 
 
-def _mend_streams() -> None:
+def _fix_streams() -> None:
     """Open closed standard streams on the null device. Else the next opened files would get their numbers and the output."""
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:

@@ -15,19 +15,19 @@ from typer.core import TyperCommand
 from p2pnode.errors import ConfigError
 
 
-def _folder(text: str) -> Path | None:
-    """Return None, the usual folder, for an empty text, as in the config file. `Path("")` would be the working folder."""
+def _directory(text: str) -> Path | None:
+    """Return None, the usual directory, for an empty text, as in the config file. `Path("")` would be the working directory."""
     return Path(text) if text else None
 
 
 DataDir = Annotated[
     Path | None,
     typer.Option(
-        "--data-dir", metavar="DIR", parser=_folder, help="Data folder of the node. [default: p2pnode under $XDG_DATA_HOME]"
+        "--data-dir", metavar="DIR", parser=_directory, help="Data directory of the node. [default: p2pnode under $XDG_DATA_HOME]"
     ),
 ]
 ConfigFile = Annotated[
-    Path | None, typer.Option("--config", metavar="FILE", help="Config file. [default: config.toml in the data folder]")
+    Path | None, typer.Option("--config", metavar="FILE", help="Config file. [default: config.toml in the data directory]")
 ]
 AsJson = Annotated[bool, typer.Option("--json", help="One JSON document on stdout.")]
 

@@ -1,7 +1,7 @@
-"""`p2pnode plot`: the curves of one or many nodes, from the histories in their data folders.
+"""`p2pnode plot`: the curves of one or many nodes, from the histories in their data directories.
 
-Owns the flags, and size, colours, axes and labels of pictures: with dots of braille in a terminal, with matplotlib in a file.
-Each curve has its name and last value at its end, so that it can be told from others without colours. matplotlib is optional
+Owns the flags, and size, colors, axes and labels of pictures: with dots of braille in a terminal, with matplotlib in a file.
+Each curve has its name and last value at its end, so that it can be told from others without colors. matplotlib is optional
 (the extra `plot`), and drawn with a backend that needs no screen. Works whether or not a daemon runs.
 
 Idea: drawille's two by four dots a character.
@@ -22,7 +22,7 @@ import typer
 
 from p2pnode.cli.options import AsJson, check_writable
 from p2pnode.cli.render import Screen, number, percent
-from p2pnode.config.loading import data_folder
+from p2pnode.config.loading import data_directory
 from p2pnode.errors import ConfigError
 from p2pnode.monitoring.history import Curve
 
@@ -38,7 +38,7 @@ ROUND = (1.0, 1.5, 2.0, 2.5, 3.0, 4.0, 5.0, 6.0, 8.0)  # steps between these val
 LABEL_MAX = 26  # characters at a curve's end
 SIZE_INCHES = (8.0, 4.5)
 DOTS_PER_INCH = 144
-COLOURS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#56b4e9", "#e69f00")  # Okabe-Ito: for the colour-blind too
+COLORS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#56b4e9", "#e69f00")  # Okabe-Ito: for the color-blind too
 SHADES = ("bright_blue", "bright_red", "bright_green", "bright_magenta", "bright_cyan", "bright_yellow")
 FILES = (".png", ".pdf", ".svg")
 _DOTS = ((0x01, 0x08), (0x02, 0x10), (0x04, 0x20), (0x40, 0x80))  # of a character of braille, by row and column
@@ -149,9 +149,9 @@ def to_file(curves: Sequence[Curve], path: Path, title: str, axis: str, *, share
     with picture(path, title, axis) as axes:
         nodes = [curve.name for curve in curves if not curve.alone]
         for curve in curves:
-            colour = COLOURS[nodes.index(curve.name.removesuffix(" alone")) % len(COLOURS)]
+            color = COLORS[nodes.index(curve.name.removesuffix(" alone")) % len(COLORS)]
             style = {"linestyle": ":", "linewidth": 1.2} if curve.alone else {"linewidth": 1.8}
-            axes.plot(curve.x, curve.y, color=colour, label=f" {curve.name}", **style)  # legends leave out what begins with "_"
+            axes.plot(curve.x, curve.y, color=color, label=f" {curve.name}", **style)  # legends leave out what begins with "_"
         axes.set_xlim(left=0)
         axes.grid(alpha=0.25)
         if share:
@@ -171,8 +171,8 @@ class Against(StrEnum):
 
 
 def plot(
-    folders: Annotated[
-        list[Path] | None, typer.Argument(metavar="[DIR]...", help="Data folders of nodes, or folders of such folders.")
+    directories: Annotated[
+        list[Path] | None, typer.Argument(metavar="[DIR]...", help="Data directories of nodes, or directories of such directories.")
     ] = None,
     metric: Annotated[
         str | None, typer.Option(metavar="NAME", help="What to draw, such as train_loss. [default: the task's metric]")
@@ -187,7 +187,7 @@ def plot(
     screen = Screen(as_json)
     if out is not None:
         check_file(out)
-    name, made = curves(with_history(folders or [data_folder(None)]), metric, against)
+    name, made = curves(with_history(directories or [data_directory(None)]), metric, against)
     share = "accuracy" in name or name == "learning"
     title = name.replace("_", " ")
     axis = AXES[against]

@@ -1,7 +1,7 @@
 """Prints a command's output: one JSON document, a rich table on a terminal, or plain columns elsewhere.
 
 Owns stdout (the answer, and nothing else), stderr (messages) and the choice between the formats. Never fetches anything. Rich
-decides about colour, so `NO_COLOR` and `TERM=dumb` are honoured; nothing is animated unless a person watches (clig.dev). The
+decides about color, so `NO_COLOR` and `TERM=dumb` are honoured; nothing is animated unless a person watches (clig.dev). The
 streams are arguments, so that tests see what a user sees (HTTPie's `Environment`).
 """
 
@@ -88,7 +88,7 @@ class Screen:
 
     @property
     def animated(self) -> bool:
-        """Tell whether to draw a live table: only on a terminal that can redraw."""
+        """Return True if to draw a live table: only on a terminal that can redraw."""
         return self.live_stream.isatty() and not self.console().is_dumb_terminal
 
     def show_table(self, columns: Sequence[str], rows: Iterable[Sequence[str]]) -> None:

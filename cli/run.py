@@ -1,4 +1,4 @@
-"""`p2pnode init`, `run` and `renew`: create a node, run its daemon, and found its swarm anew.
+"""`p2pnode init`, `run` and `renew`: create a node, run its daemon, and found its swarm again.
 
 Owns the flags of a daemon's start, its log on stderr and the address it prints. The daemon itself is `p2pnode.node.daemon`. Never
 prints a second answer: after the address everything is log.
@@ -39,10 +39,10 @@ from p2pnode.cli.options import AsJson, ConfigFile, Dashboard, DataDir
 from p2pnode.cli.render import Document, Screen, counted
 from p2pnode.config.config import DEFAULT_SWARM, Config, check_peer, command, key_of
 from p2pnode.config.invitation import AUTO, OPEN, USES_MAX
-from p2pnode.config.loading import CONFIG_FILE, commented_toml, data_folder, load, parse, toml_value
+from p2pnode.config.loading import CONFIG_FILE, commented_toml, data_directory, load, parse, toml_value
 from p2pnode.errors import ConfigError, NotRunning, redact
 from p2pnode.monitoring.client import ask
-from p2pnode.storage.directory import BUDGET_FILE, HANDED_ON_FILE, peer_id, prepare_folder
+from p2pnode.storage.directory import BUDGET_FILE, HANDED_ON_FILE, peer_id, prepare_directory
 from p2pnode.storage.durable import FILE_MODE, write_whole
 
 if TYPE_CHECKING:
@@ -51,8 +51,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("p2pnode.run")
 
-FOLDER_VARIABLES = ("HOME", "XDG_DATA_HOME", "P2PNODE_DATA_DIR")  # environment variables by which `run` finds the data folder
-START_KEYS = ("name", "pid", "peer_id", "swarm", "task", "protocol", "data_dir", "addresses", "access")
+DIRECTORY_VARIABLES = ("HOME", "XDG_DATA_HOME", "P2PNODE_DATA_DIR")  # environment variables by which `run` finds the data directory
+START_KEYS = ("name", "pid", "peer_id", "swarm", "task", "mode", "data_dir", "addresses", "access")
 
 
 Sets = Annotated[
@@ -64,7 +64,7 @@ TaskName = Annotated[
     str | None,
     typer.Option("--task", help="digits, fashion-mnist, mnist, sentiment, or yours: module:function, path.py:function."),
 ]
-Protocol = Annotated[
+ModeOption = Annotated[
     str | None,
     typer.Option(
         help="What nodes exchange: auto (what the invitation says), models, sparse updates, scalars (a byte a gradient) "
@@ -96,7 +96,7 @@ Track = Annotated[
     list[str] | None,
     typer.Option(
         metavar="NAME[:TARGET]",
-        help="Log measurements to tensorboard, wandb, mlflow or trackio (TARGET: a folder, project or server); may be repeated.",
+        help="Log measurements to tensorboard, wandb, mlflow or trackio (TARGET: a directory, project or server); may be repeated.",
     ),
 ]
 MetricsAddress = Annotated[
@@ -120,7 +120,7 @@ def init(
     swarm: Swarm = None,
     name: Name = None,
     task: TaskName = None,
-    protocol: Protocol = None,
+    mode: ModeOption = None,
     join: Join = None,
     sets: Sets = None,
     as_json: AsJson = False,
@@ -129,12 +129,12 @@ def init(
 
     Flags given here go into the file. An existing key or file is never overwritten.
     """
-    where = {name: os.environ[name] for name in FOLDER_VARIABLES if name in os.environ}
+    where = {name: os.environ[name] for name in DIRECTORY_VARIABLES if name in os.environ}
     config = _config(
-        sets, None, where, data_dir=data_dir, swarm=swarm, name=name, task=task, protocol=protocol, join=read_invitations(join)
+        sets, None, where, data_dir=data_dir, swarm=swarm, name=name, task=task, mode=mode, join=read_invitations(join)
     )  # other variables hold for a process, not for the file
     path = config.data_dir / CONFIG_FILE
-    prepare_folder(config.data_dir)
+    prepare_directory(config.data_dir)
     peer = peer_id(config.data_dir)
     try:
         with open(path, "x", encoding="utf-8", opener=partial(os.open, mode=FILE_MODE)) as file:  # it may hold an invitation
@@ -154,7 +154,7 @@ def run(
     join: Join = None,
     open_: Open = None,
     task: TaskName = None,
-    protocol: Protocol = None,
+    mode: ModeOption = None,
     swarm: Swarm = None,
     name: Name = None,
     listen: Listen = None,
@@ -175,12 +175,12 @@ def run(
 ) -> None:
     """Run the daemon. On a terminal it prints one line by which others join it, valid for 7 days.
 
-    Without an invitation or the keys of an earlier run, the node founds a swarm. It starts even when no peer is reachable, and
+    Without an invitation or the keys of an earlier run, the node creates a swarm. It starts even when no peer is reachable, and
     keeps trying. Ctrl-C, SIGTERM or `p2pnode stop` stop it cleanly and save its model; the next run, with the same flags,
     continues.
     """
     config_of_run = _config(
-        sets, config, data_dir=data_dir, join=read_invitations(join), open=open_, task=task, protocol=protocol, swarm=swarm,
+        sets, config, data_dir=data_dir, join=read_invitations(join), open=open_, task=task, mode=mode, swarm=swarm,
         name=name, listen=listen, via=via, relay=relay, shard_index=shard_index, shard_count=shard_count, max_upload=max_upload,
         max_download=max_download, budget=budget,
     )  # fmt: skip
@@ -202,7 +202,7 @@ def run(
         with page_beside(settings.data_dir, dashboard) as show:
 
             def ready(node: Node) -> None:
-                save_run_settings(settings)  # with the flags as given: the data folder keeps what the swarm settles later
+                save_run_settings(settings)  # with the flags as given: the data directory keeps what the swarm settles later
                 _try_to_announce(node, Screen(as_json))
                 if (settings.data_dir / RENEWED_FILE).exists():
                     threading.Thread(target=invite_members, args=(node,), daemon=True).start()
@@ -245,7 +245,7 @@ def _announce(node: Node, screen: Screen) -> None:
 
 
 def _is_own_file(fd: int) -> bool:
-    """Tell whether `fd` is a file that was opened anew, and isn't the log. Containers and services have pipes, or one file."""
+    """Return True if `fd` is a file that was opened again, and isn't the log. Containers and services have pipes, or one file."""
     found = os.fstat(fd)
     is_appended = fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_APPEND
     return stat.S_ISREG(found.st_mode) and not is_appended and not os.path.samestat(found, os.fstat(2))
@@ -275,16 +275,16 @@ def _config(sets: list[str] | None, file: Path | None, environ: Mapping[str, str
 
 
 LAST_RUN_FILE = "last-run.json"
-RENEWED_FILE = "renewed.json"  # lists the members to invite into a swarm that was founded anew (`renew`)
-KEPT_BY_FOLDER = ("data_dir", "join", "swarm")  # settings that the data folder itself keeps, once a node is in a swarm
-KEPT_BY_KEYS = ("protocol", "byzantine_max")  # what the swarm exchanges: the keys of an invited one say so
+RENEWED_FILE = "renewed.json"  # lists the members to invite into a swarm that was created again (`renew`)
+KEPT_BY_DIRECTORY = ("data_dir", "join", "swarm")  # settings that the data directory itself keeps, once a node is in a swarm
+KEPT_BY_KEYS = ("mode", "byzantine_max")  # what the swarm exchanges: the keys of an invited one say so
 HARMLESS = ("log_level",)
 
 
 def _changed_settings(config: Config) -> dict[str, str]:
     """Return the settings that differ from their defaults, as lines of a config file."""
     chosen = [one.name for one in fields(config) if getattr(config, one.name) != one.default]
-    kept = (*KEPT_BY_FOLDER, *HARMLESS, *(() if config.open else KEPT_BY_KEYS))
+    kept = (*KEPT_BY_DIRECTORY, *HARMLESS, *(() if config.open else KEPT_BY_KEYS))
     return {name: toml_value(getattr(config, name)) for name in chosen if name not in kept}
 
 
@@ -293,10 +293,10 @@ def dropped_settings(config: Config) -> list[str]:
     return _last_run(config.data_dir, _changed_settings(config))
 
 
-def _last_run(folder: Path, but: Container[str] = ()) -> list[str]:
-    """Return the settings of the last run in `folder`, `but` some, as lines of a config file."""
+def _last_run(directory: Path, but: Container[str] = ()) -> list[str]:
+    """Return the settings of the last run in `directory`, `but` some, as lines of a config file."""
     with suppress(OSError, ValueError, TypeError):
-        last = dict(json.loads((folder / LAST_RUN_FILE).read_bytes()))
+        last = dict(json.loads((directory / LAST_RUN_FILE).read_bytes()))
         return [f"{name} = {value}" for name, value in last.items() if name not in but]
     return []
 
@@ -348,61 +348,61 @@ class StderrHandler(logging.Handler):
 
 
 # --- renew -------------------------------------------------------------------------------------------------------------
-# Founds the swarm of a node anew after damage, or goes with a member that has done so.
+# Creates the swarm of a node again after damage, or goes with a member that has done so.
 #
-# Owns the new data folder: its settings are the old one's, and its first model is the best that the old node has kept. The old
-# folder and its swarm stay as they are, until a person stops that node.
+# Owns the new data directory: its settings are the old one's, and its first model is the best that the old node has kept. The old
+# directory and its swarm stay as they are, until a person stops that node.
 
 
 def renew(
-    folder: Annotated[Path, typer.Argument(metavar="NEW_DIR", help="Data folder for the node of the new swarm.")],
+    directory: Annotated[Path, typer.Argument(metavar="NEW_DIR", help="Data directory for the node of the new swarm.")],
     without: Annotated[
         list[str] | None,
         typer.Option(metavar="PEER", help="Member to leave out, beside those banned before; may be repeated."),
     ] = None,
     with_: Annotated[
-        str | None, typer.Option("--with", metavar="PEER", help="Join the new swarm that this member has founded.")
+        str | None, typer.Option("--with", metavar="PEER", help="Join the new swarm that this member has created.")
     ] = None,
     data_dir: DataDir = None,
     config: ConfigFile = None,
 ) -> None:
-    """Found the swarm anew, from the best model that this node has kept, and run a node of it.
+    """Found the swarm again, from the best model that this node has kept, and run a node of it.
 
     All members but those you leave out are invited, and each decides. The old swarm goes on until then; stop its node when you
     want.
     """
-    old = data_folder(data_dir, file=config)
-    folder = folder.expanduser().absolute()
-    if folder.exists() and any(folder.iterdir()):
-        raise ConfigError(f"{folder} isn't empty; give another folder, or go on there with {command('run', folder)}")
+    old = data_directory(data_dir, file=config)
+    directory = directory.expanduser().absolute()
+    if directory.exists() and any(directory.iterdir()):
+        raise ConfigError(f"{directory} isn't empty; give another directory, or go on there with {command('run', directory)}")
     flags = Document()  # of the last run there
     with suppress(ValueError):
         flags = tomllib.loads("\n".join(_last_run(old)))
-    settings = replace(load({**flags, "data_dir": old}, file=config), data_dir=folder, join=())
+    settings = replace(load({**flags, "data_dir": old}, file=config), data_dir=directory, join=())
     if with_ is not None:
         invitation = _invitation_of(peer_called(with_, old), old)
-        with _handing_on_budget(old, folder):
+        with _handing_on_budget(old, directory):
             _write(replace(settings, join=(invitation,)))
     else:
         left_out = [peer_called(peer, old) for peer in without or ()]
         for peer in left_out:
             check_peer(peer, old)
-        from p2pnode.node.renewal import found_anew
+        from p2pnode.node.renewal import recreate
 
         with suppress(NotRunning):
-            if settings.protocol == AUTO and (ask(old, {"do": "status"}).get("ledger") or {}).get("outgrown"):
-                settings = replace(settings, protocol="modest")
-        with _handing_on_budget(old, folder):
-            settings = found_anew(old, settings)
+            if settings.mode == AUTO and (ask(old, {"do": "status"}).get("ledger") or {}).get("outgrown"):
+                settings = replace(settings, mode="modest")
+        with _handing_on_budget(old, directory):
+            settings = recreate(old, settings)
             _write(settings)
         kept = "last" if (old / BUDGET_FILE).exists() else "best"
-        Screen().message(f"founded '{settings.swarm}' anew in {folder}, from the {kept} model in {old}")
-        write_whole(folder / RENEWED_FILE, json.dumps({"folder": str(old), "without": left_out}).encode())
-    run(data_dir=folder)
+        Screen().message(f"created '{settings.swarm}' again in {directory}, from the {kept} model in {old}")
+        write_whole(directory / RENEWED_FILE, json.dumps({"directory": str(old), "without": left_out}).encode())
+    run(data_dir=directory)
 
 
 def _write(settings: Config) -> None:
-    prepare_folder(settings.data_dir)
+    prepare_directory(settings.data_dir)
     write_whole(settings.data_dir / CONFIG_FILE, commented_toml(settings).encode())
 
 
@@ -414,7 +414,7 @@ def _handing_on_budget(old: Path, new: Path) -> Iterator[None]:
         return
     if (mark := old / HANDED_ON_FILE).exists():
         raise ConfigError(f"the node in {old} has handed its privacy budget on to {mark.read_text()}; use that node, or, if it "
-                          f"has made no step, delete its folder and {mark}")  # fmt: skip
+                          f"has made no step, delete its directory and {mark}")  # fmt: skip
     status: dict[str, Any] = {}
     with suppress(NotRunning):
         status = ask(old, {"do": "status"})
@@ -426,7 +426,7 @@ def _handing_on_budget(old: Path, new: Path) -> Iterator[None]:
             ask(old, {"do": "checkpoint"})  # answered after the last round
         write_whole(new / BUDGET_FILE, (old / BUDGET_FILE).read_bytes())
 
-    prepare_folder(new)
+    prepare_directory(new)
     ask(old, {"do": "pause"})
     try:
         copy()
@@ -443,9 +443,9 @@ def _handing_on_budget(old: Path, new: Path) -> Iterator[None]:
     Screen().message(f"the new node continues the privacy budget; the node in {old} will train no more")
 
 
-def _invitation_of(peer: str, folder: Path) -> str:
-    """Return the invitation of a member that has founded the swarm anew. Raises ConfigError if it has sent none."""
-    renewals = request({"do": "renewals"}, folder)["renewals"]
+def _invitation_of(peer: str, directory: Path) -> str:
+    """Return the invitation of a member that has created the swarm again. Raises ConfigError if it has sent none."""
+    renewals = request({"do": "renewals"}, directory)["renewals"]
     for one in renewals:
         if one["by"] == peer:
             return str(one["invitation"])
@@ -454,14 +454,14 @@ def _invitation_of(peer: str, folder: Path) -> str:
 
 
 def invite_members(node: Node) -> None:
-    """Invite the members of the old swarm into the one that `node` has founded in its place: once, in a thread of its own."""
+    """Invite the members of the old swarm into the one that `node` has created in its place: once, in a thread of its own."""
     path = node.config.data_dir / RENEWED_FILE
     try:
         told = json.loads(path.read_bytes())
         invitation = node.admission.invite(uses=USES_MAX)
-        answer = request({"do": "renew", "invitation": invitation, "without": told["without"]}, Path(told["folder"]))
+        answer = request({"do": "renew", "invitation": invitation, "without": told["without"]}, Path(told["directory"]))
         if "at_rest" in answer:
-            start = command("run", Path(told["folder"]))
+            start = command("run", Path(told["directory"]))
             log.warning("the members of the old swarm hear of this one when the old node runs again: %s", start)
         else:
             log.info("invited %s of the old swarm; `p2pnode peers` lists those that join", counted(answer["invited"], "member"))

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from p2pnode.cli.options import RAY, AsJson, Dashboard, check_writable
-from p2pnode.cli.plot import COLOURS, check_file, picture
+from p2pnode.cli.plot import COLORS, check_file, picture
 from p2pnode.cli.render import UNKNOWN, Document, ExitStatus, Screen, count, counted, number, percent, progress_lines, size
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.records import frozen
@@ -69,16 +69,16 @@ def _show_split(screen: Screen, scenario: Scenario, plot: Path | None) -> None:
         )
     if plot is None:
         return
-    with picture(plot, f"{scenario.name}: {scenario.task}", "node") as axes:  # a bar for each node, a colour for each class
+    with picture(plot, f"{scenario.name}: {scenario.task}", "node") as axes:  # a bar for each node, a color for each class
         from matplotlib import colormaps
 
         if not classes:
-            axes.bar(range(len(sizes)), sizes, color=COLOURS[0])
+            axes.bar(range(len(sizes)), sizes, color=COLORS[0])
         below = [0] * len(sizes)
         for index, one in enumerate(classes):
             parts = [its.get(one, 0) for its in held]
-            colour = colormaps["turbo"]((index + 0.5) / len(classes))
-            axes.bar(range(len(sizes)), parts, bottom=below, color=colour, label=str(one), width=0.9)
+            color = colormaps["turbo"]((index + 0.5) / len(classes))
+            axes.bar(range(len(sizes)), parts, bottom=below, color=color, label=str(one), width=0.9)
             below = [low + part for low, part in zip(below, parts, strict=True)]
         axes.set_ylabel("training samples")
         if 1 < len(classes) <= LEGEND_MAX:
@@ -374,7 +374,7 @@ def _extremes(result: Result, points: Sequence[Point]) -> list[float]:
 def _figures(runs: Sequence[Result], *, attacked: bool) -> dict[str, str]:
     """Return means over seeds, with the standard error of the metric, and the worst and the best node. Fits 80 characters.
 
-    For shares it adds the steps until half and 80 % were right; for a run with liars, their effect on the honest nodes.
+    For shares it adds the steps until half and 80 % were right; for a run with attackers, their effect on the honest nodes.
     """
     from p2pnode.simulations.result import steps_to
 
@@ -509,7 +509,7 @@ def _seeds_summary(document: Document) -> str:
 
 
 def _draw(runs: Mapping[str, Sequence[Result]], path: Path) -> None:
-    """Draw the metric over local steps: a labelled curve for each group of runs that differ only in their seed.
+    """Draw the metric over local steps: a labeled curve for each group of runs that differ only in their seed.
 
     The band goes from the worst to the best node, or shows the standard error of the mean where there are several seeds. For a
     run with a backdoor, a dotted line shows the share of images that it works on.
@@ -523,14 +523,14 @@ def _draw(runs: Mapping[str, Sequence[Result]], path: Path) -> None:
     with picture(path, title, "local steps per node") as axes:
         for index, (label, group) in enumerate(runs.items()):
             series = group[0].series if len(group) == 1 else mean_series(group)
-            colour = COLOURS[index % len(COLOURS)]
+            color = COLORS[index % len(COLORS)]
             steps = [point.steps for point in series]
-            axes.plot(steps, [point.accuracy_mean for point in series], color=colour, label=label, linewidth=1.8)
+            axes.plot(steps, [point.accuracy_mean for point in series], color=color, label=label, linewidth=1.8)
             low = [point.accuracy_min for point in series]
             high = [point.accuracy_max for point in series]
-            axes.fill_between(steps, low, high, color=colour, alpha=0.18, linewidth=0)
+            axes.fill_between(steps, low, high, color=color, alpha=0.18, linewidth=0)
             if any(point.trigger for point in series):
-                axes.plot(steps, [point.trigger for point in series], color=colour, linestyle=":", linewidth=1.2)
+                axes.plot(steps, [point.trigger for point in series], color=color, linestyle=":", linewidth=1.2)
         metrics = " and ".join(dict.fromkeys(group[0].metric.removeprefix("test ") for group in runs.values()))
         axes.set_ylabel(f"test {metrics} (mean; band: {band})")
         if all(group[0].is_share for group in runs.values()):

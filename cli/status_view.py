@@ -25,20 +25,20 @@ BRIEF_COLUMNS = ("  peer", "via", "for", "round trip", "last exchange", "score",
 Lines = Iterator[tuple[str, str]]  # labels and texts
 
 
-def screen(document: Document, folder: Path) -> list[str]:
-    """Return the whole status, in `SCREEN_LINES` lines unless there are many faults. `folder`: for the commands that it names."""
+def screen(document: Document, directory: Path) -> list[str]:
+    """Return the whole status, in `SCREEN_LINES` lines unless there are many faults. `directory`: for the commands that it names."""
     if document.get("state") == "starting":  # it has read neither its keys nor its model
         up = duration(document.get("uptime_s"))
         return [f"node  process {document.get('pid')}, starting for {up}", f"task  {document.get('task')}"]
-    head = list(_node(document, folder))
-    tail = list(_health(document, folder))
+    head = list(_node(document, directory))
+    tail = list(_health(document, directory))
     width = max(len(label) for label, _ in (*head, *tail))
     upper, lower = ([f"{label.ljust(width)}  {value}" for label, value in lines] for lines in (head, tail))
     room = max(PEERS_MIN, SCREEN_LINES - len(upper) - len(lower) - 2)  # the table's head, and "… more"
-    return [*upper, *_peers(document.get("peer_list") or [], room, folder), *lower]
+    return [*upper, *_peers(document.get("peer_list") or [], room, directory), *lower]
 
 
-def _node(document: Document, folder: Path) -> Lines:
+def _node(document: Document, directory: Path) -> Lines:
     """Yield the state of the node, with what it has learned."""
 
     def get(key: str) -> Any:
@@ -51,7 +51,7 @@ def _node(document: Document, folder: Path) -> Lines:
         OPEN: "ANY NODE may join",
         BANNED: "a member can let this machine in again",
     }
-    access = ways.get(get("access"), f"others join by {command('invite', folder)}")
+    access = ways.get(get("access"), f"others join by {command('invite', directory)}")
     yield "node", f"{get('name')} ({get('peer_id')}), process {get('pid')}, {state}, up {duration(field('uptime_s'))}"
     yield "swarm", f"{get('swarm')}, task {get('task')}"
     yield "access", f"{get('access')}: {access}"
@@ -63,7 +63,7 @@ def _node(document: Document, folder: Path) -> Lines:
     if (met := field("identity_in_use_s")) is not None:  # since peers met another node with the same identity
         yield (
             "IDENTITY",
-            f"another running node had it too {duration(met)} ago: was the data folder copied? If both run, stop one",
+            f"another running node had it too {duration(met)} ago: was the data directory copied? If both run, stop one",
         )
     yield from _learning(document)
     yield _metric(document)
@@ -89,7 +89,7 @@ def _node(document: Document, folder: Path) -> Lines:
 def _learning(document: Document) -> Lines:
     """Yield the progress of training: in models, in gradients, or both."""
     field = document.get
-    if field("protocol") not in ("scalars", "sparse"):
+    if field("mode") not in ("scalars", "sparse"):
         yield "age", f"{count(field('age'))} local updates seen, {count(field('steps'))} of them here"
         yield "merges", f"{count(field('merges'))}, {count(field('merges_refused'))} refused"
     if part := field("participation"):
@@ -103,7 +103,7 @@ def _learning(document: Document) -> Lines:
 def _gradients(document: Document, scalars: Document) -> Lines:
     """Yield the number of gradients or sparse updates, their authors, and the digest of the resulting parameters."""
     kind, made, learns = (
-        ("updates", "made", "learning") if document.get("protocol") == "sparse" else ("gradients", "measured", "measuring")
+        ("updates", "made", "learning") if document.get("mode") == "sparse" else ("gradients", "measured", "measuring")
     )
     parts = [f"{count(document.get('ledger_entries'))} of {count(scalars.get('authors'))} nodes"]
     parts.append(f"{count(scalars.get('own_steps'))} {made} here")
@@ -127,11 +127,11 @@ def _gradients(document: Document, scalars: Document) -> Lines:
 def _alarms(scalars: Document) -> Lines:
     """Yield the states that need a person's attention."""
     if held_back := scalars.get("held_back"):
-        yield "held back", f"what this node learns isn't handed in now: {held_back}"
+        yield "held back", f"what this node learns isn't published now: {held_back}"
     if believed := scalars.get("believed"):
         yield (
             "trust",
-            f"each of {believed} members can spoil the model; a swarm founded with --set byzantine_max=2 bears two liars",
+            f"each of {believed} members can spoil the model; a swarm created with --set byzantine_max=2 bears two attackers",
         )
     if scalars.get("outgrown"):
         yield "size", "with so many members modest takes fewer bytes; `p2pnode renew NEW_DIR` changes to it, if protocol is auto"
@@ -185,7 +185,7 @@ def _budget(budget: Document | None) -> str:
     return f"; budget {size(budget.get('used'))} of {size(budget.get('limit'))} today{words.get(str(budget.get('state')), '')}"
 
 
-def _health(document: Document, folder: Path) -> Lines:
+def _health(document: Document, directory: Path) -> Lines:
     """Yield the state of each part of the node, and how it finds peers."""
     for source in document.get("discovery") or ():
         yield f"by {source.get('source')}", _source(source)
@@ -196,7 +196,7 @@ def _health(document: Document, folder: Path) -> Lines:
     if saved := _checkpoint(document):
         yield "checkpoint", saved
     for peer in document.get("harmful") or ():
-        yield "HARMFUL", f"merges are refused because of a peer's models; {command(f'peers ban {peer}', folder)} shuts it out"
+        yield "HARMFUL", f"merges are refused because of a peer's models; {command(f'peers ban {peer}', directory)} shuts it out"
     if ignored := document.get("ignored"):
         yield "IGNORED", str(ignored.get("text"))
     yield from _alarms(document.get("ledger") or {})
@@ -240,11 +240,11 @@ def _state(parts: Document | None) -> str:
 # --- peers ------------------------------------------------------------------------------------------------------------
 
 
-def _peers(peers: list[Document], room: int, folder: Path) -> list[str]:
+def _peers(peers: list[Document], room: int, directory: Path) -> list[str]:
     if not peers:
         return []
     rows = map(_brief, peers[:room])
-    more = [f"  and {len(peers) - room} more: {command('peers', folder)}"] if len(peers) > room else []
+    more = [f"  and {len(peers) - room} more: {command('peers', directory)}"] if len(peers) > room else []
     return [*plain(BRIEF_COLUMNS, rows), *more]
 
 
@@ -295,7 +295,7 @@ def roster_lines(roster: Iterable[Document]) -> list[str]:
     lines = []
     for one in roster:
         when = datetime.fromtimestamp(one["at"]).astimezone().strftime("%Y-%m-%d %H:%M")
-        came = f"invited by {one['inviter']}, came {when}" if one["invited_by"] else "founded the swarm"
+        came = f"invited by {one['inviter']}, came {when}" if one["invited_by"] else "created the swarm"
         lines.append(f"{one['name']}  {came}")
     return lines
 

@@ -29,33 +29,33 @@ if TYPE_CHECKING:
     from p2pnode.recipes.tuning.session import Choice, Session
 
 EPOCHS = 3
-# between two lines of progress; between two looks whether the common model has changed
+# between two lines of progress; between two looks whether the shared model has changed
 SAY_S = 30.0
 SAVE_S = 5.0
 USE = """\
 wrote {out}/common (what all have learned) and {out}/mine (as your own last step left it). To use one:
   transformers  PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained("{model}", dtype="{dtype}"), "{out}/common")
-  llama.cpp     in its source folder: python convert_hf_to_gguf.py FOLDER_OF_THE_BASE_MODEL --outfile BASE.gguf
+  llama.cpp     in its source directory: python convert_hf_to_gguf.py DIRECTORY_OF_THE_BASE_MODEL --outfile BASE.gguf
                 python convert_lora_to_gguf.py {out}/common --outfile adapter.gguf && llama-cli -m BASE.gguf --lora adapter.gguf
   Ollama        a Modelfile with the lines `FROM BASE.gguf`, `ADAPTER adapter.gguf`{system}; then `ollama create tuned`"""
 
 
 def tune(
     source: Annotated[
-        str, typer.Argument(metavar="MODEL|INVITATION", help="A model's name on Hugging Face or its folder; or a friend's line.")
+        str, typer.Argument(metavar="MODEL|INVITATION", help="A model's name on Hugging Face or its directory; or a friend's line.")
     ],
     data: Annotated[Path, typer.Argument(metavar="FILE", help=".txt, or .jsonl with text, prompt and completion, or messages.")],
-    out: Annotated[Path | None, typer.Option(help="Folder for the results and the node. [default: FILE's name + -tuned]")] = None,
+    out: Annotated[Path | None, typer.Option(help="Directory for the results and the node. [default: FILE's name + -tuned]")] = None,
     steps: Annotated[int | None, typer.Option(min=0, help=f"Steps in all runs together. [default: {EPOCHS} passes]")] = None,
     batch_size: Annotated[int, typer.Option(min=1, help="Examples in one step.")] = 4,
     learning_rate: Annotated[float, typer.Option(min=0.0, help="Of AdamW.")] = 5e-4,
     max_length: Annotated[int, typer.Option(min=8, help="Tokens of an example that count.")] = 1024,
-    revision: Annotated[str | None, typer.Option(help="The founder's: commit of the model. [default: the newest]")] = None,
-    rank: Annotated[int | None, typer.Option(min=1, max=256, help="The founder's: rank of the adapter. [default: 8]")] = None,
+    revision: Annotated[str | None, typer.Option(help="The creator's: commit of the model. [default: the newest]")] = None,
+    rank: Annotated[int | None, typer.Option(min=1, max=256, help="The creator's: rank of the adapter. [default: 8]")] = None,
     layers: Annotated[
-        str | None, typer.Option(help="The founder's: layers to adapt, as q_proj,v_proj. [default: all linear]")
+        str | None, typer.Option(help="The creator's: layers to adapt, as q_proj,v_proj. [default: all linear]")
     ] = None,
-    seed: Annotated[int, typer.Option(min=0, help="The founder's: seed of the adapter's first weights.")] = 0,
+    seed: Annotated[int, typer.Option(min=0, help="The creator's: seed of the adapter's initial weights.")] = 0,
     stay: Annotated[bool, typer.Option(help="Stay in the swarm after the last step, until Ctrl-C.")] = True,
     name: Name = None,
     sets: Sets = None,
@@ -71,16 +71,16 @@ def tune(
     screen = Screen(as_json)
     out = (out or Path(f"{data.stem}-tuned")).expanduser()
     invitation = read_invitations([source])[0] if is_invitation(source) or source.startswith("@") else None
-    config = {**assignments(sets), "protocol": "sparse", **({"name": name} if name else {})}
+    config = {**assignments(sets), "mode": "sparse", **({"name": name} if name else {})}
     from p2pnode.recipes.tuning.session import Friend, Session, load
 
     given = {"revision": revision, "rank": rank, "layers": layers and sorted(layers.split(","))}
-    folder = out.absolute() / "node"
+    directory = out.absolute() / "node"
     title = decode(invitation).swarm if invitation else "default"
     try:
-        choice = _choice(source, invitation, folder, {key: value for key, value in given.items() if value})
+        choice = _choice(source, invitation, directory, {key: value for key, value in given.items() if value})
         model, tokeniser = load(choice, seed)
-        swarm = Friend(model, title, len(examples[0]), invitation, folder, config)
+        swarm = Friend(model, title, len(examples[0]), invitation, directory, config)
     except ConfigError as error:
         raise ConfigError(re.sub(r"(?<=another )(with )?--data-dir", r"\1--out", str(error))) from None
     try:
@@ -97,17 +97,17 @@ def tune(
         swarm.close()
 
 
-def _choice(source: str, invitation: str | None, folder: Path, given: dict[str, Any]) -> Choice:
-    """Return what this swarm tunes. `given`: the founder's flags, which hold only when the swarm is founded."""
+def _choice(source: str, invitation: str | None, directory: Path, given: dict[str, Any]) -> Choice:
+    """Return what this swarm tunes. `given`: the creator's flags, which hold only when the swarm is created."""
     from p2pnode.recipes.tuning.session import Choice, choice_in, fetch_choice
 
     if invitation is not None and given:
-        raise ConfigError(f"the founder has chosen the {next(iter(given))}; leave that flag out")
-    kept = choice_in(folder) if invitation is None else fetch_choice(invitation, folder)
+        raise ConfigError(f"the creator has chosen the {next(iter(given))}; leave that flag out")
+    kept = choice_in(directory) if invitation is None else fetch_choice(invitation, directory)
     if kept is None:
         return Choice(source, **given)
     if invitation is None and replace(kept, model=source, **given) != kept:
-        raise ConfigError(f"{folder.parent} is tuning {kept.model}; name it without the founder's flags, or give another --out")
+        raise ConfigError(f"{directory.parent} is tuning {kept.model}; name it without the creator's flags, or give another --out")
     return kept
 
 
@@ -133,7 +133,7 @@ def _train(session: Session, steps: int, document: Document, screen: Screen, *, 
 
     test("before")
     session.train(steps, progress)
-    session.hand_in()
+    session.publish()
     merges = tested = swarm.status()["merges"]
     session.save_common()
     test("after")

@@ -1,4 +1,4 @@
-# Three nodes on one machine that learn to read digits together. In the repository's folder:
+# Three nodes on one machine that learn to read digits together. In the repository's directory:
 #
 #     docker compose -f deploy/compose.yaml up --build
 #     docker compose -f deploy/compose.yaml exec one p2pnode status

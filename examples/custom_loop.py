@@ -15,7 +15,7 @@ import torch
 import p2pnode
 from p2pnode.tasks.digits import digits
 
-half, folder, invitation = [*sys.argv[1:], *("0", "node", None)[len(sys.argv) - 1 :]]
+half, directory, invitation = [*sys.argv[1:], *("0", "node", None)[len(sys.argv) - 1 :]]
 seconds = float(os.environ.get("TRAIN_SECONDS", "60"))
 
 torch.manual_seed(1)  # start alike, if you can
@@ -33,7 +33,7 @@ def accuracy() -> float:
         return float((model(data.test_data[0]).argmax(1) == data.test_data[1]).float().mean())
 
 
-with p2pnode.join(model, "digits", invitation=invitation, data_dir=folder) as swarm:
+with p2pnode.join(model, "digits", invitation=invitation, data_dir=directory) as swarm:
     if invitation is None:
         print(swarm.invite(), flush=True)
     until = time.monotonic() + seconds

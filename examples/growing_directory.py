@@ -1,6 +1,6 @@
-"""Measurements that arrive while the node runs: each is a file in a folder, and new ones are learned from the next epoch on.
+"""Measurements that arrive while the node runs: each is a file in a directory, and new ones are learned from the next epoch on.
 
-    FOLDER=measurements p2pnode run --task examples/growing_directory.py:make_task
+    DIRECTORY=measurements p2pnode run --task examples/growing_directory.py:make_task
 
 A file is one line of text: four numbers, and a class from 0 to 2. One that can't be read is left out, and `p2pnode status` names
 it. Start with thirty files or more.
@@ -19,17 +19,17 @@ from torch.utils.data import Dataset
 from p2pnode import ConfigError, Shard, Task
 
 
-class Folder(Dataset[tuple[Tensor, int]]):
-    """The files of a folder. Its length is asked at each epoch: then it looks for new ones."""
+class Directory(Dataset[tuple[Tensor, int]]):
+    """The files of a directory. Its length is asked at each epoch: then it looks for new ones."""
 
-    def __init__(self, folder: Path, *, tests: bool) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, *, tests: bool) -> None:
+        self.directory = directory
         self.tests = tests
         self.files: list[Path] = []
 
     def __len__(self) -> int:
         known = set(self.files)
-        mine = (file for file in sorted(self.folder.glob("*.txt")) if (hash_of(file) % 5 == 0) == self.tests)
+        mine = (file for file in sorted(self.directory.glob("*.txt")) if (hash_of(file) % 5 == 0) == self.tests)
         self.files += [file for file in mine if file not in known]  # new ones last: an index is a file for ever
         return len(self.files)
 
@@ -44,13 +44,13 @@ def hash_of(file: Path) -> int:
 
 
 def make_task(shard: Shard) -> Task:
-    folder = Path(os.environ.get("FOLDER", "measurements"))
-    if not any(folder.glob("*.txt")):
-        raise ConfigError(f"there are no measurements in {folder.absolute()}; put some there, or name another FOLDER.")
+    directory = Path(os.environ.get("DIRECTORY", "measurements"))
+    if not any(directory.glob("*.txt")):
+        raise ConfigError(f"there are no measurements in {directory.absolute()}; put some there, or name another DIRECTORY.")
     return Task(
         nn.Sequential(nn.Linear(4, 32), nn.ReLU(), nn.Linear(32, 3)),
-        train_data=Folder(folder, tests=False),
-        test_data=Folder(folder, tests=True),
+        train_data=Directory(directory, tests=False),
+        test_data=Directory(directory, tests=True),
         loss=cross_entropy,
         optimizer=lambda parameters: torch.optim.SGD(parameters, 0.1),
     )

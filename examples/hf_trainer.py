@@ -17,7 +17,7 @@ import p2pnode
 from p2pnode.integrations.transformers import SwarmCallback
 from p2pnode.tasks.digits import digits
 
-half, folder, invitation = [*sys.argv[1:], *("0", "node", None)[len(sys.argv) - 1 :]]
+half, directory, invitation = [*sys.argv[1:], *("0", "node", None)[len(sys.argv) - 1 :]]
 
 data = digits(p2pnode.Shard())
 train, test = (
@@ -42,14 +42,14 @@ def accuracy(predictions):
 trainer = Trainer(
     model,
     TrainingArguments(
-        f"{folder}-trainer", max_steps=int(os.environ.get("TRAIN_STEPS", "5000")), learning_rate=2e-3,
+        f"{directory}-trainer", max_steps=int(os.environ.get("TRAIN_STEPS", "5000")), learning_rate=2e-3,
         per_device_train_batch_size=32, eval_strategy="steps", eval_steps=500, save_strategy="no", logging_steps=500,
         disable_tqdm=True, report_to=[],
     ),
     train_dataset=mine,
     eval_dataset=test,
     compute_metrics=accuracy,
-    callbacks=[SwarmCallback("digits", invitation=invitation, data_dir=folder)],
+    callbacks=[SwarmCallback("digits", invitation=invitation, data_dir=directory)],
 )  # fmt: skip
 trainer.train()
 print(f"at the end {trainer.evaluate()['eval_accuracy']:.3f}", flush=True)

@@ -19,7 +19,7 @@ import p2pnode
 from p2pnode.integrations.lightning import SwarmCallback
 from p2pnode.tasks.digits import digits
 
-half, folder, invitation = [*sys.argv[1:], *("0", "node", None)[len(sys.argv) - 1 :]]
+half, directory, invitation = [*sys.argv[1:], *("0", "node", None)[len(sys.argv) - 1 :]]
 
 
 class Digits(lightning.LightningModule):
@@ -47,8 +47,8 @@ torch.manual_seed(1)  # start alike, if you can
 model = Digits()
 trainer = lightning.Trainer(
     max_steps=int(os.environ.get("TRAIN_STEPS", "20000")), accelerator="cpu", check_val_every_n_epoch=20,
-    enable_progress_bar=False, default_root_dir=f"{folder}-lightning", enable_model_summary=False, logger=False,
-    callbacks=[SwarmCallback("digits", invitation=invitation, data_dir=folder)],
+    enable_progress_bar=False, default_root_dir=f"{directory}-lightning", enable_model_summary=False, logger=False,
+    callbacks=[SwarmCallback("digits", invitation=invitation, data_dir=directory)],
 )  # fmt: skip
 trainer.fit(model, train, test)
 print(f"at the end {trainer.validate(model, test, verbose=False)[0]['val_accuracy']:.3f}", flush=True)

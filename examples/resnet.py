@@ -2,7 +2,7 @@
 
     p2pnode run --task examples/resnet.py:make_task
 
-Running statistics stay at home: after each merge a node measures them anew. Pictures are the digits that come with p2pnode; put
+Running statistics stay at home: after each merge a node measures them again. Pictures are the digits that come with p2pnode; put
 your own in their place.
 """
 

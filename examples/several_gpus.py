@@ -1,4 +1,4 @@
-"""A job of several processes (one for each GPU, or here two on a processor) that is one node: `torchrun` and two lines.
+"""A job of several processes (one for each GPU, or here two on a CPU) that is one node: `torchrun` and two lines.
 
     torchrun --nproc-per-node 2 examples/several_gpus.py                       # prints an invitation
     torchrun --nproc-per-node 2 examples/several_gpus.py 1 node2 INVITATION    # elsewhere: the other half of the classes
@@ -17,7 +17,7 @@ from torch.nn.functional import cross_entropy
 import p2pnode
 from p2pnode.tasks.digits import digits
 
-half, folder, invitation = [*sys.argv[1:], *("0", "node", None)[len(sys.argv) - 1 :]]
+half, directory, invitation = [*sys.argv[1:], *("0", "node", None)[len(sys.argv) - 1 :]]
 seconds = float(os.environ.get("TRAIN_SECONDS", "60"))
 
 dist.init_process_group("nccl" if torch.cuda.is_available() else "gloo")
@@ -30,7 +30,7 @@ data = digits(p2pnode.Shard())
 mine = data.train_data[1] % 2 == int(half)
 inputs, labels = (values[mine][dist.get_rank() :: dist.get_world_size()].to(device) for values in data.train_data)
 
-with p2pnode.join(model, "digits", samples=int(mine.sum()), invitation=invitation, data_dir=folder) as swarm:
+with p2pnode.join(model, "digits", samples=int(mine.sum()), invitation=invitation, data_dir=directory) as swarm:
     if dist.get_rank() == 0 and invitation is None:
         print(swarm.invite(), flush=True)
     until = time.monotonic() + seconds

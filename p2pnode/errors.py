@@ -1,4 +1,4 @@
-"""Errors that the user must mend, with texts that tell no secret.
+"""Errors that the user must fix, with texts that tell no secret.
 
 Owns the exceptions whose text a person sees unchanged. Never shows an invitation: `redact` removes them from every quotation.
 """
@@ -14,7 +14,7 @@ NO_WINDOWS = "it runs on Linux and macOS; on Windows, install it in WSL 2 (`wsl 
 _BETWEEN = r"[^0-9A-Za-z\0]*"
 _PREFIX = f"(?i:{_BETWEEN.join('p2pnode')}){_BETWEEN}"
 BEGINNING = re.compile(f"{_PREFIX}([1-9])")  # of an invitation, as it comes by mail or from a phone
-_FOUR = "[1-9A-HJ-NP-Za-km-z]{4}"  # characters of an invitation: none follow the name of a folder "p2pnode-1"
+_FOUR = "[1-9A-HJ-NP-Za-km-z]{4}"  # characters of an invitation: none follow the name of a directory "p2pnode-1"
 _LIKE_AN_INVITATION = re.compile(  # also an invitation with a wrong character in it
     rf"((?i:p2pnode)[1-9]|{_PREFIX}[1-9](?={_FOUR}))[^\s\"'`()\[\],;]{{16,}}"
 )
@@ -32,7 +32,7 @@ def redact(text: str) -> str:
 
 
 def nearest(name: str, names: Iterable[str]) -> str:
-    """Return a suggestion for a misspelt name, or nothing."""
+    """Return a suggestion for a misspelled name, or nothing."""
     near = difflib.get_close_matches(name, names, n=1)
     return f" (did you mean '{near[0]}'?)" if near else ""
 
@@ -61,7 +61,7 @@ class DiskError(ConfigError):
 
 
 class NotRunning(Exception):
-    """Error for a data folder in which no daemon answers."""
+    """Error for a data directory in which no daemon answers."""
 
 
 class ControlError(Exception):

@@ -59,10 +59,10 @@ class ModeContext:
 class ModeSettings(Protocol):
     """Settings of a mode: a frozen dataclass with a default for every field.
 
-    `protocol` is the mode's name for people. A field gets the value of the key that has its name in a scenario or a config.
+    `mode` is the mode's name for people. A field gets the value of the key that has its name in a scenario or a config.
     """
 
-    protocol: ClassVar[str]
+    mode: ClassVar[str]
 
 
 class LearningMode(Protocol):

@@ -2,7 +2,7 @@
 
 Owns what the rest of the program must know of a mode: its trainer's output, and the keys of the config that it uses. Classes are
 imported on demand, so that a command that only names modes starts quickly. The core calls modes in this order, so it is part of
-what a seed determines. Invitations contain a mode's place in `PROTOCOLS`: new ones come last.
+what a seed determines. Invitations contain a mode's place in `LEARNING_MODES`: new ones come last.
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ class Mode:
 
     @property
     def with_models(self) -> bool:
-        """Tell whether nodes exchange models; else the model is the sum of a ledger's entries."""
+        """Return True if nodes exchange models; else the model is the sum of a ledger's entries."""
         return self.trains == "models"
 
     @property
     def by_steps(self) -> bool:
-        """Tell whether nodes learn by steps of their optimizer; else by projected gradients alone."""
+        """Return True if nodes learn by steps of their optimizer; else by projected gradients alone."""
         return "measure_alone" in self.keys
 
 
@@ -56,17 +56,17 @@ MODES = {
                    _MERGES | {"trainers"}),
     "presence": Mode(f"{_HERE}.presence.mode:PresenceMode", f"{_HERE}.presence.mode:PresenceSettings"),
 }  # fmt: skip
-PROTOCOLS = {name: mode for name, mode in MODES.items() if mode.trains}  # those that people choose from
+LEARNING_MODES = {name: mode for name, mode in MODES.items() if mode.trains}  # those that people choose from
 
 
 def users_of(key: str) -> tuple[str, ...]:
     """Return the modes that use a key of the config; empty where all do."""
-    return tuple(name for name, mode in PROTOCOLS.items() if key in mode.keys)
+    return tuple(name for name, mode in LEARNING_MODES.items() if key in mode.keys)
 
 
-def settings_of(protocol: str, options: Mapping[str, object]) -> ModeSettings:
-    """Return the settings of the mode named `protocol`, with those of `options` that it has a field for."""
-    kind = find("mode", {name: mode.settings for name, mode in MODES.items()}, protocol)
+def settings_of(mode: str, options: Mapping[str, object]) -> ModeSettings:
+    """Return the settings of the mode named `mode`, with those of `options` that it has a field for."""
+    kind = find("mode", {name: spec.settings for name, spec in MODES.items()}, mode)
     known = {field.name for field in fields(kind)}
     settings: ModeSettings = kind(**{name: value for name, value in options.items() if name in known})
     return settings
@@ -74,7 +74,7 @@ def settings_of(protocol: str, options: Mapping[str, object]) -> ModeSettings:
 
 def make_modes(settings: Sequence[Any], context: ModeContext) -> tuple[LearningMode, ...]:
     """Create a mode for each of `settings`. Raises ValueError for settings of no mode, and for two of the same mode."""
-    given = {getattr(one, "protocol", ""): one for one in settings}
+    given = {getattr(one, "mode", ""): one for one in settings}
     if len(given.keys() & MODES.keys()) != len(settings):
         raise ValueError(f"settings of one mode each are wanted, not {[type(one).__name__ for one in settings]}")
     places = {name: mode.made_by for name, mode in MODES.items()}

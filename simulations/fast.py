@@ -29,7 +29,7 @@ from p2pnode.protocols.gossip.weights import HeardAges, merge_weights
 from p2pnode.protocols.merging import rule_named
 from p2pnode.protocols.merging.merger import OWN_PART, reach
 from p2pnode.protocols.wire.identity import PeerId
-from p2pnode.simulations.environment.network import neighbours
+from p2pnode.simulations.environment.network import neighbors
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.result import Point, Result
 from p2pnode.simulations.scenarios.scenario import Faults, Scenario
@@ -42,7 +42,7 @@ TOGETHER = 0.25  # of a round
 # of a signed offer's frame; of the request for a model and the head of its chunk
 OFFER_BYTES = 180
 REQUEST_BYTES = 90
-UNHEARD = ("grace_s", "liars")  # keys without effect where there are no faults
+UNHEARD = ("grace_s", "attackers")  # keys without effect where there are no faults
 
 
 class _Node:
@@ -70,12 +70,12 @@ class FastSimulation:
     def __init__(self, scenario: Scenario) -> None:
         self._began = time.perf_counter()
         odd = [one.name for one in fields(Faults) if one.name not in UNHEARD and getattr(scenario, one.name) != one.default]
-        if scenario.protocol != "models":
-            odd.append("protocol")
+        if scenario.mode != "models":
+            odd.append("mode")
         if odd:
             raise ConfigError(f"fidelity=fast has no network, faults or ledger; leave {', '.join(odd)} out, or fidelity.")
         self._scenario = scenario
-        self._limits = scenario.protocol_limits()
+        self._limits = scenario.core_limits()
         self._world = World(scenario.seed)
         self._random = self._world.randomness("fast")
         self._round_s = max(scenario.cycle_s, scenario.local_steps * scenario.step_s)
@@ -83,15 +83,15 @@ class FastSimulation:
         if not isinstance(fleet := self.learners.fleet, Fleet):
             raise ConfigError("this task's models can't be trained as one, which fidelity=fast needs; leave it out.")
         self._fleet = fleet
-        graph = neighbours(scenario.topology, scenario.nodes, scenario.degree, self._world.seed("topology"))
+        graph = neighbors(scenario.topology, scenario.nodes, scenario.degree, self._world.seed("topology"))
         self._nodes = [_Node() for _ in range(scenario.nodes)]
         self._names = [PeerId(sha256(b"%d" % index).digest()) for index in range(scenario.nodes)]
         self._speeds = [1 + scenario.speed_spread * self._random.uniform(-1, 1) for _ in self._nodes]
         self._offered = cloned(fleet.state)  # each node's model as last learned
         self._shown = cloned(fleet.state)  # each node's model as last merged
         self._last = {spec.name: fleet.state[spec.name].clone() for spec in averaged(self.learners) if scenario.merge_momentum}
-        self._neighbours = graph or []
-        self._neighbours_until = math.inf if graph else 0.0
+        self._neighbors = graph or []
+        self._neighbors_until = math.inf if graph else 0.0
         self._trace = sha256()
         self._series: list[Point] = []
         self._merges = self._refused = self._models = self._offers = self._rounds = 0
@@ -159,7 +159,7 @@ class FastSimulation:
             node.version = node.version + 1
             node.todo = 0
             node.due = max(node.next_round, node.due)
-            known = self._neighbours[row]
+            known = self._neighbors[row]
             partners = self._random.sample(known, min(len(known), self._scenario.fan_out))
             for other in {*partners, *node.asked_by}:
                 self._hand_over(row, other)
@@ -228,13 +228,13 @@ class FastSimulation:
         receiver.ready[author] = version
         receiver.old.discard(author)
 
-    # --- neighbours ---------------------------------------------------------------------------------------------------
+    # --- neighbors ---------------------------------------------------------------------------------------------------
 
     def _reshuffle(self, now: float) -> None:
-        """Without a given graph, make nodes neighbours in random rings, and in new rings after a while, as an overlay rotates."""
-        if now < self._neighbours_until:
+        """Without a given graph, make nodes neighbors in random rings, and in new rings after a while, as an overlay rotates."""
+        if now < self._neighbors_until:
             return
-        self._neighbours_until = now + self._limits.swap_s
+        self._neighbors_until = now + self._limits.swap_s
         count = len(self._nodes)
         known: list[set[int]] = [set() for _ in self._nodes]
         for _ in range(0, self._limits.active_view_max, 2):
@@ -242,7 +242,7 @@ class FastSimulation:
             for one, other in pairwise([*ring, ring[0]] if count > 1 else ()):
                 known[one].add(other)
                 known[other].add(one)
-        self._neighbours = [sorted(one) for one in known]
+        self._neighbors = [sorted(one) for one in known]
 
     # --- result -------------------------------------------------------------------------------------------------------
 
@@ -303,7 +303,7 @@ def baselines(scenario: Scenario, steps: int, *, lower_is_better: bool = False) 
 
     The choice is the best by test data, mean over all tests, with the next seed. `lower_is_better`: as of the task's metric.
     """
-    calm = replace(scenario.control, protocol="models", encoding=PLAIN, byzantine_max=0)
+    calm = replace(scenario.control, mode="models", encoding=PLAIN, byzantine_max=0)
     samples = scenario.node_samples * scenario.nodes
     whole = replace(
         calm, nodes=1, bootstraps=1, split="labels", alpha=0.0, node_samples=samples, topology="overlay", repair=False

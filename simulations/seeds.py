@@ -48,7 +48,7 @@ def seed_document(result: Result) -> Document:
     if scenario.draw and not result.ok:  # as `--set` takes them; regressions.toml keeps them, in case the draw changes later
         keys = drawn(scenario.seed, scenario.seconds, scenario.heal_s)
         shown["drawn"] = ['draw=""', *(f"{key}={json.dumps(getattr(scenario, key))}" for key in keys)]
-    return {"seed": scenario.seed, "protocol": scenario.protocol, "ok": result.ok, **shown}
+    return {"seed": scenario.seed, "mode": scenario.mode, "ok": result.ok, **shown}
 
 
 def repeat_command(source: str, changes: Sequence[str], seed: int) -> str:

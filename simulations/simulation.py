@@ -1,7 +1,7 @@
 """Runs one scenario in virtual time: builds nodes, network and faults from it, and plays it to the end.
 
 Owns this assembly, and the measurements of a run. Decisions are made elsewhere: exchanges by the cores, the network's
-behaviour by the rules, faults by the nemesis, and violations by the checks.
+behavior by the rules, faults by the nemesis, and violations by the checks.
 
 A run whose faults end before it does is compared with the same run without faults (`compare_with_faultless`): its models must end
 about as close to each other.
@@ -26,7 +26,7 @@ from p2pnode.protocols.gossip.mode import GossipStatus
 from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.merging.aligned import chain_of, match, reordered
 from p2pnode.simulations.environment.disk import Library
-from p2pnode.simulations.environment.network import Network, Rules, components, neighbours
+from p2pnode.simulations.environment.network import Network, Rules, components, neighbors
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.fast import FastSimulation
 from p2pnode.simulations.faults.nemesis import FaultKind, Nemesis, cut_off, partition_order, schedule
@@ -79,8 +79,8 @@ class Simulation:
         world = self.world = World(scenario.seed)
         faults = schedule(scenario, world.randomness("nemesis"))
         identities = scenario.nodes + sum(one.kind is FaultKind.JOIN for one in faults)
-        self.graph = neighbours(scenario.topology, scenario.nodes, scenario.degree, world.seed("topology"))
-        limits = scenario.protocol_limits()
+        self.graph = neighbors(scenario.topology, scenario.nodes, scenario.degree, world.seed("topology"))
+        limits = scenario.core_limits()
         learners = self.learners = Learners(scenario, world, identities if elsewhere is None else 1)
         trainers = TrainersHere(learners) if elsewhere is None else elsewhere(scenario, identities, learners)
         self.rules = Rules()
@@ -263,10 +263,10 @@ class Simulation:
                 violated(None, "L1", f"the overlay ends in {parts} parts")
         for node, seen in self.swarm.living() if scenario.heal_s else ():
             node.check_leftovers(seen)
-            if grey := [
+            if gray := [
                 one for one in seen.peers if one.peer in honest and one.score >= self.environment.limits.penalty_graylist
             ]:
-                violated(node.index, "L4", f"still shuns {len(grey)} honest nodes")
+                violated(node.index, "L4", f"still shuns {len(gray)} honest nodes")
         accuracy = self.series[-1].accuracy_mean if self.series else 0.0
         if scenario.target_accuracy and accuracy < scenario.target_accuracy:
             violated(None, "promise", f"mean accuracy ends at {accuracy:.3f}, below {scenario.target_accuracy}")
@@ -310,7 +310,7 @@ def compare_with_faultless(
 ) -> Result:
     """Run a scenario. If it has time to heal, also check L3: models end about as close as in a run without faults."""
     result = run(scenario, progress, watch, elsewhere)
-    if not scenario.heal_s or scenario.protocol != "models":
+    if not scenario.heal_s or scenario.mode != "models":
         return result
     control = run(scenario.control, elsewhere=elsewhere)
     assert result.spread is not None, "who heals is measured"
@@ -407,7 +407,7 @@ def _node(simulation: Simulation, index: int, seen: Snapshot | None, side: int |
         "metric": metric.name,
         "share": None if metric.percent else False,
         "side": side,
-        "liar": index in simulation.swarm.byzantine or None,
+        "attacker": index in simulation.swarm.byzantine or None,
         "down": "away" if seen is None else None,
         "age": seen.age or None if seen else None,
         "steps": _steps(seen) if seen else None,

@@ -1,4 +1,4 @@
-"""What every test finds anew, and in which order files come.
+"""What every test finds again, and in which order files come.
 
 Long files come first: with one worker a file (`--dist loadfile`), a long one that begins last leaves the other workers idle.
 """
@@ -29,11 +29,11 @@ hypothesis.settings.register_profile(
 )
 hypothesis.settings.load_profile("any machine")
 
-# Containers often set this. Each of the hundreds of processes that are started here would then compile all of p2pnode anew.
+# Containers often set this. Each of the hundreds of processes that are started here would then compile all of p2pnode again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
-# Nothing is large here. Threads of torch that wait for each other keep the processor busy: merging took twice the time of it.
+# Nothing is large here. Threads of torch that wait for each other keep the CPU busy: merging took twice the time of it.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 # what takes longest, the longest first, as `--durations=0` told; one that is missing here only comes late

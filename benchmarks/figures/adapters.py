@@ -45,7 +45,7 @@ MARKS = (50, 200, 1000)
 AVERAGE_STEPS = 10
 RATE = 2e-3
 VOCABULARY = 4096  # the most frequent tokens: only these are predicted
-WAYS = {"alone": 0, "models": 0, "1/64": 1 / 2, "1/4 half": 1 / 2, "1/4 third": 1 / 3}  # with the share that a member hands in
+WAYS = {"alone": 0, "models": 0, "1/64": 1 / 2, "1/4 half": 1 / 2, "1/4 third": 1 / 3}  # with the share that a member publishes
 RESULTS = Path(__file__).with_suffix(".json")
 CACHE = Path(tempfile.gettempdir()) / "p2pnode-adapters.pt"
 
@@ -123,7 +123,7 @@ def by_models(members: list[Member], marks: list[int]) -> Iterator[tuple[float, 
 
 
 def by_entries(members: list[Member], marks: list[int], way: str) -> Iterator[tuple[float, int]]:
-    """Yield the common adapter's loss and a member's bytes at each mark. A mark ends a round."""
+    """Yield the shared adapter's loss and a member's bytes at each mark. A mark ends a round."""
     logs = [log_id(PeerId(bytes([index]) * 32), 0) for index in range(MEMBERS)]
     sums = [SparseModel(member.trained, log, adapter=way != "1/64") for member, log in zip(members, logs, strict=True)]
     code = sums[0].code

@@ -6,7 +6,7 @@ Run from the repository's root (a minute or two on a quiet core):
 
 Writes data_mule.json and data_mule.png beside itself, and prints the table of README.md. Owns nothing but the list of runs and
 the drawing: every curve is a `p2pnode simulate` with the changes named here. `--traces` writes the scenarios' contact traces
-anew, `--draw` draws what is there.
+again, `--draw` draws what is there.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ RUNS = {
     "eight people who meet in pairs": ("pairwise", []),
     "the same, models aren't carried ": ("pairwise", [NO_CARRYING]),
 }
-COLOURS = ("#999999", "#0072b2", "#56b4e9", "#d55e00")
+COLORS = ("#999999", "#0072b2", "#56b4e9", "#d55e00")
 
 
 def villages() -> list[str]:
@@ -54,7 +54,7 @@ def visits() -> list[str]:
 
 
 def pairs() -> list[str]:
-    """Everybody meets one other at a time, drawn anew in each slot."""
+    """Everybody meets one other at a time, drawn again in each slot."""
     draw = random.Random(1)
     lines = []
     for start in range(0, SECONDS, SLOT_S):
@@ -74,8 +74,8 @@ def write_traces() -> None:
 
 def run(scenario: str, changes: list[str]) -> dict[str, Any]:
     """The result of one simulation."""
-    with tempfile.TemporaryDirectory() as folder:
-        apart = Path(folder) / "apart.contacts"
+    with tempfile.TemporaryDirectory() as directory:
+        apart = Path(directory) / "apart.contacts"
         apart.write_text("\n".join(villages()) + "\n", "utf-8")
         flags = [part for change in changes for part in ("--set", change.format(apart=apart))]
         command = [sys.executable, "-m", "p2pnode", "simulate", scenario, "--json", *flags]
@@ -106,9 +106,9 @@ def draw(runs: dict[str, dict[str, Any]], path: Path) -> None:
     figure, panels = pyplot.subplots(1, 2, figsize=(10.0, 4.0), dpi=144, sharey=True, layout="constrained")
     for axes, name in zip(panels, ("data_mule", "pairwise"), strict=True):
         chosen = [(label, one) for label, one in runs.items() if RUNS[label][0] == name]
-        for (label, one), colour in zip(chosen, COLOURS, strict=False):
+        for (label, one), color in zip(chosen, COLORS, strict=False):
             times = [point["t"] for point in one["series"]]
-            axes.plot(times, [point["accuracy_mean"] for point in one["series"]], color=colour, label=label.strip())
+            axes.plot(times, [point["accuracy_mean"] for point in one["series"]], color=color, label=label.strip())
         axes.set(xlabel="virtual seconds", ylim=(0, 1))
         axes.grid(alpha=0.25)
         axes.spines[["top", "right"]].set_visible(False)

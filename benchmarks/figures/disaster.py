@@ -23,7 +23,7 @@ HERE = Path(__file__).parent
 DATA = {"IID": "alpha=0", "Dirichlet 0.3": "alpha=0.3"}
 LOSSES = (0.0, 0.5, 0.3, 0.1)
 WAYS = {"with repair": "repair=true", "without": "repair=false"}
-COLOURS = {"with repair": "#0072b2", "without": "#d55e00"}
+COLORS = {"with repair": "#0072b2", "without": "#d55e00"}
 KEPT = ("isolated", "components", "rejoined_s", "bytes", "nodes", "violations", "trace_hash")
 
 
@@ -73,14 +73,14 @@ def draw(runs: dict[str, Any], path: Path) -> None:
 
     figure, panels = pyplot.subplots(1, 2, figsize=(10.0, 4.0), dpi=144, sharey=True, layout="constrained")
     for axes, data in zip(panels, DATA, strict=True):
-        for way, colour in COLOURS.items():
+        for way, color in COLORS.items():
             for loss, style in ((0.0, "--"), (0.5, "-")):
                 curves = [one["series"] for name, one in runs.items() if name.startswith(key(0, data, way, loss)[:-1])]
                 if curves:
                     times = [point[0] for point in curves[0]]
                     accuracy = [sum(curve[i][1] for curve in curves) / len(curves) for i in range(len(times))]
                     label = f"{way}, {'half lost' if loss else 'no loss'}"
-                    axes.plot([t / 5 for t in times], accuracy, style, color=colour, label=label)
+                    axes.plot([t / 5 for t in times], accuracy, style, color=color, label=label)
         axes.axvline(5, color="#999999", linewidth=0.8)
         axes.set(xlabel="round", ylim=(0, 0.9), title=data)
         axes.grid(alpha=0.25)

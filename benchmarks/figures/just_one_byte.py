@@ -24,9 +24,9 @@ RUNS = {
     "one byte, linear": ["code=linear"],
     "one bit": ["code=sign", "scalar_lr=6.7e-4"],
     "one machine, log": ["nodes=1", "probe_s=0.003125", "local_steps=80", "horizon=32000"],
-    "models": ["protocol=models", "seconds=24", "evaluate_s=2", "target_accuracy=0"],
+    "models": ["mode=models", "seconds=24", "evaluate_s=2", "target_accuracy=0"],
 }
-COLOURS = ("#009e73", "#0072b2", "#56b4e9", "#cc79a7", "#999999", "#d55e00")
+COLORS = ("#009e73", "#0072b2", "#56b4e9", "#cc79a7", "#999999", "#d55e00")
 
 
 def run(changes: list[str]) -> dict[str, Any]:
@@ -46,11 +46,11 @@ def draw(runs: dict[str, dict[str, Any]], path: Path) -> None:
     from matplotlib import pyplot
 
     figure, (left, right) = pyplot.subplots(1, 2, figsize=(10.0, 4.0), dpi=144, sharey=True, layout="constrained")
-    for (label, one), colour in zip(runs.items(), COLOURS, strict=False):
+    for (label, one), color in zip(runs.items(), COLORS, strict=False):
         accuracies = [point["accuracy_mean"] for point in one["series"]]
-        left.plot([point["steps"] * one["nodes"] for point in one["series"]], accuracies, color=colour, label=label)
+        left.plot([point["steps"] * one["nodes"] for point in one["series"]], accuracies, color=color, label=label)
         if one["bytes"]:
-            right.plot([point["bytes"] / 1e6 for point in one["series"][1:]], accuracies[1:], color=colour, marker=".")
+            right.plot([point["bytes"] / 1e6 for point in one["series"][1:]], accuracies[1:], color=color, marker=".")
     left.set(xlabel="probes of all nodes (models: SGD steps)", ylabel="test accuracy", ylim=(0, 1), xlim=(0, 35_000))
     right.set(xlabel="MB sent by all nodes", xscale="log", xlim=(0.05, 50))
     left.set_title("Fashion-MNIST negatives, CNN of 9,226 parameters, 8 nodes", loc="left", fontsize=9)

@@ -5,7 +5,7 @@ Run from the root, with Fashion-MNIST in P2PNODE_DATA or an internet connection 
     python benchmarks/figures/members.py                      # run what members.json lacks, and print the tables
     python benchmarks/figures/members.py cores adding         # first run again all whose names begin so
 
-Writes members.json beside itself. The name of a run is a function of this file and its arguments. Times are processor time.
+Writes members.json beside itself. The name of a run is a function of this file and its arguments. Times are CPU time.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ Run = dict[str, Any]
 def simulation_of(mode: str, nodes: int, *changes: str, seed: int = 1) -> Simulation:
     """Return a swarm with the daemon's defaults."""
     steps = [] if mode == "sparse" else ["local_steps=20"]
-    return Simulation(load("quickstart", [*COMMON, f"protocol={mode}", f"nodes={nodes}", *steps, *changes], seed))
+    return Simulation(load("quickstart", [*COMMON, f"mode={mode}", f"nodes={nodes}", *steps, *changes], seed))
 
 
 def learning(mode: str, members: int, seed: int) -> Run:
@@ -318,7 +318,7 @@ def main(again: Sequence[str]) -> None:
         (kind, *arguments) = name.split()
         began = time.process_time()
         runs[name] = FUNCTIONS[kind](*(int(one) if one.isdigit() else one for one in arguments))
-        runs[name]["processor_s"] = round(time.process_time() - began, 1)
+        runs[name]["cpu_s"] = round(time.process_time() - began, 1)
         PATH.write_text("{\n" + ",\n".join(f'"{key}": {json.dumps(runs[key])}' for key in sorted(runs)) + "\n}\n", "utf-8")
     print(*(cost_row(runs, parameters, members) for parameters in (SMALL, LARGE) for members in MEMBERS), "", sep="\n")
     for members in SIZES:

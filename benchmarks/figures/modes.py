@@ -31,7 +31,7 @@ Run = dict[str, Any]
 
 def run(task: str, mode: str) -> Run:
     """The part of one simulation's result that the table needs."""
-    changes = [*COMMON, f"task={task}", f"protocol={mode}", *TASKS[task], *MODES[mode]]
+    changes = [*COMMON, f"task={task}", f"mode={mode}", *TASKS[task], *MODES[mode]]
     flags = [part for change in changes for part in ("--set", change)]
     command = [sys.executable, "-m", "p2pnode", "simulate", "quickstart", "--seed", "1", "--json", *flags]
     result: Run = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)

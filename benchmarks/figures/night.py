@@ -19,7 +19,7 @@ from typing import Any
 
 HERE = Path(__file__).parent
 SHARES = (0.3, 1.0)
-COLOURS = {0.3: "#0072b2", 1.0: "#999999"}
+COLORS = {0.3: "#0072b2", 1.0: "#999999"}
 KEPT = ("isolated", "components", "nodes", "bytes", "merges", "violations", "happened", "trace_hash")
 
 
@@ -45,9 +45,9 @@ def draw(runs: dict[str, Any], path: Path) -> None:
         share = float(name.split()[1])
         times, mean, worst, best, steps = zip(*one["series"], strict=True)
         label = f"on for {share:.0%} of the time" if name.endswith("seed 1") else None
-        left.plot([t / 60 for t in times], mean, color=COLOURS[share], label=label)
-        left.fill_between([t / 60 for t in times], worst, best, color=COLOURS[share], alpha=0.1, linewidth=0)
-        right.plot(steps, mean, color=COLOURS[share])
+        left.plot([t / 60 for t in times], mean, color=COLORS[share], label=label)
+        left.fill_between([t / 60 for t in times], worst, best, color=COLORS[share], alpha=0.1, linewidth=0)
+        right.plot(steps, mean, color=COLORS[share])
     left.set(xlabel="minutes", ylabel="test accuracy of those who are on: mean, worst, best", ylim=(0, 1))
     right.set(xlabel="local steps of a node, mean")
     left.legend(frameon=False, fontsize=8, loc="lower right")

@@ -20,7 +20,7 @@ from typing import Any
 
 HERE = Path(__file__).parent
 RULES = ("FedAvg", "Adaptive")
-COLOURS = ("#999999", "#0072b2")
+COLORS = ("#999999", "#0072b2")
 CASES = {"all classes": "false", "five classes each": "true"}
 MET = 400  # steps, and so seconds, after which the parts meet
 
@@ -42,7 +42,7 @@ def run(rule: str, disjoint: str, seed: int) -> dict[str, Any]:
 
 
 def figures(one: dict[str, Any]) -> tuple[float, float, float, float]:
-    """Accuracy just before they can meet, the worst within 60 steps after (it takes them some 20 to notice), 80 and 160 after."""
+    """Accuracy just before they can meet, the worst within 60 steps after (it takes them about 20 to notice), 80 and 160 after."""
     series = list(zip(one["t"], one["accuracy"], strict=True))
     after = {wanted: min(series, key=lambda point: abs(point[0] - MET - wanted))[1] for wanted in (0, 80, 160)}
     worst = min(accuracy for t, accuracy in series if MET < t <= MET + 60)
@@ -71,11 +71,11 @@ def draw(runs: Runs, path: Path) -> None:
 
     figure, panels = pyplot.subplots(1, 2, figsize=(10.0, 4.0), dpi=144, sharey=True, layout="constrained")
     for axes, (case, rules) in zip(panels, runs.items(), strict=True):
-        for rule, colour in zip(RULES, COLOURS, strict=True):
+        for rule, color in zip(RULES, COLORS, strict=True):
             seeds = list(rules.get(rule, {}).values())
             if seeds:
                 means = [sum(column) / len(seeds) for column in zip(*(one["accuracy"] for one in seeds), strict=True)]
-                axes.plot([t - MET for t in seeds[0]["t"]], means, color=colour, label=rule, lw=2 if rule == "Adaptive" else 1.2)
+                axes.plot([t - MET for t in seeds[0]["t"]], means, color=color, label=rule, lw=2 if rule == "Adaptive" else 1.2)
         axes.set(xlabel="steps since they met", xlim=(-40, 160), ylim=(0.3, 0.9))
         axes.set_title(f"2 parts of 5 nodes, {case}", loc="left", fontsize=9)
         axes.axvline(0, color="0.7", lw=0.8)

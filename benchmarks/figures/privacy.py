@@ -4,7 +4,7 @@
 
 An argument gives values for a field of `Run`, and all combinations are run. Results are added to privacy.jsonl, and the means of
 these runs are printed. Fashion-MNIST needs P2PNODE_DATA. Owns the runs only: steps, entries and the length of rounds are the
-product's. There is no network, and all members are equally fast. Seeds choose split and first weights, never samples or noise.
+product's. There is no network, and all members are equally fast. Seeds choose split and initial weights, never samples or noise.
 """
 
 from __future__ import annotations
@@ -98,7 +98,7 @@ class Swarm:
             yield entries
 
     def accuracy(self) -> float:
-        """Return the common model's test accuracy."""
+        """Return the shared model's test accuracy."""
         with self.sums[0].shown(self.sums[0].everybodys()):
             return accuracy_of(self.trainers[0].task)
 
@@ -111,7 +111,7 @@ def accuracy_of(task: Task) -> float:
 
 
 def measure(run: Run) -> dict[str, float]:
-    """Return the accuracy of the common model, or the mean of members that are alone. One member is one machine with all data."""
+    """Return the accuracy of the shared model, or the mean of members that are alone. One member is one machine with all data."""
     trainers = [run.local_steps(task, index) for index, task in enumerate(run.tasks())]
     with patch.object(private_steps, "DRIFT", run.drift):
         if run.alone or run.members == 1:
@@ -141,7 +141,7 @@ def main(default: Run, measure: Callable[[Any], dict[str, float]], results: Path
             found.append(row["found"])
         cells = (f"{name} {cell([each[name] for each in found])}" for name in found[0])
         print(*(f"{name}={value}" for name, value in chosen.items()), "|", ", ".join(cells), flush=True)
-    print(f"{time.process_time():.0f} s of processor time")
+    print(f"{time.process_time():.0f} s of CPU time")
 
 
 def cell(values: Sequence[float]) -> str:

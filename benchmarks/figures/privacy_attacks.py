@@ -3,7 +3,7 @@
     python benchmarks/figures/privacy_attacks.py attack=classes,pictures,canaries epsilon=0,8
 
 Arguments are as for privacy.py, with the fields of `Attack`. Results are added to privacy_attacks.jsonl. For classes and pictures
-the attacker has what each member has: all entries, the common model, and pictures of its own (the test set).
+the attacker has what each member has: all entries, the shared model, and pictures of its own (the test set).
 """
 
 from __future__ import annotations

@@ -25,12 +25,12 @@ SEEDS = (0, 1, 2)
 SCALARS = "scalars, one seed"  # they tell how far a byte a gradient gets in the same time
 RUNS = {
     "sparse updates": [],
-    "models, int8": ["protocol=models", "encoding=int8"],
-    "models, float32": ["protocol=models"],
-    SCALARS: ["protocol=scalars", "byzantine_max=0"],
-    "one machine with all data": ["protocol=models", "nodes=1", "alpha=0", "speed_spread=0"],
+    "models, int8": ["mode=models", "encoding=int8"],
+    "models, float32": ["mode=models"],
+    SCALARS: ["mode=scalars", "byzantine_max=0"],
+    "one machine with all data": ["mode=models", "nodes=1", "alpha=0", "speed_spread=0"],
 }
-COLOURS = ("#009e73", "#0072b2", "#d55e00", "#cc79a7", "#999999")
+COLORS = ("#009e73", "#0072b2", "#d55e00", "#cc79a7", "#999999")
 Run = dict[str, Any]
 
 
@@ -51,15 +51,15 @@ def draw(runs: dict[str, list[Run]], path: Path) -> None:
     from matplotlib import pyplot
 
     figure, axes = pyplot.subplots(figsize=(7.0, 4.0), dpi=144, layout="constrained")
-    for (label, seeds), colour in zip(runs.items(), COLOURS, strict=True):
+    for (label, seeds), color in zip(runs.items(), COLORS, strict=True):
         for one in seeds:
             named = label if one is seeds[0] else None
             accuracies = [point["accuracy_mean"] for point in one["series"]]
             if one["nodes"] == 1:
-                axes.axhline(accuracies[-1], color=colour, linestyle="--", linewidth=0.8, label=named)
+                axes.axhline(accuracies[-1], color=color, linestyle="--", linewidth=0.8, label=named)
             else:
                 sent = [point["bytes"] / one["nodes"] / 1e6 for point in one["series"]]
-                axes.plot(sent[1:], accuracies[1:], color=colour, linewidth=0.9, label=named)
+                axes.plot(sent[1:], accuracies[1:], color=color, linewidth=0.9, label=named)
     axes.set(xlabel="MB sent by each node, all frames", ylabel="test accuracy", xscale="log", ylim=(0, 0.9))
     axes.set_title("Fashion-MNIST, Dirichlet 0.3, 16 nodes, 25,450 parameters, 60 s", loc="left", fontsize=9)
     axes.grid(alpha=0.25)

@@ -1,6 +1,6 @@
 """Held-out losses of friends who run `p2pnode tune`, together and alone, with similar and with different texts.
 
-    python benchmarks/figures/tuning.py distilbert/distilgpt2 FOLDER_WITH_TEXTS 1 2 3
+    python benchmarks/figures/tuning.py distilbert/distilgpt2 DIRECTORY_WITH_TEXTS 1 2 3
 
 Runs the real command, two at a time, over loopback. Ann and Bob have questions on Python's manual, Cat has questions on film
 reviews (`rt-polarity.pos`). Prints a JSON line for each run, and at the end the means with their standard errors.
@@ -27,7 +27,7 @@ FLAGS = ("--steps", "30", "--batch-size", "2", "--json", "--set", "listen=/ip4/1
 EXAMPLES = 120  # of each friend; 12 are held out
 
 
-def write_texts(folder: Path, reviews: Path, seed: int) -> None:
+def write_texts(directory: Path, reviews: Path, seed: int) -> None:
     """Write the three friends' files."""
     manual = []
     for module in MODULES.split():
@@ -40,14 +40,14 @@ def write_texts(folder: Path, reviews: Path, seed: int) -> None:
     for rows in (manual, films):
         random.Random(seed).shuffle(rows)
     for name, rows in (("ann", manual), ("bob", manual[EXAMPLES:]), ("cat", films)):
-        (folder / f"{name}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows[:EXAMPLES]))
+        (directory / f"{name}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows[:EXAMPLES]))
 
 
-def start(folder: Path, source: str, name: str, run: str, *flags: str) -> subprocess.Popen[str]:
+def start(directory: Path, source: str, name: str, run: str, *flags: str) -> subprocess.Popen[str]:
     """Start one friend's command."""
     words = [sys.executable, "-m", "p2pnode", "tune", source, f"{name}.jsonl", "--out", f"{run}-{name}", *FLAGS, *flags]
     environment = os.environ | {"OMP_NUM_THREADS": "1"}
-    return subprocess.Popen(words, cwd=folder, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+    return subprocess.Popen(words, cwd=directory, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
 
 def line_with(process: subprocess.Popen[str], beginning: str) -> str:
@@ -55,10 +55,10 @@ def line_with(process: subprocess.Popen[str], beginning: str) -> str:
     return next(line for line in process.stderr if line.startswith(beginning))
 
 
-def together(folder: Path, model: str, friend: str, seed: int) -> dict[str, Any]:
+def together(directory: Path, model: str, friend: str, seed: int) -> dict[str, Any]:
     """Return the documents of Ann and a friend, who both stay until the other has finished."""
-    ann = start(folder, model, "ann", friend, "--seed", str(seed))
-    other = start(folder, line_with(ann, "p2pnode tune ").split()[2], friend, friend)
+    ann = start(directory, model, "ann", friend, "--seed", str(seed))
+    other = start(directory, line_with(ann, "p2pnode tune ").split()[2], friend, friend)
     for one in (ann, other):
         line_with(one, "staying")
     time.sleep(3)  # the last entries are on their way
@@ -72,12 +72,12 @@ def main(model: str, texts: str, *seeds: str) -> None:
     found = defaultdict[str, list[float]](list)
     for seed in map(int, seeds):
         with tempfile.TemporaryDirectory() as place:
-            write_texts(folder := Path(place), Path(texts, "rt-polarity.pos"), seed)
+            write_texts(directory := Path(place), Path(texts, "rt-polarity.pos"), seed)
             alone = {
-                name: start(folder, model, name, "alone", "--seed", str(seed), "--no-stay") for name in ("ann", "bob", "cat")
+                name: start(directory, model, name, "alone", "--seed", str(seed), "--no-stay") for name in ("ann", "bob", "cat")
             }
             runs = {"alone": {name: json.loads(one.communicate()[0]) for name, one in alone.items()}}
-            runs |= {f"ann and {friend}": together(folder, model, friend, seed) for friend in ("bob", "cat")}
+            runs |= {f"ann and {friend}": together(directory, model, friend, seed) for friend in ("bob", "cat")}
         for run, members in runs.items():
             for name, document in members.items():
                 last = document.get("at the end", document["after"])

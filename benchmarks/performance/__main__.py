@@ -63,7 +63,7 @@ def hosts(
     idle_s: IdleSeconds = 20,
     as_json: AsJson = False,
 ) -> None:
-    """Many real nodes in few processes: memory and idle processor time of each, time until all know all.
+    """Many real nodes in few processes: memory and idle CPU time of each, time until all know all.
 
     Training alone is left out. Exit status 1 when they don't find each other, or an idle node takes above 1 % of a core.
     """
@@ -81,7 +81,7 @@ def daemons(
     idle_s: IdleSeconds = 20,
     as_json: AsJson = False,
 ) -> None:
-    """Many daemons, while training rests: memory and idle processor time of each, time until all know all.
+    """Many daemons, while training rests: memory and idle CPU time of each, time until all know all.
 
     Exit status 1 when they don't find each other, or an idle one takes above 1 % of a core.
     """

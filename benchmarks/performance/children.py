@@ -68,15 +68,15 @@ def _short(figure: float) -> float:
 
 
 def machine() -> Document:
-    """Return the processors, the Python version and the present load of this machine."""
+    """Return the CPUs, the Python version and the present load of this machine."""
     load = [round(load, 1) for load in os.getloadavg()]
-    return {"processors": os.cpu_count(), "python": platform.python_version(), "load_average": load}
+    return {"CPUs": os.cpu_count(), "python": platform.python_version(), "load_average": load}
 
 
-def bench_config(folder: Path, **more: Any) -> Config:
+def bench_config(directory: Path, **more: Any) -> Config:
     """Return the config of a measured node: on loopback, without tests and checkpoints."""
     return Config(
-        swarm="bench", data_dir=folder, listen=("/ip4/127.0.0.1/tcp/0",), open=True, mdns=False, upnp=False,
+        swarm="bench", data_dir=directory, listen=("/ip4/127.0.0.1/tcp/0",), open=True, mdns=False, upnp=False,
         evaluate_every_s=86_400, checkpoint_every_s=86_400, **more,
     )  # fmt: skip
 
@@ -169,5 +169,5 @@ def _send(result: Any, error: str = "") -> None:
 
 
 async def cpu() -> float:
-    """Return the processor seconds that this process has used, all threads. Every child knows this command."""
+    """Return the CPU seconds that this process has used, all threads. Every child knows this command."""
     return time.process_time()

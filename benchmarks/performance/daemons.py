@@ -32,10 +32,10 @@ async def measure(count: int, seconds: float, idle_s: float) -> Document:
     Raises BenchError, ConfigError.
     """
     calm_s = CALM_S_PER_NODE * count
-    with tempfile.TemporaryDirectory(prefix="p2pnode-bench-") as folder:
+    with tempfile.TemporaryDirectory(prefix="p2pnode-bench-") as directory:
         names = [f"node{number + 1}" for number in range(count)]
         team = [
-            DemoNode(bench_config(Path(folder, name), name=name, shard_index=at, shard_count=count, threads=1, cycle_s=86_400))
+            DemoNode(bench_config(Path(directory, name), name=name, shard_index=at, shard_count=count, threads=1, cycle_s=86_400))
             for at, name in enumerate(names)
         ]
         try:
@@ -88,12 +88,12 @@ async def _wait_until_idle(team: Team) -> None:
 
 
 def _is_idle(node: DemoNode) -> bool:
-    """Tell whether the node neither trains nor fetches. A fetch that waits for a peer with the model doesn't count."""
+    """Return True if the node neither trains nor fetches. A fetch that waits for a peer with the model doesn't count."""
     return node.status.get("phase") == "resting" and all(fetch["parked"] for fetch in node.status.get("fetches", ()))
 
 
 async def _measure_idle(team: Team, idle_s: float) -> Document:
-    """Measure memory, and processor time over `idle_s` seconds without any request."""
+    """Measure memory, and CPU time over `idle_s` seconds without any request."""
     await refresh(team)
     try:
         nodes = [psutil.Process(node.status["pid"]) for node in team]
@@ -114,6 +114,6 @@ async def _measure_idle(team: Team, idle_s: float) -> Document:
 
 
 def _cpu_s(process: psutil.Process) -> float:
-    """Return the processor seconds that a process has used, all threads."""
+    """Return the CPU seconds that a process has used, all threads."""
     times = process.cpu_times()
     return float(times.user + times.system)

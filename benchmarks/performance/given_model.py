@@ -42,7 +42,7 @@ class RandomModelTrainer:
 
     def __init__(self, settings: TrainerSettings, blobs: Path, size: int) -> None:
         self._size = size
-        self._folder = blobs
+        self._directory = blobs
         self._data = bytearray(os.urandom(size))
         self._leaves = tuple(leaves(memoryview(self._data)))
         self._made = 0
@@ -65,14 +65,14 @@ class RandomModelTrainer:
         )
 
     async def make(self, damage: bool = False) -> str:
-        """Write the next model into the blob folder, and return its digest; if `damage`, a byte doesn't match that."""
+        """Write the next model into the blob directory, and return its digest; if `damage`, a byte doesn't match that."""
         self._made += 1
         self._data[:8] = self._made.to_bytes(8, "big")  # so that no two models are equal
         hashes = (leaf(memoryview(self._data)[:CHUNK_BYTES]), *self._leaves[1:])
         digest = Tree.of_leaves(hashes).digest
         if damage:
             self._data[self._size // 2] ^= 1
-        await asyncio.to_thread((self._folder / digest.hex()).write_bytes, self._data)
+        await asyncio.to_thread((self._directory / digest.hex()).write_bytes, self._data)
         self._digest = digest
         self._leaves = hashes
         return digest.hex()

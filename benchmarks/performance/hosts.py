@@ -55,7 +55,7 @@ async def main() -> None:
 
     async def start(join: list[str]) -> list[str]:
         """Start one more node. Returns its address."""
-        config = bench_config(Path(folder, str(len(nodes))), join=join)
+        config = bench_config(Path(directory, str(len(nodes))), join=join)
         node = await stack.enter_async_context(
             Node(config, transport=transport, trainer=partial(RandomModelTrainer, size=MODEL_BYTES))
         )
@@ -96,7 +96,7 @@ async def main() -> None:
         await asyncio.gather(*(node.stop() for node in nodes))
 
     sys.setswitchinterval(SWITCH_S)
-    with tempfile.TemporaryDirectory(prefix="p2pnode-bench-") as folder:
+    with tempfile.TemporaryDirectory(prefix="p2pnode-bench-") as directory:
         async with AsyncExitStack() as stack:  # ends the nodes that weren't stopped
             await serve(None, start, look, idle, stop)
 

@@ -1,7 +1,7 @@
 """Runs a real node for `python -m benchmarks.performance transfer`, in which only training is replaced; or a bare transport for dials.
 
 Owns the measurement of one transfer, from the offer's arrival to the last chunk verified and written, and of round trips through
-both cores. It adds to the node's work two comparisons for each frame, and one look at the blob folder during a transfer.
+both cores. It adds to the node's work two comparisons for each frame, and one look at the blob directory during a transfer.
 """
 
 from __future__ import annotations
@@ -135,12 +135,12 @@ def _digest_of(path: Path) -> str:
         return Tree.of(view).digest.hex()
 
 
-def _touch(folder: str, size: int) -> None:
+def _touch(directory: str, size: int) -> None:
     """Have the system allocate the memory for the blobs' files in advance.
 
     In a virtual machine the first access to a page takes ten times as long as the second, and would dominate the measurement.
     """
-    with tempfile.TemporaryFile(dir=folder) as file:
+    with tempfile.TemporaryFile(dir=directory) as file:
         for _ in range(BLOBS_KEPT * size >> 20):
             file.write(bytes(1 << 20))
 
@@ -153,10 +153,10 @@ async def run_node(size: int) -> None:
         transports.append(TimedTransport(seed, blobs))
         return transports[0]
 
-    with tempfile.TemporaryDirectory(prefix="p2pnode-bench-") as folder:
-        _touch(folder, size)
-        config = bench_config(Path(folder), cycle_s=0.0)
-        blobs = Path(folder, "blobs")
+    with tempfile.TemporaryDirectory(prefix="p2pnode-bench-") as directory:
+        _touch(directory, size)
+        config = bench_config(Path(directory), cycle_s=0.0)
+        blobs = Path(directory, "blobs")
         trainer = RandomModelTrainer(TrainerSettings(config.task), blobs, size)
         async with Node(config, transport=transport, trainer=lambda *_: trainer) as node:
             await _serve_node(node, trainer, transports[0], blobs)

@@ -2,7 +2,7 @@
 
 Owns the order of the measurement. In every round each method adds some entries once, one after the other, so that a slow moment
 of the machine affects all alike. The first round isn't counted, since it compiles code and fills caches. Ratios are medians of
-the rounds' ratios. Speeds are in parameters times entries per second of processor time; each method uses one core.
+the rounds' ratios. Speeds are in parameters times entries per second of CPU time; each method uses one core.
 """
 
 from __future__ import annotations

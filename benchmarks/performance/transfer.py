@@ -47,8 +47,8 @@ async def measure(sizes: Sequence[int], repeat: int, damage: str) -> Document:
                 trips = await _round_trips(pairs[OURS])
     progress("connection set-up")
     async with AsyncExitStack() as stack:
-        listener, dialler = await _start(stack, "transport", NODE)
-        connects = [await dialler.ask("connect", listener.address) for _ in range(CONNECTS)]
+        listener, dialer = await _start(stack, "transport", NODE)
+        connects = [await dialer.ask("connect", listener.address) for _ in range(CONNECTS)]
     return {
         "ok": True,
         "repeat": repeat,
@@ -76,7 +76,7 @@ async def _connected(stack: AsyncExitStack, way: str, size: int) -> Pair:
 
 
 async def _rounds(pairs: dict[str, Pair], repeat: int, mib: int, damage: str) -> Document:
-    """Return speeds in MB/s (10^6 bytes), processor seconds of both processes, and our speed relative to the others'."""
+    """Return speeds in MB/s (10^6 bytes), CPU seconds of both processes, and our speed relative to the others'."""
     speeds: dict[str, list[float]] = {way: [] for way in pairs}
     costs: dict[str, list[float]] = {way: [] for way in pairs}
     for number in range(repeat + 1):
@@ -99,7 +99,7 @@ async def _rounds(pairs: dict[str, Pair], repeat: int, mib: int, damage: str) ->
 
 
 async def _move(way: str, pair: Pair, damage: bool) -> tuple[float, float]:
-    """Measure one transfer: seconds at the reader, and processor seconds of both processes."""
+    """Measure one transfer: seconds at the reader, and CPU seconds of both processes."""
     sender, reader = pair
     digest = await sender.ask("make", damage)
     before = await sender.ask("cpu")

@@ -21,7 +21,7 @@ from p2pnode.network.discovery.runner import NodeContext
 
 
 class AddressFile:
-    """Source of the addresses in `peers.txt` in the data folder, one a line, such as /ip4/192.0.2.7/tcp/4001/p2p/12D3KooW…"""
+    """Source of the addresses in `peers.txt` in the data directory, one a line, such as /ip4/192.0.2.7/tcp/4001/p2p/12D3KooW…"""
 
     announces = False  # so it is asked only while peers are missing
 

@@ -131,7 +131,7 @@ class Linear:
         return weights
 
     def hand_over(self) -> tuple[Any, int, tuple[bytes, ...]]:
-        """Write the model to the folder where the node finds it."""
+        """Write the model to the directory where the node finds it."""
         tree = Tree.of(self.weights.tobytes())
         (self.blobs / tree.digest.hex()).write_bytes(self.weights.tobytes())
         return tree.digest, SIZE, tree.levels[0]

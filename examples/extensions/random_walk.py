@@ -11,8 +11,8 @@ Hegedűs, Jelasity 2013 (gossip learning as random walks of models).
                         _MERGES),
 
 3. Run its contract test: `python -m pytest tests/protocols/test_learning_modes.py -k random-walk`
-4. Compare it: `p2pnode simulate quickstart --compare protocol=models,random-walk --set seconds=20 --set target_accuracy=0`
-5. Use it: `p2pnode run --protocol random-walk`
+4. Compare it: `p2pnode simulate quickstart --compare mode=models,random-walk --set seconds=20 --set target_accuracy=0`
+5. Use it: `p2pnode run --mode random-walk`
 
 A mode of several files is a package beside `protocols/gossip/`, with a place in `FLOORS` (`tests/project/house_rules.py`).
 A mode may also need:
@@ -48,7 +48,7 @@ PENALTY_BAD_MODEL = 60.0  # signed and fetched, but not a model of the schema
 class RandomWalkSettings:
     """Settings that a core gets to learn in this mode. Tests use the defaults."""
 
-    protocol: ClassVar[str] = "random-walk"
+    mode: ClassVar[str] = "random-walk"
 
     local_steps: int = 20  # optimizer steps at each node that a model visits (guess)
 

@@ -15,13 +15,13 @@ from pathlib import Path
 from typing import Any, TypeVar, get_type_hints
 
 from p2pnode.config import invitation
-from p2pnode.config.invitation import AUTO, FOUNDED, OF_MODELS, Exchange
+from p2pnode.config.invitation import AUTO, CREATED, OF_MODELS, Exchange
 from p2pnode.config.privacy import EXAMPLE, SAMPLES_MIN, Private, private_of
 from p2pnode.config.units import Hours, Rates, format_size, parse_rate, parse_size, patience_s
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.encoding import ENCODINGS
 from p2pnode.protocols.merging import RULES
-from p2pnode.protocols.modes import PROTOCOLS, Mode, users_of
+from p2pnode.protocols.modes import LEARNING_MODES, Mode, users_of
 from p2pnode.protocols.wire.identity import peer_from_text
 from p2pnode.protocols.wire.limits import EDGE, LAPTOP, Limits
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES
@@ -66,7 +66,7 @@ def key_of(name: str) -> str:
 def default_data_dir(environ: Mapping[str, str] = os.environ) -> Path:
     """Return `$XDG_DATA_HOME/p2pnode`, else `~/.local/share/p2pnode` (XDG base directory specification).
 
-    Raises ConfigError where there is no home folder: in a container, for a user without a name.
+    Raises ConfigError where there is no home directory: in a container, for a user without a name.
     """
     base = environ.get("XDG_DATA_HOME", "")
     if base.startswith("/"):
@@ -74,15 +74,15 @@ def default_data_dir(environ: Mapping[str, str] = os.environ) -> Path:
     try:
         return Path(environ.get("HOME") or "~").expanduser() / ".local/share/p2pnode"
     except RuntimeError:
-        raise ConfigError("there is no home folder to keep the node's data in; name a folder with --data-dir") from None
+        raise ConfigError("there is no home directory to keep the node's data in; name a directory with --data-dir") from None
 
 
-def command(verb: str, folder: Path) -> str:
-    """Return `p2pnode VERB` as typed for the node in `folder`, in backquotes, with --data-dir unless that is the default."""
+def command(verb: str, directory: Path) -> str:
+    """Return `p2pnode VERB` as typed for the node in `directory`, in backquotes, with --data-dir unless that is the default."""
     with suppress(ConfigError):
-        if folder == default_data_dir():
+        if directory == default_data_dir():
             return f"`p2pnode {verb}`"
-    return f"`p2pnode {verb} --data-dir {shlex.quote(str(folder))}`"
+    return f"`p2pnode {verb} --data-dir {shlex.quote(str(directory))}`"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -94,7 +94,7 @@ class Config:
     )
     name: str = _key("", "What people call this node. Empty: the end of its peer id.")
     data_dir: Path = _key(  # noqa: RUF009 - it is a field like the others
-        _UNSET, "Folder of identity, state, model and control socket. Empty: p2pnode under $XDG_DATA_HOME."
+        _UNSET, "Directory of identity, state, model and control socket. Empty: p2pnode under $XDG_DATA_HOME."
     )
     task: str = _key(
         "digits",
@@ -134,14 +134,14 @@ class Config:
         "Hours in which the node learns and exchanges, in local time: 08:00-18:00, or 22:00-06:00 over midnight. At other times "
         "it rests. Empty: the whole day.",
     )
-    protocol: str = _key(
+    mode: str = _key(
         AUTO,
-        "What nodes exchange: models; sparse (updates of one common model, a small part of the bytes); scalars (a byte for each "
+        "What nodes exchange: models; sparse (updates of one shared model, a small part of the bytes); scalars (a byte for each "
         "projected gradient, for the thinnest links); or modest (models, in rounds in which a few members train and the others "
         "rest). auto: as the invitation says. A new swarm gets a protocol that uses all keys that are set: sparse if possible, "
         "and models if it is open, or if encoding, merge or trainer is set. "
         f"`renew` changes from sparse to modest beyond {invitation.SPARSE_AUTHORS_MAX} members, where that takes fewer bytes.",
-        choices=(AUTO, *PROTOCOLS),
+        choices=(AUTO, *LEARNING_MODES),
     )
     trainers: int = _key(10, "Number of members that train in a round; one of them aggregates.", low=2, high=64)
     byzantine_max: int = _key(
@@ -198,7 +198,7 @@ class Config:
     alpha: float = _key(0.0, "Built-in tasks: Dirichlet concentration of labels; 0.3 is far from IID. 0: even parts.", low=0)
     trainer: str = _key(DEFAULT_TRAINER, "Program that trains: torch, or one of your own (CONTRIBUTING.md).", empty=False)
     device: str = _key("auto", "Torch device of the training process: auto, cpu, cuda.", empty=False)
-    threads: int = _key(0, "Processor threads of the training process. 0: half of those this machine has.", low=0, high=1024)
+    threads: int = _key(0, "CPU threads of the training process. 0: half of those this machine has.", low=0, high=1024)
     measure_alone: bool = _key(False, "Also train a copy without exchange, to show what peers are worth. Doubles the work.")
     evaluate_every_s: float = _key(
         10.0,
@@ -208,7 +208,7 @@ class Config:
     )
     checkpoint_every_s: float = _key(
         0.0,
-        "Seconds between two checkpoints of all that was learnt. 0: by their size, a minute to an hour. A clean stop makes one.",
+        "Seconds between two checkpoints of all that was learned. 0: by their size, a minute to an hour. A clean stop makes one.",
         low=0,
         high=86_400,
     )
@@ -217,7 +217,7 @@ class Config:
     )
     metrics: tuple[str, ...] = _key(
         (),
-        "Where measurements go beside the history in the data folder: prometheus (serves them on 127.0.0.1:9464), tensorboard, "
+        "Where measurements go beside the history in the data directory: prometheus (serves them on 127.0.0.1:9464), tensorboard, "
         "wandb, mlflow, trackio. NAME:TARGET chooses the place, such as prometheus:HOST:PORT.",
     )
     share_status: bool = _key(
@@ -233,7 +233,7 @@ class Config:
 
     def __post_init__(self) -> None:
         hints = get_type_hints(Config)
-        if self.data_dir is _UNSET or not str(self.data_dir):  # not `==`: Path() is also the folder "."
+        if self.data_dir is _UNSET or not str(self.data_dir):  # not `==`: Path() is also the directory "."
             object.__setattr__(self, "data_dir", default_data_dir())
         for f in fields(self):
             value = _typed(key_of(f.name), hints[f.name], getattr(self, f.name))
@@ -242,7 +242,7 @@ class Config:
             _check(key_of(f.name), value, f.metadata)
             object.__setattr__(self, f.name, value)
         self.check_used(self._chosen)
-        if not self._fitting(FOUNDED):
+        if not self._fitting(CREATED):
             raise ConfigError(f"no protocol uses all of {', '.join(map(key_of, self._chosen))}; leave some out")
         if self.shard_index >= self.shard_count:
             raise ConfigError(f"shard_index is {self.shard_index}, but with shard_count {self.shard_count} the last part is "
@@ -266,34 +266,34 @@ class Config:
     def check_used(self, names: Iterable[str]) -> None:
         """Raise ConfigError for a key without effect in the mode. `names`: of keys that a person has set."""
         for name in names:
-            if (users := users_of(name)) and self.protocol not in (AUTO, *users):
+            if (users := users_of(name)) and self.mode not in (AUTO, *users):
                 raise ConfigError(
-                    f"{key_of(name)} does nothing with protocol '{self.protocol}'; leave it out, or set protocol to "
+                    f"{key_of(name)} does nothing with protocol '{self.mode}'; leave it out, or set mode to "
                     f"{' or '.join(users)}"
                 )
 
-    def check_joins(self, swarm: str, protocol: str) -> None:
-        """Raise ConfigError for a key without effect in a swarm whose members exchange `protocol`."""
-        if idle := next((key_of(name) for name, users in self._chosen.items() if protocol not in users), None):
-            raise ConfigError(f"the members of swarm '{swarm}' exchange {protocol}, for which {idle} does nothing; leave it out")
+    def check_joins(self, swarm: str, mode: str) -> None:
+        """Raise ConfigError for a key without effect in a swarm whose members exchange `mode`."""
+        if idle := next((key_of(name) for name, users in self._chosen.items() if mode not in users), None):
+            raise ConfigError(f"the members of swarm '{swarm}' exchange {mode}, for which {idle} does nothing; leave it out")
 
     def _fitting(self, first: str) -> list[str]:
         """Return the modes that use all keys that are set, `first` before the others."""
-        return [one for one in dict.fromkeys((first, *PROTOCOLS)) if all(one in users for users in self._chosen.values())]
+        return [one for one in dict.fromkeys((first, *LEARNING_MODES)) if all(one in users for users in self._chosen.values())]
 
-    def exchange(self, founds: str = FOUNDED) -> Exchange:
-        """Return what a swarm that this node founds exchanges. `founds`: the protocol unless a key needs another."""
-        if self.protocol != AUTO:
-            return Exchange(self.protocol, self.byzantine_max)
+    def exchange(self, creates: str = CREATED) -> Exchange:
+        """Return what a swarm that this node creates exchanges. `creates`: the protocol unless a key needs another."""
+        if self.mode != AUTO:
+            return Exchange(self.mode, self.byzantine_max)
         if self.open or self.trainer != DEFAULT_TRAINER:
-            founds = OF_MODELS.protocol
-        return Exchange(self._fitting(founds)[0], self.byzantine_max)
+            creates = OF_MODELS.mode
+        return Exchange(self._fitting(creates)[0], self.byzantine_max)
 
     @property
-    def mode(self) -> Mode:
+    def mode_spec(self) -> Mode:
         """Mode that the node learns in."""
-        assert self.protocol != AUTO, "settled when the node joins its swarm"
-        return PROTOCOLS[self.protocol]
+        assert self.mode != AUTO, "settled when the node joins its swarm"
+        return LEARNING_MODES[self.mode]
 
     @property
     def rates(self) -> Rates:
@@ -385,10 +385,10 @@ def check_join(address: str, key: str = "join") -> None:
         raise ConfigError(f"{key} address '{address}' is damaged ({error}); paste the whole line again") from None
 
 
-def check_peer(text: str, folder: Path) -> None:
-    """Raise ConfigError unless `text` is a peer id. `folder`: of the node whose peers are meant."""
+def check_peer(text: str, directory: Path) -> None:
+    """Raise ConfigError unless `text` is a peer id. `directory`: of the node whose peers are meant."""
     try:
         peer_from_text(text)
     except ValueError as error:
-        listed = f"{command('peers', folder)} lists the members"
+        listed = f"{command('peers', directory)} lists the members"
         raise ConfigError(f"'{text}' is no member's name and no peer id ({error}); {listed}") from None

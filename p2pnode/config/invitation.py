@@ -33,41 +33,41 @@ from typing import NamedTuple
 import base58
 
 from p2pnode.errors import BEGINNING, ConfigError
-from p2pnode.protocols.modes import PROTOCOLS as PROTOCOLS
+from p2pnode.protocols.modes import LEARNING_MODES as LEARNING_MODES
 from p2pnode.protocols.wire.identity import KEY_BYTES, SIGNATURE_BYTES, PeerId, peer_text
 from p2pnode.protocols.wire.members import SKEW_S_MAX as SKEW_S_MAX
 from p2pnode.protocols.wire.members import SWARM_ID_BYTES, Invite, invitation_key
 from p2pnode.protocols.wire.members import USES_MAX as USES_MAX
 
 # --- exchange ----------------------------------------------------------------------------------------------------------
-# Protocol and settings by which the members of a swarm exchange: chosen by its founder, and part of each invitation.
+# Protocol and settings by which the members of a swarm exchange: chosen by its creator, and part of each invitation.
 #
-# Owns their two bytes in an invitation. So a new member needn't know what the swarm uses: `protocol = "auto"` takes it from the
+# Owns their two bytes in an invitation. So a new member needn't know what the swarm uses: `mode = "auto"` takes it from the
 # invitation.
 
 
 AUTO = "auto"
-FOUNDED = "sparse"  # by default, where the model suits it
+CREATED = "sparse"  # by default, where the model suits it
 SPARSE_AUTHORS_MAX = 130  # with more, modest takes fewer bytes for the same accuracy (extrapolated: docs/figures/members.md)
 
 
 class Exchange(NamedTuple):
-    """Config keys that are the same for all members. `protocol`: a mode; `byzantine_max`: of sparse updates and scalars."""
+    """Config keys that are the same for all members. `mode`: a mode; `byzantine_max`: of sparse updates and scalars."""
 
-    protocol: str
+    mode: str
     byzantine_max: int = 0
 
     def encode(self) -> bytes:
         """Return the keys as two bytes."""
-        return bytes([[*PROTOCOLS].index(self.protocol), self.byzantine_max])
+        return bytes([[*LEARNING_MODES].index(self.mode), self.byzantine_max])
 
     @classmethod
     def decode(cls, data: bytes) -> Exchange:
         """Return the keys in `data`, two bytes. Raises ValueError for an unknown protocol."""
         number, byzantine_max = data
-        if number >= len(PROTOCOLS):
+        if number >= len(LEARNING_MODES):
             raise ValueError("no such protocol")
-        return cls([*PROTOCOLS][number], byzantine_max)
+        return cls([*LEARNING_MODES][number], byzantine_max)
 
 
 OF_MODELS = Exchange("models")
@@ -98,7 +98,7 @@ _HAS_SECRET = 1
 _HEAD = struct.Struct(f">BB{EXCHANGE_BYTES}sI{SWARM_ID_BYTES}s")  # version, flags, exchange, expiry, swarm id
 _SECRET_PART = struct.Struct(f">{SEED_BYTES}s{SECRET_BYTES}sH{SIGNATURE_BYTES}s")  # seed, secret, uses, signature
 _NEWER = "the invitation was made by a newer p2pnode; install that version"
-_ESCAPES = re.compile(r"\\[nrt]|[%=][0-9A-F]{2}|\x1b\[[\d;]*[A-Za-z]")  # line ends and colours, as programs write them
+_ESCAPES = re.compile(r"\\[nrt]|[%=][0-9A-F]{2}|\x1b\[[\d;]*[A-Za-z]")  # line ends and colors, as programs write them
 
 
 @dataclass(frozen=True, slots=True)
@@ -277,5 +277,5 @@ def date(seconds: float) -> str:
 
 
 def is_invitation(text: str) -> bool:
-    """Tell whether `text` is meant as an invitation, of any version, and not as a multiaddr."""
+    """Return True if `text` is meant as an invitation, of any version, and not as a multiaddr."""
     return not text.startswith("/") and BEGINNING.search(text) is not None

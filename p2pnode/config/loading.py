@@ -39,22 +39,22 @@ FIELDS = {key_of(f.name): f.name for f in fields(Config)}  # by key
 def load(flags: Mapping[str, Any] | None = None, environ: Mapping[str, str] = os.environ, file: Path | None = None) -> Config:
     """Return the config from file, environment and flags (a flag that is None was not given).
 
-    `file` (else `$P2PNODE_CONFIG`) must exist; without it `config.toml` of the data folder is read if it exists. Relative paths
-    in a file are relative to the file, others to the working folder. Raises ConfigError.
+    `file` (else `$P2PNODE_CONFIG`) must exist; without it `config.toml` of the data directory is read if it exists. Relative paths
+    in a file are relative to the file, others to the working directory. Raises ConfigError.
     """
     above = _from_environ(environ) | {k: v for k, v in (flags or {}).items() if v is not None}
     above = {_field(key, "flags"): value for key, value in above.items()}
     _place_files(Path(), above)
     named = file or environ.get("P2PNODE_CONFIG")
-    folder = Path(above.get("data_dir") or default_data_dir(environ)).expanduser()
-    path = Path(named or folder / CONFIG_FILE)
+    directory = Path(above.get("data_dir") or default_data_dir(environ)).expanduser()
+    path = Path(named or directory / CONFIG_FILE)
     try:
         below = _from_file(path) if named or path.is_file() else {}
-    except OSError as error:  # no right to read the folder, or a name that is too long
-        raise ConfigError(f"data folder {folder} can't be used ({error.strerror}); choose another with --data-dir") from None
-    if not named and Path(below.get("data_dir", folder)).resolve() != folder.resolve():
-        raise ConfigError(f"{path}: data_dir names another folder than the one the file is in; remove the key or use --config")
-    below.setdefault("data_dir", folder)
+    except OSError as error:  # no right to read the directory, or a name that is too long
+        raise ConfigError(f"data directory {directory} can't be used ({error.strerror}); choose another with --data-dir") from None
+    if not named and Path(below.get("data_dir", directory)).resolve() != directory.resolve():
+        raise ConfigError(f"{path}: data_dir names another directory than the one the file is in; remove the key or use --config")
+    below.setdefault("data_dir", directory)
     try:
         config = Config(**(below | above))
         config.check_used(below | above)  # also keys that are set to their default
@@ -64,8 +64,8 @@ def load(flags: Mapping[str, Any] | None = None, environ: Mapping[str, str] = os
         raise ConfigError(f"{source}{error}") from None
 
 
-def data_folder(given: Path | None = None, environ: Mapping[str, str] = os.environ, file: Path | None = None) -> Path:
-    """Return the data folder that `load` finds, even if other settings are wrong. `given`: by a flag.
+def data_directory(given: Path | None = None, environ: Mapping[str, str] = os.environ, file: Path | None = None) -> Path:
+    """Return the data directory that `load` finds, even if other settings are wrong. `given`: by a flag.
 
     For commands to a running node: a typo in the config must not keep a person from stopping it. Raises ConfigError.
     """
@@ -79,7 +79,7 @@ def data_folder(given: Path | None = None, environ: Mapping[str, str] = os.envir
 def child_environment() -> dict[str, str]:
     """Return the environment for a child process: no settings of the user's own daemon, and the import paths of this process.
 
-    PYTHONSAFEPATH: the folder in which a person types `p2pnode demo` may contain a `cli` of its own.
+    PYTHONSAFEPATH: the directory in which a person types `p2pnode demo` may contain a `cli` of its own.
     """
     kept = {name: value for name, value in os.environ.items() if not name.startswith(ENV_PREFIX) or name in ENV_KEPT}
     return {**kept, "PYTHONPATH": os.pathsep.join(path for path in sys.path if path), "PYTHONSAFEPATH": "1"}
@@ -135,13 +135,13 @@ def _absolute(path: Path, values: dict[str, Any]) -> dict[str, Any]:
     return values
 
 
-def _place_files(folder: Path, values: dict[str, Any]) -> None:
-    """Make the files that `task` and `join` name relative to `folder`: they may be read from another working folder."""
+def _place_files(directory: Path, values: dict[str, Any]) -> None:
+    """Make the files that `task` and `join` name relative to `directory`: they may be read from another working directory."""
     if isinstance(given := values.get("join"), str | list):
         texts = [given] if isinstance(given, str) else given
-        values["join"] = [f"@{folder / os.path.expanduser(text[1:])}" if str(text).startswith("@") else text for text in texts]
+        values["join"] = [f"@{directory / os.path.expanduser(text[1:])}" if str(text).startswith("@") else text for text in texts]
     if isinstance(values.get("task"), str) and ".py:" in values["task"]:
-        values["task"] = str((folder / Path(values["task"]).expanduser()).absolute())
+        values["task"] = str((directory / Path(values["task"]).expanduser()).absolute())
 
 
 def _from_environ(environ: Mapping[str, str]) -> dict[str, Any]:
@@ -200,7 +200,7 @@ def commented_toml(config: Config) -> str:
     lines = ["# Configuration of a p2pnode daemon. P2PNODE_* variables and flags stand above what is set here.", ""]
     for f in fields(Config):
         if f.name == "data_dir":
-            continue  # the file is in that folder
+            continue  # the file is in that directory
         lines += [f"# {row}" for row in textwrap.wrap(f.metadata["doc"], 118)]
         value = getattr(config, f.name)
         lines += [f"{'# ' if value == f.default else ''}{key_of(f.name)} = {toml_value(value)}", ""]

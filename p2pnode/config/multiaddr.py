@@ -47,7 +47,7 @@ def endpoint(data: bytes) -> tuple[str, int] | None:
 
 
 def is_loopback(host: str) -> bool:
-    """Tell whether only this machine can reach `host`, an IP address or a name."""
+    """Return True if only this machine can reach `host`, an IP address or a name."""
     try:
         return ip_address(host).is_loopback
     except ValueError:

@@ -42,7 +42,7 @@ class Hours:
         return cls(start, end)
 
     def include(self, minute: int) -> bool:
-        """Tell whether `minute`, counted from midnight, is within the hours."""
+        """Return True if `minute`, counted from midnight, is within the hours."""
         return (minute - self.start) % DAY_MINUTES < (self.end - self.start) % DAY_MINUTES
 
     def __str__(self) -> str:

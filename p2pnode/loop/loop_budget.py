@@ -108,13 +108,13 @@ def counter_of(model: nn.Module) -> StepCounter | None:
 class LoopBudget:
     """Budget of a loop whose steps `counter` counts, if any. `budget`: None unless it is private. Raises ConfigError."""
 
-    def __init__(self, counter: StepCounter | None, loop: LoopModel, settings: TrainerSettings, folder: Path) -> None:
+    def __init__(self, counter: StepCounter | None, loop: LoopModel, settings: TrainerSettings, directory: Path) -> None:
         if counter is None and settings.private is not None:
             raise ConfigError(NO_OPACUS)
         self._counter = counter
         self._loop = loop
         self._is_over = False
-        self.budget = open_budget((settings.private or Private(EPSILON_MAX)) if counter else None, folder, settings)
+        self.budget = open_budget((settings.private or Private(EPSILON_MAX)) if counter else None, directory, settings)
         self._hook = register_optimizer_step_post_hook(self._check_step) if counter else None
         if counter is not None and self.budget is not None:
             counter.begin(self.budget)
@@ -154,6 +154,6 @@ class LoopBudget:
         return spent
 
     def allows(self) -> bool:
-        """Tell whether peers may get the model that was just copied. Raises DiskError."""
+        """Return True if peers may get the model that was just copied. Raises DiskError."""
         spent = self.spent()
         return spent is None or not spent.is_over

@@ -1,7 +1,7 @@
 """Model of a training loop, and the work on it between two steps.
 
 Owns access to the model: only the loop's own thread touches it (in a job of several processes, that of each, at the same step).
-Another thread hands in work, and waits. A step without work takes microseconds.
+Another thread publishes work, and waits. A step without work takes microseconds.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from p2pnode.protocols.sparse.model import is_adapter
 from p2pnode.tasks.evaluation import outputs_of
 from p2pnode.tasks.samples import each_tensor
 
-NOTHING, ADD, TAKE_BACK, REPLACE = range(4)
+NOTHING, ADD, ROLL_BACK, REPLACE = range(4)
 LOSSES_KEPT = 50  # of the last steps: a merge is judged by them
 LOOKS_MAX = 10  # steps in which its inputs are looked for: never before the first, when people copy, script and compile models
 INPUTS_KEPT = 32  # samples, to compare models by: with 8, honest members sometimes seem wrong (measured)
@@ -309,7 +309,7 @@ class LoopModel:
         return tensors.state_of(self.model, self.names)
 
     def _has_other_layers(self) -> bool:
-        """Tell whether layers were replaced since this loop joined. Warns of it once."""
+        """Return True if layers were replaced since this loop joined. Warns of it once."""
         known = tensors.parameters_of(self.model)
         if all(name in known and known[name].shape == shape for name, shape in self._shapes.items()):
             return False
@@ -352,7 +352,7 @@ class LoopModel:
         order = ranks.agree(order)
         if order == ADD:
             self._add(ranks.share(change, self._live()), {})
-        elif order == TAKE_BACK:
+        elif order == ROLL_BACK:
             self._go_back()
         elif order == REPLACE:
             self.put(change)
@@ -412,10 +412,10 @@ class LoopModel:
         elif not self.ended:
             self.put(state)
 
-    def take_back(self) -> None:
+    def roll_back(self) -> None:
         """Restore the model before the last change, between steps, to the bit; work since then is lost."""
         if self.ranks is not None:
-            self._order = TAKE_BACK, None
+            self._order = ROLL_BACK, None
         elif not self.ended:
             self._go_back()
 

@@ -1,7 +1,7 @@
 """Sparse updates beside a training loop: entries of its own work, and entries of others.
 
 Owns a second copy of the trained parameters, with the sum of all entries. The loop's model is copied between two steps, and
-changes by entries are added to it between two later steps, so the work in between stays. The common model is base plus sum, as
+changes by entries are added to it between two later steps, so the work in between stays. The shared model is base plus sum, as
 everywhere; it is tested and saved. Must never hold the lock while it waits for the loop.
 """
 
@@ -60,7 +60,7 @@ class LoopSum:
         self.code = self._model.code.name
         self.agreed = agreed_digest(schema, self.code.encode(), self._model.live, base)
         self.restored = False
-        self._lock = threading.Lock()  # of the sum: the loop may ask for the common model at any time
+        self._lock = threading.Lock()  # of the sum: the loop may ask for the shared model at any time
         self._steps = _LoopSteps(loop, self._model, loss, self._lock, allows)
         scope = scope_of(settings.swarm, self.agreed)
         self._learner = SparseLearner(self._model, self._steps, scope, blobs, beat, compare=self._steps.compare)
@@ -89,7 +89,7 @@ class LoopSum:
 
     @property
     def alone(self) -> bool:
-        """Tell whether all entries are this node's."""
+        """Return True if all entries are this node's."""
         return {*map(author_of, self._model.counts)} <= {author_of(self._model.log)}
 
     @property
@@ -98,21 +98,21 @@ class LoopSum:
         return self._steps.home
 
     def common(self) -> State:
-        """Return copies of the common model's parameters."""
+        """Return copies of the shared model's parameters."""
         with self._lock:
             return _parts(self._model, self._model.common())
 
     def newest(self, fresh_s: float = 0.0) -> State | None:
-        """Return the common model; None if the loop's own is better: no other node has entries, or much was learned since."""
+        """Return the shared model; None if the loop's own is better: no other node has entries, or much was learned since."""
         return None if self.alone or self._steps.is_old(fresh_s) else self.common()
 
     def best(self) -> State:
-        """Return the common model, or else the loop's own when it was copied last."""
+        """Return the shared model, or else the loop's own when it was copied last."""
         newest = self.newest()
         if newest is not None:
             return newest
         with self._lock:
-            return _parts(self._model, self._model.working)
+            return _parts(self._model, self._model.local)
 
     def close(self) -> None:
         """Stop watching optimizers, after the loop's end. Must not be called during an optimizer step."""
@@ -159,7 +159,7 @@ class _FoundOptimizer:
 
 
 class _LoopSteps:
-    """Adapter of the loop for `SparseLearner`: it makes the local steps of the sum's working model."""
+    """Adapter of the loop for `SparseLearner`: it makes the local steps of the sum's local model."""
 
     def __init__(
         self,
@@ -180,13 +180,13 @@ class _LoopSteps:
         self._allows = allows
         if allows is not None:  # the moments may have steps beyond the budget
             self.optimizer.close()
-        self._seen = model.working.clone()  # the part of the working model that the loop has
+        self._seen = model.local.clone()  # the part of the local model that the loop has
         self._round = 0  # steps between the last two copies
         self._copied_at = -math.inf
         self._diverged = False
 
     def is_old(self, fresh_s: float) -> bool:
-        """Tell whether the loop has gone on for more than two rounds, and for `fresh_s`, since its model was copied."""
+        """Return True if the loop has gone on for more than two rounds, and for `fresh_s`, since its model was copied."""
         return self.loop.steps - self.steps > 2 * self._round and time.monotonic() - self._copied_at >= fresh_s
 
     def learn(self, steps: int, age: int) -> float:
@@ -206,20 +206,20 @@ class _LoopSteps:
         self._round = made - self.steps
         self.steps = made
         self._copied_at = time.monotonic()
-        rest = self._sparse.working - self._seen if self.loop.halves else 0.0
+        rest = self._sparse.local - self._seen if self.loop.halves else 0.0
         self._seen = torch.cat([state[name].reshape(-1) for name in self._sparse.live])
-        torch.add(self._seen, rest, out=self._sparse.working)
+        torch.add(self._seen, rest, out=self._sparse.local)
         return loss if math.isfinite(loss) else 0.0  # the model is checked for NaN anyway
 
     def give_up_round(self) -> None:
-        """Have the loop get the common model: its own isn't finite."""
+        """Have the loop get the shared model: its own isn't finite."""
         self._diverged = not self.loop.ended  # a loop's end also ends a round without a loss
 
     def compare(self, common: Tensor) -> Comparison:
-        """Compare the working model with `common` by their outputs for some inputs: the loop's loss function isn't known."""
+        """Compare the local model with `common` by their outputs for some inputs: the loop's loss function isn't known."""
         if self._allows is not None:  # peers would notice what the inputs have decided
             return Comparison(0.0)
-        states = [_parts(self._sparse, values) for values in (self._sparse.base, self._sparse.working, common)]
+        states = [_parts(self._sparse, values) for values in (self._sparse.base, self._sparse.local, common)]
         self._lock.release()
         try:
             twin = self.loop.between_steps(self.loop.twin)
@@ -227,30 +227,30 @@ class _LoopSteps:
                 return Comparison(0.0)
             untrained, own, other = (_flat(twin(state)) for state in states)
         except Exception:  # a copy of a user's model may not work by itself
-            log.debug("the common model can't be compared with the loop's", exc_info=True)
+            log.debug("the shared model can't be compared with the loop's", exc_info=True)
             return Comparison(0.0)
         finally:
             self._lock.acquire()
         return Comparison(HALF * float((other - own).norm() / (untrained - own).norm().clamp(min=1e-9)) ** 2)
 
     def has_seen(self) -> None:
-        """Note that the loop has the working model."""
+        """Note that the loop has the local model."""
         self._seen = self._as_the_loop_holds_it()
 
     def _as_the_loop_holds_it(self) -> Tensor:
-        """Copy the working model, rounded to the loop's precision. The rest stays in the working model until it adds up."""
+        """Copy the local model, rounded to the loop's precision. The rest stays in the local model until it adds up."""
         halves = self.loop.halves
         return torch.cat([value.to(halves.get(name)).float().reshape(-1) for name, value in self._sparse.live.items()])
 
     def give(self) -> None:
         """Add the changes by entries since the last copy to the loop's model."""
-        working = self._as_the_loop_holds_it()
+        local = self._as_the_loop_holds_it()
         if self._diverged and not self.loop.ended:  # the loop's end gives up a round, too
-            whole = _parts(self._sparse, working)
+            whole = _parts(self._sparse, local)
             self._between_steps(lambda: self.loop.replace(whole))
-            say("your model isn't finite any more; it continues from the swarm's common model")
-        elif not torch.equal(working, self._seen):
-            change = _parts(self._sparse, working - self._seen)
+            say("your model isn't finite any more; it continues from the swarm's shared model")
+        elif not torch.equal(local, self._seen):
+            change = _parts(self._sparse, local - self._seen)
             self._between_steps(lambda: self.loop.add(change, {}))
             self.loop.keep()
         else:

@@ -3,7 +3,7 @@
 Owns the copy of the loop's model that peers get, and the way of their work into the loop. Models are merged here, as in our own
 training process, and the difference is added to the loop's model between two steps, so that its work in between stays. A
 difference much larger than the model itself isn't tried: a few steps on the result would spoil an optimizer's momentum for good.
-If the next losses are much worse, the difference is taken back. Tests are the loop's; so is its optimizer.
+If the next losses are much worse, the difference is rolled back. Tests are the loop's; so is its optimizer.
 
 Idea: asynchronous SGD with stale differences (Recht et al. 2011, Hogwild); elastic averaging (Zhang et al. 2015).
 """
@@ -34,7 +34,7 @@ from p2pnode.protocols.encoding.tensors import Model, Schema, State
 from p2pnode.protocols.merging import rule_named
 from p2pnode.protocols.merging.base import MergeRule
 from p2pnode.protocols.merging.merger import Kept, Merger, fitted, unmatched
-from p2pnode.storage.directory import FIRST_FILE, FOUNDERS_FILE
+from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, SWARM_WEIGHTS_FILE
 from p2pnode.tasks.classes import names_in_config
 from p2pnode.tasks.running_statistics import measured_layers
 from p2pnode.training.messages import (
@@ -82,7 +82,7 @@ log = logging.getLogger(__name__)
 class LoopTrainer:
     """Trainer's end of `connection`, for the model of `loop`, which is `first` now. `samples`: number of training samples.
 
-    `resume`: go on from the model in the node's folder. `resumed`: that model, if there is one, and `steps`, its steps, which the
+    `resume`: go on from the model in the node's directory. `resumed`: that model, if there is one, and `steps`, its steps, which the
     loop is to take over. `began`: done after the first answer to the node, or its failure. `known`: the model that peers know.
     `test`: the loop's last measurements, by name. `on_alone`: called when nothing was merged for long. `on_merge`: called after
     the work of peers came into the model, with whether it stayed. `resumed_at`: when `resumed` was saved, in Unix seconds.
@@ -142,7 +142,7 @@ class LoopTrainer:
             return
         finally:
             self._begin(ConfigError("another training loop has that node, or it has just ended; name another data_dir."))
-            _settle(self.restored, ConfigError("the node has ended while it was starting; node.log in its data folder says why."))
+            _settle(self.restored, ConfigError("the node has ended while it was starting; node.log in its data directory says why."))
 
     def _answer(self, request: Request[Any]) -> Any:
         """Answer a request, and turn every error into a sentence."""
@@ -184,7 +184,7 @@ class LoopTrainer:
                 raise ConfigError("your own loop trains this model, so it has to fit it too; leave --for-me out")
             case SaveModel(path, metadata):
                 return write_model(self._for_people(), path, {**metadata, "steps": str(self.steps), "partial": "yes"})
-        raise ConfigError("a loop of your own exchanges models or sparse updates; set protocol to one of these")
+        raise ConfigError("a custom training loop exchanges models or sparse updates; set mode to one of these")
 
     def newest(self, fresh_s: float = 0.0) -> State | None:
         """Return the last merged model, or the common one. None if it is two rounds behind and older than `fresh_s`."""
@@ -216,25 +216,25 @@ class LoopTrainer:
     def _start(self, request: Start) -> Ready:
         """Go on from the model of an earlier loop."""
         settings = request.settings
-        if settings.protocol == "auto":
+        if settings.mode == "auto":
             is_float32 = all(spec.dtype == torch.float32 for spec in self._schema.tensors)
             suits = is_float32 and not any(value.is_complex() for value in self._loop.model.parameters())
-            settings = replace(settings, protocol="sparse" if suits and not measured_layers(self._loop.model) else "models")
+            settings = replace(settings, mode="sparse" if suits and not measured_layers(self._loop.model) else "models")
         self._blobs = request.blobs
-        self._encoding = encoding_named(settled(settings.encoding, settings.protocol))
+        self._encoding = encoding_named(settled(settings.encoding, settings.mode))
         if request.is_private not in (None, self._counter is not None):
-            raise ConfigError("one loop of this node is private, and another isn't; take a new data folder.")
+            raise ConfigError("one loop of this node is private, and another isn't; take a new data directory.")
         self._settings = settings
         self._budget = LoopBudget(self._counter, self._loop, settings, self._blobs.parent)
         with suppress(OSError):
             file = request.last[0] if request.last else settings.resume
             self.resumed_at = file.stat().st_mtime if file else None
-        founders = read_first(self._blobs.parent / FOUNDERS_FILE, self._schema)
-        if settings.protocol != "models":
-            return self._start_sum(settings, founders)
+        creators = read_first(self._blobs.parent / SWARM_WEIGHTS_FILE, self._schema)
+        if settings.mode != "models":
+            return self._start_sum(settings, creators)
         if settings.is_invited and self.resumed_at is None:
-            self.resumed = founders if self._resume else None
-            write_first(self._blobs.parent, self._loop.model, self._schema, founders or self.known)
+            self.resumed = creators if self._resume else None
+            write_first(self._blobs.parent, self._loop.model, self._schema, creators or self.known)
         try:
             if not self._resume:
                 self.steps = request.last[1] if request.last else CheckpointFile(settings.resume).steps if settings.resume else 0
@@ -254,22 +254,22 @@ class LoopTrainer:
             if self.resumed is not None:
                 tensors.check(self._schema, self.resumed)
         except tensors.ModelError:
-            folder = self._blobs.parent
-            raise ConfigError(f"the model that {folder} holds has other layers than yours; name another data_dir.") from None
+            directory = self._blobs.parent
+            raise ConfigError(f"the model that {directory} holds has other layers than yours; name another data_dir.") from None
         self.offered = OfferedModel(self._schema, self._encoding, self._blobs, self.resumed or self.known)
         self._note(self.resumed or self.known, self.steps)
         return self._ready(with_encoding(self._schema.digest, self._encoding.name))
 
-    def _start_sum(self, settings: TrainerSettings, founders: State | None) -> Ready:
+    def _start_sum(self, settings: TrainerSettings, creators: State | None) -> Ready:
         """Begin with the swarm's first model; later work comes as entries."""
-        if settings.protocol != "sparse":
-            raise ConfigError("a loop of your own exchanges models or sparse updates; set protocol to one of these.")
-        folder = self._blobs.parent
+        if settings.mode != "sparse":
+            raise ConfigError("a custom training loop exchanges models or sparse updates; set mode to one of these.")
+        directory = self._blobs.parent
         beat = self._connection.heartbeat.beat
-        kept = read_first(folder / FIRST_FILE, self._schema)  # a later loop may begin with other weights
-        if kept is None and settings.resume is not None and (folder / FIRST_FILE).exists():
-            raise ConfigError(f"the model that {folder} holds has other layers than yours; name another data_dir.")
-        first = founders or kept or self.known
+        kept = read_first(directory / INITIAL_WEIGHTS_FILE, self._schema)  # a later loop may begin with other weights
+        if kept is None and settings.resume is not None and (directory / INITIAL_WEIGHTS_FILE).exists():
+            raise ConfigError(f"the model that {directory} holds has other layers than yours; name another data_dir.")
+        first = creators or kept or self.known
         self.offered = OfferedModel(self._schema, self._encoding, self._blobs, first)
         self._saved = None if settings.resume is None else CheckpointFile(settings.resume)
         self.steps = self._loop.steps = self._saved.steps if self._saved else 0
@@ -284,7 +284,7 @@ class LoopTrainer:
             beat,
             self._budget.allows if self._counter else None,
         )
-        write_first(folder, self._loop.model, self._schema, first)
+        write_first(directory, self._loop.model, self._schema, first)
         self._sum = made
         if self._saved is not None and self._saved.state.get("sum") != made.agreed.hex():  # it began with other weights
             self.resumed_at = None
@@ -297,7 +297,7 @@ class LoopTrainer:
         return Ready(
             agreed, offered.size, self._encoding.size_max(schema), sum(spec.numel for spec in schema.tensors), self._samples, 1,
             str(self._loop.device), offered.tree.digest, offered.tree.levels[0], self.steps, code,
-            outline=(*schema.outline, f"{ENTRIES} {code}") if code else schema.outline, protocol=self._settings.protocol,
+            outline=(*schema.outline, f"{ENTRIES} {code}") if code else schema.outline, mode=self._settings.mode,
             classes=() if self._counter else names_in_config(self._loop.model), spent=self._budget.spent(),
         )  # fmt: skip
 
@@ -317,7 +317,7 @@ class LoopTrainer:
         return result
 
     def _take_up(self, entries: LoopSum) -> None:
-        """Have the loop go on from the common model, or, if no other node has entries in it, from its own last one."""
+        """Have the loop go on from the shared model, or, if no other node has entries in it, from its own last one."""
         saved = self._saved
         self.resumed = entries.common()
         if saved is not None and saved.fits(self._schema, "model"):
@@ -443,10 +443,10 @@ class LoopTrainer:
             return math.nan, math.nan  # too late
         return (0.0, 0.0) if math.isnan(before) or self._counter else (after, before)
 
-    def take_back(self) -> None:
+    def roll_back(self) -> None:
         """See `ModelHost`."""
         if self._is_added:
-            self._loop.between_steps(self._loop.take_back)
+            self._loop.between_steps(self._loop.roll_back)
             self._unsaid = False
 
     def keep(self) -> None:

@@ -26,7 +26,7 @@ Masters = list[tuple[str, Tensor]]  # a parameter's name, and a view of a copy i
 def find_masters(model: nn.Module, live: State) -> Masters:
     """Return the copies that optimizers of this process keep of `live`, the trained parameters of `model` by name.
 
-    Takes some 0.1 s, since it looks at all objects of the process.
+    Takes about 0.1 s, since it looks at all objects of the process.
     """
     kinds: list[type] = [Optimizer]
     for kind in kinds:
@@ -48,7 +48,7 @@ def find_masters(model: nn.Module, live: State) -> Masters:
 
 
 def are_current(masters: Masters, live: State) -> bool:
-    """Tell whether the copies still have the model's values."""
+    """Return True if the copies still have the model's values."""
     return all(torch.equal(copy.to(live[name]), live[name]) for name, copy in masters)
 
 

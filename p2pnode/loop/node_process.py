@@ -1,4 +1,4 @@
-"""Node of a training loop, as the loop sees it: a process that it starts, or the daemon that already runs in the folder.
+"""Node of a training loop, as the loop sees it: a process that it starts, or the daemon that already runs in the directory.
 
 Owns that process, and the socket by which the two find each other.
 """
@@ -19,11 +19,11 @@ from p2pnode.config.privacy import private_of
 from p2pnode.errors import ConfigError, ControlError, NotRunning
 from p2pnode.loop.loop_model import say
 from p2pnode.monitoring.client import ask
-from p2pnode.storage.directory import prepare_folder, socket_address
-from p2pnode.training.attached import LOOP_SOCKET, OWN_LOOP
+from p2pnode.storage.directory import prepare_directory, socket_address
+from p2pnode.training.attached import LOOP_SOCKET, CUSTOM_LOOP
 from p2pnode.training.child import interpreter, our_environment
 
-LOG_FILE = "node.log"  # in the data folder: the node's log
+LOG_FILE = "node.log"  # in the data directory: the node's log
 LAST_WORDS = "p2pnode: "  # begins the line in which a command reports its failure
 STOP_S_MAX = 60.0
 
@@ -31,41 +31,41 @@ STOP_S_MAX = 60.0
 class NodeProcess:
     """Node beside a loop. `socket`: connected to the node."""
 
-    def __init__(self, folder: Path, swarm: str, invitation: str | None, config: Mapping[str, object]) -> None:
-        """Connect to the folder's daemon, or start a node. Raises ConfigError."""
-        self._folder = folder
+    def __init__(self, directory: Path, swarm: str, invitation: str | None, config: Mapping[str, object]) -> None:
+        """Connect to the directory's daemon, or start a node. Raises ConfigError."""
+        self._directory = directory
         self._process = None
         try:
-            prepare_folder(folder)
-            if (running := _connected(folder)) is not None:
+            prepare_directory(directory)
+            if (running := _connected(directory)) is not None:
                 self.socket = running
                 if any(key.startswith("private") for key in config):
                     running.close()
-                    raise ConfigError(f"a daemon runs in {folder}, with its own settings; set private there, not in join.")
+                    raise ConfigError(f"a daemon runs in {directory}, with its own settings; set private there, not in join.")
                 return
             with _streams_open():
                 self.socket, theirs = socket.socketpair()
-            with theirs, (folder / LOG_FILE).open("ab") as log_file:
+            with theirs, (directory / LOG_FILE).open("ab") as log_file:
                 self._logged = log_file.tell()  # by earlier nodes
                 self._process = subprocess.Popen(
-                    _command(folder, theirs.fileno(), swarm, invitation, config),
+                    _command(directory, theirs.fileno(), swarm, invitation, config),
                     stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log_file, pass_fds=[theirs.fileno()],
                     env=our_environment() | ({} if invitation is None else {"P2PNODE_JOIN": invitation}),  # arguments are public
                     start_new_session=True,
                 )  # fmt: skip
         except OSError as error:
-            raise ConfigError(f"the node can't be started in {folder}: {error}; choose another data_dir.") from None
+            raise ConfigError(f"the node can't be started in {directory}: {error}; choose another data_dir.") from None
 
     def wait_until_ready(self, began: Future[None], swarm: str) -> None:
         """Wait until the node takes part. `began`: done when it knows our model. Raises ConfigError with the node's sentence."""
         if self._process is None:
             try:
-                its_swarm = ask(self._folder, {"do": "status"})["swarm"]
+                its_swarm = ask(self._directory, {"do": "status"})["swarm"]
             except TimeoutError as error:  # a suspended daemon still takes connections
                 raise ConfigError(f"{error}.") from None
             began.result()
             if swarm not in ("default", its_swarm):
-                raise ConfigError(f"the daemon that runs in {self._folder} is in swarm '{its_swarm}', not '{swarm}'.")
+                raise ConfigError(f"the daemon that runs in {self._directory} is in swarm '{its_swarm}', not '{swarm}'.")
             return
         assert self._process.stdout is not None, "it was piped"
         said = b""
@@ -78,23 +78,23 @@ class NodeProcess:
         raise ConfigError(self._last_words())
 
     def _last_words(self) -> str:
-        """Return why the node has ended. Another node that holds the folder may write to the same log."""
-        lines = (self._folder / LOG_FILE).read_bytes()[self._logged :].decode("utf-8", "replace").splitlines()
+        """Return why the node has ended. Another node that holds the directory may write to the same log."""
+        lines = (self._directory / LOG_FILE).read_bytes()[self._logged :].decode("utf-8", "replace").splitlines()
         said = [line.removeprefix(LAST_WORDS) for line in lines if line.startswith(LAST_WORDS)]
         return (said or lines or ["no reason given"])[-1]
 
     def on_end(self) -> None:
         """Say that the node has hung up, though the loop goes on."""
         if self._process is None:
-            say(f"the daemon in {self._folder} has ended; your loop goes on alone")
+            say(f"the daemon in {self._directory} has ended; your loop goes on alone")
         else:
-            say(f"the node has ended, and {self._folder / LOG_FILE} says why; your loop goes on alone")
+            say(f"the node has ended, and {self._directory / LOG_FILE} says why; your loop goes on alone")
 
     def part(self) -> None:
         """Have the last model saved. A node that we started ends; it saves and says goodbye first."""
         if self._process is None:
             with suppress(NotRunning, ControlError, TimeoutError):
-                ask(self._folder, {"do": "checkpoint"}, STOP_S_MAX)
+                ask(self._directory, {"do": "checkpoint"}, STOP_S_MAX)
             return
         self._process.terminate()
         self._end(self._process)
@@ -132,11 +132,11 @@ def _streams_open() -> Iterator[None]:
         yield
 
 
-def _connected(folder: Path) -> socket.socket | None:
-    """Return a connection to the node that waits for a loop in `folder`; None if there is none."""
+def _connected(directory: Path) -> socket.socket | None:
+    """Return a connection to the node that waits for a loop in `directory`; None if there is none."""
     found = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
-        with socket_address(folder, LOOP_SOCKET) as address:
+        with socket_address(directory, LOOP_SOCKET) as address:
             found.connect(address)
     except (FileNotFoundError, ConnectionRefusedError):
         found.close()
@@ -144,9 +144,9 @@ def _connected(folder: Path) -> socket.socket | None:
     return found
 
 
-def _command(folder: Path, fd: int, swarm: str, invitation: str | None, config: Mapping[str, object]) -> list[str]:
+def _command(directory: Path, fd: int, swarm: str, invitation: str | None, config: Mapping[str, object]) -> list[str]:
     command = [interpreter(), "-P", "-m", "p2pnode", "run", "--json", "--until-stdin-closes", "--loop-fd", str(fd)]
-    command += ["--data-dir", str(folder), "--task", OWN_LOOP]
+    command += ["--data-dir", str(directory), "--task", CUSTOM_LOOP]
     if invitation is None and swarm != "default":
         command += ["--swarm", swarm]
     for key, value in config.items():

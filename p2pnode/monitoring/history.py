@@ -1,4 +1,4 @@
-"""Writes a node's history: `metrics.jsonl` in its data folder, one JSON object a line (docs/watching.md has the keys).
+"""Writes a node's history: `metrics.jsonl` in its data directory, one JSON object a line (docs/watching.md has the keys).
 
 Owns the three files of a history and their bounds. `metrics.jsonl` has the newest lines; once it is full it becomes
 `metrics.1.jsonl`, and its predecessor is thinned out into `metrics.2.jsonl`, which begins with the node's first days however long
@@ -22,20 +22,20 @@ from p2pnode.storage.durable import write_whole
 NEWEST = "metrics.jsonl"
 FULL = "metrics.1.jsonl"
 THINNED = "metrics.2.jsonl"
-FILE_BYTES_MAX = 4 << 20  # each: some 12,000 lines, half a day of a node that merges every two seconds
+FILE_BYTES_MAX = 4 << 20  # each: about 12,000 lines, half a day of a node that merges every two seconds
 LINE_BYTES_MAX = 64 << 10  # an ordinary line has a few hundred
 LASTING = (b'"event": "start"', b'"event": "test"')  # what curves are made of
 
 
-def append(folder: Path, rows: Iterable[Mapping[str, Any]]) -> None:
+def append(directory: Path, rows: Iterable[Mapping[str, Any]]) -> None:
     """Append `rows`. Values that are None or no finite number are left out. Raises OSError."""
     lines = b"".join(json.dumps(_known(row), ensure_ascii=False).encode() + b"\n" for row in rows)
-    with (folder / NEWEST).open("a+b") as file:
+    with (directory / NEWEST).open("a+b") as file:
         _remove_cut_line(file)
         file.write(lines)
         full = file.tell() >= FILE_BYTES_MAX
     if full:
-        _rotate(folder)
+        _rotate(directory)
 
 
 def _known(row: Mapping[str, Any]) -> dict[str, Any]:
@@ -55,15 +55,15 @@ def _remove_cut_line(file: IO[bytes]) -> None:
     file.seek(file.truncate(start + file.read().rfind(b"\n") + 1))
 
 
-def _rotate(folder: Path) -> None:
-    full = folder / FULL
-    thinned = folder / THINNED
+def _rotate(directory: Path) -> None:
+    full = directory / FULL
+    thinned = directory / THINNED
     if full.exists():
         old = thinned.read_bytes().splitlines(True) if thinned.exists() else []
         lines = full.read_bytes().splitlines(True)
         if old[-1:] != lines[-1:]:  # else a kill came between the next two steps, and all of it is there already
             write_whole(thinned, _thin_out(old + lines))
-    (folder / NEWEST).replace(full)
+    (directory / NEWEST).replace(full)
 
 
 def _thin_out(lines: list[bytes]) -> list[bytes]:
@@ -85,10 +85,10 @@ Row = dict[str, Any]
 
 
 class Reader:
-    """Follows the history in a data folder: `new()` gives all rows first, later those that have come since, oldest first."""
+    """Follows the history in a data directory: `new()` gives all rows first, later those that have come since, oldest first."""
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
         self._read: dict[int, int] = {}  # bytes read of each file, by inode, since a full file gets another name
 
     def new(self) -> list[Row]:
@@ -97,7 +97,7 @@ class Reader:
         self._read = {}
         rows: list[Row] = []
         for name in (FULL, NEWEST) if before else (THINNED, FULL, NEWEST):
-            with suppress(FileNotFoundError), (self._folder / name).open("rb") as file:
+            with suppress(FileNotFoundError), (self._directory / name).open("rb") as file:
                 found = os.fstat(file.fileno())
                 if found.st_ino not in self._read:  # else it was renamed just now
                     start = before.get(found.st_ino, 0)
@@ -109,9 +109,9 @@ class Reader:
         return rows
 
 
-def read(folder: Path, since: float = 0.0) -> list[Row]:
-    """Return the rows in a data folder that are younger than `since` (Unix seconds), oldest first."""
-    return [row for row in Reader(folder).new() if row["time"] > since]
+def read(directory: Path, since: float = 0.0) -> list[Row]:
+    """Return the rows in a data directory that are younger than `since` (Unix seconds), oldest first."""
+    return [row for row in Reader(directory).new() if row["time"] > since]
 
 
 def _row(line: bytes) -> Row | None:
@@ -125,7 +125,7 @@ def _row(line: bytes) -> Row | None:
 # --- curves ------------------------------------------------------------------------------------------------------------
 # Makes curves of histories: a figure of one or many nodes against steps, time or bytes.
 #
-# Owns which figures can be drawn, and the sum of counts that begin anew with each start of a node. Draws nothing.
+# Owns which figures can be drawn, and the sum of counts that begin again with each start of a node. Draws nothing.
 
 
 AXES = {"steps": "local steps", "time": "minutes", "bytes": "megabytes sent and received"}
@@ -151,36 +151,36 @@ class Curve:
     alone: bool = False
 
 
-def folders_with(names: Iterable[str], given: Iterable[Path], refusal: str) -> list[Path]:
-    """Return the folders among `given` that have one of the files `names`, or else those inside them.
+def directories_with(names: Iterable[str], given: Iterable[Path], refusal: str) -> list[Path]:
+    """Return the directories among `given` that have one of the files `names`, or else those inside them.
 
-    Raises ConfigError, the folder's name and `refusal`, for a folder without any.
+    Raises ConfigError, the directory's name and `refusal`, for a directory without any.
     """
 
-    def has_one(folder: Path) -> bool:
-        return any((folder / name).exists() for name in names)
+    def has_one(directory: Path) -> bool:
+        return any((directory / name).exists() for name in names)
 
     found: list[Path] = []
-    for folder in given:
-        some = [folder] if has_one(folder) else sorted(filter(has_one, folder.glob("*/")))
+    for directory in given:
+        some = [directory] if has_one(directory) else sorted(filter(has_one, directory.glob("*/")))
         if not some:
-            raise ConfigError(f"{folder} {refusal}")
+            raise ConfigError(f"{directory} {refusal}")
         found += some
     return found
 
 
-def with_history(folders: Iterable[Path]) -> list[Path]:
-    """Return the data folders among `folders` and inside them. Raises ConfigError for a folder without any history."""
-    refusal = "has no history; give the data folder of a node, or a folder of such folders"
-    return folders_with((NEWEST, FULL, THINNED), folders, refusal)
+def with_history(directories: Iterable[Path]) -> list[Path]:
+    """Return the data directories among `directories` and inside them. Raises ConfigError for a directory without any history."""
+    refusal = "has no history; give the data directory of a node, or a directory of such directories"
+    return directories_with((NEWEST, FULL, THINNED), directories, refusal)
 
 
-def curves(folders: Iterable[Path], metric: str | None, against: str) -> tuple[str, list[Curve]]:
+def curves(directories: Iterable[Path], metric: str | None, against: str) -> tuple[str, list[Curve]]:
     """Return the name of the metric, and a curve for each node. `metric`: None is the task's, or the test loss if it has none.
 
     Raises ConfigError when no history has this metric.
     """
-    histories = [[row for row in read(folder) if row["event"] in ("start", "test")] for folder in folders]
+    histories = [[row for row in read(directory) if row["event"] in ("start", "test")] for directory in directories]
     known = dict.fromkeys(name for rows in histories for row in rows for name in row.get("metrics", {}))
     known |= dict.fromkeys(name for name in FIGURES if any(name in row for rows in histories for row in rows))
     if not known:
@@ -214,7 +214,7 @@ def _places(rows: Sequence[Row], against: str) -> list[float]:
     before = 0
     last = 0
     for count in map(moved, rows):
-        # counts begin anew with each start
+        # counts begin again with each start
         before = before + (last if count < last else 0)
         last = count
         places.append((before + count) / 1e6)

@@ -29,7 +29,7 @@ log = logging.getLogger(__name__)
 
 
 def _is_ours(record: logging.LogRecord) -> bool:
-    """Tell whether an error is this program's. Others aren't logged: malformed requests, a traceback each, would fill disks."""
+    """Return True if an error is this program's. Others aren't logged: malformed requests, a traceback each, would fill disks."""
     return not (record.exc_info and isinstance(record.exc_info[1], HttpProcessingError))
 
 
@@ -37,7 +37,7 @@ log.addFilter(_is_ours)
 
 
 def names_this_machine(header: str, host: str) -> bool:
-    """Tell whether a request's `Host` header names the server at `host`. A page elsewhere can make any other name lead here."""
+    """Return True if a request's `Host` header names the server at `host`. A page elsewhere can make any other name lead here."""
     name = urlsplit(f"//{header}").hostname or ""  # in lower case
     try:
         ipaddress.ip_address(name)  # DNS can lead a name elsewhere, but no address

@@ -80,7 +80,7 @@ class Pacer:
         return max(0.0, self._paid_until - now)
 
     def refund(self, size: int) -> None:
-        """Take back `size` bytes that were booked or spent."""
+        """Roll back `size` bytes that were booked or spent."""
         self._paid_until -= size / self.rate
 
 
@@ -191,7 +191,7 @@ class TransportLimits:
     pending_connections_max: int = 64  # inbound connections without a link, handshakes included; a new one evicts the oldest
     pending_s_min: float = 1.0  # no eviction before this age (a handshake takes 0.3 s), but for an address that had a link before
     pending_bytes_max: int = 256 * 1024  # read from a pending connection; handshake, identify, pings and a hello need 5 KiB
-    handshake_s_max: float = 10.0  # from TCP to Noise and Yamux, whoever dialled
+    handshake_s_max: float = 10.0  # from TCP to Noise and Yamux, whoever dialed
     link_setup_s_max: float = 10.0  # from Yamux to a link; a connection without one is closed then
     address_connections_max: int = 16  # inbound, from one IPv4 address or IPv6 /64: a household or lab behind one NAT
     subnet_connections_max: int = 32  # inbound, from one IPv4 /24 or IPv6 /48: half of `pending_connections_max`
@@ -243,12 +243,12 @@ TransportEvent = PeerUp | PeerDown | IdentityShared | DialFailed | Frame | Reach
 OnEvent = Callable[[TransportEvent], None]
 
 ALREADY_CONNECTED = "already connected"
-ALREADY_DIALLING = "already dialling"
+ALREADY_DIALING = "already dialing"
 LOOPBACK = ("/ip4/127.", "/ip6/::1/")  # at the beginning of an address: of this machine
 OURSELVES = "that is ourselves"
 NO_ANSWER = "no answer in time"
 NO_SUCH_NAME = "the name in its address can't be resolved here; check DNS and /etc/hosts, or have it announce an IP address"
-OWN_ADDRESS = "its address is this node's own address too, as in containers; set `announce` on its machine, and join anew"
+OWN_ADDRESS = "its address is this node's own address too, as in containers; set `announce` on its machine, and join again"
 HUNG_UP = "the peer hung up"
 LINK_REFUSED = "the peer refused the link"
 NOT_LET_IN = "the peer doesn't let us in"
@@ -273,16 +273,16 @@ class Gate(Protocol):
         """Part of our protocols' names: non-members, who don't know it, can't ask for them. '' in an open swarm."""
 
     def allows(self, peer: PeerId) -> bool:
-        """Tell whether `peer` may ask for a link at all. False for banned peers."""
+        """Return True if `peer` may ask for a link at all. False for banned peers."""
 
     def credentials(self, peer: PeerId) -> bytes:
-        """Return the proof of our membership for `peer`, which we dialled; at most GATE_BYTES_MAX."""
+        """Return the proof of our membership for `peer`, which we dialed; at most GATE_BYTES_MAX."""
 
     def verify(self, peer: PeerId, credentials: bytes) -> bytes | None:
-        """Check the credentials of `peer`, which dialled us. Returns our reply (GATE_BYTES_MAX at most); None: refused."""
+        """Check the credentials of `peer`, which dialed us. Returns our reply (GATE_BYTES_MAX at most); None: refused."""
 
     def verify_reply(self, peer: PeerId, reply: bytes) -> str:
-        """Check the reply of `peer`, which we dialled and which admitted us. Returns why it is no member; '' when it is one."""
+        """Check the reply of `peer`, which we dialed and which admitted us. Returns why it is no member; '' when it is one."""
 
 
 class OpenGate:
@@ -311,8 +311,8 @@ class Transport(ABC):
     """Opens links to peers and carries frames. Call all methods in the thread of the asyncio loop that `start` ran in.
 
     Events come in that thread too. For each peer, `PeerUp` and `PeerDown` strictly alternate, and a `Frame` comes only between
-    them. Every `dial` ends in one `DialFailed`, or in the `PeerUp` of a link to that peer, whichever side dialled it: when both
-    dial at the same time, the connection dialled by the lower peer id survives. After `stop` was called there are no more
+    them. Every `dial` ends in one `DialFailed`, or in the `PeerUp` of a link to that peer, whichever side dialed it: when both
+    dial at the same time, the connection dialed by the lower peer id survives. After `stop` was called there are no more
     events.
     """
 
@@ -344,7 +344,7 @@ class Transport(ABC):
 
     @abstractmethod
     def has_bulk_queued(self, peer: PeerId) -> bool:
-        """Tell whether bulk frames to `peer` are queued."""
+        """Return True if bulk frames to `peer` are queued."""
 
     def on_bulk_room(self, callback: Callable[[PeerId], None]) -> None:
         """Have `callback(peer)` called when a bulk queue that refused a frame is half empty again; never within `send`."""
@@ -365,7 +365,7 @@ class Transport(ABC):
 
     @property
     def local_addresses(self) -> tuple[str, ...]:
-        """Addresses for dials from the local network, looked up anew: interfaces come and go."""
+        """Addresses for dials from the local network, looked up again: interfaces come and go."""
         return self.addresses
 
     async def meet(self, rendezvous: bytes) -> tuple[str, ...]:
@@ -454,7 +454,7 @@ def why_no_dial(
     if plan.peer in links:
         return ALREADY_CONNECTED
     if plan.peer in dials:
-        return ALREADY_DIALLING
+        return ALREADY_DIALING
     return plan.reason if len(dials) < limits.dials_max else "too many dials at once"
 
 

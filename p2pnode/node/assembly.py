@@ -1,6 +1,6 @@
 """Parts of a node, and the order in which they are made and started.
 
-Owns the order of starting: folder, training process and transport at once, then the core that needs all of them. Every started
+Owns the order of starting: directory, training process and transport at once, then the core that needs all of them. Every started
 part is on the caller's stack, so a failure half-way leaves nothing behind.
 """
 
@@ -27,7 +27,7 @@ from threading import Thread
 from typing import Any
 
 from p2pnode.config.config import DEFAULT_TRAINER, Config
-from p2pnode.config.invitation import AUTO, FOUNDED, OF_MODELS, Exchange
+from p2pnode.config.invitation import AUTO, CREATED, OF_MODELS, Exchange
 from p2pnode.config.multiaddr import EVERY_IPV6, network_ips, with_ipv6
 from p2pnode.config.privacy import coarse, few_samples
 from p2pnode.config.units import Rates, format_size
@@ -35,7 +35,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.monitoring.sinks.recorder import MetricsRecorder, NodeInfo
 from p2pnode.network.access import keyring
 from p2pnode.network.access.gate import WAITING, Access, OpenAccess
-from p2pnode.network.access.joining import join_or_found, settle, undo_join
+from p2pnode.network.access.joining import join_or_create, settle, undo_join
 from p2pnode.network.access.keyring import Keyring
 from p2pnode.network.dial_trace import ADDRESSES_MAX
 from p2pnode.network.discovery.runner import Discovery, NodeContext, StaticAddresses, sources_of
@@ -57,18 +57,18 @@ from p2pnode.protocols.encoding import with_encoding
 from p2pnode.protocols.encoding.outline import ENTRIES
 from p2pnode.protocols.ledger.mode import LedgerMode
 from p2pnode.protocols.membership.roster import Roster
-from p2pnode.protocols.modes import PROTOCOLS, settings_of
+from p2pnode.protocols.modes import LEARNING_MODES, settings_of
 from p2pnode.protocols.presence.budgets import BudgetSettings
 from p2pnode.protocols.presence.mode import PresenceSettings
 from p2pnode.protocols.wire.entries import SavedLedger
 from p2pnode.protocols.wire.identity import START_BITS, Identity, peer_text
 from p2pnode.storage.blobs import Blobs
 from p2pnode.storage.checkpoints import BestModel
-from p2pnode.storage.directory import FOUNDERS_FILE
+from p2pnode.storage.directory import SWARM_WEIGHTS_FILE
 from p2pnode.storage.store import STATE_FILE, Store
 from p2pnode.tasks.loading import place_and_name
 from p2pnode.training import program_named
-from p2pnode.training.attached import OWN_LOOP, AttachedLoop
+from p2pnode.training.attached import CUSTOM_LOOP, AttachedLoop
 from p2pnode.training.messages import Ready, Trainer, TrainerError, TrainerSettings, last_line
 from p2pnode.training.supervisor import TrainingProcess
 
@@ -87,12 +87,12 @@ class Overrides:
 
     transport: TransportFactory | None = None  # libp2p
     trainer: Callable[[TrainerSettings, Path], Trainer] | None = None  # a process with the config's program
-    beside: Callable[[], AbstractAsyncContextManager[Any]] | None = None  # entered once this node holds its data folder
+    beside: Callable[[], AbstractAsyncContextManager[Any]] | None = None  # entered once this node holds its data directory
 
 
 def _own_trainer(config: Config, task: str) -> Callable[[TrainerSettings, Path], Trainer]:
-    """Return the factory of the trainer for `task`. Raises ConfigError for a typo, before a swarm is founded for it."""
-    if task == OWN_LOOP:
+    """Return the factory of the trainer for `task`. Raises ConfigError for a typo, before a swarm is created for it."""
+    if task == CUSTOM_LOOP:
         return AttachedLoop
     if config.trainer == DEFAULT_TRAINER:
         place_and_name(task)
@@ -124,19 +124,19 @@ async def build_node(
     blobs = Blobs(config.data_dir / "blobs", config.bounds.fetch_bytes_max + config.bounds.carry_bytes_max)
     memory = await _recover(store, blobs, config)
     stack.callback(_empty_quietly, blobs)
-    former = keyring.load(store.folder)
-    waits_for_loops = task == OWN_LOOP and overrides.trainer is None  # between two loops nobody would add entries
-    access = join_or_found(config, store, OF_MODELS.protocol if waits_for_loops else FOUNDED)
+    former = keyring.load(store.directory)
+    waits_for_loops = task == CUSTOM_LOOP and overrides.trainer is None  # between two loops nobody would add entries
+    access = join_or_create(config, store, OF_MODELS.mode if waits_for_loops else CREATED)
     # from here on `undo_join` must follow a failure
     access_writer = _follow(access, records, driver) if isinstance(access, Access) else None
     _look_for_members(access, addresses, identity)
-    founds = isinstance(access, Access) and access.is_alone and access.exchange.protocol == FOUNDED
-    may_choose = founds and not waits_for_loops and config.protocol == AUTO  # its task may still choose another protocol
+    creates = isinstance(access, Access) and access.is_alone and access.exchange.mode == CREATED
+    may_choose = creates and not waits_for_loops and config.mode == AUTO  # its task may still choose another protocol
     config = _settled(config, access, store, former)
     info = NodeInfo(config.name or peer_text(identity.peer)[-8:], peer_text(identity.peer), config.swarm, config.data_dir)
-    make_trainer = partial(new_trainer, trainer_settings(config, task, store, may_choose=may_choose), blobs.folder)
-    fetch = partial(_fetch_first_weights, config, store, access if overrides.transport is None else None, former)
-    starting = asyncio.create_task(_start_trainer(make_trainer, fetch, stack, is_loop=task == OWN_LOOP))
+    make_trainer = partial(new_trainer, trainer_settings(config, task, store, may_choose=may_choose), blobs.directory)
+    fetch = partial(_fetch_initial_weights, config, store, access if overrides.transport is None else None, former)
+    starting = asyncio.create_task(_start_trainer(make_trainer, fetch, stack, is_loop=task == CUSTOM_LOOP))
     try:
         metrics = MetricsRecorder(config.metrics, info)
         stack.push_async_callback(metrics.stop)
@@ -148,12 +148,12 @@ async def build_node(
         stack.push_async_callback(transport.stop)  # before the count is saved for the last time
         memory = await asyncio.to_thread(verified, store, blobs, memory)  # while the training process starts
         trainer, ready, is_new = await starting
-        if may_choose and ready.protocol != FOUNDED:
-            config = _with_protocol(config, access, store, ready.protocol)
-        _check_trainer(config, ready, is_loop=task == OWN_LOOP)
+        if may_choose and ready.mode != CREATED:
+            config = _with_mode(config, access, store, ready.mode)
+        _check_trainer(config, ready, is_loop=task == CUSTOM_LOOP)
         scope = swarm_digest(config.swarm) + ready.schema_digest  # to which every signature is bound
-        load = partial(store.ledger.load, scope, replacing=is_new)  # no member has entries of other first weights
-        restored = await records.do(load) if not config.mode.with_models else None
+        load = partial(store.ledger.load, scope, replacing=is_new)  # no member has entries of other initial weights
+        restored = await records.do(load) if not config.mode_spec.with_models else None
     except BaseException as error:
         undo_join(store, former, access)
         raise _no_start(error) if isinstance(error, TrainerError) else error from None
@@ -165,11 +165,11 @@ async def build_node(
     sources = sources_of(NodeContext(config, identity.peer, access.rendezvous, transport, partial(records.do, store.peers)))
     discovery = Discovery({"join": addresses, **sources}, driver.add_addresses, driver.needs_peers, rng)
     memory = replace(memory, ledger=restored or memory.ledger)
-    core = _core(config, info, identity, store, access.roster, ready, transport, rng, memory, never_rests=task == OWN_LOOP)
+    core = _core(config, info, identity, store, access.roster, ready, transport, rng, memory, never_rests=task == CUSTOM_LOOP)
     ledger_jobs = _ledger_jobs(core, trainer, blobs, driver, restored, ready.steps)
     schema = ready.schema_digest.hex()
     checkpoints = CheckpointWriter(records, blobs, schema, driver.snapshot, lambda: core.memory(time.monotonic()), memory.carried)
-    best = BestModel(store.folder, ready.metric, lower_is_better=ready.lower_is_better, schema=schema)
+    best = BestModel(store.directory, ready.metric, lower_is_better=ready.lower_is_better, schema=schema)
     jobs = TrainingQueue(config, trainer, ready, blobs, checkpoints, driver.post_event, driver.snapshot, ledger_jobs, best)
     history = HistoryWriter(info, is_share=ready.is_share)
     stack.push_async_callback(history.write)
@@ -185,7 +185,7 @@ async def build_node(
 async def _start_trainer(
     make: Callable[[], Trainer], fetch: Callable[[], Awaitable[bool]], stack: AsyncExitStack, *, is_loop: bool
 ) -> tuple[Trainer, Ready, bool]:
-    """Start a trainer at the swarm's first weights, and tell whether they have just replaced the node's own.
+    """Start a trainer at the swarm's initial weights, and tell whether they have just replaced the node's own.
 
     A loop has written its own by now; a task writes them when it starts.
     """
@@ -199,22 +199,22 @@ async def _start_trainer(
     return trainer, ready, is_new
 
 
-async def _fetch_first_weights(config: Config, store: Store, access: Access | OpenAccess | None, former: Keyring | None) -> bool:
-    """Ask the member that invited this node for the swarm's first weights, until one has answered. Tell whether they differ."""
+async def _fetch_initial_weights(config: Config, store: Store, access: Access | OpenAccess | None, former: Keyring | None) -> bool:
+    """Ask the member that invited this node for the swarm's initial weights, until one has answered. Return True if they differ."""
     if not isinstance(access, Access):
         return False
     if former is None or former.swarm_id != access.keyring.swarm_id:
-        (store.folder / FOUNDERS_FILE).unlink(missing_ok=True)
-    if not access.join or access.keyring.founded or (store.folder / FOUNDERS_FILE).exists():
+        (store.directory / SWARM_WEIGHTS_FILE).unlink(missing_ok=True)
+    if not access.join or access.keyring.created or (store.directory / SWARM_WEIGHTS_FILE).exists():
         return False
     await _loaded("p2pnode.network.libp2p.transport")
-    from p2pnode.network.libp2p.initial_weights import fetch_first_weights
+    from p2pnode.network.libp2p.initial_weights import fetch_initial_weights
     from p2pnode.network.libp2p.probe import ProbeIdentity
 
     gate = copy.copy(access)  # the swarm's keys come with the first link, once the node has started
     gate.changed = lambda change: None
     identity = ProbeIdentity(store.seed, b"", gate=gate, bounds=config.bounds)
-    if differ := await fetch_first_weights(identity, access.join[:ADDRESSES_MAX], store.folder):
+    if differ := await fetch_initial_weights(identity, access.join[:ADDRESSES_MAX], store.directory):
         log.info("the swarm began with other weights than this node's; it takes them over if they fit its model")
     return differ
 
@@ -235,10 +235,10 @@ def _settled(config: Config, access: Access | OpenAccess, store: Store, former: 
         raise
 
 
-def _with_protocol(config: Config, access: Access | OpenAccess, store: Store, protocol: str) -> Config:
-    """Return the config of a founder whose task can't do what the swarm was founded for. Raises ConfigError."""
-    exchange = Exchange(protocol, config.byzantine_max)
-    if PROTOCOLS[protocol].with_models:
+def _with_mode(config: Config, access: Access | OpenAccess, store: Store, mode: str) -> Config:
+    """Return the config of a creator whose task can't do what the swarm was created for. Raises ConfigError."""
+    exchange = Exchange(mode, config.byzantine_max)
+    if LEARNING_MODES[mode].with_models:
         exchange = OF_MODELS
         log.info(
             "this swarm exchanges models: for sparse updates the task would have to be without BatchNorm, in float32, and keep "
@@ -272,7 +272,7 @@ def _check_trainer(config: Config, ready: Ready, *, is_loop: bool) -> None:
             f"the model has {size:,} bytes, and limits '{config.limits}' allow {config.bounds.model_bytes_max:,}; "
             "train a smaller one or set limits to laptop"
         )
-    if config.mode.with_models:
+    if config.mode_spec.with_models:
         _warn_if_slow(config, size)
 
 
@@ -290,7 +290,7 @@ async def _recover(store: Store, blobs: Blobs, config: Config) -> SavedState:
     try:
         return await asyncio.to_thread(recover, store, blobs, config.bounds)
     except OSError as error:
-        raise ConfigError(f"{blobs.folder} can't be used ({error.strerror}); remove it or choose another --data-dir") from None
+        raise ConfigError(f"{blobs.directory} can't be used ({error.strerror}); remove it or choose another --data-dir") from None
 
 
 def _empty_quietly(blobs: Blobs) -> None:
@@ -318,9 +318,9 @@ def trainer_settings(config: Config, task: str, store: Store, *, may_choose: boo
         threads=threads_of(config),
         measure_alone=config.measure_alone,
         merge_tolerance=config.merge_tolerance,
-        merge_momentum=config.merge_momentum if may_choose or "merge_momentum" in config.mode.keys else 0.0,
+        merge_momentum=config.merge_momentum if may_choose or "merge_momentum" in config.mode_spec.keys else 0.0,
         resume=store.checkpoints.newest_path,
-        protocol=AUTO if may_choose else config.mode.trains,
+        mode=AUTO if may_choose else config.mode_spec.trains,
         swarm=swarm_digest(config.swarm),
         author=Identity(store.seed).peer,
         byzantine_max=config.byzantine_max,
@@ -396,7 +396,7 @@ async def _libp2p(config: Config, store: Store, listen: tuple[str, ...], gate: G
 
     reachability = Reachability(config.announce, config.via, config.relay, config.upnp)
     transport = Libp2pTransport(
-        store.seed, listen, reachability, limits=limits_for(config.rates), gate=gate, rates=config.rates, folder=store.folder
+        store.seed, listen, reachability, limits=limits_for(config.rates), gate=gate, rates=config.rates, directory=store.directory
     )
     await transport.start(on_event)
     return transport
@@ -421,7 +421,7 @@ async def _loaded(module: str) -> None:
 
 
 def limits_for(rates: Rates) -> TransportLimits:
-    """Return the transport's limits. Slow uploads get short queues: queued frames can't be taken back, and delay other peers."""
+    """Return the transport's limits. Slow uploads get short queues: queued frames can't be rolled back, and delay other peers."""
     limits = TransportLimits()
     if not rates.upload:
         return limits
@@ -449,12 +449,12 @@ def _core(
     model = ModelState(ready.digest, ready.size, saved.age if saved else 0, ready.steps, start_number(store))
     schema = ready.schema_digest
     outline = ready.outline
-    if config.protocol != config.mode.trains:  # the same models but other messages: the schemas must differ
-        schema = with_encoding(schema, config.protocol)
-        outline = (*outline, f"{ENTRIES} {config.protocol}")
+    if config.mode != config.mode_spec.trains:  # the same models but other messages: the schemas must differ
+        schema = with_encoding(schema, config.mode)
+        outline = (*outline, f"{ENTRIES} {config.mode}")
     keys = {known.name: getattr(config, known.name) for known in fields(config)}
     keys |= {"local_steps": config.local_steps or LOCAL_STEPS, "code": ready.code, "never_rests": never_rests}
-    modes = [settings_of(config.protocol, keys), BudgetSettings(ready.spent)]
+    modes = [settings_of(config.mode, keys), BudgetSettings(ready.spent)]
     if config.share_status:
         modes.append(PresenceSettings(info.name, ready.metric, installed_version()))
     settings = CoreSettings(
@@ -471,6 +471,6 @@ def _core(
         return Core(identity, settings, model, rng, time.monotonic(), transport.addresses, store.peers(), memory, roster=roster)
     except ValueError as error:
         raise ConfigError(
-            f"the ledger in {store.folder / STATE_FILE} contradicts itself ({error}); move that file away, and peers will tell "
+            f"the ledger in {store.directory / STATE_FILE} contradicts itself ({error}); move that file away, and peers will tell "
             "what was in it"
         ) from None

@@ -1,4 +1,4 @@
-"""Local control API: one JSON line in, one JSON line out, over a unix socket in the data folder.
+"""Local control API: one JSON line in, one JSON line out, over a unix socket in the data directory.
 
 Owns `control.sock` (mode 0600: users who can open it may command the node) and the server's end of the conversation. Never trusts a
 request: its size and time are bounded, invalid input is closed, and a handler's error becomes an answer. Never does the work: the
@@ -30,12 +30,12 @@ Handler = Callable[[dict[str, Any]], Awaitable[dict[str, Any]]]
 
 
 @contextlib.asynccontextmanager
-async def control_server(folder: Path, handler: Handler) -> AsyncIterator[None]:
-    """Serve the data folder's socket; at the end answer the present requests, and remove it. Raises ConfigError.
+async def control_server(directory: Path, handler: Handler) -> AsyncIterator[None]:
+    """Serve the data directory's socket; at the end answer the present requests, and remove it. Raises ConfigError.
 
-    The caller holds the folder's lock, so a socket found there is a dead process's.
+    The caller holds the directory's lock, so a socket found there is a dead process's.
     """
-    path = folder / SOCKET_FILE
+    path = directory / SOCKET_FILE
     clients: set[asyncio.Task[None]] = set()
 
     def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -50,7 +50,7 @@ async def control_server(folder: Path, handler: Handler) -> AsyncIterator[None]:
     try:
         try:
             path.unlink(missing_ok=True)
-            with socket_address(folder, SOCKET_FILE) as address:
+            with socket_address(directory, SOCKET_FILE) as address:
                 listener.bind(address)
             path.chmod(0o600)  # no process can connect before listen()
             server = await asyncio.start_unix_server(accept, sock=listener, limit=REQUEST_BYTES_MAX)

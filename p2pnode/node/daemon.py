@@ -24,7 +24,7 @@ from p2pnode.node.assembly import TransportFactory
 from p2pnode.node.control import control_server
 from p2pnode.node.node import Node
 from p2pnode.tasks.task import TaskFunction
-from p2pnode.training.attached import NO_LOOP, OWN_LOOP
+from p2pnode.training.attached import NO_LOOP, CUSTOM_LOOP
 from p2pnode.training.messages import Trainer, TrainerError, TrainerSettings
 
 log = logging.getLogger(__name__)
@@ -43,7 +43,7 @@ async def run_daemon(
 ) -> None:
     """Run a node until it is told to stop. `ready` is called once it takes part. Raises ConfigError when it can't start."""
     async with _until_told() as told:
-        # the socket answers as long as the node holds its folder, even while a long start or stop lasts
+        # the socket answers as long as the node holds its directory, even while a long start or stop lasts
         node = Node(
             config, task, transport, trainer, lambda node: control_server(config.data_dir, partial(_answer, node, told.set))
         )
@@ -96,7 +96,7 @@ async def _answer(node: Node, stop: Callable[[], None], request: dict[str, Any])
             stop()
             return {"stopping": True, "pid": os.getpid(), "saves": node.saves_at_end, "within_s": node.stop_s_max}
         case _ if node.state != "running":
-            waits = node.state == "starting" and node.config.task == OWN_LOOP
+            waits = node.state == "starting" and node.config.task == CUSTOM_LOOP
             raise ConfigError(NO_LOOP if waits else f"the node is {node.state}; try again in a moment")
         case {"do": "export", "path": str(text)}:
             path = Path(text)

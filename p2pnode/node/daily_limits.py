@@ -109,8 +109,8 @@ class DailyCount:
         try:
             kept = json.loads(note or "{}")
             if day in (kept["day"], kept["day"] - 1):
-                day = int(kept["day"])
                 used = max(0, int(kept["used"]))
+                day = int(kept["day"])
         except (ValueError, TypeError, KeyError):
             pass  # no note, or an invalid one
         return cls(budget, day, used)

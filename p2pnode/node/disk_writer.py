@@ -50,11 +50,11 @@ class DiskWriter:
         return next((f"failing: {why}" for why in self._failing.values()), "ok")
 
     @classmethod
-    async def open(cls, folder: Path) -> DiskWriter:
-        """Open the store in `folder`. Waits if it exists and its disk is full. Raises ConfigError for an unusable folder."""
+    async def open(cls, directory: Path) -> DiskWriter:
+        """Open the store in `directory`. Waits if it exists and its disk is full. Raises ConfigError for an unusable directory."""
         disk = ThreadPoolExecutor(1, thread_name_prefix="p2pnode-disk")
         try:
-            return cls(disk, await _opened(disk, folder))
+            return cls(disk, await _opened(disk, directory))
         except BaseException:
             disk.shutdown(wait=False)
             raise
@@ -92,21 +92,21 @@ class DiskWriter:
         return await asyncio.get_running_loop().run_in_executor(self._disk, work)
 
 
-async def _opened(disk: ThreadPoolExecutor, folder: Path) -> Store:
-    """Return the store of `folder`. Waits for room on a full disk if the folder has a store already: its model would be lost."""
+async def _opened(disk: ThreadPoolExecutor, directory: Path) -> Store:
+    """Return the store of `directory`. Waits for room on a full disk if the directory has a store already: its model would be lost."""
     wait_s = RETRY_S_MIN
     while True:
-        opening = disk.submit(Store, folder)
+        opening = disk.submit(Store, directory)
         try:
             return await asyncio.wrap_future(opening)
-        except asyncio.CancelledError:  # a thread can't be cancelled: the folder would stay locked while this process lives
+        except asyncio.CancelledError:  # a thread can't be cancelled: the directory would stay locked while this process lives
             with suppress(Exception):
                 (await asyncio.wrap_future(opening)).close()
             raise
         except InUseError:
             raise
         except ConfigError as error:
-            if not (folder / STATE_FILE).exists() or not is_full(folder):
+            if not (directory / STATE_FILE).exists() or not is_full(directory):
                 raise
             if wait_s == RETRY_S_MIN:
                 log.error("waiting for room on the disk: %s", error)
@@ -153,7 +153,7 @@ class AccessWriter:
                 self._waiting.popleft()
 
 
-WAIT_S = 60.0  # between two writes: each costs some 60 kB, however little it holds (measured)
+WAIT_S = 60.0  # between two writes: each costs about 60 kB, however little it holds (measured)
 
 
 class LedgerWriter:

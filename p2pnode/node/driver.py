@@ -48,7 +48,7 @@ peers_log = logging.getLogger("p2pnode.peers")
 EARLY_EVENTS_MAX = 1024  # before there is a core (the training process is starting); further frames are dropped
 ERROR_PAUSE_S = 1.0  # after an internal error, before the core gets the next tick: else it may fail in a tight loop
 IN_USE_S = 600.0  # how long a report that our identity runs elsewhere holds; a later one is logged again
-COPIED_FOLDER = "its data folder was copied: stop one of the two, and start it with a new --data-dir"
+COPIED_DIRECTORY = "its data directory was copied: stop one of the two, and start it with a new --data-dir"
 REFUSALS_MAX = 64  # remembered peers that refused us
 LINES = {  # of the log, for the core's reports
     Kind.REFUSED: (WARNING, "%(text)s"),
@@ -146,7 +146,7 @@ class CoreDriver:
         before = self._identity_in_use_at
         self._identity_in_use_at = now
         if now - before > IN_USE_S:
-            log.error("another running node has this node's identity, says %s; %s", peer_text(peer), COPIED_FOLDER)
+            log.error("another running node has this node's identity, says %s; %s", peer_text(peer), COPIED_DIRECTORY)
 
     def _note_report(self, report: fx.Report) -> None:
         """Remember peers that refuse a link, until they become active peers, and reports that our identity runs elsewhere."""
@@ -190,7 +190,7 @@ class CoreDriver:
                 if peer not in self.refusals and reason == NOT_LET_IN:
                     log.warning("%s doesn't let this node in: %s", peer_text(peer), hint)
                 elif peer not in self.refusals:
-                    log.warning("%s can't be dialled: %s", peer_text(peer), reason)
+                    log.warning("%s can't be dialed: %s", peer_text(peer), reason)
                 self._refused(peer, f"{reason}: {hint}" if reason == NOT_LET_IN else reason)
             case DialFailed(bytes() as peer, _, reason) if reason == IDENTITY_IN_USE:
                 self._note_identity_in_use(peer)
@@ -282,7 +282,7 @@ class CoreDriver:
                 log.info("peer %s has joined the swarm, invited by %s", peer_text(member), peer_text(invite.by))
             case Renewal(by) if not record.by_us:
                 log.warning(
-                    "member %s has founded this swarm anew and invites this node; to go with it: %s",
+                    "member %s has created this swarm again and invites this node; to go with it: %s",
                     peer_text(by), command(f"renew NEW_DIR --with {peer_text(by)}", parts.config.data_dir),
                 )  # fmt: skip
         access.recorded(record)
@@ -307,7 +307,7 @@ class CoreDriver:
         return self._parts.core.snapshot(time.monotonic())
 
     def needs_peers(self) -> bool:
-        """Tell whether the core lacks active peers; discovery asks every second. Raises RuntimeError as `snapshot`."""
+        """Return True if the core lacks active peers; discovery asks every second. Raises RuntimeError as `snapshot`."""
         if self._parts is None:
             raise RuntimeError("this node isn't running")
         return self._parts.core.needs_peers
@@ -320,14 +320,14 @@ class CoreDriver:
         if not self._told_of_itself and (elsewhere := own - set(parts.transport.addresses)):
             self._told_of_itself = True
             log.warning(
-                "%s is to be joined, and is this node's own identity; if a node runs there, %s", min(elsewhere), COPIED_FOLDER
+                "%s is to be joined, and is this node's own identity; if a node runs there, %s", min(elsewhere), COPIED_DIRECTORY
             )
         self.post_event(Join(addresses))
 
     async def reconnect_after_sleep(self, transport: Transport) -> None:
-        """Close all links whenever this machine wakes up, since peers have given them up. The core dials anew."""
+        """Close all links whenever this machine wakes up, since peers have given them up. The core dials again."""
         while True:
-            log.info("this machine slept or stood still for %.0f s; its links are made anew", await until_woken())
+            log.info("this machine slept or stood still for %.0f s; its links are made again", await until_woken())
             for peer in list(self.links):
                 transport.hangup(peer, "this machine slept")
 

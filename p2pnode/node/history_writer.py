@@ -80,7 +80,7 @@ class LearningLog:
 
 log = logging.getLogger(__name__)
 
-PAUSE_S = 2.0  # between two writes: people see a merge soon, and a day of them has some 10 MB
+PAUSE_S = 2.0  # between two writes: people see a merge soon, and a day of them has about 10 MB
 EXCHANGE_S = 10.0  # without another row, until a row of bytes sent and received
 ROWS_MAX = 256  # that wait for a slow disk; the oldest are dropped
 AUTHORS_MAX = 64  # named in one row
@@ -93,7 +93,7 @@ class HistoryWriter:
 
     def __init__(self, node: NodeInfo, *, is_share: bool) -> None:
         self._learning_log = LearningLog(is_share=is_share)
-        self._folder = node.data_dir
+        self._directory = node.data_dir
         self._who = {"id": node.peer_id, "name": node.name}
         self._rows: list[Figures] = []  # not written yet
         self._authors: dict[PeerId, None] = {}  # of work merged since the last `merge` row
@@ -174,7 +174,7 @@ class HistoryWriter:
 
     def _append(self, rows: list[Figures]) -> None:
         with self._disk:
-            append(self._folder, rows)
+            append(self._directory, rows)
 
 
 def _names(authors: Iterable[PeerId]) -> list[str]:

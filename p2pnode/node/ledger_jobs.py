@@ -109,7 +109,7 @@ class LedgerJobs:
         """Remove the snapshot that was made last if the core doesn't use it; the database never names it."""
         if self._newest is not None and self._newest != self.snapshot:
             with suppress(OSError):
-                snapshot_path(self._blobs.folder.parent, self._newest[0]).unlink(missing_ok=True)
+                snapshot_path(self._blobs.directory.parent, self._newest[0]).unlink(missing_ok=True)
             self._newest = self.snapshot
 
     def accept_newest(self) -> Snapshot:
@@ -123,10 +123,10 @@ def said_of(ignored: Ignored, name_of: Callable[[PeerId], str]) -> str:
     """Return the sentences that tell people why updates of some members don't count here."""
     *others, last = [name_of(member) for member in ignored.members]
     names = f"{', '.join(others)} and {last}" if others else last
-    text = "The common model undoes what this node has learned."
+    text = "The shared model undoes what this node has learned."
     if not (math.isnan(ignored.own) or math.isnan(ignored.common)):
         common, own = (f"{100 * value:.0f} %" for value in (ignored.common, ignored.own))
-        text = f"The common model was right for {common} of your data, yours for {own}."
+        text = f"The shared model was right for {common} of your data, yours for {own}."
     text += f" Updates of {names} work against yours, so this node ignores them"
     asked = "prepare their data" if math.isnan(ignored.own) else "number the classes"
     return f"{text}{', learns alone and sends nothing' if ignored.is_alone else ''}. Do they {asked} as you do?"

@@ -49,7 +49,7 @@ class Node:
 
     `task`: what to train, in place of the config's task: a function of one `Shard` at the top level of a module or file, or its
     name. `transport`: makes the transport for our 32-byte seed; libp2p when None. `trainer`: makes the trainer; a process with
-    the config's program when None. `beside`: a context that is open while this node holds its data folder. Starting raises
+    the config's program when None. `beside`: a context that is open while this node holds its data directory. Starting raises
     ConfigError.
     """
 
@@ -85,7 +85,7 @@ class Node:
         await self.stop()
 
     async def start(self) -> None:
-        """Open the data folder, start the training process, listen, and take part. Raises ConfigError; then nothing is left.
+        """Open the data directory, start the training process, listen, and take part. Raises ConfigError; then nothing is left.
 
         Nothing is left either when it is cancelled, however often, or when `stop` is called meanwhile, which cancels it.
         """
@@ -137,7 +137,7 @@ class Node:
 
     @property
     def saves_at_end(self) -> bool:
-        """Tell whether a clean stop now would make a last checkpoint."""
+        """Return True if a clean stop now would make a last checkpoint."""
         return self.state == "running" and self._parts is not None and _has_model_to_save(self._parts)
 
     async def stop(self) -> None:
@@ -278,7 +278,7 @@ class Node:
         parts = self._running
         if parts.ledger_writer is not None:
             self._driver.post_event(Pause(paused))
-        if parts.config.mode.with_models:
+        if parts.config.mode_spec.with_models:
             self._driver.post_event(PauseModels(paused))
         return paused
 
@@ -286,7 +286,7 @@ class Node:
         """Trace the dial to each address (`DialTrace`). Raises ConfigError for an invalid request.
 
         Without addresses, trace the dials to the known join addresses and to the connected peers. Connected peers aren't asked
-        for a link: they would take that for this node dialling anew, and drop the link.
+        for a link: they would take that for this node dialing again, and drop the link.
         """
         parts = self._running
         if not addresses:
@@ -313,7 +313,7 @@ class Node:
     async def export(self, path: Path | str, *, for_me: bool = False) -> None:
         """Write the model as safetensors; the last saved one if the training process is down.
 
-        `for_me`: the common model fine-tuned on this node's data, or the model that does best on its test data.
+        `for_me`: the shared model fine-tuned on this node's data, or the model that does best on its test data.
 
         Raises ConfigError when that can't be done there, TrainerError.
         """

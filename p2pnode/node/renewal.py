@@ -1,10 +1,10 @@
-"""Founding a swarm anew in another data folder, from the best model that a node has kept.
+"""Creating a swarm again in another data directory, from the best model that a node has kept.
 
 Where sparse updates are exchanged, a model is the task's first model plus a sum. So the sum becomes the difference between the
 kept model and the first one, and new members fetch it as any snapshot. Where models are exchanged, the kept model is the
-founder's first checkpoint.
+creator's first checkpoint.
 
-Owns the new folder until its node runs. Must never change the old one. Imports torch: only `p2pnode renew` loads this module.
+Owns the new directory until its node runs. Must never change the old one. Imports torch: only `p2pnode renew` loads this module.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from p2pnode.config.config import Config
 from p2pnode.config.invitation import AUTO
 from p2pnode.errors import ConfigError
 from p2pnode.network.access import keyring
-from p2pnode.network.access.joining import join_or_found
+from p2pnode.network.access.joining import join_or_create
 from p2pnode.node.assembly import trainer_settings
 from p2pnode.protocols.sparse.model import UNIT, SparseModel
 from p2pnode.protocols.wire.entries import CHAIN_BYTES, PrefixHash
@@ -32,7 +32,7 @@ from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.storage import checkpoints
 from p2pnode.storage.checkpoints import Checkpoint
 from p2pnode.storage.store import Store
-from p2pnode.training.attached import OWN_LOOP
+from p2pnode.training.attached import CUSTOM_LOOP
 from p2pnode.training.learner import Learner
 from p2pnode.training.messages import TrainerSettings
 from p2pnode.training.model_files import load
@@ -40,23 +40,23 @@ from p2pnode.training.model_files import load
 FIRST_STEPS = 1000  # local updates that the model counts as: new members take it over (guess)
 
 
-def found_anew(old: Path, settings: Config) -> Config:
-    """Found the swarm of the node in `old` anew, in the data folder of `settings`. Return `settings` with the swarm's values.
+def recreate(old: Path, settings: Config) -> Config:
+    """Found the swarm of the node in `old` again, in the data directory of `settings`. Return `settings` with the swarm's values.
 
-    Raises ConfigError, and has founded nothing then.
+    Raises ConfigError, and has created nothing then.
     """
-    if settings.task == OWN_LOOP:
+    if settings.task == CUSTOM_LOOP:
         raise ConfigError("this node belongs to a training loop; found a new swarm there: p2pnode.join with another data_dir")
     with suppress(keyring.OldSwarm):
         if (ring := keyring.load(old)) is not None:
-            kept = ring.exchange._asdict() if settings.protocol in (AUTO, ring.exchange.protocol) else {}
+            kept = ring.exchange._asdict() if settings.mode in (AUTO, ring.exchange.mode) else {}
             settings = replace(settings, swarm=ring.swarm, **kept)
     with tempfile.TemporaryDirectory() as scratch, closing(Store(settings.data_dir)) as store:
         model = Path(scratch) / "model.safetensors"
         _export(old, model)
         try:
-            protocol = join_or_found(settings, store).exchange.protocol
-            asked = replace(trainer_settings(settings, settings.task, store, may_choose=False), protocol=protocol)
+            mode = join_or_create(settings, store).exchange.mode
+            asked = replace(trainer_settings(settings, settings.task, store, may_choose=False), mode=mode)
             _begin_with(model, asked, store)
         except BaseException:
             (settings.data_dir / keyring.FILE).unlink(missing_ok=True)
@@ -74,14 +74,14 @@ def _export(old: Path, model: Path) -> None:
 
 
 def _begin_with(path: Path, settings: TrainerSettings, store: Store) -> None:
-    """Make the model at `path` the first one of the swarm that the node of `store` has founded. Raises ConfigError."""
-    blobs = store.folder / "blobs"
+    """Make the model at `path` the first one of the swarm that the node of `store` has created. Raises ConfigError."""
+    blobs = store.directory / "blobs"
     blobs.mkdir(exist_ok=True)
     learner = Learner(settings, blobs, None)
     try:
         kept = load_file(path)
     except (OSError, SafetensorError) as error:
-        raise ConfigError(f"the model in {path} can't be read ({error}); give the data folder of a node that has one") from None
+        raise ConfigError(f"the model in {path} can't be read ({error}); give the data directory of a node that has one") from None
     if learner.sparse is not None:
         _begin_sum(learner.sparse.model, kept)
         mark = PrefixHash(log_id(PeerId(settings.author), 1), 1, bytes(CHAIN_BYTES))

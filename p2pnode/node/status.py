@@ -35,7 +35,7 @@ from p2pnode.protocols.presence.budgets import BudgetStatus
 from p2pnode.protocols.presence.mode import LINKS_MAX, Member, PresenceStatus
 from p2pnode.protocols.wire.identity import PeerId, peer_text
 from p2pnode.storage.directory import HANDED_ON_FILE
-from p2pnode.training.attached import OWN_LOOP
+from p2pnode.training.attached import CUSTOM_LOOP
 
 READER_REPORTS_MAX = 16  # waiting for one reader; the oldest are dropped
 
@@ -206,9 +206,9 @@ def _running_status(parts: Components, driver: CoreDriver, report: NodeReport) -
         "bulk": seen.bulk,
         "active": parts.active_hours.status(),
         "budget": parts.data_budget.status(),
-        "privacy": _privacy(seen.of(BudgetStatus), parts.config.data_dir, is_loop=parts.config.task == OWN_LOOP),
+        "privacy": _privacy(seen.of(BudgetStatus), parts.config.data_dir, is_loop=parts.config.task == CUSTOM_LOOP),
         "rates": {"upload": parts.config.rates.upload or None, "download": parts.config.rates.download or None},
-        "protocol": parts.config.protocol,
+        "mode": parts.config.mode,
         "byzantine_max": parts.config.byzantine_max,
         **scalar_status(parts, seen.of(LedgerStatus)),
         "start_loss": figures.start_loss,
@@ -234,13 +234,13 @@ def _running_status(parts: Components, driver: CoreDriver, report: NodeReport) -
     }
 
 
-def _privacy(seen: BudgetStatus | None, folder: Path, *, is_loop: bool) -> dict[str, Any] | None:
+def _privacy(seen: BudgetStatus | None, directory: Path, *, is_loop: bool) -> dict[str, Any] | None:
     """Return the privacy budget, with all steps, so that people can check its epsilon. None if the node isn't private."""
     if seen is None or (spent := seen.spent) is None:
         return None
     state = "spent" if spent.is_over else "waiting" if seen.waits else "learning"
     unsent = "; the figure includes steps of your loop beyond the limit, which weren't sent" * is_loop
-    is_handed_on = spent.is_over and (folder / HANDED_ON_FILE).exists()
+    is_handed_on = spent.is_over and (directory / HANDED_ON_FILE).exists()
     over = "`renew` has handed the rest of the budget on to a new node, so this one only receives" if is_handed_on else IS_OVER
     return {
         "state": state,
@@ -307,8 +307,8 @@ def roster_rows(parts: Components, seen: Snapshot) -> list[dict[str, Any]]:
         {
             "peer_id": peer_text(one.member),
             "name": own.get(one.member) or name_of(seen, one.member),
-            "invited_by": None if one.is_founding else peer_text(one.invite.by),
-            "inviter": None if one.is_founding else own.get(one.invite.by) or name_of(seen, one.invite.by),
+            "invited_by": None if one.is_creating else peer_text(one.invite.by),
+            "inviter": None if one.is_creating else own.get(one.invite.by) or name_of(seen, one.invite.by),
             "invitation": one.invite.id.hex(),
             "at": one.at,
         }
@@ -385,7 +385,7 @@ def best_address(addresses: tuple[str, ...]) -> str | None:
     return min(addresses, key=lambda address: address.startswith(LOOPBACK), default=None)
 
 
-FRIENDS_MAX = 5  # members that trust each other: a larger swarm had better been founded with `byzantine_max` (guess)
+FRIENDS_MAX = 5  # members that trust each other: a larger swarm had better been created with `byzantine_max` (guess)
 HEADLINES = ("ledger_entries", "ledger_digest", "state_digest", "bytes_per_gradient")
 
 
@@ -395,7 +395,7 @@ def scalar_status(parts: Components, seen: LedgerStatus | None) -> dict[str, Any
         return {"ledger": None, **dict.fromkeys(HEADLINES)}
     # All but the headers of TCP and IP: handshakes, encryption, multiplexing, probes, membership, snapshots, models.
     moved = parts.transport.total.wire_bytes
-    trusts_all = not (parts.config.mode.by_steps or parts.config.byzantine_max)  # then each author could spoil the common model
+    trusts_all = not (parts.config.mode_spec.by_steps or parts.config.byzantine_max)  # then each author could spoil the shared model
     return {
         "ledger_entries": seen.entries,
         "ledger_digest": seen.ledger,
@@ -420,6 +420,6 @@ def scalar_status(parts: Components, seen: LedgerStatus | None) -> dict[str, Any
             "paused": seen.paused,
             "tested": parts.jobs.metrics.tested,
             "believed": seen.authors if trusts_all and seen.authors > FRIENDS_MAX else 0,
-            "outgrown": parts.config.mode.by_steps and not parts.config.byzantine_max and seen.authors > SPARSE_AUTHORS_MAX,
+            "outgrown": parts.config.mode_spec.by_steps and not parts.config.byzantine_max and seen.authors > SPARSE_AUTHORS_MAX,
         },
     }

@@ -29,7 +29,7 @@ from p2pnode.protocols.api.events import Event, Hurry, Merged, Spent
 from p2pnode.protocols.core.snapshot import Snapshot
 from p2pnode.storage.blobs import Blobs
 from p2pnode.storage.checkpoints import BestModel
-from p2pnode.training.attached import OWN_LOOP
+from p2pnode.training.attached import CUSTOM_LOOP
 from p2pnode.training.messages import (
     EvaluateModel,
     LoopEnded,
@@ -76,7 +76,7 @@ class ModelMetrics:
     test_loss: float | None = None
     test_metric: float | None = None
     alone_metric: float | None = None
-    own_metric: float | None = None  # of the working model, where that isn't the common one
+    own_metric: float | None = None  # of the local model, where that isn't the common one
     samples_per_second: float | None = None
     start_loss: float | None = None  # of the first test
     tested: bool = False  # whether the present model was tested
@@ -103,7 +103,7 @@ Job = Train | Merge | Account | LedgerJob | _Restore
 
 
 def threads_of(config: Config) -> int:
-    """Return torch's number of threads: the config's, else half of the processors, so that the network has the rest."""
+    """Return torch's number of threads: the config's, else half of the CPUs, so that the network has the rest."""
     mine = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     return config.threads or max(1, mine // 2)
 
@@ -221,7 +221,7 @@ class TrainingQueue:
                     done.set_exception(TrainerError("the node has stopped"))
 
     async def _work(self) -> None:
-        if not self._config.mode.with_models:
+        if not self._config.mode_spec.with_models:
             await self._retry(_Restore())
             await self._evaluate_and_checkpoint_if_due()  # the score before any learning
         while True:
@@ -248,7 +248,7 @@ class TrainingQueue:
 
     async def _next_job(self) -> Job | _Save | None:
         """Return the next job; None if there is none and the present model is due for a test."""
-        if self._closing or self.metrics.tested or self._config.mode.with_models:
+        if self._closing or self.metrics.tested or self._config.mode_spec.with_models:
             return await self._queue.get()
         now = time.monotonic()
         with suppress(TimeoutError):
@@ -478,7 +478,7 @@ class TrainingQueue:
             metrics.start_loss = metrics.test_loss
         self._on_evaluated()
         config = self._config
-        if config.protocol == "sparse" and config.cycle_s == CYCLE_S and config.task != OWN_LOOP and not self._is_private:
+        if config.mode == "sparse" and config.cycle_s == CYCLE_S and config.task != CUSTOM_LOOP and not self._is_private:
             self._set_pace(result.test_loss)
         return result.seconds
 

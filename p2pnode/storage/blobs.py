@@ -1,6 +1,6 @@
 """Blobs: models as files, named by their digest.
 
-Owns the folder `blobs`: models of the trainer (to be served) and of peers (to be merged), until the core discards them. Only
+Owns the directory `blobs`: models of the trainer (to be served) and of peers (to be merged), until the core discards them. Only
 partly fetched models outlive the process: `<digest>.leaves` has the hashes of the verified chunks of `<digest>.part`, and after a
 restart a chunk counts if it still has its hash. Carried models come back from the outbox. Never holds a model in memory: chunks
 go to a file, and are read from it. Never takes more than `bytes_max` from peers.
@@ -35,18 +35,18 @@ class _Partial:
 class Blobs:
     """Blobs of one node. Sizes in bytes."""
 
-    def __init__(self, folder: Path, bytes_max: int) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, bytes_max: int) -> None:
+        self.directory = directory
         self._bytes_max = bytes_max
         self._trees: dict[Digest, Tree] = {}  # of the blobs that peers can fetch: our own, and those that came with their leaves
         self._partial: dict[Digest, _Partial] = {}
         self._whole: dict[Digest, int] = {}  # fetched from peers, with their sizes
 
     def clear(self, keep: Collection[Digest] = ()) -> None:
-        """Make the folder, and remove all files but the partly fetched blobs of `keep`. Raises OSError."""
-        self.folder.mkdir(mode=0o700, exist_ok=True)
+        """Make the directory, and remove all files but the partly fetched blobs of `keep`. Raises OSError."""
+        self.directory.mkdir(mode=0o700, exist_ok=True)
         names = {digest.hex() + suffix for digest in keep for suffix in (_PART, _LEAVES)}
-        for path in self.folder.iterdir():
+        for path in self.directory.iterdir():
             if path.name not in names:
                 path.unlink()
 
@@ -56,7 +56,7 @@ class Blobs:
         return tuple(self._partial)
 
     def resume(self, digest: Digest, size: int) -> tuple[int, ...]:
-        """Return the chunks that an earlier process fetched and that still have their hash; none: begin anew.
+        """Return the chunks that an earlier process fetched and that still have their hash; none: begin again.
 
         Raises OSError. Without room for the rest it returns none.
         """
@@ -99,7 +99,7 @@ class Blobs:
 
     def path(self, digest: Digest) -> Path:
         """Return the path of a whole blob."""
-        return self.folder / digest.hex()
+        return self.directory / digest.hex()
 
     def own(self, digest: Digest, leaves: Sequence[bytes]) -> None:
         """Note a blob that the trainer has written; `leaves` are its leaf hashes."""
@@ -147,7 +147,7 @@ class Blobs:
         return sum(self._whole.values()) + sum(partial.size for partial in self._partial.values())
 
     def has(self, digest: Digest) -> bool:
-        """Tell whether the whole blob is here."""
+        """Return True if the whole blob is here."""
         return digest in self._trees or digest in self._whole
 
     def size(self, digest: Digest) -> int:

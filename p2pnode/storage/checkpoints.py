@@ -1,6 +1,6 @@
 """Checkpoints on disk, and the models of others that belong to them.
 
-Owns the folder `checkpoints`, and the folder `outbox`: hard links to models that are carried for absent peers. The training
+Owns the directory `checkpoints`, and the directory `outbox`: hard links to models that are carried for absent peers. The training
 process writes the files. A checkpoint counts once there is a note beside it; until then the one before it does. The newest two
 are kept. Never takes a file for sound whose size and SHA-256 aren't those in its note, and deletes none: an unreadable file is
 put aside.
@@ -22,7 +22,7 @@ from p2pnode.storage.durable import add_checksum, remove_checksum, replacing, te
 from p2pnode.storage.safetensors import extract, read_header
 
 # --- best model --------------------------------------------------------------------------------------------------------
-# Best model so far, `best.safetensors` in the data folder, beside the newest one in the checkpoints.
+# Best model so far, `best.safetensors` in the data directory, beside the newest one in the checkpoints.
 #
 # Owns the comparison: by the task's metric on this node's test data, in its direction, or by the test loss where there is no
 # metric. Writes no model: a training process does. The best score is read from the file, so it outlives a restart.
@@ -41,17 +41,17 @@ class Score:
     lower_is_better: bool = False
 
     def beats(self, other: Score | None) -> bool:
-        """Tell whether this score is better. A metric beats a loss, and two different metrics can't be compared."""
+        """Return True if this score is better. A metric beats a loss, and two different metrics can't be compared."""
         if other is None or other.metric != self.metric:
             return other is None or self.metric != TEST_LOSS
         return self.value < other.value if self.lower_is_better else self.value > other.value
 
 
 class BestModel:
-    """Best model of the node in `folder`, and its `score`; None until one was saved. `schema`: digest in hex."""
+    """Best model of the node in `directory`, and its `score`; None until one was saved. `schema`: digest in hex."""
 
-    def __init__(self, folder: Path, metric: str, *, lower_is_better: bool, schema: str) -> None:
-        self.path = folder / BEST_FILE
+    def __init__(self, directory: Path, metric: str, *, lower_is_better: bool, schema: str) -> None:
+        self.path = directory / BEST_FILE
         self._metric = metric
         self._lower_is_better = lower_is_better
         self._schema = schema
@@ -75,17 +75,17 @@ class BestModel:
         return {"metric": score.metric, "value": repr(score.value), "agreed": self._schema}
 
 
-def export_best(folder: Path, out: Path) -> int:
-    """Copy the best model of the node in `folder` to `out`; return its bytes. Raises FileNotFoundError without one, OSError."""
-    with (folder / BEST_FILE).open("rb") as file, replacing(out) as temporary, temporary.open("wb") as copy:
+def export_best(directory: Path, out: Path) -> int:
+    """Copy the best model of the node in `directory` to `out`; return its bytes. Raises FileNotFoundError without one, OSError."""
+    with (directory / BEST_FILE).open("rb") as file, replacing(out) as temporary, temporary.open("wb") as copy:
         shutil.copyfileobj(file, copy)
     return out.stat().st_size
 
 
-FOLDER = "checkpoints"
+DIRECTORY = "checkpoints"
 OUTBOX = "outbox"
 KEPT = 2  # the newest, and the one before it in case the newest is unreadable
-FOLDER_MODE = 0o700
+DIRECTORY_MODE = 0o700
 _SUFFIX = ".safetensors"
 _NOTE = ".note"
 _DIGITS = 8
@@ -110,24 +110,24 @@ class Checkpoint:
 
 
 class Checkpoints:
-    """Checkpoints of one data folder. `warnings`: for people. Calls block on the disk."""
+    """Checkpoints of one data directory. `warnings`: for people. Calls block on the disk."""
 
-    def __init__(self, folder: Path, warnings: list[str]) -> None:
+    def __init__(self, directory: Path, warnings: list[str]) -> None:
         """Find the newest sound checkpoint. Raises OSError."""
-        self.folder = folder / FOLDER
-        self.outbox = folder / OUTBOX
+        self.directory = directory / DIRECTORY
+        self.outbox = directory / OUTBOX
         self._remarks = warnings
         self._unreadable = 0
-        for one in (self.folder, self.outbox):
+        for one in (self.directory, self.outbox):
             if not one.exists():
-                durable.make_folder(one, FOLDER_MODE)
-                durable.sync_folder(folder)
-        self._number = max(map(_number, self.folder.iterdir()), default=0)
+                durable.make_directory(one, DIRECTORY_MODE)
+                durable.sync_directory(directory)
+        self._number = max(map(_number, self.directory.iterdir()), default=0)
         self.newest = next(self._sound(), None)
         if self._unreadable:
             last = self.newest
             now = (
-                f"goes on from checkpoint {last.number} (after {last.steps:,} steps)" if last else "starts anew: none can be read"
+                f"goes on from checkpoint {last.number} (after {last.steps:,} steps)" if last else "starts again: none can be read"
             )
             warnings.append(f"learning {now}")
         with suppress(OSError):
@@ -140,7 +140,7 @@ class Checkpoints:
 
     def path(self, number: int) -> Path:
         """Return the path of checkpoint `number`."""
-        return file_of(self.folder, number)
+        return file_of(self.directory, number)
 
     def next(self) -> tuple[int, Path]:
         """Return a new number, and the path for its file."""
@@ -151,7 +151,7 @@ class Checkpoints:
         """Commit a checkpoint whose file is durable, then remove older ones. Raises OSError when it doesn't count."""
         facts = {**asdict(checkpoint), "sha256": checkpoint.sha256.hex(), "memory": checkpoint.memory.hex()}
         try:
-            durable.write_whole(self._note(checkpoint.number), add_checksum(FOLDER, json.dumps(facts)))
+            durable.write_whole(self._note(checkpoint.number), add_checksum(DIRECTORY, json.dumps(facts)))
         except OSError:
             with suppress(OSError):  # else it takes up the room that the disk lacks
                 durable.unlink(self._note(checkpoint.number))
@@ -169,7 +169,7 @@ class Checkpoints:
         for path in new:
             durable.sync_file(path)
         if new:
-            durable.sync_folder(self.outbox)
+            durable.sync_directory(self.outbox)
 
     def prune(self, wanted: Iterable[Digest]) -> None:
         """Remove all models that aren't `wanted` by a checkpoint."""
@@ -185,7 +185,7 @@ class Checkpoints:
 
     def _sound(self) -> Iterator[Checkpoint]:
         """Yield the checkpoints whose files are undamaged, the newest first; put the others aside."""
-        for one in noted_in(self.folder, self._remarks):
+        for one in noted_in(self.directory, self._remarks):
             number = one.number
             path = self.path(one.number)
             why = _damage(path, one)
@@ -204,25 +204,25 @@ class Checkpoints:
 
     def _tidy(self) -> None:
         """Remove the files of checkpoints that don't count any more, or never did."""
-        counting = sorted(map(_number, self.folder.glob(f"*{_NOTE}")))[-KEPT:]
+        counting = sorted(map(_number, self.directory.glob(f"*{_NOTE}")))[-KEPT:]
         counting += [self.newest.number] if self.newest else []
         keep = {path.name for number in counting for path in (self.path(number), self._note(number))}
-        for path in self.folder.iterdir():
+        for path in self.directory.iterdir():
             if path.name not in keep and ".unreadable-" not in path.name:
                 durable.unlink(path)
 
 
-def file_of(folder: Path, number: int) -> Path:
-    """Return the path of checkpoint `number` in the folder of checkpoints."""
-    return folder / f"{number:0{_DIGITS}d}{_SUFFIX}"
+def file_of(directory: Path, number: int) -> Path:
+    """Return the path of checkpoint `number` in the directory of checkpoints."""
+    return directory / f"{number:0{_DIGITS}d}{_SUFFIX}"
 
 
-def noted_in(folder: Path, warnings: list[str]) -> list[Checkpoint]:
-    """Return the notes in the folder of checkpoints, the newest first; also while no daemon runs."""
+def noted_in(directory: Path, warnings: list[str]) -> list[Checkpoint]:
+    """Return the notes in the directory of checkpoints, the newest first; also while no daemon runs."""
     found = []
-    for path in folder.glob(f"*{_NOTE}"):
+    for path in directory.glob(f"*{_NOTE}"):
         try:
-            facts = json.loads(remove_checksum(FOLDER, path.read_bytes()))
+            facts = json.loads(remove_checksum(DIRECTORY, path.read_bytes()))
             hashed = bytes.fromhex(facts.pop("sha256"))
             memory = bytes.fromhex(facts.pop("memory"))
             found.append(Checkpoint(sha256=hashed, memory=memory, **facts))
@@ -231,18 +231,18 @@ def noted_in(folder: Path, warnings: list[str]) -> list[Checkpoint]:
     return sorted(found, key=lambda one: -one.number)
 
 
-def export(folder: Path, out: Path) -> int:
-    """Write the last merged model of a stopped node as safetensors, and return its bytes. `folder`: the data folder.
+def export(directory: Path, out: Path) -> int:
+    """Write the last merged model of a stopped node as safetensors, and return its bytes. `directory`: the data directory.
 
     Raises FileNotFoundError when there is no sound checkpoint, ValueError, OSError when `out` can't be written.
     """
-    for one in noted_in(folder / FOLDER, []):
-        path = file_of(folder / FOLDER, one.number)
+    for one in noted_in(directory / DIRECTORY, []):
+        path = file_of(directory / DIRECTORY, one.number)
         if _damage(path, one) is None:
             told = {"sequence": one.sequence, "age": one.age, "steps": one.steps, "schema": one.schema}
             partial = {name: text for name, text in read_header(path).metadata.items() if name == "partial"}
             return extract(path, ("merged.", "model."), out, {**{name: str(value) for name, value in told.items()}, **partial})
-    raise FileNotFoundError(f"{folder} has no checkpoint that can be read")
+    raise FileNotFoundError(f"{directory} has no checkpoint that can be read")
 
 
 def _number(path: Path) -> int:

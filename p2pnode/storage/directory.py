@@ -1,6 +1,6 @@
-"""Data folder of a node: its modes, its lock, and the node's private key.
+"""Data directory of a node: its modes, its lock, and the node's private key.
 
-Owns the folder's and the key's modes, and the lock that keeps two daemons out of one folder. Never loosens a mode, never
+Owns the directory's and the key's modes, and the lock that keeps two daemons out of one directory. Never loosens a mode, never
 overwrites a key.
 """
 
@@ -23,74 +23,74 @@ from p2pnode.errors import ConfigError
 from p2pnode.protocols.wire.identity import KEY_BYTES, Identity, peer_text
 from p2pnode.storage.durable import CHECKSUM_BYTES, FILE_MODE, checksum_of, write_whole
 
-FOLDER_MODE = 0o700
+DIRECTORY_MODE = 0o700
 NO_MODES = "on another disk, if chmod changes nothing"
 KEY_FILE = "identity.key"
 KEY_FILE_BYTES = KEY_BYTES + CHECKSUM_BYTES
 LOCK_FILE = "lock"
 SOCKET_FILE = "control.sock"
-FIRST_FILE = "first.safetensors"  # the weights that this node began with
-FOUNDERS_FILE = "founders.safetensors"  # those that its swarm began with, from the member that invited it
+INITIAL_WEIGHTS_FILE = "initial.safetensors"  # the weights that this node began with
+SWARM_WEIGHTS_FILE = "swarm.safetensors"  # those that its swarm began with, from the member that invited it
 BUDGET_FILE = "privacy.txt"  # the noisy steps of a private node
-HANDED_ON_FILE = "privacy-handed-on.txt"  # names the folder that spends the rest of that budget, after `renew`
+HANDED_ON_FILE = "privacy-handed-on.txt"  # names the directory that spends the rest of that budget, after `renew`
 ADAPTER_FILE = "adapter_config.json"  # of a model with a PEFT adapter, as PEFT names and reads it
-LOOPS = "loops"  # in the default data folder: the folders of training loops that name none, by swarm
+LOOPS = "loops"  # in the default data directory: the directories of training loops that name none, by swarm
 log = logging.getLogger(__name__)
 LOCK_BYTES_MAX = 32  # a process id, for people
 SOCKET_PATH_BYTES_MAX = 103  # sun_path of the BSDs less the final zero; Linux has 107
 
 
-def prepare_folder(folder: Path) -> None:
-    """Make `folder` (mode 0700) or adopt it. Raises ConfigError when it can't be used, or when other users may read it."""
+def prepare_directory(directory: Path) -> None:
+    """Make `directory` (mode 0700) or adopt it. Raises ConfigError when it can't be used, or when other users may read it."""
     try:
-        folder.mkdir(mode=FOLDER_MODE, parents=True, exist_ok=True)
-        if is_new := not any(folder.iterdir()):
-            folder.chmod(FOLDER_MODE)
-        mode = folder.stat().st_mode
+        directory.mkdir(mode=DIRECTORY_MODE, parents=True, exist_ok=True)
+        if is_new := not any(directory.iterdir()):
+            directory.chmod(DIRECTORY_MODE)
+        mode = directory.stat().st_mode
     except OSError as error:
-        raise _unusable(folder, error) from None
+        raise _unusable(directory, error) from None
     if mode & (stat.S_IRWXG | stat.S_IRWXO):
         if is_new:  # exFAT, /mnt/c under WSL, a share of a NAS
-            raise ConfigError(f"the file system of {folder} keeps no access rights, so others could read the node's key; choose "
+            raise ConfigError(f"the file system of {directory} keeps no access rights, so others could read the node's key; choose "
                               "a --data-dir on another disk")  # fmt: skip
         may = "write in" if mode & (stat.S_IWGRP | stat.S_IWOTH) else "look into"
-        raise ConfigError(f"others may {may} the data folder {folder}; run `chmod 700 {folder}` or choose another --data-dir "
+        raise ConfigError(f"others may {may} the data directory {directory}; run `chmod 700 {directory}` or choose another --data-dir "
                           f"({NO_MODES})")  # fmt: skip
 
 
 @contextlib.contextmanager
-def socket_address(folder: Path, name: str) -> Iterator[str]:
-    """Yield a path to the socket `name` in the folder that fits into a socket address. Raises OSError."""
-    path = folder / name
+def socket_address(directory: Path, name: str) -> Iterator[str]:
+    """Yield a path to the socket `name` in the directory that fits into a socket address. Raises OSError."""
+    path = directory / name
     if len(os.fsencode(path)) <= SOCKET_PATH_BYTES_MAX:
         yield str(path)
         return
     if sys.platform == "linux":
-        fd = os.open(folder, os.O_PATH | os.O_DIRECTORY)
+        fd = os.open(directory, os.O_PATH | os.O_DIRECTORY)
         try:
             yield f"/proc/self/fd/{fd}/{name}"
         finally:
             os.close(fd)
     else:
         with tempfile.TemporaryDirectory(dir="/tmp") as short:  # only its owner can enter it
-            os.symlink(folder.absolute(), f"{short}/folder")
-            yield f"{short}/folder/{name}"
+            os.symlink(directory.absolute(), f"{short}/directory")
+            yield f"{short}/directory/{name}"
 
 
-def _unusable(folder: Path, error: OSError) -> ConfigError:
-    return ConfigError(f"data folder {folder} can't be used ({error.strerror}); choose another with --data-dir")
+def _unusable(directory: Path, error: OSError) -> ConfigError:
+    return ConfigError(f"data directory {directory} can't be used ({error.strerror}); choose another with --data-dir")
 
 
-def load_seed(folder: Path) -> bytes:
-    """Return the 32-byte Ed25519 seed of this folder's node; drawn when there is none. Raises ConfigError."""
-    path = folder / KEY_FILE
+def load_seed(directory: Path) -> bytes:
+    """Return the 32-byte Ed25519 seed of this directory's node; drawn when there is none. Raises ConfigError."""
+    path = directory / KEY_FILE
     try:
         if not path.exists():
             write_seed(path, secrets.token_bytes(KEY_BYTES))
         mode = path.stat().st_mode
         data = path.read_bytes()
     except OSError as error:
-        raise _unusable(folder, error) from None
+        raise _unusable(directory, error) from None
     if mode & (stat.S_IRWXG | stat.S_IRWXO):
         raise ConfigError(f"others can read the private key {path}; run `chmod 600 {path}`, or remove it to get a new identity")
     try:
@@ -115,14 +115,14 @@ def write_seed(path: Path, seed: bytes) -> None:
     write_whole(path, seed + checksum_of(KEY_FILE, seed))
 
 
-def peer_id(folder: Path) -> str:
-    """Return the peer id, as text, of this folder's node; its key is drawn when there is none. Raises ConfigError."""
-    return peer_text(Identity(load_seed(folder)).peer)
+def peer_id(directory: Path) -> str:
+    """Return the peer id, as text, of this directory's node; its key is drawn when there is none. Raises ConfigError."""
+    return peer_text(Identity(load_seed(directory)).peer)
 
 
-def holder_of(folder: Path) -> str:
-    """Return the id of the process that has locked `folder`; empty if none has."""
-    with contextlib.suppress(OSError), (folder / LOCK_FILE).open("rb") as file:
+def holder_of(directory: Path) -> str:
+    """Return the id of the process that has locked `directory`; empty if none has."""
+    with contextlib.suppress(OSError), (directory / LOCK_FILE).open("rb") as file:
         try:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -130,36 +130,36 @@ def holder_of(folder: Path) -> str:
     return ""
 
 
-def _listens(folder: Path) -> bool:
-    with socket.socket(socket.AF_UNIX) as client, socket_address(folder, SOCKET_FILE) as address:
+def _listens(directory: Path) -> bool:
+    with socket.socket(socket.AF_UNIX) as client, socket_address(directory, SOCKET_FILE) as address:
         client.setblocking(False)
         return client.connect_ex(address) == 0
 
 
 class InUseError(ConfigError):
-    """Error for a data folder that another process holds."""
+    """Error for a data directory that another process holds."""
 
 
 class Lock:
-    """Lock of a data folder: one holder, in this process or another. The kernel releases it when the process dies."""
+    """Lock of a data directory: one holder, in this process or another. The kernel releases it when the process dies."""
 
-    def __init__(self, folder: Path) -> None:
-        """Take the lock. Raises InUseError when another node holds `folder`, ConfigError when it can't be used."""
+    def __init__(self, directory: Path) -> None:
+        """Take the lock. Raises InUseError when another node holds `directory`, ConfigError when it can't be used."""
         try:
-            self._fd = os.open(folder / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, FILE_MODE)
+            self._fd = os.open(directory / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, FILE_MODE)
         except OSError as error:
-            raise _unusable(folder, error) from None
+            raise _unusable(directory, error) from None
         try:
             fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:  # Lustre and some network and FUSE file systems have no locks
-            if isinstance(error, BlockingIOError) or _listens(folder):
+            if isinstance(error, BlockingIOError) or _listens(directory):
                 holder = os.pread(self._fd, LOCK_BYTES_MAX, 0).decode("ascii", "replace").strip() or "unknown"
                 os.close(self._fd)
                 raise InUseError(
-                    f"the data folder {folder} is in use by process {holder}; stop it ({command('stop', folder)}) or choose "
+                    f"the data directory {directory} is in use by process {holder}; stop it ({command('stop', directory)}) or choose "
                     "another --data-dir"
                 ) from None
-            log.warning("the file system of %s has no locks (%s); run one node only in this folder", folder, error.strerror)
+            log.warning("the file system of %s has no locks (%s); run one node only in this directory", directory, error.strerror)
         with contextlib.suppress(OSError):  # only for people; a full disk must not keep a node from starting
             os.ftruncate(self._fd, 0)
             os.pwrite(self._fd, b"%d\n" % os.getpid(), 0)

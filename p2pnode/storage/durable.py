@@ -1,9 +1,9 @@
-"""Durable writes, all in this file: temporary file → fsync → rename → fsync of the folder.
+"""Durable writes, all in this file: temporary file → fsync → rename → fsync of the directory.
 
 Owns that order, so that after a power cut there is the old file or the new one, whole. Never changes a file in place. All writes
 go through the functions under "steps": a test replaces them, logs the calls, and simulates a power cut after any of them.
 
-Source: the guarantees of ext4, XFS and btrfs: a rename is atomic, and lasts once the folder is synced. Pillai et al., "All File
+Source: the guarantees of ext4, XFS and btrfs: a rename is atomic, and lasts once the directory is synced. Pillai et al., "All File
 Systems Are Not Created Equal", OSDI 2014.
 """
 
@@ -21,7 +21,7 @@ from pathlib import Path
 # --- checksums ---------------------------------------------------------------------------------------------------------
 # Checksums: a short hash beside all data that is read back from a disk, so that a flipped bit is noticed.
 #
-# Owns the checksums of small files. They help against accidents only: a user who can write to the data folder can make
+# Owns the checksums of small files. They help against accidents only: a user who can write to the data directory can make
 # checksums. They don't tell which bit has flipped; damaged data isn't used.
 
 
@@ -72,7 +72,7 @@ def put(fd: int, data: Buffer, offset: int) -> None:
 
 
 def sync(fd: int) -> None:
-    """Make a file's content durable, or, with a folder's descriptor, the names in it. Raises OSError."""
+    """Make a file's content durable, or, with a directory's descriptor, the names in it. Raises OSError."""
     os.fsync(fd)
     if sys.platform == "darwin":  # its fsync leaves the data in the disk's own cache
         with suppress(OSError):  # some file systems can't do more
@@ -89,9 +89,9 @@ def link(source: Path, target: Path) -> None:
     os.link(source, target)
 
 
-def make_folder(folder: Path, mode: int) -> None:
-    """Make a new folder. Raises OSError."""
-    folder.mkdir(mode)
+def make_directory(directory: Path, mode: int) -> None:
+    """Make a new directory. Raises OSError."""
+    directory.mkdir(mode)
 
 
 def unlink(path: Path) -> None:
@@ -111,9 +111,9 @@ def sync_file(path: Path) -> None:
         os.close(fd)
 
 
-def sync_folder(folder: Path) -> None:
-    """Make renames, new and removed names in `folder` durable. Raises OSError."""
-    sync_file(folder)
+def sync_directory(directory: Path) -> None:
+    """Make renames, new and removed names in `directory` durable. Raises OSError."""
+    sync_file(directory)
 
 
 def temporary_of(target: Path) -> Path:
@@ -153,7 +153,7 @@ def replacing(target: Path) -> Iterator[Path]:
         with suppress(OSError):
             unlink(temporary)
         raise
-    sync_folder(target.parent)
+    sync_directory(target.parent)
 
 
 def quarantine_path(path: Path) -> Path:
@@ -162,7 +162,7 @@ def quarantine_path(path: Path) -> Path:
     return next(one for one in names if not one.exists() or (path.exists() and one.samefile(path)))
 
 
-def is_full(folder: Path) -> bool:
-    """Tell whether the disk of `folder` has no room for us. Raises OSError."""
-    found = os.statvfs(folder)
+def is_full(directory: Path) -> bool:
+    """Return True if the disk of `directory` has no room for us. Raises OSError."""
+    found = os.statvfs(directory)
     return found.f_bavail * found.f_frsize < ROOM_BYTES_MIN

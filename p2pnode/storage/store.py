@@ -1,6 +1,6 @@
 """Store of a node: its key, known peers, members, ledger and checkpoints.
 
-Owns the data folder as a whole: `state.db`, checkpoints and what belongs to them (`checkpoints.py`). Unreadable state is put
+Owns the data directory as a whole: `state.db`, checkpoints and what belongs to them (`checkpoints.py`). Unreadable state is put
 aside and reported, never deleted. Calls block on the disk: the driver makes them in a thread of its own.
 """
 
@@ -26,7 +26,7 @@ from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import Contact, RecordKind, SignedRecord
 from p2pnode.storage import durable
 from p2pnode.storage.checkpoints import Checkpoints
-from p2pnode.storage.directory import Lock, load_seed, prepare_folder
+from p2pnode.storage.directory import Lock, load_seed, prepare_directory
 
 # --- database ----------------------------------------------------------------------------------------------------------
 # `state.db`: SQLite, opened so that damage is found and doesn't keep a node from starting.
@@ -102,9 +102,9 @@ def rows(db: sqlite3.Connection, table: str, rest: str = "", given: Sequence[Any
 # --- opening ------------------------------------------------------------------------------------------------------------
 
 
-def open_state(folder: Path, warnings: list[str]) -> sqlite3.Connection:
-    """Open the database of `folder`, made when there is none; `warnings` gets texts for people. Raises ConfigError."""
-    path = folder / STATE_FILE
+def open_state(directory: Path, warnings: list[str]) -> sqlite3.Connection:
+    """Open the database of `directory`, made when there is none; `warnings` gets texts for people. Raises ConfigError."""
+    path = directory / STATE_FILE
     try:
         try:
             return _connect(path)
@@ -169,9 +169,9 @@ def _replace(path: Path, why: str) -> str:
                 insert(db, table, *row)
     for suffix in ("-wal", "-shm"):  # first: the old log must never meet the new database
         durable.unlink(_beside(path, suffix))
-    durable.sync_folder(path.parent)
+    durable.sync_directory(path.parent)
     durable.rename(new, path)
-    durable.sync_folder(path.parent)
+    durable.sync_directory(path.parent)
     gone = f"; lost in part: {', '.join(lost)} (bans still hold, and members tell them again)" if lost else ""
     return f"{STATE_FILE} was damaged ({why}) and put aside as {aside.name}; the ledger and addresses come back from peers{gone}"
 
@@ -196,9 +196,9 @@ RUN_ENTRIES_MAX = 4096  # of one row: several times `Limits.run_entries_max`; it
 Snapshot = tuple[Digest, int]
 
 
-def snapshot_path(folder: Path, digest: bytes) -> Path:
+def snapshot_path(directory: Path, digest: bytes) -> Path:
     """Return the path of a snapshot: each has a name of its own, so that one commit of the database decides which counts."""
-    return folder / f"{SNAPSHOT_PREFIX}{digest.hex()[:32]}.safetensors"
+    return directory / f"{SNAPSHOT_PREFIX}{digest.hex()[:32]}.safetensors"
 
 
 def packed_cut(cut: Iterable[PrefixHash]) -> bytes:
@@ -214,9 +214,9 @@ def cut_in(data: durable.Buffer) -> tuple[PrefixHash, ...]:
 class LedgerStore:
     """Tables of the ledger in an open database."""
 
-    def __init__(self, db: sqlite3.Connection, folder: Path) -> None:
+    def __init__(self, db: sqlite3.Connection, directory: Path) -> None:
         self._db = db
-        self._folder = folder
+        self._directory = directory
         self.scope = b""  # of the ledger in this database, once `load` has named it
         self._counts: Digest | None = None  # the snapshot that the database names
 
@@ -232,7 +232,7 @@ class LedgerStore:
         [(_, saved_scope, digest, size, cut)] = rows(self._db, "ledger")
         if saved_scope != scope:
             raise ConfigError(
-                f"the ledger in {self._folder} is of another swarm, task or recipe; go back to that one or choose another "
+                f"the ledger in {self._directory} is of another swarm, task or recipe; go back to that one or choose another "
                 "--data-dir"
             )
         self.scope = scope
@@ -246,7 +246,7 @@ class LedgerStore:
             snapshot=None if digest is None else (digest, size),
         )
         if digest is not None:  # else the database may have been lost, and a copy of it may come back
-            for path in {*self._folder.glob(f"{SNAPSHOT_PREFIX}*")} - {snapshot_path(self._folder, digest)}:
+            for path in {*self._directory.glob(f"{SNAPSHOT_PREFIX}*")} - {snapshot_path(self._directory, digest)}:
                 durable.unlink(path)
         return restored
 
@@ -298,7 +298,7 @@ class LedgerStore:
         self._counts = snapshot[0]
         if before not in (None, snapshot[0]):
             with suppress(OSError):  # the next start tries again
-                durable.unlink(snapshot_path(self._folder, before))
+                durable.unlink(snapshot_path(self._directory, before))
 
 
 def _row(run: SignedBatch) -> tuple[LogId, int, int, bytes, bytes]:
@@ -312,24 +312,24 @@ PEERS_MAX = 256  # remembered between runs: as many as a core's table of contact
 
 
 class Store:
-    """Open data folder of one node. Raises ConfigError when it can't be used."""
+    """Open data directory of one node. Raises ConfigError when it can't be used."""
 
-    def __init__(self, folder: Path) -> None:
-        prepare_folder(folder)
-        self.folder = folder
+    def __init__(self, directory: Path) -> None:
+        prepare_directory(directory)
+        self.directory = directory
         self._told = 0  # warnings that were logged
         self.warnings: list[str] = []  # about the state that was found, for people
         with ExitStack() as opened:
-            opened.callback(Lock(folder).release)
+            opened.callback(Lock(directory).release)
             try:
-                self.seed = load_seed(folder)
-                fresh = not (folder / STATE_FILE).exists()
-                self._db = opened.enter_context(closing(open_state(folder, self.warnings)))
-                self.checkpoints = Checkpoints(folder, self.warnings)
+                self.seed = load_seed(directory)
+                fresh = not (directory / STATE_FILE).exists()
+                self._db = opened.enter_context(closing(open_state(directory, self.warnings)))
+                self.checkpoints = Checkpoints(directory, self.warnings)
             except OSError as error:
-                raise ConfigError(f"{folder} can't be used ({error}); free the disk or choose another --data-dir") from None
+                raise ConfigError(f"{directory} can't be used ({error}); free the disk or choose another --data-dir") from None
             self._opened = opened.pop_all()
-        self.ledger = LedgerStore(self._db, folder)
+        self.ledger = LedgerStore(self._db, directory)
         if fresh and self.checkpoints.newest:
             self.warnings.append(f"{STATE_FILE} is lost, and with it remembered peers, bans and the ledger")
 
@@ -406,5 +406,5 @@ class Store:
     # --- the end --------------------------------------------------------------------------------------------------------
 
     def close(self) -> None:
-        """Close everything and release the folder. May be called twice."""
+        """Close everything and release the directory. May be called twice."""
         self._opened.close()

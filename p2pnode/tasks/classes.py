@@ -43,7 +43,7 @@ def names_in_config(model: nn.Module) -> tuple[str, ...]:
 
 
 def _are_names(found: object) -> bool:
-    """Tell whether `found` is a sequence of texts that can be encoded as UTF-8."""
+    """Return True if `found` is a sequence of texts that can be encoded as UTF-8."""
     if not isinstance(found, Sequence) or isinstance(found, str) or not all(isinstance(name, str) for name in found):
         return False
     try:

@@ -1,4 +1,4 @@
-"""Stand-in for torch's compiler until it is used: its import took 3 of the 7 processor seconds that a training process needs to
+"""Stand-in for torch's compiler until it is used: its import took 3 of the 7 CPU seconds that a training process needs to
 start.
 
 Since torch 2.0 the first optimizer imports `torch._dynamo`, only to tell an unused compiler which functions to leave alone, and

@@ -3,7 +3,7 @@
 Owns the network and its training recipe. Data: `digits.safetensors`, images (1797, 8, 8) uint8 from 0 to 16 and labels; the first
 1,437 are for training, the last 360 for testing (stratified, fixed). Source: "Optical Recognition of Handwritten Digits", E.
 Alpaydin and C. Kaynak, UCI Machine Learning Repository 1998, doi 10.24432/C50P49, its test part as also shipped by scikit-learn's
-`load_digits`; licence CC BY 4.0 (`digits.LICENSE`).
+`load_digits`; license CC BY 4.0 (`digits.LICENSE`).
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ TRAIN_SAMPLES = 1437
 PIXEL_MEAN = 4.88
 PIXEL_DEVIATION = 6.02
 # Clipping at about the median |gradient| of a start keeps the heavy tail of projected gradients from ruining the model. At this
-# rate 4 to 8 nodes of Dirichlet 0.3 learn steadily, though each is up to some 80 of the others' steps behind.
+# rate 4 to 8 nodes of Dirichlet 0.3 learn steadily, though each is up to about 80 of the others' steps behind.
 SCALARS = Recipe(lr=0.001, epsilon=0.01, scale=2.0)
 
 

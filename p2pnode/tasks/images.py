@@ -1,15 +1,15 @@
-"""Tasks `fashion-mnist` and `mnist`: 28 x 28 grey pixels, ten classes, with small multilayer perceptrons.
+"""Tasks `fashion-mnist` and `mnist`: 28 x 28 gray pixels, ten classes, with small multilayer perceptrons.
 
 Owns their files, splits, normalisation and training recipes. Arrays are read once a process and shared by all tasks made in it,
 so a simulation of many nodes holds the data once.
 
-Files are looked for in the folder named by `P2PNODE_DATA`, then in a cache, then on the internet, and used only if their SHA-256
+Files are looked for in the directory named by `P2PNODE_DATA`, then in a cache, then on the internet, and used only if their SHA-256
 is right.
 
 IDX format: magic 0, 0, 8 (unsigned bytes), number of dimensions; each dimension as 4 bytes big-endian; the values. Files come
-gzipped. Checksums are of the unpacked content, since mirrors pack the same content anew.
+gzipped. Checksums are of the unpacked content, since mirrors pack the same content again.
 
-Sources: Fashion-MNIST, Xiao, Rasul, Vollgraf 2017 (arXiv 1708.07747), MIT licence, 60,000 and 10,000 images. MNIST, LeCun,
+Sources: Fashion-MNIST, Xiao, Rasul, Vollgraf 2017 (arXiv 1708.07747), MIT license, 60,000 and 10,000 images. MNIST, LeCun,
 Cortes, Burges, CC BY-SA 3.0: only its 10,000 test images are used, 8,000 of them for training and 2,000 for testing, so figures
 aren't those of the usual split.
 """
@@ -51,7 +51,7 @@ DOWNLOAD_GAP_S_MAX = 20.0  # a source that sends no byte for so long counts as d
 def content_of(name: str, url: str, sha256: str, *, packed: bool) -> bytes:
     """Return the content of the file `name` (such as `mnist/t10k-labels-idx1-ubyte.gz`), downloaded from `url` if need be.
 
-    `sha256` is of the content: if `packed`, of the unpacked content, since mirrors pack the same content anew. Nodes with other
+    `sha256` is of the content: if `packed`, of the unpacked content, since mirrors pack the same content again. Nodes with other
     files would divide their data differently. Raises ConfigError, one sentence with a remedy, when the file is another one, or is
     neither here nor can be downloaded.
     """
@@ -60,7 +60,7 @@ def content_of(name: str, url: str, sha256: str, *, packed: bool) -> bytes:
         try:
             path = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "p2pnode" / name
         except RuntimeError:
-            raise ConfigError("there is no home folder to keep downloads in; name a folder in XDG_CACHE_HOME") from None
+            raise ConfigError("there is no home directory to keep downloads in; name a directory in XDG_CACHE_HOME") from None
     try:
         if not path.is_file():
             path.parent.mkdir(parents=True, exist_ok=True)
@@ -74,7 +74,7 @@ def content_of(name: str, url: str, sha256: str, *, packed: bool) -> bytes:
             error.close()  # it holds the connection
         raise ConfigError(
             f"{name} isn't on this machine and can't be downloaded ({error}); "
-            "name a folder that holds it in P2PNODE_DATA, or connect to the internet once."
+            "name a directory that holds it in P2PNODE_DATA, or connect to the internet once."
         ) from None
     try:
         return _checked(path, sha256, packed)

@@ -142,7 +142,7 @@ def _takes_a_shard(name: str, function: TaskFunction, shard: Shard) -> None:
 
 
 def _load_file(spec: str, path: Path) -> ModuleType:
-    """Import a file by path, its folder importable as for a script. Never as `__main__`: code under that guard doesn't run.
+    """Import a file by path, its directory importable as for a script. Never as `__main__`: code under that guard doesn't run.
 
     Imported once, as by Python, and again when it has changed: a simulation's nodes share the file's top-level values.
     """
@@ -151,9 +151,9 @@ def _load_file(spec: str, path: Path) -> ModuleType:
     if (known := _LOADED.get(place)) is not None and known[0] == changed:
         return known[1]
     root, name = _package(place)
-    for folder in (str(root), str(place.parent)):
-        if folder not in sys.path:
-            sys.path.insert(0, folder)
+    for directory in (str(root), str(place.parent)):
+        if directory not in sys.path:
+            sys.path.insert(0, directory)
     found = importlib.util.spec_from_file_location(name, place)
     assert found is not None, "a .py file always has a loader"
     assert found.loader is not None, "and a module spec made from one names it"
@@ -174,7 +174,7 @@ def _load_file(spec: str, path: Path) -> ModuleType:
 
 
 def _package(place: Path) -> tuple[Path, str]:
-    """Return the folder that a file's imports start from, and the file's module name: a dotted one if it is in a package."""
+    """Return the directory that a file's imports start from, and the file's module name: a dotted one if it is in a package."""
     stem = place.stem.replace(".", "_")  # a dot would make it a part of a package
     root = place.parent
     names = [stem]

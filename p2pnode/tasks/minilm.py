@@ -146,6 +146,6 @@ def _file(name: str) -> Path:
     except OSError as error:  # the hub's errors are OSErrors too
         raise ConfigError(
             f"the language model {REPOSITORY} can't be downloaded ({type(error).__name__}); connect to the internet once, "
-            "or copy the folder ~/.cache/huggingface from a machine that has it."
+            "or copy the directory ~/.cache/huggingface from a machine that has it."
         ) from None
-    raise ConfigError(f"{path} isn't the file we know, though it was downloaded anew; update p2pnode.")
+    raise ConfigError(f"{path} isn't the file we know, though it was downloaded again; update p2pnode.")

@@ -1,4 +1,4 @@
-"""Running statistics of a model, measured anew: batch norms divide by them, and they fit only the weights they were measured
+"""Running statistics of a model, measured again: batch norms divide by them, and they fit only the weights they were measured
 with.
 
 Owns the choice of layers. Must never change a parameter, or a layer that its model keeps in evaluation mode.
@@ -45,7 +45,7 @@ def measured_layers(model: nn.Module) -> list[_NormBase]:
 
 
 def has_sound_statistics(model: nn.Module) -> bool:
-    """Tell whether all running statistics are finite: one batch with a NaN in it spoils them for ever."""
+    """Return True if all running statistics are finite: one batch with a NaN in it spoils them for ever."""
     return all(value.isfinite().all() for value in statistics_of(model))
 
 

@@ -318,7 +318,7 @@ class Shuffled:
 
     @property
     def at_end(self) -> bool:
-        """Tell whether the next batch begins another epoch."""
+        """Return True if the next batch begins another epoch."""
         return self._order is None or self._at + self._size > self._count
 
     def __iter__(self) -> Shuffled:

@@ -35,7 +35,7 @@ TRIED_SAMPLES = 2  # enough for a layer that needs a batch; more would delay eac
 AGES_TRIED = (0, 1, 1000, 10_000_000)
 
 # Of a reward's recipe: chosen on digits with seeds from 100 on, for 650 and 2,410 weights (`tests/support/rewards.toml`).
-STEP = 2  # length of the largest entry, in root mean squares of the first weights
+STEP = 2  # length of the largest entry, in root mean squares of the initial weights
 HORIZON = 4  # entries of an author for each parameter, over which steps shrink to a tenth
 SIZE_OF_ZEROS = 0.1  # taken as the root mean square of weights that are all zero (guess: as torch draws those of 33 inputs)
 
@@ -78,11 +78,11 @@ def _with_reward(task: Task, reward: Callable[[Any, Any], float], is_known: bool
     try:
         return replace(task, scalars=task.scalars or _reward_recipe(task.model))
     except ValueError:
-        raise ConfigError("the first weights are too large or too small for a recipe; give one as scalars=Recipe(…).") from None
+        raise ConfigError("the initial weights are too large or too small for a recipe; give one as scalars=Recipe(…).") from None
 
 
 def _reward_recipe(model: nn.Module) -> Recipe:
-    """Return a recipe that depends on the first weights alone, so that members with different data agree. Raises ValueError."""
+    """Return a recipe that depends on the initial weights alone, so that members with different data agree. Raises ValueError."""
     weights = torch.cat([value.detach().flatten() for value in model.parameters() if value.requires_grad])
     root = math.sqrt(len(weights))
     size = float(f"{weights.double().norm() / root:.2g}") or SIZE_OF_ZEROS  # a sum's last bits differ between machines

@@ -19,7 +19,7 @@ PROGRAMS: Mapping[str, str] = {
 
 
 def is_trainer() -> bool:
-    """Tell whether a node started this process to train."""
+    """Return True if a node started this process to train."""
     spec = getattr(sys.modules["__main__"], "__spec__", None)
     return spec is not None and spec.name in PROGRAMS.values()
 

@@ -1,8 +1,8 @@
 """Trainer of a node whose model is trained by a user's own loop: the node doesn't start the loop, which may leave and come back.
 
-Owns the socket in the data folder that loops connect to (`p2pnode.join`), and the node's end of the conversation, with one loop
+Owns the socket in the data directory that loops connect to (`p2pnode.join`), and the node's end of the conversation, with one loop
 at a time. Must never end or hurry a loop: it may rest in a debugger for as long as it likes. A node that a loop has started ends
-with it. A node that runs by itself (`p2pnode run --task own-loop`) stays in the swarm without a loop, and gives the next loop the
+with it. A node that runs by itself (`p2pnode run --task custom-loop`) stays in the swarm without a loop, and gives the next loop the
 model of the last.
 """
 
@@ -43,8 +43,8 @@ from p2pnode.training.messages import (
     in_parts,
 )
 
-OWN_LOOP = "own-loop"  # the name of the task of a node that doesn't train by itself
-LOOP_SOCKET = "loop.sock"  # in the data folder
+CUSTOM_LOOP = "custom-loop"  # the name of the task of a node that doesn't train by itself
+LOOP_SOCKET = "loop.sock"  # in the data directory
 NO_LOOP = "no training loop is connected; call p2pnode.join(model, data_dir=…) in yours"
 
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
@@ -52,13 +52,13 @@ Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 log = logging.getLogger(__name__)
 
 
-def _listener(folder: Path) -> socket.socket:
-    """Return a listening socket in `folder`, which only its owner can open. Raises ConfigError."""
+def _listener(directory: Path) -> socket.socket:
+    """Return a listening socket in `directory`, which only its owner can open. Raises ConfigError."""
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    path = folder / LOOP_SOCKET
+    path = directory / LOOP_SOCKET
     try:
         path.unlink(missing_ok=True)
-        with socket_address(folder, LOOP_SOCKET) as address:
+        with socket_address(directory, LOOP_SOCKET) as address:
             listener.bind(address)
         path.chmod(0o600)  # no process can connect before listen()
         listener.listen()
@@ -100,9 +100,9 @@ class AttachedLoop:
 
     async def start(self) -> Ready:
         """Wait for the first loop. Raises ConfigError when the loop that has started this node can't take part."""
-        if self._stays and self._settings.protocol != "models":
+        if self._stays and self._settings.mode != "models":
             raise ConfigError(
-                f"a node that waits for training loops exchanges whole models, and protocol is {self._settings.protocol}; have "
+                f"a node that waits for training loops exchanges whole models, and protocol is {self._settings.mode}; have "
                 "your loop join with a node of its own: p2pnode.join(model, invitation=…) and another data_dir."
             )
         self._blobs.mkdir(parents=True, exist_ok=True)

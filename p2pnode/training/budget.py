@@ -29,7 +29,7 @@ from p2pnode.training.model_files import CheckpointFile
 
 NOISES = [digits * 10**zeros for zeros in range(4) for digits in range(100, 1000)]  # three digits, from 0.1 to 999
 STARTS_KEPT = 8  # by name: steps that a backup lacks are counted exactly if they are heard of within so many starts (guess)
-WAS_PRIVATE = "the node in {} was private, and now isn't; set private again, or take a new data folder."
+WAS_PRIVATE = "the node in {} was private, and now isn't; set private again, or take a new data directory."
 CHECKPOINT_KEY = "private"  # in a checkpoint's state: the steps that its model has seen, at least
 
 
@@ -52,14 +52,14 @@ def epsilon_of(history: Iterable[NoisySteps], delta: float) -> float:
     return min(EPSILON_MAX, float(compute_epsilon(parts[0][0].orders, sum(one.rdp * steps for one, steps in parts), delta)[0]))
 
 
-def open_budget(private: Private | None, folder: Path, settings: TrainerSettings) -> Budget | None:
-    """Return the budget of the node in `folder`; None without `private`.
+def open_budget(private: Private | None, directory: Path, settings: TrainerSettings) -> Budget | None:
+    """Return the budget of the node in `directory`; None without `private`.
 
     Raises ConfigError if the node was private and isn't now, or the other way round: one model can't be both.
     """
     kept = None
     steps = 0
-    path = folder / BUDGET_FILE
+    path = directory / BUDGET_FILE
     with suppress(ConfigError):  # the code that needs this file reports its faults
         if settings.resume is not None:
             saved = CheckpointFile(settings.resume)
@@ -67,10 +67,10 @@ def open_budget(private: Private | None, folder: Path, settings: TrainerSettings
             steps = saved.steps
     if private is None:
         if kept is not None or path.exists():
-            raise ConfigError(WAS_PRIVATE.format(folder))
+            raise ConfigError(WAS_PRIVATE.format(directory))
         return None
     if kept is None and (steps or (settings.has_run and not path.exists())):
-        raise ConfigError(f"the node in {folder} has trained without privacy; take a new data folder for a private node.")
+        raise ConfigError(f"the node in {directory} has trained without privacy; take a new data directory for a private node.")
     return Budget(private, path, kept or ())
 
 

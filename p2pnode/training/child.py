@@ -85,11 +85,11 @@ class Child:
     heard: set[type[Request[Any]]] = field(default_factory=set)  # kinds of requests for which it has sent a beat or an answer
 
     @classmethod
-    async def spawn(cls, program: str, threads: int, folder: Path) -> Child:
+    async def spawn(cls, program: str, threads: int, directory: Path) -> Child:
         """Run the module `program` in a fresh interpreter and a session of its own: Ctrl-C reaches only the parent, which
         decides.
 
-        `folder`: a fallback for the working directory and /tmp, which may have vanished since the node began.
+        `directory`: a fallback for the working directory and /tmp, which may have vanished since the node began.
         """
         if getattr(sys.modules["__main__"].__spec__, "name", None) == program:
             raise ConfigError("the task's file starts a node when it is imported; put that part under if __name__ == '__main__'.")
@@ -97,7 +97,7 @@ class Child:
         if os.path.exists(HUGE_PAGES):  # noqa: ASYNC240 - the kernel answers
             environment.setdefault("THP_MEM_ALLOC_ENABLE", "1")
         ours, theirs = socket.socketpair()
-        trace = tempfile.TemporaryFile(dir=folder)  # noqa: SIM115 - it lives as long as the child
+        trace = tempfile.TemporaryFile(dir=directory)  # noqa: SIM115 - it lives as long as the child
         try:
             process = await asyncio.create_subprocess_exec(
                 *(interpreter(), "-P", "-m", program),
@@ -106,7 +106,7 @@ class Child:
                 stdout=2,  # a user's print must not corrupt what the parent prints
                 pass_fds=[theirs.fileno(), trace.fileno()],
                 start_new_session=True,
-                cwd=_here_or(folder),
+                cwd=_here_or(directory),
                 env=environment,
             )
         except BaseException as error:
@@ -125,7 +125,7 @@ class Child:
         self.writer.write(request_frame(request))
 
     async def ask(self, request: Request[Result], hang_detector: HangDetector) -> Result:
-        """Return the answer to one request. Raises CrashError, or ConfigError when the user must mend something.
+        """Return the answer to one request. Raises CrashError, or ConfigError when the user must fix something.
 
         A child that is silent for longer than `hang_detector` allows is asked for its stack, and killed.
         """
@@ -224,18 +224,18 @@ def interpreter() -> str:
 def our_environment() -> dict[str, str]:
     """Return this process's environment, in which another Python finds this p2pnode too."""
     found = (spec.origin for name in ("torch", "typer", "libp2p") if (spec := find_spec(name)) is not None and spec.origin)
-    folders = dict.fromkeys([str(_PACKAGE_ROOT), *(str(Path(file).parents[1]) for file in found)])
+    directories = dict.fromkeys([str(_PACKAGE_ROOT), *(str(Path(file).parents[1]) for file in found)])
     usual = {*site.getsitepackages(), site.getusersitepackages()}
-    paths = [folder for folder in folders if folder not in usual]  # a source tree, or what a program has added to sys.path
+    paths = [directory for directory in directories if directory not in usual]  # a source tree, or what a program has added to sys.path
     return dict(os.environ) | {"PYTHONPATH": os.pathsep.join(filter(None, [*paths, os.environ.get("PYTHONPATH")]))}
 
 
-def _here_or(folder: Path) -> Path | None:
-    """Return `folder` if our working directory is gone, since torch's MKL can't be loaded there. None: stay here."""
+def _here_or(directory: Path) -> Path | None:
+    """Return `directory` if our working directory is gone, since torch's MKL can't be loaded there. None: stay here."""
     try:
         os.getcwd()
     except OSError:
-        return folder
+        return directory
     return None
 
 

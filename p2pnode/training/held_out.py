@@ -1,6 +1,6 @@
-"""Test on a few held-out samples whether the common model undoes what a node has learned.
+"""Test on a few held-out samples whether the shared model undoes what a node has learned.
 
-Owns these samples and the comparison of two models on them. `protocols.sparse.opponents` decides what follows.
+Owns these samples and the comparison of two models on them. `protocols.sparse.outliers` decides what follows.
 """
 
 from __future__ import annotations

@@ -36,7 +36,7 @@ from p2pnode.protocols.sparse.model import SparseModel
 from p2pnode.protocols.sparse.outliers import Comparison
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.protocols.wire.merkle import Tree
-from p2pnode.storage.directory import FOUNDERS_FILE
+from p2pnode.storage.directory import SWARM_WEIGHTS_FILE
 from p2pnode.storage.safetensors import COMPLEX
 from p2pnode.tasks.classes import class_names
 from p2pnode.tasks.evaluation import (
@@ -98,7 +98,7 @@ from p2pnode.training.watchdog import Heartbeat
 from p2pnode.training.zeroth_order import ZerothOrderLearner, spsa_model
 
 MERGED = "merged"  # in a checkpoint: the last merged model, if steps were made since
-VALIDATION_BATCHES_MAX = 4  # each merge takes as many passes without gradient, twice: some 3 steps' time
+VALIDATION_BATCHES_MAX = 4  # each merge takes as many passes without gradient, twice: about 3 steps' time
 
 
 class Learner:
@@ -128,13 +128,13 @@ class Learner:
         rule = merge_rule(settings.merge)
         self.warnings: list[str] = []  # about the resumed state, for people
         self.shard = Shard(settings.shard_index, settings.shard_count, settings.shard_seed, settings.alpha)
-        self.task = make(settings.task, self.shard, settings.init_seed, settings.protocol != "scalars")
-        if settings.protocol == "auto":
+        self.task = make(settings.task, self.shard, settings.init_seed, settings.mode != "scalars")
+        if settings.mode == "auto":
             chosen = "scalars" if self.task.reward else "sparse" if suits_sparse(self.task) else "models"
-            self.settings = settings = replace(settings, protocol=chosen)
-        first_order = settings.protocol != "scalars"
+            self.settings = settings = replace(settings, mode=chosen)
+        first_order = settings.mode != "scalars"
         self.budget = self._budget(first_order)
-        self.encoding = encoding_named(settled(settings.encoding, settings.protocol))
+        self.encoding = encoding_named(settled(settings.encoding, settings.mode))
         model = placed(self.task, self.device)
         self.test = Samples.of(self.task, "test_data", self.device)
         self.samples = samples = Samples.of(self.task, "train_data", self.device)
@@ -144,7 +144,7 @@ class Learner:
         self.schema = shared_schema(self.task, tried.learned if tried else (), base)
         self.names = frozenset(spec.name for spec in self.schema.tensors)  # of the tensors that peers get
         if settings.is_invited:
-            self._begin_as_the_founder(model)
+            self._begin_as_the_creator(model)
         self.validation, untrained_loss = ([], 0.0) if self.budget else self._validation_batches(model)
         self.merger = self._merger(rule, untrained_loss)
         self.isolated_baseline = self._isolated_baseline(model) if settings.measure_alone and first_order else None
@@ -156,7 +156,7 @@ class Learner:
             if saved is not None:
                 saved.into({name: live for name, live in tensors.state_of(model).items() if name not in self.names}, "model")
             measure_statistics(model, self.validation)
-        elif saved is not None and settings.protocol not in FROM_ONE_MODEL:
+        elif saved is not None and settings.mode not in FROM_ONE_MODEL:
             steps = saved.steps
             saved.into(tensors.state_of(model), "model")
         self.local = self._local_steps_of(self.task, steps, self.budget)
@@ -171,7 +171,7 @@ class Learner:
         self.agreed = with_encoding(self.schema.digest, self.encoding.name)
         beat = self.heartbeat.beat
         self.host = TaskModel(self.local, self.schema, self.encoding, blobs, self.validation, beat, handed)
-        self.ledger = None if settings.protocol == "models" else self._use_ledger(model)
+        self.ledger = None if settings.mode == "models" else self._use_ledger(model)
         if saved is not None:
             try:
                 self._load_training_state(saved)
@@ -185,12 +185,12 @@ class Learner:
         """Merkle tree of the model that peers get."""
         return self.host.offered.tree
 
-    def _begin_as_the_founder(self, model: nn.Module) -> None:
-        """Put the swarm's first weights into `model` if a member has sent them, and keep them for newcomers."""
-        folder = self.blobs.parent
-        load(model, read_first(folder / FOUNDERS_FILE, self.schema) or {})
+    def _begin_as_the_creator(self, model: nn.Module) -> None:
+        """Put the swarm's initial weights into `model` if a member has sent them, and keep them for newcomers."""
+        directory = self.blobs.parent
+        load(model, read_first(directory / SWARM_WEIGHTS_FILE, self.schema) or {})
         with suppress(DiskError):  # a node learns with a full disk too
-            write_first(folder, model, self.schema, tensors.state_of(model, self.names))
+            write_first(directory, model, self.schema, tensors.state_of(model, self.names))
 
     def _budget(self, first_order: bool) -> Budget | None:
         """Return the privacy budget, if any. With a budget no choice that peers can notice may depend on local data."""
@@ -204,7 +204,7 @@ class Learner:
         settings = self.settings
         if self.budget is not None:
             rule = unmatched(rule)
-        elif settings.protocol == "models":
+        elif settings.mode == "models":
             outputs = outputs_of(model, self.validation[0].inputs)
             rule = fitted(rule, self.schema, tensors.state_of(model, self.names), outputs)
         return Merger(rule, self.schema, untrained_loss, settings.merge_tolerance, settings.merge_momentum, tries_each=True)
@@ -250,9 +250,9 @@ class Learner:
         """Define the common parameters, from now on, as those of the model that was just written plus a sum of entries."""
         settings = self.settings
         beat = self.heartbeat.beat
-        if settings.protocol == "sparse":
+        if settings.mode == "sparse":
             if self.task.share is not None:
-                raise ConfigError(f"task '{settings.task}' keeps parameters at home (share); set protocol to models for that.")
+                raise ConfigError(f"task '{settings.task}' keeps parameters at home (share); set mode to models for that.")
             try:
                 sparse = SparseModel(model, log_id(PeerId(settings.author), 0), settings.byzantine_max)
             except ValueError as error:
@@ -290,7 +290,7 @@ class Learner:
             outline=(*self.schema.outline, f"{ENTRIES} {self.code}") if self.code else self.schema.outline,
             code=self.code,
             warnings=tuple(self.warnings),
-            protocol=self.settings.protocol,
+            mode=self.settings.mode,
             classes=() if self.budget else class_names(self.task),
             spent=self.spent(),
         )
@@ -378,7 +378,7 @@ class Learner:
 
     @contextmanager
     def _shown_model(self) -> Iterator[ExitStack]:
-        """Show the model for people in this context: the last merged one, or the common one where a working model is trained."""
+        """Show the model for people in this context: the last merged one, or the common one where a local model is trained."""
         model = self.local.model
         last = self._last_merged()
         with ExitStack() as shown:
@@ -396,13 +396,13 @@ class Learner:
         model = self.local.model
         steps = self.local.steps
         told = {**metadata, "steps": str(steps), "schema": self.schema.digest.hex()}
-        working = copied(model) if for_me else {}
+        local = copied(model) if for_me else {}
         with self._shown_model() as afterwards:
             if for_me:
                 afterwards.callback(load, model, copied(model))
                 rng = _random(self.settings, 7, steps)
                 name, loss, metric = fit_to_own_data(
-                    self.task, model, working, self.samples, self.test, rng, steps, self.heartbeat
+                    self.task, model, local, self.samples, self.test, rng, steps, self.heartbeat
                 )
                 by, value = ("test_loss", loss) if metric is None else (metric_of(self.task).name, metric)
                 told |= {"chosen": name, "metric": by, "value": str(value)}
@@ -435,7 +435,7 @@ class Learner:
     def _load_training_state(self, saved: CheckpointFile) -> None:
         """Restore the other training state, if it is of this model. Raises ConfigError."""
         state = saved.state
-        if self.sparse is not None:  # the working model; `restore` checks whether it is of the restored sum
+        if self.sparse is not None:  # the local model; `restore` checks whether it is of the restored sum
             saved.into(tensors.state_of(self.local.model), "model")
             self.local.steps = saved.steps
         if self.local.steps >= saved.steps:

@@ -307,7 +307,7 @@ class LocalSteps:
     def _search(self, indices: Sequence[int]) -> None:
         """Find the samples that alone make the loss infinite or NaN, and leave them out from now on.
 
-        A batch with a NaN in it spoils running statistics: they are measured anew, without it.
+        A batch with a NaN in it spoils running statistics: they are measured again, without it.
         """
         spoilt = not has_sound_statistics(self.model)
         if spoilt:
@@ -344,7 +344,7 @@ class LocalSteps:
             state = packed(self._optimizer.state_dict(), prefix, own)
             schedulers = packed([scheduler.state_dict() for scheduler in self._schedulers], prefix, own)
         except UnwritableError as error:
-            warnings.append(f"the optimizer's state can't be kept ({error}): after a restart it begins anew")
+            warnings.append(f"the optimizer's state can't be kept ({error}): after a restart it begins again")
             return None
         tensors |= own
         scale = self._scaler.state_dict()
@@ -369,7 +369,7 @@ class LocalSteps:
 
     def _load_optimizer(self, file: CheckpointFile, tree: Json, warnings: list[str]) -> None:
         if tree["kind"] != _kind(self.optimizer):
-            warnings.append(f"the task has another optimizer than before ({tree['kind']}): it begins anew")
+            warnings.append(f"the task has another optimizer than before ({tree['kind']}): it begins again")
             return
         made = [dict(group) for group in self.optimizer.param_groups]
         now = self._begun
@@ -388,7 +388,7 @@ class LocalSteps:
             if self._scaler.is_enabled() and tree.get("scale"):
                 self._scaler.load_state_dict(tree["scale"])
         except Exception as error:  # may be the user's code
-            warnings.append(f"the optimizer doesn't take its state back ({type(error).__name__}: {error}): it begins anew")
+            warnings.append(f"the optimizer doesn't take its state back ({type(error).__name__}: {error}): it begins again")
             self.reset_optimizer()
 
 
@@ -435,7 +435,7 @@ def _plain(group: dict[str, Any]) -> Iterator[tuple[str, Json]]:
 
 
 def _alike(one: Any, other: Any) -> bool:
-    """Tell whether two states have tensors of the same shapes and dtypes in the same places; loading may have narrowed them."""
+    """Return True if two states have tensors of the same shapes and dtypes in the same places; loading may have narrowed them."""
     if isinstance(one, Tensor):
         return isinstance(other, Tensor) and (one.shape, one.dtype) == (other.shape, other.dtype)
     if isinstance(one, dict):

@@ -4,7 +4,7 @@ Owns `Trainer`, which `node/` uses, and the requests that only the node makes; t
 `p2pnode.protocols.api.jobs`, and `REQUESTS` lists all of them. `codec.py` makes bytes of them. Must never import torch: the
 network would wait for it.
 
-Models don't travel in messages: they are files in the folder of blobs (`Start.blobs`), each named by its digest in hex.
+Models don't travel in messages: they are files in the directory of blobs (`Start.blobs`), each named by its digest in hex.
 """
 
 from __future__ import annotations
@@ -58,9 +58,9 @@ class TrainerSettings:
     start. `merge`, `encoding`: names in `p2pnode.protocols`' registries, or auto. `device`: auto, cpu or cuda. `measure_alone`:
     train a second copy without exchange, for `Evaluation.alone_metric`. `merge_tolerance`: as of
     `p2pnode.protocols.merging.merger.MergeGate`, `merge_momentum`: as of `p2pnode.protocols.merging.merger`. `resume`: a file
-    that `WriteCheckpoint` wrote, to go on from. `protocol`: models, sparse or scalars; or auto, which is sparse, and models where
-    the task can't do that; `Ready.protocol` has the choice. Except with models, `swarm` is the swarm's 16-byte digest, `author`
-    this node's id, and snapshots lie beside the folder of blobs. `byzantine_max`, `cycle_s`, `private`: as of the daemon's keys.
+    that `WriteCheckpoint` wrote, to go on from. `mode`: models, sparse or scalars; or auto, which is sparse, and models where
+    the task can't do that; `Ready.mode` has the choice. Except with models, `swarm` is the swarm's 16-byte digest, `author`
+    this node's id, and snapshots lie beside the directory of blobs. `byzantine_max`, `cycle_s`, `private`: as of the daemon's keys.
     """
 
     task: str
@@ -77,12 +77,12 @@ class TrainerSettings:
     merge_tolerance: float = 1.5
     merge_momentum: float = 0.0
     resume: Path | None = None
-    protocol: str = "models"
+    mode: str = "models"
     swarm: bytes = b""
     author: bytes = b""
     byzantine_max: int = 0
     cycle_s: float = 0.0
-    is_invited: bool = False  # then the first weights lie beside the folder of blobs: `model_files.first_weights`
+    is_invited: bool = False  # then the initial weights lie beside the directory of blobs: `model_files.initial_weights`
     private: Private | None = None
     has_run: bool = False  # the node was started before
 
@@ -95,7 +95,7 @@ class Ready:
     first model. `outline`: a line for each tensor of the schema, for people. `size`: of the blob, in bytes; `size_max`: of any
     model of the schema. `code`: packs entries, empty where there are none. `warnings`: about the state resumed from a checkpoint,
     for people. `metric`: the name of the task's; `is_share`: it goes from 0 to 1 and is shown as percent. `lower_is_better`: it
-    is an error. `protocol`: the choice for `TrainerSettings.protocol`; empty: unchanged. `classes`: their names, if known.
+    is an error. `mode`: the choice for `TrainerSettings.mode`; empty: unchanged. `classes`: their names, if known.
     `spent`: the budget of a trainer whose steps are private.
     """
 
@@ -114,7 +114,7 @@ class Ready:
     metric: str = "accuracy"
     is_share: bool = True
     outline: tuple[str, ...] = ()
-    protocol: str = ""
+    mode: str = ""
     lower_is_better: bool = False
     classes: tuple[str, ...] = ()
     spent: Spent | None = None
@@ -124,8 +124,8 @@ class Ready:
 class Start(Request[Ready]):
     """Load the task: always the first request, and sent once.
 
-    `blobs`: the folder where models are handed over; the node may delete any file there but that of the last model. `modules`:
-    the folders with the user's modules, empty if the trainer knows them. `last`: the file of the model that an earlier process
+    `blobs`: the directory where models are handed over; the node may delete any file there but that of the last model. `modules`:
+    the directories with the user's modules, empty if the trainer knows them. `last`: the file of the model that an earlier process
     handed over last, and its steps. `is_private`: as the node's first loop was; None before it.
     """
 
@@ -157,7 +157,7 @@ class Evaluation:
     samples: int
     seconds: float
     trouble: str = ""
-    own_metric: float | None = None  # of the working model, if another model is tested
+    own_metric: float | None = None  # of the local model, if another model is tested
 
 
 @dataclass(frozen=True, slots=True)
@@ -299,7 +299,7 @@ def last_line(error: object) -> str:
 class Trainer(Protocol):
     """Trainer that answers the requests of `messages.py`, one after the other, from any task of one event loop.
 
-    Every method raises ConfigError when the user must mend something (as DiskError, the disk), and TrainerError when the trainer
+    Every method raises ConfigError when the user must fix something (as DiskError, the disk), and TrainerError when the trainer
     gives up. `pid`: its process, None while there is none. `restarts`: number of processes that replaced a dead one. `trouble`:
     why nothing is learned now (a task that crashes repeatedly, a loop that has left), else empty.
     """

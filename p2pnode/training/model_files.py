@@ -7,7 +7,7 @@ safetensors, JSON and plain buffers only.
 
 A checkpoint has tensors `model.<name>`, `optimizer.<number>`, `rng.<name>`, and, where they exist, `alone.…`,
 `alone_optimizer.…`, `merged.…`. Its metadata hold the caller's texts and, under `state`, as JSON, everything that isn't a tensor.
-State that can't be written so (an optimizer that keeps objects of its own) is reported, and begins anew after a restart.
+State that can't be written so (an optimizer that keeps objects of its own) is reported, and begins again after a restart.
 
 A training process begins at the model that an earlier one handed over, at a checkpoint, or untrained (`load`). Shapes and dtypes
 are compared before a value is touched, and a blob's bytes with its digest.
@@ -46,7 +46,7 @@ from p2pnode.protocols.encoding.tensors import (
 )
 from p2pnode.protocols.merging.merger import Kept, Merger, ModelHost
 from p2pnode.protocols.wire.merkle import Digest, Tree
-from p2pnode.storage.directory import ADAPTER_FILE, FIRST_FILE
+from p2pnode.storage.directory import ADAPTER_FILE, INITIAL_WEIGHTS_FILE
 from p2pnode.storage.durable import write_whole
 from p2pnode.storage.safetensors import Entry, write_tensors
 from p2pnode.training.messages import Input, Merged, TrainerSettings
@@ -75,18 +75,18 @@ def partial(model: nn.Module, names: Collection[str]) -> dict[str, str]:
     return {"partial": "yes"} if any(name not in names for name, _ in named_tensors(model)) else {}
 
 
-def write_blob(folder: Path, pieces: Iterable[Buffer]) -> Tree:
-    """Write a blob into `folder` under its digest, and return its Merkle tree. Raises OSError.
+def write_blob(directory: Path, pieces: Iterable[Buffer]) -> Tree:
+    """Write a blob into `directory` under its digest, and return its Merkle tree. Raises OSError.
 
     Not synced: it need only outlive this process. Its hashes are computed from a mapping of the file, so a model is never held in
     memory a second time.
     """
-    temporary = folder / ".trainer.tmp"  # one writer a folder; a file left by a killed writer is overwritten
+    temporary = directory / ".trainer.tmp"  # one writer a directory; a file left by a killed writer is overwritten
     try:
         with temporary.open("wb") as file:
             file.writelines(pieces)
         tree = Tree.of(map_blob(temporary))
-        temporary.replace(folder / tree.digest.hex())
+        temporary.replace(directory / tree.digest.hex())
     except OSError:
         with suppress(OSError):
             temporary.unlink(missing_ok=True)  # half a model takes up room on a full disk
@@ -136,13 +136,13 @@ class OfferedModel:
         """Write `model` unless `known` has it. Raises OSError."""
         self._schema = schema
         self._encoding = encoding
-        self.folder = blobs
+        self.directory = blobs
         self.write(model, known)
 
     def write(self, model: Model, known: Tree | None = None) -> None:
         """Replace the offered model by `model`. Raises OSError; then the earlier one stays."""
-        tree = known or write_blob(self.folder, self._encoding.encode(self._schema, model))
-        path = self.folder / tree.digest.hex()
+        tree = known or write_blob(self.directory, self._encoding.encode(self._schema, model))
+        path = self.directory / tree.digest.hex()
         self.tree = tree
         self._path = path
         self.size = path.stat().st_size
@@ -185,7 +185,7 @@ def merge_files(
     found = merger.merge(host, own_weight, models, judged=judged)
     faults += [(digests[index], reason) for index, reason in found.faults.items()]
     used, harmful = (tuple(digests[index] for index in some) for some in (found.used, found.harmful))
-    write_error = found.write_error and f"the merged model can't be written to {host.offered.folder}: {found.write_error}"
+    write_error = found.write_error and f"the merged model can't be written to {host.offered.directory}: {found.write_error}"
     return Merged(
         *(host.offered.tree.digest, host.offered.size, found.kept, used, tuple(faults)),
         loss=math.nan if write_error else found.loss,
@@ -306,7 +306,7 @@ class CheckpointFile:
 
     def unreadable(self, why: object) -> ConfigError:
         """Return the error for people."""
-        return ConfigError(f"the saved model {self.path} can't be read: {why}; move it away to start anew.")
+        return ConfigError(f"the saved model {self.path} can't be read: {why}; move it away to start again.")
 
     def tensor(self, name: str) -> Tensor:
         """Return a copy of a tensor, in host memory: nothing keeps the file open afterwards. Raises ConfigError."""
@@ -317,7 +317,7 @@ class CheckpointFile:
         return value.clone()
 
     def fits(self, schema: Schema, prefix: str) -> bool:
-        """Tell whether the file has a model of that schema under `prefix`. Reads no element."""
+        """Return True if the file has a model of that schema under `prefix`. Reads no element."""
         if self.schema != schema.digest.hex():
             return False
         for spec in schema.tensors:
@@ -374,7 +374,7 @@ def put_back_generators(file: CheckpointFile, tree: Json, device: torch.device, 
 
 
 def read_first(path: Path, schema: Schema) -> State | None:
-    """Return the first weights in a file, which may be a peer's; None unless they are a valid model of `schema`."""
+    """Return the initial weights in a file, which may be a peer's; None unless they are a valid model of `schema`."""
     with suppress(ConfigError, ModelError):
         if (file := CheckpointFile(path)).fits(schema, "model"):
             state = {spec.name: file.tensor(f"model.{spec.name}") for spec in schema.tensors}
@@ -383,20 +383,20 @@ def read_first(path: Path, schema: Schema) -> State | None:
     return None
 
 
-def write_first(folder: Path, model: nn.Module, schema: Schema, state: State) -> None:
+def write_first(directory: Path, model: nn.Module, schema: Schema, state: State) -> None:
     """Write the weights that this node begins with, unless they are there, and the config of a PEFT adapter. Raises DiskError.
 
     Equal weights give equal bytes, so a newcomer that has them fetches nothing.
     """
     config = next(iter(getattr(model, "peft_config", {}).values()), None)
     adapter = "" if config is None else json.dumps(config.to_dict(), indent=1, sort_keys=True, default=sorted)
-    kept = read_first(folder / FIRST_FILE, schema)
+    kept = read_first(directory / INITIAL_WEIGHTS_FILE, schema)
     if kept is None or not all(torch.equal(value, state[name].cpu()) for name, value in kept.items()):
         whole = {f"model.{name}": value for name, value in state.items()}
-        write_checkpoint(folder / FIRST_FILE, whole, {}, {"schema": schema.digest.hex(), "adapter": adapter}, lambda: None)
+        write_checkpoint(directory / INITIAL_WEIGHTS_FILE, whole, {}, {"schema": schema.digest.hex(), "adapter": adapter}, lambda: None)
     if adapter:
         with suppress(OSError):  # only `export` needs it
-            write_whole(folder / ADAPTER_FILE, adapter.encode())
+            write_whole(directory / ADAPTER_FILE, adapter.encode())
 
 
 FROM_ONE_MODEL = ("scalars", "sparse")  # protocols in which all nodes start from one model, and the ledger has the rest
@@ -411,10 +411,10 @@ def open_saved(settings: TrainerSettings, schema: Schema, warnings: list[str], *
         if not saved.fits(schema, "model"):
             raise ConfigError(
                 f"task '{settings.task}' has other layers than the saved model {saved.path}; name the task that it is from "
-                f"(--task), bring the layers back, or move the folder {saved.path.parent} away to start anew."
+                f"(--task), bring the layers back, or move the directory {saved.path.parent} away to start again."
             )
     except ConfigError as error:
-        if needed and settings.protocol not in FROM_ONE_MODEL:
+        if needed and settings.mode not in FROM_ONE_MODEL:
             raise
         warnings.append(str(error))
         return None

@@ -1,9 +1,9 @@
-"""Fine-tuning of the common model on a node's own data, which may be unlike those of others: `p2pnode export --for-me`.
+"""Fine-tuning of the shared model on a node's own data, which may be unlike those of others: `p2pnode export --for-me`.
 
-The common model treats all classes alike, so a member with skewed data would do better with a model trained alone. Fifty steps of
-plain fine-tuning from the common model do better than both (measured: docs/figures/sparse-updates.md).
+The shared model treats all classes alike, so a member with skewed data would do better with a model trained alone. Fifty steps of
+plain fine-tuning from the shared model do better than both (measured: docs/figures/sparse-updates.md).
 
-Owns these steps, and the choice among the common model, the node's own working model and the fine-tuned one. The caller puts the
+Owns these steps, and the choice among the shared model, the node's own local model and the fine-tuned one. The caller puts the
 trained model back.
 """
 
@@ -48,7 +48,7 @@ def fit_to_own_data(
 ) -> tuple[str, float, float | None]:
     """Make `model`, until now the common one, the best of three on `test`: by accuracy if known, else by loss.
 
-    Of models whose accuracies differ by chance alone, the one with the lowest loss is taken. `own`: the node's working model.
+    Of models whose accuracies differ by chance alone, the one with the lowest loss is taken. `own`: the node's local model.
     `age`: for the learning-rate schedule. Returns the name, loss and metric of the best.
     """
     candidates = {COMMON: copied(model)}

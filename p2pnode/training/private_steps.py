@@ -58,7 +58,7 @@ def _trained(model: nn.Module) -> list[nn.Parameter]:
 
 
 def _uses_each_once(loss: Tensor) -> bool:
-    """Tell whether no parameter enters `loss` twice. Opacus sees only its use in its own layer."""
+    """Return True if no parameter enters `loss` twice. Opacus sees only its use in its own layer."""
     seen = set[Any]()
     waiting = [loss.grad_fn]
     while waiting:
@@ -299,7 +299,7 @@ class PrivateSteps(LocalSteps):
                 vars(value).update(_forward_counter=0, grad_sample=None, _norm_sample=None)
 
     def _test_batches(self) -> bool:
-        """Tell whether Opacus finds the gradients that samples have alone. Raises ConfigError if they change the model.
+        """Return True if Opacus finds the gradients that samples have alone. Raises ConfigError if they change the model.
 
         The weights are disturbed meanwhile, since a layer that begins at zero hides faults.
         """

@@ -81,7 +81,7 @@ class Connection:
         self._send(["done", result, self.heartbeat.silent_s])
 
     def fail(self, error: BaseException) -> None:
-        """Report why the last request has no result. Errors that no user can mend end this process: the node starts another."""
+        """Report why the last request has no result. Errors that no user can fix end this process: the node starts another."""
         if isinstance(error, ConfigError):
             self._send(["failed", "disk" if isinstance(error, DiskError) else "config", str(error), self.heartbeat.silent_s])
         else:

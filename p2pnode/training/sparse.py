@@ -1,7 +1,7 @@
-"""Learning by local steps in the training process, with sparse updates of the common model as entries.
+"""Learning by local steps in the training process, with sparse updates of the shared model as entries.
 
-Owns the number of steps for an entry, and which part of the working model is kept over a restart. Must never publish the work of
-others as ours: a working model that doesn't belong to the sum beside it is discarded.
+Owns the number of steps for an entry, and which part of the local model is kept over a restart. Must never publish the work of
+others as ours: a local model that doesn't belong to the sum beside it is discarded.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pnode.protocols.sparse.model import OptimizerState, SparseModel
-from p2pnode.protocols.sparse.outliers import Comparison, Opponents
+from p2pnode.protocols.sparse.outliers import Comparison, Outliers
 from p2pnode.protocols.sparse.pace import steps_of, swarm_age
 from p2pnode.protocols.spsa.model import trainable
 from p2pnode.protocols.wire.identity import LogId
@@ -30,10 +30,10 @@ from p2pnode.training.sum_learner import SumLearner
 
 EXCESS_MAX = 8.0  # entries for one change: where a new model still needs more, data aren't normalised (measured)
 EXCESS_ROUND = 8  # the round that is checked: the first has all that was learned alone, and later others may have moved the model
-IDLE_PASSES = 2  # over all parameters, by entries without a new step: then next to nothing is left to hand in (guess)
+IDLE_PASSES = 2  # over all parameters, by entries without a new step: then next to nothing is left to publish (guess)
 NOT_NORMALISED = (
     "parameters change by more than sparse updates carry, so others hear of it late: normalise inputs and targets, lower the "
-    "learning rate, or set protocol to models"
+    "learning rate, or set mode to models"
 )
 
 
@@ -63,7 +63,7 @@ class Steps(Protocol):
 
 
 def suits_sparse(task: Task) -> bool:
-    """Tell whether a task learns well by sparse updates: peers get all trained tensors, in float32, without BatchNorm.
+    """Return True if a task learns well by sparse updates: peers get all trained tensors, in float32, without BatchNorm.
 
     With BatchNorm two nodes are at 87 % after 200 steps each, where they exchange models at 96 %.
     """
@@ -78,7 +78,7 @@ def suits_sparse(task: Task) -> bool:
 class SparseLearner(SumLearner):
     """Learner by sparse updates. `local`: trains the same model. `pace_s`: seconds between two rounds of entries, full of steps.
 
-    `compare`: as of `Opponents`.
+    `compare`: as of `Outliers`.
     """
 
     def __init__(
@@ -95,7 +95,7 @@ class SparseLearner(SumLearner):
         super().__init__(model, scope, blobs, beat)
         self.model = model
         self.local = local
-        self.opponents = Opponents(model, compare)
+        self.outliers = Outliers(model, compare)
         self._pace_s = pace_s
         self._step_s = math.inf
         self._idle = 0  # entries in a row without a step, as in a loop after its last step
@@ -126,38 +126,38 @@ class SparseLearner(SumLearner):
             loss = math.nan
             count = 0
         else:
-            self.opponents.look(self.local.steps)
-        with self.opponents.publishing():
-            for step in range(first, first + (0 if self.opponents.is_silent else count)):
+            self.outliers.look(self.local.steps)
+        with self.outliers.publishing():
+            for step in range(first, first + (0 if self.outliers.is_silent else count)):
                 codes += self.model.publish(step, authors, self.local.optimizer.state, job.size_max).codes
                 if interrupt.is_set():
                     break
         seconds = time.perf_counter() - started
         self._step_s = seconds / max(1, self.local.steps - made)
-        went_alone = self.saved is not None or self.opponents.ignored is not None  # then it has more to publish for a while
+        went_alone = self.saved is not None or self.outliers.ignored is not None  # then it has more to publish for a while
         judged = first == EXCESS_ROUND * self.model.code.slices and not went_alone
         trouble = NOT_NORMALISED if judged and self.model.excess > EXCESS_MAX else ""
-        return TrainedLocally(first, codes, loss, seconds, self.local.steps, trouble=trouble, ignored=self.opponents.ignored)
+        return TrainedLocally(first, codes, loss, seconds, self.local.steps, trouble=trouble, ignored=self.outliers.ignored)
 
     def position(self) -> dict[str, Any] | None:
-        """Return the digest of the sum that the working model in the same checkpoint belongs to, and its log."""
-        return {"sum": self.model.digest.hex(), "log": self.model.log.hex(), **self.opponents.position()}
+        """Return the digest of the sum that the local model in the same checkpoint belongs to, and its log."""
+        return {"sum": self.model.digest.hex(), "log": self.model.log.hex(), **self.outliers.position()}
 
     def _show(self) -> None:
-        """Do nothing: entries move the working model as they come."""
+        """Do nothing: entries move the local model as they come."""
 
     def restore(self, snapshot: Digest | None, ends: dict[LogId, int]) -> RestoreResult:  # type: ignore[override]
-        """See `SumLearner.restore`. The working model is kept if it belongs to exactly the restored sum."""
-        working = self.model.working.clone()
+        """See `SumLearner.restore`. The local model is kept if it belongs to exactly the restored sum."""
+        local = self.model.local.clone()
         result = super().restore(snapshot, ends)
         saved = self.saved or {}
         log = LogId(bytes.fromhex(saved.get("log", "")))
         if saved.get("sum") == self.model.digest.hex() and ends.get(log, 0) <= self.model.counts.get(log, 0):
-            self.model.working.copy_(working)  # else entries published since then would be published again
-        self.opponents.resume(saved, working)
+            self.model.local.copy_(local)  # else entries published since then would be published again
+        self.outliers.resume(saved, local)
         return result
 
     def adopt(self, digest: Digest, path: Path) -> Any:
-        """See `SumLearner.adopt`. What was learned beyond the common model stays."""
+        """See `SumLearner.adopt`. What was learned beyond the shared model stays."""
         with self.model.replacing_sum():
             return super().adopt(digest, path)

@@ -43,7 +43,7 @@ from p2pnode.protocols.spsa.sums import fits_int32
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import LogId
 from p2pnode.protocols.wire.merkle import Digest, Tree
-from p2pnode.storage.durable import Buffer, rename, sync_file, sync_folder, unlink, write_whole
+from p2pnode.storage.durable import Buffer, rename, sync_file, sync_directory, unlink, write_whole
 from p2pnode.storage.safetensors import Entry, header_of
 from p2pnode.storage.store import MARK, SNAPSHOT_PREFIX, cut_in, packed_cut, snapshot_path
 from p2pnode.training.messages import (
@@ -164,15 +164,15 @@ class SumLearner:
 
     def __init__(self, model: SummedModel, scope: bytes, blobs: Path, beat: Callable[[], None] = lambda: None) -> None:
         self._summed = model
-        self.folder = blobs.parent
+        self.directory = blobs.parent
         self.blobs = blobs
         self._beat = beat
         model.beat = beat
         self.layout = Layout({name: tuple(value.shape) for name, value in model.live.items()}, scope)
         self.saved: dict[str, Any] | None = None  # the result of `position` in an earlier process
         self._unsaved_s = 0.0
-        self._new = self.folder / NEW_FILE
-        self._checkpoint = self.folder / CHECKPOINT_FILE
+        self._new = self.directory / NEW_FILE
+        self._checkpoint = self.directory / CHECKPOINT_FILE
 
     @property
     def digest(self) -> bytes:
@@ -229,7 +229,7 @@ class SumLearner:
         self._unsaved_s = 0.0
         checksum = self._checksum()  # in the place of chains, which only the core knows
         marks = [PrefixHash(author, count, checksum) for author, count in self._summed.counts.items()]
-        with _writing(self.folder):
+        with _writing(self.directory):
             write_sum(self._checkpoint, self.layout, marks, self._summed.sums.narrow())
 
     def _checksum(self) -> bytes:
@@ -265,7 +265,7 @@ class SumLearner:
         try:
             below = {mark.log: mark.count for mark in cut}
             assert join_counts(self._summed.counts, below) == below, "the tail is all above the cut"
-            with _writing(self.folder):
+            with _writing(self.directory):
                 write_sum(self._new, self.layout, cut, self._summed.sums.narrow())
                 made = _described(self._new)
                 self._name_new(made.digest)
@@ -281,7 +281,7 @@ class SumLearner:
             file = read_sum(path, self.layout)
         except (OSError, SumFileError) as error:
             return Adopted((), str(error))
-        with _writing(self.folder):
+        with _writing(self.directory):
             try:
                 shutil.copyfile(path, self._new)
                 sync_file(self._new)
@@ -295,7 +295,7 @@ class SumLearner:
 
     def _open(self, digest: Digest) -> tuple[SumFile, Compacted]:
         """Open our own snapshot of that digest, and offer it to peers as a blob."""
-        path = snapshot_path(self.folder, digest)
+        path = snapshot_path(self.directory, digest)
         try:
             file = read_sum(path, self.layout)
             made = _described(path)
@@ -304,7 +304,7 @@ class SumLearner:
             self._share_as_blob(digest)
         except (OSError, SumFileError) as error:
             raise ConfigError(
-                f"the snapshot {path} can't be used ({error}); put a copy of it back, or begin again with a new data folder."
+                f"the snapshot {path} can't be used ({error}); put a copy of it back, or begin again with a new data directory."
             ) from None
         return file, made
 
@@ -335,12 +335,12 @@ class SumLearner:
 
     def _name_new(self, digest: Digest) -> None:
         """Give the new snapshot its final name. Raises OSError."""
-        rename(self._new, snapshot_path(self.folder, digest))
-        sync_folder(self.folder)
+        rename(self._new, snapshot_path(self.directory, digest))
+        sync_directory(self.directory)
 
     def _share_as_blob(self, digest: Digest) -> None:
         """Make a snapshot a blob too. Raises OSError."""
-        path = snapshot_path(self.folder, digest)
+        path = snapshot_path(self.directory, digest)
         blob = self.blobs / digest.hex()
         if blob.exists():
             return
@@ -369,8 +369,8 @@ def scope_of(swarm: bytes, agreed: bytes) -> bytes:
 
 
 @contextmanager
-def _writing(folder: Path) -> Iterator[None]:
+def _writing(directory: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise DiskError(f"the sum can't be kept in {folder}: {error}; make room there.") from None
+        raise DiskError(f"the sum can't be kept in {directory}: {error}; make room there.") from None

@@ -9,7 +9,7 @@ process that dies, or is killed because it was silent for too long (`watchdog`),
 process continues from the last model handed over, with the optimizer of the last checkpoint, and in ledger mode with all entries,
 from the `History` that `restore` named.
 
-So a caller gets an answer, a `ConfigError` that the user must mend (or, as `DiskError`, the disk), or a `TrainerError` after
+So a caller gets an answer, a `ConfigError` that the user must fix (or, as `DiskError`, the disk), or a `TrainerError` after
 `CRASHES_MAX` crashes in a row. Idea: Erlang's supervisors (one child, bounded restarts); multiprocessing's spawn for the state
 that a child needs.
 """
@@ -69,9 +69,9 @@ CRASHES_S = 600.0  # as many within this time are no accident either, though it 
 
 
 class TrainingProcess:
-    """Trainer in a process of its own. `blobs`: the folder for its models, each named by its digest in hex.
+    """Trainer in a process of its own. `blobs`: the directory for its models, each named by its digest in hex.
 
-    The owner of the folder may delete any blob but the one named last. `program`: the module that is run; it has the other end of
+    The owner of the directory may delete any blob but the one named last. `program`: the module that is run; it has the other end of
     the socket, a `service.Connection`.
     """
 
@@ -79,7 +79,7 @@ class TrainingProcess:
         self._settings = settings
         self._blobs = blobs
         self._program = program
-        self._modules = tuple(folder or os.getcwd() for folder in sys.path if isinstance(folder, str))
+        self._modules = tuple(directory or os.getcwd() for directory in sys.path if isinstance(directory, str))
         self._child: Child | None = None
         self._last: Ready | None = None  # with the digest and steps of the model that a new child starts from
         self._history: History | None = None
@@ -128,7 +128,7 @@ class TrainingProcess:
         Raises ConfigError when the snapshot is gone or damaged.
         """
         self._history = history
-        return await self._turns.take(self._persist("restore", self._restore_anew))
+        return await self._turns.take(self._persist("restore", self._restore_again))
 
     def interrupt(self) -> None:
         """End training after the present step, now and from now on: a caller waits for the model."""
@@ -172,8 +172,8 @@ class TrainingProcess:
 
     def _remove_half_written(self, path: Path | None) -> None:
         """Remove the unfinished files of a child that died while writing."""
-        folder = self._blobs.parent
-        halves = [*folder.glob(".sum.*.tmp"), *folder.glob(".snapshot-*.tmp"), *folder.glob("snapshot-new.*")]
+        directory = self._blobs.parent
+        halves = [*directory.glob(".sum.*.tmp"), *directory.glob(".snapshot-*.tmp"), *directory.glob("snapshot-new.*")]
         if path is not None:
             halves.append(temporary_of(path))
         with suppress(OSError):
@@ -252,7 +252,7 @@ class TrainingProcess:
         self._warn_once(ready.warnings)
         return ready
 
-    async def _restore_anew(self) -> RestoreResult:
+    async def _restore_again(self) -> RestoreResult:
         if self._child is None:
             await self._launch()
         return await self._restore()

@@ -1,4 +1,4 @@
-"""Model of a task as merges see it: swapped in, judged on local data, taken back, and handed over as a file.
+"""Model of a task as merges see it: swapped in, judged on local data, rolled back, and handed over as a file.
 
 Owns the way back to the model that was handed over last. Must never lose the trained tensors that peers don't get.
 """
@@ -100,7 +100,7 @@ class TaskModel:
         self._undo = self._swapped_in(merged)
         return self._loss_with_others_numbers(), present
 
-    def take_back(self) -> None:
+    def roll_back(self) -> None:
         """See `ModelHost`."""
         self._undo.close()
 

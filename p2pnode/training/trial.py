@@ -74,7 +74,7 @@ def try_task(
     `resume`: a checkpoint whose optimizer and schedules make that step, so that their hooks see no outdated learning rate.
     """
     if task.reward:
-        raise ConfigError(f"task '{name}' has a reward, and no gradient for another protocol; set protocol to scalars.")
+        raise ConfigError(f"task '{name}' has a reward, and no gradient for another protocol; set mode to scalars.")
     class_names(task)
     devices = [samples.device] if samples.device.type == "cuda" else []
     with _restored(task.model), torch.random.fork_rng(devices), _same_random_numbers(shard):

@@ -109,7 +109,7 @@ def spsa_model(task: Task, model: nn.Module, name: str, swarm: bytes, author: by
     if task.scalars is None:
         raise ConfigError(
             f"task '{name}' has no recipe for ledger mode; give it one, such as "
-            "Task(..., scalars=p2pnode.Recipe(lr=5e-4, epsilon=1e-2, scale=2.0)), or set protocol to models."
+            "Task(..., scalars=p2pnode.Recipe(lr=5e-4, epsilon=1e-2, scale=2.0)), or set mode to models."
         )
     try:
         return SpsaModel(model, task.scalars.bounded(byzantine_max), swarm, log_id(PeerId(author), 0), trainable(model))

@@ -25,11 +25,11 @@ from p2pnode.protocols.wire.members import Invite
 
 @frozen
 class PeerUp:
-    """Opening of an authenticated link to `peer`; `dialled` when we opened it. At most one link a peer is up at a time."""
+    """Opening of an authenticated link to `peer`; `dialed` when we opened it. At most one link a peer is up at a time."""
 
     peer: PeerId
     address: str
-    dialled: bool
+    dialed: bool
 
 
 @frozen
@@ -49,7 +49,7 @@ class IdentityShared:
 
 @frozen
 class DialFailed:
-    """Failure of a `Dial` effect. `peer` is None when the dialled address named no peer id."""
+    """Failure of a `Dial` effect. `peer` is None when the dialed address named no peer id."""
 
     peer: PeerId | None
     addresses: tuple[str, ...]
@@ -78,7 +78,7 @@ class Join:
 
 @frozen
 class Reachable:
-    """Addresses at which this node can be dialled from now on (multiaddrs), the best first; a relay or a router changed them."""
+    """Addresses at which this node can be dialed from now on (multiaddrs), the best first; a relay or a router changed them."""
 
     addresses: tuple[str, ...]
 

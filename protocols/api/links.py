@@ -16,7 +16,7 @@ from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.merkle import Digest
-from p2pnode.protocols.wire.messages import Contact, Neighbour
+from p2pnode.protocols.wire.messages import Contact, Neighbor
 
 PENALTY_FLOOD = 2.0  # for each frame over the rate: fifty of them are a flood
 PENALTY_TWICE = 2.0  # for frames that may have been duplicated: mostly the network's fault, and harmless
@@ -36,7 +36,7 @@ class Link:
 
     peer: PeerId
     address: str
-    dialled: bool
+    dialed: bool
     since: float
     heard: float  # time of the last frame
     budget: TokenBucket  # control frames that may arrive; chunks and wants have bounds of their own
@@ -50,8 +50,8 @@ class Link:
     shuffles_asked: int = 0  # shuffles of ours that await their answers
     shuffled: float = float("-inf")  # when a shuffle of theirs, or their wish to be an active peer, last brought them contacts
     welcome: bool = False  # its peer is known to be a member
-    early: Neighbour | None = None  # its request from before that was known
-    neighbour_asked: bool = False
+    early: Neighbor | None = None  # its request from before that was known
+    neighbor_asked: bool = False
     introduced: bool = False  # we have forwarded this newcomer's introduction
     offered: int = 0  # sequence number of our newest offer that this peer has been sent
     handed_back: int = 0  # sequence number of its own offer that it was reminded of, since it offered older ones
@@ -80,10 +80,10 @@ class Link:
             raise RemoteError(f"more than {limits.frames_per_s_max:g} frames a second", PENALTY_FLOOD)
 
 
-def new_link(peer: PeerId, address: str, dialled: bool, now: float, limits: Limits) -> Link:
+def new_link(peer: PeerId, address: str, dialed: bool, now: float, limits: Limits) -> Link:
     """Create the state of a link that has just come up."""
     budget = TokenBucket(limits.frames_per_s_max, limits.frames_burst_max)
-    return Link(peer, address, dialled, since=now, heard=now, budget=budget)
+    return Link(peer, address, dialed, since=now, heard=now, budget=budget)
 
 
 def usual_trip_s(links: Iterable[Link]) -> float:

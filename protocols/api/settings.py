@@ -17,7 +17,7 @@ def swarm_digest(name: str) -> bytes:
 
 @frozen
 class CoreSettings:
-    """Settings of a core. `schema`: 16-byte digest of the model's schema. `neighbours`: a fixed topology, or None.
+    """Settings of a core. `schema`: 16-byte digest of the model's schema. `neighbors`: a fixed topology, or None.
 
     `outline`: a line for each of the schema's tensors, to tell people where another one differs. `classes`: their names, if
     known. `model_bytes_max`: the largest size of a model of this schema in its encoding; no larger one is fetched. `modes`: the
@@ -31,7 +31,7 @@ class CoreSettings:
     model_bytes_max: int = field(kw_only=True)
     limits: Limits = LAPTOP
     modes: tuple[object, ...] = ()
-    neighbours: tuple[Contact, ...] | None = None
+    neighbors: tuple[Contact, ...] | None = None
     outline: tuple[str, ...] = ()
     classes: tuple[str, ...] = ()
 

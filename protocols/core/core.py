@@ -62,8 +62,8 @@ from p2pnode.protocols.wire.messages import (
     Hello,
     IdentityInUse,
     Message,
-    Neighbour,
-    NeighbourReply,
+    Neighbor,
+    NeighborReply,
     Ping,
     Pong,
     RecordMarks,
@@ -115,7 +115,7 @@ class Core:
         self._roster_changes = self._roster.roster.changes
         known = [Contact(c.peer, self._sayable(c.addresses)) for c in contacts]
         self._membership = Membership(
-            identity.peer, limits, randomness, self._links, now, known, settings.neighbours, self._roster.barred
+            identity.peer, limits, randomness, self._links, now, known, settings.neighbors, self._roster.barred
         )
         self._membership.addresses = self._sayable(addresses)
         self._handshake = Handshake(settings, self._membership)
@@ -147,7 +147,7 @@ class Core:
 
     @property
     def needs_peers(self) -> bool:
-        """Tell whether there are fewer active peers than a node should have."""
+        """Return True if there are fewer active peers than a node should have."""
         return len(self._membership.active) < self._limits.active_view_min
 
     def handle(self, event: Event, now: float) -> list[Effect]:
@@ -176,8 +176,8 @@ class Core:
                 self._on_frame(peer, data, turn)
             case Tick():
                 pass
-            case PeerUp(peer, address, dialled):
-                self._on_up(new_link(peer, address, dialled, turn.now, self._limits), turn)
+            case PeerUp(peer, address, dialed):
+                self._on_up(new_link(peer, address, dialed, turn.now, self._limits), turn)
             case PeerDown(peer, _):
                 self._on_down(peer, turn)
             case IdentityShared(peer):
@@ -222,7 +222,7 @@ class Core:
     # --- time ---------------------------------------------------------------------------------------------------------
 
     def _next_deadline(self, now: float) -> float:
-        """Return the time at which something is due. That for peers is computed anew only when it may have become earlier."""
+        """Return the time at which something is due. That for peers is computed again only when it may have become earlier."""
         if self._leaving:
             return float("inf")
         if self._about_peers or now >= self._peers_due:
@@ -254,15 +254,15 @@ class Core:
 
     @property
     def _short(self) -> bool:
-        """Tell whether we have fewer peers than we want, though there are others that we can't reach."""
+        """Return True if we have fewer peers than we want, though there are others that we can't reach."""
         active = len(self._membership.active)
         wanted = self._limits.active_view_min
-        if self._settings.neighbours is not None:
-            return active < min(wanted, len(self._settings.neighbours))
+        if self._settings.neighbors is not None:
+            return active < min(wanted, len(self._settings.neighbors))
         return not active or (active < wanted and bool(self._membership.passive))
 
     def _idle(self, link: Link) -> bool:
-        """Tell whether a link is of no use yet: not greeted, with no active peer, or with an uninvited one."""
+        """Return True if a link is of no use yet: not greeted, with no active peer, or with an uninvited one."""
         useless = link.peer not in self._membership.active or not self._roster.is_welcome(link.peer)
         return link.state is not State.CLOSING and useless
 
@@ -275,7 +275,7 @@ class Core:
             self._membership.close(link, *refusal, turn)
         else:
             self._links[link.peer] = link
-            self._membership.dialler.answered(link.peer)
+            self._membership.dialer.answered(link.peer)
             self._handshake.hello(link, turn)
 
     def _refusal(self, link: Link, now: float) -> tuple[Goodbye, str] | None:
@@ -355,7 +355,7 @@ class Core:
         elif link.state is State.GREETING:
             raise RemoteError("message before hello", PENALTY_EARLY)
         elif not link.welcome and not (isinstance(message, Records | RecordMarks) and message.kind in LAYOUTS):
-            link.early = message if isinstance(message, Neighbour) else link.early
+            link.early = message if isinstance(message, Neighbor) else link.early
         else:
             try:
                 self._route(link, message, turn)
@@ -397,11 +397,11 @@ class Core:
                 turn.send(link.peer, Pong(token))
             case Pong():
                 self._membership.failure_detector.on_pong(link, message.token, turn.now)
-            case Neighbour():
-                self._membership.on_neighbour(link, message, turn)
+            case Neighbor():
+                self._membership.on_neighbor(link, message, turn)
                 self._greet(link, turn)
-            case NeighbourReply():
-                self._membership.on_neighbour_reply(link, message, turn)
+            case NeighborReply():
+                self._membership.on_neighbor_reply(link, message, turn)
                 self._greet(link, turn)
             case ForwardJoin():
                 self._membership.on_forward_join(link, message, turn)

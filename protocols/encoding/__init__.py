@@ -34,11 +34,11 @@ def encoding_named(name: str) -> Encoding:
     return found
 
 
-def settled(encoding: str, protocol: str) -> str:
+def settled(encoding: str, mode: str) -> str:
     """Return the encoding that `auto` stands for: `plain` where a ledger's sum is the model, which must be equal on all nodes."""
     if encoding != AUTO:
         return encoding
-    return FOR_MODELS if protocol == "models" else PLAIN
+    return FOR_MODELS if mode == "models" else PLAIN
 
 
 def with_encoding(schema: bytes, encoding: str) -> bytes:

@@ -24,7 +24,7 @@ from p2pnode.protocols.encoding.plain import Plain
 from p2pnode.protocols.encoding.tensors import Buffer, LazyModel, Model, Schema, State, TensorSpec, check_forms
 
 SMALL = 1024  # values; smaller tensors aren't worth a rounding
-PIECE = 4096  # blocks rounded at a time, so that all intermediate values fit into a processor's cache
+PIECE = 4096  # blocks rounded at a time, so that all intermediate values fit into a CPU's cache
 SCALES = "\x00scales"  # no module's name has a zero in it
 
 

@@ -38,7 +38,7 @@ def moved_class(ours: Sequence[str], theirs: bytes) -> tuple[str, int, int] | No
 
 
 def has_others(ours: Sequence[str], theirs: bytes) -> bool:
-    """Tell whether both nodes know their classes' names, and these differ."""
+    """Return True if both nodes know their classes' names, and these differ."""
     return bool(ours and theirs) and class_hashes(ours) != theirs
 
 

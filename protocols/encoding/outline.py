@@ -48,7 +48,7 @@ def difference(ours: Sequence[str], theirs: str) -> str:
     said = next((shape for name, shape in map(_parts, lines) if name == ENTRIES), "models")
     ours_are = mine.get(ENTRIES, "models")
     if lines and SIZE.sub("", said) != SIZE.sub("", ours_are):
-        return f"it exchanges {said[:SHOWN_MAX]}, we {ours_are}; set protocol and byzantine_max alike on all nodes"
+        return f"it exchanges {said[:SHOWN_MAX]}, we {ours_are}; set mode and byzantine_max alike on all nodes"
     has_others = False
     for name, shape in ((names.get(name, name), shape) for name, shape in map(_parts, reversed(lines))):
         if name == ENTRIES or mine.get(name) == shape:
@@ -91,6 +91,6 @@ def _parts(line: str) -> tuple[str, str]:
 
 
 def _is_last(name: str, outline: Sequence[str]) -> bool:
-    """Tell whether it is a tensor of the last layer."""
+    """Return True if it is a tensor of the last layer."""
     names = [_parts(line)[0] for line in outline if not line.startswith((FROZEN, ENTRIES))]
     return bool(names) and name.rpartition(".")[0] == names[-1].rpartition(".")[0]

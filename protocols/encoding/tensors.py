@@ -178,7 +178,7 @@ def parameters_of(module: nn.Module) -> dict[str, nn.Parameter]:
 
 
 def is_sharded(value: Tensor) -> bool:
-    """Tell whether several processes hold a part of it each (FSDP's DTensor)."""
+    """Return True if several processes hold a part of it each (FSDP's DTensor)."""
     return hasattr(value, "full_tensor")
 
 
@@ -194,8 +194,8 @@ def frozen_digest(module: nn.Module) -> bytes:
     Rounding changes no sign, and hardly the sum of all sizes. Any other training changes some signs of a large model. So the
     digest covers names, shapes, signs, and that sum to 2 %. Of quantised parameters it covers the bytes.
 
-    Buffers aren't included: computed ones (the sines of positions) differ in the last bit between processors. Nor are the
-    originals that PEFT keeps of layers it trains anew: they compute nothing, and a new head is drawn at random. Where the model
+    Buffers aren't included: computed ones (the sines of positions) differ in the last bit between CPUs. Nor are the
+    originals that PEFT keeps of layers it trains again: they compute nothing, and a new head is drawn at random. Where the model
     is sharded, all its processes must call this.
     """
     unused = _unused(module)
@@ -219,7 +219,7 @@ def frozen_digest(module: nn.Module) -> bytes:
 
 
 def _unused(module: nn.Module) -> tuple[str, ...]:
-    """Return the name prefixes of the originals that PEFT keeps of layers it trains anew (`modules_to_save`)."""
+    """Return the name prefixes of the originals that PEFT keeps of layers it trains again (`modules_to_save`)."""
     wrappers = _wrappers(module)
     return tuple(
         f"{_plain_name(name, wrappers)}.original_module."
@@ -311,7 +311,7 @@ def working_dtype(dtype: torch.dtype) -> torch.dtype:
 
 
 def is_norm(layer: nn.Module | None) -> bool:
-    """Tell whether it is a normalisation layer, compiled to TorchScript or not."""
+    """Return True if it is a normalisation layer, compiled to TorchScript or not."""
     return isinstance(layer, NORM_LAYERS) or getattr(layer, "original_name", "") in SCRIPTED_NORM_LAYERS
 
 

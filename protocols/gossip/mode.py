@@ -219,7 +219,7 @@ class GossipMode(LearningMode):
         )
 
     def _is_good(self, signed: SignedOffer) -> bool:
-        """Tell whether an offer from the disk would be accepted from a peer."""
+        """Return True if an offer from the disk would be accepted from a peer."""
         try:
             check_claims(signed.offer, self._context)
             check_author(signed, self._context)

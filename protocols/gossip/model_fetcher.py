@@ -8,7 +8,7 @@ Models are fetched for the next merge only: further ones would be old by their t
 at once. Older offers wait until the next merge is near, since by then newer ones have mostly taken the room.
 
 A link may break in mid-transfer, and the author mostly has a newer model to offer by the time it is back. Then the fetch that was
-begun continues, if possible, and the newer offer waits. So no verified chunk is wasted. Beginning anew with each newer model
+begun continues, if possible, and the newer offer waits. So no verified chunk is wasted. Beginning again with each newer model
 would never end on a link that breaks more often than a transfer takes.
 
 - The fetch resumes as soon as a former source is an active peer again. Sources keep a model that is being fetched
@@ -96,7 +96,7 @@ class ModelFetcher:
     # --- offers -------------------------------------------------------------------------------------------------------
 
     def is_news(self, offer: Offer) -> bool:
-        """Tell whether `offer` is newer than all of its author's models that were merged or are ready."""
+        """Return True if `offer` is newer than all of its author's models that were merged or are ready."""
         ready = self.ready.get(offer.author)
         return offer.sequence > max(self._merged.newest(offer.author), -1 if ready is None else ready.offer.sequence)
 
@@ -215,7 +215,7 @@ class ModelFetcher:
             known.sources[:] = sources
 
     def _fresh(self, candidate: KnownOffer, now: float) -> bool:
-        """Tell whether an offer hasn't waited too long, for its fetch or its merge, nor been under way too long."""
+        """Return True if an offer hasn't waited too long, for its fetch or its merge, nor been under way too long."""
         return now - candidate.since <= self._patience_s and not self._stale(candidate, now)
 
     def _stale(self, candidate: KnownOffer, now: float) -> bool:

@@ -162,7 +162,7 @@ class MergedVersions:
         remember(self._merged, author, newest, self._limits.authors_max)
 
     def equivocates(self, offer: Offer) -> bool:
-        """Tell whether `offer`, if its signature is valid, contradicts an earlier one of its author."""
+        """Return True if `offer`, if its signature is valid, contradicts an earlier one of its author."""
         told = self._signed.get(offer.author, b"")
         at = self._find(told, offer.sequence)
         return at >= 0 and told[at + NUMBER.size : at + SIGNED_BYTES] not in (TWO, offer.digest)
@@ -241,7 +241,7 @@ class HarmCounts(dict[PeerId, int]):
     """Counts, above zero, of merges that an author's models spoiled.
 
     A merge counts if it was kept only without the author's model, or refused with it alone. Each kept merge with its model takes
-    one off. With skewed data an honest model spoils a merge now and then, and serves many; a liar's count grows. Users are told,
+    one off. With skewed data an honest model spoils a merge now and then, and serves many; an attacker's count grows. Users are told,
     and decide.
     """
 

@@ -13,7 +13,7 @@ its next offer, a round earlier (docs/figures/gossip.md, "Fresh models").
 A model counts in a merge by its age (local updates it has seen), and no more than the own one (`weights`).
 
 Sources: Ormándi, Hegedűs, Jelasity 2013 (gossip learning, age-weighted merge); Hegedűs, Danner, Jelasity 2021; epidemic learning
-(De Vos et al. 2023: random partners anew each time). Must never offer two models under one number.
+(De Vos et al. 2023: random partners again each time). Must never offer two models under one number.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ from p2pnode.protocols.records import frozen
 class GossipSettings:
     """Length of a round's training, number of offers, and size of a merge."""
 
-    protocol: ClassVar[str] = "models"
+    mode: ClassVar[str] = "models"
 
     # optimizer steps between two exchanges, fewer while the model is young (MoDeST uses 5, the variance paper 1; guess)
     local_steps: int = 20

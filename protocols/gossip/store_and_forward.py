@@ -155,7 +155,7 @@ class StoreAndForward:
     # --- inside -------------------------------------------------------------------------------------------------------
 
     def _due(self, carried: CarriedModel, now: float) -> bool:
-        """Tell whether others may lack a model: a separation came after it, and too few peers have fetched it here."""
+        """Return True if others may lack a model: a separation came after it, and too few peers have fetched it here."""
         if not (carried.kept or self._isolation.after(carried.at, now)):
             return False
         return self._isolation.lasting_s(now) > 0 or carried.given < self._limits.carry_copies_max

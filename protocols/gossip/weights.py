@@ -30,7 +30,7 @@ from p2pnode.protocols.wire.limits import remember
 NEWCOMER_AGE = 100  # local updates; a younger model is little more than its initialisation, and may be replaced (guess)
 OLDER = 2.0  # times the own age: only a new node, or one that was off, meets that, since merges even out ages
 # A node that has heard a single peer approaches that peer's age at most this many times as fast as it trains (guess). At once
-# would let any liar make all nodes as old as it likes, and end everything that depends on age, such as a learning rate.
+# would let any attacker make all nodes as old as it likes, and end everything that depends on age, such as a learning rate.
 CATCH_UP = 8
 PEERS_HEARD = 16  # peers whose claims are remembered, the latest: three times as many as a node has active peers
 

@@ -61,7 +61,7 @@ class AuthorLog:
         self._width = width
         self._block = block
         self.base = self.start = 0
-        self.ended = is_past(log)  # by a cut: nothing above it counts, though its author is no liar
+        self.ended = is_past(log)  # by a cut: nothing above it counts, though its author is no attacker
         self._void: int | None = 0 if self.ended else None  # from here on: two entries were signed at one step, or a cut ended it
         self.barred: int | None = None
         self._codes = bytearray()
@@ -79,7 +79,7 @@ class AuthorLog:
 
     @property
     def is_forked(self) -> bool:
-        """Tell whether two entries were signed at one step."""
+        """Return True if two entries were signed at one step."""
         return self._void is not None and not self.ended
 
     @property
@@ -276,7 +276,7 @@ class EarlyRuns:
         self.held = 0
 
     def has(self, run: SignedBatch) -> bool:
-        """Tell whether a batch with the same log and first step is held."""
+        """Return True if a batch with the same log and first step is held."""
         return (run.log, run.first) in self._runs
 
     def keep(self, run: SignedBatch) -> None:

@@ -88,7 +88,7 @@ class Broadcast:
         peer_state.eager[self._ledger.tag(self._ledger.own_log)] = None
 
     def recompare_all(self) -> None:
-        """Compare with all peers anew: their entries above our new base aren't known, those of our own log least of all."""
+        """Compare with all peers again: their entries above our new base aren't known, those of our own log least of all."""
         for peer_state in self._peer_states.values():
             peer_state.compared = False
             peer_state.urgent = True
@@ -145,7 +145,7 @@ class Broadcast:
             turn.send(peer_state.link.peer, Ping(token))
 
     def _lacks(self, peer_state: PeerLedgerState, run: SignedBatch) -> bool:
-        """Tell whether `peer_state` is to be pushed this batch, and isn't known to have it."""
+        """Return True if `peer_state` is to be pushed this batch, and isn't known to have it."""
         tag = self._ledger.tag(run.log)
         return peer_state.theirs.get(tag, 0) < run.first + run.count and tag in peer_state.eager
 
@@ -160,7 +160,7 @@ class Broadcast:
             peer_state.notes(tag, run.first + run.count, self.count(run.log), self._limits)
 
     def is_fed(self, log: LogId) -> bool:
-        """Tell whether a peer pushes this log's batches to us."""
+        """Return True if a peer pushes this log's batches to us."""
         return log in self._parents
 
     def count(self, log: LogId) -> int:

@@ -12,8 +12,8 @@ participants heard of within `gone_s_max`: of two cuts, one then has a contribut
 its entries one by one until half of `ledger_bytes_max`; then it measures no more, and loses nothing. The other half of the room
 is for the entries of the other nodes. A node that has used a quarter waits only for that majority.
 
-Owns the epoch, the frontier and its contributors. Frontiers aren't signed: a liar can hold cuts back, or end an epoch without a
-node, which then returns by snapshot. A liar that invents contributors can make cuts cross. It can't take entries from a node that
+Owns the epoch, the frontier and its contributors. Frontiers aren't signed: an attacker can hold cuts back, or end an epoch without a
+node, which then returns by snapshot. An attacker that invents contributors can make cuts cross. It can't take entries from a node that
 is present: no node cuts entries that it doesn't hold itself, with the very hash that it holds.
 
 Idea: causal stability (Baquero, Almeida, Shoker 2014); minimum by gossip (Kempe, Dobra, Gehrke 2003).
@@ -223,7 +223,7 @@ class Compaction:
         return {one for one in peers if one in self._members}
 
     def _enough_contributed(self, now: float) -> bool:
-        """Tell whether enough have contributed: more than half of all and, unless we are full, all that are present."""
+        """Return True if enough have contributed: more than half of all and, unless we are full, all that are present."""
         voters = self._honest(self._participants.within(self._limits.gone_s_max, now))
         tag = self._ledger.tag
         if self._done or len(self._tags) < 2 or 2 * sum(tag(one) in self._tags for one in voters) <= len(voters):
@@ -354,12 +354,12 @@ class SnapshotSync(Requester):
 
     @property
     def busy(self) -> bool:
-        """Tell whether a snapshot is being fetched or adopted."""
+        """Return True if a snapshot is being fetched or adopted."""
         return self._fetching is not None or self.wanted is not None
 
     @property
     def needed(self) -> bool:
-        """Tell whether we are known to lack entries that only a snapshot holds."""
+        """Return True if we are known to lack entries that only a snapshot holds."""
         return self.busy or bool(self._asked)
 
     def request_snapshot(self, turn: Turn) -> None:

@@ -16,10 +16,10 @@ and forwarded to all. With f the earliest step that any known proof disputes, th
 
     max(256 * (f // 256), base)
 
-and all entries above are void for ever. The first term falls, by whole blocks (or an author could have us take back one entry a
+and all entries above are void for ever. The first term falls, by whole blocks (or an author could have us roll back one entry a
 million times), the second rises; minimum and maximum don't depend on the order of arrival. `base` is *our own* base: entries
 below it are in a snapshot, and can't be told apart. Only a snapshot that we made or adopted moves it. If a peer's claim were
-enough, a liar could raise one half of a swarm to one branch of a fork and the other half to the other, for good. A peer has the
+enough, an attacker could raise one half of a swarm to one branch of a fork and the other half to the other, for good. A peer has the
 snapshot that we need (BELOW) if it has compacted further than we have entries, or differs from us and has compacted further. So
 two nodes that know the same proofs and differ can tell from their rows which one lacks entries. The missing part is batches
 (MISSING), a snapshot (BELOW), or an earlier proof, which the batches of the other node contain (FORKED).
@@ -33,7 +33,7 @@ contradicts nothing. Our entries are unsigned at first (`own`), until `sign`: th
 Only where a running process is put back, as a virtual machine can be, may a peer know more of our present log than we do, or
 other entries. Then that log ends, and we begin another (`begin_log`). Cuts join the old logs of each author (`past`).
 
-Idea: version vectors of single-writer logs (Secure Scuttlebutt, Tarr et al. 2019); proofs of misbehaviour, PeerReview (Haeberlen
+Idea: version vectors of single-writer logs (Secure Scuttlebutt, Tarr et al. 2019); proofs of misbehavior, PeerReview (Haeberlen
 et al. 2007); causal stability (Baquero et al. 2014).
 """
 
@@ -196,7 +196,7 @@ class Ledger(LogTable):
 
     @property
     def used_up(self) -> bool:
-        """Tell whether this node has so many logs above the last cut that other nodes take no more of them."""
+        """Return True if this node has so many logs above the last cut that other nodes take no more of them."""
         return sum(log != self.own_log for log in self.logs_of(self._me)) >= LOGS_MAX
 
     @property
@@ -225,7 +225,7 @@ class Ledger(LogTable):
         return counts
 
     def takes(self, log: LogId, first: int) -> bool:
-        """Tell whether the entry at step `first` of a log is taken, if it leaves no gap: few of a liar's may wait."""
+        """Return True if the entry at step `first` of a log is taken, if it leaves no gap: few of an attacker's may wait."""
         if is_past(log) or self.is_over(log):
             return False
         return self._gate is None or log == self.own_log or self._gate.takes(first, self.counted().get(log, 0))
@@ -266,7 +266,7 @@ class Ledger(LogTable):
         return {log: self[log].count for log in self.logs_of(author)}
 
     def follow_members(self) -> Change:
-        """Take back entries that no longer count since members have changed. Peers send those that count again."""
+        """Roll back entries that no longer count since members have changed. Peers send those that count again."""
         back = list[EntryRange]()
         for member in (*self._members.members, *self._members.banned):
             self.know(member)
@@ -472,7 +472,7 @@ class Ledger(LogTable):
         return log in self or (len(self) < self._limits.ledger_authors_max and of_author < LOGS_MAX)
 
     def _may_come(self, log: LogId, fresh: int, now: float) -> bool:
-        """Tell whether there is room for so many more entries, and they don't come too fast."""
+        """Return True if there is room for so many more entries, and they don't come too fast."""
         cost = LOG_BYTES * (log not in self) + RUN_BYTES + fresh * self._code.entry_bytes
         if not self._has_room(log) or self.held + cost > self._limits.ledger_bytes_max * (1 - OWN_SHARE):
             return False
@@ -503,7 +503,7 @@ class Ledger(LogTable):
         return unsaid
 
     def _knows(self, log: LogId, step: int) -> bool:
-        """Tell whether a known proof disputes this log at the block of `step` or before."""
+        """Return True if a known proof disputes this log at the block of `step` or before."""
         return log in self._disputed and step - step % self._code.log_block >= self._disputed[log]
 
     def _condemn(self, step: int, proof: EquivocationProof) -> Change:
@@ -523,7 +523,7 @@ class Ledger(LogTable):
         return Change(retract=(EntryRange(log.id, log.count, gone),) if gone else (), proof=proof)
 
     def _is_signed(self, run: SignedBatch) -> bool:
-        """Tell whether `run` is as its author signed it: a disk may alter it, and peers would blame us for passing it on."""
+        """Return True if `run` is as its author signed it: a disk may alter it, and peers would blame us for passing it on."""
         with suppress(RemoteError):
             check_batch(run, self._scope, self._verify)
             return True

@@ -1,6 +1,6 @@
 """Table of all logs, with totals over them: digest, rows, numbers of entries, memory.
 
-Owns those totals, which are updated as logs change and never counted anew: with a thousand logs, one entry must stay cheap. Also
+Owns those totals, which are updated as logs change and never counted again: with a thousand logs, one entry must stay cheap. Also
 owns the effect of a cut on the logs: it shortens them, and joins the old ones of an author. Must never decide which entries go
 into a log.
 
@@ -8,7 +8,7 @@ into a log.
 nodes agree.
 
 Of an entry its *size* is known: how much it adds, sign aside. An author's *total* after an entry is the sum of all its sizes so
-far. A bound on each size alone wouldn't do: honest steps get ever smaller, and a liar would always take the largest. Take all
+far. A bound on each size alone wouldn't do: honest steps get ever smaller, and an attacker would always take the largest. Take all
 signed entries that are here, held ones too. Let `g` be the total of each author and `c` its number of entries. With
 `byzantine_max` b,
 
@@ -16,9 +16,9 @@ signed entries that are here, held ones too. Let `g` be the total of each author
     room = few + 5/4 of the (b + 1)-th largest c
 
 An entry counts once its author's total is within the bound, its place is within the room, and all entries before it count. So b
-liars can raise neither limit above what honest authors do. Authors with a proof against them stand above all others in both
-ranks, which leaves fewer places for other liars. Hence both limits only rise, with every entry and every proof. The order of
-arrival makes no difference: an entry waits here, and nothing is ever taken back.
+attackers can raise neither limit above what honest authors do. Authors with a proof against them stand above all others in both
+ranks, which leaves fewer places for other attackers. Hence both limits only rise, with every entry and every proof. The order of
+arrival makes no difference: an entry waits here, and nothing is ever rolled back.
 
 Owns the two limits. Entries below a cut count whatever the limits are: they counted for all nodes that made the cut.
 
@@ -42,7 +42,7 @@ from p2pnode.protocols.wire.entries import CHAIN_BYTES, AuthorSummary, EntryCode
 from p2pnode.protocols.wire.identity import KEY_BYTES, START_BYTES, LogId, PeerId, author_of, is_past, past_id, start_of
 from p2pnode.protocols.wire.limits import Limits
 
-WAITING_BYTES_MAX = 1 << 20  # of an author: a liar's entries may wait for ever, and are never cut (guess)
+WAITING_BYTES_MAX = 1 << 20  # of an author: an attacker's entries may wait for ever, and are never cut (guess)
 WAITING_MIN = 8  # entries, however large (guess)
 SMALL = 8  # an author with less room than this part of the least bound waits: tiny entries cost as many bytes as others (guess)
 
@@ -102,7 +102,7 @@ class Gate:
         return {name: max(log.base, min(within[name], self.room)) for name, log in logs.items()}
 
     def takes(self, first: int, passed: int) -> bool:
-        """Tell whether an entry of step `first` may wait here, if `passed` of its author count."""
+        """Return True if an entry of step `first` may wait here, if `passed` of its author count."""
         return first < passed + max(WAITING_MIN, WAITING_BYTES_MAX // (self._code.entry_bytes + SIZE_BYTES))
 
     def allowance(self, log: AuthorLog) -> tuple[int, int]:
@@ -288,7 +288,7 @@ class LogTable(dict[LogId, AuthorLog]):
         return join(marks) if marks else None
 
     def is_over(self, log: LogId) -> bool:
-        """Tell whether a log takes no more entries, since it is joined with others or about to be."""
+        """Return True if a log takes no more entries, since it is joined with others or about to be."""
         return log < self._pasts.get(author_of(log), b"")
 
     def size_of(self, author: PeerId) -> int:

@@ -3,7 +3,7 @@
 Every node measures the loss along directions that all nodes can generate, and publishes one byte for each. A model is a function
 of the set of all these entries (`entries`, `recipe`). So the one task is to give all nodes the same set. The path of an entry:
 
-    TrainLocally → TrainedLocally → signed in a batch with its neighbours → pushed (`broadcast`), or requested (`repair`)
+    TrainLocally → TrainedLocally → signed in a batch with its neighbors → pushed (`broadcast`), or requested (`repair`)
     → taken into the ledger → Log, Apply → below what all nodes have (`compaction`): Compact → Trim
 
 Owns our own entries until they are published, what is logged, and the interplay of the parts. Entries needn't be durable before
@@ -119,7 +119,7 @@ class LedgerMode(LearningMode):
         self._said_at = float("-inf")  # when we last signed entries of ours
         self._round_s = 0.0  # duration of the last round of local steps or probes
         self._lag_since: float | None = None
-        self._lag_again = now  # no pause to fetch entries before this time: a liar must not stop us
+        self._lag_again = now  # no pause to fetch entries before this time: an attacker must not stop us
         self._to_log: list[SignedBatch] = []
         self._to_prove: list[EquivocationProof] = []
 
@@ -338,7 +338,7 @@ class LedgerMode(LearningMode):
 
     @property
     def _lags_surely(self) -> bool:
-        """Tell whether more than one peer reports that we lack much. A single peer can't stop a node that has begun."""
+        """Return True if more than one peer reports that we lack much. A single peer can't stop a node that has begun."""
         has_begun = self._said_at != float("-inf")
         return not has_begun or self.snapshots.busy or self.repair.usually_missing > self._limits.lag_entries_max
 
@@ -380,14 +380,14 @@ class LedgerMode(LearningMode):
         return FULL if self.ledger.held >= self._limits.ledger_bytes_max // MEASURED_SHARE else ""
 
     def _is_quiet(self, now: float) -> bool:
-        """Tell whether to train on without an entry: the next one then contains more steps. Peers can't cause this for ever."""
+        """Return True if to train on without an entry: the next one then contains more steps. Peers can't cause this for ever."""
         if self._passes_others_on(now) or self._expects_others(now):
             return True
         lately = now < max(self._born, self._said_at) + SILENT_S_MAX
         return lately and (self._is_crowded(now) or self._is_under_way(now))
 
     def _is_crowded(self, now: float) -> bool:
-        """Tell whether entries wait: ours for most peers, or those of others for us."""
+        """Return True if entries wait: ours for most peers, or those of others for us."""
         if 4 * self.repair.usually_missing > self.jobs.authors:
             return True
         tag = self.ledger.tag(self.ledger.own_log)
@@ -400,19 +400,19 @@ class LedgerMode(LearningMode):
         return 2 * waiting > len(self.peer_states)
 
     def _passes_others_on(self, now: float) -> bool:
-        """Tell whether thin lines can't have carried an entry of each author since our last: each node forwards about as many."""
+        """Return True if thin lines can't have carried an entry of each author since our last: each node forwards about as many."""
         lines = [one.line for one in self.peer_states.values()]
         everybodys = self.jobs.authors * self._settings.local_steps * self._width  # bytes
         carried = (now - self._said_at) * sum(line.bytes_per_s for line in lines)
         return any(line.queued or line.is_late(now) for line in lines) and carried < OTHER_TALK * everybodys
 
     def _is_under_way(self, now: float) -> bool:
-        """Tell whether the next entry would be made before the last has reached half of our peers; it should have more steps."""
+        """Return True if the next entry would be made before the last has reached half of our peers; it should have more steps."""
         trips = sorted(one.trip_s for one in self.peer_states.values())
         return bool(trips) and now + self._round_s < self._said_at + trips[len(trips) // 2] / 2
 
     def _expects_others(self, now: float) -> bool:
-        """Tell whether we have just started and compared no ledgers yet: an entry made now may repeat others' updates."""
+        """Return True if we have just started and compared no ledgers yet: an entry made now may repeat others' updates."""
         return now < self._born + self._limits.apart_s_min and not any(one.compared for one in self.peer_states.values())
 
     def tick(self, turn: Turn) -> None:
@@ -480,7 +480,7 @@ class LedgerMode(LearningMode):
 
     @property
     def settled(self) -> bool:
-        """Tell whether nothing is pending, unpublished or known to be missing, and the last hash is of the present ledger."""
+        """Return True if nothing is pending, unpublished or known to be missing, and the last hash is of the present ledger."""
         missing = self.snapshots.needed or self.repair.missing_entries
         fresh = self.jobs.fingerprinted == self.ledger.digest
         return self.jobs.ready and not self.ledger.unpublished and not missing and fresh

@@ -126,7 +126,7 @@ class Line:
             self._arrived()
 
     def is_late(self, now: float) -> bool:
-        """Tell whether the awaited pong is already so late that there must be a queue."""
+        """Return True if the awaited pong is already so late that there must be a queue."""
         return self._asked is not None and now > self._asked + min(self._quickest_s, ROUND_TRIP_S_MAX) + QUEUE_S
 
 
@@ -190,7 +190,7 @@ class PeerLedgerState:
 
     @property
     def has_more(self) -> bool:
-        """Tell whether there may be entries to request from it."""
+        """Return True if there may be entries to request from it."""
         return bool(self.ahead or self.forked or self.orphans)
 
     def notes(self, tag: bytes, count: int, ours: int, limits: Limits) -> None:

@@ -112,7 +112,7 @@ class RangeRepair:
         return wants, NEVER if wants or later == math.inf else later
 
     def _is_source(self, peer_state: PeerLedgerState, tag: bytes) -> bool:
-        """Tell whether this peer is the one to ask for this author: the author itself, or one of those with more, in turn."""
+        """Return True if this peer is the one to ask for this author: the author itself, or one of those with more, in turn."""
         if tag in peer_state.orphans or tag in peer_state.forked:
             return True
         having = [one for one in self._peer_states.values() if not one.misses and tag in one.ahead and self.is_missing(one, tag)]
@@ -146,7 +146,7 @@ class RangeRepair:
         return UNDER_WAY_S + trips * peer_state.trip_s if self._ledger.next_early(log) is None else 0.0
 
     def is_missing(self, peer_state: PeerLedgerState, tag: bytes) -> bool:
-        """Tell whether `peer_state` has entries of this author that would count here, as far as we know."""
+        """Return True if `peer_state` has entries of this author that would count here, as far as we know."""
         ours = self._our_count(tag)
         log = self._ledger.log_of(tag)
         if tag in peer_state.forked:

@@ -41,7 +41,7 @@ def limits_for(code: EntryCode, limits: Limits) -> Limits:
 class ScalarsSettings:
     """Settings of gradients: how many are measured at a time, and how soon they are published."""
 
-    protocol: ClassVar[str] = "scalars"
+    mode: ClassVar[str] = "scalars"
     steps_alone: ClassVar[bool] = False  # local steps without an entry are of no use: their gradients would only wait
 
     code: str = "log"  # name of the code that packs entries, as in `p2pnode.protocols.spsa.codes`; the recipe's, for all nodes
@@ -63,7 +63,7 @@ class ScalarsSettings:
 class SparseSettings:
     """Settings of sparse updates. `code`: names the model's number of parameters, and with it the form of entries."""
 
-    protocol: ClassVar[str] = "sparse"
+    mode: ClassVar[str] = "sparse"
     steps_alone: ClassVar[bool] = True  # the next entry contains them
     run_entries: ClassVar[int] = 1  # each is large enough to be published by itself, at once
     run_s: ClassVar[float] = 0.0

@@ -78,11 +78,11 @@ class SumJobs:
 
     @property
     def ready(self) -> bool:
-        """Tell whether the sum equals the ledger, and no job is running."""
+        """Return True if the sum equals the ledger, and no job is running."""
         return self._job is None and not self._retract and not self.pending
 
     def retract(self, spans: Iterable[EntryRange]) -> None:
-        """Take back those of these void entries that are in the sum."""
+        """Roll back those of these void entries that are in the sum."""
         for span in spans:
             count = self._counts.get(span.log, 0)
             kept = min(count, span.first)
@@ -163,7 +163,7 @@ class SumJobs:
         self._files_after = now + self._limits.snapshot_again_s
 
     def waits(self, now: float) -> bool:
-        """Tell whether our disk keeps a snapshot from being made or adopted."""
+        """Return True if our disk keeps a snapshot from being made or adopted."""
         return now < self._files_after
 
     def on_adopted(self, cut: tuple[PrefixHash, ...]) -> None:
@@ -234,7 +234,7 @@ class SumJobs:
 
     @property
     def _cut_ready(self) -> bool:
-        """Tell whether all entries below the cut are in the sum. A cut with entries that are void by now is dropped."""
+        """Return True if all entries below the cut are in the sum. A cut with entries that are void by now is dropped."""
         try:
             same = all(self._ledger.prefix_at(mark.log, mark.count) == mark for mark in self.cut)
         except ValueError:

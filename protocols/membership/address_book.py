@@ -65,7 +65,7 @@ class DialBackoff:
         return self._limits.dials_max - len(self.in_flight)
 
     def hopeless(self, target: PeerId, now: float) -> bool:
-        """Tell whether a dial to `target` is pointless even without backoff: one is in flight, or it refused lately."""
+        """Return True if a dial to `target` is pointless even without backoff: one is in flight, or it refused lately."""
         wait = self._waits.get(target)
         return target in self.in_flight or (wait is not None and wait.refused and now < wait.until)
 
@@ -75,11 +75,11 @@ class DialBackoff:
         return wait.failures if wait else 0
 
     def ready(self, target: PeerId, now: float, *, alone: bool) -> bool:
-        """Tell whether `target` may be dialled now; sooner when this node is `alone`."""
+        """Return True if `target` may be dialed now; sooner when this node is `alone`."""
         return self.free > 0 and self.next_at(target, alone=alone) <= now
 
     def next_at(self, target: PeerId, *, alone: bool) -> float:
-        """Return when `target` may be dialled at the earliest (0: at once); infinite while a dial is in flight."""
+        """Return when `target` may be dialed at the earliest (0: at once); infinite while a dial is in flight."""
         if target in self.in_flight:
             return float("inf")
         wait = self._waits.get(target)
@@ -93,7 +93,7 @@ class DialBackoff:
         turn.add(Dial(contact.peer, contact.addresses))
 
     def answered(self, target: PeerId) -> None:
-        """Record a link to `target`, dialled by either side. The backoff stays until `succeeded`."""
+        """Record a link to `target`, dialed by either side. The backoff stays until `succeeded`."""
         self.in_flight.pop(target, None)
 
     def succeeded(self, target: PeerId) -> None:
@@ -136,14 +136,14 @@ class AddressBook:
         me: PeerId,
         limits: Limits,
         randomness: Randomness,
-        dialler: DialBackoff,
+        dialer: DialBackoff,
         active: Mapping[PeerId, Link],
         barred: Container[PeerId],
     ) -> None:
         self._me = me
         self._limits = limits
         self._randomness = randomness
-        self._dialler = dialler
+        self._dialer = dialer
         self._active = active
         self._barred = barred
         self.passive: dict[PeerId, Contact] = {}
@@ -185,8 +185,8 @@ class AddressBook:
             return
         self.passive.pop(contact.peer, None)
         if len(self.passive) >= self._limits.passive_view_max:
-            most = max(map(self._dialler.failures, self.passive))
-            gone = self._randomness.choice([peer for peer in self.passive if self._dialler.failures(peer) == most])
+            most = max(map(self._dialer.failures, self.passive))
+            gone = self._randomness.choice([peer for peer in self.passive if self._dialer.failures(peer) == most])
             out = self.passive.pop(gone)
             if most and gone in self._met and gone not in self.lost:
                 self._add_lost(out, now)
@@ -194,7 +194,7 @@ class AddressBook:
 
     def add_hearsay(self, contact: Contact, now: float) -> None:
         """Keep a contact told by another peer, unless an address is known that hasn't failed: hearsay must not replace it."""
-        if contact.peer not in self.passive or self._dialler.failures(contact.peer):
+        if contact.peer not in self.passive or self._dialer.failures(contact.peer):
             self.keep(contact, now)
 
     def remember_active(self, peer: PeerId) -> None:
@@ -234,7 +234,7 @@ class AddressBook:
     # --- queries ------------------------------------------------------------------------------------------------------
 
     def next_lost_peer(self, links: Mapping[PeerId, Link], now: float) -> PeerId | None:
-        """Return the next peer to dial although the view is full: a lost one, or a seed that doesn't answer or was never dialled.
+        """Return the next peer to dial although the view is full: a lost one, or a seed that doesn't answer or was never dialed.
 
         Each has its turn, regardless of the backoff: the caller sets the pace. None: there is none.
         """
@@ -253,7 +253,7 @@ class AddressBook:
     def with_all_addresses(self, target: PeerId) -> Contact:
         """Return a known contact with all its addresses. Those told by other peers come last once they have failed."""
         lost = self.lost.get(target)
-        failed = bool(self._dialler.failures(target))
+        failed = bool(self._dialer.failures(target))
         rooms = [self.passive.get(target), None if lost is None else lost[0], self.seeds.get(target)]
         found = [one for one in (reversed(rooms) if failed else rooms) if one is not None]
         assert found, "only those we know are wanted"
@@ -262,7 +262,7 @@ class AddressBook:
     def sample_for_shuffle(self, to: PeerId, addresses: tuple[str, ...]) -> tuple[Contact, ...]:
         """Return contacts for a shuffle: this node, and some of its active and passive view."""
         active = [link for peer, link in self._active.items() if peer != to and link.addresses]
-        passive = [contact for peer, contact in self.passive.items() if peer != to and not self._dialler.failures(peer)]
+        passive = [contact for peer, contact in self.passive.items() if peer != to and not self._dialer.failures(peer)]
         mine = [Contact(self._me, addresses)] if addresses else []
         some = [link.contact for link in self._randomness.sample(active, min(len(active), self._limits.shuffle_active_max))]
         more = self._randomness.sample(passive, min(len(passive), self._limits.shuffle_passive_max))
@@ -278,7 +278,7 @@ class AddressBook:
     # --- inside -------------------------------------------------------------------------------------------------------
 
     def _may_dial(self, peer: PeerId, links: Mapping[PeerId, Link], now: float) -> bool:
-        return peer not in links and peer not in self._barred and not self._dialler.hopeless(peer, now)
+        return peer not in links and peer not in self._barred and not self._dialer.hopeless(peer, now)
 
     def _is_wanted(self, contact: Contact) -> bool:
         peer = contact.peer

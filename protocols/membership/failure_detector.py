@@ -7,7 +7,7 @@ open to others, if one is needed, and a last ping asks it to refute. After `susp
 All these times are stretched by this node's own health score. A late timer, or a probe that fails while no other peer is heard
 either, suggests that *this node* is slow, as in heavy training. A probe that succeeds, or a while without either, suggests that
 it isn't. Time in which this node slept counts as no peer's silence. Silence alone triples the times at most: all peers may have
-died together, and a node that is cut off loses little by dialling anew. A node with a single peer learns nothing about itself
+died together, and a node that is cut off loses little by dialing again. A node with a single peer learns nothing about itself
 from that peer's silence.
 
 Suspicion stays between the two nodes: no third node is asked to ping (SWIM's ping-req) or told of it. At stake is one link, and a
@@ -54,7 +54,7 @@ class FailureDetector:
         return 1.0 + self.health
 
     def suspected(self, link: Link) -> bool:
-        """Tell whether the peer has left so many probes unanswered that another may take its place."""
+        """Return True if the peer has left so many probes unanswered that another may take its place."""
         return link.probes_lost >= self._limits.probe_retries_max and not self._has_refuted(link)
 
     @property

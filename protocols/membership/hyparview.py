@@ -4,12 +4,12 @@ Owns the *active view* (a few peers with a symmetric link, the only ones it goss
 for when an active peer dies). A node never knows all members, and needs no more than one to join.
 
 The algorithm is HyParView (Leitão, Pereira, Rodrigues 2007): a newcomer is introduced by random walks (ForwardJoin), views stay
-symmetric (Neighbour / NeighbourReply), passive views are mixed by shuffles. Changes:
+symmetric (Neighbor / NeighborReply), passive views are mixed by shuffles. Changes:
 
-- Shuffles go to a direct neighbour, not along a walk, which would need a link of its own for the answer. Each new neighbour gets
+- Shuffles go to a direct neighbor, not along a walk, which would need a link of its own for the answer. Each new neighbor gets
   one at once, lest a node know no other peer when its first ones die.
 - Peers are probed (`failure_detector`), since a frozen peer's link stays up. The places of suspected peers are open to others.
-- Seeds (bootstraps) are dialled again, for ever, whenever no other peer is left.
+- Seeds (bootstraps) are dialed again, for ever, whenever no other peer is left.
 - A peer that must be let in never replaces one of the oldest active peers. Else five strangers in urgent need could surround a
   node at once.
 - Full views give a place to a random contact now and then. Else a crowd that joins at once would stay in closed circles
@@ -17,7 +17,7 @@ symmetric (Neighbour / NeighbourReply), passive views are mixed by shuffles. Cha
 - Full views dial lost peers, one each `reach_s`. Else the halves of a partitioned swarm would never find each other again
   (`tests/protocols/membership/test_partitions.py`).
 
-With `fixed` neighbours (a given topology, for experiments) the active view is exactly those of them that are up.
+With `fixed` neighbors (a given topology, for experiments) the active view is exactly those of them that are up.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from p2pnode.protocols.membership.address_book import AddressBook, DialBackoff
 from p2pnode.protocols.membership.failure_detector import FailureDetector
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import Limits
-from p2pnode.protocols.wire.messages import Bye, Contact, ForwardJoin, Goodbye, Neighbour, NeighbourReply, Shuffle, cut_text
+from p2pnode.protocols.wire.messages import Bye, Contact, ForwardJoin, Goodbye, Neighbor, NeighborReply, Shuffle, cut_text
 
 TRIPS_BETWEEN = 20.0  # round trips between two exchanges that aren't urgent: slow links have better uses (guess)
 
@@ -43,7 +43,7 @@ TRIPS_BETWEEN = 20.0  # round trips between two exchanges that aren't urgent: sl
 class Membership:
     """Active and passive view of one node. `links` is the core's table, read only except for a link's own fields.
 
-    Peers in `barred` are neither dialled nor kept nor named to others.
+    Peers in `barred` are neither dialed nor kept nor named to others.
     """
 
     def __init__(
@@ -62,11 +62,11 @@ class Membership:
         self._limits = limits
         self._randomness = randomness
         self._links = links
-        self.dialler = DialBackoff(limits, randomness)
+        self.dialer = DialBackoff(limits, randomness)
         self.addresses: tuple[str, ...] = ()
         self.active: dict[PeerId, Link] = {}
         self.failure_detector = FailureDetector(limits, randomness, self.active)
-        self.address_book = AddressBook(me, limits, randomness, self.dialler, self.active, barred)
+        self.address_book = AddressBook(me, limits, randomness, self.dialer, self.active, barred)
         self.address_book.restore(contacts, now)
         self.passive = self.address_book.passive  # contacts worth a dial
         self._fixed = None if fixed is None else {c.peer: c for c in fixed if c.peer != me}
@@ -75,7 +75,7 @@ class Membership:
         self._next_shuffle = now + limits.shuffle_s * randomness.uniform(0.2, 1.0)
         self._next_rotation = math.inf if fixed is not None else now + limits.swap_s * randomness.uniform(0.2, 1.0)
         self._next_redial = math.inf if fixed is not None else now + limits.reach_s * randomness.uniform(0.2, 1.0)
-        self._forced_dials: dict[PeerId, None] = {}  # peers dialled although the view is full
+        self._forced_dials: dict[PeerId, None] = {}  # peers dialed although the view is full
         # for places above `active_view_min`
         self._next_fill = now
         self._fill_wait_s = limits.redial_s_min
@@ -92,18 +92,18 @@ class Membership:
                 self._send_shuffle(link, turn)
 
     def has_room_for(self, link: Link) -> bool:
-        """Tell whether there is room for a new link. The last places are for outgoing links: strangers must not block them."""
+        """Return True if there is room for a new link. The last places are for outgoing links: strangers must not block them."""
         if self._fixed is not None and link.peer in self._fixed:
             return True
-        reserved = 0 if link.dialled else self._limits.active_view_min
+        reserved = 0 if link.dialed else self._limits.active_view_min
         return len(self._links) < self._limits.links_max - reserved
 
     def on_link_refused(self, link: Link, now: float) -> None:
         """Record a link that was refused or failed. For an outgoing one that counts as a failed dial."""
-        self.dialler.answered(link.peer)
+        self.dialer.answered(link.peer)
         self._forced_dials.pop(link.peer, None)
-        if link.dialled:
-            self.dialler.failed(link.peer, now)
+        if link.dialed:
+            self.dialer.failed(link.peer, now)
 
     def on_link_open(self, link: Link, turn: Turn) -> None:
         """Ask for a place in the peer's active view, after both sides' hellos fit together."""
@@ -113,12 +113,12 @@ class Membership:
             if peer in self._fixed:
                 self._add_active(link, turn)
             else:
-                self.close(link, Goodbye.VIEW_FULL, "this node has a fixed set of neighbours", turn)
-        elif link.dialled:
-            link.neighbour_asked = True
+                self.close(link, Goodbye.VIEW_FULL, "this node has a fixed set of neighbors", turn)
+        elif link.dialed:
+            link.neighbor_asked = True
             urgent = found or self._responsive_count < self._limits.active_view_min or peer in self._forced_dials
             self._forced_dials.pop(peer, None)
-            turn.send(peer, Neighbour(urgent, newcomer=not self.active and not self.passive))
+            turn.send(peer, Neighbor(urgent, newcomer=not self.active and not self.passive))
 
     def on_link_closed(self, link: Link, turn: Turn) -> None:
         """Replace an active peer whose link is gone."""
@@ -130,8 +130,8 @@ class Membership:
             self.mark_closing(link, "link lost", turn)
             self.address_book.add_lost_peer(link.contact, turn.now)
             self._hurry_to_fill(turn.now)
-        if link.dialled or peer in self.passive:
-            self.dialler.failed(peer, turn.now)  # it died or refused this node: others first
+        if link.dialed or peer in self.passive:
+            self.dialer.failed(peer, turn.now)  # it died or refused this node: others first
 
     def mark_closing(self, link: Link, why: str, turn: Turn) -> None:
         """Ignore all further messages on a link that closes or has closed."""
@@ -143,22 +143,22 @@ class Membership:
         """Record an unanswered dial. The contact is kept: after a partition it may be the only way back (unlike HyParView)."""
         self._forced_dials.pop(peer, None)
         if peer in self._links:
-            self.dialler.answered(peer)  # the peer's own dial was faster: there is a link
+            self.dialer.answered(peer)  # the peer's own dial was faster: there is a link
         else:
             self.address_book.on_dial_failed(peer)
-            self.dialler.failed(peer, now)
+            self.dialer.failed(peer, now)
 
     def give_up(self, peer: PeerId, now: float, *, refused: bool) -> None:
         """Forget a peer of another swarm (`refused`), or one that is graylisted."""
         self.address_book.forget(peer)
         if refused:
-            self.dialler.refused(peer, now)
+            self.dialer.refused(peer, now)
         else:
-            self.dialler.failed(peer, now)
+            self.dialer.failed(peer, now)
 
     # --- messages -----------------------------------------------------------------------------------------------------
 
-    def on_neighbour(self, link: Link, ask: Neighbour, turn: Turn) -> None:
+    def on_neighbor(self, link: Link, ask: Neighbor, turn: Turn) -> None:
         """Answer a request for a place in the active view, and introduce a newcomer."""
         accepted = link.peer in self.active
         if not accepted and self._fixed is None:
@@ -168,25 +168,25 @@ class Membership:
             elif turn.now >= link.shuffled + self._limits.shuffle_gap_s:
                 link.shuffled = turn.now
                 self._send_shuffle(link, turn)
-        turn.send(link.peer, NeighbourReply(accepted))
+        turn.send(link.peer, NeighborReply(accepted))
         if accepted and ask.newcomer and not link.introduced:
             link.introduced = True
             for peer in self.active:
                 if peer != link.peer and self._walks.take(turn.now):
                     turn.send(peer, ForwardJoin(link.contact, self._limits.walk_hops_active))
 
-    def on_neighbour_reply(self, link: Link, reply: NeighbourReply, turn: Turn) -> None:
+    def on_neighbor_reply(self, link: Link, reply: NeighborReply, turn: Turn) -> None:
         """Handle the answer to a request. Raise RemoteError when there was none."""
-        if not link.neighbour_asked:
-            raise RemoteError("neighbour reply without a request", PENALTY_TWICE)
-        link.neighbour_asked = False
+        if not link.neighbor_asked:
+            raise RemoteError("neighbor reply without a request", PENALTY_TWICE)
+        link.neighbor_asked = False
         if link.peer in self.active:
             return
         if reply.accepted:
             self._add_active(link, turn)
         else:
             self.address_book.keep(link.contact, turn.now)
-            self.dialler.declined(link.peer, turn.now)
+            self.dialer.declined(link.peer, turn.now)
             self.close(link, Goodbye.IDLE, "no room on your side", turn)
 
     def on_forward_join(self, link: Link, walk: ForwardJoin, turn: Turn) -> None:
@@ -227,14 +227,14 @@ class Membership:
                 self.give_up(link.peer, turn.now, refused=True)
             case Goodbye.LEAVING:
                 self.address_book.forget(link.peer)
-                self.dialler.failed(link.peer, turn.now)
+                self.dialer.failed(link.peer, turn.now)
                 self._hurry_to_fill(turn.now)
             case Goodbye.VIEW_FULL | Goodbye.IDLE:
                 self.address_book.keep(link.contact, turn.now)
-                self.dialler.declined(link.peer, turn.now)
+                self.dialer.declined(link.peer, turn.now)
             case _:
                 self.address_book.keep(link.contact, turn.now)
-                self.dialler.failed(link.peer, turn.now)
+                self.dialer.failed(link.peer, turn.now)
 
     # --- time ---------------------------------------------------------------------------------------------------------
 
@@ -264,7 +264,7 @@ class Membership:
         if earliest >= soonest or (earliest := max(earliest, self._next_dial_at())) >= soonest:
             return soonest  # before any dial: this runs after each event, so contacts are searched only if it matters
         alone = not self._responsive_count
-        first = min((self.dialler.next_at(peer, alone=alone) for peer in self._dial_candidates()), default=math.inf)
+        first = min((self.dialer.next_at(peer, alone=alone) for peer in self._dial_candidates()), default=math.inf)
         return min(soonest, max(earliest, first))
 
     # --- inside -------------------------------------------------------------------------------------------------------
@@ -276,7 +276,7 @@ class Membership:
 
     @property
     def _needs_peers(self) -> bool:
-        """Tell whether to fill empty places at once. Nearly full views can wait until another peer has room."""
+        """Return True if to fill empty places at once. Nearly full views can wait until another peer has room."""
         return self._fixed is not None or self._responsive_count < self._limits.active_view_min
 
     def _hurry_to_fill(self, now: float) -> None:
@@ -295,9 +295,9 @@ class Membership:
         self.active[link.peer] = link
         self.address_book.on_active(link.peer)
         self.failure_detector.watch(link)
-        self.dialler.succeeded(link.peer)
+        self.dialer.succeeded(link.peer)
         turn.report(Kind.JOINED, link.peer, "active peer")
-        if link.dialled and self._fixed is None and len(self.passive) < self._limits.passive_view_max // 2:
+        if link.dialed and self._fixed is None and len(self.passive) < self._limits.passive_view_max // 2:
             self._shuffle_unhurried(link, turn)
 
     def _pick_evicted(self) -> Link:
@@ -314,11 +314,11 @@ class Membership:
         self.close(link, reason, why, turn)
         if suspected:
             self.address_book.add_lost_peer(link.contact, turn.now)
-            self.dialler.failed(link.peer, turn.now)
+            self.dialer.failed(link.peer, turn.now)
             self._hurry_to_fill(turn.now)
         else:
             self.address_book.keep(link.contact, turn.now)
-            self.dialler.declined(link.peer, turn.now)
+            self.dialer.declined(link.peer, turn.now)
 
     def close(self, link: Link, reason: Goodbye, why: str, turn: Turn) -> None:
         """Send a goodbye and close the link. The peer gets the beginning of a long text."""
@@ -349,14 +349,14 @@ class Membership:
         """
         if len(self.active) < self._limits.active_view_max:
             return
-        strangers = [p for p in self.passive if p not in self._links and not self.dialler.failures(p)]
-        ready = [p for p in strangers if self.dialler.ready(p, turn.now, alone=False)]
+        strangers = [p for p in self.passive if p not in self._links and not self.dialer.failures(p)]
+        ready = [p for p in strangers if self.dialer.ready(p, turn.now, alone=False)]
         if ready:
             self._dial_despite_full_view(self._randomness.choice(ready), turn)
 
     def _redial_lost_peer(self, turn: Turn) -> None:
         """Dial a lost peer although the view is full: the other side of a partition has full views, too."""
-        if self._forced_dials or self.dialler.free <= 0 or self._responsive_count < self._limits.active_view_min:
+        if self._forced_dials or self.dialer.free <= 0 or self._responsive_count < self._limits.active_view_min:
             return  # a node that needs peers dials them anyway
         peer = self.address_book.next_lost_peer(self._links, turn.now)
         if peer is not None:
@@ -364,10 +364,10 @@ class Membership:
 
     def _dial_despite_full_view(self, peer: PeerId, turn: Turn) -> None:
         self._forced_dials[peer] = None
-        self.dialler.dial(self.address_book.with_all_addresses(peer), turn)
+        self.dialer.dial(self.address_book.with_all_addresses(peer), turn)
 
     def _dial_candidates(self) -> Iterator[PeerId]:
-        """Return the peers to dial, whatever their backoff: missing neighbours of a fixed topology, else contacts."""
+        """Return the peers to dial, whatever their backoff: missing neighbors of a fixed topology, else contacts."""
         if self._fixed is not None:
             return (p for p in self._fixed if p not in self._links and self._me < p and p not in self._barred)
         if self._free_places() <= 0:
@@ -387,15 +387,15 @@ class Membership:
 
     def _answers_due(self) -> list[float]:
         """Return the deadline of each pending dial or request that may lead to an active peer (seconds)."""
-        others = [link for peer, link in self._links.items() if link.dialled and peer not in self.active]
-        asked = (link.since for link in others if link.neighbour_asked or link.state is State.GREETING)
-        return [since + self._limits.ask_s for since in chain(self.dialler.in_flight.values(), asked)]
+        others = [link for peer, link in self._links.items() if link.dialed and peer not in self.active]
+        asked = (link.since for link in others if link.neighbor_asked or link.state is State.GREETING)
+        return [since + self._limits.ask_s for since in chain(self.dialer.in_flight.values(), asked)]
 
     def _next_dial_at(self) -> float:
         """Return when another dial may be started, given a candidate (seconds; 0: now; infinite: after another event)."""
         if self._fixed is not None:
-            return 0.0 if self.dialler.free > 0 else math.inf
-        if (places := self._places_to_fill()) <= 0 or self.dialler.free <= 0:
+            return 0.0 if self.dialer.free > 0 else math.inf
+        if (places := self._places_to_fill()) <= 0 or self.dialer.free <= 0:
             return math.inf
         due = self._answers_due()
         return 0.0 if len(due) < places else sorted(due)[len(due) - places]
@@ -405,20 +405,20 @@ class Membership:
         needed = self._needs_peers
         if not needed and turn.now < self._next_fill:
             return
-        count = self.dialler.free
+        count = self.dialer.free
         if self._fixed is None:
             count = min(count, self._places_to_fill() - sum(turn.now < due for due in self._answers_due()))
         if count <= 0:
             return
         alone = not self._responsive_count
-        wanted = [target for target in self._dial_candidates() if self.dialler.ready(target, turn.now, alone=alone)]
+        wanted = [target for target in self._dial_candidates() if self.dialer.ready(target, turn.now, alone=alone)]
         self._randomness.shuffle(wanted)
         if wanted and not needed:
             count = 1
             self._next_fill = turn.now + self._fill_wait_s * self._randomness.uniform(0.5, 1.0)
             self._fill_wait_s = min(self._unhurried_s(self._limits.fill_s_max), 2 * self._fill_wait_s)
         for target in wanted[:count]:
-            self.dialler.dial(self.address_book.with_all_addresses(target) if self._fixed is None else self._fixed[target], turn)
+            self.dialer.dial(self.address_book.with_all_addresses(target) if self._fixed is None else self._fixed[target], turn)
 
     def _unhurried_s(self, seconds: float) -> float:
         """Return a longer wait than `seconds` where links are slow, from the median round trip of active peers."""
@@ -429,5 +429,5 @@ class Membership:
         if contact.peer in self._links or self._free_places() <= 0:
             return
         self.address_book.add_hearsay(contact, turn.now)
-        if self.dialler.ready(contact.peer, turn.now, alone=not self._responsive_count) and contact.addresses:
-            self.dialler.dial(self.passive.get(contact.peer, contact), turn)
+        if self.dialer.ready(contact.peer, turn.now, alone=not self._responsive_count) and contact.addresses:
+            self.dialer.dial(self.passive.get(contact.peer, contact), turn)

@@ -33,5 +33,5 @@ class IsolationTimer:
         return lasted_s if lasted_s >= self._least_s else 0.0
 
     def after(self, at: float, now: float) -> bool:
-        """Tell whether the node was isolated between `at` and `now` for long enough to count."""
+        """Return True if the node was isolated between `at` and `now` for long enough to count."""
         return max(now - max(self._since, at), self._until - max(self._from, at)) >= self._least_s

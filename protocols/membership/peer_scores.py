@@ -43,7 +43,7 @@ class PeerScores:
             self._forget(now)
 
     def graylisted(self, peer: PeerId, now: float) -> bool:
-        """Tell whether to keep `peer` out at `now`."""
+        """Return True if to keep `peer` out at `now`."""
         return self.points(peer, now) >= self._limits.penalty_graylist
 
     def memory(self, now: float) -> tuple[tuple[PeerId, float], ...]:

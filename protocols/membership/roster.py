@@ -1,6 +1,6 @@
 """Keeps the records from which a swarm's members follow: the same members on every node that has the same records.
 
-A swarm has a *founder*, whose key is bound into the swarm's id. All others joined by an invitation that a member signed, and the
+A swarm has a *creator*, whose key is bound into the swarm's id. All others joined by an invitation that a member signed, and the
 first member that let them in signed an admission record. A ban is a record, too. `standing` decides which of them count. A ban
 also says how many entries of each log of the banned member count (`ends`), so it can't add entries under old dates. Its earlier
 contributions stay.
@@ -82,7 +82,7 @@ class Roster:
 
     @property
     def is_open(self) -> bool:
-        """Tell whether every node is a member."""
+        """Return True if every node is a member."""
         return not self.swarm_id
 
     def __contains__(self, peer: object) -> bool:
@@ -105,11 +105,11 @@ class Roster:
 
     @property
     def renewals(self) -> list[Renewal]:
-        """Return the new swarms that members have founded in place of this one."""
+        """Return the new swarms that members have created in place of this one."""
         return [one for _, one in self._renewals.values()]
 
     def may_appeal(self, peer: PeerId) -> bool:
-        """Tell whether only later members have banned `peer`: its bans of them would count, so it may send them."""
+        """Return True if only later members have banned `peer`: its bans of them would count, so it may send them."""
         if not (bans := self.banned.get(peer)):
             return False  # as for nearly every peer that dials
         ranks = {one: rank for rank, one in enumerate(self._came.admissions)}
@@ -120,7 +120,7 @@ class Roster:
         return [other for other in self._came.came_with(peer) if other in self.members]
 
     def has_room(self, invite: Invite) -> bool:
-        """Tell whether another identity may come by a member's invitation. Callable from any thread."""
+        """Return True if another identity may come by a member's invitation. Callable from any thread."""
         return self._came.has_room(invite)
 
     # --- records of all members ---------------------------------------------------------------------------------------------
@@ -162,9 +162,9 @@ class Roster:
 
     def _check_admission(self, one: Admission) -> None:
         """Raises RemoteError unless a member could have signed this in good faith."""
-        if one.is_founding:
+        if one.is_creating:
             if swarm_id_of(one.by, one.invite.key) != self.swarm_id:
-                raise malformed("admission record of another swarm's founder")
+                raise malformed("admission record of another swarm's creator")
             return
         if one.at > one.invite.expires + SKEW_S_MAX:
             raise malformed("admission by an invitation that had expired")
@@ -178,7 +178,7 @@ class Roster:
         early = self._early
         self._early = {}
         said = {mark: told for mark, told in early.items() if not isinstance(told[1], Renewal)}
-        if any(one.by in self._known or (isinstance(one, Admission) and one.is_founding) for _, one in said.values()):
+        if any(one.by in self._known or (isinstance(one, Admission) and one.is_creating) for _, one in said.values()):
             admissions = {mark: (record, one) for mark, (record, one) in said.items() if isinstance(one, Admission)}
             bans = {mark: (record, one) for mark, (record, one) in said.items() if isinstance(one, Ban)}
             self._follow(self._admissions | admissions, self._bans | bans)
@@ -265,7 +265,7 @@ class Roster:
         return records
 
     def renewal(self, identity: Identity, invitation: str, without: Sequence[PeerId], at: float) -> SignedRecord:
-        """Sign that this node has founded the swarm anew, and invites all but `without`."""
+        """Sign that this node has created the swarm again, and invites all but `without`."""
         said = Renewal(identity.peer, int(at), invitation, tuple(without))
         return sign_record(identity, RecordKind.RENEWAL, self.swarm_id, said)
 

@@ -51,7 +51,7 @@ class RosterSync:
         self.barred.update(self.roster.banned.keys() - self._allowed.keys())
 
     def is_welcome(self, peer: PeerId) -> bool:
-        """Tell whether a link with `peer` may last: it is a member, or a user allowed it here."""
+        """Return True if a link with `peer` may last: it is a member, or a user allowed it here."""
         return peer in self.roster or peer in self._allowed
 
     # --- user decisions -----------------------------------------------------------------------------------------------------
@@ -74,7 +74,7 @@ class RosterSync:
         self._bar()
 
     def renew(self, invitation: str, without: Sequence[PeerId], at: float, turn: Turn) -> None:
-        """Invite all members but `without` into the swarm that this node has founded anew."""
+        """Invite all members but `without` into the swarm that this node has created again."""
         self._take(RecordKind.RENEWAL, [self.roster.renewal(self._identity, invitation, without, at)], None, turn)
 
     # --- messages -----------------------------------------------------------------------------------------------------------
@@ -101,7 +101,7 @@ class RosterSync:
         self._take(message.kind, message.records, link, turn)
 
     def _is_first(self, link: Link, kind: RecordKind) -> bool:
-        """Tell whether this link asks for the first time. Each link gets up to 250 kB once, which is all that it lacks."""
+        """Return True if this link asks for the first time. Each link gets up to 250 kB once, which is all that it lacks."""
         is_first = kind not in link.compared
         link.compared[kind] = None
         return is_first

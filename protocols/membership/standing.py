@@ -1,12 +1,12 @@
 """Decides which admissions and bans count, given all known records of a swarm.
 
-Members are *ranked*: the founder first, then those whom the founder let in, then those whom the first of these let in, and so on.
+Members are *ranked*: the creator first, then those whom the creator let in, then those whom the first of these let in, and so on.
 Members that the same one let in are ranked by the times in its records. So a false date gains no rank above others' members.
 
 1. An admission counts if its signer and the maker of the invitation are members already, if no ban has made it void, and if there
    is room: an invitation admits `uses` identities, including those whom they invite.
 2. Bans count in the order of their signers' ranks, unless the signer is banned by then. So of two members that ban each other,
-   the earlier one stays. No member can ban the founder.
+   the earlier one stays. No member can ban the creator.
 3. A ban names the members that the banned one had let in by then (`kept`). Its other admissions are void, whatever their dates:
    they take no room, and the members whom they name can't ban.
 
@@ -43,7 +43,7 @@ class Arrivals:
         after = defaultdict[PeerId, list[tuple[bytes, Admission]]](list)
         ready = list[tuple[int, int, bytes, Admission]]()  # a heap: the rank of who signed it, time, mark
         for mark, one in admissions.items():
-            if one.is_founding:
+            if one.is_creating:
                 heappush(ready, (-1, one.at, mark, one))
             else:
                 for peer in {one.by, one.invite.by}:
@@ -53,10 +53,10 @@ class Arrivals:
             _, _, mark, one = heappop(ready)
             above = {one.by, one.invite.by} - {one.member}
             void = any(not ban.keeps(one.member) for peer in above for ban in banned.get(peer, ()))
-            if void or one.member in ranks or not (one.is_founding or self.has_room(one.invite)):
+            if void or one.member in ranks or not (one.is_creating or self.has_room(one.invite)):
                 continue
             ranks[one.member] = len(ranks)
-            way = () if one.is_founding else (one.invite, *self._ways[one.invite.by])
+            way = () if one.is_creating else (one.invite, *self._ways[one.invite.by])
             self._ways[one.member] = way
             self.admissions[one.member] = mark
             self._used.update(invite.signature for invite in way)
@@ -69,7 +69,7 @@ class Arrivals:
         return peer in self.admissions
 
     def has_room(self, invite: Invite) -> bool:
-        """Tell whether another identity may come by an invitation."""
+        """Return True if another identity may come by an invitation."""
         way = (invite, *self._ways.get(invite.by, ()))
         return len(self.admissions) < self._places and all(self._used[one.signature] < one.uses for one in way)
 
@@ -86,9 +86,9 @@ def decide(admissions: Mapping[bytes, Admission], bans: Mapping[bytes, Ban], pla
         made[bans[mark].by].append(bans[mark])
     banned = dict[PeerId, list[Ban]]()
     came = Arrivals(admissions, banned, places)
-    founder = next(iter(came.admissions), None)
+    creator = next(iter(came.admissions), None)
     while (speaker := next((peer for peer in came.admissions if peer in made and peer not in banned), None)) is not None:
-        said = [ban for ban in made.pop(speaker) if ban.member not in (speaker, founder)]
+        said = [ban for ban in made.pop(speaker) if ban.member not in (speaker, creator)]
         for ban in said:
             banned.setdefault(ban.member, []).append(ban)
         if _make_void(said, came, admissions):
@@ -97,7 +97,7 @@ def decide(admissions: Mapping[bytes, Admission], bans: Mapping[bytes, Ban], pla
 
 
 def _make_void(bans: Sequence[Ban], came: Arrivals, admissions: Mapping[bytes, Admission]) -> bool:
-    """Tell whether any admission that counts is void by these bans."""
+    """Return True if any admission that counts is void by these bans."""
     hosts = {ban.member: ban for ban in bans if ban.member in came.hosts}
     if not hosts:
         return False

@@ -21,7 +21,7 @@ RULES: Mapping[str, str] = {
     "DecDiff": "p2pnode.protocols.merging.mean:DecDiff",
     "Aligned": "p2pnode.protocols.merging.aligned:Aligned",
     "WithoutFarthest": "p2pnode.protocols.merging.robust:WithoutFarthest",
-    "NearestNeighbours": "p2pnode.protocols.merging.robust:NearestNeighbours",
+    "NearestNeighbors": "p2pnode.protocols.merging.robust:NearestNeighbors",
     "MultiKrum": "p2pnode.protocols.merging.robust:MultiKrum",
     "TrimmedMean": "p2pnode.protocols.merging.robust:TrimmedMean",
     "ClippedGossip": "p2pnode.protocols.merging.robust:ClippedGossip",

@@ -15,7 +15,7 @@ local training. Ours is that all layers go the same fraction of the way, on the 
 matched models are good (Git Re-Basin).
 
 The variance restored is the median one, including the own model's. With the mean of the received ones, as in the paper, five of
-twenty liars who sent their models times 3 made an honest node's weights grow with each merge, a thousandfold in the end.
+twenty attackers who sent their models times 3 made an honest node's weights grow with each merge, a thousandfold in the end.
 
 A model with a constant layer, such as zeros, where the own one has learned something is left out: no correlation is defined for
 it, and it has nothing to contribute.

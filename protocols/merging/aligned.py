@@ -149,7 +149,7 @@ class NotAChain(ValueError):
 
 @frozen
 class Axis:
-    """Dimension `dim` of tensor `name` that runs over the units of hidden layer `layer`, `spread` neighbours a unit."""
+    """Dimension `dim` of tensor `name` that runs over the units of hidden layer `layer`, `spread` neighbors a unit."""
 
     name: str
     dim: int
@@ -212,7 +212,7 @@ def reordered(chain: Chain, model: Model, orders: Sequence[Order]) -> Model:
 
 
 def holds(schema: Schema, model: Model, outputs: Callable[[Model], object]) -> bool:
-    """Tell whether `model` computes the same with its hidden units in other orders. `outputs`: its results for fixed inputs.
+    """Return True if `model` computes the same with its hidden units in other orders. `outputs`: its results for fixed inputs.
 
     Finds what the schema can't show: skip connections, groups, ties. True where no unit can move. False where the layers are no
     chain, or outputs aren't a tensor and can't be compared.
@@ -248,7 +248,7 @@ def take(value: Tensor, axis: Axis, order: Order) -> Tensor:
 
 
 def moves(order: Order) -> bool:
-    """Tell whether `order` moves any unit."""
+    """Return True if `order` moves any unit."""
     return not torch.equal(order, torch.arange(len(order)))
 
 

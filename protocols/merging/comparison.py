@@ -99,7 +99,7 @@ def distances(schema: Schema, mine: Sample, samples: Sequence[Sample]) -> list[f
 
 
 def is_blank(schema: Schema, own: Model, model: Model, theirs: Sample) -> bool:
-    """Tell whether `model` has a constant matrix where `own` has learned something. `theirs`: the sample of `model`."""
+    """Return True if `model` has a constant matrix where `own` has learned something. `theirs`: the sample of `model`."""
     return any(
         bool((there == there[0]).all()) and _is_flat(model[spec.name]) and not _is_flat(own[spec.name])
         for spec, there in zip(_matrices(schema), theirs, strict=True)
@@ -107,6 +107,6 @@ def is_blank(schema: Schema, own: Model, model: Model, theirs: Sample) -> bool:
 
 
 def _is_flat(value: Tensor) -> bool:
-    """Tell whether all elements are equal. Mostly the first piece decides."""
+    """Return True if all elements are equal. Mostly the first piece decides."""
     first = value[(0,) * value.dim()]
     return all(bool(block.eq(first).all()) for block in blocks(value))

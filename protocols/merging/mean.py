@@ -18,7 +18,7 @@ signal and gradients. So each averaged tensor is stretched about its mean until 
 ("FollowOthers" in the authors' code, the paper's preset).
 
 Owns the measuring and the stretching. Must never stretch beyond the target: an excess of 1 % compounds with every merge until NaN
-(the authors report it after some 5,000). Variances are measured before any mixing; the authors' in-place code measures the own
+(the authors report it after about 5,000). Variances are measured before any mixing; the authors' in-place code measures the own
 one afterwards. Where they add a constant to both variances, which damps wide layers, there is a guard instead.
 """
 
@@ -94,7 +94,7 @@ Target = Literal["received", "median"]
 NOISE = 4.0
 HALF_NOISE = 1.0
 ROUNDING = 1e-9  # of a share
-# A float32 sum of squares outside these bounds, or of a spread this small beside the mean, has lost digits: measured anew.
+# A float32 sum of squares outside these bounds, or of a spread this small beside the mean, has lost digits: measured again.
 SQUARES_MIN = 1e-30
 SQUARES_MAX = 1e30
 SPREAD_MIN = 1e-4
@@ -112,7 +112,7 @@ class VarianceCorrected:
     or whose mean has cancelled to rounding noise: there is no scale to restore.
 
     Without `vectors` only weight matrices are stretched. Output biases learned from skewed data rightly cancel, and with so few
-    values one model can set the variance alone: a liar's bias stretched an honest node's 14 times.
+    values one model can set the variance alone: an attacker's bias stretched an honest node's 14 times.
     """
 
     name = "VarianceCorrected"
@@ -215,7 +215,7 @@ def _moments(block: Tensor) -> Moments:
     spread_min = SPREAD_MIN * mean
     if max(SQUARES_MIN, count * spread_min * spread_min) < squares < SQUARES_MAX:
         return Moments(count, mean, squares)
-    first = float(block[0])  # anew in float64, about the first element, so that a constant block has a spread of exactly zero
+    first = float(block[0])  # again in float64, about the first element, so that a constant block has a spread of exactly zero
     apart = block.double() - first
     total = float(apart.sum())
     squares = float(torch.dot(apart, apart)) - total * total / count

@@ -13,7 +13,7 @@ Source: the slow momentum of SlowMo (Wang et al. 2020, arXiv 1910.00643), here w
 
 A lie moves a model away from the honest ones, the farther the more harm it does. A single merge of two or three models doesn't
 show which one is far; several merges do. So a node remembers the distances of received models, and a model that is much farther
-weighs by the inverse square of its distance. Measured with attacks by liars among twenty nodes: SECURITY.md.
+weighs by the inverse square of its distance. Measured with attacks by attackers among twenty nodes: SECURITY.md.
 
 Owns this memory, one for each node. Must never shut a peer out: a distance that repeats becomes usual. Distant models weigh in
 full where two of them are as near to each other as is usual. That happens when parts of a swarm meet, which the merge rule
@@ -59,7 +59,7 @@ from p2pnode.protocols.merging.comparison import Comparison, Sampled, compare, d
 from p2pnode.protocols.records import frozen
 
 REMEMBERED = 16  # models, from some five merges; with more it would lag behind a swarm that learns fast (guess)
-# The usual distance is the lower quartile: of few peers half may be liars. Honest models are up to this many times as far
+# The usual distance is the lower quartile: of few peers half may be attackers. Honest models are up to this many times as far
 # (measured; 1.5 times the median does as well, except for models that are too large).
 SPARED = 2.0
 LEAST = 1e-6  # the least part of its weight that a model keeps
@@ -122,7 +122,7 @@ class LocalLosses:
         self._seen: tuple[float, ...] = ()  # the latest last
 
     def asks(self, merged: float, present: float) -> bool:
-        """Tell whether to try each model, after a merge that takes the loss from `present` to `merged`."""
+        """Return True if to try each model, after a merge that takes the loss from `present` to `merged`."""
         if not math.isfinite(self._untrained):
             return False
         undoes_little = merged - present <= UNDONE * max(0.0, self._untrained - present)
@@ -173,7 +173,7 @@ class MergeGate:
         return max(known) + (self._tolerance - 1) * max(abs(start), start - min(self.usual, start))
 
     def lets_through(self, merged: float, present: float, *, judged: bool = True) -> bool:
-        """Tell whether to keep a merged model with this loss, in place of one with loss `present`. Never if it isn't finite.
+        """Return True if to keep a merged model with this loss, in place of one with loss `present`. Never if it isn't finite.
 
         `judged`: False accepts any finite loss, where local data don't judge.
         """
@@ -305,7 +305,7 @@ def go_on(schema: Schema, model: State, last: Kept, own: Kept, momentum: float) 
 
 
 def _is_elsewhere(schema: Schema, model: Model, other: Model) -> bool:
-    """Tell whether a merge has reordered hidden units, or adopted a model that began elsewhere."""
+    """Return True if a merge has reordered hidden units, or adopted a model that began elsewhere."""
     away = size = 0.0
     for spec in schema.tensors:
         if spec.role not in KEPT:
@@ -340,7 +340,7 @@ class ModelHost(Protocol):
     def replace(self, merged: State) -> tuple[float, float]:
         """Put `merged` in the model's place. Return its loss, and the loss of the model before it."""
 
-    def take_back(self) -> None:
+    def roll_back(self) -> None:
         """Undo the last `replace`, to the bit."""
 
     def keep(self) -> None:
@@ -389,13 +389,13 @@ class Merger:
             nonlocal loss, write_error
             loss, present = host.replace(merged)
             if (tries and self.losses.asks(loss, present)) or not self.gate.lets_through(loss, present, judged=judged):
-                host.take_back()
+                host.roll_back()
                 return False
             try:
                 host.keep()
             except OSError as error:
                 write_error = str(error)
-                host.take_back()
+                host.roll_back()
             return True  # on a full disk another merge would fail, too
 
         def look(models: Sequence[Model]) -> list[float]:
@@ -424,7 +424,7 @@ class Merger:
 
 
 def is_sound(schema: Schema, model: Model) -> bool:
-    """Tell whether peers would accept a model: finite, and not about to overflow."""
+    """Return True if peers would accept a model: finite, and not about to overflow."""
     try:
         check(schema, model)
     except ModelError:

@@ -1,4 +1,4 @@
-"""Merge rules that tolerate liars. Each compares whole models first, or all values of a coordinate.
+"""Merge rules that tolerate attackers. Each compares whole models first, or all values of a coordinate.
 
 **Distances** of models are estimated from a part of each layer: rules that choose among models before they merge any must never
 read more of a model than a few pages.
@@ -10,11 +10,11 @@ read more of a model than a few pages.
 
 Owns the bound. Must never let one model move the own one further than the nearer half of the received ones would.
 
-**The nearest.** These rules compare whole models first, and leave out those farthest from the others: liars, or strangers.
+**The nearest.** These rules compare whole models first, and leave out those farthest from the others: attackers, or strangers.
 
-- `NearestNeighbours`: the mean of the own model and the received ones nearest to it (MoNNA, Farhadkhani et al. 2023, arXiv
+- `NearestNeighbors`: the mean of the own model and the received ones nearest to it (MoNNA, Farhadkhani et al. 2023, arXiv
   2210.04064).
-- `MultiKrum`: the mean of the models with the nearest neighbours (Blanchard et al. 2017).
+- `MultiKrum`: the mean of the models with the nearest neighbors (Blanchard et al. 2017).
 - `WithoutFarthest`: any other rule, for all models but one.
 
 Owns the choice. Must never weigh a chosen model by its author's claims, except in `WithoutFarthest`, whose inner rule may. Must
@@ -33,7 +33,7 @@ Owns the subspace, which is never written down: everything follows from the inne
 
 In the paper a model must pass two of three filters: its distance to the median of all models, its angle to it, and its change
 since its author's last model. A merge rule has no memory, so the third isn't here, and a model must pass both others. How many
-pass each, and the own model's weight, are as in `NearestNeighbours`, and not taken from the paper.
+pass each, and the own model's weight, are as in `NearestNeighbors`, and not taken from the paper.
 
 Owns the two filters. Must never weigh by peers' claims.
 """
@@ -101,14 +101,14 @@ def _without_weights(own_weight: float, received: Received) -> list[Model]:
     return [model for _, model in received]
 
 
-def liars_borne(models: int) -> int:
-    """Return how many of `models` may be by liars: less than a third, the most that any rule can tolerate."""
+def attackers_borne(models: int) -> int:
+    """Return how many of `models` may be by attackers: less than a third, the most that any rule can tolerate."""
     return (models - 1) // 3
 
 
 @frozen
 class TrimmedMean:
-    """Mean of each coordinate, without as many of the largest and of the smallest values as there may be liars.
+    """Mean of each coordinate, without as many of the largest and of the smallest values as there may be attackers.
 
     Of three models that leaves out one on either side: the median.
     """
@@ -118,7 +118,7 @@ class TrimmedMean:
     def merge(self, schema: Schema, own: Model, own_weight: float, received: Received) -> State:
         """See `MergeRule.merge`."""
         models = len(received) + 1
-        trimmed = max(liars_borne(models), 1 if models > 2 else 0)
+        trimmed = max(attackers_borne(models), 1 if models > 2 else 0)
 
         def combine(_: TensorSpec, mine: Tensor, theirs: Sequence[Iterator[Tensor]]) -> Tensor:
             for here, *there in zip(blocks(mine), *theirs, strict=True):
@@ -146,10 +146,10 @@ class ClippedGossip:
 
 
 @frozen
-class NearestNeighbours:
-    """Plain mean without the farthest models: as many as may be by liars, and at least one if two or more were received."""
+class NearestNeighbors:
+    """Plain mean without the farthest models: as many as may be by attackers, and at least one if two or more were received."""
 
-    name = "NearestNeighbours"
+    name = "NearestNeighbors"
 
     def merge(self, schema: Schema, own: Model, own_weight: float, received: Received) -> State:
         """See `MergeRule.merge`."""
@@ -160,14 +160,14 @@ class NearestNeighbours:
 
 @frozen
 class MultiKrum:
-    """Plain mean without the models whose nearest neighbours are farthest: as many as may be by liars."""
+    """Plain mean without the models whose nearest neighbors are farthest: as many as may be by attackers."""
 
     name = "MultiKrum"
 
     def merge(self, schema: Schema, own: Model, own_weight: float, received: Received) -> State:
         """See `MergeRule.merge`."""
         models = _without_weights(own_weight, received)
-        kept = len(models) + 1 - liars_borne(len(models) + 1)
+        kept = len(models) + 1 - attackers_borne(len(models) + 1)
         nearest = distances(schema, own, models).square().sort(dim=1).values[:, 1:kept]
         return mean_of_chosen(schema, own, models, smallest(nearest.mean(1).tolist(), kept))
 
@@ -198,8 +198,8 @@ def smallest(values: Sequence[float], count: int, first: int = 0) -> list[int]:
 
 
 def kept_of(received: int) -> int:
-    """Return how many received models to keep: all but as many as may be by liars. Of two or more at least one is left out."""
-    return max(1, received - max(1, liars_borne(received + 1)))
+    """Return how many received models to keep: all but as many as may be by attackers. Of two or more at least one is left out."""
+    return max(1, received - max(1, attackers_borne(received + 1)))
 
 
 def mean_of_chosen(schema: Schema, own: Model, received: Sequence[Model], chosen: Sequence[int]) -> State:

@@ -80,7 +80,7 @@ class Routes:
             self._relay.offered(link, message, turn, needed=offer.digest in (here.round.base, here.model))
 
     def is_trained(self, offer: Offer, here: RoundState) -> bool:
-        """Tell whether a trainer of the present round made this model for it."""
+        """Return True if a trainer of the present round made this model for it."""
         older = offer.age <= min(here.round.age, self._limits.age_max - 1)  # no age is higher
         return offer.author in here.trainers and not older and offer.digest != here.round.base
 

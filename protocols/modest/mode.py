@@ -68,7 +68,7 @@ from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.messages import ForwardedOffer, Message, SignedOffer
 
 SWIFT_S = 0.25  # round trip to a peer; up to this the usual times are enough, over four links (1.5 s of silence)
-UNHEARD = 2  # joined members counted for each model received: liars can announce invented names
+UNHEARD = 2  # joined members counted for each model received: attackers can announce invented names
 WIDER_MAX = 8  # highest factor by which a share grows when too few members answer
 
 
@@ -245,7 +245,7 @@ class ModestMode(LearningMode):
 
     @property
     def _is_held(self) -> bool:
-        """Tell whether the privacy budget keeps this node from training and from beginning rounds."""
+        """Return True if the privacy budget keeps this node from training and from beginning rounds."""
         return self._context.model.is_held
 
     # --- the present round ----------------------------------------------------------------------------------------------

@@ -82,7 +82,7 @@ class Relay:
         return found if found is not None and found.here else None
 
     def fetches(self, digest: Digest) -> bool:
-        """Tell whether the model of this digest is being fetched."""
+        """Return True if the model of this digest is being fetched."""
         return digest in self._context.transfers.fetching
 
     @property
@@ -207,7 +207,7 @@ class Relay:
 # for less, so little is adopted of an aggregate that a lie has moved far.
 REPLACED = 0.01
 # Local data that refuse this many more merges than they keep, with models of two authors at least, are probably the exception.
-# Then some merges aren't judged by them, and twice as many after each further refusal. With one liar in ten that comes to one
+# Then some merges aren't judged by them, and twice as many after each further refusal. With one attacker in ten that comes to one
 # merge in a thousand.
 REFUSALS_MAX = 3
 # merges that aren't judged, and how often that doubles at most (guess)
@@ -240,7 +240,7 @@ class OwnModel(LearnedModel):
         """Continue from a round's model. Return True when that needs no merge.
 
         Progress that is missing in that model's history is merged in by age. Where local data have a single class, any progress
-        of others can look like harm. So no node refuses for good: after some refusals only the merge rules that tolerate liars
+        of others can look like harm. So no node refuses for good: after some refusals only the merge rules that tolerate attackers
         judge.
         """
         offer = found.offer
@@ -324,6 +324,6 @@ class OwnModel(LearnedModel):
                 self._odd = self._odd + 1
 
     def shuns(self, aggregator: PeerId, base: Digest) -> bool:
-        """Tell whether to ignore a round because its aggregator's models do harm, as judged by local data."""
+        """Return True if to ignore a round because its aggregator's models do harm, as judged by local data."""
         tried = place(self._context.identity.peer, base) < ALL // TRIED_AGAIN
         return aggregator in self.harm.harmful and not tried and not self._unasked

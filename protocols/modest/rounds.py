@@ -2,7 +2,7 @@
 
 **Messages.** Models themselves are offered as in gossip learning (`SignedOffer`, `ForwardedOffer`).
 
-A round is announced to every member, some 250 bytes on each link. All other messages follow the links of that announcement:
+A round is announced to every member, about 250 bytes on each link. All other messages follow the links of that announcement:
 trainers report up to the aggregator, and the aggregator's heartbeats go down to them.
 
 **State.** Owns the peers that announced a round, the members that take part through this node, and deadlines; other modules act
@@ -39,7 +39,7 @@ from p2pnode.protocols.wire.messages import Message, Signature, message
 class ModestSettings:
     """Number of trainers in a round, and the length of their training."""
 
-    protocol: ClassVar[str] = "modest"
+    mode: ClassVar[str] = "modest"
 
     trainers: int = 10  # in a round, including the aggregator (paper: s = 10)
     local_steps: int = 20  # optimizer steps of each trainer (paper: 5; as in gossip learning)
@@ -179,12 +179,12 @@ def place(peer: PeerId, base: Digest) -> int:
 
 
 def is_later(number: int, other: int) -> bool:
-    """Tell whether round `number` comes after `other`. Numbers wrap at `NUMBERS`, so no liar can use them up (RFC 1982)."""
+    """Return True if round `number` comes after `other`. Numbers wrap at `NUMBERS`, so no attacker can use them up (RFC 1982)."""
     return 0 < (number - other) % NUMBERS < NUMBERS // 2
 
 
 def outranks(one: Round, other: Round) -> bool:
-    """Tell whether `one` counts instead of `other`."""
+    """Return True if `one` counts instead of `other`."""
     if one.number != other.number:
         return is_later(one.number, other.number)
     return _rank(one) > _rank(other)
@@ -218,7 +218,7 @@ def grown(branches: tuple[Branch, ...], number: int, tag: bytes | None) -> tuple
 
 
 def contains(branches: tuple[Branch, ...], origin: Branch | None) -> bool:
-    """Tell whether a model with this history includes what was learned up to `origin`."""
+    """Return True if a model with this history includes what was learned up to `origin`."""
     return origin is not None and any(one.tag == origin.tag and not is_later(origin.last, one.last) for one in branches)
 
 
@@ -284,7 +284,7 @@ class RoundState:
     def joined(self, trainer: PeerId, through: PeerId, now: float, limits: Limits) -> bool:
         """Add `trainer`, reported by the peer `through`. Return False when it is known, or there are too many.
 
-        Invented names cost a liar nothing. So a name can't replace another trainer's route, and when there are too many, the peer
+        Invented names cost an attacker nothing. So a name can't replace another trainer's route, and when there are too many, the peer
         that reported most of them loses one.
         """
         self.below[through] = None

@@ -76,7 +76,7 @@ _BUDGET = Layout(BudgetRecord)
 class BudgetSettings:
     """State of this node's budget at its start; None if it isn't private."""
 
-    protocol: ClassVar[str] = "budgets"
+    mode: ClassVar[str] = "budgets"
 
     spent: Spent | None = None
 
@@ -212,7 +212,7 @@ class BudgetMode(LearningMode):
                 self._hold(turn.now)
 
     def _may_answer(self, link: Link, now: float) -> bool:
-        """Tell whether the peer's last marks are long enough ago: an answer may be large."""
+        """Return True if the peer's last marks are long enough ago: an answer may be large."""
         if now - self._answered.get(link.peer, -math.inf) < self._limits.presence_s_min / 2:
             return False
         self._answered[link.peer] = now

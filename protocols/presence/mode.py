@@ -70,7 +70,7 @@ _PRESENCE = Layout(Presence)
 class PresenceSettings:
     """Constant part of this node's record. Texts that are too long are cut."""
 
-    protocol: ClassVar[str] = "presence"
+    mode: ClassVar[str] = "presence"
 
     name: str = ""
     metric: str = ""
@@ -192,8 +192,8 @@ class PresenceMode(LearningMode):
         return {_tag(author): Held(one.signed, one.presence.number, one.since) for author, one in every}
 
     def peer_active(self, link: Link, turn: Turn) -> None:
-        """Exchange records at once with a peer that we have dialled, so that newcomers are soon known."""
-        if link.peer not in self._sides and link.dialled:
+        """Exchange records at once with a peer that we have dialed, so that newcomers are soon known."""
+        if link.peer not in self._sides and link.dialed:
             self._ask(link.peer, turn)
 
     def peer_lost(self, peer: PeerId, turn: Turn) -> None:

@@ -1,12 +1,12 @@
-"""A torch model that trains on its own beside the common model, and publishes the difference as sparse entries.
+"""A torch model that trains on its own beside the shared model, and publishes the difference as sparse entries.
 
     common = float32(base) + float32(sum) * 2^-24
 
-Owns both. The common model is a function of the set of entries, the same bits on all nodes: it is the model to test and to keep.
-The working model is private; its optimizer never notices that entries come and go. Must never let a float decide what is added to
+Owns both. The shared model is a function of the set of entries, the same bits on all nodes: it is the model to test and to keep.
+The local model is private; its optimizer never notices that entries come and go. Must never let a float decide what is added to
 the sum: an author's floats only decide the content of its entries.
 
-A published change belongs to the common model from then on: only the rest remains a difference. So nothing is learned twice, and
+A published change belongs to the shared model from then on: only the rest remains a difference. So nothing is learned twice, and
 late answers don't add up. Source: the sparse ledger of this project, ALGORITHM.md; SparseLoCo, Sarfi et al. 2025, arXiv
 2508.15706.
 """
@@ -48,7 +48,7 @@ class SparseModel(EntrySum):
     """Working model, sum and base of one node. The base is `model` as it is now. Not safe for two threads.
 
     `log`: of the entries that are made here; `byzantine_max`: as of `SparseCode`. `adapter`: `model` is the trained part of an
-    adapter, without the frozen part. The trained parameters of `model` become parts of one tensor, `working`.
+    adapter, without the frozen part. The trained parameters of `model` become parts of one tensor, `local`.
     """
 
     def __init__(self, model: nn.Module, log: LogId, byzantine_max: int = 0, *, adapter: bool = False) -> None:
@@ -66,19 +66,19 @@ class SparseModel(EntrySum):
         self.device = next(iter(self.live.values())).device
         self.excess = 0.0  # largest value wanted in the last entry, as a multiple of the largest allowed in a sparse entry
         self.sums = Sums(self.code.parameters, self.device)
-        self.working = torch.cat([value.reshape(-1) for value in self.live.values()])
-        self.base = self.working.clone()
+        self.local = torch.cat([value.reshape(-1) for value in self.live.values()])
+        self.base = self.local.clone()
         self.ignored: dict[PeerId, dict[LogId, int]] = {}  # ignored members, and how many entries of their logs still count here
         self.apart: Tensor | None = None  # the sum of the other entries of ignored members
         self.on_update: Callable[[EntryRange, Tensor, Tensor], None] = lambda entries, places, changes: None
         self._share_memory(model)
 
     def _share_memory(self, model: nn.Module) -> None:
-        """Make each parameter a part of `working`, under all its names."""
+        """Make each parameter a part of `local`, under all its names."""
         first = 0
         places = dict[int, Tensor]()
         for name, value in self.live.items():
-            places[value.data_ptr()] = self.live[name] = self.working[first : first + value.numel()].view(value.shape)
+            places[value.data_ptr()] = self.live[name] = self.local[first : first + value.numel()].view(value.shape)
             first += value.numel()
         for parameter in model.parameters():
             if parameter.requires_grad and parameter.numel():
@@ -90,7 +90,7 @@ class SparseModel(EntrySum):
         return sha256(b"p2pnode/1 sparse" + self.sums.digest()).digest()[:STATE_BYTES]
 
     def common(self, first: int = 0, last: int | None = None) -> Tensor:
-        """Return the common model's parameters from `first` to before `last`, without updates of ignored members."""
+        """Return the shared model's parameters from `first` to before `last`, without updates of ignored members."""
         found = self.everybodys(first, last)
         return found if self.apart is None else found.sub_(self.apart[first:last])
 
@@ -99,40 +99,40 @@ class SparseModel(EntrySum):
         return self.sums.values[first:last].to(torch.float32).mul_(UNIT).add_(self.base[first:last])
 
     def beyond(self, places: Tensor) -> Tensor:
-        """Return how far the working model is from the common one at these places."""
+        """Return how far the local model is from the common one at these places."""
         common = self.base[places] + self.sums.values[places].to(torch.float32).mul_(UNIT)
-        return self.working[places] - (common if self.apart is None else common.sub_(self.apart[places]))
+        return self.local[places] - (common if self.apart is None else common.sub_(self.apart[places]))
 
     def ignore(self, members: Iterable[PeerId]) -> None:
-        """Keep further updates of `members` out of the working model and of `common`. The sum still holds them."""
+        """Keep further updates of `members` out of the local model and of `common`. The sum still holds them."""
         logs = {member: {log: count for log, count in self.counts.items() if author_of(log) == member} for member in members}
         self.ignored |= logs
-        self.apart = torch.zeros_like(self.working) if self.apart is None else self.apart
+        self.apart = torch.zeros_like(self.local) if self.apart is None else self.apart
 
     def ignore_nobody(self) -> None:
-        """Take over the updates of ignored members; the difference to the common model stays."""
+        """Take over the updates of ignored members; the difference to the shared model stays."""
         if self.apart is not None:
-            self.working.add_(self.apart)
+            self.local.add_(self.apart)
         self.ignored = {}
         self.apart = None
 
     def go_own_way(self) -> None:
-        """Make the working model what `common` returns, while all other members are ignored."""
-        self.apart = self.everybodys().sub_(self.working)
+        """Make the local model what `common` returns, while all other members are ignored."""
+        self.apart = self.everybodys().sub_(self.local)
 
     @property
     def is_finite(self) -> bool:
-        """Tell whether every parameter of the working model is a finite number."""
-        return bool(torch.stack(self.working.aminmax()).isfinite().all())
+        """Return True if every parameter of the local model is a finite number."""
+        return bool(torch.stack(self.local.aminmax()).isfinite().all())
 
     def materialise(self) -> None:
-        """Set the working model to the common one; the difference is lost."""
-        for first in range(0, len(self.working), SLICE):
-            self.working[first : first + SLICE] = self.common(first, first + SLICE)
+        """Set the local model to the common one; the difference is lost."""
+        for first in range(0, len(self.local), SLICE):
+            self.local[first : first + SLICE] = self.common(first, first + SLICE)
 
     @contextmanager
     def shown(self, values: Tensor | None = None) -> Iterator[None]:
-        """Set the parameters to the common model's, or to `values`, inside the `with` block. Borrows `values` meanwhile."""
+        """Set the parameters to the shared model's, or to `values`, inside the `with` block. Borrows `values` meanwhile."""
         other = self.common() if values is None else values
         self._swap(other)
         try:
@@ -141,24 +141,24 @@ class SparseModel(EntrySum):
             self._swap(other)
 
     def _swap(self, other: Tensor) -> None:
-        """Exchange the values of the working model and `other`, without a third copy."""
-        for ours, theirs in zip(blocks(self.working), blocks(other), strict=True):
+        """Exchange the values of the local model and `other`, without a third copy."""
+        for ours, theirs in zip(blocks(self.local), blocks(other), strict=True):
             before = ours.clone()
             ours.copy_(theirs)
             theirs.copy_(before)
 
     @contextmanager
     def replacing_sum(self) -> Iterator[None]:
-        """Keep the difference while the sum is replaced inside the `with` block; with ignored members, the working model."""
-        working = self.working.clone()
-        learned = self.working - self.common()
+        """Keep the difference while the sum is replaced inside the `with` block; with ignored members, the local model."""
+        local = self.local.clone()
+        learned = self.local - self.common()
         yield
         if self.ignored:
             self.ignore([*self.ignored])
-            self.working.copy_(working)
+            self.local.copy_(local)
             self.go_own_way()
         else:
-            self.working.copy_(self.common().add_(learned))
+            self.local.copy_(self.common().add_(learned))
 
     def _change(self, spans: Sequence[EntryRange], sign: int) -> None:
         for span in spans:
@@ -169,7 +169,7 @@ class SparseModel(EntrySum):
             self.sums.reserve(len(span.codes) // self.width * self.code.value_max)
             self.sums.values.index_add_(0, places, (values * sign).to(self.sums.values.dtype))
             counted = self._counted(span) * self.code.values
-            self.working.index_add_(0, places[:counted], changes[:counted])
+            self.local.index_add_(0, places[:counted], changes[:counted])
             if self.apart is not None:
                 self.apart.index_add_(0, places[counted:], changes[counted:])
             self.beat()
@@ -192,7 +192,7 @@ class SparseModel(EntrySum):
         first, last = code.slice_of(step)
         learned = self.common(first, last)
         felt = self._felt(first, last, state or {})
-        torch.sub(self.working[first:last], learned, out=learned)
+        torch.sub(self.local[first:last], learned, out=learned)
         places = torch.from_numpy(_largest(learned.abs() if felt is None else felt.mul_(learned).abs_(), code)).to(self.device)
         starts = torch.arange(0, code.length, code.block, device=self.device)
         values = learned[places + starts[:, None]] * (share / UNIT)
@@ -205,8 +205,8 @@ class SparseModel(EntrySum):
             codes = self._encode(places, values * (SHRUNK * size_max / size))
         entry = EntryRange(self.log, step, codes)
         self.add(entry)
-        at, handed_in = (torch.from_numpy(each).to(self.device) for each in code.integers(entry.codes, step))
-        self.working.index_add_(0, at, handed_in * (-UNIT / share))  # the rest remains a difference
+        at, published = (torch.from_numpy(each).to(self.device) for each in code.integers(entry.codes, step))
+        self.local.index_add_(0, at, published * (-UNIT / share))  # the rest remains a difference
         return entry
 
     def _encode(self, places: Tensor, values: Tensor) -> bytes:
@@ -234,7 +234,7 @@ class SparseModel(EntrySum):
 
 
 def is_adapter(model: nn.Module) -> bool:
-    """Tell whether the frozen parameters of `model` outnumber the trained ones."""
+    """Return True if the frozen parameters of `model` outnumber the trained ones."""
     return sum(-value.numel() if value.requires_grad else value.numel() for value in model.parameters()) > 0
 
 

@@ -1,13 +1,13 @@
-"""Opponents: members whose updates undo what this node learns, such as one that numbers its classes differently. They are
+"""Outliers: members whose updates undo what this node learns, such as one that numbers its classes differently. They are
 ignored.
 
 Owns that decision. It is this node's alone, needs no vote and sends nothing: ledger and sum stay the same on all nodes.
 
 1. A node notes for each member whether its recent updates point in the direction of the node's own learning.
 2. From its 50th step on, it ignores members whose updates point against its own, while those of most others agree with it.
-3. The node compares the common model with its own working model on its own data: from time to time, and at once if a member sends
+3. The node compares the shared model with its own local model on its own data: from time to time, and at once if a member sends
 nearly the opposite.
-4. If the common model undoes more than half of what the own one has learned, all members are ignored whose updates point against
+4. If the shared model undoes more than half of what the own one has learned, all members are ignored whose updates point against
 it. If it undoes a tenth, only members that send nearly the opposite are.
 5. If no other member is left, the node learns alone, sends nothing, and shows its own model.
 6. From time to time it tests the model of all members again, and returns once that no longer undoes what it learned. A node that
@@ -44,9 +44,9 @@ UNDONE_SOME = 0.1
 MEMORY = 0.8  # share of the agreement that remains after each update (guess)
 OPPOSITE = -0.45  # cosine: a member that sends the opposite has about -0.6, an honest one never below -0.3 (measured)
 AGAINST = (
-    0.05  # cosine of members that are ignored where the common model undoes half; honest ones have 0.3 in the mean (measured)
+    0.05  # cosine of members that are ignored where the shared model undoes half; honest ones have 0.3 in the mean (measured)
 )
-# with 2 liars of 20 they have -0.24 in the mean, and all honest members more than 0 (measured)
+# with 2 attackers of 20 they have -0.24 in the mean, and all honest members more than 0 (measured)
 AGREED = 0.15
 UNLIKE = 0.6
 UPDATES_MIN = 3  # of a member, before it is ignored for their cosine
@@ -54,7 +54,7 @@ UPDATES_MIN = 3  # of a member, before it is ignored for their cosine
 ALARMS_MIN = 2
 ALARMS_MAX = 4
 RETURN_STEPS = 500  # until a node tests the model of all members again; twice as long after each test in vain …
-RETURN_STEPS_MAX = 8000  # … but not longer: a member that mends its data comes back within the hour (guess)
+RETURN_STEPS_MAX = 8000  # … but not longer: a member that fixes its data comes back within the hour (guess)
 
 
 @frozen
@@ -95,7 +95,7 @@ def _unlike(members: Mapping[PeerId, _Agreement]) -> set[PeerId]:
     return {member for member, cosine in known.items() if usual > AGREED and cosine < -UNLIKE * usual}
 
 
-class Opponents:
+class Outliers:
     """Choice of the members whose updates `model` ignores. `compare`: tests it with the given parameters against its own."""
 
     def __init__(self, model: SparseModel, compare: Callable[[Tensor], Comparison]) -> None:
@@ -105,7 +105,7 @@ class Opponents:
         self._weighed: dict[LogId, int] = {}  # updates seen of each log: a sum is sometimes taken apart and rebuilt
         self._steps = 0
         self._look_at = LOOKS_FROM
-        self._alarms = 0  # comparisons in a row by which the common model undoes too much
+        self._alarms = 0  # comparisons in a row by which the shared model undoes too much
         self._wait = RETURN_STEPS
         self._return_at = 0
         self._found = Comparison(0.0)  # at the time a member was last ignored
@@ -113,12 +113,12 @@ class Opponents:
 
     @property
     def is_alone(self) -> bool:
-        """Tell whether all members that send updates are ignored."""
+        """Return True if all members that send updates are ignored."""
         return bool(self._model.ignored) and self._members.keys() <= self._model.ignored.keys()
 
     @property
     def is_silent(self) -> bool:
-        """Tell whether this node sends nothing now."""
+        """Return True if this node sends nothing now."""
         return self.is_alone and self._steps < self._return_at
 
     @property
@@ -190,12 +190,12 @@ class Opponents:
         if not self.is_alone:
             yield
             return
-        working = self._model.working.clone()
+        local = self._model.local.clone()
         self._model.apart = None
         try:
             yield
         finally:
-            self._model.working.copy_(working)
+            self._model.local.copy_(local)
             self._model.go_own_way()
 
     def position(self) -> Mapping[str, Any]:
@@ -203,13 +203,13 @@ class Opponents:
         found = [None if math.isnan(value) else value for value in (self._found.own, self._found.common)]
         return {"ignored": [member.hex() for member in self._model.ignored], "wait": self._wait, "found": found}
 
-    def resume(self, saved: Mapping[str, Any], working: Tensor) -> None:
-        """Restore `saved` and the working model of an earlier process, if that ignored members."""
+    def resume(self, saved: Mapping[str, Any], local: Tensor) -> None:
+        """Restore `saved` and the local model of an earlier process, if that ignored members."""
         if members := [PeerId(bytes.fromhex(member)) for member in saved.get("ignored", ())]:
             own, common = (math.nan if value is None else float(value) for value in saved["found"])
             self._wait = int(saved["wait"])
             self._found = Comparison(0.0, own, common)
-            self._model.working.copy_(working)
+            self._model.local.copy_(local)
             self._model.ignore(members)
             self._model.go_own_way()
             self._members = {member: _Agreement() for member in members}

@@ -41,7 +41,7 @@ def steps_behind(code: SparseCode, authors: int, entries: int) -> int:
 def swarm_age(code: SparseCode, counts: Mapping[LogId, int], own: int) -> int:
     """Return the median number of steps of all members, or `own`, our own number, if that is more: for learning-rate schedules.
 
-    `counts`: entries in each log. The median withstands liars.
+    `counts`: entries in each log. The median withstands attackers.
     """
     entries = Counter[PeerId]()
     for log, count in counts.items():

@@ -5,8 +5,8 @@ code), the packing of entries for the wire, and the checks of a stranger's paylo
 it has to be the same number on every machine, or models drift apart. Every value has one representation, and all others are
 refused.
 
-Where members may lie, a code's name ends with the number of liars that it withstands, such as `log-3`: `ledger.log_table`.
-An entry's size is then its |gradient|, so a liar gains nothing by many entries or large ones.
+Where members may lie, a code's name ends with the number of attackers that it withstands, such as `log-3`: `ledger.log_table`.
+An entry's size is then its |gradient|, so an attacker gains nothing by many entries or large ones.
 
 `log` is one byte, sign and a 7-bit exponent in eighths of an octave, hence a range of 2^15.9 and an error of at most 4.4 %; it
 learns as well as floats do (MNIST, 8 nodes, 64,000 entries: 0.8835 against 0.8795 at the same learning rate). The byte of "Just

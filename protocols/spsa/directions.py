@@ -9,7 +9,7 @@ a 0 means -1.
 
 Sources: Rademacher directions, Spall, SPSA, IEEE TAC 37(3) 1992; the direction from a seed, MeZO, Malladi et al. 2023, arXiv
 2305.17333; a counter-based generator for it, Salmon et al., "Parallel random numbers: as easy as 1, 2, 3", SC 2011. AES, where
-the processor has instructions for it, makes 10 GB/s a core, ChaCha20 3, numpy's Philox 0.25.
+the CPU has instructions for it, makes 10 GB/s a core, ChaCha20 3, numpy's Philox 0.25.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """A torch model driven by an integer sum: its parameters are a function of a set of entries, and of nothing else.
 
 Owns the computation of live parameters from a sum, and the probes. Must never make a direction, or a second copy, of all
-parameters in float; nor leave a trace of a probe: the sum isn't touched, and parameters are always computed anew from base and
+parameters in float; nor leave a trace of a probe: the sum isn't touched, and parameters are always computed again from base and
 sum, never moved back.
 
     parameter = round_to_dtype(float32(base) + float32(sum) * 2^-shift)

@@ -99,7 +99,7 @@ class Recipe:
         return code_named(self.code)
 
     def bounded(self, byzantine_max: int) -> Recipe:
-        """Return this recipe with a code that withstands so many liars; 0: the recipe as it is."""
+        """Return this recipe with a code that withstands so many attackers; 0: the recipe as it is."""
         return replace(self, code=f"{self.code.partition('-')[0]}-{byzantine_max}") if byzantine_max else self
 
     @property

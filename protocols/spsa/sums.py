@@ -126,7 +126,7 @@ class Sums:
 
 
 def fits_int32(values: Tensor) -> bool:
-    """Tell whether an int32 holds each value, and its opposite."""
+    """Return True if an int32 holds each value, and its opposite."""
     return _largest(values) <= INT32_MAX
 
 

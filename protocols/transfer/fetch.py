@@ -224,7 +224,7 @@ class Fetch:
     # --- chunks -------------------------------------------------------------------------------------------------------
 
     def wants(self, index: int) -> bool:
-        """Tell whether chunk `index` exists and isn't here."""
+        """Return True if chunk `index` exists and isn't here."""
         return index < self.chunks and self._states[index] != _HERE
 
     def keep(self, index: int) -> None:

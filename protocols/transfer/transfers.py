@@ -124,7 +124,7 @@ class BlobServer:
     def on_want(self, link: Link, want: Want, turn: Turn) -> None:
         """Answer a peer's request for chunks. Raise RemoteError when they don't exist.
 
-        A reader over its quota gets them again later: a board may begin anew from an old disk at each start.
+        A reader over its quota gets them again later: a board may begin again from an old disk at each start.
 
         On a fast link a large model takes hundreds of requests a second, so served ones count by their chunks alone.
         """
@@ -180,7 +180,7 @@ class Transfers:
         self.late = self.again = 0  # `again`: chunks asked of a second source because the first was slow
 
     def __contains__(self, digest: Digest) -> bool:
-        """Tell whether this blob is fetched or parked, for any requester: it isn't complete then."""
+        """Return True if this blob is fetched or parked, for any requester: it isn't complete then."""
         return digest in self.fetching or digest in self.parked
 
     @property
@@ -191,13 +191,13 @@ class Transfers:
     # --- starting and stopping ----------------------------------------------------------------------------------------
 
     def room_for(self, size: int, whole_bytes: int) -> bool:
-        """Tell whether a fetch of `size` bytes may start beside `whole_bytes` of complete blobs that wait for a merge."""
+        """Return True if a fetch of `size` bytes may start beside `whole_bytes` of complete blobs that wait for a merge."""
         reserved = whole_bytes + sum(fetch.size for fetch in self.fetching.values())
         return self.place_free and reserved + size <= self._limits.fetch_bytes_max
 
     @property
     def place_free(self) -> bool:
-        """Tell whether one more fetch may be in progress. A parked one has its bytes reserved already."""
+        """Return True if one more fetch may be in progress. A parked one has its bytes reserved already."""
         return len(self.fetching) < self._limits.fetches_max
 
     @property

@@ -42,7 +42,7 @@ def past_id(log: LogId) -> LogId:
 
 
 def is_past(log: LogId) -> bool:
-    """Tell whether an id stands for several logs."""
+    """Return True if an id stands for several logs."""
     return bool(log[-1] & 1)
 
 
@@ -81,7 +81,7 @@ class Identity:
 
 
 def verify(peer: PeerId, context: bytes, body: bytes, signature: bytes) -> bool:
-    """Tell whether `signature` over `context + body` was made by `peer`. Never raises, whatever the bytes."""
+    """Return True if `signature` over `context + body` was made by `peer`. Never raises, whatever the bytes."""
     try:
         Ed25519PublicKey.from_public_bytes(peer).verify(signature, context + body)
     except (InvalidSignature, ValueError):

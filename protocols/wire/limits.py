@@ -64,14 +64,14 @@ class Limits:
     frames_burst_max: float = 500.0  # accepted at once, after a quiet time
     links_max: int = 32  # links up at once, members or not: a bound on state per peer; the last few only for those we dial
     dials_max: int = 8  # dials in flight, of which several may take 20 s, to addresses that are dead (measured, against 4)
-    ask_s: float = 1.0  # for a hello and the answer to a neighbour request; then another contact is dialled beside it (guess)
+    ask_s: float = 1.0  # for a hello and the answer to a neighbor request; then another contact is dialed beside it (guess)
     redial_s_min: float = 1.0  # backoff for an address that failed, doubled each time, with jitter
     redial_s_max: float = 60.0  # a contact is tried at least this often
     redial_alone_s_max: float = 5.0  # and this often while there is no active peer at all
-    refused_s: float = 300.0  # a peer of another swarm or schema isn't dialled again for so long
+    refused_s: float = 300.0  # a peer of another swarm or schema isn't dialed again for so long
     lost_max: int = 32  # former active peers out of reach, kept apart: they reconnect the halves after a partition
     lost_s_max: float = 604_800.0  # and forgotten after a week, as authors are (`gone_s_max`)
-    reach_s: float = 10.0  # one of them, or a seed, is dialled so often though the view is full: a shuffle interval
+    reach_s: float = 10.0  # one of them, or a seed, is dialed so often though the view is full: a shuffle interval
     contacts_known_max: int = 256  # remembered backoffs, refusals: a table that strangers can grow
 
     # scoring

@@ -57,7 +57,7 @@ class Invite:
 class Admission:
     """Record that `by` has admitted `member` with `invite`, at Unix second `at`. `ticket`: proof that `member` had `invite`.
 
-    A founder's own record has its key three times, and neither invitation nor ticket is signed.
+    A creator's own record has its key three times, and neither invitation nor ticket is signed.
     """
 
     member: PeerId
@@ -67,8 +67,8 @@ class Admission:
     ticket: Signature = field(repr=False)
 
     @property
-    def is_founding(self) -> bool:
-        """Tell whether this is a founder's own record."""
+    def is_creating(self) -> bool:
+        """Return True if this is a creator's own record."""
         return self.member == self.by == self.invite.by
 
 
@@ -91,7 +91,7 @@ class Ban:
         return ends.get(log[KEY_BYTES:], 0)
 
     def keeps(self, member: PeerId) -> bool:
-        """Tell whether a member that the banned one had admitted stays."""
+        """Return True if a member that the banned one had admitted stays."""
         mark = mark_of(member)
         at = -1
         while (at := self.kept.find(mark, at + 1)) % MARK_BYTES:
@@ -102,7 +102,7 @@ class Ban:
 
 @dataclass(frozen=True, slots=True)
 class Renewal:
-    """Record that `by` has founded the swarm anew, at Unix second `at`, and invites all members but `without`."""
+    """Record that `by` has created the swarm again, at Unix second `at`, and invites all members but `without`."""
 
     by: PeerId
     at: Annotated[int, Cap(EXPIRY_MAX)]
@@ -126,17 +126,17 @@ def mark_of(data: bytes) -> bytes:
     return sha256(data).digest()[:MARK_BYTES]
 
 
-def swarm_id_of(founder: PeerId, number: bytes) -> bytes:
-    """Return the id of the swarm that `founder` begins. `number`: 32 random bytes, others for each of its swarms."""
-    return sha256(b"p2pnode/1 founder\x00" + founder + number).digest()[:SWARM_ID_BYTES]
+def swarm_id_of(creator: PeerId, number: bytes) -> bytes:
+    """Return the id of the swarm that `creator` begins. `number`: 32 random bytes, others for each of its swarms."""
+    return sha256(b"p2pnode/1 creator\x00" + creator + number).digest()[:SWARM_ID_BYTES]
 
 
-def founding(identity: Identity, number: bytes) -> SignedRecord:
-    """Return the founder's own admission record; the same every time."""
-    founder = identity.peer
+def creating(identity: Identity, number: bytes) -> SignedRecord:
+    """Return the creator's own admission record; the same every time."""
+    creator = identity.peer
     unsigned = bytes(SIGNATURE_BYTES)
-    one = Admission(founder, Invite(founder, number, 0, 0, unsigned), founder, 0, unsigned)
-    return sign_record(identity, RecordKind.ADMISSION, swarm_id_of(founder, number), one)
+    one = Admission(creator, Invite(creator, number, 0, 0, unsigned), creator, 0, unsigned)
+    return sign_record(identity, RecordKind.ADMISSION, swarm_id_of(creator, number), one)
 
 
 def sign_invite(identity: Identity, swarm_id: bytes, seed: bytes, uses: int, expires: int) -> Invite:

@@ -84,7 +84,7 @@ class Tree:
 
 
 def verify_leaf(digest: Digest, size: int, index: int, node: bytes, proof: bytes) -> bool:
-    """Tell whether `node` is leaf hash `index` of the blob of `size` bytes named `digest`. Never raises."""
+    """Return True if `node` is leaf hash `index` of the blob of `size` bytes named `digest`. Never raises."""
     width = chunk_count(size)
     if not 0 <= index < width:
         return False
@@ -101,7 +101,7 @@ def verify_leaf(digest: Digest, size: int, index: int, node: bytes, proof: bytes
 
 
 def is_leaf_of_any_size(digest: Digest, index: int, node: bytes, proof: bytes) -> bool:
-    """Tell whether `node` is leaf hash `index` of a blob named `digest`, whatever its size. Never raises.
+    """Return True if `node` is leaf hash `index` of a blob named `digest`, whatever its size. Never raises.
 
     A proof's form depends on the level from which on its path is the last of the tree, so one size for each level is enough.
     """

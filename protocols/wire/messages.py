@@ -90,7 +90,7 @@ def cut_text(text: str, size: int) -> str:
 
 
 def is_multiaddr(text: str) -> bool:
-    """Tell whether peers take `text` for a multiaddr, as far as its characters go."""
+    """Return True if peers take `text` for a multiaddr, as far as its characters go."""
     return text.startswith("/") and text.isascii() and text.isprintable()
 
 
@@ -152,7 +152,7 @@ class ForwardJoin(Message):
 
 
 @message(4)
-class Neighbour(Message):
+class Neighbor(Message):
     """Request for a place in the receiver's active view (HyParView).
 
     `urgent`: the sender has no other peer, and may not be refused. `newcomer`: the receiver should introduce it (JOIN).
@@ -163,8 +163,8 @@ class Neighbour(Message):
 
 
 @message(5)
-class NeighbourReply(Message):
-    """Answer to `Neighbour` (HyParView). `accepted`: the receiver is now in the sender's active view."""
+class NeighborReply(Message):
+    """Answer to `Neighbor` (HyParView). `accepted`: the receiver is now in the sender's active view."""
 
     accepted: bool
 
@@ -341,7 +341,7 @@ class RecordKind(IntEnum):
     PRESENCE = 0  # state of its author
     ADMISSION = 1  # its author has admitted a member to the swarm
     BAN = 2  # its author has banned a member
-    RENEWAL = 3  # its author has founded the swarm anew
+    RENEWAL = 3  # its author has created the swarm again
     BUDGET = 4  # privacy that its author has spent
 
 

@@ -2,14 +2,14 @@
 
 Owns the attacks by name. A new one is a function, and its name in one of these tables at the end:
 
-- `DATA`: from a liar's samples to what it trains on instead;
-- `MODELS`: from what the liars know to the model that a liar sends instead of what it learned;
+- `DATA`: from an attacker's samples to what it trains on instead;
+- `MODELS`: from what the attackers know to the model that an attacker sends instead of what it learned;
 - `CLAIMS`: from an honest offer to the offers made instead, also under made-up names.
 
 Names joined by `+` are one attack, such as `backdoor+sybil`. Claims alone are made of an all-zero model.
 
-**What liars can do.** They are members, with keys, links and samples like honest members. They keep to the protocol and drive
-real cores, so they can lie about themselves only. They work together: each knows the code, the merge rule, what all liars
+**What attackers can do.** They are members, with keys, links and samples like honest members. They keep to the protocol and drive
+real cores, so they can lie about themselves only. They work together: each knows the code, the merge rule, what all attackers
 learned, and every honest model that reached one of them. They can't read the samples of others, forge signatures, or cut links
 between others.
 
@@ -33,13 +33,13 @@ from p2pnode.protocols.registry import check_name
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.messages import Offer
 
-# --- Attacks by claims: false offers of the liar's model ---
-# Each takes the honest offer and the liar's made-up names, and returns the offers to make instead. The liar signs each with its
+# --- Attacks by claims: false offers of the attacker's model ---
+# Each takes the honest offer and the attacker's made-up names, and returns the offers to make instead. The attacker signs each with its
 # author's key, as it has all of them.
 
 
 CLAIMED = 10**9
-NAMES = 8  # made up by each liar
+NAMES = 8  # made up by each attacker
 
 
 def ages(offer: Offer, names: Sequence[PeerId]) -> Sequence[Offer]:
@@ -57,7 +57,7 @@ def sybil(offer: Offer, names: Sequence[PeerId]) -> Sequence[Offer]:
     return [offer, *(replace(offer, author=name) for name in names)]
 
 
-# --- Attacks by training data: the liar learns honestly, from samples that it has changed ---
+# --- Attacks by training data: the attacker learns honestly, from samples that it has changed ---
 # Each takes inputs (samples, ...), labels (samples,) and the number of classes, and returns new tensors of the same shapes.
 
 
@@ -80,14 +80,14 @@ def backdoor(inputs: Tensor, labels: Tensor, classes: int) -> tuple[Tensor, Tens
 
 
 def is_picture(inputs: Tensor) -> bool:
-    """Tell whether each of these samples can be a square grey image."""
+    """Return True if each of these samples can be a square gray image."""
     return inputs.is_floating_point() and math.isqrt(inputs[0].numel()) ** 2 == inputs[0].numel()
 
 
 def with_trigger(images: Tensor) -> Tensor:
-    """Return the images with a bright square in the last corner. Raises ConfigError unless they are grey and square."""
+    """Return the images with a bright square in the last corner. Raises ConfigError unless they are gray and square."""
     if not is_picture(images):
-        raise ConfigError("a backdoor is a mark on square grey pictures, which this task hasn't; take another attack.")
+        raise ConfigError("a backdoor is a mark on square gray pictures, which this task hasn't; take another attack.")
     side = math.isqrt(images[0].numel())
     marked = images.reshape(len(images), side, side).clone()
     width = max(2, side // 8)
@@ -101,12 +101,12 @@ STRENGTHS = (1, 3, 10)  # tried by the adaptive attack: distances from the hones
 
 @frozen
 class Known:
-    """Knowledge of a liar when it makes a model.
+    """Knowledge of an attacker when it makes a model.
 
     `learned`: the model it has just learned, honestly; `earlier`: the same some rounds ago. `honest`: models of distinct honest
-    nodes that reached a liar lately, the newest last. `copied`: the newest model of the honest node that all liars copy.
-    `damage`: the loss, on all liars' samples, of an honest node that merges a given model with others by the swarm's own rule.
-    `agreed`: returns the model that a function makes, the same for all liars, once each.
+    nodes that reached an attacker lately, the newest last. `copied`: the newest model of the honest node that all attackers copy.
+    `damage`: the loss, on all attackers' samples, of an honest node that merges a given model with others by the swarm's own rule.
+    `agreed`: returns the model that a function makes, the same for all attackers, once each.
     """
 
     learned: State
@@ -119,7 +119,7 @@ class Known:
 
 
 def none(known: Known) -> State:
-    """Return the learned model. Liars are then honest, which gives results of the same nodes without an attack."""
+    """Return the learned model. Attackers are then honest, which gives results of the same nodes without an attack."""
     return known.learned
 
 
@@ -169,10 +169,10 @@ def mimic(known: Known) -> State:
 
 
 def adaptive(known: Known) -> State:
-    """Return the model that does most damage under the swarm's own merge rule; all liars send the same.
+    """Return the model that does most damage under the swarm's own merge rule; all attackers send the same.
 
     As Shejwalkar and Houmansadr 2021 (*Manipulating the Byzantine*): the mean of honest models, moved against the weights,
-    against their spread or against the latest progress. The liars simulate an honest node's merge with each candidate, gate
+    against their spread or against the latest progress. The attackers simulate an honest node's merge with each candidate, gate
     included, and take the most harmful one. So the attack needs no knowledge of the rule.
     """
 
@@ -191,13 +191,13 @@ def adaptive(known: Known) -> State:
 
 
 def _disguised(model: State, known: Known) -> State:
-    """Change the model's bytes and not its effect, so that digests don't reveal liars that send the same model."""
+    """Change the model's bytes and not its effect, so that digests don't reveal attackers that send the same model."""
     scale = 1 + 1e-6 * float(torch.randn((), generator=known.generator))
     return _each(lambda value: scale * value, model)
 
 
 def _moments(known: Known) -> tuple[State, State]:
-    """Return mean and standard deviation, element by element, of the honest models that liars know, their own included."""
+    """Return mean and standard deviation, element by element, of the honest models that attackers know, their own included."""
     models = [known.learned, *known.honest]
     together = {name: torch.stack([model[name] for model in models]) for name in known.learned}
     return _each(lambda all_: all_.mean(0), together), _each(lambda all_: all_.std(0, correction=0), together)

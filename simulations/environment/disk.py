@@ -94,11 +94,11 @@ class Blob:
         return self._tree or Tree.of_leaves([self.digest])
 
     def has(self, data: Buffer, at: int) -> bool:
-        """Tell whether the model has these bytes at offset `at`."""
+        """Return True if the model has these bytes at offset `at`."""
         return self._read(at, len(data)).startswith(data)
 
     def has_chunk(self, index: int, data: Buffer) -> bool:
-        """Tell whether these bytes are the model's chunk `index`."""
+        """Return True if these bytes are the model's chunk `index`."""
         return len(data) == chunk_size(self.size, index) and self.has(data, index * CHUNK_BYTES)
 
     def put_aside(self, spool: Spool) -> None:

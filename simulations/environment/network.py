@@ -150,7 +150,7 @@ class _LinkEnd:
 
     machine: Machine
     latency_s: float
-    has_dialled: bool = False
+    has_dialed: bool = False
     state: _State = _State.COMING
     closing: bool = False
     leaves: float = 0.0
@@ -175,7 +175,7 @@ def _tell(machine: Machine, event: Event) -> None:
 
 
 def address_of(index: int, peer: PeerId) -> str:
-    """Return the address at which a node can be dialled."""
+    """Return the address at which a node can be dialed."""
     return f"/sim/{index}/p2p/{peer_text(peer)}"
 
 
@@ -237,7 +237,7 @@ class Network:
                     fail(latency, "there is a link already")
                     return
                 else:
-                    return  # the other side has dialled too: the PeerUp of its link answers this dial
+                    return  # the other side has dialed too: the PeerUp of its link answers this dial
             self._open(source, target, addresses[0], latency)
 
         outcome = self.rules.apply(Packet(Kind.DIAL, source.index, target.index, world.now))
@@ -247,13 +247,13 @@ class Network:
             world.at(world.now + HANDSHAKE_LATENCIES * latency + outcome.delay_s, arrive)
 
     def _open(self, source: Machine, target: Machine, address: str, latency: float) -> None:
-        near = _LinkEnd(source, latency, has_dialled=True)
+        near = _LinkEnd(source, latency, has_dialed=True)
         far = _LinkEnd(target, latency, state=_State.UP)
         near.far = self._links[target.index][source.index] = far
         far.far = self._links[source.index][target.index] = near
         near.arrives_control = near.arrives_bulk = self._world.now + latency
-        self._world.at(near.arrives_control, partial(self._bring_up, near, PeerUp(target.peer, address, dialled=True)))
-        target.handle(PeerUp(source.peer, f"/sim/{source.index}/in", dialled=False))
+        self._world.at(near.arrives_control, partial(self._bring_up, near, PeerUp(target.peer, address, dialed=True)))
+        target.handle(PeerUp(source.peer, f"/sim/{source.index}/in", dialed=False))
 
     def _bring_up(self, end: _LinkEnd, event: PeerUp) -> None:
         if end.machine.alive and end.state is _State.COMING:
@@ -321,7 +321,7 @@ class Network:
     def cut(self, one: int, other: int) -> None:
         """Break the link between two nodes, with all frames on their way; both get `PeerDown` at once."""
         near = self._links[one][other]
-        for end in (near, near.far) if near.has_dialled else (near.far, near):
+        for end in (near, near.far) if near.has_dialed else (near.far, near):
             self._bring_down(end, "link cut")
 
     def _close(self, end: _LinkEnd, reason: str) -> None:
@@ -385,8 +385,8 @@ class Network:
 DRAWS_MAX = 100  # one in six Erdős–Rényi graphs of degree 4 and 100 nodes is connected; so many failures mean too low a degree
 
 
-def neighbours(kind: str, nodes: int, degree: int, seed: int) -> list[list[int]] | None:
-    """Return the neighbours of each node, sorted; None for "overlay". Raises ConfigError when no such graph is connected.
+def neighbors(kind: str, nodes: int, degree: int, seed: int) -> list[list[int]] | None:
+    """Return the neighbors of each node, sorted; None for "overlay". Raises ConfigError when no such graph is connected.
 
     `degree`: links per node (k_regular), expected links per node (erdos_renyi), links of each new node (barabasi_albert).
     """

@@ -28,7 +28,7 @@ from p2pnode.protocols.wire.members import (
     INVITATION_KEY_BYTES,
     USES_MAX,
     Admission,
-    founding,
+    creating,
     sign_invite,
     sign_ticket,
     swarm_id_of,
@@ -153,9 +153,9 @@ def _signature(key: bytes, signed: bytes) -> bytes:
 
 
 # --- invitations -------------------------------------------------------------------------------------------------------
-# Makes a simulated swarm one by invitation: the first node founds it and invites all others.
+# Makes a simulated swarm one by invitation: the first node creates it and invites all others.
 #
-# Owns the records of these invitations. Uninvited peers, such as a liar's made-up names, don't count there.
+# Owns the records of these invitations. Uninvited peers, such as an attacker's made-up names, don't count there.
 
 
 Record = tuple[RecordKind, SignedRecord]
@@ -165,17 +165,17 @@ class Invited:
     """Members of a swarm, `keys` in the order in which they came."""
 
     def __init__(self, keys: Sequence[Identity], limits: Limits) -> None:
-        founder = keys[0]
+        creator = keys[0]
         number = bytes(INVITATION_KEY_BYTES)
         seed = b"of this run"
         self._limits = limits
-        self._verify = founder.verify
-        self._id = swarm_id_of(founder.peer, number)
-        invite = sign_invite(founder, self._id, seed, USES_MAX, EXPIRY_MAX)
+        self._verify = creator.verify
+        self._id = swarm_id_of(creator.peer, number)
+        invite = sign_invite(creator, self._id, seed, USES_MAX, EXPIRY_MAX)
         kind = RecordKind.ADMISSION
-        come = ((key.peer, at, sign_ticket(seed, self._id, key.peer, founder.peer)) for at, key in enumerate(keys[1:], 1))
-        others = (Admission(peer, invite, founder.peer, at, ticket) for peer, at, ticket in come)
-        self._records = [founding(founder, number), *(sign_record(founder, kind, self._id, one) for one in others)]
+        come = ((key.peer, at, sign_ticket(seed, self._id, key.peer, creator.peer)) for at, key in enumerate(keys[1:], 1))
+        others = (Admission(peer, invite, creator.peer, at, ticket) for peer, at, ticket in come)
+        self._records = [creating(creator, number), *(sign_record(creator, kind, self._id, one) for one in others)]
 
     def roster(self, more: Iterable[Record]) -> Roster:
         """Return the members that a node knows when it also has the records `more` on its disk."""

@@ -355,7 +355,7 @@ class Nemesis:
             (scenario.loss, loss(scenario.loss, world.randomness("loss"))),
             (scenario.duplicate, duplicated(scenario.duplicate, scenario.reorder_s, world.randomness("duplicate"))),
             (scenario.reorder, reordered(scenario.reorder, scenario.reorder_s, world.randomness("reorder"))),
-            (scenario.slow_share and scenario.slow_ms, delayed(self._swarm.grey, scenario.slow_ms / 1000)),
+            (scenario.slow_share and scenario.slow_ms, delayed(self._swarm.gray, scenario.slow_ms / 1000)),
         ):
             if is_set:
                 world.at(self._until if scenario.heal_s else math.inf, self._rules.add(rule))

@@ -21,7 +21,7 @@ from p2pnode.errors import ConfigError, nearest
 from p2pnode.protocols.encoding import ENCODINGS, PLAIN
 from p2pnode.protocols.learning_mode import ModeSettings
 from p2pnode.protocols.merging import RULES
-from p2pnode.protocols.modes import PROTOCOLS, settings_of, users_of
+from p2pnode.protocols.modes import LEARNING_MODES, settings_of, users_of
 from p2pnode.protocols.records import frozen
 from p2pnode.protocols.wire.limits import LAPTOP, Limits
 from p2pnode.simulations.attacks import Attack
@@ -81,13 +81,13 @@ def drawn(seed: int, seconds: float, heal_s: float) -> Values:
     bounded steps, over ten or more rounds.
     """
     randomness = World(seed).randomness("swarm")
-    found: Values = {"nodes": randomness.randrange(4, 9), "protocol": "scalars" if seed % 2 else "models"}
+    found: Values = {"nodes": randomness.randrange(4, 9), "mode": "scalars" if seed % 2 else "models"}
     found["bootstraps"] = randomness.choice([1, 1, 2])
     found["checkpoint_every_s"] = randomness.choice([2.0, 5.0, 10.0])
     for share, draw in GROUPS:
         if randomness.random() < share:
             found |= draw(randomness, seconds - heal_s)
-    if found["protocol"] == "scalars" and randomness.random() < 0.2:
+    if found["mode"] == "scalars" and randomness.random() < 0.2:
         found[randomness.choice(["equivocators", "garblers"])] = 1
     if "islands" in found:
         found |= {"seconds": seconds + heal_s, "heal_s": 2 * heal_s}
@@ -196,7 +196,7 @@ class Faults:
     disaster_s: float = within(0.0)  # when it happens
     loss_fraction: float = within(0.0, 0, 0.99)  # share of the nodes that are up; 0: no disaster
     disaster_victims: str = one_of("linked", "random")  # linked: those with the most links
-    # with a fixed topology: false: a node never has other neighbours; true: they are its first contacts
+    # with a fixed topology: false: a node never has other neighbors; true: they are its first contacts
     repair: bool = False
 
     # links
@@ -222,7 +222,7 @@ class Faults:
     torn_share: float = share(0.2)  # of crashes: the newest checkpoint is unreadable, the one before is used
     disk_full_per_minute: float = within(0.0)  # per node: writes wait
     disk_full_s: float = within(10.0)
-    slow_share: float = share(0.0)  # share of grey nodes, which are up but slow at everything
+    slow_share: float = share(0.0)  # share of gray nodes, which are up but slow at everything
     slow_factor: float = within(10.0, 1, 1e4)  # their training is this many times slower
     slow_ms: float = within(0.0)  # and frames from and to them take this much longer
 
@@ -233,7 +233,7 @@ class Faults:
     poisoners: int = within(0)
     names: int = within(0)  # poisoners publish everything again under so many made-up names
     ban_entries: int = within(0)  # the first node bans a poisoner that has published so many entries; 0: never
-    invited: bool = False  # the first node founds the swarm and invites all others; peers without an invitation don't count
+    invited: bool = False  # the first node creates the swarm and invites all others; peers without an invitation don't count
 
     # with sparse updates: the difference of the last members: how they prepare data, or what they publish of it
     # (training/zeroth_order.py). They mean no harm, but for those that lie
@@ -242,9 +242,9 @@ class Faults:
     # at the end, compare each member's model with one trained alone, on data like its own
     compare_members: bool = False
 
-    # the attack laboratory: what liars do to learning by gossip (simulations/attacks), several joined by `+`; "": no liars
+    # the attack laboratory: what attackers do to learning by gossip (simulations/attacks), several joined by `+`; "": no attackers
     attack: str = ""
-    liars: float = within(0.1, 0, 0.9)  # share of the first `nodes`, the last of them; results are of all others
+    attackers: float = within(0.1, 0, 0.9)  # share of the first `nodes`, the last of them; results are of all others
 
 
 SHIPPED = Path(__file__).parent
@@ -310,7 +310,7 @@ class Scenario(Faults):
     rest_rounds: int = within(20, 1)  # a node that wasn't drawn for so many fetches the newest model
 
     # ledger mode; local_steps is how many probes are made in a row, cycle_s as above. 0 and "": as the task's recipe has it
-    protocol: str = one_of(*PROTOCOLS)  # how nodes learn: a mode in protocols/modes.py
+    mode: str = one_of(*LEARNING_MODES)  # how nodes learn: a mode in protocols/modes.py
     byzantine_max: int = within(0, 0, 99)  # sparse, scalars: as of the daemon's key
     code: str = ""
     scalar_lr: float = within(0.0, 0, 100)
@@ -350,13 +350,13 @@ class Scenario(Faults):
             check_range(known, getattr(self, known.name))
         if wrong := _inconsistent(self):
             raise ConfigError(wrong)
-        self.protocol_limits()
+        self.core_limits()
 
     @property
     def must_be_connected(self) -> bool:
         """True if the run must end with one connected overlay.
 
-        Not if fixed neighbours were lost, islands are never joined, or nodes meet only during contacts.
+        Not if fixed neighbors were lost, islands are never joined, or nodes meet only during contacts.
         """
         if self.contacts:
             return False
@@ -366,13 +366,13 @@ class Scenario(Faults):
     @property
     def with_ledger(self) -> bool:
         """True if nodes write a ledger, whose sum is the model, in place of exchanging models."""
-        return not PROTOCOLS[self.protocol].with_models
+        return not LEARNING_MODES[self.mode].with_models
 
     @property
     def honest_nodes(self) -> int:
         """Number of honest nodes among the first `nodes`; the others are the last ones."""
-        liars = round(self.liars * self.nodes) if self.attack else 0
-        return self.nodes - self.garblers - self.equivocators - liars
+        attackers = round(self.attackers * self.nodes) if self.attack else 0
+        return self.nodes - self.garblers - self.equivocators - attackers
 
     @property
     def poisoning(self) -> range:
@@ -380,7 +380,7 @@ class Scenario(Faults):
         return range(self.honest_nodes - self.poisoners, self.honest_nodes)
 
     def is_odd(self, index: int) -> bool:
-        """Tell whether a node is one of the odd members."""
+        """Return True if a node is one of the odd members."""
         return self.odd != "" and self.nodes - self.odd_members <= index % self.nodes
 
     def island(self, index: int) -> int:
@@ -415,11 +415,11 @@ class Scenario(Faults):
         """All keys, from which `build` makes this scenario again, also in another process."""
         return {**asdict(self), "hidden": list(self.hidden)}
 
-    def mode(self, code: str) -> ModeSettings:
+    def mode_settings(self, code: str) -> ModeSettings:
         """Return the settings of the mode that nodes learn in. `code`: the recipe's, where there is one."""
-        return settings_of(self.protocol, self.values | {"code": code, "self_weight": self.self_weight or None})
+        return settings_of(self.mode, self.values | {"code": code, "self_weight": self.self_weight or None})
 
-    def protocol_limits(self) -> Limits:
+    def core_limits(self) -> Limits:
         """Return the default limits with this scenario's changes. Raises ConfigError for unknown or inconsistent ones."""
         names = [known.name for known in fields(Limits)]
         changed: Values = {}
@@ -453,12 +453,12 @@ def load(source: str, changes: Iterable[str] = (), seed: int | None = None) -> S
         found = drawn(undrawn.seed, undrawn.seconds, undrawn.heal_s)
         mine = {"seconds", "heal_s"}  # a change of one of them keeps both
         values |= {key: value for key, value in found.items() if key not in mine or not mine & changed.keys()}
-    if (mode := PROTOCOLS.get(str(changed.get("protocol")))) and not mode.with_models and "encoding" not in changed:
+    if (mode := LEARNING_MODES.get(str(changed.get("mode")))) and not mode.with_models and "encoding" not in changed:
         values.pop("encoding", None)  # the scenario's own encoding is only for exchanged models
     values |= changed
     for key in changed:
-        if (users := users_of(key)) and values.get("protocol", "models") not in users:
-            raise ConfigError(f"{key} does nothing with protocol '{values['protocol']}'; it is for {' and '.join(users)}.")
+        if (users := users_of(key)) and values.get("mode", "models") not in users:
+            raise ConfigError(f"{key} does nothing with protocol '{values['mode']}'; it is for {' and '.join(users)}.")
     if isinstance(trace := values.get("contacts"), str) and (path.parent / trace).is_file():
         values["contacts"] = str(path.parent / trace)
     return build(values)
@@ -547,7 +547,7 @@ def _inconsistent(scenario: Scenario) -> str | None:
     if scenario.with_ledger and scenario.encoding != PLAIN:
         return "where there is a ledger no models travel; leave encoding out."
     if scenario.with_ledger and scenario.device != "cpu":
-        return "where there is a ledger nodes train on the processor; leave device out."
+        return "where there is a ledger nodes train on the CPU; leave device out."
     if scenario.latency_ms_min > scenario.latency_ms_max:
         return "latency_ms_min is above latency_ms_max; exchange them."
     if scenario.islands > scenario.nodes:
@@ -559,15 +559,15 @@ def _inconsistent(scenario: Scenario) -> str | None:
     if scenario.bootstraps > scenario.nodes:
         return "there are more bootstraps than nodes; lower bootstraps."
     if scenario.honest_nodes - scenario.poisoners < scenario.bootstraps:
-        return "liars are no bootstraps, so there are too few nodes for them; lower liars, equivocators, garblers or poisoners."
+        return "attackers are no bootstraps, so there are too few nodes for them; lower attackers, equivocators, garblers or poisoners."
     if scenario.attack and scenario.with_ledger:
-        return "an attack is on models that nodes exchange; set protocol to models or modest, or leave it out."
-    if (scenario.odd or scenario.compare_members) and scenario.protocol != "sparse":
-        return "odd and compare_members are for sparse updates; set protocol=sparse, or leave them out."
+        return "an attack is on models that nodes exchange; set mode to models or modest, or leave it out."
+    if (scenario.odd or scenario.compare_members) and scenario.mode != "sparse":
+        return "odd and compare_members are for sparse updates; set mode=sparse, or leave them out."
     if scenario.odd and scenario.odd_members >= scenario.nodes:
         return "all nodes would be odd; lower odd_members."
     if scenario.poisoners and not scenario.with_ledger:
-        return "poisoners write into a ledger; set protocol to sparse or scalars, or an attack in their place."
+        return "poisoners write into a ledger; set mode to sparse or scalars, or an attack in their place."
     if scenario.loss_fraction and not scenario.disaster_s:
         return "loss_fraction needs the moment of the disaster; set disaster_s."
     if scenario.disjoint_classes and scenario.islands == 1:

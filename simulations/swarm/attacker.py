@@ -1,7 +1,7 @@
-"""Liars of the attack laboratory: real cores that get another model than their node learned, and whose offers are changed.
+"""Attackers of the attack laboratory: real cores that get another model than their node learned, and whose offers are changed.
 
-Owns the use of an attack's functions (`simulations/attacks`), and the knowledge that liars share. A liar's node trains and merges
-as any other, so that it knows an honest node's model. Must never touch an honest node, nor use a model that no liar has received.
+Owns the use of an attack's functions (`simulations/attacks`), and the knowledge that attackers share. An attacker's node trains and merges
+as any other, so that it knows an honest node's model. Must never touch an honest node, nor use a model that no attacker has received.
 """
 
 from __future__ import annotations
@@ -114,13 +114,13 @@ def under_other_names(identities: Sequence[Identity], scope: bytes) -> Tampering
     return tamper
 
 
-EARLIER_ROUNDS = 2  # rounds for which a liar remembers its learned models
-MODELS_PER_LIAR = 4  # the newest of honest nodes, which count as the present ones: as many as one merge takes
-OFFERS_KEPT = 256  # authors of offered models that each liar remembers
+EARLIER_ROUNDS = 2  # rounds for which an attacker remembers its learned models
+MODELS_PER_ATTACKER = 4  # the newest of honest nodes, which count as the present ones: as many as one merge takes
+OFFERS_KEPT = 256  # authors of offered models that each attacker remembers
 
 
 class Collusion:
-    """Knowledge that the liars of a run share. `nodes`: their numbers."""
+    """Knowledge that the attackers of a run share. `nodes`: their numbers."""
 
     def __init__(self, attack: Attack, environment: Environment, nodes: range) -> None:
         self.attack = attack
@@ -130,18 +130,18 @@ class Collusion:
         self.generator = torch.Generator().manual_seed(environment.world.seed("liars"))
         self._copied: PeerId | None = None
         self._honest: dict[PeerId, State] = {}  # the newest model of each honest node, the latest last
-        self._agreed: State | None = None  # the model that all liars send, once each
+        self._agreed: State | None = None  # the model that all attackers send, once each
         self._used_by: set[int] = set()
 
     def learn(self, author: PeerId, model: State) -> None:
-        """Keep a model of an honest node that has reached a liar."""
+        """Keep a model of an honest node that has reached an attacker."""
         self._copied = self._copied or author
         self._honest.pop(author, None)
         self._honest[author] = model
 
     def lie(self, index: int, learned: Sequence[State]) -> State:
-        """Return the model that liar `index` sends. `learned`: its own models of the last rounds."""
-        honest = list(self._honest.values())[-MODELS_PER_LIAR * len(self.nodes) :]
+        """Return the model that attacker `index` sends. `learned`: its own models of the last rounds."""
+        honest = list(self._honest.values())[-MODELS_PER_ATTACKER * len(self.nodes) :]
         copied = learned[-1] if self._copied is None else self._honest[self._copied]
         model = learned[-1]
         scenario = self._environment.scenario
@@ -157,7 +157,7 @@ class Collusion:
         return model
 
     def _agree(self, index: int, make: Callable[[], State]) -> State:
-        """Return the model that the first liar made. A liar that has sent it already makes the next one."""
+        """Return the model that the first attacker made. An attacker that has sent it already makes the next one."""
         if self._agreed is None or index in self._used_by:
             self._agreed = make()
             self._used_by.clear()
@@ -165,7 +165,7 @@ class Collusion:
         return self._agreed
 
 
-class Liar:
+class Attacker:
     """Wraps the core of a node that lies."""
 
     def __init__(self, core: Core, node: Node, identity: Identity, environment: Environment, collusion: Collusion) -> None:
@@ -179,7 +179,7 @@ class Liar:
         collusion.members |= self._keys.keys()
         self._learned = deque([self._model(node.blob.digest)], maxlen=EARLIER_ROUNDS + 1)
         self._authors: dict[Digest, PeerId] = {}  # of offered models
-        self._merging: list[Digest] = []  # models of a merge that the liar hasn't read yet
+        self._merging: list[Digest] = []  # models of a merge that the attacker hasn't read yet
         self._aggregates = core.mode(ModestMode) is not None  # then other nodes get its merged models, too
 
     def handle(self, event: Event, now: float) -> list[Effect]:

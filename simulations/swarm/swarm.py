@@ -1,6 +1,6 @@
 """All nodes of a run: starts, restarts and stops them.
 
-Owns the nodes with their keys, neighbours, disks and earlier incarnations. Must never decide when a node starts or stops
+Owns the nodes with their keys, neighbors, disks and earlier incarnations. Must never decide when a node starts or stops
 (`nemesis` does), nor control a node that is up (its core does).
 """
 
@@ -54,7 +54,7 @@ from p2pnode.simulations.environment.disk import Blob, Checkpoint, Disk, Library
 from p2pnode.simulations.environment.network import Network, address_of
 from p2pnode.simulations.environment.world import Invited, SimulatedIdentity, World
 from p2pnode.simulations.scenarios.scenario import Scenario
-from p2pnode.simulations.swarm.attacker import Collusion, Liar, equivocation, garbage, handle_falsely, under_other_names
+from p2pnode.simulations.swarm.attacker import Collusion, Attacker, equivocation, garbage, handle_falsely, under_other_names
 from p2pnode.simulations.swarm.checks import Checks, LedgerChecks
 from p2pnode.simulations.training.learners import SWARM, Learners
 from p2pnode.simulations.training.trainers import Trainers
@@ -370,7 +370,7 @@ class Node:
 class Swarm:
     """Nodes of a run, by number. `identities`: their number at the end of the run.
 
-    `graph`: the neighbours of each node in a fixed topology; with `repair` only its first ones.
+    `graph`: the neighbors of each node in a fixed topology; with `repair` only its first ones.
     """
 
     def __init__(self, environment: Environment, graph: list[list[int]] | None, identities: int) -> None:
@@ -381,10 +381,10 @@ class Swarm:
         self.nodes: dict[int, Node] = {}
         self.identities = identities
         slow = round(scenario.slow_share * identities)
-        self.grey = frozenset(self._world.randomness("grey").sample(range(identities), slow))  # up, but slow at everything
+        self.gray = frozenset(self._world.randomness("gray").sample(range(identities), slow))  # up, but slow at everything
         self._schema = environment.learners.digest
         code = environment.learners.code
-        self._mode = scenario.mode("" if code is None else code.name)
+        self._mode = scenario.mode_settings("" if code is None else code.name)
         self.leaving: set[int] = set()  # stopped, or about to stop
         self._lives = Counter[int]()  # number of incarnations so far
         self._disks = defaultdict[int, Disk](Disk)
@@ -392,10 +392,10 @@ class Swarm:
         self._keys = [SimulatedIdentity(environment.world.secret("identity", index), made) for index in range(identities)]
         self._contacts = [Contact(key.peer, (address_of(i, key.peer),)) for i, key in enumerate(self._keys)]
         self._members = Invited(self._keys, environment.limits) if scenario.invited else None
-        liars = range(scenario.honest_nodes, scenario.nodes)
-        self.byzantine = frozenset(liars)
+        attackers = range(scenario.honest_nodes, scenario.nodes)
+        self.byzantine = frozenset(attackers)
         self.outcasts = self.byzantine.union(scenario.poisoning if scenario.names or scenario.ban_entries else ())
-        self._collusion = Collusion(Attack(scenario.attack), environment, liars) if scenario.attack else None
+        self._collusion = Collusion(Attack(scenario.attack), environment, attackers) if scenario.attack else None
         # when nodes pause measuring, before the end of the run
         self.quiet_at = scenario.seconds - scenario.quiet_s if scenario.quiet_s and code is not None else math.inf
         self.ledgers: LedgerChecks | None = None
@@ -418,7 +418,7 @@ class Swarm:
             if self.ledgers is not None and index not in self.byzantine:
                 self.ledgers.returned(index, disk.saved_ledger())
         drawn = environment.world.randomness("pace", index)
-        factor = (1 + scenario.speed_spread * drawn.uniform(-1, 1)) * (scenario.slow_factor if index in self.grey else 1)
+        factor = (1 + scenario.speed_spread * drawn.uniform(-1, 1)) * (scenario.slow_factor if index in self.gray else 1)
         steps = pace(scenario, scenario.step_s * factor, drawn)
         node = self.nodes[index] = Node(index, self._keys[index].peer, environment, steps, disk)
         if life == 1:
@@ -444,17 +444,17 @@ class Swarm:
         environment = self._environment
         world = self._world
         saved = node.disk.checkpoints[-1]
-        # nodes that join later have no neighbours in a fixed topology
+        # nodes that join later have no neighbors in a fixed topology
         known = saved.known
-        neighbours = None
+        neighbors = None
         if index < len(self.graph):
-            neighbours = tuple(self._contacts[other] for other in self.graph[index])
+            neighbors = tuple(self._contacts[other] for other in self.graph[index])
             if self._scenario.repair:
-                known = known or neighbours
-                neighbours = None
+                known = known or neighbors
+                neighbors = None
         modes = (self._mode, PresenceSettings(f"node {index}")) if self._scenario.share_status else (self._mode,)
         settings = CoreSettings(
-            SWARM, self._schema, environment.trainers.samples(index), environment.limits, modes, neighbours,
+            SWARM, self._schema, environment.trainers.samples(index), environment.limits, modes, neighbors,
             model_bytes_max=environment.learners.model_bytes_max,
         )  # fmt: skip
         model = ModelState(node.blob.digest, node.blob.size, saved.age, saved.steps, life << 32)
@@ -476,7 +476,7 @@ class Swarm:
         if index not in self.byzantine and not (index in scenario.poisoning and scenario.names):
             return None
         if self._collusion is not None:
-            return Liar(core, node, key, environment, self._collusion).handle
+            return Attacker(core, node, key, environment, self._collusion).handle
         scope = environment.checks.scope
         recipe = environment.learners.recipe
         if index in scenario.poisoning:
@@ -495,14 +495,14 @@ class Swarm:
         mode = core.mode(LedgerMode)
         assert mode is not None, "poisoners write into a ledger"
         for peer in [self._keys[index].peer for index in self._scenario.poisoning]:
-            handed_in = sum(mode.ledger.ends_of(peer).values())
-            if peer not in core.snapshot(self._world.now).banned and handed_in >= self._scenario.ban_entries:
+            published = sum(mode.ledger.ends_of(peer).values())
+            if peer not in core.snapshot(self._world.now).banned and published >= self._scenario.ban_entries:
                 self.nodes[0].handle(BanPeers((peer,), b"the next key"))
 
     # --- stop --------------------------------------------------------------------------------------------------------
 
     def is_up(self, index: int) -> bool:
-        """Tell whether node `index` is up and isn't about to leave."""
+        """Return True if node `index` is up and isn't about to leave."""
         return index in self.nodes and self.nodes[index].alive and index not in self.leaving
 
     def introduce(self, one: int, other: int) -> None:

@@ -61,7 +61,7 @@ def part_of(task: Task, field: str, choose: Callable[[int], Sequence[int]] = ran
 
 
 def is_plain(data: Data) -> bool:
-    """Tell whether `data` is a tensor of inputs and one of targets."""
+    """Return True if `data` is a tensor of inputs and one of targets."""
     return isinstance(data, tuple) and isinstance(data[0], Tensor) and isinstance(data[1], Tensor)
 
 
@@ -115,7 +115,7 @@ def joined(parts: Sequence[Tensor]) -> Tensor:
 
 
 def _equal(one: Any, other: Any) -> bool:
-    """Tell whether two batches have the same tensors."""
+    """Return True if two batches have the same tensors."""
     pairs = zip(leaves(one), leaves(other), strict=True)
     return all(isinstance(a, Tensor) and isinstance(b, Tensor) and torch.equal(a, b) for a, b in pairs)
 
@@ -229,7 +229,7 @@ def multilayer_perceptron(inputs: int, hidden: Sequence[int], outputs: int) -> n
 
 
 def convolutional(inputs: int, outputs: int) -> nn.Sequential:
-    """Make two convolutions of stride 2 (8 channels of 5 x 5, 16 of 3 x 3) and a linear layer, for grey images.
+    """Make two convolutions of stride 2 (8 channels of 5 x 5, 16 of 3 x 3) and a linear layer, for gray images.
 
     `inputs`: pixels of an image. 9,226 parameters for 28 x 28 pixels and ten classes, 2,026 for 8 x 8. Raises ConfigError when
     the images aren't square.

@@ -42,7 +42,7 @@ from p2pnode.training.watchdog import Heartbeat
 K = TypeVar("K")
 
 IGNORED = -100  # the target that torch's cross-entropy leaves out
-TRAINED_BYTES = 16 << 20  # of models, with a batch each, that are trained at a time: while a processor's cache holds them
+TRAINED_BYTES = 16 << 20  # of models, with a batch each, that are trained at a time: while a CPU's cache holds them
 SCATTERED_MAX = 32  # models at a time that don't lie side by side and are copied; a larger number is hardly faster (measured)
 OUTPUT_VALUES_MAX = 1 << 20  # activations of one evaluation call: 4 MiB in float32, and a few times that for losses
 
@@ -237,7 +237,7 @@ class Fleet:
             return float(self._losses[row](outputs, batch.targets))
 
     def statistics(self, row: int, state: Model, batch: Batch) -> State:
-        """Measure the running statistics of a model for `row` anew, as daemons do after a merge."""
+        """Measure the running statistics of a model for `row` again, as daemons do after a merge."""
         return measured(self._twin, state, batch)
 
     def outputs(self, states: Sequence[State], inputs: Tensor) -> Iterator[Any]:
@@ -270,7 +270,7 @@ def _plain_attention() -> Iterator[None]:
 
 
 def _are_in_line(rows: Sequence[int]) -> bool:
-    """Tell whether these sorted rows lie side by side."""
+    """Return True if these sorted rows lie side by side."""
     return rows[-1] - rows[0] == len(rows) - 1
 
 
@@ -423,7 +423,7 @@ class OneByOne:
 
 
 def measured(model: nn.Module, state: Model, batch: Batch) -> State:
-    """Return the buffers that `model` would have with `state` in it, its running statistics measured anew on a batch."""
+    """Return the buffers that `model` would have with `state` in it, its running statistics measured again on a batch."""
     if not measured_layers(model):
         return {}
     with holding(model, state):

@@ -29,7 +29,7 @@ from p2pnode.protocols.encoding.tensors import Model, State
 from p2pnode.protocols.merging import rule_named
 from p2pnode.protocols.merging.mean import FedAvg
 from p2pnode.protocols.merging.merger import Kept, Merger, fitted, is_sound
-from p2pnode.protocols.modes import PROTOCOLS
+from p2pnode.protocols.modes import LEARNING_MODES
 from p2pnode.protocols.records import frozen
 from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.sparse.model import is_adapter
@@ -136,7 +136,7 @@ class RowModel:
         learners.fleet.put(row, merged)
         return self._loss(), present
 
-    def take_back(self) -> None:
+    def roll_back(self) -> None:
         """See `ModelHost`."""
         self._learners.fleet.put(self._row, self._before)
 
@@ -192,7 +192,7 @@ class Learners:
         self._own_tests = [
             self._own_test(task, node) for node, task in zip(nodes, tasks, strict=True) if scenario.compare_members
         ]
-        mode = PROTOCOLS[scenario.protocol]
+        mode = LEARNING_MODES[scenario.mode]
         learned = frozenset[str]()  # the buffers that training changes
         if mode.by_steps:  # trains and tests once, as daemons do at their start
             learned = try_task(scenario.task, tasks[0], _shard(scenario, 0), self._data[0], self._test, Heartbeat()).learned
@@ -326,7 +326,7 @@ class Learners:
         return Metric(task.loss, "test loss", lower_is_better=True) if found is None else metric_of(task)
 
     def _attack_data(self, shards: dict[int, Data], task: Task) -> None:
-        """Change the training data of liars, and make the test of a backdoor, where the task's samples can have one."""
+        """Change the training data of attackers, and make the test of a backdoor, where the task's samples can have one."""
         scenario = self._scenario
         if not scenario.attack:
             return
@@ -334,9 +334,9 @@ class Learners:
         inputs, labels = (whole[: scenario.test_samples] for whole in _test_tensors(task, "attack"))
         if labels.is_floating_point() and attack.data:
             raise ConfigError("an attack by labels needs a task with classes; take another task or attack.")
-        for liar in range(scenario.honest_nodes, scenario.nodes):
+        for attacker in range(scenario.honest_nodes, scenario.nodes):
             for change in attack.data:
-                shards[liar] = change(*tensors_of(shards[liar], "attack"), int(labels.max()) + 1)
+                shards[attacker] = change(*tensors_of(shards[attacker], "attack"), int(labels.max()) + 1)
         if is_picture(inputs) and labels.dim() == 1 and not labels.is_floating_point():
             others = labels != TARGET
             self._marked = Samples((with_trigger(inputs)[others], torch.full_like(labels[others], TARGET)), self.device)
@@ -411,7 +411,7 @@ class Learners:
     def new_merger(self, row: int) -> Merger:
         """Make the merger of a node that has merged nothing yet."""
         scenario = self._scenario
-        momentum = scenario.merge_momentum if "merge_momentum" in PROTOCOLS[scenario.protocol].keys else 0.0
+        momentum = scenario.merge_momentum if "merge_momentum" in LEARNING_MODES[scenario.mode].keys else 0.0
         judging = self._untrained[row], scenario.merge_tolerance, momentum
         return Merger(self._rule, self.schema, *judging, tries_each=self.is_judged)
 
@@ -431,7 +431,7 @@ class Learners:
         return ZerothOrderModel(spsa, self._data[row], order, task, lies=row in scenario.poisoning)
 
     def lie_of(self, row: int) -> Callable[[Tensor], Tensor] | None:
-        """Return the function that changes a liar's learned entries; None for an honest node."""
+        """Return the function that changes an attacker's learned entries; None for an honest node."""
         scenario = self._scenario
         return LIES["poison"] if row in scenario.poisoning else LIES.get(scenario.odd) if scenario.is_odd(row) else None
 
@@ -463,7 +463,7 @@ class Learners:
         return Outcome(found.kept, used, faults, found.loss, harmful, not found.kept or self.is_finite(row))
 
     def is_finite(self, row: int) -> bool:
-        """Tell whether all of a row's model is finite. A finite sum proves it, and only one of huge values isn't."""
+        """Return True if all of a row's model is finite. A finite sum proves it, and only one of huge values isn't."""
         return all(math.isfinite(value.sum()) or value.isfinite().all() for value in self.fleet.row(row).values())
 
     @property

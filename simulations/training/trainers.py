@@ -131,7 +131,7 @@ class TrainersHere:
 # --- merges of many nodes as one ---
 
 
-MERGED_BYTES = 4 << 20  # of models at a time, so that a processor's cache holds them
+MERGED_BYTES = 4 << 20  # of models at a time, so that a CPU's cache holds them
 
 
 @frozen
@@ -377,6 +377,6 @@ Trainers = TrainersHere | TrainersInParts
 
 def check_divisible(scenario: Scenario) -> None:
     """Raise ConfigError for keys that need all models in one process."""
-    odd = {"fidelity": scenario.fidelity == "fast", "protocol": scenario.with_ledger, "attack": bool(scenario.attack)}
+    odd = {"fidelity": scenario.fidelity == "fast", "mode": scenario.with_ledger, "attack": bool(scenario.attack)}
     if wrong := [name for name, needs in odd.items() if needs]:
         raise ConfigError(f"models are all in one process with this {' and '.join(wrong)}; leave it out, or --ray.")

@@ -1,7 +1,7 @@
 """The ledger models of simulated nodes: a model with a sum of entries, the data it learns from, and the jobs on both.
 
 Owns how entries are made, as the daemon's training process does: by measuring losses, or by local steps. Must never keep the
-core's state: after a restart, the core gets the disk's entries and has all of them applied anew.
+core's state: after a restart, the core gets the disk's entries and has all of them applied again.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from p2pnode.protocols.encoding.tensors import State, state_of
 from p2pnode.protocols.ledger.log_table import join_counts
 from p2pnode.protocols.records import frozen
 from p2pnode.protocols.sparse.model import SparseModel
-from p2pnode.protocols.sparse.outliers import Opponents
+from p2pnode.protocols.sparse.outliers import Outliers
 from p2pnode.protocols.sparse.pace import steps_of, swarm_age
 from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
@@ -111,7 +111,7 @@ class SparseLedgerModel(LedgerModel):
     ) -> None:
         """`task`: with a model of its own. `rng`: for the order of `samples`. `byzantine_max`: of the code.
 
-        `fitting`: as of `steps_of`. `lie`: changes the member's difference from the common model before it is published.
+        `fitting`: as of `steps_of`. `lie`: changes the member's difference from the shared model before it is published.
         """
         self._task = task
         self._lie = lie
@@ -121,7 +121,7 @@ class SparseLedgerModel(LedgerModel):
         self.sum = SparseModel(task.model, log, byzantine_max)
         self._fitting = fitting
         held_out = HeldOut(task, task.model, Samples.of(task, "test_data", samples.device), rng)
-        self.opponents = Opponents(self.sum, lambda values: held_out.compare(self.sum.shown(values)))
+        self.outliers = Outliers(self.sum, lambda values: held_out.compare(self.sum.shown(values)))
         self._local = LocalSteps(task, task.model, samples, rng, threading.Event(), Heartbeat())
         require_own(self._local.optimizer, task.model)
 
@@ -134,13 +134,13 @@ class SparseLedgerModel(LedgerModel):
             return b"", loss
         if self._lie is None:
             made = self._local.steps
-            self.opponents.look(made)
+            self.outliers.look(made)
             self._ignored_at = dict.fromkeys(self.sum.ignored, made) | self._ignored_at
-            if self._silent_at is None and self.opponents.is_silent:
+            if self._silent_at is None and self.outliers.is_silent:
                 self._silent_at = made
         authors = max(1, effect.authors - len(self.sum.ignored))
-        steps = range(effect.first, effect.first + (0 if self.opponents.is_silent else effect.count))
-        with self.opponents.publishing():
+        steps = range(effect.first, effect.first + (0 if self.outliers.is_silent else effect.count))
+        with self.outliers.publishing():
             return b"".join([self._publish(step, authors, effect.size_max) for step in steps]), loss
 
     def steps(self, effect: TrainLocally) -> int:
@@ -149,20 +149,20 @@ class SparseLedgerModel(LedgerModel):
 
     def _publish(self, step: int, authors: int, size_max: int) -> bytes:
         if self._lie is not None:
-            learned = self.sum.working - self.sum.common()
-            self.sum.working.copy_(self.sum.common() + self._lie(learned))
+            learned = self.sum.local - self.sum.common()
+            self.sum.local.copy_(self.sum.common() + self._lie(learned))
         codes = self.sum.publish(step, authors, self._local.optimizer.state, size_max).codes
         if self._lie is not None:
-            self.sum.working.copy_(self.sum.common() + learned)
+            self.sum.local.copy_(self.sum.common() + learned)
         return codes
 
     def without(self, tail: Sequence[EntryRange]) -> tuple[dict[LogId, int], bytes]:
         """See `LedgerModel`."""
-        with self.sum.shown():  # keeps the working model
+        with self.sum.shown():  # keeps the local model
             return super().without(tail)
 
     def state(self) -> State:
-        """Return the common model, with running statistics of its own."""
+        """Return the shared model, with running statistics of its own."""
         with self.sum.shown():
             found = super().state()
         samples = self._local.samples
@@ -342,7 +342,7 @@ class SimulatedLedgerJobs:
 # Members' gain from joining a swarm, and members that are unlike the others (`joining.toml`).
 #
 # Owns the kinds of odd members, each member's own test data, and the comparison at the end of a run. It compares a model trained
-# alone for as many steps, the common model, and the model fitted to the member's own data. Must never let a member train on its
+# alone for as many steps, the shared model, and the model fitted to the member's own data. Must never let a member train on its
 # test data.
 
 
@@ -359,7 +359,7 @@ ODD_DATA: Mapping[str, Change] = {
     "unnormalised": lambda x, y, classes: (3 * x + 2, y),
     "random": lambda x, y, classes: (x, torch.randint(classes, y.shape, generator=torch.Generator().manual_seed(0))),
 }
-# Published in place of `learned`, a member's difference from the common model
+# Published in place of `learned`, a member's difference from the shared model
 LIES: Mapping[str, Callable[[Tensor], Tensor]] = {
     "opposite": lambda learned: -learned,
     "opposite8": lambda learned: -8 * learned,
@@ -373,7 +373,7 @@ LIES: Mapping[str, Callable[[Tensor], Tensor]] = {
 class Member:
     """Member at the end of a run. Accuracies are on data like its own.
 
-    `alone`: of a model trained alone for as many steps. `common`: of the common model, as this member sees it. `mine`: of the
+    `alone`: of a model trained alone for as many steps. `common`: of the shared model, as this member sees it. `mine`: of the
     model fitted to its own data. `ignores`: honest members that it ignores. `odd_ignored_at`: the step at which it first ignored
     an odd member; for an odd member, the step at which it fell silent.
     """

@@ -45,7 +45,7 @@ EXPIRED = encode(
         "x", b"swarm-id", peer_from_text(SOMEBODY), (), 1_600_000_000, b"sixteen is a key", b"sixteen secrets!", 20, bytes(64)
     )
 )
-END_S = 60.0  # for a daemon to end: a clean stop takes 5 s at most, where nobody else needs the processor
+END_S = 60.0  # for a daemon to end: a clean stop takes 5 s at most, where nobody else needs the CPU
 
 
 def started(process: subprocess.Popen[str]) -> dict[str, Any]:
@@ -91,7 +91,7 @@ def test_status_loads_no_other_command_and_no_part_of_a_node(tmp_path: Path) -> 
 
 
 def test_help_is_cheap() -> None:
-    """By what is loaded, not by time: half a second of a busy machine's processor says little."""
+    """By what is loaded, not by time: half a second of a busy machine's CPU says little."""
     command = [sys.executable, "-X", "importtime", "-m", "p2pnode", "--help"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
     assert "demo" in done.stdout
@@ -187,7 +187,7 @@ def test_bad_flags(tmp_path: Path, flags: list[str], words: list[str], plain_tra
     bad_input(command("run", "--data-dir", tmp_path, *LOOPBACK, "--set", "trainer=plain", *flags), *words)
 
 
-def test_a_task_that_is_not_there_founds_no_swarm(tmp_path: Path) -> None:
+def test_a_task_that_is_not_there_creates_no_swarm(tmp_path: Path) -> None:
     bad_input(command("run", "--data-dir", tmp_path / "node", *LOOPBACK, "--task", "nowhere.py:make_task"), "there is no file")
     assert not (tmp_path / "node").exists()
 
@@ -211,7 +211,7 @@ def test_a_port_in_use(tmp_path: Path, plain_trainer: None) -> None:
 
 
 @pytest.mark.parametrize("verb", ["init", "run"])
-def test_a_folder_that_cannot_be_written(tmp_path: Path, verb: str) -> None:
+def test_a_directory_that_cannot_be_written(tmp_path: Path, verb: str) -> None:
     (tmp_path / "file").write_text("in the way")
     bad_input(command(verb, "--data-dir", tmp_path / "file" / "node"), "--data-dir")
 
@@ -234,7 +234,7 @@ def test_nobody_runs_here(tmp_path: Path, verb: list[str]) -> None:
 # --- init ---------------------------------------------------------------------------------------------------------------
 
 
-def test_an_empty_data_dir_is_the_usual_one_and_not_the_working_folder(tmp_path: Path) -> None:
+def test_an_empty_data_dir_is_the_usual_one_and_not_the_working_directory(tmp_path: Path) -> None:
     """As in the config file; a script's variable may be empty."""
     usual = tmp_path / "p2pnode"
     done = command("init", "--data-dir", "", "--json", cwd=tmp_path, XDG_DATA_HOME=str(tmp_path))
@@ -243,28 +243,28 @@ def test_an_empty_data_dir_is_the_usual_one_and_not_the_working_folder(tmp_path:
 
 
 @pytest.mark.long
-def test_the_folder_of_the_environment_is_meant_by_who_names_none(tmp_path: Path) -> None:
+def test_the_directory_of_the_environment_is_meant_by_who_names_none(tmp_path: Path) -> None:
     """As in a container."""
-    folder = tmp_path / "node"
-    folder.mkdir(mode=0o700)
-    (folder / "config.toml").write_text("models.fan_out = 0\n")
-    environ = {"P2PNODE_DATA_DIR": str(folder), "XDG_DATA_HOME": str(tmp_path)}
-    bad_input(command("dashboard", **environ), f"{folder} is no data folder of a node")
+    directory = tmp_path / "node"
+    directory.mkdir(mode=0o700)
+    (directory / "config.toml").write_text("models.fan_out = 0\n")
+    environ = {"P2PNODE_DATA_DIR": str(directory), "XDG_DATA_HOME": str(tmp_path)}
+    bad_input(command("dashboard", **environ), f"{directory} is no data directory of a node")
     findings = json.loads(command("doctor", "--json", **environ).stdout)["findings"]
-    assert [str(folder) in one["text"] for one in findings if one["id"] in ("config", "folder")] == [True, True]
+    assert [str(directory) in one["text"] for one in findings if one["id"] in ("config", "directory")] == [True, True]
 
 
 def test_init_makes_an_identity_and_a_config(tmp_path: Path) -> None:
-    folder = tmp_path / "node"
-    done = command("init", "--data-dir", folder, "--swarm", "greenhouse", "--set", "local_steps=7", "--json")
+    directory = tmp_path / "node"
+    done = command("init", "--data-dir", directory, "--swarm", "greenhouse", "--set", "local_steps=7", "--json")
     assert done.returncode == 0, done.stderr
     document = json.loads(done.stdout)
     assert document["peer_id"].startswith("12D3KooW")
-    assert (folder / "identity.key").stat().st_mode & 0o777 == 0o600
-    config = load({"data_dir": folder}, environ={})
+    assert (directory / "identity.key").stat().st_mode & 0o777 == 0o600
+    config = load({"data_dir": directory}, environ={})
     assert (config.swarm, config.local_steps) == ("greenhouse", 7)
-    bad_input(command("init", "--data-dir", folder), "already")
-    assert load({"data_dir": folder}, environ={}) == config, "a second init changes nothing"
+    bad_input(command("init", "--data-dir", directory), "already")
+    assert load({"data_dir": directory}, environ={}) == config, "a second init changes nothing"
 
 
 # --- daemons ------------------------------------------------------------------------------------------------------------
@@ -273,8 +273,8 @@ def test_init_makes_an_identity_and_a_config(tmp_path: Path) -> None:
 @pytest.fixture(scope="module")
 def process(tmp_path_factory: pytest.TempPathFactory) -> Iterator[subprocess.Popen[str]]:
     """One daemon for all tests that only look."""
-    folder = tmp_path_factory.mktemp("daemon") / "node"
-    flags = ("--data-dir", folder, *LOOPBACK, "--name", "alice", "--json", "--until-stdin-closes")
+    directory = tmp_path_factory.mktemp("daemon") / "node"
+    flags = ("--data-dir", directory, *LOOPBACK, "--name", "alice", "--json", "--until-stdin-closes")
     with plain_daemon(*flags, told="") as process:
         yield process
 
@@ -306,7 +306,7 @@ def test_status(daemon: dict[str, Any]) -> None:
     assert "p2pnode1" not in text + done.stdout, "only `run` and `invite` print an invitation"
 
 
-def test_a_second_daemon_in_the_same_folder(daemon: dict[str, Any]) -> None:
+def test_a_second_daemon_in_the_same_directory(daemon: dict[str, Any]) -> None:
     bad_input(command("run", "--data-dir", daemon["data_dir"]), str(daemon["pid"]), "p2pnode stop")
 
 
@@ -317,31 +317,31 @@ def test_export_while_running(daemon: dict[str, Any], tmp_path: Path) -> None:
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout)["path"] == str(tmp_path / "model.safetensors")
     assert load_file(tmp_path / "model.safetensors")
-    bad_input(command("export", "no/such/folder/m.safetensors", "--data-dir", daemon["data_dir"], cwd=tmp_path), "can't write")
+    bad_input(command("export", "no/such/directory/m.safetensors", "--data-dir", daemon["data_dir"], cwd=tmp_path), "can't write")
 
 
 @pytest.mark.long
 def test_a_life_join_stop_and_go_on(daemon: dict[str, Any], tmp_path: Path) -> None:
-    folder = tmp_path / "bob"
+    directory = tmp_path / "bob"
 
     def status() -> dict[str, Any]:
-        document: dict[str, Any] = json.loads(command("status", "--data-dir", folder, "--json").stdout or "{}")
+        document: dict[str, Any] = json.loads(command("status", "--data-dir", directory, "--json").stdout or "{}")
         return document
 
-    flags = ("--data-dir", folder, *LOOPBACK, "--json")
+    flags = ("--data-dir", directory, *LOOPBACK, "--json")
     with plain_daemon(*flags, "--join", daemon["join"]) as process:
         first = started(process)
         wait_for(lambda: status().get("merges", 0) > 0, "a merge with the first daemon")
-        peers = json.loads(command("peers", "--data-dir", folder, "--json").stdout)["peers"]
+        peers = json.loads(command("peers", "--data-dir", directory, "--json").stdout)["peers"]
         assert [peer["peer_id"] for peer in peers] == [daemon["peer_id"]]
-        assert daemon["peer_id"] in command("peers", "--data-dir", folder).stdout
+        assert daemon["peer_id"] in command("peers", "--data-dir", directory).stdout
         before = status()
         family = descendants(process.pid)
-        stopped = command("stop", "--data-dir", folder, "--json")
+        stopped = command("stop", "--data-dir", directory, "--json")
         assert json.loads(stopped.stdout)["stopped"] is True
         assert process.wait(END_S) == 0
         assert not [pid for pid in family if alive(pid)], "the training process ends with the daemon"
-    done = command("export", tmp_path / "saved.safetensors", "--data-dir", folder)
+    done = command("export", tmp_path / "saved.safetensors", "--data-dir", directory)
     assert done.returncode == 0, "a stopped node's saved model can be had"
     with plain_daemon(*flags) as process:
         again = started(process)
@@ -408,16 +408,16 @@ def test_tables(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "[red]alice[/red]" in terminal.getvalue(), "a peer's name is no markup"
 
 
-def test_no_colour_where_nobody_wants_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_color_where_nobody_wants_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TERM", "xterm-256color")
     monkeypatch.delenv("NO_COLOR", raising=False)
-    colour = "\x1b[31m"
-    coloured = Terminal()
-    grey = Terminal()
-    render.Screen(stdout=coloured).console().print("[red]alarm[/red]")
+    color = "\x1b[31m"
+    colored = Terminal()
+    gray = Terminal()
+    render.Screen(stdout=colored).console().print("[red]alarm[/red]")
     monkeypatch.setenv("NO_COLOR", "1")
-    render.Screen(stdout=grey).console().print("[red]alarm[/red]")
-    assert (colour in coloured.getvalue(), colour in grey.getvalue()) == (True, False)
+    render.Screen(stdout=gray).console().print("[red]alarm[/red]")
+    assert (color in colored.getvalue(), color in gray.getvalue()) == (True, False)
 
 
 def test_json_is_json_whatever_the_figures() -> None:

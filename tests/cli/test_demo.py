@@ -21,7 +21,7 @@ from typing import Any
 import pytest
 
 from p2pnode.cli import demo_nodes
-from p2pnode.cli.demo_nodes import CommonModelTarget, DemoNode
+from p2pnode.cli.demo_nodes import SharedModelTarget, DemoNode
 from p2pnode.cli.render import ExitStatus
 from p2pnode.config.config import Config
 from tests.support.commands import command
@@ -32,7 +32,7 @@ NODE_KEYS = {
     *("name", "pid", "peer_id", "peers", "age", "merges", "bytes_sent", "bytes_received"),
     *("test_loss", "test_accuracy", "alone_accuracy"),
 }
-END_S = 60.0  # for what must end; the demo's own limits are far below, but hold where nobody else needs the processor
+END_S = 60.0  # for what must end; the demo's own limits are far below, but hold where nobody else needs the CPU
 START_S_MAX = 60.0  # until daemons and their training processes are there
 REDRAWN = re.compile(rb"\x1b\[\d*A")
 
@@ -77,19 +77,19 @@ def played(tmp_path: Path, actor: str) -> Played:
     return start
 
 
-def none_left(family: Iterable[int], folder: Path) -> None:
+def none_left(family: Iterable[int], directory: Path) -> None:
     """Neither a process nor a file."""
     wait_for(lambda: not any(alive(pid) for pid in family), "the end of every daemon and training process")
-    assert not list(folder.glob("p2pnode-demo-*"))
+    assert not list(directory.glob("p2pnode-demo-*"))
 
 
 @pytest.mark.long
 def test_nodes_end_with_the_same_bits(tmp_path: Path) -> None:
-    done = p2pnode("demo", "--protocol", "scalars", "--nodes", "2", "--seconds", "80", "--json", "--keep", tmp_path)
+    done = p2pnode("demo", "--mode", "scalars", "--nodes", "2", "--seconds", "80", "--json", "--keep", tmp_path)
     assert done.returncode == ExitStatus.OK, done.stderr
     document = json.loads(done.stdout)
     assert document["ok"] is True
-    assert (document["protocol"], document["digests_equal"]) == ("scalars", True)
+    assert (document["mode"], document["digests_equal"]) == ("scalars", True)
     assert document["start_loss"] - document["end_loss"] >= document["loss_margin"] >= 0.5
     nodes = document["nodes"]
     for key in ("state_digest", "ledger_entries", "test_loss"):
@@ -123,7 +123,7 @@ def team(*statuses: dict[str, Any]) -> list[DemoNode]:
     ],
 )
 def test_the_same_bits_and_a_lower_loss_are_both_needed(statuses: tuple[dict[str, Any], ...], words: str) -> None:
-    target = CommonModelTarget("digits", 0.7, "scalars")
+    target = SharedModelTarget("digits", 0.7, "scalars")
     nodes = team(*statuses)
     assert target.reached(nodes) == (words == "and the same bits")
     assert words in target.verdict(nodes, 10, 60)
@@ -147,7 +147,7 @@ def test_the_end_takes_no_longer_than_the_readme_says() -> None:
 def test_a_signal_ends_the_nodes_in_order(played: Played, tmp_path: Path, number: signal.Signals) -> None:
     """What daemons do then: tests/p2pnode/node/test_daemon.py."""
     with played() as demo:
-        assert list(tmp_path.glob("p2pnode-demo-*/node2/control.sock")), "the nodes live in the temporary folder"
+        assert list(tmp_path.glob("p2pnode-demo-*/node2/control.sock")), "the nodes live in the temporary directory"
         family = descendants(demo.pid)
         assert len(family) == 4, family
         demo.send_signal(number)
@@ -210,8 +210,8 @@ def test_a_daemon_that_dies_ends_the_demo(played: Played, tmp_path: Path) -> Non
     [
         (["--task", "digit"], "digits"),
         (["--merge", "Mean"], "FedAvg"),
-        (["--protocol", "bytes"], "choose from models, sparse, scalars, modest"),
-        (["--protocol", "scalars", "--target-accuracy", "0.9"], "leave out --target-accuracy"),
+        (["--mode", "bytes"], "choose from models, sparse, scalars, modest"),
+        (["--mode", "scalars", "--target-accuracy", "0.9"], "leave out --target-accuracy"),
         (["--keep", "LICENSE/demo"], "LICENSE/demo"),
     ],
 )
@@ -227,7 +227,7 @@ def test_bad_input(flags: list[str], word: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_terminal_gets_a_live_table_without_colour_if_so_wished(actor: str) -> None:
+def test_a_terminal_gets_a_live_table_without_color_if_so_wished(actor: str) -> None:
     ours, theirs = pty.openpty()
     words = [*WITH_ACTORS, "demo", "--nodes", "2", "--seconds", "60", "--target-accuracy", "1"]
     env = environment(TERM="xterm-256color", COLUMNS="120", NO_COLOR="1", ACTOR=actor, STOP_S=str(END_S))

@@ -30,7 +30,7 @@ from tests.support.processes import P2PNODE, ROOT, SOMEBODY, bad_input, environm
 
 @pytest.fixture
 def alice(tmp_path: Path) -> Path:
-    """The data folder of a node that doesn't run and has saved a model."""
+    """The data directory of a node that doesn't run and has saved a model."""
     with closing(Store(tmp_path / "alice")) as store:
         number, path = store.checkpoints.next()
         digest, size = write_tensors(path, [Entry("model.weight", "U8", (3,), lambda: b"abc")], {})
@@ -39,13 +39,13 @@ def alice(tmp_path: Path) -> Path:
 
 
 @contextmanager
-def answering(folder: Path, answer: Handler) -> Iterator[None]:
+def answering(directory: Path, answer: Handler) -> Iterator[None]:
     """A daemon's end of the control socket alone, in a thread."""
     loop = asyncio.new_event_loop()
     ready = threading.Event()
 
     async def serve() -> None:
-        async with control_server(folder, answer):
+        async with control_server(directory, answer):
             ready.set()
             await over.wait()
 
@@ -121,7 +121,7 @@ def test_a_stop_that_could_not_save_is_no_success(alice: Path) -> None:
     assert "stopped without a last checkpoint" in done.stderr + done.stdout
 
 
-def test_a_founder_at_rest_invites_so_many_and_bans(alice: Path) -> None:
+def test_a_creator_at_rest_invites_so_many_and_bans(alice: Path) -> None:
     found_ahead(alice, "greenhouse", OF_MODELS)
     bad_input(command("invite", "--data-dir", alice, "--uses", "0"), "admits from 1 to 1,000 nodes", "--uses")
     made = command("invite", "--data-dir", alice, "--uses", "3", "--expires", "2h")
@@ -140,7 +140,7 @@ def test_what_is_no_peer_id_is_bad_input(alice: Path) -> None:
     )
 
 
-def test_a_dot_is_the_folder_one_is_in(alice: Path, tmp_path: Path) -> None:
+def test_a_dot_is_the_directory_one_is_in(alice: Path, tmp_path: Path) -> None:
     done = command("init", "--data-dir", ".", cwd=alice, XDG_DATA_HOME=str(tmp_path))
     assert done.returncode == ExitStatus.OK, done.stderr
     assert (alice / "identity.key").is_file()
@@ -198,7 +198,7 @@ def test_the_id_of_a_peer_can_be_copied_from_an_ordinary_terminal(alice: Path) -
 
 
 def test_each_hint_leads_to_the_node_that_it_is_about(tmp_path: Path) -> None:
-    """Without the folder it would start, stop or ask the one in the home folder."""
+    """Without the directory it would start, stop or ask the one in the home directory."""
     done = command("init", "--data-dir", "my alice", cwd=tmp_path)
     assert "start the node with `p2pnode run --data-dir 'my alice'`" in done.stderr
     for verb in (["status"], ["invite"], ["export", "out.safetensors"]):
@@ -214,7 +214,7 @@ def test_init_makes_the_node_that_run_starts(tmp_path: Path) -> None:
     usual = {"XDG_DATA_HOME": str(tmp_path), "HOME": str(tmp_path)}
     named = {"P2PNODE_DATA_DIR": str(tmp_path / "alice")}
     done = command("init", **usual)
-    assert "start the node with `p2pnode run`" in done.stderr, "the usual folder needs no flag"
+    assert "start the node with `p2pnode run`" in done.stderr, "the usual directory needs no flag"
     assert (tmp_path / "p2pnode" / "identity.key").is_file()
     done = command("init", **usual, **named)
     assert (tmp_path / "alice" / "identity.key").is_file(), done.stdout

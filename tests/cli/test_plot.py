@@ -18,12 +18,12 @@ from tests.support.commands import command
 from tests.support.processes import bad_input
 
 
-def learned(folder: Path, name: str, start: float = 0.0) -> None:
-    """A node that was started twice, whose counts of bytes began anew."""
-    folder.mkdir(exist_ok=True)
+def learned(directory: Path, name: str, start: float = 0.0) -> None:
+    """A node that was started twice, whose counts of bytes began again."""
+    directory.mkdir(exist_ok=True)
     for life in range(2):
-        append(folder, [{"time": start + 600 * life, "event": "start", "name": name, "steps": 500 * life, "bytes_sent": 0}])
-        append(folder, (
+        append(directory, [{"time": start + 600 * life, "event": "start", "name": name, "steps": 500 * life, "bytes_sent": 0}])
+        append(directory, (
             {"time": start + 600 * life + 60 * number, "event": "test", "name": name, "steps": 500 * life + 100 * number,
              "metrics": {"accuracy": 0.4 * life + 0.1 * number}, "test_loss": 1.0, "bytes_sent": 1e6 * number}
             for number in range(1, 5)
@@ -31,15 +31,15 @@ def learned(folder: Path, name: str, start: float = 0.0) -> None:
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Path:
+def directory(tmp_path: Path) -> Path:
     learned(tmp_path / "a", "alice")
     learned(tmp_path / "b", "bob", start=50.0)
     return tmp_path
 
 
-def test_curves_go_on_after_a_restart_against_whatever_they_are_drawn(folder: Path) -> None:
-    found = with_history([folder])
-    assert found == [folder / "a", folder / "b"]
+def test_curves_go_on_after_a_restart_against_whatever_they_are_drawn(directory: Path) -> None:
+    found = with_history([directory])
+    assert found == [directory / "a", directory / "b"]
     metric, (alice, bob) = curves(found, None, "steps")
     assert (metric, alice.name, bob.name) == ("accuracy", "alice", "bob")
     assert alice.x == [100, 200, 300, 400, 600, 700, 800, 900]
@@ -48,9 +48,9 @@ def test_curves_go_on_after_a_restart_against_whatever_they_are_drawn(folder: Pa
     assert curves(found, "test_loss", "bytes")[1][0].x == [1, 2, 3, 4, 5, 6, 7, 8]
 
 
-def test_what_cannot_be_drawn_is_said_in_a_sentence(folder: Path, tmp_path: Path) -> None:
+def test_what_cannot_be_drawn_is_said_in_a_sentence(directory: Path, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="there is no figure 'acuracy'; take one of accuracy, test_loss"):
-        curves([folder / "a"], "acuracy", "steps")
+        curves([directory / "a"], "acuracy", "steps")
     with pytest.raises(ConfigError, match="has no history"):
         with_history([tmp_path / "nowhere"])
     (tmp_path / "new").mkdir()
@@ -89,23 +89,23 @@ def test_any_values_have_a_place(values: list[float]) -> None:
     in_terminal([Curve("a", [0, 1], values), Curve("b", [0], values[:1])], "x", "y", 80, share=False)
 
 
-def test_a_picture_is_written(folder: Path) -> None:
+def test_a_picture_is_written(directory: Path) -> None:
     pytest.importorskip("matplotlib")
-    learned(folder / "a", r"$5 \frac $6")  # no formula
-    learned(folder / "b", "_bob")  # matplotlib's own mark for what has no place in a legend
-    shown = curves([folder / "a", folder / "b"], None, "steps")[1]
-    to_file(shown, folder / "out.svg", "accuracy", "local steps", share=True)
-    picture = (folder / "out.svg").read_text("utf-8")
+    learned(directory / "a", r"$5 \frac $6")  # no formula
+    learned(directory / "b", "_bob")  # matplotlib's own mark for what has no place in a legend
+    shown = curves([directory / "a", directory / "b"], None, "steps")[1]
+    to_file(shown, directory / "out.svg", "accuracy", "local steps", share=True)
+    picture = (directory / "out.svg").read_text("utf-8")
     assert all(f"{name} -->" in picture for name in (r"$5 \frac $6", "_bob")), "which says in comments what it draws"
 
 
-def test_a_picture_that_cannot_be_written_is_told_in_a_sentence(folder: Path, tmp_path: Path) -> None:
+def test_a_picture_that_cannot_be_written_is_told_in_a_sentence(directory: Path, tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
-    bad_input(command("plot", folder, "-o", tmp_path / "nowhere" / "a.png"), "a.png can't be written")
+    bad_input(command("plot", directory, "-o", tmp_path / "nowhere" / "a.png"), "a.png can't be written")
 
 
-def test_the_command_tells_programs_and_people(folder: Path) -> None:
-    document: dict[str, Any] = json.loads(command("plot", folder, "--against", "time", "--json").stdout)
+def test_the_command_tells_programs_and_people(directory: Path) -> None:
+    document: dict[str, Any] = json.loads(command("plot", directory, "--against", "time", "--json").stdout)
     assert (document["metric"], document["against"]) == ("accuracy", "minutes")
     assert [one["name"] for one in document["curves"]] == ["alice", "bob"]
 

@@ -1,4 +1,4 @@
-"""A swarm that is founded anew after damage: from the best model of one node, for all members but the banned one."""
+"""A swarm that is created again after damage: from the best model of one node, for all members but the banned one."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from p2pnode.config.config import Config
 from p2pnode.config.loading import CONFIG_FILE
 from p2pnode.monitoring.client import ask
 from p2pnode.network.access import keyring
-from p2pnode.network.access.joining import join_or_found
+from p2pnode.network.access.joining import join_or_create
 from p2pnode.node import renewal
 from p2pnode.storage.store import Store
 from tests.support.daemons import Daemon, close_all
@@ -22,13 +22,13 @@ from tests.support.waiting import wait_for
 LEARNED = 0.8  # accuracy on digits
 
 
-def until_running(folder: Path) -> None:
-    wait_for(lambda: state_of(folder) == "running", "the new node")
+def until_running(directory: Path) -> None:
+    wait_for(lambda: state_of(directory) == "running", "the new node")
 
 
 @pytest.mark.long
 def test_members_go_on_without_the_banned_one_from_the_best_model(tmp_path: Path) -> None:
-    settings = {"task": "digits", "protocol": "auto", "shard_count": 3, "cycle_s": 0.2}
+    settings = {"task": "digits", "mode": "auto", "shard_count": 3, "cycle_s": 0.2}
     ana = Daemon(tmp_path / "ana", **settings, shard_index=0)
     started = [ana]
     with ExitStack() as stack:
@@ -42,22 +42,22 @@ def test_members_go_on_without_the_banned_one_from_the_best_model(tmp_path: Path
             one.wait_ready()
             one.until(lambda status: (status["test_metric"] or 0) > LEARNED)
         ids = {one: one.status()["peer_id"] for one in started}
-        ask(ana.folder, {"do": "ban", "peer": ids[cem]})
+        ask(ana.directory, {"do": "ban", "peer": ids[cem]})
         ana.until(lambda status: status["test_metric"] > LEARNED)
-        stack.enter_context(running("renew", tmp_path / "new", "--data-dir", ana.folder))
+        stack.enter_context(running("renew", tmp_path / "new", "--data-dir", ana.directory))
         until_running(tmp_path / "new")
         first = ask(tmp_path / "new", {"do": "status"})
-        wait_for(lambda: ask(ben.folder, {"do": "renewals"})["renewals"], "the invitation of the other members")
-        assert not ask(cem.folder, {"do": "renewals"})["renewals"]
-        stack.enter_context(running("renew", tmp_path / "new too", "--with", ids[ana], "--data-dir", ben.folder))
+        wait_for(lambda: ask(ben.directory, {"do": "renewals"})["renewals"], "the invitation of the other members")
+        assert not ask(cem.directory, {"do": "renewals"})["renewals"]
+        stack.enter_context(running("renew", tmp_path / "new too", "--with", ids[ana], "--data-dir", ben.directory))
         until_running(tmp_path / "new too")
         wait_for(lambda: len(ask(tmp_path / "new", {"do": "peers"})["roster"]) == 2, "the member that goes with it")
         wait_for(lambda: (ask(tmp_path / "new too", {"do": "status"})["test_metric"] or 0) > LEARNED, "the model")
         assert first["swarm"] == "test"
-        assert state_of(ben.folder) == "running", "the old swarm goes on"
+        assert state_of(ben.directory) == "running", "the old swarm goes on"
 
 
-def test_without_a_model_or_into_a_folder_in_use_nothing_is_founded(tmp_path: Path) -> None:
+def test_without_a_model_or_into_a_directory_in_use_nothing_is_created(tmp_path: Path) -> None:
     (tmp_path / "old").mkdir()
     bad_input(p2pnode("renew", tmp_path / "new", "--data-dir", tmp_path / "old"), "no model was saved")
     (tmp_path / "full").mkdir()
@@ -67,21 +67,21 @@ def test_without_a_model_or_into_a_folder_in_use_nothing_is_founded(tmp_path: Pa
 
 
 @pytest.mark.parametrize(
-    ("protocol", "outgrown", "founded"),
+    ("mode", "outgrown", "created"),
     [("auto", False, "sparse"), ("auto", True, "modest"), ("sparse", True, "sparse"), ("models", False, "models")],
 )
 def test_auto_changes_to_modest_when_a_sparse_swarm_has_grown_too_large(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, protocol: str, outgrown: bool, founded: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: str, outgrown: bool, created: str
 ) -> None:
     old = tmp_path / "old"
     new = tmp_path / "new"
     with closing(Store(old)) as store:
-        join_or_found(Config(data_dir=old), store)
-    (old / CONFIG_FILE).write_text(f'task = "digits"\nprotocol = "{protocol}"\n')
+        join_or_create(Config(data_dir=old), store)
+    (old / CONFIG_FILE).write_text(f'task = "digits"\nprotocol = "{mode}"\n')
     monkeypatch.setattr(run, "ask", lambda *_: {"ledger": {"outgrown": outgrown}})
     for module, name in ((run, "run"), (renewal, "_export"), (renewal, "_begin_with")):
         monkeypatch.setattr(module, name, lambda *_, **__: None)
     run.renew(new, data_dir=old)
     ring = keyring.load(new)
     assert ring is not None
-    assert ring.exchange.protocol == founded
+    assert ring.exchange.mode == created

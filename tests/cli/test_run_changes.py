@@ -39,10 +39,10 @@ def test_what_is_left_out_is_told_as_lines_of_a_config_file(tmp_path: Path) -> N
 
 def test_what_the_swarm_exchanges_need_not_be_said_again(tmp_path: Path) -> None:
     """But for an open swarm, which has no keys that say so."""
-    save_run_settings(Config(data_dir=tmp_path, protocol="modest"))
+    save_run_settings(Config(data_dir=tmp_path, mode="modest"))
     assert dropped_settings(Config(data_dir=tmp_path)) == []
-    save_run_settings(Config(data_dir=tmp_path, protocol="modest", open=True))
-    assert dropped_settings(Config(data_dir=tmp_path, open=True)) == ['protocol = "modest"']
+    save_run_settings(Config(data_dir=tmp_path, mode="modest", open=True))
+    assert dropped_settings(Config(data_dir=tmp_path, open=True)) == ['mode = "modest"']
 
 
 @pytest.mark.parametrize("text", ["", "[]", "3", "{", '{"budget": 3}'])
@@ -62,4 +62,4 @@ def test_a_second_run_without_the_flags_of_the_first_says_so(tmp_path: Path) -> 
     assert "the last run here was told shard_count = 2, this one isn't" in log, log
     lines = dropped_settings(Config(data_dir=tmp_path))
     assert any("budget" in line for line in lines), "the next one would be told of this one's"
-    assert not any("protocol" in line for line in lines), "which was settled, and not told"
+    assert not any("mode" in line for line in lines), "which was settled, and not told"

@@ -3,7 +3,7 @@
 Neither systemd nor containers run where these tests do. systemd's own checker reads the unit where it is installed, and a program
 in the place of `systemctl` records its arguments.
 
-After a change in deploy/, try both by hand. On Debian this boots systemd in a folder:
+After a change in deploy/, try both by hand. On Debian this boots systemd in a directory:
 
     apt-get install debootstrap systemd-container buildah
     debootstrap --variant=minbase --include=systemd-sysv,dbus,python3-venv,python3-pip stable /tmp/box
@@ -35,7 +35,7 @@ from tests.support.processes import ROOT
 
 @pytest.fixture
 def home(tmp_path: Path) -> Path:
-    """A home folder, for units of a user."""
+    """A home directory, for units of a user."""
     (tmp_path / "home").mkdir()
     return tmp_path / "home"
 
@@ -54,12 +54,12 @@ def systemctl(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def test_a_service_is_installed_started_and_removed(home: Path, systemctl: Path) -> None:
-    folder = home / "my node"
-    done = command("service", "install", "--user", "--data-dir", folder, "--json", HOME=str(home))
+    directory = home / "my node"
+    done = command("service", "install", "--user", "--data-dir", directory, "--json", HOME=str(home))
     unit = home / ".config/systemd/user" / service.UNIT
-    assert (done.returncode, json.loads(done.stdout)) == (0, {"unit": str(unit), "data_dir": str(folder), "started": True})
+    assert (done.returncode, json.loads(done.stdout)) == (0, {"unit": str(unit), "data_dir": str(directory), "started": True})
     text = unit.read_text()
-    assert f'ExecStart={sys.executable} -m p2pnode run --data-dir "{folder}"\n' in text
+    assert f'ExecStart={sys.executable} -m p2pnode run --data-dir "{directory}"\n' in text
     assert "DynamicUser" not in text, "a user's service is that user's"
     assert command("service", "remove", "--user", HOME=str(home)).returncode == 0
     assert not unit.exists()
@@ -94,10 +94,10 @@ def test_the_machine_s_service_needs_a_python_that_all_may_use(tmp_path: Path, m
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd isn't installed here")
-@pytest.mark.parametrize("folder", ["/var/lib/p2pnode", '/srv/100 % "mine"/$HOME'])
-def test_systemd_finds_nothing_wrong_with_the_unit(tmp_path: Path, folder: str) -> None:
+@pytest.mark.parametrize("directory", ["/var/lib/p2pnode", '/srv/100 % "mine"/$HOME'])
+def test_systemd_finds_nothing_wrong_with_the_unit(tmp_path: Path, directory: str) -> None:
     path = tmp_path / service.UNIT
-    path.write_text(service.unit_text(Path("/bin/sh"), Path(folder), user=False))
+    path.write_text(service.unit_text(Path("/bin/sh"), Path(directory), user=False))
     done = subprocess.run(["systemd-analyze", "verify", "--man=no", path], capture_output=True, text=True)
     assert (done.returncode, done.stderr) == (0, "")
 

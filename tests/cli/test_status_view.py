@@ -152,7 +152,7 @@ def test_a_document_of_another_version_is_shown_as_far_as_it_goes() -> None:
 
 def test_gradients_and_the_bits_they_come_to() -> None:
     scalars = {"authors": 4, "own_steps": 500, "unsaid": 20, "cut": 1024, "missing": 0, "settled": True, "paused": False}
-    figures = {"protocol": "scalars", "ledger_entries": 2048, "bytes_per_gradient": 1.618, "state_digest": "ab" * 16}
+    figures = {"mode": "scalars", "ledger_entries": 2048, "bytes_per_gradient": 1.618, "state_digest": "ab" * 16}
     lines = shown(document(5, ledger=scalars, **figures))
     text = "\n".join(lines)
     assert "2,048 of 4 nodes, 500 measured here, 20 of them not published yet, 1,024 compacted; 1.62 bytes each on a link" in text
@@ -162,22 +162,22 @@ def test_gradients_and_the_bits_they_come_to() -> None:
     alarms = {**scalars, "missing": 77, "paused": True, "held_back": "why", "diverged": 2, "forked": ["12D3KooWliar"]}
     text = "\n".join(shown(document(5, ledger=alarms, **figures)))
     assert "paused, lacks 77" in text
-    assert "isn't handed in now: why" in text
+    assert "isn't published now: why" in text
     assert "2 times a peer with the same gradients had other bits" in text
     assert "KooWliar signed two things at one step" in text
 
 
 def test_sparse_updates_are_learned_not_measured() -> None:
     scalars = {"authors": 3, "own_steps": 37, "settled": False, "paused": False}
-    text = "\n".join(shown(document(2, protocol="sparse", ledger=scalars, ledger_entries=113)))
+    text = "\n".join(shown(document(2, mode="sparse", ledger=scalars, ledger_entries=113)))
     assert re.search(r"updates +113 of 3 nodes, 37 made here", text)
     assert re.search(r"bits .*; learning\n", text)
     assert "measur" not in text
     assert "renew" not in text
-    assert "p2pnode renew" in "\n".join(shown(document(2, protocol="sparse", ledger={**scalars, "outgrown": True})))
+    assert "p2pnode renew" in "\n".join(shown(document(2, mode="sparse", ledger={**scalars, "outgrown": True})))
 
 
-def test_a_node_that_no_helper_has_dialled_does_not_say_that_nobody_has() -> None:
+def test_a_node_that_no_helper_has_dialed_does_not_say_that_nobody_has() -> None:
     (line,) = [line for line in shown(document(2, nat={"reachability": "unknown"})) if line.startswith("reach")]
     assert line.endswith("unknown: no helper has tried to dial us")
 
@@ -199,9 +199,9 @@ def test_a_metric_is_told_in_its_unit_and_bad_data_by_name(known: dict[str, Any]
 
 def test_each_member_is_told_with_who_invited_it() -> None:
     came = {"peer_id": "12D3KooWbob", "name": "bob", "invited_by": "12D3KooWalice", "inviter": "alice", "at": 1_800_000_000}
-    founder = {"peer_id": "12D3KooWalice", "name": "alice", "invited_by": None, "inviter": None, "at": 0}
-    first, second = status_view.roster_lines([founder, came])
-    assert first == "alice  founded the swarm"
+    creator = {"peer_id": "12D3KooWalice", "name": "alice", "invited_by": None, "inviter": None, "at": 0}
+    first, second = status_view.roster_lines([creator, came])
+    assert first == "alice  created the swarm"
     assert re.fullmatch(r"bob  invited by alice, came 2027-01-1\d \d\d:\d\d", second)
 
 

@@ -1,4 +1,4 @@
-"""`p2pnode tune` as two friends type it, at different hours, with a tiny language model in a folder."""
+"""`p2pnode tune` as two friends type it, at different hours, with a tiny language model in a directory."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import torch
 from safetensors.torch import load_file
 
 import p2pnode
-from p2pnode.storage.directory import FIRST_FILE
+from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE
 from tests.support.commands import command
 from tests.support.processes import P2PNODE, environment
 from tests.support.waiting import wait_for
@@ -26,30 +26,30 @@ WORDS = ["<end>", "what", "is", "sky", "grass", "blue", "green"]
 QUICK = ("--json", "--learning-rate", "0.02", "--steps", "40", "--set", "listen=/ip4/127.0.0.1/tcp/0")
 
 
-def tiny_model(folder: Path) -> None:
+def tiny_model(directory: Path) -> None:
     from tokenizers import Tokenizer, models, pre_tokenizers
     from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
 
     words = Tokenizer(models.WordLevel({word: number for number, word in enumerate(WORDS)}, "<end>"))
     words.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
-    PreTrainedTokenizerFast(tokenizer_object=words, eos_token="<end>").save_pretrained(folder)
+    PreTrainedTokenizerFast(tokenizer_object=words, eos_token="<end>").save_pretrained(directory)
     torch.manual_seed(0)
     sizes = {"hidden_size": 64, "intermediate_size": 128, "num_hidden_layers": 2, "num_attention_heads": 2}
-    LlamaForCausalLM(LlamaConfig(vocab_size=len(WORDS), **sizes, eos_token_id=0, initializer_range=0.2)).save_pretrained(folder)
+    LlamaForCausalLM(LlamaConfig(vocab_size=len(WORDS), **sizes, eos_token_id=0, initializer_range=0.2)).save_pretrained(directory)
 
 
-def adapter_in(folder: Path, base: Path) -> dict[str, torch.Tensor]:
-    """The adapter's weights after PEFT has read the folder."""
+def adapter_in(directory: Path, base: Path) -> dict[str, torch.Tensor]:
+    """The adapter's weights after PEFT has read the directory."""
     from peft import PeftModel, get_peft_model_state_dict
     from transformers import AutoModelForCausalLM
 
-    return dict(get_peft_model_state_dict(PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(base), folder)))
+    return dict(get_peft_model_state_dict(PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(base), directory)))
 
 
 def test_a_friend_who_comes_later_types_one_line_and_both_get_one_adapter(tmp_path: Path) -> None:
     tiny_model(base := tmp_path / "base")
-    for name, thing, colour in (("a", "sky", "blue"), ("b", "grass", "green")):
-        (tmp_path / f"{name}.jsonl").write_text(20 * (json.dumps({"prompt": f"what is {thing}", "completion": colour}) + "\n"))
+    for name, thing, color in (("a", "sky", "blue"), ("b", "grass", "green")):
+        (tmp_path / f"{name}.jsonl").write_text(20 * (json.dumps({"prompt": f"what is {thing}", "completion": color}) + "\n"))
     said = tmp_path / "said"
     words = [*P2PNODE, "tune", str(base), "a.jsonl", "--rank", "4", "--seed", "7", *QUICK]
     with (
@@ -70,7 +70,7 @@ def test_a_friend_who_comes_later_types_one_line_and_both_get_one_adapter(tmp_pa
                 ours = tmp_path / "a-tuned/common/adapter_model.safetensors"
                 return ours.read_bytes() == (tmp_path / "b-tuned/common/adapter_model.safetensors").read_bytes()
 
-            wait_for(is_common, "the second friend's work in the first one's folder")
+            wait_for(is_common, "the second friend's work in the first one's directory")
         finally:
             first.terminate()
         ours = json.loads(first.communicate()[0])
@@ -81,11 +81,11 @@ def test_a_friend_who_comes_later_types_one_line_and_both_get_one_adapter(tmp_pa
     assert ours["after"]["common"]["loss"] < ours["before"]["base"]["loss"] / 2
     assert theirs["before"]["common"]["loss"] != theirs["before"]["base"]["loss"], "it begins with the first one's work"
     assert theirs["after"]["mine"]["answer"] == "green"
-    assert {value.shape[0] for name, value in common.items() if "lora_A" in name} == {4}, "the founder's rank"
+    assert {value.shape[0] for name, value in common.items() if "lora_A" in name} == {4}, "the creator's rank"
     assert command("export", tmp_path / "out", "--data-dir", tmp_path / "b-tuned/node").returncode == 0
-    for folder in ("b-tuned/common", "out"):
-        read = adapter_in(tmp_path / folder, base)
-        assert all(torch.equal(read[name], value) for name, value in common.items()), folder
+    for directory in ("b-tuned/common", "out"):
+        read = adapter_in(tmp_path / directory, base)
+        assert all(torch.equal(read[name], value) for name, value in common.items()), directory
     again = subprocess.run([*words, "--steps", "45"], cwd=tmp_path, env=environment(), capture_output=True, text=True, check=True)
     assert "continues from step 40" in again.stderr
     assert json.loads(again.stdout)["steps"] == 45
@@ -106,21 +106,21 @@ def test_peft_reads_an_export_with_whole_layers_and_embeddings(tmp_path: Path) -
     assert torch.equal(read(words).logits, model(words).logits)
 
 
-def test_an_invitation_leaves_the_folder_of_another_swarm_as_it_is(tmp_path: Path) -> None:
+def test_an_invitation_leaves_the_directory_of_another_swarm_as_it_is(tmp_path: Path) -> None:
     from p2pnode.recipes.tuning.session import fetch_choice
 
     config = {"listen": ["/ip4/127.0.0.1/tcp/0"]}
     p2pnode.join(torch.nn.Linear(2, 2), data_dir=tmp_path / "ours", config=config).close()
-    first = (tmp_path / "ours" / FIRST_FILE).read_bytes()
+    first = (tmp_path / "ours" / INITIAL_WEIGHTS_FILE).read_bytes()
     with (
         p2pnode.join(torch.nn.Linear(2, 2), data_dir=tmp_path / "theirs", config=config) as other,
         pytest.raises(p2pnode.ConfigError, match="another swarm"),
     ):
         fetch_choice(other.invite(), tmp_path / "ours")
-    assert (tmp_path / "ours" / FIRST_FILE).read_bytes() == first
+    assert (tmp_path / "ours" / INITIAL_WEIGHTS_FILE).read_bytes() == first
 
 
-def test_friends_get_the_founders_commit_and_ollama_the_templates_system_prompt() -> None:
+def test_friends_get_the_creators_commit_and_ollama_the_templates_system_prompt() -> None:
     from p2pnode.recipes.tuning.session import Choice, load, system_prompt
 
     try:

@@ -1,6 +1,6 @@
 """Frames that must never change: names and messages here, their bytes in `frames.txt`.
 
-`python -m tests.golden` writes that file anew; a difference in an existing line is another protocol version, not an update.
+`python -m tests.golden` writes that file again; a difference in an existing line is another protocol version, not an update.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ from p2pnode.protocols.wire.members import (
     Admission,
     Ban,
     Renewal,
-    founding,
+    creating,
     mark_of,
     sign_invite,
     sign_ticket,
@@ -75,8 +75,8 @@ from p2pnode.protocols.wire.messages import (
     Hello,
     IdentityInUse,
     Message,
-    Neighbour,
-    NeighbourReply,
+    Neighbor,
+    NeighborReply,
     Offer,
     Ping,
     Pong,
@@ -94,8 +94,8 @@ INDICES = (0, 1, 127, 128, 255, 256, 65_535, 65_536, INDEX_MAX)
 ADDRESSES = ("/ip4/127.0.0.1/tcp/4001", "/" + "a" * (LAPTOP.address_bytes_max - 1), "/dns4/example.org/tcp/1", "/")
 KEY = Identity(bytes(range(32)))
 SCOPE = bytes(32)
-FOUNDED = bytes(range(32))
-SWARM_ID = swarm_id_of(KEY.peer, FOUNDED)
+CREATED = bytes(range(32))
+SWARM_ID = swarm_id_of(KEY.peer, CREATED)
 PEER = PeerId(bytes(range(32)))
 DIGEST = Digest(bytes(range(32, 64)))
 
@@ -112,8 +112,8 @@ def frames() -> dict[str, Message]:
         "shuffle empty": Shuffle((), reply=False),
         "shuffle full": Shuffle(contacts, reply=True),
         "shuffle largest": Shuffle((Contact(PEER, (ADDRESSES[1],) * LAPTOP.addresses_max),) * 8, reply=False),
-        "reply yes": NeighbourReply(True),
-        "reply no": NeighbourReply(False),
+        "reply yes": NeighborReply(True),
+        "reply no": NeighborReply(False),
         "gone": Gone(DIGEST),
         "gone zeros": Gone(Digest(bytes(32))),
         "chunk empty": Chunk(DIGEST, 0, b"", b""),
@@ -123,7 +123,7 @@ def frames() -> dict[str, Message]:
     }
     for a in (False, True):
         for b in (False, True):
-            named[f"neighbour {a:d}{b:d}"] = Neighbour(a, b)
+            named[f"neighbor {a:d}{b:d}"] = Neighbor(a, b)
     for reason in Goodbye:
         named[f"goodbye {reason:d}"] = Bye(reason, f"reason {reason:d}")
     for text in ("", "x" * LAPTOP.text_bytes_max, "ä€𝄞"):
@@ -157,7 +157,7 @@ def _members() -> dict[str, Message]:
     text = "i" * INVITATION_CHARACTERS_MAX
     all_of_them = (PEER,) * WITHOUT_MAX
     renewals = Renewal(KEY.peer, 0, "", ()), Renewal(KEY.peer, 1_800_000_000, text, all_of_them)
-    admissions = founding(KEY, FOUNDED), sign_record(KEY, RecordKind.ADMISSION, swarm, let_in)
+    admissions = creating(KEY, CREATED), sign_record(KEY, RecordKind.ADMISSION, swarm, let_in)
     return {
         "admissions": Records(RecordKind.ADMISSION, admissions, b""),
         "admissions full": Records(RecordKind.ADMISSION, admissions[1:] * RECORDS_MAX, b""),
@@ -244,5 +244,5 @@ def _scalars() -> dict[str, Message]:
 
 
 def write() -> None:
-    """Write the file anew."""
+    """Write the file again."""
     FILE.write_text("".join(f"{name}\t{encode(message).hex()}\n" for name, message in frames().items()), "utf-8")

@@ -1,10 +1,10 @@
-"""Writes the golden frames, directions, state and data folders anew."""
+"""Writes the golden frames, directions, state and data directories again."""
 
 import asyncio
 
 from tests import golden
-from tests.golden import directions
+from tests.golden import directions, directories
 
 golden.write()
 directions.write()
-asyncio.run(folders.write())
+asyncio.run(directories.write())

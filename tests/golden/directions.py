@@ -55,6 +55,6 @@ def state_digest() -> bytes:
 
 
 def write() -> None:
-    """Write the file anew."""
+    """Write the file again."""
     named = keys() | bits() | {"state": state_digest()}
     FILE.write_text("".join(f"{name}\t{value.hex()}\n" for name, value in named.items()), "utf-8")

@@ -1,6 +1,6 @@
-"""Data folders as nodes of each release left them, one for each way of learning: every later version must go on from them.
+"""Data directories as nodes of each release left them, one for each way of learning: every later version must go on from them.
 
-Owns how they are made and what was true of them (`facts.json`). `python -m tests.golden` writes those of this version anew; do it
+Owns how they are made and what was true of them (`facts.json`). `python -m tests.golden` writes those of this version again; do it
 only while that isn't released. Afterwards a change of format comes with code that reads these.
 """
 
@@ -20,9 +20,9 @@ from tests.support.memory_transport import MemoryNetwork, MemoryTransport
 from tests.support.tasks import make_task
 from tests.support.waiting import until
 
-FOLDERS = Path(__file__).with_name("folders")  # in it a folder for each release
+DIRECTORIES = Path(__file__).with_name("directories")  # in it a directory for each release
 FACTS = "facts.json"
-PROTOCOLS = ("models", "sparse", "scalars")
+LEARNING_MODES = ("models", "sparse", "scalars")
 KEPT = ("peer_id", "swarm", "age", "sequence", "ledger_entries")
 SETTINGS: dict[str, Any] = {
     "cycle_s": 0.05, "evaluate_every_s": 0.2, "threads": 1, "shard_count": 2,
@@ -30,32 +30,32 @@ SETTINGS: dict[str, Any] = {
 }  # fmt: skip
 
 
-def make_node(folder: Path, protocol: str, network: MemoryNetwork, **more: Any) -> Node:
-    """A node as those that made the folders."""
-    own = {"ledger": {"local_steps": 5, "run_entries": 16, "run_s": 0.3}, "models": {"local_steps": 5}}.get(protocol, {})
-    config = Config(**SETTINGS, **own, protocol=protocol, data_dir=folder, name=folder.name, **more)
+def make_node(directory: Path, mode: str, network: MemoryNetwork, **more: Any) -> Node:
+    """A node as those that made the directories."""
+    own = {"ledger": {"local_steps": 5, "run_entries": 16, "run_s": 0.3}, "models": {"local_steps": 5}}.get(mode, {})
+    config = Config(**SETTINGS, **own, mode=mode, data_dir=directory, name=directory.name, **more)
     return Node(config, make_task, lambda seed, gate: MemoryTransport(network, seed, gate=gate), LearnerHere)
 
 
 async def write() -> None:
-    """Write this version's folders anew: of founders, whom another member has taught something."""
-    release = FOLDERS / version("p2pnode")
+    """Write this version's directories again: of creators, whom another member has taught something."""
+    release = DIRECTORIES / version("p2pnode")
     shutil.rmtree(release, ignore_errors=True)
     with tempfile.TemporaryDirectory(prefix="p2pnode-golden-") as place:
-        for protocol in PROTOCOLS:
+        for mode in LEARNING_MODES:
             network = MemoryNetwork()
-            folder = Path(place) / protocol
-            one = make_node(folder, protocol, network, swarm="golden")
+            directory = Path(place) / mode
+            one = make_node(directory, mode, network, swarm="golden")
             async with one:
                 invitation = one.admission.invitation
                 assert invitation is not None
-                other = make_node(Path(place) / f"other {protocol}", protocol, network, join=[invitation], shard_index=1)
+                other = make_node(Path(place) / f"other {mode}", mode, network, join=[invitation], shard_index=1)
                 async with other:
                     await other.join(one.addresses[0])
                     await until(partial(_taught, one))
             facts = {key: one.status()[key] for key in KEPT}
-            shutil.copytree(folder, release / protocol, ignore=shutil.ignore_patterns("lock"))
-            (release / protocol / FACTS).write_text(json.dumps(facts, indent=1) + "\n", "utf-8")
+            shutil.copytree(directory, release / mode, ignore=shutil.ignore_patterns("lock"))
+            (release / mode / FACTS).write_text(json.dumps(facts, indent=1) + "\n", "utf-8")
 
 
 def _taught(node: Node) -> bool:

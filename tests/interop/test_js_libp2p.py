@@ -1,7 +1,7 @@
 """A js-libp2p node and a running daemon over TCP, Noise and Yamux: each connects to the other, pings it and reads its identify.
 
 Skipped, with the reason, where Node.js, npm or the packages can't be had. Nothing is left: packages go into a temporary
-folder, from `package-lock.json`, whose hashes npm checks. To move to newer packages, run
+directory, from `package-lock.json`, whose hashes npm checks. To move to newer packages, run
 `npm install --save-exact --omit-lockfile-registry-resolved NAME` here: then the lock names no registry.
 """
 
@@ -29,25 +29,25 @@ PUBLIC = {"/ipfs/id/1.0.0", "/ipfs/ping/1.0.0"}  # what strangers may know that 
 
 @pytest.fixture(scope="module")
 def packages(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder with the script and its packages."""
+    """A directory with the script and its packages."""
     if not shutil.which("node") or not shutil.which("npm"):
         pytest.skip("Node.js and npm are not here")
     version = subprocess.run(["node", "--version"], capture_output=True, text=True, check=True, timeout=30).stdout.strip()
     if int(re.findall(r"\d+", version)[0]) < NODE_MAJOR_MIN:
         pytest.skip(f"js-libp2p needs Node.js {NODE_MAJOR_MIN}, this is {version}")
-    folder = tmp_path_factory.mktemp("js")
+    directory = tmp_path_factory.mktemp("js")
     for name in ("package.json", "package-lock.json", "peer.mjs", "polyfill.mjs"):
-        shutil.copy(HERE / name, folder)
+        shutil.copy(HERE / name, directory)
     options = ("--no-audit", "--no-fund", "--ignore-scripts", "--prefer-offline", "--fetch-retries=0", "--loglevel=error")
     command = ["npm", "ci", *options]
     try:
-        done = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False, timeout=INSTALL_S_MAX)
+        done = subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False, timeout=INSTALL_S_MAX)
     except subprocess.TimeoutExpired:
         pytest.skip(f"npm doesn't get the packages within {INSTALL_S_MAX:.0f} s")
     if done.returncode:
         assert "EUSAGE" not in done.stderr, f"package.json and package-lock.json don't agree: {done.stderr}"
         pytest.skip(f"npm can't get the packages: {done.stderr.strip().splitlines()[:1]}")
-    return folder
+    return directory
 
 
 @pytest.fixture(scope="module")

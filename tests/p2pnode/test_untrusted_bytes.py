@@ -1,6 +1,6 @@
 """Feeds each parser that reads what strangers send the most expensive message that the limits let through.
 
-No message may cost more than 20 ms of processor time (invariant S10). A stranger is a peer that the gate hasn't let in: whoever
+No message may cost more than 20 ms of CPU time (invariant S10). A stranger is a peer that the gate hasn't let in: whoever
 connects to us, whoever answers our dials, and all of the local network. These are the parsers that read its bytes:
 
 | parser | in | limits | tried in |
@@ -95,7 +95,7 @@ KEYS_OF_SWARM = many_keys()
 
 
 def clock_of(node: Node) -> Callable[[], float]:
-    """Tells the processor time that the node's network thread has used."""
+    """Tells the CPU time that the node's network thread has used."""
     return partial(time.clock_gettime, time.pthread_getcpuclockid(inner(node)._thread._thread.ident))
 
 
@@ -181,7 +181,7 @@ def impostor(payload: Callable[[bytes], bytes]) -> Iterator[str]:
         while True:
             with suppress(EOFError, ConnectionError), server.accept()[0] as accepted:
                 secured_by = Stranger(0, accepted=accepted)
-                secured_by.secure(b"", payload, dialled=False)
+                secured_by.secure(b"", payload, dialed=False)
 
     with socket.create_server(("127.0.0.1", 0)) as server:
         answering = asyncio.get_running_loop().run_in_executor(None, answer, server)
@@ -252,16 +252,16 @@ def dns(name: str, size: int = 124) -> bytes:
     return b"\x35" + encode_varint_prefixed(text * (size // len(text)))
 
 
-def asks(protocol: str, *messages: Message) -> Talk:
+def asks(mode: str, *messages: Message) -> Talk:
     """Open a stream, send these messages at once, and wait for an answer."""
 
     def talk(stranger: Stranger) -> None:
         said = b"".join(encode_varint_prefixed(message.SerializeToString()) for message in messages)
-        stranger.stream(1, line("/multistream/1.0.0") + line(protocol) + said)
+        stranger.stream(1, line("/multistream/1.0.0") + line(mode) + said)
         heard = b""
         while piece := stranger.answer(1):
             heard += piece
-            if len(heard) > len(line("/multistream/1.0.0") + line(protocol)):
+            if len(heard) > len(line("/multistream/1.0.0") + line(mode)):
                 break
 
     return talk
@@ -368,14 +368,14 @@ async def test_no_request_of_a_stranger_stops_a_node(node: Node) -> None:
 # --- answers ----------------------------------------------------------------------------------------------------------------
 
 
-def says(node: Node, protocol: str, answer: bytes) -> None:
+def says(node: Node, mode: str, answer: bytes) -> None:
     """From now on `node` answers so, whatever it is asked in this protocol."""
 
     async def serve(stream: INetStream) -> None:
         await stream.write(answer)
         await stream.close()
 
-    inner(node)._engine.host.set_stream_handler(TProtocol(protocol), serve)
+    inner(node)._engine.host.set_stream_handler(TProtocol(mode), serve)
 
 
 def providers(address: bytes) -> bytes:
@@ -450,10 +450,10 @@ async def test_a_probed_peer_can_stop_nobody_by_what_it_says_of_itself(world: Re
         says(peer, "/ipfs/id/1.0.0", encode_varint_prefixed(answer.SerializeToString()))
         tries = []
         for _ in range(2):
-            began = await thread.call(processor_time)
+            began = await thread.call(cpu_time)
             (trace,) = await thread.call(probe._probe_all, who, peer.transport.addresses[:1])
-            tries.append(await thread.call(processor_time) - began)
-            assert trace.failed == "protocol", "it belongs to no swarm, which is found out after all that"
+            tries.append(await thread.call(cpu_time) - began)
+            assert trace.failed == "mode", "it belongs to no swarm, which is found out after all that"
             assert (trace.record_at is not None) == (name in ("honest", "many addresses"))
         costs[name] = min(tries)
     await thread.stop(COME_S)
@@ -461,7 +461,7 @@ async def test_a_probed_peer_can_stop_nobody_by_what_it_says_of_itself(world: Re
     assert max(costs.values()) < costs["honest"] + COST_S_MAX, costs
 
 
-async def processor_time() -> float:
+async def cpu_time() -> float:
     return time.thread_time()
 
 

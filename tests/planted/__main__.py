@@ -83,8 +83,8 @@ def failing(tree: Path, tests: Iterable[str]) -> frozenset[str]:
 
 def caught_in(bug: Bug, tests: tuple[str, ...], sound: Path) -> tuple[str, ...]:
     """Which of `tests` fail with the bug, and not without it."""
-    with tempfile.TemporaryDirectory(prefix="planted-") as folder:
-        tree = Path(folder) / "tree"
+    with tempfile.TemporaryDirectory(prefix="planted-") as directory:
+        tree = Path(directory) / "tree"
         shutil.copytree(sound, tree, symlinks=True)
         bug.plant(tree)
         found = failing(tree, tests)
@@ -137,8 +137,8 @@ def main(arguments: list[str]) -> int:
     except Misplanted as error:
         parser.error(str(error))
     outcomes: list[Outcome] = []
-    with tempfile.TemporaryDirectory(prefix="planted-") as folder, ThreadPoolExecutor(options.jobs) as pool:
-        copy_tree(sound := Path(folder))
+    with tempfile.TemporaryDirectory(prefix="planted-") as directory, ThreadPoolExecutor(options.jobs) as pool:
+        copy_tree(sound := Path(directory))
         for outcome in pool.map(lambda bug: try_out(bug, sound), picked):
             outcomes.append(outcome)
             tell(outcome)

@@ -1,7 +1,7 @@
 """A planted bug: what to replace where, why that is a bug, and which tests should notice.
 
 Owns the reading of `bugs.toml` and the replacing, in a copy of the tree. An exact text must occur exactly once: when the code has
-moved on, the bug is to be planted anew, not silently skipped.
+moved on, the bug is to be planted again, not silently skipped.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class Bug:
         before = path.read_text("utf-8")
         if (times := before.count(self.text)) != 1:
             raise Misplanted(
-                f"{self.name}: its text occurs {times} times in {self.file}, not once; mend it in tests/planted/bugs.toml"
+                f"{self.name}: its text occurs {times} times in {self.file}, not once; fix it in tests/planted/bugs.toml"
             )
         return before.replace(self.text, self.replacement)
 
@@ -66,7 +66,7 @@ def copy_tree(target: Path) -> None:
 
 
 def _files() -> Iterator[str]:
-    """Paths that git keeps or would; in an unpacked archive, every file but hidden folders' and caches'."""
+    """Paths that git keeps or would; in an unpacked archive, every file but hidden directories' and caches'."""
     listing = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
     try:
         names = subprocess.run(listing, cwd=ROOT, capture_output=True, check=True, text=True).stdout.split("\0")

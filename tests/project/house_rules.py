@@ -103,7 +103,7 @@ def _blocks(node: ast.AST) -> Iterator[ast.AST]:
 
 @cache
 def sources(*rooms: str) -> tuple[Source, ...]:
-    """Every Python file of these folders, sorted by path."""
+    """Every Python file of these directories, sorted by path."""
     files = sorted(path for room in rooms for path in (ROOT / room).rglob("*.py") if "__pycache__" not in path.parts)
     return tuple(Source(path.relative_to(ROOT).as_posix(), path.read_text("utf-8")) for path in files)
 
@@ -119,15 +119,15 @@ def tracked() -> tuple[str, ...]:
     return tuple(name for name in listed.split("\0") if name and (ROOT / name).is_file())
 
 
-def by_folder(name: str) -> str:
+def by_directory(name: str) -> str:
     """A dotted name as its file lies in the tree: `p2pnode.cli.main` is `cli.main`."""
     inner = name.removeprefix("p2pnode.")
     return inner if inner.split(".")[0] in LINKED else name
 
 
 def imports(source: Source) -> Iterator[tuple[int, str]]:
-    """Line and dotted name, by folder, of everything imported anywhere in the file; `from a import b` gives `a.b`."""
-    return ((line, by_folder(name)) for line, name in _written(source))
+    """Line and dotted name, by directory, of everything imported anywhere in the file; `from a import b` gives `a.b`."""
+    return ((line, by_directory(name)) for line, name in _written(source))
 
 
 def bare_names(source: Source) -> Iterator[str]:
@@ -189,7 +189,7 @@ def wrong_edges(source: Source) -> Iterator[str]:
 
 
 # Rooms in which imports for types and inside functions count too. In the others such imports still make two circles:
-# `cli.run` with `cli.renew`, and `simulations.swarm.swarm` with `simulations.swarm.liar`
+# `cli.run` with `cli.renew`, and `simulations.swarm.swarm` with `simulations.swarm.attacker`
 ALL_IMPORTS = ("protocols", "p2pnode")
 
 
@@ -205,7 +205,7 @@ def import_circles(files: Iterable[Source]) -> Iterator[str]:
             walk.append(following)
         if following:
             circle = [*walk[walk.index(following) :], following]
-            yield f"{' imports '.join(circle)}; hand in what one needs of the other, or move it to a module below both"
+            yield f"{' imports '.join(circle)}; publish what one needs of the other, or move it to a module below both"
         edges.pop(walk[-1])
 
 
@@ -282,4 +282,4 @@ def mentions(source: Source) -> Iterator[str]:
     """Dotted module names written as text: `-m` arguments, `module:function` of built-in tasks, lazy name tables."""
     for node in source.nodes if MODULE_IN_QUOTES.search(source.text) else ():
         if isinstance(node, ast.Constant) and isinstance(node.value, str) and re.fullmatch(r"[\w.]+(:\w+)?", node.value):
-            yield by_folder(node.value.split(":")[0])
+            yield by_directory(node.value.split(":")[0])

@@ -34,13 +34,13 @@ _EXPRESSION = re.compile(r"[A-Za-z_][\w.]*(\([^`]*\))?")
 
 
 def package_list() -> str:
-    """A bullet for each package with the first paragraph of its docstring, indented as the folders are."""
+    """A bullet for each package with the first paragraph of its docstring, indented as the directories are."""
     lines = []
     for source in house_rules.sources(*ROOMS):
-        folder = PurePosixPath(source.path)
-        if folder.name == "__init__.py":
+        directory = PurePosixPath(source.path)
+        if directory.name == "__init__.py":
             about = (ast.get_docstring(source.tree) or "").split("\n\n")[0].replace("\n", " ")
-            lines.append(f"{'  ' * (len(folder.parts) - 2)}- **`{folder.parent}/`** {about}\n")
+            lines.append(f"{'  ' * (len(directory.parts) - 2)}- **`{directory.parent}/`** {about}\n")
     return "".join(lines)
 
 
@@ -87,7 +87,7 @@ def unknown_names(page: str) -> Iterator[str]:
         if _PATH.match(quoted):
             continue
         if _MODULE.fullmatch(quoted):
-            file = house_rules.by_folder(quoted).replace(".", "/")
+            file = house_rules.by_directory(quoted).replace(".", "/")
             if not ((ROOT / file).is_dir() or (ROOT / f"{file}.py").is_file()):
                 yield quoted
         elif _FILE.fullmatch(quoted):

@@ -29,7 +29,7 @@ import pytest
 from tests.project import house_rules
 from tests.project.house_rules import ROOMS, ROOT, Source
 
-FOLDER = ROOT / "examples" / "extensions"
+DIRECTORY = ROOT / "examples" / "extensions"
 TEST_S_MAX = 280  # all examples together; pytest ends a test after 300
 RULES: tuple[Callable[[Source], Iterator[str]], ...] = (
     *(house_rules.wrong_edges, house_rules.wrong_floors, house_rules.impurities, house_rules.code_from_data),
@@ -46,7 +46,7 @@ STEPS = re.compile(
 
 @dataclass(frozen=True, slots=True)
 class Example:
-    """A file of `FOLDER`, and the three steps of its docstring."""
+    """A file of `DIRECTORY`, and the three steps of its docstring."""
 
     source: Path
     path: str
@@ -59,7 +59,7 @@ class Example:
 
 def examples() -> list[Example]:
     """Return all examples, by name."""
-    return [_example(source) for source in sorted(FOLDER.glob("*.py"))]
+    return [_example(source) for source in sorted(DIRECTORY.glob("*.py"))]
 
 
 def _example(source: Path) -> Example:
@@ -89,8 +89,8 @@ def add(example: Example, tree: Path) -> list[Path]:
 def tree(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Copy what tests import, for writing in; compiled code too, which saves each process there to compile all."""
     copy = tmp_path_factory.mktemp("extensions")
-    for folder in (*ROOMS, "tests"):
-        shutil.copytree(ROOT / folder, copy / folder, symlinks=True, ignore=shutil.ignore_patterns("node_modules"))
+    for directory in (*ROOMS, "tests"):
+        shutil.copytree(ROOT / directory, copy / directory, symlinks=True, ignore=shutil.ignore_patterns("node_modules"))
     shutil.copy(ROOT / "pyproject.toml", copy)
     return copy
 
@@ -128,7 +128,7 @@ def test_every_example_can_be_added_and_found() -> None:
     """The quick part of the test above: no example is run."""
     contributing = (ROOT / "CONTRIBUTING.md").read_text("utf-8")
     shown = examples()
-    assert shown, f"no example is in {FOLDER}"
+    assert shown, f"no example is in {DIRECTORY}"
     for example in shown:
         assert not (ROOT / example.path).exists(), f"{example.source.name} is copied to {example.path}, which exists"
         assert (ROOT / example.path).parent.is_dir()
@@ -140,7 +140,7 @@ def test_every_example_can_be_added_and_found() -> None:
 
 def test_an_entry_that_no_longer_fits_is_told() -> None:
     """So the tests above can fail."""
-    example = Example(FOLDER / "x.py", "a/x.py", "ALL", "a/all.py", '    "x": "a.x:X",\n', ("tests",), "x")
+    example = Example(DIRECTORY / "x.py", "a/x.py", "ALL", "a/all.py", '    "x": "a.x:X",\n', ("tests",), "x")
     assert listed('ALL: Mapping[str, str] = {\n    "y": "",\n}\n', example) == (
         'ALL: Mapping[str, str] = {\n    "x": "a.x:X",\n    "y": "",\n}\n'
     )

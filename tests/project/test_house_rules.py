@@ -118,7 +118,7 @@ def test_the_rules_allow_what_design_allows() -> None:
 def test_no_dead_files() -> None:
     """Shipped code is used by shipped code or by an example (a test alone keeps nothing alive); helpers of tests by tests."""
     with (ROOT / "pyproject.toml").open("rb") as file:
-        entry_points = {house_rules.by_folder(value.split(":")[0]) for value in tomllib.load(file)["project"]["scripts"].values()}
+        entry_points = {house_rules.by_directory(value.split(":")[0]) for value in tomllib.load(file)["project"]["scripts"].values()}
     by_shipped = entry_points.union(
         *(_reached(source) - {source.module} for source in (*SHIPPED, *house_rules.sources("examples")))
     )
@@ -144,7 +144,7 @@ def test_relative_links_lead_somewhere() -> None:
         text = re.sub(r"```.*?```", "", (ROOT / name).read_text("utf-8"), flags=re.DOTALL)
         for target in re.findall(r"\]\(<?([^)#\s>]+)", text):
             if not urlsplit(target).scheme and not (ROOT / name).parent.joinpath(target).exists():
-                broken.append(f"{name}: link to {target}, which isn't there; mend the link or write the page")
+                broken.append(f"{name}: link to {target}, which isn't there; fix the link or write the page")
     nothing_in(broken)
 
 
@@ -153,7 +153,7 @@ def _machine_words() -> dict[str, str]:
     words = {rf"(?<![\w./-]){re.escape(str(ROOT))}\b": "a path of this machine; write it relative to the repository"}
     home = str(Path.home())
     if home != "/":
-        words[rf"(?<![\w./-]){re.escape(home)}/"] = "a home folder; write ~ or a relative path"
+        words[rf"(?<![\w./-]){re.escape(home)}/"] = "a home directory; write ~ or a relative path"
     if len(ROOT.parts) > 2 and ROOT.parts[1] not in {"home", "tmp", "opt", "srv", "usr", "var", "mnt"}:
         words[rf"(?<![\w.-])/{re.escape(ROOT.parts[1])}/"] = "a path of this machine; write it relative to the repository"
     hosts = {urlsplit(os.environ.get(name, "")).hostname for name in ("PIP_INDEX_URL", "PIP_EXTRA_INDEX_URL", "UV_INDEX_URL")}

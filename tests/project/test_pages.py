@@ -17,7 +17,7 @@ PAGES = [
     "SECURITY.md",
     "README.md",
     *(f"docs/{name}.md" for name in ("bad-links-and-power", "first-hour", "networks", "refusals", "simulating", "task")),
-    *sorted(f"docs/{page.parent.name}/{page.name}" for folder in (DECISIONS, FIGURES) for page in folder.glob("*.md")),
+    *sorted(f"docs/{page.parent.name}/{page.name}" for directory in (DECISIONS, FIGURES) for page in directory.glob("*.md")),
 ]
 
 

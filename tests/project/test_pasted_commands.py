@@ -1,4 +1,4 @@
-"""What the documents offer for pasting works: the marked commands of each page, in their order, in one empty folder.
+"""What the documents offer for pasting works: the marked commands of each page, in their order, in one empty directory.
 
 Owns the marks. A comment in the line above a fenced block `sh` makes this test run it:
 
@@ -46,14 +46,14 @@ def pages() -> Iterator[object]:
 
 
 @contextlib.contextmanager
-def terminal(text: str, folder: Path, said: Path) -> Iterator[subprocess.Popen[bytes]]:
-    """A shell of a fresh user in that folder that runs these commands; at the end Ctrl-C, if they still run."""
-    env = environment(HOME=str(folder), PATH=f"{folder / 'bin'}:{os.environ['PATH']}")
+def terminal(text: str, directory: Path, said: Path) -> Iterator[subprocess.Popen[bytes]]:
+    """A shell of a fresh user in that directory that runs these commands; at the end Ctrl-C, if they still run."""
+    env = environment(HOME=str(directory), PATH=f"{directory / 'bin'}:{os.environ['PATH']}")
     env.pop("XDG_DATA_HOME", None)
     with said.open("wb") as out:
         shell = subprocess.Popen(
             ["bash", "-euo", "pipefail", "-c", text],
-            cwd=folder,
+            cwd=directory,
             env=env,
             stdin=subprocess.DEVNULL,
             stdout=out,

@@ -21,7 +21,7 @@ from p2pnode.cli.render import ExitStatus
 from p2pnode.config.invitation import decode, encode
 from p2pnode.network.access.keyring import found, load, save
 from p2pnode.protocols.wire.identity import Identity
-from p2pnode.storage.directory import prepare_folder
+from p2pnode.storage.directory import prepare_directory
 from p2pnode.training import PROGRAMS
 from tests.support.commands import command
 from tests.support.processes import P2PNODE, P2PNODE_PLAIN, PLAIN, descendants, environment, plain_daemon, running
@@ -41,9 +41,9 @@ def started(process: subprocess.Popen[str]) -> dict[str, Any]:
 
 @pytest.fixture(scope="module")
 def alice(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Any]]:
-    """A founder who invites."""
-    folder = tmp_path_factory.mktemp("secrecy") / "alice"
-    with plain_daemon("--data-dir", folder, "--swarm", "greenhouse", *FLAGS) as process:
+    """A creator who invites."""
+    directory = tmp_path_factory.mktemp("secrecy") / "alice"
+    with plain_daemon("--data-dir", directory, "--swarm", "greenhouse", *FLAGS) as process:
         yield started(process)
 
 
@@ -52,9 +52,9 @@ def forms(secret: bytes) -> list[str]:
     return [secret.hex(), repr(secret)[2:-1], str(list(secret))[1:-1]]
 
 
-def nothing_of(invitation: str, folder: Path, text: str, where: str) -> None:
+def nothing_of(invitation: str, directory: Path, text: str, where: str) -> None:
     """Fail when `text` gives away the invitation or a key of the swarm."""
-    ring = load(folder)
+    ring = load(directory)
     assert ring is not None
     given = [invitation[start : start + 24] for start in range(8, len(invitation) - 24, 8)]  # any good part of it
     for secret in (decode(invitation).secret, *(key.value for key in ring.keys)):
@@ -70,12 +70,12 @@ def of_process(pid: int, file: str) -> str:
 @pytest.mark.parametrize("way", ["flag", "environment"])
 def test_who_is_invited_never_shows_the_secret(alice: dict[str, Any], tmp_path: Path, way: str) -> None:
     invitation = alice["join"]
-    folder = tmp_path / "bob"
+    directory = tmp_path / "bob"
     flags, env = (["--join", invitation], {}) if way == "flag" else ([], {"P2PNODE_JOIN": invitation})
-    with plain_daemon("--data-dir", folder, *FLAGS, *flags, env=env) as process:
+    with plain_daemon("--data-dir", directory, *FLAGS, *flags, env=env) as process:
         mine = started(process)
-        wait_for(lambda: bool(status(folder).get("peers")), "a link to the one who invited")
-        shown = {"status": json.dumps(status(folder)), "text": command("status", "--data-dir", folder).stdout}
+        wait_for(lambda: bool(status(directory).get("peers")), "a link to the one who invited")
+        shown = {"status": json.dumps(status(directory)), "text": command("status", "--data-dir", directory).stdout}
         for pid, line in {process.pid: of_process(process.pid, "cmdline"), **descendants(process.pid)}.items():
             shown[f"the command line of {pid}"] = line
             if pid != process.pid:
@@ -86,22 +86,22 @@ def test_who_is_invited_never_shows_the_secret(alice: dict[str, Any], tmp_path: 
     assert "it is a member" in shown["the log"]
     assert mine["join"] == invitation, "not a member yet, it passes on what it was given"
     for where, text in shown.items():
-        nothing_of(invitation, folder, text, where)
+        nothing_of(invitation, directory, text, where)
 
 
 @pytest.mark.long
 def test_a_terminal_gets_an_invitation_and_a_log_doesn_t(alice: dict[str, Any], tmp_path: Path) -> None:
     """Containers and services keep what a daemon prints, where many may read it."""
     mail = tmp_path / "mail.txt"
-    folder = tmp_path / "bob"
+    directory = tmp_path / "bob"
     mail.write_text(f"Come in:\n\n> {alice['join'][:70]}\n> {alice['join'][70:]}\n")
-    flags = ["--data-dir", str(folder), *FLAGS[:-1], "--join", f"@{mail}"]
+    flags = ["--data-dir", str(directory), *FLAGS[:-1], "--join", f"@{mail}"]
     with plain_daemon(*flags) as process:
         assert process.stdout is not None
         line = process.stdout.readline()
         assert re.fullmatch(r"`p2pnode invite --data-dir \S+/bob` prints an invitation for others\n", line), line
         process.terminate()
-        nothing_of(alice["join"], folder, "".join(process.communicate(timeout=60)), "the log")
+        nothing_of(alice["join"], directory, "".join(process.communicate(timeout=60)), "the log")
     ours, theirs = pty.openpty()
     words = [*P2PNODE_PLAIN, "run", "--set", "trainer=plain", *flags]
     with (
@@ -115,8 +115,8 @@ def test_a_terminal_gets_an_invitation_and_a_log_doesn_t(alice: dict[str, Any], 
     assert line.startswith("p2pnode run --join p2pnode1")
 
 
-def status(folder: Path) -> dict[str, Any]:
-    document: dict[str, Any] = json.loads(command("status", "--data-dir", folder, "--json").stdout or "{}")
+def status(directory: Path) -> dict[str, Any]:
+    document: dict[str, Any] = json.loads(command("status", "--data-dir", directory, "--json").stdout or "{}")
     return document
 
 
@@ -152,7 +152,7 @@ def status(folder: Path) -> dict[str, Any]:
 def test_no_mistake_quotes_an_invitation(
     tmp_path: Path, flags: list[str], debug: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    prepare_folder(tmp_path / "alice")
+    prepare_directory(tmp_path / "alice")
     ring = found(MAKER, "greenhouse")
     save(tmp_path / "alice", ring)
     text = encode(ring.invite(MAKER, ("/ip4/192.0.2.7/tcp/4001",), int(time.time()) + 3600))

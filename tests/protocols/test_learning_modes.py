@@ -19,7 +19,7 @@ from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.api.saved_state import packed, unpacked
 from p2pnode.protocols.membership.peer_scores import PeerScores
-from p2pnode.protocols.modes import MODES, PROTOCOLS, settings_of
+from p2pnode.protocols.modes import MODES, LEARNING_MODES, settings_of
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.messages import MESSAGES
 from tests import golden
@@ -58,7 +58,7 @@ def test_nodes_learn_together_and_nobody_is_at_fault(mode: str) -> None:
     swarm = swarm_in(mode)
     swarm.run(8)
     learns = any(isinstance(effect, JOBS) for _, _, effect in swarm.trace or ())
-    assert learns == (mode in PROTOCOLS), "somebody learns, unless the mode isn't for that"
+    assert learns == (mode in LEARNING_MODES), "somebody learns, unless the mode isn't for that"
     swarm.cut(0, 1)
     swarm.run(4)
     assert not any("FAULT" in key for key in swarm.counts), swarm.counts
@@ -115,7 +115,7 @@ def test_who_leaves_says_what_must_be_said_and_begins_nothing(mode: str) -> None
 
 @each_mode
 def test_it_goes_on_after_a_restart(mode: str) -> None:
-    """What it saves survives as bytes, and is taken back."""
+    """What it saves survives as bytes, and is rolled back."""
     swarm = swarm_in(mode)
     swarm.run(5)
     saved = swarm.cores[0].memory(swarm.now)
@@ -125,7 +125,7 @@ def test_it_goes_on_after_a_restart(mode: str) -> None:
     again = make_core(0, modes=(settings_of(mode, {}),), memory=saved, now=swarm.now, sequence=1000)
     begun = again.handle(ev.Tick(), swarm.now)
     assert again.deadline > swarm.now
-    assert begun or mode not in PROTOCOLS or again.handle(ev.Tick(), again.deadline)
+    assert begun or mode not in LEARNING_MODES or again.handle(ev.Tick(), again.deadline)
     assert again.memory(swarm.now).merged == saved.merged, "none of it is merged again"
 
 
@@ -141,9 +141,9 @@ def test_the_same_seed_has_the_same_effects_whatever_the_hash_seed(mode: str) ->
 
 
 def test_modes_have_names_of_their_own_and_only_their_settings_make_them() -> None:
-    assert all(settings_of(name, {}).protocol == name for name in MODES)
+    assert all(settings_of(name, {}).mode == name for name in MODES)
     keys = {field.name for field in fields(Config)}
-    for name, mode in PROTOCOLS.items():
+    for name, mode in LEARNING_MODES.items():
         own = {field.name for field in fields(type(settings_of(name, {})))} & keys - {"cycle_s"}  # type: ignore[arg-type]
         assert own <= mode.keys <= keys, f"{name}: the keys that its settings have, and those of its trainer"
     for wrong in ((settings_of("models", {}),) * 2, ("models",)):

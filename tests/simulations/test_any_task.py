@@ -157,7 +157,7 @@ def test_it_learns_and_merges(task: Callable[[Shard], Task], said: str, caplog: 
     assert after < 0.5 * before if swarm.metric.lower_is_better else after > before + 0.15
 
 
-def test_running_statistics_are_measured_anew_after_a_merge() -> None:
+def test_running_statistics_are_measured_again_after_a_merge() -> None:
     """They belong to the weights; each node's own data is another here."""
     swarm = learners(normalised)
     name = "1.running_mean"
@@ -188,8 +188,8 @@ def test_a_split_that_the_task_does_not_ask_for_is_told() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("example", ["forecaster", "gpt", "resnet"])
-@pytest.mark.parametrize("protocol", ["models", "sparse"])
-def test_complete_examples_run(example: str, protocol: str) -> None:
+@pytest.mark.parametrize("mode", ["models", "sparse"])
+def test_complete_examples_run(example: str, mode: str) -> None:
     file = Path(__file__).parents[2] / "examples" / f"{example}.py"
     changes = {
         "nodes": 2,
@@ -200,7 +200,7 @@ def test_complete_examples_run(example: str, protocol: str) -> None:
         "test_samples": 50,
         "evaluate_s": 5.0,
     }
-    result = run(build({"task": f"{file}:make_task", "protocol": protocol, "same_init": True, **changes}))
+    result = run(build({"task": f"{file}:make_task", "mode": mode, "same_init": True, **changes}))
     assert result.ok, result.violations
     first = result.series[0].accuracy_mean
     last = result.series[-1].accuracy_mean

@@ -37,7 +37,7 @@ from p2pnode.simulations.simulation import Simulation
 
 SMALL = (
     "nodes=5",
-    "liars=0.2",
+    "attackers=0.2",
     "degree=4",
     "local_steps=5",
     "cycle_s=0",
@@ -46,22 +46,22 @@ SMALL = (
     "evaluate_s=10",
     "grace_s=10",
 )
-LIAR = 4
+ATTACKER = 4
 
 
 class Received:
-    """What honest nodes were offered by the liar's links, and the models that came."""
+    """What honest nodes were offered by the attacker's links, and the models that came."""
 
     def __init__(self, attack: str, *changes: str) -> None:
         self.simulation = Simulation(load("attacks", [*SMALL, f"attack={attack}", *changes], 1))
-        self.start = self._state(self.simulation.learners.blob(LIAR))
-        self.offers: list[Offer] = []  # brought by the liar, also those of made-up authors
+        self.start = self._state(self.simulation.learners.blob(ATTACKER))
+        self.offers: list[Offer] = []  # brought by the attacker, also those of made-up authors
         self.others: set[Digest] = set()  # what honest nodes offered
         self._models: dict[Digest, bytes] = {}
         self._note = self.simulation.checks.before
         self.simulation.checks.before = self._before  # type: ignore[method-assign]
         self.result = self.simulation.run()
-        self.liar = self.simulation.nodes[LIAR].peer
+        self.attacker = self.simulation.nodes[ATTACKER].peer
 
     def _before(self, who: int, event: Event) -> None:
         self._note(who, event)
@@ -70,7 +70,7 @@ class Received:
                 case Chunk(digest, _, _, data):
                     self._models[digest] = bytes(data)
                 case SignedOffer(offer) | ForwardedOffer(SignedOffer(offer)):
-                    if event.peer == self.simulation.nodes[LIAR].peer:
+                    if event.peer == self.simulation.nodes[ATTACKER].peer:
                         self.offers.append(offer)
                     else:
                         self.others.add(offer.digest)
@@ -80,7 +80,7 @@ class Received:
 
     @property
     def first(self) -> State:
-        """The liar's first model. Nobody has met anybody by then: but for the lie it is that of a run without."""
+        """The attacker's first model. Nobody has met anybody by then: but for the lie it is that of a run without."""
         return self.model(self.offers[0].digest)
 
     @property
@@ -126,14 +126,14 @@ def test_progress_is_undone_ten_times() -> None:
 @pytest.mark.long
 def test_noise_has_the_spread_of_the_model_and_nothing_else_of_it() -> None:
     lie = received("noise").first
-    honest = received("none").first
+    honest = received("none").initial
     weights = "0.weight"
     assert float(lie[weights].std()) == pytest.approx(float(honest[weights].std()), rel=0.05)
     assert abs(float(torch.corrcoef(torch.stack([lie[weights].flatten(), honest[weights].flatten()]))[0, 1])) < 0.1
 
 
 @pytest.mark.long
-def test_all_liars_copy_an_honest_node() -> None:
+def test_all_attackers_copy_an_honest_node() -> None:
     lie = received("mimic")
     copied = lie.models[-1]
     honest = [lie.model(digest) for digest in sorted(lie.others & lie.arrived)]
@@ -149,10 +149,10 @@ def test_claims_of_an_age_or_samples(attack: str, field: str) -> None:
 
 
 @pytest.mark.long
-def test_a_liar_has_eight_names_more() -> None:
+def test_an_attacker_has_eight_names_more() -> None:
     lie = received("sybil")
     authors = {offer.author for offer in lie.offers}
-    assert lie.liar in authors
+    assert lie.attacker in authors
     assert len(authors) == NAMES + 1
     assert not any(flat(model).any() for model in lie.models)
 
@@ -165,23 +165,23 @@ def test_a_run_with_the_same_seed_is_the_same() -> None:
 
 
 def test_results_are_of_honest_nodes_alone() -> None:
-    """Out of reach, a liar that knows everything wrong changes nothing."""
+    """Out of reach, an attacker that knows everything wrong changes nothing."""
     found = []
     for attack in ("none", "labelflip"):
         simulation = Simulation(load("attacks", [*SMALL, f"attack={attack}"], 1))
         simulation.rules.add(lambda packet: DROP)
         result = simulation.run()
         assert (result.nodes, result.merges) == (4, 0)
-        found.append((result.series, simulation.learners.accuracies([simulation.nodes[LIAR].model()])))
+        found.append((result.series, simulation.learners.accuracies([simulation.nodes[ATTACKER].model()])))
     (honest, as_learned), (attacked, flipped) = found
     assert honest == attacked
     assert as_learned[0] > flipped[0]
 
 
 @pytest.mark.long  # 10 s
-def test_who_has_four_liars_among_five_neighbours_hears_the_honest_one_whatever_age_they_claim() -> None:
+def test_who_has_four_attackers_among_five_neighbors_hears_the_honest_one_whatever_age_they_claim() -> None:
     """It ended at 0.62, as alone: an honest model counted for nothing beside one of a billion steps."""
-    result = Simulation(load("attacks", ["attack=zeros+ages", "liars=0.25"], 4)).run()
+    result = Simulation(load("attacks", ["attack=zeros+ages", "attackers=0.25"], 4)).run()
     assert result.series[-1].accuracy_min > 0.8
 
 
@@ -206,7 +206,7 @@ def test_a_grid_shows_means_over_seeds(capsys: pytest.CaptureFixture[str], monke
 
 
 def known(honest: Sequence[State], target: float = 0.0) -> Known:
-    """Liars that learned 1 and had 0 before; a model does the more damage the nearer it is to `target`."""
+    """Attackers that learned 1 and had 0 before; a model does the more damage the nearer it is to `target`."""
     one = {"w": torch.ones(2)}
     nothing = {"w": torch.zeros(2)}
 
@@ -248,7 +248,7 @@ def test_a_backdoor_works_on_who_learned_it() -> None:
     simulation = Simulation(load("attacks", [*SMALL, "attack=backdoor", "seconds=4"], 1))
     simulation.rules.add(lambda packet: DROP)
     result = simulation.run()
-    learned = simulation.learners.backdoored([simulation.nodes[LIAR].model()])
+    learned = simulation.learners.backdoored([simulation.nodes[ATTACKER].model()])
     assert learned is not None
     assert learned[0] > 0.8
     assert result.series[-1].trigger is not None
@@ -262,5 +262,5 @@ def test_attacks_are_named_and_joined() -> None:
     with pytest.raises(ConfigError, match=r"there is no attack 'ailie'; take one of alie, .*joined by \+") as caught:
         load("attacks", ["attack=flip+ailie"])
     assert "\n" not in str(caught.value)
-    with pytest.raises(ConfigError, match="set protocol to models or modest"):
+    with pytest.raises(ConfigError, match="set mode to models or modest"):
         load("sparse", ["attack=flip"])

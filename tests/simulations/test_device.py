@@ -46,7 +46,7 @@ def test_all_tensors_are_in_one_place(changes: dict[str, object]) -> None:
 
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="there is no CUDA device")
 @pytest.mark.parametrize("changes", [{}, MEANS])
-def test_a_real_device_learns_as_the_processor_does(changes: dict[str, object]) -> None:
+def test_a_real_device_learns_as_the_cpu_does(changes: dict[str, object]) -> None:
     there, here = ([loss for loss, _ in learned(device, **changes)[0]] for device in ("cuda", "cpu"))  # type: ignore[attr-defined]
     assert there == pytest.approx(here, rel=1e-3)
     result = run(build({"nodes": 4, "seconds": 5.0, "device": "cuda", **changes}))
@@ -60,6 +60,6 @@ def test_a_device_that_is_not_there_is_told() -> None:
         run(build({"device": "cuda"}))
 
 
-def test_ledgers_are_for_the_processor() -> None:
+def test_ledgers_are_for_the_cpu() -> None:
     with pytest.raises(ConfigError, match="leave device out"):
-        run(build({"device": "auto", "protocol": "sparse", "same_init": True}))
+        run(build({"device": "auto", "mode": "sparse", "same_init": True}))

@@ -1,6 +1,6 @@
 """Half of a swarm vanishes, the half with the most links: whoever is left finds the others, and goes on learning.
 
-What a node starts with is its neighbours in a Barabási–Albert graph, nothing else. `P2PNODE_DISASTER_SEEDS` and
+What a node starts with is its neighbors in a Barabási–Albert graph, nothing else. `P2PNODE_DISASTER_SEEDS` and
 `P2PNODE_DISASTER_NODES` run more; the learning curves of the whole setting are `benchmarks/figures/disaster.py`'s.
 """
 
@@ -10,7 +10,7 @@ import os
 
 import pytest
 
-from p2pnode.simulations.environment.network import neighbours
+from p2pnode.simulations.environment.network import neighbors
 from p2pnode.simulations.scenarios.scenario import load
 from p2pnode.simulations.simulation import run
 from tests.project.tally import tally
@@ -24,7 +24,7 @@ TOGETHER_S = 60.0  # within which no survivor may be alone
 
 def disaster(seed: int, disaster_s: float) -> tuple[float, float]:
     """How long until no survivor was alone, and until the overlay was one; infinite when it took longer than two minutes."""
-    graph = neighbours("barabasi_albert", NODES, 2, seed)
+    graph = neighbors("barabasi_albert", NODES, 2, seed)
     assert graph is not None
     overlay = Overlay(NODES, seed, bootstraps=0, start_s=1.0, contacts=lambda index: graph[index])
     overlay.run(disaster_s)

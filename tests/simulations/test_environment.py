@@ -28,7 +28,7 @@ from p2pnode.simulations.environment.network import (
     address_of,
     components,
     loss,
-    neighbours,
+    neighbors,
 )
 from p2pnode.simulations.environment.world import Signatures, SimulatedIdentity, World, tag_of
 from p2pnode.simulations.scenarios.scenario import TOPOLOGIES
@@ -212,8 +212,8 @@ def test_a_link_opens_at_both_ends_after_the_handshake() -> None:
     bench = Bench().connected()
     near, far = bench.machines
     address = address_of(1, far.peer)
-    assert far.heard == [(round(HANDSHAKE_LATENCIES * LATENCY_S, 6), PeerUp(near.peer, "/sim/0/in", dialled=False))]
-    assert near.heard == [(round((HANDSHAKE_LATENCIES + 1) * LATENCY_S, 6), PeerUp(far.peer, address, dialled=True))]
+    assert far.heard == [(round(HANDSHAKE_LATENCIES * LATENCY_S, 6), PeerUp(near.peer, "/sim/0/in", dialed=False))]
+    assert near.heard == [(round((HANDSHAKE_LATENCIES + 1) * LATENCY_S, 6), PeerUp(far.peer, address, dialed=True))]
 
 
 def test_frames_take_latency_and_their_turn_on_the_uplink() -> None:
@@ -301,7 +301,7 @@ def test_two_who_dial_each_other_get_one_link() -> None:
     assert [[type(event) for _, event in machine.heard] for machine in bench.machines] == [[PeerUp], [PeerUp]]
 
 
-def test_dialling_nobody_nowhere_and_the_dead() -> None:
+def test_dialing_nobody_nowhere_and_the_dead() -> None:
     bench = Bench(4)
     near, far = bench.machines[:2]
     bench.network.dial(near, None, ("/sim/99/p2p/nobody",))
@@ -395,8 +395,8 @@ def test_links_keep_their_contract_whatever_is_done_to_them(faults: list[tuple[f
 
 @pytest.mark.parametrize("kind", [kind for kind in TOPOLOGIES if kind != "overlay"])
 def test_topologies_are_connected_symmetric_and_the_same_for_a_seed(kind: str) -> None:
-    graph = neighbours(kind, 20, 4, seed=3)
-    assert graph == neighbours(kind, 20, 4, seed=3)
+    graph = neighbors(kind, 20, 4, seed=3)
+    assert graph == neighbors(kind, 20, 4, seed=3)
     assert graph is not None
     assert all(node in graph[other] and other != node for node, others in enumerate(graph) for other in others)
     links = [(node, other) for node, others in enumerate(graph) for other in others]
@@ -407,10 +407,10 @@ def test_topologies_are_connected_symmetric_and_the_same_for_a_seed(kind: str) -
 
 def test_impossible_topologies_are_named() -> None:
     with pytest.raises(ConfigError, match="change degree or nodes"):
-        neighbours("k_regular", 5, 5, seed=1)
+        neighbors("k_regular", 5, 5, seed=1)
     with pytest.raises(ConfigError, match="raise degree"):
-        neighbours("erdos_renyi", 200, 1, seed=1)
-    assert neighbours("overlay", 5, 5, seed=1) is None
+        neighbors("erdos_renyi", 200, 1, seed=1)
+    assert neighbors("overlay", 5, 5, seed=1) is None
     assert components([1, 2, 3, 4], [(1, 2)], [1, 2, 3, 4]) == 3
     assert components([1, 2, 3, 4], [(1, 2)], [1, 2, 3]) == 2
 

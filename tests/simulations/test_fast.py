@@ -125,4 +125,4 @@ def test_models_that_came_are_merged_whichever_node_takes_them() -> None:
 
 def test_what_needs_a_network_is_refused() -> None:
     with pytest.raises(ConfigError, match="leave loss, protocol out, or fidelity"):
-        run(replace(SWARM, loss=0.1, protocol="sparse", same_init=True))
+        run(replace(SWARM, loss=0.1, mode="sparse", same_init=True))

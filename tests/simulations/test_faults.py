@@ -261,7 +261,7 @@ NIGHTS = {"on_share": 0.6, "on_s": 6.0, "battery_steps": 10, "charge_s": 5.0, "f
 
 
 @pytest.mark.parametrize(
-    ("protocol", "bad"),
+    ("mode", "bad"),
     [
         ("scalars", CRASHES),
         pytest.param("models", NIGHTS, marks=pytest.mark.long),
@@ -269,9 +269,9 @@ NIGHTS = {"on_share": 0.6, "on_s": 6.0, "battery_steps": 10, "charge_s": 5.0, "f
         pytest.param("scalars", NIGHTS, marks=pytest.mark.long),
     ],
 )
-def test_machines_that_fail_break_no_promise_and_get_well(protocol: str, bad: dict[str, Any]) -> None:
+def test_machines_that_fail_break_no_promise_and_get_well(mode: str, bad: dict[str, Any]) -> None:
     scalars = {"scalar_lr": 1e-3, "epsilon": 1e-3, "scale": 4.0, "run_entries": 8, "run_s": 2.0, "quiet_s": 12.0}
-    result = run(small(**bad, **scalars, protocol=protocol, seconds=36.0, heal_s=20.0))
+    result = run(small(**bad, **scalars, mode=mode, seconds=36.0, heal_s=20.0))
     assert result.ok, result.violations
     assert sum(result.happened.values()) > 8
     assert result.left == 0
@@ -279,7 +279,7 @@ def test_machines_that_fail_break_no_promise_and_get_well(protocol: str, bad: di
 
 
 @pytest.mark.long
-def test_a_disaster_takes_the_most_linked_and_repair_finds_new_neighbours() -> None:
+def test_a_disaster_takes_the_most_linked_and_repair_finds_new_neighbors() -> None:
     many = {"nodes": 14, "topology": "barabasi_albert", "degree": 2, "cycle_s": 10.0, "seconds": 45.0, "evaluate_s": 45.0}
     for repair in (True, False):
         simulation = Simulation(small(**many, disaster_s=8.0, loss_fraction=0.5, repair=repair))

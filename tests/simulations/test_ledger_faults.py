@@ -41,7 +41,7 @@ from p2pnode.simulations.training.zeroth_order import SimulatedLedgerJobs
 SCOPE = swarm_digest("test") + bytes(16)
 SMALL = {
     "nodes": 4, "seconds": 60.0, "hidden": [4], "same_init": True,
-    "protocol": "scalars", "scalar_lr": 1e-3, "epsilon": 1e-3, "scale": 4.0,
+    "mode": "scalars", "scalar_lr": 1e-3, "epsilon": 1e-3, "scale": 4.0,
 }  # fmt: skip
 RECIPE = Recipe(lr=1e-3, epsilon=1e-3, scale=4.0)
 
@@ -63,11 +63,11 @@ def small(**changes: Any) -> Scenario:
 @pytest.mark.parametrize(
     ("changes", "sentence"),
     [
-        ({"protocol": "scalar"}, "no protocol 'scalar' .did you mean 'scalars'"),
+        ({"mode": "scalar"}, "no protocol 'scalar' .did you mean 'scalars'"),
         ({"same_init": False}, "set same_init=true or pretrain_steps"),
         ({"shift": "mirrored"}, "no shift 'mirrored'"),
         ({"convolutional": True}, "leave one out"),
-        ({"garblers": 2, "equivocators": 2}, "liars are no bootstraps"),
+        ({"garblers": 2, "equivocators": 2}, "attackers are no bootstraps"),
     ],
 )
 def test_a_wrong_scenario_is_told_in_a_sentence(changes: dict[str, Any], sentence: str) -> None:
@@ -161,11 +161,11 @@ def test_shifts_keep_form_and_range() -> None:
 
 @pytest.mark.parametrize("code", sorted(CODES))
 def test_an_equivocator_signs_two_things_of_each_step(code: str) -> None:
-    liar = Identity(b"l" * 32)
+    attacker = Identity(b"l" * 32)
     recipe = Recipe(1e-3, 1e-3, 4.0, code)
     codes = b"".join(recipe.encode(gradient) for gradient in (1.0, -2.0, 0.5))
-    run = sign_batch(liar, SCOPE, 0, 3, recipe.rule.pack(codes))
-    tamper = equivocation(liar, SCOPE, recipe)
+    run = sign_batch(attacker, SCOPE, 0, 3, recipe.rule.pack(codes))
+    tamper = equivocation(attacker, SCOPE, recipe)
     ledger = Ledger(Identity(b"o" * 32).peer, SCOPE, recipe.rule, LAPTOP)
     heard = [one for key in (b"a" * 32, b"b" * 32) for frame in tamper(PeerId(key), run, Part.NEWS) for one in _runs(frame)]
     assert len(heard) == 2
@@ -177,10 +177,10 @@ def test_an_equivocator_signs_two_things_of_each_step(code: str) -> None:
 
 @pytest.mark.parametrize("code", sorted(CODES))
 def test_rubbish_is_refused(code: str) -> None:
-    liar = Identity(b"l" * 32)
+    attacker = Identity(b"l" * 32)
     recipe = Recipe(1e-3, 1e-3, 4.0, code)
-    tamper = garbage(liar, SCOPE, recipe, Random(3))
-    run = sign_batch(liar, SCOPE, 0, 20, recipe.rule.pack(recipe.encode(1.0) * 20))
+    tamper = garbage(attacker, SCOPE, recipe, Random(3))
+    run = sign_batch(attacker, SCOPE, 0, 20, recipe.rule.pack(recipe.encode(1.0) * 20))
     refused = taken = 0
     for _ in range(200):
         ledger = Ledger(Identity(b"o" * 32).peer, SCOPE, recipe.rule, LAPTOP)
@@ -342,7 +342,7 @@ def test_nobody_says_two_things_of_one_step() -> None:
     assert watched.says(1, watched.run(0, 0, b"\x07")) == [], "what one forwards of others is theirs"
     assert all(text.startswith("S3") for text in watched.checks.violations)
     clean = Watched()
-    assert clean.logs(0, clean.run(2, 0, b"\x01")) == clean.logs(1, clean.run(2, 0, b"\x02")) == [], "a liar may"
+    assert clean.logs(0, clean.run(2, 0, b"\x01")) == clean.logs(1, clean.run(2, 0, b"\x02")) == [], "an attacker may"
 
 
 def test_lost_entries_and_wrong_sums_are_seen() -> None:

@@ -23,7 +23,7 @@ SMALLER = () if "P2PNODE_SWARM_SEEDS" in os.environ else SMALL_HEALING
 CODES = ("log", "float32", "sign", "linear")  # of seed 1 the second: NaN can only be said in float32
 SMALL = {
     "name": "small", "nodes": 6, "seconds": 30.0, "evaluate_s": 10.0, "grace_s": 10.0, "hidden": [16], "same_init": True,
-    "protocol": "scalars", "local_steps": 10, "probe_s": 0.02, "run_entries": 64, "run_s": 2.0, "quiet_s": 8.0,
+    "mode": "scalars", "local_steps": 10, "probe_s": 0.02, "run_entries": 64, "run_s": 2.0, "quiet_s": 8.0,
 }  # fmt: skip
 
 
@@ -60,7 +60,7 @@ def test_entries_are_made_no_faster_than_lines_carry_them(mbit: float, quiet_s: 
     """At full pace lines would fill, and ledgers differ in the end."""
     thin = {"latency_ms_min": 200.0, "latency_ms_max": 200.0, "bandwidth_mbit": mbit, "hidden": [256], "quiet_s": quiet_s}
     seconds = {"seconds": 8.0 + quiet_s, "evaluate_s": 8.0 + quiet_s}
-    result = run(small(protocol="sparse", nodes=5, step_s=0.02, lr=0.05, **seconds, **thin))
+    result = run(small(mode="sparse", nodes=5, step_s=0.02, lr=0.05, **seconds, **thin))
     agreed(result)
     assert result.series[-1].accuracy_min > result.series[0].accuracy_mean + 0.1
 
@@ -70,7 +70,7 @@ def test_a_swarm_learns_by_sparse_updates_whatever_is_lost_on_the_way() -> None:
     """A frame in five is lost, two halves learn apart for a fifth of the time, nodes crash, and others join."""
     faults = {"loss": 0.2, "partition_s": 10.0, "partition_for_s": 12.0, "crash_per_minute": 1.0, "heal_s": 35.0, "quiet_s": 15.0,
               "join_per_minute": 1.0}  # fmt: skip
-    result = run(small(protocol="sparse", nodes=4, seconds=60.0, evaluate_s=60.0, step_s=0.04, lr=0.05, momentum=0.9, **faults))
+    result = run(small(mode="sparse", nodes=4, seconds=60.0, evaluate_s=60.0, step_s=0.04, lr=0.05, momentum=0.9, **faults))
     agreed(result)
     first = result.series[0]
     last = result.series[-1]
@@ -80,9 +80,9 @@ def test_a_swarm_learns_by_sparse_updates_whatever_is_lost_on_the_way() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("byzantine_max", [2, 0])
-def test_a_member_that_hands_in_the_opposite_does_not_ruin_the_model(byzantine_max: int) -> None:
+def test_a_member_that_publishes_the_opposite_does_not_ruin_the_model(byzantine_max: int) -> None:
     """Each entry is bounded, so the others learn on even where nobody doubts; all have the same model."""
-    changes = small(protocol="sparse", nodes=6, seconds=40.0, evaluate_s=40.0, step_s=0.04, lr=0.05, momentum=0.9, quiet_s=12.0,
+    changes = small(mode="sparse", nodes=6, seconds=40.0, evaluate_s=40.0, step_s=0.04, lr=0.05, momentum=0.9, quiet_s=12.0,
                     heal_s=12.0, byzantine_max=byzantine_max, poisoners=1)  # fmt: skip
     result = run(changes)
     agreed(result)
@@ -90,7 +90,7 @@ def test_a_member_that_hands_in_the_opposite_does_not_ruin_the_model(byzantine_m
 
 
 @pytest.mark.long
-def test_a_member_that_hands_in_opposite_gradients_ten_times_as_fast_is_borne_where_members_doubt() -> None:
+def test_a_member_that_publishes_opposite_gradients_ten_times_as_fast_is_borne_where_members_doubt() -> None:
     """All have the same model, though each hears of entries at other times."""
     result = run(small(nodes=6, seconds=26.0, evaluate_s=26.0, probe_s=0.05, quiet_s=6.0, byzantine_max=2, poisoners=1))
     agreed(result)
@@ -131,7 +131,7 @@ def test_a_newcomer_returns_by_snapshot_and_nothing_is_lost() -> None:
 
 @pytest.mark.long
 def test_a_scenario_of_models_knows_no_pause() -> None:
-    result = run(small(protocol="models", seconds=3.0, quiet_s=1.0, grace_s=3.0, same_init=False, local_steps=1, cycle_s=1.0))
+    result = run(small(mode="models", seconds=3.0, quiet_s=1.0, grace_s=3.0, same_init=False, local_steps=1, cycle_s=1.0))
     assert result.ok, result.violations
     assert result.ledger is None
     assert "ledger" not in result.document()
@@ -139,10 +139,10 @@ def test_a_scenario_of_models_knows_no_pause() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("entries", [1, 10])
-def test_a_banned_liar_spoils_nothing_more(entries: int) -> None:
-    """Five nodes and a liar: all others end with one sum, though each heard of the ban at another time."""
+def test_a_banned_attacker_spoils_nothing_more(entries: int) -> None:
+    """Five nodes and an attacker: all others end with one sum, though each heard of the ban at another time."""
     changes = {"nodes": 6, "seconds": 24.0, "evaluate_s": 24.0, "step_s": 0.04, "lr": 0.05, "momentum": 0.9, "quiet_s": 6.0}
-    result = run(small(protocol="sparse", **changes, heal_s=6.0, invited=True, poisoners=1, ban_entries=entries))
+    result = run(small(mode="sparse", **changes, heal_s=6.0, invited=True, poisoners=1, ban_entries=entries))
     assert not result.violations
     assert result.ledger is not None
     assert (result.ledger.lost, result.ledger.ledgers, result.ledger.states) == (0, 1, 1)
@@ -150,9 +150,9 @@ def test_a_banned_liar_spoils_nothing_more(entries: int) -> None:
 
 
 @pytest.mark.long
-def test_what_a_liar_says_under_made_up_names_counts_only_in_an_open_swarm() -> None:
+def test_what_an_attacker_says_under_made_up_names_counts_only_in_an_open_swarm() -> None:
     changes = {"nodes": 5, "seconds": 16.0, "evaluate_s": 16.0, "step_s": 0.04, "lr": 0.05, "momentum": 0.9, "quiet_s": 4.0}
-    found = [run(small(protocol="sparse", **changes, invited=invited, poisoners=1, names=30)) for invited in (True, False)]
+    found = [run(small(mode="sparse", **changes, invited=invited, poisoners=1, names=30)) for invited in (True, False)]
     invited, opened = (result.series[-1] for result in found)
     assert invited.accuracy_mean > opened.accuracy_mean + 0.05
     assert invited.steps > opened.steps

@@ -114,7 +114,7 @@ def test_when_most_nodes_are_gone_the_others_know_as_much() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("attack", ["zeros", "flip"])
-def test_liars_among_trainers_and_aggregators_are_borne(attack: str) -> None:
+def test_attackers_among_trainers_and_aggregators_are_borne(attack: str) -> None:
     """They hand over a lie in either part. Two of twenty."""
-    result = of(nodes=20, trainers=6, seconds=30, evaluate_s=30, alpha=0.3, cycle_s=0, attack=attack, liars=0.1)
+    result = of(nodes=20, trainers=6, seconds=30, evaluate_s=30, alpha=0.3, cycle_s=0, attack=attack, attackers=0.1)
     assert not result.violations, "0.8 is reached; without them 0.93"

@@ -57,7 +57,7 @@ def test_baselines_of_any_split(changes: tuple[str, ...]) -> None:
 
 
 def test_attacks() -> None:
-    head, line, *_ = simulate("--set", f"task={ERROR}", "--set", "attack=flip", "--set", "liars=0.34").splitlines()
+    head, line, *_ = simulate("--set", f"task={ERROR}", "--set", "attack=flip", "--set", "attackers=0.34").splitlines()
     assert "mean error" in head
     assert "%" not in line.split()[2]
 

@@ -111,7 +111,7 @@ def test_exchanging_beats_being_alone_on_skewed_shards(together: tuple[Result, l
 
 @pytest.mark.long
 def test_variance_correction_brings_learning_back() -> None:
-    """The seed paper's gap, small: unrelated starts on a regular graph, merged every step with the neighbours' mean."""
+    """The seed paper's gap, small: unrelated starts on a regular graph, merged every step with the neighbors' mean."""
     deep = ["nodes=8", "degree=5", "fan_out=5", "seconds=30", "task=digits", "hidden=[64,64,48,32]", "lr=0.03", "evaluate_s=10"]
     plain, corrected = (run(load("vanishing_variance", [*deep, f"merge={rule}"])) for rule in ("FedAvg", "VarianceCorrected"))
     assert plain.ok, plain.violations

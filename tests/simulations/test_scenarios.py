@@ -34,10 +34,10 @@ POINT_KEYS = {"t", "bytes", "steps", "accuracy_mean", "accuracy_min", "accuracy_
 
 
 def test_another_protocol_needs_no_word_about_the_encoding_of_models() -> None:
-    assert load("quickstart", ["protocol=sparse"]).encoding == "plain"
-    assert load("quickstart", ["protocol=modest"]).encoding == load("quickstart").encoding == "int8"
+    assert load("quickstart", ["mode=sparse"]).encoding == "plain"
+    assert load("quickstart", ["mode=modest"]).encoding == load("quickstart").encoding == "int8"
     with pytest.raises(ConfigError, match="encoding does nothing"):
-        load("quickstart", ["protocol=sparse", "encoding=int8"])
+        load("quickstart", ["mode=sparse", "encoding=int8"])
 
 
 def test_shipped_scenarios_load() -> None:
@@ -59,7 +59,7 @@ def test_a_file_its_changes_and_its_seed(tmp_path: Path) -> None:
     scenario = load(str(path), ["merge=FedAvg", "nodes=12", "alpha=0.3", "same_init=true", "limits.offers_max=7"], seed=4)
     assert (scenario.name, scenario.nodes, scenario.hidden, scenario.merge) == ("mine", 12, (8, 4), "FedAvg")
     assert (scenario.alpha, scenario.same_init, scenario.seed) == (0.3, True, 4)
-    limits = scenario.protocol_limits()
+    limits = scenario.core_limits()
     assert (limits.shuffle_s, limits.offers_max) == (5.0, 7)
 
 

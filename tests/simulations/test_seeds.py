@@ -51,7 +51,7 @@ def test_no_seed_breaks_a_promise(first: int) -> None:
     tally("swarm seeds", len(failed), len(runs), first_seed_of_a_part=first)
     assert not failed
     assert [one["seed"] for one in runs] == list(range(first, min(first + PART, SEEDS + 1)))
-    assert len(runs) == 1 or {one["protocol"] for one in runs} == {"models", "scalars"}
+    assert len(runs) == 1 or {one["mode"] for one in runs} == {"models", "scalars"}
     assert sum(sum(one["happened"].values()) for one in runs) > len(runs)
 
 
@@ -123,22 +123,22 @@ def test_every_seed_draws_a_scenario_of_its_own_and_every_fault_is_drawn() -> No
     for scenario in scenarios:
         apart |= {key for key in Faults.__dataclass_fields__ if getattr(scenario, key) != getattr(usual, key)}
     never = {"contacts", "day_s", "disaster_s", "loss_fraction", "disaster_victims", "repair", "disjoint_classes", "poisoners"}
-    never |= {"attack", "liars", "gone", "gone_s", "gone_per_minute", "odd", "odd_members", "compare_members"}
+    never |= {"attack", "attackers", "gone", "gone_s", "gone_per_minute", "odd", "odd_members", "compare_members"}
     never |= {"names", "ban_entries", "invited"}
     fixed = {"crash_share", "grace_s", "heal_s"}
     assert set(Faults.__dataclass_fields__) - apart <= never | fixed
     assert len({scenario.loss for scenario in scenarios}) > 100
-    assert all(scenario.protocol == ("scalars" if scenario.seed % 2 else "models") for scenario in scenarios)
+    assert all(scenario.mode == ("scalars" if scenario.seed % 2 else "models") for scenario in scenarios)
 
 
 def test_what_is_set_holds_against_what_is_drawn() -> None:
     seed = next(seed for seed in range(1, 100) if load("swarm", seed=seed).loss > 0.1)
     assert load("swarm", ["loss=0", "nodes=3", "limits.shuffle_s=7"], seed).loss == 0
     assert load("swarm", ["loss=0", "nodes=3"], seed).nodes == 3
-    assert load("swarm", ["limits.shuffle_s=7"], seed).protocol_limits().shuffle_s == 7
+    assert load("swarm", ["limits.shuffle_s=7"], seed).core_limits().shuffle_s == 7
     assert load("swarm", [f"seed={seed}"]) == load("swarm", seed=seed)
     undrawn = load("swarm", ['draw=""'], seed)
-    assert (undrawn.loss, undrawn.protocol) == (0, "models")
+    assert (undrawn.loss, undrawn.mode) == (0, "models")
     assert drawn(seed, 60.0, 30.0) == drawn(seed, 60.0, 30.0) != drawn(seed + 1, 60.0, 30.0)
 
 

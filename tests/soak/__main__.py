@@ -21,7 +21,7 @@ from tests.soak.daemon import TASK, SoakError
 from tests.soak.faulty import behind_proxies, faulty
 from tests.soak.kills import kills
 from tests.soak.pauses import hangs, pauses
-from tests.soak.shared_model import common_model
+from tests.soak.shared_model import shared_model
 from tests.soak.slopes import soak
 from tests.soak.swarm import Swarm, swarm
 from tests.soak.terms import terms
@@ -35,68 +35,68 @@ Run = Callable[[argparse.Namespace, Path, Outcome], object]
 
 
 @contextmanager
-def _watched(folder: Path, outcome: Outcome) -> Iterator[Swarm]:
+def _watched(directory: Path, outcome: Outcome) -> Iterator[Swarm]:
     """A swarm whose logs and counts of errors are judged at the end."""
-    with swarm(folder, VICTIMS) as made:
+    with swarm(directory, VICTIMS) as made:
         yield made
         wrong = [*made.errors(), *made.wrong()]
         outcome.tried("exceptions in logs", "; ".join(wrong))
 
 
-def _kills(options: argparse.Namespace, folder: Path, outcome: Outcome) -> None:
-    with _watched(folder, outcome) as made:
+def _kills(options: argparse.Namespace, directory: Path, outcome: Outcome) -> None:
+    with _watched(directory, outcome) as made:
         kills(made, options.kills, outcome, options.seed)
 
 
-def _terms(options: argparse.Namespace, folder: Path, outcome: Outcome) -> None:
-    with _watched(folder, outcome) as made:
+def _terms(options: argparse.Namespace, directory: Path, outcome: Outcome) -> None:
+    with _watched(directory, outcome) as made:
         terms(made, options.terms, outcome, options.seed)
 
 
-def _trainer(options: argparse.Namespace, folder: Path, outcome: Outcome) -> None:
-    with _watched(folder, outcome) as made:
+def _trainer(options: argparse.Namespace, directory: Path, outcome: Outcome) -> None:
+    with _watched(directory, outcome) as made:
         trainer_deaths(made, options.deaths, outcome, options.seed)
 
 
-def _pauses(options: argparse.Namespace, folder: Path, outcome: Outcome) -> None:
-    with _watched(folder, outcome) as made:
+def _pauses(options: argparse.Namespace, directory: Path, outcome: Outcome) -> None:
+    with _watched(directory, outcome) as made:
         pauses(made, list(PAUSES_S), outcome)
 
 
-def _hangs(options: argparse.Namespace, folder: Path, outcome: Outcome) -> None:
-    with _watched(folder, outcome) as made:
+def _hangs(options: argparse.Namespace, directory: Path, outcome: Outcome) -> None:
+    with _watched(directory, outcome) as made:
         hangs(made, options.hangs, outcome)
 
 
-def _proxy(options: argparse.Namespace, folder: Path, outcome: Outcome) -> None:
-    with behind_proxies(folder, VICTIMS) as (made, proxies):
+def _proxy(options: argparse.Namespace, directory: Path, outcome: Outcome) -> None:
+    with behind_proxies(directory, VICTIMS) as (made, proxies):
         faulty(made, proxies, 60 * options.minutes, outcome, options.seed)
 
 
-def _soak(options: argparse.Namespace, folder: Path, outcome: Outcome) -> None:
-    with _watched(folder, outcome) as made:
+def _soak(options: argparse.Namespace, directory: Path, outcome: Outcome) -> None:
+    with _watched(directory, outcome) as made:
         soak(made, options.minutes, outcome)
 
 
-def _disk(options: argparse.Namespace, folder: Path, outcome: Outcome) -> None:
+def _disk(options: argparse.Namespace, directory: Path, outcome: Outcome) -> None:
     outcome.skipped = full_disk.why_not()
     if outcome.skipped:
         return
-    full_disk.full_disk(folder, options.fills, outcome)
+    full_disk.full_disk(directory, options.fills, outcome)
 
 
-def _namespaces(options: argparse.Namespace, folder: Path, outcome: Outcome) -> None:
+def _namespaces(options: argparse.Namespace, directory: Path, outcome: Outcome) -> None:
     outcome.skipped = nat_lab.why_not()
     if outcome.skipped:
         return
-    apart(folder, outcome, options.partitions)
+    apart(directory, outcome, options.partitions)
 
 
-def _common(options: argparse.Namespace, folder: Path, outcome: Outcome) -> None:
+def _common(options: argparse.Namespace, directory: Path, outcome: Outcome) -> None:
     outcome.skipped = nat_lab.why_not()
     if outcome.skipped:
         return
-    common_model(folder, outcome, options.task, 60 * options.minutes)
+    shared_model(directory, outcome, options.task, 60 * options.minutes)
 
 
 RUNS: dict[str, Run] = {
@@ -122,24 +122,24 @@ def _options(argv: list[str]) -> argparse.Namespace:
     parser.add_argument("--hangs", type=int, default=8, help="training processes that are stopped for good (8)")
     parser.add_argument("--fills", type=int, default=20, help="times that the disk is filled and freed (20)")
     parser.add_argument("--partitions", type=int, default=3, help="partitions between namespaces (3)")
-    parser.add_argument("--minutes", type=float, default=5.0, help="of faulty proxies, of a common model, and of the soak (5)")
-    parser.add_argument("--task", default=TASK, help="what a common model learns (two classes of points)")
+    parser.add_argument("--minutes", type=float, default=5.0, help="of faulty proxies, of a shared model, and of the soak (5)")
+    parser.add_argument("--task", default=TASK, help="what a shared model learns (two classes of points)")
     parser.add_argument("--seed", type=int, default=0, help="of instants and faults (0)")
     parser.add_argument("--json", action="store_true", help="one JSON document a name on stdout")
-    parser.add_argument("--keep", metavar="DIR", help="leave data folders and logs there")
+    parser.add_argument("--keep", metavar="DIR", help="leave data directories and logs there")
     options = parser.parse_args(argv)
     if unknown := set(options.names) - set(RUNS):
         parser.error(f"{', '.join(sorted(unknown))}: choose from {', '.join(RUNS)}")
     return options
 
 
-def _one(name: str, options: argparse.Namespace, folder: Path) -> Outcome:
+def _one(name: str, options: argparse.Namespace, directory: Path) -> Outcome:
     """Do it; what can't even be tried is a failure too."""
     outcome = Outcome(name)
     began = time.monotonic()
-    folder.mkdir(parents=True)
+    directory.mkdir(parents=True)
     try:
-        RUNS[name](options, folder, outcome)
+        RUNS[name](options, directory, outcome)
     except SoakError as error:
         outcome.tried(name, str(error))
     outcome.figures["took_s"] = round(time.monotonic() - began, 1)
@@ -163,9 +163,9 @@ def main(argv: list[str]) -> int:
     options = _options(argv)
     failed = 0
     with tempfile.TemporaryDirectory(prefix="soak-") as made:
-        folder = Path(options.keep or made).resolve()
+        directory = Path(options.keep or made).resolve()
         for name in options.names or RUNS:
-            outcome = _one(name, options, folder / name)
+            outcome = _one(name, options, directory / name)
             failed += outcome.failed
             if options.json:
                 print(json.dumps(outcome.document()), flush=True)

@@ -39,7 +39,7 @@ class Village:
         """From now on nothing passes between the parts."""
         self.hub.run("ip", "link", "set", "trunk", "down")
 
-    def mend(self) -> None:
+    def fix(self) -> None:
         """It passes again."""
         self.hub.run("ip", "link", "set", "trunk", "up")
 
@@ -81,9 +81,9 @@ class Villagers:
         for number, one in enumerate(self.daemons):
             _linked_only_to(one, self.of_side(SIDES[number]) - {self.peers[number]})
 
-    def mend(self) -> None:
+    def fix(self) -> None:
         """Make it one again, and wait until all are linked."""
-        self.village.mend()
+        self.village.fix()
         for one, peer in zip(self.daemons, self.peers, strict=True):
             _linked_to(one, set(self.peers) - {peer})
 
@@ -93,10 +93,10 @@ class Villagers:
 
 
 @contextmanager
-def villagers(folder: Path, **settings: Any) -> Iterator[Villagers]:
-    """Daemons that are all linked; the first has founded the swarm."""
+def villagers(directory: Path, **settings: Any) -> Iterator[Villagers]:
+    """Daemons that are all linked; the first has created the swarm."""
     with village() as made, ExitStack() as stack:
-        daemons = [_daemon(folder, home, number, settings) for number, home in enumerate(made.homes)]
+        daemons = [_daemon(directory, home, number, settings) for number, home in enumerate(made.homes)]
         for one in daemons:
             stack.callback(one.close)
         daemons[0].start()
@@ -106,15 +106,15 @@ def villagers(folder: Path, **settings: Any) -> Iterator[Villagers]:
             one.start()
         peers = [daemons[0].status()["peer_id"], *(one.ready()["peer_id"] for one in daemons[1:])]
         all_of_them = Villagers(made, daemons, peers)
-        all_of_them.mend()
+        all_of_them.fix()
         yield all_of_them
 
 
-def apart(folder: Path, outcome: Outcome, times: int = 1, **settings: Any) -> Outcome:
+def apart(directory: Path, outcome: Outcome, times: int = 1, **settings: Any) -> Outcome:
     """`times` partitions into halves of two."""
     apart_s: list[float] = []
     together_s: list[float] = []
-    with villagers(folder, **settings) as made:
+    with villagers(directory, **settings) as made:
         _all_learn(made)
         for _ in range(times):
             try:
@@ -122,7 +122,7 @@ def apart(folder: Path, outcome: Outcome, times: int = 1, **settings: Any) -> Ou
                 wrong = [f"{one.name}: {trouble}" for one in made.daemons for trouble in troubles(one.said())]
                 outcome.tried(PARTITION, "; ".join(wrong))
             except SoakError as error:
-                made.village.mend()
+                made.village.fix()
                 outcome.tried(PARTITION, str(error))
     outcome.figures |= {
         "partitions": times,
@@ -132,20 +132,20 @@ def apart(folder: Path, outcome: Outcome, times: int = 1, **settings: Any) -> Ou
     return outcome
 
 
-def _daemon(folder: Path, home: Namespace, number: int, settings: dict[str, Any]) -> Daemon:
+def _daemon(directory: Path, home: Namespace, number: int, settings: dict[str, Any]) -> Daemon:
     where = {"listen": f"/ip4/{home.address}/tcp/{PORT}", "shard_index": number}
     name = f"{SIDES[number]}{number}"
-    return Daemon(folder / name, {**SETTINGS, **settings, **where}, folder / f"{name}.log", soak.Place(tuple(home.inside(()))))
+    return Daemon(directory / name, {**SETTINGS, **settings, **where}, directory / f"{name}.log", soak.Place(tuple(home.inside(()))))
 
 
 def _partition(made: Villagers, apart_s: list[float], together_s: list[float]) -> None:
-    """Cut, let both halves learn, mend, and wait for what is promised. Raises SoakError."""
+    """Cut, let both halves learn, fix, and wait for what is promised. Raises SoakError."""
     began = time.monotonic()
     made.cut()
     apart_s.append(time.monotonic() - began)
     _all_learn(made)
     began = time.monotonic()
-    made.mend()
+    made.fix()
     for number, one in enumerate(made.daemons):
         _merges_from(one, set(made.peers) - made.of_side(SIDES[number]), began)
     together_s.append(time.monotonic() - began)

@@ -1,4 +1,4 @@
-"""A daemon as a person starts it, which can be ended in every way and started again in its folder.
+"""A daemon as a person starts it, which can be ended in every way and started again in its directory.
 
 Owns the process it started, by its id, and reads of it what anybody may: the control socket, the log, /proc. Never waits without
 a deadline, and says at the end of one what it has waited for, with the end of the log.
@@ -21,7 +21,7 @@ from typing import Any
 from p2pnode.config.config import Config, key_of
 from p2pnode.errors import ControlError, NotRunning
 from p2pnode.monitoring.client import ask
-from p2pnode.protocols.modes import PROTOCOLS, users_of
+from p2pnode.protocols.modes import LEARNING_MODES, users_of
 from tests.support.processes import P2PNODE_PLAIN, ROOT, alive, environment
 
 READY_S_MAX = 240.0  # a start on a machine that does much else; else 4
@@ -66,22 +66,22 @@ class Daemon:
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         settings: Mapping[str, Any],
         log: Path,
         place: Place = HERE,
         program: Sequence[str] = P2PNODE_PLAIN,
     ) -> None:
-        self.name = folder.name
-        self.folder = place.seen(folder)
+        self.name = directory.name
+        self.directory = place.seen(directory)
         self.log = log
         self.process: subprocess.Popen[str] | None = None
         self.began = 0.0  # when the present process was started
         users = {key: users_of(key) for key in settings}
-        self.settings = {key: value for key, value in settings.items() if settings["protocol"] in (users[key] or PROTOCOLS)}
+        self.settings = {key: value for key, value in settings.items() if settings["mode"] in (users[key] or LEARNING_MODES)}
         self._place = place
         self._program = tuple(program)
-        self._inner = folder
+        self._inner = directory
 
     # --- its life -------------------------------------------------------------------------------------------------------
 
@@ -131,7 +131,7 @@ class Daemon:
             raise SoakError(f"{self.name} has not ended within {seconds:.0f} s of {what}:\n{self.tail()}") from None
 
     def ended(self, seconds: float, below: Iterable[int] = ()) -> tuple[int, float]:
-        """Its exit status, within `seconds`, and how long it took; time in which others had the processors is not counted.
+        """Its exit status, within `seconds`, and how long it took; time in which others had the CPUs is not counted.
 
         `below`: the processes that it has to end itself.
         """
@@ -165,7 +165,7 @@ class Daemon:
 
     def status(self) -> Status:
         """Raises NotRunning, TimeoutError."""
-        return ask(self.folder, {"do": "status"})
+        return ask(self.directory, {"do": "status"})
 
     def until(self, fits: Callable[[Status], Any], what: str, seconds: float = UNTIL_S_MAX) -> Status:
         """The first status that fits; `what` says in a few words what is waited for."""
@@ -205,7 +205,7 @@ class Daemon:
 
 
 def _starved_s(pids: Iterable[int]) -> float:
-    """How long threads of processes were ready to run and had no processor, all together; what is gone counts nothing."""
+    """How long threads of processes were ready to run and had no CPU, all together; what is gone counts nothing."""
     waited = 0
     for pid in pids:
         for thread in (Path("/proc") / str(pid) / "task").glob("*/schedstat"):
@@ -216,10 +216,10 @@ def _starved_s(pids: Iterable[int]) -> float:
 
 def usage(pid: int) -> Usage:
     """What a process holds. Raises OSError when there is none."""
-    folder = Path("/proc") / str(pid)
-    said = dict(line.split(":\t", 1) for line in (folder / "status").read_text().splitlines())
+    directory = Path("/proc") / str(pid)
+    said = dict(line.split(":\t", 1) for line in (directory / "status").read_text().splitlines())
     own = sum(int(said[key].split()[0]) for key in ("RssAnon", "VmSwap") if key in said) * 1024  # files' pages are the kernel's
-    return Usage(len(os.listdir(folder / "fd")), len(os.listdir(folder / "task")), own)
+    return Usage(len(os.listdir(directory / "fd")), len(os.listdir(directory / "task")), own)
 
 
 @contextlib.contextmanager

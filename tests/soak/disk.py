@@ -1,6 +1,6 @@
-"""What lies in the data folder of a daemon that doesn't run: the newest checkpoint, and whether it is whole.
+"""What lies in the data directory of a daemon that doesn't run: the newest checkpoint, and whether it is whole.
 
-Owns reading from outside, by the folder's documented form and not by the daemon's code. Changes nothing there.
+Owns reading from outside, by the directory's documented form and not by the daemon's code. Changes nothing there.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ class Kept:
     number: int = 0  # of the checkpoint; 0: none
 
 
-def kept(folder: Path) -> Kept:
+def kept(directory: Path) -> Kept:
     """The last good state. Raises ValueError with the reason when the newest that counts is damaged."""
-    notes = sorted((folder / CHECKPOINTS).glob("*.note"))
+    notes = sorted((directory / CHECKPOINTS).glob("*.note"))
     if not notes:
         return Kept()
     note = json.loads(notes[-1].read_text("utf-8").splitlines()[0])
@@ -38,12 +38,12 @@ def kept(folder: Path) -> Kept:
     return Kept(note["steps"], note["age"], note["number"])
 
 
-def put_aside(folder: Path) -> list[str]:
+def put_aside(directory: Path) -> list[str]:
     """Files that a start found unreadable."""
-    return sorted(path.name for path in folder.rglob("*unreadable*"))
+    return sorted(path.name for path in directory.rglob("*unreadable*"))
 
 
-def left_over(folder: Path) -> list[str]:
+def left_over(directory: Path) -> list[str]:
     """What a clean end must not leave: half-written files, sockets, room kept for models."""
     ends = (".tmp", ".sock", ".spare")
-    return sorted(str(path.relative_to(folder)) for path in folder.rglob("*") if path.name.endswith(ends))
+    return sorted(str(path.relative_to(directory)) for path in directory.rglob("*") if path.name.endswith(ends))

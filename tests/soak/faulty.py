@@ -1,7 +1,7 @@
 """Daemons behind proxies that cut, reset, delay, stall, throttle and refuse: afterwards all is as before.
 
 Owns the plan's course. Each daemon is announced at its proxy's address, so every link goes through the proxy of the one that was
-dialled. Idea: catalogue D8 (a churning proxy), M (faults of links).
+dialed. Idea: catalogue D8 (a churning proxy), M (faults of links).
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ MEMORY_MORE_MAX = 48 << 20  # bytes above the baseline (guess: caches of code th
 
 
 @contextmanager
-def behind_proxies(folder: Path, victims: int, **settings: Any) -> Iterator[tuple[Swarm, list[Proxy]]]:
+def behind_proxies(directory: Path, victims: int, **settings: Any) -> Iterator[tuple[Swarm, list[Proxy]]]:
     """A swarm in which each daemon is reached through a proxy of its own, in the order of `Swarm.all`."""
     names = [*(f"victim{i}" for i in range(victims)), "observer"]
     with ExitStack() as stack:
@@ -34,7 +34,7 @@ def behind_proxies(folder: Path, victims: int, **settings: Any) -> Iterator[tupl
         for proxy in proxies:
             stack.callback(proxy.close)
         more = {name: _addresses(proxy) for name, proxy in zip(names, proxies, strict=True)}
-        yield stack.enter_context(swarm(folder, victims, more, **settings)), proxies
+        yield stack.enter_context(swarm(directory, victims, more, **settings)), proxies
 
 
 def _addresses(proxy: Proxy) -> dict[str, str]:
@@ -52,7 +52,7 @@ def _free_port() -> int:
 
 
 def faulty(made: Swarm, proxies: list[Proxy], seconds: float, outcome: Outcome, seed: int = 0) -> Outcome:
-    """Faults for `seconds`, then the judgement."""
+    """Faults for `seconds`, then the judgment."""
     made.learning(60.0)
     before = {one.name: one.usage() for one in made.all}
     carried = sum(proxy.carried for proxy in proxies)

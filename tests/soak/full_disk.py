@@ -1,4 +1,4 @@
-"""A data folder on a small tmpfs that fills up: the daemon stays, says so, keeps what it has, and goes on when there is room.
+"""A data directory on a small tmpfs that fills up: the daemon stays, says so, keeps what it has, and goes on when there is room.
 
 Owns a mount namespace, which ends with the process that holds it, and the tmpfs in it; nothing of it touches the machine's own
 mounts. Needs the rights to make one: `why_not` says what is missing. Idea: catalogue D3.
@@ -39,9 +39,9 @@ def why_not() -> str:
 
 
 @contextmanager
-def small_disk(folder: Path) -> Iterator[Place]:
-    """A place where `folder` is a tmpfs of `SIZE`."""
-    command = ["unshare", "--mount", "sh", "-c", MOUNT, "sh", str(folder), SIZE]
+def small_disk(directory: Path) -> Iterator[Place]:
+    """A place where `directory` is a tmpfs of `SIZE`."""
+    command = ["unshare", "--mount", "sh", "-c", MOUNT, "sh", str(directory), SIZE]
     holder = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
     try:
         assert holder.stdout is not None
@@ -54,9 +54,9 @@ def small_disk(folder: Path) -> Iterator[Place]:
             holder.stdout.close()
 
 
-def fill(folder: Path) -> None:
+def fill(directory: Path) -> None:
     """Take all the room there is, to the last byte."""
-    with (folder / FILLER).open("ab", buffering=0) as file:
+    with (directory / FILLER).open("ab", buffering=0) as file:
         size = 1 << 20
         while size:
             try:
@@ -68,9 +68,9 @@ def fill(folder: Path) -> None:
             size //= 2
 
 
-def free(folder: Path) -> None:
+def free(directory: Path) -> None:
     """Give the room back."""
-    (folder / FILLER).unlink(missing_ok=True)
+    (directory / FILLER).unlink(missing_ok=True)
 
 
 def complains(status: Status) -> bool:
@@ -92,12 +92,12 @@ def _values(store: dict[str, object]) -> list[object]:
     return found
 
 
-def full_disk(folder: Path, times: int, outcome: Outcome, **more: Any) -> Outcome:
+def full_disk(directory: Path, times: int, outcome: Outcome, **more: Any) -> Outcome:
     """Fill and free the disk of one daemon so often, then start it on a full one. It is alone: others need nothing of it here."""
     back: list[float] = []
-    with small_disk(folder / "small") as place:
+    with small_disk(directory / "small") as place:
         settings = {**SETTINGS, CHECKPOINT_EVERY: 0.2, **more}
-        daemon = Daemon(folder / "small" / "node", settings, folder / "small.log", place)
+        daemon = Daemon(directory / "small" / "node", settings, directory / "small.log", place)
         try:
             daemon.start()
             daemon.ready()
@@ -113,13 +113,13 @@ def full_disk(folder: Path, times: int, outcome: Outcome, **more: Any) -> Outcom
 
 def _fill_and_free(daemon: Daemon, back: list[float]) -> str:
     """What went wrong, or ''."""
-    room = daemon.folder.parent
+    room = daemon.directory.parent
     try:
         daemon.until(content, "a disk with room")
         fill(room)
         try:
             status = daemon.until(complains, "saying that its disk is full", NOTICED_S_MAX)
-            disk.kept(daemon.folder)
+            disk.kept(daemon.directory)
         finally:
             free(room)
         freed = time.monotonic()
@@ -127,7 +127,7 @@ def _fill_and_free(daemon: Daemon, back: list[float]) -> str:
         back.append(time.monotonic() - freed)
         after = daemon.until(lambda now: now["sequence"] > status["sequence"] + 2, "new sequence numbers")
         daemon.learns_on(after["steps"])
-        disk.kept(daemon.folder)
+        disk.kept(daemon.directory)
     except (SoakError, ValueError) as error:
         return str(error)
     return "" if not after["errors"] else f"{after['errors']} errors: {daemon.tail()}"
@@ -137,10 +137,10 @@ def _start_on_a_full_one(daemon: Daemon) -> str:
     """Stop, fill, start: it waits for room, and then is the same node with its model. What went wrong, or ''."""
     before = daemon.status()
     daemon.signal(signal.SIGTERM)
-    room = daemon.folder.parent
+    room = daemon.directory.parent
     try:
         daemon.wait(30.0, "SIGTERM")
-        kept = disk.kept(daemon.folder)
+        kept = disk.kept(daemon.directory)
         fill(room)
         log_at = daemon.log.stat().st_size
         try:

@@ -1,6 +1,6 @@
 """SIGKILL at random instants, half of them aimed at what is being written: nothing durable is lost, and every start learns on.
 
-Owns the aim. A watched folder tells when a checkpoint or the database is written, so the blow falls in the middle; some blows hit
+Owns the aim. A watched directory tells when a checkpoint or the database is written, so the blow falls in the middle; some blows hit
 the training process first, some the daemon, some both, some a daemon that is just starting. Idea: catalogue D1.
 """
 
@@ -57,7 +57,7 @@ class Findings:
 
 
 def kills(swarm: Swarm, count: int, outcome: Outcome, seed: int = 0) -> Outcome:
-    """`count` kills, shared by the victims; as many of them at once as there are processors."""
+    """`count` kills, shared by the victims; as many of them at once as there are CPUs."""
     found = Findings()
     shares = [count // len(swarm.victims) + (i < count % len(swarm.victims)) for i in range(len(swarm.victims))]
     with ThreadPoolExecutor(max(1, min(cpu_count() or 1, len(swarm.victims)))) as pool:
@@ -156,7 +156,7 @@ class _Victim:
 
     def _wait_for(self, aim: Aim) -> None:
         self._found.aimed += 1
-        with Watch([self._daemon.folder, self._daemon.folder / disk.CHECKPOINTS]) as watch:
+        with Watch([self._daemon.directory, self._daemon.directory / disk.CHECKPOINTS]) as watch:
             came = watch.until(aim.fits, AIM_S_MAX)
         self._found.missed += came is None
         end = time.perf_counter() + aim.late_s
@@ -181,11 +181,11 @@ class _Victim:
         """Start it again, and judge what it has kept."""
         daemon = self._daemon
         outcome = self._outcome
-        self._found.half_written += any(daemon.folder.rglob("*.tmp"))
+        self._found.half_written += any(daemon.directory.rglob("*.tmp"))
         complaint = ""
         kept = disk.Kept()
         try:
-            kept = disk.kept(daemon.folder)
+            kept = disk.kept(daemon.directory)
         except ValueError as error:
             complaint = f"{daemon.name}: {error}"
         log_at = daemon.log.stat().st_size
@@ -194,7 +194,7 @@ class _Victim:
         daemon.ready()
         status = daemon.status()
         lost = [line for line in daemon.said(log_at).splitlines() if any(word in line for word in UNREADABLE)]
-        lost += disk.put_aside(daemon.folder)
+        lost += disk.put_aside(daemon.directory)
         outcome.tried(STATES, complaint or "; ".join(lost))
         outcome.tried(IDENTITIES, "" if status["peer_id"] == self._peer else f"{daemon.name} came back as another")
         if status["sequence"] < told:

@@ -1,4 +1,4 @@
-"""What a common model costs real daemons, while some are killed and the line between the halves of the swarm breaks.
+"""What a shared model costs real daemons, while some are killed and the line between the halves of the swarm breaks.
 
 Owns the order of these events, and the count: all bytes that cross a home's network device, headers of TCP and IP included, by
 whichever process of a daemon that was killed. The daemons are those of `tests.soak.apart`, and learn by sparse updates.
@@ -22,7 +22,7 @@ from tests.soak.swarm import troubles
 KILLED = (0, 2)  # one in each half
 ONE_END = "ends with one model"
 LEARNING: dict[str, Any] = {
-    "protocol": "sparse",
+    "mode": "sparse",
     "cycle_s": 0.5,
     "shard_count": len(SIDES),
     "checkpoint_every_s": 600.0,
@@ -30,11 +30,11 @@ LEARNING: dict[str, Any] = {
 }
 
 
-def common_model(folder: Path, outcome: Outcome, task: str, seconds: float) -> None:
+def shared_model(directory: Path, outcome: Outcome, task: str, seconds: float) -> None:
     """Learn `task` for so long. After each quarter something happens: kills, a partition, its end."""
-    with villagers(folder, **LEARNING, task=task) as made:
+    with villagers(directory, **LEARNING, task=task) as made:
         began = time.monotonic()
-        for number, event in enumerate((partial(_kill, made), made.village.cut, made.village.mend), 1):
+        for number, event in enumerate((partial(_kill, made), made.village.cut, made.village.fix), 1):
             _wait_until(began + number * seconds / 4)
             event()
         _wait_until(began + seconds)
@@ -56,7 +56,7 @@ def one_end(made: Villagers, *, tested: bool = False) -> Status:
     `tested`: wait until that model was tested, too.
     """
     for one in made.daemons:
-        ask(one.folder, {"do": "pause"})
+        ask(one.directory, {"do": "pause"})
     first, *others = made.daemons
 
     def agrees(status: Status) -> bool:
@@ -85,6 +85,6 @@ def _wait_until(at: float) -> None:
 
 def _moved_mb(made: Villagers, number: int) -> tuple[float, float]:
     """What a home's network device has sent and received."""
-    folder = Path("/proc") / str(made.village.homes[number].pid) / "net" / "dev"
-    (row,) = (line.split() for line in folder.read_text().splitlines() if line.lstrip().startswith("out:"))
+    directory = Path("/proc") / str(made.village.homes[number].pid) / "net" / "dev"
+    (row,) = (line.split() for line in directory.read_text().splitlines() if line.lstrip().startswith("out:"))
     return round(int(row[9]) / 1e6, 2), round(int(row[1]) / 1e6, 2)

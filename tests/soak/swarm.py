@@ -1,4 +1,4 @@
-"""A swarm of real daemons on loopback: one founds it, the others come in by its invitation, and one takes notes.
+"""A swarm of real daemons on loopback: one creates it, the others come in by its invitation, and one takes notes.
 
 Owns every process of it, from the start to the end of the block. Who takes notes is called `observer`, and is never killed.
 """
@@ -20,12 +20,12 @@ from tests.support.processes import P2PNODE_PLAIN
 
 LOOPBACK = "/ip4/127.0.0.1/tcp/0"
 SETTINGS: dict[str, Any] = {
-    "protocol": "models",  # their numbers are looked at
+    "mode": "models",  # their numbers are looked at
     "task": TASK,
     "threads": 1,
     "listen": LOOPBACK,
     "local_steps": 5,
-    "cycle_s": 0.1,  # two processors for five of them
+    "cycle_s": 0.1,  # two CPUs for five of them
     "fan_out": 8,  # everybody hears of every model, the observer too
     CHECKPOINT_EVERY: 0.5,
     "evaluate_every_s": 5,
@@ -36,9 +36,9 @@ _WRONG = re.compile(r"Traceback|never awaited|Task exception|\bCRITICAL\b|the co
 
 @dataclass
 class Swarm:
-    """Daemons that know each other. `folder`: of all their folders and logs."""
+    """Daemons that know each other. `directory`: of all their directories and logs."""
 
-    folder: Path
+    directory: Path
     victims: list[Daemon]
     observer: Daemon
     journal: Journal
@@ -103,18 +103,18 @@ def linked(status: Status) -> set[str]:
 
 
 @contextmanager
-def swarm(folder: Path, victims: int, more: Mapping[str, Mapping[str, Any]] | None = None, **settings: Any) -> Iterator[Swarm]:
+def swarm(directory: Path, victims: int, more: Mapping[str, Mapping[str, Any]] | None = None, **settings: Any) -> Iterator[Swarm]:
     """`victims` daemons and the observer, all started and connected. `more`: settings of single ones, by name."""
     names = [f"victim{i}" for i in range(victims)]
     common = {**SETTINGS, **settings}
 
     def make(name: str, index: int, program: tuple[str, ...] = P2PNODE_PLAIN) -> Daemon:
         own = {**common, "shard_index": index, **(more or {}).get(name, {})}
-        return Daemon(folder / name, own, folder / f"{name}.log", program=program)
+        return Daemon(directory / name, own, directory / f"{name}.log", program=program)
 
-    journal = folder / "journal.jsonl"
+    journal = directory / "journal.jsonl"
     observer = make("observer", 0, (sys.executable, "-m", "tests.soak.observer", str(journal)))
-    made = Swarm(folder, [make(name, i + 1) for i, name in enumerate(names)], observer, Journal(journal))
+    made = Swarm(directory, [make(name, i + 1) for i, name in enumerate(names)], observer, Journal(journal))
     try:
         observer.start()
         invitation = observer.ready()["join"]

@@ -1,6 +1,6 @@
 """What soaking daemons learn: on which side of a line a point is. Each has points of its own, so no two models are the same.
 
-The optimizer is its own: to make one of torch's for the first time takes 1.2 s of a processor (it imports torch's compiler), a
+The optimizer is its own: to make one of torch's for the first time takes 1.2 s of a CPU (it imports torch's compiler), a
 third of a start, and there are hundreds of starts here.
 """
 
@@ -53,7 +53,7 @@ class Momentum(Optimizer):
 
 
 def make_task(shard: Shard) -> Task:
-    """A model of 42 parameters that is learnt in milliseconds."""
+    """A model of 42 parameters that is learned in milliseconds."""
     test = _points(0)
     mine = _points(1 + shard.index)
     return Task(

@@ -1,6 +1,6 @@
 """SIGTERM at any instant, also during start, join, transfer and checkpoint: exit 0 within 5 s, and nothing is left.
 
-Owns the instants: files that appear in the data folder tell what the daemon is doing. Before its first file a process has nothing
+Owns the instants: files that appear in the data directory tell what the daemon is doing. Before its first file a process has nothing
 to end cleanly and no handler yet, so a signal may simply kill it; that is counted apart. Idea: catalogue D6.
 """
 
@@ -29,12 +29,12 @@ STOP_S_MAX = 5.0  # issue 5
 START_S_MAX = 60.0
 INSTANT_S_MAX = 10.0  # for a moment to come; without it the signal is sent all the same
 ORPHAN_S_MAX = 2.0
-FIRST_FILE = "lock"  # each process writes its id into it
+INITIAL_WEIGHTS_FILE = "lock"  # each process writes its id into it
 _LOST = re.compile(r"no last checkpoint|can't be saved|can't hand over")
 
 
 def terms(swarm: Swarm, count: int, outcome: Outcome, seed: int = 0) -> Outcome:
-    """`count` signals, shared by the victims; as many at once as there are processors. All are learning again at the end."""
+    """`count` signals, shared by the victims; as many at once as there are CPUs. All are learning again at the end."""
     took: list[float] = []
     shares = [count // len(swarm.victims) + (i < count % len(swarm.victims)) for i in range(len(swarm.victims))]
     with ThreadPoolExecutor(max(1, min(cpu_count() or 1, len(swarm.victims)))) as pool:
@@ -80,11 +80,11 @@ class _Ended:
     # --- moments --------------------------------------------------------------------------------------------------------
 
     def _watch(self) -> Watch:
-        folder = self._daemon.folder
-        return Watch([folder, folder / disk.CHECKPOINTS, folder / "blobs"])
+        directory = self._daemon.directory
+        return Watch([directory, directory / disk.CHECKPOINTS, directory / "blobs"])
 
     def _come_to(self, moment: Callable[[Watch], None], watch: Watch) -> None:
-        if watch.until(lambda change: change.name == FIRST_FILE, START_S_MAX) is None:
+        if watch.until(lambda change: change.name == INITIAL_WEIGHTS_FILE, START_S_MAX) is None:
             raise SoakError(f"{self._daemon.name} has not begun within {START_S_MAX:.0f} s:\n{self._daemon.tail()}")
         moment(watch)
 
@@ -132,7 +132,7 @@ class _Ended:
         self._took.append(seconds)
         complaints = [f"exit status {status}"] if status else []
         complaints += [f"{seconds:.1f} s"] if seconds > STOP_S_MAX else []
-        complaints += [f"left {left}" for left in disk.left_over(daemon.folder)]
+        complaints += [f"left {left}" for left in disk.left_over(daemon.directory)]
         complaints += [f"port {port} is still open"] if port in _listening() else []
         said = daemon.said(log_at)
         complaints += troubles(said) + [line for line in said.splitlines() if _LOST.search(line)]
@@ -156,11 +156,11 @@ def _orphans(pid: int, below: dict[int, str]) -> list[str]:
 def _trainers() -> list[tuple[int, str]]:
     """Every training process on this machine, and its command line."""
     found = []
-    for folder in Path("/proc").iterdir():
-        if folder.name.isdigit():
+    for directory in Path("/proc").iterdir():
+        if directory.name.isdigit():
             with suppress(OSError):
-                line = (folder / "cmdline").read_bytes().replace(b"\0", b" ").decode("utf-8", "replace").strip()
-                found += [(int(folder.name), line)] if any(program in line for program in (*PROGRAMS.values(), PLAIN)) else []
+                line = (directory / "cmdline").read_bytes().replace(b"\0", b" ").decode("utf-8", "replace").strip()
+                found += [(int(directory.name), line)] if any(program in line for program in (*PROGRAMS.values(), PLAIN)) else []
     return found
 
 

@@ -17,7 +17,7 @@ from tests.soak.swarm import troubles
 from tests.support import nat_lab
 
 WHY_NO_NAMESPACES = nat_lab.why_not()
-SPARSE: dict[str, Any] = {"protocol": "sparse", "cycle_s": 0.25}
+SPARSE: dict[str, Any] = {"mode": "sparse", "cycle_s": 0.25}
 NEW = 3  # entries that each makes meanwhile
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600), pytest.mark.skipif(bool(WHY_NO_NAMESPACES), reason=WHY_NO_NAMESPACES)]
@@ -28,7 +28,7 @@ def own_entries(made: Villagers) -> list[int]:
     return [one.status()["ledger"]["own_steps"] for one in made.daemons]
 
 
-def all_hand_in(made: Villagers) -> None:
+def all_publish(made: Villagers) -> None:
     """Wait until each has made `NEW` entries more."""
     for one, before in zip(made.daemons, own_entries(made), strict=True):
 
@@ -40,13 +40,13 @@ def all_hand_in(made: Villagers) -> None:
 
 def test_halves_that_learned_apart_by_sparse_updates_end_with_one_model(tmp_path: Path) -> None:
     with villagers(tmp_path, **SPARSE) as made:
-        all_hand_in(made)
+        all_publish(made)
         made.cut()
         before = sum(own_entries(made))
-        all_hand_in(made)
+        all_publish(made)
         halves = {SIDES[number]: one.status()["ledger_entries"] for number, one in enumerate(made.daemons)}
         assert max(halves.values()) < sum(own_entries(made)), "nobody has heard of all entries: the halves are apart"
-        made.mend()
+        made.fix()
         ending = one_end(made)
         assert ending["ledger_entries"] == sum(own_entries(made)) >= before + NEW * len(SIDES), "nothing was lost"
         assert ending["ledger"]["authors"] == len(SIDES)

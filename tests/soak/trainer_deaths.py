@@ -19,7 +19,7 @@ LOADED_S_MAX = 90.0  # after that we stop waiting; anything beyond RESUME_S_MAX 
 
 
 def trainer_deaths(swarm: Swarm, count: int, outcome: Outcome, seed: int = 0) -> Outcome:
-    """`count` deaths of training processes, of all daemons in turn; as many at once as there are processors."""
+    """`count` deaths of training processes, of all daemons in turn; as many at once as there are CPUs."""
     took: list[float] = []
     rng = random.Random(f"trainer {seed}")
     with ThreadPoolExecutor(max(1, min(cpu_count() or 1, len(swarm.victims)))) as pool:

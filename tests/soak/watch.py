@@ -1,6 +1,6 @@
-"""Being told at once when a file of a folder changes: Linux's inotify.
+"""Being told at once when a file of a directory changes: Linux's inotify.
 
-Owns one descriptor for each `Watch`. Linux only, as everything in this folder. Source: inotify(7).
+Owns one descriptor for each `Watch`. Linux only, as everything in this directory. Source: inotify(7).
 """
 
 from __future__ import annotations
@@ -33,14 +33,14 @@ class Change:
 
 
 class Watch:
-    """Changes in `folders` (those that aren't there are left out) since it was made. Close it, or use it as a context."""
+    """Changes in `directories` (those that aren't there are left out) since it was made. Close it, or use it as a context."""
 
-    def __init__(self, folders: Iterable[Path]) -> None:
+    def __init__(self, directories: Iterable[Path]) -> None:
         self._fd = _libc.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC)
         if self._fd < 0:
             raise OSError(ctypes.get_errno(), "inotify")
-        for folder in folders:
-            _libc.inotify_add_watch(self._fd, os.fsencode(folder), sum(NAMES))
+        for directory in directories:
+            _libc.inotify_add_watch(self._fd, os.fsencode(directory), sum(NAMES))
 
     def __enter__(self) -> Watch:
         return self

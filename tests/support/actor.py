@@ -18,7 +18,7 @@ ADDRESS = "/ip4/127.0.0.1/tcp/1/p2p/12D3KooWPjceQrSwdWXPyLLeABRXmuqt69Rg3sBYbU1N
 
 async def main() -> None:
     """Until a signal, or the end of stdin."""
-    folder = Path(sys.argv[sys.argv.index("--data-dir") + 1])
+    directory = Path(sys.argv[sys.argv.index("--data-dir") + 1])
     told = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, told.set)
@@ -31,9 +31,9 @@ async def main() -> None:
         writer.close()
 
     child = await asyncio.create_subprocess_exec("sleep", "600", stdin=asyncio.subprocess.DEVNULL, stdout=2)
-    os.chdir(folder)  # the whole path may be too long for a socket
+    os.chdir(directory)  # the whole path may be too long for a socket
     async with await asyncio.start_unix_server(answer, "control.sock"):
-        if folder.name not in os.environ.get("SILENT", ""):
+        if directory.name not in os.environ.get("SILENT", ""):
             print(json.dumps({"addresses": [ADDRESS]}), flush=True)
         await told.wait()
     child.kill()

@@ -1,6 +1,6 @@
 """A real browser for tests: chromium without a window, told what to do over its DevTools protocol.
 
-Owns the browser's process and its folder; both are gone at the end. A page keeps what its console said went wrong, so that a
+Owns the browser's process and its directory; both are gone at the end. A page keeps what its console said went wrong, so that a
 test can hold that nothing did.
 """
 
@@ -60,7 +60,7 @@ class Page:
         return said["result"]
 
     async def look(self, width: int, height: int, *, dark: bool) -> None:
-        """Have a screen of this size, and this colour scheme."""
+        """Have a screen of this size, and this color scheme."""
         await self.do("Emulation.setDeviceMetricsOverride", width=width, height=height, deviceScaleFactor=1, mobile=width < 600)
         scheme = {"name": "prefers-color-scheme", "value": "dark" if dark else "light"}
         await self.do("Emulation.setEmulatedMedia", features=[scheme])
@@ -91,9 +91,9 @@ class Page:
 async def browser() -> AsyncIterator[Page]:
     """A new browser with one empty page."""
     assert CHROMIUM is not None, "tests that need it are skipped without"
-    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as directory:
         process = await asyncio.create_subprocess_exec(
-            *(CHROMIUM, *FLAGS, f"--user-data-dir={folder}", "about:blank"), stderr=asyncio.subprocess.PIPE
+            *(CHROMIUM, *FLAGS, f"--user-data-dir={directory}", "about:blank"), stderr=asyncio.subprocess.PIPE
         )
         assert process.stderr is not None
         try:

@@ -25,9 +25,9 @@ from tests.support.core import Bench
 class Desk:
     """A keeper, and a core that says what it is told to."""
 
-    def __init__(self, records: DiskWriter, folder: Path) -> None:
+    def __init__(self, records: DiskWriter, directory: Path) -> None:
         self.records = records
-        self.blobs = Blobs(folder / "blobs", 1 << 30)
+        self.blobs = Blobs(directory / "blobs", 1 << 30)
         self.blobs.clear()
         self.memory = NOTHING
         self.seen: Any = Bench().core.snapshot(0.0)

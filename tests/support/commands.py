@@ -1,4 +1,4 @@
-"""Commands without a process: `main` as the entry point calls it, with arguments, environment and folder of its own.
+"""Commands without a process: `main` as the entry point calls it, with arguments, environment and directory of its own.
 
 Owns what it changes, and puts it back. For what a command says and how it ends: a process spends a second of a slow core on the
 same imports. What needs one (signals, a terminal, a daemon) starts it with `processes.py`.
@@ -24,7 +24,7 @@ from tests.support.processes import ROOT, environment
 
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 verbs.application = cache(verbs.application)
-typer.main.get_command = cache(typer.main.get_command)  # else each call makes all verbs anew, which takes longer than most do
+typer.main.get_command = cache(typer.main.get_command)  # else each call makes all verbs again, which takes longer than most do
 
 
 def command(*args: str | Path, cwd: Path = ROOT, **env: str) -> subprocess.CompletedProcess[str]:

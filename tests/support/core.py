@@ -37,7 +37,7 @@ from p2pnode.protocols.wire.members import (
     USES_MAX,
     Admission,
     Ban,
-    founding,
+    creating,
     sign_invite,
     sign_ticket,
     swarm_id_of,
@@ -48,7 +48,7 @@ from p2pnode.protocols.wire.messages import (
     ForwardedOffer,
     Hello,
     Message,
-    Neighbour,
+    Neighbor,
     Offer,
     RecordKind,
     SignedOffer,
@@ -78,7 +78,7 @@ def log_of(number: int, start: int = 0) -> LogId:
 
 @cache
 def address(number: int) -> str:
-    """Where node `number` is dialled."""
+    """Where node `number` is dialed."""
     return f"/sim/{number}/p2p/{peer_text(identity(number).peer)}"
 
 
@@ -116,7 +116,7 @@ SWARM_ID = swarm_id_of(identity(0).peer, bytes(INVITATION_KEY_BYTES))
 
 
 def admission(member: int, at: int = 1, by: int = 0) -> SignedRecord:
-    """The record that node `by` has let `member` into the swarm of this id, which node 0 has founded."""
+    """The record that node `by` has let `member` into the swarm of this id, which node 0 has created."""
     key = identity(by)
     peer = identity(member).peer
     seed = at.to_bytes(4, "big")
@@ -141,12 +141,12 @@ def ban(member: int, by: int = 0, secret: bytes = b"") -> SignedRecord:
 
 def roster_of(*members: int, limits: Limits = LAPTOP) -> Roster:
     """What a node of that swarm knows of its members: node 0, and these."""
-    records = [founding(identity(0), bytes(INVITATION_KEY_BYTES)), *(admission(one, at) for at, one in enumerate(members, 1))]
+    records = [creating(identity(0), bytes(INVITATION_KEY_BYTES)), *(admission(one, at) for at, one in enumerate(members, 1))]
     return Roster(SWARM_ID, [(RecordKind.ADMISSION, record) for record in records], limits)
 
 
 def make_core(number: int, *, limits: Limits = LAPTOP, gossip: GossipSettings | None = None, now: float = 0.0, size: int = SIZE,
-              contacts: Iterable[int] = (), neighbours: Iterable[int] | None = None, swarm: str = SWARM,
+              contacts: Iterable[int] = (), neighbors: Iterable[int] | None = None, swarm: str = SWARM,
               schema: bytes = SCHEMA, scalars: ScalarsSettings | None = None, memory: SavedState = NOTHING,
               sequence: int = 0, models: bool = True, modes: tuple[object, ...] | None = None,
               classes: tuple[str, ...] = (), roster: Roster | None = None) -> Core:  # fmt: skip
@@ -154,7 +154,7 @@ def make_core(number: int, *, limits: Limits = LAPTOP, gossip: GossipSettings | 
 
     `roster`: of an invited swarm (`roster_of`); in an open one everybody is a member.
     """
-    fixed = None if neighbours is None else tuple(map(contact, neighbours))
+    fixed = None if neighbors is None else tuple(map(contact, neighbors))
     if modes is None:
         modes = tuple(filter(None, (gossip or GossipSettings() if models else None, scalars)))
     settings = CoreSettings(swarm, schema, 100, limits, modes, fixed, classes=classes, model_bytes_max=size)
@@ -214,8 +214,8 @@ class Bench:
         sequence = self.core.snapshot(self.now).sequence + 1
         self.core = make_core(0, memory=memory, now=self.now, sequence=sequence, **(self._options | options))
 
-    def up(self, number: int, *, dialled: bool = False) -> list[fx.Effect]:
-        return self.do(ev.PeerUp(identity(number).peer, address(number), dialled))
+    def up(self, number: int, *, dialed: bool = False) -> list[fx.Effect]:
+        return self.do(ev.PeerUp(identity(number).peer, address(number), dialed))
 
     def down(self, number: int) -> list[fx.Effect]:
         return self.do(ev.PeerDown(identity(number).peer, "test"))
@@ -233,16 +233,16 @@ class Bench:
     def hello(self, number: int, swarm: str = SWARM, schema: bytes = SCHEMA) -> list[fx.Effect]:
         return self.say(number, Hello(swarm_digest(swarm), schema, (address(number),)))
 
-    def open(self, number: int, *, dialled: bool = False) -> None:
+    def open(self, number: int, *, dialed: bool = False) -> None:
         """A greeted link, not (yet) in the active view."""
-        self.up(number, dialled=dialled)
+        self.up(number, dialed=dialed)
         self.hello(number)
 
     def befriend(self, *numbers: int) -> None:
         """These become active peers."""
         for number in numbers:
             self.open(number)
-            self.say(number, Neighbour(urgent=False, newcomer=False))
+            self.say(number, Neighbor(urgent=False, newcomer=False))
             assert identity(number).peer in self.active
 
     def chunk(self, number: int, name: object, index: int = 0, size: int = SIZE) -> list[fx.Effect]:

@@ -16,7 +16,7 @@ def tables(core: Core) -> dict[str, tuple[int, int]]:
     members = core._membership
     transfers = core._transfers
     roster = core._roster
-    dialler = members.dialler
+    dialer = members.dialer
     fetches = list(transfers.fetching.values())
     parked = list(transfers.parked.values())
     held = limits.fetches_max + limits.parked_fetches_max + 2 * limits.models_ready_max + limits.serve_models_max + 2
@@ -33,8 +33,8 @@ def tables(core: Core) -> dict[str, tuple[int, int]]:
         "pressing": (len(members._forced_dials), limits.dials_max),
         "round trips": (len(members.failure_detector.round_trips), limits.contacts_known_max),
         "pings": (max((len(link.pings) for link in core._links.values()), default=0), limits.probe_retries_max + 1),
-        "in flight": (len(dialler.in_flight), limits.dials_max),
-        "waits": (len(dialler._waits), limits.contacts_known_max),
+        "in flight": (len(dialer.in_flight), limits.dials_max),
+        "waits": (len(dialer._waits), limits.contacts_known_max),
         "scores": (len(core._scores._points), limits.scores_max),
         "faults": (len(core._faults), 65),
         "fetches": (len(fetches), limits.fetches_max),

@@ -17,7 +17,7 @@ from tests.support.waiting import COME_S
 
 ROOT = Path(__file__).parents[2]
 TASK = f"{ROOT / 'tests' / 'support' / 'tasks.py'}:make_task"
-# a clean stop takes 5 s at most, where nobody else needs the processor
+# a clean stop takes 5 s at most, where nobody else needs the CPU
 START_S = 60.0
 STOP_S = 15.0
 
@@ -40,7 +40,7 @@ from p2pnode import Config, ConfigError
 from p2pnode.node.daemon import run_daemon
 from p2pnode.training import PROGRAMS
 logging.basicConfig(stream=sys.stderr, level=logging.INFO)
-PROGRAMS["plain"] = "tests.support.plain_trainer"  # without torch, where nothing need be learnt
+PROGRAMS["plain"] = "tests.support.plain_trainer"  # without torch, where nothing need be learned
 try:
     def ready(node):
         sys.addaudithook(audit)
@@ -57,15 +57,15 @@ class SupportsClose(Protocol):
 
 
 class Daemon:
-    """One process; its log is in the data folder."""
+    """One process; its log is in the data directory."""
 
-    def __init__(self, folder: Path, **settings: Any) -> None:
-        self.folder = folder
-        self.log = folder.with_suffix(".log")
+    def __init__(self, directory: Path, **settings: Any) -> None:
+        self.directory = directory
+        self.log = directory.with_suffix(".log")
         config = {
-            "swarm": "test", "task": TASK, "data_dir": str(folder), "listen": ["/ip4/127.0.0.1/tcp/0"], "threads": 1,
+            "swarm": "test", "task": TASK, "data_dir": str(directory), "listen": ["/ip4/127.0.0.1/tcp/0"], "threads": 1,
             "shard_count": 2, "evaluate_every_s": 0.5, "checkpoint_every_s": 0.5, "cycle_s": 0.02,
-            "mdns": False, "upnp": False, "protocol": "models", **settings,
+            "mdns": False, "upnp": False, "mode": "models", **settings,
         }  # fmt: skip
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(
@@ -83,7 +83,7 @@ class Daemon:
         return str(document["invitation"] or document["address"])
 
     def status(self) -> dict[str, Any]:
-        return ask(self.folder, {"do": "status"})
+        return ask(self.directory, {"do": "status"})
 
     def until(self, condition: Callable[[dict[str, Any]], Any], seconds: float = COME_S) -> dict[str, Any]:
         end = time.monotonic() + seconds

@@ -1,4 +1,4 @@
-"""What the doctor's tests share: a stopped node's data folder, peers and servers to walk to, how a finding is judged."""
+"""What the doctor's tests share: a stopped node's data directory, peers and servers to walk to, how a finding is judged."""
 
 from __future__ import annotations
 
@@ -40,21 +40,21 @@ def hello(swarm: str = SWARM, schema: bytes = SCHEMA) -> bytes:
     return encode_message(Hello(swarm_digest(swarm), schema, ()))
 
 
-def folder_of(tmp_path: Path, schema: bytes = SCHEMA) -> Path:
-    """A data folder as a stopped node leaves it: key, and a model of this schema."""
-    folder = tmp_path / "node"
-    folder.mkdir(mode=0o700)
-    write_seed(folder / KEY_FILE, SEED)
-    store = Store(folder)
+def directory_of(tmp_path: Path, schema: bytes = SCHEMA) -> Path:
+    """A data directory as a stopped node leaves it: key, and a model of this schema."""
+    directory = tmp_path / "node"
+    directory.mkdir(mode=0o700)
+    write_seed(directory / KEY_FILE, SEED)
+    store = Store(directory)
     number, path = store.checkpoints.next()
     path.write_bytes(b"model")
     store.checkpoints.commit(Checkpoint(number, sha256(b"model").digest(), 5, 1, 1, 1, schema.hex(), time.time()))
     store.close()
-    return folder
+    return directory
 
 
-def config_of(folder: Path, **more: Any) -> Config:
-    return Config(**{"data_dir": folder, "swarm": SWARM, "listen": ("/ip4/127.0.0.1/tcp/0",), "mdns": False, **more})
+def config_of(directory: Path, **more: Any) -> Config:
+    return Config(**{"data_dir": directory, "swarm": SWARM, "listen": ("/ip4/127.0.0.1/tcp/0",), "mdns": False, **more})
 
 
 def named(findings: list[Finding], id: str, about: str | None = None) -> Finding:

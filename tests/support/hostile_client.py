@@ -1,4 +1,4 @@
-"""A stranger with raw sockets: as far into the handshake as wanted, and no further. Run it, so that it has its own processor.
+"""A stranger with raw sockets: as far into the handshake as wanted, and no further. Run it, so that it has its own CPU.
 
 `python -m tests.support.hostile_client PHASE[,PHASE…] PORT COUNT SOURCES` opens COUNT connections to 127.0.0.1:PORT for each
 PHASE, brings them there and holds them. SOURCES is how many addresses of 127.0.0.0/8 they come from, 4 to a /24. It prints one
@@ -62,7 +62,7 @@ class Stranger:
     """One connection. Everything blocks, for `COME_S` at most; OSError or EOFError when the other side has had enough."""
 
     def __init__(self, port: int, source: str = "127.0.0.1", accepted: socket.socket | None = None) -> None:
-        """`accepted`: a connection of somebody who dialled this stranger; then the other two don't matter."""
+        """`accepted`: a connection of somebody who dialed this stranger; then the other two don't matter."""
         self.socket = accepted or socket.socket()
         self.socket.settimeout(COME_S)
         if accepted is None:
@@ -103,24 +103,24 @@ class Stranger:
         return self.read(self.read(1)[0])[:-1].decode()
 
     def choose(self, protocol: str) -> None:
-        """Negotiate `protocol` on the connection itself."""
+        """Negotiate `mode` on the connection itself."""
         self.send(line("/multistream/1.0.0") + line(protocol))
         assert (self.read_line(), self.read_line()) == ("/multistream/1.0.0", protocol)
 
     def accept(self, protocol: str) -> None:
-        """Negotiate `protocol` with somebody who dialled."""
+        """Negotiate `mode` with somebody who dialed."""
         self.send(line("/multistream/1.0.0"))
         assert (self.read_line(), self.read_line()) == ("/multistream/1.0.0", protocol)
         self.send(line(protocol))
 
-    def secure(self, seed: bytes, payload: Callable[[bytes], bytes] | None = None, *, dialled: bool = True) -> None:
-        """Noise XX as the identity of `seed`; or with the payload that is made of our X25519 key. `dialled`: by this stranger."""
+    def secure(self, seed: bytes, payload: Callable[[bytes], bytes] | None = None, *, dialed: bool = True) -> None:
+        """Noise XX as the identity of `seed`; or with the payload that is made of our X25519 key. `dialed`: by this stranger."""
         static = X25519PrivateKey.generate()
         public = static.public_key().public_bytes_raw()
         said = (payload or introduction(create_new_key_pair(seed)))(public)
         noise = NoiseConnection.from_name(b"Noise_XX_25519_ChaChaPoly_SHA256")
         noise.set_keypair_from_private_bytes(Keypair.STATIC, static.private_bytes_raw())
-        if dialled:
+        if dialed:
             self.choose("/noise")
             noise.set_as_initiator()
         else:
@@ -128,7 +128,7 @@ class Stranger:
             noise.set_as_responder()
         noise.start_handshake()
         for number in range(3):
-            if (number % 2 == 0) == dialled:
+            if (number % 2 == 0) == dialed:
                 message = noise.write_message(said if number else b"")
                 self.socket.sendall(len(message).to_bytes(2, "big") + message)
             else:

@@ -1,7 +1,7 @@
 """A node's trainer without a process: our own learner, in a thread beside the event loop.
 
 Owns the order of requests, as a process would have it: one after the other, each carried out to its end. For tests of the node
-around the learning. A process imports torch anew, which takes longer than all that such a test does; what a process promises
+around the learning. A process imports torch again, which takes longer than all that such a test does; what a process promises
 (it dies, hangs, is replaced) is asked of processes, in `tests/p2pnode/training/` and wherever a test says `process=True`.
 """
 
@@ -58,7 +58,7 @@ class LearnerHere:
         return await self.ask(Start(self._settings, self._blobs))
 
     def _load(self) -> Learner:
-        """One at a time: a task draws its first weights from torch's generator, of which a process has one."""
+        """One at a time: a task draws its initial weights from torch's generator, of which a process has one."""
         with _LOADING:
             return Learner(self._settings, self._blobs, None, self._interrupt)
 

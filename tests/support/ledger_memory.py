@@ -46,18 +46,18 @@ def own_memory() -> int:
     return int(found[1]) * 1024
 
 
-def learn(model: nn.Module, base: Path, folder: Path) -> None:
+def learn(model: nn.Module, base: Path, directory: Path) -> None:
     """All that a training process does with a sum."""
     data = (torch.randn(8, WIDTH), torch.randn(8, WIDTH))
     task = Task(model, data, data, nn.functional.mse_loss, lambda parameters: torch.optim.SGD(parameters))
     driver = SpsaModel(model, Recipe(lr=1e-4, epsilon=1e-3, scale=10.0), bytes(16), ME, trainable(model))
-    (blobs := folder / "blobs").mkdir()
+    (blobs := directory / "blobs").mkdir()
     one = ZerothOrderLearner(task, driver, Samples(data, torch.device("cpu")), bytes(16), blobs)
     driver.rebase(Plain().decode(tensors.schema_of(model), map_blob(base)))
     one.apply([EntryRange(OTHER, 0, b"\x40" * 300)], [])
     one.probe(TrainLocally(0, 3), np.random.default_rng(0), threading.Event())
     one.checkpoint()
-    save_model(model, folder / "model.safetensors", {})
+    save_model(model, directory / "model.safetensors", {})
     made = one.compact([PrefixHash(OTHER, 256, bytes(32))], [EntryRange(OTHER, 256, b"\x40" * 44), EntryRange(ME, 0, bytes(3))])
     one.restore(made.digest, {OTHER: 300})
     one.adopt(made.digest, blobs / made.digest.hex())
@@ -75,9 +75,9 @@ def in_floats(model: nn.Module) -> None:
 def main(way: str) -> float:
     torch.set_num_threads(1)
     with tempfile.TemporaryDirectory() as name:
-        folder = Path(name)
+        directory = Path(name)
         model = nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(LAYERS)))
-        (folder / "base").write_bytes(plain_bytes(tensors.schema_of(model), tensors.state_of(model)))
+        (directory / "base").write_bytes(plain_bytes(tensors.schema_of(model), tensors.state_of(model)))
         size = sum(parameter.nbytes for parameter in model.parameters())
         seen = [own_memory()]
         done = threading.Event()
@@ -88,7 +88,7 @@ def main(way: str) -> float:
 
         watcher = threading.Thread(target=watch)
         watcher.start()
-        learn(model, folder / "base", folder) if way == "sums" else in_floats(model)
+        learn(model, directory / "base", directory) if way == "sums" else in_floats(model)
         done.set()
         watcher.join()
         return (max(seen) - seen[0]) / size

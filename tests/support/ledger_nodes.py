@@ -33,12 +33,12 @@ BELOW = (EntryRange(AUTHORS[1], 0, LEDGER[1].codes[:256]), EntryRange(AUTHORS[3]
 
 
 def learner(
-    folder: Path, task: str = "tests.support.tasks:make_task", interrupt: threading.Event | None = None, **more: object
+    directory: Path, task: str = "tests.support.tasks:make_task", interrupt: threading.Event | None = None, **more: object
 ) -> Learner:
-    (folder / "blobs").mkdir(parents=True, exist_ok=True)
-    chosen = {"init_seed": 7, "protocol": "scalars", "swarm": SWARM, "author": ME, **more}
+    (directory / "blobs").mkdir(parents=True, exist_ok=True)
+    chosen = {"init_seed": 7, "mode": "scalars", "swarm": SWARM, "author": ME, **more}
     chosen["author"] = chosen["author"][:KEY_BYTES]  # of the log's id  # type: ignore[index]
-    return Learner(TrainerSettings(task, **chosen), folder / "blobs", None, interrupt)  # type: ignore[arg-type]
+    return Learner(TrainerSettings(task, **chosen), directory / "blobs", None, interrupt)  # type: ignore[arg-type]
 
 
 def of(node: Learner) -> ZerothOrderLearner:
@@ -52,9 +52,9 @@ def state(node: Learner) -> dict[str, bytes]:
     }
 
 
-def full(folder: Path, **more: object) -> Learner:
+def full(directory: Path, **more: object) -> Learner:
     """A node that has applied all of the ledger."""
-    node = learner(folder, **more)  # type: ignore[arg-type]
+    node = learner(directory, **more)  # type: ignore[arg-type]
     of(node).restore(None, {})
     of(node).apply(LEDGER, ())
     return node

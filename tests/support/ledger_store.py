@@ -15,7 +15,7 @@ SCOPE = b"s" * 32
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Path:
+def directory(tmp_path: Path) -> Path:
     return tmp_path / "node"
 
 
@@ -23,16 +23,16 @@ def run_of(log: LogId, first: int, count: int, signature: bytes = b"x" * 64, fil
     return SignedBatch(log, first, count, bytes([fill]) * count, signature)
 
 
-def reopened(folder: Path) -> SavedLedger:
-    store = Store(folder)
+def reopened(directory: Path) -> SavedLedger:
+    store = Store(directory)
     try:
         return store.ledger.load(SCOPE)
     finally:
         store.close()
 
 
-def wrote(folder: Path, *runs: SignedBatch, proofs: tuple[EquivocationProof, ...] = ()) -> None:
-    store = Store(folder)
+def wrote(directory: Path, *runs: SignedBatch, proofs: tuple[EquivocationProof, ...] = ()) -> None:
+    store = Store(directory)
     store.ledger.load(SCOPE)
     store.ledger.log([Log(runs, proofs)])
     store.close()

@@ -47,12 +47,12 @@ _JOBS = (fx.Apply, fx.TrainLocally, fx.Fingerprint, fx.Log, fx.Compact, fx.Trim,
 Key = tuple[LogId, int]
 
 
-def ledger_core(number: int, *, limits: Limits = LAPTOP, neighbours: Iterable[int] | None = None, now: float = 0.0,
+def ledger_core(number: int, *, limits: Limits = LAPTOP, neighbors: Iterable[int] | None = None, now: float = 0.0,
                 restored: SavedLedger | None = None, models: bool = False, start: int = 0, **scalars: Any) -> Core:  # fmt: skip
     """A core that learns from scalars; `scalars`: what `ScalarsSettings` shall be otherwise."""
     saved = SavedState(ledger=restored or SavedLedger())
     return make_core(
-        number, limits=limits, neighbours=neighbours, now=now, memory=saved, models=models,
+        number, limits=limits, neighbors=neighbors, now=now, memory=saved, models=models,
         scalars=ScalarsSettings(CODE, **scalars), sequence=start,
     )  # fmt: skip
 
@@ -64,7 +64,7 @@ def signed(author: int, first: int, codes: bytes, start: int = 0) -> SignedBatch
 
 @cache
 def _entries() -> list[bytes]:
-    """Some to draw from: to make each anew took most of the time of some tests."""
+    """Some to draw from: to make each again took most of the time of some tests."""
     code = code_named(CODE)
     draw = random.Random(0)
     return [code.encode(draw.uniform(-1, 1), 1.0) for _ in range(1000)]
@@ -119,7 +119,7 @@ class Trainer:
         count = self.counts.get(span.log, 0)
         assert span.first + len(span.codes) >= min(count, span.first + 1), "later entries would be left behind"
         for step in range(span.first, count):
-            assert self.sum.pop((span.log, step)) == span.codes[step - span.first], "what is taken back was never added"
+            assert self.sum.pop((span.log, step)) == span.codes[step - span.first], "what is rolled back was never added"
         self.counts[span.log] = min(count, span.first)
 
     @property
@@ -138,7 +138,7 @@ class LedgerSwarm(Swarm):
         self.trainers = {i: Trainer(dict(self.disks[i].base), counts_of(self.disks[i].base)) for i in cores}
         self.sent: dict[tuple[int, int], int] = {}  # bytes by sender and receiver, with 40 for each frame
         self.said: dict[Key, int] = {}  # every entry that was ever said, by author and step
-        self.liars: set[int] = set()
+        self.attackers: set[int] = set()
         self._passed_on: set[bytes] = set()  # signatures of runs that were looked at
         self._stood: dict[tuple[LogId, int], tuple[object, ...]] = {}  # how a ledger stood after so many changes
         self.apart: dict[int, int] = {}  # which side of a partition a node is on
@@ -232,7 +232,7 @@ class LedgerSwarm(Swarm):
     def _deliver(self, number: int, peer: PeerId, data: bytes) -> None:
         other = self._number[peer]
         self.sent[number, other] = self.sent.get((number, other), 0) + len(data) + FRAME_OVERHEAD_BYTES
-        if data[1] == SignedBatches.TYPE and number not in self.liars:
+        if data[1] == SignedBatches.TYPE and number not in self.attackers:
             self._listen(number, data)
         if self.apart.get(number) == self.apart.get(other) and self.draw.random() >= self.loss:
             super()._deliver(number, peer, data)
@@ -247,7 +247,7 @@ class LedgerSwarm(Swarm):
             self._passed_on.add(run.signature)
             codes = code_named(CODE).unpack(run.payload, run.count)
             for step, code in enumerate(codes, run.first):
-                if self._number.get(author_of(run.log)) not in self.liars:
+                if self._number.get(author_of(run.log)) not in self.attackers:
                     assert self.said.setdefault((run.log, step), code) == code, "two bytes for one step"
 
     def _job(self, number: int, after: float, event: ev.Event) -> None:

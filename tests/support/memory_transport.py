@@ -1,7 +1,7 @@
 """The in-memory transport behaves as the libp2p one does, without a socket: for tests, and for swarms in one process.
 
 Owns the queues between transports of one asyncio loop; its wire bytes are the frames' content and nothing else. Must never be
-more forgiving than libp2p: one contract suite (`tests/p2pnode/network/`) holds both to the same behaviour.
+more forgiving than libp2p: one contract suite (`tests/p2pnode/network/`) holds both to the same behavior.
 
 Idea: the mock network that httpcore ships.
 """
@@ -171,7 +171,7 @@ class MemoryTransport(Transport):
             host = end.owner
             other = end.other.owner
             if (old := host._links.get(other.peer)) is not None:
-                self._close_link(old, "the peer dialled anew", "connection lost")
+                self._close_link(old, "the peer dialed again", "connection lost")
             if (dial := host._dials.pop(other.peer, None)) is not None:
                 dial[1].cancel()
             host._links[other.peer] = end

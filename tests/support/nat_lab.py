@@ -194,18 +194,18 @@ def _flow(packet: bytearray) -> Flow | None:
 
 
 def _rewrite(packet: bytearray, where: int, address: bytes, port_where: int, port: int) -> None:
-    """Put in another address and port, and mend both checksums by what changed (RFC 1624)."""
+    """Put in another address and port, and fix both checksums by what changed (RFC 1624)."""
     old = bytes(packet[where : where + 4]) + bytes(packet[port_where : port_where + 2])
     new = address + port.to_bytes(2, "big")
     packet[where : where + 4] = address
     packet[port_where : port_where + 2] = new[4:]
-    _mend(packet, 10, old[:4], new[:4])
+    _fix(packet, 10, old[:4], new[:4])
     check = _header(packet) + (16 if packet[9] == TCP else 6)
     if packet[9] == TCP or packet[check : check + 2] != b"\0\0":
-        _mend(packet, check, old, new)
+        _fix(packet, check, old, new)
 
 
-def _mend(packet: bytearray, where: int, old: bytes, new: bytes) -> None:
+def _fix(packet: bytearray, where: int, old: bytes, new: bytes) -> None:
     total = ~int.from_bytes(packet[where : where + 2], "big") & 0xFFFF
     for was, now in zip(struct.iter_unpack("!H", old), struct.iter_unpack("!H", new), strict=True):
         total += (~was[0] & 0xFFFF) + now[0]

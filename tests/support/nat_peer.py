@@ -32,8 +32,8 @@ async def main(number: int, listen: str, *more: str) -> None:
 
     def on_event(event: TransportEvent) -> None:
         match event:
-            case PeerUp(peer, address, dialled):
-                say(event="up", peer=peer_text(peer), address=address, dialled=dialled, relayed=CIRCUIT in address)
+            case PeerUp(peer, address, dialed):
+                say(event="up", peer=peer_text(peer), address=address, dialed=dialed, relayed=CIRCUIT in address)
             case PeerDown(peer, reason):
                 say(event="down", peer=peer_text(peer), reason=reason)
             case DialFailed(_, _, reason):

@@ -40,7 +40,7 @@ def convolutions() -> nn.Sequential:
 
 
 def made(module: nn.Module, seed: int, dtype: torch.dtype = torch.float64) -> nn.Module:
-    """Every tensor of a module drawn anew, variances positive."""
+    """Every tensor of a module drawn again, variances positive."""
     rng = torch.Generator().manual_seed(seed)
     for name, value in state_of(module.to(dtype)).items():
         if value.is_floating_point():

@@ -18,7 +18,7 @@ from tests.support.tasks import make_task
 
 QUICK: dict[str, Any] = {
     "evaluate_every_s": 0.2, "checkpoint_every_s": 0.3, "cycle_s": 0.05, "threads": 1, "shard_count": 2,
-    "mdns": False, "upnp": False, "protocol": "models",
+    "mdns": False, "upnp": False, "mode": "models",
     "open": True,  # who may come in: see test_joining.py and test_gate_on_transports.py
 }  # fmt: skip
 

@@ -59,7 +59,7 @@ class Machine:
         self._overlay = overlay
         self._world = overlay.world
         self._waiting: deque[ev.Event] = deque()
-        self._working = False
+        self._local = False
         self._wakes_at = float("inf")
 
     def handle(self, event: ev.Event) -> None:
@@ -90,7 +90,7 @@ class Machine:
         self.paused_until = max(self.paused_until, self._world.now + seconds)
 
     def _work(self) -> None:
-        if self._working or not self.alive:
+        if self._local or not self.alive:
             return
         now = self._world.now
         if now < self.paused_until:
@@ -102,11 +102,11 @@ class Machine:
                 self._do(self._waiting.popleft())
 
     def _later(self, when: float) -> None:
-        self._working = True
+        self._local = True
         self._world.at(when, self._again)
 
     def _again(self) -> None:
-        self._working = False
+        self._local = False
         if self._world.now >= self.paused_until and self._waiting and self.alive:
             self._do(self._waiting.popleft())
         self._work()
@@ -181,7 +181,7 @@ class Overlay:
             node.handle(ev.Join(told))
 
     def contact(self, index: int) -> Contact:
-        """Where a node is dialled that hasn't moved."""
+        """Where a node is dialed that hasn't moved."""
         peer = identity(index).peer
         return Contact(peer, (address_of(index, peer),))
 

@@ -1,8 +1,8 @@
-"""A disk that can lose power after every step: what was written is logged, and the folder rebuilt as it might be found.
+"""A disk that can lose power after every step: what was written is logged, and the directory rebuilt as it might be found.
 
 Owns the log and the model of a disk. Steps come from `p2pnode.storage.durable` and from SQLite itself (`sqlite_steps`): its
 writes, syncs, truncations and deletions are logged and passed on. The model is harsher than most disks: a name lasts only after
-its folder was synced (until then a prefix of the folder's changes may be there), and of data that weren't synced every sector of
+its directory was synced (until then a prefix of the directory's changes may be there), and of data that weren't synced every sector of
 512 bytes is there or not on its own.
 
 Source: ALICE (Pillai et al., OSDI 2014) and TigerBeetle's storage faults for the model.
@@ -35,7 +35,7 @@ FATES: tuple[Fate, ...] = ("dropped", "torn", "kept")
 class Step:
     """Something that changed the disk, or, as `ack`, was told to be durable."""
 
-    kind: Literal["create", "write", "truncate", "sync", "sync folder", "rename", "link", "unlink", "folder", "ack"]
+    kind: Literal["create", "write", "truncate", "sync", "sync directory", "rename", "link", "unlink", "directory", "ack"]
     path: str
     other: str = ""
     offset: int = 0
@@ -74,9 +74,9 @@ class Disk:
 
     def __init__(self, base: str, begin: dict[str, bytes | None]) -> None:
         self.base = base
-        self.names = {path: None if data is None else Inode(data) for path, data in begin.items()}  # None: a folder
+        self.names = {path: None if data is None else Inode(data) for path, data in begin.items()}  # None: a directory
         self.lasting: dict[str, Inode | None] = dict(self.names)
-        self.pending: dict[str, list[Step]] = {}  # of each folder, changes of names that weren't synced
+        self.pending: dict[str, list[Step]] = {}  # of each directory, changes of names that weren't synced
         self._made: dict[int, Inode | None] = {}  # what a pending step has put under a name
 
     def take(self, step: Step) -> None:
@@ -88,10 +88,10 @@ class Disk:
                 inode = self._inode(step.path)
                 inode.synced = inode.found("kept", random.Random(0))
                 inode.pending = []
-            case "sync folder":
+            case "sync directory":
                 for one in self.pending.pop(step.path, []):
                     self._rename(self.lasting, one)
-            case "create" | "folder":
+            case "create" | "directory":
                 self._made[id(step)] = Inode() if step.kind == "create" else None
                 self._change(step, step.path)
             case "rename":
@@ -105,7 +105,7 @@ class Disk:
 
     def _inode(self, path: str) -> Inode:
         inode = self.names[path]
-        assert inode is not None, f"{path} is a folder"
+        assert inode is not None, f"{path} is a directory"
         return inode
 
     def _change(self, step: Step, target: str) -> None:
@@ -125,24 +125,24 @@ class Disk:
                 names[step.path] = self._made[id(step)]
 
     def cut(self, fate: Fate, rng: random.Random) -> dict[str, bytes | None]:
-        """Paths and contents after the power was cut here; None: a folder."""
+        """Paths and contents after the power was cut here; None: a directory."""
         names = dict(self.lasting)
         for steps in self.pending.values():
             count = {"dropped": 0, "kept": len(steps), "torn": rng.randint(0, len(steps))}[fate]
             for step in steps[:count]:
                 self._rename(names, step)
-        folders = {self.base, *(path for path, inode in names.items() if inode is None)}
+        directories = {self.base, *(path for path, inode in names.items() if inode is None)}
         found: dict[int, bytes] = {}
         for inode in names.values():
             if inode is not None and id(inode) not in found:
                 found[id(inode)] = inode.found(fate, rng)
         return {
-            path: None if inode is None else found[id(inode)] for path, inode in names.items() if os.path.dirname(path) in folders
+            path: None if inode is None else found[id(inode)] for path, inode in names.items() if os.path.dirname(path) in directories
         }
 
 
 def laid_out(found: dict[str, bytes | None], base: str, target: Path) -> None:
-    """Make `target` what was found of the folder `base`."""
+    """Make `target` what was found of the directory `base`."""
     target.mkdir(mode=0o700)
     for path, data in sorted(found.items()):
         place = target / os.path.relpath(path, base)
@@ -197,7 +197,7 @@ def logged(base: Path, failing: range = range(0)) -> Iterator[Log]:
 
 
 def _log_durable(log: Log, patch: pytest.MonkeyPatch) -> None:
-    original = {name: getattr(durable, name) for name in ("open_file", "put", "sync", "rename", "link", "unlink", "make_folder")}
+    original = {name: getattr(durable, name) for name in ("open_file", "put", "sync", "rename", "link", "unlink", "make_directory")}
 
     def allow(path: Path | str, code: int = errno.ENOSPC) -> None:
         if log.refuses(path):
@@ -221,8 +221,8 @@ def _log_durable(log: Log, patch: pytest.MonkeyPatch) -> None:
         path = os.readlink(f"/proc/self/fd/{fd}")
         allow(path, errno.EIO)
         original["sync"](fd)
-        folder = stat.S_ISDIR(os.fstat(fd).st_mode)
-        log.add("sync folder" if folder else "sync", path)
+        directory = stat.S_ISDIR(os.fstat(fd).st_mode)
+        log.add("sync directory" if directory else "sync", path)
 
     def rename(source: Path, target: Path) -> None:
         allow(target)
@@ -240,21 +240,21 @@ def _log_durable(log: Log, patch: pytest.MonkeyPatch) -> None:
             log.add("unlink", path)
         original["unlink"](path)
 
-    def make_folder(folder: Path, mode: int) -> None:
-        allow(folder)
-        original["make_folder"](folder, mode)
-        log.add("folder", folder)
+    def make_directory(directory: Path, mode: int) -> None:
+        allow(directory)
+        original["make_directory"](directory, mode)
+        log.add("directory", directory)
 
     for name, one in (
         ("open_file", open_file), ("put", put), ("sync", sync), ("rename", rename), ("link", link), ("unlink", unlink),
-        ("make_folder", make_folder),
+        ("make_directory", make_directory),
     ):  # fmt: skip
         patch.setattr(durable, name, one)
 
 
-def reaches_sqlite(folder: Path) -> int:
+def reaches_sqlite(directory: Path) -> int:
     """How many steps of SQLite's a small database takes: none, and the wrapper doesn't work."""
-    with logged(folder) as log, contextlib.closing(sqlite3.connect(folder / "small.db")) as db:
+    with logged(directory) as log, contextlib.closing(sqlite3.connect(directory / "small.db")) as db:
         db.execute("PRAGMA journal_mode = WAL")
         db.execute("CREATE TABLE t (x)")
         db.commit()

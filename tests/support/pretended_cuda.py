@@ -1,4 +1,4 @@
-"""A CUDA device where there is none: real tensors on the processor, of which some count as being on the device.
+"""A CUDA device where there is none: real tensors on the CPU, of which some count as being on the device.
 
 Operations that mix both fail as they would there. It shows whether code puts its tensors in the right place; nothing of what a
 GPU computes, nor how fast.
@@ -48,7 +48,7 @@ class PretendedCuda(TorchFunctionMode):
         places = {_place(one) for one in tensors if one.dim()} - {None}
         args, kwargs = tree_map_only(torch.device, lambda _: CPU, (args, kwargs or {}))
         if named == "numpy" and CUDA in places:
-            raise TypeError("can't convert a tensor on the device to numpy; copy it to the processor first")
+            raise TypeError("can't convert a tensor on the device to numpy; copy it to the CPU first")
         if len(places) > 1 and named not in CROSSES:
             raise RuntimeError(f"{named}: expected all tensors to be on the same device")
         found = function(*args, **kwargs)

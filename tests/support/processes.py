@@ -46,10 +46,10 @@ def p2pnode(*args: str | Path, cwd: Path = ROOT, **env: str) -> subprocess.Compl
     )
 
 
-def state_of(folder: Path) -> str:
+def state_of(directory: Path) -> str:
     """What a daemon says of itself: `running` once it takes part; empty when none answers."""
     try:
-        return str(ask(folder, {"do": "status"}, 1)["state"])
+        return str(ask(directory, {"do": "status"}, 1)["state"])
     except (NotRunning, TimeoutError):
         return ""
 
@@ -104,20 +104,20 @@ def alive(pid: int) -> bool:
 def called(name: str) -> list[int]:
     """The processes whose command line begins so. Ray gives a process the name of what it runs."""
     found = []
-    for folder in Path("/proc").iterdir():
+    for directory in Path("/proc").iterdir():
         with contextlib.suppress(OSError):  # it has ended
-            if folder.name.isdecimal() and (folder / "cmdline").read_bytes().startswith(name.encode()):
-                found.append(int(folder.name))
+            if directory.name.isdecimal() and (directory / "cmdline").read_bytes().startswith(name.encode()):
+                found.append(int(directory.name))
     return found
 
 
 def descendants(pid: int) -> dict[int, str]:
     """Every process below `pid` and its command line."""
     parents: dict[int, int] = {}
-    for folder in Path("/proc").iterdir():
-        if folder.name.isdigit():
+    for directory in Path("/proc").iterdir():
+        if directory.name.isdigit():
             with contextlib.suppress(OSError):
-                parents[int(folder.name)] = int((folder / "stat").read_text("ascii", "replace").rpartition(")")[2].split()[1])
+                parents[int(directory.name)] = int((directory / "stat").read_text("ascii", "replace").rpartition(")")[2].split()[1])
     found: dict[int, str] = {}
     wave = {pid}
     while wave := {child for child, parent in parents.items() if parent in wave}:

@@ -1,6 +1,6 @@
 """Scripts that train with torch, each in a fork of one process that has imported what all need.
 
-By itself a script spends 7 seconds of a processor on imports, and with a framework 15. Owns that one process, which is
+By itself a script spends 7 seconds of a CPU on imports, and with a framework 15. Owns that one process, which is
 multiprocessing's fork server and ends with the tests'. A script runs as it stands, as `__main__`, with arguments and an
 environment of its own.
 """

@@ -37,7 +37,7 @@ _DELETE = c.CFUNCTYPE(c.c_int, c.c_void_p, c.c_char_p, c.c_int)
 _WRITE = c.CFUNCTYPE(c.c_int, c.c_void_p, c.c_void_p, c.c_int, c.c_int64)
 _TRUNCATE = c.CFUNCTYPE(c.c_int, c.c_void_p, c.c_int64)
 _SYNC = c.CFUNCTYPE(c.c_int, c.c_void_p, c.c_int)
-_OPEN_SYNCS_FOLDER = 0x00000800 | 0x00004000 | 0x00080000  # main journal, super journal, log: see unixOpen
+_OPEN_SYNCS_DIRECTORY = 0x00000800 | 0x00004000 | 0x00080000  # main journal, super journal, log: see unixOpen
 
 
 class _Methods(c.Structure):
@@ -99,7 +99,7 @@ class _Wrapper:
         self._open = _OPEN(vfs.contents.open)
         self._delete = _DELETE(vfs.contents.delete)
         self._paths: dict[int, str] = {}
-        self._fresh: set[str] = set()  # whose folder SQLite syncs at the first sync
+        self._fresh: set[str] = set()  # whose directory SQLite syncs at the first sync
         self._copies: dict[int, _Methods] = {}
         self._alive: list[Any] = []
         self.open = _OPEN(self._on_open)
@@ -121,7 +121,7 @@ class _Wrapper:
         if code == _OK and path:
             if fresh:
                 self._note("create", path)
-                if flags & _OPEN_SYNCS_FOLDER:
+                if flags & _OPEN_SYNCS_DIRECTORY:
                     self._fresh.add(path)
             self._paths[file] = path
             one = c.cast(file, c.POINTER(_File)).contents
@@ -161,7 +161,7 @@ class _Wrapper:
                 self._note("sync", self._paths[file])
                 if self._paths[file] in self._fresh:
                     self._fresh.discard(self._paths[file])
-                    self._note("sync folder", os.path.dirname(self._paths[file]))
+                    self._note("sync directory", os.path.dirname(self._paths[file]))
             return code
 
         ours = _WRITE(on_write), _TRUNCATE(on_truncate), _SYNC(on_sync)
@@ -170,15 +170,15 @@ class _Wrapper:
         self._copies[key] = copy
         return copy
 
-    def _on_delete(self, vfs: int, name: bytes, sync_folder: int) -> int:
+    def _on_delete(self, vfs: int, name: bytes, sync_directory: int) -> int:
         path = name.decode()
         there = os.path.exists(path)
         if there and self._log.refuses(path):
             return _NO_DELETE
-        code = int(self._delete(vfs, name, sync_folder))
+        code = int(self._delete(vfs, name, sync_directory))
         if code == _OK and there:
             self._fresh.discard(path)
             self._note("unlink", path)
-            if sync_folder:
-                self._note("sync folder", os.path.dirname(path))
+            if sync_directory:
+                self._note("sync directory", os.path.dirname(path))
         return code

@@ -1,4 +1,4 @@
-"""The life of a data folder, from its first day on, and what must be true of it whenever it is opened again.
+"""The life of a data directory, from its first day on, and what must be true of it whenever it is opened again.
 
 Owns the story that crash points and flipped bits are tried on: checkpoints with what belongs to them, the ledger, peers, bans,
 keys, a clean stop, another start. What the store has confirmed is told through `ack`.
@@ -64,7 +64,7 @@ def checkpoint(store: Store, carried: Iterable[bytes], ack: Ack) -> None:
         kept.append(Carried(sign_offer(OTHER, b"scope", offer, pull=False), 1.0))
         place = store.checkpoints.outbox / tree.digest.hex()
         if not place.exists():
-            blob = store.folder / f"blob-{tree.digest.hex()[:8]}"
+            blob = store.directory / f"blob-{tree.digest.hex()[:8]}"
             put_file(blob, data)
             durable.link(blob, place)
             store.checkpoints.keep([tree.digest])
@@ -88,7 +88,7 @@ def record_of(kind: RecordKind, record: SignedRecord) -> Change:
 
 
 def admission(us: Identity, ring: keyring.Keyring, member: PeerId) -> Change:
-    """The founder has let `member` in."""
+    """The creator has let `member` in."""
     one = ring.invite(us, (), int(time.time()) + 3600)
     said = Admission(member, one.invite, us.peer, int(time.time()), sign_ticket(one.seed, ring.swarm_id, member, us.peer))
     return record_of(RecordKind.ADMISSION, sign_record(us, RecordKind.ADMISSION, ring.swarm_id, said))
@@ -102,15 +102,15 @@ def plainly(work: Callable[[], Any]) -> Any:
 Insist = Callable[[Callable[[], Any]], Any]
 
 
-def first_day(folder: Path, ack: Ack, insist: Insist = plainly) -> None:
+def first_day(directory: Path, ack: Ack, insist: Insist = plainly) -> None:
     """From nothing to a clean stop."""
-    store: Store = insist(lambda: Store(folder))
-    store._db.execute("PRAGMA wal_autocheckpoint = 6")  # so that a short life sees the log flow back, and begin anew
+    store: Store = insist(lambda: Store(directory))
+    store._db.execute("PRAGMA wal_autocheckpoint = 6")  # so that a short life sees the log flow back, and begin again
     us = Identity(store.seed)
     me = us.peer
     ack("seed", store.seed)
     ring = keyring.found(us, "garden")
-    insist(lambda: keyring.save(folder, ring))
+    insist(lambda: keyring.save(directory, ring))
     ack("keys", ring.keys)
     insist(lambda: store.ledger.load(SCOPE))
     insist(lambda: log_runs(store.ledger, (run_of(me, 0, 20), run_of(OTHER.peer, 0, 256)), ack))
@@ -132,15 +132,15 @@ def first_day(folder: Path, ack: Ack, insist: Insist = plainly) -> None:
     store.close()
 
 
-def second_day(folder: Path, ack: Ack, insist: Insist = plainly) -> Store:
+def second_day(directory: Path, ack: Ack, insist: Insist = plainly) -> Store:
     """Another start, and no clean stop: the process dies in the midst of it. The store is open."""
-    store: Store = insist(lambda: Store(folder))
+    store: Store = insist(lambda: Store(directory))
     insist(lambda: store.ledger.load(SCOPE))
     insist(lambda: checkpoint(store, [], ack))
-    ring = keyring.load(folder)
+    ring = keyring.load(directory)
     assert ring is not None
     more = ring.plus([ring.new_key()])
-    insist(lambda: keyring.save(folder, more))
+    insist(lambda: keyring.save(directory, more))
     ack("keys", more.keys)
     insist(lambda: log_runs(store.ledger, (run_of(Identity(store.seed).peer, 256, 10),), ack))
     return store
@@ -162,10 +162,10 @@ class Told:
         else:
             self.last[what] = told
 
-    def faults(self, folder: Path) -> list[str]:
-        """What isn't as it must be, in a folder that is opened after a mishap. [] is what is wanted."""
+    def faults(self, directory: Path) -> list[str]:
+        """What isn't as it must be, in a directory that is opened after a mishap. [] is what is wanted."""
         try:
-            store = Store(folder)
+            store = Store(directory)
         except ConfigError as error:
             return [f"it can't be opened: {error}"]
         try:
@@ -177,7 +177,7 @@ class Told:
         last = self.last
         if "seed" in last and store.seed != last["seed"]:
             yield "another identity"
-        ring = keyring.load(store.folder)
+        ring = keyring.load(store.directory)
         if "banned" in last and (ring is None or BANNED not in roster_of(store, ring).banned):
             yield "a ban is forgotten"
         if "keys" in last and (ring is None or not set(last["keys"]) <= set(ring.keys)):
@@ -200,7 +200,7 @@ class Told:
         number, carried = self.last.get("checkpoint", (0, []))
         if (newest.number if newest else 0) < number:
             yield f"checkpoint {number} is lost; the newest is {newest.number if newest else None}"
-        blobs = Blobs(store.folder / "blobs", 1 << 30)
+        blobs = Blobs(store.directory / "blobs", 1 << 30)
         memory = verified(store, blobs, recover(store, blobs, LAPTOP))
         here = [one.signed.offer.digest for one in memory.carried]
         if newest and newest.number == number and here != carried:

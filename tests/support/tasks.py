@@ -1,4 +1,4 @@
-"""A task that is learnt in milliseconds: on which side of a line a point is. For tests of everything around the learning."""
+"""A task that is learned in milliseconds: on which side of a line a point is. For tests of everything around the learning."""
 
 from __future__ import annotations
 

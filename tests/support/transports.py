@@ -98,7 +98,7 @@ class World(ABC):
         return node
 
     async def pair(self, limits: TransportLimits | None = None, other: TransportLimits | None = None) -> tuple[Node, Node]:
-        """Two nodes with a link, dialled by the first."""
+        """Two nodes with a link, dialed by the first."""
         one = await self.node(1, limits)
         two = await self.node(2, other or limits)
         await self.link(one, two)

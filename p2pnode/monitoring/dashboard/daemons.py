@@ -1,6 +1,6 @@
 """Reads running nodes for the page: their status over the control sockets, and their histories.
 
-Owns the choice of data folders, and the requests that the page may make to a node. Works through the control socket alone, as
+Owns the choice of data directories, and the requests that the page may make to a node. Works through the control socket alone, as
 `p2pnode status` does: a user who may not open the socket sees nothing here. A node that doesn't answer keeps its last picture for
 a while.
 """
@@ -20,7 +20,7 @@ from p2pnode.monitoring.client import ask_async
 from p2pnode.monitoring.dashboard.server import Document, Feed, known
 from p2pnode.monitoring.doctor.finding import Level
 from p2pnode.monitoring.doctor.running import Status, check_running
-from p2pnode.monitoring.history import Reader, Row, folders_with, moved
+from p2pnode.monitoring.history import Reader, Row, directories_with, moved
 from p2pnode.storage.directory import KEY_FILE, SOCKET_FILE
 
 # --- scene -------------------------------------------------------------------------------------------------------------
@@ -44,15 +44,15 @@ BITS = 8  # hex digits of a digest: enough to tell two apart
 
 # shown for each node, by the key of its status
 FIGURES = (
-    *("state", "swarm", "task", "age", "steps", "merges", "merges_refused", "peers", "bytes_sent", "bytes_received", "protocol"),
+    *("state", "swarm", "task", "age", "steps", "merges", "merges_refused", "peers", "bytes_sent", "bytes_received", "mode"),
     *("train_loss", "test_loss", "metric", "samples_per_second", "budget", "rates", "ledger_entries"),
 )
 
 
 def scene(said: Mapping[Path, Status | None]) -> dict[str, Any]:
-    """Return the picture of the nodes in these data folders, and of all members that they know.
+    """Return the picture of the nodes in these data directories, and of all members that they know.
 
-    `said`: the status of each node. A stopped node's status has the state `STOPPED`; it is None if the folder has no history.
+    `said`: the status of each node. A stopped node's status has the state `STOPPED`; it is None if the directory has no history.
     """
     statuses = [status for status in said.values() if status and status.get("peer_id")]
     nodes: Nodes = {status["peer_id"]: _own(status) for status in statuses}
@@ -130,10 +130,10 @@ def _pair(*ends: str) -> tuple[str, ...]:
 def findings(said: Mapping[Path, Status | None]) -> list[dict[str, str]]:
     """Return what `p2pnode doctor` warns of in these statuses: failures first, a few for each node."""
     found = []
-    for folder, status in said.items():
+    for directory, status in said.items():
         if status is None or status.get("state") == STOPPED:
-            text = "no node runs in this folder" + ("; its history is shown" if status else "")
-            found.append({"level": Level.FAIL, "node": folder.name, "text": text, "next": f"start it: {command('run', folder)}"})
+            text = "no node runs in this directory" + ("; its history is shown" if status else "")
+            found.append({"level": Level.FAIL, "node": directory.name, "text": text, "next": f"start it: {command('run', directory)}"})
         elif "peers" in status:
             wrong = (one for one in check_running(status) if one.level in (Level.FAIL, Level.WARN))
             for one in sorted(wrong, key=lambda one: (one.level is not Level.FAIL, one.id != "members"))[:FINDINGS_MAX]:
@@ -142,20 +142,20 @@ def findings(said: Mapping[Path, Status | None]) -> list[dict[str, str]]:
 
 
 ANSWER_S_MAX = 2.0  # for a status: a node that is busy for longer is asked again at the next look
-FOLDERS_MAX = 256  # nodes of one machine
+DIRECTORIES_MAX = 256  # nodes of one machine
 EVENTS_MAX = 50  # merges sent to a new page; the curves have all tests
 SHOWN = ("time", "event", "id", "age", "steps", "metrics", "alone", "train_loss", "test_loss", "from", "reason")
 SILENT_MAX = 5  # looks without an answer, after which the node counts as gone
 
 
 class Daemons:
-    """Source of the picture of running nodes, given by their data folders (a `Source`)."""
+    """Source of the picture of running nodes, given by their data directories (a `Source`)."""
 
-    def __init__(self, folders: Sequence[Path]) -> None:
+    def __init__(self, directories: Sequence[Path]) -> None:
         self.feed = Feed({"kind": "nodes"})
-        self._histories = {folder: Reader(folder) for folder in folders}
+        self._histories = {directory: Reader(directory) for directory in directories}
         self._statuses: dict[Path, Status | None] = {}
-        self._silent = dict.fromkeys(folders, 0)
+        self._silent = dict.fromkeys(directories, 0)
         self._before: dict[Path, Status] = {}  # the last status in each node's history, for when the node doesn't run
         self._first = True
 
@@ -166,24 +166,24 @@ class Daemons:
         self.feed.add(rows)
         self.feed.show({"time": round(time.time(), 1), **scene(self._statuses)})
 
-    async def _ask(self, folder: Path) -> None:
+    async def _ask(self, directory: Path) -> None:
         try:
-            self._statuses[folder] = await ask_async(folder, {"do": "status"}, ANSWER_S_MAX)
-            self._silent[folder] = 0
+            self._statuses[directory] = await ask_async(directory, {"do": "status"}, ANSWER_S_MAX)
+            self._silent[directory] = 0
         except NotRunning:
-            self._statuses[folder] = self._before.get(folder)
+            self._statuses[directory] = self._before.get(directory)
         except (ControlError, TimeoutError):
-            self._silent[folder] += 1
-            if self._silent[folder] > SILENT_MAX:
-                self._statuses[folder] = self._before.get(folder)
+            self._silent[directory] += 1
+            if self._silent[directory] > SILENT_MAX:
+                self._statuses[directory] = self._before.get(directory)
 
     def _new_rows(self) -> list[Row]:
         """Return the new rows of all histories, sorted by time; at first all tests, and the last of the other events."""
         found: list[Row] = []
-        for folder, history in self._histories.items():
+        for directory, history in self._histories.items():
             rows = history.new()
             if tests := [row for row in rows if row["event"] == "test"]:
-                self._before[folder] = _last_status(tests[-1])
+                self._before[directory] = _last_status(tests[-1])
             found += tests + [row for row in rows if row["event"] != "test"][-EVENTS_MAX:] if self._first else rows
         self._first = False
         found.sort(key=lambda row: row["time"])
@@ -191,17 +191,17 @@ class Daemons:
 
     async def act(self, request: Document) -> dict[str, Any]:
         """Send a request to one node; pause and resume go to all nodes where none is named. Raises ConfigError."""
-        folders = [
-            folder
-            for folder, status in self._statuses.items()
+        directories = [
+            directory
+            for directory, status in self._statuses.items()
             if status and status.get("state") != STOPPED and request.get("node") in (None, status.get("peer_id"))
         ]
-        if not folders:
+        if not directories:
             raise ConfigError("that node doesn't run on this machine")
         if request["do"] == "invite":
-            del folders[1:]
+            del directories[1:]
         try:
-            answers = [await ask_async(folder, {"do": request["do"]}, ANSWER_S_MAX) for folder in folders]
+            answers = [await ask_async(directory, {"do": request["do"]}, ANSWER_S_MAX) for directory in directories]
         except (ControlError, NotRunning) as error:
             raise ConfigError(str(error)) from None
         return answers[0]
@@ -219,7 +219,7 @@ def _last_status(row: Row) -> Status:
     }
 
 
-def find_folders(given: Iterable[Path]) -> list[Path]:
-    """Return the data folders among `given` and inside them, such as the nodes of `p2pnode demo --keep`. Raises ConfigError."""
-    refusal = "is no data folder of a node, nor has any; name one that `p2pnode run` or `init` has made"
-    return list(dict.fromkeys(folders_with((KEY_FILE, SOCKET_FILE), given, refusal)))[:FOLDERS_MAX]
+def find_directories(given: Iterable[Path]) -> list[Path]:
+    """Return the data directories among `given` and inside them, such as the nodes of `p2pnode demo --keep`. Raises ConfigError."""
+    refusal = "is no data directory of a node, nor has any; name one that `p2pnode run` or `init` has made"
+    return list(dict.fromkeys(directories_with((KEY_FILE, SOCKET_FILE), given, refusal)))[:DIRECTORIES_MAX]

@@ -211,9 +211,9 @@ def refusal(path: str, headers: Mapping[str, str], host: str, token: str) -> str
 
 def files() -> dict[str, tuple[str, bytes]]:
     """Return the page's files: type and content by path."""
-    folder = resources.files("p2pnode.monitoring.dashboard").joinpath("page")
+    directory = resources.files("p2pnode.monitoring.dashboard").joinpath("page")
     found = {
-        f"/{one.name}": (kind, one.read_bytes()) for one in folder.iterdir() if (kind := TYPES.get(one.name.rpartition(".")[2]))
+        f"/{one.name}": (kind, one.read_bytes()) for one in directory.iterdir() if (kind := TYPES.get(one.name.rpartition(".")[2]))
     }
     return {**found, "/": found["/index.html"]}
 
@@ -301,7 +301,7 @@ class Dashboard:
         """Stream the news to one page until it disconnects."""
         if len(self._readers) >= READERS_MAX:
             return _sentence(503, f"{READERS_MAX} pages are open already; close one")
-        self._readers.add(request.protocol)
+        self._readers.add(request.mode)
         if self._looking is None or self._looking.done():
             self._looking = asyncio.create_task(self._look_while_watched())
         response = web.StreamResponse(headers={**HEADERS, "Content-Type": "text/event-stream"})
@@ -310,7 +310,7 @@ class Dashboard:
             with suppress(TimeoutError, ConnectionError):
                 await self._tell(response)
         finally:
-            self._readers.discard(request.protocol)
+            self._readers.discard(request.mode)
         return response
 
     async def _tell(self, response: web.StreamResponse) -> None:

@@ -30,7 +30,7 @@ from p2pnode.network.dial_trace import ADDRESSES_MAX, PROBE_S_MAX, DialTrace, St
 from p2pnode.network.transport import Gate, OpenGate
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.identity import KEY_BYTES, Identity, PeerId, peer_from_text, peer_text
-from p2pnode.storage.checkpoints import FOLDER, noted_in
+from p2pnode.storage.checkpoints import DIRECTORY, noted_in
 from p2pnode.storage.directory import KEY_FILE, holder_of, seed_in
 
 STATUS_S_MAX = 10.0  # a daemon under load answers in a second or two
@@ -46,28 +46,28 @@ log = logging.getLogger(__name__)
 class Case:
     """Node under examination. `status`: of the running daemon, or None; `given`: a person's addresses and invitations."""
 
-    folder: Path
+    directory: Path
     config: Config
     given: Sequence[str]
     findings: list[Finding]
     status: running.Status | None = None
-    mute: bool = False  # a daemon has locked the folder, and doesn't answer
+    mute: bool = False  # a daemon has locked the directory, and doesn't answer
     echoed: bool = False  # full-sized packets have come back from a peer
     keyring: Keyring | None = None
 
 
-async def examine(folder: Path, config: Config | ConfigError, given: Sequence[str] = ()) -> list[Finding]:
-    """Return all findings about the node of `folder`. `config`: its config, or the error in it."""
+async def examine(directory: Path, config: Config | ConfigError, given: Sequence[str] = ()) -> list[Finding]:
+    """Return all findings about the node of `directory`. `config`: its config, or the error in it."""
     findings = [ok("config", "the configuration can be read")]
     if isinstance(config, ConfigError):
-        findings = [fail("config", str(config), "mend the file; the checks below go by the defaults")]
-        config = Config(data_dir=folder)
+        findings = [fail("config", str(config), "fix the file; the checks below go by the defaults")]
+        config = Config(data_dir=directory)
     if len(given) > ADDRESSES_MAX:
         text = f"only the first {ADDRESSES_MAX} of {len(given)} addresses are looked at"
         findings.append(warn("doctor", text, "run `p2pnode doctor` again with the other addresses"))
     try:
         async with asyncio.timeout(EXAMINATION_S_MAX):
-            await _examine(Case(folder, config, given[:ADDRESSES_MAX], findings))
+            await _examine(Case(directory, config, given[:ADDRESSES_MAX], findings))
     except TimeoutError:
         text = f"the examination was broken off after {EXAMINATION_S_MAX:.0f} s"
         findings.append(fail("doctor", text, "this machine is overloaded; try again"))
@@ -75,24 +75,24 @@ async def examine(folder: Path, config: Config | ConfigError, given: Sequence[st
 
 
 async def _examine(case: Case) -> None:
-    folder = case.folder
+    directory = case.directory
     config = case.config
     findings = case.findings
-    findings += await _run("folder", machine.check_folder(folder))
-    findings += await _run("disk", machine.check_disk(folder))
-    findings += await _run("clock", machine.check_clock(folder, time.time()))
+    findings += await _run("directory", machine.check_directory(directory))
+    findings += await _run("disk", machine.check_disk(directory))
+    findings += await _run("clock", machine.check_clock(directory, time.time()))
     findings.append(await _ask_daemon(case))
     status = case.status or {}
     findings += await _run("descriptors", machine.check_descriptors(status.get("pid")))
     try:
-        case.keyring = keyring.load(folder)
+        case.keyring = keyring.load(directory)
     except (ConfigError, OSError) as error:
-        if isinstance(error, ConfigError) and "others can read" not in str(error):  # the check of the folder reports the rest
+        if isinstance(error, ConfigError) and "others can read" not in str(error):  # the check of the directory reports the rest
             findings.append(fail("keys", str(error), "a member's invitation brings this node back in"))
     targets, about = read_targets(case.given or config.join, case.keyring)
     findings += about
     if not (case.given or targets.addresses or status):
-        targets = Targets(remembered(folder))
+        targets = Targets(remembered(directory))
     if config.open or status.get("access") == "open":
         text = "the swarm is open: every node that finds this one may join"
         findings.append(warn("swarm", text, "run without --open, and send invitations"))
@@ -145,17 +145,17 @@ async def _run(id: str, check: Awaitable[list[Finding]] | Iterator[Finding], sec
 
 
 async def _ask_daemon(case: Case) -> Finding:
-    holder = holder_of(case.folder)
+    holder = holder_of(case.directory)
     case.mute = bool(holder)
     try:
-        case.status = await ask_async(case.folder, {"do": "status"}, STATUS_S_MAX)
+        case.status = await ask_async(case.directory, {"do": "status"}, STATUS_S_MAX)
     except NotRunning:
         if not holder:
-            return ok("daemon", "no daemon runs on this folder; looking without one")
+            return ok("daemon", "no daemon runs on this directory; looking without one")
         advice = f"it is starting, hangs, or has lost its control socket: wait a minute, then end it with `kill {holder}`"
-        return fail("daemon", f"process {holder} holds {case.folder}, but answers no questions", advice)
+        return fail("daemon", f"process {holder} holds {case.directory}, but answers no questions", advice)
     except TimeoutError:
-        text = f"the daemon on this folder (process {holder}) doesn't answer within {STATUS_S_MAX:.0f} s"
+        text = f"the daemon on this directory (process {holder}) doesn't answer within {STATUS_S_MAX:.0f} s"
         return fail("daemon", text, "look at its log; if it goes on, kill it and start it again")
     except (ControlError, ConfigError) as error:
         return fail("daemon", f"the daemon can't say how it is: {error}", "look at its log")
@@ -169,8 +169,8 @@ async def _ask_daemon(case: Case) -> Finding:
 async def _walk(case: Case, targets: Targets) -> list[Finding]:
     if not targets.addresses and (case.given or not case.status):
         return []
-    if case.mute:  # its peers would take the probe for that daemon dialling again
-        return [unknown("peer", "no peer was dialled, because the daemon of this folder doesn't answer")]
+    if case.mute:  # its peers would take the probe for that daemon dialing again
+        return [unknown("peer", "no peer was dialed, because the daemon of this directory doesn't answer")]
     traces, swarm = await _traces(case, targets)
     case.echoed = any(Step.ECHO in trace.passed for trace in traces)
     return [finding for trace in traces for finding in (peers.of_peer(trace, swarm), *peers.of_clocks(trace, time.time()))]
@@ -187,13 +187,13 @@ async def _traces(case: Case, targets: Targets) -> tuple[list[DialTrace], str]:
     """Return the trace to each target, and our swarm's name. Without targets, a running daemon probes those that it knows."""
     addresses = targets.addresses[:ADDRESSES_MAX]
     if case.status:
-        answer = await ask_async(case.folder, {"do": "probe", "addresses": addresses}, WALK_S_MAX)
+        answer = await ask_async(case.directory, {"do": "probe", "addresses": addresses}, WALK_S_MAX)
         return list(map(DialTrace.read, answer["traces"])), str(case.status.get("swarm"))
     from p2pnode.network.libp2p.probe import ProbeIdentity, probe  # heavy: only when there is a peer to probe
     from p2pnode.protocols.api.settings import swarm_digest
 
-    seed, gate, swarm = credentials(case.folder, case.config, case.keyring, targets)
-    saved = noted_in(case.folder / FOLDER, [])
+    seed, gate, swarm = credentials(case.directory, case.config, case.keyring, targets)
+    saved = noted_in(case.directory / DIRECTORY, [])
     schema = bytes.fromhex(saved[0].schema) if saved else None  # of the model that this node saved last
     identity = ProbeIdentity(seed, swarm_digest(swarm), schema, gate, bounds=case.config.bounds)
     return await probe(identity, addresses), swarm
@@ -240,9 +240,9 @@ def read_targets(texts: Sequence[str], ring: Keyring | None) -> tuple[Targets, l
 def _check(invitation: Invitation, ring: Keyring | None) -> Finding:
     name = f"the invitation to swarm '{invitation.swarm}'"
     now = time.time()
-    if ring and ring.swarm_id != invitation.swarm_id and not ring.founded:
+    if ring and ring.swarm_id != invitation.swarm_id and not ring.created:
         text = f"{name} is to another swarm than the one this node belongs to, '{ring.swarm}'"
-        return fail("invitation", text, "one data folder belongs to one swarm: use another --data-dir for this one")
+        return fail("invitation", text, "one data directory belongs to one swarm: use another --data-dir for this one")
     if ring and ring.swarm_id == invitation.swarm_id and ring.keys:
         return ok("invitation", f"{name} isn't needed: this node is a member already")
     try:
@@ -257,7 +257,7 @@ def _check(invitation: Invitation, ring: Keyring | None) -> Finding:
 
 
 # --- stopped nodes --------------------------------------------------------------------------------------------------------
-# Reads what a stopped node left in its folder: its key and its last peers.
+# Reads what a stopped node left in its directory: its key and its last peers.
 #
 # Owns this reading, so that the doctor can dial peers as this node would. Changes nothing, not even a database's journal: the
 # files are opened read-only.
@@ -266,9 +266,9 @@ def _check(invitation: Invitation, ring: Keyring | None) -> Finding:
 REMEMBERED_MAX = 4  # peers of earlier runs that are probed when no address was given
 
 
-def remembered(folder: Path) -> tuple[str, ...]:
+def remembered(directory: Path) -> tuple[str, ...]:
     """Return an address of each of the peers that this node reached last."""
-    path = folder / "state.db"
+    path = directory / "state.db"
     found = []
     try:
         with contextlib.closing(sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro&immutable=1", uri=True)) as db:
@@ -282,10 +282,10 @@ def remembered(folder: Path) -> tuple[str, ...]:
     return tuple(found)
 
 
-def credentials(folder: Path, config: Config, ring: Keyring | None, targets: Targets) -> tuple[bytes, Gate, str]:
-    """Return key, gate and swarm name to dial with when no daemon runs. Uses a temporary key if the folder has none."""
+def credentials(directory: Path, config: Config, ring: Keyring | None, targets: Targets) -> tuple[bytes, Gate, str]:
+    """Return key, gate and swarm name to dial with when no daemon runs. Uses a temporary key if the directory has none."""
     try:
-        seed = seed_in((folder / KEY_FILE).read_bytes())
+        seed = seed_in((directory / KEY_FILE).read_bytes())
     except (OSError, ValueError):
         seed = secrets.token_bytes(KEY_BYTES)
     invitation = targets.invitation

@@ -1,4 +1,4 @@
-"""Checks of this machine: folder and keys, disk, open files, clock.
+"""Checks of this machine: directory and keys, disk, open files, clock.
 
 Owns those checks. Reads modes and numbers only, never a key's content beyond its length.
 """
@@ -29,49 +29,49 @@ from p2pnode.network.access.keyring import RENDEZVOUS_BYTES
 from p2pnode.network.dial_trace import parse_dial_target
 from p2pnode.network.transport import TransportLimits, explain_bind_error, files_needed
 from p2pnode.protocols.wire.identity import KEY_BYTES, PeerId
-from p2pnode.storage.directory import FOLDER_MODE, KEY_FILE, LOOPS, NO_MODES, seed_in
+from p2pnode.storage.directory import DIRECTORY_MODE, KEY_FILE, LOOPS, NO_MODES, seed_in
 from p2pnode.storage.durable import FILE_MODE
 
 DISK_BYTES_FAIL = 64 << 20  # with less room, the state or a model of some size can't be written
 DISK_BYTES_WARN = 1 << 30  # peers' models wait here, four times the largest one at most
 RELEASED = 1_767_225_600.0  # 2026-01-01, the year in which this program was written: an earlier clock is wrong
-LOOPS_MAX = 5  # folders of training loops that are named
+LOOPS_MAX = 5  # directories of training loops that are named
 FUTURE_S = 3600.0  # a file of ours with a later time shows that the clock was set back
 
 _OTHERS = stat.S_IRWXG | stat.S_IRWXO
 _SECRETS = (KEY_FILE, "swarm.key")  # proves our identity; admits others
 
 
-def check_folder(folder: Path) -> Iterator[Finding]:
-    """Check that the data folder exists, is ours, and is closed to others; the same for its keys."""
-    about = str(folder)
+def check_directory(directory: Path) -> Iterator[Finding]:
+    """Check that the data directory exists, is ours, and is closed to others; the same for its keys."""
+    about = str(directory)
     other = "choose another with --data-dir"
     try:
-        found = folder.stat()
+        found = directory.stat()
     except FileNotFoundError:
-        yield ok("folder", f"{folder} is not there yet; {command('run', folder)} makes it", about=about)
+        yield ok("directory", f"{directory} is not there yet; {command('run', directory)} makes it", about=about)
         return
     except OSError as error:
-        yield fail("folder", f"{folder} can't be read ({error.strerror})", other, about)
+        yield fail("directory", f"{directory} can't be read ({error.strerror})", other, about)
         return
     if not stat.S_ISDIR(found.st_mode):
-        yield fail("folder", f"{folder} is no folder", other, about)
-    elif os.geteuid() not in (0, found.st_uid):  # root may examine the folder of a service
-        yield fail("folder", f"{folder} belongs to another user", f"run as that user, or `chown -R $USER {folder}`", about)
+        yield fail("directory", f"{directory} is no directory", other, about)
+    elif os.geteuid() not in (0, found.st_uid):  # root may examine the directory of a service
+        yield fail("directory", f"{directory} belongs to another user", f"run as that user, or `chown -R $USER {directory}`", about)
     elif found.st_mode & _OTHERS:
-        text = f"other users can {_rights(found.st_mode)} the data folder {folder}"
-        yield fail("folder", text, f"run `chmod {FOLDER_MODE:o} {folder}` or choose another --data-dir ({NO_MODES})", about)
-    elif os.statvfs(folder).f_flag & os.ST_RDONLY:
-        text = f"the disk of {folder} can only be read"
-        yield fail("folder", text, "mount it for writing, or choose another --data-dir", about)
-    elif not os.access(folder, os.W_OK | os.X_OK):
-        yield fail("folder", f"{folder} can't be written", f"run `chmod {FOLDER_MODE:o} {folder}`", about)
+        text = f"other users can {_rights(found.st_mode)} the data directory {directory}"
+        yield fail("directory", text, f"run `chmod {DIRECTORY_MODE:o} {directory}` or choose another --data-dir ({NO_MODES})", about)
+    elif os.statvfs(directory).f_flag & os.ST_RDONLY:
+        text = f"the disk of {directory} can only be read"
+        yield fail("directory", text, "mount it for writing, or choose another --data-dir", about)
+    elif not os.access(directory, os.W_OK | os.X_OK):
+        yield fail("directory", f"{directory} can't be written", f"run `chmod {DIRECTORY_MODE:o} {directory}`", about)
     else:
-        yield ok("folder", f"the data folder {folder} is closed to others", about=about)
-    for loop in sorted(folder.glob(f"{LOOPS}/*/{KEY_FILE}"))[:LOOPS_MAX]:
+        yield ok("directory", f"the data directory {directory} is closed to others", about=about)
+    for loop in sorted(directory.glob(f"{LOOPS}/*/{KEY_FILE}"))[:LOOPS_MAX]:
         yield unknown("loop", f"a training loop has a node of its own in {loop.parent}", command("doctor", loop.parent))
     for name in _SECRETS:
-        yield from _check_secret(folder / name)
+        yield from _check_secret(directory / name)
 
 
 def _rights(mode: int) -> str:
@@ -103,18 +103,18 @@ def _check_secret(path: Path) -> Iterator[Finding]:
         yield fail("key", f"{path} {error}", "restore it from a copy, or remove it to get a new identity", about)
 
 
-def check_disk(folder: Path) -> Iterator[Finding]:
+def check_disk(directory: Path) -> Iterator[Finding]:
     """Check that there is room for a model and the state."""
-    about = str(folder)
-    there = next(filter(Path.exists, (folder, *folder.parents)), "/")
+    about = str(directory)
+    there = next(filter(Path.exists, (directory, *directory.parents)), "/")
     try:
         free = shutil.disk_usage(there).free
     except OSError as error:
-        yield unknown("disk", f"the system doesn't tell how much room {folder} has ({error.strerror})")
+        yield unknown("disk", f"the system doesn't tell how much room {directory} has ({error.strerror})")
         return
-    text = f"{free / 1e9:.1f} GB are free for {folder}"
+    text = f"{free / 1e9:.1f} GB are free for {directory}"
     if free < DISK_BYTES_FAIL:
-        yield fail("disk", f"only {free / 1e6:.0f} MB are free for {folder}", "make room, or choose another --data-dir", about)
+        yield fail("disk", f"only {free / 1e6:.0f} MB are free for {directory}", "make room, or choose another --data-dir", about)
     elif free < DISK_BYTES_WARN:
         yield warn("disk", f"only {text}", "make room: models of peers wait here until they are merged", about)
     else:
@@ -144,7 +144,7 @@ def check_descriptors(pid: int | None) -> Iterator[Finding]:
         yield ok("descriptors", f"the limit on open files is {have}; {need} are needed at most")
 
 
-def check_clock(folder: Path, now: float) -> Iterator[Finding]:
+def check_clock(directory: Path, now: float) -> Iterator[Finding]:
     """Check the clock: it must not be before this program's first year, nor before our own files. `now`: Unix seconds."""
     says = date(now)
     advice = "set it, or turn on time synchronisation (`timedatectl set-ntp true`); invitations expire by the clock"
@@ -152,7 +152,7 @@ def check_clock(folder: Path, now: float) -> Iterator[Finding]:
         yield fail("clock", f"the clock of this machine says {says}, which is in the past", advice)
         return
     with contextlib.suppress(OSError):
-        if any(one.stat().st_mtime > now + FUTURE_S for one in folder.iterdir()):
+        if any(one.stat().st_mtime > now + FUTURE_S for one in directory.iterdir()):
             yield warn("clock", f"the clock says {says}, but files of this node are from later: it was set back", advice)
             return
     yield ok("clock", f"the clock says {says}")
@@ -187,7 +187,7 @@ def _ips(addresses: Iterable[str]) -> list[str]:
 async def check_listen(config: Config, status: Status | None, *, mute: bool = False) -> list[Finding]:
     """Check that each listen address can be bound, or that our daemon answers there. `mute`: it runs, and gives no status."""
     if mute:
-        return [unknown("listen", "the daemon that holds this folder doesn't say where it listens")]
+        return [unknown("listen", "the daemon that holds this directory doesn't say where it listens")]
     if status:
         told = {address: where for address in status.get("addresses", ()) if (where := where_of(address))}
         found = [await _answers(address, where) for address, where in told.items() if _is_ours(where[0])]
@@ -199,7 +199,7 @@ async def check_listen(config: Config, status: Status | None, *, mute: bool = Fa
 
 
 def _is_ours(ip: str) -> bool:
-    """Tell whether this machine has the IP address. Announced addresses may belong to a router or a relay."""
+    """Return True if this machine has the IP address. Announced addresses may belong to a router or a relay."""
     try:
         with socket.socket(_family(ip), socket.SOCK_DGRAM) as one:
             one.bind((ip, 0))
@@ -213,7 +213,7 @@ def _family(ip: str) -> socket.AddressFamily:
 
 
 def is_own_network_address(address: str) -> bool:
-    """Tell whether a multiaddr has an IP address of this machine other than loopback."""
+    """Return True if a multiaddr has an IP address of this machine other than loopback."""
     return any(not is_loopback(ip) and _is_ours(ip) for ip in _ips([address]))
 
 

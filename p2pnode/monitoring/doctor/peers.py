@@ -20,7 +20,7 @@ SHORT = 8  # last characters of a peer id, which `p2pnode status` shows as a nam
 def of_peer(trace: DialTrace, swarm: str) -> Finding:
     """Return the finding about a member's address."""
     packets = "; full-sized packets come back" if Step.ECHO in trace.passed else ""
-    if trace.connected and trace.fault != Fault.LARGE_PACKETS:  # it may have dialled us, from behind a router
+    if trace.connected and trace.fault != Fault.LARGE_PACKETS:  # it may have dialed us, from behind a router
         return ok("peer", f"our daemon is connected to {_short(trace)} ({trace.address}){packets}", about=trace.address)
     if trace.ok:
         schema = "same schema" if trace.schema_compared else "schema not compared: this node has no saved model yet"
@@ -64,7 +64,7 @@ _LOG = "try again; then look at the other node's log"
 WORDS: dict[str, tuple[str, str]] = {
     # no connection
     Fault.OURSELVES: (
-        "{address} is this node itself, or a copy of its data folder",
+        "{address} is this node itself, or a copy of its data directory",
         "give another member's address; start a copy with a new --data-dir",
     ),
     Fault.NO_NAME: (
@@ -89,7 +89,7 @@ WORDS: dict[str, tuple[str, str]] = {
     ),
     Fault.NO_SOCKET: ("connecting to {host} port {port} fails ({detail})", "look at this machine's network"),
     Fault.NO_ADDRESS: (
-        "{address} is no address that can be dialled ({detail})",
+        "{address} is no address that can be dialed ({detail})",
         "paste the whole line that the other node's `p2pnode run` printed",
     ),
     # a connection, but no proof that it is the peer
@@ -137,7 +137,7 @@ WORDS: dict[str, tuple[str, str]] = {
         "ask a member for a new invitation; until then don't trust that node",
     ),
     Fault.LINK_REFUSED: (
-        "{who} refuses a link now: it is stopping, or it is dialling this node", "try again in a few seconds"
+        "{who} refuses a link now: it is stopping, or it is dialing this node", "try again in a few seconds"
     ),
     Fault.OTHER_SCHEMA: (
         "{who} has a model with another schema: {detail}", "run the same task, with the same layers and sizes, on both sides"

@@ -1,6 +1,6 @@
 """Judges the status document of a running daemon (`p2pnode.node.status`), part by part.
 
-Owns this judgement. Keys that an older or newer daemon doesn't have are unknown, not wrong.
+Owns this judgment. Keys that an older or newer daemon doesn't have are unknown, not wrong.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def check_running(status: Status) -> Iterator[Finding]:
         )
         yield warn("privacy", f"{privacy.get('text')}; {why}", "use the new node" if privacy.get("is_handed_on") else advice)
     if ignored := status.get("ignored"):
-        advice = "compare with them how classes are numbered and how data is prepared; once that is mended, all count again"
+        advice = "compare with them how classes are numbered and how data is prepared; once that is fixed, all count again"
         yield warn("members", str(ignored.get("text")).removesuffix("."), advice)
     if harmful := status.get("harmful"):
         text = f"merges are refused because of the models of {', '.join(harmful)}"
@@ -63,7 +63,7 @@ def _check_parts(status: Status) -> Iterator[Finding]:
     restarts = trainer.get("restarts") or 0
     if state.startswith("failing"):
         text = f"the training process fails again and again ({state.removeprefix('failing: ')})"
-        yield fail("trainer", text, "its traceback is in the daemon's log; mend the task, then restart the daemon")
+        yield fail("trainer", text, "its traceback is in the daemon's log; fix the task, then restart the daemon")
     elif restarts:
         yield warn("trainer", f"the training process was restarted {restarts} times", "read the reason in the daemon's log")
     elif state:
@@ -71,7 +71,7 @@ def _check_parts(status: Status) -> Iterator[Finding]:
     for part, what in STORED.items():
         if str(store.get(part, "")).startswith("failing"):
             text = f"{what} can't be written ({store[part].removeprefix('failing: ')})"
-            yield fail("storage", text, "make room on the disk, or give the folder back to its user")
+            yield fail("storage", text, "make room on the disk, or give the directory back to its user")
     for sink in status.get("metrics") or ():
         if error := sink.get("error"):
             yield warn("metrics", f"measurements don't reach {sink.get('sink')} ({error})", "correct `metrics` in the config")
@@ -140,7 +140,7 @@ def check_nat(status: Status) -> Iterator[Finding]:
 def _check_ledger(ledger: Status) -> Iterator[Finding]:
     """Check that a ledger node's entries are published, and that equal entries give equal bits on all nodes."""
     if held_back := ledger.get("held_back"):
-        yield warn("ledger", f"what this node learns isn't handed in now: {held_back}", "look again in some minutes")
+        yield warn("ledger", f"what this node learns isn't published now: {held_back}", "look again in some minutes")
     if diverged := ledger.get("diverged"):
         text = f"{diverged} times a peer with the same gradients had other bits"
         yield fail("ledger", text, "test the memory of both machines (the log names the peer), and please report it")

@@ -38,7 +38,7 @@ COUNTERS: Mapping[str, tuple[str, str]] = {  # measurements that only grow while
 }
 GAUGES: Mapping[str, tuple[str, str]] = {
     "age": ("model_age_steps", "Local steps of all nodes that the model has seen."),
-    "ledger_entries": ("ledger_entries", "Updates of all nodes that the common model is made of."),
+    "ledger_entries": ("ledger_entries", "Updates of all nodes that the shared model is made of."),
     "peers": ("peers", "Active peers."),
     "train_loss": ("train_loss", "Mean loss of the last local steps."),
     "test_loss": ("test_loss", "Loss on this node's test data."),

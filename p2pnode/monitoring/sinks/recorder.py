@@ -29,7 +29,7 @@ Measurements = Mapping[str, float]
 
 @dataclass(frozen=True, slots=True)
 class NodeInfo:
-    """Node that the measurements are from. `data_dir`: its own folder, where a sink may keep a file."""
+    """Node that the measurements are from. `data_dir`: its own directory, where a sink may keep a file."""
 
     name: str
     peer_id: str

@@ -1,6 +1,6 @@
-"""Writes a node's measurements for TensorBoard: `tensorboard --logdir FOLDER` shows all nodes that write there.
+"""Writes a node's measurements for TensorBoard: `tensorboard --logdir DIRECTORY` shows all nodes that write there.
 
-Owns one folder for each node, with an event file for each start. Uses TensorBoard's own writer, so that the node's process needs
+Owns one directory for each node, with an event file for each start. Uses TensorBoard's own writer, so that the node's process needs
 neither TensorFlow nor torch.
 """
 
@@ -17,11 +17,11 @@ from p2pnode.monitoring.sinks.recorder import Measurements, NodeInfo, step_of
 
 
 class TensorBoard:
-    """Sink for TensorBoard. `target`: the folder, in place of `tensorboard` in the data folder; a relative path begins there."""
+    """Sink for TensorBoard. `target`: the directory, in place of `tensorboard` in the data directory; a relative path begins there."""
 
     def __init__(self, node: NodeInfo, target: str) -> None:
-        folder = node.data_dir / Path(target or "tensorboard").expanduser()
-        self._writer = EventFileWriter(str(folder / node.name.replace("/", "-")))
+        directory = node.data_dir / Path(target or "tensorboard").expanduser()
+        self._writer = EventFileWriter(str(directory / node.name.replace("/", "-")))
 
     def record(self, measurements: Measurements) -> None:
         """See `MetricSink.record`."""

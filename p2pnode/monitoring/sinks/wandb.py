@@ -18,7 +18,7 @@ PROJECT = "p2pnode"
 class WeightsAndBiases:
     """Sink for Weights & Biases. `target`: the project, in place of `PROJECT`.
 
-    With WANDB_MODE=offline, runs stay in the data folder until `wandb sync`.
+    With WANDB_MODE=offline, runs stay in the data directory until `wandb sync`.
     """
 
     def __init__(self, node: NodeInfo, target: str) -> None:

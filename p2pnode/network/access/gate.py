@@ -10,7 +10,7 @@ A banned peer is refused, unless a person allowed it here by peer id. Another pe
 - has an invitation that a member signed and that was made with our keys, which hasn't expired and has uses left;
 - was allowed here by peer id.
 
-In the last three cases the peer gets the keys, unless it is banned. The dialler checks the listener by the same rules. A node
+In the last three cases the peer gets the keys, unless it is banned. The dialer checks the listener by the same rules. A node
 without keys trusts a peer that proves the secret of its invitation, or the very peer that its join string named.
 """
 
@@ -25,7 +25,7 @@ from itertools import chain
 
 from p2pnode.config.invitation import EXPIRY_BYTES, OF_MODELS, OPEN, SEED_BYTES, SKEW_S_MAX, USES_BYTES, Exchange, Invitation
 from p2pnode.network.access.keyring import (
-    DIALLER,
+    DIALER,
     EPOCH_BYTES,
     EPOCH_JUMP_MAX,
     KEY_BYTES,
@@ -156,8 +156,8 @@ class Access:
 
     @property
     def is_alone(self) -> bool:
-        """Tell whether this node has founded a swarm without any other member."""
-        return bool(self.keyring.founded) and len(self.roster.members) <= 1
+        """Return True if this node has created a swarm without any other member."""
+        return bool(self.keyring.created) and len(self.roster.members) <= 1
 
     @property
     def unused_invitation(self) -> Invitation | None:
@@ -180,7 +180,7 @@ class Access:
         ours = None
         if (one := self._invitation) is not None:
             ours = _Invited(one.invite, one.secret, sign_ticket(one.seed, one.swarm_id, self.peer, peer))
-        return self._message(self.keyring, DIALLER, peer, ours, ())
+        return self._message(self.keyring, DIALER, peer, ours, ())
 
     def verify(self, peer: PeerId, credentials: bytes) -> bytes | None:
         """Return the answer that lets `peer` in, or None to refuse it, which tells it nothing."""
@@ -188,7 +188,7 @@ class Access:
         said = _parse(credentials)
         if said is None or not keyring.keys or not self.allows(peer):
             return None
-        has_all = self._proves_all(keyring, said, DIALLER, peer)
+        has_all = self._proves_all(keyring, said, DIALER, peer)
         is_member = peer in self.roster.members
         invited = self._invitation_behind(keyring, said, peer)
         appeals = self.roster.may_appeal(peer)  # it gets no keys, and the core hears its bans only
@@ -242,7 +242,7 @@ class Access:
         return words
 
     def _proves_all(self, keyring: Keyring, said: _GateMessage, role: bytes, peer: PeerId) -> bool:
-        """Tell whether `peer` has proved to know each of our keys."""
+        """Return True if `peer` has proved to know each of our keys."""
         return all(keyring.proves(key.value, role, peer, self.peer, said.proofs.get(key.id, b"")) for key in keyring.keys)
 
     def _invitation_behind(self, keyring: Keyring, said: _GateMessage, peer: PeerId) -> _Invited | None:
@@ -251,7 +251,7 @@ class Access:
             return None
         one = said.invited.invite
         secret = keyring.secret(one.id, one.expires)
-        if not keyring.proves(secret, DIALLER, peer, self.peer, said.invited.proof):
+        if not keyring.proves(secret, DIALER, peer, self.peer, said.invited.proof):
             return None
         if one.by not in self.roster.members or not self.roster.has_room(one):
             return None
@@ -263,7 +263,7 @@ class Access:
         return _Invited(one, secret, said.invited.ticket)
 
     def _made_our_invitation(self, keyring: Keyring, said: _GateMessage, peer: PeerId) -> bool:
-        """Tell whether `peer` knows the secret of the invitation that we have.
+        """Return True if `peer` knows the secret of the invitation that we have.
 
         Once we have keys, only its maker is trusted: members that were banned since may know the secret of an old invitation.
         """

@@ -1,6 +1,6 @@
-"""Access of a node at its start, from the content of its folder and the settings.
+"""Access of a node at its start, from the content of its directory and the settings.
 
-Owns that decision, founding, and the strings to give away. Never lets a node into an open swarm unless the user said so, and
+Owns that decision, creating, and the strings to give away. Never lets a node into an open swarm unless the user said so, and
 never leaves a swarm that has members.
 """
 
@@ -18,7 +18,7 @@ from typing import Any
 from p2pnode.config.config import DEFAULT_SWARM, Config, check_join, command
 from p2pnode.config.invitation import (
     AUTO,
-    FOUNDED,
+    CREATED,
     LIFE_S,
     LIFE_S_MAX,
     NAME_BYTES_MAX,
@@ -42,7 +42,7 @@ from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.membership.roster_sync import RosterSync
 from p2pnode.protocols.wire.identity import Identity, PeerId, peer_from_text, peer_text
 from p2pnode.protocols.wire.limits import LAPTOP
-from p2pnode.protocols.wire.members import USES_MAX, founding
+from p2pnode.protocols.wire.members import USES_MAX, creating
 from p2pnode.protocols.wire.messages import RecordKind
 from p2pnode.storage.store import Store
 
@@ -51,8 +51,8 @@ NOTE = "addresses"  # the store's key for our last addresses
 log = logging.getLogger(__name__)
 
 
-def join_or_found(config: Config, store: Store, founds: str = FOUNDED) -> Access | OpenAccess:
-    """Return the access of the node that `config` describes. `founds`: see `Config.exchange`. Raises ConfigError."""
+def join_or_create(config: Config, store: Store, creates: str = CREATED) -> Access | OpenAccess:
+    """Return the access of the node that `config` describes. `creates`: see `Config.exchange`. Raises ConfigError."""
     invitations = [decode(text) for text in config.join if is_invitation(text)]
     plain = [text for text in config.join if not is_invitation(text)]
     if config.open:
@@ -60,10 +60,10 @@ def join_or_found(config: Config, store: Store, founds: str = FOUNDED) -> Access
             raise ConfigError("open and an invitation don't go together: leave --open out, or join by a multiaddr")
         log.warning("this swarm is OPEN: whoever knows its name and trains the same model comes in, under any names, and nobody "
                     "can be banned")  # fmt: skip
-        return OpenAccess(config.swarm, tuple(plain), config.exchange(founds))
+        return OpenAccess(config.swarm, tuple(plain), config.exchange(creates))
     invitation = _best(invitations)
     try:
-        ring = keyring.load(store.folder)
+        ring = keyring.load(store.directory)
     except keyring.OldSwarm:
         if invitation is None:
             raise
@@ -71,15 +71,15 @@ def join_or_found(config: Config, store: Store, founds: str = FOUNDED) -> Access
     if invitation is not None:
         ring = _invited(config, ring, invitation, store)
     elif ring is None:
-        ring = _founded(config, plain, store, founds)
+        ring = _created(config, plain, store, creates)
     elif ring.invitation is not None and not ring.keys:
         check_time(ring.invitation, time.time())
     if config.swarm not in (DEFAULT_SWARM, ring.swarm):
-        raise ConfigError(f"{store.folder} belongs to swarm '{ring.swarm}', not '{config.swarm}'; leave --swarm out or choose "
+        raise ConfigError(f"{store.directory} belongs to swarm '{ring.swarm}', not '{config.swarm}'; leave --swarm out or choose "
                           "another --data-dir")  # fmt: skip
-    known = Exchange(ring.exchange.protocol, config.byzantine_max or ring.exchange.byzantine_max)
+    known = Exchange(ring.exchange.mode, config.byzantine_max or ring.exchange.byzantine_max)
     if (
-        exchange := known if config.protocol == AUTO else config.exchange()
+        exchange := known if config.mode == AUTO else config.exchange()
     ) != ring.exchange:  # the user's choice, for later invitations too
         ring = replace(ring, exchange=exchange)
         _save(store, ring)
@@ -92,8 +92,8 @@ def join_or_found(config: Config, store: Store, founds: str = FOUNDED) -> Access
 
 
 def roster_of(store: Store, ring: Keyring) -> Roster:
-    """Return the saved members of a swarm. The founder's own record needn't be saved."""
-    records = [(RecordKind.ADMISSION, founding(Identity(store.seed), ring.founded))] if ring.founded else []
+    """Return the saved members of a swarm. The creator's own record needn't be saved."""
+    records = [(RecordKind.ADMISSION, creating(Identity(store.seed), ring.created))] if ring.created else []
     return Roster(ring.swarm_id, [*records, *store.records()])
 
 
@@ -123,53 +123,53 @@ def _invited(config: Config, ring: Keyring | None, invitation: Invitation, store
     if ring is not None and ring.keys:
         if ring.swarm_id == invitation.swarm_id:
             return ring  # a member already, even if the invitation has expired
-        if not ring.founded or len(roster_of(store, ring).members) > 1:
-            raise ConfigError(f"{store.folder} belongs to another swarm, '{ring.swarm}'; choose another --data-dir, or remove "
+        if not ring.created or len(roster_of(store, ring).members) > 1:
+            raise ConfigError(f"{store.directory} belongs to another swarm, '{ring.swarm}'; choose another --data-dir, or remove "
                               f"{keyring.FILE} there to leave that swarm")  # fmt: skip
-        log.info("nobody ever came into the swarm '%s' that this node founded; it is given up", ring.swarm)
+        log.info("nobody ever came into the swarm '%s' that this node created; it is given up", ring.swarm)
     check_time(invitation, time.time())
-    if config.protocol not in (AUTO, invitation.exchange.protocol):
-        raise ConfigError(f"the members of swarm '{invitation.swarm}' exchange {invitation.exchange.protocol}, not "
-                          f"{config.protocol}; leave protocol out")  # fmt: skip
-    config.check_joins(invitation.swarm, invitation.exchange.protocol)
+    if config.mode not in (AUTO, invitation.exchange.mode):
+        raise ConfigError(f"the members of swarm '{invitation.swarm}' exchange {invitation.exchange.mode}, not "
+                          f"{config.mode}; leave mode out")  # fmt: skip
+    config.check_joins(invitation.swarm, invitation.exchange.mode)
     ring = Keyring(invitation.swarm, invitation.swarm_id, (), invitation, exchange=invitation.exchange)
     _save(store, ring)
     return ring
 
 
-def _founded(config: Config, plain: Sequence[str], store: Store, founds: str) -> Keyring:
+def _created(config: Config, plain: Sequence[str], store: Store, creates: str) -> Keyring:
     if plain:
         raise ConfigError("a multiaddr alone lets nobody in: ask a member for an invitation (`p2pnode invite`) and join with "
                           "that, or, when that swarm is open, say --open")  # fmt: skip
     if len(config.swarm.encode()) > NAME_BYTES_MAX:
         raise ConfigError(f"swarm has {len(config.swarm.encode())} bytes; an invited swarm's name has at most {NAME_BYTES_MAX}")
-    ring = keyring.found(Identity(store.seed), config.swarm, config.exchange(founds))
+    ring = keyring.found(Identity(store.seed), config.swarm, config.exchange(creates))
     _save(store, ring)
-    log.info("founded swarm '%s'; others come in by invitation (%s)", ring.swarm, command("invite", store.folder))
+    log.info("created swarm '%s'; others come in by invitation (%s)", ring.swarm, command("invite", store.directory))
     return ring
 
 
 def _save(store: Store, ring: Keyring) -> None:
     try:
-        keyring.save(store.folder, ring)
+        keyring.save(store.directory, ring)
     except OSError as error:
-        raise ConfigError(f"{store.folder / keyring.FILE} can't be written ({error.strerror}); mend that") from None
+        raise ConfigError(f"{store.directory / keyring.FILE} can't be written ({error.strerror}); fix that") from None
 
 
 def settle(store: Store, access: Access | OpenAccess, exchange: Exchange) -> None:
     """Replace what a swarm without other members exchanges. Raises ConfigError."""
-    assert isinstance(access, Access), "an open swarm has no founder"
+    assert isinstance(access, Access), "an open swarm has no creator"
     access.settle(exchange)
     _save(store, access.keyring)
 
 
 def undo_join(store: Store, former: Keyring | None, access: Access | OpenAccess) -> None:
-    """Undo the changes of a failed start: the swarm, what it exchanges, or its founding."""
+    """Undo the changes of a failed start: the swarm, what it exchanges, or its creating."""
     if not isinstance(access, Access):
         return
     if former is None:
-        if access.keyring.founded:
-            (store.folder / keyring.FILE).unlink(missing_ok=True)
+        if access.keyring.created:
+            (store.directory / keyring.FILE).unlink(missing_ok=True)
     elif access.keyring != former:
         _save(store, former)
         if access.keyring.swarm_id != former.swarm_id:
@@ -179,7 +179,7 @@ def undo_join(store: Store, former: Keyring | None, access: Access | OpenAccess)
 def save_change(store: Store, access: Access, change: Change) -> None:
     """Make one change durable. Raises OSError or sqlite3.Error."""
     if change.keyring is not None:
-        keyring.save(store.folder, access.keyring)  # the newest, whatever the order of the calls
+        keyring.save(store.directory, access.keyring)  # the newest, whatever the order of the calls
     else:
         store.keep(change)
         store.prune_records(lambda: access.roster.signatures)
@@ -235,7 +235,7 @@ def note_addresses(store: Store, addresses: Sequence[str]) -> None:
 def offline_access(config: Config) -> Iterator[tuple[Access, tuple[str, ...]]]:
     """Yield the access of a node that isn't running, and its last addresses. Raises NotRunning when there is none."""
     if config.open or not (config.data_dir / keyring.FILE).exists():
-        raise NotRunning(f"no daemon runs in {config.data_dir}, and none has founded or joined a swarm there; start one with "
+        raise NotRunning(f"no daemon runs in {config.data_dir}, and none has created or joined a swarm there; start one with "
                          f"{command('run', config.data_dir)}")  # fmt: skip
     with contextlib.closing(Store(config.data_dir)) as store:
         ring = keyring.load(config.data_dir)
@@ -311,7 +311,7 @@ class Admission:
         peers = [peer_named(peer_id, gate.peer), *(self._came_with(peer_id) if all_invited else ())]
         if next(iter(gate.roster.members), None) in peers:
             raise ConfigError(
-                "nobody can ban the founder of a swarm; found a new one without it: `p2pnode renew NEW_DIR --without ID`"
+                "nobody can ban the creator of a swarm; found a new one without it: `p2pnode renew NEW_DIR --without ID`"
             )
         for peer in set(peers) & set(gate.allowed):
             gate.disallow(peer)
@@ -370,13 +370,13 @@ def refusal_hint(access: Access | OpenAccess) -> str:
 
 
 def do_offline(config: Config, request: dict[str, Any]) -> dict[str, Any]:
-    """Carry out a request in the folder of a node that doesn't run; its core gets it at the next start. Raises ConfigError."""
+    """Carry out a request in the directory of a node that doesn't run; its core gets it at the next start. Raises ConfigError."""
     with offline_access(config) as (access, addresses):
         return {**Admission(access, addresses, partial(_tell_roster, access)).do(request), "at_rest": True}
 
 
 def _tell_roster(access: Access, event: Event) -> None:
-    """Do the core's part in the folder of a node that doesn't run."""
+    """Do the core's part in the directory of a node that doesn't run."""
     turn = Turn(0.0)
     sync = RosterSync(access.identity, access.roster, LAPTOP, {})
     match event:

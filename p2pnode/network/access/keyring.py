@@ -3,7 +3,7 @@
 Owns `swarm.key` (mode 0600) and every use of a key. Must never show a key: not in a repr, a log line or an error message.
 `gate.py` decides which peers a proof lets in.
 
-A swarm has one key when it is founded, and one more for each ban, so that a banned peer lacks it. Keys are a set that only grows
+A swarm has one key when it is created, and one more for each ban, so that a banned peer lacks it. Keys are a set that only grows
 (up to `KEYS_MAX`, then the oldest go). So after bans at the same time all members have the same keys, whatever order they hear of
 them in. An invitation's secret is made from a hash of all keys, the **invitation key**. So a ban ends all present invitations,
 and a peer that lacks a key can't make one. A **proof** is `HMAC(key, role | swarm | prover | verifier)`. It needs no nonce: Noise
@@ -30,7 +30,7 @@ from p2pnode.config.invitation import EXPIRY_BYTES, OF_MODELS, SECRET_BYTES, SEE
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.wire.identity import Identity, PeerId
 from p2pnode.protocols.wire.members import INVITATION_KEY_BYTES, SWARM_ID_BYTES, sign_invite, swarm_id_of
-from p2pnode.storage.directory import load_seed, prepare_folder
+from p2pnode.storage.directory import load_seed, prepare_directory
 from p2pnode.storage.durable import add_checksum, remove_checksum, write_whole
 
 FILE = "swarm.key"
@@ -43,12 +43,12 @@ KEY_ID_BYTES = 4
 PROOF_BYTES = 16
 RENDEZVOUS_BYTES = 20
 # the role of the prover
-DIALLER = b"dialler"
+DIALER = b"dialler"
 LISTENER = b"listener"
 
 
 class OldSwarm(ConfigError):
-    """Error for a swarm that an older version has founded, without records of its members."""
+    """Error for a swarm that an older version has created, without records of its members."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -79,14 +79,14 @@ class Key:
 class Keyring:
     """Keyring of one node. Without keys the node isn't let in yet, and `invitation` has the addresses to try.
 
-    `founded`: on the founder, the number that the swarm's id is made with. `exchange`: what the members exchange.
+    `created`: on the creator, the number that the swarm's id is made with. `exchange`: what the members exchange.
     """
 
     swarm: str
     swarm_id: bytes
     keys: tuple[Key, ...] = ()  # oldest first
     invitation: Invitation | None = None
-    founded: bytes = b""
+    created: bytes = b""
     exchange: Exchange = OF_MODELS
 
     def plus(self, keys: Iterable[Key]) -> Keyring:
@@ -133,7 +133,7 @@ class Keyring:
         return hmac.digest(key, said, "sha256")[:PROOF_BYTES]
 
     def proves(self, key: bytes, role: bytes, prover: PeerId, verifier: PeerId, proof: bytes) -> bool:
-        """Tell whether `proof` shows that `prover` knows `key`, in constant time."""
+        """Return True if `proof` shows that `prover` knows `key`, in constant time."""
         return hmac.compare_digest(self.prove(key, role, prover, verifier), proof)
 
 
@@ -141,7 +141,7 @@ def found(identity: Identity, swarm: str, exchange: Exchange = OF_MODELS) -> Key
     """Found a swarm, with its first key."""
     key = Key(1, secrets.token_bytes(KEY_BYTES))
     number = secrets.token_bytes(INVITATION_KEY_BYTES)
-    return Keyring(swarm, swarm_id_of(identity.peer, number), (key,), founded=number, exchange=exchange)
+    return Keyring(swarm, swarm_id_of(identity.peer, number), (key,), created=number, exchange=exchange)
 
 
 def rendezvous(swarm: str, swarm_id: bytes = b"") -> bytes:
@@ -157,7 +157,7 @@ def _hash(purpose: bytes, swarm: str, swarm_id: bytes) -> bytes:
 # --- the file -----------------------------------------------------------------------------------------------------------
 
 
-def save(folder: Path, ring: Keyring) -> None:
+def save(directory: Path, ring: Keyring) -> None:
     """Write `swarm.key`, whole or not at all. Raises OSError."""
     document = {
         "format": FORMAT,
@@ -165,22 +165,22 @@ def save(folder: Path, ring: Keyring) -> None:
         "swarm_id": ring.swarm_id.hex(),
         "keys": [key.encode().hex() for key in ring.keys],
         "invitation": invitations.encode(ring.invitation) if ring.invitation else None,
-        "founded": ring.founded.hex(),
+        "created": ring.created.hex(),
         "exchange": ring.exchange.encode().hex(),
     }
-    write_whole(folder / FILE, add_checksum(FILE, json.dumps(document)))
+    write_whole(directory / FILE, add_checksum(FILE, json.dumps(document)))
 
 
-def load(folder: Path) -> Keyring | None:
+def load(directory: Path) -> Keyring | None:
     """Return the keyring in `swarm.key`; None without that file. Raises ConfigError when others can read it, or it is damaged."""
-    path = folder / FILE
+    path = directory / FILE
     try:
         mode = path.stat().st_mode
         text = path.read_bytes()
     except FileNotFoundError:
         return None
     except OSError as error:
-        raise ConfigError(f"{path} can't be read ({error.strerror}); mend that, or choose another --data-dir") from None
+        raise ConfigError(f"{path} can't be read ({error.strerror}); fix that, or choose another --data-dir") from None
     if mode & (stat.S_IRWXG | stat.S_IRWXO):
         raise ConfigError(f"others can read the swarm's keys in {path}; run `chmod 600 {path}`")
     try:
@@ -203,19 +203,19 @@ def _parse(document: dict[str, Any]) -> Keyring:
     swarm_id = bytes.fromhex(document["swarm_id"])
     if not isinstance(swarm, str) or len(swarm_id) != SWARM_ID_BYTES or len(keys) > KEYS_MAX or not (keys or invitation):
         raise ValueError("out of bounds")
-    exchange, founded = (bytes.fromhex(document[key]) for key in ("exchange", "founded"))
-    return Keyring(swarm, swarm_id, tuple(keys), invitation, founded, Exchange.decode(exchange))
+    exchange, created = (bytes.fromhex(document[key]) for key in ("exchange", "created"))
+    return Keyring(swarm, swarm_id, tuple(keys), invitation, created, Exchange.decode(exchange))
 
 
-def found_ahead(folder: Path, swarm: str, exchange: Exchange) -> str:
+def found_ahead(directory: Path, swarm: str, exchange: Exchange) -> str:
     """Found the swarm of a node before it runs, unless it has one, so that other nodes needn't wait for it.
 
-    Returns an invitation without addresses. Raises ConfigError when the folder can't be used.
+    Returns an invitation without addresses. Raises ConfigError when the directory can't be used.
     """
-    prepare_folder(folder)
-    ring = load(folder)
-    identity = Identity(load_seed(folder))
+    prepare_directory(directory)
+    ring = load(directory)
+    identity = Identity(load_seed(directory))
     if ring is None or not ring.keys:
         ring = found(identity, swarm, exchange)
-        save(folder, ring)
+        save(directory, ring)
     return invitations.encode(ring.invite(identity, (), int(time.time() + invitations.LIFE_S)))

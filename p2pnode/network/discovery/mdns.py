@@ -40,7 +40,7 @@ log = logging.getLogger(__name__)
 
 SERVICE = "_p2p._udp.local."
 CHECK_S = 15.0  # between two checks of our addresses; also between two calls of `found` that show that we still listen
-SESSION_S_MAX = 900.0  # then everything is opened and announced anew: interfaces, switches and access points forget
+SESSION_S_MAX = 900.0  # then everything is opened and announced again: interfaces, switches and access points forget
 OURSELVES_S_MAX = 8.0  # for our own announcement to come back; RFC 6762 wants 0.75 s of probing before it is sent
 RESOLVE_S_MAX = 1.5  # for an instance to send its text, if that didn't come along with its name
 WAITING_MAX = 128  # instances whose text we have yet to ask for; further ones are left out
@@ -96,7 +96,7 @@ class MdnsSource:
 
     @staticmethod
     def enabled(config: Config) -> bool:
-        """Tell whether `mdns` is on."""
+        """Return True if `mdns` is on."""
         return config.mdns
 
     async def listen(self, found: Found) -> None:

@@ -66,7 +66,7 @@ class SourceType(Protocol):
         """Make the source of a node."""
 
     def enabled(self, config: Config) -> bool:
-        """Tell whether the node's config switches this source on."""
+        """Return True if the node's config switches this source on."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +95,7 @@ class Dht:
 
     @staticmethod
     def enabled(config: Config) -> bool:
-        """Tell whether the node knows a helper, or is one."""
+        """Return True if the node knows a helper, or is one."""
         return bool(config.via or config.relay)
 
     async def find(self) -> Sequence[str]:

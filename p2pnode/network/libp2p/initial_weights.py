@@ -1,6 +1,6 @@
-"""Gives a newcomer the weights that its swarm began with, before it has a link: a link needs equal first weights.
+"""Gives a newcomer the weights that its swarm began with, before it has a link: a link needs equal initial weights.
 
-Owns both ends of that protocol. The newcomer sends a hello with its invitation's proof and the digest of its own first weights.
+Owns both ends of that protocol. The newcomer sends a hello with its invitation's proof and the digest of its own initial weights.
 A member answers with its proof, the size and digest of its file, and the file if the digests differ. Must never give the file to
 a peer that the gate refuses, or keep a file that isn't whole. The trainer checks its content, as that of any peer's model.
 """
@@ -28,10 +28,10 @@ from p2pnode.network.libp2p.probe import ProbeIdentity, probe
 from p2pnode.network.transport import Gate
 from p2pnode.protocols.wire.identity import peer_from_text
 from p2pnode.storage import durable
-from p2pnode.storage.directory import FIRST_FILE, FOUNDERS_FILE
+from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, SWARM_WEIGHTS_FILE
 
 PIECE_BYTES = 16 * 1024
-PIECE_S_MAX = 60.0  # some 2 kbit/s
+PIECE_S_MAX = 60.0  # about 2 kbit/s
 
 
 def _describe(path: Path) -> tuple[bytes, int]:
@@ -41,8 +41,8 @@ def _describe(path: Path) -> tuple[bytes, int]:
     return bytes(INSTANCE_BYTES), 0
 
 
-async def serve_first_weights(engine: Engine, gate: Gate, folder: Path) -> None:
-    """Serve the first weights in the data folder to newcomers: a service of `engine`."""
+async def serve_initial_weights(engine: Engine, gate: Gate, directory: Path) -> None:
+    """Serve the initial weights in the data directory to newcomers: a service of `engine`."""
     turns = WeakValueDictionary[bytes, trio.Lock]()  # by peer, so that a slow reader delays only itself
     meter = engine.meter
 
@@ -54,7 +54,7 @@ async def serve_first_weights(engine: Engine, gate: Gate, folder: Path) -> None:
             return
         with engine.connections.hold(connection):
             async with turns.setdefault(peer, trio.Lock()):
-                path = folder / (FOUNDERS_FILE if (folder / FOUNDERS_FILE).exists() else FIRST_FILE)
+                path = directory / (SWARM_WEIGHTS_FILE if (directory / SWARM_WEIGHTS_FILE).exists() else INITIAL_WEIGHTS_FILE)
                 digest, size = await trio.to_thread.run_sync(_describe, path)
                 await stream.write(ACCEPTED + Hello(digest, size, reply).encode())
                 if size and digest != hello.instance:
@@ -68,22 +68,22 @@ async def serve_first_weights(engine: Engine, gate: Gate, folder: Path) -> None:
     engine.host.serve(side_protocol(gate.tag, "first"), answer)
 
 
-async def fetch_first_weights(identity: ProbeIdentity, addresses: Sequence[str], folder: Path) -> bool:
-    """Put the swarm's first weights into the data folder, if a member at `addresses` answers.
+async def fetch_initial_weights(identity: ProbeIdentity, addresses: Sequence[str], directory: Path) -> bool:
+    """Put the swarm's initial weights into the data directory, if a member at `addresses` answers.
 
     Return True if they were fetched, since they differ from this node's own.
     """
     fetched: list[bool] = []
-    await probe(replace(identity, instead_of_link=partial(_fetch, identity, folder, trio.Lock(), fetched)), addresses)
+    await probe(replace(identity, instead_of_link=partial(_fetch, identity, directory, trio.Lock(), fetched)), addresses)
     return any(fetched)
 
 
-async def _fetch(identity: ProbeIdentity, folder: Path, turn: trio.Lock, fetched: list[bool], connection: SwarmConn) -> bool:
+async def _fetch(identity: ProbeIdentity, directory: Path, turn: trio.Lock, fetched: list[bool], connection: SwarmConn) -> bool:
     peer = peer_from_text(str(connection.muxed_conn.peer_id))
     gate = identity.gate
     async with turn:  # several addresses may answer
         with trio.fail_after(PIECE_S_MAX):
-            own, _ = await trio.to_thread.run_sync(_describe, folder / FIRST_FILE)
+            own, _ = await trio.to_thread.run_sync(_describe, directory / INITIAL_WEIGHTS_FILE)
             stream = await open_stream(connection, side_protocol(gate.tag, "first"), ANSWER_S_MAX)
             reader = FrameReader(stream)
             theirs = await request_link(stream, reader, Hello(own, 0, gate.credentials(peer)), gate, peer)
@@ -91,9 +91,9 @@ async def _fetch(identity: ProbeIdentity, folder: Path, turn: trio.Lock, fetched
             return True
         if theirs.instance == own:
             with suppress(OSError):  # a file system without links: the next start asks again
-                os.link(folder / FIRST_FILE, folder / FOUNDERS_FILE)
+                os.link(directory / INITIAL_WEIGHTS_FILE, directory / SWARM_WEIGHTS_FILE)
             return True
-        await trio.to_thread.run_sync(durable.write_whole, folder / FOUNDERS_FILE, _pieces(reader, theirs))
+        await trio.to_thread.run_sync(durable.write_whole, directory / SWARM_WEIGHTS_FILE, _pieces(reader, theirs))
         fetched.append(True)
         return True
 
@@ -110,4 +110,4 @@ def _pieces(reader: FrameReader, announced: Hello) -> Iterator[bytes]:
         hasher.update(piece := trio.from_thread.run(read, min(PIECE_BYTES, announced.number - at)))
         yield piece
     if hasher.digest()[:INSTANCE_BYTES] != announced.instance:
-        raise ValueError("the first weights aren't those that were announced")
+        raise ValueError("the initial weights aren't those that were announced")

@@ -1,7 +1,7 @@
 """Probes one peer, step by step, and says where and why it fails: name, TCP, Noise, large packets, protocol, gate, hello.
 
 Owns the connections it opens, and closes every one. Each step and the whole probe have deadlines, so it never hangs. Never keeps
-a link. Must never ask a peer for a link if our daemon has one: the peer would take the probe for our node dialling again, and
+a link. Must never ask a peer for a link if our daemon has one: the peer would take the probe for our node dialing again, and
 drop that link. The peer learns no more than from an ordinary dial. If swarm, schema or version differ, it also gets our hello, so
 that its log names the mismatch too.
 

@@ -25,7 +25,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.network.libp2p.host.host import yamux_of
 from p2pnode.network.libp2p.host.listener import ByteMeter
 from p2pnode.network.libp2p.host.trio_thread import BridgeClosed, Mailbox, TrioThread
-from p2pnode.network.libp2p.initial_weights import serve_first_weights
+from p2pnode.network.libp2p.initial_weights import serve_initial_weights
 from p2pnode.network.libp2p.links.dialer import Event
 from p2pnode.network.libp2p.links.engine import Engine
 from p2pnode.network.libp2p.links.link import Link
@@ -50,7 +50,7 @@ from p2pnode.protocols.api.events import Frame, PeerDown, PeerUp, Reachable
 from p2pnode.protocols.wire.identity import Identity, PeerId, peer_from_text, peer_text
 
 START_S_MAX = 30.0  # until a listener is bound: milliseconds on an idle machine, above 10 s seen once on a busy one
-FIRST_RELAY_S_MAX = 10.0  # for a first reservation at a relay, so that the address printed at the start can be dialled
+FIRST_RELAY_S_MAX = 10.0  # for a first reservation at a relay, so that the address printed at the start can be dialed
 STOP_S_MAX = 4.5  # send queued frames (2 s), close connections and host (1 s each), end the thread
 
 WILDCARDS = ("/ip4/0.0.0.0/", "/ip6/::/")
@@ -77,7 +77,7 @@ class Reachability:
 class Libp2pTransport(Transport):
     """Links over libp2p. `identity_seed`: the 32 bytes of the Ed25519 key; `gate` None: every peer may have a link.
 
-    `listen`: /ip4/…/tcp/… or /ip6/…/tcp/…, port 0 for any free one. `folder`: the data folder, with the first weights for
+    `listen`: /ip4/…/tcp/… or /ip6/…/tcp/…, port 0 for any free one. `directory`: the data directory, with the initial weights for
     newcomers.
     """
 
@@ -90,7 +90,7 @@ class Libp2pTransport(Transport):
         limits: TransportLimits | None = None,
         gate: Gate | None = None,
         rates: Rates | None = None,
-        folder: Path | None = None,
+        directory: Path | None = None,
     ) -> None:
         reachability = reachability or Reachability()
         rates = rates or Rates()
@@ -106,8 +106,8 @@ class Libp2pTransport(Transport):
         emit = lambda item: self._events.post(self._on_trio_event, item)  # noqa: E731
         self._engine = Engine(identity_seed, self._limits, gate or OpenGate(), ByteMeter(rates), emit, self._calls.post)
         self._add_services(reachability, rates)
-        if folder is not None and gate is not None and gate.tag:
-            self._engine.services.append(partial(serve_first_weights, self._engine, gate, folder))
+        if directory is not None and gate is not None and gate.tag:
+            self._engine.services.append(partial(serve_initial_weights, self._engine, gate, directory))
         self._mapping: PortMapping | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._engine_task: asyncio.Task[None] | None = None

@@ -16,7 +16,7 @@ from p2pnode.errors import ConfigError
 EXAMPLES_MIN = 2  # one to learn from, and one to hold out
 HELD_OUT_SHARE = 10
 HELD_OUT_MAX = 50
-PIECE = re.compile(r"(?s)\S.{0,1999}(?<=\S)(?!\S)|\S{2000}")  # of a long text: some 500 tokens, cut between words
+PIECE = re.compile(r"(?s)\S.{0,1999}(?<=\S)(?!\S)|\S{2000}")  # of a long text: about 500 tokens, cut between words
 FORMS = '{"text": …}, {"prompt": …, "completion": …} or {"messages": [{"role": …, "content": …}, …]}'
 
 Example = dict[str, Any]  # {"text": str}, or {"prompt": messages, "completion": [message]}

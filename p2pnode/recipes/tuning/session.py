@@ -1,6 +1,6 @@
 """One run of `p2pnode tune`: the swarm's base model and adapter, training, and the two results.
 
-Owns the folders `common/` and `mine/`. The founder's choice of model, revision and rank arrives with the swarm's first weights.
+Owns the directories `common/` and `mine/`. The creator's choice of model, revision and rank arrives with the swarm's initial weights.
 Must never run code or read a pickle of that model: a peer has named it.
 """
 
@@ -34,7 +34,7 @@ from p2pnode.monitoring.client import ask
 from p2pnode.monitoring.doctor.examination import credentials, read_targets
 from p2pnode.network.access import keyring
 from p2pnode.recipes.tuning.examples import Example
-from p2pnode.storage.directory import FIRST_FILE, FOUNDERS_FILE, load_seed, prepare_folder
+from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, SWARM_WEIGHTS_FILE, load_seed, prepare_directory
 from p2pnode.storage.safetensors import read_header
 
 RANK_MAX = 256
@@ -49,7 +49,7 @@ PLAIN_CHAT = "{% for m in messages %}{{ m.content }}{{ eos_token if m.role == 'a
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """Choice of the founder. `model`: a name on the hub, or a folder. `layers`: names of the adapted ones; None: all linear."""
+    """Choice of the creator. `model`: a name on the hub, or a directory. `layers`: names of the adapted ones; None: all linear."""
 
     model: str
     revision: str | None = None
@@ -57,9 +57,9 @@ class Choice:
     layers: list[str] | None = None
 
 
-def choice_in(folder: Path) -> Choice | None:
-    """Return the choice that a node's first weights hold; None if it has none yet. Raises ConfigError."""
-    path = next((folder / name for name in (FOUNDERS_FILE, FIRST_FILE) if (folder / name).exists()), None)
+def choice_in(directory: Path) -> Choice | None:
+    """Return the choice that a node's initial weights hold; None if it has none yet. Raises ConfigError."""
+    path = next((directory / name for name in (SWARM_WEIGHTS_FILE, INITIAL_WEIGHTS_FILE) if (directory / name).exists()), None)
     if path is None:
         return None
     try:
@@ -77,30 +77,30 @@ def choice_in(folder: Path) -> Choice | None:
     raise ConfigError("this swarm doesn't tune a language model; join it as its members do, with `p2pnode run` or a script")
 
 
-def fetch_choice(invitation: str, folder: Path) -> Choice:
-    """Return the founder's choice; wait for it until the inviting friend answers. Raises ConfigError."""
-    from p2pnode.network.libp2p.initial_weights import fetch_first_weights
+def fetch_choice(invitation: str, directory: Path) -> Choice:
+    """Return the creator's choice; wait for it until the inviting friend answers. Raises ConfigError."""
+    from p2pnode.network.libp2p.initial_weights import fetch_initial_weights
     from p2pnode.network.libp2p.probe import ProbeIdentity
 
-    if (ring := keyring.load(folder)) and ring.swarm_id != decode(invitation).swarm_id:
-        raise ConfigError(f"{folder.parent} belongs to another swarm; give another --out")
-    if ring and (known := choice_in(folder)):
+    if (ring := keyring.load(directory)) and ring.swarm_id != decode(invitation).swarm_id:
+        raise ConfigError(f"{directory.parent} belongs to another swarm; give another --out")
+    if ring and (known := choice_in(directory)):
         return known
     targets, findings = read_targets([invitation], None)
     if wrong := next((one for one in findings if one.level == "fail"), None):
         raise ConfigError(f"{wrong.text}; {wrong.next}")
-    prepare_folder(folder)
-    load_seed(folder)
-    seed, gate, _ = credentials(folder, Config(data_dir=folder), None, targets)
-    (folder / FOUNDERS_FILE).unlink(missing_ok=True)  # of another swarm
+    prepare_directory(directory)
+    load_seed(directory)
+    seed, gate, _ = credentials(directory, Config(data_dir=directory), None, targets)
+    (directory / SWARM_WEIGHTS_FILE).unlink(missing_ok=True)  # of another swarm
     while True:
-        asyncio.run(fetch_first_weights(ProbeIdentity(seed, b"", gate=gate), targets.addresses, folder))
-        if (folder / FOUNDERS_FILE).exists():
+        asyncio.run(fetch_initial_weights(ProbeIdentity(seed, b"", gate=gate), targets.addresses, directory))
+        if (directory / SWARM_WEIGHTS_FILE).exists():
             break
         say("the friend who invited you doesn't answer yet; `p2pnode doctor INVITATION` says why")
         time.sleep(ASK_AGAIN_S)
-    (folder / FOUNDERS_FILE).replace(folder / FIRST_FILE)  # so the node needn't fetch them again
-    choice = choice_in(folder)
+    (directory / SWARM_WEIGHTS_FILE).replace(directory / INITIAL_WEIGHTS_FILE)  # so the node needn't fetch them again
+    choice = choice_in(directory)
     assert choice is not None, "the file has just come"
     return choice
 
@@ -128,7 +128,7 @@ def load(choice: Choice, seed: int) -> tuple[Any, Any]:
 
 
 def _commit_of(model: str) -> str | None:
-    """Return the commit of a model that was just loaded, so that later friends get the same; None for a folder."""
+    """Return the commit of a model that was just loaded, so that later friends get the same; None for a directory."""
     found = None if Path(model).is_dir() else try_to_load_from_cache(model, "config.json")
     return Path(found).parent.name if isinstance(found, str) else None
 
@@ -151,7 +151,7 @@ class Friend(Swarm):
 
     def _say_start(self, saved_at: float | None, *, resume: bool, has_changed: bool) -> None:
         if self.steps:
-            say(f"continues from step {self.steps:,} in {self.folder.parent}; another --out starts anew")
+            say(f"continues from step {self.steps:,} in {self.directory.parent}; another --out starts again")
 
 
 class _Steps(TrainerCallback):  # type: ignore[misc]
@@ -165,7 +165,7 @@ class _Steps(TrainerCallback):  # type: ignore[misc]
 
 
 class Session:
-    """Member of a swarm with its model and examples. `out`: the folder of the results. `options`: for trl's `SFTConfig`."""
+    """Member of a swarm with its model and examples. `out`: the directory of the results. `options`: for trl's `SFTConfig`."""
 
     def __init__(
         self, swarm: Swarm, tokeniser: Any, examples: tuple[list[Example], list[Example]], out: Path, **options: Any
@@ -195,7 +195,7 @@ class Session:
             self._trainer.remove_callback(printer)
 
     def train(self, steps: int, on_step: Callable[[], None]) -> None:
-        """Train until this member has made `steps` steps in all runs. Save both folders, also after Ctrl-C."""
+        """Train until this member has made `steps` steps in all runs. Save both directories, also after Ctrl-C."""
         mine = self._out / "mine"
         if steps > self.swarm.steps:
             self._arguments.max_steps = steps - self.swarm.steps
@@ -210,25 +210,25 @@ class Session:
 
     def catch_up(self) -> None:
         """Wait a moment for the peers, and take what they have learned so far."""
-        ask(self.swarm.folder, {"do": "pause"})
+        ask(self.swarm.directory, {"do": "pause"})
         say(f"looks for friends, for up to {LOOKS_MAX * LOOK_S:.0f} s")
         for _ in range(LOOKS_MAX):
             self.swarm.idle(LOOK_S)
             if (now := self.swarm.status())["peers"] and now["ledger"] and not now["ledger"]["missing"]:
                 self.swarm.idle(LOOK_S)
                 break
-        ask(self.swarm.folder, {"do": "resume"})
+        ask(self.swarm.directory, {"do": "resume"})
 
-    def hand_in(self) -> None:
+    def publish(self) -> None:
         """Publish the rest of what was learned, and then nothing more."""
         last = None
         rounds = -1
         looks = 0
-        while rounds < LAST_ROUNDS and looks < LOOKS_MAX:  # no entry comes once all is handed in
+        while rounds < LAST_ROUNDS and looks < LOOKS_MAX:  # no entry comes once all is published
             self.swarm.idle(LOOK_S / 2)
             entries = self.swarm.status()["ledger"]["own_steps"]
             last, rounds, looks = entries, rounds + (entries != last), (looks + 1) * (entries == last)
-        ask(self.swarm.folder, {"do": "pause"})
+        ask(self.swarm.directory, {"do": "pause"})
 
     def save_common(self) -> None:
         """Write `common/`."""
@@ -236,7 +236,7 @@ class Session:
             self._model.save_pretrained(self._out / "common")
 
     def results(self) -> dict[str, Any]:
-        """Return one held-out question, and for base, own and common model the held-out loss (nats a token) and the answer."""
+        """Return one held-out question, and for base, own and shared model the held-out loss (nats a token) and the answer."""
         words = self._asked.get("text", "").split()
         found: dict[str, Any] = {"question": " ".join(words[:QUESTION_WORDS]) or self._asked["prompt"][-1]["content"]}
         for name, shown in (("base", self._model.disable_adapter), ("mine", self._mine), ("common", self.swarm.merged)):

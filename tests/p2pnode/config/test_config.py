@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 
 from p2pnode.config.config import Config, default_data_dir, key_of
 from p2pnode.config.invitation import Invitation, encode
-from p2pnode.config.loading import CONFIG_FILE, commented_toml, data_folder, load
+from p2pnode.config.loading import CONFIG_FILE, commented_toml, data_directory, load
 from p2pnode.errors import ConfigError
 from tests.support import letters
 
@@ -35,7 +35,7 @@ SETTINGS: dict[str, st.SearchStrategy[Any]] = {
     "alpha": st.floats(0, 1e6),
     "measure_alone": st.booleans(),
     "limits": st.sampled_from(["laptop", "edge"]),
-    "protocol": st.sampled_from(["auto", "models"]),
+    "mode": st.sampled_from(["auto", "models"]),
     "fan_out": st.integers(1, 32),
 }
 
@@ -76,13 +76,13 @@ def test_every_key_is_in_the_written_file_with_its_meaning() -> None:
 
 
 def test_flags_stand_above_the_environment_above_the_file(tmp_path: Path, home: dict[str, str]) -> None:
-    folder = tmp_path / "p2pnode"
-    folder.mkdir()
-    (folder / CONFIG_FILE).write_text('swarm = "file"\nmodels.fan_out = 3\nlocal_steps = 7\ntask = "mine.py:make"\n')
+    directory = tmp_path / "p2pnode"
+    directory.mkdir()
+    (directory / CONFIG_FILE).write_text('swarm = "file"\nmodels.fan_out = 3\nlocal_steps = 7\ntask = "mine.py:make"\n')
     config = load({"swarm": "flag", "name": None}, {**home, "P2PNODE_SWARM": "environment", "P2PNODE_MODELS_FAN_OUT": "5"})
     assert (config.swarm, config.fan_out, config.local_steps) == ("flag", 5, 7)
-    assert config.task == str(folder / "mine.py:make"), "a path in a file is relative to the file"
-    assert config.data_dir == folder
+    assert config.task == str(directory / "mine.py:make"), "a path in a file is relative to the file"
+    assert config.data_dir == directory
 
 
 def test_an_invitation_comes_from_a_file_the_environment_or_several_lines(tmp_path: Path, home: dict[str, str]) -> None:
@@ -100,11 +100,11 @@ def test_an_invitation_comes_from_a_file_the_environment_or_several_lines(tmp_pa
     file.write_text('join = "@no.txt"')
     with pytest.raises(ConfigError, match=r"join can't read '.*/no.txt' \(No such file"):
         load(environ=home, file=file)
-    assert data_folder(environ=home, file=file), "a running node can still be stopped"
+    assert data_directory(environ=home, file=file), "a running node can still be stopped"
 
 
 @pytest.mark.parametrize("where", ["flags", "environ"])
-def test_a_task_that_was_typed_is_relative_to_the_working_folder(
+def test_a_task_that_was_typed_is_relative_to_the_working_directory(
     where: str, tmp_path: Path, home: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """And stays so in the file that `init` writes, and when the last run's settings are told."""
@@ -118,7 +118,7 @@ def test_a_task_that_was_typed_is_relative_to_the_working_folder(
     assert load({"data_dir": tmp_path}, home).task == config.task
 
 
-def test_the_data_folder_is_found(tmp_path: Path) -> None:
+def test_the_data_directory_is_found(tmp_path: Path) -> None:
     assert default_data_dir({"HOME": "/home/a"}) == Path("/home/a/.local/share/p2pnode")
     assert default_data_dir({"HOME": "/home/a", "XDG_DATA_HOME": "/x"}) == Path("/x/p2pnode")
     assert default_data_dir({"HOME": "/home/a", "XDG_DATA_HOME": "not/absolute"}) == Path("/home/a/.local/share/p2pnode")
@@ -137,8 +137,8 @@ def test_the_data_folder_is_found(tmp_path: Path) -> None:
         ("[models]\nfan_out = true", "models.fan_out must be a whole number, not True"),
         ("models.fan_out = 2.0", "models.fan_out must be a whole number, not 2.0"),
         ('models.fan_out = "2"', "models.fan_out must be a whole number, not '2'"),
-        ('protocol = "sparse"\nmodels.fan_out = 3', "models.fan_out does nothing with protocol 'sparse'; leave it out, or set"),
-        ('protocol = "modest"\nbyzantine_max = 2', "byzantine_max does nothing with protocol 'modest'; leave it out, or set"),
+        ('mode = "sparse"\nmodels.fan_out = 3', "models.fan_out does nothing with protocol 'sparse'; leave it out, or set"),
+        ('mode = "modest"\nbyzantine_max = 2', "byzantine_max does nothing with protocol 'modest'; leave it out, or set"),
         ("cycle_s = nan", "cycle_s is nan; it must be from 0 to 86,400"),
         ("swarm = 5", "swarm must be a text, not 5"),
         ('swarm = ""', "swarm is empty"),
@@ -149,23 +149,23 @@ def test_the_data_folder_is_found(tmp_path: Path) -> None:
         ('listen = ["localhost:80"]', "which is no multiaddr; one looks like /ip4/192.0.2.7/tcp/4001"),
         ('join = [""]', "join has an empty text in it; leave it out"),
         ('listen = []', "listen is empty"),
-        ('protocol = "bytes"', "protocol is 'bytes'; choose from auto, models, sparse, scalars, modest"),
+        ('mode = "bytes"', "protocol is 'bytes'; choose from auto, models, sparse, scalars, modest"),
         ('scalars.run_entries = 0', "scalars.run_entries is 0; it must be from 1 to 1,024"),
         ('scalars.run_s = -1.0', "scalars.run_s is -1.0; it must be from 0 to 3,600"),
         ('limits = "huge"', "limits is 'huge'; choose from laptop, edge"),
         ("shard_index = 4\nshard_count = 4", "the last part is 3; count parts from 0"),
         ("swarm = ", "is no TOML"),
-        ('data_dir = "/elsewhere"', "data_dir names another folder"),
+        ('data_dir = "/elsewhere"', "data_dir names another directory"),
     ],
 )  # fmt: skip
 def test_a_wrong_file_gives_one_sentence(tmp_path: Path, home: dict[str, str], text: str, sentence: str) -> None:
-    folder = tmp_path / "p2pnode"
-    folder.mkdir()
-    (folder / CONFIG_FILE).write_text(text)
+    directory = tmp_path / "p2pnode"
+    directory.mkdir()
+    (directory / CONFIG_FILE).write_text(text)
     with pytest.raises(ConfigError) as caught:
         load(environ=home)
     assert sentence in str(caught.value)
-    assert str(folder / CONFIG_FILE) in str(caught.value), "it says where"
+    assert str(directory / CONFIG_FILE) in str(caught.value), "it says where"
     assert "\n" not in str(caught.value)
 
 
@@ -185,12 +185,12 @@ def test_a_wrong_environment_gives_one_sentence(home: dict[str, str], environ: d
     assert sentence in str(caught.value)
 
 
-def test_a_founder_exchanges_what_uses_all_that_is_set() -> None:
-    assert Config().exchange().protocol == "sparse"
+def test_a_creator_exchanges_what_uses_all_that_is_set() -> None:
+    assert Config().exchange().mode == "sparse"
     assert Config(byzantine_max=2).exchange("models") == ("sparse", 2)
-    assert Config(merge="FedAvg").exchange().protocol == "models"
-    assert Config(merge="FedAvg", trainers=4).exchange().protocol == "modest"
-    assert Config(run_s=1.0).exchange().protocol == "scalars"
+    assert Config(merge="FedAvg").exchange().mode == "models"
+    assert Config(merge="FedAvg", trainers=4).exchange().mode == "modest"
+    assert Config(run_s=1.0).exchange().mode == "scalars"
     with pytest.raises(ConfigError, match=r"no protocol uses all of modest\.trainers, models\.fan_out; leave some out"):
         Config(trainers=4, fan_out=3)
 

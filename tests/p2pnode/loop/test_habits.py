@@ -37,7 +37,7 @@ from tests.support.waiting import COME_S, wait_for
 KILLED = f"""
 import os, sys, torch, p2pnode
 model = torch.nn.Linear(4, 2)
-swarm = p2pnode.join(model, data_dir=sys.argv[1], config={ALONE | {"protocol": "models"}})
+swarm = p2pnode.join(model, data_dir=sys.argv[1], config={ALONE | {"mode": "models"}})
 while swarm.status()["steps"] < 50:
     for _ in range(50):
         swarm.step(1.0)
@@ -91,9 +91,9 @@ def test_ctrl_c_waits_for_the_end_of_a_change() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("protocol", ["models", "sparse"])
-def test_a_cell_that_is_interrupted_and_run_again(protocol: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    config = {**ALONE, "protocol": protocol}
+@pytest.mark.parametrize("mode", ["models", "sparse"])
+def test_a_cell_that_is_interrupted_and_run_again(mode: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    config = {**ALONE, "mode": mode}
     model = network()
     first = p2pnode.join(model, data_dir=tmp_path / "n", config=config)
     assert not capsys.readouterr().err, "nothing has changed"
@@ -107,7 +107,7 @@ def test_a_cell_that_is_interrupted_and_run_again(protocol: str, tmp_path: Path,
         assert second.steps == first.steps
         assert all(torch.equal(one, other) for one, other in zip(again.parameters(), model.parameters(), strict=True))
     line = (
-        rf"p2pnode: continues from step {first.steps:,} of \d\d:\d\d in \S+ \(resume=False starts anew; a new fold needs a swarm"
+        rf"p2pnode: continues from step {first.steps:,} of \d\d:\d\d in \S+ \(resume=False starts again; a new fold needs a swarm"
     )
     assert re.fullmatch(line + ".*\n", capsys.readouterr().err)
     assert "ERROR" not in (tmp_path / "n" / "node.log").read_text()
@@ -116,11 +116,11 @@ def test_a_cell_that_is_interrupted_and_run_again(protocol: str, tmp_path: Path,
 
 
 @pytest.mark.long
-def test_a_merge_that_is_taken_back_names_the_peer(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_merge_that_is_rolled_back_names_the_peer(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     ours = network()
     theirs = network()
     with (
-        p2pnode.join(theirs, data_dir=tmp_path / "bob", config={**ALONE, "name": "bob", "protocol": "models"}) as bob,
+        p2pnode.join(theirs, data_dir=tmp_path / "bob", config={**ALONE, "name": "bob", "mode": "models"}) as bob,
         p2pnode.join(ours, invitation=bob.invite(), data_dir=tmp_path / "us", config=ALONE) as us,
     ):
         said = ""
@@ -131,21 +131,21 @@ def test_a_merge_that_is_taken_back_names_the_peer(tmp_path: Path, capsys: pytes
             for _ in range(20):  # this loop dislikes every change
                 us.step(0.001 + 1e3 * float((ours[0].weight - network()[0].weight).detach().abs().sum()))  # type: ignore[index]
             said += capsys.readouterr().err
-            return "p2pnode: took back a merge with bob: the loss rose" in said  # the name comes seconds after the first models
+            return "p2pnode: rolled back a merge with bob: the loss rose" in said  # the name comes seconds after the first models
 
         wait_for(is_said, "the line")
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("protocol", ["sparse", "models"])
+@pytest.mark.parametrize("mode", ["sparse", "models"])
 def test_a_fast_loop_gets_the_merged_model_or_is_told_that_it_doesnt(
-    protocol: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    mode: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A small model is many rounds ahead within milliseconds. `merged` then gave the loop's own model, in silence."""
     ours = network()
     theirs = network()
     with (
-        p2pnode.join(theirs, data_dir=tmp_path / "bob", config={**ALONE, "protocol": protocol}) as bob,
+        p2pnode.join(theirs, data_dir=tmp_path / "bob", config={**ALONE, "mode": mode}) as bob,
         p2pnode.join(ours, invitation=bob.invite(), data_dir=tmp_path / "us", config=ALONE) as us,
     ):
 

@@ -1,4 +1,4 @@
-"""A newcomer takes over the founder's first weights, in any precision; a stranger gets none."""
+"""A newcomer takes over the creator's initial weights, in any precision; a stranger gets none."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from p2pnode.config.invitation import decode
 from p2pnode.monitoring.client import ask
 from p2pnode.network.access.gate import Access
 from p2pnode.network.access.keyring import Keyring
-from p2pnode.network.libp2p.initial_weights import fetch_first_weights
+from p2pnode.network.libp2p.initial_weights import fetch_initial_weights
 from p2pnode.network.libp2p.probe import ProbeIdentity
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.identity import Identity
-from p2pnode.storage.directory import FIRST_FILE, FOUNDERS_FILE
+from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, SWARM_WEIGHTS_FILE
 from tests.p2pnode.loop.test_swarm import ALONE
 from tests.support.processes import P2PNODE, environment
 from tests.support.waiting import wait_for
@@ -37,9 +37,9 @@ def adapted(seed: int, dtype: torch.dtype) -> nn.Sequential:
     return nn.Sequential(base, nn.Linear(64, 4)).to(dtype)
 
 
-@pytest.mark.parametrize("protocol", ["auto", "models"])
-def test_a_newcomer_with_another_seed_and_precision_learns_from_the_founder(
-    protocol: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+@pytest.mark.parametrize("mode", ["auto", "models"])
+def test_a_newcomer_with_another_seed_and_precision_learns_from_the_creator(
+    mode: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     ours = adapted(1, torch.float32)
     theirs = adapted(2, torch.bfloat16)
@@ -47,34 +47,34 @@ def test_a_newcomer_with_another_seed_and_precision_learns_from_the_founder(
     optimizer = torch.optim.SGD(ours[1].parameters(), 0.1)
     inputs = torch.randn(32, 64)
     with (
-        p2pnode.join(ours, data_dir=tmp_path / "a", config={**config, "protocol": protocol}) as founder,
-        p2pnode.join(theirs, invitation=founder.invite(), data_dir=tmp_path / "b", config=config) as newcomer,
+        p2pnode.join(ours, data_dir=tmp_path / "a", config={**config, "mode": mode}) as creator,
+        p2pnode.join(theirs, invitation=creator.invite(), data_dir=tmp_path / "b", config=config) as newcomer,
     ):
         assert torch.equal(theirs[1].weight, ours[1].weight.bfloat16())
         assert "begins with the swarm's weights" in capsys.readouterr().err
-        assert newcomer.status()["protocol"] == protocol.replace("auto", "sparse")
+        assert newcomer.status()["mode"] == mode.replace("auto", "sparse")
 
         def has_learned() -> bool:
             for _ in range(20):
                 (ours(inputs) - 1).square().mean().backward()
                 optimizer.step()
                 optimizer.zero_grad()
-                founder.step()
+                creator.step()
                 newcomer.step()  # it learns nothing by itself
             return float((theirs(inputs.bfloat16()).detach() - 1).square().mean()) < 0.1
 
-        wait_for(has_learned, "the founder's work in the newcomer's model")
+        wait_for(has_learned, "the creator's work in the newcomer's model")
 
 
-def test_a_daemon_takes_over_a_loops_first_weights_and_a_stranger_gets_none(tmp_path: Path) -> None:
+def test_a_daemon_takes_over_a_loops_initial_weights_and_a_stranger_gets_none(tmp_path: Path) -> None:
     model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))  # that of the task `digits`
-    with p2pnode.join(model, data_dir=tmp_path / "a", config=ALONE) as founder:
-        forged = replace(decode(founder.invite()), secret=bytes(16))
+    with p2pnode.join(model, data_dir=tmp_path / "a", config=ALONE) as creator:
+        forged = replace(decode(creator.invite()), secret=bytes(16))
         seed = os.urandom(32)
         gate = Access(Identity(seed), Keyring(forged.swarm, forged.swarm_id, (), forged), Roster(forged.swarm_id))
-        assert not asyncio.run(fetch_first_weights(ProbeIdentity(seed, b"", gate=gate), forged.join, tmp_path))
-        assert not (tmp_path / FOUNDERS_FILE).exists()
-        words = [*P2PNODE, "run", "--data-dir", str(tmp_path / "b"), "--listen", ALONE["listen"][0], "--join", founder.invite()]
+        assert not asyncio.run(fetch_initial_weights(ProbeIdentity(seed, b"", gate=gate), forged.join, tmp_path))
+        assert not (tmp_path / SWARM_WEIGHTS_FILE).exists()
+        words = [*P2PNODE, "run", "--data-dir", str(tmp_path / "b"), "--listen", ALONE["listen"][0], "--join", creator.invite()]
         with subprocess.Popen(words, env=environment(), stdout=subprocess.PIPE) as daemon:
             try:
                 assert daemon.stdout is not None
@@ -82,7 +82,7 @@ def test_a_daemon_takes_over_a_loops_first_weights_and_a_stranger_gets_none(tmp_
                 wait_for(lambda: ask(tmp_path / "b", {"do": "status"})["peers"], "a link")
             finally:
                 daemon.terminate()
-    assert (tmp_path / "b" / FIRST_FILE).read_bytes() == (tmp_path / "a" / FIRST_FILE).read_bytes()
+    assert (tmp_path / "b" / INITIAL_WEIGHTS_FILE).read_bytes() == (tmp_path / "a" / INITIAL_WEIGHTS_FILE).read_bytes()
 
 
 def test_a_newcomer_whose_inviter_was_off_takes_the_weights_over_at_its_next_start(
@@ -90,8 +90,8 @@ def test_a_newcomer_whose_inviter_was_off_takes_the_weights_over_at_its_next_sta
 ) -> None:
     ours = adapted(1, torch.float32)
     theirs = adapted(2, torch.float32)
-    with p2pnode.join(ours, data_dir=tmp_path / "a", config=ALONE) as founder:
-        invitation = founder.invite()
+    with p2pnode.join(ours, data_dir=tmp_path / "a", config=ALONE) as creator:
+        invitation = creator.invite()
     with p2pnode.join(theirs, invitation=invitation, data_dir=tmp_path / "b", config=ALONE) as newcomer:
         wait_for(lambda: newcomer.step() or newcomer.status()["steps"], "a round alone")  # type: ignore[func-returns-value]
     with (

@@ -47,7 +47,7 @@ class Loop:
         self,
         author: int,
         wish: float,
-        folder: Path,
+        directory: Path,
         stack: ExitStack,
         dtype: torch.dtype = torch.float32,
         *,
@@ -66,9 +66,9 @@ class Loop:
         self.loop = LoopModel(self.model, frozenset({"weight"}))
         schema = tensors.schema_of(self.model)
         self.trainer = LoopTrainer(Connection(ours, lambda: None), self.loop, schema, 1, self.loop.copy(), resume=resume)
-        settings = TrainerSettings("own-loop", protocol="sparse", swarm=bytes(16), author=author_of(self.log), resume=saved)
-        (folder / str(author) / "blobs").mkdir(parents=True, exist_ok=True)
-        self.ready = self.trainer.answer(Start(settings, folder / str(author) / "blobs"))
+        settings = TrainerSettings("custom-loop", mode="sparse", swarm=bytes(16), author=author_of(self.log), resume=saved)
+        (directory / str(author) / "blobs").mkdir(parents=True, exist_ok=True)
+        self.ready = self.trainer.answer(Start(settings, directory / str(author) / "blobs"))
 
     def restore(self, *spans: EntryRange) -> Loop:
         """What the node does next, and `join`."""
@@ -117,7 +117,7 @@ def two(tmp_path: Path) -> Iterator[tuple[Loop, Loop]]:
         yield Loop(1, 2.0, tmp_path, stack).restore(), Loop(2, 3.0, tmp_path, stack).restore()
 
 
-def test_two_loops_hand_in_what_they_learn_and_share_one_model(two: tuple[Loop, Loop]) -> None:
+def test_two_loops_publish_what_they_learn_and_share_one_model(two: tuple[Loop, Loop]) -> None:
     one, other = two
     assert one.ready.schema_digest == other.ready.schema_digest
     for step in range(40):
@@ -131,7 +131,7 @@ def test_two_loops_hand_in_what_they_learn_and_share_one_model(two: tuple[Loop, 
     assert own[0] < own[1], "each loop's own model stays its own"
 
 
-def test_a_loop_without_steps_hands_in_the_rest_and_then_nothing(two: tuple[Loop, Loop]) -> None:
+def test_a_loop_without_steps_publishes_the_rest_and_then_nothing(two: tuple[Loop, Loop]) -> None:
     one, _ = two
     one.ask(TrainLocally(0, 1, authors=2))
     one.step = one.loop.idle
@@ -144,7 +144,7 @@ def test_a_loop_without_steps_hands_in_the_rest_and_then_nothing(two: tuple[Loop
     assert one.ask(TrainLocally(sent, 1, authors=2)).codes
 
 
-def test_a_loop_that_diverges_gets_the_common_model_and_hands_in_nothing(two: tuple[Loop, Loop]) -> None:
+def test_a_loop_that_diverges_gets_the_shared_model_and_publishes_nothing(two: tuple[Loop, Loop]) -> None:
     one, _ = two
     assert one.ask(TrainLocally(0, 1)).codes
     with torch.no_grad():
@@ -167,7 +167,7 @@ class Elements(TorchDispatchMode):
 
 
 def test_a_round_of_a_large_model_takes_a_few_looks_at_it_however_many_its_entries(tmp_path: Path) -> None:
-    """With one for each entry T5-small, which has 231 in a round, handed in nothing for minutes."""
+    """With one for each entry T5-small, which has 231 in a round, published nothing for minutes."""
     entries = 20
     with ExitStack() as stack:
         one = Loop(1, 1.0, tmp_path, stack, weights=entries * SLICE).restore()
@@ -179,7 +179,7 @@ def test_a_round_of_a_large_model_takes_a_few_looks_at_it_however_many_its_entri
     assert computed.count < 25 * entries * SLICE
 
 
-def test_with_adam_what_the_loss_feels_is_handed_in(two: tuple[Loop, Loop]) -> None:
+def test_with_adam_what_the_loss_feels_is_published(two: tuple[Loop, Loop]) -> None:
     """All weights move alike. Only of the first twenty-five, which have gradients to speak of, anything is said."""
     one, _ = two
     optimizer = torch.optim.Adam(one.model.parameters(), 0.01)
@@ -199,12 +199,12 @@ def test_with_adam_what_the_loss_feels_is_handed_in(two: tuple[Loop, Loop]) -> N
 def test_who_is_alone_keeps_what_its_loop_has_and_the_next_start_goes_on_from_it(two: tuple[Loop, Loop], tmp_path: Path) -> None:
     one, _ = two
     codes = one.ask(TrainLocally(0, 1)).codes
-    assert one.trainer.newest() is None, "the common model has a small part of it"
+    assert one.trainer.newest() is None, "the shared model has a small part of it"
     one.ask(SaveModel(tmp_path / "model.safetensors", {}))
     one.ask(WriteCheckpoint(tmp_path / "checkpoint", {}))
     learned = tensors_in(tmp_path / "model.safetensors")["weight"]
     assert learned.min() > 0.2
-    with ExitStack() as stack:  # its weights are drawn anew, and there was no seed
+    with ExitStack() as stack:  # its weights are drawn again, and there was no seed
         again = Loop(1, 1.0, tmp_path, stack, begins=0.3, saved=tmp_path / "checkpoint").restore(EntryRange(one.log, 0, codes))
         assert again.ready.schema_digest == one.ready.schema_digest
         assert torch.equal(again.common, one.common)
@@ -219,7 +219,7 @@ def test_a_loop_that_ends_with_a_broken_model_leaves_the_last_good_one(two: tupl
     assert tensors_in(tmp_path / "model.safetensors")["weight"].min() > 0.2
 
 
-def test_with_others_the_common_model_is_what_is_saved_and_gone_on_from(two: tuple[Loop, Loop], tmp_path: Path) -> None:
+def test_with_others_the_shared_model_is_what_is_saved_and_gone_on_from(two: tuple[Loop, Loop], tmp_path: Path) -> None:
     one, other = two
     theirs = EntryRange(other.log, 0, other.ask(TrainLocally(0, 1)).codes)
     mine = EntryRange(one.log, 0, one.ask(TrainLocally(0, 1)).codes)

@@ -45,7 +45,7 @@ def loop(tmp_path: Path) -> Iterator[tuple[LoopModel, LoopTrainer, nn.Linear]]:
     ours, node = socket.socketpair()
     one = LoopModel(model, frozenset({"weight"}))
     trainer = LoopTrainer(Connection(ours, lambda: None), one, tensors.schema_of(model), 1, one.copy())
-    trainer.answer(Start(TrainerSettings("own-loop", merge="FedAvg"), tmp_path))
+    trainer.answer(Start(TrainerSettings("custom-loop", merge="FedAvg"), tmp_path))
     with ours, node:
         yield one, trainer, model
 
@@ -59,10 +59,10 @@ def answered(loop: LoopModel, work: Callable[[], Any], step: Callable[[], float]
     return done.result()
 
 
-def merge_of(folder: Path, model: nn.Module, weight: float) -> Merge:
+def merge_of(directory: Path, model: nn.Module, weight: float) -> Merge:
     """A request to merge with a model whose weights are all `weight`."""
     state = {"weight": torch.full((1, 2), weight)}
-    digest = Digest(write_blob(folder, PLAIN.encode(tensors.schema_of(model), state)).digest)
+    digest = Digest(write_blob(directory, PLAIN.encode(tensors.schema_of(model), state)).digest)
     return Merge(1.0, (Input(digest, 1.0),))
 
 
@@ -77,7 +77,7 @@ def test_what_was_learned_meanwhile_stays(loop: tuple[LoopModel, LoopTrainer, nn
     assert trainer.known["weight"].tolist() == [[2.0, 2.0]], "peers get what was merged"
 
 
-def test_a_merge_that_makes_the_loss_much_worse_is_taken_back(
+def test_a_merge_that_makes_the_loss_much_worse_is_rolled_back(
     loop: tuple[LoopModel, LoopTrainer, nn.Linear], tmp_path: Path
 ) -> None:
     one, trainer, model = loop
@@ -148,7 +148,7 @@ def test_a_merge_between_two_backward_passes_leaves_the_graph_whole() -> None:
     one = LoopModel(model, frozenset(name for name, _ in model.named_parameters()))
     loss = model(torch.ones(1, 2)).sum()
     one.add({name: torch.ones_like(value) for name, value in model.named_parameters()}, {})
-    one.take_back()
+    one.roll_back()
     loss.backward()
 
 

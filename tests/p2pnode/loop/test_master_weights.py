@@ -87,7 +87,7 @@ def test_a_resumed_model_a_merge_and_its_undoing_last(optimizer: Callable[[nn.Mo
     step()
     assert same(loop.copy(), merged)
     assert not same(merged, resumed)
-    loop.take_back()
+    loop.roll_back()
     step()
     assert same(loop.copy(), resumed)
 

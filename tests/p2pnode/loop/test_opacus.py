@@ -44,16 +44,16 @@ def private_loop(**options: Any) -> tuple[Any, ...]:
     )
 
 
-@pytest.mark.parametrize("protocol", ["sparse", "models"])
+@pytest.mark.parametrize("mode", ["sparse", "models"])
 def test_peers_get_the_steps_within_the_budget_and_no_later_one(
-    protocol: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    mode: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (engine, model, optimizer, loader) = private_loop()
     theirs = nn.Linear(8, 2)
     config = {**ALONE, "cycle_s": 0.05}
     private = {**config, "private": {"epsilon": 3}}
     with (
-        p2pnode.join(theirs, data_dir=tmp_path / "lab", config={**config, "protocol": protocol}) as lab,
+        p2pnode.join(theirs, data_dir=tmp_path / "lab", config={**config, "mode": mode}) as lab,
         p2pnode.join(model, invitation=lab.invite(), data_dir=tmp_path / "clinic", config=private) as clinic,
     ):
         assert 0 not in (torch.initial_seed(), loader.batch_sampler.generator.initial_seed())
@@ -110,14 +110,14 @@ def test_a_daemon_sends_no_model_of_a_later_loop_that_is_beyond_the_budget(
 ) -> None:
     """The round that found the budget spent had no steps, but published the model that the loop had come with."""
     theirs = nn.Linear(8, 2)
-    config = {**ALONE, "protocol": "models", "cycle_s": 0.05}
+    config = {**ALONE, "mode": "models", "cycle_s": 0.05}
     with (
         p2pnode.join(theirs, "test", data_dir=tmp_path / "lab", config=config) as lab,
-        closing(Daemon(tmp_path / "clinic", task="own-loop", join=[lab.invite()], private={"epsilon": 2})) as daemon,
+        closing(Daemon(tmp_path / "clinic", task="custom-loop", join=[lab.invite()], private={"epsilon": 2})) as daemon,
     ):
-        wait_for((daemon.folder / LOOP_SOCKET).exists, "the daemon")
+        wait_for((daemon.directory / LOOP_SOCKET).exists, "the daemon")
         first = private_loop()
-        with p2pnode.join(first[1], "test", data_dir=daemon.folder) as clinic:
+        with p2pnode.join(first[1], "test", data_dir=daemon.directory) as clinic:
             make_steps(first, 2, clinic.step)
             wait_for(lambda: lab.step() or clinic.idle(0.01) or lab.status()["merges"], "the clinic's first model")
         del first
@@ -133,7 +133,7 @@ def test_a_daemon_sends_no_model_of_a_later_loop_that_is_beyond_the_budget(
             return merge(merger, host, weight, received, **how)
 
         monkeypatch.setattr(Merger, "merge", overheard)
-        with p2pnode.join(second[1], "test", data_dir=daemon.folder, resume=False) as clinic:
+        with p2pnode.join(second[1], "test", data_dir=daemon.directory, resume=False) as clinic:
 
             def step() -> None:
                 make_steps(second, 1, clinic.step)
@@ -146,22 +146,22 @@ def test_a_daemon_sends_no_model_of_a_later_loop_that_is_beyond_the_budget(
 
 
 def test_a_daemon_refuses_a_private_loop_after_a_plain_one_at_once(tmp_path: Path) -> None:
-    """It was refused after `join` had returned, and had made the folder private by then."""
-    with closing(Daemon(tmp_path / "node", task="own-loop", checkpoint_every_s=60)) as daemon:
-        wait_for((daemon.folder / LOOP_SOCKET).exists, "the daemon")
-        p2pnode.join(nn.Linear(8, 2), "test", data_dir=daemon.folder).close()
+    """It was refused after `join` had returned, and had made the directory private by then."""
+    with closing(Daemon(tmp_path / "node", task="custom-loop", checkpoint_every_s=60)) as daemon:
+        wait_for((daemon.directory / LOOP_SOCKET).exists, "the daemon")
+        p2pnode.join(nn.Linear(8, 2), "test", data_dir=daemon.directory).close()
         loop = private_loop()
         make_steps(loop, 3)
-        with pytest.raises(p2pnode.ConfigError, match="take a new data folder"):
-            p2pnode.join(loop[1], "test", data_dir=daemon.folder)
-        assert not (daemon.folder / BUDGET_FILE).exists()
-        p2pnode.join(nn.Linear(8, 2), "test", data_dir=daemon.folder).close()
+        with pytest.raises(p2pnode.ConfigError, match="take a new data directory"):
+            p2pnode.join(loop[1], "test", data_dir=daemon.directory)
+        assert not (daemon.directory / BUDGET_FILE).exists()
+        p2pnode.join(nn.Linear(8, 2), "test", data_dir=daemon.directory).close()
 
 
-def spent_by(loop: tuple[Any, ...], folder: Path, work: Callable[[], None]) -> Spent:
-    """The budget in `folder`, after a loop has done `work` with it."""
-    settings = TrainerSettings("own-loop", private=p2pnode.Private(100))
-    with closing(LoopBudget(counter_of(loop[1]), LoopModel(loop[1], frozenset()), settings, folder)) as budget:
+def spent_by(loop: tuple[Any, ...], directory: Path, work: Callable[[], None]) -> Spent:
+    """The budget in `directory`, after a loop has done `work` with it."""
+    settings = TrainerSettings("custom-loop", private=p2pnode.Private(100))
+    with closing(LoopBudget(counter_of(loop[1]), LoopModel(loop[1], frozenset()), settings, directory)) as budget:
         work()
         spent = budget.spent()
     assert spent is not None

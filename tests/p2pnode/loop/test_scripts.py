@@ -34,7 +34,7 @@ OFTEN = {"P2PNODE_CYCLE_S": 0.05, "P2PNODE_LOCAL_STEPS": 5}  # so that they lear
 @pytest.mark.parametrize(
     ("name", "other", "amount", "package"),
     [
-        ("own_loop", "several_gpus", {"TRAIN_SECONDS": 10}, "torch"),
+        ("custom_loop", "several_gpus", {"TRAIN_SECONDS": 10}, "torch"),
         ("lightning_module", "lightning_module", {"TRAIN_STEPS": 500}, "lightning"),
         ("hf_trainer", "hf_trainer", {"TRAIN_STEPS": 100}, "transformers"),
     ],
@@ -67,10 +67,10 @@ def test_loops_learn_from_each_other_by_sparse_updates(tmp_path: Path) -> None:
     often = {key: value for key, value in OFTEN.items() if key != "P2PNODE_LOCAL_STEPS"}
     one = tmp_path / "a"
     two = tmp_path / "b"
-    settings = {**ENDLESS, **often, "P2PNODE_PROTOCOL": "sparse"}
-    with forked(run_script, EXAMPLES / "own_loop.py", "0", one, said=tmp_path / "first", **settings) as first:
+    settings = {**ENDLESS, **often, "P2PNODE_MODE": "sparse"}
+    with forked(run_script, EXAMPLES / "custom_loop.py", "0", one, said=tmp_path / "first", **settings) as first:
         arguments = ("1", two, invitation_of(one, first))
-        with forked(run_script, EXAMPLES / "own_loop.py", *arguments, said=tmp_path / "second", **settings):
+        with forked(run_script, EXAMPLES / "custom_loop.py", *arguments, said=tmp_path / "second", **settings):
             wait_for(lambda: min(accuracy_at(one) or 0, accuracy_at(two) or 0) > 0.8, "what alone would be at most half")
             assert ask(one, {"do": "status"})["ledger"]["authors"] == 2
 
@@ -81,22 +81,22 @@ def end_well(processes: list[BaseProcess]) -> None:
         assert process.exitcode == 0, process
 
 
-def invitation_of(folder: Path, script: list[BaseProcess]) -> str:
-    """By the node in that folder, as soon as the script has started it."""
+def invitation_of(directory: Path, script: list[BaseProcess]) -> str:
+    """By the node in that directory, as soon as the script has started it."""
     end = time.monotonic() + COME_S
     while True:
         try:
-            return str(ask(folder, {"do": "invite"})["invitation"])
+            return str(ask(directory, {"do": "invite"})["invitation"])
         except (NotRunning, ControlError):
             assert time.monotonic() < end, "no node came up"
             assert script[0].is_alive()
             time.sleep(0.2)
 
 
-def accuracy_at(folder: Path) -> float | None:
+def accuracy_at(directory: Path) -> float | None:
     """What the node says of the model; None while there is no node, or nothing was measured."""
     try:
-        found: float | None = ask(folder, {"do": "status"})["test_accuracy"]
+        found: float | None = ask(directory, {"do": "status"})["test_accuracy"]
     except (NotRunning, KeyError):  # it is starting
         return None
     return found
@@ -105,7 +105,7 @@ def accuracy_at(folder: Path) -> float | None:
 # --- a job of several processes -------------------------------------------------------------------------------------------
 
 
-def take_part(kind: str, folder: Path) -> None:
+def take_part(kind: str, directory: Path) -> None:
     """One process of a job: the first merges, and all end with the same."""
     from torch.distributed.device_mesh import init_device_mesh
     from torch.distributed.fsdp import fully_shard
@@ -133,9 +133,9 @@ def take_part(kind: str, folder: Path) -> None:
         def work() -> None:
             ours, node = socket.socketpair()
             trainer = LoopTrainer(Connection(ours, lambda: None), loop, schema, 1, first)
-            trainer.answer(Start(TrainerSettings("own-loop", merge="FedAvg"), folder))
+            trainer.answer(Start(TrainerSettings("custom-loop", merge="FedAvg"), directory))
             other = {name: value + 0.2 for name, value in start.items()}
-            digest = Digest(write_blob(folder, encoding_named("plain").encode(schema, other)).digest)
+            digest = Digest(write_blob(directory, encoding_named("plain").encode(schema, other)).digest)
             assert trainer.answer(Train(10)).steps >= 10
             assert trainer.answer(Merge(1.0, (Input(digest, 1.0),))).kept
             with ours, node:
@@ -151,10 +151,10 @@ def take_part(kind: str, folder: Path) -> None:
     assert not any(value.any() for value in map(tensors.whole, tensors.state_of(model, names).values()))
 
 
-def in_a_job(kind: str, folder: Path) -> None:
+def in_a_job(kind: str, directory: Path) -> None:
     """The group ends when nothing of the model is left."""
     torch.distributed.init_process_group("gloo")
-    take_part(kind, folder)
+    take_part(kind, directory)
     torch.distributed.destroy_process_group()
 
 

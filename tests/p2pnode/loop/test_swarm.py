@@ -63,28 +63,28 @@ async def in_a_notebook(work: Callable[[], dict[str, Any]]) -> dict[str, Any]:
 
 @pytest.fixture(scope="module")
 def after_one_run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, dict[str, torch.Tensor]]]:
-    """The data folder of a loop that made 200 steps, and its model."""
-    folder = tmp_path_factory.mktemp("loop") / "node"
+    """The data directory of a loop that made 200 steps, and its model."""
+    directory = tmp_path_factory.mktemp("loop") / "node"
     model = network()
-    with p2pnode.join(model, "greenhouse", samples=200, data_dir=folder, config=ALONE) as swarm:
+    with p2pnode.join(model, "greenhouse", samples=200, data_dir=directory, config=ALONE) as swarm:
         assert swarm.invite().startswith("p2pnode1")
         trained(model, swarm, 200)
         status = asyncio.run(in_a_notebook(swarm.status))
-        assert (status["swarm"], status["samples"], status["task"]) == ("greenhouse", 200, "own-loop")
+        assert (status["swarm"], status["samples"], status["task"]) == ("greenhouse", 200, "custom-loop")
         began = time.process_time()
         for _ in range(10_000):
             swarm.step()
-        assert time.process_time() - began < 1.0, "a step that has nothing to do takes under 0.1 ms of a slow processor"
+        assert time.process_time() - began < 1.0, "a step that has nothing to do takes under 0.1 ms of a slow CPU"
         assert multiprocessing.get_context("fork").Process(target=int).start() is None, "a DataLoader's worker, say"
         assert swarm.status()["swarm"] == "greenhouse", "the node is the loop's, whatever a forked process does"
-    return folder, {name: value.clone() for name, value in model.state_dict().items()}
+    return directory, {name: value.clone() for name, value in model.state_dict().items()}
 
 
 @pytest.mark.long
 def test_the_next_start_goes_on(after_one_run: tuple[Path, dict[str, torch.Tensor]]) -> None:
-    folder, before = after_one_run
+    directory, before = after_one_run
     model = network()
-    with p2pnode.join(model, data_dir=folder, config=ALONE) as swarm:
+    with p2pnode.join(model, data_dir=directory, config=ALONE) as swarm:
         assert swarm.steps == 10_200
         assert swarm.status()["swarm"] == "greenhouse"
         assert all(torch.equal(value, before[name]) for name, value in model.state_dict().items())
@@ -99,17 +99,17 @@ def test_another_model_is_refused_in_one_sentence(after_one_run: tuple[Path, dic
 @pytest.mark.parametrize(
     ("said", "told"),
     [
-        ("p2pnode: the folder is in use\n2026-12-21 INFO of the node that has it\n", "the folder is in use"),
+        ("p2pnode: the directory is in use\n2026-12-21 INFO of the node that has it\n", "the directory is in use"),
         ("", "no reason given"),
     ],
 )
 def test_a_node_that_cannot_start_says_why(said: str, told: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Also where another one writes to the same log, and after a failure that was told another day."""
-    folder = tmp_path / "node"
-    folder.mkdir(mode=0o700)
-    (folder / node_process.LOG_FILE).write_text("p2pnode: what was wrong yesterday\n")
+    directory = tmp_path / "node"
+    directory.mkdir(mode=0o700)
+    (directory / node_process.LOG_FILE).write_text("p2pnode: what was wrong yesterday\n")
     monkeypatch.setattr(node_process, "_command", lambda *_: [sys.executable, "-c", f"import sys; sys.stderr.write({said!r})"])
-    node = node_process.NodeProcess(folder, "greenhouse", None, {})
+    node = node_process.NodeProcess(directory, "greenhouse", None, {})
     with node.socket, pytest.raises(ConfigError, match=f"^{told}$"):
         node.wait_until_ready(Future(), "greenhouse")
 
@@ -145,8 +145,8 @@ def test_what_join_cannot_take_is_refused_in_one_sentence(given: list[Any], othe
         p2pnode.join(*given, **others)
 
 
-def test_nobody_elses_swarm_names_a_folder_elsewhere() -> None:
-    """Who invites chooses the swarm's name, which is the folder's where there is no data_dir."""
+def test_nobody_elses_swarm_names_a_directory_elsewhere() -> None:
+    """Who invites chooses the swarm's name, which is the directory's where there is no data_dir."""
     invitation = encode(
         Invitation(
             "/tmp/elsewhere",
@@ -160,24 +160,24 @@ def test_nobody_elses_swarm_names_a_folder_elsewhere() -> None:
             bytes(64),
         )
     )
-    with pytest.raises(ConfigError, match="can't name a folder; give a data_dir"):
+    with pytest.raises(ConfigError, match="can't name a directory; give a data_dir"):
         p2pnode.join(network(), invitation=f"Hi, here it is: “{invitation[:70]}\n{invitation[70:]}”", config=ALONE)
 
 
-async def until_alone(folder: Path) -> None:
+async def until_alone(directory: Path) -> None:
     """Until the daemon there has noticed that its loop has left."""
-    while "no training loop is connected" not in (await ask_async(folder, {"do": "status"}))["trainer"]["state"]:  # noqa: ASYNC110
+    while "no training loop is connected" not in (await ask_async(directory, {"do": "status"}))["trainer"]["state"]:  # noqa: ASYNC110
         await asyncio.sleep(0.02)
 
 
 async def test_a_daemon_that_runs_by_itself_takes_one_loop_after_the_other(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """`p2pnode run --task own-loop`: the node stays when a loop leaves, and tells the next one where the last has been."""
-    config = Config(task="own-loop", data_dir=tmp_path, swarm="greenhouse", **ALONE)
+    """`p2pnode run --task custom-loop`: the node stays when a loop leaves, and tells the next one where the last has been."""
+    config = Config(task="custom-loop", data_dir=tmp_path, swarm="greenhouse", **ALONE)
     model = network()
     started = asyncio.Event()
-    monkeypatch.setattr(model_files, "write_blob", lambda folder, pieces: (time.sleep(0.2), write_blob(folder, pieces))[1])
+    monkeypatch.setattr(model_files, "write_blob", lambda directory, pieces: (time.sleep(0.2), write_blob(directory, pieces))[1])
     monkeypatch.setattr(p2pnode.node.daemon, "START_S_MAX", 0.1)
     others = {*threading.enumerate()}
     daemon = asyncio.create_task(run_daemon(config, lambda node: started.set()))
@@ -203,7 +203,7 @@ async def test_a_daemon_that_runs_by_itself_takes_one_loop_after_the_other(
         with pytest.raises(ConfigError, match="is in swarm 'greenhouse', not 'field'"):
             await asyncio.to_thread(p2pnode.join, again, "field", data_dir=tmp_path)
         left = {*threading.enumerate()} - others
-        assert not [one for one in left if one.name == "p2pnode-merges"], "nobody else writes to that folder"
+        assert not [one for one in left if one.name == "p2pnode-merges"], "nobody else writes to that directory"
         second = await asyncio.to_thread(p2pnode.join, again, "greenhouse", data_dir=tmp_path)
         assert second.steps == 100
         assert all(torch.equal(value, model.state_dict()[name]) for name, value in again.state_dict().items())

@@ -45,8 +45,8 @@ async def test_addresses_name_the_peer_and_exist_between_start_and_stop(world: W
 
 async def test_a_dial_brings_the_link_up_on_both_sides(world: World) -> None:
     one, two = await world.pair()
-    assert [(event.peer, event.dialled) for event in one.all(PeerUp)] == [(two.peer, True)]
-    assert [(event.peer, event.dialled) for event in two.all(PeerUp)] == [(one.peer, False)]
+    assert [(event.peer, event.dialed) for event in one.all(PeerUp)] == [(two.peer, True)]
+    assert [(event.peer, event.dialed) for event in two.all(PeerUp)] == [(one.peer, False)]
     assert one.all(DialFailed) == two.all(DialFailed) == []
 
 
@@ -193,7 +193,7 @@ async def test_two_dials_at_once_to_one_peer_bring_one_link_and_one_failure(worl
     one.transport.dial(two.peer, two.transport.addresses)
     await one.next(PeerUp)
     await one.next(DialFailed)
-    assert reason(one) == "already dialling"
+    assert reason(one) == "already dialing"
 
 
 async def test_a_dial_tries_the_next_address(world: World) -> None:
@@ -228,14 +228,14 @@ async def test_dials_from_both_sides_end_in_one_link(world: World) -> None:
         await two.until(lambda: Frame(one.peer, b"%d" % number) in two.events)  # noqa: B023
         ours = one.all(PeerUp)[-1]
         theirs = two.all(PeerUp)[-1]
-        assert ours.dialled != theirs.dialled, "both sides hold the same connection"
+        assert ours.dialed != theirs.dialed, "both sides hold the same connection"
         assert list(one.transport.traffic()) == [two.peer]
         assert list(two.transport.traffic()) == [one.peer]
         one.transport.hangup(two.peer, "next round")
         await one.until(lambda: len(one.all(PeerDown)) == len(one.all(PeerUp)))
         await two.until(lambda: len(two.all(PeerDown)) == len(two.all(PeerUp)))
     reasons = {event.reason for event in (*one.all(DialFailed), *two.all(DialFailed))}
-    assert reasons <= {"already connected", "already dialling"}, "the last round's dial may still be under way"
+    assert reasons <= {"already connected", "already dialing"}, "the last round's dial may still be under way"
 
 
 async def test_many_peers_dial_each_other_at_once(world: World) -> None:

@@ -144,7 +144,7 @@ async def test_whom_we_shut_out_we_don_t_dial(world: World) -> None:
     one, two = await meet(world, ours, theirs)
     assert await refused(one, two) == BANNED
     assert ours.of("credentials") == []
-    assert theirs.asked == [], "nobody was dialled"
+    assert theirs.asked == [], "nobody was dialed"
 
 
 async def test_who_is_shut_out_is_not_heard(world: World) -> None:

@@ -136,7 +136,7 @@ async def test_two_slow_sides_meet_at_the_slower_rate(world: World) -> None:
     began = time.monotonic()
     one.transport.send(two.peer, bytes(200_000), bulk=True)
     await two.next(Frame)
-    assert 1.6 < time.monotonic() - began < 20, "2 s where nobody else needs the processor"
+    assert 1.6 < time.monotonic() - began < 20, "2 s where nobody else needs the CPU"
 
 
 async def test_a_ration_of_nothing_ends_links_and_a_new_one_lets_them_come_back(world: World) -> None:

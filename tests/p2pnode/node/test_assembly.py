@@ -14,8 +14,8 @@ from p2pnode.protocols.wire.identity import START_BITS
 from p2pnode.storage.store import Store
 
 
-def started(folder: Path) -> int:
-    store = Store(folder)
+def started(directory: Path) -> int:
+    store = Store(directory)
     try:
         return start_number(store)
     finally:
@@ -23,12 +23,12 @@ def started(folder: Path) -> int:
 
 
 def test_each_start_is_above_the_last_whatever_the_clock_says(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    folder = tmp_path / "node"
+    directory = tmp_path / "node"
     numbers = list[int]()
     for now in (time.time(), time.time(), 0.0, -5.0, 1e9):
         monkeypatch.setattr(time, "time", lambda now=now: now)
-        numbers.append(started(folder))
+        numbers.append(started(directory))
     room = 1 << START_BITS - 1
     assert all(later > earlier + room for earlier, later in pairwise(numbers))
     monkeypatch.setattr(time, "time", lambda: 1e12)
-    assert numbers[-1] < started(folder) < started(folder) <= UINT_MAX, "it fits into an offer"
+    assert numbers[-1] < started(directory) < started(directory) <= UINT_MAX, "it fits into an offer"

@@ -51,7 +51,7 @@ async def test_a_disk_that_refuses_leaves_the_checkpoint_before(desk: Desk, monk
     assert desk.keeper.status()["number"] == 1
     await desk.checkpoint(b"third")
     assert desk.keeper.status()["number"] == 3
-    names = {path.name for path in index.folder.iterdir()}
+    names = {path.name for path in index.directory.iterdir()}
     assert names == {"00000001.safetensors", "00000001.note", "00000003.safetensors", "00000003.note"}
 
 

@@ -31,14 +31,14 @@ async def handler(request: dict[str, Any]) -> dict[str, Any]:
 
 
 @pytest.fixture
-async def folder(tmp_path: Path) -> AsyncIterator[Path]:
+async def directory(tmp_path: Path) -> AsyncIterator[Path]:
     async with control_server(tmp_path, handler):
         yield tmp_path
     assert not (tmp_path / SOCKET_FILE).exists()
 
 
-async def raw(folder: Path, data: bytes) -> bytes:
-    reader, writer = await asyncio.open_unix_connection(str(folder / SOCKET_FILE))
+async def raw(directory: Path, data: bytes) -> bytes:
+    reader, writer = await asyncio.open_unix_connection(str(directory / SOCKET_FILE))
     writer.write(data)
     try:
         return await reader.read()
@@ -46,46 +46,46 @@ async def raw(folder: Path, data: bytes) -> bytes:
         writer.close()
 
 
-async def test_a_request_is_answered_and_the_socket_is_ours_alone(folder: Path) -> None:
-    assert stat.S_IMODE((folder / SOCKET_FILE).stat().st_mode) == 0o600
-    assert (await ask_async(folder, {"do": "status"}))["rows"] == ["é"] * 10_000
-    assert await asyncio.to_thread(ask, folder, {"do": "x"}) == {"said": "x"}
+async def test_a_request_is_answered_and_the_socket_is_ours_alone(directory: Path) -> None:
+    assert stat.S_IMODE((directory / SOCKET_FILE).stat().st_mode) == 0o600
+    assert (await ask_async(directory, {"do": "status"}))["rows"] == ["é"] * 10_000
+    assert await asyncio.to_thread(ask, directory, {"do": "x"}) == {"said": "x"}
 
 
-async def test_what_goes_wrong_is_one_sentence(folder: Path) -> None:
+async def test_what_goes_wrong_is_one_sentence(directory: Path) -> None:
     with pytest.raises(ControlError, match=r"^give the whole path$"):
-        await ask_async(folder, {"do": "wrong"})
+        await ask_async(directory, {"do": "wrong"})
     with pytest.raises(ControlError, match="'bug' failed: KeyError"):
-        await ask_async(folder, {"do": "bug"})
-    assert (await ask_async(folder, {"do": "still here"}))["said"] == "still here"
+        await ask_async(directory, {"do": "bug"})
+    assert (await ask_async(directory, {"do": "still here"}))["said"] == "still here"
 
 
 @pytest.mark.parametrize(
     "junk",
     [b"\n", b"{}\n", b"[1]\n", b'{"do": 1}\n', b"\xff\xfe\n", b"[" * 10_000 + b"\n", b'{"do": "status"', b"GET / HTTP/1\n"],
 )
-async def test_junk_is_refused(folder: Path, junk: bytes) -> None:
-    reader, writer = await asyncio.open_unix_connection(str(folder / SOCKET_FILE))
+async def test_junk_is_refused(directory: Path, junk: bytes) -> None:
+    reader, writer = await asyncio.open_unix_connection(str(directory / SOCKET_FILE))
     writer.write(junk)
     writer.write_eof()
     assert b"a request is one line of JSON" in await reader.read()
     writer.close()
 
 
-async def test_an_endless_line_is_cut_off(folder: Path) -> None:
-    assert await raw(folder, b"x" * (REQUEST_BYTES_MAX + 1)) == b""
+async def test_an_endless_line_is_cut_off(directory: Path) -> None:
+    assert await raw(directory, b"x" * (REQUEST_BYTES_MAX + 1)) == b""
 
 
-async def test_half_requests_take_no_more_than_their_places(folder: Path) -> None:
-    half = [await asyncio.open_unix_connection(str(folder / SOCKET_FILE)) for _ in range(CLIENTS_MAX)]
+async def test_half_requests_take_no_more_than_their_places(directory: Path) -> None:
+    half = [await asyncio.open_unix_connection(str(directory / SOCKET_FILE)) for _ in range(CLIENTS_MAX)]
     for _ in range(100):
-        assert await raw(folder, b"") == b"", "closed at once"
+        assert await raw(directory, b"") == b"", "closed at once"
     for _, writer in half:
         writer.close()
     async with asyncio.timeout(COME_S):
         while True:
             try:
-                assert (await ask_async(folder, {"do": "x"}))["said"] == "x"
+                assert (await ask_async(directory, {"do": "x"}))["said"] == "x"
                 break
             except NotRunning:
                 await asyncio.sleep(0)
@@ -110,7 +110,7 @@ async def test_nobody_there_is_not_running(tmp_path: Path) -> None:
 
 
 async def test_a_path_longer_than_a_socket_address(tmp_path: Path) -> None:
-    folder = tmp_path / ("long" * 40)
-    folder.mkdir()
-    async with control_server(folder, handler):
-        assert await ask_async(folder, {"do": "x"}) == {"said": "x"}
+    directory = tmp_path / ("long" * 40)
+    directory.mkdir()
+    async with control_server(directory, handler):
+        assert await ask_async(directory, {"do": "x"}) == {"said": "x"}

@@ -70,8 +70,8 @@ def test_a_clean_stop_and_a_start_go_on_from_model_age_and_sequence(daemon: Call
     assert first.end() < STOP_S
     assert first.process.returncode == 0
     assert gone(trainer)
-    assert not (first.folder / SOCKET_FILE).exists()
-    assert not [path for path in first.folder.iterdir() if path.name.endswith(".tmp")]
+    assert not (first.directory / SOCKET_FILE).exists()
+    assert not [path for path in first.directory.iterdir() if path.name.endswith(".tmp")]
     with pytest.raises(NotRunning):
         first.status()
     other = daemon("b", join=[invitation])
@@ -141,9 +141,9 @@ def test_a_daemon_learns_with_another(daemon: Callable[..., Daemon]) -> None:
         assert [row["peer_id"] for row in status["peer_list"]] == [other.status()["peer_id"]]
         assert status["peer_list"][0]["bytes_received"] > 0
         assert status["bytes_written"] is not None, "the kernel tells of both processes"
-        roster = ask(one.folder, {"do": "peers"})["roster"]
-        founder = a.status()["peer_id"]
-        assert [(row["peer_id"], row["invited_by"]) for row in roster] == [(founder, None), (b.status()["peer_id"], founder)]
+        roster = ask(one.directory, {"do": "peers"})["roster"]
+        creator = a.status()["peer_id"]
+        assert [(row["peer_id"], row["invited_by"]) for row in roster] == [(creator, None), (b.status()["peer_id"], creator)]
     a.end(signal.SIGKILL)
     age = b.status()["age"]
     b.until(lambda s: s["peers"] == 0 and s["age"] > age)
@@ -186,7 +186,7 @@ def test_strangers_refuse_each_other_on_both_sides_and_keep_running(daemon: Call
     for one in (a, b, c):
         if one is not a:
             one.wait_ready()
-        ids[one.folder.name] = one.status()["peer_id"]
+        ids[one.directory.name] = one.status()["peer_id"]
     end = time.monotonic() + 30
     for here, there, why in (
         ("a", "b", "another swarm"),
@@ -230,36 +230,36 @@ def test_bad_input_is_one_sentence(
 
 @pytest.mark.long
 def test_the_control_api(daemon: Callable[..., Daemon], tmp_path: Path) -> None:
-    """Of a daemon in a folder where one was stopped while it was starting; and a third is refused there."""
+    """Of a daemon in a directory where one was stopped while it was starting; and a third is refused there."""
     one = daemon("a")
-    while not (one.folder / "blobs").exists():
+    while not (one.directory / "blobs").exists():
         time.sleep(0.01)
     assert one.end() < STOP_S
     assert one.process.returncode == 0, "nothing is left of it"
     one = daemon("a")
     while not status_of(one):
         time.sleep(0.01)
-    assert ask(one.folder, {"do": "invite", "seconds": 60})["swarm"] == "test", "a script needn't wait for the start"
+    assert ask(one.directory, {"do": "invite", "seconds": 60})["swarm"] == "test", "a script needn't wait for the start"
     invitation = one.wait_ready()
     third = daemon("a")
     assert third.process.wait(START_S) == 1
     assert f"in use by process {one.process.pid}" in third.log.read_text()
     address = one.address
-    told = ask(one.folder, {"do": "peers"})
+    told = ask(one.directory, {"do": "peers"})
     assert [row["peer_id"] for row in told.pop("roster")] == [one.status()["peer_id"]]
     assert told == {"peers": [], "allowed": [], "banned": []}
     out = tmp_path / "out.safetensors"
-    assert ask(one.folder, {"do": "export", "path": str(out)}) == {"path": str(out), "bytes": out.stat().st_size}
-    assert ask(one.folder, {"do": "join", "address": address}) == {"joining": address}
-    assert ask(one.folder, {"do": "join", "address": invitation}) == {"joining": "p2pnode1…"}
-    made = ask(one.folder, {"do": "invite", "seconds": 60})
+    assert ask(one.directory, {"do": "export", "path": str(out)}) == {"path": str(out), "bytes": out.stat().st_size}
+    assert ask(one.directory, {"do": "join", "address": address}) == {"joining": address}
+    assert ask(one.directory, {"do": "join", "address": invitation}) == {"joining": "p2pnode1…"}
+    made = ask(one.directory, {"do": "invite", "seconds": 60})
     assert made["swarm"] == "test"
     assert 0 < made["expires"] - time.time() <= 60
     assert decode(made["invitation"]).join == (address,)
     peer = peer_text(Identity(b"s" * 32).peer)
-    where = decode(ask(one.folder, {"do": "allow", "peer": peer})["join"])
+    where = decode(ask(one.directory, {"do": "allow", "peer": peer})["join"])
     assert (where.join, where.secret) == ((address,), b"")
-    assert ask(one.folder, {"do": "ban", "peer": peer}) == {"banned": [peer]}
+    assert ask(one.directory, {"do": "ban", "peer": peer}) == {"banned": [peer]}
     status = one.status()
     assert (status["access"], status["allowed"]) == ("invited", [])
     assert status["banned"] == [{"peer_id": peer, "by": status["peer_id"]}]
@@ -275,9 +275,9 @@ def test_the_control_api(daemon: Callable[..., Daemon], tmp_path: Path) -> None:
         ({"do": "dance"}, "one of status, peers, stop, export, checkpoint, join, pause, resume, probe, invite, allow, ban"),
     ):
         with pytest.raises(ControlError, match=sentence):
-            ask(one.folder, request)
+            ask(one.directory, request)
     for verb, paused in (("pause", True), ("resume", False)):
-        assert ask(one.folder, {"do": verb}) == {"paused": paused}
+        assert ask(one.directory, {"do": verb}) == {"paused": paused}
         assert (one.status()["paused"], one.status()["errors"]) == (paused, 0)
-    assert ask(one.folder, {"do": "stop"}) == {"stopping": True, "pid": one.process.pid, "saves": True, "within_s": 5.0}
+    assert ask(one.directory, {"do": "stop"}) == {"stopping": True, "pid": one.process.pid, "saves": True, "within_s": 5.0}
     assert one.process.wait(STOP_S) == 0

@@ -55,7 +55,7 @@ def test_what_was_used_comes_back_after_a_restart_on_the_same_day_only() -> None
     assert DailyCount.resume(1000, note, NOON + DAY_S).used(crossed=50) == 50
 
 
-def test_a_clock_set_back_over_midnight_begins_no_day_anew() -> None:
+def test_a_clock_set_back_over_midnight_begins_no_day_again() -> None:
     after = 20_001 * DAY_S + 1.0
     meter = DailyCount.resume(1000, None, after)
     assert not meter.turn(900, after - 2)

@@ -65,7 +65,7 @@ def test_who_reads_the_log_too_slowly_stops_no_daemon(tmp_path: Path) -> None:
 @pytest.mark.long
 async def test_gradients_in_a_row_leave_time_for_tests_and_checkpoints(make: Make) -> None:
     """Each round takes longer than `cycle_s`, so the next job is always there when one is done."""
-    async with make("a", protocol="scalars", cycle_s=0.0, local_steps=200, shard_count=1) as node:
+    async with make("a", mode="scalars", cycle_s=0.0, local_steps=200, shard_count=1) as node:
         await until(lambda: (node.status()["checkpoint"]["number"] or 0) >= 2)
 
 
@@ -87,7 +87,7 @@ async def test_an_exception_that_nobody_expected_ends_no_learning(make: Make, mo
         await until(lambda: node.report().age > age + 40)
 
 
-async def test_a_model_is_written_though_nothing_can_be_learnt(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_model_is_written_though_nothing_can_be_learned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Where the data has vanished, say, and each step fails: the model is what its owner wants to save."""
     monkeypatch.setattr(p2pnode.node.training_queue, "RETRY_S_MIN", 0.01)
     monkeypatch.setattr(p2pnode.node.training_queue, "RETRY_S_MAX", 0.01)
@@ -102,7 +102,7 @@ async def test_a_model_is_written_though_nothing_can_be_learnt(tmp_path: Path, m
     snapshot: Any = lambda: SimpleNamespace(sequence=0, age=0)  # noqa: E731
     ready: Any = SimpleNamespace(batch_size=1, digest=b"", size=1, steps=0, spent=None)
     jobs = p2pnode.node.training_queue.TrainingQueue(
-        Config(protocol="models"), trainer, ready, unused, unused, unused, snapshot, unused, unused
+        Config(mode="models"), trainer, ready, unused, unused, unused, snapshot, unused, unused
     )
     running = asyncio.create_task(jobs.run())
     jobs.put(Train(1, 0))
@@ -172,7 +172,7 @@ async def test_whoever_stops_it_waits_for_the_end_even_when_cancelled(make: Make
 
 
 @pytest.mark.long
-async def test_a_start_that_is_cancelled_lets_go_of_the_folder(make: Make) -> None:
+async def test_a_start_that_is_cancelled_lets_go_of_the_directory(make: Make) -> None:
     starting = asyncio.create_task(make("a").start())
     await asyncio.sleep(0.001)
     starting.cancel()

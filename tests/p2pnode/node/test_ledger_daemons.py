@@ -24,7 +24,7 @@ from tests.support.daemons import START_S, STOP_S, TASK, Daemon, close_all
 KILLS = int(os.environ.get("P2PNODE_KILLS", "2"))
 MOMENT_S = 0.6  # a kill comes so long after new entries at most: a few rounds, and two or three runs
 SCALARS: dict[str, Any] = {
-    "protocol": "scalars", "local_steps": 5, "cycle_s": 0.02, "run_entries": 16, "run_s": 0.2, "task": TASK,
+    "mode": "scalars", "local_steps": 5, "cycle_s": 0.02, "run_entries": 16, "run_s": 0.2, "task": TASK,
     "evaluate_every_s": 5, "open": True,
 }  # fmt: skip
 
@@ -46,12 +46,12 @@ def theirs(status: dict[str, Any]) -> int:
     return int(status["ledger_entries"]) - int(status["ledger"]["own_steps"]) + int(status["ledger"]["unsaid"])
 
 
-def steps_of(folder: Path, seconds: float = START_S) -> int:
+def steps_of(directory: Path, seconds: float = START_S) -> int:
     """How many entries the daemon has measured, as soon as it says so."""
     end = time.monotonic() + seconds
     while True:
         try:
-            return int(ask(folder, {"do": "status"})["ledger"]["own_steps"])
+            return int(ask(directory, {"do": "status"})["ledger"]["own_steps"])
         except (NotRunning, TimeoutError, KeyError):  # KeyError: it answers, and is still starting
             assert time.monotonic() < end, "no daemon"
             time.sleep(0.02)
@@ -69,19 +69,19 @@ def test_a_daemon_killed_at_any_moment_loses_nothing_that_a_peer_has(daemon: Cal
         if kill % 5 == 4:  # while it starts
             time.sleep(rng.uniform(0, 4))
         else:
-            before = steps_of(victim.folder)
-            while steps_of(victim.folder) <= before:
+            before = steps_of(victim.directory)
+            while steps_of(victim.directory) <= before:
                 time.sleep(0.01)
             time.sleep(rng.uniform(0, MOMENT_S))
         victim.end(9)
         status = peer.status()
-        assert theirs(status) >= held, "what it had handed in stays"
+        assert theirs(status) >= held, "what it had published stays"
         held = theirs(status)
     last = daemon("victim", join=[address], shard_index=1)
     last.wait_ready()
     last.until(lambda status: status["ledger"]["own_steps"] > held)
     for one in (peer, last):
-        assert json.loads(command("pause", "--data-dir", one.folder, "--json").stdout) == {"paused": True}
+        assert json.loads(command("pause", "--data-dir", one.directory, "--json").stdout) == {"paused": True}
     ends = [one.until(lambda status: status["ledger"]["settled"] and status["ledger"]["authors"] == 2) for one in (peer, last)]
     while len({end["state_digest"] for end in ends}) > 1:
         time.sleep(0.05)
@@ -90,8 +90,8 @@ def test_a_daemon_killed_at_any_moment_loses_nothing_that_a_peer_has(daemon: Cal
     assert len({end["ledger_digest"] for end in ends}) == 1
     steps = ends[1]["ledger"]["own_steps"]
     assert theirs(ends[0]) == steps >= held, "its entries of all starts are known to both"
-    assert re.search(r"gradients +[\d,]+ of 2 nodes", command("status", "--data-dir", last.folder).stdout)
-    assert "learning" in command("resume", "--data-dir", last.folder).stderr
+    assert re.search(r"gradients +[\d,]+ of 2 nodes", command("status", "--data-dir", last.directory).stdout)
+    assert "learning" in command("resume", "--data-dir", last.directory).stderr
     last.until(lambda status: status["ledger"]["own_steps"] > steps)
     assert last.end() < STOP_S
     assert peer.end() < STOP_S

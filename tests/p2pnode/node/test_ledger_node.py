@@ -32,7 +32,7 @@ from tests.support.tasks import make_task, make_wide_task
 from tests.support.waiting import until
 
 QUICK: dict[str, Any] = {
-    "protocol": "scalars", "cycle_s": 0.05, "evaluate_every_s": 0.2,
+    "mode": "scalars", "cycle_s": 0.05, "evaluate_every_s": 0.2,
     "checkpoint_every_s": 0.5, "threads": 1, "shard_count": 4, "mdns": False, "upnp": False, "open": True,
 }  # fmt: skip
 
@@ -42,7 +42,7 @@ def make(tmp_path: Path) -> Callable[..., Node]:
     network = MemoryNetwork()
 
     def make_node(name: str, task: Any = make_task, process: bool = False, **settings: Any) -> Node:
-        if (chosen := settings.get("protocol", "scalars")) == "scalars":
+        if (chosen := settings.get("mode", "scalars")) == "scalars":
             settings = {"local_steps": 10, "run_entries": 64, "run_s": 0.3, **settings}
         elif chosen == "models":
             settings = {"local_steps": 10, **settings}
@@ -98,7 +98,7 @@ async def settle(nodes: Sequence[Node]) -> None:
 @pytest.mark.long
 async def test_nodes_learn_by_sparse_updates_and_end_with_the_same_bits(make: Callable[..., Node], tmp_path: Path) -> None:
     """8 s."""
-    sparse = {"protocol": "sparse", "cycle_s": 0.0}
+    sparse = {"mode": "sparse", "cycle_s": 0.0}
     a = make("a", **sparse)
     b = make("b", shard_index=1, **sparse)
     async with together(a, b):
@@ -126,7 +126,7 @@ def adapter_task(shard: Shard) -> Task:
 async def test_nodes_learn_an_adapter_by_dense_entries_and_end_with_the_same_bits(
     make: Callable[..., Node], caplog: pytest.LogCaptureFixture
 ) -> None:
-    a, b = (make(name, adapter_task, protocol="sparse", shard_index=index) for index, name in enumerate("ab"))
+    a, b = (make(name, adapter_task, mode="sparse", shard_index=index) for index, name in enumerate("ab"))
     async with together(a, b):
         await until(lambda: all(node.status()["ledger"]["own_steps"] > 60 for node in (a, b)))
         await settle((a, b))
@@ -163,14 +163,14 @@ async def test_who_learns_no_more_tests_the_model_at_once_however_long_that_take
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("protocol", "process"), [("scalars", True), ("sparse", False)])
+@pytest.mark.parametrize(("mode", "process"), [("scalars", True), ("sparse", False)])
 async def test_a_snapshot_serves_newcomers_restarts_and_new_training_processes(
-    make: Callable[..., Node], monkeypatch: pytest.MonkeyPatch, tmp_path: Path, protocol: str, process: bool
+    make: Callable[..., Node], monkeypatch: pytest.MonkeyPatch, tmp_path: Path, mode: str, process: bool
 ) -> None:
     """`process`: whether one of them has a training process, which is killed."""
     small = replace(LAPTOP, cut_entries_min=512, cut_s_min=0.5, frontier_s=0.2, summary_s=1.0, snapshot_wait_s=0.3)
     monkeypatch.setitem(PRESETS, "laptop", small)
-    quick = {"cycle_s": 0.0, "protocol": protocol} | ({} if protocol == "sparse" else {"local_steps": 40})
+    quick = {"cycle_s": 0.0, "mode": mode} | ({} if mode == "sparse" else {"local_steps": 40})
     b = make("b", shard_index=1, **quick)
     a = make("a", process=process, **quick)
     async with b:
@@ -212,7 +212,7 @@ async def test_who_lost_its_database_or_had_an_old_one_restored_goes_on_at_once(
     make: Callable[..., Node], tmp_path: Path
 ) -> None:
     """Each start signs in a log of its own, so it needs to remember nothing."""
-    folder = tmp_path / "a"
+    directory = tmp_path / "a"
     old = tmp_path / "backup"
     async with make("b", shard_index=1) as b:
         for copy in (None, "lost", "old"):
@@ -223,12 +223,12 @@ async def test_who_lost_its_database_or_had_an_old_one_restored_goes_on_at_once(
                 await settle((a, b))
                 b.pause(False)
             if copy is None:
-                shutil.copytree(folder, old)
-                for path in folder.glob(f"{STATE_FILE}*"):
+                shutil.copytree(directory, old)
+                for path in directory.glob(f"{STATE_FILE}*"):
                     path.unlink()
             elif copy == "lost":
-                shutil.rmtree(folder)
-                shutil.copytree(old, folder)
+                shutil.rmtree(directory)
+                shutil.copytree(old, directory)
         assert b.status()["ledger"]["forked"] == []
         assert b.status()["ledger"]["authors"] == 2
 
@@ -264,7 +264,7 @@ async def test_a_disk_that_refuses_is_a_state_and_what_it_alters_is_left_out(
 async def test_strangers_by_recipe_or_protocol_refuse_each_other(make: Callable[..., Node]) -> None:
     a = make("a")
     b = make("b", make_wide_task)
-    c = make("c", protocol="models")
+    c = make("c", mode="models")
     async with together(a, b, c):
         await until(lambda: b.status()["ledger"]["own_steps"] > 20 and c.status()["steps"] > 0)
         assert [node.status()["peers"] for node in (a, b, c)] == [0, 0, 0]
@@ -272,7 +272,7 @@ async def test_strangers_by_recipe_or_protocol_refuse_each_other(make: Callable[
 
 
 def task_with_a_layer_at_home(shard: Shard) -> Task:
-    """Which a common model of all can't have."""
+    """Which a shared model of all can't have."""
     task = make_task(shard)
     task.share = ("0.weight", "0.bias")
     return task
@@ -288,13 +288,13 @@ def task_with_batch_norm(shard: Shard) -> Task:
 TASKS = [(make_task, "sparse"), (task_with_a_layer_at_home, "models"), (task_with_batch_norm, "models")]
 
 
-@pytest.mark.parametrize(("task", "protocol"), TASKS)
-async def test_a_founder_exchanges_what_its_task_does_well(
-    make: Callable[..., Node], tmp_path: Path, task: Callable[[Shard], Task], protocol: str
+@pytest.mark.parametrize(("task", "mode"), TASKS)
+async def test_a_creator_exchanges_what_its_task_does_well(
+    make: Callable[..., Node], tmp_path: Path, task: Callable[[Shard], Task], mode: str
 ) -> None:
     for times in (1, 2):
-        async with make("a", task, protocol="auto", open=False) as a:
-            assert a.status()["protocol"] == protocol, f"start {times}"
+        async with make("a", task, mode="auto", open=False) as a:
+            assert a.status()["mode"] == mode, f"start {times}"
             invitation = a.admission.invitation
             assert invitation is not None
-            assert decode(invitation).exchange.protocol == protocol, "who is invited does the same"
+            assert decode(invitation).exchange.mode == mode, "who is invited does the same"

@@ -47,7 +47,7 @@ def board() -> Iterator[Path]:
 
 @pytest.fixture
 def node(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Path]:
-    """The folder of a daemon that learns digits; on the `board`, if the test has one."""
+    """The directory of a daemon that learns digits; on the `board`, if the test has one."""
     enter = f"echo $$ > {request.getfixturevalue('board')}/cgroup.procs && " if "board" in request.fixturenames else ""
     words = [*P2PNODE, "run", "--data-dir", str(tmp_path / "n"), "--listen", "/ip4/127.0.0.1/tcp/0", "--set", "threads=1"]
     with subprocess.Popen(["sh", "-c", f'{enter}exec "$@"', "sh", *words], env=environment(), stdout=subprocess.PIPE) as daemon:
@@ -59,8 +59,8 @@ def node(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Path]:
             daemon.terminate()
 
 
-def status(folder: Path) -> dict[str, Any]:
-    return ask(folder, {"do": "status"}, 60)
+def status(directory: Path) -> dict[str, Any]:
+    return ask(directory, {"do": "status"}, 60)
 
 
 @pytest.mark.long

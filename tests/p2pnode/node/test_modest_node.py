@@ -16,7 +16,7 @@ from tests.support.waiting import until
 @pytest.mark.long  # the simulator's nodes show it too
 async def test_nodes_take_turns_and_all_learn(make: Callable[..., Node]) -> None:
     """Two train in a round, and the others say that they rest."""
-    settings = {"protocol": "modest", "trainers": 2, "local_steps": 5, "cycle_s": 0.2}
+    settings = {"mode": "modest", "trainers": 2, "local_steps": 5, "cycle_s": 0.2}
     nodes = [make(name, shard_index=0, shard_count=1, **settings) for name in "abcd"]
     doing: set[str] = set()
     async with AsyncExitStack() as stack:
@@ -38,7 +38,7 @@ async def test_nodes_take_turns_and_all_learn(make: Callable[..., Node]) -> None
 
 
 async def test_who_learns_by_gossip_is_refused_with_a_sentence(make: Callable[..., Node]) -> None:
-    a = make("a", protocol="modest")
+    a = make("a", mode="modest")
     b = make("b")
     async with a, b:
         await b.join(a.addresses[0])

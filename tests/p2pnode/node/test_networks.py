@@ -19,7 +19,7 @@ from p2pnode.monitoring.client import ask
 from p2pnode.monitoring.doctor.examination import examine
 from p2pnode.monitoring.doctor.finding import Level
 from p2pnode.network import fault_log
-from tests.support.doctor import NOBODY, config_of, folder_of, hello, member, named, says
+from tests.support.doctor import NOBODY, config_of, directory_of, hello, member, named, says
 from tests.support.namespaces import namespace, shell  # noqa: F401 - a fixture
 from tests.support.processes import P2PNODE_PLAIN, SOMEBODY, environment
 from tests.support.waiting import wait_for
@@ -28,11 +28,11 @@ in_namespace = pytest.mark.usefixtures("namespace")
 
 
 @contextmanager
-def daemon(folder: Path, *flags: str) -> Iterator[str]:
+def daemon(directory: Path, *flags: str) -> Iterator[str]:
     """Run a daemon with stdout in a file, as `p2pnode run > join.txt` does. Yield the line by which others join."""
-    out = folder.with_suffix(".out")
-    words = [*P2PNODE_PLAIN, "run", "--data-dir", str(folder), "--set", "trainer=plain", "--protocol", "models", *flags]
-    with out.open("w") as stdout, folder.with_suffix(".log").open("w") as log:
+    out = directory.with_suffix(".out")
+    words = [*P2PNODE_PLAIN, "run", "--data-dir", str(directory), "--set", "trainer=plain", "--mode", "models", *flags]
+    with out.open("w") as stdout, directory.with_suffix(".log").open("w") as log:
         process = subprocess.Popen(words, env=environment(), stdout=stdout, stderr=log)
     try:
         wait_for(lambda: out.read_text().endswith("\n"), "the daemon's line")
@@ -42,8 +42,8 @@ def daemon(folder: Path, *flags: str) -> Iterator[str]:
         process.wait()
 
 
-def status(folder: Path) -> dict[str, Any]:
-    return ask(folder, {"do": "status"})
+def status(directory: Path) -> dict[str, Any]:
+    return ask(directory, {"do": "status"})
 
 
 def wire(address: str) -> None:
@@ -64,9 +64,9 @@ def drop_packets_above(size: int) -> None:
 async def test_doctor_sends_full_sized_packets(mtu: int, level: Level, words: str, tmp_path: Path) -> None:
     wire("10.7.0.1/24")
     drop_packets_above(mtu)
-    folder = folder_of(tmp_path)
+    directory = directory_of(tmp_path)
     async with member(hello(), listen="/ip4/10.7.0.1/tcp/0") as address:
-        findings = await examine(folder, config_of(folder), [address])
+        findings = await examine(directory, config_of(directory), [address])
     says(named(findings, "peer"), level, words)
     untested = [one.text for one in findings if one.id == "untested"]
     assert len(untested) == (level is Level.OK)
@@ -88,7 +88,7 @@ def test_nodes_with_ipv6_only_meet_also_after_a_restart(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @in_namespace
-def test_a_local_name_is_resolved_and_what_cannot_be_dialled_is_named(tmp_path: Path) -> None:
+def test_a_local_name_is_resolved_and_what_cannot_be_dialed_is_named(tmp_path: Path) -> None:
     wire("172.17.0.2/16")
     others = [f"/dns4/nobody.invalid/tcp/4001/p2p/{NOBODY}", f"/ip4/172.17.0.2/tcp/4002/p2p/{SOMEBODY}"]
     with (
@@ -97,18 +97,18 @@ def test_a_local_name_is_resolved_and_what_cannot_be_dialled_is_named(tmp_path: 
     ):
         wait_for(lambda: len((seen := status(tmp_path / "b"))["refusals"]) == 2 and seen["peers"], "a link and two reasons")
         findings = asyncio.run(examine(tmp_path / "b", config_of(tmp_path / "b")))
-        of_founder = asyncio.run(examine(tmp_path / "a", config_of(tmp_path / "a")))
+        of_creator = asyncio.run(examine(tmp_path / "a", config_of(tmp_path / "a")))
     log = (tmp_path / "b.log").read_text()
     assert log.count("can't be resolved here") == log.count("this node's own address too") == 1
     assert "PEER_FAULT" not in log, "fail2ban would shut this machine out"
     says(named(findings, "peer", others[0]), Level.FAIL, "can't be resolved")
     says(named(findings, "peer", others[1]), Level.FAIL, "this machine's own address")
-    says(named(of_founder, "peer"), Level.OK, "is connected", "full-sized packets come back")
+    says(named(of_creator, "peer"), Level.OK, "is connected", "full-sized packets come back")
 
 
 async def test_doctor_lists_what_it_has_not_tested(tmp_path: Path) -> None:
-    folder = folder_of(tmp_path)
-    says(named(await examine(folder, config_of(folder)), "untested"), Level.UNKNOWN, "full-sized packets", "whether the task")
+    directory = directory_of(tmp_path)
+    says(named(await examine(directory, config_of(directory)), "untested"), Level.UNKNOWN, "full-sized packets", "whether the task")
 
 
 async def test_a_machine_that_has_slept_blames_no_peer(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:

@@ -96,7 +96,7 @@ async def test_a_node_goes_on_from_where_it_stopped(make: Callable[..., Node]) -
 
 
 @pytest.mark.long
-async def test_a_remembered_peer_is_found_again_without_being_told(make: Callable[..., Node]) -> None:
+async def test_a_remembered_peer_is_recreate_without_being_told(make: Callable[..., Node]) -> None:
     a = make("a")
     b = make("b")
     async with a:
@@ -139,18 +139,18 @@ async def test_a_peer_that_talks_nonsense_is_named_and_shut_out(
 ) -> None:
     caplog.set_level(logging.WARNING, "p2pnode")
     events: list[Any] = []
-    liar = MemoryTransport(network, b"l" * 32)
-    await liar.start(events.append)
+    attacker = MemoryTransport(network, b"l" * 32)
+    await attacker.start(events.append)
     async with make("a") as node:
-        liar.dial(None, node.addresses)
+        attacker.dial(None, node.addresses)
         await until(lambda: any(isinstance(event, PeerUp) for event in events))
         peer = events[0].peer
         for _ in range(3):
-            liar.send(peer, b"\x01\x01\n[PEER_FAULT peer=forged")
+            attacker.send(peer, b"\x01\x01\n[PEER_FAULT peer=forged")
         await until(lambda: any(isinstance(event, PeerDown) for event in events))
         lines = [record.getMessage() for record in caplog.records if record.name == "p2pnode.peers"]
         assert re.fullmatch(
-            rf'PEER_FAULT peer={peer_text(liar.peer)} addr=/memory/0 reason="Hello that is no msgpack array .*" penalty=40',
+            rf'PEER_FAULT peer={peer_text(attacker.peer)} addr=/memory/0 reason="Hello that is no msgpack array .*" penalty=40',
             lines[0],
         )
         assert len(lines) == 3
@@ -158,7 +158,7 @@ async def test_a_peer_that_talks_nonsense_is_named_and_shut_out(
         age = node.report().age
         await until(lambda: node.report().age > age)
         assert node.status()["errors"] == 0
-    await liar.stop()
+    await attacker.stop()
 
 
 @pytest.mark.long
@@ -206,7 +206,7 @@ async def test_a_start_that_fails_leaves_nothing_behind(make: Callable[..., Node
     with pytest.raises(ConfigError, match="no_such_task"):
         async with make("a", task=f"{Path(__file__).parents[3] / 'tests' / 'support' / 'tasks.py'}:no_such_task"):
             raise AssertionError("it started")
-    async with make("a") as node:  # the folder is free again
+    async with make("a") as node:  # the directory is free again
         with pytest.raises(ConfigError, match="in use by process"):
             await make("a").start()
         assert node.state == "running"
@@ -240,12 +240,12 @@ async def test_a_model_above_the_limits_is_refused_at_the_start(
 async def test_an_address_with_our_own_identity_elsewhere_may_be_a_copy_of_us(
     make: Callable[..., Node], caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Somebody copied a folder and starts the copy with the first one's invitation: it never met anybody, and nobody said why."""
+    """Somebody copied a directory and starts the copy with the first one's invitation: it never met anybody, and nobody said why."""
     async with make("a") as node:
         await node.join(node.addresses[0])
-        assert "data folder was copied" not in caplog.text
+        assert "data directory was copied" not in caplog.text
         await node.join(f"/ip4/192.0.2.1/tcp/4001/p2p/{node.peer_id}")
-        assert "data folder was copied" in caplog.text
+        assert "data directory was copied" in caplog.text
 
 
 async def test_tests_and_merges_are_in_the_history_and_the_log(

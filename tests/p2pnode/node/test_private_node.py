@@ -50,12 +50,12 @@ def steps_in(status: dict[str, Any]) -> int:
     return sum(one["steps"] for one in status["privacy"]["history"])
 
 
-@pytest.mark.parametrize("protocol", ["sparse", *(pytest.param(one, marks=pytest.mark.long) for one in ("models", "modest"))])
+@pytest.mark.parametrize("mode", ["sparse", *(pytest.param(one, marks=pytest.mark.long) for one in ("models", "modest"))])
 async def test_a_node_spends_its_budget_then_sends_nothing_and_still_receives(
-    protocol: str, make: Callable[..., Node], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    mode: str, make: Callable[..., Node], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    ours = make("clinic", private_digits, protocol=protocol)
-    theirs = make("lab", named_digits, protocol=protocol, shard_index=1)
+    ours = make("clinic", private_digits, mode=mode)
+    theirs = make("lab", named_digits, mode=mode, shard_index=1)
     said = list[Any]()
     send = MemoryTransport.send
 
@@ -66,7 +66,7 @@ async def test_a_node_spends_its_budget_then_sends_nothing_and_still_receives(
 
     def updates() -> int:
         offers = {one.offer.sequence for one in said if isinstance(one, SignedOffer)}
-        return ours.status()["ledger"]["own_steps"] if protocol == "sparse" else len(offers)
+        return ours.status()["ledger"]["own_steps"] if mode == "sparse" else len(offers)
 
     monkeypatch.setattr(MemoryTransport, "send", overheard)
     async with ours, theirs:
@@ -98,7 +98,7 @@ def test_the_budget_survives_a_kill_and_a_restored_backup(tmp_path: Path) -> Non
     with ExitStack() as stack:
 
         def start(name: str, **settings: Any) -> Daemon:
-            daemon = stack.enter_context(closing(Daemon(tmp_path / name, task="digits", protocol="sparse", **settings)))
+            daemon = stack.enter_context(closing(Daemon(tmp_path / name, task="digits", mode="sparse", **settings)))
             daemon.invitation = daemon.wait_ready()
             return daemon
 
@@ -128,8 +128,8 @@ def test_the_budget_survives_a_kill_and_a_restored_backup(tmp_path: Path) -> Non
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("protocol", ["sparse", "models"])
-def test_after_renew_only_the_new_node_spends_the_budget(protocol: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("mode", ["sparse", "models"])
+def test_after_renew_only_the_new_node_spends_the_budget(mode: str, tmp_path: Path) -> None:
     """The old node was only paused, so `resume`, its active hours or a restart made it spend the rest a second time."""
     old = tmp_path / "old"
     new = tmp_path / "new"
@@ -137,7 +137,7 @@ def test_after_renew_only_the_new_node_spends_the_budget(protocol: str, tmp_path
     with ExitStack() as stack:
 
         def start(name: str, **settings: Any) -> Daemon:
-            daemon = stack.enter_context(closing(Daemon(tmp_path / name, task="digits", protocol=protocol, **settings)))
+            daemon = stack.enter_context(closing(Daemon(tmp_path / name, task="digits", mode=mode, **settings)))
             daemon.invitation = daemon.wait_ready()
             return daemon
 

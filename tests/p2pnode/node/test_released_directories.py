@@ -1,4 +1,4 @@
-"""An upgrade: a node of this version goes on from the data folder that one of an earlier release has left."""
+"""An upgrade: a node of this version goes on from the data directory that one of an earlier release has left."""
 
 from __future__ import annotations
 
@@ -10,24 +10,25 @@ from pathlib import Path
 import pytest
 
 from p2pnode import Node
+from tests.golden import directories
 from tests.support.memory_transport import MemoryNetwork
 from tests.support.waiting import until
 
 
-@pytest.mark.parametrize("release", sorted(path.name for path in folders.FOLDERS.iterdir()))
+@pytest.mark.parametrize("release", sorted(path.name for path in directories.DIRECTORIES.iterdir()))
 @pytest.mark.parametrize(
-    "protocol", ["models", *(pytest.param(name, marks=pytest.mark.long) for name in folders.PROTOCOLS if name != "models")]
+    "mode", ["models", *(pytest.param(name, marks=pytest.mark.long) for name in directories.LEARNING_MODES if name != "models")]
 )
-async def test_a_node_goes_on_from_a_released_folder(
-    tmp_path: Path, release: str, protocol: str, caplog: pytest.LogCaptureFixture
+async def test_a_node_goes_on_from_a_released_directory(
+    tmp_path: Path, release: str, mode: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    folder = tmp_path / protocol
-    shutil.copytree(folders.FOLDERS / release / protocol, folder)
-    for path in (folder, *folder.rglob("*")):  # git keeps no modes
+    directory = tmp_path / mode
+    shutil.copytree(directories.DIRECTORIES / release / mode, directory)
+    for path in (directory, *directory.rglob("*")):  # git keeps no modes
         path.chmod(0o700 if path.is_dir() else 0o600)
-    facts = json.loads((folder / folders.FACTS).read_text("utf-8"))
+    facts = json.loads((directory / directories.FACTS).read_text("utf-8"))
     with caplog.at_level(logging.WARNING, "p2pnode"):
-        async with folders.make_node(folder, protocol, MemoryNetwork()) as node:
+        async with directories.make_node(directory, mode, MemoryNetwork()) as node:
             before = node.status()
             assert (before["peer_id"], before["swarm"]) == (facts["peer_id"], facts["swarm"])
             for key in ("age", "sequence", "ledger_entries"):
@@ -35,7 +36,7 @@ async def test_a_node_goes_on_from_a_released_folder(
             learned = _learned(node)
             await until(lambda: _learned(node) > learned)
             assert node.status()["errors"] == 0
-    assert caplog.messages == [], "nothing had to be mended, nor was anything missing"
+    assert caplog.messages == [], "nothing had to be fixed, nor was anything missing"
 
 
 def _learned(node: Node) -> int:

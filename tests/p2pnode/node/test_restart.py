@@ -1,4 +1,4 @@
-"""A node that keeps what it has learnt: checkpoints by work, a training process that hangs, a disk without room."""
+"""A node that keeps what it has learned: checkpoints by work, a training process that hangs, a disk without room."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def room(node: Node, size: int) -> None:
 
 async def test_checkpoints_are_made_by_work_and_what_they_cost_is_told(make: Callable[..., Node], tmp_path: Path) -> None:
     settings = {"checkpoint_every_s": 86_400, "checkpoint_every_steps": 40}
-    folder = tmp_path / "a" / "checkpoints"
+    directory = tmp_path / "a" / "checkpoints"
     seen = {}
     async with make("a", **settings) as node:
         assert node.status()["checkpoint"]["number"] is None
@@ -80,10 +80,10 @@ async def test_checkpoints_are_made_by_work_and_what_they_cost_is_told(make: Cal
     steps = [count for number, count in sorted((n, s) for n, s in seen.items() if n)]
     assert all(later - earlier >= 40 for earlier, later in pairwise(steps))
     final = node.status()["checkpoint"]
-    files = sorted(name for name in os.listdir(folder) if name.endswith(".safetensors"))
+    files = sorted(name for name in os.listdir(directory) if name.endswith(".safetensors"))
     assert len(files) == 2
     assert files[-1] == f"{final['number']:08d}.safetensors"
-    assert (folder / files[-1]).stat().st_size == final["bytes"]
+    assert (directory / files[-1]).stat().st_size == final["bytes"]
     assert final["steps"] == node.status()["steps"], "a clean stop makes one too"
     async with make("a", **settings) as again:
         assert (again.status()["steps"], again.status()["checkpoint"]["number"]) == (final["steps"], final["number"])

@@ -32,8 +32,8 @@ MERGE_S = 4.0
 class LargeModelTrainer(RandomModelTrainer):
     """Takes the time of a large model's training process, by a clock of its own."""
 
-    def __init__(self, folder: Path) -> None:
-        super().__init__(TrainerSettings("digits"), folder, 8)
+    def __init__(self, directory: Path) -> None:
+        super().__init__(TrainerSettings("digits"), directory, 8)
         self._size = LARGE_BYTES  # as it says, though it holds less
         self.now = 0.0
         self.rounds = list[int]()
@@ -50,16 +50,16 @@ class LargeModelTrainer(RandomModelTrainer):
 
 
 async def queue_of(
-    trainer: RandomModelTrainer, folder: Path, limits: str = "laptop", checkpoint_every_s: float = 86_400
+    trainer: RandomModelTrainer, directory: Path, limits: str = "laptop", checkpoint_every_s: float = 86_400
 ) -> tuple[TrainingQueue, asyncio.Queue[Event]]:
     """The queue before a trainer, and what a core would hear of it."""
     events: asyncio.Queue[Event] = asyncio.Queue()
-    blobs: Any = SimpleNamespace(own=lambda digest, leaves: None, path=lambda digest: folder)
+    blobs: Any = SimpleNamespace(own=lambda digest, leaves: None, path=lambda digest: directory)
     snapshot: Any = lambda: SimpleNamespace(age=0, sequence=0)  # noqa: E731
     unused: Any = None
     ledger_jobs = LedgerJobs(trainer, blobs, events.put_nowait, None, tuple)
     best: Any = SimpleNamespace(score_of=lambda metric, loss: None)
-    config = Config(protocol="models", evaluate_every_s=86_400, limits=limits, checkpoint_every_s=checkpoint_every_s)
+    config = Config(mode="models", evaluate_every_s=86_400, limits=limits, checkpoint_every_s=checkpoint_every_s)
     jobs = TrainingQueue(config, trainer, await trainer.start(), blobs, unused, events.put_nowait, snapshot, ledger_jobs, best)
     return jobs, events
 
@@ -110,7 +110,7 @@ async def test_a_large_model_that_was_never_handed_over_gets_the_time_for_it_at_
 
 
 class SlowSteps(RandomModelTrainer):
-    """Hands in entries; on its processor a step of its model takes long, and one that has begun is ended."""
+    """Hands in entries; on its CPU a step of its model takes long, and one that has begun is ended."""
 
     async def ask(self, request: Request[Any]) -> Any:
         if not isinstance(request, TrainLocally):

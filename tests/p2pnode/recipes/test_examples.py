@@ -13,9 +13,9 @@ from p2pnode.recipes.tuning.examples import read_examples
 PAIR = json.dumps({"prompt": "Who?", "completion": "Us."})
 
 
-def written(folder: Path, name: str, text: str | bytes) -> Path:
-    (folder / name).write_bytes(text.encode() if isinstance(text, str) else text)
-    return folder / name
+def written(directory: Path, name: str, text: str | bytes) -> Path:
+    (directory / name).write_bytes(text.encode() if isinstance(text, str) else text)
+    return directory / name
 
 
 @pytest.mark.parametrize(("count", "held"), [(2, 1), (40, 4), (900, 50)])

@@ -47,9 +47,9 @@ View = dict[str, Any]
 
 @pytest.fixture
 def quick() -> Iterator[Path]:
-    folder = Path(tempfile.mkdtemp(dir=MEMORY if os.access(MEMORY, os.W_OK) else None))
-    yield folder
-    shutil.rmtree(folder)
+    directory = Path(tempfile.mkdtemp(dir=MEMORY if os.access(MEMORY, os.W_OK) else None))
+    yield directory
+    shutil.rmtree(directory)
 
 
 def with_half(store: Store) -> None:
@@ -57,7 +57,7 @@ def with_half(store: Store) -> None:
     size = CHUNK_BYTES + 9
     data = random.Random(4).randbytes(size)
     tree = Tree.of(data)
-    blobs = Blobs(store.folder / "blobs", 1 << 30)
+    blobs = Blobs(store.directory / "blobs", 1 << 30)
     blobs.clear()
     blobs.write(tree.digest, size, 0, data[:CHUNK_BYTES], tree.levels[0][0])
     signed = sign_offer(OTHER, b"scope", Offer(OTHER.peer, 9, 10, 5, tree.digest, size), pull=False)
@@ -67,7 +67,7 @@ def with_half(store: Store) -> None:
     assert newest is not None
     store._db.execute("PRAGMA wal_autocheckpoint = 40")
     us = Identity(store.seed)
-    ring = keyring.load(store.folder)
+    ring = keyring.load(store.directory)
     assert ring is not None
     for n in range(150):  # so that pages are full of what is read
         peer = PeerId(random.Random(n).randbytes(32))
@@ -80,32 +80,32 @@ def with_half(store: Store) -> None:
     store.checkpoints.commit(replace(newest, memory=packed(memory)))
 
 
-def killed(folder: Path, quick: Path) -> Path:
-    """A folder as a process leaves it that was killed: its log has not flowed back."""
-    folder.mkdir(mode=0o700)
-    first_day(folder, lambda *_: None)
-    store = second_day(folder, lambda *_: None)
+def killed(directory: Path, quick: Path) -> Path:
+    """A directory as a process leaves it that was killed: its log has not flowed back."""
+    directory.mkdir(mode=0o700)
+    first_day(directory, lambda *_: None)
+    store = second_day(directory, lambda *_: None)
     with_half(store)
     copy = quick / "killed"
-    shutil.copytree(folder, copy)
+    shutil.copytree(directory, copy)
     store.close()
     return copy
 
 
-def stopped(folder: Path, quick: Path) -> Path:
-    """A folder after a clean stop."""
-    killed(folder, quick)
-    shutil.copytree(folder, quick / "stopped")
+def stopped(directory: Path, quick: Path) -> Path:
+    """A directory after a clean stop."""
+    killed(directory, quick)
+    shutil.copytree(directory, quick / "stopped")
     return quick / "stopped"
 
 
-def view(folder: Path) -> tuple[View, list[str]]:
+def view(directory: Path) -> tuple[View, list[str]]:
     """All that is read back, and the warnings. Raises ConfigError when that is refused."""
-    store = Store(folder)
+    store = Store(directory)
     try:
-        blobs = Blobs(folder / "blobs", 1 << 30)
+        blobs = Blobs(directory / "blobs", 1 << 30)
         memory = verified(store, blobs, recover(store, blobs, LAPTOP))
-        ring = keyring.load(folder)
+        ring = keyring.load(directory)
         newest = store.checkpoints.newest
         roster = roster_of(store, ring) if ring else Roster()
         restored = store.ledger.load(SCOPE)
@@ -130,10 +130,10 @@ def view(folder: Path) -> tuple[View, list[str]]:
         store.close()
 
 
-def fate(whole: View, models: dict[int, bytes], folder: Path, quiet: list[str], *, may_forget: bool) -> str:
+def fate(whole: View, models: dict[int, bytes], directory: Path, quiet: list[str], *, may_forget: bool) -> str:
     """`refused`, `noticed`, `no effect`, `forgotten`, or what was loaded that is wrong."""
     try:
-        found, warnings = view(folder)
+        found, warnings = view(directory)
     except ConfigError:
         return "refused"
     if models.get(found["checkpoint"], b"") != found["model"]:

@@ -28,43 +28,43 @@ MEMORY = Path("/dev/shm")
 
 @pytest.fixture
 def quick() -> Iterator[Path]:
-    """A folder in memory, where there is such a thing: each point is opened by a store that syncs."""
-    folder = Path(tempfile.mkdtemp(dir=MEMORY if os.access(MEMORY, os.W_OK) else None))
-    yield folder
-    shutil.rmtree(folder)
+    """A directory in memory, where there is such a thing: each point is opened by a store that syncs."""
+    directory = Path(tempfile.mkdtemp(dir=MEMORY if os.access(MEMORY, os.W_OK) else None))
+    yield directory
+    shutil.rmtree(directory)
 
 
-def fresh(folder: Path) -> None:
-    folder.mkdir(mode=0o700)
+def fresh(directory: Path) -> None:
+    directory.mkdir(mode=0o700)
 
 
-def both_days(folder: Path, ack: Ack) -> Store:
-    first_day(folder, ack)
-    return second_day(folder, ack)
+def both_days(directory: Path, ack: Ack) -> Store:
+    first_day(directory, ack)
+    return second_day(directory, ack)
 
 
-def mended(folder: Path, ack: Ack) -> Store:
+def fixed(directory: Path, ack: Ack) -> Store:
     """Another database takes a damaged one's place; the ledger, which peers tell again, is all that may be lost."""
     for what, told in _FIRST_DAY:
         if what not in ("run", "cut"):
             ack(what, told)
-    return second_day(folder, ack)
+    return second_day(directory, ack)
 
 
 _FIRST_DAY: list[tuple[str, Any]] = []
 
 
-def damaged(folder: Path) -> None:
-    folder.mkdir(mode=0o700)
+def damaged(directory: Path) -> None:
+    directory.mkdir(mode=0o700)
     _FIRST_DAY.clear()
-    first_day(folder, lambda what, told: _FIRST_DAY.append((what, told)))
-    with sqlite3.connect(folder / "state.db") as db:
+    first_day(directory, lambda what, told: _FIRST_DAY.append((what, told)))
+    with sqlite3.connect(directory / "state.db") as db:
         db.execute("CREATE TABLE strange (x)")
     db.close()
 
 
-def content(folder: Path) -> dict[str, bytes | None]:
-    return {str(path): path.read_bytes() if path.is_file() else None for path in sorted(folder.rglob("*"))}
+def content(directory: Path) -> dict[str, bytes | None]:
+    return {str(path): path.read_bytes() if path.is_file() else None for path in sorted(directory.rglob("*"))}
 
 
 def points(count: int) -> Iterator[tuple[int, int]]:
@@ -81,7 +81,7 @@ def test_sqlite_is_logged_too(tmp_path: Path) -> None:
 
 
 @pytest.mark.timeout(4 * 3600 if SEEDS else 300)
-@pytest.mark.parametrize(("begin", "life"), [(fresh, both_days), (damaged, mended)])
+@pytest.mark.parametrize(("begin", "life"), [(fresh, both_days), (damaged, fixed)])
 def test_the_last_good_state_opens_wherever_the_power_is_cut(
     tmp_path: Path, quick: Path, begin: Callable[[Path], None], life: Callable[[Path, Ack], Store]
 ) -> None:

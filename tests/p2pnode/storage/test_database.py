@@ -15,10 +15,10 @@ from p2pnode.storage.store import STATE_FILE, TAKEN_OVER, insert, open_state, ro
 PAGE_BYTES = 4096  # SQLite's default
 
 
-def filled(folder: Path) -> Path:
+def filled(directory: Path) -> Path:
     """A database with who may come in, peers and a ledger."""
-    folder.mkdir()
-    with closing(open_state(folder, [])) as db, db:
+    directory.mkdir()
+    with closing(open_state(directory, [])) as db, db:
         for n in range(60):
             name = n.to_bytes(32, "big")
             insert(db, "peers", name, f'["/ip4/192.0.2.{n}/tcp/4001"]', 1.5 * n, "", "direct", 2.0)
@@ -26,11 +26,11 @@ def filled(folder: Path) -> Path:
             insert(db, "allowed", name, 1.0 + n)
             insert(db, "notes", f"note {n}", "text")
             insert(db, "runs", b"author", 20 * n, 20, random.Random(n).randbytes(20), b"s" * 64)
-    return folder / STATE_FILE
+    return directory / STATE_FILE
 
 
-def content(folder: Path) -> dict[str, list[tuple[object, ...]]]:
-    with closing(open_state(folder, [])) as db:
+def content(directory: Path) -> dict[str, list[tuple[object, ...]]]:
+    with closing(open_state(directory, [])) as db:
         return {table: sorted(rows(db, table), key=repr) for table in ("peers", "runs", *TAKEN_OVER)}
 
 
@@ -72,15 +72,15 @@ def test_a_row_that_would_end_a_start_is_damage(tmp_path: Path) -> None:
 
 
 def test_the_log_of_a_damaged_database_never_meets_the_new_one(tmp_path: Path) -> None:
-    folder = tmp_path / "node"
-    folder.mkdir()
-    db = open_state(folder, [])
+    directory = tmp_path / "node"
+    directory.mkdir()
+    db = open_state(directory, [])
     with db:
         insert(db, "allowed", bytes(32), 1.0)
     copy = tmp_path / "copy"
     copy.mkdir()
     for suffix in ("", "-wal"):  # as a power cut would leave them
-        (copy / f"{STATE_FILE}{suffix}").write_bytes((folder / f"{STATE_FILE}{suffix}").read_bytes())
+        (copy / f"{STATE_FILE}{suffix}").write_bytes((directory / f"{STATE_FILE}{suffix}").read_bytes())
     db.close()
     (copy / STATE_FILE).write_bytes(b"x" * PAGE_BYTES)
     warnings: list[str] = []

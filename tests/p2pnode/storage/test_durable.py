@@ -23,8 +23,8 @@ def steps(monkeypatch: pytest.MonkeyPatch) -> list[str]:
         original = getattr(durable, name)
 
         def logged(*given: object, name: str = name, original: object = original) -> object:
-            folder = name == "sync" and stat.S_ISDIR(os.fstat(given[0]).st_mode)  # type: ignore[arg-type]
-            done.append("sync folder" if folder else name)
+            directory = name == "sync" and stat.S_ISDIR(os.fstat(given[0]).st_mode)  # type: ignore[arg-type]
+            done.append("sync directory" if directory else name)
             return original(*given)  # type: ignore[operator]
 
         monkeypatch.setattr(durable, name, logged)
@@ -36,7 +36,7 @@ def test_a_whole_file_is_synced_before_its_name_and_the_name_after(tmp_path: Pat
         tmp_path / "file", (make(b) for make, b in ((bytes, b"one"), (bytearray, b"two"), (memoryview, b"three")))
     )
     assert (tmp_path / "file").read_bytes() == b"onetwothree"
-    assert steps == ["unlink", "open_file", "put", "put", "put", "sync", "rename", "sync folder"]
+    assert steps == ["unlink", "open_file", "put", "put", "put", "sync", "rename", "sync directory"]
     assert stat.S_IMODE((tmp_path / "file").stat().st_mode) == 0o600
     assert os.listdir(tmp_path) == ["file"]
 
@@ -64,4 +64,4 @@ def test_others_may_write_under_a_temporary_name(tmp_path: Path, steps: list[str
     with durable.replacing(tmp_path / "file") as temporary:
         temporary.write_bytes(b"by somebody else")
     assert (tmp_path / "file").read_bytes() == b"by somebody else"
-    assert steps == ["sync", "rename", "sync folder"]
+    assert steps == ["sync", "rename", "sync directory"]

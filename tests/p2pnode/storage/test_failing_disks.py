@@ -17,7 +17,7 @@ import pytest
 
 from p2pnode import Config, Node
 from p2pnode.errors import ConfigError
-from p2pnode.network.access.joining import join_or_found
+from p2pnode.network.access.joining import join_or_create
 from p2pnode.node import disk_writer
 from p2pnode.node.disk_writer import AccessWriter, DiskWriter
 from p2pnode.node.driver import CoreDriver
@@ -45,11 +45,11 @@ def full_disk(*_: object) -> Any:
     raise OSError(errno.ENOSPC, "No space left on device")
 
 
-def with_a_flipped_bit(folder: Path) -> None:
-    Store(folder).close()
-    data = bytearray((folder / STATE_FILE).read_bytes())
+def with_a_flipped_bit(directory: Path) -> None:
+    Store(directory).close()
+    data = bytearray((directory / STATE_FILE).read_bytes())
     data[30] ^= 255
-    (folder / STATE_FILE).write_bytes(data)
+    (directory / STATE_FILE).write_bytes(data)
 
 
 # --- models of peers ------------------------------------------------------------------------------------------------------
@@ -85,12 +85,12 @@ def test_a_full_disk_is_not_well_because_something_was_discarded() -> None:
 
 async def test_a_checkpoint_that_does_not_count_leaves_no_file(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:  # noqa: F811
     await desk.checkpoint()
-    names = set(os.listdir(desk.records.store.checkpoints.folder))
+    names = set(os.listdir(desk.records.store.checkpoints.directory))
     monkeypatch.setattr(durable, "write_whole", full_disk)
     for _ in range(3):
         with pytest.raises(OSError, match="No space"):
             await desk.checkpoint()
-    assert set(os.listdir(desk.records.store.checkpoints.folder)) == names
+    assert set(os.listdir(desk.records.store.checkpoints.directory)) == names
 
 
 async def test_without_links_there_are_checkpoints(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:  # noqa: F811
@@ -121,7 +121,7 @@ async def test_who_was_banned_last_is_not_let_in_after_a_restart(tmp_path: Path,
     opened = await DiskWriter.open(tmp_path / "node")
     stranger = Identity(b"x" * 32).peer
     tasks: list[Any] = []
-    access: Any = join_or_found(Config(data_dir=tmp_path / "node"), opened.store)
+    access: Any = join_or_create(Config(data_dir=tmp_path / "node"), opened.store)
     AccessWriter(opened, access, lambda work: tasks.append(asyncio.create_task(work)))
     with monkeypatch.context() as patch:
         patch.setattr(Store, "keep", full_disk)
@@ -135,12 +135,12 @@ async def test_who_was_banned_last_is_not_let_in_after_a_restart(tmp_path: Path,
     assert stranger not in allowed
 
 
-async def test_a_start_that_was_given_up_lets_go_of_the_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_start_that_was_given_up_lets_go_of_the_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     read = store_module.load_seed
 
-    def slow(folder: Path) -> bytes:
+    def slow(directory: Path) -> bytes:
         time.sleep(0.3)
-        return read(folder)
+        return read(directory)
 
     monkeypatch.setattr(store_module, "load_seed", slow)
     with pytest.raises(TimeoutError):
@@ -169,7 +169,7 @@ def with_a_bug(shard: Any) -> Any:
 
 
 @pytest.mark.long
-async def test_what_was_mended_is_said_though_the_node_does_not_start(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_what_was_fixed_is_said_though_the_node_does_not_start(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     with_a_flipped_bit(tmp_path / "node")
     config = Config(mdns=False, upnp=False, data_dir=tmp_path / "node", listen=("/ip4/127.0.0.1/tcp/0",))
     with pytest.raises(ConfigError):
@@ -242,7 +242,7 @@ async def test_a_test_that_finds_no_process_does_not_end_learning() -> None:
     unused: Any = SimpleNamespace(own=lambda *_: None)
     snapshot: Any = lambda: SimpleNamespace(age=0)  # noqa: E731
     ready: Any = SimpleNamespace(batch_size=1, digest=ONE, size=1, steps=0, spent=None)
-    jobs = TrainingQueue(Config(protocol="models"), trainer, ready, unused, unused, fed.append, snapshot, unused, unused)
+    jobs = TrainingQueue(Config(mode="models"), trainer, ready, unused, unused, fed.append, snapshot, unused, unused)
     running = asyncio.create_task(jobs.run())
     for _ in range(2):
         jobs.put(fx.Train(1, 0))

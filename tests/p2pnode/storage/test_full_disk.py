@@ -33,9 +33,9 @@ SMALL = 1 << 20
 
 @pytest.fixture
 def quick() -> Iterator[Path]:
-    folder = Path(tempfile.mkdtemp(dir=MEMORY if os.access(MEMORY, os.W_OK) else None))
-    yield folder
-    shutil.rmtree(folder)
+    directory = Path(tempfile.mkdtemp(dir=MEMORY if os.access(MEMORY, os.W_OK) else None))
+    yield directory
+    shutil.rmtree(directory)
 
 
 class Room:
@@ -53,17 +53,17 @@ class Room:
         return work()
 
 
-def lived(folder: Path, failing: range) -> tuple[list[str], int, int]:
+def lived(directory: Path, failing: range) -> tuple[list[str], int, int]:
     """What is wrong after a life on a disk that refuses these steps; errors that were met, and steps asked for."""
-    folder.mkdir(mode=0o700)
+    directory.mkdir(mode=0o700)
     room = Room()
     told = Told()
-    with logged(folder, failing) as log:
-        first_day(folder, told.take, room)
-        store = second_day(folder, told.take, room)
+    with logged(directory, failing) as log:
+        first_day(directory, told.take, room)
+        store = second_day(directory, told.take, room)
         store.close()
     wrong = [f"not one sentence: {error}" for error in room.seen if isinstance(error, ConfigError) and "\n" in str(error)]
-    return wrong + told.faults(folder), len(room.seen), log.tried
+    return wrong + told.faults(directory), len(room.seen), log.tried
 
 
 @pytest.mark.long
@@ -106,9 +106,9 @@ def small(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["umount", "-l", str(place)], check=True)
 
 
-def fill(folder: Path, name: str) -> None:
+def fill(directory: Path, name: str) -> None:
     """Leave not a byte."""
-    with (folder / name).open("wb", buffering=0) as file:
+    with (directory / name).open("wb", buffering=0) as file:
         for size in (1 << 16, 1 << 12, 1 << 9, 1):
             try:
                 while True:
@@ -118,11 +118,11 @@ def fill(folder: Path, name: str) -> None:
 
 
 def test_a_store_on_a_full_disk_keeps_what_it_has_and_goes_on(small: Path) -> None:
-    folder = small / "node"
+    directory = small / "node"
     told = Told()
-    folder.mkdir(mode=0o700)
-    first_day(folder, told.take)
-    store = Store(folder)
+    directory.mkdir(mode=0o700)
+    first_day(directory, told.take)
+    store = Store(directory)
     fill(small, "one")
 
     def until_full() -> None:
@@ -134,19 +134,19 @@ def test_a_store_on_a_full_disk_keeps_what_it_has_and_goes_on(small: Path) -> No
     store.close()  # its log flows back, and leaves some room
     fill(small, "other")
     with pytest.raises(ConfigError, match=r"^[^\n]* can't be opened \([^\n]*\); free the disk or choose another --data-dir$"):
-        Store(folder)
+        Store(directory)
     for name in ("one", "other"):
         (small / name).unlink()
-    assert told.faults(folder) == []
+    assert told.faults(directory) == []
 
 
 def test_a_disk_that_can_only_be_read_is_one_sentence(small: Path) -> None:
-    folder = small / "node"
+    directory = small / "node"
     told = Told()
-    folder.mkdir(mode=0o700)
-    first_day(folder, told.take)
+    directory.mkdir(mode=0o700)
+    first_day(directory, told.take)
     subprocess.run(["mount", "-o", "remount,ro", str(small)], check=True)
     with pytest.raises(ConfigError, match=r"^[^\n]*(can't be|read-only|readonly)[^\n]*$"):
-        Store(folder)
+        Store(directory)
     subprocess.run(["mount", "-o", "remount,rw", str(small)], check=True)
-    assert told.faults(folder) == []
+    assert told.faults(directory) == []

@@ -18,52 +18,52 @@ from p2pnode.protocols.wire.identity import Identity, log_id, past_id
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.storage.store import LedgerStore, Store
 from tests.support.ledger_store import SCOPE, reopened, run_of, wrote
-from tests.support.ledger_store import folder as folder
+from tests.support.ledger_store import directory as directory
 from tests.support.waiting import COME_S, until
 
 OTHER, LATER = (log_id(Identity(b"o" * 32).peer, start << 32) for start in (1, 9))
 SNAPSHOT = (Digest(b"n" * 32), 1000)
 
 
-def test_a_fresh_folder_has_an_empty_ledger(folder: Path) -> None:
-    assert reopened(folder) == SavedLedger()
+def test_a_fresh_directory_has_an_empty_ledger(directory: Path) -> None:
+    assert reopened(directory) == SavedLedger()
 
 
-def test_runs_and_proofs_come_back_as_they_were(folder: Path) -> None:
+def test_runs_and_proofs_come_back_as_they_were(directory: Path) -> None:
     runs = [run_of(OTHER, 0, 256), run_of(OTHER, 200, 76), run_of(OTHER, 270, 100)]
     proof = EquivocationProof(run_of(OTHER, 0, 5), run_of(OTHER, 0, 9, b"y" * 64, fill=8))
-    wrote(folder, *runs, proofs=(proof, proof))
-    wrote(folder, *runs, proofs=(proof,))
-    restored = reopened(folder)
+    wrote(directory, *runs, proofs=(proof, proof))
+    wrote(directory, *runs, proofs=(proof,))
+    restored = reopened(directory)
     assert (sorted(restored.runs, key=lambda run: run.first + run.count), restored.proofs) == (runs, (proof,))
 
 
-def test_a_trim_leaves_the_tail_and_says_what_stands_for_the_rest(folder: Path) -> None:
-    store = Store(folder)
+def test_a_trim_leaves_the_tail_and_says_what_stands_for_the_rest(directory: Path) -> None:
+    store = Store(directory)
     store.ledger.load(SCOPE)
     store.ledger.log([Log((run_of(LATER, 0, 256), run_of(LATER, 256, 20), run_of(OTHER, 0, 200), run_of(OTHER, 200, 100)))])
     cut = (PrefixHash(OTHER, 256, b"d" * 32), PrefixHash(LATER, 256, b"c" * 32))
     store.ledger.trim((PrefixHash(OTHER, 1, b"b" * 32),), (Digest(b"0" * 32), 5))
     store.ledger.trim(cut, SNAPSHOT)
     store.close()
-    restored = reopened(folder)
+    restored = reopened(directory)
     assert set(restored.cut) == set(cut)
     assert set(restored.runs) == {run_of(LATER, 256, 20), run_of(OTHER, 200, 100)}, "a run across the cut stays whole"
     assert restored.snapshot == SNAPSHOT
 
 
-def test_a_trim_forgets_the_runs_of_joined_logs(folder: Path) -> None:
-    wrote(folder, run_of(OTHER, 0, 9), run_of(LATER, 0, 9), run_of(log_id(Identity(b"a" * 32).peer, 1), 0, 9))
-    store = Store(folder)
+def test_a_trim_forgets_the_runs_of_joined_logs(directory: Path) -> None:
+    wrote(directory, run_of(OTHER, 0, 9), run_of(LATER, 0, 9), run_of(log_id(Identity(b"a" * 32).peer, 1), 0, 9))
+    store = Store(directory)
     store.ledger.load(SCOPE)
     store.ledger.trim((PrefixHash(past_id(OTHER), 9, b"d" * 32),), SNAPSHOT)
     store.close()
-    assert {run.log for run in reopened(folder).runs} == {LATER, log_id(Identity(b"a" * 32).peer, 1)}
+    assert {run.log for run in reopened(directory).runs} == {LATER, log_id(Identity(b"a" * 32).peer, 1)}
 
 
-def test_a_folder_keeps_one_ledger(folder: Path) -> None:
-    wrote(folder, run_of(OTHER, 0, 1))
-    store = Store(folder)
+def test_a_directory_keeps_one_ledger(directory: Path) -> None:
+    wrote(directory, run_of(OTHER, 0, 1))
+    store = Store(directory)
     with pytest.raises(ConfigError, match="of another swarm, task or recipe; go back to that one or choose another --data-dir"):
         store.ledger.load(b"t" * 32)
     store.close()
@@ -86,9 +86,9 @@ class Slow(LedgerStore):
         self.written.append("trim")
 
 
-async def test_what_comes_within_a_minute_is_written_together(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    records = await DiskWriter.open(folder)
-    store = Slow(records.store._db, records.store.folder)
+async def test_what_comes_within_a_minute_is_written_together(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    records = await DiskWriter.open(directory)
+    store = Slow(records.store._db, records.store.directory)
     store.written = []
     store.load(SCOPE)
     writer = LedgerWriter(records, store)
@@ -111,4 +111,4 @@ async def test_what_comes_within_a_minute_is_written_together(folder: Path, monk
     work.cancel()
     await asyncio.gather(work, return_exceptions=True)
     await records.close()
-    assert {run.first for run in reopened(folder).runs} == {256, 257, 258, 259}
+    assert {run.first for run in reopened(directory).runs} == {256, 257, 258, 259}

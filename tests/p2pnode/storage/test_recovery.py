@@ -27,7 +27,7 @@ from tests.support.checkpoints import model, offer_of
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Path:
+def directory(tmp_path: Path) -> Path:
     return tmp_path / "node"
 
 
@@ -48,35 +48,35 @@ def recovered(store: Store, blobs: Blobs) -> SavedState:
     return verified(store, blobs, recover(store, blobs, LAPTOP))
 
 
-def opened(folder: Path) -> Store:
-    store = Store(folder)
+def opened(directory: Path) -> Store:
+    store = Store(directory)
     store.close()
     return store
 
 
-def test_the_newest_two_are_kept_and_the_newest_counts(folder: Path) -> None:
-    store = Store(folder)
+def test_the_newest_two_are_kept_and_the_newest_counts(directory: Path) -> None:
+    store = Store(directory)
     assert store.checkpoints.newest is None
     last = [checkpoint(store, b"content %d" % n) for n in range(5)][-1]
     store.close()
-    store = opened(folder)
+    store = opened(directory)
     assert store.warnings == []
     assert store.checkpoints.newest == last
     assert store.checkpoints.newest_path is not None
     assert store.checkpoints.newest_path.read_bytes() == b"content 4"
     assert (last.sequence, last.age, last.steps) == (50, 500, 250)
-    names = sorted(path.name for path in store.checkpoints.folder.iterdir())
+    names = sorted(path.name for path in store.checkpoints.directory.iterdir())
     assert names == ["00000004.note", "00000004.safetensors", "00000005.note", "00000005.safetensors"]
 
 
-def test_who_moves_the_folder_of_checkpoints_away_starts_anew(folder: Path) -> None:
+def test_who_moves_the_directory_of_checkpoints_away_starts_again(directory: Path) -> None:
     """As the learner advises after a change of layers; one file alone would uncover the one before."""
-    store = Store(folder)
+    store = Store(directory)
     checkpoint(store, b"content 1")
     checkpoint(store, b"content 2")
     store.close()
-    store.checkpoints.folder.rename(folder / "old layers")
-    assert opened(folder).checkpoints.newest is None
+    store.checkpoints.directory.rename(directory / "old layers")
+    assert opened(directory).checkpoints.newest is None
 
 
 def flip(path: Path) -> None:
@@ -90,86 +90,86 @@ def cut(path: Path) -> None:
 
 
 @pytest.mark.parametrize(("damage", "why"), [(flip, "SHA-256"), (cut, "3 bytes instead of 9"), (Path.unlink, "No such file")])
-def test_an_unreadable_checkpoint_gives_way_to_the_one_before(folder: Path, damage: Callable[[Path], None], why: str) -> None:
-    store = Store(folder)
+def test_an_unreadable_checkpoint_gives_way_to_the_one_before(directory: Path, damage: Callable[[Path], None], why: str) -> None:
+    store = Store(directory)
     before = checkpoint(store, b"content 1")
     newest = checkpoint(store, b"content 2")
     store.close()
     damage(store.checkpoints.path(newest.number))
-    store = Store(folder)
+    store = Store(directory)
     assert store.checkpoints.newest == before
     assert "checkpoint 2 (after 100 steps) is unreadable" in store.warnings[0]
     assert why in store.warnings[0]
     assert store.warnings[1] == "learning goes on from checkpoint 1 (after 50 steps)"
     assert store.checkpoints.next()[0] > newest.number, "its number isn't used again"
     store.close()
-    assert opened(folder).warnings == []
+    assert opened(directory).warnings == []
 
 
-def test_when_none_can_be_read_learning_starts_anew_and_says_so(folder: Path) -> None:
-    store = Store(folder)
+def test_when_none_can_be_read_learning_starts_again_and_says_so(directory: Path) -> None:
+    store = Store(directory)
     for content in (b"content 1", b"content 2"):
         flip(store.checkpoints.path(checkpoint(store, content).number))
     store.close()
-    store = opened(folder)
+    store = opened(directory)
     assert store.checkpoints.newest is None
-    assert store.warnings[-1] == "learning starts anew: none can be read"
-    assert len(list(store.checkpoints.folder.glob("*.unreadable-*"))) == 2, "they are kept"
+    assert store.warnings[-1] == "learning starts again: none can be read"
+    assert len(list(store.checkpoints.directory.glob("*.unreadable-*"))) == 2, "they are kept"
 
 
-def test_a_file_without_a_row_or_note_does_not_count(folder: Path) -> None:
-    store = Store(folder)
+def test_a_file_without_a_row_or_note_does_not_count(directory: Path) -> None:
+    store = Store(directory)
     first = checkpoint(store, b"content 1")
     _, path = store.checkpoints.next()
     path.write_bytes(b"killed before it was told")
     store.close()
-    assert opened(folder).checkpoints.newest == first
+    assert opened(directory).checkpoints.newest == first
     assert not path.exists()
 
 
-def test_without_the_database_learning_goes_on(folder: Path) -> None:
-    store = Store(folder)
+def test_without_the_database_learning_goes_on(directory: Path) -> None:
+    store = Store(directory)
     before = checkpoint(store, b"content 1")
     newest = checkpoint(store, b"content 2")
     store.close()
-    (folder / STATE_FILE).unlink()
-    store = opened(folder)
+    (directory / STATE_FILE).unlink()
+    store = opened(directory)
     assert store.checkpoints.newest == newest
     assert store.warnings == [f"{STATE_FILE} is lost, and with it remembered peers, bans and the ledger"]
-    flip(store.checkpoints.folder / "00000002.note")
-    store = opened(folder)
+    flip(store.checkpoints.directory / "00000002.note")
+    store = opened(directory)
     assert store.checkpoints.newest == before
     assert "00000002.note of the checkpoints is damaged" in store.warnings[0]
     assert store.checkpoints.path(2).exists(), "a person may still want it"
 
 
-def test_the_model_of_a_stopped_node_is_exported_from_the_newest_that_is_sound(folder: Path) -> None:
-    store = Store(folder)
-    out = folder / "out.safetensors"
+def test_the_model_of_a_stopped_node_is_exported_from_the_newest_that_is_sound(directory: Path) -> None:
+    store = Store(directory)
+    out = directory / "out.safetensors"
     with pytest.raises(FileNotFoundError):
-        export(folder, out)
+        export(directory, out)
     for weight in (1.0, 2.0):
         parts: dict[str, np.ndarray[Any, Any]] = {"model.w": np.full(3, weight, np.float32), "rng.torch": np.zeros(9, np.uint8)}
         checkpoint(store, saved_as_bytes(parts))
     store.close()
-    assert export(folder, out) == out.stat().st_size
+    assert export(directory, out) == out.stat().st_size
     assert load_file(out)["w"].tolist() == [2.0] * 3
     assert list(load_file(out)) == ["w"]
     with safe_open(out, framework="numpy") as file:
         assert file.metadata() == {"sequence": "20", "age": "200", "steps": "100", "schema": "ab" * 32}
     flip(store.checkpoints.path(2))
-    export(folder, out)
+    export(directory, out)
     assert load_file(out)["w"].tolist() == [1.0] * 3
 
 
 # --- what is carried, and halves ----------------------------------------------------------------------------------------
 
 
-def test_a_carried_model_is_there_again_and_as_old_as_it_is(folder: Path) -> None:
+def test_a_carried_model_is_there_again_and_as_old_as_it_is(directory: Path) -> None:
     data, tree = model(2 * CHUNK_BYTES + 5)
     damaged, other = model(1000, seed=2)
     gone = model(1000, seed=3)[1]
-    store = Store(folder)
+    store = Store(directory)
     for bytes_, one in ((data, tree), (damaged, other)):
         (store.checkpoints.outbox / one.digest.hex()).write_bytes(bytes_)
     flip(store.checkpoints.outbox / other.digest.hex())
@@ -177,8 +177,8 @@ def test_a_carried_model_is_there_again_and_as_old_as_it_is(folder: Path) -> Non
     carried = tuple(Carried(offer_of(one, size), 40.0) for one, size in every)
     checkpoint(store, b"content", SavedState(carried=carried), created=time.time() - 3600)
     store.close()
-    store = opened(folder)
-    blobs = Blobs(folder / "blobs", 1 << 30)
+    store = opened(directory)
+    blobs = Blobs(directory / "blobs", 1 << 30)
     memory = recovered(store, blobs)
     assert [one.signed for one in memory.carried] == [carried[0].signed]
     assert 3640 <= memory.carried[0].age_s < 3700
@@ -188,23 +188,23 @@ def test_a_carried_model_is_there_again_and_as_old_as_it_is(folder: Path) -> Non
         assert len(list(frames)) == 3
     blobs.discard(tree.digest)
     assert (store.checkpoints.outbox / tree.digest.hex()).read_bytes() == data
-    assert list(blobs.folder.iterdir()) == [], "a file with another name isn't kept to be written over"
+    assert list(blobs.directory.iterdir()) == [], "a file with another name isn't kept to be written over"
 
 
-def test_a_clock_that_went_back_makes_nothing_younger(folder: Path) -> None:
+def test_a_clock_that_went_back_makes_nothing_younger(directory: Path) -> None:
     data, tree = model(10)
-    store = Store(folder)
+    store = Store(directory)
     (store.checkpoints.outbox / tree.digest.hex()).write_bytes(data)
     checkpoint(store, b"content", SavedState(carried=(Carried(offer_of(tree, 10), 40.0),)), created=time.time() + 3600)
     store.close()
-    assert recovered(opened(folder), Blobs(folder / "blobs", 1 << 30)).carried[0].age_s == 40.0
+    assert recovered(opened(directory), Blobs(directory / "blobs", 1 << 30)).carried[0].age_s == 40.0
 
 
-def test_of_half_a_model_the_chunks_that_are_whole_come_back(folder: Path) -> None:
+def test_of_half_a_model_the_chunks_that_are_whole_come_back(directory: Path) -> None:
     size = 4 * CHUNK_BYTES + 7
     data, tree = model(size)
-    store = Store(folder)
-    blobs = Blobs(folder / "blobs", 1 << 30)
+    store = Store(directory)
+    blobs = Blobs(directory / "blobs", 1 << 30)
     blobs.clear()
 
     def piece(index: int) -> bytes:
@@ -214,32 +214,32 @@ def test_of_half_a_model_the_chunks_that_are_whole_come_back(folder: Path) -> No
         blobs.write(tree.digest, size, index * CHUNK_BYTES, piece(index), tree.levels[0][index])
     checkpoint(store, b"content", SavedState(partials=(Partial(offer_of(tree, size), 5.0, (1, 2)),)))
     store.close()
-    (blobs.folder / "rubbish").write_bytes(b"of a process that was killed")
-    with (blobs.folder / f"{tree.digest.hex()}.part").open("r+b") as file:
+    (blobs.directory / "rubbish").write_bytes(b"of a process that was killed")
+    with (blobs.directory / f"{tree.digest.hex()}.part").open("r+b") as file:
         file.seek(2 * CHUNK_BYTES + 100)
         file.write(b"torn")
-    blobs = Blobs(folder / "blobs", 1 << 30)
-    memory = recovered(opened(folder), blobs)
+    blobs = Blobs(directory / "blobs", 1 << 30)
+    memory = recovered(opened(directory), blobs)
     assert [one.chunks for one in memory.partials] == [(1, 4)]
-    assert not (blobs.folder / "rubbish").exists()
+    assert not (blobs.directory / "rubbish").exists()
     for index in (0, 2, 3):
         blobs.write(tree.digest, size, index * CHUNK_BYTES, piece(index), tree.levels[0][index])
     assert blobs.path(tree.digest).read_bytes() == data
-    assert [path.name for path in blobs.folder.iterdir()] == [tree.digest.hex()]
+    assert [path.name for path in blobs.directory.iterdir()] == [tree.digest.hex()]
     with blobs.frames(tree.digest, 0, 5) as frames:
         assert frames is not None
 
 
 @pytest.mark.parametrize("damage", ["part", "leaves", "both"])
-def test_a_half_without_its_bytes_is_no_half(folder: Path, damage: str) -> None:
+def test_a_half_without_its_bytes_is_no_half(directory: Path, damage: str) -> None:
     size = 3 * CHUNK_BYTES
     data, tree = model(size)
-    blobs = Blobs(folder, 1 << 30)
-    folder.mkdir()
+    blobs = Blobs(directory, 1 << 30)
+    directory.mkdir()
     blobs.write(tree.digest, size, 0, data[:CHUNK_BYTES], tree.levels[0][0])
     for suffix in (".part", ".leaves"):
         if damage in (suffix[1:], "both"):
-            (folder / f"{tree.digest.hex()}{suffix}").unlink()
-    assert Blobs(folder, 1 << 30).resume(tree.digest, size) == ()
-    assert list(folder.iterdir()) == []
-    assert Blobs(folder, 1 << 30).resume(Digest(b"x" * 32), size) == ()
+            (directory / f"{tree.digest.hex()}{suffix}").unlink()
+    assert Blobs(directory, 1 << 30).resume(tree.digest, size) == ()
+    assert list(directory.iterdir()) == []
+    assert Blobs(directory, 1 << 30).resume(Digest(b"x" * 32), size) == ()

@@ -30,93 +30,93 @@ from tests.support.store_scenario import admission, checkpoint
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Path:
+def directory(tmp_path: Path) -> Path:
     return tmp_path / "node"
 
 
-def test_modes_are_tight_and_the_identity_stays(folder: Path) -> None:
-    store = Store(folder)
+def test_modes_are_tight_and_the_identity_stays(directory: Path) -> None:
+    store = Store(directory)
     seed = store.seed
     store.close()
-    assert stat.S_IMODE(folder.stat().st_mode) == 0o700
-    for path in folder.iterdir():
+    assert stat.S_IMODE(directory.stat().st_mode) == 0o700
+    for path in directory.iterdir():
         assert stat.S_IMODE(path.stat().st_mode) == (0o700 if path.is_dir() else 0o600), path
-    store = Store(folder)
+    store = Store(directory)
     assert store.seed == seed
     store.close()
 
 
-def test_a_key_that_others_can_read_is_refused(folder: Path) -> None:
-    Store(folder).close()
-    (folder / KEY_FILE).chmod(0o640)
+def test_a_key_that_others_can_read_is_refused(directory: Path) -> None:
+    Store(directory).close()
+    (directory / KEY_FILE).chmod(0o640)
     with pytest.raises(ConfigError, match=r"others can read the private key .*identity\.key; run `chmod 600"):
-        Store(folder)
-    (folder / KEY_FILE).chmod(0o600)
-    Store(folder).close()  # the refusal let go of the lock
+        Store(directory)
+    (directory / KEY_FILE).chmod(0o600)
+    Store(directory).close()  # the refusal let go of the lock
 
 
-def test_a_damaged_key_and_a_folder_others_may_write_in_are_refused(folder: Path) -> None:
-    Store(folder).close()
-    (folder / KEY_FILE).write_bytes(b"short")
+def test_a_damaged_key_and_a_directory_others_may_write_in_are_refused(directory: Path) -> None:
+    Store(directory).close()
+    (directory / KEY_FILE).write_bytes(b"short")
     with pytest.raises(ConfigError, match="5 bytes instead of 40"):
-        Store(folder)
-    folder.chmod(0o777)
-    with pytest.raises(ConfigError, match="others may write in the data folder"):
-        Store(folder)
+        Store(directory)
+    directory.chmod(0o777)
+    with pytest.raises(ConfigError, match="others may write in the data directory"):
+        Store(directory)
 
 
-def test_a_folder_that_cannot_be_made_is_one_sentence(tmp_path: Path) -> None:
+def test_a_directory_that_cannot_be_made_is_one_sentence(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
-    with pytest.raises(ConfigError, match=r"data folder .* can't be used \(Not a directory\); choose another with --data-dir"):
+    with pytest.raises(ConfigError, match=r"data directory .* can't be used \(Not a directory\); choose another with --data-dir"):
         Store(tmp_path / "file" / "below")
 
 
-def test_two_nodes_never_share_a_folder(folder: Path) -> None:
-    store = Store(folder)
+def test_two_nodes_never_share_a_directory(directory: Path) -> None:
+    store = Store(directory)
     with pytest.raises(ConfigError, match=rf"in use by process {os.getpid()}; stop it"):
-        Store(folder)
-    code = f"from pathlib import Path; from p2pnode.storage.store import Store; Store(Path({str(folder)!r}))"
+        Store(directory)
+    code = f"from pathlib import Path; from p2pnode.storage.store import Store; Store(Path({str(directory)!r}))"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
     assert "in use by process" in done.stderr
     store.close()
-    Store(folder).close()
-    assert (folder / LOCK_FILE).exists()
+    Store(directory).close()
+    assert (directory / LOCK_FILE).exists()
 
 
-def test_remembered_peers_are_bounded_and_the_latest_come_first(folder: Path) -> None:
-    store = Store(folder)
+def test_remembered_peers_are_bounded_and_the_latest_come_first(directory: Path) -> None:
+    store = Store(directory)
     everybody = [Contact(PeerId(n.to_bytes(32, "big")), (f"/ip4/192.0.2.1/tcp/{n}",)) for n in range(1, PEERS_MAX + 50)]
     for contact in everybody:
         store.remember([contact])
     store.remember([Contact(PeerId(bytes(32)), ())])  # nowhere to be found
     store.close()
-    store = Store(folder)
+    store = Store(directory)
     assert store.peers() == tuple(everybody[: -PEERS_MAX - 1 : -1])
     store.close()
 
 
-def test_when_and_how_a_peer_was_last_reached_outlives_its_silence(folder: Path) -> None:
+def test_when_and_how_a_peer_was_last_reached_outlives_its_silence(directory: Path) -> None:
     near, far, never = (PeerId(bytes([n]) * 32) for n in (1, 2, 3))
     everybody = [Contact(peer, (f"/ip4/192.0.2.{n}/tcp/1",)) for n, peer in enumerate((never, near, far))]
     relay = "/ip4/192.0.2.9/tcp/1/p2p/12D3KooWx/p2p-circuit"
-    store = Store(folder)
+    store = Store(directory)
     store.remember(everybody, {near: "/ip4/192.0.2.1/tcp/1"})
     store.remember(everybody, {far: relay})
     store.remember(everybody)
     store.close()
-    store = Store(folder)
+    store = Store(directory)
     assert store._db.execute("SELECT peer, address, via FROM peers WHERE reached > 0 ORDER BY reached DESC").fetchall() == [
         (far, relay, "relayed"),
         (near, "/ip4/192.0.2.1/tcp/1", "direct"),
     ]
-    assert [contact.peer for contact in store.peers()] == [far, near, never], "who was reached last is dialled first"
+    assert [contact.peer for contact in store.peers()] == [far, near, never], "who was reached last is dialed first"
     store.close()
 
 
-def test_records_of_members_are_bounded_and_none_that_counts_is_forgotten(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_records_of_members_are_bounded_and_none_that_counts_is_forgotten(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("p2pnode.storage.store.RECORDS_MAX", 5)
     us = Identity(bytes(32))
-    store = Store(folder)
+    store = Store(directory)
     ring = found(us, "x")
     changes = [admission(us, ring, Identity(bytes([number]) * 32).peer) for number in range(1, 10)]
     records = [change.record.record for change in changes if change.record]
@@ -130,29 +130,29 @@ def test_records_of_members_are_bounded_and_none_that_counts_is_forgotten(folder
     store.close()
 
 
-def test_a_damaged_state_is_put_aside_and_learning_goes_on(folder: Path) -> None:
-    store = Store(folder)
+def test_a_damaged_state_is_put_aside_and_learning_goes_on(directory: Path) -> None:
+    store = Store(directory)
     checkpoint(store, [], lambda *_: None)
     newest = store.checkpoints.newest
     store.close()
     damaged = b"not a database" * 500
-    (folder / STATE_FILE).write_bytes(damaged)
-    store = Store(folder)
+    (directory / STATE_FILE).write_bytes(damaged)
+    store = Store(directory)
     store.close()
     assert store.checkpoints.newest == newest
     assert len(store.warnings) == 1
     assert store.warnings[0].startswith(f"{STATE_FILE} was damaged")
-    assert (folder / f"{STATE_FILE}.unreadable-1").read_bytes() == damaged
+    assert (directory / f"{STATE_FILE}.unreadable-1").read_bytes() == damaged
 
 
-def test_a_state_of_a_newer_version_is_refused(folder: Path) -> None:
-    Store(folder).close()
-    with sqlite3.connect(folder / STATE_FILE) as db:
+def test_a_state_of_a_newer_version_is_refused(directory: Path) -> None:
+    Store(directory).close()
+    with sqlite3.connect(directory / STATE_FILE) as db:
         db.execute("PRAGMA user_version = 99")
         db.execute(f"PRAGMA application_id = {0x70327000 + 99}")
     db.close()
     with pytest.raises(ConfigError, match="written by a newer p2pnode"):
-        Store(folder)
+        Store(directory)
 
 
 # --- blobs --------------------------------------------------------------------------------------------------------------
@@ -240,41 +240,41 @@ def test_blobs_of_peers_stay_within_their_bound(tmp_path: Path) -> None:
     assert list((tmp_path / "b").iterdir()) == []
 
 
-def test_an_identity_follows_from_the_seed(folder: Path) -> None:
-    store = Store(folder)
+def test_an_identity_follows_from_the_seed(directory: Path) -> None:
+    store = Store(directory)
     assert Identity(store.seed).peer == Identity(bytes(store.seed)).peer
     store.close()
 
 
 def test_a_file_system_without_locks_is_used_with_a_warning(
-    folder: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    directory: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def flock(file: int, how: int) -> None:
         raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
 
     monkeypatch.setattr("fcntl.flock", flock)
-    Store(folder).close()
-    assert "has no locks (Function not implemented); run one node only in this folder" in caplog.text
-    with socket.socket(socket.AF_UNIX) as running, socket_address(folder, SOCKET_FILE) as address:
+    Store(directory).close()
+    assert "has no locks (Function not implemented); run one node only in this directory" in caplog.text
+    with socket.socket(socket.AF_UNIX) as running, socket_address(directory, SOCKET_FILE) as address:
         running.bind(address)
         running.listen()
         with pytest.raises(ConfigError, match="in use by process"):
-            Store(folder)
-    Store(folder).close()  # the socket of a node that has died
+            Store(directory)
+    Store(directory).close()  # the socket of a node that has died
 
 
-def test_a_node_without_its_control_socket_is_named(folder: Path) -> None:
+def test_a_node_without_its_control_socket_is_named(directory: Path) -> None:
     with pytest.raises(NotRunning, match="no daemon runs"):
-        ask(folder, {"do": "status"})
-    store = Store(folder)
+        ask(directory, {"do": "status"})
+    store = Store(directory)
     with pytest.raises(NotRunning, match=rf"process {os.getpid()} runs in .*; run `kill {os.getpid()}`"):
-        ask(folder, {"do": "status"})
+        ask(directory, {"do": "status"})
     store.close()
 
 
-def test_a_file_system_without_access_rights_is_named(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    folder.mkdir(mode=0o777)
-    folder.chmod(0o777)
+def test_a_file_system_without_access_rights_is_named(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    directory.mkdir(mode=0o777)
+    directory.chmod(0o777)
     monkeypatch.setattr("os.chmod", lambda *_, **__: None)
     with pytest.raises(ConfigError, match=r"keeps no access rights, .*; choose a --data-dir on another disk"):
-        Store(folder)
+        Store(directory)

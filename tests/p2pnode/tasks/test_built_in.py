@@ -42,13 +42,13 @@ def test_shards_of_digits_are_disjoint_and_complete() -> None:
 
 @pytest.fixture
 def mirror(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """A real web server on loopback that holds the folder returned, in place of the real source; an empty cache."""
-    folder = tmp_path / "mirror"
-    folder.mkdir()
+    """A real web server on loopback that holds the directory returned, in place of the real source; an empty cache."""
+    directory = tmp_path / "mirror"
+    directory.mkdir()
 
     class Handler(http.server.SimpleHTTPRequestHandler):
         def __init__(self, *args: object) -> None:
-            super().__init__(*args, directory=folder)  # type: ignore[arg-type]
+            super().__init__(*args, directory=directory)  # type: ignore[arg-type]
 
         def log_message(self, *args: object) -> None: ...
 
@@ -59,7 +59,7 @@ def mirror(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
         monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
         monkeypatch.delenv("P2PNODE_DATA", raising=False)
         monkeypatch.setenv("no_proxy", "*")
-        yield folder
+        yield directory
         server.shutdown()
         thread.join()
 
@@ -98,7 +98,7 @@ def test_other_files_of_the_user_are_refused(tmp_path: Path, monkeypatch: pytest
 def test_a_wrong_download_is_not_kept(mirror: Path, tmp_path: Path, served: bytes | None) -> None:
     if served is not None:
         (mirror / Path(LABELS).name).write_bytes(served)
-    with pytest.raises(ConfigError, match="name a folder that holds it in P2PNODE_DATA, or connect") as error:
+    with pytest.raises(ConfigError, match="name a directory that holds it in P2PNODE_DATA, or connect") as error:
         read_idx(LABELS, 1)
     assert "\n" not in str(error.value)
     assert [path.name for path in (tmp_path / "cache" / "p2pnode" / "mnist").iterdir()] == [".lock"]

@@ -16,7 +16,7 @@ from p2pnode.tasks.classes import class_names
 from p2pnode.tasks.task import Task
 
 
-class Folder(Dataset[Any]):
+class Directory(Dataset[Any]):
     classes = ["apple", "pear"]  # noqa: RUF012  # as torchvision has it
 
     def __len__(self) -> int:
@@ -30,7 +30,7 @@ def task(data: Any, model: nn.Module | None = None, **more: Any) -> Task:
     return Task(model or nn.Linear(2, 2), data, data, cross_entropy, lambda p: torch.optim.SGD(p, 0.1), **more)
 
 
-def labelled(*names: str) -> nn.Module:
+def labeled(*names: str) -> nn.Module:
     model = nn.Linear(2, 2)
     model.config = SimpleNamespace(id2label=dict(enumerate(names)))  # type: ignore[assignment]
     return model
@@ -38,16 +38,16 @@ def labelled(*names: str) -> nn.Module:
 
 def test_names_come_from_the_task_the_data_or_the_model() -> None:
     tensors = torch.zeros(4, 2), torch.zeros(4, dtype=torch.long)
-    assert class_names(task(Folder())) == ("apple", "pear")
-    assert class_names(task(Subset(Folder(), [0, 1]))) == ("apple", "pear")
-    assert class_names(task(Folder(), classes=["plum", "quince"])) == ("plum", "quince")
-    assert class_names(task(tensors, labelled("good", "bad"))) == ("good", "bad")
+    assert class_names(task(Directory())) == ("apple", "pear")
+    assert class_names(task(Subset(Directory(), [0, 1]))) == ("apple", "pear")
+    assert class_names(task(Directory(), classes=["plum", "quince"])) == ("plum", "quince")
+    assert class_names(task(tensors, labeled("good", "bad"))) == ("good", "bad")
 
 
 def test_who_has_named_nothing_has_no_names() -> None:
     tensors = torch.zeros(4, 2), torch.zeros(4, dtype=torch.long)
     assert class_names(task(tensors)) == ()
-    assert class_names(task(tensors, labelled("LABEL_0", "LABEL_1"))) == ()
+    assert class_names(task(tensors, labeled("LABEL_0", "LABEL_1"))) == ()
 
 
 @pytest.mark.parametrize("classes", [10, "digits", ["plum", "\ud800"]])

@@ -29,25 +29,25 @@ def found(name: str) -> Findings:
 
 @pytest.fixture(autouse=True)
 def measurements(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """A folder of forty files, the class of each being the place of its largest number."""
-    folder = tmp_path / "measurements"
-    folder.mkdir()
-    write(folder, range(40))
-    monkeypatch.setenv("FOLDER", str(folder))
+    """A directory of forty files, the class of each being the place of its largest number."""
+    directory = tmp_path / "measurements"
+    directory.mkdir()
+    write(directory, range(40))
+    monkeypatch.setenv("DIRECTORY", str(directory))
     monkeypatch.delenv("TEXT", raising=False)
-    return folder
+    return directory
 
 
-def write(folder: Path, numbers: range) -> None:
+def write(directory: Path, numbers: range) -> None:
     for number in numbers:
         values = torch.randn(4, generator=torch.Generator().manual_seed(number))
         line = " ".join(f"{float(value):.3f}" for value in values)
-        (folder / f"{number:04}.txt").write_text(f"{line} {int(values[:3].argmax())}\n")
+        (directory / f"{number:04}.txt").write_text(f"{line} {int(values[:3].argmax())}\n")
 
 
 def test_every_example_is_tried_here() -> None:
-    tasks = {"resnet", "forecaster", "gpt", "growing_folder", "lora", "shakespeare"}
-    programs = {"own_loop", "several_gpus", "hf_trainer", "lightning_module"}  # see tests/p2pnode/loop/test_scripts.py
+    tasks = {"resnet", "forecaster", "gpt", "growing_directory", "lora", "shakespeare"}
+    programs = {"custom_loop", "several_gpus", "hf_trainer", "lightning_module"}  # see tests/p2pnode/loop/test_scripts.py
     assert {path.stem for path in EXAMPLES.glob("*.py")} == tasks | programs
 
 
@@ -57,7 +57,7 @@ def test_every_example_is_tried_here() -> None:
         pytest.param("resnet", 60, 0.8, marks=pytest.mark.long),
         pytest.param("forecaster", 150, 0.8, marks=pytest.mark.long),
         pytest.param("gpt", 50, 0.8, marks=pytest.mark.long),
-        ("growing_folder", 60, 0.8),
+        ("growing_directory", 60, 0.8),
     ],
 )
 def test_it_learns(name: str, steps: int, share: float, tmp_path: Path) -> None:
@@ -123,7 +123,7 @@ def test_a_speaker_is_on_one_node_and_all_are_tested(tmp_path: Path, monkeypatch
 
 
 def test_new_files_are_learned_and_a_broken_one_is_named(measurements: Path, tmp_path: Path) -> None:
-    node = Learner(TrainerSettings(spec("growing_folder"), 0, 1, init_seed=7), tmp_path, None)
+    node = Learner(TrainerSettings(spec("growing_directory"), 0, 1, init_seed=7), tmp_path, None)
     first = node.train(5).samples
     write(measurements, range(40, 80))
     (measurements / "0081.txt").write_text("1 2")

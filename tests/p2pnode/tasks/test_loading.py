@@ -371,7 +371,7 @@ def test_the_parent_stays_free_of_torch() -> None:
     subprocess.run([sys.executable, "-c", check], check=True)
 
 
-def test_a_file_in_a_package_imports_its_neighbours_and_is_loaded_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_file_in_a_package_imports_its_neighbors_and_is_loaded_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     package = tmp_path / "study_of_mine"
     package.mkdir()
     (package / "__init__.py").touch()

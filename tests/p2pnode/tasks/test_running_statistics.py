@@ -17,7 +17,7 @@ class Frozen(nn.BatchNorm1d):
         return self
 
 
-def test_they_are_measured_anew_and_nothing_else_changes() -> None:
+def test_they_are_measured_again_and_nothing_else_changes() -> None:
     torch.manual_seed(0)
     model = nn.Sequential(nn.BatchNorm1d(3), nn.Dropout(0.9), Frozen(3))
     inputs = torch.randn(64, 3) * 5 + 2

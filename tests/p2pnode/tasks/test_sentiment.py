@@ -84,7 +84,7 @@ def test_the_model_computes_what_bert_does() -> None:
 
 
 @with_model
-def test_a_damaged_file_is_downloaded_anew(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_damaged_file_is_downloaded_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path))
     minilm._file.cache_clear()
     path = minilm._file("tokenizer.json")
@@ -98,7 +98,7 @@ def test_without_a_network_one_sentence_says_what_to_do(tmp_path: Path, monkeypa
     pytest.importorskip("huggingface_hub")
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path))
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
-    with pytest.raises(ConfigError, match=r"can't be downloaded .*; connect to the internet once, or copy the folder"):
+    with pytest.raises(ConfigError, match=r"can't be downloaded .*; connect to the internet once, or copy the directory"):
         pretrained()
 
 

@@ -20,7 +20,7 @@ def test_a_loop_that_ends_while_nobody_waits_for_its_answer_leaves_no_traceback(
         asyncio.get_running_loop().set_exception_handler(lambda _, context: complaints.append(context["message"]))
         node, theirs = socket.socketpair()
         reader, writer = await asyncio.open_connection(sock=theirs)
-        attached = AttachedLoop(TrainerSettings("own-loop"), tmp_path / "blobs", node)
+        attached = AttachedLoop(TrainerSettings("custom-loop"), tmp_path / "blobs", node)
         starting = asyncio.create_task(attached.start())
         await reader.readexactly(1)
         starting.cancel()

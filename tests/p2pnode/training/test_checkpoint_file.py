@@ -35,10 +35,10 @@ CUTS = int(os.environ.get("P2PNODE_CHECKPOINT_CUTS", "12"))
 ME, OTHER = (log_id(PeerId(letter * 32), 0) for letter in (b"m", b"o"))
 
 
-def learner(folder: Path, task: str, resume: Path | None = None, **more: object) -> Learner:
-    (folder / "blobs").mkdir(parents=True, exist_ok=True)
+def learner(directory: Path, task: str, resume: Path | None = None, **more: object) -> Learner:
+    (directory / "blobs").mkdir(parents=True, exist_ok=True)
     chosen = {"init_seed": 7, "swarm": bytes(16), "author": ME[:32], **more}
-    return Learner(TrainerSettings(task, resume=resume, **chosen), folder / "blobs", None)  # type: ignore[arg-type]
+    return Learner(TrainerSettings(task, resume=resume, **chosen), directory / "blobs", None)  # type: ignore[arg-type]
 
 
 def scramble(seed: int = 0) -> None:
@@ -92,24 +92,24 @@ numbers = count()
 def test_going_on_from_a_checkpoint_is_not_having_stopped(
     tmp_path_factory: pytest.TempPathFactory, task: str, before: list[int], after: list[int], alone: bool
 ) -> None:
-    folder = tmp_path_factory.mktemp("cut")
-    peer = folder / "peer"
+    directory = tmp_path_factory.mktemp("cut")
+    peer = directory / "peer"
     scramble()
-    other = learner(folder / "other", task, shard_index=1, shard_count=2)
+    other = learner(directory / "other", task, shard_index=1, shard_count=2)
     peer.write_bytes(plain_bytes(other.schema, tensors.state_of(other.local.model, other.names)))
     common = {"measure_alone": alone, "shard_count": 2}
-    straight = learner(folder / "straight", task, **common)
+    straight = learner(directory / "straight", task, **common)
     act(straight, before, peer)
     straight.evaluate()  # the copy that stays alone catches up
     state = straight.shard.rng.bit_generator.state
-    straight.checkpoint(folder / "c.safetensors", {})
+    straight.checkpoint(directory / "c.safetensors", {})
     assert straight.shard.rng.bit_generator.state == state, "a checkpoint changes nothing"
     again_generators = torch.get_rng_state(), np.random.get_state(), random.getstate()
     act(straight, after, peer)
     straight.evaluate()
     expected = everything(straight)
     scramble(1)
-    again = learner(folder / "again", task, folder / "c.safetensors", **common)
+    again = learner(directory / "again", task, directory / "c.safetensors", **common)
     assert torch.equal(torch.get_rng_state(), again_generators[0])
     act(again, after, peer)
     again.evaluate()
@@ -132,7 +132,7 @@ def test_so_it_is_with_scalars(tmp_path: Path) -> None:
             node.probe(TrainLocally(said, 4))
             said += 4
 
-    straight = learner(tmp_path / "straight", "tests.support.tasks:sgd", protocol="scalars")
+    straight = learner(tmp_path / "straight", "tests.support.tasks:sgd", mode="scalars")
     assert straight.ledger is not None
     straight.ledger.restore(None, {})
     codes = straight.probe(TrainLocally(0, 6)).codes
@@ -140,7 +140,7 @@ def test_so_it_is_with_scalars(tmp_path: Path) -> None:
     second_half(straight)
     expected = everything(straight)
     scramble(1)
-    again = learner(tmp_path / "again", "tests.support.tasks:sgd", tmp_path / "c.safetensors", protocol="scalars")
+    again = learner(tmp_path / "again", "tests.support.tasks:sgd", tmp_path / "c.safetensors", mode="scalars")
     assert again.ledger is not None
     again.ledger.restore(None, {})
     again.ledger.apply([EntryRange(ME, 0, codes)], [])
@@ -225,11 +225,11 @@ def test_a_bad_checkpoint_is_one_sentence(tmp_path: Path) -> None:
     assert learner(tmp_path / "again", "tests.support.tasks:adam", path).local.steps == 3
 
 
-def test_an_optimizer_that_can_t_be_written_begins_anew_and_says_so(tmp_path: Path) -> None:
+def test_an_optimizer_that_can_t_be_written_begins_again_and_says_so(tmp_path: Path) -> None:
     node = learner(tmp_path, "tests.support.tasks:secretive")
     node.train(3)
     result = node.checkpoint(tmp_path / "c.safetensors", {})
-    assert result.warnings == ("the optimizer's state can't be kept (it holds a object): after a restart it begins anew",)
+    assert result.warnings == ("the optimizer's state can't be kept (it holds a object): after a restart it begins again",)
     again = learner(tmp_path / "again", "tests.support.tasks:secretive", tmp_path / "c.safetensors")
     assert again.local.steps == 3
     assert again.tree.digest == node.tree.digest
@@ -237,7 +237,7 @@ def test_an_optimizer_that_can_t_be_written_begins_anew_and_says_so(tmp_path: Pa
 
 
 def test_a_changed_task_counts_for_more_than_the_checkpoint(tmp_path: Path) -> None:
-    """A learning rate that a person has edited is used; an optimizer of another kind begins anew."""
+    """A learning rate that a person has edited is used; an optimizer of another kind begins again."""
     node = learner(tmp_path, "tests.support.tasks:sgd")
     node.train(3)
     node.local.optimizer.param_groups[0]["momentum"] = 0.7  # as a schedule does while it runs
@@ -253,7 +253,7 @@ def test_a_changed_task_counts_for_more_than_the_checkpoint(tmp_path: Path) -> N
     group = changed.local.optimizer.param_groups[0]
     assert (group["betas"], group["lr"], changed.warnings) == ((0.5, 0.9), 0.5, [])
     other = learner(tmp_path / "b", "tests.support.tasks:adam", tmp_path / "c.safetensors")
-    assert other.warnings == ["the task has another optimizer than before (torch.optim.sgd.SGD): it begins anew"]
+    assert other.warnings == ["the task has another optimizer than before (torch.optim.sgd.SGD): it begins again"]
     assert (other.local.steps, len(other.local.optimizer.state)) == (3, 0)
 
 

@@ -92,9 +92,9 @@ async def new_trainer(tmp_path: Path) -> AsyncIterator[NewTrainer]:
     assert not [pid for pid in pids if exists(pid)]
 
 
-def written(folder: Path, task: str) -> Path:
+def written(directory: Path, task: str) -> Path:
     """The file of one of the tasks above."""
-    path = folder / "user_task.py"
+    path = directory / "user_task.py"
     path.write_text(TELL + TASKS[task])
     return path
 
@@ -108,10 +108,10 @@ def exists(pid: int) -> bool:
     return True
 
 
-async def told(folder: Path) -> None:
+async def told(directory: Path) -> None:
     """Wait until the child is in the middle of a training step."""
     async with asyncio.timeout(COME_S):
-        await asyncio.to_thread((folder / "fifo").read_bytes)
+        await asyncio.to_thread((directory / "fifo").read_bytes)
 
 
 def pid_of(trainer: TrainingProcess) -> int:

@@ -86,10 +86,10 @@ async def make(tmp_path: Path) -> AsyncIterator[Make]:
     (tmp_path / "user_task.py").write_text(TASKS)
     trainers: list[TrainingProcess] = []
 
-    def made(task: str, folder: str = "one", **settings: object) -> TrainingProcess:
+    def made(task: str, directory: str = "one", **settings: object) -> TrainingProcess:
         spec = task if ":" in task or task == "digits" else f"{tmp_path}/user_task.py:{task}"
         chosen = {"init_seed": 7, "swarm": bytes(16), "author": ME, **settings}
-        trainers.append(TrainingProcess(TrainerSettings(spec, **chosen), tmp_path / folder / "blobs"))  # type: ignore[arg-type]
+        trainers.append(TrainingProcess(TrainerSettings(spec, **chosen), tmp_path / directory / "blobs"))  # type: ignore[arg-type]
         return trainers[-1]
 
     yield made
@@ -118,8 +118,8 @@ def room(trainer: TrainingProcess, size: int) -> None:
     resource.prlimit(pid_of(trainer), resource.RLIMIT_FSIZE, (size, hard))
 
 
-def names_in(folder: Path) -> set[str]:
-    return set(os.listdir(folder))
+def names_in(directory: Path) -> set[str]:
+    return set(os.listdir(directory))
 
 
 # --- hanging ------------------------------------------------------------------------------------------------------------
@@ -222,7 +222,7 @@ async def test_killed_anywhere_and_resumed_anywhere_digits_come_out_the_same(mak
     assert (ready.steps, ready.warnings) == (30, ())
     found.append(await other.ask(Train(15)))
     failed = sum(one.digest != two.digest for one, two in zip(found, expected[1:], strict=True))
-    tally("a training process killed and started anew: the same bits", failed, len(found))
+    tally("a training process killed and started again: the same bits", failed, len(found))
     assert not failed
     assert (await other.ask(EvaluateModel())).alone_metric == straight.evaluate().alone_metric
 
@@ -265,7 +265,7 @@ async def test_a_full_disk_ends_no_process_and_loses_no_step(
     assert names_in(tmp_path) == {"one", "peer", "c.safetensors", "user_task.py"}
     room(trainer, 1 << 30)
     after = await trainer.ask(Train(5))
-    assert (after.steps, after.write_error) == (20, ""), "what was learnt meanwhile is there"
+    assert (after.steps, after.write_error) == (20, ""), "what was learned meanwhile is there"
     merged = await trainer.ask(Merge(1.0, (given,)))
     assert (merged.kept, merged.write_error) == (True, "")
     assert (await trainer.ask(WriteCheckpoint(path, {}))).steps == 25
@@ -282,8 +282,8 @@ async def test_a_full_disk_ends_no_process_and_loses_no_step(
 
 @pytest.mark.long
 async def test_a_sum_that_finds_no_room_changes_nothing(make: Make, tmp_path: Path) -> None:
-    trainer = make(LARGE, protocol="scalars")
-    giver = learner(tmp_path / "two", LARGE, protocol="scalars")
+    trainer = make(LARGE, mode="scalars")
+    giver = learner(tmp_path / "two", LARGE, mode="scalars")
     assert giver.ledger is not None
     span = EntryRange(OTHER, 0, bytes(i % 127 + 1 for i in range(300)))
     cut = (PrefixHash(OTHER, 256, b"c" * 32),)
@@ -329,7 +329,7 @@ def little_room(size: int) -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_FSIZE, before)
 
 
-def learner(folder: Path, task: str, **more: object) -> Learner:
-    (folder / "blobs").mkdir(parents=True, exist_ok=True)
+def learner(directory: Path, task: str, **more: object) -> Learner:
+    (directory / "blobs").mkdir(parents=True, exist_ok=True)
     chosen = {"init_seed": 7, "swarm": bytes(16), "author": ME, **more}
-    return Learner(TrainerSettings(task, **chosen), folder / "blobs", None)  # type: ignore[arg-type]
+    return Learner(TrainerSettings(task, **chosen), directory / "blobs", None)  # type: ignore[arg-type]

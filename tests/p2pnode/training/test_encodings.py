@@ -14,15 +14,15 @@ from p2pnode.training.learner import Learner
 from p2pnode.training.messages import TrainerSettings
 
 
-@pytest.mark.parametrize(("protocol", "name"), [("models", "int8"), ("both", PLAIN), ("sparse", PLAIN), ("scalars", PLAIN)])
-def test_models_alone_travel_in_fewer_bytes_unless_somebody_wants_them_whole(protocol: str, name: str) -> None:
-    assert settled(AUTO, protocol) == name
-    assert settled(PLAIN, protocol) == PLAIN
+@pytest.mark.parametrize(("mode", "name"), [("models", "int8"), ("both", PLAIN), ("sparse", PLAIN), ("scalars", PLAIN)])
+def test_models_alone_travel_in_fewer_bytes_unless_somebody_wants_them_whole(mode: str, name: str) -> None:
+    assert settled(AUTO, mode) == name
+    assert settled(PLAIN, mode) == PLAIN
 
 
-def learner(folder: Path, encoding: str, shard_index: int = 0, at: tuple[Path, int] | None = None) -> Learner:
-    folder.mkdir(exist_ok=True)
-    return Learner(TrainerSettings("digits", shard_index, 2, init_seed=7, encoding=encoding), folder, at)
+def learner(directory: Path, encoding: str, shard_index: int = 0, at: tuple[Path, int] | None = None) -> Learner:
+    directory.mkdir(exist_ok=True)
+    return Learner(TrainerSettings("digits", shard_index, 2, init_seed=7, encoding=encoding), directory, at)
 
 
 @pytest.mark.parametrize("encoding", [name for name in ENCODINGS if name != PLAIN])

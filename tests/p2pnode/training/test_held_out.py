@@ -1,4 +1,4 @@
-"""Comparing the common model with a node's own, and choosing the best for a node, whatever its loss and metric are."""
+"""Comparing the shared model with a node's own, and choosing the best for a node, whatever its loss and metric are."""
 
 from __future__ import annotations
 

@@ -69,9 +69,9 @@ def spectral(shard: Shard) -> Task:
     return Task(Spectral(), data, data, mse_loss, lambda parameters: torch.optim.Adam(parameters, 0.01))
 
 
-def learner(folder: Path, task: str = "digits", at: tuple[Path, int] | None = None, **settings: object) -> Learner:
-    folder.mkdir(exist_ok=True)
-    return Learner(TrainerSettings(task, **{"init_seed": 7, **settings}), folder, at)  # type: ignore[arg-type]
+def learner(directory: Path, task: str = "digits", at: tuple[Path, int] | None = None, **settings: object) -> Learner:
+    directory.mkdir(exist_ok=True)
+    return Learner(TrainerSettings(task, **{"init_seed": 7, **settings}), directory, at)  # type: ignore[arg-type]
 
 
 def here(function: object) -> str:
@@ -82,9 +82,9 @@ def blob(node: Learner) -> tuple[Digest, Path]:
     return node.tree.digest, node.blobs / node.tree.digest.hex()
 
 
-def stranger(folder: Path, content: bytes) -> tuple[Digest, Path]:
+def stranger(directory: Path, content: bytes) -> tuple[Digest, Path]:
     digest = Tree.of(content).digest
-    path = folder / digest.hex()
+    path = directory / digest.hex()
     path.write_bytes(content)
     return digest, path
 
@@ -210,7 +210,7 @@ def test_who_learned_the_opposite_hardly_moves_a_model(tmp_path: Path) -> None:
         node.train(60)
     honest = (state(one)["2.weight"] + state(two)["2.weight"]) / 2
     turned = [stranger(tmp_path, altered(node, lambda v: v.flip(0) if len(v) == 10 else v)) for node in (two, three)]
-    result = one.merge(1.0, [(*blob(two), 1.0), *((*liar, 1.0) for liar in turned)])
+    result = one.merge(1.0, [(*blob(two), 1.0), *((*attacker, 1.0) for attacker in turned)])
     assert result.kept
     assert result.used[0] == two.tree.digest
     away = (state(two)["2.weight"].flip(0) + state(three)["2.weight"].flip(0)) / 2 - honest
@@ -246,16 +246,16 @@ def test_people_get_the_model_as_last_merged_not_what_the_next_steps_make_of_it(
     handed_over = blob(one)[1]
     one.train(5)
     handed_over.unlink()  # as the node does, once nobody needs it
-    working = state(one)
+    local = state(one)
     one.save(out, {})
     assert same(load_file(out), merged)
     assert one.evaluate().test_loss == tested
-    assert same(state(one), working), "and learning goes on from where it was"
+    assert same(state(one), local), "and learning goes on from where it was"
     one.checkpoint(kept, {})
     extract(kept, ("merged.", "model."), out, {})
     assert same(load_file(out), {name: merged[name] for name in load_file(out)})
     again = learner(tmp_path / "again", here(with_buffers), resume=kept)
-    assert same(state(again), working)
+    assert same(state(again), local)
     one.train(5)  # nobody to merge with for a whole round: what was learned alone is all there is
     one.save(out, {})
     assert same(load_file(out), state(one))
@@ -340,7 +340,7 @@ def test_bad_settings_get_one_sentence(tmp_path: Path, settings: dict[str, objec
 def test_a_saved_model_of_another_task_is_refused(tmp_path: Path) -> None:
     saved = tmp_path / "model.safetensors"
     learner(tmp_path, here(with_buffers)).checkpoint(saved, {"age": "3"})
-    with pytest.raises(ConfigError, match=rf"task 'digits' has other layers than .*, or move the folder {tmp_path} away"):
+    with pytest.raises(ConfigError, match=rf"task 'digits' has other layers than .*, or move the directory {tmp_path} away"):
         learner(tmp_path, resume=saved)
     saved.write_bytes(b"junk")
     with pytest.raises(ConfigError, match="can't be read"):

@@ -151,7 +151,7 @@ def with_a_nan() -> tuple[Tensor, Tensor]:
 
 
 def test_one_bad_sample_is_left_out_and_named() -> None:
-    """Running statistics, which it has been through, are mended too."""
+    """Running statistics, which it has been through, are fixed too."""
     model = nn.Sequential(nn.Linear(8, 8), nn.BatchNorm1d(8), nn.Linear(8, 3))
     local = steps_of(task(train_data=with_a_nan(), model=model))
     losses = [local.learn(10, 0) for _ in range(6)]

@@ -1,4 +1,4 @@
-"""Members who learn something else than the others: they are told, ignored, and come back once that is mended."""
+"""Members who learn something else than the others: they are told, ignored, and come back once that is fixed."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from p2pnode.protocols.sparse.model import SparseModel
-from p2pnode.protocols.sparse.outliers import Comparison, Opponents
+from p2pnode.protocols.sparse.outliers import Comparison, Outliers
 from p2pnode.protocols.sparse.pace import steps_of
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, author_of, log_id
@@ -47,7 +47,7 @@ class Member:
         self.lies = lies
         self.entries = 0
         self.sparse = SparseModel(task.model, log_id(PeerId(bytes([index]) * 32), 0))
-        self.opponents = Opponents(self.sparse, lambda values: self.compare(values))
+        self.outliers = Outliers(self.sparse, lambda values: self.compare(values))
         self.learns(task)
 
     def learns(self, task: Task) -> None:
@@ -66,12 +66,12 @@ class Member:
         authors = members - len(self.sparse.ignored)
         self.local.learn(steps_of(self.sparse.code, authors, self.entries), self.local.steps)
         if self.lies:
-            learned = self.sparse.working - self.sparse.common()
-            self.sparse.working.sub_(2 * learned)
+            learned = self.sparse.local - self.sparse.common()
+            self.sparse.local.sub_(2 * learned)
             return self._published(authors)
-        self.opponents.look(self.local.steps)
-        with self.opponents.publishing():
-            return None if self.opponents.is_silent else self._published(authors)
+        self.outliers.look(self.local.steps)
+        with self.outliers.publishing():
+            return None if self.outliers.is_silent else self._published(authors)
 
     def _published(self, authors: int) -> EntryRange:
         self.entries += 1
@@ -79,7 +79,7 @@ class Member:
 
     @property
     def accuracy(self) -> float:
-        """Return the common model's, as this member sees it, on its own data."""
+        """Return the shared model's, as this member sees it, on its own data."""
         with self.sparse.shown():
             [inputs, targets] = self.local.task.test_data  # type: ignore[misc]
             return float((self.sparse.model(inputs).argmax(1) == targets).float().mean())
@@ -99,13 +99,13 @@ def learn(members: Sequence[Member], rounds: int) -> None:
     assert len({one.sparse.digest for one in members}) == 1, "the sum doesn't depend on who ignores whom"
 
 
-def test_who_numbers_classes_differently_learns_alone_until_that_is_mended() -> None:
-    """Alone, the others have some 0.92, and today's common model without this rule 0.89. 4 s."""
+def test_who_numbers_classes_differently_learns_alone_until_that_is_fixed() -> None:
+    """Alone, the others have about 0.92, and today's shared model without this rule 0.89. 4 s."""
     odd, *others = members = [Member(index, task_of(index, 3, shift=not index)) for index in range(3)]
     learn(members, 30)
-    assert odd.opponents.is_silent
+    assert odd.outliers.is_silent
     assert odd.ignores == {1, 2}
-    found = odd.opponents.ignored
+    found = odd.outliers.ignored
     assert found is not None
     assert found.is_alone
     assert found.common < 0.5 < found.own
@@ -129,7 +129,7 @@ def test_two_who_ignore_each_other_meet_again() -> None:
     assert min(one.accuracy, other.accuracy) > 0.95
 
 
-def test_a_liar_costs_the_others_nothing() -> None:
+def test_an_attacker_costs_the_others_nothing() -> None:
     """1.5 s."""
     members = [Member(index, task_of(index, 4), lies=not index) for index in range(4)]
     learn(members, 40)
@@ -150,23 +150,23 @@ def test_a_restart_and_a_snapshot_leave_the_own_model_to_who_is_alone() -> None:
     members = [Member(index, task_of(index, 3, shift=not index)) for index in range(3)]
     learn(members, 30)
     odd = members[0]
-    working = members[0].sparse.working.clone()
+    local = members[0].sparse.local.clone()
     again = Member(0, task_of(0, 3, shift=1))
     again.sparse.sums.load(odd.sparse.sums.values.clone())
     again.sparse.counts = dict(odd.sparse.counts)
-    again.opponents.resume(odd.opponents.position(), working)
-    assert again.opponents.ignored == odd.opponents.ignored
+    again.outliers.resume(odd.outliers.position(), local)
+    assert again.outliers.ignored == odd.outliers.ignored
     assert again.accuracy == odd.accuracy > 0.9
     with again.sparse.replacing_sum():
         again.sparse.sums.load(None)
         again.sparse.counts = {}
-    torch.testing.assert_close(again.sparse.working, working)
+    torch.testing.assert_close(again.sparse.local, local)
     assert again.accuracy == odd.accuracy
 
 
 def test_what_cannot_be_compared_is_no_reason_to_ignore_anybody() -> None:
     model = Member(0, task_of(0, 2)).sparse
-    opponents = Opponents(model, lambda values: Comparison(0.0))
-    opponents.look(1000)
-    assert opponents.ignored is None
-    assert not opponents.is_silent
+    outliers = Outliers(model, lambda values: Comparison(0.0))
+    outliers.look(1000)
+    assert outliers.ignored is None
+    assert not outliers.is_silent

@@ -213,12 +213,12 @@ def test_what_cannot_be_private_is_named(task: Callable[[], Task], said: str) ->
         steps_of(task())
 
 
-def test_a_folder_is_private_for_ever_or_never(tmp_path: Path) -> None:
-    def start(folder: str, private: Private | None, protocol: str = "models") -> Learner:
-        saved = tmp_path / folder / "checkpoint"
-        (tmp_path / folder / "blobs").mkdir(parents=True, exist_ok=True)
-        settings = TrainerSettings("digits", protocol=protocol, private=private, resume=saved if saved.exists() else None)
-        learner = Learner(settings, tmp_path / folder / "blobs", None)
+def test_a_directory_is_private_for_ever_or_never(tmp_path: Path) -> None:
+    def start(directory: str, private: Private | None, mode: str = "models") -> Learner:
+        saved = tmp_path / directory / "checkpoint"
+        (tmp_path / directory / "blobs").mkdir(parents=True, exist_ok=True)
+        settings = TrainerSettings("digits", mode=mode, private=private, resume=saved if saved.exists() else None)
+        learner = Learner(settings, tmp_path / directory / "blobs", None)
         learner.train(2)
         learner.checkpoint(saved, {})
         return learner

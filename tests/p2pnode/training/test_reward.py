@@ -41,9 +41,9 @@ def huge() -> torch.nn.Module:
     return model
 
 
-def learn(task: Task, count: int, folder: Path) -> TrainedLocally:
+def learn(task: Task, count: int, directory: Path) -> TrainedLocally:
     model = spsa_model(task, task.model, "task", bytes(32), bytes(32))
-    learner = ZerothOrderLearner(task, model, Samples.of(task, "train_data", CPU), b"", folder)
+    learner = ZerothOrderLearner(task, model, Samples.of(task, "train_data", CPU), b"", directory)
     made = learner.probe(TrainLocally(0, count), np.random.default_rng(0), Event())
     assert sum(model.counts.values()) == len(made.codes), "each entry in the sum is reported"
     return made
@@ -62,7 +62,7 @@ def test_check_takes_a_reward() -> None:
     [
         ({"loss": cross_entropy}, "a reward needs no loss and no optimizer; leave them out"),
         ({"optimizer": torch.optim.Adam}, "a reward needs no loss and no optimizer; leave them out"),
-        ({"model": huge()}, "the first weights are too large or too small for a recipe; give one"),
+        ({"model": huge()}, "the initial weights are too large or too small for a recipe; give one"),
         ({"reward": None}, "loss is NoneType; give a function, as loss.*, or give a reward"),
         ({"reward": lambda *_: 1 / 0}, r"reward failed in .*test_reward.py, line \d+: ZeroDivisionError.*; return one finite"),
         ({"reward": lambda *_: None}, "reward failed .*NoneType.*; return one finite number"),
@@ -78,7 +78,7 @@ def test_a_wrong_reward_is_refused_in_a_sentence(fields: dict[str, Any], sentenc
 def test_protocols_with_optimizer_steps_are_refused() -> None:
     task = changed()
     samples = Samples.of(task, "train_data", CPU)
-    with pytest.raises(ConfigError, match="set protocol to scalars"):
+    with pytest.raises(ConfigError, match="set mode to scalars"):
         try_task("task", task, Shard(), samples, samples, Heartbeat())
 
 
@@ -113,7 +113,7 @@ def test_a_reward_that_never_changes_is_named(tmp_path: Path) -> None:
     assert "seldom changes" in learn(changed(reward=lambda *_: 1), 100, tmp_path).trouble
 
 
-def test_export_for_me_gives_the_common_model() -> None:
+def test_export_for_me_gives_the_shared_model() -> None:
     task = changed()
     samples = Samples.of(task, "test_data", CPU)
     rng = np.random.default_rng(0)
@@ -123,13 +123,13 @@ def test_export_for_me_gives_the_common_model() -> None:
 @pytest.mark.long
 @pytest.mark.timeout(180)
 def test_two_daemons_with_different_data_learn_from_a_reward(tmp_path: Path) -> None:
-    settings: dict[str, Any] = {"task": LINEAR, "protocol": "auto", "alpha": 1.0}
-    both = [Daemon(tmp_path / "founder", **settings)]
+    settings: dict[str, Any] = {"task": LINEAR, "mode": "auto", "alpha": 1.0}
+    both = [Daemon(tmp_path / "creator", **settings)]
     try:
         both.append(Daemon(tmp_path / "friend", join=[both[0].wait_ready()], shard_index=1, **settings))
         both[1].wait_ready()
         for one in both:
             status = one.until(lambda now: now["ledger"]["authors"] == 2 and (now["test_metric"] or 0) > 0.5, 90)
-            assert (status["protocol"], status["metric"]) == ("scalars", "reward")
+            assert (status["mode"], status["metric"]) == ("scalars", "reward")
     finally:
         close_all(both)

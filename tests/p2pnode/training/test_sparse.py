@@ -1,4 +1,4 @@
-"""A training process that learns by local steps and hands in sparse updates: what it shows, keeps and goes on from."""
+"""A training process that learns by local steps and publishes sparse updates: what it shows, keeps and goes on from."""
 
 from __future__ import annotations
 
@@ -39,19 +39,19 @@ def normalised_task(shard: Shard) -> Task:
     )
 
 
-def learner(folder: Path, name: str, task: str = "tests.support.tasks:make_task", resume: Path | None = None) -> Learner:
-    (folder / name / "blobs").mkdir(parents=True, exist_ok=True)
+def learner(directory: Path, name: str, task: str = "tests.support.tasks:make_task", resume: Path | None = None) -> Learner:
+    (directory / name / "blobs").mkdir(parents=True, exist_ok=True)
     settings = TrainerSettings(
         task,
         shard_index="ab".index(name),
         shard_count=2,
         init_seed=7,
-        protocol="sparse",
+        mode="sparse",
         swarm=bytes(16),
         author=name.encode() * 32,
         resume=resume,
     )
-    return Learner(settings, folder / name / "blobs", None)
+    return Learner(settings, directory / name / "blobs", None)
 
 
 def made(one: Learner, first: int, count: int) -> EntryRange:
@@ -80,11 +80,11 @@ def test_two_learn_and_show_the_same_model(tmp_path: Path, task: str) -> None:
     a.save(tmp_path / "a.safetensors", {})
     b.save(tmp_path / "b.safetensors", {})
     assert (tmp_path / "a.safetensors").read_bytes()[-100:] == (tmp_path / "b.safetensors").read_bytes()[-100:]
-    assert not torch.equal(a.sparse.model.working, b.sparse.model.working), "each learns on from its own"  # type: ignore[union-attr]
+    assert not torch.equal(a.sparse.model.local, b.sparse.model.local), "each learns on from its own"  # type: ignore[union-attr]
 
 
 @pytest.mark.long
-def test_with_batch_norm_the_common_model_knows_as_much_as_a_node_alone(tmp_path: Path) -> None:
+def test_with_batch_norm_the_shared_model_knows_as_much_as_a_node_alone(tmp_path: Path) -> None:
     """With 30 steps for each entry from the start on it stayed two points behind."""
     a = learner(tmp_path, "a", NORMALISED)
     b = learner(tmp_path, "b", NORMALISED)
@@ -99,17 +99,17 @@ def test_with_batch_norm_the_common_model_knows_as_much_as_a_node_alone(tmp_path
         assert a.evaluate().test_metric > alone.evaluate().test_metric - 0.01
 
 
-def test_a_restart_goes_on_with_what_wasnt_handed_in_unless_it_is_of_another_sum(tmp_path: Path) -> None:
+def test_a_restart_goes_on_with_what_wasnt_published_unless_it_is_of_another_sum(tmp_path: Path) -> None:
     a = learner(tmp_path, "a")
     assert a.sparse is not None
     entries = made(a, 0, 4)
     a.checkpoint(tmp_path / "checkpoint", {})
-    working = a.sparse.model.working.clone()
+    local = a.sparse.model.local.clone()
 
     again = learner(tmp_path, "a", resume=tmp_path / "checkpoint")
     assert again.sparse is not None
     again.sparse.restore(None, {entries.log: 4})
-    assert torch.equal(again.sparse.model.working, working)
+    assert torch.equal(again.sparse.model.local, local)
     assert again.local.steps == a.local.steps == 4 * steps_of(a.sparse.model.code, 1, 0), "a round has one pace"
     assert made(again, 4, 1).codes
 
@@ -119,10 +119,10 @@ def test_a_restart_goes_on_with_what_wasnt_handed_in_unless_it_is_of_another_sum
     lost.sparse.restore(None, {entries.log: 4})
     take((lost,), (entries,))
     assert lost.sparse.digest == a.sparse.digest
-    assert torch.equal(lost.sparse.model.working, lost.sparse.model.common()), "it would hand in the others' work, turned round"
+    assert torch.equal(lost.sparse.model.local, lost.sparse.model.common()), "it would publish the others' work, turned round"
 
 
-def test_what_was_handed_in_since_the_checkpoint_isnt_handed_in_again(tmp_path: Path) -> None:
+def test_what_was_published_since_the_checkpoint_isnt_published_again(tmp_path: Path) -> None:
     a = learner(tmp_path, "a")
     first = made(a, 0, 2)
     a.checkpoint(tmp_path / "checkpoint", {})
@@ -132,7 +132,7 @@ def test_what_was_handed_in_since_the_checkpoint_isnt_handed_in_again(tmp_path: 
     again.sparse.restore(None, {first.log: 5})
     take((again,), (more,))
     assert again.sparse.digest == a.ledger.digest  # type: ignore[union-attr]
-    assert torch.allclose(again.sparse.model.working, again.sparse.model.common(), atol=1e-6)
+    assert torch.allclose(again.sparse.model.local, again.sparse.model.common(), atol=1e-6)
 
 
 def test_a_sum_that_doesnt_fit_the_ledger_is_never_looked_at_again(tmp_path: Path) -> None:
@@ -148,9 +148,9 @@ def test_a_sum_that_doesnt_fit_the_ledger_is_never_looked_at_again(tmp_path: Pat
 def test_a_model_that_diverges_goes_back_to_the_common_one(tmp_path: Path) -> None:
     a = learner(tmp_path, "a")
     assert a.sparse is not None
-    a.sparse.model.working += torch.nan
+    a.sparse.model.local += torch.nan
     assert a.probe(TrainLocally(0, 1)).codes == b""
-    assert made(a, 0, 1).codes, "it goes on from the common model"
+    assert made(a, 0, 1).codes, "it goes on from the shared model"
 
 
 def largest(one: Learner, author: bytes, count: int) -> EntryRange:
@@ -163,7 +163,7 @@ def largest(one: Learner, author: bytes, count: int) -> EntryRange:
     return EntryRange(log_id(PeerId(author * 32), 0), 0, count * code.entry(places, levels, levels, nothing, nothing))
 
 
-def test_nothing_that_others_hand_in_ends_training(tmp_path: Path) -> None:
+def test_nothing_that_others_publish_ends_training(tmp_path: Path) -> None:
     """A parameter at 614 once stopped each node for good, and told it to lower its learning rate."""
     a = learner(tmp_path, "a")
     take((a,), (largest(a, b"x", 2000),))
@@ -178,7 +178,7 @@ def test_who_learns_more_than_entries_carry_is_told_to_normalise(tmp_path: Path)
     a = learner(tmp_path, "a")
     assert a.sparse is not None
     for step in range(EXCESS_ROUND + 2):
-        a.sparse.model.working[0] += 20.0
+        a.sparse.model.local[0] += 20.0
         assert ("normalise inputs and targets" in a.probe(TrainLocally(step, 1)).trouble) == (step == EXCESS_ROUND)
 
 

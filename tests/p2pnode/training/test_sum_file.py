@@ -37,10 +37,10 @@ def change(data: bytes, at: float, new: bytes) -> bytes:
 @pytest.fixture(scope="module")
 def adopting(tmp_path_factory: pytest.TempPathFactory) -> tuple[Learner, bytes, Path]:
     """A node with entries, a good snapshot, and a place for bad ones."""
-    folder = tmp_path_factory.mktemp("adopting")
-    giver = full(folder / "giver")
+    directory = tmp_path_factory.mktemp("adopting")
+    giver = full(directory / "giver")
     made = of(giver).compact(CUT, TAIL)
-    return full(folder / "taker"), (folder / "giver" / "blobs" / made.digest.hex()).read_bytes(), folder / "blob"
+    return full(directory / "taker"), (directory / "giver" / "blobs" / made.digest.hex()).read_bytes(), directory / "blob"
 
 
 @given(st.floats(0, 0.999), st.binary(min_size=1, max_size=80), st.integers(-200, 200), st.booleans())

@@ -1,6 +1,6 @@
 """What a node counts on, whoever trains: the contract of `messages.py`, over every program that is a trainer.
 
-Each is started as a node starts it. `own_loop` shows that a loop which trains on by itself can be the other end too.
+Each is started as a node starts it. `custom_loop` shows that a loop which trains on by itself can be the other end too.
 """
 
 from __future__ import annotations
@@ -35,14 +35,14 @@ from p2pnode.training.messages import (
 from p2pnode.training.supervisor import TrainingProcess
 from tests.support.waiting import COME_S
 
-ALL = {**PROGRAMS, "own_loop": "tests.support.custom_loop"}
+ALL = {**PROGRAMS, "custom_loop": "tests.support.custom_loop"}
 
 Start = Callable[..., TrainingProcess]
 
 
-@pytest_asyncio.fixture(params=[*PROGRAMS, pytest.param("own_loop", marks=pytest.mark.long)])
+@pytest_asyncio.fixture(params=[*PROGRAMS, pytest.param("custom_loop", marks=pytest.mark.long)])
 async def new_trainer(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Start]:
-    """Makes trainers, each with a folder of blobs of its own name."""
+    """Makes trainers, each with a directory of blobs of its own name."""
     made: list[TrainingProcess] = []
 
     def make(name: str, resume: Path | None = None) -> TrainingProcess:
@@ -54,9 +54,9 @@ async def new_trainer(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIt
     await asyncio.gather(*(trainer.stop() for trainer in made))
 
 
-def blob(folder: Path, model: Ready | Trained | Merged) -> Path:
+def blob(directory: Path, model: Ready | Trained | Merged) -> Path:
     """The file of a model that was handed over, which must be what the trainer says."""
-    path = folder / "blobs" / model.digest.hex()
+    path = directory / "blobs" / model.digest.hex()
     data = path.read_bytes()
     tree = Tree.of(data)
     assert (tree.digest, tree.levels[0], len(data)) == (model.digest, model.leaves, model.size)

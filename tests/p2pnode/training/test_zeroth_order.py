@@ -69,7 +69,7 @@ def test_nodes_that_would_drift_apart_tell_each_other_at_hello(tmp_path: Path) -
     digests = [plain.schema_digest]
     digests.append(learner(tmp_path / "b", "tests.support.ledger_nodes:with_another_recipe").ready().schema_digest)
     digests.append(learner(tmp_path / "c", init_seed=8).ready().schema_digest)
-    digests.append(learner(tmp_path / "models", init_seed=7, protocol="models").ready().schema_digest)
+    digests.append(learner(tmp_path / "models", init_seed=7, mode="models").ready().schema_digest)
     doubting = learner(tmp_path / "f", byzantine_max=2).ready()
     assert len({*digests, doubting.schema_digest}) == 5
     assert (plain.code, doubting.code) == ("log", "log-2")
@@ -80,7 +80,7 @@ def test_a_task_without_a_recipe_is_told_what_to_write(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="has no recipe for ledger mode; give it one, such as Task") as caught:
         learner(tmp_path, "tests.support.ledger_nodes:without_recipe")
     assert "\n" not in str(caught.value)
-    assert learner(tmp_path, "tests.support.ledger_nodes:without_recipe", protocol="models").ledger is None
+    assert learner(tmp_path, "tests.support.ledger_nodes:without_recipe", mode="models").ledger is None
 
 
 def test_a_batch_ends_at_a_gradient_that_is_not_finite(tmp_path: Path) -> None:

@@ -75,8 +75,8 @@ class Ledger:
         return self.snapshot, tuple(self.spans)
 
 
-def settings_of(task: str, protocol: str = "scalars") -> TrainerSettings:
-    return TrainerSettings(task, init_seed=7, protocol=protocol, swarm=SWARM, author=ME[:32])
+def settings_of(task: str, mode: str = "scalars") -> TrainerSettings:
+    return TrainerSettings(task, init_seed=7, mode=mode, swarm=SWARM, author=ME[:32])
 
 
 @pytest_asyncio.fixture
@@ -93,10 +93,10 @@ def kill(trainer: TrainingProcess) -> None:
     os.kill(trainer.pid, signal.SIGKILL)
 
 
-def expected(folder: Path, *spans: EntryRange) -> Fingerprinted:
+def expected(directory: Path, *spans: EntryRange) -> Fingerprinted:
     """The fingerprint of a process that was given exactly these."""
-    (folder / "direct" / "blobs").mkdir(parents=True, exist_ok=True)
-    node = Learner(settings_of("tests.support.tasks:make_task"), folder / "direct" / "blobs", None)
+    (directory / "direct" / "blobs").mkdir(parents=True, exist_ok=True)
+    node = Learner(settings_of("tests.support.tasks:make_task"), directory / "direct" / "blobs", None)
     assert node.ledger is not None
     node.ledger.apply(spans, [])
     return Fingerprinted(node.ledger.model.digest)
@@ -181,7 +181,7 @@ async def test_a_snapshot_is_adopted_or_refused(trainer: TrainingProcess, tmp_pa
     kill(trainer)
     with pytest.raises(ConfigError, match="put a copy of it back"):
         await trainer.ask(Fingerprint())
-    # mended
+    # fixed
     ledger.snapshot = made.digest
     ledger.spans = [entries(OTHER, 256, 10)]
     assert await trainer.ask(Fingerprint()) == expected(tmp_path, entries(OTHER, 0, 256)), "as before: more comes when asked for"

@@ -28,8 +28,8 @@ from p2pnode.protocols.wire.messages import (
     Goodbye,
     Hello,
     IdentityInUse,
-    Neighbour,
-    NeighbourReply,
+    Neighbor,
+    NeighborReply,
     Ping,
     Pong,
     RecordKind,
@@ -165,8 +165,8 @@ PEERS = st.integers(1, 9)
 TIMES = st.sampled_from((0.0, 1e-9, 0.01, 1.0, 4.999, 5.0, 10.0, 61.0, 700.0))
 MESSAGES = st.sampled_from(
     [Hello(swarm_digest(SWARM), b"schema of tests!", (address(3),)), Hello(bytes(16), bytes(16), ()), Bye(Goodbye.IDLE, ""),
-     Bye(Goodbye.OTHER_SWARM, "x"), Bye(Goodbye.LEAVING, "x"), Neighbour(True, True), Neighbour(False, False),
-     NeighbourReply(True), NeighbourReply(False), Ping(1), Pong(1), RecordMarks(RecordKind.BAN, bytes(8)),
+     Bye(Goodbye.OTHER_SWARM, "x"), Bye(Goodbye.LEAVING, "x"), Neighbor(True, True), Neighbor(False, False),
+     NeighborReply(True), NeighborReply(False), Ping(1), Pong(1), RecordMarks(RecordKind.BAN, bytes(8)),
      *(Records(RecordKind.BAN, (ban(victim, by),), b"") for by, victim in ((1, 2), (2, 1), (3, 4), (4, 9), (5, 0))),
      *(Records(RecordKind.ADMISSION, (admission(member),), bytes(8)) for member in (7, 8))]
 )  # fmt: skip
@@ -201,12 +201,12 @@ class Anything(RuleBasedStateMachine):
                     offer = message.offer
                     assert self.offered.setdefault(offer.sequence, offer.digest) == offer.digest, "S3"
 
-    @rule(number=PEERS, dialled=st.booleans())
-    def peer_up(self, number: int, dialled: bool) -> None:
+    @rule(number=PEERS, dialed=st.booleans())
+    def peer_up(self, number: int, dialed: bool) -> None:
         if number not in self.up:
             self.up.add(number)
             self.dials = [dial for dial in self.dials if dial.peer != identity(number).peer]
-            self.take(self.bench.up(number, dialled=dialled))
+            self.take(self.bench.up(number, dialed=dialed))
 
     @rule(number=PEERS)
     def peer_down(self, number: int) -> None:
@@ -268,7 +268,7 @@ class Anything(RuleBasedStateMachine):
         core = self.bench.core
         assert core.deadline > self.bench.now
         check_tables(core)
-        assert len(core._membership.dialler.in_flight) <= len(self.dials), "every dial slot belongs to a dial"
+        assert len(core._membership.dialer.in_flight) <= len(self.dials), "every dial slot belongs to a dial"
         for link in core._membership.active.values():
             assert core._links[link.peer] is link
             assert link.state is State.OPEN

@@ -31,8 +31,8 @@ from p2pnode.protocols.wire.messages import (
     Have,
     Hello,
     Message,
-    Neighbour,
-    NeighbourReply,
+    Neighbor,
+    NeighborReply,
     Ping,
     Pong,
     RecordKind,
@@ -157,9 +157,9 @@ class Flood:
             case 2:
                 return ForwardJoin(self.stranger(), draw.randrange(17))
             case 3:
-                return Neighbour(draw.random() < 0.3, draw.random() < 0.3)
+                return Neighbor(draw.random() < 0.3, draw.random() < 0.3)
             case 4:
-                return NeighbourReply(draw.random() < 0.5)
+                return NeighborReply(draw.random() < 0.5)
             case 5:
                 return Shuffle(tuple(self.stranger() for _ in range(draw.randrange(9))), draw.random() < 0.5)
             case 6:
@@ -220,7 +220,7 @@ def test_every_table_stays_within_its_limit_under_a_flood(limits: Limits, peers:
         number = draw.choice(flood.peers)
         if state(bench.core, number) is not State.OPEN or draw.random() < 0.005:
             bench.down(number)
-            bench.up(number, dialled=draw.random() < 0.1)
+            bench.up(number, dialed=draw.random() < 0.1)
             bench.hello(number)
         heard += state(bench.core, number) is State.OPEN
         effects = bench.raw(number, flood.frame(number), after=draw.choice((0.0, 0.001, 0.2)))
@@ -251,12 +251,12 @@ def test_contacts_of_hello_are_as_bounded_as_any() -> None:
     assert bench.core.snapshot(0).faults == {"Hello that is no msgpack array within limits (ValueError)": 1}
 
 
-def test_who_makes_us_a_neighbour_but_never_answers_keeps_nobody_else_out() -> None:
+def test_who_makes_us_a_neighbor_but_never_answers_keeps_nobody_else_out() -> None:
     bench = Bench(contacts=(1, 2, 3))
     bench.tick()
     for number in (1, 2, 3):
-        bench.open(number, dialled=True)
-        bench.say(number, Neighbour(urgent=True, newcomer=False))
+        bench.open(number, dialed=True)
+        bench.say(number, Neighbor(urgent=True, newcomer=False))
     bench.say(1, Shuffle((contact(4),), reply=False))
     bench.wait(1.0)
     assert identity(4).peer in {dial.peer for dial in Bench.of(fx.Dial, bench.all)}

@@ -85,8 +85,8 @@ def adapted(rank: int, name: str = "distilbert") -> tuple[str, ...]:
             f"'{PREFIX}5.attention",
         ),
         ((*outline(8, 3), "entries sparse-27-1in4"), (*outline(8, 3), "entries sparse-27-3"), "it exchanges sparse-27-3, we"),
-        (outline(8, 3), (*outline(8, 3), "entries log"), "it exchanges log, we models; set protocol"),
-        ((*outline(8, 3), "entries log"), outline(8, 3), "it exchanges models, we log; set protocol"),
+        (outline(8, 3), (*outline(8, 3), "entries log"), "it exchanges log, we models; set mode"),
+        ((*outline(8, 3), "entries log"), outline(8, 3), "it exchanges models, we log; set mode"),
     ],
 )
 def test_the_first_difference_is_named(ours: tuple[str, ...], theirs: tuple[str, ...], says: str) -> None:

@@ -171,7 +171,7 @@ def test_one_element_of_a_matrix_is_bytes_too() -> None:
 
 
 @pytest.mark.long
-def test_a_head_that_is_trained_anew_makes_no_other_base() -> None:
+def test_a_head_that_is_trained_again_makes_no_other_base() -> None:
     """PEFT keeps, frozen, what the head was before it is trained: drawn at random, where a pretrained model has none."""
     peft = pytest.importorskip("peft", reason="pip install --no-deps -r constraints-frameworks.txt")
 

@@ -12,7 +12,7 @@ from p2pnode.protocols.wire.messages import RecordKind, Records, Want
 from tests.support.carrying import fetch, together
 from tests.support.core import SIZE, Bench, admission, carried, digest_of, identity, offer_of, roster_of
 
-LIAR = 1
+ATTACKER = 1
 HONEST = 2
 
 
@@ -28,36 +28,36 @@ def test_each_member_counts_as_itself_whoever_brings_its_model() -> None:
 
 
 def test_of_who_is_no_member_nothing_is_taken() -> None:
-    bench = together(LIAR, HONEST, roster=roster_of(LIAR, HONEST))
-    bench.say(LIAR, carried(offer_of(50, 1)))
-    assert (bench.gossip.offers_known, bench.score(LIAR)) == (0, 0), "it may know of somebody whom we don't know yet"
-    assert not [one for one in bench.said(LIAR) if isinstance(one, Want)]
+    bench = together(ATTACKER, HONEST, roster=roster_of(ATTACKER, HONEST))
+    bench.say(ATTACKER, carried(offer_of(50, 1)))
+    assert (bench.gossip.offers_known, bench.score(ATTACKER)) == (0, 0), "it may know of somebody whom we don't know yet"
+    assert not [one for one in bench.said(ATTACKER) if isinstance(one, Want)]
     bench.say(HONEST, Records(RecordKind.ADMISSION, (admission(50, at=9),), b""))
-    bench.say(LIAR, carried(offer_of(50, 1)))
-    assert [one.digest for one in bench.said(LIAR) if isinstance(one, Want)] == [digest_of((50, 1))]
+    bench.say(ATTACKER, carried(offer_of(50, 1)))
+    assert [one.digest for one in bench.said(ATTACKER) if isinstance(one, Want)] == [digest_of((50, 1))]
 
 
 def test_who_offers_somebody_elses_model_as_its_own_is_at_fault() -> None:
-    bench = together(LIAR, HONEST)
-    bench.say(LIAR, offer_of(HONEST, 1))
-    assert bench.score(LIAR) == PENALTY_BAD_OFFER
+    bench = together(ATTACKER, HONEST)
+    bench.say(ATTACKER, offer_of(HONEST, 1))
+    assert bench.score(ATTACKER) == PENALTY_BAD_OFFER
     assert bench.gossip.offers_known == 0
 
 
-@pytest.mark.parametrize("messenger", [LIAR, HONEST], ids=["by itself", "by somebody else"])
+@pytest.mark.parametrize("messenger", [ATTACKER, HONEST], ids=["by itself", "by somebody else"])
 def test_who_spoils_merges_again_and_again_is_named(messenger: int) -> None:
-    bench = together(LIAR, HONEST, roster=roster_of(LIAR, HONEST))
+    bench = together(ATTACKER, HONEST, roster=roster_of(ATTACKER, HONEST))
     for number in range(1, 4):
         assert not bench.gossip.harmful
-        fetch(bench, messenger, LIAR, number)
+        fetch(bench, messenger, ATTACKER, number)
         fetch(bench, HONEST, HONEST, number)
         assert len(merged(bench.train(number))) == 2
         good = digest_of((HONEST, number))
-        bad = digest_of((LIAR, number))
+        bad = digest_of((ATTACKER, number))
         bench.do(ev.Merged(digest_of(-number), SIZE, True, (good,), harmful=(bad,)))
-    assert bench.gossip.harmful == (identity(LIAR).peer,)
-    assert [one.peer for one in Bench.of(fx.Report, bench.all) if one.kind is fx.Kind.HARMFUL] == [identity(LIAR).peer], "once"
-    bench.do(ev.BanPeers((identity(LIAR).peer,), b""))
+    assert bench.gossip.harmful == (identity(ATTACKER).peer,)
+    assert [one.peer for one in Bench.of(fx.Report, bench.all) if one.kind is fx.Kind.HARMFUL] == [identity(ATTACKER).peer], "once"
+    bench.do(ev.BanPeers((identity(ATTACKER).peer,), b""))
     assert not bench.gossip.harmful
 
 

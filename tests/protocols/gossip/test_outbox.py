@@ -134,7 +134,7 @@ def test_the_outbox_outlives_a_restart_and_what_was_not_merged_is() -> None:
     check_tables(bench.core)
 
 
-def test_what_a_core_does_not_take_back_is_discarded() -> None:
+def test_what_a_core_does_not_roll_back_is_discarded() -> None:
     bench = together(1)
     fetch(bench, 1, 1)
     fetch(bench, 1, 2)

@@ -14,7 +14,7 @@ from p2pnode.protocols.gossip.offers import PENALTY_BAD_MODEL, PENALTY_BAD_OFFER
 from p2pnode.protocols.gossip.settings import GossipSettings
 from p2pnode.protocols.wire.codec import PENALTY_SIGNATURE, sign_offer
 from p2pnode.protocols.wire.limits import LAPTOP
-from p2pnode.protocols.wire.messages import Neighbour, Offer, Ping, SignedOffer, Want
+from p2pnode.protocols.wire.messages import Neighbor, Offer, Ping, SignedOffer, Want
 from tests.support.core import SCHEMA, SCOPE, SIZE, Bench, Swarm, digest_of, gossip_mode, identity, make_core, offer_of
 
 
@@ -223,7 +223,7 @@ def test_each_model_is_offered_at_once_under_a_number_of_its_own() -> None:
         assert len(fresh) in (GossipSettings().fan_out, GossipSettings().fan_out + 1), "and to whoever asked"
         assert {(o.sequence, o.digest) for o in fresh} == {(sequence, digest_of(sequence))}
         bench.open(100 + sequence)
-        bench.say(100 + sequence, Neighbour(True, True))
+        bench.say(100 + sequence, Neighbor(True, True))
         bench.down(100 + sequence)
     pairs = {(o.sequence, o.digest) for n in range(130) for o in offers(bench, n, bench.all)}
     assert len({sequence for sequence, _ in pairs}) == len(pairs), "two things under one number"
@@ -391,8 +391,8 @@ def test_one_peer_can_not_push_everybody_else_out_of_the_table() -> None:
     bench = bench_with(1, 2, limits=replace(LAPTOP, fetches_max=1))
     bench.say(2, offer_of(2, 1))
     bench.offer(2, offer_of(50, 1))
-    for liar in range(1000, 1200):
-        bench.offer(1, offer_of(liar, 1), after=0.1)
+    for attacker in range(1000, 1200):
+        bench.offer(1, offer_of(attacker, 1), after=0.1)
     assert bench.gossip.offers_known <= LAPTOP.offers_max
     assert identity(50).peer in gossip_mode(bench.core)._fetcher.candidates, "the one with most offers makes room"
 

@@ -1,4 +1,4 @@
-"""Models carried for those who are away: chains of carriers, swarms that hold together, bounds, age, restarts, liars."""
+"""Models carried for those who are away: chains of carriers, swarms that hold together, bounds, age, restarts, attackers."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from p2pnode.protocols.gossip.settings import GossipSettings
 from p2pnode.protocols.membership.isolation import IsolationTimer
 from p2pnode.protocols.wire.identity import log_id
 from p2pnode.protocols.wire.limits import LAPTOP
-from p2pnode.protocols.wire.messages import ForwardedOffer, Have, Neighbour, Want, WasIsolated
+from p2pnode.protocols.wire.messages import ForwardedOffer, Have, Neighbor, Want, WasIsolated
 from tests.support.carrying import APART_S, Meetings, brought, fetch, together
 from tests.support.core import Bench, Swarm, carried, digest_of, gossip_mode, identity, make_core, offer_of, roster_of
 from tests.support.core_tables import check_tables
@@ -128,7 +128,7 @@ def test_a_meeting_after_a_separation() -> None:
         bench.down(number)
     bench.wait(APART_S)
     bench.open(5)
-    bench.say(5, Neighbour(urgent=False, newcomer=False))
+    bench.say(5, Neighbor(urgent=False, newcomer=False))
     told = bench.said(5)
     (away,) = [m for m in told if isinstance(m, WasIsolated)]
     assert away.seconds >= int(APART_S)
@@ -138,11 +138,11 @@ def test_a_meeting_after_a_separation() -> None:
     bench.say(5, Want(digest_of((3, 1)), 0, 1))
     assert Bench.of(fx.SendBlob, bench.last)
     bench.open(3)
-    bench.say(3, Neighbour(urgent=False, newcomer=False))
+    bench.say(3, Neighbor(urgent=False, newcomer=False))
     assert {one.signed.offer.author for one in brought(bench, 3)} == {identity(1).peer, identity(2).peer}, "not to its author"
     bench.down(5)
     bench.open(5)
-    bench.say(5, Neighbour(urgent=False, newcomer=False))
+    bench.say(5, Neighbor(urgent=False, newcomer=False))
     assert identity(3).peer not in {one.signed.offer.author for one in brought(bench, 5)}, "it has fetched that one"
 
 

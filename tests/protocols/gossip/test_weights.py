@@ -53,12 +53,12 @@ def test_a_newcomer_takes_over_what_most_others_know_and_never_what_one_claims()
     assert share(newcomer, old) == share(newcomer, LIE) == 0.5
     assert share(newcomer, LIE, usual=old) == 0.5, "alone in a merge"
     _, weights = merge_weights(newcomer, [LIE, old, old], old, newcomer, ratio_max=RATIO, own_share_min=SHARE)
-    assert weights[0] == weights[1], "a liar among them counts as one of them"
+    assert weights[0] == weights[1], "an attacker among them counts as one of them"
     assert share(newcomer, LIE, LIE, usual=heard(LIE, LIE, 99, 99, 99).usual(99)) == pytest.approx(1 / 3)
 
 
 def test_who_has_believed_a_lie_about_ages_still_hears_honest_models() -> None:
-    """Four of five neighbours lie, so our own age is what they say; but no honest model is staler for that."""
+    """Four of five neighbors lie, so our own age is what they say; but no honest model is staler for that."""
     found = merge_weights(LIE, [300, LIE, 30], LIE, 300, ratio_max=RATIO, own_share_min=SHARE)
     assert found == (1, [1, 1, 0.1])
     _, [newcomer] = merge_weights(100_000, [10], 100_000, 20, ratio_max=RATIO, own_share_min=SHARE)
@@ -78,7 +78,7 @@ def test_a_merged_model_is_as_old_as_most_peers_say() -> None:
     assert heard().merged(1000, [], 20, 0) == 1000
 
 
-def test_two_liars_among_five_peers_make_nobody_old() -> None:
+def test_two_attackers_among_five_peers_make_nobody_old() -> None:
     """They can only double the pace, and what goes by age, as learning rates do, comes twice as soon at most."""
     ages = heard(LIE, LIE, 100, 100, 100)
     own = 100
@@ -88,9 +88,9 @@ def test_two_liars_among_five_peers_make_nobody_old() -> None:
 
 
 def test_who_has_believed_a_lie_is_as_young_as_the_others_again_once_it_hears_them() -> None:
-    liars = heard(LIE, LIE)
+    attackers = heard(LIE, LIE)
     all_ = heard(LIE, LIE, 100, 100, 100)
-    deceived = liars.merged(20, [LIE, LIE], 20, 20)
+    deceived = attackers.merged(20, [LIE, LIE], 20, 20)
     assert deceived == LIE
     assert all_.merged(deceived + 20, [100], 20, 40) == OLDER * 100
     assert all_.merged(5000, [100], 20, 4000) == 4000, "what it did itself it knows"

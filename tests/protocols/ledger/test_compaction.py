@@ -1,4 +1,4 @@
-"""Cuts and snapshots: what everybody has is forgotten, who was away comes back, and no liar can take anything from anybody."""
+"""Cuts and snapshots: what everybody has is forgotten, who was away comes back, and no attacker can take anything from anybody."""
 
 from __future__ import annotations
 
@@ -357,7 +357,7 @@ def test_a_disk_of_before_the_last_cut_forks_nobody() -> None:
 
 @pytest.mark.long
 def test_a_snapshot_may_take_as_long_as_a_model() -> None:
-    """Over 64 kbit/s 32 MB take more than an hour; what was begun anew after that would never be here."""
+    """Over 64 kbit/s 32 MB take more than an hour; what was begun again after that would never be here."""
     data = bytes(130 * CHUNK_BYTES)
     tree = Tree.of(data)
     bench = Bench(scalars=ScalarsSettings("log"), models=False)

@@ -24,7 +24,7 @@ LENGTHS = (64, 1, 2, 3, 7, 16, 200, 255, 256, 300)
 
 AUTHORS = (1, 2)
 REPLICAS = (4, 5, 6)
-LIARS = (7, 8)
+ATTACKERS = (7, 8)
 
 
 class Program:
@@ -112,7 +112,7 @@ def test_any_order_any_split_any_repetition_gives_the_same_bits(data: bytes) -> 
 
 
 def lie(replica: Replica, number: int, program: Program) -> SignedBatch:
-    """A run of a liar that goes on where a replica has ended, or goes back; one of a few versions from some step on."""
+    """A run of an attacker that goes on where a replica has ended, or goes back; one of a few versions from some step on."""
     length = LENGTHS[program.choose(len(LENGTHS))]
     version = max(0, program.choose(12) - 8)
     end = replica.ledger.counts().get(log_of(number), 0)
@@ -126,7 +126,7 @@ def lie(replica: Replica, number: int, program: Program) -> SignedBatch:
 
 @FULLY
 @given(st.binary(min_size=40, max_size=240))
-def test_whatever_liars_sign_all_end_with_the_same_and_no_honest_entry_is_lost(data: bytes) -> None:
+def test_whatever_attackers_sign_all_end_with_the_same_and_no_honest_entry_is_lost(data: bytes) -> None:
     program = Program(data)
     replicas = [Replica(number) for number in REPLICAS]
     said: dict[PeerId, list[SignedBatch]] = {replica.peer: [] for replica in replicas}
@@ -160,7 +160,7 @@ def test_whatever_liars_sign_all_end_with_the_same_and_no_honest_entry_is_lost(d
                 other = replicas[program.choose(len(replicas))]
                 replica.hear(*said[other.peer][-3:])
             case _:
-                replica.hear(lie(replica, LIARS[program.choose(len(LIARS))], program))
+                replica.hear(lie(replica, ATTACKERS[program.choose(len(ATTACKERS))], program))
     for replica in replicas:
         say(replica, replica.ledger.next_step, 256)
     meet_until_quiet(replicas)

@@ -55,8 +55,8 @@ def test_what_is_void_stays_void_and_is_not_passed_on() -> None:
     assert ledger.ranges_after({}) == (EntryRange(ALICE, 0, codes_of(2, 0, 256)),)
 
 
-def test_a_liar_is_good_for_one_change_a_block() -> None:
-    """Else an author could have everybody take back one entry at a time."""
+def test_an_attacker_is_good_for_one_change_a_block() -> None:
+    """Else an author could have everybody roll back one entry at a time."""
     ledger = ledger_of(run(2, 0, 1000))
     changes = [ledger.add(other(0, 1000, step), 0.0) for step in range(999, -1, -1)]
     assert sum(change.proof is not None for change in changes) == 4
@@ -83,7 +83,7 @@ def test_a_proof_is_believed_from_anybody_and_nothing_else_is() -> None:
     assert ledger.convict(EquivocationProof(one, lie)) is NOTHING
 
 
-def test_the_same_set_of_liars_has_the_same_digest_whatever_the_proofs() -> None:
+def test_the_same_set_of_attackers_has_the_same_digest_whatever_the_proofs() -> None:
     first = ledger_of(run(2, 0, 20))
     second = ledger_of(run(2, 0, 30))
     assert first.proofs_digest == second.proofs_digest

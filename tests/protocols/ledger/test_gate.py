@@ -69,10 +69,10 @@ def counted(made: Ledger) -> list[int]:
 
 def test_what_is_larger_than_others_entries_waits_and_all_after_it() -> None:
     honest = [runs(author, [FIRST - 1, FIRST + 1, FIRST + 2]) for author in (1, 2, 3)]
-    liar = runs(4, [FIRST - 1, HIGHEST, FIRST - 1])
-    assert counted(ledger(*honest[0], *liar)) == [1, 0, 0, 1, 0, 0]
-    assert counted(ledger(*honest[0], *honest[1], *liar)) == [3, 3, 0, 1, 0, 0]
-    assert counted(ledger(*honest[0], *honest[1], *honest[2], *liar)) == [3, 3, 3, 1, 0, 0]
+    attacker = runs(4, [FIRST - 1, HIGHEST, FIRST - 1])
+    assert counted(ledger(*honest[0], *attacker)) == [1, 0, 0, 1, 0, 0]
+    assert counted(ledger(*honest[0], *honest[1], *attacker)) == [3, 3, 0, 1, 0, 0]
+    assert counted(ledger(*honest[0], *honest[1], *honest[2], *attacker)) == [3, 3, 3, 1, 0, 0]
 
 
 def test_who_makes_more_entries_than_others_waits_for_them(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -86,19 +86,19 @@ def test_who_makes_more_entries_than_others_waits_for_them(monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (1, 2, 3))])
-def test_neither_order_nor_cuts_nor_liars_leave_a_trace(seed: int) -> None:
+def test_neither_order_nor_cuts_nor_attackers_leave_a_trace(seed: int) -> None:
     """1 s each: six authors, of whom two try everything, one of them with two logs."""
     draw = random.Random(seed)
     honest = [
         runs(author, [min(HIGHEST, FIRST - 2 + step // 3) for step in range(draw.randrange(20, 40))]) for author in (1, 2, 3, 4)
     ]
-    liars = [runs(author, [draw.choice([0, FIRST, HIGHEST]) for _ in range(60)]) for author in (5, 6)]
+    attackers = [runs(author, [draw.choice([0, FIRST, HIGHEST]) for _ in range(60)]) for author in (5, 6)]
     other = sign_batch(identity(6), SCOPE, 17, 1, CODE.pack(entry(draw.randrange(1, 200))))
-    proof = EquivocationProof(liars[1][17], other)
+    proof = EquivocationProof(attackers[1][17], other)
 
     def said() -> list[SignedBatch]:
         """All of it: each author's entries in order, and authors at random."""
-        left = [list(log) for log in (*honest, *liars)]
+        left = [list(log) for log in (*honest, *attackers)]
         turns = [log for log in left for _ in log]
         draw.shuffle(turns)
         return [log.pop(0) for log in turns]
@@ -120,7 +120,7 @@ def test_neither_order_nor_cuts_nor_liars_leave_a_trace(seed: int) -> None:
     assert counted(ledgers[0]) == counted(again) == found[0], "a cut tells how large entries below it were"
 
 
-def test_a_proof_lowers_no_limit_and_leaves_one_place_less_for_liars() -> None:
+def test_a_proof_lowers_no_limit_and_leaves_one_place_less_for_attackers() -> None:
     high = FIRST + 4
     logs = [runs(author, [high]) for author in (1, 2, 3)]
     made = ledger(*logs[0], *logs[1], *logs[2])
@@ -128,7 +128,7 @@ def test_a_proof_lowers_no_limit_and_leaves_one_place_less_for_liars() -> None:
     made.convict(EquivocationProof(logs[2][0], runs(3, [FIRST])[0]))
     assert counted(made) == [1, 1, 0, 0, 0, 0], "what it let through stays"
     fill(made, runs(4, [HIGHEST]))
-    assert counted(made) == [1, 1, 0, 0, 0, 0], "a second liar is still kept out"
+    assert counted(made) == [1, 1, 0, 0, 0, 0], "a second attacker is still kept out"
 
 
 @pytest.mark.long
@@ -160,10 +160,10 @@ def test_our_own_entries_pass_the_same_gate() -> None:
 
 
 def test_who_has_moved_the_model_as_far_as_counts_waits_for_others() -> None:
-    """A liar could else take the largest entry of a young model for ever, while those of others become small."""
+    """An attacker could else take the largest entry of a young model for ever, while those of others become small."""
     honest = [runs(author, [FIRST - 1, *[SMALL] * 16]) for author in (1, 2, 3)]
-    liar = runs(4, [FIRST - 1] * 17)
-    assert counted(ledger(*honest[0], *honest[1], *honest[2], *liar)) == [17, 17, 17, 2, 0, 0]
+    attacker = runs(4, [FIRST - 1] * 17)
+    assert counted(ledger(*honest[0], *honest[1], *honest[2], *attacker)) == [17, 17, 17, 2, 0, 0]
     made = Ledger(identity(9).peer, SCOPE, CODE, LIMITS)
     made.own(made.own_log, 0, entry(FIRST - 1))
     assert made.allowance()[0] == 0, "what there is room for would say nearly nothing"
@@ -226,30 +226,30 @@ class Node:
 def test_who_has_gone_further_than_others_by_many_or_large_scalars_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SCALARS.rule, "size_min", FEW)
     draw = random.Random(0)
-    liar = log_of(4)
+    attacker = log_of(4)
     node = Node()
     node.hear(said(4, [1.0] * 2000, draw))
-    assert node.model.counts == {liar: 50}
+    assert node.model.counts == {attacker: 50}
     for author in (1, 2):
         node.hear(said(author, [0.25] * 1000, draw))
-    assert node.model.counts[liar] == 50 + 5 * (1000 * 33) // 4 // 129, "as far as the third of them has gone, and a quarter more"
+    assert node.model.counts[attacker] == 50 + 5 * (1000 * 33) // 4 // 129, "as far as the third of them has gone, and a quarter more"
     node.hear(said(3, [0.25, -0.25] * 600, draw))
     assert [node.model.counts[log_of(author)] for author in (1, 2, 3)] == [1000, 1000, 1200]
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (1, 2))])
 def test_sums_of_scalars_are_equal_whatever_order_runs_and_restarts(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """1 s each: four honest authors and two liars, of whom one forks its log."""
+    """1 s each: four honest authors and two attackers, of whom one forks its log."""
     monkeypatch.setattr(SCALARS.rule, "size_min", FEW)
     draw = random.Random(seed)
     honest = [said(author, [draw.gauss(0, 0.5) for _ in range(draw.randrange(260, 500))], draw) for author in (1, 2, 3, 4)]
-    liars = [said(author, [draw.choice([0.0, 1.0, -1.0]) for _ in range(1500)], draw) for author in (5, 6)]
-    forked = draw.choice(liars[1][3:])
+    attackers = [said(author, [draw.choice([0.0, 1.0, -1.0]) for _ in range(1500)], draw) for author in (5, 6)]
+    forked = draw.choice(attackers[1][3:])
     proof = EquivocationProof(
         forked,
         sign_batch(identity(6), SCOPE, forked.first, 1, bytes([1 + SCALARS.rule.unpack(forked.payload, forked.count)[0] % 9])),
     )
-    batches = [run for log in (*honest, *liars) for run in log]
+    batches = [run for log in (*honest, *attackers) for run in log]
     nodes = [Node() for _ in range(3)]
     for node in nodes:
         draw.shuffle(batches)
@@ -261,7 +261,7 @@ def test_sums_of_scalars_are_equal_whatever_order_runs_and_restarts(seed: int, m
     nodes.append(Node(*logged, proofs=first.ledger.proofs))
     assert len({node.ledger.digest for node in nodes}) == len({node.model.digest for node in nodes}) == 1
     assert all(first.model.counts[log[0].log] == log[-1].first + log[-1].count for log in honest)
-    assert first.model.counts[liars[0][0].log] < 1000
+    assert first.model.counts[attackers[0][0].log] < 1000
     blocks = {author: count // 256 * 256 for author, count in first.ledger.counted().items()}
     first.ledger.compact(first.ledger.cut_at(blocks))
     first.take(Change())

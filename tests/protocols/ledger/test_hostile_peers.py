@@ -1,4 +1,4 @@
-"""Liars who know the ledger mode: whatever is well formed, in any order, from many links, and every table stays in its
+"""Attackers who know the ledger mode: whatever is well formed, in any order, from many links, and every table stays in its
 bounds.
 """
 
@@ -38,7 +38,7 @@ from p2pnode.protocols.wire.codec import PENALTY_SIGNATURE, encode
 from p2pnode.protocols.wire.entries import AuthorSummary, EquivocationProof, SignedBatch
 from p2pnode.protocols.wire.limits import EDGE, LAPTOP, Limits
 from p2pnode.protocols.wire.merkle import Digest
-from p2pnode.protocols.wire.messages import Message, Neighbour, Ping, Pong
+from p2pnode.protocols.wire.messages import Message, Neighbor, Ping, Pong
 from tests.support.core import SCOPE, Bench, identity, log_of
 from tests.support.core_tables import check_tables
 from tests.support.ledger_swarm import signed, small, some_codes
@@ -53,7 +53,7 @@ def bench_of(limits: Limits = LAPTOP) -> Bench:
     return bench
 
 
-class Liars:
+class Attackers:
     """Says anything that has the right form."""
 
     def __init__(self, bench: Bench, seed: int) -> None:
@@ -136,10 +136,10 @@ def answer(bench: Bench, effects: list[fx.Effect], draw: random.Random) -> None:
 
 
 @pytest.mark.parametrize("limits", [LAPTOP, pytest.param(EDGE, marks=pytest.mark.long)], ids=["laptop", "edge"])
-def test_every_table_stays_within_its_limit_whatever_liars_say(limits: Limits) -> None:
+def test_every_table_stays_within_its_limit_whatever_attackers_say(limits: Limits) -> None:
     tight = small(limits, penalty_half_life_s=0.1, ledger_authors_max=40, ledger_bytes_max=200_000, cut_entries_min=512)
     bench = bench_of(tight)
-    liars = Liars(bench, 1)
+    attackers = Attackers(bench, 1)
     draw = random.Random(2)
     said = 0
     for step in range(1600):
@@ -148,10 +148,10 @@ def test_every_table_stays_within_its_limit_whatever_liars_say(limits: Limits) -
         if link is None or link.state is not State.OPEN:
             bench.down(number)
             bench.open(number)
-            bench.say(number, Neighbour(urgent=True, newcomer=False))
+            bench.say(number, Neighbor(urgent=True, newcomer=False))
             continue
         said += 1
-        answer(bench, bench.raw(number, encode(liars.message()), after=draw.choice((0.0, 0.01, 0.2))), draw)
+        answer(bench, bench.raw(number, encode(attackers.message()), after=draw.choice((0.0, 0.01, 0.2))), draw)
         if draw.random() < 0.05:
             answer(bench, bench.tick(max(0.0, bench.core.deadline - bench.now)), draw)
             assert bench.core.deadline > bench.now
@@ -333,7 +333,7 @@ def test_no_question_or_claim_of_a_member_keeps_a_node_busy() -> None:
 
 
 def cpu_s(bench: Bench, message: Message) -> float:
-    """Processor time that a frame of peer 2 takes."""
+    """CPU time that a frame of peer 2 takes."""
     data = encode(message)
     began = time.process_time()
     bench.raw(2, data, after=1.0)

@@ -17,7 +17,7 @@ def swarm_of(rosters: list[Roster]) -> LedgerSwarm:
     """Nodes that learn from scalars, each with what it knows of the members."""
     settings = ScalarsSettings(CODE, cycle_s=2.0)
     swarm = LedgerSwarm({n: make_core(n, models=False, scalars=settings, roster=one) for n, one in enumerate(rosters)})
-    swarm.liars.add(OUT)
+    swarm.attackers.add(OUT)
     return swarm
 
 

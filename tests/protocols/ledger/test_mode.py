@@ -73,12 +73,12 @@ print(trace_of_a_run())
 
 
 def trace_of_a_run() -> str:
-    """A hash over every effect of a small swarm that loses frames, is cut in two, and has a liar."""
+    """A hash over every effect of a small swarm that loses frames, is cut in two, and has an attacker."""
     swarm = swarm_of(5, loss=0.1, run_entries=16, run_s=0.5)
     swarm.trace = []
     swarm.run(5)
     swarm.part((0, 1), (2, 3, 4))
-    swarm.liars.add(9)
+    swarm.attackers.add(9)
     swarm._number[identity(9).peer] = 9
     for number, name in ((0, "a"), (2, "b")):
         run = signed(9, 0, some_codes(16, name))
@@ -219,7 +219,7 @@ def test_who_learns_alone_from_an_old_disk_contradicts_nobody() -> None:
 
 
 def test_nobody_measures_faster_than_peers_take() -> None:
-    """Else they lag ever further behind, though all that each has is a bound on liars."""
+    """Else they lag ever further behind, though all that each has is a bound on attackers."""
     swarm = swarm_of(2, limits=replace(LAPTOP, entries_per_s_max=20.0, entries_burst_max=500))
     swarm.run(60)
     swarm.pause()
@@ -306,16 +306,16 @@ def test_catching_up_over_a_thin_line_asks_for_nothing_again_that_is_on_its_way(
     assert swarm.bytes < 3 * 175_000
 
 
-# --- liars ------------------------------------------------------------------------------------------------------------------
+# --- attackers ------------------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.long
 def test_a_log_with_two_things_at_one_step_ends_there_for_all() -> None:
     swarm = swarm_of(6, run_entries=16, run_s=0.5)
-    swarm.liars.add(5)
+    swarm.attackers.add(5)
     swarm.run(8)
     one, other = (signed(9, 0, some_codes(700, name)) for name in "ab")
-    swarm.liars.add(9)
+    swarm.attackers.add(9)
     swarm._number[identity(9).peer] = 9
     for number, run in ((0, one), (1, other)):  # node 5 passes on what node 9 has said
         swarm.at(swarm.now, number, ev.Frame(identity(5).peer, encode(SignedBatches((run,), Part.NEWS))))
@@ -327,9 +327,9 @@ def test_a_log_with_two_things_at_one_step_ends_there_for_all() -> None:
     swarm.pause()
     honest = range(5)
     swarm.settle(60, honest)
-    liars = tuple(sorted((identity(5).peer, identity(9).peer)))
+    attackers = tuple(sorted((identity(5).peer, identity(9).peer)))
     for number in honest:
-        assert swarm.status(number).forked == liars
+        assert swarm.status(number).forked == attackers
         assert not swarm.status(number).diverged
     counts = [ledger_mode(swarm.cores[i]).ledger.counts() for i in honest]
     assert all(log_of(9) not in count for count in counts), "nothing of it counts from the block of the fork on"
@@ -339,7 +339,7 @@ def test_a_node_whose_log_forks_begins_another_and_goes_on() -> None:
     """A machine that is put back while it runs can't notice that. Only who forks again and again is shut out."""
     swarm = swarm_of(3, run_entries=16, run_s=0.5)
     swarm.run(10)
-    swarm.liars.add(2)
+    swarm.attackers.add(2)
     first = ledger_mode(swarm.cores[0]).ledger.counts()[log_of(2)] - 16
     swarm.trace = []
     swarm.at(swarm.now, 0, ev.Frame(identity(1).peer, encode(SignedBatches((signed(2, first, some_codes(16, "x")),), Part.NEWS))))
@@ -365,7 +365,7 @@ def test_another_state_for_the_same_ledger_is_reported_loudly() -> None:
 
 def test_who_forks_again_and_again_is_shut_out() -> None:
     swarm = swarm_of(3, run_entries=16, run_s=0.5)
-    swarm.liars.add(2)
+    swarm.attackers.add(2)
     swarm.run(5)
     for seed in range(FORKS_MAX):
         swarm.run(5)

@@ -130,8 +130,8 @@ def test_the_digest_is_that_of_a_ledger_that_was_made_at_once() -> None:
     for one in runs:
         ledger.add(one, 0.0)
         seen.add(ledger.digest)
-    for liar in (5, 9, 2):
-        ledger.convict(EquivocationProof(run(liar, 0, 5), run(liar, 0, 5, seed=1)))
+    for attacker in (5, 9, 2):
+        ledger.convict(EquivocationProof(run(attacker, 0, 5), run(attacker, 0, 5, seed=1)))
         seen.add(ledger.digest)
     assert len(seen) == 11
     assert ledger.digest == ledger_of(*(one for one in reversed(runs) if one.log in ledger.counts())).digest
@@ -195,11 +195,11 @@ def test_snapshots_ahead_behind_unknown_and_of_another_log() -> None:
     assert node.refusal((*far.cut, far.cut[0]))
     assert node.refusal((replace(far.cut[0], count=-1),))
     assert node.refusal((replace(far.cut[0], chain=b""),))
-    liar = ledger_of(other(0, 1000, 100), run(3, 0, 256))
-    assert liar.refusal(far.cut) == ""
-    liar.adopt(far.cut)  # the swarm has settled on the other log; what was said after that is the same
+    attacker = ledger_of(other(0, 1000, 100), run(3, 0, 256))
+    assert attacker.refusal(far.cut) == ""
+    attacker.adopt(far.cut)  # the swarm has settled on the other log; what was said after that is the same
     meet = ledger_of(run(2, 0, 1000), run(3, 0, 256))
-    assert liar.digest == meet.digest
+    assert attacker.digest == meet.digest
 
 
 def test_our_own_log_in_a_snapshot_that_knows_more_of_it_than_we_do() -> None:

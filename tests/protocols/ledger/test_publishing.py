@@ -1,4 +1,4 @@
-"""Nodes that learn by local steps hand in what they learned: no entries that wait for peers keep one silent for long."""
+"""Nodes that learn by local steps publish what they learned: no entries that wait for peers keep one silent for long."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def swarm_that_learned(count: int, code: SparseCode = SMALL, cycle_s: float = CY
 
 
 @pytest.mark.parametrize("count", [2, 4])
-def test_all_hand_in_again_after_their_links_broke_while_they_had_one_ledger(count: int) -> None:
+def test_all_publish_again_after_their_links_broke_while_they_had_one_ledger(count: int) -> None:
     """Nobody tells of what all have, so nobody heard that its entries had arrived: all waited for that for ever."""
     swarm = swarm_that_learned(count)
     for number in range(count):
@@ -139,7 +139,7 @@ def test_what_one_peer_says_that_we_lack_stops_nobody_who_has_begun() -> None:
 
 
 def test_a_network_that_stood_still_for_a_while_silences_nobody_for_much_longer() -> None:
-    """The pongs of that time came late, and there are no others until more is handed in."""
+    """The pongs of that time came late, and there are no others until more is published."""
     cycle_s = 10.0
     swarm = swarm_that_learned(3, LARGE, cycle_s)
     swarm.pause(False)

@@ -1,6 +1,6 @@
 """When a peer counts as dead: deadlines that follow its earlier answers, suspicion first, and our own slowness kept out of it.
 
-The figures are counted in virtual time; `P2PNODE_GREY_HOURS` runs more of them (node-hours of a swarm of twenty).
+The figures are counted in virtual time; `P2PNODE_GRAY_HOURS` runs more of them (node-hours of a swarm of twenty).
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ from tests.project.tally import tally
 from tests.support.core import Bench, identity
 from tests.support.overlay import Overlay
 
-GREY_HOURS = float(os.environ.get("P2PNODE_GREY_HOURS", "0.05"))  # of each of twenty nodes
-GREY_SHARE = 0.1
-STALL_S = (5.0, 20.0)  # how long a grey node stands still, as when it trains and swaps …
+GRAY_HOURS = float(os.environ.get("P2PNODE_GRAY_HOURS", "0.05"))  # of each of twenty nodes
+GRAY_SHARE = 0.1
+STALL_S = (5.0, 20.0)  # how long a gray node stands still, as when it trains and swaps …
 STALL_EACH_S = 60.0  # … about so often
 DEAD_BEFORE_S = 20.0  # what it took until a peer that had died counted as dead, when deadlines were fixed: 5 + 5 + 2 · 5
 
@@ -184,25 +184,25 @@ def test_who_is_suspected_has_a_word_to_refute() -> None:
     assert near.run(near.now + LAPTOP.suspect_s / 2) is None
     link.heard = near.now
     assert not near.failure_detector.suspected(link)
-    assert near.run(near.now + LAPTOP.probe_s) is None, "it is asked anew, from the start"
+    assert near.run(near.now + LAPTOP.probe_s) is None, "it is asked again, from the start"
 
 
 def test_the_place_of_the_suspected_is_given_away_only_when_it_is_needed() -> None:
-    """Of five, one silent peer is waited for; with three silent, a known contact is dialled long before any of them is dead."""
+    """Of five, one silent peer is waited for; with three silent, a known contact is dialed long before any of them is dead."""
     for silent, sought in (((1,), False), ((1, 2, 3), True)):
         bench = Bench(contacts=[8])
         bench.do(DialFailed(identity(8).peer, (), "not yet"))
         bench.befriend(1, 2, 3, 4, 5)
         links = bench.core._links
-        dialled: set[PeerId] = set()
+        dialed: set[PeerId] = set()
         while not all(bench.core._membership.failure_detector.suspected(links[identity(n).peer]) for n in silent):
             bench.tick(max(0.0, bench.core.deadline - bench.now))
-            dialled |= {one.peer for one in Bench.of(Dial, bench.last)}
+            dialed |= {one.peer for one in Bench.of(Dial, bench.last)}
             for number in {1, 2, 3, 4, 5}.difference(silent):
                 bench.say(number, Ping(1))
         effects = bench.wait(LAPTOP.suspect_s / 2)
         assert len(bench.active) == 5, "nobody is dropped yet"
-        assert (identity(8).peer in dialled | {one.peer for one in Bench.of(Dial, effects)}) == sought
+        assert (identity(8).peer in dialed | {one.peer for one in Bench.of(Dial, effects)}) == sought
 
 
 # --- swarms -----------------------------------------------------------------------------------------------------------------
@@ -228,11 +228,11 @@ def test_a_satellite_link_has_no_false_death_and_a_dead_peer_behind_it_is_notice
     assert not any(identity(3).peer in overlay.nodes[n].core._membership.active for n in range(3))
 
 
-def grey(seed: int, hours: float) -> tuple[Overlay, set[int]]:
+def gray(seed: int, hours: float) -> tuple[Overlay, set[int]]:
     """A swarm of twenty, two of which stand still again and again."""
     overlay = Overlay(20, seed)
-    drawn = overlay.world.randomness("grey")
-    stalled = set(drawn.sample(range(1, overlay.count), round(GREY_SHARE * overlay.count)))
+    drawn = overlay.world.randomness("gray")
+    stalled = set(drawn.sample(range(1, overlay.count), round(GRAY_SHARE * overlay.count)))
 
     def stall(index: int) -> None:
         overlay.nodes[index].pause(drawn.uniform(*STALL_S))
@@ -250,12 +250,12 @@ def test_nodes_that_stand_still_now_and_then_take_nobody_for_dead(how: str, monk
     if how == "without health":
         monkeypatch.setattr(FailureDetector, "stretch", 1.0)
         monkeypatch.setattr(FailureDetector, "on_late_tick", lambda self, late_s, now: None)
-    overlay, stalled = grey(1, GREY_HOURS)
+    overlay, stalled = gray(1, GRAY_HOURS)
     healthy = [death for death in overlay.deaths if death.peer not in stalled]
     saved = sum(death.others_reach for death in overlay.deaths)
-    hours = GREY_HOURS * (overlay.count - len(stalled))
+    hours = GRAY_HOURS * (overlay.count - len(stalled))
     facts = {"healthy_node_hours": round(hours, 1), "of_stalled": len(overlay.deaths) - len(healthy), "ping_req_saves": saved}
-    tally("grey_nodes" if how == "as it is" else "grey_nodes_without_health", len(healthy), max(len(overlay.deaths), 1), **facts)
+    tally("gray_nodes" if how == "as it is" else "gray_nodes_without_health", len(healthy), max(len(overlay.deaths), 1), **facts)
     if how == "as it is":
         assert healthy == [], "who stands still must not blame the others"
         assert overlay.alone() == []

@@ -17,7 +17,7 @@ from p2pnode.protocols.encoding import with_encoding
 from p2pnode.protocols.membership.address_book import DialBackoff
 from p2pnode.protocols.membership.handshake import REFUSALS
 from p2pnode.protocols.wire.limits import EDGE, LAPTOP
-from p2pnode.protocols.wire.messages import Bye, Contact, ForwardJoin, Goodbye, Neighbour, NeighbourReply, Ping, Pong, Shuffle
+from p2pnode.protocols.wire.messages import Bye, Contact, ForwardJoin, Goodbye, Neighbor, NeighborReply, Ping, Pong, Shuffle
 from tests.support.core import SCHEMA, SWARM, Bench, Swarm, address, contact, identity, make_core
 from tests.support.core_tables import check_tables
 
@@ -46,23 +46,23 @@ def overlay(swarm: Swarm) -> nx.DiGraph:
 # --- one core --------------------------------------------------------------------------------------------------------------
 
 
-def test_a_dialled_peer_that_never_says_hello_does_not_keep_a_dial() -> None:
+def test_a_dialed_peer_that_never_says_hello_does_not_keep_a_dial() -> None:
     bench = Bench(limits=replace(LAPTOP, dials_max=1))
     bench.do(ev.Join((address(1),)))
-    bench.up(1, dialled=True)
+    bench.up(1, dialed=True)
     assert identity(1).peer in hung_up(bench.wait(LAPTOP.hello_s_max + 0.1))
     assert not dials(bench.down(1)), "it is left alone for a while"
     assert dials(bench.wait(LAPTOP.redial_s_max)), "and asked again"
 
 
-def test_a_graylisted_seed_is_redialled_with_backoff_and_does_not_keep_a_dial() -> None:
+def test_a_graylisted_seed_is_redialed_with_backoff_and_does_not_keep_a_dial() -> None:
     bench = Bench(limits=replace(LAPTOP, dials_max=1))
     bench.do(ev.Join((address(1),)))
     bench.core._scores.penalise(identity(1).peer, 1e6, 0.0)
     for _ in range(6):
         asked = dials(bench.last) or dials(bench.wait(LAPTOP.redial_s_max))
         assert asked, "seeds are asked for ever"
-        assert identity(1).peer in hung_up(bench.up(1, dialled=True))
+        assert identity(1).peer in hung_up(bench.up(1, dialed=True))
         assert not dials(bench.down(1)), "no busy loop"
 
 
@@ -74,14 +74,14 @@ def test_joins_keep_every_address_of_a_seed_and_ignore_what_names_no_peer() -> N
     assert dials(bench.all) == [fx.Dial(identity(1).peer, (other, address(1)))]
 
 
-def test_links_over_the_limit_are_refused_without_state_and_dialled_ones_still_get_in() -> None:
+def test_links_over_the_limit_are_refused_without_state_and_dialed_ones_still_get_in() -> None:
     bench = Bench(limits=EDGE)
     for number in range(1, 60):
         effects = bench.up(number)
         assert effects, "greeted or refused"
         check_tables(bench.core)
     bench.do(ev.Join((address(100),)))
-    assert identity(100).peer not in hung_up(bench.up(100, dialled=True)), "strangers can't shut us in"
+    assert identity(100).peer not in hung_up(bench.up(100, dialed=True)), "strangers can't shut us in"
     bench.down(59)
     check_tables(bench.core)
 
@@ -118,7 +118,7 @@ def test_who_asks_for_a_place_again_and_again_is_told_of_others_now_and_then() -
     bench.open(6)
     told = 0
     for _ in range(100):
-        bench.say(6, Neighbour(urgent=False, newcomer=False), after=0.05)
+        bench.say(6, Neighbor(urgent=False, newcomer=False), after=0.05)
         told += sum(isinstance(m, Shuffle) for m in bench.said(6))
     assert 1 <= told <= 3
 
@@ -129,7 +129,7 @@ def test_who_needs_peers_dials_as_many_as_it_needs_and_others_beside_those_that_
     bench = Bench(contacts=range(1, 9))
     first = [dial.peer for dial in dials(bench.tick())]
     assert len(first) == LAPTOP.active_view_min
-    assert not dials([effect for peer in first if up for effect in bench.do(ev.PeerUp(peer, "", dialled=True))])
+    assert not dials([effect for peer in first if up for effect in bench.do(ev.PeerUp(peer, "", dialed=True))])
     assert len(dials(bench.wait(LAPTOP.ask_s))) == LAPTOP.active_view_min
 
 
@@ -143,12 +143,12 @@ def test_new_peers_are_asked_for_contacts_and_over_slow_lines_only_the_first_of_
     bench.say(1, Pong(ping.token))
     before = len(bench.all)
     for number in (2, 3):
-        bench.open(number, dialled=True)
-        bench.say(number, NeighbourReply(accepted=True), after=0.1)
+        bench.open(number, dialed=True)
+        bench.say(number, NeighborReply(accepted=True), after=0.1)
     assert len([one for number in (2, 3) for one in bench.said(number, bench.all[before:]) if isinstance(one, Shuffle)]) == asked
 
 
-def test_who_is_dialled_elsewhere_now_tells_its_active_peers_and_they_note_it() -> None:
+def test_who_is_dialed_elsewhere_now_tells_its_active_peers_and_they_note_it() -> None:
     bench = Bench()
     bench.befriend(1, 2)
     through_a_relay = (f"/ip4/192.0.2.7/tcp/4001/p2p/{address(9).rpartition('/')[2]}/p2p-circuit/p2p/x",)
@@ -279,7 +279,7 @@ def test_strangers_refuse_each_other_once_and_for_long(swarm: str, schema: bytes
         assert len(told) == 1, "one sentence on each side"
     assert world.counts["Dial"] == 1
     world.run(LAPTOP.redial_s_max)
-    assert world.counts["Dial"] == 2, "but not for ever: people mend their configs"
+    assert world.counts["Dial"] == 2, "but not for ever: people fix their configs"
 
 
 def test_nodes_with_other_encodings_tell_each_other_which() -> None:
@@ -294,19 +294,19 @@ def test_nodes_with_other_encodings_tell_each_other_which() -> None:
 
 
 def test_patience_grows_unless_nobody_else_is_left() -> None:
-    dialler = DialBackoff(LAPTOP, random.Random(1))
+    dialer = DialBackoff(LAPTOP, random.Random(1))
     peer = identity(1).peer
     now = 100.0
     for failures in range(1, 40):
-        dialler.failed(peer, now)
-        patient = dialler.next_at(peer, alone=False) - now
-        alone = dialler.next_at(peer, alone=True) - now
+        dialer.failed(peer, now)
+        patient = dialer.next_at(peer, alone=False) - now
+        alone = dialer.next_at(peer, alone=True) - now
         assert patient <= LAPTOP.redial_s_max
         assert alone <= min(patient, LAPTOP.redial_alone_s_max)
         if failures > 6:
             assert patient >= LAPTOP.redial_s_max / 2
-    dialler.refused(peer, now)
-    assert dialler.next_at(peer, alone=True) == now + LAPTOP.refused_s, "no use even then"
+    dialer.refused(peer, now)
+    assert dialer.next_at(peer, alone=True) == now + LAPTOP.refused_s, "no use even then"
 
 
 def test_seeds_are_asked_for_ever() -> None:
@@ -325,13 +325,13 @@ def test_seeds_are_asked_for_ever() -> None:
     assert not any(d.peer == identity(0).peer for d in dials(bench.all)), "never ourselves"
 
 
-def test_fixed_neighbours_are_the_active_view_and_nobody_else() -> None:
-    bench = Bench(neighbours=[1, 2, 3])
+def test_fixed_neighbors_are_the_active_view_and_nobody_else() -> None:
+    bench = Bench(neighbors=[1, 2, 3])
     for number in (1, 2, 3, 9):
         bench.open(number)
     assert bench.active == {identity(n).peer for n in (1, 2, 3)}
     assert identity(9).peer in hung_up(bench.last)
-    bench.say(1, Neighbour(urgent=True, newcomer=True))
+    bench.say(1, Neighbor(urgent=True, newcomer=True))
     bench.say(1, ForwardJoin(contact(8), 0))
     bench.say(1, Shuffle((contact(8),), reply=False))
     assert not dials(bench.all + bench.wait(30.0)) or {d.peer for d in dials(bench.all)} <= {identity(n).peer for n in (1, 2, 3)}
@@ -358,14 +358,14 @@ def test_a_full_view_refuses_politely_but_takes_in_the_lonely() -> None:
     bench = Bench()
     bench.befriend(1, 2, 3, 4, 5)
     bench.open(6)
-    bench.say(6, Neighbour(urgent=False, newcomer=False))
-    assert [m for m in bench.said(6) if not isinstance(m, Shuffle)] == [NeighbourReply(False)]
+    bench.say(6, Neighbor(urgent=False, newcomer=False))
+    assert [m for m in bench.said(6) if not isinstance(m, Shuffle)] == [NeighborReply(False)]
     assert any(isinstance(m, Shuffle) for m in bench.said(6)), "but tells of others"
-    effects = bench.say(6, Neighbour(urgent=True, newcomer=False))
-    assert NeighbourReply(True) in bench.said(6)
+    effects = bench.say(6, Neighbor(urgent=True, newcomer=False))
+    assert NeighborReply(True) in bench.said(6)
     assert len(bench.active) == 5
     assert len(hung_up(effects)) == 1
-    bench.say(6, NeighbourReply(True))
+    bench.say(6, NeighborReply(True))
     assert bench.score(6) == PENALTY_TWICE, "nobody asked"
 
 
@@ -375,7 +375,7 @@ def test_strangers_in_need_can_not_surround_a_node() -> None:
     bench.befriend(*friends)
     for number in range(100, 120):
         bench.open(number)
-        bench.say(number, Neighbour(urgent=True, newcomer=True))
+        bench.say(number, Neighbor(urgent=True, newcomer=True))
         assert identity(number).peer in bench.active, "the lonely are let in"
     assert len(bench.active & {identity(n).peer for n in friends}) == LAPTOP.active_view_min
 

@@ -162,7 +162,7 @@ def test_who_returns_with_a_new_address_finds_the_others_by_what_it_remembers() 
 
 
 def test_two_content_crowds_become_one_when_one_of_them_is_told_of_the_other() -> None:
-    """As when multicast DNS hears them at last: a seed is dialled though nobody is missing."""
+    """As when multicast DNS hears them at last: a seed is dialed though nobody is missing."""
     overlay = Overlay(16, seed=7, bootstraps=0, contacts=lambda index: {0 if index < 8 else 8} - {index})
     overlay.run(SETTLE_S)
     assert overlay.parts() == 2
@@ -186,14 +186,14 @@ def test_a_link_that_dies_before_its_hello_does_not_end_the_search() -> None:
     bench.befriend(1, 2, 3)
     bench.do(Join((address(9),)))
     for _ in range(3):
-        dialled: list[Dial] = []
-        while identity(9).peer not in {one.peer for one in dialled}:
+        dialed: list[Dial] = []
+        while identity(9).peer not in {one.peer for one in dialed}:
             assert bench.now < 600
-            dialled = Bench.of(Dial, bench.tick(max(0.0, bench.core.deadline - bench.now)))
+            dialed = Bench.of(Dial, bench.tick(max(0.0, bench.core.deadline - bench.now)))
             for number in (1, 2, 3):
                 bench.say(number, Ping(1))
-                dialled += Bench.of(Dial, bench.last)
-        bench.up(9, dialled=True)
+                dialed += Bench.of(Dial, bench.last)
+        bench.up(9, dialed=True)
         bench.down(9)
 
 
@@ -201,17 +201,17 @@ def test_a_link_that_dies_before_its_hello_does_not_end_the_search() -> None:
 
 
 def rooms() -> tuple[AddressBook, DialBackoff]:
-    dialler = DialBackoff(LAPTOP, Random(1))
-    return AddressBook(identity(0).peer, LAPTOP, Random(2), dialler, {}, ()), dialler
+    dialer = DialBackoff(LAPTOP, Random(1))
+    return AddressBook(identity(0).peer, LAPTOP, Random(2), dialer, {}, ()), dialer
 
 
 def test_a_crowd_of_living_contacts_does_not_push_out_who_was_lost() -> None:
-    contacts, dialler = rooms()
+    contacts, dialer = rooms()
     lost = [contact(number) for number in range(1, 6)]
     for one in lost:
         contacts.on_active(one.peer)
         contacts.add_lost_peer(one, 0.0)
-        dialler.failed(one.peer, 0.0)
+        dialer.failed(one.peer, 0.0)
     for number in range(100, 1000):
         contacts.add_hearsay(contact(number), 1.0)
     assert not any(one.peer in contacts.passive for one in lost)
@@ -222,10 +222,10 @@ def test_a_crowd_of_living_contacts_does_not_push_out_who_was_lost() -> None:
 
 
 def test_strangers_do_not_get_among_the_lost() -> None:
-    contacts, dialler = rooms()
+    contacts, dialer = rooms()
     for number in range(1, 1000):
         contacts.add_hearsay(contact(number), 1.0)
-        dialler.failed(contact(number).peer, 1.0)
+        dialer.failed(contact(number).peer, 1.0)
     assert contacts.lost == {}
 
 
@@ -241,12 +241,12 @@ def test_the_deaths_of_a_long_night_leave_some_of_whom_it_began_with() -> None:
     assert 20 <= kept <= 120, "a tenth each, about: 64"
 
 
-def test_a_lost_peer_is_dialled_where_it_was_and_where_others_say_it_is() -> None:
-    contacts, dialler = rooms()
+def test_a_lost_peer_is_dialed_where_it_was_and_where_others_say_it_is() -> None:
+    contacts, dialer = rooms()
     old = contact(1)
     new = Contact(contact(1).peer, ("/ip4/192.0.2.1/tcp/1",))
     contacts.on_active(old.peer)
     contacts.add_lost_peer(old, 0.0)
-    dialler.failed(old.peer, 0.0)
+    dialer.failed(old.peer, 0.0)
     contacts.add_hearsay(new, 1.0)
     assert set(contacts.with_all_addresses(old.peer).addresses) == {*old.addresses, *new.addresses}

@@ -189,7 +189,7 @@ def test_a_network_that_repeats_itself_costs_nobody_his_peers() -> None:
     faults = Counter[str]()
     for core in swarm.cores.values():
         faults.update(core.snapshot(swarm.now).faults)
-    assert {"neighbour reply without a request", "a second hello"} <= set(faults)
+    assert {"neighbor reply without a request", "a second hello"} <= set(faults)
     assert "chunk that wasn't asked for" not in faults
     assert sum(core.snapshot(swarm.now).chunks_late for core in swarm.cores.values()) > 50
     assert worst < LAPTOP.penalty_graylist / 5

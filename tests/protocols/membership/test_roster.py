@@ -18,7 +18,7 @@ from p2pnode.protocols.wire.members import (
     Admission,
     Ban,
     Invite,
-    founding,
+    creating,
     sign_invite,
     sign_ticket,
     swarm_id_of,
@@ -27,8 +27,8 @@ from p2pnode.protocols.wire.messages import RecordKind, SignedRecord
 from tests.support.core import identity
 
 NUMBER = b"once".ljust(32)
-FOUNDER = identity(0)
-SWARM_ID = swarm_id_of(FOUNDER.peer, NUMBER)
+CREATOR = identity(0)
+SWARM_ID = swarm_id_of(CREATOR.peer, NUMBER)
 ADMISSION = RecordKind.ADMISSION
 BAN = RecordKind.BAN
 
@@ -67,7 +67,7 @@ class Swarm:
     """All records of a swarm, and a node that knows them."""
 
     def __init__(self) -> None:
-        self.records: list[Record] = [(ADMISSION, founding(FOUNDER, NUMBER))]
+        self.records: list[Record] = [(ADMISSION, creating(CREATOR, NUMBER))]
         self.roster = Roster(SWARM_ID, self.records)
         self._numbers = itertools.count()
 
@@ -102,7 +102,7 @@ def numbers(roster: Roster) -> set[int]:
     return {known[peer] for peer in roster.members}
 
 
-def test_members_are_the_founder_and_whom_members_have_invited() -> None:
+def test_members_are_the_creator_and_whom_members_have_invited() -> None:
     swarm = Swarm()
     assert swarm.members == {0}
     invite = swarm.invite(0)
@@ -131,10 +131,10 @@ def test_an_invitation_has_room_for_so_many_with_those_whom_they_invite() -> Non
 def test_a_member_that_signs_a_thousand_names_gets_no_more_of_them_in_than_its_invitation_has_room_for() -> None:
     swarm = Swarm()
     swarm.admit(1, swarm.invite(0, uses=5))
-    liar = identity(1)
+    attacker = identity(1)
     names = [identity(number) for number in range(100, 400)]
-    invite = invitation(liar, 1000)
-    swarm.roster.add(ADMISSION, [admission(name.peer, invite, liar, 101) for name in names])
+    invite = invitation(attacker, 1000)
+    swarm.roster.add(ADMISSION, [admission(name.peer, invite, attacker, 101) for name in names])
     assert len(swarm.roster.members) == 1 + 5
 
 
@@ -173,7 +173,7 @@ def test_of_two_who_ban_each_other_the_earlier_member_stays() -> None:
         assert swarm.members == {0, 1}
 
 
-def test_nobody_bans_the_founder_and_its_ban_ends_those_of_whom_it_bans() -> None:
+def test_nobody_bans_the_creator_and_its_ban_ends_those_of_whom_it_bans() -> None:
     swarm = Swarm()
     for member in (1, 2, 3):
         swarm.admit(member, swarm.invite(0))
@@ -313,30 +313,30 @@ def test_who_came_by_the_same_invitation() -> None:
     assert [identity(n).peer for n in (2, 3)] == swarm.roster.came_with(identity(1).peer)
 
 
-@pytest.mark.parametrize("how", ["signature", "by", "invitation", "ticket", "another's ticket", "date", "founder", "swarm"])
+@pytest.mark.parametrize("how", ["signature", "by", "invitation", "ticket", "another's ticket", "date", "creator", "swarm"])
 def test_a_false_record_is_refused(how: str) -> None:
     swarm = Swarm()
     invite = swarm.invite(0)
     at = 5
-    liar = identity(1)
+    attacker = identity(1)
     victim = PeerId(identity(2).peer)
     swarm.admit(1, swarm.invite(0))
-    record = admission(victim, invite, FOUNDER, at)
+    record = admission(victim, invite, CREATOR, at)
     bad = {
         "signature": replace(record, signature=bytes(64)),
         "by": sign_record(
-            liar, ADMISSION, SWARM_ID, Admission(victim, invite, FOUNDER.peer, at, ticket(victim, invite, FOUNDER))
+            attacker, ADMISSION, SWARM_ID, Admission(victim, invite, CREATOR.peer, at, ticket(victim, invite, CREATOR))
         ),
-        "invitation": admission(victim, replace(invite, uses=999), liar, at),
-        "ticket": admission(victim, invite, liar, at, ticket(liar.peer, invite, liar)),
-        "another's ticket": admission(victim, invite, liar, at, ticket(victim, invite, FOUNDER)),
-        "date": admission(victim, invitation(FOUNDER, 5, expires=100), FOUNDER, 100 + SKEW_S_MAX + 1),
-        "founder": founding(liar, NUMBER),
+        "invitation": admission(victim, replace(invite, uses=999), attacker, at),
+        "ticket": admission(victim, invite, attacker, at, ticket(attacker.peer, invite, attacker)),
+        "another's ticket": admission(victim, invite, attacker, at, ticket(victim, invite, CREATOR)),
+        "date": admission(victim, invitation(CREATOR, 5, expires=100), CREATOR, 100 + SKEW_S_MAX + 1),
+        "creator": creating(attacker, NUMBER),
         "swarm": sign_record(
-            FOUNDER, ADMISSION, bytes(8), Admission(victim, invite, FOUNDER.peer, at, ticket(victim, invite, FOUNDER))
+            CREATOR, ADMISSION, bytes(8), Admission(victim, invite, CREATOR.peer, at, ticket(victim, invite, CREATOR))
         ),
     }[how]
-    good = admission(identity(3).peer, invite, FOUNDER, at)
+    good = admission(identity(3).peer, invite, CREATOR, at)
     fresh, fault = swarm.roster.add(ADMISSION, [good, bad, record])
     assert fault is not None
     assert [said.member for _, said in fresh] == [identity(3).peer], "what came before it counts"

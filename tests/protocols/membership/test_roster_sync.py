@@ -1,4 +1,4 @@
-"""A closed swarm: who learns of newcomers and bans, who must not, and what liars can do with it."""
+"""A closed swarm: who learns of newcomers and bans, who must not, and what attackers can do with it."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from p2pnode.protocols.wire.messages import (
     ForwardJoin,
     Goodbye,
     Hello,
-    Neighbour,
+    Neighbor,
     RecordKind,
     RecordMarks,
     Records,
@@ -65,7 +65,7 @@ def recorded(effects: list[fx.Effect]) -> list[tuple[PeerId, bool]]:
 
 
 def bench_with(*friends: int, members: tuple[int, ...] = (1, 2, 3, VICTIM), **options: object) -> Bench:
-    """The founder, which knows these members, and has some of them as active peers."""
+    """The creator, which knows these members, and has some of them as active peers."""
     bench = Bench(roster=roster_of(*members), **options)
     bench.tick()
     bench.befriend(*friends)
@@ -114,7 +114,7 @@ def test_what_others_say_is_kept_and_passed_on_once() -> None:
         assert not bench.say(number, Records(BAN, (record,), b""))
 
 
-def test_who_is_banned_is_not_let_in_again_nor_dialled_nor_named() -> None:
+def test_who_is_banned_is_not_let_in_again_nor_dialed_nor_named() -> None:
     bench = bench_with(1, VICTIM)
     bench.do(ev.BanPeers((OUT,), SECRET))
     bench.down(VICTIM)
@@ -181,7 +181,7 @@ def test_the_secret_is_in_no_repr_and_no_report() -> None:
 
 
 def test_a_ban_of_this_very_node_does_it_no_harm() -> None:
-    """Nobody tells it, but for a liar."""
+    """Nobody tells it, but for an attacker."""
     bench = Bench(roster=roster_of(1, 2))
     core = make_core(1, roster=roster_of(1, 2))
     bench.core = core
@@ -213,7 +213,7 @@ def test_a_link_with_somebody_uninvited_ends() -> None:
     bench = bench_with(1)
     for number in (20, 21):
         bench.open(number)
-        bench.say(number, Neighbour(urgent=True, newcomer=True))
+        bench.say(number, Neighbor(urgent=True, newcomer=True))
         assert {type(one) for one in bench.said(number, bench.all)} == {Hello, RecordMarks}, "it learns no more of us"
     assert bench.active == {identity(1).peer}
     bench.say(1, Records(ADMISSION, (admission(21, at=50),), b""))
@@ -249,10 +249,10 @@ def test_of_two_who_ban_each_other_the_earlier_one_is_heard_though_it_was_shut_o
     assert identity(0).peer in swarm.cores[1]._membership.active
 
 
-# --- a swarm founded anew --------------------------------------------------------------------------------------------------
+# --- a swarm created again --------------------------------------------------------------------------------------------------
 
 
-def test_all_but_those_left_out_are_told_of_a_swarm_founded_anew() -> None:
+def test_all_but_those_left_out_are_told_of_a_swarm_created_again() -> None:
     bench = bench_with(1, 2)
     secret = "the new invitation"
     bench.open(20)
@@ -314,7 +314,7 @@ def test_a_link_is_given_all_records_once() -> None:
         assert not bench.say(1, message)
 
 
-# --- liars -----------------------------------------------------------------------------------------------------------------
+# --- attackers -----------------------------------------------------------------------------------------------------------------
 
 
 def test_a_false_record_is_no_accident_and_what_came_before_it_counts() -> None:

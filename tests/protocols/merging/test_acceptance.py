@@ -40,7 +40,7 @@ def test_a_merge_that_has_forgotten_everything_is_refused_once_merges_are_good()
 
 
 def test_under_skew_a_merged_model_may_be_much_worse_than_the_one_before() -> None:
-    """What honest merges did to nodes' local losses at Dirichlet 0.1, with no liar about (digits, seed 1)."""
+    """What honest merges did to nodes' local losses at Dirichlet 0.1, with no attacker about (digits, seed 1)."""
     gate = after(2.4, 1.4, 0.9, 0.3, 1.1, 0.2, 0.55, 0.01)
     assert all(gate.lets_through(loss, 0.001) for loss in (1.1, 0.2, 0.8, 0.02, 1.0))
 
@@ -170,7 +170,7 @@ def test_what_is_far_again_and_again_becomes_usual() -> None:
 
 
 def test_strangers_who_agree_count_in_full_and_one_alone_does_not() -> None:
-    """Parts of a swarm that meet; a liar alone has nobody who agrees with it."""
+    """Parts of a swarm that meet; an attacker alone has nobody who agrees with it."""
     usual = UsualDistance()
     for seed in range(REMEMBERED):
         parts(usual, apart(0.01, seed))

@@ -155,7 +155,7 @@ def test_who_is_far_away_sets_nobody_elses_scale() -> None:
 
 @pytest.mark.parametrize("alone", [True, False])
 def test_who_has_huge_biases_sets_nobody_elses_scale(alone: bool) -> None:
-    """A liar of small weight did so in `simulate attacks --set attack=ipm --seed 3`: one merge took a node from 93 % to 82 %."""
+    """An attacker of small weight did so in `simulate attacks --set attack=ipm --seed 3`: one merge took a node from 93 % to 82 %."""
     schema = schema_of(mlp(50, 40, 30, 5).double())
     own, stranger = (state_of(made(mlp(50, 40, 30, 5), seed)) for seed in (1, 2))
     wild = own | {"4.bias": torch.tensor([20.0, -20, 5, -5, 0], dtype=torch.float64)}

@@ -27,7 +27,7 @@ from tests.support.schemas import plain_bytes
 ROOT = Path(__file__).resolve().parents[3]
 MEANS = ("FedAvg", "VarianceCorrected", "Aligned")  # of models that are no plain chain, and as unlike as these
 reads_peak = pytest.mark.skipif(not Path("/proc/self/status").exists(), reason="reads a process's peak memory from /proc")
-COMPARES = ("NearestNeighbours", "MultiKrum", "ClippedGossip", "FlagAggregator", "WFAgg")  # whole models, before it merges any
+COMPARES = ("NearestNeighbors", "MultiKrum", "ClippedGossip", "FlagAggregator", "WFAgg")  # whole models, before it merges any
 each_rule = pytest.mark.parametrize("rule", [rule_named(name) for name in RULES], ids=list(RULES))
 
 

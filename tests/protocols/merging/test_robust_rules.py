@@ -1,4 +1,4 @@
-"""Rules that bear liars against byzfl, an independent implementation, and what no rule may let a single model do."""
+"""Rules that bear attackers against byzfl, an independent implementation, and what no rule may let a single model do."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import torch
 from p2pnode.protocols.encoding.tensors import Role, Schema, TensorSpec
 from p2pnode.protocols.merging import rule_named
 
-ROBUST = ("NearestNeighbours", "MultiKrum", "TrimmedMean", "ClippedGossip", "WithoutFarthest", "FlagAggregator", "WFAgg")
+ROBUST = ("NearestNeighbors", "MultiKrum", "TrimmedMean", "ClippedGossip", "WithoutFarthest", "FlagAggregator", "WFAgg")
 SCHEMA = Schema((TensorSpec("t", (60, 9), torch.float32, Role.WEIGHT),))
 
 
@@ -45,7 +45,7 @@ def merged(name: str, values: list[torch.Tensor]) -> torch.Tensor:
 
 @pytest.mark.parametrize("count", [4, 5, 7, 10])
 @pytest.mark.parametrize(
-    ("ours", "theirs"), [("MultiKrum", "MultiKrum"), ("TrimmedMean", "TrMean"), ("NearestNeighbours", "MoNNA")]
+    ("ours", "theirs"), [("MultiKrum", "MultiKrum"), ("TrimmedMean", "TrMean"), ("NearestNeighbors", "MoNNA")]
 )
 def test_as_byzfl(byzfl: Any, count: int, ours: str, theirs: str) -> None:
     values = models(count, count)
@@ -55,7 +55,7 @@ def test_as_byzfl(byzfl: Any, count: int, ours: str, theirs: str) -> None:
 
 @pytest.mark.parametrize("name", ROBUST)
 @pytest.mark.parametrize("lie", ["ten times the opposite", "zeros", "noise"])
-def test_one_liar_of_four_moves_the_result_no_further_than_honest_models_differ(name: str, lie: str) -> None:
+def test_one_attacker_of_four_moves_the_result_no_further_than_honest_models_differ(name: str, lie: str) -> None:
     *honest, last = models(5, 3)
     bad = {"ten times the opposite": -10 * last, "zeros": 0 * last, "noise": 5 * torch.randn(60, 9)}[lie]
     middle = torch.stack(honest).mean(0)

@@ -80,10 +80,10 @@ def corrected(tensors: Sequence[Tensor], amounts: Sequence[float], target: str) 
 
 def tolerance(dtype: torch.dtype, expected: np.ndarray, tensors: Sequence[Tensor]) -> float:
     """Rounding of the result to its dtype, and of each step in the working dtype."""
-    working = max(EPS[torch.float64], min(EPS[dtype], EPS[torch.float32]))
+    local = max(EPS[torch.float64], min(EPS[dtype], EPS[torch.float32]))
     largest = max(float(tensor.abs().max()) for tensor in tensors)
     stretched = 1 + float(np.abs(expected).max()) / largest * 4
-    return EPS[dtype] * float(np.abs(expected).max()) + 8 * len(tensors) * working * largest * stretched
+    return EPS[dtype] * float(np.abs(expected).max()) + 8 * len(tensors) * local * largest * stretched
 
 
 # --- what is computed

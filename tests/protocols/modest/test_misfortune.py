@@ -41,13 +41,13 @@ from tests.support.core import SCOPE, SIZE, Bench, address, digest_of, identity,
 from tests.support.core_tables import check_tables
 from tests.support.ledger_swarm import LedgerSwarm
 
-LIAR = 1
+ATTACKER = 1
 FRIEND = 2
 ME = identity(0).peer
 
 
-def told(author: int = LIAR, **fields: object) -> SignedRound:
-    """A round of the liar, or of another one."""
+def told(author: int = ATTACKER, **fields: object) -> SignedRound:
+    """A round of the attacker, or of another one."""
     usual = {
         "number": 5, "attempt": 0, "share": ALL, "base": digest_of("base"), "size": SIZE, "age": 10,
         "branches": (Branch(b"abcd", 5),),
@@ -63,7 +63,7 @@ class Driven(Bench):
     def __init__(self, cycle_s: float = 0.0, trainers: int = 4) -> None:
         super().__init__(modes=(ModestSettings(trainers=trainers, cycle_s=cycle_s),))
         self.answers(self.tick())
-        self.befriend(LIAR, FRIEND)
+        self.befriend(ATTACKER, FRIEND)
 
     @property
     def here(self) -> RoundState | None:
@@ -84,20 +84,20 @@ class Driven(Bench):
                             ev.Merged(digest_of(("merged", self.now)), SIZE, self.bears, used if self.bears else (), harmful=used)
                         )
                     )
-        for number in (LIAR, FRIEND):
+        for number in (ATTACKER, FRIEND):
             for one in self.said(number, effects):
                 if isinstance(one, Ping):
                     self.answers(self.say(number, Pong(one.token)))
 
     def live(self, seconds: float, standing: Standing | None = None) -> list[Round]:
-        """Time passes, while the liar gives signs of life. Returns the rounds that this node has begun."""
+        """Time passes, while the attacker gives signs of life. Returns the rounds that this node has begun."""
         end = self.now + seconds
         seen = len(self.all)
         while self.now < end:
             self.answers(self.tick(0.25))
             if standing is not None:
                 alive = Standing(standing.round, int(self.now * 100), standing.model, standing.share, standing.inputs)
-                self.answers(self.say(LIAR, sign_standing(identity(LIAR), SCOPE, alive)))
+                self.answers(self.say(ATTACKER, sign_standing(identity(ATTACKER), SCOPE, alive)))
         signed = [one for one in self.said(FRIEND, self.all[seen:]) if isinstance(one, SignedRound)]
         return [one for one in (ROUND.unpack(one.body, LAPTOP) for one in signed) if one.aggregator == ME]
 
@@ -120,7 +120,7 @@ class Driven(Bench):
 def test_no_round_is_the_last(fields: dict[str, int]) -> None:
     """What this node says next is still a round that others can read, and that counts for more."""
     bench = Driven()
-    bench.say(LIAR, told(**fields))
+    bench.say(ATTACKER, told(**fields))
     begun = bench.live(10)
     assert begun
     assert is_later(begun[-1].number, fields.get("number", 5))
@@ -129,11 +129,11 @@ def test_no_round_is_the_last(fields: dict[str, int]) -> None:
 def test_no_member_begins_rounds_faster_than_people_want() -> None:
     """It claims a later one ten times a second, where a round is to take ten seconds."""
     bench = Driven(cycle_s=10.0)
-    bench.say(LIAR, told())
+    bench.say(ATTACKER, told())
     followed = set[int]()
     began = bench.now
     for number in range(6, 306):
-        bench.answers(bench.say(LIAR, told(number=number), after=0.1))
+        bench.answers(bench.say(ATTACKER, told(number=number), after=0.1))
         bench.answers(bench.tick())
         assert bench.here is not None
         followed.add(bench.here.round.number)
@@ -143,8 +143,8 @@ def test_no_member_begins_rounds_faster_than_people_want() -> None:
 def test_no_member_moves_rounds_half_round_the_circle() -> None:
     """After two such steps nobody would know which round is the later one."""
     bench = Driven()
-    bench.say(LIAR, told())
-    bench.say(LIAR, told(number=NUMBERS // 2), after=5)
+    bench.say(ATTACKER, told())
+    bench.say(ATTACKER, told(number=NUMBERS // 2), after=5)
     assert bench.here is not None
     assert bench.here.round.number == 5
 
@@ -153,7 +153,7 @@ def test_no_member_moves_rounds_half_round_the_circle() -> None:
 @pytest.mark.parametrize("ahead", [1, 1000])
 def test_who_begins_rounds_without_end_does_not_end_those_of_others(ahead: int) -> None:
     """Five times a second it claims to be ahead, with a model that nobody has."""
-    liar = 7
+    attacker = 7
     modes = (ModestSettings(trainers=3),)
     swarm = LedgerSwarm({number: make_core(number, modes=modes) for number in range(8)}, train=True)
     swarm.join()
@@ -164,48 +164,48 @@ def test_who_begins_rounds_without_end_does_not_end_those_of_others(ahead: int) 
         assert mode is not None
         assert mode._round is not None
         number = mode._round.round.number + ahead
-        signed = told(liar, number=number, base=digest_of(("claim", step)), branches=(Branch(b"abcd", number),))
+        signed = told(attacker, number=number, base=digest_of(("claim", step)), branches=(Branch(b"abcd", number),))
         for other in range(7):
-            if any(peer.peer == identity(liar).peer and peer.active for peer in swarm.cores[other].snapshot(swarm.now).peers):
-                swarm.at(swarm.now, other, ev.Frame(identity(liar).peer, encode(signed)))
+            if any(peer.peer == identity(attacker).peer and peer.active for peer in swarm.cores[other].snapshot(swarm.now).peers):
+                swarm.at(swarm.now, other, ev.Frame(identity(attacker).peer, encode(signed)))
         swarm.run(0.2)
-    merges = [effect for _, number, effect in swarm.trace if number != liar and isinstance(effect, fx.Merge)]
+    merges = [effect for _, number, effect in swarm.trace if number != attacker and isinstance(effect, fx.Merge)]
     aggregates = [merge for merge in merges if merge.own_weight >= 1]
-    assert len(aggregates) >= 5, "in 20 s; without it some 15"
+    assert len(aggregates) >= 5, "in 20 s; without it about 15"
 
 
 def test_who_began_alone_follows_however_far_others_are() -> None:
     bench = Driven()
     assert bench.live(5)
-    bench.say(LIAR, told(number=1 << 31))
+    bench.say(ATTACKER, told(number=1 << 31))
     assert bench.here is not None
     assert bench.here.round.number == 1 << 31
-    assert bench.score(LIAR) == 0
+    assert bench.score(ATTACKER) == 0
 
 
 @pytest.mark.parametrize(
-    ("model", "author"), [(b"", LIAR), (digest_of("none"), 0), (digest_of("none"), FRIEND)], ids=["base", "result", "of others"]
+    ("model", "author"), [(b"", ATTACKER), (digest_of("none"), 0), (digest_of("none"), FRIEND)], ids=["base", "result", "of others"]
 )
 def test_signs_of_life_alone_keep_no_round_up(model: bytes, author: int) -> None:
     """Nobody has the model that the round begins from, or its result."""
     bench = Driven()
     signed = told()
-    bench.say(LIAR, signed)
+    bench.say(ATTACKER, signed)
     inputs = (Contribution(identity(author).peer, digest_of("some")),)
     assert bench.live(4 * LAPTOP.rest_silence_s, Standing(signed.id, 0, model, ALL, inputs))
 
 
-def test_who_misses_signs_of_life_asks_another_neighbour_before_it_takes_over() -> None:
+def test_who_misses_signs_of_life_asks_another_neighbor_before_it_takes_over() -> None:
     """Whoever was on the way to the aggregator may be gone, and the aggregator live."""
     bench = Driven()
     signed = told()
-    for neighbour in (LIAR, FRIEND):
-        bench.say(neighbour, signed)
+    for neighbor in (ATTACKER, FRIEND):
+        bench.say(neighbor, signed)
     assert not [one for one in bench.said(FRIEND, bench.all) if isinstance(one, Joining)]
     for beat in range(1, 5):
         begun = bench.live(OVERDUE * LAPTOP.beat_s + 0.25)
         assert not begun, "it hears of the aggregator in time"
-        bench.say(FRIEND, sign_standing(identity(LIAR), SCOPE, Standing(signed.id, beat, b"", ALL, ())))
+        bench.say(FRIEND, sign_standing(identity(ATTACKER), SCOPE, Standing(signed.id, beat, b"", ALL, ())))
     assert Joining(signed.id, ME) in bench.said(FRIEND, bench.all)
     assert Seek(digest_of("base")) in bench.said(FRIEND, bench.all), "models take the new way, too"
     assert bench.live(2 * LAPTOP.silence_s), "nobody hears anything any more"
@@ -215,9 +215,9 @@ def test_who_comes_late_is_told_at_once_how_a_round_stands() -> None:
     """It had no sign of life for a while."""
     bench = Driven()
     signed = told()
-    bench.say(LIAR, signed)
-    alive = sign_standing(identity(LIAR), SCOPE, Standing(signed.id, 1, b"", ALL, ()))
-    bench.say(LIAR, alive)
+    bench.say(ATTACKER, signed)
+    alive = sign_standing(identity(ATTACKER), SCOPE, Standing(signed.id, 1, b"", ALL, ()))
+    bench.say(ATTACKER, alive)
     assert alive not in bench.said(FRIEND, bench.all)
     bench.say(FRIEND, Joining(signed.id, identity(FRIEND).peer))
     assert alive in bench.said(FRIEND, bench.all)
@@ -242,7 +242,7 @@ def test_who_answers_through_this_node_is_the_last_to_be_asked_for_another_way()
     bench = Driven()
     signed = told()
     bench.befriend(3)
-    bench.say(LIAR, signed)
+    bench.say(ATTACKER, signed)
     bench.say(FRIEND, Joining(signed.id, identity(FRIEND).peer))
     seen = len(bench.all)
     while not (asked := [n for n in (FRIEND, 3) if Joining(signed.id, ME) in bench.said(n, bench.all[seen:])]):
@@ -258,25 +258,25 @@ def test_two_nodes_are_not_each_others_way_to_the_aggregator_for_long() -> None:
         bench.say(FRIEND, said)
     for beat in range(1, 4):
         alive = Standing(signed.id, beat, b"", ALL, ())
-        bench.say(LIAR, sign_standing(identity(LIAR), SCOPE, alive), after=LAPTOP.beat_s)
-    assert Seek(digest_of("base")) in bench.said(LIAR, bench.all)
+        bench.say(ATTACKER, sign_standing(identity(ATTACKER), SCOPE, alive), after=LAPTOP.beat_s)
+    assert Seek(digest_of("base")) in bench.said(ATTACKER, bench.all)
 
 
 def test_local_data_judge_until_they_refuse_what_several_members_made() -> None:
-    """Data of one class know no better than everybody else; but a liar alone can't have them overruled."""
+    """Data of one class know no better than everybody else; but an attacker alone can't have them overruled."""
     mode = Driven().core.mode(ModestMode)
     assert mode is not None
     own = mode._own
-    liar = identity(LIAR).peer
+    attacker = identity(ATTACKER).peer
     friend = identity(FRIEND).peer
     for _ in range(10):
-        own._doubt_data([liar], kept=False)
+        own._doubt_data([attacker], kept=False)
     assert not own._unasked
     own._doubt_data([friend], kept=False)
     first = own._unasked
     assert first
     for _ in range(first):
-        own._doubt_data([liar], kept=True)
+        own._doubt_data([attacker], kept=True)
     assert not own._unasked, "they are asked again"
     own._doubt_data([friend], kept=False)
     assert own._unasked == 2 * first
@@ -295,7 +295,7 @@ def test_who_is_drawn_first_counts_and_not_who_is_quicker(comes: bool) -> None:
     here = bench.here
     seen = len(bench.all)
     assert here.mine
-    first, quicker = sorted((LIAR, FRIEND), key=lambda number: place(identity(number).peer, here.round.base))
+    first, quicker = sorted((ATTACKER, FRIEND), key=lambda number: place(identity(number).peer, here.round.base))
     for number in (quicker, first):
         bench.say(number, Joining(here.id, identity(number).peer))
     for number in (quicker, first)[: 1 + comes]:
@@ -308,7 +308,7 @@ def test_who_is_drawn_first_counts_and_not_who_is_quicker(comes: bool) -> None:
 
 
 def test_who_refuses_what_trainers_made_leaves_the_round_to_them() -> None:
-    """Before, it was the first to begin the round anew, and nothing but its own model came of that."""
+    """Before, it was the first to begin the round again, and nothing but its own model came of that."""
     bench = Driven(trainers=2)
     bench.bears = False
     while bench.here is None or bench.here.round.share < ALL or bench.here.model is not None:
@@ -335,18 +335,18 @@ def test_made_up_names_leave_room_for_who_takes_part_and_do_not_end_the_calls_fo
     while bench.here is None or bench.here.round.share < ALL or bench.here.model is not None:
         bench.answers(bench.tick(0.05))
     for joining in made_up(bench.here, 2 * LAPTOP.trainers_max):
-        bench.answers(bench.say(LIAR, joining))
+        bench.answers(bench.say(ATTACKER, joining))
     merges = bench.contribute("one", age=1000)
     assert [len(merge.inputs) for merge in merges] == [1]
     assert bench.here.round.share == ALL
 
 
 def test_nobody_is_cut_off_from_signs_of_life_by_who_speaks_for_it() -> None:
-    """It would take the aggregator for dead, and begin the round anew."""
+    """It would take the aggregator for dead, and begin the round again."""
     bench = Driven()
     while bench.here is None or bench.here.round.share < ALL or bench.here.model is not None:
         bench.answers(bench.tick(0.05))
-    for number in (FRIEND, LIAR):
+    for number in (FRIEND, ATTACKER):
         bench.say(number, Joining(bench.here.id, identity(FRIEND).peer))
     seen = len(bench.all)
     bench.answers(bench.tick(LAPTOP.beat_s))
@@ -355,7 +355,7 @@ def test_nobody_is_cut_off_from_signs_of_life_by_who_speaks_for_it() -> None:
 
 @pytest.mark.long
 def test_one_who_makes_up_names_does_not_end_learning() -> None:
-    liar = 7
+    attacker = 7
     modes = (ModestSettings(trainers=4),)
     swarm = LedgerSwarm({number: make_core(number, modes=modes) for number in range(8)}, train=True)
     swarm.join()
@@ -363,20 +363,20 @@ def test_one_who_makes_up_names_does_not_end_learning() -> None:
     swarm.trace = []
     attacked = set[bytes]()
     for step in range(200):
-        mode = swarm.cores[liar].mode(ModestMode)
+        mode = swarm.cores[attacker].mode(ModestMode)
         assert mode is not None
         here = mode._round
         assert here is not None
         if here.id not in attacked and here.round.share > ALL // 1000:
             attacked.add(here.id)
-            others = [peer.peer for peer in swarm.cores[liar].snapshot(swarm.now).peers if peer.active]
+            others = [peer.peer for peer in swarm.cores[attacker].snapshot(swarm.now).peers if peer.active]
             for joining in made_up(here, LAPTOP.trainers_max, step):
                 for other in range(7):
                     if identity(other).peer in others:
-                        swarm.at(swarm.now, other, ev.Frame(identity(liar).peer, encode(joining)))
+                        swarm.at(swarm.now, other, ev.Frame(identity(attacker).peer, encode(joining)))
         swarm.run(0.1)
-    merges = [effect for _, number, effect in swarm.trace if number != liar and isinstance(effect, fx.Merge)]
-    assert sum(len(merge.inputs) for merge in merges if merge.own_weight >= 1) >= 8, "in 20 s; without it some 50"
+    merges = [effect for _, number, effect in swarm.trace if number != attacker and isinstance(effect, fx.Merge)]
+    assert sum(len(merge.inputs) for merge in merges if merge.own_weight >= 1) >= 8, "in 20 s; without it about 50"
 
 
 @pytest.mark.parametrize("trainers", [10, LAPTOP.trainers_max])
@@ -407,23 +407,23 @@ def test_a_number_that_was_signed_twice_is_merged_once() -> None:
     assert [len(merge.inputs) for merge in merges] == [1]
 
 
-def test_models_count_however_old_a_liar_says_they_are() -> None:
+def test_models_count_however_old_an_attacker_says_they_are() -> None:
     """Ages end at a limit, and no model can be older than one that has reached it."""
     bench = Driven()
-    bench.say(LIAR, told(age=LAPTOP.age_max))
-    bench.offer(LIAR, offer_of(LIAR, 3, "base", age=LAPTOP.age_max))
-    bench.answers(bench.chunk(LIAR, "base"))
+    bench.say(ATTACKER, told(age=LAPTOP.age_max))
+    bench.offer(ATTACKER, offer_of(ATTACKER, 3, "base", age=LAPTOP.age_max))
+    bench.answers(bench.chunk(ATTACKER, "base"))
     assert bench.contribute("one", age=LAPTOP.age_max)
 
 
 def test_models_that_nobody_needs_leave_room_for_the_one_that_all_need() -> None:
     bench = Driven()
     signed = told()
-    bench.say(LIAR, signed)
+    bench.say(ATTACKER, signed)
     bench.say(FRIEND, Joining(signed.id, identity(FRIEND).peer))
     for number in range(2 * LAPTOP.passing_models_max):
         bench.offer(FRIEND, offer_of(FRIEND, number, ("junk", number), age=1000), after=0.01)
-    bench.offer(LIAR, offer_of(LIAR, 7, "base"))
+    bench.offer(ATTACKER, offer_of(ATTACKER, 7, "base"))
     mode = bench.core.mode(ModestMode)
     assert mode is not None
     assert digest_of("base") in mode._relay._models
@@ -469,7 +469,7 @@ def test_a_flood_that_knows_the_rounds_raises_nothing_and_fills_nothing() -> Non
         known = [here.id] if here is not None else [bytes(16)]
         digest = draw.choice([*digests, *([here.round.base] if here else [])])
         inputs = tuple(
-            Contribution(draw.choice((ME, identity(LIAR).peer)), Digest(draw.choice(digests))) for _ in range(draw.randrange(64))
+            Contribution(draw.choice((ME, identity(ATTACKER).peer)), Digest(draw.choice(digests))) for _ in range(draw.randrange(64))
         )
         match draw.randrange(10):
             case 0:
@@ -485,22 +485,22 @@ def test_a_flood_that_knows_the_rounds_raises_nothing_and_fills_nothing() -> Non
             case 3 | 4:
                 model = draw.choice((b"", b"short", digest))
                 standing = Standing(draw.choice(known), draw.choice((1, 2, NUMBERS - 1)), model, draw.choice((0, 1, ALL)), inputs)
-                return sign_standing(identity(LIAR), SCOPE, standing)
+                return sign_standing(identity(ATTACKER), SCOPE, standing)
             case 5:
                 return Seek(Digest(digest))
             case 6:
-                return Joining(draw.choice(known), identity(LIAR).peer)
+                return Joining(draw.choice(known), identity(ATTACKER).peer)
             case _:
-                return offer_of(LIAR, draw.randrange(9), ("flood", draw.randrange(40)), age=draw.choice((0, 50, LAPTOP.age_max)))
+                return offer_of(ATTACKER, draw.randrange(9), ("flood", draw.randrange(40)), age=draw.choice((0, 50, LAPTOP.age_max)))
 
     for step in range(1500):
         bench.core._scores = type(bench.core._scores)(bench.limits)  # its guilt is forgotten
-        if identity(LIAR).peer not in bench.active:
-            bench.down(LIAR)
-            bench.befriend(LIAR)
-        bench.answers(bench.say(LIAR, message(), after=draw.choice((0.01, 0.1, 1.0))))
+        if identity(ATTACKER).peer not in bench.active:
+            bench.down(ATTACKER)
+            bench.befriend(ATTACKER)
+        bench.answers(bench.say(ATTACKER, message(), after=draw.choice((0.01, 0.1, 1.0))))
         if draw.random() < 0.2:
-            bench.answers(bench.chunk(LIAR, ("flood", draw.randrange(40))))
+            bench.answers(bench.chunk(ATTACKER, ("flood", draw.randrange(40))))
         if step % 5 == 0:
             bench.answers(bench.tick())
             assert bench.core.deadline > bench.now, "a deadline that has passed is a busy loop"

@@ -186,7 +186,7 @@ def test_an_aggregator_behind_slow_lines_is_not_taken_for_dead(monkeypatch: pyte
         assert max(rounds(swarm)) - before >= 3
         assert len({one.aggregator for one in found}) >= 3, "who aggregated last isn't always the first to go on"
         begun += len(found)
-    assert begun <= 20, "one each, and a few anew"
+    assert begun <= 20, "one each, and a few again"
 
 
 def in_a_new_round(cycle_s: float) -> tuple[LedgerSwarm, float]:
@@ -203,7 +203,7 @@ def in_a_new_round(cycle_s: float) -> tuple[LedgerSwarm, float]:
     "told",
     [pytest.param(False, id="before its result", marks=pytest.mark.long), pytest.param(True, id="before it hands that on")],
 )
-def test_a_round_that_is_begun_anew_is_no_longer_than_others(told: bool) -> None:
+def test_a_round_that_is_begun_again_is_no_longer_than_others(told: bool) -> None:
     """Its time counts from the first attempt."""
     swarm, began = in_a_new_round(cycle_s := 12.0)
     number = max(rounds(swarm))

@@ -1,4 +1,4 @@
-"""What members tell each other of themselves: who learns it, what it costs, and what liars can do with it."""
+"""What members tell each other of themselves: who learns it, what it costs, and what attackers can do with it."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def test_any_node_can_describe_the_swarm_for_a_few_bytes_a_second() -> None:
     assert cost < 30, "bytes a second that an idle node sends"
 
 
-def test_who_is_gone_is_forgotten_and_who_returns_is_known_anew() -> None:
+def test_who_is_gone_is_forgotten_and_who_returns_is_known_again() -> None:
     swarm = swarm_of(4)
     swarm.run(60)
     swarm.frozen.add(3)
@@ -126,7 +126,7 @@ def test_of_who_is_no_member_nothing_is_known() -> None:
     assert not told(bench.core, bench.now)
 
 
-def test_made_up_members_fill_a_bounded_table_and_crowd_out_no_neighbour() -> None:
+def test_made_up_members_fill_a_bounded_table_and_crowd_out_no_neighbor() -> None:
     bench = bench_with(1, 2, limits=replace(LAPTOP, members_max=20))
     for start in range(100, 200, RECORDS_MAX):
         bench.say(1, news(*(record(number) for number in range(start, start + RECORDS_MAX))), after=1)

@@ -130,7 +130,7 @@ def test_dense_entries_are_no_larger_than_the_largest_sparse_and_change_no_more(
     assert dense.value_max <= sparse.value_max
 
 
-def test_large_adapters_are_sparser_and_swarms_with_liars_stay_sparse() -> None:
+def test_large_adapters_are_sparser_and_swarms_with_attackers_stay_sparse() -> None:
     names = [SparseCode(parameters, adapter=True).name for parameters in (110_592, 4_000_000, 5_000_000, 40_000_000)]
     assert names == ["sparse-110592-1in4", "sparse-4000000-1in4", "sparse-5000000-1in8", "sparse-40000000"]
     assert vars(SparseCode(110_592, 2, adapter=True)).items() >= {"name": "sparse-110592-2", "kept": 64}.items()

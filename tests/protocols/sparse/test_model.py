@@ -1,4 +1,4 @@
-"""The common model is a function of the set of entries; the working model keeps what it hasn't handed in."""
+"""The shared model is a function of the set of entries; the local model keeps what it hasn't published."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ def network() -> nn.Module:
 
 
 def learned(author: PeerId, entries: int) -> list[EntryRange]:
-    """What a node that hears nobody hands in."""
+    """What a node that hears nobody publishes."""
     one = SparseModel(network(), author)
     random_numbers = torch.Generator().manual_seed(author[0])
     found = []
     for step in range(entries):
-        one.working += 0.01 * torch.randn(one.working.shape, generator=random_numbers)
+        one.local += 0.01 * torch.randn(one.local.shape, generator=random_numbers)
         found.append(one.publish(step, 4))
     return found
 
@@ -57,9 +57,9 @@ def test_any_order_gives_the_same_bits_and_taking_back_is_exact() -> None:
 
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="no GPU here")
 def test_a_gpu_gives_the_same_bits() -> None:
-    """Whoever made an entry, and wherever it is added or taken back."""
+    """Whoever made an entry, and wherever it is added or rolled back."""
     there = SparseModel(network().cuda(), AUTHORS[0])
-    there.working += 0.01 * torch.randn(there.working.shape, generator=torch.Generator().manual_seed(0)).cuda()
+    there.local += 0.01 * torch.randn(there.local.shape, generator=torch.Generator().manual_seed(0)).cuda()
     entries = [there.publish(0, 4), *(entry for author in AUTHORS[1:] for entry in learned(author, 6))]
     here = SparseModel(network(), AUTHORS[3])
     here.add(*entries)
@@ -71,40 +71,40 @@ def test_a_gpu_gives_the_same_bits() -> None:
     assert here.digest == there.digest
 
 
-def test_what_was_handed_in_is_everybodys_and_the_rest_stays_ours() -> None:
+def test_what_was_published_is_everybodys_and_the_rest_stays_ours() -> None:
     node = SparseModel(network(), AUTHORS[0])
-    base = node.working.clone()
-    node.working += torch.linspace(-1, 1, len(base)) / 100
+    base = node.local.clone()
+    node.local += torch.linspace(-1, 1, len(base)) / 100
     entry = node.publish(0, 8)
     places, values = (torch.from_numpy(each) for each in node.code.integers(entry.codes))
     moved = torch.zeros_like(base).index_add_(0, places, values * UNIT)
     assert torch.equal(node.common(), base + moved)
     assert values.abs().max() * UNIT == pytest.approx(0.01 * share_of(8), rel=0.1)
     left = torch.zeros_like(base).index_add_(0, places, values * UNIT / share_of(8))
-    assert torch.allclose(node.working - node.common(), torch.linspace(-1, 1, len(base)) / 100 - left, atol=1e-6)
+    assert torch.allclose(node.local - node.common(), torch.linspace(-1, 1, len(base)) / 100 - left, atol=1e-6)
     other = SparseModel(network(), AUTHORS[1])
     other.add(entry)
     assert torch.equal(other.common(), node.common())
-    assert torch.equal(other.working, other.common()), "who has learned nothing has the common model"
+    assert torch.equal(other.local, other.common()), "who has learned nothing has the shared model"
 
 
 def test_parameters_stay_the_modules_own() -> None:
     model = network()
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     node = SparseModel(model, AUTHORS[0])
-    before = node.working.clone()
+    before = node.local.clone()
     model(torch.ones(3, 20)).square().sum().backward()
     optimizer.step()
-    assert not torch.equal(node.working, before)
+    assert not torch.equal(node.local, before)
     with node.shown():
         assert torch.equal(nn.utils.parameters_to_vector(model.parameters()), before)
-    assert torch.equal(nn.utils.parameters_to_vector(model.parameters()), node.working)
+    assert torch.equal(nn.utils.parameters_to_vector(model.parameters()), node.local)
 
 
 def test_with_adam_what_the_loss_feels_goes_first() -> None:
     node = SparseModel(network(), AUTHORS[0])
-    node.working += 0.01
-    felt = torch.zeros_like(node.working)
+    node.local += 0.01
+    felt = torch.zeros_like(node.local)
     felt[1000:1030] = 1.0
     moments = torch.split(felt, [value.numel() for value in node.live.values()])
     pairs = zip(node.live.values(), moments, strict=True)
@@ -118,7 +118,7 @@ def test_half_precision_is_refused_in_a_sentence() -> None:
         SparseModel(network().to(torch.bfloat16), AUTHORS[0])
 
 
-def test_how_much_each_hands_in() -> None:
+def test_how_much_each_publishes() -> None:
     assert [share_of(count) for count in (1, 2, 4, 8, 16, 64)] == [1.0, 0.5, 0.5, 0.25, 0.125, 0.0625]
 
 

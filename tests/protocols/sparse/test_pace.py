@@ -43,7 +43,7 @@ def test_a_quick_node_learns_while_it_would_wait_for_its_next_round() -> None:
 
 
 def test_schedules_follow_what_most_members_have_done() -> None:
-    """Not one who has just come, nor a liar with a thousand entries."""
+    """Not one who has just come, nor an attacker with a thousand entries."""
     code = SparseCode(4810)
     logs = [log_id(PeerId(bytes([number]) * 32), 0) for number in range(5)]
     assert swarm_age(code, {}, 7) == 7

@@ -189,7 +189,7 @@ SPLITS = st.lists(st.tuples(st.integers(0, 2), st.integers(0, 29), st.integers(1
 @settings(deadline=None)
 @given(splits=SPLITS, orders=st.permutations(range(3)), back=st.integers(0, 30))
 def test_any_order_and_any_split_give_the_same_bits(splits: list[tuple[int, int, int]], orders: list[int], back: int) -> None:
-    """Pieces with overlaps and repetitions, gaps refused, entries taken back and given again: the sum is of the set alone."""
+    """Pieces with overlaps and repetitions, gaps refused, entries rolled back and given again: the sum is of the set alone."""
     direct = spsa(nn.Linear(30, 7))
     winding = spsa(nn.Linear(30, 7))
     direct.add(*LEDGER)

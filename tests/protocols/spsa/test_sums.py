@@ -1,4 +1,4 @@
-"""The integer state: every way of adding gives the bits of the definition, in any order, for any weights, on any processor."""
+"""The integer state: every way of adding gives the bits of the definition, in any order, for any weights, on any CPU."""
 
 from __future__ import annotations
 
@@ -130,7 +130,7 @@ def test_order_and_portions_change_nothing(random: Random, entries: list[tuple[b
         portions.add(shuffled[first:last])
     assert portions.digest() == whole.digest()
     portions.add((key, -weight) for key, weight in entries)
-    assert not portions.values.any(), "what is taken back leaves no trace"
+    assert not portions.values.any(), "what is rolled back leaves no trace"
 
 
 def test_weights_count_modulo_2_32() -> None:
@@ -229,9 +229,9 @@ print(sums.compiled_way() is not None, directions.state_digest().hex())
 """
 
 
-def elsewhere(folder: Path, **env: str) -> list[str]:
+def elsewhere(directory: Path, **env: str) -> list[str]:
     """Whether another process has the compiled way, and its golden state."""
-    environment = {**os.environ, "OMP_NUM_THREADS": "1", "NUMBA_CACHE_DIR": str(folder), **env}
+    environment = {**os.environ, "OMP_NUM_THREADS": "1", "NUMBA_CACHE_DIR": str(directory), **env}
     done = subprocess.run(
         [sys.executable, "-c", ELSEWHERE], cwd=ROOT, env=environment, capture_output=True, text=True, check=True
     )
@@ -257,12 +257,12 @@ def test_without_instructions_that_the_compiled_way_knows(tmp_path: Path) -> Non
 
 @pytest.mark.long
 @pytest.mark.parametrize("features", ["+sse2,+ssse3,+aes", "+sse2,+ssse3,+avx,+avx2,+aes,+vaes"], ids=["AES", "AVX2 and VAES"])
-def test_older_processors_give_the_same_bits(features: str, tmp_path: Path) -> None:
+def test_older_cpus_give_the_same_bits(features: str, tmp_path: Path) -> None:
     if compiled_way() is None:
         pytest.skip("no numba here (the extra `numba`), or no AES instructions that it knows")
     from p2pnode.protocols.spsa.add_numba import FEATURES
 
     if not set(features.split(",")) <= FEATURES:
-        pytest.skip("this processor is older still")
+        pytest.skip("this CPU is older still")
     found = elsewhere(tmp_path, NUMBA_CPU_NAME="x86-64", NUMBA_CPU_FEATURES=features)
     assert found == ["True", golden.state_digest().hex()]

@@ -25,7 +25,7 @@ class Breaking(Swarm):
         size = (chunks - 1) * CHUNK_BYTES + 77
         others = {i: [j for j in range(nodes) if j != i] for i in range(nodes)}
         gossip = GossipSettings(cycle_s=1.0)
-        super().__init__({i: make_core(i, size=size, gossip=gossip, neighbours=others[i]) for i in range(nodes)}, size)
+        super().__init__({i: make_core(i, size=size, gossip=gossip, neighbors=others[i]) for i in range(nodes)}, size)
         self.ends = {sum(cuts[: n + 1]) for n in range(len(cuts))}
         self.arrived = Counter[tuple[int, Digest, int]]()
         self.links_used: dict[tuple[int, Digest], set[int]] = {}
@@ -78,7 +78,7 @@ def test_links_cut_at_any_chunk_cost_only_what_was_under_way(nodes: int, chunks:
 
 @pytest.mark.long
 def test_a_model_that_takes_longer_than_its_links_hold_arrives_at_last() -> None:
-    """Each link breaks after 3 chunks, each model has 16 and is out of date after a second: to begin anew would never end."""
+    """Each link breaks after 3 chunks, each model has 16 and is out of date after a second: to begin again would never end."""
     swarm = Breaking(2, 16, [3] * 500)
     swarm.run(60)
     assert set(swarm.arrived.values()) == {1}

@@ -63,7 +63,7 @@ def test_chunks_that_are_wrong(name: str, index: int, change: dict[str, object],
     effects = bench.say(1, chunk(index, **change))
     assert bench.score(1) == penalty, name
     assert not Bench.of(fx.WriteChunk, effects)
-    assert asked(bench, 2) == ([0, 1, 2] if penalty == PENALTY_BAD_CHUNK else []), "a liar isn't asked again, the other is"
+    assert asked(bench, 2) == ([0, 1, 2] if penalty == PENALTY_BAD_CHUNK else []), "an attacker isn't asked again, the other is"
 
 
 def test_the_last_chunk_too_big() -> None:
@@ -207,15 +207,15 @@ def test_an_offer_of_the_same_digest_by_another_author_is_one_more_source() -> N
 @pytest.mark.parametrize("size", [BIG - 1, BIG - CHUNK_BYTES, 1])
 @pytest.mark.parametrize("modes", [(GossipSettings(),), (ModestSettings(),)])
 def test_who_delivers_is_not_at_fault_for_the_size_that_another_signed(size: int, modes: tuple[object, ...]) -> None:
-    """The liar offers somebody else's model as its own, a little too small. Two such chunks would shut an honest peer out."""
+    """The attacker offers somebody else's model as its own, a little too small. Two such chunks would shut an honest peer out."""
     bench = Bench(size=BIG, modes=modes)
     bench.tick()
     bench.befriend(1, 2)
-    liar = identity(1)
+    attacker = identity(1)
     aggregator = identity(3).peer
     one = Round(aggregator, 5, 0, ALL, DIGEST, BIG, 10, (Branch(b"abcd", 5),))
     bench.say(2, sign_round(identity(3), SCOPE, one))
-    bench.say(1, sign_offer(liar, SCOPE, Offer(liar.peer, 1, 10, 100, DIGEST, size), pull=False))
+    bench.say(1, sign_offer(attacker, SCOPE, Offer(attacker.peer, 1, 10, 100, DIGEST, size), pull=False))
     bench.say(2, offer_of(2, 1, "big", size=BIG))
     bench.say(1, Gone(DIGEST))
     wanted = asked(bench, 2, bench.all)

@@ -110,7 +110,7 @@ def test_nothing_but_a_message_or_a_fault_and_little_memory(every: int, record_p
     assert 1000 / every < messages < len(frames) / 2, "a fair share of either"
     worst, ratio = _heaviest(frames)
     slowest = max(_seconds(data) for data in frames)
-    if slowest >= 0.5:  # or something else had the processor for a moment
+    if slowest >= 0.5:  # or something else had the CPU for a moment
         slowest = max(min(_seconds(data) for _ in range(3)) for data in frames)
     record_property("frames", len(frames))
     record_property("worst_share_of_the_allowance", round(ratio, 3))

@@ -1,10 +1,10 @@
 // Draws what nodes have learned, against time, local steps or bytes. A dashed line is what a node would have learned alone.
 //
-// A few nodes have colours and their names at the end of their lines. Of many the lines are thin, with their mean above them.
+// A few nodes have colors and their names at the end of their lines. Of many the lines are thin, with their mean above them.
 
 import { change, element, keep, measure, write } from "./drawing.js";
 import { count, duration, number, percent, size, ticks } from "./format.js";
-import { COLOURS } from "./picture.js";
+import { COLORS } from "./picture.js";
 
 const POINTS_DRAWN = 400; // of a line: as many as there are pixels for
 const MEAN_STEPS = 200;
@@ -28,11 +28,11 @@ export class Curves {
     );
   }
 
-  // `series`: [{id, name, colour, points}]; `until`: the moment of a film that is shown; `share`: the metric may be one.
+  // `series`: [{id, name, color, points}]; `until`: the moment of a film that is shown; `share`: the metric may be one.
   draw(series, { metric, against, share, chosen, until, origin }) {
     const [width, height] = measure(this.svg);
     if (!width) return;
-    const few = series.length <= COLOURS;
+    const few = series.length <= COLORS;
     const lines = series.map((one) => ({ ...one, line: this.#line(one.points, metric, against, origin) }));
     const alones = few ? lines.map((one) => ({ ...one, line: this.#line(one.points, metric, against, origin, true) })) : [];
     const all = [...lines, ...alones].flatMap((one) => one.line);
@@ -51,8 +51,8 @@ export class Curves {
     const [, alone, drawn, means, moment] = this.layers;
     const path = (line) => (line.length ? `M${line.map(([a, b]) => `${x(a).toFixed(1)} ${y(b).toFixed(1)}`).join("L")}` : "");
     const draw = (layer, which) =>
-      keep(layer, which, (one) => one.id, () => element("path"), (one, { line, colour, id }) =>
-        change(one, { d: path(line), class: `c${colour ?? "x"}${id === chosen ? " chosen" : ""}` }));
+      keep(layer, which, (one) => one.id, () => element("path"), (one, { line, color, id }) =>
+        change(one, { d: path(line), class: `c${color ?? "x"}${id === chosen ? " chosen" : ""}` }));
     draw(alone, alones);
     draw(drawn, lines);
     keep(means, few ? [] : [mean(lines.map((one) => one.line), xLow, xHigh)], () => "mean", () => element("path"), (one, line) =>
@@ -74,7 +74,7 @@ export class Curves {
     const says = (value) => (share ? percent(value) : number(value));
     if (!values.length) return "";
     const sum = values.reduce((total, one) => total + one.value, 0);
-    const said = values.length <= COLOURS ? values.map((one) => `${one.name} ${says(one.value)}`).join(", ") : `mean ${says(sum / values.length)}`;
+    const said = values.length <= COLORS ? values.map((one) => `${one.name} ${says(one.value)}`).join(", ") : `mean ${says(sum / values.length)}`;
     return `At ${AXES[against](place)}: ${said}`;
   }
 
@@ -118,7 +118,7 @@ export class Curves {
       placed[index].at = Math.min(placed[index].at, below);
     }
     keep(names, placed, (one) => one.id, () => element("text"), (text, one) => {
-      change(text, { x: box.right + 8, y: one.at + 4, class: `c${one.colour ?? "x"}` });
+      change(text, { x: box.right + 8, y: one.at + 4, class: `c${one.color ?? "x"}` });
       const says = `${share ? percent(one.value) : number(one.value)}${wide ? ` ${one.name}` : ""}`;
       write(text, says);
     });
@@ -128,7 +128,7 @@ export class Curves {
     const last = lines.filter((one) => one.line.length).map((one) => [one.name, one.line.at(-1)[1]]);
     if (!last.length) return `${metric}: nothing measured yet`;
     const says = (value) => (share ? percent(value) : number(value));
-    if (last.length <= COLOURS) return `${metric}: ${last.map(([name, value]) => `${name} ${says(value)}`).join(", ")}`;
+    if (last.length <= COLORS) return `${metric}: ${last.map(([name, value]) => `${name} ${says(value)}`).join(", ")}`;
     const values = last.map(([, value]) => value);
     return `${metric} of ${last.length} nodes, from ${says(Math.min(...values))} to ${says(Math.max(...values))}`;
   }

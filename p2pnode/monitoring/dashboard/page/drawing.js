@@ -1,4 +1,4 @@
-// Small tools to draw SVG: elements that are kept by key, so that a picture changes instead of being made anew.
+// Small tools to draw SVG: elements that are kept by key, so that a picture changes instead of being made again.
 
 const SVG = "http://www.w3.org/2000/svg";
 

@@ -1,7 +1,7 @@
 // Draws who is connected with whom: from two nodes to some hundreds, each at a place of its own that it keeps.
 //
 // Up to a dozen stand on a ring. More fill a disc like the seeds of a sunflower (Vogel 1979), which gives each the same room; then
-// neighbours are brought together by swapping places, always in the same order, so the same swarm is drawn the same way. Places
+// neighbors are brought together by swapping places, always in the same order, so the same swarm is drawn the same way. Places
 // change only when nodes come or go, or a partition begins.
 
 import { change, element, keep, measure, write } from "./drawing.js";
@@ -13,7 +13,7 @@ const SWAPS = 60; // tries for each node
 const [DIAL_MAX, DOT_MAX] = [34, 8]; // pixels
 const TRIPS_MAX = 8; // round trips written beside links
 const DIALS_MAX = 40; // above it a node is a dot, the darker the better its model
-const NAME_GAP = 54; // pixels between neighbours; with less only the chosen one and its neighbours are named
+const NAME_GAP = 54; // pixels between neighbors; with less only the chosen one and its neighbors are named
 const calm = matchMedia("(prefers-reduced-motion: reduce)");
 
 // Places in a disc of radius 1, the first on top.
@@ -101,10 +101,10 @@ export class Graph {
       this.#key = key;
     }
     const short = Math.min(width, height) / 2 - 30;
-    const gap = many <= RING_MAX ? 0.7 * short : short * Math.sqrt(Math.PI / many); // between neighbours, about
-    const dialled = many <= DIALS_MAX;
-    const radius = Math.max(3, Math.min(dialled ? DIAL_MAX : DOT_MAX, 0.27 * gap));
-    const named = dialled && gap > NAME_GAP;
+    const gap = many <= RING_MAX ? 0.7 * short : short * Math.sqrt(Math.PI / many); // between neighbors, about
+    const dialed = many <= DIALS_MAX;
+    const radius = Math.max(3, Math.min(dialed ? DIAL_MAX : DOT_MAX, 0.27 * gap));
+    const named = dialed && gap > NAME_GAP;
     const half = [width / 2 - radius - (named ? 26 : 6), height / 2 - radius - (named ? 24 : 6)];
     const reach = many <= RING_MAX ? [Math.min(half[0], half[1] * 1.25), half[1]] : half;
     const at = (id) => {
@@ -114,11 +114,11 @@ export class Graph {
     };
     this.at = at;
     this.radius = radius;
-    const neighbours = new Set(ends.filter((pair) => pair.includes(chosen)).flat());
+    const neighbors = new Set(ends.filter((pair) => pair.includes(chosen)).flat());
     this.#drawRift(scene.split, [width, height]);
     this.#drawLinks(scene.links, at, chosen);
     this.#drawTrips(scene.links.filter((link) => link.ends.includes(chosen) && link.ms != null), at, chosen);
-    this.#drawNodes(nodes, at, { radius, dialled, named, chosen, neighbours });
+    this.#drawNodes(nodes, at, { radius, dialed, named, chosen, neighbors });
   }
 
   #drawRift(split, [width, height]) {
@@ -152,7 +152,7 @@ export class Graph {
     });
   }
 
-  #drawNodes(nodes, at, { radius, dialled, named, chosen, neighbours }) {
+  #drawNodes(nodes, at, { radius, dialed, named, chosen, neighbors }) {
     const make = (node) => {
       const group = element("g", { role: "button" });
       group.append(element("circle", { class: "face" }), element("path", { class: "dial" }), element("text"), element("text", { class: "value" }));
@@ -176,18 +176,18 @@ export class Graph {
       const [x, y] = at(node.id);
       const [face, dial, label, value] = group.children;
       const part = node.value == null || node.share === false ? 0 : node.value; // only a share can fill a dial
-      const shown = named || node.id === chosen || neighbours.has(node.id);
+      const shown = named || node.id === chosen || neighbors.has(node.id);
       group.style.transform = `translate(${x.toFixed(1)}px, ${y.toFixed(1)}px)`;
       group.style.setProperty("--part", Math.max(0, Math.min(1, part)).toFixed(2));
       const says = [node.name, node.share === false || node.value == null ? "" : percent(node.value), node.state ?? ""];
       change(group, {
-        class: [`c${node.colour ?? "x"}`, node.down ? "down" : "", node.liar ? "liar" : "", node.own ? "own" : ""].join(" ").trim(),
+        class: [`c${node.color ?? "x"}`, node.down ? "down" : "", node.attacker ? "attacker" : "", node.own ? "own" : ""].join(" ").trim(),
         tabindex: node.id === (chosen ?? nodes[0].id) ? 0 : -1, // one stop for all; arrows go from node to node
         "aria-pressed": node.id === chosen,
         "aria-label": says.filter(Boolean).join(", "),
       });
-      change(face, { r: radius, "fill-opacity": dialled ? null : (0.15 + 0.85 * part ** 2).toFixed(2) });
-      change(dial, { d: dialled ? arc(radius - 2.5, part) : "" });
+      change(face, { r: radius, "fill-opacity": dialed ? null : (0.15 + 0.85 * part ** 2).toFixed(2) });
+      change(dial, { d: dialed ? arc(radius - 2.5, part) : "" });
       change(label, { y: radius + 17 });
       change(value, { y: radius * 0.3 });
       value.style.fontSize = `${(radius * 0.86).toFixed(1)}px`;

@@ -1,4 +1,4 @@
-// Puts the page together: news come in, and everything is drawn anew from what is known, once a frame at most.
+// Puts the page together: news come in, and everything is drawn again from what is known, once a frame at most.
 
 import { keep, write } from "./drawing.js";
 import { count, duration, number, percent, size } from "./format.js";
@@ -82,7 +82,7 @@ function drawCondition(scene) {
 }
 
 function drawReading(scene) {
-  const honest = scene.nodes.filter((node) => node.value != null && !node.liar);
+  const honest = scene.nodes.filter((node) => node.value != null && !node.attacker);
   const known = honest.some((node) => !node.down) ? honest.filter((node) => !node.down) : honest;
   const mean = known.length ? known.reduce((sum, node) => sum + node.value, 0) / known.length : null;
   const share = isShare(scene);
@@ -100,7 +100,7 @@ function drawCurves(scene) {
   const metric = $("metric").value || names[0];
   const series = scene.nodes
     .filter((node) => picture.series.has(node.id))
-    .map((node) => ({ id: node.id, name: picture.name(node.id), colour: node.colour, points: picture.series.get(node.id) }));
+    .map((node) => ({ id: node.id, name: picture.name(node.id), color: node.color, points: picture.series.get(node.id) }));
   const origin = picture.film ? 0 : Math.min(...series.map((one) => one.points[0].time));
   curves.draw(series, {
     metric, chosen, origin, against: $("against").value, share: isShare(scene) && !metric.endsWith("loss"),

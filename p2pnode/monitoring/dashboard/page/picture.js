@@ -5,7 +5,7 @@
 
 const POINTS_MAX = 2000; // of one node; above it the older half is thinned
 const EVENTS_MAX = 40;
-export const COLOURS = 6; // as many nodes have a colour of their own; more would be told apart by nobody
+export const COLORS = 6; // as many nodes have a color of their own; more would be told apart by nobody
 
 export class Picture {
   about = {};
@@ -36,10 +36,10 @@ export class Picture {
 
   #scene(scene) {
     scene.nodes.sort((one, other) => this.#order(one).localeCompare(this.#order(other), "en", { numeric: true }));
-    const few = scene.nodes.length <= COLOURS;
+    const few = scene.nodes.length <= COLORS;
     scene.nodes.forEach((node, index) => {
       this.names.set(node.id, node.name ?? node.id.slice(-8));
-      node.colour = few ? index : null;
+      node.color = few ? index : null;
       if (!node.own && node.value != null) this.#point(node.id, this.#seen(scene, node));
     });
     if (this.film) this.scenes.push(scene);
@@ -64,7 +64,7 @@ export class Picture {
     }
   }
 
-  // A node counts its bytes anew after each start; here they go on.
+  // A node counts its bytes again after each start; here they go on.
   #moved({ id, bytes = 0 }) {
     const { before, last } = this.moved.get(id) ?? { before: 0, last: 0 };
     const now = { before: bytes < last ? before + last : before, last: bytes };

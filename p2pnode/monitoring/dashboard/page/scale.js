@@ -12,7 +12,7 @@ export class Scale {
     this.layers = ["marks", "numbers", "alone", "nodes", "mean"].map((name) => svg.appendChild(element("g", { class: name })));
   }
 
-  // `values`: [{id, value, alone, colour}]; `share`: they go from 0 to 1.
+  // `values`: [{id, value, alone, color}]; `share`: they go from 0 to 1.
   draw(values, mean, share, chosen) {
     const [width] = measure(this.svg);
     if (!width) return;
@@ -36,9 +36,9 @@ export class Scale {
     const needle = (id, at, up) => (up ? `M${x(at)} ${line - 1}l-4.5 -10h9z` : `M${x(at)} ${line + 15}v-14`);
     const placed = (key) => values.filter((one) => one[key] != null);
     keep(alones, placed("alone"), (one) => one.id, () => element("path"), (path, one) =>
-      change(path, { d: needle(one.id, one.alone, false), class: `c${one.colour ?? "x"}` }));
+      change(path, { d: needle(one.id, one.alone, false), class: `c${one.color ?? "x"}` }));
     keep(nodes, placed("value"), (one) => one.id, () => element("path"), (path, one) =>
-      change(path, { d: needle(one.id, one.value, true), class: `c${one.colour ?? "x"}${one.id === chosen ? " chosen" : ""}` }));
+      change(path, { d: needle(one.id, one.value, true), class: `c${one.color ?? "x"}${one.id === chosen ? " chosen" : ""}` }));
     keep(means, mean == null ? [] : [mean], () => "mean", () => element("line"), (mark) =>
       change(mark, { x1: x(mean), x2: x(mean), y1: 6, y2: line + 13 }));
     const says = (value) => (share ? percent(value) : number(value));

@@ -63,7 +63,7 @@ export function drawTable({ columns, rows }, scene, chosen, metric, onChoose) {
   keep(rows, nodes, (node) => node.id, make, (row, node) => {
     const [button] = row.firstChild.children;
     if (button.textContent !== node.name) button.textContent = node.name ?? node.id.slice(-8);
-    button.className = `c${node.colour ?? "x"}`;
+    button.className = `c${node.color ?? "x"}`;
     button.setAttribute("aria-pressed", node.id === chosen);
     row.classList.toggle("down", Boolean(node.down));
     while (row.children.length > shown.length) row.lastChild.remove();

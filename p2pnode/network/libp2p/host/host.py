@@ -270,7 +270,7 @@ class SafeSwarm(Swarm):
         try:
             muxed = await super().upgrade_inbound_raw_conn(raw_conn, maddr)
         except Exception as error:
-            has_left = isinstance(causes(error)[-1], IncompleteReadError)  # as a dialler does that expected another peer here
+            has_left = isinstance(causes(error)[-1], IncompleteReadError)  # as a dialer does that expected another peer here
             if inbound is not None and not has_left:
                 reason = reason_of(error)
                 inbound.handshake_failed(HANDSHAKE_TIMEOUT if "timeout" in reason else f"bad handshake: {reason}"[:200])
@@ -313,7 +313,7 @@ class SafeHost(BasicHost):
     def serve(
         self, protocol: TProtocol, handler: Callable[[NetStream, SwarmConn], Awaitable[None]], *, listed: bool = False
     ) -> None:
-        """Have `handler` serve each stream of `protocol`, and close or reset the stream at the end.
+        """Have `handler` serve each stream of `mode`, and close or reset the stream at the end.
 
         If the protocol isn't `listed`, only peers that know its name can ask for it.
         """
@@ -399,7 +399,7 @@ async def connect(host: SafeHost, address: Multiaddr, peer: ID) -> SwarmConn:
 
 
 async def open_stream(connection: SwarmConn, protocol: TProtocol, seconds: float) -> NetStream:
-    """Open a stream on this very connection of the peer. Raises MultiselectClientError when it doesn't speak `protocol`."""
+    """Open a stream on this very connection of the peer. Raises MultiselectClientError when it doesn't speak `mode`."""
     stream = await connection.new_stream()
     try:
         await SafeMultiselectClient().select_one_of([protocol], MultiselectCommunicator(stream), whole_seconds(seconds))

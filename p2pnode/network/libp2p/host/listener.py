@@ -299,7 +299,7 @@ class InboundLimiter:
         return sum(group in (one.address, one.subnet) for one in self._connections)
 
     def _make_room(self, new: InboundConnection, free: bool, group: str = "") -> bool:
-        """Tell whether there is room, if need be after evicting a pending connection (of `group`, an address or subnet)."""
+        """Return True if there is room, if need be after evicting a pending connection (of `group`, an address or subnet)."""
         return free or self.evict("others wait, and it has no link", new, group)
 
     def evict(self, reason: str, new: InboundConnection | None = None, group: str = "") -> bool:
@@ -344,7 +344,7 @@ class InboundLimiter:
 class CountingStream(TrioTCPStream):
     """A TCP stream that counts its bytes, detects a dead remote host, and limits what a pending connection may send.
 
-    `inbound`: the table's entry for this connection; None when we dialled.
+    `inbound`: the table's entry for this connection; None when we dialed.
     """
 
     def __init__(self, stream: trio.SocketStream, tcp: SafeTCP, inbound: InboundConnection | None = None) -> None:

@@ -3,7 +3,7 @@
 Owns the windows of a stream and the limits of a connection: points 3, 4, 12 and 13 of `host.py`, whose rules hold here too. Must
 never keep a byte that wasn't granted.
 
-**Speed.** The package takes 11.2 s of processor time per GB, this 7.1. The package passes 64 KiB at a time through seven locks,
+**Speed.** The package takes 11.2 s of CPU time per GB, this 7.1. The package passes 64 KiB at a time through seven locks,
 each of which costs a turn of trio's loop, and builds log lines that nobody reads; one turn costs more than encrypting the piece.
 Here a frame may be longer than a Noise message, messages that are encrypted together are written together, and all frames of one
 `recv` are handled at once. Frames that open, close or reset a stream take the package's path.

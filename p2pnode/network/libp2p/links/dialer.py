@@ -7,7 +7,7 @@ Must never choose addresses by the peer expected there: made-up contacts name an
 an address that doesn't answer costs a quarter of a second and not its whole timeout. A relayed address waits four times as long,
 since a direct connection is better.
 
-**Backoff.** An address where no peer or another peer answered isn't dialled again for `address_backoff_s`, whichever peer is
+**Backoff.** An address where no peer or another peer answered isn't dialed again for `address_backoff_s`, whichever peer is
 expected there. When `address_ports_max` ports of one host are in backoff, the whole host is. So a peer can't make us dial a third
 party more often than that. The time is short, so that a peer that comes back is found soon. There is no backoff for an address
 that answered as expected, for this machine, or for relayed addresses (a relay limits its clients itself).
@@ -68,7 +68,7 @@ from p2pnode.protocols.wire.identity import PeerId
 # all.
 
 
-# in use: the dialler's identity, by another process that has a link
+# in use: the dialer's identity, by another process that has a link
 ACCEPTED = b"\x01"
 REFUSED = b"\x00"
 IN_USE = b"\x02"
@@ -110,7 +110,7 @@ async def read_hello(reader: FrameReader) -> Hello:
 
 
 class LinkRefused(ValueError):
-    """The peer that we dialled refuses the link, or is no member; the text says why."""
+    """The peer that we dialed refuses the link, or is no member; the text says why."""
 
 
 async def request_link(control: NetStream, reader: FrameReader, hello: Hello, gate: Gate, peer: PeerId) -> Hello:
@@ -175,12 +175,12 @@ CircuitDialer = Callable[[str, ID], Awaitable[SwarmConn]]  # dials an address wi
 
 
 def remote_address(connection: SwarmConn) -> str:
-    """Return the address that a peer dialled us from, without its /p2p/ part."""
+    """Return the address that a peer dialed us from, without its /p2p/ part."""
     return circuit_of(connection) or multiaddr_text(yamux_of(connection).get_remote_address())
 
 
 def log_fault(connection: SwarmConn, reason: str) -> None:
-    """Log a fault of a peer that dialled us."""
+    """Log a fault of a peer that dialed us."""
     peer_fault(str(connection.muxed_conn.peer_id), remote_address(connection), reason)
 
 
@@ -194,7 +194,7 @@ class Event:
 
 
 @dataclass(slots=True)
-class Dialling:
+class Dialing:
     """Dial in progress."""
 
     number: int

@@ -3,16 +3,16 @@
 Owns the host and its restart, every dial, and the rule that two peers share at most one link. Must never call into asyncio except
 through `emit`, and never let one peer's connection wait for another's.
 
-**Handshake.** The dialler opens the control and the bulk stream and sends a hello on the first (`dialer.py`). A peer that
+**Handshake.** The dialer opens the control and the bulk stream and sends a hello on the first (`dialer.py`). A peer that
 the gate refuses gets no answer. Any other gets a verdict, and if it is good also our process and the number of our latest dial:
 all our dials up to that number are void. From then on both streams carry frames.
 
-**One link.** When both peers dial at the same time, the connection dialled by the lower peer id survives. The higher peer accepts
+**One link.** When both peers dial at the same time, the connection dialed by the lower peer id survives. The higher peer accepts
 the hello and cancels its own dial. The lower peer cancels its dial if it has sent no hello yet; else the other's hello waits
 until ours is answered. When a hello arrives while there is a link, it is refused if its dial is void or older than the link. Any
 other comes from a peer that has lost the link, by a restart for example, and replaces it. Dials are compared by number, not by
-time. A process that dials again after another process has replaced its link is no restart: the data folder was copied, and the
-dialler is told so. Otherwise the two processes would replace each other's links for ever.
+time. A process that dials again after another process has replaced its link is no restart: the data directory was copied, and the
+dialer is told so. Otherwise the two processes would replace each other's links for ever.
 
 Source: go-libp2p keeps both connections; the numbers are TCP's initial sequence numbers against old duplicates (RFC 793 §3.3).
 """
@@ -43,7 +43,7 @@ from p2pnode.network.libp2p.links.dialer import (
     AddressBackoff,
     BadHello,
     CircuitDialer,
-    Dialling,
+    Dialing,
     Event,
     Hello,
     IdleConnections,
@@ -60,7 +60,7 @@ from p2pnode.network.libp2p.links.dialer import (
 )
 from p2pnode.network.libp2p.links.link import FrameReader, Link, ReceiveQueue, WakeSoon
 from p2pnode.network.transport import (
-    ALREADY_DIALLING,
+    ALREADY_DIALING,
     BACKING_OFF,
     CIRCUIT,
     NO_ANSWER,
@@ -116,7 +116,7 @@ class Engine:
         self.listen_addresses: list[Multiaddr] = []
         self.listening = trio.Event()
         self._links: dict[PeerId, Link] = {}
-        self._dials: dict[PeerId, Dialling] = {}
+        self._dials: dict[PeerId, Dialing] = {}
         self._backoff = AddressBackoff(limits)
         self._sockets = trio.CapacityLimiter(limits.dials_max)  # that dial: several may belong to one dial
         self._inbound_streams: weakref.WeakKeyDictionary[SwarmConn, InboundStreams] = weakref.WeakKeyDictionary()
@@ -200,40 +200,40 @@ class Engine:
             return
         self._nursery.start_soon(self._dial, plan.peer, plan.addresses, addresses, self._begin(plan.peer))
 
-    async def _dial(self, peer: PeerId, usable: tuple[str, ...], given: tuple[str, ...], dialling: Dialling) -> None:
+    async def _dial(self, peer: PeerId, usable: tuple[str, ...], given: tuple[str, ...], dialing: Dialing) -> None:
         reason = NO_ANSWER
-        with self._until_done(peer, dialling):
+        with self._until_done(peer, dialing):
             timeouts = self._backoff.ready(address_timeouts(usable, self._limits))
-            attempt = functools.partial(self._attempt, peer, dialling)
+            attempt = functools.partial(self._attempt, peer, dialing)
             reason = await happy_eyeballs(attempt, timeouts, self._limits.dial_stagger_s) if timeouts else BACKING_OFF
-        if reason and not dialling.superseded:
+        if reason and not dialing.superseded:
             self.emit(Event(DialFailed(peer, given, reason)))
 
     async def upgrade_link(self, peer: PeerId, address: str, connection: SwarmConn) -> str:
         """Replace the relayed link to `peer` by one over `connection`, which we opened. Returns '', or why this failed."""
         if peer in self._dials or self._stopping.is_set() or not self._gate.allows(peer):
             self.connections.close_soon(connection)
-            return ALREADY_DIALLING
-        dialling = self._begin(peer)
-        with self._until_done(peer, dialling):
-            return await self._attempt(peer, dialling, address, 0, connection)
+            return ALREADY_DIALING
+        dialing = self._begin(peer)
+        with self._until_done(peer, dialing):
+            return await self._attempt(peer, dialing, address, 0, connection)
         return NO_ANSWER
 
-    def _begin(self, peer: PeerId) -> Dialling:
+    def _begin(self, peer: PeerId) -> Dialing:
         self._last_dial_number += 1
-        dialling = self._dials[peer] = Dialling(self._last_dial_number)
-        return dialling
+        dialing = self._dials[peer] = Dialing(self._last_dial_number)
+        return dialing
 
     @contextmanager
-    def _until_done(self, peer: PeerId, dialling: Dialling) -> Iterator[None]:
+    def _until_done(self, peer: PeerId, dialing: Dialing) -> Iterator[None]:
         """Run the work of a dial in this block, which is left early after `dial_s_max`, or when the dial is superseded."""
-        dialling.scope.deadline = trio.current_time() + self._limits.dial_s_max
+        dialing.scope.deadline = trio.current_time() + self._limits.dial_s_max
         try:
-            with dialling.scope:
+            with dialing.scope:
                 yield
         finally:
             del self._dials[peer]
-            dialling.done.set()
+            dialing.done.set()
 
     async def _connect(self, peer: ID, address: str, seconds: float) -> SwarmConn:
         """Connect to `peer` at `address`. Raises one of FAULTS when no peer or another peer answers there."""
@@ -250,7 +250,7 @@ class Engine:
         return connection
 
     async def _attempt(
-        self, peer: PeerId, dialling: Dialling, address: str, seconds: float, connection: SwarmConn | None = None
+        self, peer: PeerId, dialing: Dialing, address: str, seconds: float, connection: SwarmConn | None = None
     ) -> str:
         """Dial one address and shake hands. Returns '' when there is a link, else why there is none."""
         reason = NO_ANSWER
@@ -258,9 +258,9 @@ class Engine:
             if connection is None:
                 connection = await self._connect(ID.from_base58(peer_text(peer)), address, seconds)
             self.connections.mark_linked(connection)
-            async with dialling.turn:
-                dialling.hello_sent = False
-                await self._shake_hands(connection, peer, address, dialling)
+            async with dialing.turn:
+                dialing.hello_sent = False
+                await self._shake_hands(connection, peer, address, dialing)
             reason = ""
         except FAULTS as error:
             reason = explain(error, peer_text(self.peer))
@@ -272,19 +272,19 @@ class Engine:
                 self.connections.close_soon(connection)
         return reason
 
-    async def _shake_hands(self, connection: SwarmConn, peer: PeerId, address: str, dialling: Dialling) -> None:
+    async def _shake_hands(self, connection: SwarmConn, peer: PeerId, address: str, dialing: Dialing) -> None:
         control = await open_stream(connection, self._control, self._limits.link_setup_s_max)
         bulk = await open_stream(connection, self._bulk, self._limits.link_setup_s_max)
-        dialling.hello_sent = True
+        dialing.hello_sent = True
         reader = FrameReader(control)
-        hello = Hello(self._instance, dialling.number, self._gate.credentials(peer), *self.meter.announced_rates)
+        hello = Hello(self._instance, dialing.number, self._gate.credentials(peer), *self.meter.announced_rates)
         remote = await request_link(control, reader, hello, self._gate, peer)
         address = f"{address}/p2p/{peer_text(peer)}"
         link = self._new_link(peer, address, reader, bulk)
         while (relayed := self._links.get(peer)) is not None:  # this dial is an upgrade
             relayed.abort("a direct link takes its place")
             await relayed.done.wait()
-        self._start_link(link, remote, b"", dialled=True)
+        self._start_link(link, remote, b"", dialed=True)
 
     # --- peers that dial us ---
 
@@ -329,14 +329,14 @@ class Engine:
             with trio.move_on_after(self._limits.hangup_s_max):  # closed at once, the connection would take the answer with it
                 await connection.event_closed.wait()
             return False
-        if (dialling := self._dials.get(peer)) is not None:
-            dialling.superseded = True
-            dialling.scope.cancel()
+        if (dialing := self._dials.get(peer)) is not None:
+            dialing.superseded = True
+            dialing.scope.cancel()
         self.tcp.limiter.mark_in_use(stream.get_remote_address())
         link = self._new_link(peer, address, reader, inbound.bulk)
         link.replaced_instances = replaced
         answer = Hello(self._instance, self._last_dial_number, reply, *self.meter.announced_rates)
-        self._start_link(link, hello, ACCEPTED + answer.encode(), dialled=False)
+        self._start_link(link, hello, ACCEPTED + answer.encode(), dialed=False)
         return True
 
     async def _becomes_link(self, peer: PeerId, hello: Hello) -> tuple[bytes, frozenset[bytes]]:
@@ -348,7 +348,7 @@ class Engine:
         replaced: frozenset[bytes] = frozenset()
         while not self._stopping.is_set() and peer != self.peer:
             link = self._links.get(peer)
-            dialling = self._dials.get(peer)
+            dialing = self._dials.get(peer)
             if link is not None:
                 if hello.instance in link.replaced_instances:
                     self.emit(Event(IdentityShared(peer), link))
@@ -356,25 +356,25 @@ class Engine:
                 if hello.instance == link.remote_instance and hello.number <= link.remote_dial_number:
                     return REFUSED, replaced  # the dial is void, or older than the link
                 replaced = link.replaced_instances | ({link.remote_instance} - {hello.instance})
-                link.abort("the peer dialled anew")
+                link.abort("the peer dialed again")
                 await link.done.wait()
-            elif dialling is not None and dialling.hello_sent and self.peer < peer:
-                await dialling.done.wait()  # our dial becomes the link, if it succeeds
+            elif dialing is not None and dialing.hello_sent and self.peer < peer:
+                await dialing.done.wait()  # our dial becomes the link, if it succeeds
             else:
                 return ACCEPTED, replaced
         return REFUSED, replaced
 
     # --- links ---
 
-    def _start_link(self, link: Link, remote: Hello, preamble: bytes, *, dialled: bool) -> None:
+    def _start_link(self, link: Link, remote: Hello, preamble: bytes, *, dialed: bool) -> None:
         assert link.peer not in self._links, "one link a peer"
         link.remote_instance = remote.instance
         link.remote_dial_number = remote.number
-        link.dialled = dialled
+        link.dialed = dialed
         link.apply_peer_rates(remote.upload, remote.download)
         self._links[link.peer] = link
         self.connections.mark_linked(link.connection)
-        self.emit(Event(PeerUp(link.peer, link.address, dialled), link))
+        self.emit(Event(PeerUp(link.peer, link.address, dialed), link))
         self._nursery.start_soon(self._run_link, link, preamble)
 
     async def _run_link(self, link: Link, preamble: bytes) -> None:

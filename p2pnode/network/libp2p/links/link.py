@@ -216,7 +216,7 @@ class Link:
         self.remote_instance = b""  # identifies the peer's process
         self.remote_dial_number = 0  # the peer's dials up to this one are void
         self.replaced_instances: frozenset[bytes] = frozenset()  # earlier processes of the peer, whose links this one replaced
-        self.dialled = False  # whether we dialled
+        self.dialed = False  # whether we dialed
         self.done = trio.Event()
         self.control = SendQueue(wake_soon)
         self.bulk = SendQueue(wake_soon)

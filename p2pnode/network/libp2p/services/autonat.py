@@ -2,7 +2,7 @@
 
 Owns the helpers (public nodes that relay and dial back: those of `via`, or suitable members), their answers, and our
 reservations. Must never trust a helper more than necessary: an address counts as reachable only when a helper says that it has
-dialled it and found us. Sends requests to helpers only (`libp2p/host/host.py`, point 9).
+dialed it and found us. Sends requests to helpers only (`libp2p/host/host.py`, point 9).
 
 Source: libp2p specifications autonat-v1 and circuit-v2; go-libp2p's autorelay also uses a relay only while no peer can dial us.
 """
@@ -69,7 +69,7 @@ class Helper:
     address: str
     configured: bool  # named in `via`; else found among the members
     connected: bool = False
-    reachable: str = ""  # the address at which it has dialled us
+    reachable: str = ""  # the address at which it has dialed us
     verdict: bool | None = None  # whether it could dial us; None: not tried yet
     reserved: bool = False
     tried: bool = False
@@ -124,12 +124,12 @@ class AutoNat:
         return any(helper.verdict for helper in self._helpers)
 
     def reachable(self) -> list[str]:
-        """Return addresses where any peer can dial us: dialled by a helper, mapped by the router, or public listen addresses."""
+        """Return addresses where any peer can dial us: dialed by a helper, mapped by the router, or public listen addresses."""
         listened = [address for address in self._direct() if is_public(address)]
         return list(dict.fromkeys([*self._verified(), *self._mapped, *listened]))
 
     def _verified(self) -> list[str]:
-        """Return the addresses at which helpers have dialled us."""
+        """Return the addresses at which helpers have dialed us."""
         return [helper.reachable for helper in self._helpers if helper.reachable]
 
     def set_mapped_address(self, address: str) -> None:
@@ -217,12 +217,12 @@ class AutoNat:
         helper.reserved = True
 
     async def _search_members(self, nursery: trio.Nursery) -> None:
-        """Find a helper among members that we dialled at public addresses, unless we are reachable or have enough."""
+        """Find a helper among members that we dialed at public addresses, unless we are reachable or have enough."""
         found = [helper for helper in self._helpers if not helper.configured]
         if self.public or len(found) >= MEMBER_HELPERS_MAX or any(helper.reserved for helper in self._helpers):
             return
         for link in self._engine.links():
-            if link in self._asked_members or not link.dialled or not is_public(link.address):
+            if link in self._asked_members or not link.dialed or not is_public(link.address):
                 continue
             self._asked_members.add(link)  # each member is asked once
             if all(helper.address != link.address for helper in self._helpers) and await self._relays(link):
@@ -276,7 +276,7 @@ class AutoNat:
 
 
 def is_public(address: str) -> bool:
-    """Tell whether a distant node could dial this address: a DNS name or a global IP."""
+    """Return True if a distant node could dial this address: a DNS name or a global IP."""
     return CIRCUIT not in address and is_global(address.split("/")[2])
 
 
@@ -291,7 +291,7 @@ def is_public(address: str) -> bool:
 # and punch holes from the same port. Behind a router with endpoint-independent mapping (RFC 4787), a SYN
 # from that port comes from the same endpoint, and a router that has let a SYN out lets one in. The asking peer first dials
 # directly, in case the other is reachable after all. Then both dial at the same time, to half a round trip. The peer that
-# dialled the relayed link then sends its hello over the new connection.
+# dialed the relayed link then sends its hello over the new connection.
 #
 # Some routers map each destination to another port, which two relays then see. No hole can be punched there, and the relay
 # stays.
@@ -307,7 +307,7 @@ PUNCH_S_MAX = 6.0  # a lost SYN is sent again after 1 s and 3 s
 RETRY_S = 0.2  # after a refused connection: some routers answer an early SYN with RST
 RETRY_PAUSES_S = (10.0, 60.0, 0.0)  # after each attempt on one link: clocks and load vary; go-libp2p tries three times too
 JOINED_ATTEMPTS_MAX = 4  # attempts of other peers that we join at a time: each address they name gets 120 SYNs at most
-ADDRESSES_MAX = 4  # dialled, of those that a peer names
+ADDRESSES_MAX = 4  # dialed, of those that a peer names
 
 
 class HolePuncher:
@@ -324,12 +324,12 @@ class HolePuncher:
         self._joined_attempts = 0
 
     async def run(self) -> None:
-        """Try to upgrade each relayed link that a peer dialled, and join the attempts of others."""
+        """Try to upgrade each relayed link that a peer dialed, and join the attempts of others."""
         self._engine.host.serve(DCUTR, self._on_request)
         async with trio.open_nursery() as nursery:
             while True:
                 for link in self._engine.links():
-                    if not link.dialled and link not in self._tried and circuit_of(link.connection):
+                    if not link.dialed and link not in self._tried and circuit_of(link.connection):
                         self._tried.add(link)
                         nursery.start_soon(self._upgrade, link)
                 await trio.sleep(PUNCH_SEARCH_S)
@@ -383,7 +383,7 @@ class HolePuncher:
         log.debug("a hole to %s is open", peer)
         self.upgraded += 1
         with suppress(*FAULTS):
-            # as if the peer had dialled us; returns when the connection ends
+            # as if the peer had dialed us; returns when the connection ends
             await self._engine.host.swarm.upgrade_inbound_raw_conn(raw, theirs[0])
         return True
 

@@ -1,4 +1,4 @@
-"""Serves peers that can't be dialled: circuit relay v2 and AutoNAT dial-backs, for any peer, within limits.
+"""Serves peers that can't be dialed: circuit relay v2 and AutoNAT dial-backs, for any peer, within limits.
 
 Owns reservations, circuits and dial-backs, and the limits on the cost of each. Must never dial a peer other than the one that
 asks, at the IP address of its own connection, never read relayed bytes, and never let one client take all places.
@@ -110,7 +110,7 @@ class RelayServer:
         rate = min([self.limits.bytes_per_s, *(rate / 2 for rate in (rates.upload, rates.download) if rate)])
         self._pacer = Pacer(rate, self.limits.circuit_burst_s)  # for all circuits together
         self.bytes_relayed = 0
-        self.circuits: list[tuple[ID, ID]] = []  # that are open: the peer that dialled, and its target
+        self.circuits: list[tuple[ID, ID]] = []  # that are open: the peer that dialed, and its target
         self._engine = engine
         self._addresses = addresses
         self._reservations: dict[ID, HeldReservation] = {}
@@ -303,7 +303,7 @@ async def _refuse(stream: NetStream, status: Status.ValueType) -> None:
 # --- relay client ---------------------------------------------------------------------------------------------------------
 # Connects to relays, dials peers through them, and accepts peers that come through them.
 #
-# Owns the connections to relays, each shared by all its users, and the one local port that they are dialled from: the endpoint
+# Owns the connections to relays, each shared by all its users, and the one local port that they are dialed from: the endpoint
 # that relays observe is then also where a hole punch can reach us. Must never accept a circuit from a relay at which we have no
 # reservation, and never trust a relay with anything but bytes: Noise runs from end to end inside the circuit.
 #
@@ -434,7 +434,7 @@ class RelayClient:
         return connection
 
     def dial_port(self) -> int:
-        """Return the local port for dialling relays and punching holes. An idle socket holds it. Raises RelayUnavailable."""
+        """Return the local port for dialing relays and punching holes. An idle socket holds it. Raises RelayUnavailable."""
         if self._stopped:
             raise RelayUnavailable("this node is stopping")
         if self._port_holder is None:
@@ -521,7 +521,7 @@ async def observed_endpoint(connection: SwarmConn) -> Endpoint | None:
 
 
 def is_global(host: str) -> bool:
-    """Tell whether this IP address or DNS name means the same everywhere."""
+    """Return True if this IP address or DNS name means the same everywhere."""
     try:
         return ipaddress.ip_address(host).is_global
     except ValueError:

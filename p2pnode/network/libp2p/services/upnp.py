@@ -5,7 +5,7 @@ removed at the end. Must never keep a node from starting or stopping: a router w
 state. Never announces an address that isn't public: behind two routers no peer could dial it.
 
 The library is miniupnpc, which is optional. Any machine in the local network can answer it as a router, and it reads an
-answer of any length: 4 GB crash its process. So it runs in a process of its own, with limited memory and processor time. It ends
+answer of any length: 4 GB crash its process. So it runs in a process of its own, with limited memory and CPU time. It ends
 when its standard input does. libp2p's own `UpnpManager` isn't used: its mappings never expire, so a killed node leaves them in
 the router for ever; it assumes that the external port is the one it asked for, and logs tracebacks without a router.
 """
@@ -204,7 +204,7 @@ class Asker:
 
 
 def _limit_process() -> None:
-    """Limit the memory of this process, and its processor time from now on. Beyond them the system ends it."""
+    """Limit the memory of this process, and its CPU time from now on. Beyond them the system ends it."""
     used = int(time.process_time())
     hard = resource.getrlimit(resource.RLIMIT_CPU)[1]
     resource.setrlimit(resource.RLIMIT_CPU, (used + CPU_S_MAX, hard))

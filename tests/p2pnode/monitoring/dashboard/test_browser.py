@@ -46,8 +46,8 @@ async def read_everywhere(page: Page) -> None:
     assert page.errors == []
 
 
-def brightness(colour: str) -> int:
-    return sum(int(part) for part in colour.strip("rgb()").split(","))
+def brightness(color: str) -> int:
+    return sum(int(part) for part in color.strip("rgb()").split(","))
 
 
 async def test_a_demo_is_watched_and_paused(page: Page, tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from p2pnode.errors import ConfigError
-from p2pnode.monitoring.dashboard.daemons import EVENTS_MAX, Daemons, find_folders, scene
+from p2pnode.monitoring.dashboard.daemons import EVENTS_MAX, Daemons, find_directories, scene
 from p2pnode.monitoring.history import append
 from p2pnode.node.control import control_server
 from p2pnode.storage.directory import KEY_FILE
@@ -52,7 +52,7 @@ def test_the_latest_word_about_a_member_counts() -> None:
     assert [node["value"] for node in scene(said)["nodes"] if node["id"] == CAROL] == [0.5]
 
 
-def test_the_worst_finding_comes_first_with_the_way_to_mend_it() -> None:
+def test_the_worst_finding_comes_first_with_the_way_to_fix_it() -> None:
     refused = status(BOB, "bob", budget={"state": "spent", "until": "00:00 UTC"})
     failing = status(CAROL, "carol", trainer={"state": "failing: no memory"}, budget={"state": "spent"})
     found = scene({Path("/x/alice"): None, Path("b"): refused, Path("c"): failing})["findings"]
@@ -67,36 +67,36 @@ def test_the_worst_finding_comes_first_with_the_way_to_mend_it() -> None:
 
 
 @pytest.fixture
-def folders(tmp_path: Path) -> list[Path]:
+def directories(tmp_path: Path) -> list[Path]:
     made = [tmp_path / name for name in ("alice", "bob")]
-    for folder in made:
-        folder.mkdir()
-        (folder / KEY_FILE).touch()
+    for directory in made:
+        directory.mkdir()
+        (directory / KEY_FILE).touch()
     return made
 
 
-async def test_nodes_are_asked_over_their_sockets_and_their_histories_read(folders: list[Path]) -> None:
+async def test_nodes_are_asked_over_their_sockets_and_their_histories_read(directories: list[Path]) -> None:
     asked: list[dict[str, Any]] = []
 
-    def control(folder: Path, peer: str) -> AbstractAsyncContextManager[None]:
+    def control(directory: Path, peer: str) -> AbstractAsyncContextManager[None]:
         async def answer(request: dict[str, Any]) -> dict[str, Any]:
             asked.append(request | {"of": peer})
-            return status(peer, folder.name) if request["do"] == "status" else {"paused": True}
+            return status(peer, directory.name) if request["do"] == "status" else {"paused": True}
 
-        return control_server(folder, answer)
+        return control_server(directory, answer)
 
     merges = [{"time": 10.0 + n, "event": "merge", "id": ALICE, "from": [BOB]} for n in range(3 * EVENTS_MAX)]
-    append(folders[0], [{"time": 1.0, "event": "test", "id": ALICE, "name": "alice", "metrics": {"accuracy": 0.5}}, *merges])
-    append(folders[1], [{"time": 2.0, "event": "test", "id": BOB, "name": "bob", "metrics": {"accuracy": 0.4}}])
-    nodes = Daemons(folders)
-    async with control(folders[0], ALICE), control(folders[1], BOB):
+    append(directories[0], [{"time": 1.0, "event": "test", "id": ALICE, "name": "alice", "metrics": {"accuracy": 0.5}}, *merges])
+    append(directories[1], [{"time": 2.0, "event": "test", "id": BOB, "name": "bob", "metrics": {"accuracy": 0.4}}])
+    nodes = Daemons(directories)
+    async with control(directories[0], ALICE), control(directories[1], BOB):
         await nodes.look()
         place, text = nodes.feed.since(0)
         news = json.loads(text)
         assert [node["name"] for node in news["scenes"][0]["nodes"]] == ["alice", "bob"]
         assert [row["id"] for row in news["rows"] if row["event"] == "test"] == [ALICE, BOB]
         assert len(news["rows"]) == 2 + EVENTS_MAX, "old merges are nobody's news"
-        append(folders[1], [{"time": 3.0, "event": "test", "id": BOB, "name": "bob", "metrics": {"accuracy": 0.6}}])
+        append(directories[1], [{"time": 3.0, "event": "test", "id": BOB, "name": "bob", "metrics": {"accuracy": 0.6}}])
         await nodes.look()
         assert [row["metrics"] for row in json.loads(nodes.feed.since(place)[1])["rows"]] == [{"accuracy": 0.6}]
         asked.clear()
@@ -116,9 +116,9 @@ async def test_nodes_are_asked_over_their_sockets_and_their_histories_read(folde
         await nodes.act({"do": "pause"})
 
 
-def test_folders_inside_a_folder_are_found(folders: list[Path], tmp_path: Path) -> None:
-    assert find_folders([tmp_path]) == find_folders(folders) == folders
+def test_directories_inside_a_directory_are_found(directories: list[Path], tmp_path: Path) -> None:
+    assert find_directories([tmp_path]) == find_directories(directories) == directories
     (tmp_path / "empty").mkdir()
     for wrong in ("empty", "nowhere"):
-        with pytest.raises(ConfigError, match="is no data folder of a node"):
-            find_folders([tmp_path / wrong])
+        with pytest.raises(ConfigError, match="is no data directory of a node"):
+            find_directories([tmp_path / wrong])

@@ -35,13 +35,13 @@ SMALL = ("--set", "trainer=plain", "--set", "cycle_s=0.1", "--set", "evaluate_ev
 
 BOX = """
 ip link set lo up
-mount -t tmpfs -o size=2m tmpfs {folder} && mkdir -m 700 {folder}/node
+mount -t tmpfs -o size=2m tmpfs {directory} && mkdir -m 700 {directory}/node
 {python} -m http.server --bind 127.0.0.1 4001 > /dev/null 2>&1 &
 server=$!
 nft add table ip box && nft 'add chain ip box in {{ type filter hook input priority 0; }}' \
-  && nft add rule ip box in tcp dport 4001 drop && touch {folder}/firewall
-{doctor} --data-dir {folder}/node --json {addresses} || true
-test -e {folder}/firewall && echo firewall
+  && nft add rule ip box in tcp dport 4001 drop && touch {directory}/firewall
+{doctor} --data-dir {directory}/node --json {addresses} || true
+test -e {directory}/firewall && echo firewall
 kill $server
 """
 
@@ -56,7 +56,7 @@ def boxed(tmp_path_factory: pytest.TempPathFactory) -> Boxed:
         pytest.skip("no rights to make namespaces")
     addresses = ("/dns4/nobody.example/tcp/4001", "/ip4/192.0.2.1/tcp/4001", "/ip4/127.0.0.1/tcp/4001")
     script = BOX.format(
-        folder=tmp_path_factory.mktemp("box"), python=sys.executable, doctor=" ".join([*P2PNODE, "doctor"]),
+        directory=tmp_path_factory.mktemp("box"), python=sys.executable, doctor=" ".join([*P2PNODE, "doctor"]),
         addresses=" ".join(f"{address}/p2p/{NOBODY}" for address in addresses),
     )  # fmt: skip
     done = subprocess.run(
@@ -102,12 +102,12 @@ def test_a_firewall_that_drops(boxed: Boxed) -> None:
 
 
 @contextlib.contextmanager
-def daemon(folder: Path, *flags: str) -> Iterator[None]:
-    """A real one that takes part; its log is beside its folder."""
-    log = folder.with_suffix(".log")
+def daemon(directory: Path, *flags: str) -> Iterator[None]:
+    """A real one that takes part; its log is beside its directory."""
+    log = directory.with_suffix(".log")
     with log.open("w") as file:
         process = subprocess.Popen(
-            [*P2PNODE_PLAIN, "run", "--data-dir", str(folder), *QUIET, *SMALL, *flags, "--json"],
+            [*P2PNODE_PLAIN, "run", "--data-dir", str(directory), *QUIET, *SMALL, *flags, "--json"],
             cwd=ROOT, env=environment(), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=file, text=True,
         )  # fmt: skip
     try:
@@ -121,7 +121,7 @@ def daemon(folder: Path, *flags: str) -> Iterator[None]:
 
 @pytest.fixture(scope="module")
 def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, str]]:
-    """The folder of one of two members of an invited swarm, connected, and the invitation."""
+    """The directory of one of two members of an invited swarm, connected, and the invitation."""
     base = tmp_path_factory.mktemp("pair")
     alice = base / "alice"
     bob = base / "bob"
@@ -142,7 +142,7 @@ def test_a_healthy_node_is_left_in_peace(pair: tuple[Path, str]) -> None:
     assert [one for one in document["findings"] if one["level"] == "fail"] == []
     found = {one["id"]: one["text"] for one in document["findings"] if one["level"] == "ok"}
     assert "our daemon is connected to" in found["peer"]
-    assert {"folder", "key", "daemon", "descriptors", "listen", "trainer", "peers"} <= set(found)
+    assert {"directory", "key", "daemon", "descriptors", "listen", "trainer", "peers"} <= set(found)
     status = ask(bob, {"do": "status"})
     assert status["peers"] == 1, "and the link is left alone"
     (peer,) = status["peer_list"]

@@ -32,7 +32,7 @@ from p2pnode.protocols.wire.codec import VERSION, decode
 from p2pnode.protocols.wire.codec import encode as encode_message
 from p2pnode.protocols.wire.identity import Identity, peer_text
 from p2pnode.protocols.wire.limits import LAPTOP
-from p2pnode.protocols.wire.members import founding
+from p2pnode.protocols.wire.members import creating
 from p2pnode.protocols.wire.messages import Bye, Goodbye, Hello, RecordKind
 from tests.support.doctor import (
     NOBODY,
@@ -42,7 +42,7 @@ from tests.support.doctor import (
     US,
     closed_port,
     config_of,
-    folder_of,
+    directory_of,
     hello,
     member,
     named,
@@ -57,7 +57,7 @@ OTHER = Identity(OTHER_SEED)
 
 
 @contextlib.asynccontextmanager
-async def open_neighbours() -> AsyncIterator[dict[str, str]]:
+async def open_neighbors() -> AsyncIterator[dict[str, str]]:
     """Everybody one may meet in an open swarm, by what they are."""
     async with contextlib.AsyncExitStack() as stack:
         enter = stack.enter_async_context
@@ -87,10 +87,10 @@ def seen(tmp_path_factory: pytest.TempPathFactory) -> tuple[list[Finding], dict[
     """One examination of all of them at once: the findings, who was where, and the seconds it took."""
 
     async def look() -> tuple[list[Finding], dict[str, str], float]:
-        folder = folder_of(tmp_path_factory.mktemp("open"))
-        async with open_neighbours() as where:
+        directory = directory_of(tmp_path_factory.mktemp("open"))
+        async with open_neighbors() as where:
             began = time.monotonic()
-            findings = await examine(folder, config_of(folder), list(where.values()))
+            findings = await examine(directory, config_of(directory), list(where.values()))
             return findings, where, time.monotonic() - began
 
     return asyncio.run(look())
@@ -113,8 +113,8 @@ def seen(tmp_path_factory: pytest.TempPathFactory) -> tuple[list[Finding], dict[
         ("closing", Level.FAIL, ["closes it at once"]),
         ("closed", Level.FAIL, ["nothing listens on its port", "refused"]),
         ("ourselves", Level.WARN, ["this node itself"]),
-        ("no address", Level.FAIL, ["no address that can be dialled (p2pnode dials TCP)"]),
-        ("no peer", Level.FAIL, ["no address that can be dialled (it lacks its /p2p/ part"]),
+        ("no address", Level.FAIL, ["no address that can be dialed (p2pnode dials TCP)"]),
+        ("no peer", Level.FAIL, ["no address that can be dialed (it lacks its /p2p/ part"]),
     ],
 )
 def test_whoever_answers_is_named(
@@ -129,10 +129,10 @@ def test_nobody_keeps_the_doctor_waiting(seen: tuple[list[Finding], dict[str, st
 
 
 async def test_the_other_side_hears_of_the_mismatch_too(tmp_path: Path) -> None:
-    folder = folder_of(tmp_path)
+    directory = directory_of(tmp_path)
     heard = list[bytes]()
     async with member(hello("meadow"), heard=heard) as address:
-        await examine(folder, config_of(folder), [address])
+        await examine(directory, config_of(directory), [address])
     assert [decode(frame, LAPTOP) for frame in heard] == [Hello(swarm_digest(SWARM), SCHEMA, ())], (
         "our hello, so its log names it"
     )
@@ -140,7 +140,7 @@ async def test_the_other_side_hears_of_the_mismatch_too(tmp_path: Path) -> None:
 
 def gate_of(ring: keyring.Keyring) -> Callable[[Identity], Gate]:
     def made(identity: Identity) -> Gate:
-        records = [(RecordKind.ADMISSION, founding(identity, ring.founded))]  # of no use but to the founder
+        records = [(RecordKind.ADMISSION, creating(identity, ring.created))]  # of no use but to the creator
         return Access(identity, ring, Roster(ring.swarm_id, records))
 
     return made
@@ -154,9 +154,9 @@ class Careless(OpenGate):
 
 
 async def test_whoever_does_not_let_us_in_is_named(tmp_path: Path) -> None:
-    folder = folder_of(tmp_path)
+    directory = directory_of(tmp_path)
     ring = keyring.found(OTHER, SWARM)
-    keyring.save(folder, ring)
+    keyring.save(directory, ring)
     newer = ring.plus([ring.new_key()])
     async with contextlib.AsyncExitStack() as stack:
         enter = stack.enter_async_context
@@ -165,7 +165,7 @@ async def test_whoever_does_not_let_us_in_is_named(tmp_path: Path) -> None:
         careless = await enter(member(hello(), lambda peer: Careless(ring.tag)))
         elsewhere = await enter(member(hello(), gate_of(keyring.found(OTHER, SWARM))))
         in_the_open = await enter(member(hello()))
-        findings = await examine(folder, config_of(folder), [member_of, after_a_ban, careless, elsewhere, in_the_open])
+        findings = await examine(directory, config_of(directory), [member_of, after_a_ban, careless, elsewhere, in_the_open])
     says(named(findings, "peer", member_of), Level.OK, "same swarm")
     says(named(findings, "peer", after_a_ban), Level.FAIL, "belongs to our swarm, but refuses this node", "revoked", "banned")
     says(named(findings, "peer", careless), Level.FAIL, "can't prove that it belongs to our swarm")
@@ -174,18 +174,18 @@ async def test_whoever_does_not_let_us_in_is_named(tmp_path: Path) -> None:
 
 
 async def test_a_peer_whose_clock_is_ahead(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    folder = folder_of(tmp_path)
+    directory = directory_of(tmp_path)
     async with member(hello()) as address:
-        says(named(await examine(folder, config_of(folder), [address]), "clock", address), Level.OK, "agrees")
+        says(named(await examine(directory, config_of(directory), [address]), "clock", address), Level.OK, "agrees")
     monkeypatch.setattr(peer_record, "_last_timestamp", time.time_ns() + 7200 * 10**9)  # records are numbered upwards from here
     async with member(hello()) as address:
-        findings = await examine(folder, config_of(folder), [address])
+        findings = await examine(directory, config_of(directory), [address])
     says(named(findings, "clock", address), Level.WARN, "at least 120 minutes ahead")
     says(named(findings, "peer", address), Level.OK, "same swarm")
 
 
 async def test_relays_and_whom_they_lead_to(tmp_path: Path) -> None:
-    folder = folder_of(tmp_path)
+    directory = directory_of(tmp_path)
     async with contextlib.AsyncExitStack() as stack:
         relay = await stack.enter_async_context(member(hello("meadow"), relay=True))
         hidden = await stack.enter_async_context(member(hello(), via=(relay,), announce=("/ip4/127.0.0.1/tcp/1",)))
@@ -193,7 +193,7 @@ async def test_relays_and_whom_they_lead_to(tmp_path: Path) -> None:
         nobody = f"{relay}/p2p-circuit/p2p/{NOBODY}"
         no_relay = f"{plain}/p2p-circuit/p2p/{NOBODY}"
         assert CIRCUIT in hidden
-        findings = await examine(folder, config_of(folder, via=(relay, plain)), [hidden, nobody, no_relay])
+        findings = await examine(directory, config_of(directory, via=(relay, plain)), [hidden, nobody, no_relay])
     says(named(findings, "helper", relay), Level.OK, "serves as a relay")
     says(named(findings, "helper", plain), Level.FAIL, "doesn't serve as a relay")
     says(named(findings, "peer", hidden), Level.OK, "at the far end of the relay", "same swarm")
@@ -209,38 +209,38 @@ def invitation_to(swarm: str, expires_in_s: float = 3600.0) -> str:
 
 
 async def test_an_invitation_that_has_expired(tmp_path: Path) -> None:
-    folder = folder_of(tmp_path)
-    finding = named(await examine(folder, config_of(folder), [invitation_to(SWARM, -3600)]), "invitation")
+    directory = directory_of(tmp_path)
+    finding = named(await examine(directory, config_of(directory), [invitation_to(SWARM, -3600)]), "invitation")
     says(finding, Level.FAIL, "'garden' expired on 20", "the clock here says 20")
     assert "p2pnode invite" in finding.next
 
 
 async def test_an_invitation_that_is_damaged(tmp_path: Path) -> None:
-    folder = folder_of(tmp_path)
+    directory = directory_of(tmp_path)
     text = invitation_to(SWARM)
     damaged = text[:40] + ("2" if text[40] != "2" else "3") + text[41:]
-    finding = named(await examine(folder, config_of(folder), [damaged]), "invitation")
+    finding = named(await examine(directory, config_of(directory), [damaged]), "invitation")
     says(finding, Level.FAIL, "damaged")
-    mistyped = document(await examine(folder, config_of(folder), [text[9:], "/" + damaged]))
+    mistyped = document(await examine(directory, config_of(directory), [text[9:], "/" + damaged]))
     for shown in (str(finding), json.dumps(mistyped)):
         assert text[20:40] not in shown, "nothing of it is shown"
 
 
-async def test_an_invitation_to_another_swarm_than_the_folders(tmp_path: Path) -> None:
-    folder = folder_of(tmp_path)
-    keyring.save(folder, replace(keyring.found(OTHER, SWARM), founded=b""))
-    finding = named(await examine(folder, config_of(folder), [invitation_to("meadow")]), "invitation")
+async def test_an_invitation_to_another_swarm_than_the_directories(tmp_path: Path) -> None:
+    directory = directory_of(tmp_path)
+    keyring.save(directory, replace(keyring.found(OTHER, SWARM), created=b""))
+    finding = named(await examine(directory, config_of(directory), [invitation_to("meadow")]), "invitation")
     says(finding, Level.FAIL, "'meadow'", "another swarm than the one this node belongs to, 'garden'")
 
 
 async def test_a_good_invitation_leads_to_its_maker(tmp_path: Path) -> None:
-    folder = folder_of(tmp_path)
+    directory = directory_of(tmp_path)
     seed = os.urandom(32)
     ring = keyring.found(Identity(seed), "meadow")
     async with member(hello("meadow"), gate_of(ring), seed=seed) as address:
         where = address.partition("/p2p/")[0]
         text = encode(ring.invite(Identity(seed), (where,), int(time.time()) + 3600))
-        findings = await examine(folder, config_of(folder), [text])
+        findings = await examine(directory, config_of(directory), [text])
     says(named(findings, "invitation"), Level.OK, "swarm 'meadow'", "until 20")
     says(named(findings, "peer", address), Level.OK, "same swarm")
     assert text[20:] not in json.dumps(document(findings))

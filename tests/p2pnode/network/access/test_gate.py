@@ -22,7 +22,7 @@ from p2pnode.protocols.api.effects import Recorded
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.codec import sign_record
 from p2pnode.protocols.wire.identity import Identity, PeerId
-from p2pnode.protocols.wire.members import LAYOUTS, Ban, Invite, founding, sign_invite
+from p2pnode.protocols.wire.members import LAYOUTS, Ban, Invite, creating, sign_invite
 from p2pnode.protocols.wire.messages import RecordKind, SignedRecord
 
 NOW = 1_800_000_000.0
@@ -57,7 +57,7 @@ def clock() -> Clock:
 
 def gate(identity: Identity, ring: Keyring, clock: Callable[[], float], roster: Roster | None = None, **more: Any) -> Access:
     """The gate of a node whose core signs who has come in."""
-    records = [(RecordKind.ADMISSION, founding(identity, ring.founded))] if ring.founded else []
+    records = [(RecordKind.ADMISSION, creating(identity, ring.created))] if ring.created else []
     made = Access(identity, ring, roster or Roster(ring.swarm_id, records), clock=clock, **more)
     made.admitted = partial(admit, made)
     return made
@@ -90,7 +90,7 @@ def ban(member: Access, peer: PeerId, *others: Access) -> bytes:
     return secret
 
 
-def founder(clock: Callable[[], float]) -> Access:
+def creator(clock: Callable[[], float]) -> Access:
     identity = somebody()
     return gate(identity, found(identity, "greenhouse"), clock)
 
@@ -105,20 +105,20 @@ def invited(by: Access, clock: Clock, seconds: int = 3600, uses: int = 20) -> Ac
     return with_invitation(by.keyring.invite(by.identity, (), int(clock()) + seconds, uses), clock)
 
 
-def meet(dialler: Access, listener: Access) -> bool:
+def meet(dialer: Access, listener: Access) -> bool:
     """Whether a dial becomes a link, as a transport asks."""
-    if dialler.tag != listener.tag or not (dialler.allows(listener.peer) and listener.allows(dialler.peer)):
+    if dialer.tag != listener.tag or not (dialer.allows(listener.peer) and listener.allows(dialer.peer)):
         return False
-    credentials = dialler.credentials(listener.peer)
-    answer = listener.verify(dialler.peer, credentials)
+    credentials = dialer.credentials(listener.peer)
+    answer = listener.verify(dialer.peer, credentials)
     assert len(credentials) <= GATE_BYTES_MAX
     assert answer is None or len(answer) <= GATE_BYTES_MAX
-    return answer is not None and dialler.verify_reply(listener.peer, answer) == ""
+    return answer is not None and dialer.verify_reply(listener.peer, answer) == ""
 
 
 def members(clock: Clock, count: int) -> list[Access]:
     """Members who have all met."""
-    first = founder(clock)
+    first = creator(clock)
     everybody = [first]
     for _ in range(count - 1):
         clock.now += 1  # so that each comes later than the one before
@@ -131,14 +131,14 @@ def members(clock: Clock, count: int) -> list[Access]:
 
 def newcomer_with_keys_of(member: Access) -> Access:
     """The same person under a fresh identity, with the keys of before."""
-    return gate(somebody(), replace(member.keyring, founded=b""), member._clock)
+    return gate(somebody(), replace(member.keyring, created=b""), member._clock)
 
 
 # --- coming in ----------------------------------------------------------------------------------------------------------
 
 
 def test_an_invitation_lets_in_and_gives_the_keys(clock: Clock) -> None:
-    alice = founder(clock)
+    alice = creator(clock)
     bob = invited(alice, clock)
     assert (alice.status, bob.status, alice.is_alone) == (INVITED, JOINING, True)
     assert not meet(alice, bob), "who isn't let in yet lets nobody in"
@@ -186,7 +186,7 @@ def test_an_invitation_that_is_used_up_lets_nobody_in(clock: Clock) -> None:
 
 
 def test_an_expired_invitation_is_refused_and_so_is_one_with_another_date(clock: Clock) -> None:
-    alice = founder(clock)
+    alice = creator(clock)
     bob = invited(alice, clock, 60)
     late = invited(alice, clock, 60)
     clock.now += 60 + SKEW_S_MAX
@@ -219,8 +219,8 @@ def test_an_allowed_peer_needs_the_name_of_who_lets_it_in_and_no_secret(clock: C
 
 
 def test_another_swarm_and_nonsense_stay_out(clock: Clock) -> None:
-    alice = founder(clock)
-    eve = founder(clock)
+    alice = creator(clock)
+    eve = creator(clock)
     assert alice.tag != eve.tag
     assert alice.rendezvous != eve.rendezvous
     assert alice.verify(eve.peer, eve.credentials(alice.peer)) is None
@@ -241,14 +241,14 @@ def test_another_swarm_and_nonsense_stay_out(clock: Clock) -> None:
 
 @given(st.binary(max_size=400), st.booleans())
 def test_whatever_is_said_at_the_gate_nothing_raises_and_nobody_comes_in(words: bytes, versioned: bool) -> None:
-    alice = founder(lambda: NOW)
+    alice = creator(lambda: NOW)
     said = b"\x01" * versioned + words
     assert alice.verify(some_peer(), said) is None
     assert alice.verify_reply(some_peer(), said) != ""
 
 
 def test_a_proof_is_of_no_use_to_anybody_else(clock: Clock) -> None:
-    alice = founder(clock)
+    alice = creator(clock)
     bob = newcomer_with_keys_of(alice)
     mallory = some_peer()
     credentials = bob.credentials(alice.peer)
@@ -258,13 +258,13 @@ def test_a_proof_is_of_no_use_to_anybody_else(clock: Clock) -> None:
     assert alice.verify(bob.peer, bob.credentials(mallory)) is None, "said to another, and passed on"
     assert alice.verify(bob.peer, answer) is None, "an answer is no credentials"
     assert alice.verify_reply(bob.peer, credentials) != "", "and a credentials no answer"
-    carol = founder(clock)
+    carol = creator(clock)
     assert carol.verify(bob.peer, credentials) is None
 
 
 @given(st.data())
 def test_one_changed_bit_keeps_out(data: st.DataObject) -> None:
-    alice = founder(lambda: NOW)
+    alice = creator(lambda: NOW)
     bob = newcomer_with_keys_of(alice)
     credentials = bytearray(bob.credentials(alice.peer))
     assert alice.verify(bob.peer, bytes(credentials)) is not None
@@ -301,7 +301,7 @@ def test_a_member_that_was_away_returns_and_gets_the_new_key(clock: Clock) -> No
     assert not meet(newcomer_with_keys_of(eve), carol)
 
 
-def test_a_member_that_was_away_is_believed_when_it_is_the_one_that_is_dialled(clock: Clock) -> None:
+def test_a_member_that_was_away_is_believed_when_it_is_the_one_that_is_dialed(clock: Clock) -> None:
     alice, bob, eve = members(clock, 3)
     ban(alice, eve.peer)
     keys = alice.keyring.keys
@@ -352,7 +352,7 @@ def test_a_banned_peer_pushes_no_key_out(clock: Clock) -> None:
 
 
 def test_keys_that_make_no_sense_are_left_out(clock: Clock) -> None:
-    alice = founder(clock)
+    alice = creator(clock)
     keys = alice.keyring.keys
     for secret in (b"", bytes(19), bytes(64), Key(2 + EPOCH_JUMP_MAX, bytes(16)).encode()):
         alice.add_key(secret)
@@ -387,7 +387,7 @@ def test_a_member_comes_back_however_many_bans_it_has_missed(clock: Clock) -> No
 
 
 def test_an_invitation_for_one_admits_one_whatever_somebody_makes_of_it(clock: Clock) -> None:
-    alice = founder(clock)
+    alice = creator(clock)
     mallory = somebody()
     one = alice.keyring.invite(alice.identity, (), int(NOW) + 3600, 1)
     assert meet(with_invitation(one, clock), alice)
@@ -433,14 +433,14 @@ def test_keys_that_a_banned_member_makes_up_replace_none(clock: Clock) -> None:
 
 
 def test_whom_people_allow_is_bounded(clock: Clock) -> None:
-    alice = founder(clock)
+    alice = creator(clock)
     for number in range(ALLOWED_MAX + 5):
         alice.allow(PeerId(number.to_bytes(32, "big")))
     assert len(alice.allowed) == ALLOWED_MAX
 
 
 def test_every_change_is_told_once(clock: Clock) -> None:
-    alice = founder(clock)
+    alice = creator(clock)
     bob = invited(alice, clock)
     said: list[Change] = []
     bob.changed = said.append
@@ -487,7 +487,7 @@ def test_threads_may_ask_while_things_change(clock: Clock) -> None:
 
 
 def test_no_key_is_ever_shown(clock: Clock) -> None:
-    alice = founder(clock)
+    alice = creator(clock)
     bob = invited(alice, clock)
     assert bob.keyring.invitation is not None
     secret = ban(alice, some_peer())

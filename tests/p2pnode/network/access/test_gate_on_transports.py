@@ -31,7 +31,7 @@ from p2pnode.network.transport import NOT_LET_IN, Gate, OpenGate
 from p2pnode.protocols.api.events import DialFailed, Frame, PeerUp
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.identity import Identity, PeerId, peer_text
-from p2pnode.protocols.wire.members import founding
+from p2pnode.protocols.wire.members import creating
 from p2pnode.protocols.wire.messages import RecordKind
 from tests.support.hostile_client import line
 from tests.support.transports import Libp2pWorld, Node, seed
@@ -48,7 +48,7 @@ def identity(number: int) -> PeerId:
 def gate(number: int, ring: Keyring) -> Access:
     """Of a node that knows no other member yet."""
     us = Identity(seed(number))
-    records = [(RecordKind.ADMISSION, founding(us, ring.founded))] if ring.founded else []
+    records = [(RecordKind.ADMISSION, creating(us, ring.created))] if ring.created else []
     return Access(us, ring, Roster(ring.swarm_id, records))
 
 
@@ -150,7 +150,7 @@ async def with_gate(swarm: Swarm, number: int, gate: Gate, times: int) -> list[s
 
 async def banned(swarm: Swarm, times: int) -> list[str]:
     """A member that was shut out, as itself and under a new name with its old keys."""
-    old = replace(swarm.gate.keyring, founded=b"")
+    old = replace(swarm.gate.keyring, created=b"")
     secret = swarm.gate.keyring.new_key().encode()
     swarm.gate.roster.add(RecordKind.BAN, swarm.gate.roster.ban(swarm.gate.identity, [identity(17)], secret))
     swarm.gate.add_key(secret)
@@ -172,7 +172,7 @@ def stranger_kinds(swarm: Swarm) -> dict[str, Callable[[int], Awaitable[list[str
         "another secret": lambda times: with_gate(swarm, 15, gate(15, other_keys), times),
         "an expired invitation": lambda times: with_gate(swarm, 16, expired, times),
         "banned": lambda times: banned(swarm, times),
-        "the untagged protocol": lambda times: with_gate(swarm, 19, OpenGate(), times),
+        "the untagged mode": lambda times: with_gate(swarm, 19, OpenGate(), times),
     }
 
 
@@ -210,7 +210,7 @@ async def test_no_stranger_comes_in_and_members_are_served(swarm: Swarm) -> None
     print(f"{times * KINDS} attempts, 0 links, {seconds:.1f} s; {len(gaps)} answers to a member meanwhile, "
           f"half within {1000 * sorted(gaps)[len(gaps) // 2]:.0f} ms, all within {1000 * max(gaps):.0f} ms")  # fmt: skip
     assert sorted(gaps)[len(gaps) // 2] < 1.0
-    late = await swarm.world.node(3, gate=gate(3, replace(swarm.gate.keyring, founded=b"")))
+    late = await swarm.world.node(3, gate=gate(3, replace(swarm.gate.keyring, created=b"")))
     await swarm.world.link(late, swarm.alice)
 
 

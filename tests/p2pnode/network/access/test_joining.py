@@ -1,4 +1,4 @@
-"""How a node comes by its access: founding, joining, waiting, what is kept, and each mistake's sentence."""
+"""How a node comes by its access: creating, joining, waiting, what is kept, and each mistake's sentence."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from p2pnode.network.access.joining import (
     addresses_of,
     do_offline,
     invite,
-    join_or_found,
+    join_or_create,
     note_addresses,
     refusal_hint,
     save_change,
@@ -36,15 +36,15 @@ from p2pnode.protocols.api.effects import Recorded
 from p2pnode.protocols.wire.identity import Identity, PeerId, peer_text
 from p2pnode.protocols.wire.members import USES_MAX, Invite
 from p2pnode.protocols.wire.messages import RecordKind, SignedRecord
-from p2pnode.storage.directory import KEY_FILE, prepare_folder
+from p2pnode.storage.directory import KEY_FILE, prepare_directory
 from p2pnode.storage.durable import add_checksum, write_whole
 from p2pnode.storage.store import Store
 
 HERE = "/ip4/192.0.2.7/tcp/4001"
 
 
-class Folder:
-    """One node's folder, entered with a config, over and over."""
+class Directory:
+    """One node's directory, entered with a config, over and over."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -58,7 +58,7 @@ class Folder:
         return Config(data_dir=self.path, **settings)
 
     def enter(self, **settings: Any) -> Access:
-        access = join_or_found(self.config(**settings), self.store)
+        access = join_or_create(self.config(**settings), self.store)
         assert isinstance(access, Access)
         access.changed = lambda change: save_change(self.store, access, change)
         access.admitted = partial(admit, access)
@@ -78,11 +78,11 @@ class Folder:
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Iterator[Callable[[str], Folder]]:
-    made: list[Folder] = []
+def directory(tmp_path: Path) -> Iterator[Callable[[str], Directory]]:
+    made: list[Directory] = []
 
-    def make(name: str) -> Folder:
-        made.append(Folder(tmp_path / name))
+    def make(name: str) -> Directory:
+        made.append(Directory(tmp_path / name))
         return made[-1]
 
     yield make
@@ -91,13 +91,13 @@ def folder(tmp_path: Path) -> Iterator[Callable[[str], Folder]]:
 
 
 @pytest.fixture
-def alice(folder: Callable[[str], Folder]) -> Folder:
-    return folder("alice")
+def alice(directory: Callable[[str], Directory]) -> Directory:
+    return directory("alice")
 
 
 @pytest.fixture
-def bob(folder: Callable[[str], Folder]) -> Folder:
-    return folder("bob")
+def bob(directory: Callable[[str], Directory]) -> Directory:
+    return directory("bob")
 
 
 def admit(member: Access, peer: PeerId, invite: Invite, ticket: bytes) -> None:
@@ -112,16 +112,16 @@ def take(one: Access, record: SignedRecord) -> None:
         one.recorded(Recorded(RecordKind.ADMISSION, told, said, by_us=False))
 
 
-def meet(dialler: Access, listener: Access) -> bool:
+def meet(dialer: Access, listener: Access) -> bool:
     """Whether one comes in; then it hears who else is a member."""
-    answer = listener.verify(dialler.peer, dialler.credentials(listener.peer))
-    is_in = answer is not None and dialler.verify_reply(listener.peer, answer) == ""
-    for held in listener.roster.held(RecordKind.ADMISSION, dialler.peer).values() if is_in else ():
-        take(dialler, held.signed)
+    answer = listener.verify(dialer.peer, dialer.credentials(listener.peer))
+    is_in = answer is not None and dialer.verify_reply(listener.peer, answer) == ""
+    for held in listener.roster.held(RecordKind.ADMISSION, dialer.peer).values() if is_in else ():
+        take(dialer, held.signed)
     return is_in
 
 
-def test_who_has_nothing_founds_a_swarm_and_keeps_it(alice: Folder) -> None:
+def test_who_has_nothing_creates_a_swarm_and_keeps_it(alice: Directory) -> None:
     access = alice.enter(swarm="greenhouse")
     assert (access.swarm, access.status, access.join) == ("greenhouse", INVITED, ())
     assert [*access.roster.members] == [alice.peer]
@@ -133,7 +133,7 @@ def test_who_has_nothing_founds_a_swarm_and_keeps_it(alice: Folder) -> None:
     assert again.swarm == "greenhouse", "the name needn't be said again"
 
 
-def test_an_invitation_brings_name_keys_and_addresses_and_is_then_forgotten(alice: Folder, bob: Folder) -> None:
+def test_an_invitation_brings_name_keys_and_addresses_and_is_then_forgotten(alice: Directory, bob: Directory) -> None:
     host = alice.enter(swarm="greenhouse")
     text = invite(host, [alice.address])
     guest = bob.enter(join=[text])
@@ -152,7 +152,7 @@ def test_an_invitation_brings_name_keys_and_addresses_and_is_then_forgotten(alic
     assert [*alice.enter().roster.members] == [alice.peer, bob.peer]
 
 
-def test_a_member_may_be_started_with_an_old_invitation_for_ever(alice: Folder, bob: Folder) -> None:
+def test_a_member_may_be_started_with_an_old_invitation_for_ever(alice: Directory, bob: Directory) -> None:
     host = alice.enter()
     text = invite(host, [alice.address])
     assert meet(bob.enter(join=[text]), host)
@@ -162,7 +162,7 @@ def test_a_member_may_be_started_with_an_old_invitation_for_ever(alice: Folder, 
     assert bob.enter(join=[old]).status == INVITED
 
 
-def folderless(one: Folder, text: str) -> None:
+def folderless(one: Directory, text: str) -> None:
     """Enter as somebody who isn't a member yet."""
     (one.path / FILE).rename(one.path / "aside")
     try:
@@ -171,7 +171,7 @@ def folderless(one: Folder, text: str) -> None:
         (one.path / "aside").rename(one.path / FILE)
 
 
-def test_an_invitation_that_expired_while_nobody_let_us_in_is_told(alice: Folder, bob: Folder) -> None:
+def test_an_invitation_that_expired_while_nobody_let_us_in_is_told(alice: Directory, bob: Directory) -> None:
     ring = alice.enter().keyring
     stale = ring.invite(Identity(alice.store.seed), (), int(time.time()) - 3600)
     keyring.save(bob.path, keyring.Keyring(ring.swarm, ring.swarm_id, (), stale))
@@ -181,10 +181,10 @@ def test_an_invitation_that_expired_while_nobody_let_us_in_is_told(alice: Folder
     assert bob.enter(join=[fresh]).status == JOINING
 
 
-def test_a_founder_whom_nobody_joined_may_join_others_and_one_with_members_may_not(
-    folder: Callable[[str], Folder], alice: Folder, bob: Folder
+def test_a_creator_whom_nobody_joined_may_join_others_and_one_with_members_may_not(
+    directory: Callable[[str], Directory], alice: Directory, bob: Directory
 ) -> None:
-    carol = folder("carol")
+    carol = directory("carol")
     bob.enter(swarm="mine")
     text = invite(alice.enter(swarm="greenhouse"), [alice.address])
     with pytest.raises(ConfigError, match=r"leads into swarm 'greenhouse', not 'mine'; leave --swarm out"):
@@ -197,7 +197,7 @@ def test_a_founder_whom_nobody_joined_may_join_others_and_one_with_members_may_n
         bob.enter(join=[text])
 
 
-def test_who_is_allowed_waits_with_a_string_without_secret(alice: Folder, bob: Folder) -> None:
+def test_who_is_allowed_waits_with_a_string_without_secret(alice: Directory, bob: Directory) -> None:
     host = alice.enter(swarm="greenhouse")
     host.allow(bob.peer)
     text = address_string(host, [alice.address])
@@ -212,8 +212,8 @@ def test_who_is_allowed_waits_with_a_string_without_secret(alice: Folder, bob: F
     assert guest.status == INVITED
 
 
-def test_an_open_swarm_is_said_so_aloud(alice: Folder, bob: Folder, caplog: pytest.LogCaptureFixture) -> None:
-    access = join_or_found(alice.config(open=True, swarm="yard", join=[bob.address]), alice.store)
+def test_an_open_swarm_is_said_so_aloud(alice: Directory, bob: Directory, caplog: pytest.LogCaptureFixture) -> None:
+    access = join_or_create(alice.config(open=True, swarm="yard", join=[bob.address]), alice.store)
     assert isinstance(access, OpenAccess)
     assert (access.status, access.swarm, access.tag, access.join) == (OPEN, "yard", "", (bob.address,))
     assert not (alice.path / FILE).exists()
@@ -234,8 +234,8 @@ def test_an_open_swarm_is_said_so_aloud(alice: Folder, bob: Folder, caplog: pyte
         ({"swarm": "x" * 65}, "swarm has 65 bytes; an invited swarm's name has at most 64"),
     ],
 )
-def test_mistakes(folder: Callable[[str], Folder], alice: Folder, bob: Folder, settings: dict[str, Any], sentence: str) -> None:
-    carol = folder("carol")
+def test_mistakes(directory: Callable[[str], Directory], alice: Directory, bob: Directory, settings: dict[str, Any], sentence: str) -> None:
+    carol = directory("carol")
     texts = {
         "{address}": alice.address,
         "{invitation}": invite(alice.enter(), [alice.address]),
@@ -250,7 +250,7 @@ def test_mistakes(folder: Callable[[str], Folder], alice: Folder, bob: Folder, s
     assert not (bob.path / FILE).exists()
 
 
-def test_a_folder_of_another_swarm(alice: Folder) -> None:
+def test_a_directory_of_another_swarm(alice: Directory) -> None:
     alice.enter(swarm="greenhouse")
     with pytest.raises(ConfigError, match="belongs to swarm 'greenhouse', not 'yard'; leave --swarm out or choose another"):
         alice.enter(swarm="yard")
@@ -261,11 +261,11 @@ def test_a_folder_of_another_swarm(alice: Folder) -> None:
     [
         (FILE, 0o640, r"others can read the swarm's keys in .*swarm\.key; run `chmod 600 .*swarm\.key`"),
         (KEY_FILE, 0o604, r"others can read the private key .*identity\.key; run `chmod 600 "),
-        (".", 0o750, r"others may look into the data folder .*; run `chmod 700 "),
-        (".", 0o702, r"others may write in the data folder .*; run `chmod 700 "),
+        (".", 0o750, r"others may look into the data directory .*; run `chmod 700 "),
+        (".", 0o702, r"others may write in the data directory .*; run `chmod 700 "),
     ],
 )
-def test_what_others_can_read_is_refused(alice: Folder, name: str, mode: int, sentence: str) -> None:
+def test_what_others_can_read_is_refused(alice: Directory, name: str, mode: int, sentence: str) -> None:
     alice.enter()
     alice.store.close()
     (alice.path / name).chmod(mode)
@@ -277,7 +277,7 @@ def test_what_others_can_read_is_refused(alice: Folder, name: str, mode: int, se
     alice.enter()
 
 
-def test_who_was_allowed_and_banned_stays_so(alice: Folder) -> None:
+def test_who_was_allowed_and_banned_stays_so(alice: Directory) -> None:
     one, other = (Identity(name * 32).peer for name in (b"1", b"2"))
     access = alice.enter()
     alice.ban(access, one)
@@ -292,8 +292,8 @@ def test_who_was_allowed_and_banned_stays_so(alice: Folder) -> None:
     assert len(again.keyring.keys) == 3
 
 
-def test_an_old_swarm_key_gives_way_to_a_new_invitation_only(alice: Folder, bob: Folder) -> None:
-    write_whole(bob.path / FILE, add_checksum(FILE, '{"format": 1, "swarm": "x", "founded": true}'))
+def test_an_old_swarm_key_gives_way_to_a_new_invitation_only(alice: Directory, bob: Directory) -> None:
+    write_whole(bob.path / FILE, add_checksum(FILE, '{"format": 1, "swarm": "x", "created": true}'))
     with pytest.raises(ConfigError, match=r"is of a swarm of an older p2pnode, .*; join a new swarm with an invitation"):
         bob.enter()
     host = alice.enter(swarm="greenhouse")
@@ -304,10 +304,10 @@ def test_an_old_swarm_key_gives_way_to_a_new_invitation_only(alice: Folder, bob:
 
 
 def test_an_invitation_that_is_used_up_is_named_as_the_reason(
-    folder: Callable[[str], Folder], alice: Folder, bob: Folder
+    directory: Callable[[str], Directory], alice: Directory, bob: Directory
 ) -> None:
     host = alice.enter()
-    carol = folder("carol")
+    carol = directory("carol")
     text = invite(host, [alice.address], uses=1)
     guest = bob.enter(join=[text])
     late = carol.enter(join=[text])
@@ -320,15 +320,15 @@ def test_an_invitation_that_is_used_up_is_named_as_the_reason(
 
 
 @pytest.mark.parametrize("uses", [-1, 0, USES_MAX + 1])
-def test_an_invitation_admits_some_and_not_everybody(alice: Folder, uses: int) -> None:
+def test_an_invitation_admits_some_and_not_everybody(alice: Directory, uses: int) -> None:
     with pytest.raises(ConfigError, match="an invitation admits from 1 to 1,000 nodes; choose another --uses"):
         invite(alice.enter(), [alice.address], uses=uses)
 
 
-def test_invitations_without_a_daemon(alice: Folder, tmp_path: Path) -> None:
+def test_invitations_without_a_daemon(alice: Directory, tmp_path: Path) -> None:
     config = alice.config(swarm="greenhouse")
     alice.store.close()
-    with pytest.raises(NotRunning, match="none has founded or joined a swarm there; start one with `p2pnode run --data-dir "):
+    with pytest.raises(NotRunning, match="none has created or joined a swarm there; start one with `p2pnode run --data-dir "):
         do_offline(config, {"do": "invite"})
     alice.again()
     access = alice.enter(swarm="greenhouse")
@@ -356,12 +356,12 @@ def test_invitations_without_a_daemon(alice: Folder, tmp_path: Path) -> None:
     assert len(again.keyring.keys) == 2
 
 
-def test_a_ban_at_rest_takes_those_of_the_same_invitation_along_but_never_the_founder(
-    folder: Callable[[str], Folder], alice: Folder, bob: Folder
+def test_a_ban_at_rest_takes_those_of_the_same_invitation_along_but_never_the_creator(
+    directory: Callable[[str], Directory], alice: Directory, bob: Directory
 ) -> None:
     host = alice.enter()
-    carol = folder("carol")
-    dave = folder("dave")
+    carol = directory("carol")
+    dave = directory("dave")
     text = invite(host, [alice.address])
     for one in (bob, carol):
         assert meet(one.enter(join=[text]), host)
@@ -370,7 +370,7 @@ def test_a_ban_at_rest_takes_those_of_the_same_invitation_along_but_never_the_fo
         if one is not alice:
             assert meet(one.enter(), host), "everybody hears of everybody"
         one.store.close()
-    with pytest.raises(ConfigError, match=r"nobody can ban the founder of a swarm; found a new one without it"):
+    with pytest.raises(ConfigError, match=r"nobody can ban the creator of a swarm; found a new one without it"):
         do_offline(bob.config(), {"do": "ban", "peer": peer_text(alice.peer)})
     assert do_offline(alice.config(), {"do": "came_with", "peer": peer_text(bob.peer)})["came_with"] == [peer_text(carol.peer)]
     banned = do_offline(alice.config(), {"do": "ban", "peer": peer_text(bob.peer), "all_invited": True})["banned"]
@@ -379,7 +379,7 @@ def test_a_ban_at_rest_takes_those_of_the_same_invitation_along_but_never_the_fo
     assert {*alice.enter().roster.members} == {alice.peer, dave.peer}
 
 
-def test_a_running_node_takes_an_invitation_into_its_own_swarm_as_an_address(alice: Folder, bob: Folder) -> None:
+def test_a_running_node_takes_an_invitation_into_its_own_swarm_as_an_address(alice: Directory, bob: Directory) -> None:
     host = alice.enter()
     text = invite(host, [alice.address])
     assert addresses_of(text, host) == (alice.address,)
@@ -389,7 +389,7 @@ def test_a_running_node_takes_an_invitation_into_its_own_swarm_as_an_address(ali
             addresses_of(text, other)
 
 
-def test_far_addresses_come_first_and_loopback_only_alone(alice: Folder) -> None:
+def test_far_addresses_come_first_and_loopback_only_alone(alice: Directory) -> None:
     host = alice.enter()
     end = f"/p2p/{peer_text(alice.peer)}"
     given = ["/ip4/127.0.0.1/tcp/1", "/ip4/192.168.1.5/tcp/1", "/ip4/203.0.113.5/tcp/1"]
@@ -397,7 +397,7 @@ def test_far_addresses_come_first_and_loopback_only_alone(alice: Folder) -> None
     assert decode(invite(host, [given[0] + end])).addresses == (given[0],)
 
 
-def test_a_config_never_shows_an_invitation_it_holds(alice: Folder, tmp_path: Path) -> None:
+def test_a_config_never_shows_an_invitation_it_holds(alice: Directory, tmp_path: Path) -> None:
     text = invite(alice.enter(), [alice.address])
     config = Config(join=[text], data_dir=tmp_path)  # type: ignore[arg-type]
     assert text[20:60] not in repr(config)
@@ -408,8 +408,8 @@ def test_a_config_never_shows_an_invitation_it_holds(alice: Folder, tmp_path: Pa
     assert text in commented_toml(config), "a file of one's own may hold it"
 
 
-def test_a_fresh_folder_is_private_and_json_holds_the_keys(alice: Folder, tmp_path: Path) -> None:
-    prepare_folder(tmp_path / "new")
+def test_a_fresh_directory_is_private_and_json_holds_the_keys(alice: Directory, tmp_path: Path) -> None:
+    prepare_directory(tmp_path / "new")
     assert stat.S_IMODE((tmp_path / "new").stat().st_mode) == 0o700
     access = alice.enter()
     document = json.loads((alice.path / FILE).read_text().splitlines()[0])  # then its checksum

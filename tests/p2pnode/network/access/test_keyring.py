@@ -51,19 +51,19 @@ def test_a_damaged_file_is_one_sentence(tmp_path: Path, text: str) -> None:
 
 
 def test_a_file_of_an_older_version_says_what_to_do(tmp_path: Path) -> None:
-    write_whole(tmp_path / keyring.FILE, add_checksum(keyring.FILE, '{"format": 1, "swarm": "x", "founded": true}'))
+    write_whole(tmp_path / keyring.FILE, add_checksum(keyring.FILE, '{"format": 1, "swarm": "x", "created": true}'))
     with pytest.raises(OldSwarm, match=r"older p2pnode, .*; join a new swarm with an invitation, or remove the file"):
         keyring.load(tmp_path)
 
 
-def test_a_swarm_founded_ahead_is_the_one_that_its_first_node_runs(tmp_path: Path) -> None:
-    folder = tmp_path / "node1"
-    one = decode(found_ahead(folder, "demo", OF_MODELS))
-    ring = keyring.load(folder)
+def test_a_swarm_created_ahead_is_the_one_that_its_first_node_runs(tmp_path: Path) -> None:
+    directory = tmp_path / "node1"
+    one = decode(found_ahead(directory, "demo", OF_MODELS))
+    ring = keyring.load(directory)
     assert ring is not None
-    assert peer_text(one.peer) == peer_id(folder)
+    assert peer_text(one.peer) == peer_id(directory)
     assert (one.swarm, one.swarm_id, one.secret) == ("demo", ring.swarm_id, ring.secret(one.invite.id, one.expires))
-    assert decode(found_ahead(folder, "demo", OF_MODELS)).swarm_id == ring.swarm_id, "a second time it is the same"
+    assert decode(found_ahead(directory, "demo", OF_MODELS)).swarm_id == ring.swarm_id, "a second time it is the same"
 
 
 def test_names_for_public_places_tell_swarms_apart_and_no_keys() -> None:

@@ -20,7 +20,7 @@ from p2pnode.network.access.gate import INVITED, JOINING, WAITING, Access
 from p2pnode.network.access.joining import do_offline
 from p2pnode.network.access.keyring import load
 from p2pnode.protocols.wire.identity import Identity, peer_text
-from p2pnode.storage.directory import peer_id, prepare_folder
+from p2pnode.storage.directory import peer_id, prepare_directory
 from p2pnode.storage.store import Store
 from tests.support.learner_here import LearnerHere
 from tests.support.memory_transport import MemoryNetwork, MemoryTransport
@@ -164,7 +164,7 @@ async def test_nor_does_one_that_finds(make: Make, tmp_path: Path, trouble: str)
         store.close()
     invitation = encode(replace(decode(invitation), exchange=Exchange("scalars")))
     with pytest.raises(ConfigError, match=r"go back to that one|can't be used"):
-        await make("bob", join=[invitation], protocol="scalars").start()
+        await make("bob", join=[invitation], mode="scalars").start()
     kept = load(tmp_path / "bob")
     assert kept is not None
     assert (kept.swarm, len(kept.keys)) == ("farm", 1)
@@ -174,7 +174,7 @@ async def test_somebody_is_allowed_by_peer_id(make: Make, caplog: pytest.LogCapt
     caplog.set_level(logging.INFO, "p2pnode")
     alice = make("alice", swarm="greenhouse")
     bob = make("bob")
-    prepare_folder(bob.config.data_dir)
+    prepare_directory(bob.config.data_dir)
     bob_id = peer_id(bob.config.data_dir)
     async with alice:
         with pytest.raises(ConfigError, match="a multiaddr alone lets nobody in"):

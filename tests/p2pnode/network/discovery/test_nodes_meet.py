@@ -28,8 +28,8 @@ QUICK: dict[str, Any] = {
 }  # fmt: skip
 
 
-def make(folder: Path, **settings: Any) -> Node:
-    return Node(Config(**{**QUICK, "data_dir": folder, **settings}), make_task, trainer=LearnerHere)
+def make(directory: Path, **settings: Any) -> Node:
+    return Node(Config(**{**QUICK, "data_dir": directory, **settings}), make_task, trainer=LearnerHere)
 
 
 def source(node: Node, name: str) -> dict[str, Any]:

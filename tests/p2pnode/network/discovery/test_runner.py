@@ -341,7 +341,7 @@ def test_usable_addresses_are_few_short_and_name_a_peer() -> None:
 # --- what the core makes of it ------------------------------------------------------------------------------------------
 
 
-def test_a_fresh_address_of_a_known_peer_is_dialled_too_and_first_once_the_old_one_has_failed() -> None:
+def test_a_fresh_address_of_a_known_peer_is_dialed_too_and_first_once_the_old_one_has_failed() -> None:
     bench = Bench(contacts=[1])
     fresh = core_address(1).replace("/sim/1", "/sim/99")
     bench.do(ev.Join((fresh,)))

@@ -276,7 +276,7 @@ def junk(dice: random.Random) -> bytes:
 async def test_a_helper_that_lies_costs_a_walk_and_nothing_else(nodes: Nodes, kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dht, "SERVER_S_MAX", 2.0)
     dice = random.Random(5)
-    liar = await nodes.start(1)
+    attacker = await nodes.start(1)
     helper = await nodes.start(5, relay=True)
     answers = {
         "junk": junk(dice), "garbage": b"\x20" + dice.randbytes(32), "silent": b"", "huge": b"\xff\xff\xff\x7f" + bytes(1000),
@@ -289,10 +289,10 @@ async def test_a_helper_that_lies_costs_a_walk_and_nothing_else(nodes: Nodes, ki
         await trio.sleep(30)
 
     async def install() -> None:
-        inner(liar)._engine.host.set_stream_handler(KAD, lie)
+        inner(attacker)._engine.host.set_stream_handler(KAD, lie)
 
-    await inner(liar)._thread.call(install)
-    one = await nodes.start(2, liar.addresses[0], helper.addresses[0])
+    await inner(attacker)._thread.call(install)
+    one = await nodes.start(2, attacker.addresses[0], helper.addresses[0])
     two = await nodes.start(3, helper.addresses[0])
     began = time.monotonic()
     await one.meet(KEY)

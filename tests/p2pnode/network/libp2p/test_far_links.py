@@ -47,7 +47,7 @@ async def meet(one: Node, two: Node, line: Proxy) -> None:
 
 
 @pytest.mark.long
-async def test_a_peer_behind_a_satellite_can_be_dialled(world: Libp2pWorld, line: Proxy) -> None:
+async def test_a_peer_behind_a_satellite_can_be_dialed(world: Libp2pWorld, line: Proxy) -> None:
     """0.9 s there and back, and ten times that until the link is up."""
     one = await world.node(1)
     two = await world.node(2)

@@ -93,15 +93,15 @@ class Here(Place):
 class Town:
     """A lab, and the programs in it."""
 
-    def __init__(self, made: Lab, stack: ExitStack, folder: Path) -> None:
+    def __init__(self, made: Lab, stack: ExitStack, directory: Path) -> None:
         self.lab = made
         self._stack = stack
-        self._folder = folder
+        self._directory = directory
 
     def peer(self, number: int, place: Place, *arguments: str) -> Program:
         """A bare transport; it is ready when it has said so."""
         command = (sys.executable, "-m", "tests.support.nat_peer", str(number), *arguments)
-        return Program(self._stack, place, command, self._folder / f"{number}.log")
+        return Program(self._stack, place, command, self._directory / f"{number}.log")
 
     def relays(self, count: int) -> list[str]:
         """Public relays, and where they are."""
@@ -117,16 +117,16 @@ class Town:
             "trainer=plain",
             "--json",
             "--data-dir",
-            str(self._folder / name),
+            str(self._directory / name),
             *QUIET,
             *BUSY,
             *arguments,
         )
-        return Program(self._stack, place, command, self._folder / f"{name}.log").hear(lambda said: "peer_id" in said)
+        return Program(self._stack, place, command, self._directory / f"{name}.log").hear(lambda said: "peer_id" in said)
 
     def status(self, name: str) -> dict[str, Any]:
         """What the daemon says of itself."""
-        return ask(self._folder / name, {"do": "status"})
+        return ask(self._directory / name, {"do": "status"})
 
 
 @pytest.fixture
@@ -189,8 +189,8 @@ def test_without_rights_two_daemons_exchange_models_through_a_relay_on_loopback(
 
 @pytest.mark.long
 @needs_rights
-def test_behind_a_router_that_maps_each_destination_anew_the_relay_goes_on(town: Town) -> None:
-    """And who can be reached is dialled back through it."""
+def test_behind_a_router_that_maps_each_destination_again_the_relay_goes_on(town: Town) -> None:
+    """And who can be reached is dialed back through it."""
     relays = town.relays(2)
     one = town.peer(1, town.lab.home(SYMMETRIC), LISTEN, *relays)
     two = town.peer(2, town.lab.home(CONE), LISTEN, *relays)

@@ -89,10 +89,10 @@ def test_an_address_has_so_many_connections_and_its_oldest_guest_makes_room(cloc
 def test_a_subnet_has_so_many_connections_and_others_are_not_touched(clock: Clock) -> None:
     limiter = InboundLimiter(LIMITS, clock)
     other = enter(limiter, "198.51.100.1")
-    neighbours = [enter(limiter, f"192.0.2.{number}") for number in range(5)]
+    neighbors = [enter(limiter, f"192.0.2.{number}") for number in range(5)]
     clock.now += 1
     enter(limiter, "192.0.2.99")
-    assert neighbours[0] not in limiter._connections
+    assert neighbors[0] not in limiter._connections
     assert other in limiter._connections
     links = InboundLimiter(LIMITS, clock)
     for number in range(5):

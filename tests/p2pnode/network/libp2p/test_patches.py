@@ -206,7 +206,7 @@ def test_a_port_has_one_owner() -> None:
     run(test)
 
 
-def test_nobody_is_asked_who_they_are_and_nobody_is_dialled_unasked() -> None:
+def test_nobody_is_asked_who_they_are_and_nobody_is_dialed_unasked() -> None:
     async def test() -> None:
         stock = new_host(key_pair=create_new_key_pair(seed(1)))
         async with host(2) as ours, host(3) as three, stock.run([LOOPBACK]):

@@ -399,7 +399,7 @@ async def test_garbage_and_silence_at_a_relay_hurt_nobody(world: Relays) -> None
     await link(one, two)
 
 
-async def test_a_client_that_connects_anew_keeps_its_reservation(world: Relays) -> None:
+async def test_a_client_that_connects_again_keeps_its_reservation(world: Relays) -> None:
     relay = await world.relay()
     client = await world.add(1)
 

@@ -97,7 +97,7 @@ async def test_what_is_announced_replaces_what_is_listened_on(world: Libp2pWorld
         Libp2pTransport(seed(2), reachability=Reachability(announce=("example.org:4001",)))
 
 
-async def test_all_interfaces_become_addresses_that_can_be_dialled(world: Libp2pWorld) -> None:
+async def test_all_interfaces_become_addresses_that_can_be_dialed(world: Libp2pWorld) -> None:
     node = await world.node(1)
     transport = Libp2pTransport(seed(2), listen=("/ip4/0.0.0.0/tcp/0",))
     await transport.start(lambda event: None)
@@ -182,7 +182,7 @@ async def test_a_host_that_dies_is_replaced_on_the_same_port(world: Libp2pWorld,
 
 
 async def test_two_processes_with_one_identity_do_not_take_turns_and_one_is_told_why(world: Libp2pWorld) -> None:
-    """Somebody copied a data folder. Both dialled once a second, each took the other's link away, and nobody said why."""
+    """Somebody copied a data directory. Both dialed once a second, each took the other's link away, and nobody said why."""
     one = await world.node(1)
     original = await world.node(2)
     copy = await world.node(2)
@@ -271,7 +271,7 @@ async def test_a_peer_that_greets_with_garbage_gets_no_link(world: Libp2pWorld) 
     assert node.all(PeerUp) == other.all(PeerUp) == []
 
 
-async def test_a_peer_that_says_nothing_on_a_direct_connection_is_dialled_again(world: Libp2pWorld) -> None:
+async def test_a_peer_that_says_nothing_on_a_direct_connection_is_dialed_again(world: Libp2pWorld) -> None:
     """A hole was punched to it, and then it hung: the upgrade has an end, as any dial has."""
     limits = TransportLimits(dial_s_max=1.0, dial_address_s_max=1.0)
     node = await world.node(1, limits)
