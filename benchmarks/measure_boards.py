@@ -20,7 +20,7 @@ from typing import Any
 import psutil
 
 from p2pnode.cli.demo import Plan, start
-from p2pnode.cli.demo_nodes import SharedModelTarget, DemoNode, stop
+from p2pnode.cli.demo_nodes import DemoNode, SharedModelTarget, stop
 from p2pnode.monitoring.client import ask_async
 from p2pnode.node.training_queue import CHECKPOINT_S_MAX, CHECKPOINT_S_MIN, WEAR_BYTES_PER_S
 

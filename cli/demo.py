@@ -25,10 +25,10 @@ from p2pnode.cli.demo_nodes import (
     TARGET_ACCURACY,
     TARGETS,
     AccuracyTarget,
-    SharedModelTarget,
     DaemonEnded,
     DemoNode,
     DemoTarget,
+    SharedModelTarget,
     Team,
     kill_now,
     refresh,
@@ -38,7 +38,7 @@ from p2pnode.cli.demo_nodes import (
 from p2pnode.cli.options import AsJson, Dashboard
 from p2pnode.cli.render import Document, ExitStatus, Screen
 from p2pnode.config.config import DEFAULT_MERGE, MERGE_RULES, Config
-from p2pnode.config.invitation import AUTO, CREATED, OF_MODELS, LEARNING_MODES
+from p2pnode.config.invitation import AUTO, CREATED, LEARNING_MODES, OF_MODELS
 from p2pnode.errors import ConfigError
 from p2pnode.network.access.keyring import found_ahead
 

@@ -23,7 +23,7 @@ from typing import Any, ClassVar
 
 from p2pnode.cli.render import UNKNOWN, Document, Screen, count, number, percent, size, table
 from p2pnode.config.config import Config
-from p2pnode.config.invitation import OF_MODELS, LEARNING_MODES
+from p2pnode.config.invitation import LEARNING_MODES, OF_MODELS
 from p2pnode.config.loading import child_environment, commented_toml
 from p2pnode.errors import ConfigError, ControlError, NotRunning
 from p2pnode.monitoring.client import ask_async

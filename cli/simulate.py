@@ -15,7 +15,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, redirect_stdout, suppress
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from itertools import product
 from pathlib import Path
 from statistics import mean, median, stdev
@@ -27,7 +27,6 @@ from p2pnode.cli.options import RAY, AsJson, Dashboard, check_writable
 from p2pnode.cli.plot import COLORS, check_file, picture
 from p2pnode.cli.render import UNKNOWN, Document, ExitStatus, Screen, count, counted, number, percent, progress_lines, size
 from p2pnode.errors import ConfigError
-from p2pnode.protocols.records import frozen
 
 if TYPE_CHECKING:
     from p2pnode.simulations.result import Point, Result
@@ -158,7 +157,7 @@ def simulate(
     raise typer.Exit(ExitStatus.OK if ok else ExitStatus.FAILED)
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Asked:
     """Options of the command: what to run, and where results go."""
 

@@ -12,6 +12,7 @@ Owns these types and no logic. A mode must never wait, read a clock, or keep a t
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import ClassVar, Protocol
 
 from p2pnode.protocols.api.events import Event
@@ -20,14 +21,13 @@ from p2pnode.protocols.api.saved_state import ModelState, SavedState
 from p2pnode.protocols.api.turn import Randomness, Turn
 from p2pnode.protocols.membership.isolation import IsolationTimer
 from p2pnode.protocols.membership.roster import Roster
-from p2pnode.protocols.records import frozen
 from p2pnode.protocols.transfer.transfers import BlobRefs, BlobServer, Transfers
 from p2pnode.protocols.wire.identity import Identity, PeerId
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.messages import Message
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class ModeContext:
     """State that a core shares with its modes. The tables are live: a mode reads all of them and changes only the last four.
 

@@ -8,17 +8,16 @@ what a seed determines. Invitations contain a mode's place in `LEARNING_MODES`: 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import fields
+from dataclasses import dataclass, fields
 from typing import TYPE_CHECKING, Any
 
-from p2pnode.protocols.records import frozen
 from p2pnode.protocols.registry import find
 
 if TYPE_CHECKING:
     from p2pnode.protocols.learning_mode import LearningMode, ModeContext, ModeSettings
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Mode:
     """Description of a mode. `made_by`, `settings`: the places of its `LearningMode` and its `ModeSettings`.
 

@@ -9,13 +9,12 @@ from __future__ import annotations
 import csv
 import importlib.util
 from collections.abc import Sequence
-from dataclasses import asdict, field
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from statistics import mean, stdev
 from typing import Any
 
 from p2pnode.errors import ConfigError
-from p2pnode.protocols.records import frozen
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.swarm.checks import LedgerResult
 from p2pnode.simulations.training.zeroth_order import Member
@@ -23,7 +22,7 @@ from p2pnode.simulations.training.zeroth_order import Member
 Document = dict[str, Any]  # one JSON object
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Point:
     """The swarm at virtual second `t`: frame bytes sent so far, local steps per node so far, test accuracy over live nodes."""
 
@@ -36,7 +35,7 @@ class Point:
     trigger: float | None = None  # with a backdoor: the share of images with its trigger that it works on, mean over nodes
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Result:
     """The result of a run. `violations`: sentences, `swarm.checks.VIOLATIONS_MAX` at most; `isolated`: node numbers."""
 

@@ -20,7 +20,7 @@ from p2pnode.errors import ConfigError, ControlError, NotRunning
 from p2pnode.loop.loop_model import say
 from p2pnode.monitoring.client import ask
 from p2pnode.storage.directory import prepare_directory, socket_address
-from p2pnode.training.attached import LOOP_SOCKET, CUSTOM_LOOP
+from p2pnode.training.attached import CUSTOM_LOOP, LOOP_SOCKET
 from p2pnode.training.child import interpreter, our_environment
 
 LOG_FILE = "node.log"  # in the data directory: the node's log

@@ -24,7 +24,7 @@ from p2pnode.node.assembly import TransportFactory
 from p2pnode.node.control import control_server
 from p2pnode.node.node import Node
 from p2pnode.tasks.task import TaskFunction
-from p2pnode.training.attached import NO_LOOP, CUSTOM_LOOP
+from p2pnode.training.attached import CUSTOM_LOOP, NO_LOOP
 from p2pnode.training.messages import Trainer, TrainerError, TrainerSettings
 
 log = logging.getLogger(__name__)

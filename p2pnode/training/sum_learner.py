@@ -43,7 +43,7 @@ from p2pnode.protocols.spsa.sums import fits_int32
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import LogId
 from p2pnode.protocols.wire.merkle import Digest, Tree
-from p2pnode.storage.durable import Buffer, rename, sync_file, sync_directory, unlink, write_whole
+from p2pnode.storage.durable import Buffer, rename, sync_directory, sync_file, unlink, write_whole
 from p2pnode.storage.safetensors import Entry, header_of
 from p2pnode.storage.store import MARK, SNAPSHOT_PREFIX, cut_in, packed_cut, snapshot_path
 from p2pnode.training.messages import (

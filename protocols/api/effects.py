@@ -20,7 +20,8 @@ from p2pnode.protocols.api.jobs import (  # isort: skip
     Train as Train,
     TrainLocally as TrainLocally,
 )
-from p2pnode.protocols.records import frozen
+from dataclasses import dataclass
+
 from p2pnode.protocols.wire.entries import EquivocationProof, PrefixHash, SignedBatch
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.members import Said
@@ -28,7 +29,7 @@ from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import RecordKind, SignedRecord
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Dial:
     """Open a link. Answered by `PeerUp` or `DialFailed`."""
 
@@ -36,7 +37,7 @@ class Dial:
     addresses: tuple[str, ...]
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Hangup:
     """Close the link to `peer` after its queued frames have been sent, or after a short deadline."""
 
@@ -44,7 +45,7 @@ class Hangup:
     reason: str
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Send:
     """Queue one control frame for `peer`."""
 
@@ -52,7 +53,7 @@ class Send:
     data: bytes
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class SendBlob:
     """Queue chunks `first` to `first + count - 1` of blob `digest` for `peer`, behind control frames.
 
@@ -66,7 +67,7 @@ class SendBlob:
     count: int
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class WriteChunk:
     """Keep a verified piece of blob `digest` (`size` bytes in all) at byte `offset`.
 
@@ -80,14 +81,14 @@ class WriteChunk:
     leaf: bytes = field(repr=False)
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Discard:
     """Delete blob `digest`, whole or partial."""
 
     digest: Digest
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Recorded:
     """Keep a record of membership with the content `said`. `by_us`: this node has made it."""
 
@@ -97,7 +98,7 @@ class Recorded:
     by_us: bool
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Log:
     """Keep these batches and proofs. The core doesn't wait for it: peers can give back what a crash loses."""
 
@@ -105,7 +106,7 @@ class Log:
     proofs: tuple[EquivocationProof, ...] = ()
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Trim:
     """Forget the batches below `cut`: a durable snapshot holds them."""
 
@@ -130,7 +131,7 @@ class Kind(Enum):
     DIVERGED = "diverged"  # the same ledger, another state: a bug or broken hardware, at one of the two nodes
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Report:
     """Notice for people and metrics. `authors`: of the models that it is about."""
 

@@ -18,12 +18,13 @@ from p2pnode.protocols.api.jobs import (  # isort: skip
     Trained as Trained,
     TrainedLocally as TrainedLocally,
 )
-from p2pnode.protocols.records import frozen
+from dataclasses import dataclass
+
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.members import Invite
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class PeerUp:
     """Opening of an authenticated link to `peer`; `dialed` when we opened it. At most one link a peer is up at a time."""
 
@@ -32,7 +33,7 @@ class PeerUp:
     dialed: bool
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class PeerDown:
     """Loss of the link to `peer`, whichever side closed it."""
 
@@ -40,14 +41,14 @@ class PeerDown:
     reason: str
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class IdentityShared:
     """Refusal of another process that asked for a link with the identity of `peer`, which has one."""
 
     peer: PeerId
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class DialFailed:
     """Failure of a `Dial` effect. `peer` is None when the dialed address named no peer id."""
 
@@ -56,7 +57,7 @@ class DialFailed:
     reason: str
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Frame:
     """One whole frame from `peer`."""
 
@@ -64,31 +65,31 @@ class Frame:
     data: bytes
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Tick:
     """Passing of the core's `deadline`, without another event."""
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Join:
     """Addresses (multiaddrs) of possible members, from a person or from discovery."""
 
     addresses: tuple[str, ...]
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Reachable:
     """Addresses at which this node can be dialed from now on (multiaddrs), the best first; a relay or a router changed them."""
 
     addresses: tuple[str, ...]
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Leave:
     """Request to say goodbye to all peers. The driver stops the core afterwards."""
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Admit:
     """Proof by `peer` (its `ticket`) that it has this invitation, at Unix second `at`."""
 
@@ -98,7 +99,7 @@ class Admit:
     at: float
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class BanPeers:
     """Ban of `peers` from the swarm by a person, for all members. `secret`: the swarm's next key."""
 
@@ -106,7 +107,7 @@ class BanPeers:
     secret: bytes = field(repr=False)
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Renew:
     """Renewal of the swarm by a person, at Unix second `at`; all members but `without` are invited."""
 
@@ -115,35 +116,35 @@ class Renew:
     at: float
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Allow:
     """Permission for `peer` to talk to this node, despite bans by other members, until it is banned here again."""
 
     peer: PeerId
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class BulkAllowed:
     """Permission to fetch and serve models (`bulk`). Without it offers are still sent, and wants are answered by Gone."""
 
     bulk: bool
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Pause:
     """Request to stop or resume probing (`paused`). Existing entries are still published, forwarded and applied."""
 
     paused: bool
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Hurry:
     """News that the model improves (`on`), or no longer does. Meanwhile rounds begin as soon as all members keep up."""
 
     on: bool
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Tested:
     """Test result of the model: the `value` of the task's metric, None where there is none. `age`: local updates it has seen."""
 
@@ -151,7 +152,7 @@ class Tested:
     value: float | None
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class PauseModels:
     """Request to stop or resume local steps and new fetches of models (`paused`). Existing models are still served."""
 

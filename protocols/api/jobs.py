@@ -9,9 +9,9 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Iterable
+from dataclasses import dataclass
 from typing import Generic, TypeVar
 
-from p2pnode.protocols.records import frozen
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import LogId, PeerId
 from p2pnode.protocols.wire.merkle import Digest
@@ -33,7 +33,7 @@ NOISE_UNIT = 1000
 HISTORY_MAX = 256  # kinds of steps in a node's life: 5 kB in a record
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class NoisySteps:
     """Steps of DP-SGD with one sampling `rate` and one `noise` multiplier, in units of 1/`RATE_UNIT` and 1/`NOISE_UNIT`.
 
@@ -70,7 +70,7 @@ def steps_in(history: StepHistory) -> int:
     return sum(one.steps for one in history)
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Spent:
     """Privacy that a node has spent: all its steps, and their `epsilon` at `delta`. `is_over`: it may send no further step."""
 
@@ -82,7 +82,7 @@ class Spent:
     steps_max: int = 0
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Account(Request[Spent]):
     """Save the budget, with the steps that peers have told the node of (`heard`)."""
 
@@ -92,7 +92,7 @@ class Account(Request[Spent]):
 # --- models -------------------------------------------------------------------------------------------------------------
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Trained:
     """Result of training: the model is now blob `digest` (`size` bytes, Merkle `leaves`) after `steps` more local steps.
 
@@ -116,7 +116,7 @@ class Trained:
     spent: Spent | None = None
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Train(Request[Trained]):
     """Do `steps` local optimizer steps, and hand over the model. `age`: the model's present age, for learning-rate schedules."""
 
@@ -124,7 +124,7 @@ class Train(Request[Trained]):
     age: int = 0
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Merged:
     """Result of a merge: the model is now blob `digest` (`size` bytes, Merkle `leaves`), the one before unless `kept`.
 
@@ -146,7 +146,7 @@ class Merged:
     write_error: str = ""
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Input:
     """Blob to merge, whole and verified, with its weight (positive, any scale)."""
 
@@ -154,7 +154,7 @@ class Input:
     weight: float
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Merge(Request[Merged]):
     """Merge the current model (weight `own_weight`) with `inputs`, in this order. Inputs that are gone are left out.
 
@@ -169,7 +169,7 @@ class Merge(Request[Merged]):
 # --- ledger mode: the model is a sum of entries ----------------------------------------------------------------------
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Ignored:
     """Members whose updates a node ignores, because they undo what it learns.
 
@@ -183,7 +183,7 @@ class Ignored:
     common: float = math.nan
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class TrainedLocally:
     """Our entries from step `first` on (`codes`: a fixed number of bytes each), all in the sum.
 
@@ -203,7 +203,7 @@ class TrainedLocally:
     spent: Spent | None = None
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class TrainLocally(Request[TrainedLocally]):
     """Make `count` entries of our log `log`, at its steps `first` and on, and add each to the sum at once.
 
@@ -218,12 +218,12 @@ class TrainLocally(Request[TrainedLocally]):
     log: LogId = LogId(b"")
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Applied:
     """Answer to `Apply`: the sum has changed."""
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Apply(Request[Applied]):
     """Take entries out of the sum, then add others, maybe of the same steps. Skip those that are out, or in, already."""
 
@@ -231,19 +231,19 @@ class Apply(Request[Applied]):
     retract: tuple[EntryRange, ...] = ()
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Fingerprinted:
     """Hash of recipe and sum (16 bytes)."""
 
     state: bytes
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Fingerprint(Request[Fingerprinted]):
     """Hash the sum."""
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Compacted:
     """Result of a compaction: the snapshot is durable, and also blob `digest`. With a `reason`, nothing has changed."""
 
@@ -253,7 +253,7 @@ class Compacted:
     leaves: tuple[bytes, ...] = ()
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Compact(Request[Compacted]):
     """Make a durable snapshot of the sum as it was at `cut`. `tail`: all entries in the sum above it, to be left out."""
 
@@ -261,7 +261,7 @@ class Compact(Request[Compacted]):
     tail: tuple[EntryRange, ...]
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Adopted:
     """Result of an adoption: the sum is now that of `cut`, durably. With a `reason`, nothing has changed.
 
@@ -273,7 +273,7 @@ class Adopted:
     again: bool = False
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Adopt(Request[Adopted]):
     """Replace our sum by that of snapshot `digest`, fetched and verified.
 

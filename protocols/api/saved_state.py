@@ -16,7 +16,6 @@ from dataclasses import dataclass, field, replace
 from typing import Annotated, NamedTuple
 
 from p2pnode.protocols.errors import RemoteError
-from p2pnode.protocols.records import frozen
 from p2pnode.protocols.wire.entries import SavedLedger
 from p2pnode.protocols.wire.fields import Amount, Cap, Layout, pack
 from p2pnode.protocols.wire.identity import PeerId
@@ -47,7 +46,7 @@ class ModelState:
     is_held: bool = False
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Carried:
     """Model kept for absent peers; its blob is `signed.offer.digest`.
 
@@ -58,7 +57,7 @@ class Carried:
     age_s: float
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Partial:
     """Model fetched in part; `chunks`: indices whose bytes were verified and are on the driver's disk. The rest as `Carried`."""
 
@@ -67,7 +66,7 @@ class Partial:
     chunks: tuple[int, ...]
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class SavedState:
     """All tables, oldest row first. `merged`: the newest offer of each author given to a merge. `scores`: penalty points.
 
@@ -142,7 +141,7 @@ class _Score(NamedTuple):
     points: Amount
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class _OfferRow:
     body: OfferBody
     signature: Signature
@@ -151,12 +150,12 @@ class _OfferRow:
         return SignedOffer.parse(self.body, self.signature, False, limits)
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class _CarriedRow(_OfferRow):
     age_s: Amount
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class _PartialRow(_CarriedRow):
     bitmap: Annotated[bytes, _ANY_SIZE]
 
@@ -168,7 +167,7 @@ class _PartialRow(_CarriedRow):
         return Partial(signed, self.age_s, chunks)
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class _Memory:
     version: int
     merged: Annotated[tuple[_OfferRow, ...], _ANY_SIZE]
@@ -178,7 +177,7 @@ class _Memory:
     apart_s: Amount
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class _WithBudgets(_Memory):
     budgets: Annotated[tuple[SignedRecord, ...], _ANY_SIZE]
 

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import field
+from dataclasses import dataclass, field
 from hashlib import sha256
 
-from p2pnode.protocols.records import frozen
 from p2pnode.protocols.wire.limits import LAPTOP, Limits
 from p2pnode.protocols.wire.messages import SCHEMA_BYTES, SWARM_BYTES, Contact
 
@@ -15,7 +14,7 @@ def swarm_digest(name: str) -> bytes:
     return sha256(b"p2pnode/1 swarm\x00" + name.encode()).digest()[:SWARM_BYTES]
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class CoreSettings:
     """Settings of a core. `schema`: 16-byte digest of the model's schema. `neighbors`: a fixed topology, or None.
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TypeVar
 
 from p2pnode.protocols.api.links import Link
-from p2pnode.protocols.records import frozen
 from p2pnode.protocols.transfer.fetch import Fetch
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.messages import Contact
@@ -13,7 +13,7 @@ from p2pnode.protocols.wire.messages import Contact
 S = TypeVar("S")
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class PeerStatus:
     """State of a connected peer. `since` in seconds of the driver's clock; `score`: penalty points.
 
@@ -37,7 +37,7 @@ class PeerStatus:
     distance: float | None = None
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class FetchStatus:
     """Progress of a fetch: verified `chunks` of `chunks_total`, and its sources; none while it is parked."""
 
@@ -49,7 +49,7 @@ class FetchStatus:
     parked: bool
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Snapshot:
     """State of a core, for people, metrics and checks. `modes`: the status of each of its modes, see `of`."""
 

@@ -14,7 +14,7 @@ the nearest. A node's own model isn't rounded, only the received ones, which are
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 import torch
 from torch import Tensor
@@ -32,14 +32,13 @@ from p2pnode.protocols.encoding.tensors import (
     check_names,
     raw_bytes,
 )
-from p2pnode.protocols.records import frozen
 
 ALIGNMENT = 8  # bytes; the widest element, so that every tensor can be used where it lies
 
 assert torch.ones(1, dtype=torch.int16).view(torch.uint8)[0] == 1, "models travel as little-endian buffers; this machine isn't"
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Plain:
     """Encoding of each tensor as its own bytes. A model in host memory isn't copied."""
 
@@ -92,7 +91,7 @@ def _padded(size: int) -> int:
     return -(-size // ALIGNMENT) * ALIGNMENT
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class BFloat16:
     """Encoding that halves each float32."""
 

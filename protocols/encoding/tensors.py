@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from enum import Enum
 from hashlib import sha256
 
@@ -21,7 +21,6 @@ from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.parameter import is_lazy
 
 from p2pnode.protocols.encoding.outline import FROZEN
-from p2pnode.protocols.records import frozen
 
 State = dict[str, Tensor]
 
@@ -75,7 +74,7 @@ class Role(Enum):
     INTEGER = "integer"  # integers and bools: counters, indices, masks
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class TensorSpec:
     """Name, shape, dtype and role of one tensor."""
 
@@ -91,7 +90,7 @@ class TensorSpec:
         object.__setattr__(self, "size", self.numel * self.dtype.itemsize)
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Schema:
     """Common form of all models of a swarm: names, shapes and dtypes of their tensors, in order.
 

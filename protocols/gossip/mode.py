@@ -9,7 +9,7 @@ take an offer that its author didn't sign, or whose author is no member.
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from p2pnode.protocols.api.events import BulkAllowed, Event, Merged, PauseModels, Trained
 from p2pnode.protocols.api.links import Link
@@ -31,7 +31,6 @@ from p2pnode.protocols.gossip.rounds import Phase, Rounds
 from p2pnode.protocols.gossip.settings import GossipSettings
 from p2pnode.protocols.gossip.store_and_forward import StoreAndForward
 from p2pnode.protocols.learning_mode import LearningMode, ModeContext
-from p2pnode.protocols.records import frozen
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.messages import (
     ForwardedOffer,
@@ -44,7 +43,7 @@ from p2pnode.protocols.wire.messages import (
 )
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Participation:
     """Part of a node in modes where few nodes train in each round. Counts are of rounds since the node's start."""
 
@@ -54,7 +53,7 @@ class Participation:
     aggregated: int
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class GossipStatus:
     """State of gossip learning; the defaults stand for a node without it. Counts are of models."""
 

@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
+from dataclasses import dataclass
 
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.saved_state import Carried, Partial
@@ -28,7 +29,6 @@ from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.gossip.offers import KnownOffer, MergedVersions, OfferTable
 from p2pnode.protocols.gossip.store_and_forward import StoreAndForward
 from p2pnode.protocols.learning_mode import ModeContext
-from p2pnode.protocols.records import frozen
 from p2pnode.protocols.transfer.fetch import Fetch, Requester
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import remember
@@ -39,7 +39,7 @@ LEAD = 2.0  # times a fetch's duration: this long before the next merge older of
 ROUNDS_FRESH = 3  # own rounds that a model may wait for its merge: merges take a random choice of the models that are ready
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class ModelRequest(Requester):
     """Offer that a model is fetched for, kept by `Transfers` as long as the fetch lasts.
 

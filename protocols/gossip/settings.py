@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import ClassVar
 
-from p2pnode.protocols.records import frozen
 
-
-@frozen
+@dataclass(frozen=True, slots=True)
 class GossipSettings:
     """Length of a round's training, number of offers, and size of a merge."""
 

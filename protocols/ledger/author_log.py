@@ -22,10 +22,10 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from enum import Enum
 from hashlib import sha256
 
-from p2pnode.protocols.records import frozen
 from p2pnode.protocols.wire.entries import CHAIN_BYTES, AuthorSummary, EntryRange, PrefixHash, SignedBatch
 from p2pnode.protocols.wire.identity import LogId, is_past
 
@@ -40,7 +40,7 @@ GONE_MAX = 1 << 60  # largest sum of sizes: with the entries that may wait beyon
 Sizes = Callable[[bytes], Sequence[int]]  # as `EntryCode.sizes`
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Signed:
     """One signature over entries `first` to `last - 1`."""
 
@@ -313,7 +313,7 @@ class Compared(Enum):
     BELOW = "below"  # the peer has compacted entries that we lack or have otherwise: we need its snapshot
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Comparison:
     """Outcome of comparing a row with our log of that id (None: unknown). `first`: the step to request from."""
 

@@ -41,7 +41,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from hashlib import sha256
 
 from p2pnode.protocols.api.token_buckets import TokenBuckets
@@ -61,7 +61,6 @@ from p2pnode.protocols.ledger.author_log import (
 from p2pnode.protocols.ledger.equivocation import check_batch, disputed_step, sign_batch, unpack_batch
 from p2pnode.protocols.ledger.log_table import DIGEST_BYTES, LOGS_KEPT, Gate, LogTable, SizedCode
 from p2pnode.protocols.membership.roster import Roster
-from p2pnode.protocols.records import frozen
 from p2pnode.protocols.wire.entries import AuthorSummary, EntryCode, EntryRange, EquivocationProof, PrefixHash, SignedBatch
 from p2pnode.protocols.wire.identity import (
     START_BITS,
@@ -84,7 +83,7 @@ LOGS_MAX = 512  # of one author between two cuts: a node that restarts every min
 OWN_SHARE = 1 / 16  # of the room for entries is kept for our own, which are never refused (guess)
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Change:
     """Effect of new input: `retract` from the sum, then `add` to it; `runs` and `proof` are to be logged.
 

@@ -10,10 +10,10 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any, Self
 
-from p2pnode.protocols.records import frozen
 from p2pnode.protocols.wire.codec import HEADER_BYTES
 from p2pnode.protocols.wire.entries import AuthorSummary, EquivocationProof, SignedBatch
 from p2pnode.protocols.wire.fields import UINT_MAX, malformed
@@ -179,7 +179,7 @@ class Equivocation(Message):
         return cls(EquivocationProof(one, other))
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class LogPosition:
     """Position in an author's log: its tag, a number of entries and the head of the log there (16 bytes)."""
 

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import ClassVar
 
-from p2pnode.protocols.records import frozen
 from p2pnode.protocols.sparse.code import PREFIX, SparseCode
 from p2pnode.protocols.sparse.pace import steps_behind
 from p2pnode.protocols.spsa.codes import code_named
@@ -37,7 +36,7 @@ def limits_for(code: EntryCode, limits: Limits) -> Limits:
     )
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class ScalarsSettings:
     """Settings of gradients: how many are measured at a time, and how soon they are published."""
 
@@ -59,7 +58,7 @@ class ScalarsSettings:
         return entries
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class SparseSettings:
     """Settings of sparse updates. `code`: names the model's number of parameters, and with it the form of entries."""
 

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from p2pnode.protocols.records import frozen
+from dataclasses import dataclass
+
 from p2pnode.protocols.wire.identity import PeerId
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class LedgerStatus:
     """State of learning by a ledger. Digests are in hex, empty where there is none yet."""
 

@@ -25,10 +25,10 @@ purpose of Karn's algorithm). Source: Jacobson, Karels 1988; RFC 6298 (α = 1/8,
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.turn import Randomness, Turn
-from p2pnode.protocols.records import frozen
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import Limits, remember
 from p2pnode.protocols.wire.messages import Ping
@@ -157,7 +157,7 @@ DEVIATION_GAIN = 1 / 4  # and in its mean deviation
 DEVIATIONS = 4  # mean deviations added to the smoothed round trip
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class RoundTrip:
     """Round trip to one peer, in seconds."""
 

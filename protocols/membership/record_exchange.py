@@ -13,10 +13,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from p2pnode.protocols.api.turn import Turn
-from p2pnode.protocols.records import frozen
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.messages import (
     MARK_BYTES,
@@ -30,7 +29,7 @@ from p2pnode.protocols.wire.messages import (
 )
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Held:
     """Stored record. `since`: when it was made, for records that age (seconds of the driver's clock)."""
 

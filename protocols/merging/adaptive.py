@@ -27,6 +27,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
 
 import numpy as np
 import torch
@@ -37,7 +38,6 @@ from p2pnode.protocols.merging.aligned import Chain, Order, chain_if_any, match,
 from p2pnode.protocols.merging.base import BadInput, Received, blaming, merge_tensors, running_shares, shares, steps_to_mean
 from p2pnode.protocols.merging.comparison import Comparison, Sample, compare, is_blank, sample
 from p2pnode.protocols.merging.mean import Spread, VarianceCorrected, moments, move_to_mean, stretch
-from p2pnode.protocols.records import frozen
 
 # Correlation, mean over layers. Measured after 400 steps, MLP 784-128-64-10: 1.000 among nodes that merge at each step, 0.00 to
 # 0.02 between islands with initialisations of their own, 0.2 once matched. Going over to the plain mean at 0.5 costs 10 points of
@@ -58,7 +58,7 @@ KEPT_SHARE = 0.25
 ALIKE = 0.02
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Adaptive:
     """`VarianceCorrected` for received models that agree with the own one, alignment and a bounded step for those far apart.
 

@@ -30,6 +30,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import lru_cache
 from itertools import pairwise
 
@@ -51,7 +52,6 @@ from p2pnode.protocols.encoding.tensors import (
 )
 from p2pnode.protocols.merging.base import KEPT, MergeRule, Received, blaming
 from p2pnode.protocols.merging.mean import DecDiff, VarianceCorrected
-from p2pnode.protocols.records import frozen
 
 Scores = NDArray[np.float64]
 
@@ -147,7 +147,7 @@ class NotAChain(ValueError):
     """Schema that isn't a plain chain of layers; the text names the layer and the reason."""
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Axis:
     """Dimension `dim` of tensor `name` that runs over the units of hidden layer `layer`, `spread` neighbors a unit."""
 
@@ -157,7 +157,7 @@ class Axis:
     spread: int = 1
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Chain:
     """Hidden layers by number from the input on: their widths, and the axes that run over each of them."""
 
@@ -298,7 +298,7 @@ WIDTH_MAX = 1024  # wider layers aren't matched (1,024 units: 0.4 s a pass, 2,04
 PASSES_MAX = 4  # over all layers: the first and three sweeps (as in papers.md 13.5)
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Aligned:
     """Merge by `inner`, after each received model's units were matched to the own model's."""
 

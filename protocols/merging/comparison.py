@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from dataclasses import dataclass
 
 import numpy as np
 import torch
@@ -14,7 +15,6 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from p2pnode.protocols.encoding.tensors import LazyModel, Model, Role, Schema, TensorSpec, blocks, check_form
-from p2pnode.protocols.records import frozen
 
 SAMPLE = 1 << 13  # elements read of each matrix: a correlation to within 0.011, and one or a few pages of a file
 
@@ -22,7 +22,7 @@ Array = NDArray[np.float64]  # for a few small numbers numpy takes a fraction of
 Sample = tuple[Array, ...]  # the first elements of each weight matrix
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Comparison:
     """Comparison of all pairs of models, (n, n) each; NaN for an unsound model.
 

@@ -34,10 +34,9 @@ from torch import Tensor
 
 from p2pnode.protocols.encoding.tensors import Model, Role, Schema, State, TensorSpec, blocks
 from p2pnode.protocols.merging.base import Received, merge_tensors, running_shares, shares, steps_to_mean
-from p2pnode.protocols.records import frozen
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class FedAvg:
     """(a·own + Σ wⱼ·receivedⱼ) / (a + Σ wⱼ)."""
 
@@ -67,7 +66,7 @@ def move_to_mean(mine: Tensor, steps: Sequence[float], theirs: Iterable[Iterator
     return mine
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class DecDiff:
     """Step towards the mean of the received models, by d / (d + 1) of a tensor's distance d: at most by 1."""
 
@@ -100,7 +99,7 @@ SQUARES_MAX = 1e30
 SPREAD_MIN = 1e-4
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class VarianceCorrected:
     """FedAvg, then w' = μ + (w̃ - μ)·√(t / Var w̃) for each weight tensor; t: the weighted mean variance of the `target` models.
 
@@ -167,7 +166,7 @@ class Spread:
         return 0.0
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Moments:
     """Number of elements, their mean, and the sum of their squared deviations from it."""
 

@@ -45,7 +45,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from statistics import quantiles
 from typing import Protocol
 
@@ -56,7 +56,6 @@ from p2pnode.protocols.merging.adaptive import AGREE_MIN, Adaptive
 from p2pnode.protocols.merging.aligned import Aligned, holds
 from p2pnode.protocols.merging.base import KEPT, BadInput, MergeRule, Received
 from p2pnode.protocols.merging.comparison import Comparison, Sampled, compare, distances, sample
-from p2pnode.protocols.records import frozen
 
 REMEMBERED = 16  # models, from some five merges; with more it would lag behind a swarm that learns fast (guess)
 # The usual distance is the lower quartile: of few peers half may be attackers. Honest models are up to this many times as far
@@ -184,7 +183,7 @@ class MergeGate:
         return good or (not judged and math.isfinite(merged))
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Judged:
     """Result of a merge. Received models are named by index.
 

@@ -42,7 +42,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 
 import torch
 from torch import Tensor
@@ -62,7 +62,6 @@ from p2pnode.protocols.merging.adaptive import Adaptive
 from p2pnode.protocols.merging.base import MergeRule, Received, blaming, merge_tensors, running_shares
 from p2pnode.protocols.merging.comparison import first_elements
 from p2pnode.protocols.merging.mean import move_by_parts, move_to_mean
-from p2pnode.protocols.records import frozen
 
 
 def distances(schema: Schema, own: Model, received: Sequence[Model]) -> Tensor:
@@ -106,7 +105,7 @@ def attackers_borne(models: int) -> int:
     return (models - 1) // 3
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class TrimmedMean:
     """Mean of each coordinate, without as many of the largest and of the smallest values as there may be attackers.
 
@@ -130,7 +129,7 @@ class TrimmedMean:
         return merge_tensors(schema, own, _without_weights(own_weight, received), combine)
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class ClippedGossip:
     """w' = w + Σ min(1, τ / ‖wⱼ - w‖) · (wⱼ - w) / (n + 1); τ: the distance of the median received model, the lower of two."""
 
@@ -145,7 +144,7 @@ class ClippedGossip:
         return merge_tensors(schema, own, models, lambda _, mine, theirs: move_by_parts(mine, parts, theirs))
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class NearestNeighbors:
     """Plain mean without the farthest models: as many as may be by attackers, and at least one if two or more were received."""
 
@@ -158,7 +157,7 @@ class NearestNeighbors:
         return mean_of_chosen(schema, own, models, [0, *smallest(apart, kept_of(len(models)), first=1)])
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class MultiKrum:
     """Plain mean without the models whose nearest neighbors are farthest: as many as may be by attackers."""
 
@@ -172,7 +171,7 @@ class MultiKrum:
         return mean_of_chosen(schema, own, models, smallest(nearest.mean(1).tolist(), kept))
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class WithoutFarthest:
     """Merge by `inner` without the farthest received model, where there are three or more."""
 
@@ -215,7 +214,7 @@ PASSES = 10  # of least squares; the weights hardly change after five
 EPSILON = 1e-7  # of a squared sine: bounds the weight of a direction
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class FlagAggregator:
     """w' = w + Σ P (wⱼ - w) · τ / ‖wⱼ - w‖ / (n + 1); P projects on the subspace, τ is the median distance, the lower of two."""
 
@@ -255,7 +254,7 @@ def _projection(cosines: Tensor, weights: Tensor, dimensions: int) -> Tensor:
     return held
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class WFAgg:
     """Mean of the own model and those among both the nearest to the median and the most similar to it in direction."""
 

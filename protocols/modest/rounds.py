@@ -27,7 +27,6 @@ from dataclasses import dataclass, field
 from hashlib import sha256
 from typing import Annotated, ClassVar
 
-from p2pnode.protocols.records import frozen
 from p2pnode.protocols.wire.fields import UINT_MAX, Cap, Layout, exactly, pack
 from p2pnode.protocols.wire.identity import Identity, PeerId
 from p2pnode.protocols.wire.limits import Limits
@@ -35,7 +34,7 @@ from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import Message, Signature, message
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class ModestSettings:
     """Number of trainers in a round, and the length of their training."""
 
@@ -63,7 +62,7 @@ ROUND_BODY_BYTES_MAX = 256
 STANDING_BODY_BYTES_MAX = 8192
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Branch:
     """Run of consecutive rounds, up to round `last`. A node that replaces a dead aggregator begins a new branch."""
 
@@ -71,7 +70,7 @@ class Branch:
     last: int
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Round:
     """Call of `aggregator` to train model `base`, which has `size` bytes and this `age`.
 
@@ -89,7 +88,7 @@ class Round:
     branches: Annotated[tuple[Branch, ...], Cap(BRANCHES_MAX, least=1)]
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Contribution:
     """Model that went into an aggregated model."""
 
@@ -97,7 +96,7 @@ class Contribution:
     digest: Digest
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Standing:
     """State of a round. `beat` counts its aggregator's heartbeats.
 

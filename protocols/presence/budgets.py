@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from hashlib import sha256
 from typing import Annotated, ClassVar
 
@@ -35,7 +35,6 @@ from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.learning_mode import LearningMode, ModeContext
 from p2pnode.protocols.membership.record_exchange import Held, RecordExchange
-from p2pnode.protocols.records import frozen
 from p2pnode.protocols.wire.codec import check_record, sign_record
 from p2pnode.protocols.wire.fields import Cap, Layout
 from p2pnode.protocols.wire.identity import PeerId
@@ -49,7 +48,7 @@ SETTLE_S = 2.0  # after the first answer, for those of other peers (guess)
 ASK_S = 1.0  # between two counts while the node waits: a user's loop makes steps meanwhile
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class BudgetRecord:
     """Record of `author` at its start number `start`: all its steps, and their `epsilon` in thousandths."""
 
@@ -72,7 +71,7 @@ class BudgetRecord:
 _BUDGET = Layout(BudgetRecord)
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class BudgetSettings:
     """State of this node's budget at its start; None if it isn't private."""
 
@@ -81,7 +80,7 @@ class BudgetSettings:
     spent: Spent | None = None
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class BudgetStatus:
     """State of this node's budget, if any. `waits`: for a peer's answer. `epsilons`: spent by private members."""
 

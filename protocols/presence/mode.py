@@ -24,7 +24,6 @@ from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.learning_mode import LearningMode, ModeContext
 from p2pnode.protocols.membership.record_exchange import Held, RecordExchange
-from p2pnode.protocols.records import frozen
 from p2pnode.protocols.wire.codec import check_record, sign_record
 from p2pnode.protocols.wire.fields import Cap, Layout
 from p2pnode.protocols.wire.identity import PeerId
@@ -44,7 +43,7 @@ GONE = 45
 SILENT_MAX = 8  # digests in a row that a peer doesn't answer: it has no presence mode
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Presence:
     """Record of `author` about itself. `number`: higher in each record; `lasts_s`: it expires after so many seconds.
 
@@ -66,7 +65,7 @@ class Presence:
 _PRESENCE = Layout(Presence)
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class PresenceSettings:
     """Constant part of this node's record. Texts that are too long are cut."""
 
@@ -77,7 +76,7 @@ class PresenceSettings:
     version: str = ""
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Member:
     """Last record of a member, from `since` (seconds of the driver's clock). `value`: of `metric`, None: unknown."""
 
@@ -91,14 +90,14 @@ class Member:
     since: float
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class PresenceStatus:
     """Records of all other members that haven't expired."""
 
     members: tuple[Member, ...]
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class _Record:
     presence: Presence
     signed: SignedRecord

@@ -28,7 +28,6 @@ from typing import Any
 from torch import Tensor
 
 from p2pnode.protocols.api.jobs import Ignored
-from p2pnode.protocols.records import frozen
 from p2pnode.protocols.sparse.model import SparseModel
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
@@ -57,7 +56,7 @@ RETURN_STEPS = 500  # until a node tests the model of all members again; twice a
 RETURN_STEPS_MAX = 8000  # … but not longer: a member that fixes its data comes back within the hour (guess)
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Comparison:
     """Accuracies of the node's `own` model and the `common` one on the node's data; NaN if unknown.
 

@@ -21,6 +21,7 @@ Owns the counts. A subclass adds the entries' values. Must never leave a gap in 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from hashlib import sha256
 from itertools import pairwise
 
@@ -28,7 +29,6 @@ import torch
 from torch import Tensor, nn
 
 from p2pnode.protocols.encoding.tensors import BLOCK, DEVICE_BLOCK, FLOATS, Model, State, state_of
-from p2pnode.protocols.records import frozen
 from p2pnode.protocols.spsa.directions import ALIGNMENT, direction_key, perturbed
 from p2pnode.protocols.spsa.recipe import Recipe
 from p2pnode.protocols.spsa.sums import Sums
@@ -105,7 +105,7 @@ assert BLOCK % ALIGNMENT == 0
 assert DEVICE_BLOCK % ALIGNMENT == 0
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class _Piece:
     """Part of one parameter tensor, `first` elements into a block of the sum. `live` and `base` are flat views."""
 

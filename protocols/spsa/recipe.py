@@ -19,14 +19,13 @@ Hoffmann et al. 2022, arXiv 2203.15556): an entry of weight zero would still be 
 from __future__ import annotations
 
 import struct
-from dataclasses import field, replace
+from dataclasses import dataclass, field, replace
 from fractions import Fraction
 from hashlib import sha256
 from typing import TypeVar
 
 import numpy as np
 
-from p2pnode.protocols.records import frozen
 from p2pnode.protocols.spsa.codes import UNIT_BITS, Code, Integers, code_named
 
 SHIFT_MAX = 30  # so that 1.0 is within the sum's 31 bits
@@ -42,7 +41,7 @@ N = TypeVar("N", int, Integers)
 SCHEDULES = ("constant", "linear", "cosine")
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Recipe:
     """Settings for measuring, writing and weighing gradients. ValueError, one sentence, for invalid ones.
 

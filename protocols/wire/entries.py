@@ -10,9 +10,9 @@ Source: "Just One Byte (per gradient)", Zelikman et al. 2023, arXiv 2306.10015; 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Protocol
 
-from p2pnode.protocols.records import frozen
 from p2pnode.protocols.wire.identity import LogId
 from p2pnode.protocols.wire.merkle import Digest
 
@@ -39,7 +39,7 @@ class EntryCode(Protocol):
         """Return the `count` entries in a stranger's payload. Raises ValueError unless it equals what `pack` makes of them."""
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class SignedBatch:
     """Batch of `count` consecutive entries of a log from step `first` on, packed by the swarm's code, and signed together."""
 
@@ -50,7 +50,7 @@ class SignedBatch:
     signature: bytes
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class EquivocationProof:
     """Proof of a fork: two batches of one log, both signed by its author, that differ at a common step."""
 
@@ -58,7 +58,7 @@ class EquivocationProof:
     other: SignedBatch
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class EntryRange:
     """Entries of a log from step `first` on, unpacked: a fixed number of bytes each, which the code determines."""
 
@@ -67,7 +67,7 @@ class EntryRange:
     codes: bytes
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class PrefixHash:
     """Position in a log, after `count` entries. `chain`: the hash of all entries before it."""
 
@@ -76,7 +76,7 @@ class PrefixHash:
     chain: bytes
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class AuthorSummary:
     """State of one log at one node. `tag`: names the log (20 bytes).
 
@@ -89,7 +89,7 @@ class AuthorSummary:
     head: bytes
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class SavedLedger:
     """Ledger that a node has kept across a restart. `snapshot`: the blob that `cut` was compacted into and its size.
 

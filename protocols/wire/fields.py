@@ -10,7 +10,7 @@ Caps, because msgpack's defaults let a frame of 64 KiB allocate tens of MiB. Arr
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from enum import IntEnum
 from functools import lru_cache
 from operator import pos
@@ -19,7 +19,6 @@ from typing import Annotated, Any, Generic, NewType, TypeVar, get_args, get_orig
 import msgpack
 
 from p2pnode.protocols.errors import RemoteError
-from p2pnode.protocols.records import frozen
 from p2pnode.protocols.wire.identity import KEY_BYTES, PeerId
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.merkle import DIGEST_BYTES, Buffer, Digest
@@ -37,7 +36,7 @@ Most = int | Callable[[Limits], int]
 Reader = Callable[[Any, Limits], Any]
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Cap:
     """Bounds of a field, for `Annotated`: of an int's value, the bytes of `bytes` and `str`, the items of a tuple."""
 
@@ -104,7 +103,7 @@ class Layout(Generic[T]):
 # --- one field ------------------------------------------------------------------------------------------------------------
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class _Field:
     """One field, or one item of it. `plain`: its type in msgpack; `read`: converts that to the field's own type."""
 

@@ -5,10 +5,8 @@ Times are seconds, sizes are bytes. "guess": no better value has been measured y
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import TypeVar
-
-from p2pnode.protocols.records import frozen
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -22,7 +20,7 @@ def remember(table: dict[K, V], key: K, value: V, most: int) -> None:
         del table[next(iter(table))]
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Limits:
     """Bounds on everything that a core keeps, accepts or waits for. Presets below; override with `dataclasses.replace`."""
 

@@ -10,10 +10,9 @@ Source: RFC 6962 §2.1 (leaf and node prefixes keep a node from passing as a lea
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from hashlib import sha256
 from typing import NewType
-
-from p2pnode.protocols.records import frozen
 
 Digest = NewType("Digest", bytes)
 
@@ -50,7 +49,7 @@ def _node(left: bytes, right: bytes) -> bytes:
     return sha256(b"\x01" + left + right).digest()
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Tree:
     """All levels of a blob's Merkle tree, leaves first, root last."""
 

@@ -16,11 +16,10 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterable
-from dataclasses import field
+from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Annotated, Any, ClassVar, NamedTuple, Self, TypeVar, dataclass_transform
 
-from p2pnode.protocols.records import frozen
 from p2pnode.protocols.wire.fields import SHARED, Cap, Layout, exactly, malformed, pack
 from p2pnode.protocols.wire.identity import SIGNATURE_BYTES, PeerId
 from p2pnode.protocols.wire.limits import Limits
@@ -114,7 +113,7 @@ class Goodbye(IntEnum):
     IDLE = 6  # neither side keeps the other as an active peer
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Contact:
     """Peer and its addresses (multiaddrs as text)."""
 
@@ -196,7 +195,7 @@ class Pong(Message):
 # --- models ---------------------------------------------------------------------------------------------------------------
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Offer:
     """Offer of a model by `author`: `age` local updates seen, `samples` training samples, blob `digest` of `size` bytes."""
 
@@ -345,7 +344,7 @@ class RecordKind(IntEnum):
     BUDGET = 4  # privacy that its author has spent
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class SignedRecord:
     """Record with its signature. `age_s`: whole seconds since it was made, as reported by the peers that forwarded it."""
 

@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
@@ -28,7 +28,6 @@ from torch import Tensor
 
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.encoding.tensors import State
-from p2pnode.protocols.records import frozen
 from p2pnode.protocols.registry import check_name
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.messages import Offer
@@ -99,7 +98,7 @@ Z = 1.5  # standard deviations between ALIE's model and the mean
 STRENGTHS = (1, 3, 10)  # tried by the adaptive attack: distances from the honest models' mean, in units of their mean distance
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Known:
     """Knowledge of an attacker when it makes a model.
 

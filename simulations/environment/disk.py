@@ -20,7 +20,6 @@ from random import Random
 from weakref import WeakValueDictionary, ref
 
 from p2pnode.protocols.api.saved_state import NOTHING, SavedState, aged, unpacked
-from p2pnode.protocols.records import frozen
 from p2pnode.protocols.wire.entries import EquivocationProof, PrefixHash, SavedLedger, SignedBatch
 from p2pnode.protocols.wire.identity import LogId
 from p2pnode.protocols.wire.limits import Limits
@@ -172,7 +171,7 @@ MARK = struct.Struct(">40sQ32s")  # log, count, chain
 MARKS = struct.Struct(">I")
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Checkpoint:
     """A whole node at virtual second `at`: its model, and the state of its core.
 

@@ -21,7 +21,6 @@ import networkx as nx
 
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.api.events import DialFailed, Event, Frame, PeerDown, PeerUp
-from p2pnode.protocols.records import frozen
 from p2pnode.protocols.wire.identity import PeerId, peer_text
 from p2pnode.protocols.wire.messages import CHUNK_FRAME_BYTES_MAX
 from p2pnode.simulations.environment.world import World
@@ -35,7 +34,7 @@ class Kind(Enum):
     CLOSE = "close"  # closes it
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Packet:
     """Packet between two nodes."""
 
@@ -45,7 +44,7 @@ class Packet:
     now: float
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Verdict:
     """Fate of a packet. Later packets on the link wait behind a delayed one, or (`overtaken`) may overtake it.
 

@@ -13,6 +13,7 @@ import math
 from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Callable, Container, Sequence
+from dataclasses import dataclass
 from enum import Enum
 from functools import partial
 from itertools import count
@@ -23,7 +24,6 @@ from typing import NamedTuple
 import numpy as np
 
 from p2pnode.errors import ConfigError
-from p2pnode.protocols.records import frozen
 from p2pnode.simulations.environment.network import (
     DROP,
     PASS,
@@ -185,7 +185,7 @@ class FaultKind(Enum):
     DISASTER = "disaster"  # many nodes lose power at once, for good
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class ScheduledFault:
     """One fault at virtual second `at`. Its victim is drawn among the nodes that are up.
 

@@ -11,7 +11,7 @@ import json
 import math
 import tomllib
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import Field, asdict, field, fields, replace
+from dataclasses import Field, asdict, dataclass, field, fields, replace
 from itertools import pairwise
 from pathlib import Path
 from random import Random
@@ -22,7 +22,6 @@ from p2pnode.protocols.encoding import ENCODINGS, PLAIN
 from p2pnode.protocols.learning_mode import ModeSettings
 from p2pnode.protocols.merging import RULES
 from p2pnode.protocols.modes import LEARNING_MODES, settings_of, users_of
-from p2pnode.protocols.records import frozen
 from p2pnode.protocols.wire.limits import LAPTOP, Limits
 from p2pnode.simulations.attacks import Attack
 from p2pnode.simulations.environment.world import World
@@ -146,7 +145,7 @@ LIES = ("opposite", "opposite8", "noise8", "sly")
 ODD = ("shifted", "inverted", "unnormalised", "random", *LIES)
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Faults:
     """Keys of faults. Times in virtual seconds."""
 
@@ -256,7 +255,7 @@ TOPOLOGIES = ("overlay", "fully_connected", "ring", "k_regular", "erdos_renyi", 
 SHIFTS = ("", "rotated", "inverted")  # simulations/training/data.py
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Scenario(Faults):
     """One run. Times in virtual seconds; `seed` decides everything random."""
 

@@ -25,7 +25,6 @@ from p2pnode.protocols.gossip.mode import GossipStatus
 from p2pnode.protocols.ledger.log_table import join_counts
 from p2pnode.protocols.ledger.messages import SignedBatches
 from p2pnode.protocols.ledger.status import LedgerStatus
-from p2pnode.protocols.records import frozen
 from p2pnode.protocols.wire.codec import check_offer, decode
 from p2pnode.protocols.wire.entries import EntryCode, EntryRange, SavedLedger, SignedBatch
 from p2pnode.protocols.wire.identity import LogId, PeerId, author_of, is_past, peer_text
@@ -216,7 +215,7 @@ class Checks:
 FRAMING_BYTES = 30  # per frame on a real link: Noise 18 (length and tag), Yamux 12
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class LedgerResult:
     """The result of a run in ledger mode, over the honest nodes that are up at its end.
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from random import Random
 
@@ -42,7 +42,6 @@ from p2pnode.protocols.core.snapshot import Snapshot
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.ledger.mode import LedgerMode
 from p2pnode.protocols.presence.mode import PresenceSettings
-from p2pnode.protocols.records import frozen
 from p2pnode.protocols.transfer.transfers import blob_frames
 from p2pnode.protocols.wire.codec import encode
 from p2pnode.protocols.wire.identity import Identity, PeerId
@@ -54,7 +53,7 @@ from p2pnode.simulations.environment.disk import Blob, Checkpoint, Disk, Library
 from p2pnode.simulations.environment.network import Network, address_of
 from p2pnode.simulations.environment.world import Invited, SimulatedIdentity, World
 from p2pnode.simulations.scenarios.scenario import Scenario
-from p2pnode.simulations.swarm.attacker import Collusion, Attacker, equivocation, garbage, handle_falsely, under_other_names
+from p2pnode.simulations.swarm.attacker import Attacker, Collusion, equivocation, garbage, handle_falsely, under_other_names
 from p2pnode.simulations.swarm.checks import Checks, LedgerChecks
 from p2pnode.simulations.training.learners import SWARM, Learners
 from p2pnode.simulations.training.trainers import Trainers
@@ -72,7 +71,7 @@ GOODBYE_S = 1.0  # from a node's goodbyes until it stops
 TICKS_AT_ONCE_MAX = 1000  # ticks at one instant; above it the core's deadline doesn't move on
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Environment:
     """Objects that all nodes share. `learners`: trains the nodes without a trainer of their own, as in ledger mode."""
 

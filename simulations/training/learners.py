@@ -14,6 +14,7 @@ import math
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any
@@ -30,7 +31,6 @@ from p2pnode.protocols.merging import rule_named
 from p2pnode.protocols.merging.mean import FedAvg
 from p2pnode.protocols.merging.merger import Kept, Merger, fitted, is_sound
 from p2pnode.protocols.modes import LEARNING_MODES
-from p2pnode.protocols.records import frozen
 from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.sparse.model import is_adapter
 from p2pnode.protocols.spsa.model import SpsaModel, trainable
@@ -88,7 +88,7 @@ TRIED = 100  # test samples that show whether a task has a metric
 EVALUATION_BATCH = 1000  # test samples at a time, if the task gives no number: the fleet bounds the memory
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Outcome:
     """Result of a merge; fields as in `p2pnode.protocols.api.events.Merged`.
 

@@ -14,6 +14,7 @@ dimension: weights times inputs take half as long as inputs times turned weights
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -21,7 +22,6 @@ from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.encoding.tensors import State
-from p2pnode.protocols.records import frozen
 from p2pnode.tasks.task import Task
 
 STEPS = "steps"  # the slot that counts a row's steps: one number a row
@@ -31,7 +31,7 @@ class Apart(ValueError):
     """Models can't be trained as one; the text says why, as a clause after "since"."""
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class SGD:
     """`torch.optim.SGD`."""
 
@@ -55,7 +55,7 @@ class SGD:
         return gradient.add_(buffer, alpha=self.momentum) if self.nesterov else buffer
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Adam:
     """`torch.optim.Adam`; `decoupled`: `torch.optim.AdamW`."""
 
@@ -85,7 +85,7 @@ class Adam:
         return found.add_(parameter, alpha=self.weight_decay) if self.weight_decay and self.decoupled else found
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class RMSprop:
     """`torch.optim.RMSprop`."""
 

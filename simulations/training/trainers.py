@@ -13,7 +13,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cache, partial
 from typing import Any, Protocol
 
@@ -23,7 +23,6 @@ from p2pnode.errors import ConfigError
 from p2pnode.protocols.encoding.tensors import FLOATS, Role, State, TensorSpec
 from p2pnode.protocols.merging.base import KEPT
 from p2pnode.protocols.merging.comparison import SAMPLE, Comparison, compare, sample
-from p2pnode.protocols.records import frozen
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.scenarios.scenario import Scenario
@@ -134,7 +133,7 @@ class TrainersHere:
 MERGED_BYTES = 4 << 20  # of models at a time, so that a CPU's cache holds them
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Wanted:
     """Merge of `row`, whose model has weight `own`, with the models of `authors`, which have `weights`."""
 

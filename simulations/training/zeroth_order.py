@@ -12,6 +12,7 @@ import math
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Protocol
 
 import numpy as np
@@ -23,7 +24,6 @@ from p2pnode.protocols.api.effects import Adopt, Apply, Compact, Fingerprint, Lo
 from p2pnode.protocols.api.events import Adopted, Applied, Compacted, Event, Fingerprinted, TrainedLocally
 from p2pnode.protocols.encoding.tensors import State, state_of
 from p2pnode.protocols.ledger.log_table import join_counts
-from p2pnode.protocols.records import frozen
 from p2pnode.protocols.sparse.model import SparseModel
 from p2pnode.protocols.sparse.outliers import Outliers
 from p2pnode.protocols.sparse.pace import steps_of, swarm_age
@@ -369,7 +369,7 @@ LIES: Mapping[str, Callable[[Tensor], Tensor]] = {
 }
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Member:
     """Member at the end of a run. Accuracies are on data like its own.
 

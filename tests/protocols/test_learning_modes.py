@@ -19,7 +19,7 @@ from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.api.saved_state import packed, unpacked
 from p2pnode.protocols.membership.peer_scores import PeerScores
-from p2pnode.protocols.modes import MODES, LEARNING_MODES, settings_of
+from p2pnode.protocols.modes import LEARNING_MODES, MODES, settings_of
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.messages import MESSAGES
 from tests import golden

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import dataclass
 from typing import Annotated
 
 import pytest
 from hypothesis import given
 
 from p2pnode.protocols.errors import RemoteError
-from p2pnode.protocols.records import frozen
 from p2pnode.protocols.wire.codec import decode, encode
 from p2pnode.protocols.wire.fields import Cap, Layout
 from p2pnode.protocols.wire.identity import PeerId
@@ -60,7 +60,7 @@ def test_a_number_is_taken_once() -> None:
 
 @pytest.mark.parametrize("hint", [bytes, str, tuple[int, ...], float, Annotated[float, Cap(1)], dict[str, int]])
 def test_a_field_without_a_cap_is_refused_when_declared(hint: object) -> None:
-    @frozen
+    @dataclass(frozen=True, slots=True)
     class Loose:
         data: int
 
