@@ -1,11 +1,14 @@
-"""What lying members do to learning by scalars, and what `byzantine_max` leaves of it: real entries and ledgers, no network.
+"""What lying members do to learning by scalars, and what `byzantine_max` leaves of it: real entries
+and ledgers, no network.
 
     python benchmarks/measure_attackers.py digits --lies flipped largest constant --attackers 1 2 --byzantine_max 0 2 --seeds 3
 
-Sixteen members know unequal shares of a task's classes. In each round an honest one publishes `--probes` gradients, measured where
-the shared model was when the round began, and an attacker ten times as many, as long as they count: *flipped*, the opposite of what it
-measured; *largest*, the same as large as can be written; *constant*, always the largest. Prints the shared model's accuracy, mean
-and standard error over seeds, and how many of the attackers' entries counted for each of an honest member.
+Sixteen members know unequal shares of a task's classes. In each round an honest one publishes
+`--probes` gradients, measured where the shared model was when the round began, and an attacker ten
+times as many, as long as they count: *flipped*, the opposite of what it measured; *largest*, the
+same as large as can be written; *constant*, always the largest. Prints the shared model's accuracy,
+mean and standard error over seeds, and how many of the attackers' entries counted for each of an
+honest member.
 """
 
 from __future__ import annotations
@@ -31,15 +34,20 @@ from p2pnode.tasks.task import Shard
 SCOPE = bytes(32)
 MEMBERS = 16
 HASTE = 10
-LIES: dict[str, Callable[[float, float], float]] = {  # from a gradient and the recipe's scale to what is said
+# From a gradient and the recipe's scale to what is said.
+LIES: dict[str, Callable[[float, float], float]] = {
     "flipped": lambda gradient, scale: -gradient,
     "largest": lambda gradient, scale: math.copysign(scale, -gradient),
     "constant": lambda gradient, scale: scale,
 }
 
 
-def learn(name: str, lie: str, attackers: int, byzantine_max: int, seed: int, steps: int, probes: int) -> tuple[float, float]:
-    """The accuracy after `steps` gradients of each honest member, and an attacker's entries that count for each of an honest one."""
+def learn(
+    name: str, lie: str, attackers: int, byzantine_max: int, seed: int, steps: int, probes: int
+) -> tuple[float, float]:
+    """The accuracy after `steps` gradients of each honest member, and an attacker's entries that
+    count for each of an honest one.
+    """
     keys = [Identity(sha256(b"%d %d" % (seed, index)).digest()) for index in range(MEMBERS)]
     task = make(name, Shard(0, MEMBERS, seed, 0.3), seed)
     assert task.scalars is not None, f"task '{name}' has no recipe"
@@ -47,9 +55,13 @@ def learn(name: str, lie: str, attackers: int, byzantine_max: int, seed: int, st
     common = SpsaModel(task.model, recipe, SCOPE[:16], log_id(keys[0].peer, 0))
     ledger = Ledger(PeerId(bytes(32)), SCOPE, recipe.rule, LAPTOP)
     shards = [
-        Samples(make(name, Shard(index, MEMBERS, seed, 0.3), seed).train_data, torch.device("cpu")) for index in range(MEMBERS)
+        Samples(make(name, Shard(index, MEMBERS, seed, 0.3), seed).train_data, torch.device("cpu"))
+        for index in range(MEMBERS)
     ]
-    orders = [Shuffled(len(shard), task.batch_size, np.random.default_rng([seed, index])) for index, shard in enumerate(shards)]
+    orders = [
+        Shuffled(len(shard), task.batch_size, np.random.default_rng([seed, index]))
+        for index, shard in enumerate(shards)
+    ]
 
     def measured(index: int, first: int, count: int) -> bytes:
         """So many entries of one member, at the shared model."""
@@ -57,8 +69,14 @@ def learn(name: str, lie: str, attackers: int, byzantine_max: int, seed: int, st
         codes = b""
         for step in range(first, first + count):
             inputs, targets, _ = shards[index].take(next(orders[index]))
-            gradient = common.probe(step, lambda: task.loss(task.model(inputs), targets), materialise=False)  # noqa: B023
-            codes += recipe.encode(LIES[lie](gradient, recipe.scale) if index >= MEMBERS - attackers else gradient)
+            gradient = common.probe(
+                step,
+                lambda: task.loss(task.model(inputs), targets),
+                materialise=False,  # noqa: B023
+            )
+            codes += recipe.encode(
+                LIES[lie](gradient, recipe.scale) if index >= MEMBERS - attackers else gradient
+            )
         return codes
 
     for _ in range(steps // probes):
@@ -67,9 +85,15 @@ def learn(name: str, lie: str, attackers: int, byzantine_max: int, seed: int, st
             log = log_id(key.peer, 0)
             have = ledger.counts().get(log, 0)
             counted = ledger.counted().get(log, 0)
-            count = probes * (HASTE if index >= MEMBERS - attackers else 1) if have == counted else 0
+            count = (
+                probes * (HASTE if index >= MEMBERS - attackers else 1) if have == counted else 0
+            )
             if count:
-                said.append(sign_batch(key, SCOPE, have, count, recipe.rule.pack(measured(index, have, count))))
+                said.append(
+                    sign_batch(
+                        key, SCOPE, have, count, recipe.rule.pack(measured(index, have, count))
+                    )
+                )
         for run in said:
             ledger.add(run, 0.0)
         common.add(*ledger.ranges_after(common.counts))
@@ -80,14 +104,17 @@ def learn(name: str, lie: str, attackers: int, byzantine_max: int, seed: int, st
         for inputs, targets, _ in test.batches(256):
             right += int((task.model(inputs).argmax(1) == targets).sum())
     honest, others = (
-        [common.counts.get(log_id(key.peer, 0), 0) for key in part] for part in (keys[: MEMBERS - attackers], keys[MEMBERS - attackers :])
+        [common.counts.get(log_id(key.peer, 0), 0) for key in part]
+        for part in (keys[: MEMBERS - attackers], keys[MEMBERS - attackers :])
     )
     return right / len(test), float(np.mean(others) / np.mean(honest)) if others else 0.0
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """What the module's text says."""
-    asked = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    asked = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     asked.add_argument("task")
     asked.add_argument("--lies", nargs="+", default=list(LIES), choices=list(LIES))
     asked.add_argument("--attackers", nargs="+", type=int, default=[0, 1, 2])
@@ -101,12 +128,14 @@ def main(arguments: Sequence[str] | None = None) -> None:
         if not attackers and lie != given.lies[0]:
             continue
         runs = [
-            learn(given.task, lie, attackers, byzantine_max, seed, given.steps, given.probes) for seed in range(1, 1 + given.seeds)
+            learn(given.task, lie, attackers, byzantine_max, seed, given.steps, given.probes)
+            for seed in range(1, 1 + given.seeds)
         ]
         ends, shares = np.array(runs).T
         error = f" ± {np.std(ends, ddof=1) / math.sqrt(len(ends)):.3f}" if len(ends) > 1 else ""
         print(
-            f"{attackers} {lie if attackers else 'lie':8} at most {byzantine_max}: {ends.mean():.3f}{error}, counted {shares.mean():.2f}",
+            f"{attackers} {lie if attackers else 'lie':8} at most {byzantine_max}: "
+            f"{ends.mean():.3f}{error}, counted {shares.mean():.2f}",
             flush=True,
         )
 

@@ -1,11 +1,13 @@
-"""What a node asks of a small board: memory, and bytes written to its disk, by the size of the model.
+"""What a node asks of a small board: memory, and bytes written to its disk, by the size of the
+model.
 
     python benchmarks/measure_boards.py --seconds 185
 
-For each size two real daemons learn together over loopback, by sparse updates and with `limits = "edge"`, and the first one is
-looked at for a window of `--seconds`. Memory is that of the node and its training process at its most; a page that both have
-counts once (PSS). Writes are those that `status` shows (`bytes_written`). No checkpoint is made in the window, and one after it
-tells the size. Both together are what a day writes. Stops what it started.
+For each size two real daemons learn together over loopback, by sparse updates and with
+`limits = "edge"`, and the first one is looked at for a window of `--seconds`. Memory is that of the
+node and its training process at its most; a page that both have counts once (PSS). Writes are those
+that `status` shows (`bytes_written`). No checkpoint is made in the window, and one after it tells
+the size. Both together are what a day writes. Stops what it started.
 """
 
 from __future__ import annotations
@@ -39,8 +41,17 @@ def _task(shard: Any, width: int) -> Any:
 
     points = torch.randn(2000, 64, generator=torch.Generator().manual_seed(shard.index))
     data = (points, (points.sum(1) > 0).long())
-    model = nn.Sequential(nn.Linear(64, width), nn.ReLU(), nn.Linear(width, width), nn.ReLU(), nn.Linear(width, 2))
-    return Task(model, data, data, nn.functional.cross_entropy, lambda p: torch.optim.Adam(p, 1e-3), batch_size=16)
+    model = nn.Sequential(
+        nn.Linear(64, width), nn.ReLU(), nn.Linear(width, width), nn.ReLU(), nn.Linear(width, 2)
+    )
+    return Task(
+        model,
+        data,
+        data,
+        nn.functional.cross_entropy,
+        lambda p: torch.optim.Adam(p, 1e-3),
+        batch_size=16,
+    )
 
 
 def small(shard: Any) -> Any:
@@ -70,7 +81,9 @@ def _memory(node: DemoNode) -> int:
 
 async def measure(name: str, seconds: float, directory: Path) -> str:
     """One line of the table."""
-    plan = Plan(2, seconds, f"{FILE}:{name}", 0.0, 0, "sparse", SharedModelTarget("digits", 1.0, "sparse"))
+    plan = Plan(
+        2, seconds, f"{FILE}:{name}", 0.0, 0, "sparse", SharedModelTarget("digits", 1.0, "sparse")
+    )
     more: dict[str, Any] = {
         "mode": "sparse",
         "measure_alone": False,
@@ -97,7 +110,8 @@ async def measure(name: str, seconds: float, directory: Path) -> str:
     finally:
         await stop(team)
     written = after["bytes_written"] - before["bytes_written"]
-    every_s = min(CHECKPOINT_S_MAX, max(CHECKPOINT_S_MIN, 2 * size / WEAR_BYTES_PER_S))  # as with these limits
+    # As with these limits.
+    every_s = min(CHECKPOINT_S_MAX, max(CHECKPOINT_S_MIN, 2 * size / WEAR_BYTES_PER_S))
     day = (written / seconds + size / every_s) * DAY_S
     updates = after["ledger_entries"] - before["ledger_entries"]
     figures = f"{4 * parameters / 1e6:.2f} | {most / 1e6:.0f} | {size / 1e6:.2f} | {day / 1e9:.1f}"
@@ -105,7 +119,9 @@ async def measure(name: str, seconds: float, directory: Path) -> str:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--seconds", type=float, default=185)
     parser.add_argument("--sizes", nargs="+", choices=tuple(WIDTHS), default=list(WIDTHS))
     given = parser.parse_args()

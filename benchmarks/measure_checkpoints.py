@@ -1,7 +1,10 @@
-"""What a checkpoint costs: bytes, seconds and memory, relative to the model. `python benchmarks/measure_checkpoints.py [WIDTH]`.
+"""What a checkpoint costs: bytes, seconds and memory, relative to the model.
 
-Owns one process a line: a model of three linear layers of WIDTH (default 5,000: 200 MB), two steps, three checkpoints, and one
-learner resumed. Memory is what the process took beyond what it had before, by the kernel's count of its own pages.
+`python benchmarks/measure_checkpoints.py [WIDTH]`.
+
+Owns one process a line: a model of three linear layers of WIDTH (default 5,000: 200 MB), two steps,
+three checkpoints, and one learner resumed. Memory is what the process took beyond what it had
+before, by the kernel's count of its own pages.
 """
 
 from __future__ import annotations
@@ -35,7 +38,14 @@ def measure(name: str, width: int) -> str:
         model = nn.Sequential(nn.Linear(width, width), nn.Linear(width, width), nn.Linear(width, 2))
         data = (torch.randn(64, width), torch.arange(64) % 2)
         kind = getattr(torch.optim, name.partition(",")[0])
-        return Task(model, data, data, nn.functional.cross_entropy, lambda p: kind(p, lr=1e-4, **OPTIMIZERS[name]), batch_size=8)
+        return Task(
+            model,
+            data,
+            data,
+            nn.functional.cross_entropy,
+            lambda p: kind(p, lr=1e-4, **OPTIMIZERS[name]),
+            batch_size=8,
+        )
 
     with tempfile.TemporaryDirectory(prefix="p2pnode-measure-") as place:
         path = Path(place) / "c.safetensors"
@@ -61,13 +71,19 @@ def measure(name: str, width: int) -> str:
         resumed = time.perf_counter() - began
     size = results[0].size / node.size
     seconds = sorted(result.seconds for result in results)[1]
-    return f"| {name} | {node.size / 1e6:.1f} | {size:.3f} | {seconds:.2f} | {most[0] / 1e6:.0f} | {resumed:.2f} |"
+    return (
+        f"| {name} | {node.size / 1e6:.1f} | {size:.3f} | {seconds:.2f} | {most[0] / 1e6:.0f} | "
+        f"{resumed:.2f} |"
+    )
 
 
 def main() -> None:
     """The table, a process for each row."""
     width = int(sys.argv[1]) if len(sys.argv) > 1 else 5_000
-    print("| optimizer | model, MB | file, models | seconds | more memory, MB | resumed in, s |\n|---|---|---|---|---|---|")
+    print(
+        "| optimizer | model, MB | file, models | seconds | more memory, MB | resumed in, s |\n"
+        "|---|---|---|---|---|---|"
+    )
     for name in OPTIMIZERS:
         subprocess.run([sys.executable, __file__, str(width), name], check=True)
 

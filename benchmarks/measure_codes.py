@@ -2,10 +2,11 @@
 
     python benchmarks/measure_codes.py digits --codes log linear sign float32 --rates 0.5 1 2 --seeds 3
 
-Every node has its own model, sum and shard, probes `--probes` times in a row and adds its own entries at once; what the others
-found in a round reaches it after the next one, so entries are late by one to two rounds, as between daemons. `--rates` and
-`--scales` multiply those of the task's recipe. Prints a line for each code, rate and scale: test loss and accuracy at the start
-and after each quarter, mean over seeds, then the worst seed's last loss.
+Every node has its own model, sum and shard, probes `--probes` times in a row and adds its own
+entries at once; what the others found in a round reaches it after the next one, so entries are late
+by one to two rounds, as between daemons. `--rates` and `--scales` multiply those of the task's
+recipe. Prints a line for each code, rate and scale: test loss and accuracy at the start and after
+each quarter, mean over seeds, then the worst seed's last loss.
 """
 
 from __future__ import annotations
@@ -40,16 +41,23 @@ class Point:
 
 
 class Node:
-    """One author with its own model and data. `said`: its entries of the present round, in order."""
+    """One author with its own model and data.
 
-    def __init__(self, name: str, index: int, nodes: int, seed: int, alpha: float, recipe: Recipe | None) -> None:
+    `said`: its entries of the present round, in order.
+    """
+
+    def __init__(
+        self, name: str, index: int, nodes: int, seed: int, alpha: float, recipe: Recipe | None
+    ) -> None:
         self.task: Task = make(name, Shard(index, nodes, seed, alpha), seed)
         found = recipe or self.task.scalars
         assert found is not None, f"task '{name}' has no recipe"
         self.log = log_id(PeerId(sha256(b"%d %d" % (seed, index)).digest()), 0)
         self.spsa = SpsaModel(self.task.model, found, SWARM, self.log)
         self.samples = Samples(self.task.train_data, torch.device("cpu"))
-        self.order = Shuffled(len(self.samples), self.task.batch_size, np.random.default_rng([seed, index]))
+        self.order = Shuffled(
+            len(self.samples), self.task.batch_size, np.random.default_rng([seed, index])
+        )
         self.said = b""
 
     def probe(self, count: int) -> EntryRange:
@@ -58,7 +66,11 @@ class Node:
         codes = b""
         for step in range(first, first + count):
             inputs, targets, _ = self.samples.take(next(self.order))
-            gradient = self.spsa.probe(step, lambda: self.task.loss(self.task.model(inputs), targets), materialise=False)  # noqa: B023
+            gradient = self.spsa.probe(
+                step,
+                lambda: self.task.loss(self.task.model(inputs), targets),
+                materialise=False,  # noqa: B023
+            )
             code = self.spsa.recipe.encode(gradient)
             self.spsa.add(EntryRange(self.log, step, code))
             codes += code
@@ -88,7 +100,9 @@ def learn(
     seed: int = 0,
     alpha: float = 0.3,
 ) -> tuple[list[Point], list[Node]]:
-    """`nodes` nodes learn task `name`, `steps` entries each: five points, from start to end, and the nodes, all settled."""
+    """`nodes` nodes learn task `name`, `steps` entries each: five points, from start to end, and
+    the nodes, all settled.
+    """
     crowd = [Node(name, index, nodes, seed, alpha, recipe) for index in range(nodes)]
     rounds = max(1, steps // probes)
     looks = {round(rounds * quarter / 4) for quarter in range(4)}
@@ -109,11 +123,17 @@ def learn(
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """What the module's text says."""
-    asked = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    asked = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     asked.add_argument("task")
     asked.add_argument("--codes", nargs="+", default=["log", "linear", "sign", "float32"])
-    asked.add_argument("--rates", nargs="+", type=float, default=[1.0], help="times the recipe's learning rate")
-    asked.add_argument("--scales", nargs="+", type=float, default=[1.0], help="times the recipe's scale")
+    asked.add_argument(
+        "--rates", nargs="+", type=float, default=[1.0], help="times the recipe's learning rate"
+    )
+    asked.add_argument(
+        "--scales", nargs="+", type=float, default=[1.0], help="times the recipe's scale"
+    )
     asked.add_argument("--seeds", type=int, default=3)
     asked.add_argument("--nodes", type=int, default=4)
     asked.add_argument("--steps", type=int, default=1200, help="entries of each node")
@@ -132,7 +152,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
 def _report(given: argparse.Namespace, recipe: Recipe) -> None:
     began = time.monotonic()
     runs = [
-        learn(given.task, recipe, nodes=given.nodes, steps=given.steps, probes=given.probes, seed=seed)[0]
+        learn(
+            given.task, recipe, nodes=given.nodes, steps=given.steps, probes=given.probes, seed=seed
+        )[0]
         for seed in range(given.seeds)
     ]
     quarters = [

@@ -1,11 +1,13 @@
-"""What `p2pnode.join` costs a training loop: time in `swarm.step`, and accuracy for merges that come late.
+"""What `p2pnode.join` costs a training loop: time in `swarm.step`, and accuracy for merges that
+come late.
 
     python benchmarks/measure_custom_loop.py times       # of a step, with nothing to do and with models of 0.1 and 25 million parameters
     python benchmarks/measure_custom_loop.py staleness   # accuracy when a merge is added so many steps after the model was copied
     python benchmarks/measure_custom_loop.py merges      # accuracy with and without matching of hidden units and momentum of merges
 
-The second plays eight loops that know unequal shares of the digits (Dirichlet 0.3) and merge in pairs every 20 steps, five seeds.
-No merge is later than a round: `LoopTrainer` makes the next copy when the last merge has come in.
+The second plays eight loops that know unequal shares of the digits (Dirichlet 0.3) and merge in
+pairs every 20 steps, five seeds. No merge is later than a round: `LoopTrainer` makes the next copy
+when the last merge has come in.
 """
 
 import socket
@@ -41,7 +43,12 @@ LOOPS = 4
 MERGES = 15
 MERGE_SEEDS = 8
 STEP_S = 0.001
-WAYS = {"alone": (False, 0.0), "plain": (False, 0.0), "with matching": (True, 0.0), "with both": (True, 0.4)}
+WAYS = {
+    "alone": (False, 0.0),
+    "plain": (False, 0.0),
+    "with matching": (True, 0.0),
+    "with both": (True, 0.4),
+}
 
 
 def times() -> None:
@@ -52,12 +59,20 @@ def times() -> None:
         loop = LoopModel(model, frozenset(tensors.parameters_of(model)))
         ours, node = socket.socketpair()
         with tempfile.TemporaryDirectory() as directory, node:
-            trainer = LoopTrainer(Connection(ours, lambda: None), loop, tensors.schema_of(model), 1, loop.copy())
+            trainer = LoopTrainer(
+                Connection(ours, lambda: None), loop, tensors.schema_of(model), 1, loop.copy()
+            )
             first = trainer.answer(Start(TrainerSettings("custom-loop"), Path(directory)))
             print(f"{first.parameters / 1e6:.1f} million parameters")
             other = Merge(1.0, (Input(first.digest, 1.0),))
-            for name, request in (("nothing to do", None), ("a copy for peers", Train(1)), ("a merge", other)):
-                work = threading.Thread(target=trainer.answer if request else int, args=(request,) if request else ())
+            for name, request in (
+                ("nothing to do", None),
+                ("a copy for peers", Train(1)),
+                ("a merge", other),
+            ):
+                work = threading.Thread(
+                    target=trainer.answer if request else int, args=(request,) if request else ()
+                )
                 work.start()
                 taken = []
                 while work.is_alive() or len(taken) < 1000:
@@ -65,7 +80,10 @@ def times() -> None:
                     loop.step(0.5)
                     taken.append(time.perf_counter() - began)
                 work.join()
-                print(f"  {name}: median {statistics.median(taken) * 1e6:.1f} µs, longest {max(taken) * 1e6:,.0f} µs")
+                print(
+                    f"  {name}: median {statistics.median(taken) * 1e6:.1f} µs, longest "
+                    f"{max(taken) * 1e6:,.0f} µs"
+                )
 
 
 def staleness() -> None:
@@ -74,7 +92,9 @@ def staleness() -> None:
     for late in LATE:
         found = [_accuracy(late, seed) for seed in range(SEEDS)]
         error = statistics.stdev(found) / SEEDS**0.5
-        print(f"{late:3d} steps late: accuracy {statistics.mean(found):.3f} ± {error:.3f}", flush=True)
+        print(
+            f"{late:3d} steps late: accuracy {statistics.mean(found):.3f} ± {error:.3f}", flush=True
+        )
 
 
 def _accuracy(late: int, seed: int) -> float:
@@ -102,7 +122,10 @@ def _accuracy(late: int, seed: int) -> float:
             offers = [{name: value.clone() for name, value in live.items()} for live in lives]
             pairs = torch.randperm(NODES, generator=random).tolist()
             partner = dict(zip(pairs, pairs[1:] + pairs[:1], strict=True))
-            merged = [merge(schema, offers[node], 1.0, [(1.0, offers[partner[node]])]) for node in range(NODES)]
+            merged = [
+                merge(schema, offers[node], 1.0, [(1.0, offers[partner[node]])])
+                for node in range(NODES)
+            ]
             due[step + late] = merged, offers
         if step in due:
             for live, new, old in zip(lives, *due.pop(step), strict=True):
@@ -119,9 +142,14 @@ def _accuracy(late: int, seed: int) -> float:
 
 
 class Loop:
-    """A training loop on one part of the digits, with its trainer. `seed`: of its initial weights."""
+    """A training loop on one part of the digits, with its trainer.
 
-    def __init__(self, node: int, seed: int, data_seed: int, directory: Path, settings: TrainerSettings) -> None:
+    `seed`: of its initial weights.
+    """
+
+    def __init__(
+        self, node: int, seed: int, data_seed: int, directory: Path, settings: TrainerSettings
+    ) -> None:
         torch.manual_seed(seed)
         self.task = digits(Shard(node, LOOPS, data_seed, 0.3))
         self.random = torch.Generator().manual_seed(node)
@@ -133,7 +161,11 @@ class Loop:
         ours, self.node = socket.socketpair()
         schema = tensors.schema_of(self.task.model)
         self.trainer = LoopTrainer(
-            Connection(ours, lambda: None), self.loop, schema, len(self.task.train_data[1]), self.loop.copy()
+            Connection(ours, lambda: None),
+            self.loop,
+            schema,
+            len(self.task.train_data[1]),
+            self.loop.copy(),
         )
         self.trainer.answer(Start(settings, directory))
 
@@ -143,8 +175,12 @@ class Loop:
         work = threading.Thread(target=lambda: answers.append(self.trainer.answer(request)))
         work.start()
         while work.is_alive():
-            batch = torch.randint(len(self.task.train_data[1]), (self.task.batch_size,), generator=self.random)
-            loss = cross_entropy(self.task.model(self.task.train_data[0][batch]), self.task.train_data[1][batch])
+            batch = torch.randint(
+                len(self.task.train_data[1]), (self.task.batch_size,), generator=self.random
+            )
+            loss = cross_entropy(
+                self.task.model(self.task.train_data[0][batch]), self.task.train_data[1][batch]
+            )
             loss.backward()
             self.optimizer.step()
             self.optimizer.zero_grad()
@@ -154,15 +190,25 @@ class Loop:
 
 
 def merges() -> None:
-    """Mean accuracy of what is merged last, and its standard error. Weights begin alike, or each loop's are its own."""
+    """Mean accuracy of what is merged last, and its standard error.
+
+    Weights begin alike, or each loop's are its own.
+    """
     torch.set_num_threads(1)
     for alike in (True, False):
         for name, (aligning, momentum) in WAYS.items():
             rule = Adaptive(aligning=aligning)
             loop_trainer.rule_named = lambda _, rule=rule: rule
-            found = [_merged_accuracy(seed, momentum, alike=alike, alone=name == "alone") for seed in range(10, 10 + MERGE_SEEDS)]
+            found = [
+                _merged_accuracy(seed, momentum, alike=alike, alone=name == "alone")
+                for seed in range(10, 10 + MERGE_SEEDS)
+            ]
             error = statistics.stdev(found) / MERGE_SEEDS**0.5
-            print(f"{'alike' if alike else 'apart'}, {name}: accuracy {statistics.mean(found):.3f} ± {error:.3f}", flush=True)
+            print(
+                f"{'alike' if alike else 'apart'}, {name}: accuracy {statistics.mean(found):.3f} "
+                f"± {error:.3f}",
+                flush=True,
+            )
 
 
 def _merged_accuracy(seed: int, momentum: float, *, alike: bool, alone: bool) -> float:

@@ -1,10 +1,12 @@
-"""What real daemons learn of a task in a given time, and what it costs them in bytes: scalars, sparse updates, or models.
+"""What real daemons learn of a task in a given time, and what it costs them in bytes: scalars,
+sparse updates, or models.
 
     python benchmarks/measure_daemons.py sentiment --mode scalars --seconds 600
 
-Four daemons on this machine over loopback, even shards, one thread each. Prints now and then how many steps or entries there are
-and the nodes' mean test loss and accuracy; at the end a JSON document. But for models, learning is paused at the end and the
-nodes are given time to come to the same bits. `--kill` kills two of them at half the time, and starts them again.
+Four daemons on this machine over loopback, even shards, one thread each. Prints now and then how
+many steps or entries there are and the nodes' mean test loss and accuracy; at the end a JSON
+document. But for models, learning is paused at the end and the nodes are given time to come to the
+same bits. `--kill` kills two of them at half the time, and starts them again.
 """
 
 from __future__ import annotations
@@ -28,7 +30,16 @@ from p2pnode.protocols.modes import LEARNING_MODES
 
 LOOK_S = 20.0
 SETTLE_S_MAX = 300.0  # and for the last test, on a machine that does other things as well
-KEYS = ("name", "steps", "merges", "bytes_sent", "bytes_received", "start_loss", "test_loss", "test_accuracy")
+KEYS = (
+    "name",
+    "steps",
+    "merges",
+    "bytes_sent",
+    "bytes_received",
+    "start_loss",
+    "test_loss",
+    "test_accuracy",
+)
 SCALAR_KEYS = ("ledger_entries", "bytes_per_gradient", "state_digest")
 
 
@@ -46,7 +57,11 @@ def _config(given: argparse.Namespace, index: int, directory: Path) -> Config:
         alpha=given.alpha,
         threads=1,
         mode=given.mode,
-        **{key: getattr(given, key) for key in ("local_steps", "run_entries") if key in LEARNING_MODES[given.mode].keys},
+        **{
+            key: getattr(given, key)
+            for key in ("local_steps", "run_entries")
+            if key in LEARNING_MODES[given.mode].keys
+        },
         cycle_s=given.cycle_s,
         evaluate_every_s=given.evaluate_every_s,
         checkpoint_every_s=600.0,
@@ -64,7 +79,9 @@ async def _pause(node: DemoNode) -> None:
 
 
 async def _start_again(node: DemoNode) -> None:
-    """Kill the daemon and its training process in the middle of what they do, and start them again."""
+    """Kill the daemon and its training process in the middle of what they do, and start them
+    again.
+    """
     kill_now([node])
     if node.ended is not None:
         await node.ended
@@ -73,7 +90,9 @@ async def _start_again(node: DemoNode) -> None:
 
 def _settled(team: list[DemoNode]) -> bool:
     scalars = [node.status.get("ledger") or {} for node in team]
-    return _same_bits(team) and all(each.get(key) for each in scalars for key in ("paused", "settled", "tested"))
+    return _same_bits(team) and all(
+        each.get(key) for each in scalars for key in ("paused", "settled", "tested")
+    )
 
 
 def _same_bits(team: list[DemoNode]) -> bool:
@@ -97,7 +116,10 @@ async def _measure(given: argparse.Namespace, directory: Path) -> dict[str, Any]
             for node in team:
                 node.check()
             look = {"seconds": round(time.monotonic() - began), "loss": _mean(team, "test_loss")}
-            look |= {"accuracy": _mean(team, "test_accuracy"), "done": [node.status.get(done) for node in team]}
+            look |= {
+                "accuracy": _mean(team, "test_accuracy"),
+                "done": [node.status.get(done) for node in team],
+            }
             looks.append(look)
             print(look, flush=True)
         if not LEARNING_MODES[given.mode].with_models:
@@ -105,7 +127,12 @@ async def _measure(given: argparse.Namespace, directory: Path) -> dict[str, Any]
             while not _settled(team) and time.monotonic() - began < end + SETTLE_S_MAX:
                 await asyncio.sleep(1)
                 await asyncio.gather(*(node.refresh() for node in team))
-        document = {"task": given.task, "mode": given.mode, "seconds": round(time.monotonic() - began), "looks": looks}
+        document = {
+            "task": given.task,
+            "mode": given.mode,
+            "seconds": round(time.monotonic() - began),
+            "looks": looks,
+        }
         keys = (*KEYS, *(SCALAR_KEYS if not LEARNING_MODES[given.mode].with_models else ()))
         return {
             **document,
@@ -119,7 +146,9 @@ async def _measure(given: argparse.Namespace, directory: Path) -> dict[str, Any]
 
 def main() -> None:
     """What the module's text says."""
-    asked = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    asked = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     asked.add_argument("task")
     asked.add_argument("--mode", default="scalars")
     asked.add_argument("--seconds", type=float, default=600)
@@ -129,7 +158,9 @@ def main() -> None:
     asked.add_argument("--run-entries", type=int, default=16)
     asked.add_argument("--cycle-s", type=float, default=0.5)
     asked.add_argument("--evaluate-every-s", type=float, default=60.0)
-    asked.add_argument("--kill", action="store_true", help="half of the nodes, at half the time; they start again")
+    asked.add_argument(
+        "--kill", action="store_true", help="half of the nodes, at half the time; they start again"
+    )
     given = asked.parse_args()
     with tempfile.TemporaryDirectory(prefix="p2pnode-measure-") as directory:
         print(json.dumps(asyncio.run(_measure(given, Path(directory)))))

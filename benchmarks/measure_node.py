@@ -2,11 +2,12 @@
 
     P2PNODE_DATA=DIRECTORY python benchmarks/measure_node.py small        # digits, small (0.1 million parameters) or large (25 million)
 
-Two daemons with default settings and one thread each learn together. After a warm-up, the CPU time of one training process
-is divided by its steps, and compared with that of a plain loop. Memory is the PSS of a daemon and its training process: the
-median and the largest of five looks a second. The plain loop runs twice at once, so that it shares libraries and caches as the
-nodes do. The accuracy is that of the shared model after these steps. Prints one JSON document. Further arguments go to `p2pnode
-run`.
+Two daemons with default settings and one thread each learn together. After a warm-up, the CPU time
+of one training process is divided by its steps, and compared with that of a plain loop. Memory is
+the PSS of a daemon and its training process: the median and the largest of five looks a second. The
+plain loop runs twice at once, so that it shares libraries and caches as the nodes do. The accuracy
+is that of the shared model after these steps. Prints one JSON document. Further arguments go to
+`p2pnode run`.
 """
 
 from __future__ import annotations
@@ -32,11 +33,23 @@ if TYPE_CHECKING:
 TASKS = {"digits": "digits", "small": "fashion-mnist", "large": f"{__file__}:large"}
 STEPS = {"digits": 900, "small": 3000, "large": 300}  # of a node, while the model still improves
 PLAIN_S = {"digits": 4.0, "small": 6.0, "large": 20.0}
-QUIET = ("--listen", "/ip4/127.0.0.1/tcp/0", "--set", "mdns=false", "--set", "threads=1", "--shard-count", "2", "--json")
+QUIET = (
+    "--listen",
+    "/ip4/127.0.0.1/tcp/0",
+    "--set",
+    "mdns=false",
+    "--set",
+    "threads=1",
+    "--shard-count",
+    "2",
+    "--json",
+)
 
 
 def large(shard: Shard) -> Task:
-    """Make Fashion-MNIST with a perceptron of 25 million parameters, SGD with momentum, and 2,000 test pictures."""
+    """Make Fashion-MNIST with a perceptron of 25 million parameters, SGD with momentum, and 2,000
+    test pictures.
+    """
     import torch
     from torch import nn
 
@@ -49,9 +62,17 @@ def large(shard: Shard) -> Task:
     del found
     fashion_mnist_images.cache_clear()
     mine = shard.split(train[1])
-    model = nn.Sequential(nn.Linear(784, 4620), nn.ReLU(), nn.Linear(4620, 4620), nn.ReLU(), nn.Linear(4620, 10))
+    model = nn.Sequential(
+        nn.Linear(784, 4620), nn.ReLU(), nn.Linear(4620, 4620), nn.ReLU(), nn.Linear(4620, 10)
+    )
     loss = nn.functional.cross_entropy
-    return Task(model, (train[0][mine], train[1][mine]), test, loss, lambda values: torch.optim.SGD(values, 0.01, 0.9))
+    return Task(
+        model,
+        (train[0][mine], train[1][mine]),
+        test,
+        loss,
+        lambda values: torch.optim.SGD(values, 0.01, 0.9),
+    )
 
 
 def plain(name: str) -> None:
@@ -92,7 +113,9 @@ def memory(processes: Sequence[psutil.Process], done: Callable[[], bool]) -> dic
 
 def started(stack: ExitStack, *words: str) -> subprocess.Popen[str]:
     """Start Python with these arguments, and have `stack` kill it."""
-    process = stack.enter_context(subprocess.Popen([sys.executable, *words], stdout=subprocess.PIPE, text=True))
+    process = stack.enter_context(
+        subprocess.Popen([sys.executable, *words], stdout=subprocess.PIPE, text=True)
+    )
     stack.callback(process.kill)
     return process
 
@@ -106,7 +129,10 @@ def of_plain_loop(name: str) -> dict[str, Any]:
         used = memory([psutil.Process(ours.pid)], lambda: time.monotonic() > end)
         ours.kill()
         last = ours.stdout.readlines()[-1].split()
-    return {"step_ms": 1e3 * (float(last[1]) - float(first[1])) / (int(last[0]) - int(first[0])), **used}
+    return {
+        "step_ms": 1e3 * (float(last[1]) - float(first[1])) / (int(last[0]) - int(first[0])),
+        **used,
+    }
 
 
 def of_node(name: str, flags: Sequence[str]) -> dict[str, Any]:
@@ -119,27 +145,41 @@ def of_node(name: str, flags: Sequence[str]) -> dict[str, Any]:
         daemon = psutil.Process(creator.pid)
         start_s = cpu_s(daemon)
         ask(directory, {"do": "pause"})
-        started(stack, *run, "--data-dir", f"{place}/b", "--shard-index", "1", "--join", invitation).stdout.readline()
+        started(
+            stack, *run, "--data-dir", f"{place}/b", "--shard-index", "1", "--join", invitation
+        ).stdout.readline()
         ask(directory, {"do": "resume"})
 
-        def status_when(is_true: Callable[[dict[str, Any]], bool], look_s: float = 0.05) -> dict[str, Any]:
+        def status_when(
+            is_true: Callable[[dict[str, Any]], bool], look_s: float = 0.05
+        ) -> dict[str, Any]:
             while not is_true(status := ask(directory, {"do": "status"}, 60)):
                 time.sleep(look_s)
             return status
 
         def counters(status: dict[str, Any]) -> list[float]:
-            return [cpu_s(trainer), cpu_s(daemon), time.monotonic(), status["steps"], status["bytes_sent"]]
+            return [
+                cpu_s(trainer),
+                cpu_s(daemon),
+                time.monotonic(),
+                status["steps"],
+                status["bytes_sent"],
+            ]
 
         first = status_when(lambda now: now["merges"])
         trainer = psutil.Process(first["trainer"]["pid"])
         before = counters(status_when(lambda now: now["steps"] > first["steps"]))
-        used = memory([daemon, trainer], lambda: ask(directory, {"do": "status"}, 60)["steps"] >= STEPS[name])
+        used = memory(
+            [daemon, trainer], lambda: ask(directory, {"do": "status"}, 60)["steps"] >= STEPS[name]
+        )
         after = counters(ask(directory, {"do": "status"}, 60))
         for one in (directory, Path(place, "b")):
             ask(one, {"do": "pause"})
         paused = time.monotonic()
         status = status_when(lambda now: now["tested_s"] < time.monotonic() - paused - 1.5, 0.5)
-    training_s, daemon_s, wall_s, steps, sent = (one - other for one, other in zip(after, before, strict=True))
+    training_s, daemon_s, wall_s, steps, sent = (
+        one - other for one, other in zip(after, before, strict=True)
+    )
     each = {"step_ms": training_s, "daemon_ms": daemon_s, "wall_ms": wall_s}
     facts = {key: status[key] for key in ("parameters", "steps", "test_accuracy")}
     return (
@@ -160,7 +200,14 @@ def main(name: str, *flags: str) -> None:
         "memory": node["mib"] / loop["mib"],
         "most_memory": node["most_mib"] / loop["most_mib"],
     }
-    print(json.dumps(json.loads(json.dumps({"plain": loop, "node": node, **ratios}), parse_float=lambda x: round(float(x), 3))))
+    print(
+        json.dumps(
+            json.loads(
+                json.dumps({"plain": loop, "node": node, **ratios}),
+                parse_float=lambda x: round(float(x), 3),
+            )
+        )
+    )
 
 
 if __name__ == "__main__":

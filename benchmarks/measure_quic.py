@@ -1,6 +1,8 @@
-"""QUIC against TCP + Noise + Yamux, both stock libp2p 0.8.1: one stream between two processes over loopback.
+"""QUIC against TCP + Noise + Yamux, both stock libp2p 0.8.1: one stream between two processes over
+loopback.
 
-Owns nothing of p2pnode: it measures the package. `python benchmarks/measure_quic.py` prints MB/s and connection set-up, five of each.
+Owns nothing of p2pnode: it measures the package. `python benchmarks/measure_quic.py` prints MB/s
+and connection set-up, five of each.
 """
 
 from __future__ import annotations
@@ -35,7 +37,9 @@ def make(kind: str) -> IHost:
     if kind == "quic":
         return new_host(key_pair=keys, enable_quic=True)
     noise = NoiseTransport(keys, noise_privkey=create_noise_key_pair().private_key)
-    return new_host(key_pair=keys, sec_opt={NOISE_ID: noise}, muxer_opt={TProtocol(YAMUX_ID): Yamux})
+    return new_host(
+        key_pair=keys, sec_opt={NOISE_ID: noise}, muxer_opt={TProtocol(YAMUX_ID): Yamux}
+    )
 
 
 async def serve(kind: str) -> None:
@@ -80,11 +84,17 @@ async def send(kind: str, address: str) -> None:
 def main() -> None:
     """Both, each with a server process and five senders."""
     for kind in SIZES:
-        server = subprocess.Popen([sys.executable, __file__, "serve", kind], stdout=subprocess.PIPE, text=True)
+        server = subprocess.Popen(
+            [sys.executable, __file__, "serve", kind], stdout=subprocess.PIPE, text=True
+        )
         assert server.stdout is not None
         address = server.stdout.readline().strip()
         for _ in range(5):
-            subprocess.run([sys.executable, __file__, "send", kind, address], timeout=100, stderr=subprocess.DEVNULL)
+            subprocess.run(
+                [sys.executable, __file__, "send", kind, address],
+                timeout=100,
+                stderr=subprocess.DEVNULL,
+            )
         server.kill()
         server.wait()
 

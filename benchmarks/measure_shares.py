@@ -1,10 +1,11 @@
-"""What a large model costs two nodes: shares of their time for local steps, for handing models over, and for merging.
+"""What a large model costs two nodes: shares of their time for local steps, for handing models
+over, and for merging.
 
     python benchmarks/measure_shares.py --width 5000 --seconds 300
 
-Two daemons on this machine over loopback, one thread each, learn from data of one kind with a perceptron of 784, WIDTH, WIDTH and
-10 units: 0.3 million parameters with 256, 29 with 5,000, 98 with 9,500. Prints what their history says of each
-stretch between two tests.
+Two daemons on this machine over loopback, one thread each, learn from data of one kind with a
+perceptron of 784, WIDTH, WIDTH and 10 units: 0.3 million parameters with 256, 29 with 5,000, 98
+with 9,500. Prints what their history says of each stretch between two tests.
 """
 
 from __future__ import annotations
@@ -73,7 +74,9 @@ async def _measure(directory: Path, seconds: float) -> None:
 
 def main() -> None:
     """What the module's text says."""
-    asked = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    asked = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     asked.add_argument("--width", type=int, default=5000)
     asked.add_argument("--seconds", type=float, default=300)
     given = asked.parse_args()
@@ -84,7 +87,13 @@ def main() -> None:
         for node in "node1", "node2":
             for row in read(directory / node):
                 if row["event"] == "test":
-                    print(node, {key: row.get(key) for key in ("steps", "merges", "learning", "exchanging", "bytes_sent")})
+                    print(
+                        node,
+                        {
+                            key: row.get(key)
+                            for key in ("steps", "merges", "learning", "exchanging", "bytes_sent")
+                        },
+                    )
 
 
 if __name__ == "__main__":

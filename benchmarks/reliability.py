@@ -2,13 +2,14 @@
 
     python benchmarks/reliability.py [--short] [--list] [NAME …]
 
-runs the commands below (all of them without a name) with `P2PNODE_TALLY` set, keeps what they counted in `benchmarks/reliability.json`
-and renders the page from that file. Rows of commands that weren't run stay as they were, each with its own commit and date.
-`--short` runs what fits into a quarter of an hour on two cores. Exit status: 1 when anything failed or a command didn't end well.
+runs the commands below (all of them without a name) with `P2PNODE_TALLY` set, keeps what they
+counted in `benchmarks/reliability.json` and renders the page from that file. Rows of commands that
+weren't run stay as they were, each with its own commit and date. `--short` runs what fits into a
+quarter of an hour on two cores. Exit status: 1 when anything failed or a command didn't end well.
 
-Must never write a figure that no command counted, nor the name or a path of a machine. A promise that was never tried says so.
-Source of the bound, the rule of three: with no failure in N independent tries, the true rate is, with 95 % confidence, below
-1 - 0.05^(1/N), about 3/N.
+Must never write a figure that no command counted, nor the name or a path of a machine. A promise
+that was never tried says so. Source of the bound, the rule of three: with no failure in N
+independent tries, the true rate is, with 95 % confidence, below 1 - 0.05^(1/N), about 3/N.
 """
 
 from __future__ import annotations
@@ -39,33 +40,46 @@ UNSHOWN = ("key", "failed", "of", "took_s", "life", "left")  # told otherwise
 
 
 def upper_bound(tries: int) -> float:
-    """The failure rate that `tries` tries without a failure leave possible, with 95 % confidence."""
+    """The failure rate that `tries` tries without a failure leave possible, with 95 %
+    confidence.
+    """
     return 1.0 - math.exp(math.log(0.05) / tries)
 
 
 def percent(share: float) -> str:
     """With two digits that say something: `2.95 %`, `0.030 %`."""
     value = 100 * share
-    return f"{value:.0f} %" if value >= 10 else f"{value:.2f} %" if value >= 0.1 else f"{value:.2g} %"
+    return (
+        f"{value:.0f} %" if value >= 10 else f"{value:.2f} %" if value >= 0.1 else f"{value:.2g} %"
+    )
 
 
-# --- running ------------------------------------------------------------------------------------------------------------
+# --- running --------------------------------------------------------------------------------------
 
 
 def machine() -> str:
     """Cores, memory and system, and nothing that names the machine."""
     memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 2**30
     cores = len(os.sched_getaffinity(0))
-    return f"{cores} cores, {memory:.0f} GiB, {platform.system()} {platform.machine()}, Python {platform.python_version()}"
+    return (
+        f"{cores} cores, {memory:.0f} GiB, {platform.system()} {platform.machine()}, Python "
+        f"{platform.python_version()}"
+    )
 
 
 def commit() -> str:
     """The commit that is tried, and whether the tree differs from it."""
 
     def git(*words: str) -> str:
-        return subprocess.run(["git", *words], cwd=ROOT, capture_output=True, text=True, check=True).stdout.strip()
+        return subprocess.run(
+            ["git", *words], cwd=ROOT, capture_output=True, text=True, check=True
+        ).stdout.strip()
 
-    changed = [line for line in git("status", "--porcelain", "--untracked-files=no").splitlines() if not line.endswith(_OWN)]
+    changed = [
+        line
+        for line in git("status", "--porcelain", "--untracked-files=no").splitlines()
+        if not line.endswith(_OWN)
+    ]
     return git("rev-parse", "--short=10", "HEAD") + (" and changes" if changed else "")
 
 
@@ -86,15 +100,34 @@ def carry_out(run: Run, *, short: bool) -> tuple[dict[str, dict[str, Any]], bool
         lines = Path(directory) / "tally.jsonl"
         environment = {**os.environ, **extra, "P2PNODE_TALLY": str(lines)}
         done = subprocess.run(words, cwd=ROOT, env=environment, stdout=sys.stderr)
-        counted = [json.loads(line) for line in lines.read_text("utf-8").splitlines()] if lines.exists() else []
-    about = {"command": said, "commit": tried, "date": f"{datetime.now(UTC):%Y-%m-%d}", "machine": machine()}
-    found = {key: entry | about | {"seconds": round(time.monotonic() - began)} for key, entry in summed(counted).items()}
-    print(f"--- {run.name}: ended with {done.returncode}, {len(found)} counts", file=sys.stderr, flush=True)
-    return found, done.returncode == 0  # with nothing counted when this machine can't try it: the run says why
+        counted = (
+            [json.loads(line) for line in lines.read_text("utf-8").splitlines()]
+            if lines.exists()
+            else []
+        )
+    about = {
+        "command": said,
+        "commit": tried,
+        "date": f"{datetime.now(UTC):%Y-%m-%d}",
+        "machine": machine(),
+    }
+    found = {
+        key: entry | about | {"seconds": round(time.monotonic() - began)}
+        for key, entry in summed(counted).items()
+    }
+    print(
+        f"--- {run.name}: ended with {done.returncode}, {len(found)} counts",
+        file=sys.stderr,
+        flush=True,
+    )
+    # With nothing counted when this machine can't try it: the run says why.
+    return found, done.returncode == 0
 
 
 def summed(lines: Iterable[Mapping[str, Any]]) -> dict[str, dict[str, Any]]:
-    """Tallies of one key added up; of what was measured besides, counts added up, and all other values that are no lists."""
+    """Tallies of one key added up; of what was measured besides, counts added up, and all other
+    values that are no lists.
+    """
     found: dict[str, dict[str, Any]] = {}
     for line in lines:
         entry = found.setdefault(line["key"], {"failed": 0, "of": 0, "figures": {}})
@@ -120,7 +153,7 @@ def place(run: Run, key: str) -> str:
     return f"{run.name}: {key}"
 
 
-# --- rendering ----------------------------------------------------------------------------------------------------------
+# --- rendering ------------------------------------------------------------------------------------
 
 
 def render(kept: Mapping[str, Mapping[str, Any]]) -> str:
@@ -137,11 +170,22 @@ def render(kept: Mapping[str, Mapping[str, Any]]) -> str:
         lines += [_line(row, kept.get(place(run, row.key)), number) for row in run.rows]
     lines += ["", "The runs, as they were last made:", ""]
     for number, run in enumerate(RUNS, 1):
-        entry = next((kept[place(run, row.key)] for row in run.rows if place(run, row.key) in kept), None)
-        where = f", {_minutes(entry['seconds'])}, machine {machines.index(entry['machine']) + 1}" if entry else ": not run"
+        entry = next(
+            (kept[place(run, row.key)] for row in run.rows if place(run, row.key) in kept), None
+        )
+        where = (
+            f", {_minutes(entry['seconds'])}, machine {machines.index(entry['machine']) + 1}"
+            if entry
+            else ": not run"
+        )
         lines.append(f"{number}. `{entry['command'] if entry else _said(run)}`{where}")
     if machines:
-        lines += ["", "Machines: " + "; ".join(f"{number}: {text}" for number, text in enumerate(machines, 1)) + "."]
+        lines += [
+            "",
+            "Machines: "
+            + "; ".join(f"{number}: {text}" for number, text in enumerate(machines, 1))
+            + ".",
+        ]
     return "\n".join([*lines, "", NOT_COVERED])
 
 
@@ -157,7 +201,9 @@ def _line(row: Row, entry: Mapping[str, Any] | None, number: int) -> str:
         bound = "for comparison" if row.control else "every case there is"
     else:
         bound = percent(upper_bound(entry["of"])) if not entry["failed"] else "see the run"
-    figures = ", ".join(f"{name} {_short(values)}" for name, values in list(entry["figures"].items())[:FIGURES_MAX])
+    figures = ", ".join(
+        f"{name} {_short(values)}" for name, values in list(entry["figures"].items())[:FIGURES_MAX]
+    )
     promise = f"{row.promise} ({figures})" if figures else row.promise
     return f"| {promise} | {count} | {bound} | {entry['commit']} | {entry['date']} | {number} |"
 
@@ -215,7 +261,9 @@ def main(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("names", nargs="*", metavar="NAME", help="which runs; all without a name")
     parser.add_argument("--short", action="store_true", help="less of each")
-    parser.add_argument("--list", action="store_true", help="say what would be run, and run nothing")
+    parser.add_argument(
+        "--list", action="store_true", help="say what would be run, and run nothing"
+    )
     options = parser.parse_args(arguments)
     known = {run.name: run for run in RUNS}
     if unknown := [name for name in options.names if name not in known]:
@@ -229,7 +277,11 @@ def main(arguments: Sequence[str]) -> int:
     for run in runs:
         found, ended_well = carry_out(run, short=options.short)
         promises = [row.key for row in run.rows if not row.control]
-        sound = sound and ended_well and not any(found[key]["failed"] for key in promises if key in found)
+        sound = (
+            sound
+            and ended_well
+            and not any(found[key]["failed"] for key in promises if key in found)
+        )
         kept = read()  # again: another of these commands may have written meanwhile
         kept |= {place(run, row.key): found[row.key] for row in run.rows if row.key in found}
         KEPT.write_text(json.dumps(kept, indent=1, sort_keys=True) + "\n", "utf-8")

@@ -1,6 +1,7 @@
 """What `reliability.py` runs: each command, and the promises whose counts it yields.
 
-Owns the list only. A key is a test's word (`tests.project.tally`); a test holds that every word that is tallied has a row here.
+Owns the list only. A key is a test's word (`tests.project.tally`); a test holds that every word
+that is tallied has a row here.
 """
 
 from __future__ import annotations
@@ -13,8 +14,8 @@ from dataclasses import dataclass, field
 class Row:
     """One promise. `key`: as tests tally it.
 
-    `all_of_them`: the tries are every case there is, so their number bounds nothing. `control`: no promise, but how it would be
-    without what keeps one.
+    `all_of_them`: the tries are every case there is, so their number bounds nothing. `control`: no
+    promise, but how it would be without what keeps one.
     """
 
     key: str
@@ -35,7 +36,10 @@ class Run:
     short: str = ""
 
 
-LOGS = Row("exceptions in logs", "the same run; fails if a daemon logged an unexpected line or counted an error")
+LOGS = Row(
+    "exceptions in logs",
+    "the same run; fails if a daemon logged an unexpected line or counted an error",
+)
 
 RUNS = (
     Run(
@@ -44,7 +48,8 @@ RUNS = (
         (
             Row(
                 "crash points",
-                "power cut after any write, fsync or rename, unsynced data dropped, torn or kept; fails without a sound state",
+                "power cut after any write, fsync or rename, unsynced data dropped, torn or kept; "
+                "fails without a sound state",
             ),
         ),
         {"P2PNODE_CRASH_SEEDS": "100"},
@@ -52,13 +57,13 @@ RUNS = (
     ),
     Run(
         "bit rot",
-        "python -m pytest -q --timeout=0 tests/p2pnode/storage/test_bit_rot.py tests/p2pnode/training/test_zeroth_order.py"
-        " -k 'bit or rot'",
+        "python -m pytest -q --timeout=0 tests/p2pnode/storage/test_bit_rot.py "
+        "tests/p2pnode/training/test_zeroth_order.py -k 'bit or rot'",
         (
             Row(
                 "bit rot",
-                "one random bit flipped in any stored file; fails if wrong data is used, or data is lost silently (in the "
-                "database that isn't a failure: `forgotten`, `altered`)",
+                "one random bit flipped in any stored file; fails if wrong data is used, or data "
+                "is lost silently (in the database that isn't a failure: `forgotten`, `altered`)",
             ),
         ),
         {"P2PNODE_BIT_FLIPS": "1000"},
@@ -70,7 +75,8 @@ RUNS = (
         (
             Row(
                 "disk full",
-                "disk full or failing for a while, at any step; fails if data is lost or the node can't go on",
+                "disk full or failing for a while, at any step; fails if data is lost or the node "
+                "can't go on",
             ),
         ),
         {"P2PNODE_DISK_SEEDS": "20"},
@@ -78,11 +84,13 @@ RUNS = (
     ),
     Run(
         "same bits",
-        "python -m pytest -q --timeout=0 tests/p2pnode/training/test_checkpoint_file.py tests/p2pnode/training/test_crashes.py",
+        "python -m pytest -q --timeout=0 tests/p2pnode/training/test_checkpoint_file.py "
+        "tests/p2pnode/training/test_crashes.py",
         (
             Row(
                 "a cut anywhere, and the same bits afterwards",
-                "training cut anywhere and resumed from the checkpoint; fails if the model differs in a bit",
+                "training cut anywhere and resumed from the checkpoint; fails if the model "
+                "differs in a bit",
             ),
             Row(
                 "a training process killed and started again: the same bits",
@@ -98,7 +106,8 @@ RUNS = (
         (
             Row(
                 "swarm seeds",
-                "simulated swarm with faults drawn by its seed; fails if a check is violated or the swarm doesn't heal",
+                "simulated swarm with faults drawn by its seed; fails if a check is violated or "
+                "the swarm doesn't heal",
             ),
         ),
         {"P2PNODE_SWARM_SEEDS": "2000"},
@@ -106,11 +115,13 @@ RUNS = (
     ),
     Run(
         "partitions",
-        "python -m pytest -q --timeout=0 tests/protocols/membership/test_partitions.py -k any_shape",
+        "python -m pytest -q --timeout=0 tests/protocols/membership/test_partitions.py -k "
+        "any_shape",
         (
             Row(
                 "partitions",
-                "simulated partition, of six shapes; fails if the overlay isn't connected again within two shuffle intervals",
+                "simulated partition, of six shapes; fails if the overlay isn't connected again "
+                "within two shuffle intervals",
             ),
         ),
         {"P2PNODE_PARTITION_SEEDS": "200", "P2PNODE_PARTITION_SPANS": "10,300,3600"},
@@ -122,7 +133,8 @@ RUNS = (
         (
             Row(
                 "disaster",
-                "the half of a swarm with most links gone at once; fails if the others aren't connected again in time",
+                "the half of a swarm with most links gone at once; fails if the others aren't "
+                "connected again in time",
             ),
         ),
         {"P2PNODE_DISASTER_SEEDS": "200"},
@@ -133,8 +145,16 @@ RUNS = (
         "python -m pytest -q --timeout=0 tests/protocols/membership/test_failure_detector.py",
         (
             Row("dead_noticed", "peer that vanishes silently; fails if it isn't noticed in time"),
-            Row("gray_nodes", "peer declared dead while some nodes stand still for 5 to 20 s; fails if it was healthy"),
-            Row("gray_nodes_without_health", "the same, by nodes that take no account of their own health", control=True),
+            Row(
+                "gray_nodes",
+                "peer declared dead while some nodes stand still for 5 to 20 s; fails if it was "
+                "healthy",
+            ),
+            Row(
+                "gray_nodes_without_health",
+                "the same, by nodes that take no account of their own health",
+                control=True,
+            ),
         ),
         {"P2PNODE_GRAY_HOURS": "2"},
         {"P2PNODE_GRAY_HOURS": "0.3"},
@@ -143,12 +163,21 @@ RUNS = (
         "kills",
         "python -m tests.soak kills --kills 200",
         (
-            Row("sigkill states", "SIGKILL of a daemon, half of the times while it saves; fails if its state can't be read"),
             Row(
-                "sequence numbers", "sequence number that peers received, after a SIGKILL; fails if it is used twice or goes back"
+                "sigkill states",
+                "SIGKILL of a daemon, half of the times while it saves; fails if its state can't "
+                "be read",
+            ),
+            Row(
+                "sequence numbers",
+                "sequence number that peers received, after a SIGKILL; fails if it is used twice "
+                "or goes back",
             ),
             Row("identities", "identity after a SIGKILL; fails if it is lost"),
-            Row("restarts after sigkill", "restart after a SIGKILL; fails if the node doesn't go on learning"),
+            Row(
+                "restarts after sigkill",
+                "restart after a SIGKILL; fails if the node doesn't go on learning",
+            ),
             LOGS,
         ),
         short="python -m tests.soak kills --kills 40",
@@ -159,7 +188,8 @@ RUNS = (
         (
             Row(
                 "sigterm",
-                "SIGTERM under load; fails if the status isn't 0, after 5 s, or if a process, socket or file is left",
+                "SIGTERM under load; fails if the status isn't 0, after 5 s, or if a process, "
+                "socket or file is left",
             ),
             LOGS,
         ),
@@ -170,7 +200,9 @@ RUNS = (
         "python -m tests.soak trainer --deaths 100",
         (
             Row(
-                "trainer deaths", "SIGKILL of the training process; fails if training isn't resumed within 30 s, or the node ends"
+                "trainer deaths",
+                "SIGKILL of the training process; fails if training isn't resumed within 30 s, or "
+                "the node ends",
             ),
             LOGS,
         ),
@@ -179,21 +211,36 @@ RUNS = (
     Run(
         "hangs",
         "python -m tests.soak hangs --hangs 8",
-        (Row("trainer hangs", "training process stopped for good; fails if it isn't replaced, or the node ends"), LOGS),
+        (
+            Row(
+                "trainer hangs",
+                "training process stopped for good; fails if it isn't replaced, or the node ends",
+            ),
+            LOGS,
+        ),
         short="python -m tests.soak hangs --hangs 2",
     ),
     Run(
         "pauses",
         "python -m tests.soak pauses",
         (
-            Row("pauses", "SIGSTOP of a daemon for 1 to 60 s; fails if it doesn't come back, or a stale model of it is merged"),
+            Row(
+                "pauses",
+                "SIGSTOP of a daemon for 1 to 60 s; fails if it doesn't come back, or a stale "
+                "model of it is merged",
+            ),
             LOGS,
         ),
     ),
     Run(
         "proxy",
         "python -m tests.soak proxy --minutes 5",
-        (Row("proxy faults", "connection cut, delayed or stalled by a proxy; fails if a daemon doesn't recover"),),
+        (
+            Row(
+                "proxy faults",
+                "connection cut, delayed or stalled by a proxy; fails if a daemon doesn't recover",
+            ),
+        ),
         short="python -m tests.soak proxy --minutes 1",
     ),
     Run(
@@ -202,7 +249,8 @@ RUNS = (
         (
             Row(
                 "disk full (daemon)",
-                "full file system under a daemon; fails if it ends, doesn't report it, or doesn't go on when there is room again",
+                "full file system under a daemon; fails if it ends, doesn't report it, or doesn't "
+                "go on when there is room again",
             ),
         ),
         short="python -m tests.soak disk --fills 5",
@@ -212,7 +260,9 @@ RUNS = (
         "python -m tests.soak namespaces --partitions 3",
         (
             Row(
-                "namespace partition", "network namespaces cut apart and joined again; fails if the daemons don't find each other"
+                "namespace partition",
+                "network namespaces cut apart and joined again; fails if the daemons don't find "
+                "each other",
             ),
         ),
         short="python -m tests.soak namespaces --partitions 1",
@@ -223,7 +273,8 @@ RUNS = (
         (
             Row(
                 "soak",
-                "memory, descriptors, threads and tasks of a process over an hour (short run: minutes); fails if one grows",
+                "memory, descriptors, threads and tasks of a process over an hour (short run: "
+                "minutes); fails if one grows",
             ),
             LOGS,
         ),
@@ -232,6 +283,12 @@ RUNS = (
     Run(
         "planted",
         "python -m tests.planted",
-        (Row("planted bugs", "bug planted in the code; fails if no test notices it", all_of_them=True),),
+        (
+            Row(
+                "planted bugs",
+                "bug planted in the code; fails if no test notices it",
+                all_of_them=True,
+            ),
+        ),
     ),
 )

@@ -1,10 +1,12 @@
 """Hides invitations on the command line, which other users of this machine can read.
 
-Owns the hiding, and how `--join` reads an invitation from stdin instead. Must never print what it hides. Only Linux lets a
-process overwrite the arguments that `ps` shows. There an invitation stays visible for some tenths of a second; on other systems
-it stays visible until the process ends. On a machine shared with people you don't trust, use `--join @FILE` or `--join -`.
+Owns the hiding, and how `--join` reads an invitation from stdin instead. Must never print what it
+hides. Only Linux lets a process overwrite the arguments that `ps` shows. There an invitation stays
+visible for some tenths of a second; on other systems it stays visible until the process ends. On a
+machine shared with people you don't trust, use `--join @FILE` or `--join -`.
 
-Source: proc(5), `arg_start` and `arg_end` in /proc/self/stat; PostgreSQL and curl hide passwords the same way.
+Source: proc(5), `arg_start` and `arg_end` in /proc/self/stat; PostgreSQL and curl hide passwords
+the same way.
 """
 
 from __future__ import annotations
@@ -17,7 +19,8 @@ from typing import BinaryIO
 
 from p2pnode.errors import BEGINNING, ConfigError, redact
 
-_SECRET = re.compile(  # with the next arguments, up to a flag or an address; a directory "p2pnode-1" is none
+# With the next arguments, up to a flag or an address; a directory "p2pnode-1" is none.
+_SECRET = re.compile(
     BEGINNING.pattern + r"(?=[1-9A-HJ-NP-Za-km-z]{4})([^\0]+(?:\0(?![-/])[^\0]+)*)"
 )
 _FILE = re.compile(r"\.[a-z]{2,8}$")  # as follows the invitation of `tune`
@@ -27,11 +30,19 @@ _ARG_END = 46
 
 
 def hide_invitations() -> None:
-    """Overwrite the invitations in this process's arguments. `sys.argv` keeps an invitation that a flag will read."""
-    words = [re.sub(r"^-?[–—]-?(?=\w)", "--", word) for word in sys.argv]  # phones and documents write a dash for --
+    """Overwrite the invitations in this process's arguments.
+
+    `sys.argv` keeps an invitation that a flag will read.
+    """
+    # Phones and documents write a dash for --.
+    words = [re.sub(r"^-?[–—]-?(?=\w)", "--", word) for word in sys.argv]
     sys.argv[:] = words[:1]
     for word in words[1:]:
-        if redact(sys.argv[-1]) != sys.argv[-1] and not word.startswith(("-", "/")) and not _FILE.search(word):
+        if (
+            redact(sys.argv[-1]) != sys.argv[-1]
+            and not word.startswith(("-", "/"))
+            and not _FILE.search(word)
+        ):
             sys.argv[-1] += f" {word}"  # a shell has split what was pasted
         else:
             sys.argv.append(word)
@@ -42,7 +53,8 @@ def hide_invitations() -> None:
             or sys.argv[1:2] in (["doctor"], ["tune"])
         )
         if index and not is_join and redact(argument) != argument:
-            sys.argv[index] = BEGINNING.split(argument)[0] + "p2pnode1…"  # else the error about a wrong argument would quote it
+            # Else the error about a wrong argument would quote it.
+            sys.argv[index] = BEGINNING.split(argument)[0] + "p2pnode1…"
     if sys.platform.startswith("linux") and any(map(_SECRET.search, words)):
         _overwrite()
 
@@ -63,7 +75,10 @@ def _overwrite() -> None:
 
 
 def read_invitations(given: Iterable[str] | None, stdin: BinaryIO | None = None) -> list[str]:
-    """Return the invitations and multiaddrs that `--join` names; `-` reads them from stdin. Raises ConfigError."""
+    """Return the invitations and multiaddrs that `--join` names; `-` reads them from stdin.
+
+    Raises ConfigError.
+    """
     from p2pnode.config.invitation import read_join
 
     found: list[str] = []
@@ -73,7 +88,10 @@ def read_invitations(given: Iterable[str] | None, stdin: BinaryIO | None = None)
 
 
 def _read_stdin(stdin: BinaryIO) -> tuple[str, ...]:
-    """Return the next invitation or multiaddr. Reads no further than its last line, since stdin may stay open."""
+    """Return the next invitation or multiaddr.
+
+    Reads no further than its last line, since stdin may stay open.
+    """
     from p2pnode.config.invitation import CHARACTERS_MAX, FILE_BYTES_MAX, pasted, plain_text
 
     data = b""
@@ -84,7 +102,9 @@ def _read_stdin(stdin: BinaryIO) -> tuple[str, ...]:
         if found := pasted(text):
             return found
         _, *begun = BEGINNING.split(text)
-        if text.startswith("/") or (begun and (not line.strip() or len(begun[-1]) > 2 * CHARACTERS_MAX)):
+        if text.startswith("/") or (
+            begun and (not line.strip() or len(begun[-1]) > 2 * CHARACTERS_MAX)
+        ):
             break  # a multiaddr, or a damaged invitation
     if not text:
         raise ConfigError("--join - found nothing on stdin; write the invitation there")

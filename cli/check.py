@@ -25,20 +25,31 @@ SHOWN_MAX = 8  # tensors that are listed
 
 def check(
     task: Annotated[
-        str, typer.Argument(metavar="TASK", help="Yours, as path.py:function or module:function; or a built-in one.")
+        str,
+        typer.Argument(
+            metavar="TASK", help="Yours, as path.py:function or module:function; or a built-in one."
+        ),
     ],
     shard_index: Annotated[int, typer.Option(min=0, help="Which part of the data, from 0.")] = 0,
-    shard_count: Annotated[int, typer.Option(min=1, help="How many parts the data is cut into.")] = 1,
-    encoding: Annotated[str, typer.Option(help="How models travel, as the config's key of that name.")] = "auto",
+    shard_count: Annotated[
+        int, typer.Option(min=1, help="How many parts the data is cut into.")
+    ] = 1,
+    encoding: Annotated[
+        str, typer.Option(help="How models travel, as the config's key of that name.")
+    ] = "auto",
     device: Annotated[str, typer.Option(help="auto, cpu or cuda.")] = "auto",
     private: Annotated[
-        str, typer.Option(help="Try this privacy budget, such as 'epsilon=8, steps=1000'. [default: the task's]")
+        str,
+        typer.Option(
+            help="Try this privacy budget, such as 'epsilon=8, steps=1000'. [default: the task's]"
+        ),
     ] = "",
     as_json: AsJson = False,
 ) -> None:
     """Try a task: one training step and one test, without a network.
 
-    Tells what of the model would travel and its size, and how long a step takes. Exit status 2 when a node would refuse the task.
+    Tells what of the model would travel and its size, and how long a step takes. Exit status 2 when
+    a node would refuse the task.
     """
     from p2pnode.tasks.task import Shard
     from p2pnode.training.trial import inspect_task
@@ -57,15 +68,22 @@ def check(
         *([("at home", _some(found.at_home))] if found.at_home else []),
         (
             "step",
-            f"{duration(found.step_s) if found.step_s >= 1 else f'{1000 * found.step_s:.1f} ms'} for the first, which is slow",
+            f"{duration(found.step_s) if found.step_s >= 1 else f'{1000 * found.step_s:.1f} ms'} "
+            "for the first, which is slow",
         ),
         ("memory", f"{size(found.memory)} at most, torch included"),
         ("untrained", f"loss {number(found.loss)}{metric}"),
         *(_privacy(found.private) if found.private else []),
-        *([("DATA", few_samples(found.samples, is_private=bool(found.private)))] if found.samples < SAMPLES_MIN else []),
+        *(
+            [("DATA", few_samples(found.samples, is_private=bool(found.private)))]
+            if found.samples < SAMPLES_MIN
+            else []
+        ),
         *([("DATA", found.trouble)] if found.trouble else []),
     ]
-    screen.answer({"task": task, **asdict(found)}, "\n".join(f"{label:<10} {text}" for label, text in lines))
+    screen.answer(
+        {"task": task, **asdict(found)}, "\n".join(f"{label:<10} {text}" for label, text in lines)
+    )
 
 
 def _privacy(found: PrivateTrial) -> list[tuple[str, str]]:
@@ -73,14 +91,25 @@ def _privacy(found: PrivateTrial) -> list[tuple[str, str]]:
     how = "" if found.in_batches else ", since samples go one by one (docs/privacy.md says when)"
     scores = (score(found.metric, value) for value in (found.with_privacy, found.without))
     return [
-        ("private", f"epsilon {given.epsilon:g} for each sample after {count(given.steps)} steps, delta {given.delta:g}"),
+        (
+            "private",
+            f"epsilon {given.epsilon:g} for each sample after {count(given.steps)} steps, delta "
+            f"{given.delta:g}",
+        ),
         (
             "noise",
-            f"{found.noise:g} times the clipping norm of {given.clip:g}; sampling rate {found.rate:.3g}; "
-            f"learning rate times {found.lr_factor:.2g}",
+            f"{found.noise:g} times the clipping norm of {given.clip:g}; sampling rate "
+            f"{found.rate:.3g}; learning rate times {found.lr_factor:.2g}",
         ),
-        ("pace", f"{1000 * found.step_s:.1f} ms a step, {found.slower:.1f} times as long as without{how}"),
-        ("trial", "after {} steps alone: {} with privacy, {} without".format(count(found.steps), *scores)),
+        (
+            "pace",
+            f"{1000 * found.step_s:.1f} ms a step, {found.slower:.1f} times as long as "
+            f"without{how}",
+        ),
+        (
+            "trial",
+            "after {} steps alone: {} with privacy, {} without".format(count(found.steps), *scores),
+        ),
     ]
 
 

@@ -1,7 +1,8 @@
 """`p2pnode dashboard`: serves the page that shows nodes, and lets other commands start it.
 
-Owns the verb, the token that a data directory keeps for its page, and the address that is printed. The page is `p2pnode.monitoring.dashboard`;
-it runs in a process of its own, beside the nodes that it shows.
+Owns the verb, the token that a data directory keeps for its page, and the address that is printed.
+The page is `p2pnode.monitoring.dashboard`; it runs in a process of its own, beside the nodes that
+it shows.
 """
 
 from __future__ import annotations
@@ -41,18 +42,28 @@ TOKEN_CHARACTERS = 22
 def dashboard(
     directories: Annotated[
         list[Path] | None,
-        typer.Argument(metavar="DIR", help="Data directories of nodes, or directories that hold such. [default: the node's usual one]"),
+        typer.Argument(
+            metavar="DIR",
+            help=(
+                "Data directories of nodes, or directories that hold such. [default: the node's "
+                "usual one]"
+            ),
+        ),
     ] = None,
     listen: Annotated[
         str | None,
-        typer.Option(metavar="ADDRESS", help="Where to serve it: HOST:PORT. 0.0.0.0:8642 is for other machines, too."),
+        typer.Option(
+            metavar="ADDRESS",
+            help="Where to serve it: HOST:PORT. 0.0.0.0:8642 is for other machines, too.",
+        ),
     ] = None,
     as_json: AsJson = False,
     until_stdin_closes: Annotated[bool, typer.Option("--until-stdin-closes", hidden=True)] = False,
 ) -> None:
     """Show nodes in the browser while they learn: who is connected with whom, curves, merges.
 
-    Prints the page's address and serves it until Ctrl-C. The nodes needn't run: their history is shown as well.
+    Prints the page's address and serves it until Ctrl-C. The nodes needn't run: their history is
+    shown as well.
     """
     from p2pnode.monitoring.dashboard.daemons import find_directories
     from p2pnode.monitoring.dashboard.server import Address
@@ -62,7 +73,9 @@ def dashboard(
     asyncio.run(_serve(found, address, Screen(as_json), until_stdin_closes=until_stdin_closes))
 
 
-async def _serve(directories: Sequence[Path], address: Address, screen: Screen, *, until_stdin_closes: bool) -> None:
+async def _serve(
+    directories: Sequence[Path], address: Address, screen: Screen, *, until_stdin_closes: bool
+) -> None:
     from p2pnode.monitoring.dashboard.daemons import Daemons
     from p2pnode.monitoring.dashboard.server import Dashboard
 
@@ -76,12 +89,16 @@ async def _serve(directories: Sequence[Path], address: Address, screen: Screen, 
         stop_when_stdin_closes()
     async with Dashboard(Daemons(directories), address, token_of(directories[0])) as page:
         text = f"watch it at {page.url}" if until_stdin_closes else page.url
-        screen.answer({"url": page.url, "data_dirs": [str(directory) for directory in directories]}, text)
+        screen.answer(
+            {"url": page.url, "data_dirs": [str(directory) for directory in directories]}, text
+        )
         await told.wait()
 
 
 def stop_when_stdin_closes() -> None:
-    """Stop this process when its parent ends, even by SIGKILL: the parent holds the other end of stdin."""
+    """Stop this process when its parent ends, even by SIGKILL: the parent holds the other end of
+    stdin.
+    """
 
     def wait() -> None:
         while os.read(0, 4096):
@@ -93,10 +110,12 @@ def stop_when_stdin_closes() -> None:
 
 @contextmanager
 def page_beside(directory: Path, address: str | None) -> Iterator[Callable[[], None]]:
-    """Yield a function that starts the page of the node in `directory`. Raises ConfigError for an invalid address.
+    """Yield a function that starts the page of the node in `directory`.
 
-    The page has a process of its own, so that requests take no time from the node; it ends with this block. `address`: None for
-    no page.
+    Raises ConfigError for an invalid address.
+
+    The page has a process of its own, so that requests take no time from the node; it ends with
+    this block. `address`: None for no page.
     """
     if address is None:
         yield lambda: None
@@ -107,10 +126,24 @@ def page_beside(directory: Path, address: str | None) -> Iterator[Callable[[], N
     started: list[subprocess.Popen[bytes]] = []
 
     def start() -> None:
-        words = (sys.executable, "-P", "-m", "p2pnode", "dashboard", str(directory), "--listen", address, "--until-stdin-closes")
-        page = subprocess.Popen(words, stdin=subprocess.PIPE, stdout=2, start_new_session=True, env=child_environment())
+        words = (
+            sys.executable,
+            "-P",
+            "-m",
+            "p2pnode",
+            "dashboard",
+            str(directory),
+            "--listen",
+            address,
+            "--until-stdin-closes",
+        )
+        page = subprocess.Popen(
+            words, stdin=subprocess.PIPE, stdout=2, start_new_session=True, env=child_environment()
+        )
         started.append(page)
-        threading.Thread(target=_tell_of_the_end, args=(page,), name="dashboard", daemon=True).start()
+        threading.Thread(
+            target=_tell_of_the_end, args=(page,), name="dashboard", daemon=True
+        ).start()
 
     try:
         yield start
@@ -130,7 +163,10 @@ def _tell_of_the_end(page: subprocess.Popen[bytes]) -> None:
 
 
 def token_of(directory: Path) -> str:
-    """Return the token of this directory's page, a new one if the directory has none. Raises ConfigError."""
+    """Return the token of this directory's page, a new one if the directory has none.
+
+    Raises ConfigError.
+    """
     path = directory / TOKEN_FILE
     with suppress(OSError, UnicodeDecodeError):
         if len(token := path.read_text("ascii").strip()) >= TOKEN_CHARACTERS:

@@ -1,8 +1,10 @@
-"""`p2pnode demo`: real daemons on this machine learn together, and the demo says whether they reached a target.
+"""`p2pnode demo`: real daemons on this machine learn together, and the demo says whether they
+reached a target.
 
-Owns the start, the watching and the end of the nodes, and the document; `demo_nodes.py` defines what they must reach. The
-daemons are those of `p2pnode run`. The demo starts them (the first is the others' bootstrap), asks for their status and stops
-them. Never leaves a process behind, nor a file unless asked to.
+Owns the start, the watching and the end of the nodes, and the document; `demo_nodes.py` defines
+what they must reach. The daemons are those of `p2pnode run`. The demo starts them (the first is the
+others' bootstrap), asks for their status and stops them. Never leaves a process behind, nor a file
+unless asked to.
 """
 
 from __future__ import annotations
@@ -86,35 +88,60 @@ class Plan:
 
 def demo(
     nodes: Annotated[int, typer.Option(min=2, max=NODES_MAX, help="How many daemons.")] = 4,
-    seconds: Annotated[float, typer.Option(min=1, max=86_400, help="Give up after this time.")] = 120,
+    seconds: Annotated[
+        float, typer.Option(min=1, max=86_400, help="Give up after this time.")
+    ] = 120,
     target_accuracy: Annotated[
-        float | None, typer.Option(min=0, max=1, help="Test accuracy that every node must reach: 0.93, fashion-mnist 0.75.")
+        float | None,
+        typer.Option(
+            min=0, max=1, help="Test accuracy that every node must reach: 0.93, fashion-mnist 0.75."
+        ),
     ] = None,
     task: Annotated[
-        str, typer.Option(help="digits, fashion-mnist, mnist, sentiment, module:function or path.py:function.")
+        str,
+        typer.Option(
+            help="digits, fashion-mnist, mnist, sentiment, module:function or path.py:function."
+        ),
     ] = "digits",
-    alpha: Annotated[float, typer.Option(min=0, help="Dirichlet concentration of labels: 0.3 is far from IID, 0 IID.")] = 0.3,
-    seed: Annotated[int, typer.Option(min=0, help="Of the split of the data and the common start.")] = 0,
+    alpha: Annotated[
+        float,
+        typer.Option(min=0, help="Dirichlet concentration of labels: 0.3 is far from IID, 0 IID."),
+    ] = 0.3,
+    seed: Annotated[
+        int, typer.Option(min=0, help="Of the split of the data and the common start.")
+    ] = 0,
     mode: Annotated[
         str,
-        typer.Option(help="What they exchange: sparse, models, modest or scalars. auto: models if --merge is given."),
+        typer.Option(
+            help=(
+                "What they exchange: sparse, models, modest or scalars. auto: models if --merge "
+                "is given."
+            )
+        ),
     ] = AUTO,
-    merge: Annotated[str, typer.Option(help=f"Merge rule for models: {', '.join(MERGE_RULES)}.")] = DEFAULT_MERGE,
+    merge: Annotated[
+        str, typer.Option(help=f"Merge rule for models: {', '.join(MERGE_RULES)}.")
+    ] = DEFAULT_MERGE,
     as_json: AsJson = False,
-    keep: Annotated[Path | None, typer.Option(help="Keep the nodes' data directories here.", metavar="DIR")] = None,
+    keep: Annotated[
+        Path | None, typer.Option(help="Keep the nodes' data directories here.", metavar="DIR")
+    ] = None,
     dashboard: Dashboard = None,
 ) -> None:
     """Run real daemons on this machine that learn together; watch them.
 
-    Each is a process with an identity, data and a training process of its own, and all talk libp2p over loopback. Exit status 0
-    only if every node reached the target by exchanging, and, but for models, all ended with the same bits. Where the task has no
-    target accuracy, and with scalars, the test loss must fall by the margin that the demo states.
+    Each is a process with an identity, data and a training process of its own, and all talk libp2p
+    over loopback. Exit status 0 only if every node reached the target by exchanging, and, but for
+    models, all ended with the same bits. Where the task has no target accuracy, and with scalars,
+    the test loss must fall by the margin that the demo states.
 
     With a page the nodes stay after that, until Ctrl-C.
     """
     if mode == AUTO:
         mode = CREATED if merge == DEFAULT_MERGE else OF_MODELS.mode
-    plan = Plan(nodes, seconds, task, alpha, seed, mode, _target(mode, task, merge, target_accuracy))
+    plan = Plan(
+        nodes, seconds, task, alpha, seed, mode, _target(mode, task, merge, target_accuracy)
+    )
     raise typer.Exit(asyncio.run(_run(plan, Screen(as_json), keep, dashboard)))
 
 
@@ -126,13 +153,17 @@ def _target(mode: str, task: str, merge: str, target: float | None) -> DemoTarge
     if (spec := LEARNING_MODES.get(mode)) is None:
         raise ConfigError(f"--mode is '{mode}'; choose from {', '.join(LEARNING_MODES)}")
     if not spec.by_steps and target is not None:
-        raise ConfigError(f"with --mode {mode} the demo looks at the test loss; leave out --target-accuracy")
+        raise ConfigError(
+            f"with --mode {mode} the demo looks at the test loss; leave out --target-accuracy"
+        )
     if not spec.with_models:
         accuracy = None if not spec.by_steps else TARGETS.get(task) if target is None else target
         return SharedModelTarget(task, LOSS_MARGINS.get(task, LOSS_MARGIN), mode, accuracy)
     if merge not in MERGE_RULES:
         raise ConfigError(f"there is no merge rule '{merge}'; take one of {', '.join(MERGE_RULES)}")
-    return AccuracyTarget(task, merge, TARGETS.get(task, TARGET_ACCURACY) if target is None else target, mode)
+    return AccuracyTarget(
+        task, merge, TARGETS.get(task, TARGET_ACCURACY) if target is None else target, mode
+    )
 
 
 async def _run(plan: Plan, screen: Screen, keep: Path | None, dashboard: str | None) -> ExitStatus:
@@ -142,7 +173,9 @@ async def _run(plan: Plan, screen: Screen, keep: Path | None, dashboard: str | N
     with _directory(keep) as directory:
         team = [DemoNode(plan.config(index, Path(directory))) for index in range(plan.nodes)]
         learning = asyncio.create_task(
-            _learn(plan, screen, team, began) if dashboard is None else _learn_watched(plan, screen, team, began, dashboard)
+            _learn(plan, screen, team, began)
+            if dashboard is None
+            else _learn_watched(plan, screen, team, began, dashboard)
         )
         _handle_signals(learning, team, screen)
         try:
@@ -153,7 +186,9 @@ async def _run(plan: Plan, screen: Screen, keep: Path | None, dashboard: str | N
             failure = INTERRUPTED
         finally:
             killed = await stop(team)
-        document = _document(plan, team, time.monotonic() - began if seconds is None else seconds, failure)
+        document = _document(
+            plan, team, time.monotonic() - began if seconds is None else seconds, failure
+        )
         if keep:
             document["data_dirs"] = [str(node.config.data_dir) for node in team]
     if killed:
@@ -167,7 +202,9 @@ async def _run(plan: Plan, screen: Screen, keep: Path | None, dashboard: str | N
 
 
 def _handle_signals(learning: asyncio.Task[float], team: Team, screen: Screen) -> None:
-    """Stop the nodes cleanly on Ctrl-C, SIGTERM or a closed terminal, and kill them on a second signal."""
+    """Stop the nodes cleanly on Ctrl-C, SIGTERM or a closed terminal, and kill them on a second
+    signal.
+    """
 
     def interrupt() -> None:
         if learning.done() or learning.cancelling():
@@ -180,13 +217,20 @@ def _handle_signals(learning: asyncio.Task[float], team: Team, screen: Screen) -
         asyncio.get_running_loop().add_signal_handler(number, interrupt)
 
 
-async def _learn_watched(plan: Plan, screen: Screen, team: Team, began: float, address: str) -> float:
-    """Do as `_learn`, with a page that shows all nodes. Nodes and page stay until a signal comes."""
+async def _learn_watched(
+    plan: Plan, screen: Screen, team: Team, began: float, address: str
+) -> float:
+    """Do as `_learn`, with a page that shows all nodes.
+
+    Nodes and page stay until a signal comes.
+    """
     from p2pnode.monitoring.dashboard.daemons import Daemons
     from p2pnode.monitoring.dashboard.server import Address
     from p2pnode.monitoring.dashboard.server import Dashboard as Page
 
-    async with Page(Daemons([node.config.data_dir for node in team]), Address.parse(address)) as page:
+    async with Page(
+        Daemons([node.config.data_dir for node in team]), Address.parse(address)
+    ) as page:
         screen.message(f"watch them at {page.url}")
         seconds = await _learn(plan, screen, team, began)
         screen.message(plan.target.verdict(team, seconds, plan.seconds))
@@ -197,7 +241,9 @@ async def _learn_watched(plan: Plan, screen: Screen, team: Team, began: float, a
 
 
 async def _learn(plan: Plan, screen: Screen, team: Team, began: float) -> float:
-    """Watch the nodes until the demo is finished or its time is over. Returns the seconds since `began`.
+    """Watch the nodes until the demo is finished or its time is over.
+
+    Returns the seconds since `began`.
 
     Raises DaemonEnded or ConfigError.
     """
@@ -211,8 +257,15 @@ async def _learn(plan: Plan, screen: Screen, team: Team, began: float) -> float:
                 show(team, seconds, over)
                 if over:
                     return seconds
-                awaited = [*([] if starting.done() else [starting]), *(node.ended for node in team if node.ended)]
-                await asyncio.wait(awaited, timeout=min(POLL_S, plan.seconds - seconds), return_when=asyncio.FIRST_COMPLETED)
+                awaited = [
+                    *([] if starting.done() else [starting]),
+                    *(node.ended for node in team if node.ended),
+                ]
+                await asyncio.wait(
+                    awaited,
+                    timeout=min(POLL_S, plan.seconds - seconds),
+                    return_when=asyncio.FIRST_COMPLETED,
+                )
                 for node in team:
                     node.check()
                 if starting.done():
@@ -227,12 +280,15 @@ async def _learn(plan: Plan, screen: Screen, team: Team, began: float) -> float:
 async def start(team: Team, at_once: int = NODES_MAX) -> None:
     """Start all daemons, `at_once` at a time, because importing torch takes longest.
 
-    All join the first daemon, with its invitation unless the swarm is open. Raises DaemonEnded or ConfigError.
+    All join the first daemon, with its invitation unless the swarm is open. Raises DaemonEnded or
+    ConfigError.
     """
     first, *others = team
     config = first.config
     turn = asyncio.Semaphore(at_once)
-    invitation = "" if config.open else found_ahead(config.data_dir, config.swarm, config.exchange())
+    invitation = (
+        "" if config.open else found_ahead(config.data_dir, config.swarm, config.exchange())
+    )
 
     async def start_and_join(node: DemoNode) -> None:
         async with turn:
@@ -249,21 +305,31 @@ async def start(team: Team, at_once: int = NODES_MAX) -> None:
 
 
 def _directory(keep: Path | None) -> contextlib.AbstractContextManager[str | Path]:
-    """Return the directory for the nodes' data directories: temporary, or the user's. Raises ConfigError when it can't be used."""
+    """Return the directory for the nodes' data directories: temporary, or the user's.
+
+    Raises ConfigError when it can't be used.
+    """
     try:
         if keep is None:
             return tempfile.TemporaryDirectory(prefix="p2pnode-demo-", ignore_cleanup_errors=True)
         keep.mkdir(parents=True, exist_ok=True)
         tempfile.TemporaryFile(dir=keep).close()
     except OSError as error:
-        raise ConfigError(f"can't write to {keep or tempfile.gettempdir()} ({error.strerror}); choose another --keep") from None
+        raise ConfigError(
+            f"can't write to {keep or tempfile.gettempdir()} ({error.strerror}); choose another "
+            "--keep"
+        ) from None
     return contextlib.nullcontext(keep.absolute())
 
 
 def _document(plan: Plan, team: Team, seconds: float, failure: str | None) -> Document:
     """Return the demo's answer; figures that a node never reported are null."""
     nodes = [
-        {"name": node.config.name, **{key: _rounded(node.status.get(key)) for key in plan.target.node_keys}} for node in team
+        {
+            "name": node.config.name,
+            **{key: _rounded(node.status.get(key)) for key in plan.target.node_keys},
+        }
+        for node in team
     ]
     document: Document = {
         "ok": failure is None and plan.target.reached(team),

@@ -32,7 +32,9 @@ def doctor(
         list[str] | None,
         typer.Argument(
             metavar="[ADDRESS|INVITATION]...",
-            help="Peers to probe; default: those that the config joins. Also @FILE, or - for stdin.",
+            help=(
+                "Peers to probe; default: those that the config joins. Also @FILE, or - for stdin."
+            ),
         ),
     ] = None,
     data_dir: DataDir = None,
@@ -41,8 +43,8 @@ def doctor(
 ) -> None:
     """Find out why nodes do or don't meet, and what to do about it.
 
-    Checks this machine, the node's directory, its daemon if one runs, and every step of a connection to each address. Changes
-    nothing.
+    Checks this machine, the node's directory, its daemon if one runs, and every step of a
+    connection to each address. Changes nothing.
     """
     from p2pnode.monitoring.doctor.examination import examine
     from p2pnode.monitoring.doctor.finding import document
@@ -60,7 +62,10 @@ def doctor(
     findings = asyncio.run(examine(directory, settings, tuple(read_invitations(addresses))))
     answer = document(findings)
     screen = Screen(as_json)
-    screen.answer(answer, "\n".join(lines(findings, fancy=screen.stdout.isatty() and "NO_COLOR" not in os.environ)))
+    screen.answer(
+        answer,
+        "\n".join(lines(findings, fancy=screen.stdout.isatty() and "NO_COLOR" not in os.environ)),
+    )
     if not answer["ok"]:
         failed = sum(finding.level == "fail" for finding in findings)
         screen.message(f"{failed} of {len(findings)} findings say that something doesn't work")

@@ -1,8 +1,10 @@
-"""Prints a command's output: one JSON document, a rich table on a terminal, or plain columns elsewhere.
+"""Prints a command's output: one JSON document, a rich table on a terminal, or plain columns
+elsewhere.
 
-Owns stdout (the answer, and nothing else), stderr (messages) and the choice between the formats. Never fetches anything. Rich
-decides about color, so `NO_COLOR` and `TERM=dumb` are honoured; nothing is animated unless a person watches (clig.dev). The
-streams are arguments, so that tests see what a user sees (HTTPie's `Environment`).
+Owns stdout (the answer, and nothing else), stderr (messages) and the choice between the formats.
+Never fetches anything. Rich decides about color, so `NO_COLOR` and `TERM=dumb` are honoured;
+nothing is animated unless a person watches (clig.dev). The streams are arguments, so that tests see
+what a user sees (HTTPie's `Environment`).
 """
 
 from __future__ import annotations
@@ -21,11 +23,11 @@ if TYPE_CHECKING:
     from rich.console import Console
     from rich.table import Table
 
-# --- exit status -------------------------------------------------------------------------------------------------------
+# --- exit status ----------------------------------------------------------------------------------
 # The exit statuses of all p2pnode commands; a test compares docs/reference-cli.md with this list.
 #
-# The numbers are frozen, because scripts depend on them. Typer returns 2 for a wrong flag, and shells 130 for Ctrl-C. One small
-# enum with its own test is HTTPie's idea.
+# The numbers are frozen, because scripts depend on them. Typer returns 2 for a wrong flag, and
+# shells 130 for Ctrl-C. One small enum with its own test is HTTPie's idea.
 
 
 class ExitStatus(IntEnum):
@@ -41,12 +43,16 @@ class ExitStatus(IntEnum):
 
 Document = dict[str, Any]  # one JSON object
 UNKNOWN = "-"  # shown for what isn't measured yet
-PROGRESS_S = 30.0  # between two lines of progress: often enough to show life, rarely enough for a log
+# Between two lines of progress: often enough to show life, rarely enough for a log.
+PROGRESS_S = 30.0
 
 
 @dataclass(frozen=True, slots=True)
 class Screen:
-    """Streams for a command's answer and messages. With `as_json`, stdout gets one JSON document and nothing else."""
+    """Streams for a command's answer and messages.
+
+    With `as_json`, stdout gets one JSON document and nothing else.
+    """
 
     as_json: bool = False
     stdout: TextIO = field(default_factory=lambda: sys.stdout)
@@ -57,7 +63,9 @@ class Screen:
         print(text, file=self.stderr, flush=True)
 
     def document(self, document: Mapping[str, Any]) -> None:
-        """Print the answer as one JSON document; infinities and NaN become null, since JSON has neither."""
+        """Print the answer as one JSON document; infinities and NaN become null, since JSON has
+        neither.
+        """
         finite = json.loads(json.dumps(document), parse_constant=lambda _: None)
         self.text(json.dumps(finite, ensure_ascii=False))
 
@@ -66,7 +74,10 @@ class Screen:
         print(text, file=self.stdout, flush=True)
 
     def answer(self, document: Mapping[str, Any], text: str = "", message: str = "") -> None:
-        """Print the answer: with `as_json` the document, else `text`, and `message` to stderr. Skips empty texts."""
+        """Print the answer: with `as_json` the document, else `text`, and `message` to stderr.
+
+        Skips empty texts.
+        """
         if self.as_json:
             self.document(document)
             return
@@ -77,7 +88,9 @@ class Screen:
 
     @property
     def live_stream(self) -> TextIO:
-        """The stream for output that changes: stdout, or stderr when stdout is for the JSON document."""
+        """The stream for output that changes: stdout, or stderr when stdout is for the JSON
+        document.
+        """
         return self.stderr if self.as_json else self.stdout
 
     def console(self) -> Console:
@@ -123,11 +136,14 @@ def table(columns: Sequence[str], rows: Iterable[Sequence[str]], title: str | No
     from rich.table import Table
     from rich.text import Text
 
-    made = Table(box=SIMPLE_HEAD, title=title, title_justify="left", title_style="bold", pad_edge=False)
+    made = Table(
+        box=SIMPLE_HEAD, title=title, title_justify="left", title_style="bold", pad_edge=False
+    )
     for index, column in enumerate(columns):
         made.add_column(column, justify="right" if index else "left", overflow="fold")
     for row in rows:
-        made.add_row(*(Text(cell) for cell in row))  # Text: a peer's name must not be read as markup
+        # Text: a peer's name must not be read as markup.
+        made.add_row(*(Text(cell) for cell in row))
     return made
 
 
@@ -135,7 +151,10 @@ def plain(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> list[str]:
     """Return the table as lines of aligned text."""
     grid = [columns, *rows]
     widths = [max(map(len, column)) for column in zip(*grid, strict=False)]
-    return ["  ".join([row[0].ljust(widths[0]), *map(str.rjust, row[1:], widths[1:])]).rstrip() for row in grid]
+    return [
+        "  ".join([row[0].ljust(widths[0]), *map(str.rjust, row[1:], widths[1:])]).rstrip()
+        for row in grid
+    ]
 
 
 def size(count: float | None) -> str:

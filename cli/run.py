@@ -1,11 +1,12 @@
 """`p2pnode init`, `run` and `renew`: create a node, run its daemon, and found its swarm again.
 
-Owns the flags of a daemon's start, its log on stderr and the address it prints. The daemon itself is `p2pnode.node.daemon`. Never
-prints a second answer: after the address everything is log.
+Owns the flags of a daemon's start, its log on stderr and the address it prints. The daemon itself
+is `p2pnode.node.daemon`. Never prints a second answer: after the address everything is log.
 
-Flags hold for one run only: without `--shard-count` a node learns from all data, and without `--budget` it may use up a metered
-line. So settings of the last run that are missing in this one are logged before anything is sent. Logging never waits: a pipe
-that nobody reads, or a terminal after Ctrl-S, would stop the whole node.
+Flags hold for one run only: without `--shard-count` a node learns from all data, and without
+`--budget` it may use up a metered line. So settings of the last run that are missing in this one
+are logged before anything is sent. Logging never waits: a pipe that nobody reads, or a terminal
+after Ctrl-S, would stop the whole node.
 """
 
 from __future__ import annotations
@@ -39,7 +40,14 @@ from p2pnode.cli.options import AsJson, ConfigFile, Dashboard, DataDir
 from p2pnode.cli.render import Document, Screen, counted
 from p2pnode.config.config import DEFAULT_SWARM, Config, check_peer, command, key_of
 from p2pnode.config.invitation import AUTO, OPEN, USES_MAX
-from p2pnode.config.loading import CONFIG_FILE, commented_toml, data_directory, load, parse, toml_value
+from p2pnode.config.loading import (
+    CONFIG_FILE,
+    commented_toml,
+    data_directory,
+    load,
+    parse,
+    toml_value,
+)
 from p2pnode.errors import ConfigError, NotRunning, redact
 from p2pnode.monitoring.client import ask
 from p2pnode.storage.directory import BUDGET_FILE, HANDED_ON_FILE, peer_id, prepare_directory
@@ -51,66 +59,112 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("p2pnode.run")
 
-DIRECTORY_VARIABLES = ("HOME", "XDG_DATA_HOME", "P2PNODE_DATA_DIR")  # environment variables by which `run` finds the data directory
+# Environment variables by which `run` finds the data directory.
+DIRECTORY_VARIABLES = ("HOME", "XDG_DATA_HOME", "P2PNODE_DATA_DIR")
 START_KEYS = ("name", "pid", "peer_id", "swarm", "task", "mode", "data_dir", "addresses", "access")
 
 
 Sets = Annotated[
-    list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="Any key of the config file; may be repeated.")
+    list[str] | None,
+    typer.Option("--set", metavar="KEY=VALUE", help="Any key of the config file; may be repeated."),
 ]
 Swarm = Annotated[str | None, typer.Option(help="Name of the swarm; nodes of others are refused.")]
 Name = Annotated[str | None, typer.Option(help="What people call this node.")]
 TaskName = Annotated[
     str | None,
-    typer.Option("--task", help="digits, fashion-mnist, mnist, sentiment, or yours: module:function, path.py:function."),
+    typer.Option(
+        "--task",
+        help=(
+            "digits, fashion-mnist, mnist, sentiment, or yours: module:function, path.py:function."
+        ),
+    ),
 ]
 ModeOption = Annotated[
     str | None,
     typer.Option(
-        help="What nodes exchange: auto (what the invitation says), models, sparse updates, scalars (a byte a gradient) "
-        "or modest (models; a few nodes train at a time)."
+        help=(
+            "What nodes exchange: auto (what the invitation says), models, sparse updates, "
+            "scalars (a byte a gradient) or modest (models; a few nodes train at a time)."
+        )
     ),
 ]
 Join = Annotated[
     list[str] | None,
     typer.Option(
         metavar="INVITATION",
-        help="An invitation, as a member's `p2pnode invite` prints it and mail or chat may have changed it, or a member's "
-        "multiaddr; may be repeated. @FILE reads it from a file, - from stdin: so it isn't in the list of processes.",
+        help=(
+            "An invitation, as a member's `p2pnode invite` prints it and mail or chat may have "
+            "changed it, or a member's multiaddr; may be repeated. @FILE reads it from a file, - "
+            "from stdin: so it isn't in the list of processes."
+        ),
     ),
 ]
-Open = Annotated[bool | None, typer.Option("--open", help="Admit all nodes that know the swarm's name and train its model.")]
-MaxUpload = Annotated[str | None, typer.Option(metavar="SIZE", help="Most that is sent in a second, such as 200 kB.")]
-MaxDownload = Annotated[str | None, typer.Option(metavar="SIZE", help="Most that is received in a second, such as 1.5 MB.")]
-Budget = Annotated[str | None, typer.Option(metavar="SIZE", help="Most that is sent and received in a day (UTC), such as 2 GB.")]
+Open = Annotated[
+    bool | None,
+    typer.Option("--open", help="Admit all nodes that know the swarm's name and train its model."),
+]
+MaxUpload = Annotated[
+    str | None, typer.Option(metavar="SIZE", help="Most that is sent in a second, such as 200 kB.")
+]
+MaxDownload = Annotated[
+    str | None,
+    typer.Option(metavar="SIZE", help="Most that is received in a second, such as 1.5 MB."),
+]
+Budget = Annotated[
+    str | None,
+    typer.Option(
+        metavar="SIZE", help="Most that is sent and received in a day (UTC), such as 2 GB."
+    ),
+]
 Relay = Annotated[
-    bool | None, typer.Option("--relay", help="Be a public helper through which others meet: relay, directory, dial-backs.")
+    bool | None,
+    typer.Option(
+        "--relay",
+        help="Be a public helper through which others meet: relay, directory, dial-backs.",
+    ),
 ]
 Via = Annotated[
     list[str] | None,
     typer.Option(
-        metavar="MULTIADDR", help="A public helper (a node with --relay) that makes us reachable from afar; may be repeated."
+        metavar="MULTIADDR",
+        help=(
+            "A public helper (a node with --relay) that makes us reachable from afar; may be "
+            "repeated."
+        ),
     ),
 ]
 Track = Annotated[
     list[str] | None,
     typer.Option(
         metavar="NAME[:TARGET]",
-        help="Log measurements to tensorboard, wandb, mlflow or trackio (TARGET: a directory, project or server); may be repeated.",
+        help=(
+            "Log measurements to tensorboard, wandb, mlflow or trackio (TARGET: a directory, "
+            "project or server); may be repeated."
+        ),
     ),
 ]
 MetricsAddress = Annotated[
     str | None,
-    typer.Option("--metrics", metavar="HOST:PORT", help="Serve measurements to Prometheus there, at /metrics."),
+    typer.Option(
+        "--metrics",
+        metavar="HOST:PORT",
+        help="Serve measurements to Prometheus there, at /metrics.",
+    ),
 ]
-ShardIndex = Annotated[int | None, typer.Option(min=0, help="Which part of the data is this node's, from 0.")]
-ShardCount = Annotated[int | None, typer.Option(min=1, help="How many parts the data is cut into; the same for all.")]
+ShardIndex = Annotated[
+    int | None, typer.Option(min=0, help="Which part of the data is this node's, from 0.")
+]
+ShardCount = Annotated[
+    int | None, typer.Option(min=1, help="How many parts the data is cut into; the same for all.")
+]
 Listen = Annotated[
     list[str] | None,
     typer.Option(
         metavar="MULTIADDR",
-        help="Where to listen; may be repeated. /ip4/127.0.0.1/tcp/0 keeps other machines out. [default: /ip4/0.0.0.0/tcp/0, "
-        "every IPv4 address, on a free port]",
+        help=(
+            "Where to listen; may be repeated. /ip4/127.0.0.1/tcp/0 keeps other machines out. "
+            "[default: /ip4/0.0.0.0/tcp/0, every IPv4 address, on a free port]"
+        ),
     ),
 ]
 
@@ -131,18 +185,31 @@ def init(
     """
     where = {name: os.environ[name] for name in DIRECTORY_VARIABLES if name in os.environ}
     config = _config(
-        sets, None, where, data_dir=data_dir, swarm=swarm, name=name, task=task, mode=mode, join=read_invitations(join)
+        sets,
+        None,
+        where,
+        data_dir=data_dir,
+        swarm=swarm,
+        name=name,
+        task=task,
+        mode=mode,
+        join=read_invitations(join),
     )  # other variables hold for a process, not for the file
     path = config.data_dir / CONFIG_FILE
     prepare_directory(config.data_dir)
     peer = peer_id(config.data_dir)
     try:
-        with open(path, "x", encoding="utf-8", opener=partial(os.open, mode=FILE_MODE)) as file:  # it may hold an invitation
+        # It may hold an invitation.
+        with open(path, "x", encoding="utf-8", opener=partial(os.open, mode=FILE_MODE)) as file:
             file.write(commented_toml(config))
     except FileExistsError:
-        raise ConfigError(f"{path} is there already; edit it, or remove it and run init again") from None
+        raise ConfigError(
+            f"{path} is there already; edit it, or remove it and run init again"
+        ) from None
     except OSError as error:
-        raise ConfigError(f"{path} can't be written ({error.strerror}); choose another --data-dir") from None
+        raise ConfigError(
+            f"{path} can't be written ({error.strerror}); choose another --data-dir"
+        ) from None
     message = f"edit the config, then start the node with {command('run', config.data_dir)}"
     document = {"peer_id": peer, "data_dir": str(config.data_dir), "config": str(path)}
     Screen(as_json).answer(document, f"peer id  {peer}\nconfig   {path}", message)
@@ -175,15 +242,29 @@ def run(
 ) -> None:
     """Run the daemon. On a terminal it prints one line by which others join it, valid for 7 days.
 
-    Without an invitation or the keys of an earlier run, the node creates a swarm. It starts even when no peer is reachable, and
-    keeps trying. Ctrl-C, SIGTERM or `p2pnode stop` stop it cleanly and save its model; the next run, with the same flags,
-    continues.
+    Without an invitation or the keys of an earlier run, the node creates a swarm. It starts even
+    when no peer is reachable, and keeps trying. Ctrl-C, SIGTERM or `p2pnode stop` stop it cleanly
+    and save its model; the next run, with the same flags, continues.
     """
     config_of_run = _config(
-        sets, config, data_dir=data_dir, join=read_invitations(join), open=open_, task=task, mode=mode, swarm=swarm,
-        name=name, listen=listen, via=via, relay=relay, shard_index=shard_index, shard_count=shard_count, max_upload=max_upload,
-        max_download=max_download, budget=budget,
-    )  # fmt: skip
+        sets,
+        config,
+        data_dir=data_dir,
+        join=read_invitations(join),
+        open=open_,
+        task=task,
+        mode=mode,
+        swarm=swarm,
+        name=name,
+        listen=listen,
+        via=via,
+        relay=relay,
+        shard_index=shard_index,
+        shard_count=shard_count,
+        max_upload=max_upload,
+        max_download=max_download,
+        budget=budget,
+    )
     sinks = (*(track or ()), *([f"prometheus:{metrics}"] if metrics else []))
     settings = replace(config_of_run, metrics=(*config_of_run.metrics, *sinks))
     os.environ.pop("P2PNODE_JOIN", None)  # the training process needs no invitation
@@ -192,17 +273,23 @@ def run(
     logging.basicConfig(handlers=[StderrHandler()], level=logging.WARNING)
     logging.getLogger("p2pnode").setLevel(settings.log_level.upper())
     if lines := dropped_settings(settings):
-        log.warning("the last run here was told %s, this one isn't; say it again, or write it into %s", ", ".join(lines),
-                    settings.data_dir / CONFIG_FILE)  # fmt: skip
+        log.warning(
+            "the last run here was told %s, this one isn't; say it again, or write it into %s",
+            ", ".join(lines),
+            settings.data_dir / CONFIG_FILE,
+        )
     try:
         from p2pnode.node.daemon import run_daemon
         from p2pnode.training.attached import AttachedLoop
 
-        trainer = None if loop_fd is None else partial(AttachedLoop, loop=socket.socket(fileno=loop_fd))
+        trainer = (
+            None if loop_fd is None else partial(AttachedLoop, loop=socket.socket(fileno=loop_fd))
+        )
         with page_beside(settings.data_dir, dashboard) as show:
 
             def ready(node: Node) -> None:
-                save_run_settings(settings)  # with the flags as given: the data directory keeps what the swarm settles later
+                # With the flags as given: the data directory keeps what the swarm settles later.
+                save_run_settings(settings)
                 _try_to_announce(node, Screen(as_json))
                 if (settings.data_dir / RENEWED_FILE).exists():
                     threading.Thread(target=invite_members, args=(node,), daemon=True).start()
@@ -216,18 +303,27 @@ def run(
 
 
 def _try_to_announce(node: Node, screen: Screen) -> None:
-    """Print how others join. A full disk behind stdout, or a reader that has left, must not stop the node."""
+    """Print how others join.
+
+    A full disk behind stdout, or a reader that has left, must not stop the node.
+    """
     try:
         _announce(node, screen)
     except OSError as error:
-        log.warning("how to join can't be printed (%s); %s says it too", error, command("invite", node.config.data_dir))
-        os.dup2(os.open(os.devnull, os.O_WRONLY), screen.stdout.fileno())  # else Python tries again when it exits
+        log.warning(
+            "how to join can't be printed (%s); %s says it too",
+            error,
+            command("invite", node.config.data_dir),
+        )
+        # Else Python tries again when it exits.
+        os.dup2(os.open(os.devnull, os.O_WRONLY), screen.stdout.fileno())
 
 
 def _announce(node: Node, screen: Screen) -> None:
     """Print how others join, the only answer of `run`.
 
-    Logs have many readers, so an invitation needs a terminal, `--json`, or a file of its own (`p2pnode run > join.txt`).
+    Logs have many readers, so an invitation needs a terminal, `--json`, or a file of its own
+    (`p2pnode run > join.txt`).
     """
     status = node.status()
     is_open = status["access"] == OPEN
@@ -235,24 +331,38 @@ def _announce(node: Node, screen: Screen) -> None:
     if screen.as_json:
         screen.document({**{key: status[key] for key in START_KEYS}, "join": join})
     elif is_open:
-        swarm = "" if node.config.swarm == DEFAULT_SWARM else f"--swarm {shlex.quote(node.config.swarm)} "
+        swarm = (
+            ""
+            if node.config.swarm == DEFAULT_SWARM
+            else f"--swarm {shlex.quote(node.config.swarm)} "
+        )
         screen.text(f"p2pnode run --open {swarm}--join {join}")
     elif join is not None and (screen.stdout.isatty() or _is_own_file(screen.stdout.fileno())):
         screen.text(f"p2pnode run --join {join}")
     else:
         when = "" if join else ", once a member has admitted this node"
-        screen.text(f"{command('invite', node.config.data_dir)} prints an invitation for others{when}")
+        screen.text(
+            f"{command('invite', node.config.data_dir)} prints an invitation for others{when}"
+        )
 
 
 def _is_own_file(fd: int) -> bool:
-    """Return True if `fd` is a file that was opened again, and isn't the log. Containers and services have pipes, or one file."""
+    """Return True if `fd` is a file that was opened again, and isn't the log.
+
+    Containers and services have pipes, or one file.
+    """
     found = os.fstat(fd)
     is_appended = fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_APPEND
-    return stat.S_ISREG(found.st_mode) and not is_appended and not os.path.samestat(found, os.fstat(2))
+    return (
+        stat.S_ISREG(found.st_mode) and not is_appended and not os.path.samestat(found, os.fstat(2))
+    )
 
 
 def assignments(sets: Sequence[str] | None) -> Document:
-    """Return the values of `--set` by config key. Raises ConfigError; `p2pnode.config.loading.load` reports unknown keys."""
+    """Return the values of `--set` by config key.
+
+    Raises ConfigError; `p2pnode.config.loading.load` reports unknown keys.
+    """
     hints = {key_of(name): hint for name, hint in get_type_hints(Config).items()}
     values: Document = {}
     for text in sets or ():
@@ -261,7 +371,9 @@ def assignments(sets: Sequence[str] | None) -> Document:
             raise ConfigError(f"--set {text} has no value; write --set {text}=VALUE")
         try:
             if (inner := key.strip().removeprefix("private.")) != key.strip():
-                values["private"] = values.get("private", {}) | parse(hints["private"], f"{inner} = {value}")
+                values["private"] = values.get("private", {}) | parse(
+                    hints["private"], f"{inner} = {value}"
+                )
             else:
                 values[key.strip()] = parse(hints.get(key.strip(), str), value.strip())
         except ValueError as error:
@@ -269,15 +381,24 @@ def assignments(sets: Sequence[str] | None) -> Document:
     return values
 
 
-def _config(sets: list[str] | None, file: Path | None, environ: Mapping[str, str] = os.environ, /, **flags: Any) -> Config:
+def _config(
+    sets: list[str] | None,
+    file: Path | None,
+    environ: Mapping[str, str] = os.environ,
+    /,
+    **flags: Any,
+) -> Config:
     given = {key: value for key, value in flags.items() if value not in (None, [])}
     return load({**assignments(sets), **given}, environ, file)
 
 
 LAST_RUN_FILE = "last-run.json"
-RENEWED_FILE = "renewed.json"  # lists the members to invite into a swarm that was created again (`renew`)
-KEPT_BY_DIRECTORY = ("data_dir", "join", "swarm")  # settings that the data directory itself keeps, once a node is in a swarm
-KEPT_BY_KEYS = ("mode", "byzantine_max")  # what the swarm exchanges: the keys of an invited one say so
+# Lists the members to invite into a swarm that was created again (`renew`).
+RENEWED_FILE = "renewed.json"
+# Settings that the data directory itself keeps, once a node is in a swarm.
+KEPT_BY_DIRECTORY = ("data_dir", "join", "swarm")
+# What the swarm exchanges: the keys of an invited one say so.
+KEPT_BY_KEYS = ("mode", "byzantine_max")
 HARMLESS = ("log_level",)
 
 
@@ -289,7 +410,9 @@ def _changed_settings(config: Config) -> dict[str, str]:
 
 
 def dropped_settings(config: Config) -> list[str]:
-    """Return the settings of the last run that this run leaves at their defaults, as lines of a config file."""
+    """Return the settings of the last run that this run leaves at their defaults, as lines of a
+    config file.
+    """
     return _last_run(config.data_dir, _changed_settings(config))
 
 
@@ -304,7 +427,10 @@ def _last_run(directory: Path, but: Container[str] = ()) -> list[str]:
 def save_run_settings(config: Config) -> None:
     """Remember the settings of this run for the next one."""
     with suppress(OSError):
-        write_whole(config.data_dir / LAST_RUN_FILE, json.dumps(_changed_settings(config), indent=1).encode())
+        write_whole(
+            config.data_dir / LAST_RUN_FILE,
+            json.dumps(_changed_settings(config), indent=1).encode(),
+        )
 
 
 QUEUED_LINES_MAX = 1000  # lines, about 200 kB
@@ -347,34 +473,46 @@ class StderrHandler(logging.Handler):
             self._queue.task_done()
 
 
-# --- renew -------------------------------------------------------------------------------------------------------------
+# --- renew ----------------------------------------------------------------------------------------
 # Creates the swarm of a node again after damage, or goes with a member that has done so.
 #
-# Owns the new data directory: its settings are the old one's, and its first model is the best that the old node has kept. The old
-# directory and its swarm stay as they are, until a person stops that node.
+# Owns the new data directory: its settings are the old one's, and its first model is the best that
+# the old node has kept. The old directory and its swarm stay as they are, until a person stops that
+# node.
 
 
 def renew(
-    directory: Annotated[Path, typer.Argument(metavar="NEW_DIR", help="Data directory for the node of the new swarm.")],
+    directory: Annotated[
+        Path,
+        typer.Argument(metavar="NEW_DIR", help="Data directory for the node of the new swarm."),
+    ],
     without: Annotated[
         list[str] | None,
-        typer.Option(metavar="PEER", help="Member to leave out, beside those banned before; may be repeated."),
+        typer.Option(
+            metavar="PEER", help="Member to leave out, beside those banned before; may be repeated."
+        ),
     ] = None,
     with_: Annotated[
-        str | None, typer.Option("--with", metavar="PEER", help="Join the new swarm that this member has created.")
+        str | None,
+        typer.Option(
+            "--with", metavar="PEER", help="Join the new swarm that this member has created."
+        ),
     ] = None,
     data_dir: DataDir = None,
     config: ConfigFile = None,
 ) -> None:
     """Found the swarm again, from the best model that this node has kept, and run a node of it.
 
-    All members but those you leave out are invited, and each decides. The old swarm goes on until then; stop its node when you
-    want.
+    All members but those you leave out are invited, and each decides. The old swarm goes on until
+    then; stop its node when you want.
     """
     old = data_directory(data_dir, file=config)
     directory = directory.expanduser().absolute()
     if directory.exists() and any(directory.iterdir()):
-        raise ConfigError(f"{directory} isn't empty; give another directory, or go on there with {command('run', directory)}")
+        raise ConfigError(
+            f"{directory} isn't empty; give another directory, or go on there with "
+            f"{command('run', directory)}"
+        )
     flags = Document()  # of the last run there
     with suppress(ValueError):
         flags = tomllib.loads("\n".join(_last_run(old)))
@@ -390,14 +528,21 @@ def renew(
         from p2pnode.node.renewal import recreate
 
         with suppress(NotRunning):
-            if settings.mode == AUTO and (ask(old, {"do": "status"}).get("ledger") or {}).get("outgrown"):
+            if settings.mode == AUTO and (ask(old, {"do": "status"}).get("ledger") or {}).get(
+                "outgrown"
+            ):
                 settings = replace(settings, mode="modest")
         with _handing_on_budget(old, directory):
             settings = recreate(old, settings)
             _write(settings)
         kept = "last" if (old / BUDGET_FILE).exists() else "best"
-        Screen().message(f"created '{settings.swarm}' again in {directory}, from the {kept} model in {old}")
-        write_whole(directory / RENEWED_FILE, json.dumps({"directory": str(old), "without": left_out}).encode())
+        Screen().message(
+            f"created '{settings.swarm}' again in {directory}, from the {kept} model in {old}"
+        )
+        write_whole(
+            directory / RENEWED_FILE,
+            json.dumps({"directory": str(old), "without": left_out}).encode(),
+        )
     run(data_dir=directory)
 
 
@@ -408,18 +553,27 @@ def _write(settings: Config) -> None:
 
 @contextmanager
 def _handing_on_budget(old: Path, new: Path) -> Iterator[None]:
-    """Move the privacy budget, if any, to the node that this context makes; after a failure it stays. Raises ConfigError."""
+    """Move the privacy budget, if any, to the node that this context makes; after a failure it
+    stays.
+
+    Raises ConfigError.
+    """
     if not (old / BUDGET_FILE).exists():
         yield
         return
     if (mark := old / HANDED_ON_FILE).exists():
-        raise ConfigError(f"the node in {old} has handed its privacy budget on to {mark.read_text()}; use that node, or, if it "
-                          f"has made no step, delete its directory and {mark}")  # fmt: skip
+        raise ConfigError(
+            f"the node in {old} has handed its privacy budget on to {mark.read_text()}; use that "
+            f"node, or, if it has made no step, delete its directory and {mark}"
+        )
     status: dict[str, Any] = {}
     with suppress(NotRunning):
         status = ask(old, {"do": "status"})
     if (status.get("privacy") or {}).get("state") in (None, "waiting"):
-        raise ConfigError(f"the node in {old} must hear from a peer what it has spent; run it until it has met one, then renew")
+        raise ConfigError(
+            f"the node in {old} must hear from a peer what it has spent; run it until it has met "
+            "one, then renew"
+        )
 
     def copy() -> None:
         with suppress(NotRunning):
@@ -440,11 +594,16 @@ def _handing_on_budget(old: Path, new: Path) -> Iterator[None]:
     finally:
         with suppress(NotRunning):
             ask(old, {"do": "pause" if status["paused"] else "resume"})
-    Screen().message(f"the new node continues the privacy budget; the node in {old} will train no more")
+    Screen().message(
+        f"the new node continues the privacy budget; the node in {old} will train no more"
+    )
 
 
 def _invitation_of(peer: str, directory: Path) -> str:
-    """Return the invitation of a member that has created the swarm again. Raises ConfigError if it has sent none."""
+    """Return the invitation of a member that has created the swarm again.
+
+    Raises ConfigError if it has sent none.
+    """
     renewals = request({"do": "renewals"}, directory)["renewals"]
     for one in renewals:
         if one["by"] == peer:
@@ -454,17 +613,31 @@ def _invitation_of(peer: str, directory: Path) -> str:
 
 
 def invite_members(node: Node) -> None:
-    """Invite the members of the old swarm into the one that `node` has created in its place: once, in a thread of its own."""
+    """Invite the members of the old swarm into the one that `node` has created in its place: once,
+    in a thread of its own.
+    """
     path = node.config.data_dir / RENEWED_FILE
     try:
         told = json.loads(path.read_bytes())
         invitation = node.admission.invite(uses=USES_MAX)
-        answer = request({"do": "renew", "invitation": invitation, "without": told["without"]}, Path(told["directory"]))
+        answer = request(
+            {"do": "renew", "invitation": invitation, "without": told["without"]},
+            Path(told["directory"]),
+        )
         if "at_rest" in answer:
             start = command("run", Path(told["directory"]))
-            log.warning("the members of the old swarm hear of this one when the old node runs again: %s", start)
+            log.warning(
+                "the members of the old swarm hear of this one when the old node runs again: %s",
+                start,
+            )
         else:
-            log.info("invited %s of the old swarm; `p2pnode peers` lists those that join", counted(answer["invited"], "member"))
+            log.info(
+                "invited %s of the old swarm; `p2pnode peers` lists those that join",
+                counted(answer["invited"], "member"),
+            )
         path.unlink()
     except (ConfigError, NotRunning, OSError, ValueError) as error:
-        log.warning("the members of the old swarm can't be told (%s); give them an invitation yourself", error)
+        log.warning(
+            "the members of the old swarm can't be told (%s); give them an invitation yourself",
+            error,
+        )

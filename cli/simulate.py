@@ -1,10 +1,12 @@
 """`p2pnode simulate`: runs many nodes in virtual time.
 
-Owns the flags, the progress bar on stderr and the results for people. The simulation is in `simulations`; only this command may
-import it, and only when it runs. Exit status 0 only if every check held.
+Owns the flags, the progress bar on stderr and the results for people. The simulation is in
+`simulations`; only this command may import it, and only when it runs. Exit status 0 only if every
+check held.
 
-With `--seeds` it runs many seeds of one scenario, lists the failed ones, and says how to repeat each. With `--compare`, or for a
-scenario with a `[sweep]`, it runs every combination of values, and gives means over the seeds.
+With `--seeds` it runs many seeds of one scenario, lists the failed ones, and says how to repeat
+each. With `--compare`, or for a scenario with a `[sweep]`, it runs every combination of values, and
+gives means over the seeds.
 """
 
 from __future__ import annotations
@@ -25,7 +27,18 @@ import typer
 
 from p2pnode.cli.options import RAY, AsJson, Dashboard, check_writable
 from p2pnode.cli.plot import COLORS, check_file, picture
-from p2pnode.cli.render import UNKNOWN, Document, ExitStatus, Screen, count, counted, number, percent, progress_lines, size
+from p2pnode.cli.render import (
+    UNKNOWN,
+    Document,
+    ExitStatus,
+    Screen,
+    count,
+    counted,
+    number,
+    percent,
+    progress_lines,
+    size,
+)
 from p2pnode.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -33,8 +46,9 @@ if TYPE_CHECKING:
     from p2pnode.simulations.scenarios.scenario import Scenario
     from p2pnode.simulations.simulation import Elsewhere, Watcher
 
-# --- split view --------------------------------------------------------------------------------------------------------
-# Shows how a scenario's samples are divided among nodes, for `p2pnode simulate --show-split`: a line a node, a block a class.
+# --- split view -----------------------------------------------------------------------------------
+# Shows how a scenario's samples are divided among nodes, for `p2pnode simulate --show-split`: a
+# line a node, a block a class.
 #
 # Owns this picture. Must never divide data itself: it gets the samples of the simulated nodes.
 
@@ -55,20 +69,38 @@ def _show_split(screen: Screen, scenario: Scenario, plot: Path | None) -> None:
     held = [learners.classes(node) for node in range(scenario.nodes)]  # samples of each class
     classes = sorted(set[int]().union(*held))
     if screen.as_json:
-        nodes = [{"samples": samples, "classes": its} for samples, its in zip(sizes, held, strict=True)]
-        screen.document({"scenario": scenario.name, "seed": scenario.seed, "split": scenario.split, "nodes": nodes})
+        nodes = [
+            {"samples": samples, "classes": its} for samples, its in zip(sizes, held, strict=True)
+        ]
+        screen.document(
+            {
+                "scenario": scenario.name,
+                "seed": scenario.seed,
+                "split": scenario.split,
+                "nodes": nodes,
+            }
+        )
     else:
         shown = classes[:CLASSES_SHOWN]
         title = f"classes {shown[0]} to {shown[-1]}" if shown else "classes unknown"
-        rows = [(f"n{node}", count(sizes[node]), _blocks(its, shown)) for node, its in enumerate(held[:NODES_SHOWN])]
+        rows = [
+            (f"n{node}", count(sizes[node]), _blocks(its, shown))
+            for node, its in enumerate(held[:NODES_SHOWN])
+        ]
         screen.show_table(("node", "samples", title), rows)
-        each = f", {number(mean(map(len, held)), 1)} of {len(classes)} classes on average" if classes else ""
+        each = (
+            f", {number(mean(map(len, held)), 1)} of {len(classes)} classes on average"
+            if classes
+            else ""
+        )
         screen.text(
-            f"{count(len(sizes))} nodes with {count(min(sizes))} to {count(max(sizes))} samples (median {median(sizes):g}){each}"
+            f"{count(len(sizes))} nodes with {count(min(sizes))} to {count(max(sizes))} samples "
+            f"(median {median(sizes):g}){each}"
         )
     if plot is None:
         return
-    with picture(plot, f"{scenario.name}: {scenario.task}", "node") as axes:  # a bar for each node, a color for each class
+    # A bar for each node, a color for each class.
+    with picture(plot, f"{scenario.name}: {scenario.task}", "node") as axes:
         from matplotlib import colormaps
 
         if not classes:
@@ -86,7 +118,9 @@ def _show_split(screen: Screen, scenario: Scenario, plot: Path | None) -> None:
 
 def _blocks(held: dict[int, int], classes: list[int]) -> str:
     most = max(held.values(), default=1)
-    return "".join(BLOCKS[(held[one] * len(BLOCKS) - 1) // most] if one in held else "·" for one in classes)
+    return "".join(
+        BLOCKS[(held[one] * len(BLOCKS) - 1) // most] if one in held else "·" for one in classes
+    )
 
 
 NEVER = 1 << 60
@@ -97,48 +131,89 @@ MARKS = tuple(
 
 
 def simulate(
-    scenario: Annotated[str, typer.Argument(help="A TOML file, or the name of a shipped scenario, such as quickstart.")],
-    seed: Annotated[int | None, typer.Option(min=0, help="Decides everything random; the same seed, the same run.")] = None,
+    scenario: Annotated[
+        str,
+        typer.Argument(help="A TOML file, or the name of a shipped scenario, such as quickstart."),
+    ],
+    seed: Annotated[
+        int | None,
+        typer.Option(min=0, help="Decides everything random; the same seed, the same run."),
+    ] = None,
     changes: Annotated[
-        list[str] | None, typer.Option("--set", help="Another value for a scenario key.", metavar="KEY=VALUE")
+        list[str] | None,
+        typer.Option("--set", help="Another value for a scenario key.", metavar="KEY=VALUE"),
     ] = None,
     compare: Annotated[
         list[str] | None,
         typer.Option(
-            help="A run for each value, side by side, such as merge=FedAvg,VarianceCorrected. Again: each combination.",
+            help=(
+                "A run for each value, side by side, such as merge=FedAvg,VarianceCorrected. "
+                "Again: each combination."
+            ),
             metavar="KEY=V,V",
         ),
     ] = None,
     as_json: AsJson = False,
-    plot: Annotated[Path | None, typer.Option(help="Draw the learning curves.", metavar="FILE.png")] = None,
-    out: Annotated[Path | None, typer.Option(help="Write all series into a table.", metavar="FILE.csv|.parquet")] = None,
+    plot: Annotated[
+        Path | None, typer.Option(help="Draw the learning curves.", metavar="FILE.png")
+    ] = None,
+    out: Annotated[
+        Path | None,
+        typer.Option(help="Write all series into a table.", metavar="FILE.csv|.parquet"),
+    ] = None,
     seeds: Annotated[
         int | None,
-        typer.Option(min=1, max=1_000_000, help="So many seeds, from --seed (1) on; with --compare, of each run."),
+        typer.Option(
+            min=1,
+            max=1_000_000,
+            help="So many seeds, from --seed (1) on; with --compare, of each run.",
+        ),
     ] = None,
     with_baselines: Annotated[
-        bool, typer.Option("--baselines", help="Beside it: each node alone, a server (FedAvg), one machine with all data.")
+        bool,
+        typer.Option(
+            "--baselines",
+            help="Beside it: each node alone, a server (FedAvg), one machine with all data.",
+        ),
     ] = False,
     ray: Annotated[
         str | None,
         typer.Option(
-            RAY, metavar="[ADDRESS]", help="Have a Ray cluster run --seeds, --compare or a sweep; or train one run's models."
+            RAY,
+            metavar="[ADDRESS]",
+            help="Have a Ray cluster run --seeds, --compare or a sweep; or train one run's models.",
         ),
     ] = None,
-    show_split: Annotated[bool, typer.Option("--show-split", help="Run nothing: show which node holds which samples.")] = False,
+    show_split: Annotated[
+        bool, typer.Option("--show-split", help="Run nothing: show which node holds which samples.")
+    ] = False,
     dashboard: Dashboard = None,
 ) -> None:
     """Run many nodes on one machine, in virtual time.
 
-    They are the cores that ship and exchange real frames, over a network that delays and loses them; the models are trained
-    together. Exit status 0 only if every check held.
+    They are the cores that ship and exchange real frames, over a network that delays and loses
+    them; the models are trained together. Exit status 0 only if every check held.
     """
     from p2pnode.simulations.errors import ProcessLost
 
     screen = Screen(as_json)
     asked = Asked(scenario, changes or [], seed, compare or [], seeds, plot, out, ray)
-    one = "--dashboard" if dashboard is not None else "--baselines" if with_baselines else "--show-split" if show_split else ""
-    of_several = {"--compare": compare, "--seeds": seeds, "--plot": not show_split and plot, "--out": out, "--ray": ray}
+    one = (
+        "--dashboard"
+        if dashboard is not None
+        else "--baselines"
+        if with_baselines
+        else "--show-split"
+        if show_split
+        else ""
+    )
+    of_several = {
+        "--compare": compare,
+        "--seeds": seeds,
+        "--plot": not show_split and plot,
+        "--out": out,
+        "--ray": ray,
+    }
     if one and (wrong := [flag for flag, given in of_several.items() if given]):
         raise ConfigError(f"{one} is for one run on this machine; leave {' and '.join(wrong)} out.")
     if plot is not None:
@@ -150,7 +225,11 @@ def simulate(
         check_writable(out)
     try:
         with redirect_stdout(screen.stderr):  # keeps what a task prints out of the answer
-            ok = _one_run(screen, asked, dashboard, with_baselines=with_baselines) if one else _runs(screen, asked)
+            ok = (
+                _one_run(screen, asked, dashboard, with_baselines=with_baselines)
+                if one
+                else _runs(screen, asked)
+            )
     except ProcessLost as error:
         screen.message(str(error))
         ok = False
@@ -177,7 +256,10 @@ class Asked:
         return range(first, first + (self.seeds or 0))
 
     def varied(self) -> dict[str, list[str]]:
-        """Return the keys with several values, and these values, from the `[sweep]` and the flags. Raises ConfigError."""
+        """Return the keys with several values, and these values, from the `[sweep]` and the flags.
+
+        Raises ConfigError.
+        """
         from p2pnode.simulations.scenarios.scenario import sweep_of
 
         found = sweep_of(self.source) | dict(map(_values, self.compare))
@@ -207,7 +289,9 @@ def _one_run(screen: Screen, asked: Asked, dashboard: str | None, *, with_baseli
 
 
 def _runs(screen: Screen, asked: Asked) -> bool:
-    """Run the scenario, or every combination of values; print the results, and write the files asked for."""
+    """Run the scenario, or every combination of values; print the results, and write the files
+    asked for.
+    """
     from p2pnode.simulations.result import write_table
     from p2pnode.simulations.scenarios.scenario import load
     from p2pnode.simulations.seeds import DIED, run_all, trainers_on
@@ -217,7 +301,10 @@ def _runs(screen: Screen, asked: Asked) -> bool:
         return _seeds(screen, asked)
     results: dict[str, Result] = {}
     if varied:
-        variants = [[f"{key}={value}" for key, value in zip(varied, one, strict=True)] for one in product(*varied.values())]
+        variants = [
+            [f"{key}={value}" for key, value in zip(varied, one, strict=True)]
+            for one in product(*varied.values())
+        ]
         seed = None if "seed" in varied else asked.seed
         scenarios = [load(asked.source, [*asked.changes, *variant], seed) for variant in variants]
         with _progress(screen, len(variants), "runs") as progress:
@@ -241,8 +328,14 @@ def _runs(screen: Screen, asked: Asked) -> bool:
     return all(result and result.ok for result in found)
 
 
-def _run_here(screen: Screen, scenario: Scenario, elsewhere: Elsewhere | None = None, watch: Watcher | None = None) -> Result:
-    from p2pnode.simulations.simulation import compare_with_faultless  # loads torch: only after the flags are checked
+def _run_here(
+    screen: Screen,
+    scenario: Scenario,
+    elsewhere: Elsewhere | None = None,
+    watch: Watcher | None = None,
+) -> Result:
+    # Loads torch: only after the flags are checked.
+    from p2pnode.simulations.simulation import compare_with_faultless
 
     with _progress(screen, scenario.seconds, "virtual s", f"{scenario.name}: ") as progress:
         return compare_with_faultless(scenario, progress, watch, elsewhere)
@@ -257,7 +350,9 @@ def _watched(screen: Screen, scenario: Scenario, address: str) -> bool:
     film = Film(about(scenario))
     with in_thread(Dashboard(film, Address.parse(address)), "dashboard") as page:
         screen.message(f"watch it at {page.url}")
-        result = _run_here(screen, scenario, watch=lambda simulation: film.feed.show(picture(simulation)))
+        result = _run_here(
+            screen, scenario, watch=lambda simulation: film.feed.show(picture(simulation))
+        )
         _show_results(screen, {scenario.name: result}, several=False)
         screen.message("the page stays until Ctrl-C")
         with suppress(KeyboardInterrupt):
@@ -271,13 +366,16 @@ def _values(compare: str) -> tuple[str, list[str]]:
     values = [value.strip() for value in re.split(r",(?![^[]*])", text)]  # a value may be a list
     if not equals or not key or not all(values):
         raise ConfigError(
-            f"'{compare}' compares nothing; write --compare key=value,value, such as merge=FedAvg,VarianceCorrected."
+            f"'{compare}' compares nothing; write --compare key=value,value, such as "
+            "merge=FedAvg,VarianceCorrected."
         )
     return key, values
 
 
 @contextmanager
-def _progress(screen: Screen, total: float, unit: str, label: str = "") -> Iterator[Callable[[float], None]]:
+def _progress(
+    screen: Screen, total: float, unit: str, label: str = ""
+) -> Iterator[Callable[[float], None]]:
     """Yield a progress callback: a bar on stderr at a terminal, else a line from time to time."""
     if not screen.stderr.isatty():
         yield progress_lines(screen, lambda done: f"{label}{done:.0f} of {total:.0f} {unit}")
@@ -309,7 +407,9 @@ def _show_results(screen: Screen, results: dict[str, Result], *, several: bool) 
             tables.setdefault(tuple(row), []).append(tuple(row.values()))
         for heads, rows in tables.items():
             screen.show_table(heads, rows)
-        if members := [row for label, runs in _by_seeds(results).items() for row in _member_rows(label, runs)]:
+        if members := [
+            row for label, runs in _by_seeds(results).items() for row in _member_rows(label, runs)
+        ]:
             screen.show_table(MEMBER_COLUMNS, members)
         if len(results) <= TOLD_ONE_BY_ONE:
             for label, result in results.items():
@@ -317,25 +417,39 @@ def _show_results(screen: Screen, results: dict[str, Result], *, several: bool) 
         else:
             wrong = sum(len(result.violations) for result in results.values())
             seconds = sum(result.wall_seconds for result in results.values())
-            screen.text(f"{counted(len(results), 'run')}, {counted(wrong, 'violation')}; {seconds:.0f} s, one after the other")
+            screen.text(
+                f"{counted(len(results), 'run')}, {counted(wrong, 'violation')}; {seconds:.0f} s, "
+                "one after the other"
+            )
     for label, result in results.items():
         for violation in result.violations:
             screen.message(f"{label}: {violation}")
 
 
 def _show_baselines(screen: Screen, result: Result) -> None:
-    """Run the baselines for as many steps as the swarm of `result` made, and print all. Raises ConfigError."""
+    """Run the baselines for as many steps as the swarm of `result` made, and print all.
+
+    Raises ConfigError.
+    """
     from p2pnode.simulations.fast import at_steps, baselines
 
     for violation in result.violations:
         screen.message(violation)
     steps = round(result.series[-1].steps)
-    curves = [("gossip", 1.0, result.series), *baselines(result.scenario, steps, lower_is_better=result.lower_is_better)]
+    curves = [
+        ("gossip", 1.0, result.series),
+        *baselines(result.scenario, steps, lower_is_better=result.lower_is_better),
+    ]
     if screen.as_json:
         runs = [
-            {"label": name, "lr_factor": factor, "series": [asdict(point) for point in series]} for name, factor, series in curves
+            {"label": name, "lr_factor": factor, "series": [asdict(point) for point in series]}
+            for name, factor, series in curves
         ]
-        about = {"scenario": result.scenario.name, "seed": result.scenario.seed, "metric": result.metric}
+        about = {
+            "scenario": result.scenario.name,
+            "seed": result.scenario.seed,
+            "metric": result.metric,
+        }
         screen.document({**about, "runs": runs})
         return
     marks = [mark for mark in MARKS if mark < steps][-2:]
@@ -349,7 +463,12 @@ def _show_baselines(screen: Screen, result: Result) -> None:
         )
         for name, factor, series in curves
     ]
-    heads = (f"{result.metric} (worst node) after", "rate", *(f"{mark} steps" for mark in (*marks, steps)), "bytes")
+    heads = (
+        f"{result.metric} (worst node) after",
+        "rate",
+        *(f"{mark} steps" for mark in (*marks, steps)),
+        "bytes",
+    )
     screen.show_table(heads, rows)
 
 
@@ -357,7 +476,9 @@ def _cell(result: Result, point: Point | None) -> str:
     """Format the mean and the worst node. `result`: a run with the same metric."""
     if point is None:
         return UNKNOWN
-    return f"{_figure(result, point.accuracy_mean)} ({_figure(result, _extremes(result, [point])[0])})"
+    return (
+        f"{_figure(result, point.accuracy_mean)} ({_figure(result, _extremes(result, [point])[0])})"
+    )
 
 
 def _figure(result: Result, value: float) -> str:
@@ -366,14 +487,21 @@ def _figure(result: Result, value: float) -> str:
 
 def _extremes(result: Result, points: Sequence[Point]) -> list[float]:
     """Return the metric of the worst and the best node."""
-    found = [min(point.accuracy_min for point in points), max(point.accuracy_max for point in points)]
+    found = [
+        min(point.accuracy_min for point in points),
+        max(point.accuracy_max for point in points),
+    ]
     return found[::-1] if result.lower_is_better else found
 
 
 def _figures(runs: Sequence[Result], *, attacked: bool) -> dict[str, str]:
-    """Return means over seeds, with the standard error of the metric, and the worst and the best node. Fits 80 characters.
+    """Return means over seeds, with the standard error of the metric, and the worst and the best
+    node.
 
-    For shares it adds the steps until half and 80 % were right; for a run with attackers, their effect on the honest nodes.
+    Fits 80 characters.
+
+    For shares it adds the steps until half and 80 % were right; for a run with attackers, their
+    effect on the honest nodes.
     """
     from p2pnode.simulations.result import steps_to
 
@@ -389,11 +517,17 @@ def _figures(runs: Sequence[Result], *, attacked: bool) -> dict[str, str]:
         refused = sum(run.merges_refused for run in runs)
         triggers = [end.trigger for end in ends if end.trigger is not None]
         share = refused / max(1, refused + sum(run.merges for run in runs))
-        return {**found, "refused": percent(share), "trigger": percent(mean(triggers) if triggers else None)}
+        return {
+            **found,
+            "refused": percent(share),
+            "trigger": percent(mean(triggers) if triggers else None),
+        }
     found["best"] = best
     for share in (0.5, 0.8) if first.is_share else ():
         steps = [steps_to(run.series, share) for run in runs]
-        found[f"to {100 * share:.0f} %"] = number(None if None in steps else mean(one for one in steps if one is not None), 0)
+        found[f"to {100 * share:.0f} %"] = number(
+            None if None in steps else mean(one for one in steps if one is not None), 0
+        )
     return {**found, "bytes": size(mean(run.bytes for run in runs))}
 
 
@@ -419,21 +553,34 @@ MEMBER_COLUMNS = ("members", "alone", "common", "fitted", "worst", "found by ste
 
 
 def _member_rows(label: str, runs: Sequence[Result]) -> Iterator[list[str]]:
-    """Yield a row for the odd members and one for the others: mean accuracies on data like their own, over all seeds.
+    """Yield a row for the odd members and one for the others: mean accuracies on data like their
+    own, over all seeds.
 
-    Worst: the member that is farthest below its model trained alone. Found: the latest step at which a run's odd members were
-    ignored or silent. False: members that ignored an honest member.
+    Worst: the member that is farthest below its model trained alone. Found: the latest step at
+    which a run's odd members were ignored or silent. False: members that ignored an honest member.
     """
     every = [member for run in runs for member in run.members]
-    for name, some in (("odd", [one for one in every if one.is_odd]), ("others", [one for one in every if not one.is_odd])):
+    for name, some in (
+        ("odd", [one for one in every if one.is_odd]),
+        ("others", [one for one in every if not one.is_odd]),
+    ):
         if not some:
             continue
-        found = [min((m.odd_ignored_at or NEVER for m in run.members if m.is_odd), default=0) for run in runs]
-        heard = [max((m.odd_ignored_at or NEVER for m in run.members if not m.is_odd), default=0) for run in runs]
+        found = [
+            min((m.odd_ignored_at or NEVER for m in run.members if m.is_odd), default=0)
+            for run in runs
+        ]
+        heard = [
+            max((m.odd_ignored_at or NEVER for m in run.members if not m.is_odd), default=0)
+            for run in runs
+        ]
         latest = max(map(min, found, heard)) if any(one.is_odd for one in every) else 0
         yield [
             f"{label}: {name}",
-            *(percent(mean(getattr(one, key) for one in some)) for key in ("alone", "common", "mine")),
+            *(
+                percent(mean(getattr(one, key) for one in some))
+                for key in ("alone", "common", "mine")
+            ),
             f"{100 * min(one.mine - one.alone for one in some):+.1f}",
             UNKNOWN if latest in (0, NEVER) else count(latest),
             f"{sum(one.ignores > 0 for one in some)} of {len(some)}",
@@ -443,9 +590,11 @@ def _member_rows(label: str, runs: Sequence[Result]) -> Iterator[list[str]]:
 def _summary(label: str, result: Result) -> str:
     rate = result.events / max(result.wall_seconds, 1e-9)
     return (
-        f"{label}: {counted(result.nodes, 'node')}, {_exchanged(result)}, {count(len(result.isolated))} isolated, "
-        f"{counted(len(result.violations), 'violation')}; {result.virtual_seconds:g} virtual s in {result.wall_seconds:.1f} s, "
-        f"{counted(result.events, 'event')} ({rate:,.0f} per second); seed {result.scenario.seed}, trace {result.trace_hash[:16]}"
+        f"{label}: {counted(result.nodes, 'node')}, {_exchanged(result)}, "
+        f"{count(len(result.isolated))} isolated, {counted(len(result.violations), 'violation')}; "
+        f"{result.virtual_seconds:g} virtual s in {result.wall_seconds:.1f} s, "
+        f"{counted(result.events, 'event')} ({rate:,.0f} per second); seed "
+        f"{result.scenario.seed}, trace {result.trace_hash[:16]}"
     )
 
 
@@ -454,9 +603,16 @@ def _exchanged(result: Result) -> str:
     ledgers = result.ledger
     if ledgers is None:
         return counted(result.merges, "merge")
-    paid = "" if ledgers.bytes_per_gradient is None else f" of {ledgers.bytes_per_gradient:.2f} bytes per link"
+    paid = (
+        ""
+        if ledgers.bytes_per_gradient is None
+        else f" of {ledgers.bytes_per_gradient:.2f} bytes per link"
+    )
     ended = counted(ledgers.ledgers, "ledger")
-    return f"{counted(ledgers.entries, 'gradient')}{paid} ({count(ledgers.lost)} lost, {ended} at the end)"
+    return (
+        f"{counted(ledgers.entries, 'gradient')}{paid} ({count(ledgers.lost)} lost, {ended} at "
+        "the end)"
+    )
 
 
 def _seeds(screen: Screen, asked: Asked) -> bool:
@@ -487,7 +643,9 @@ def _seeds(screen: Screen, asked: Asked) -> bool:
     }
     screen.document(document) if screen.as_json else screen.text(_seeds_summary(document))
     for one in failed:
-        screen.message(f"seed {one['seed']}: {one['violations'][0]}; repeat it with: {one['repeat']}")
+        screen.message(
+            f"seed {one['seed']}: {one['violations'][0]}; repeat it with: {one['repeat']}"
+        )
     return not failed
 
 
@@ -496,41 +654,64 @@ def _seeds_summary(document: Document) -> str:
     learned = ""
     if ended := [one for one in document["runs"] if one.get("end")]:
         values = [one["end"]["accuracy_mean"] for one in ended]
-        learned = f"; {ended[0]['metric']} at the end {_with_error(values, is_share=ended[0]['is_share'])}"
+        learned = (
+            f"; {ended[0]['metric']} at the end "
+            f"{_with_error(values, is_share=ended[0]['is_share'])}"
+        )
     return (
-        f"{document['scenario']}: {count(document['failed'])} of {counted(document['seeds'], 'seed')} failed, "
-        f"{counted(document['violations'], 'violation')}; {document['virtual_seconds']:g} virtual s in "
-        f"{document['wall_seconds']:.1f} s, {counted(document['events'], 'event')}; {wrong or 'nothing went wrong'}{learned}"
+        f"{document['scenario']}: {count(document['failed'])} of "
+        f"{counted(document['seeds'], 'seed')} failed, "
+        f"{counted(document['violations'], 'violation')}; {document['virtual_seconds']:g} virtual "
+        f"s in {document['wall_seconds']:.1f} s, {counted(document['events'], 'event')}; "
+        f"{wrong or 'nothing went wrong'}{learned}"
     )
 
 
-# --- pictures -----------------------------------------------------------------------------------------------------------
+# --- pictures -------------------------------------------------------------------------------------
 
 
 def _draw(runs: Mapping[str, Sequence[Result]], path: Path) -> None:
-    """Draw the metric over local steps: a labeled curve for each group of runs that differ only in their seed.
+    """Draw the metric over local steps: a labeled curve for each group of runs that differ only in
+    their seed.
 
-    The band goes from the worst to the best node, or shows the standard error of the mean where there are several seeds. For a
-    run with a backdoor, a dotted line shows the share of images that it works on.
+    The band goes from the worst to the best node, or shows the standard error of the mean where
+    there are several seeds. For a run with a backdoor, a dotted line shows the share of images that
+    it works on.
     """
     from p2pnode.simulations.result import mean_series
 
     first = next(iter(runs.values()))[0]
     scenario = first.scenario
-    band = "standard error" if any(len(group) > 1 for group in runs.values()) else "worst to best node"
+    band = (
+        "standard error" if any(len(group) > 1 for group in runs.values()) else "worst to best node"
+    )
     title = f"{scenario.name}: {scenario.nodes} nodes, {scenario.task}, {scenario.topology}"
     with picture(path, title, "local steps per node") as axes:
         for index, (label, group) in enumerate(runs.items()):
             series = group[0].series if len(group) == 1 else mean_series(group)
             color = COLORS[index % len(COLORS)]
             steps = [point.steps for point in series]
-            axes.plot(steps, [point.accuracy_mean for point in series], color=color, label=label, linewidth=1.8)
+            axes.plot(
+                steps,
+                [point.accuracy_mean for point in series],
+                color=color,
+                label=label,
+                linewidth=1.8,
+            )
             low = [point.accuracy_min for point in series]
             high = [point.accuracy_max for point in series]
             axes.fill_between(steps, low, high, color=color, alpha=0.18, linewidth=0)
             if any(point.trigger for point in series):
-                axes.plot(steps, [point.trigger for point in series], color=color, linestyle=":", linewidth=1.2)
-        metrics = " and ".join(dict.fromkeys(group[0].metric.removeprefix("test ") for group in runs.values()))
+                axes.plot(
+                    steps,
+                    [point.trigger for point in series],
+                    color=color,
+                    linestyle=":",
+                    linewidth=1.2,
+                )
+        metrics = " and ".join(
+            dict.fromkeys(group[0].metric.removeprefix("test ") for group in runs.values())
+        )
         axes.set_ylabel(f"test {metrics} (mean; band: {band})")
         if all(group[0].is_share for group in runs.values()):
             axes.set_ylim(0, 1)

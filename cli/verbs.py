@@ -1,6 +1,7 @@
 """The commands of `p2pnode`, as one typer application.
 
-Owns the list and the options that all share. Does no work itself; `cli/main.py` decides how a command ends.
+Owns the list and the options that all share. Does no work itself; `cli/main.py` decides how a
+command ends.
 """
 
 from __future__ import annotations
@@ -31,11 +32,18 @@ GROUPS = ("peers", "service")  # have commands of their own, and are called `gro
 
 
 def application(wanted: str = "") -> typer.Typer:
-    """Return the application with the command `wanted` alone, which spares the imports of the others; if unknown, with all."""
+    """Return the application with the command `wanted` alone, which spares the imports of the
+    others; if unknown, with all.
+    """
     app = typer.Typer(
         name="p2pnode",
-        help="Peer-to-peer gossip learning: every node trains on its own data and learns from its peers. No server.",
-        epilog="Exit statuses: " + ", ".join(f"{one.value} {one.name.lower().replace('_', ' ')}" for one in ExitStatus) + ".",
+        help=(
+            "Peer-to-peer gossip learning: every node trains on its own data and learns from its "
+            "peers. No server."
+        ),
+        epilog="Exit statuses: "
+        + ", ".join(f"{one.value} {one.name.lower().replace('_', ' ')}" for one in ExitStatus)
+        + ".",
         callback=_options,
         no_args_is_help=True,
         add_completion=False,
@@ -60,13 +68,21 @@ def _version(wanted: bool) -> None:
 
         ours = installed_version() or "from its source"
         torch = installed_version("torch")
-        print(f"p2pnode {ours} (torch {torch}, libp2p {VERSION}, Python {platform.python_version()})")
+        print(
+            f"p2pnode {ours} (torch {torch}, libp2p {VERSION}, Python {platform.python_version()})"
+        )
         raise typer.Exit
 
 
 def _options(
     version: Annotated[
-        bool, typer.Option("--version", help="Print the versions of p2pnode, torch and libp2p.", callback=_version, is_eager=True)
+        bool,
+        typer.Option(
+            "--version",
+            help="Print the versions of p2pnode, torch and libp2p.",
+            callback=_version,
+            is_eager=True,
+        ),
     ] = False,
 ) -> None:
     pass

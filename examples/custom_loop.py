@@ -1,4 +1,5 @@
-"""A training loop of your own, with two lines that make it peer-to-peer: those with `swarm` in them.
+"""A training loop of your own, with two lines that make it peer-to-peer: those with `swarm` in
+them.
 
     python examples/custom_loop.py                       # prints an invitation
     python examples/custom_loop.py 1 node2 INVITATION    # elsewhere: learns the other half of the classes
@@ -25,7 +26,8 @@ data = digits(p2pnode.Shard())
 mine = data.train_data[1] % 2 == int(half)
 inputs = data.train_data[0][mine]
 labels = data.train_data[1][mine]
-loss_function = p2pnode.BalancedCrossEntropy(labels)  # as cross-entropy, but it doesn't unlearn the classes that are rare here
+# As cross-entropy, but it doesn't unlearn the classes that are rare here.
+loss_function = p2pnode.BalancedCrossEntropy(labels)
 
 
 def accuracy() -> float:
@@ -47,5 +49,9 @@ with p2pnode.join(model, "digits", invitation=invitation, data_dir=directory) as
         if swarm.steps % 5000 == 0:
             with swarm.merged() as report:
                 report["accuracy"] = accuracy()
-            print(f"step {swarm.steps}, accuracy {accuracy():.3f}, merged {swarm.report['accuracy']:.3f}", flush=True)
+            print(
+                f"step {swarm.steps}, accuracy {accuracy():.3f}, merged "
+                f"{swarm.report['accuracy']:.3f}",
+                flush=True,
+            )
 print(f"at the end {accuracy():.3f}", flush=True)

@@ -1,8 +1,11 @@
-"""An LSTM that foretells the next hours of a measurement. Its tests are told as a mean error in degrees, not as an accuracy.
+"""An LSTM that foretells the next hours of a measurement.
+
+Its tests are told as a mean error in degrees, not as an accuracy.
 
     p2pnode run --task examples/forecaster.py:make_task
 
-Each node has a station of its own: here made-up temperatures, with a day, a year and weather in them.
+Each node has a station of its own: here made-up temperatures, with a day, a year and weather in
+them.
 """
 
 from __future__ import annotations
@@ -44,7 +47,12 @@ def temperatures(hours: int, seed: int) -> Tensor:
     at = torch.arange(hours)
     weather = torch.randn(hours, generator=rng).cumsum(0) * 0.3
     weather -= torch.linspace(0, 1, hours) * weather[-1]  # it comes back
-    return MEAN + 8 * torch.sin(2 * math.pi * at / 8766) + 4 * torch.sin(2 * math.pi * at / 24 - 2) + weather
+    return (
+        MEAN
+        + 8 * torch.sin(2 * math.pi * at / 8766)
+        + 4 * torch.sin(2 * math.pi * at / 24 - 2)
+        + weather
+    )
 
 
 def make_task(shard: Shard) -> Task:

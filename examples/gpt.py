@@ -2,7 +2,8 @@
 
     TEXT=my-book.txt p2pnode run --task examples/gpt.py:make_task
 
-TEXT is a file of yours: for Shakespeare, say, the Gutenberg edition. Without it, the text is Python's own documentation.
+TEXT is a file of yours: for Shakespeare, say, the Gutenberg edition. Without it, the text is
+Python's own documentation.
 """
 
 from __future__ import annotations
@@ -33,7 +34,9 @@ class GPT(nn.Module):
         self.words = nn.Embedding(CHARACTERS, WIDTH)
         self.places = nn.Embedding(LENGTH, WIDTH)
         self.blocks = nn.ModuleList(
-            nn.TransformerEncoderLayer(WIDTH, HEADS, 4 * WIDTH, 0.0, "gelu", batch_first=True, norm_first=True)
+            nn.TransformerEncoderLayer(
+                WIDTH, HEADS, 4 * WIDTH, 0.0, "gelu", batch_first=True, norm_first=True
+            )
             for _ in range(LAYERS)
         )
         self.norm = nn.LayerNorm(WIDTH)

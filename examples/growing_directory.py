@@ -1,9 +1,10 @@
-"""Measurements that arrive while the node runs: each is a file in a directory, and new ones are learned from the next epoch on.
+"""Measurements that arrive while the node runs: each is a file in a directory, and new ones are
+learned from the next epoch on.
 
     DIRECTORY=measurements p2pnode run --task examples/growing_directory.py:make_task
 
-A file is one line of text: four numbers, and a class from 0 to 2. One that can't be read is left out, and `p2pnode status` names
-it. Start with thirty files or more.
+A file is one line of text: four numbers, and a class from 0 to 2. One that can't be read is left
+out, and `p2pnode status` names it. Start with thirty files or more.
 """
 
 from __future__ import annotations
@@ -29,8 +30,13 @@ class Directory(Dataset[tuple[Tensor, int]]):
 
     def __len__(self) -> int:
         known = set(self.files)
-        mine = (file for file in sorted(self.directory.glob("*.txt")) if (hash_of(file) % 5 == 0) == self.tests)
-        self.files += [file for file in mine if file not in known]  # new ones last: an index is a file for ever
+        mine = (
+            file
+            for file in sorted(self.directory.glob("*.txt"))
+            if (hash_of(file) % 5 == 0) == self.tests
+        )
+        # New ones last: an index is a file for ever.
+        self.files += [file for file in mine if file not in known]
         return len(self.files)
 
     def __getitem__(self, index: int) -> tuple[Tensor, int]:
@@ -46,7 +52,10 @@ def hash_of(file: Path) -> int:
 def make_task(shard: Shard) -> Task:
     directory = Path(os.environ.get("DIRECTORY", "measurements"))
     if not any(directory.glob("*.txt")):
-        raise ConfigError(f"there are no measurements in {directory.absolute()}; put some there, or name another DIRECTORY.")
+        raise ConfigError(
+            f"there are no measurements in {directory.absolute()}; put some there, or name "
+            "another DIRECTORY."
+        )
     return Task(
         nn.Sequential(nn.Linear(4, 32), nn.ReLU(), nn.Linear(32, 3)),
         train_data=Directory(directory, tests=False),

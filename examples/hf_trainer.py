@@ -1,4 +1,6 @@
-"""A script with Hugging Face's Trainer. The two lines with `SwarmCallback` in them make it peer-to-peer.
+"""A script with Hugging Face's Trainer.
+
+The two lines with `SwarmCallback` in them make it peer-to-peer.
 
     pip install 'p2pnode[transformers]'
     python examples/hf_trainer.py                       # `p2pnode invite --data-dir node` prints an invitation
@@ -21,7 +23,10 @@ half, directory, invitation = [*sys.argv[1:], *("0", "node", None)[len(sys.argv)
 
 data = digits(p2pnode.Shard())
 train, test = (
-    [{"pixel_values": image.view(1, 8, 8), "labels": label} for image, label in zip(*pairs, strict=True)]
+    [
+        {"pixel_values": image.view(1, 8, 8), "labels": label}
+        for image, label in zip(*pairs, strict=True)
+    ]
     for pairs in (data.train_data, data.test_data)
 )
 mine = [sample for sample in train if sample["labels"] % 2 == int(half)]
@@ -29,10 +34,16 @@ mine = [sample for sample in train if sample["labels"] % 2 == int(half)]
 torch.manual_seed(1)  # start alike, if you can
 model = ViTForImageClassification(
     ViTConfig(
-        image_size=8, patch_size=2, num_channels=1, hidden_size=32, intermediate_size=64, num_hidden_layers=2,
-        num_attention_heads=2, num_labels=10,
+        image_size=8,
+        patch_size=2,
+        num_channels=1,
+        hidden_size=32,
+        intermediate_size=64,
+        num_hidden_layers=2,
+        num_attention_heads=2,
+        num_labels=10,
     )
-)  # fmt: skip
+)
 
 
 def accuracy(predictions):
@@ -42,14 +53,21 @@ def accuracy(predictions):
 trainer = Trainer(
     model,
     TrainingArguments(
-        f"{directory}-trainer", max_steps=int(os.environ.get("TRAIN_STEPS", "5000")), learning_rate=2e-3,
-        per_device_train_batch_size=32, eval_strategy="steps", eval_steps=500, save_strategy="no", logging_steps=500,
-        disable_tqdm=True, report_to=[],
+        f"{directory}-trainer",
+        max_steps=int(os.environ.get("TRAIN_STEPS", "5000")),
+        learning_rate=2e-3,
+        per_device_train_batch_size=32,
+        eval_strategy="steps",
+        eval_steps=500,
+        save_strategy="no",
+        logging_steps=500,
+        disable_tqdm=True,
+        report_to=[],
     ),
     train_dataset=mine,
     eval_dataset=test,
     compute_metrics=accuracy,
     callbacks=[SwarmCallback("digits", invitation=invitation, data_dir=directory)],
-)  # fmt: skip
+)
 trainer.train()
 print(f"at the end {trainer.evaluate()['eval_accuracy']:.3f}", flush=True)

@@ -25,7 +25,9 @@ half, directory, invitation = [*sys.argv[1:], *("0", "node", None)[len(sys.argv)
 class Digits(lightning.LightningModule):
     def __init__(self):
         super().__init__()
-        self.layers = torch.nn.Sequential(torch.nn.Linear(64, 64), torch.nn.ReLU(), torch.nn.Linear(64, 10))
+        self.layers = torch.nn.Sequential(
+            torch.nn.Linear(64, 64), torch.nn.ReLU(), torch.nn.Linear(64, 10)
+        )
 
     def training_step(self, batch, index):
         return cross_entropy(self.layers(batch[0]), batch[1])
@@ -46,9 +48,16 @@ test = DataLoader(TensorDataset(*data.test_data), batch_size=360)
 torch.manual_seed(1)  # start alike, if you can
 model = Digits()
 trainer = lightning.Trainer(
-    max_steps=int(os.environ.get("TRAIN_STEPS", "20000")), accelerator="cpu", check_val_every_n_epoch=20,
-    enable_progress_bar=False, default_root_dir=f"{directory}-lightning", enable_model_summary=False, logger=False,
+    max_steps=int(os.environ.get("TRAIN_STEPS", "20000")),
+    accelerator="cpu",
+    check_val_every_n_epoch=20,
+    enable_progress_bar=False,
+    default_root_dir=f"{directory}-lightning",
+    enable_model_summary=False,
+    logger=False,
     callbacks=[SwarmCallback("digits", invitation=invitation, data_dir=directory)],
-)  # fmt: skip
+)
 trainer.fit(model, train, test)
-print(f"at the end {trainer.validate(model, test, verbose=False)[0]['val_accuracy']:.3f}", flush=True)
+print(
+    f"at the end {trainer.validate(model, test, verbose=False)[0]['val_accuracy']:.3f}", flush=True
+)

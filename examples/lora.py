@@ -1,10 +1,11 @@
-"""LoRA: a pretrained language model learns whether a film is praised, and only its small adapters travel.
+"""LoRA: a pretrained language model learns whether a film is praised, and only its small adapters
+travel.
 
     pip install peft transformers
     p2pnode run --task examples/lora.py:make_task
 
-The base comes from the Hugging Face hub. It is frozen, so it never travels; nodes with another base are refused. For another
-model change `BASE` and `target_modules`, for another task the data.
+The base comes from the Hugging Face hub. It is frozen, so it never travels; nodes with another base
+are refused. For another model change `BASE` and `target_modules`, for another task the data.
 """
 
 import torch
@@ -24,9 +25,13 @@ def loss(outputs, labels):
 
 def make_task(shard: Shard) -> Task:
     model = AutoModelForSequenceClassification.from_pretrained(BASE, num_labels=2)
-    model = get_peft_model(model, LoraConfig(task_type="SEQ_CLS", r=4, target_modules=["query", "value"]))
+    model = get_peft_model(
+        model, LoraConfig(task_type="SEQ_CLS", r=4, target_modules=["query", "value"])
+    )
     sentences, labels = reviews()
-    tokens = AutoTokenizer.from_pretrained(BASE)(sentences, padding=True, truncation=True, max_length=48, return_tensors="pt")
+    tokens = AutoTokenizer.from_pretrained(BASE)(
+        sentences, padding=True, truncation=True, max_length=48, return_tensors="pt"
+    )
     mine = TESTS + torch.from_numpy(shard.split(labels[TESTS:].numpy()))
     return Task(
         model,

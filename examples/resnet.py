@@ -2,8 +2,8 @@
 
     p2pnode run --task examples/resnet.py:make_task
 
-Running statistics stay at home: after each merge a node measures them again. Pictures are the digits that come with p2pnode; put
-your own in their place.
+Running statistics stay at home: after each merge a node measures them again. Pictures are the
+digits that come with p2pnode; put your own in their place.
 """
 
 from __future__ import annotations
@@ -26,7 +26,9 @@ class Block(nn.Module):
         self.norm1 = nn.BatchNorm2d(after)
         self.second = nn.Conv2d(after, after, 3, 1, 1, bias=False)
         self.norm2 = nn.BatchNorm2d(after)
-        self.short = nn.Sequential(nn.Conv2d(before, after, 1, stride, bias=False), nn.BatchNorm2d(after))
+        self.short = nn.Sequential(
+            nn.Conv2d(before, after, 1, stride, bias=False), nn.BatchNorm2d(after)
+        )
 
     def forward(self, pictures: Tensor) -> Tensor:
         hidden = F.relu(self.norm1(self.first(pictures)))
@@ -54,14 +56,22 @@ def make_task(shard: Shard) -> Task:
     (test, answers) = given.test_data
     model = nn.Sequential(
         *(nn.Conv2d(1, 16, 3, 1, 1, bias=False), nn.BatchNorm2d(16), nn.ReLU()),
-        *(Block(16, 16, 1), Block(16, 32, 2), nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(32, 10)),
+        *(
+            Block(16, 16, 1),
+            Block(16, 32, 2),
+            nn.AdaptiveAvgPool2d(1),
+            nn.Flatten(),
+            nn.Linear(32, 10),
+        ),
     )
     return Task(
         model,
         train_data=Shifted(train.reshape(-1, 1, 8, 8), labels),
         test_data=(test.reshape(-1, 1, 8, 8), answers),
         loss=F.cross_entropy,
-        optimizer=lambda parameters: torch.optim.SGD(parameters, 0.05, momentum=0.9, weight_decay=5e-4),
+        optimizer=lambda parameters: torch.optim.SGD(
+            parameters, 0.05, momentum=0.9, weight_decay=5e-4
+        ),
         schedule=lambda age: 0.5 ** (age // 2000),
         batch_size=64,
     )

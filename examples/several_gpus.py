@@ -1,9 +1,11 @@
-"""A job of several processes (one for each GPU, or here two on a CPU) that is one node: `torchrun` and two lines.
+"""A job of several processes (one for each GPU, or here two on a CPU) that is one node: `torchrun`
+and two lines.
 
     torchrun --nproc-per-node 2 examples/several_gpus.py                       # prints an invitation
     torchrun --nproc-per-node 2 examples/several_gpus.py 1 node2 INVITATION    # elsewhere: the other half of the classes
 
-All processes call `join` and `step`; the first of them speaks with the swarm, and the others get what it got.
+All processes call `join` and `step`; the first of them speaks with the swarm, and the others get
+what it got.
 """
 
 import os
@@ -21,16 +23,26 @@ half, directory, invitation = [*sys.argv[1:], *("0", "node", None)[len(sys.argv)
 seconds = float(os.environ.get("TRAIN_SECONDS", "60"))
 
 dist.init_process_group("nccl" if torch.cuda.is_available() else "gloo")
-device = torch.device("cuda", int(os.environ["LOCAL_RANK"])) if torch.cuda.is_available() else torch.device("cpu")
+device = (
+    torch.device("cuda", int(os.environ["LOCAL_RANK"]))
+    if torch.cuda.is_available()
+    else torch.device("cpu")
+)
 torch.manual_seed(1)  # start alike, if you can
-model = torch.nn.Sequential(torch.nn.Linear(64, 64), torch.nn.ReLU(), torch.nn.Linear(64, 10)).to(device)
+model = torch.nn.Sequential(torch.nn.Linear(64, 64), torch.nn.ReLU(), torch.nn.Linear(64, 10)).to(
+    device
+)
 model = torch.nn.parallel.DistributedDataParallel(model)
 optimizer = torch.optim.SGD(model.parameters(), 0.05, momentum=0.9)
 data = digits(p2pnode.Shard())
 mine = data.train_data[1] % 2 == int(half)
-inputs, labels = (values[mine][dist.get_rank() :: dist.get_world_size()].to(device) for values in data.train_data)
+inputs, labels = (
+    values[mine][dist.get_rank() :: dist.get_world_size()].to(device) for values in data.train_data
+)
 
-with p2pnode.join(model, "digits", samples=int(mine.sum()), invitation=invitation, data_dir=directory) as swarm:
+with p2pnode.join(
+    model, "digits", samples=int(mine.sum()), invitation=invitation, data_dir=directory
+) as swarm:
     if dist.get_rank() == 0 and invitation is None:
         print(swarm.invite(), flush=True)
     until = time.monotonic() + seconds

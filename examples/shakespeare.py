@@ -1,9 +1,11 @@
-"""The next character of a play, where each node has the lines of some speakers, as in LEAF's Shakespeare (arXiv 1812.01097).
+"""The next character of a play, where each node has the lines of some speakers, as in LEAF's
+Shakespeare (arXiv 1812.01097).
 
     TEXT=plays.txt p2pnode simulate modest --set task=examples/shakespeare.py:make_task --set split=owners
 
-TEXT is a file of speeches with an empty line between them. The first line of each is its speaker's name and a colon, as in
-tinyshakespeare: https://raw.githubusercontent.com/karpathy/char-rnn/master/data/tinyshakespeare/input.txt
+TEXT is a file of speeches with an empty line between them. The first line of each is its speaker's
+name and a colon, as in tinyshakespeare:
+https://raw.githubusercontent.com/karpathy/char-rnn/master/data/tinyshakespeare/input.txt
 """
 
 from __future__ import annotations
@@ -27,7 +29,10 @@ CHARACTERS = 128  # ASCII
 def speeches() -> dict[str, str]:
     """All that each speaker says."""
     if not (given := os.environ.get("TEXT")):
-        raise ConfigError("there is no play to learn from; name a file in TEXT (examples/shakespeare.py says which).")
+        raise ConfigError(
+            "there is no play to learn from; name a file in TEXT (examples/shakespeare.py says "
+            "which)."
+        )
     said = dict[str, str]()
     for speech in Path(given).read_text("utf-8").split("\n\n"):
         speaker, _, words = speech.partition(":\n")
@@ -45,12 +50,21 @@ def samples(words: str) -> tuple[Tensor, Tensor]:
 def make_task(shard: Shard) -> Task:
     said = speeches()
     train = [samples(words[: len(words) * 9 // 10]) for words in said.values()]
-    test = [samples(words[len(words) * 9 // 10 :]) for words in said.values()]  # the end of what each says, for all nodes
+    # The end of what each says, for all nodes.
+    test = [samples(words[len(words) * 9 // 10 :]) for words in said.values()]
     inputs, targets = (torch.cat(parts) for parts in zip(*train, strict=True))
-    speakers = torch.arange(len(train)).repeat_interleave(torch.tensor([len(guesses) for _, guesses in train]))
+    speakers = torch.arange(len(train)).repeat_interleave(
+        torch.tensor([len(guesses) for _, guesses in train])
+    )
     mine = shard.split(targets, owners=speakers)
     return Task(
-        nn.Sequential(nn.Embedding(CHARACTERS, 8), nn.Flatten(), nn.Linear(SEEN * 8, 128), nn.ReLU(), nn.Linear(128, CHARACTERS)),
+        nn.Sequential(
+            nn.Embedding(CHARACTERS, 8),
+            nn.Flatten(),
+            nn.Linear(SEEN * 8, 128),
+            nn.ReLU(),
+            nn.Linear(128, CHARACTERS),
+        ),
         train_data=(inputs[mine], targets[mine]),
         test_data=(torch.cat([one for one, _ in test]), torch.cat([one for _, one in test])),
         loss=cross_entropy,

@@ -1,6 +1,9 @@
-"""Peer-to-peer gossip learning: every node trains on its own data and learns from its peers. No server.
+"""Peer-to-peer gossip learning: every node trains on its own data and learns from its peers.
 
-Public names, loaded when first used, so that importing this package (or running a simulation) loads neither libp2p nor torch.
+No server.
+
+Public names, loaded when first used, so that importing this package (or running a simulation) loads
+neither libp2p nor torch.
 """
 
 from __future__ import annotations
@@ -46,7 +49,8 @@ _HOMES = {
     "join": "p2pnode.loop.swarm",
 }
 
-logging.getLogger("p2pnode").addHandler(logging.NullHandler())  # a library says nothing unless asked
+# A library says nothing unless asked.
+logging.getLogger("p2pnode").addHandler(logging.NullHandler())
 
 
 def __getattr__(name: str) -> Any:

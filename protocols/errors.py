@@ -4,7 +4,9 @@ from __future__ import annotations
 
 
 class RemoteError(Exception):
-    """Error for a peer that broke the protocol. Never leaves `Core.handle`: it becomes a penalty and a report.
+    """Error for a peer that broke the protocol.
+
+    Never leaves `Core.handle`: it becomes a penalty and a report.
 
     `penalty` is in points of `Limits.penalty_graylist`.
     """
@@ -16,4 +18,7 @@ class RemoteError(Exception):
 
 
 class OtherVersion(RemoteError):
-    """Error for a hello in another version of the protocol. As the first message on a link it brings no penalty."""
+    """Error for a hello in another version of the protocol.
+
+    As the first message on a link it brings no penalty.
+    """

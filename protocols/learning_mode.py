@@ -1,12 +1,15 @@
-"""The contract between a core and a learning mode: gossip of models, a shared ledger, or a mode of your own.
+"""The contract between a core and a learning mode: gossip of models, a shared ledger, or a mode of
+your own.
 
-A node learns in one or more *modes*. A core (`core/`) owns what all modes need: membership, links, the transfer of blobs, penalty
-points. It passes each mode a `ModeContext` at birth, then peers, messages and answers of the driver, and calls `tick` when its
-`deadline` has come. A mode answers with effects, in the turn that it is passed. `modes.py` lists all modes, and
+A node learns in one or more *modes*. A core (`core/`) owns what all modes need: membership, links,
+the transfer of blobs, penalty points. It passes each mode a `ModeContext` at birth, then peers,
+messages and answers of the driver, and calls `tick` when its `deadline` has come. A mode answers
+with effects, in the turn that it is passed. `modes.py` lists all modes, and
 examples/extensions/random_walk.py is a small one.
 
-Owns these types and no logic. A mode must never wait, read a clock, or keep a turn. It raises a fault of the sender as
-`RemoteError` from `on_message`, and adds faults of others (an author, not the peer that forwarded it) to `Turn.faults`.
+Owns these types and no logic. A mode must never wait, read a clock, or keep a turn. It raises a
+fault of the sender as `RemoteError` from `on_message`, and adds faults of others (an author, not
+the peer that forwarded it) to `Turn.faults`.
 """
 
 from __future__ import annotations
@@ -29,13 +32,16 @@ from p2pnode.protocols.wire.messages import Message
 
 @dataclass(frozen=True, slots=True)
 class ModeContext:
-    """State that a core shares with its modes. The tables are live: a mode reads all of them and changes only the last four.
+    """State that a core shares with its modes.
 
-    `scope`: digests of swarm and schema, which all signatures are bound to. `samples`: the number that this node trains on.
-    `start`: number of this start of the node, higher than that of any earlier start, as far as the node knows. `model_bytes_max`:
-    the largest size of a model of this schema. `active`: the peers to exchange messages with. `members`: the authors whose models
-    and entries count. `isolation`: for how long the node was short of peers. `saved`: the state of the last core; its ages are
-    those of `now` (seconds of the driver's clock).
+    The tables are live: a mode reads all of them and changes only the last four.
+
+    `scope`: digests of swarm and schema, which all signatures are bound to. `samples`: the number
+    that this node trains on. `start`: number of this start of the node, higher than that of any
+    earlier start, as far as the node knows. `model_bytes_max`: the largest size of a model of this
+    schema. `active`: the peers to exchange messages with. `members`: the authors whose models and
+    entries count. `isolation`: for how long the node was short of peers. `saved`: the state of the
+    last core; its ages are those of `now` (seconds of the driver's clock).
     """
 
     identity: Identity
@@ -59,18 +65,22 @@ class ModeContext:
 class ModeSettings(Protocol):
     """Settings of a mode: a frozen dataclass with a default for every field.
 
-    `mode` is the mode's name for people. A field gets the value of the key that has its name in a scenario or a config.
+    `mode` is the mode's name for people. A field gets the value of the key that has its name in a
+    scenario or a config.
     """
 
     mode: ClassVar[str]
 
 
 class LearningMode(Protocol):
-    """Learning mode of one node, the base class of all. Methods with a body are for modes that need no more.
+    """Learning mode of one node, the base class of all.
 
-    `messages`: the messages that this mode takes. `Want`, `Gone` and `Chunk` are answered by the core first. `self_limited`:
-    those of its messages whose rate it limits itself; all others count as control frames of the peer. `events`: the answers of
-    the driver, and commands of people, that it takes.
+    Methods with a body are for modes that need no more.
+
+    `messages`: the messages that this mode takes. `Want`, `Gone` and `Chunk` are answered by the
+    core first. `self_limited`: those of its messages whose rate it limits itself; all others count
+    as control frames of the peer. `events`: the answers of the driver, and commands of people, that
+    it takes.
     """
 
     messages: frozenset[type]
@@ -93,11 +103,17 @@ class LearningMode(Protocol):
         return
 
     def peer_at_fault(self, peer: PeerId, turn: Turn) -> None:
-        """Note that a frame of `peer` was refused, whatever its subject. That may have ended a fetch and left room for others."""
+        """Note that a frame of `peer` was refused, whatever its subject.
+
+        That may have ended a fetch and left room for others.
+        """
         return
 
     def exclude(self, peer: PeerId, turn: Turn) -> None:
-        """Drop all state of `peer`, which members have banned. Called again after every change of members."""
+        """Drop all state of `peer`, which members have banned.
+
+        Called again after every change of members.
+        """
         return
 
     def objection(self, peer: PeerId) -> str:
@@ -111,7 +127,10 @@ class LearningMode(Protocol):
         """Process one of `events`."""
 
     def leave(self, turn: Turn) -> None:
-        """Send the last messages before the node leaves. Afterwards only `save` and `status` are called."""
+        """Send the last messages before the node leaves.
+
+        Afterwards only `save` and `status` are called.
+        """
         return
 
     def save(self, state: SavedState, now: float) -> SavedState:
@@ -119,4 +138,6 @@ class LearningMode(Protocol):
         return state
 
     def status(self) -> object:
-        """Return frozen data for people, metrics and checks, of a type of its own, by which `Snapshot.of` finds it."""
+        """Return frozen data for people, metrics and checks, of a type of its own, by which
+        `Snapshot.of` finds it.
+        """

@@ -1,7 +1,8 @@
 """The result of a run as frozen data, and the JSON document made of it.
 
-Owns the names of the document's keys (docs/reference-cli.md), and the columns of the table that other programs read: the keys
-that differ between runs, then those of `Point`, a line for each moment of each run. Must never measure a run: `simulation` does.
+Owns the names of the document's keys (docs/reference-cli.md), and the columns of the table that
+other programs read: the keys that differ between runs, then those of `Point`, a line for each
+moment of each run. Must never measure a run: `simulation` does.
 """
 
 from __future__ import annotations
@@ -24,7 +25,9 @@ Document = dict[str, Any]  # one JSON object
 
 @dataclass(frozen=True, slots=True)
 class Point:
-    """The swarm at virtual second `t`: frame bytes sent so far, local steps per node so far, test accuracy over live nodes."""
+    """The swarm at virtual second `t`: frame bytes sent so far, local steps per node so far, test
+    accuracy over live nodes.
+    """
 
     t: float
     bytes: int
@@ -32,12 +35,16 @@ class Point:
     accuracy_mean: float
     accuracy_min: float
     accuracy_max: float
-    trigger: float | None = None  # with a backdoor: the share of images with its trigger that it works on, mean over nodes
+    # With a backdoor: the share of images with its trigger that it works on, mean over nodes.
+    trigger: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """The result of a run. `violations`: sentences, `swarm.checks.VIOLATIONS_MAX` at most; `isolated`: node numbers."""
+    """The result of a run.
+
+    `violations`: sentences, `swarm.checks.VIOLATIONS_MAX` at most; `isolated`: node numbers.
+    """
 
     scenario: Scenario
     trace_hash: str
@@ -64,10 +71,12 @@ class Result:
     is_share: bool = True  # of one, shown in percent
     ledger: LedgerResult | None = None  # in ledger mode
     members: list[Member] = field(default_factory=list)  # where the scenario compares them
-    # from the disaster, or the end of a partition or of islands, until the overlay was connected, with every node older than
-    # `grace_s` in it, and stayed so; to a second (`swarm.checks.CHECK_S`). None: no such fault, or not connected at the end
+    # from the disaster, or the end of a partition or of islands, until the overlay was connected,
+    # with every node older than `grace_s` in it, and stayed so; to a second
+    # (`swarm.checks.CHECK_S`). None: no such fault, or not connected at the end
     rejoined_s: float | None = None
-    spread: float | None = None  # distance between the models at the end of the healed phase (`simulation.spread`)
+    # Distance between the models at the end of the healed phase (`simulation.spread`).
+    spread: float | None = None
     spread_control: float | None = None  # the same in the run without faults, if there was one
     happened: dict[str, int] = field(default_factory=dict)  # how often each random fault happened
 
@@ -82,17 +91,25 @@ class Result:
             "scenario": self.scenario.name,
             "seed": self.scenario.seed,
             "isolated": len(self.isolated),
-            "events_per_second": round(self.events / self.wall_seconds) if self.wall_seconds else None,
+            "events_per_second": round(self.events / self.wall_seconds)
+            if self.wall_seconds
+            else None,
             "settings": self.scenario.values,
         }
-        return {key: value for key, value in document.items() if value or key not in ("ledger", "members")}
+        return {
+            key: value
+            for key, value in document.items()
+            if value or key not in ("ledger", "members")
+        }
 
 
-# --- many runs ---------------------------------------------------------------------------------------------------------
+# --- many runs ------------------------------------------------------------------------------------
 
 
 def mean_series(runs: Sequence[Result]) -> list[Point]:
-    """Return the mean over runs at each moment that all have measured; in place of worst and best node its standard error."""
+    """Return the mean over runs at each moment that all have measured; in place of worst and best
+    node its standard error.
+    """
     found = []
     for points in zip(*(run.series for run in runs), strict=False):
         values = [point.accuracy_mean for point in points]
@@ -102,17 +119,24 @@ def mean_series(runs: Sequence[Result]) -> list[Point]:
         sent = round(mean(point.bytes for point in points))
         triggers = [point.trigger for point in points if point.trigger is not None]
         trigger = mean(triggers) if triggers else None
-        found.append(Point(points[0].t, sent, steps, middle, middle - error, middle + error, trigger))
+        found.append(
+            Point(points[0].t, sent, steps, middle, middle - error, middle + error, trigger)
+        )
     return found
 
 
 def steps_to(series: list[Point], accuracy: float) -> float | None:
-    """Return the local steps per node at which the mean accuracy first reached `accuracy`; None when it never did."""
+    """Return the local steps per node at which the mean accuracy first reached `accuracy`; None
+    when it never did.
+    """
     return next((point.steps for point in series if point.accuracy_mean >= accuracy), None)
 
 
 def check_table(path: Path) -> None:
-    """Raise ConfigError when `write_table` can't make a file like `path`. Called before long runs."""
+    """Raise ConfigError when `write_table` can't make a file like `path`.
+
+    Called before long runs.
+    """
     if path.suffix.lower() not in (".csv", ".parquet"):
         raise ConfigError(f"a table is a .csv or .parquet, not {path.name}; choose another name.")
     if path.suffix.lower() == ".parquet" and importlib.util.find_spec("pyarrow") is None:
@@ -120,9 +144,14 @@ def check_table(path: Path) -> None:
 
 
 def write_table(results: Sequence[Result], keys: Sequence[str], path: Path) -> None:
-    """Write the series of all runs. `keys`: of the scenario, in columns of their own beside the seed."""
+    """Write the series of all runs.
+
+    `keys`: of the scenario, in columns of their own beside the seed.
+    """
     lines = [
-        {key: _value(result, key) for key in [*keys, "seed"]} | asdict(point) for result in results for point in result.series
+        {key: _value(result, key) for key in [*keys, "seed"]} | asdict(point)
+        for result in results
+        for point in result.series
     ]
     if path.suffix.lower() == ".csv":
         with path.open("w", newline="", encoding="utf-8") as file:

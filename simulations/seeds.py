@@ -1,7 +1,8 @@
 """Runs a scenario many times on all cores, with other seeds or other values, and checks each run.
 
-Owns the worker processes, here or on a Ray cluster. A worker that dies or hangs is one failed run. Results are in the order asked
-for, whichever finished first. Must never leave a process behind, even when interrupted.
+Owns the worker processes, here or on a Ray cluster. A worker that dies or hangs is one failed run.
+Results are in the order asked for, whichever finished first. Must never leave a process behind,
+even when interrupted.
 """
 
 from __future__ import annotations
@@ -41,13 +42,28 @@ Answer = Result | ConfigError  # why a scenario can't be run
 
 def seed_document(result: Result) -> Document:
     """Return the result of one seed, as JSON types."""
-    names = ("trace_hash", "violations", "nodes", "events", "virtual_seconds", "wall_seconds", "spread", "spread_control")
+    names = (
+        "trace_hash",
+        "violations",
+        "nodes",
+        "events",
+        "virtual_seconds",
+        "wall_seconds",
+        "spread",
+        "spread_control",
+    )
     scenario = result.scenario
-    shown = {name: getattr(result, name) for name in (*names, "happened", "faults", "metric", "is_share")}
+    shown = {
+        name: getattr(result, name) for name in (*names, "happened", "faults", "metric", "is_share")
+    }
     shown["end"] = asdict(result.series[-1]) if result.series else None
-    if scenario.draw and not result.ok:  # as `--set` takes them; regressions.toml keeps them, in case the draw changes later
+    # As `--set` takes them; regressions.toml keeps them, in case the draw changes later.
+    if scenario.draw and not result.ok:
         keys = drawn(scenario.seed, scenario.seconds, scenario.heal_s)
-        shown["drawn"] = ['draw=""', *(f"{key}={json.dumps(getattr(scenario, key))}" for key in keys)]
+        shown["drawn"] = [
+            'draw=""',
+            *(f"{key}={json.dumps(getattr(scenario, key))}" for key in keys),
+        ]
     return {"seed": scenario.seed, "mode": scenario.mode, "ok": result.ok, **shown}
 
 
@@ -65,10 +81,18 @@ def run_seeds(
     progress: RunsProgress | None = None,
     ray: str | None = None,
 ) -> list[Document]:
-    """Run `seeds` and return their documents, in order. `workers` and `ray` as for `run_all`. Raises ConfigError."""
-    runs = run_all([load(source, changes, seed) for seed in seeds], workers, progress, SEED_S_MAX, ray)
+    """Run `seeds` and return their documents, in order.
+
+    `workers` and `ray` as for `run_all`. Raises ConfigError.
+    """
+    runs = run_all(
+        [load(source, changes, seed) for seed in seeds], workers, progress, SEED_S_MAX, ray
+    )
     died = {"ok": False, "violations": [f"end: {DIED}"]}
-    return [{"seed": seed, **died} if run is None else seed_document(run) for seed, run in zip(seeds, runs, strict=True)]
+    return [
+        {"seed": seed, **died} if run is None else seed_document(run)
+        for seed, run in zip(seeds, runs, strict=True)
+    ]
 
 
 def run_all(
@@ -80,18 +104,24 @@ def run_all(
 ) -> list[Result | None]:
     """Run all scenarios, and return their results in the same order; None where a run died.
 
-    `workers`: processes, 0 for one per core. `seconds_max`: of real time for one run. `ray`: the address of a Ray cluster that
-    runs them in place of this machine. Raises ConfigError when one can't be run as written.
+    `workers`: processes, 0 for one per core. `seconds_max`: of real time for one run. `ray`: the
+    address of a Ray cluster that runs them in place of this machine. Raises ConfigError when one
+    can't be run as written.
     """
     with ExitStack() as stack:
-        here = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+        here = (
+            len(os.sched_getaffinity(0))
+            if hasattr(os, "sched_getaffinity")
+            else os.cpu_count() or 1
+        )
         cores = here if ray is None else stack.enter_context(_connected(ray))
         count = min(len(scenarios), workers or cores)
         pool = stack.enter_context(ThreadPoolExecutor(count))
         idle: queue.SimpleQueue[_Process | _RayWorker] = queue.SimpleQueue()
         for _ in range(count):
             worker = (_Process if ray is None else _RayWorker)(seconds_max)
-            stack.callback(worker.end)  # after an error also the present runs end, whose results are of no use
+            # After an error also the present runs end, whose results are of no use.
+            stack.callback(worker.end)
             idle.put(worker)
         stack.callback(pool.shutdown, wait=False, cancel_futures=True)
 
@@ -112,7 +142,10 @@ def run_all(
 
 
 class _Process:
-    """Local process that runs scenarios, and is replaced when it dies or hangs. `seconds_max`: for one run."""
+    """Local process that runs scenarios, and is replaced when it dies or hangs.
+
+    `seconds_max`: for one run.
+    """
 
     def __init__(self, seconds_max: float | None) -> None:
         self._seconds_max = seconds_max
@@ -121,7 +154,8 @@ class _Process:
     def ask(self, scenario: Scenario) -> Answer | None:
         """Run a scenario. Returns None when the run died or hung."""
         if self._process is None:
-            signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])  # for the process: Ctrl-C reaches only us, and we end it
+            # For the process: Ctrl-C reaches only us, and we end it.
+            signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
             spawning = multiprocessing.get_context("spawn")
             self._pipe, theirs = spawning.Pipe()
             self._process = spawning.Process(target=_answer_all, args=(theirs,))
@@ -159,13 +193,15 @@ def _answer(scenario: Scenario) -> Answer:
         return error
 
 
-# --- on a Ray cluster ------------------------------------------------------------------------------------------------------
-# Runs many simulations on a Ray cluster, each on a core, in place of local processes; or a single one, whose models are trained
-# there while this process runs its cores. Ray repeats one of many runs when its machine is lost. A single run ends then, since
-# the order of its samples and the state of its optimizers are gone. Must never leave anything behind on the cluster, even when
+# --- on a Ray cluster -----------------------------------------------------------------------------
+# Runs many simulations on a Ray cluster, each on a core, in place of local processes; or a single
+# one, whose models are trained there while this process runs its cores. Ray repeats one of many
+# runs when its machine is lost. A single run ends then, since the order of its samples and the
+# state of its optimizers are gone. Must never leave anything behind on the cluster, even when
 # interrupted.
 #
-# Source: Ray's tasks and actors (Moritz et al. 2018, arXiv 1712.05889), https://docs.ray.io/en/latest/ray-core/walkthrough.html.
+# Source: Ray's tasks and actors (Moritz et al. 2018, arXiv 1712.05889),
+# https://docs.ray.io/en/latest/ray-core/walkthrough.html.
 
 
 LOCAL = "local"  # in place of an address: a cluster of only this machine, which ends with the runs
@@ -173,19 +209,32 @@ LOCAL = "local"  # in place of an address: a cluster of only this machine, which
 
 @contextmanager
 def _connected(address: str) -> Iterator[int]:
-    """Connect to Ray while the block runs, and yield the number of cores. Raises ConfigError without Ray or a cluster."""
+    """Connect to Ray while the block runs, and yield the number of cores.
+
+    Raises ConfigError without Ray or a cluster.
+    """
     if find_spec("ray") is None:
         raise ConfigError("--ray needs Ray; pip install 'p2pnode[ray]'.")
-    os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")  # else Ray sends usage statistics to its makers
+    # Else Ray sends usage statistics to its makers.
+    os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
     import ray
 
-    imports = os.pathsep.join([str(Path(__file__).resolve().parent.parent), os.environ.get("PYTHONPATH", "")])
+    imports = os.pathsep.join(
+        [str(Path(__file__).resolve().parent.parent), os.environ.get("PYTHONPATH", "")]
+    )
     there = {"include_dashboard": False} if address == LOCAL else {"address": address}
     try:
-        ray.init(log_to_driver=False, logging_level="ERROR", runtime_env={"env_vars": {"PYTHONPATH": imports}}, **there)
+        ray.init(
+            log_to_driver=False,
+            logging_level="ERROR",
+            runtime_env={"env_vars": {"PYTHONPATH": imports}},
+            **there,
+        )
     except (ConnectionError, ValueError, RuntimeError) as error:
         text = first_line(error)
-        raise ConfigError(f"no Ray cluster can be used at {address} ({text}); start one with: ray start --head.") from None
+        raise ConfigError(
+            f"no Ray cluster can be used at {address} ({text}); start one with: ray start --head."
+        ) from None
     try:
         yield max(1, int(ray.cluster_resources().get("CPU", 1)))
     finally:
@@ -194,20 +243,27 @@ def _connected(address: str) -> Iterator[int]:
 
 @contextmanager
 def trainers_on(address: str) -> Iterator[Elsewhere]:
-    """Train a simulation's nodes on a cluster, with a process for each core. Raises ConfigError as `_connected`."""
+    """Train a simulation's nodes on a cluster, with a process for each core.
+
+    Raises ConfigError as `_connected`.
+    """
     with _connected(address) as cores:
         processes: list[RayProcess] = []
 
         def elsewhere(scenario: Scenario, nodes: int, learners: Learners) -> Trainers:
             count = min(nodes, cores)
-            processes.extend(RayProcess() for _ in range(count - len(processes)))  # reuses the processes of the last simulation
+            # Reuses the processes of the last simulation.
+            processes.extend(RayProcess() for _ in range(count - len(processes)))
             return TrainersInParts(scenario, nodes, learners, processes[:count])
 
         yield elsewhere  # Ray ends the processes when we disconnect
 
 
 class _RayWorker:
-    """Core of the cluster, with the methods of `_Process`. Ray repeats a run whose machine is lost."""
+    """Core of the cluster, with the methods of `_Process`.
+
+    Ray repeats a run whose machine is lost.
+    """
 
     def __init__(self, seconds_max: float | None) -> None:
         self._seconds_max = seconds_max
@@ -256,8 +312,9 @@ class RayProcess:
             raise _told(error) from None
         except ray.exceptions.RayError as error:
             raise ProcessLost(
-                "a process of the cluster that trained some of the nodes is gone, and with it what they had learned last "
-                f"({type(error).__name__}); run it again, with more memory or more machines if there was too little."
+                "a process of the cluster that trained some of the nodes is gone, and with it "
+                f"what they had learned last ({type(error).__name__}); run it again, with more "
+                "memory or more machines if there was too little."
             ) from None
 
 
@@ -266,4 +323,6 @@ def _told(error: Any) -> ConfigError:
     if isinstance(error.cause, ConfigError):
         return error.cause
     last = (str(error).strip().splitlines() or [""])[-1]
-    return ConfigError(f"a run failed on the cluster: {last}; install this version of p2pnode on its machines.")
+    return ConfigError(
+        f"a run failed on the cluster: {last}; install this version of p2pnode on its machines."
+    )

@@ -1,10 +1,11 @@
-"""Runs one scenario in virtual time: builds nodes, network and faults from it, and plays it to the end.
+"""Runs one scenario in virtual time: builds nodes, network and faults from it, and plays it to the
+end.
 
-Owns this assembly, and the measurements of a run. Decisions are made elsewhere: exchanges by the cores, the network's
-behavior by the rules, faults by the nemesis, and violations by the checks.
+Owns this assembly, and the measurements of a run. Decisions are made elsewhere: exchanges by the
+cores, the network's behavior by the rules, faults by the nemesis, and violations by the checks.
 
-A run whose faults end before it does is compared with the same run without faults (`compare_with_faultless`): its models must end
-about as close to each other.
+A run whose faults end before it does is compared with the same run without faults
+(`compare_with_faultless`): its models must end about as close to each other.
 """
 
 from __future__ import annotations
@@ -29,7 +30,13 @@ from p2pnode.simulations.environment.disk import Library
 from p2pnode.simulations.environment.network import Network, Rules, components, neighbors
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.fast import FastSimulation
-from p2pnode.simulations.faults.nemesis import FaultKind, Nemesis, cut_off, partition_order, schedule
+from p2pnode.simulations.faults.nemesis import (
+    FaultKind,
+    Nemesis,
+    cut_off,
+    partition_order,
+    schedule,
+)
 from p2pnode.simulations.result import Document, Point, Result
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.swarm.checks import CHECK_S, FRAMING_BYTES, Checks
@@ -48,26 +55,34 @@ def _steps(seen: Snapshot) -> int:
 
 
 def in_one_order(schema: Schema, states: Sequence[State]) -> list[State]:
-    """Return the models with their hidden units in the order of the first; islands may have ordered them differently."""
+    """Return the models with their hidden units in the order of the first; islands may have ordered
+    them differently.
+    """
     chain = chain_of(schema)
-    return [dict(reordered(chain, state, match(schema, chain, states[0], state))) for state in states]
+    return [
+        dict(reordered(chain, state, match(schema, chain, states[0], state))) for state in states
+    ]
 
 
 def spread(states: Sequence[State]) -> float:
     """Return the mean distance of models from their mean, as a share of its length."""
     if not states:
         return 0.0
-    rows = torch.stack([torch.cat([value.flatten().float() for value in state.values()]) for state in states])
+    rows = torch.stack(
+        [torch.cat([value.flatten().float() for value in state.values()]) for state in states]
+    )
     mean = rows.mean(0)
     return float((rows - mean).norm(dim=1).mean() / mean.norm().clamp_min(1e-12))
 
 
 SLICES = 200  # parts of a run, between which progress is reported
-OBJECTS = 1_000_000  # new objects until Python looks for cycles among them; more than there ever were
+# New objects until Python looks for cycles among them; more than there ever were.
+OBJECTS = 1_000_000
 
 Progress = Callable[[float], None]
 Watcher = Callable[["Simulation"], None]  # called with the progress, and may read everything
-Elsewhere = Callable[[Scenario, int, Learners], Trainers]  # makes the trainers of so many nodes; gets the learners of node 0
+# Makes the trainers of so many nodes; gets the learners of node 0.
+Elsewhere = Callable[[Scenario, int, Learners], Trainers]
 
 
 class Simulation:
@@ -79,16 +94,32 @@ class Simulation:
         world = self.world = World(scenario.seed)
         faults = schedule(scenario, world.randomness("nemesis"))
         identities = scenario.nodes + sum(one.kind is FaultKind.JOIN for one in faults)
-        self.graph = neighbors(scenario.topology, scenario.nodes, scenario.degree, world.seed("topology"))
+        self.graph = neighbors(
+            scenario.topology, scenario.nodes, scenario.degree, world.seed("topology")
+        )
         limits = scenario.core_limits()
         learners = self.learners = Learners(scenario, world, identities if elsewhere is None else 1)
-        trainers = TrainersHere(learners) if elsewhere is None else elsewhere(scenario, identities, learners)
+        trainers = (
+            TrainersHere(learners)
+            if elsewhere is None
+            else elsewhere(scenario, identities, learners)
+        )
         self.rules = Rules()
         latency_s = (scenario.latency_ms_min / 1000, scenario.latency_ms_max / 1000)
-        self.network = Network(world, self.rules, latency_s, scenario.bandwidth_mbit, scenario.dial_timeout_s)
+        self.network = Network(
+            world, self.rules, latency_s, scenario.bandwidth_mbit, scenario.dial_timeout_s
+        )
         scope = swarm_digest(SWARM) + learners.digest
-        self.checks = Checks(world, limits, scope, learners.model_bytes_max, overlay=self.graph is None or scenario.repair)
-        self.environment = Environment(scenario, world, self.network, learners, trainers, self.checks, Library(), limits)
+        self.checks = Checks(
+            world,
+            limits,
+            scope,
+            learners.model_bytes_max,
+            overlay=self.graph is None or scenario.repair,
+        )
+        self.environment = Environment(
+            scenario, world, self.network, learners, trainers, self.checks, Library(), limits
+        )
         swarm = self.swarm = Swarm(self.environment, self.graph, identities)
         self.nodes = swarm.nodes
         self._nemesis = Nemesis(self.environment, swarm, faults, self._start_healing)
@@ -98,8 +129,10 @@ class Simulation:
         self.accuracies: dict[int, float] = {}  # of each node, when it was last measured
         self._settled_s: float | None = None  # from the pause until all ledgers were first equal
         self._spreads: list[float] = []  # one for each sample in the last third of the healed phase
-        self._healing_since: float | None = None  # when the network was last whole again, or the disaster happened
-        self._last_split: float | None = None  # the last sample since then with an isolated node or a split overlay
+        # When the network was last whole again, or the disaster happened.
+        self._healing_since: float | None = None
+        # The last sample since then with an isolated node or a split overlay.
+        self._last_split: float | None = None
 
         starts = world.randomness("starts")
         for index in range(scenario.nodes):
@@ -115,7 +148,8 @@ class Simulation:
     def run(self, progress: Progress | None = None, watch: Watcher | None = None) -> Result:
         """Run to the end. `progress` is called with the virtual time, `SLICES` times."""
         thresholds = gc.get_threshold()
-        gc.set_threshold(OBJECTS)  # Python's usual collections take a tenth of a run, and nodes make hardly any cycles
+        # Python's usual collections take a tenth of a run, and nodes make hardly any cycles.
+        gc.set_threshold(OBJECTS)
         try:
             for part in range(1, SLICES + 1):
                 self.world.run(self.scenario.seconds * part / SLICES)
@@ -135,10 +169,12 @@ class Simulation:
 
         self.world.at(0.0, again)
 
-    # --- measurements -------------------------------------------------------------------------------------------------
+    # --- measurements -----------------------------------------------------------------------------
 
     def _start_healing(self) -> None:
-        """Note that the overlay can recover from now on: a disaster is over, or a partition has ended."""
+        """Note that the overlay can recover from now on: a disaster is over, or a partition has
+        ended.
+        """
         self._healing_since = self.world.now
         self._last_split = None
 
@@ -150,14 +186,20 @@ class Simulation:
         ledgers = set()
         for node, seen in swarm.living():
             self.checks.check_snapshot(node.index, seen)
-            self.checks.table(node.index, "links", self.network.links_of(node), self.environment.limits.links_max)
+            self.checks.table(
+                node.index, "links", self.network.links_of(node), self.environment.limits.links_max
+            )
             if ledger := seen.of(LedgerStatus):
                 ledgers.add(ledger.ledger)
         if now >= swarm.quiet_at and self._settled_s is None and len(ledgers) == 1:
             self._settled_s = now - swarm.quiet_at
         if scenario.heal_s and now > scenario.seconds - scenario.heal_s / SPREAD_SHARE:
             models = [node.model() for node in swarm.alive]
-            self._spreads.append(spread(in_one_order(self.learners.schema, models) if scenario.islands > 1 else models))
+            self._spreads.append(
+                spread(
+                    in_one_order(self.learners.schema, models) if scenario.islands > 1 else models
+                )
+            )
         if self._healing_since is not None and self._components() > 1:
             self._last_split = now
 
@@ -171,14 +213,21 @@ class Simulation:
         if swarm.ledgers is None:
             scores = self.environment.trainers.test([(node.index, node.shown) for node in living])
         else:
-            scores = [(score, None) for score in self.learners.accuracies([node.model() for node in living])]
+            scores = [
+                (score, None)
+                for score in self.learners.accuracies([node.model() for node in living])
+            ]
         accuracies = [score for score, _ in scores]
         backdoored = [share for _, share in scores if share is not None]
-        self.accuracies |= {node.index: accuracy for node, accuracy in zip(living, accuracies, strict=True)}
+        self.accuracies |= {
+            node.index: accuracy for node, accuracy in zip(living, accuracies, strict=True)
+        }
         steps = sum(_steps(seen) for _, seen in swarm.living()) / len(swarm.alive)
         mean = sum(accuracies) / len(accuracies)
         trigger = sum(backdoored) / len(backdoored) if backdoored else None
-        self.series.append(Point(now, self.network.bytes, steps, mean, min(accuracies), max(accuracies), trigger))
+        self.series.append(
+            Point(now, self.network.bytes, steps, mean, min(accuracies), max(accuracies), trigger)
+        )
 
     def _result(self) -> Result:
         """Return the result of the run, after the final checks."""
@@ -187,7 +236,9 @@ class Simulation:
         world = self.world
         network = self.network
         alone = [
-            node.index for node, seen in swarm.living() if world.now - node.born >= scenario.grace_s and not seen.active_count
+            node.index
+            for node, seen in swarm.living()
+            if world.now - node.born >= scenario.grace_s and not seen.active_count
         ]
         parts = self._components()
         self._check_final_state(alone, parts)
@@ -201,7 +252,11 @@ class Simulation:
                 gossips.append(gossip)
             if ledger := seen.of(LedgerStatus):
                 crossed += ledger.link_entries / 2  # both ends count it
-        models = {node.index: node.ledger_jobs.model for node in swarm.alive if node.ledger_jobs is not None}
+        models = {
+            node.index: node.ledger_jobs.model
+            for node in swarm.alive
+            if node.ledger_jobs is not None
+        }
         ending = None
         if swarm.ledgers is not None:
             ledgers = [ledger for _, seen in swarm.living() if (ledger := seen.of(LedgerStatus))]
@@ -209,7 +264,10 @@ class Simulation:
             if scenario.quiet_s:
                 swarm.ledgers.promise(ending)
             if crossed:
-                each, wire = (round((network.bytes + more) / crossed, 3) for more in (0, network.messages * FRAMING_BYTES))
+                each, wire = (
+                    round((network.bytes + more) / crossed, 3)
+                    for more in (0, network.messages * FRAMING_BYTES)
+                )
                 ending = replace(ending, bytes_per_gradient=each, bytes_per_gradient_wire=wire)
         return Result(
             scenario=scenario,
@@ -241,7 +299,9 @@ class Simulation:
         )
 
     def _rejoined(self) -> float | None:
-        """Return the seconds from the end of the fault until the overlay was connected, with every node in it, and stayed so."""
+        """Return the seconds from the end of the fault until the overlay was connected, with every
+        node in it, and stayed so.
+        """
         since = self._healing_since
         split = self._last_split
         if since is None or (split is not None and split > self.world.now - CHECK_S):
@@ -264,15 +324,23 @@ class Simulation:
         for node, seen in self.swarm.living() if scenario.heal_s else ():
             node.check_leftovers(seen)
             if gray := [
-                one for one in seen.peers if one.peer in honest and one.score >= self.environment.limits.penalty_graylist
+                one
+                for one in seen.peers
+                if one.peer in honest and one.score >= self.environment.limits.penalty_graylist
             ]:
                 violated(node.index, "L4", f"still shuns {len(gray)} honest nodes")
         accuracy = self.series[-1].accuracy_mean if self.series else 0.0
         if scenario.target_accuracy and accuracy < scenario.target_accuracy:
-            violated(None, "promise", f"mean accuracy ends at {accuracy:.3f}, below {scenario.target_accuracy}")
+            violated(
+                None,
+                "promise",
+                f"mean accuracy ends at {accuracy:.3f}, below {scenario.target_accuracy}",
+            )
 
     def _components(self) -> int:
-        """Return the number of parts in the graph of active links, without parts whose nodes are all younger than `grace_s`."""
+        """Return the number of parts in the graph of active links, without parts whose nodes are
+        all younger than `grace_s`.
+        """
         living = self.swarm.alive
         number = {node.peer: node.index for node in living}
         links = [
@@ -286,9 +354,15 @@ class Simulation:
 
 
 def run(
-    scenario: Scenario, progress: Progress | None = None, watch: Watcher | None = None, elsewhere: Elsewhere | None = None
+    scenario: Scenario,
+    progress: Progress | None = None,
+    watch: Watcher | None = None,
+    elsewhere: Elsewhere | None = None,
 ) -> Result:
-    """Simulate `scenario`. `elsewhere`: as for `Simulation`. Raises ConfigError when it can't be run as written."""
+    """Simulate `scenario`.
+
+    `elsewhere`: as for `Simulation`. Raises ConfigError when it can't be run as written.
+    """
     if elsewhere is not None:
         check_divisible(scenario)
     if scenario.fidelity == "fast":
@@ -298,17 +372,24 @@ def run(
     return Simulation(scenario, elsewhere).run(progress, watch)
 
 
-# Models may end so many times as far from each other as without faults, plus the distance below. Measured over seeds 1-200, half
-# of them with models: 0.76 to 2.42 times as far, 1.12 in the mean (seed 164: 3.55), and without faults 0.003 to 0.008 of their
-# length; where a node never reconnected: 0.1
+# Models may end so many times as far from each other as without faults, plus the distance below.
+# Measured over seeds 1-200, half of them with models: 0.76 to 2.42 times as far, 1.12 in the mean
+# (seed 164: 3.55), and without faults 0.003 to 0.008 of their length; where a node never
+# reconnected: 0.1
 SPREAD_TIMES_MAX = 2.0
 SPREAD_SLACK = 0.01
 
 
 def compare_with_faultless(
-    scenario: Scenario, progress: Progress | None = None, watch: Watcher | None = None, elsewhere: Elsewhere | None = None
+    scenario: Scenario,
+    progress: Progress | None = None,
+    watch: Watcher | None = None,
+    elsewhere: Elsewhere | None = None,
 ) -> Result:
-    """Run a scenario. If it has time to heal, also check L3: models end about as close as in a run without faults."""
+    """Run a scenario.
+
+    If it has time to heal, also check L3: models end about as close as in a run without faults.
+    """
     result = run(scenario, progress, watch, elsewhere)
     if not scenario.heal_s or scenario.mode != "models":
         return result
@@ -317,16 +398,21 @@ def compare_with_faultless(
     assert control.spread is not None, "as its control"
     bound = control.spread * SPREAD_TIMES_MAX + SPREAD_SLACK
     if result.spread > bound:
-        text = f"L3 at {scenario.seconds:.3f} s: models end {result.spread:.3f} apart, without faults {control.spread:.3f}"
+        text = (
+            f"L3 at {scenario.seconds:.3f} s: models end {result.spread:.3f} apart, without "
+            f"faults {control.spread:.3f}"
+        )
         result = replace(result, violations=[*result.violations, text])
     return replace(result, spread_control=control.spread)
 
 
-# --- recording ---------------------------------------------------------------------------------------------------------
-# Takes pictures of a run while it goes on, for the dashboard: nodes, links, and how well each node has learned.
+# --- recording ------------------------------------------------------------------------------------
+# Takes pictures of a run while it goes on, for the dashboard: nodes, links, and how well each node
+# has learned.
 #
-# Owns the content of the pictures, in the shape that `p2pnode.monitoring.dashboard.daemons` gives them; their destination is an argument.
-# Must never change the simulation: a run has the same trace with and without pictures.
+# Owns the content of the pictures, in the shape that `p2pnode.monitoring.dashboard.daemons` gives
+# them; their destination is an argument. Must never change the simulation: a run has the same trace
+# with and without pictures.
 
 
 BITS = 8  # hex digits of a digest: enough to tell two apart
@@ -334,13 +420,18 @@ MERGES_MAX = 200  # shown of the time between two pictures
 
 
 def about(scenario: Scenario) -> Document:
-    """Return the facts of a run that are known before it begins: its name, its length, and the times of its faults."""
+    """Return the facts of a run that are known before it begins: its name, its length, and the
+    times of its faults.
+    """
     return {
         "kind": "simulation",
         "title": scenario.name,
         "task": scenario.task,
         "seconds": scenario.seconds,
-        "incidents": [{"text": text, "begins": begins, "ends": ends} for text, begins, ends in _incidents(scenario)],
+        "incidents": [
+            {"text": text, "begins": begins, "ends": ends}
+            for text, begins, ends in _incidents(scenario)
+        ],
     }
 
 
@@ -362,25 +453,43 @@ def picture(simulation: Simulation) -> Document:
     sides = _sides(simulation)
     seen = {index: node.core.snapshot(now) for index, node in sorted(nodes.items()) if node.alive}
     number = {nodes[index].peer: index for index in seen}
-    split = any(ends is not None and begins <= now < ends for _, begins, ends in _incidents(simulation.scenario))
-    peers = [(index, number[peer.peer], peer) for index, one in seen.items() for peer in one.peers if peer.peer in number]
-    links = sorted({(min(index, other), max(index, other)) for index, other, peer in peers if peer.active})
+    split = any(
+        ends is not None and begins <= now < ends
+        for _, begins, ends in _incidents(simulation.scenario)
+    )
+    peers = [
+        (index, number[peer.peer], peer)
+        for index, one in seen.items()
+        for peer in one.peers
+        if peer.peer in number
+    ]
+    links = sorted(
+        {(min(index, other), max(index, other)) for index, other, peer in peers if peer.active}
+    )
     slice_s = simulation.scenario.seconds / SLICES
     merges = [  # since the last picture, as pairs of receiver and author
         [str(index), str(other)]
         for index, other, peer in peers
         if peer.last_merged_s is not None and peer.last_merged_s < slice_s
     ]
-    cut = {link for link in links if split and sides.get(link[0]) != sides.get(link[1])}  # both ends may still see it as up
+    # Both ends may still see it as up.
+    cut = {link for link in links if split and sides.get(link[0]) != sides.get(link[1])}
     return {
         "time": round(now, 3),
         "tested": simulation.series[-1].t if simulation.series else 0.0,
         "bytes": simulation.network.bytes,
-        "nodes": [_node(simulation, index, seen.get(index), sides.get(index)) for index in sorted(nodes)],
-        "links": [{"ends": [str(one) for one in link], **({"cut": True} if link in cut else {})} for link in links],
+        "nodes": [
+            _node(simulation, index, seen.get(index), sides.get(index)) for index in sorted(nodes)
+        ],
+        "links": [
+            {"ends": [str(one) for one in link], **({"cut": True} if link in cut else {})}
+            for link in links
+        ],
         "merges": merges[:MERGES_MAX],
         "split": split or None,
-        "findings": [{"level": "fail", "text": text, "next": ""} for text in simulation.checks.sentences],
+        "findings": [
+            {"level": "fail", "text": text, "next": ""} for text in simulation.checks.sentences
+        ],
     }
 
 

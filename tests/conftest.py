@@ -1,6 +1,7 @@
 """What every test finds again, and in which order files come.
 
-Long files come first: with one worker a file (`--dist loadfile`), a long one that begins last leaves the other workers idle.
+Long files come first: with one worker a file (`--dist loadfile`), a long one that begins last
+leaves the other workers idle.
 """
 
 from __future__ import annotations
@@ -15,7 +16,8 @@ from collections.abc import Generator
 from pathlib import Path
 from typing import Any
 
-import hypothesis  # before anything is frozen: when imported it looks for referrers, and finds none that are
+# Before anything is frozen: when imported it looks for referrers, and finds none that are.
+import hypothesis
 import pytest
 
 from p2pnode.network import fault_log
@@ -25,45 +27,82 @@ HERE = Path(__file__).resolve().parent
 
 # How long an example takes says how busy the machine is.
 hypothesis.settings.register_profile(
-    "any machine", max_examples=25, deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
+    "any machine",
+    max_examples=25,
+    deadline=None,
+    suppress_health_check=[hypothesis.HealthCheck.too_slow],
 )
 hypothesis.settings.load_profile("any machine")
 
-# Containers often set this. Each of the hundreds of processes that are started here would then compile all of p2pnode again.
+# Containers often set this. Each of the hundreds of processes that are started here would then
+# compile all of p2pnode again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
-# Nothing is large here. Threads of torch that wait for each other keep the CPU busy: merging took twice the time of it.
+# Nothing is large here. Threads of torch that wait for each other keep the CPU busy: merging took
+# twice the time of it.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
-# what takes longest, the longest first, as `--durations=0` told; one that is missing here only comes late
+# what takes longest, the longest first, as `--durations=0` told; one that is missing here only
+# comes late
 LONG = (
-    *("p2pnode/loop/test_scripts", "soak/test_soak", "benchmarks/performance/test_bench", "project/test_extensions"),
-    *("p2pnode/node/test_daemon", "p2pnode/network/libp2p/test_relay", "p2pnode/network/libp2p/test_dht", "p2pnode/network/test_contract"),
-    *("cli/test_demo", "p2pnode/node/test_node", "simulations/test_runs", "cli/test_commands", "simulations/test_ledger_runs"),
-    *("p2pnode/network/test_rates", "p2pnode/network/test_queues", "p2pnode/monitoring/doctor/test_peers", "simulations/test_seeds"),
-    *("p2pnode/training/test_client", "p2pnode/network/libp2p/test_transport", "p2pnode/network/access/test_joining", "project/test_secrecy"),
-    *("p2pnode/node/test_ledger_node", "p2pnode/network/access/test_nodes", "p2pnode/network/test_gate", "p2pnode/network/libp2p/test_floods"),
-    *("p2pnode/network/libp2p/test_far_links", "p2pnode/network/libp2p/test_yamux_fast", "p2pnode/monitoring/doctor/test_machine"),
-    *("protocols/spsa/test_sums", "simulations/test_faults", "protocols/ledger/test_mode", "p2pnode/node/test_data_budget"),
+    "p2pnode/loop/test_scripts",
+    "soak/test_soak",
+    "benchmarks/performance/test_bench",
+    "project/test_extensions",
+    "p2pnode/node/test_daemon",
+    "p2pnode/network/libp2p/test_relay",
+    "p2pnode/network/libp2p/test_dht",
+    "p2pnode/network/test_contract",
+    "cli/test_demo",
+    "p2pnode/node/test_node",
+    "simulations/test_runs",
+    "cli/test_commands",
+    "simulations/test_ledger_runs",
+    "p2pnode/network/test_rates",
+    "p2pnode/network/test_queues",
+    "p2pnode/monitoring/doctor/test_peers",
+    "simulations/test_seeds",
+    "p2pnode/training/test_client",
+    "p2pnode/network/libp2p/test_transport",
+    "p2pnode/network/access/test_joining",
+    "project/test_secrecy",
+    "p2pnode/node/test_ledger_node",
+    "p2pnode/network/access/test_nodes",
+    "p2pnode/network/test_gate",
+    "p2pnode/network/libp2p/test_floods",
+    "p2pnode/network/libp2p/test_far_links",
+    "p2pnode/network/libp2p/test_yamux_fast",
+    "p2pnode/monitoring/doctor/test_machine",
+    "protocols/spsa/test_sums",
+    "simulations/test_faults",
+    "protocols/ledger/test_mode",
+    "p2pnode/node/test_data_budget",
     *(
         "protocols/modest/test_rounds",
         "protocols/modest/test_misfortune",
         "p2pnode/network/libp2p/test_patches",
         "p2pnode/test_untrusted_bytes",
     ),
-    *("protocols/core/test_hostile_frames", "p2pnode/loop/test_swarm", "protocols/ledger/test_compaction"),
-    *("project/test_house_rules", "p2pnode/node/test_ledger_daemons", "p2pnode/training/test_trainers"),
-    *("p2pnode/training/test_zeroth_order", "protocols/merging/test_real_models", "p2pnode/training/test_zeroth_order_client"),
-    *("p2pnode/monitoring/doctor/test_daemons", "protocols/membership/test_partitions"),
+    "protocols/core/test_hostile_frames",
+    "p2pnode/loop/test_swarm",
+    "protocols/ledger/test_compaction",
+    "project/test_house_rules",
+    "p2pnode/node/test_ledger_daemons",
+    "p2pnode/training/test_trainers",
+    "p2pnode/training/test_zeroth_order",
+    "protocols/merging/test_real_models",
+    "p2pnode/training/test_zeroth_order_client",
+    "p2pnode/monitoring/doctor/test_daemons",
+    "protocols/membership/test_partitions",
 )
 
 
 def pytest_configure(config: pytest.Config) -> None:
     """Files are handed out in our order, not by how many tests they have.
 
-    And Ctrl-C and a closed terminal are heard by what the tests start: a shell's `&` and `nohup` have them ignored, and whoever
-    starts something hands that on.
+    And Ctrl-C and a closed terminal are heard by what the tests start: a shell's `&` and `nohup`
+    have them ignored, and whoever starts something hands that on.
     """
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -81,21 +120,27 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def compile_libraries() -> None:
-    """Compile what nearly all test files import, once, where `pip install --no-compile` has left that to us.
+    """Compile what nearly all test files import, once, where `pip install --no-compile` has left
+    that to us.
 
-    pip takes a minute for all there is. Of that 10 s are needed, but workers that begin at once would each spend them.
+    pip takes a minute for all there is. Of that 10 s are needed, but workers that begin at once
+    would each spend them.
     """
     specs = (importlib.util.find_spec(name) for name in ("torch", "libp2p"))
-    missing = [spec.name for spec in specs if spec and spec.cached and not Path(spec.cached).exists()]
-    for importing in [subprocess.Popen([sys.executable, "-c", f"import {name}"]) for name in missing]:
+    missing = [
+        spec.name for spec in specs if spec and spec.cached and not Path(spec.cached).exists()
+    ]
+    for importing in [
+        subprocess.Popen([sys.executable, "-c", f"import {name}"]) for name in missing
+    ]:
         importing.wait()
 
 
 def begin_elsewhere(worker: dict[str, Any]) -> list[str]:
     """All test files, from a different one on for each worker.
 
-    Each worker imports them all, and whoever is first compiles a file for all. In a fresh clone that takes 10 s of a core, which
-    workers that go side by side would all spend.
+    Each worker imports them all, and whoever is first compiles a file for all. In a fresh clone
+    that takes 10 s of a core, which workers that go side by side would all spend.
     """
     files = sorted(map(str, HERE.rglob("test_*.py")))
     first = len(files) * int(worker["workerid"].removeprefix("gw")) // worker["workercount"]
@@ -111,7 +156,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, Any, Any]:
-    """What is imported is never garbage: looking for some takes a second, and later stops a test for a quarter of one."""
+    """What is imported is never garbage: looking for some takes a second, and later stops a test
+    for a quarter of one.
+    """
     gc.disable()
     try:
         return (yield)
@@ -122,17 +169,23 @@ def pytest_collection() -> Generator[None, Any, Any]:
 
 
 def pytest_collection_finish() -> None:
-    """Optimizers come without torch's compiler, as in a training process: its import takes 2 s in each worker.
+    """Optimizers come without torch's compiler, as in a training process: its import takes 2 s in
+    each worker.
 
     And tensors are compared without its distributed ones, which import sympy: another second.
     """
     if torch := sys.modules.get("torch"):
         if isinstance(getattr(sys.modules.get("torch._dynamo"), "__file__", None), str):
-            raise pytest.UsageError("a test file makes an optimizer while it is imported; make it in the test")
+            raise pytest.UsageError(
+                "a test file makes an optimizer while it is imported; make it in the test"
+            )
         postpone_compiler()
         torch.testing._comparison._HAS_DTENSOR = False
 
 
 def pytest_runtest_setup() -> None:
-    """Lines about faults that other tests used up are there again. No fixture: for 3,000 tests that takes 3 s."""
+    """Lines about faults that other tests used up are there again.
+
+    No fixture: for 3,000 tests that takes 3 s.
+    """
     fault_log._faults = fault_log.FaultLog()

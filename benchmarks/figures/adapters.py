@@ -1,11 +1,14 @@
-"""The table of adapters.md: held-out loss and bytes of three members who tune one LoRA adapter of distilgpt2.
+"""The table of adapters.md: held-out loss and bytes of three members who tune one LoRA adapter of
+distilgpt2.
 
-Needs transformers, peft and the film reviews `text/rt-polarity.*` in P2PNODE_DATA. Run from the repository's root:
+Needs transformers, peft and the film reviews `text/rt-polarity.*` in P2PNODE_DATA. Run from the
+repository's root:
 
     python benchmarks/figures/adapters.py 0:1000 1:200 2:200
 
-An argument is seed:steps, or seed:steps:way,way for some of WAYS. Results are added to adapters.json, and the table is printed.
-Owns the runs only: entries and the length of rounds are the product's. There is no network, and all members are equally fast.
+An argument is seed:steps, or seed:steps:way,way for some of WAYS. Results are added to
+adapters.json, and the table is printed. Owns the runs only: entries and the length of rounds are
+the product's. There is no network, and all members are equally fast.
 """
 
 from __future__ import annotations
@@ -45,21 +48,30 @@ MARKS = (50, 200, 1000)
 AVERAGE_STEPS = 10
 RATE = 2e-3
 VOCABULARY = 4096  # the most frequent tokens: only these are predicted
-WAYS = {"alone": 0, "models": 0, "1/64": 1 / 2, "1/4 half": 1 / 2, "1/4 third": 1 / 3}  # with the share that a member publishes
+# With the share that a member publishes.
+WAYS = {"alone": 0, "models": 0, "1/64": 1 / 2, "1/4 half": 1 / 2, "1/4 third": 1 / 3}
 RESULTS = Path(__file__).with_suffix(".json")
 CACHE = Path(tempfile.gettempdir()) / "p2pnode-adapters.pt"
 
 
 @torch.no_grad()
 def prepare(base: Any) -> tuple[Tensor, Tensor, Tensor]:
-    """Return the lower layers' outputs for all blocks of text, their targets (-100: a rare token), and the vocabulary."""
+    """Return the lower layers' outputs for all blocks of text, their targets (-100: a rare token),
+    and the vocabulary.
+    """
     files = sorted((Path(os.environ["P2PNODE_DATA"]) / "text").glob("rt-polarity.*"))
     lines = [line for file in files for line in file.read_text("latin-1").splitlines(keepends=True)]
     random.Random(0).shuffle(lines)
     count = HELD_OUT + MEMBERS * BATCH * MARKS[-1]
-    ids = torch.tensor(transformers.AutoTokenizer.from_pretrained(BASE)("".join(lines)).input_ids[: count * TOKENS + 1])
+    ids = torch.tensor(
+        transformers.AutoTokenizer.from_pretrained(BASE)("".join(lines)).input_ids[
+            : count * TOKENS + 1
+        ]
+    )
     vocabulary = ids.bincount().argsort(descending=True, stable=True)[:VOCABULARY]
-    numbers = torch.full((base.config.vocab_size,), -100).index_put_((vocabulary,), torch.arange(VOCABULARY))
+    numbers = torch.full((base.config.vocab_size,), -100).index_put_(
+        (vocabulary,), torch.arange(VOCABULARY)
+    )
     outputs = [
         nn.Sequential(*base.h[:LOWER])(base.wte(blocks) + base.wpe.weight[:TOKENS])
         for blocks in ids[:-1].view(count, TOKENS).split(32)
@@ -68,11 +80,18 @@ def prepare(base: Any) -> tuple[Tensor, Tensor, Tensor]:
 
 
 class Member:
-    """Copy of the upper layers with its own adapter and optimizer. `batches`: a row of block numbers for each step."""
+    """Copy of the upper layers with its own adapter and optimizer.
+
+    `batches`: a row of block numbers for each step.
+    """
 
     def __init__(self, upper: nn.Module, data: tuple[Tensor, Tensor], batches: Tensor) -> None:
-        self.net = copy.deepcopy(upper, {id(value): value for value in upper.parameters() if not value.requires_grad})
-        self.trained = nn.ParameterList(value for value in self.net.parameters() if value.requires_grad)
+        self.net = copy.deepcopy(
+            upper, {id(value): value for value in upper.parameters() if not value.requires_grad}
+        )
+        self.trained = nn.ParameterList(
+            value for value in self.net.parameters() if value.requires_grad
+        )
         self.optimizer = torch.optim.Adam(self.trained, RATE, fused=True)
         self.data = data
         self.batches = iter(batches)
@@ -81,7 +100,9 @@ class Member:
         """Return the mean loss of these blocks, in nats a token."""
         with torch.autocast("cpu", torch.bfloat16):
             logits = self.net(self.data[0][blocks])
-        return nn.functional.cross_entropy(logits.flatten(0, 1).float(), self.data[1][blocks].flatten())
+        return nn.functional.cross_entropy(
+            logits.flatten(0, 1).float(), self.data[1][blocks].flatten()
+        )
 
     def learn(self, steps: int) -> None:
         """Make so many steps."""
@@ -102,13 +123,17 @@ def upper_layers(base: Any, vocabulary: Tensor, seed: int) -> nn.Module:
     head.weight = nn.Parameter(base.wte.weight[vocabulary])
     torch.manual_seed(seed)
     config = peft.LoraConfig(r=8, target_modules=["c_attn", "c_fc"], fan_in_fan_out=True)
-    upper: nn.Module = peft.get_peft_model(copy.deepcopy(nn.Sequential(*base.h[LOWER:], base.ln_f, head)), config).eval()
+    upper: nn.Module = peft.get_peft_model(
+        copy.deepcopy(nn.Sequential(*base.h[LOWER:], base.ln_f, head)), config
+    ).eval()
     assert sum(value.numel() for value in upper.parameters() if value.requires_grad) == 110_592
     return upper
 
 
 def by_models(members: list[Member], marks: list[int]) -> Iterator[tuple[float, int]]:
-    """Yield loss and bytes at each mark, of members who average their adapters; a value counts as a byte."""
+    """Yield loss and bytes at each mark, of members who average their adapters; a value counts as a
+    byte.
+    """
     sent = 0
     for step in range(AVERAGE_STEPS, marks[-1] + 1, AVERAGE_STEPS):
         for member in members:
@@ -125,7 +150,10 @@ def by_models(members: list[Member], marks: list[int]) -> Iterator[tuple[float, 
 def by_entries(members: list[Member], marks: list[int], way: str) -> Iterator[tuple[float, int]]:
     """Yield the shared adapter's loss and a member's bytes at each mark. A mark ends a round."""
     logs = [log_id(PeerId(bytes([index]) * 32), 0) for index in range(MEMBERS)]
-    sums = [SparseModel(member.trained, log, adapter=way != "1/64") for member, log in zip(members, logs, strict=True)]
+    sums = [
+        SparseModel(member.trained, log, adapter=way != "1/64")
+        for member, log in zip(members, logs, strict=True)
+    ]
     code = sums[0].code
     made = 0
     first = 0
@@ -137,7 +165,10 @@ def by_entries(members: list[Member], marks: list[int], way: str) -> Iterator[tu
             for member, own in zip(members, sums, strict=True):
                 member.learn(steps)
                 with patch("p2pnode.protocols.sparse.model.share_of", return_value=WAYS[way]):
-                    entries += [own.publish(first + at, MEMBERS, member.optimizer.state) for at in range(code.slices)]
+                    entries += [
+                        own.publish(first + at, MEMBERS, member.optimizer.state)
+                        for at in range(code.slices)
+                    ]
             for own in sums:
                 own.add(*(entry for entry in entries if entry.log != own.log))
             sent += sum(len(code.pack(entry.codes)) + BATCH_OVERHEAD_BYTES for entry in entries)
@@ -150,7 +181,11 @@ def by_entries(members: list[Member], marks: list[int], way: str) -> Iterator[tu
 
 def main() -> None:
     """Make the runs that the arguments name, and print the table."""
-    base = transformers.AutoModel.from_pretrained(BASE, activation_function="gelu_pytorch_tanh").bfloat16().eval()
+    base = (
+        transformers.AutoModel.from_pretrained(BASE, activation_function="gelu_pytorch_tanh")
+        .bfloat16()
+        .eval()
+    )
     if not CACHE.exists():
         torch.save(prepare(base), CACHE)
     outputs, targets, vocabulary = torch.load(CACHE, mmap=True)
@@ -160,11 +195,18 @@ def main() -> None:
         marks = [mark for mark in MARKS if mark <= int(steps)]
         batches = (HELD_OUT + torch.randperm(len(outputs) - HELD_OUT)).view(MEMBERS, -1, BATCH)
         for way in ways[0].split(",") if ways else WAYS:
-            members = [Member(upper, (outputs, targets), own) for own in batches[: 1 if way == "alone" else MEMBERS]]
+            members = [
+                Member(upper, (outputs, targets), own)
+                for own in batches[: 1 if way == "alone" else MEMBERS]
+            ]
             found = by_entries(members, marks, way) if WAYS[way] else by_models(members, marks)
             for mark, (loss, sent) in zip(marks, found, strict=True):
                 results.setdefault(way, {}).setdefault(str(mark), {})[seed] = [round(loss, 4), sent]
-                print(f"seed {seed}, {way}, {mark} steps: {loss:.4f}, {sent} bytes ({time.process_time():.0f} s)", flush=True)
+                print(
+                    f"seed {seed}, {way}, {mark} steps: {loss:.4f}, {sent} bytes "
+                    f"({time.process_time():.0f} s)",
+                    flush=True,
+                )
             RESULTS.write_text(json.dumps(results) + "\n")
     for way, by_mark in results.items():
         print(f"| {way} | {' | '.join(cell(runs) for runs in by_mark.values())} |")

@@ -1,12 +1,13 @@
-"""The figure of `data_mule` and `pairwise`: accuracy over time with no path at any single moment, and what carrying adds.
+"""The figure of `data_mule` and `pairwise`: accuracy over time with no path at any single moment,
+and what carrying adds.
 
 Run from the repository's root (a minute or two on a quiet core):
 
     python benchmarks/figures/data_mule.py
 
-Writes data_mule.json and data_mule.png beside itself, and prints the table of README.md. Owns nothing but the list of runs and
-the drawing: every curve is a `p2pnode simulate` with the changes named here. `--traces` writes the scenarios' contact traces
-again, `--draw` draws what is there.
+Writes data_mule.json and data_mule.png beside itself, and prints the table of README.md. Owns
+nothing but the list of runs and the drawing: every curve is a `p2pnode simulate` with the changes
+named here. `--traces` writes the scenarios' contact traces again, `--draw` draws what is there.
 """
 
 from __future__ import annotations
@@ -44,13 +45,23 @@ COLORS = ("#999999", "#0072b2", "#56b4e9", "#d55e00")
 
 def villages() -> list[str]:
     """Two villages, all of whose people reach each other all the time."""
-    return [f"0 {one} {other} {SECONDS}" for village in VILLAGES for one in village for other in village if one < other]
+    return [
+        f"0 {one} {other} {SECONDS}"
+        for village in VILLAGES
+        for one in village
+        for other in village
+        if one < other
+    ]
 
 
 def visits() -> list[str]:
     """The carrier is in one village, on the road, in the other."""
     starts = range(0, SECONDS, VISIT_S + ROAD_S)
-    return [f"{start} {CARRIER} {one} {VISIT_S}" for turn, start in enumerate(starts) for one in VILLAGES[turn % 2]]
+    return [
+        f"{start} {CARRIER} {one} {VISIT_S}"
+        for turn, start in enumerate(starts)
+        for one in VILLAGES[turn % 2]
+    ]
 
 
 def pairs() -> list[str]:
@@ -66,9 +77,16 @@ def pairs() -> list[str]:
 def write_traces() -> None:
     """The traces of the two scenarios."""
     head = "# {}; written by benchmarks/figures/data_mule.py. time a b duration, in seconds.\n"
-    mule = head.format(f"two villages (0-4, 5-9) and a carrier ({CARRIER}): {VISIT_S} s in one, {ROAD_S} s on the road")
-    (SCENARIOS / "data_mule.contacts").write_text(mule + "\n".join(villages() + visits()) + "\n", "utf-8")
-    drawn = head.format(f"{PEOPLE} people, each with one other at a time, {TALK_S} s of every {SLOT_S}")
+    mule = head.format(
+        f"two villages (0-4, 5-9) and a carrier ({CARRIER}): {VISIT_S} s in one, {ROAD_S} s on "
+        "the road"
+    )
+    (SCENARIOS / "data_mule.contacts").write_text(
+        mule + "\n".join(villages() + visits()) + "\n", "utf-8"
+    )
+    drawn = head.format(
+        f"{PEOPLE} people, each with one other at a time, {TALK_S} s of every {SLOT_S}"
+    )
     (SCENARIOS / "pairwise.contacts").write_text(drawn + "\n".join(pairs()) + "\n", "utf-8")
 
 
@@ -86,13 +104,21 @@ def run(scenario: str, changes: list[str]) -> dict[str, Any]:
 
 
 def table(runs: dict[str, dict[str, Any]]) -> str:
-    """Accuracy at the end: the mean over the last quarter of the run, of all nodes and of the worst."""
+    """Accuracy at the end: the mean over the last quarter of the run, of all nodes and of the
+    worst.
+    """
     rows = ["| | mean | worst node | MB | merges | violations |", "|---|---|---|---|---|---|"]
     for label, one in runs.items():
         last = [point for point in one["series"] if point["t"] > 0.75 * one["virtual_seconds"]]
-        mean, worst = (sum(point[key] for point in last) / len(last) for key in ("accuracy_mean", "accuracy_min"))
+        mean, worst = (
+            sum(point[key] for point in last) / len(last)
+            for key in ("accuracy_mean", "accuracy_min")
+        )
         violations = len(one["violations"])
-        rows.append(f"| {label.strip()} | {mean:.3f} | {worst:.3f} | {one['bytes'] / 1e6:.0f} | {one['merges']} | {violations} |")
+        rows.append(
+            f"| {label.strip()} | {mean:.3f} | {worst:.3f} | {one['bytes'] / 1e6:.0f} | "
+            f"{one['merges']} | {violations} |"
+        )
     return "\n".join(rows)
 
 
@@ -103,12 +129,19 @@ def draw(runs: dict[str, dict[str, Any]], path: Path) -> None:
     matplotlib.use("Agg")
     from matplotlib import pyplot
 
-    figure, panels = pyplot.subplots(1, 2, figsize=(10.0, 4.0), dpi=144, sharey=True, layout="constrained")
+    figure, panels = pyplot.subplots(
+        1, 2, figsize=(10.0, 4.0), dpi=144, sharey=True, layout="constrained"
+    )
     for axes, name in zip(panels, ("data_mule", "pairwise"), strict=True):
         chosen = [(label, one) for label, one in runs.items() if RUNS[label][0] == name]
         for (label, one), color in zip(chosen, COLORS, strict=False):
             times = [point["t"] for point in one["series"]]
-            axes.plot(times, [point["accuracy_mean"] for point in one["series"]], color=color, label=label.strip())
+            axes.plot(
+                times,
+                [point["accuracy_mean"] for point in one["series"]],
+                color=color,
+                label=label.strip(),
+            )
         axes.set(xlabel="virtual seconds", ylim=(0, 1))
         axes.grid(alpha=0.25)
         axes.spines[["top", "right"]].set_visible(False)

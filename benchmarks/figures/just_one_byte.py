@@ -1,12 +1,14 @@
-"""The figure of `just_one_byte`: accuracy over probes and over bytes, by scalars, by one machine alone, and by exchanging models.
+"""The figure of `just_one_byte`: accuracy over probes and over bytes, by scalars, by one machine
+alone, and by exchanging models.
 
-Run from the repository's root, with Fashion-MNIST in P2PNODE_DATA or an internet connection (about a quarter of an hour on one
-core):
+Run from the repository's root, with Fashion-MNIST in P2PNODE_DATA or an internet connection (about
+a quarter of an hour on one core):
 
     python benchmarks/figures/just_one_byte.py
 
-Writes just_one_byte.json and just_one_byte.png beside itself. Owns nothing but the list of runs and the drawing: every curve is a
-`p2pnode simulate just_one_byte --json` with the changes named here. `--draw` draws what is there.
+Writes just_one_byte.json and just_one_byte.png beside itself. Owns nothing but the list of runs and
+the drawing: every curve is a `p2pnode simulate just_one_byte --json` with the changes named here.
+`--draw` draws what is there.
 """
 
 from __future__ import annotations
@@ -45,15 +47,34 @@ def draw(runs: dict[str, dict[str, Any]], path: Path) -> None:
     matplotlib.use("Agg")
     from matplotlib import pyplot
 
-    figure, (left, right) = pyplot.subplots(1, 2, figsize=(10.0, 4.0), dpi=144, sharey=True, layout="constrained")
+    figure, (left, right) = pyplot.subplots(
+        1, 2, figsize=(10.0, 4.0), dpi=144, sharey=True, layout="constrained"
+    )
     for (label, one), color in zip(runs.items(), COLORS, strict=False):
         accuracies = [point["accuracy_mean"] for point in one["series"]]
-        left.plot([point["steps"] * one["nodes"] for point in one["series"]], accuracies, color=color, label=label)
+        left.plot(
+            [point["steps"] * one["nodes"] for point in one["series"]],
+            accuracies,
+            color=color,
+            label=label,
+        )
         if one["bytes"]:
-            right.plot([point["bytes"] / 1e6 for point in one["series"][1:]], accuracies[1:], color=color, marker=".")
-    left.set(xlabel="probes of all nodes (models: SGD steps)", ylabel="test accuracy", ylim=(0, 1), xlim=(0, 35_000))
+            right.plot(
+                [point["bytes"] / 1e6 for point in one["series"][1:]],
+                accuracies[1:],
+                color=color,
+                marker=".",
+            )
+    left.set(
+        xlabel="probes of all nodes (models: SGD steps)",
+        ylabel="test accuracy",
+        ylim=(0, 1),
+        xlim=(0, 35_000),
+    )
     right.set(xlabel="MB sent by all nodes", xscale="log", xlim=(0.05, 50))
-    left.set_title("Fashion-MNIST negatives, CNN of 9,226 parameters, 8 nodes", loc="left", fontsize=9)
+    left.set_title(
+        "Fashion-MNIST negatives, CNN of 9,226 parameters, 8 nodes", loc="left", fontsize=9
+    )
     for axes in (left, right):
         axes.grid(alpha=0.25)
         axes.spines[["top", "right"]].set_visible(False)

@@ -1,13 +1,15 @@
-"""Two parts of a swarm meet, in lockstep: every node takes a step, then all merge the models of that same step.
+"""Two parts of a swarm meet, in lockstep: every node takes a step, then all merge the models of
+that same step.
 
-The setting of `partition_heal.toml` without a network, in which merge rules can be compared with nothing between them: two parts
-of five nodes, a start in each, 400 steps apart (each its own mean of five), then all ten merge with all. Run from the
-repository's root, with Fashion-MNIST in P2PNODE_DATA or an internet connection (20 s of one core a run, 48 runs):
+The setting of `partition_heal.toml` without a network, in which merge rules can be compared with
+nothing between them: two parts of five nodes, a start in each, 400 steps apart (each its own mean
+of five), then all ten merge with all. Run from the repository's root, with Fashion-MNIST in
+P2PNODE_DATA or an internet connection (20 s of one core a run, 48 runs):
 
     python benchmarks/figures/lockstep.py [--seeds 0 1 2]
 
-Writes lockstep.json beside itself and prints the table. Owns the lockstep and the list of rules; models, data and tasks are the
-simulator's. Runs that are in the file already aren't made again.
+Writes lockstep.json beside itself and prints the table. Owns the lockstep and the list of rules;
+models, data and tasks are the simulator's. Runs that are in the file already aren't made again.
 """
 
 from __future__ import annotations
@@ -41,7 +43,8 @@ RULES = (  # and the own model's share in a merge
     ("Adaptive", 0.1),
     ("none", 1.0),  # no merges any more
 )
-Curves = dict[str, dict[str, dict[str, list[float]]]]  # case → rule and share → seed → accuracies, before and after `LOOKS`
+# Case → rule and share → seed → accuracies, before and after `LOOKS`.
+Curves = dict[str, dict[str, dict[str, list[float]]]]
 
 
 class Lockstep:
@@ -51,11 +54,16 @@ class Lockstep:
         """At their starts."""
         self._nodes = range(scenario.nodes)
         self._learners = Learners(scenario, World(scenario.seed), scenario.nodes)
-        self.islands = [[other for other in self._nodes if scenario.island(other) == scenario.island(one)] for one in self._nodes]
+        self.islands = [
+            [other for other in self._nodes if scenario.island(other) == scenario.island(one)]
+            for one in self._nodes
+        ]
         self.everybody = [list(self._nodes) for _ in self._nodes]
 
     def step(self, rule: MergeRule | None, share: float, groups: Sequence[Sequence[int]]) -> None:
-        """Train all, then merge in each node the models of its group; its own counts for `share`."""
+        """Train all, then merge in each node the models of its group; its own counts for
+        `share`.
+        """
         fleet = self._learners.fleet
         for node in self._nodes:
             fleet.ask(node, 1)
@@ -66,11 +74,19 @@ class Lockstep:
         before = self.models()
         for node in self._nodes:
             others = [(1.0, before[other]) for other in groups[node] if other != node]
-            fleet.put(node, rule.merge(self._learners.schema, before[node], len(others) * share / (1 - share), others))
+            fleet.put(
+                node,
+                rule.merge(
+                    self._learners.schema, before[node], len(others) * share / (1 - share), others
+                ),
+            )
 
     def models(self) -> list[State]:
         """Copies of all."""
-        return [{name: value.clone() for name, value in self._learners.fleet.row(node).items()} for node in self._nodes]
+        return [
+            {name: value.clone() for name, value in self._learners.fleet.row(node).items()}
+            for node in self._nodes
+        ]
 
     def accuracy(self) -> float:
         """On the test images, mean over nodes."""
@@ -101,7 +117,11 @@ def table(curves: Curves) -> str:
         for case in CASES:
             runs = list(curves.get(case, {}).get(f"{rule} {share:g}", {}).values())
             figures = [(one[0], min(one[1:21]), min(one[1:61]), one[40], one[-1]) for one in runs]
-            cells += [f"{sum(column) / len(figures):.3f}" for column in zip(*figures, strict=True)] if figures else [""] * 5
+            cells += (
+                [f"{sum(column) / len(figures):.3f}" for column in zip(*figures, strict=True)]
+                if figures
+                else [""] * 5
+            )
         lines.append(f"| `{rule}` | {share:g} | " + " | ".join(cells) + " |")
     return "\n".join(lines)
 
@@ -119,8 +139,11 @@ def main() -> None:
                 if str(seed) not in curves.get(case, {}).get(f"{rule} {share:g}", {}):
                     found = curve(case, rule, share, seed)
                     gc.collect()  # of a run's data, which are a gigabyte and refer to each other
-                    curves = json.loads(path.read_text("utf-8")) if path.is_file() else {}  # another may have written meanwhile
-                    curves.setdefault(case, {}).setdefault(f"{rule} {share:g}", {})[str(seed)] = found
+                    # Another may have written meanwhile.
+                    curves = json.loads(path.read_text("utf-8")) if path.is_file() else {}
+                    curves.setdefault(case, {}).setdefault(f"{rule} {share:g}", {})[str(seed)] = (
+                        found
+                    )
                     path.write_text(json.dumps(curves) + "\n", "utf-8")
     print(table(json.loads(path.read_text("utf-8"))))
 

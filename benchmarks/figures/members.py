@@ -1,11 +1,14 @@
-"""The tables of members.md: what further members cost a node, and from which size another mode is cheaper than `sparse`.
+"""The tables of members.md: what further members cost a node, and from which size another mode is
+cheaper than `sparse`.
 
-Run from the root, with Fashion-MNIST in P2PNODE_DATA or an internet connection (about ten minutes on one core):
+Run from the root, with Fashion-MNIST in P2PNODE_DATA or an internet connection (about ten minutes
+on one core):
 
     python benchmarks/figures/members.py                      # run what members.json lacks, and print the tables
     python benchmarks/figures/members.py cores adding         # first run again all whose names begin so
 
-Writes members.json beside itself. The name of a run is a function of this file and its arguments. Times are CPU time.
+Writes members.json beside itself. The name of a run is a function of this file and its arguments.
+Times are CPU time.
 """
 
 from __future__ import annotations
@@ -50,36 +53,56 @@ PATH = Path(__file__).with_suffix(".json")
 STEP_S = 0.1
 GOOD = 0.75  # mean test accuracy of all nodes at which a run ends
 COMMON = ("target_accuracy=0", f"step_s={STEP_S}", "checkpoint_every_s=0")
-TASK = ("task=fashion-mnist", "hidden=[126]", "alpha=0.3", "lr=0.01", "momentum=0.9", "batch_size=16", "test_samples=500")
+TASK = (
+    "task=fashion-mnist",
+    "hidden=[126]",
+    "alpha=0.3",
+    "lr=0.01",
+    "momentum=0.9",
+    "batch_size=16",
+    "test_samples=500",
+)
 Run = dict[str, Any]
 
 
 def simulation_of(mode: str, nodes: int, *changes: str, seed: int = 1) -> Simulation:
     """Return a swarm with the daemon's defaults."""
     steps = [] if mode == "sparse" else ["local_steps=20"]
-    return Simulation(load("quickstart", [*COMMON, f"mode={mode}", f"nodes={nodes}", *steps, *changes], seed))
+    return Simulation(
+        load("quickstart", [*COMMON, f"mode={mode}", f"nodes={nodes}", *steps, *changes], seed)
+    )
 
 
 def learning(mode: str, members: int, seed: int) -> Run:
-    """Train 100,180 parameters until the mean accuracy is `GOOD`. Return rows of seconds, bytes a node, and accuracy."""
+    """Train 100,180 parameters until the mean accuracy is `GOOD`.
+
+    Return rows of seconds, bytes a node, and accuracy.
+    """
     every = 2 if members < 50 else 4
     simulation = simulation_of(mode, members, *TASK, f"evaluate_s={every}", seed=seed)
     for until in range(every, 101, every):
         simulation.world.run(until + 0.001)
         if simulation.series[-1].accuracy_mean >= GOOD:
             break
-    rows = [[one.t, round(one.bytes / members), round(one.accuracy_mean, 4)] for one in simulation.series]
+    rows = [
+        [one.t, round(one.bytes / members), round(one.accuracy_mean, 4)]
+        for one in simulation.series
+    ]
     return {"series": rows, "violations": simulation.checks.sentences}
 
 
 def traffic(mode: str, members: int, start_s: int, end_s: int) -> Run:
     """Count what a node sends in a swarm with a tiny model: whole models, and other bytes."""
-    simulation = simulation_of(mode, members, *TASK, "hidden=[8]", "test_samples=10", "evaluate_s=1000")
+    simulation = simulation_of(
+        mode, members, *TASK, "hidden=[8]", "test_samples=10", "evaluate_s=1000"
+    )
     simulation.world.run(start_s)
     sent = Counter[bool]()
     send = Network.send
 
-    def counted(network: Network, source: Any, peer: Any, data: bytes, *, bulk: bool = False) -> None:
+    def counted(
+        network: Network, source: Any, peer: Any, data: bytes, *, bulk: bool = False
+    ) -> None:
         sent[bulk] += len(data)
         send(network, source, peer, data, bulk=bulk)
 
@@ -87,8 +110,13 @@ def traffic(mode: str, members: int, start_s: int, end_s: int) -> Run:
     with patch.object(Network, "send", counted):
         simulation.world.run(end_s)
     steps += sum(node.steps_done for node in simulation.swarm.alive)
-    found = {"models": sent[True] / len(simulation.learners.blob(0)), "other": sent[False], "steps": steps}
-    return {key: round(value / members / (end_s - start_s), 5) for key, value in found.items()}  # of a node, in a second
+    found = {
+        "models": sent[True] / len(simulation.learners.blob(0)),
+        "other": sent[False],
+        "steps": steps,
+    }
+    # Of a node, in a second.
+    return {key: round(value / members / (end_s - start_s), 5) for key, value in found.items()}
 
 
 # --- sparse, without training ---
@@ -98,13 +126,21 @@ def entry_of(code: SparseCode, seed: int = 0) -> bytes:
     """Return an entry with random places and signs."""
     rng = np.random.default_rng(seed)
     shape = (code.blocks, code.kept)
-    places = np.sort(rng.random((code.blocks, code.length - code.block * (code.blocks - 1))).argsort(1)[:, : code.kept])
+    places = np.sort(
+        rng.random((code.blocks, code.length - code.block * (code.blocks - 1))).argsort(1)[
+            :, : code.kept
+        ]
+    )
     levels = np.full(code.blocks, 80)
-    return code.entry(places, levels, levels + 8, rng.integers(2, size=shape), rng.integers(2, size=shape))
+    return code.entry(
+        places, levels, levels + 8, rng.integers(2, size=shape), rng.integers(2, size=shape)
+    )
 
 
 class Untrained:
-    """Stand-in for a node's model: it publishes one entry again and again, at the real pace, and only counts the others."""
+    """Stand-in for a node's model: it publishes one entry again and again, at the real pace, and
+    only counts the others.
+    """
 
     def __init__(self, code: SparseCode, entry: bytes, *_: object) -> None:
         self.code = code
@@ -133,7 +169,9 @@ class Untrained:
 
 
 def untrained(code: SparseCode, nodes: int, *changes: str) -> tuple[Simulation, list[LedgerMode]]:
-    """Return a swarm of real cores with entries of `code`, whose nodes have all started, and its ledger modes."""
+    """Return a swarm of real cores with entries of `code`, whose nodes have all started, and its
+    ledger modes.
+    """
     make = Learners.__init__
 
     def with_code(learners: Learners, *arguments: Any) -> None:
@@ -143,11 +181,16 @@ def untrained(code: SparseCode, nodes: int, *changes: str) -> tuple[Simulation, 
     with patch.object(Learners, "__init__", with_code), patch.object(Simulation, "_every"):
         simulation = simulation_of("sparse", nodes, "hidden=[4]", "alpha=0", *changes)
     simulation.world.run(simulation.scenario.start_s)
-    return simulation, [mode for node in simulation.swarm.alive if (mode := node.core.mode(LedgerMode))]
+    return simulation, [
+        mode for node in simulation.swarm.alive if (mode := node.core.mode(LedgerMode))
+    ]
 
 
 def add_guests(simulation: Simulation, code: SparseCode, guests: int, round_s: float) -> None:
-    """Add authors without a core: once in a round a node gets their entry, as if pushed by a peer. For a model of one slice."""
+    """Add authors without a core: once in a round a node gets their entry, as if pushed by a peer.
+
+    For a model of one slice.
+    """
     world = simulation.world
     checks = simulation.checks
     payload = code.pack(entry_of(code))
@@ -162,7 +205,9 @@ def add_guests(simulation: Simulation, code: SparseCode, guests: int, round_s: f
 
     for guest in range(guests):
         key = SimulatedIdentity(world.secret("guest", guest), checks.signatures)
-        world.after(1 + round_s * guest / guests, partial(publish, key, guest % len(simulation.nodes), 0))
+        world.after(
+            1 + round_s * guest / guests, partial(publish, key, guest % len(simulation.nodes), 0)
+        )
 
 
 def size_of(core: Core) -> int:
@@ -172,7 +217,9 @@ def size_of(core: Core) -> int:
     total = 0
     while waiting:
         one = waiting.pop()
-        if id(one) not in seen and not isinstance(one, type | ModuleType | FunctionType | Library | Signatures):
+        if id(one) not in seen and not isinstance(
+            one, type | ModuleType | FunctionType | Library | Signatures
+        ):
             seen.add(id(one))
             total += sys.getsizeof(one)
             waiting += gc.get_referents(one)
@@ -180,7 +227,10 @@ def size_of(core: Core) -> int:
 
 
 def cores(parameters: int, members: int, nodes: int, start_s: int, end_s: int) -> Run:
-    """Measure the cores of a sparse swarm. Members beyond `nodes` are guests. Figures are means over nodes."""
+    """Measure the cores of a sparse swarm.
+
+    Members beyond `nodes` are guests. Figures are means over nodes.
+    """
     code = SparseCode(parameters)
     handle = Core.handle
     spent = [0.0]
@@ -198,22 +248,41 @@ def cores(parameters: int, members: int, nodes: int, start_s: int, end_s: int) -
         totals = []
         for until in (start_s, end_s):
             simulation.world.run(until)
-            totals.append(np.array([simulation.network.bytes, spent[0], sum(mode.ledger.entries for mode in modes)]) / nodes)
+            totals.append(
+                np.array(
+                    [simulation.network.bytes, spent[0], sum(mode.ledger.entries for mode in modes)]
+                )
+                / nodes
+            )
     sent, core_s, entries = totals[1] - totals[0]
-    tables = mean(size_of(simulation.nodes[index].core) - modes[index].ledger.held for index in range(3))
+    tables = mean(
+        size_of(simulation.nodes[index].core) - modes[index].ledger.held for index in range(3)
+    )
     return {
-        "round_steps": steps, "entries_per_step": round(entries * STEP_S / (end_s - start_s), 3),
-        "bytes_per_entry": round(sent / entries), "core_ms_per_entry": round(1000 * core_s / entries, 3),
-        "held": round(mean(mode.ledger.held for mode in modes)), "tables": round(tables),
-        "above_cut": round(mean(mode.compaction.above for mode in modes)), "violations": simulation.checks.sentences,
-    }  # fmt: skip
+        "round_steps": steps,
+        "entries_per_step": round(entries * STEP_S / (end_s - start_s), 3),
+        "bytes_per_entry": round(sent / entries),
+        "core_ms_per_entry": round(1000 * core_s / entries, 3),
+        "held": round(mean(mode.ledger.held for mode in modes)),
+        "tables": round(tables),
+        "above_cut": round(mean(mode.compaction.above for mode in modes)),
+        "violations": simulation.checks.sentences,
+    }
 
 
 def limits(members: int) -> Run:
-    """Count the entries of each minute in a swarm whose limits on frontiers and ledger bytes are 1/32 of the defaults."""
-    small = ("frontier_contributors_max=10", "frontier_positions_max=4", f"ledger_bytes_max={2 << 20}")
+    """Count the entries of each minute in a swarm whose limits on frontiers and ledger bytes are
+    1/32 of the defaults.
+    """
+    small = (
+        "frontier_contributors_max=10",
+        "frontier_positions_max=4",
+        f"ledger_bytes_max={2 << 20}",
+    )
     with patch.object(LedgerChecks, "after"):
-        simulation, modes = untrained(SparseCode(100_000), members, "step_s=0.3", *(f"limits.{one}" for one in small))
+        simulation, modes = untrained(
+            SparseCode(100_000), members, "step_s=0.3", *(f"limits.{one}" for one in small)
+        )
         counts = [0]
         for minute in range(1, 11):
             simulation.world.run(60 * minute)
@@ -222,11 +291,16 @@ def limits(members: int) -> Run:
 
 
 def adding(parameters: int, members: int) -> Run:
-    """Time a real model that adds a round of entries of each member, the check of their signatures, and a round of its own."""
+    """Time a real model that adds a round of entries of each member, the check of their signatures,
+    and a round of its own.
+    """
     key = Identity(bytes(32))
     model = SparseModel(torch.nn.Linear(parameters // 1000, 1000, bias=False), log_id(key.peer, 0))
     code = model.code
-    rounds = [b"".join(entry_of(code, 100 * seed + one) for one in range(code.slices)) for seed in range(3)]
+    rounds = [
+        b"".join(entry_of(code, 100 * seed + one) for one in range(code.slices))
+        for seed in range(3)
+    ]
     payload = code.pack(entry_of(code))
     signature = key.sign(b"", payload)
 
@@ -237,29 +311,54 @@ def adding(parameters: int, members: int) -> Run:
             job(number)
         return 1000 * (time.process_time() - began) / times
 
-    add = ms(lambda member: model.add(EntryRange(log_id(key.peer, member + 1), 0, rounds[member % 3])), members) / code.slices
-    return {"add_ms": round(add, 4), "verify_ms": round(ms(lambda _: verify(key.peer, b"", payload, signature), 200), 4)}
+    add = (
+        ms(
+            lambda member: model.add(
+                EntryRange(log_id(key.peer, member + 1), 0, rounds[member % 3])
+            ),
+            members,
+        )
+        / code.slices
+    )
+    return {
+        "add_ms": round(add, 4),
+        "verify_ms": round(ms(lambda _: verify(key.peer, b"", payload, signature), 200), 4),
+    }
 
 
 # --- tables ---
 
-FUNCTIONS: dict[str, Callable[..., Run]] = {one.__name__: one for one in (learning, traffic, cores, limits, adding)}
+FUNCTIONS: dict[str, Callable[..., Run]] = {
+    one.__name__: one for one in (learning, traffic, cores, limits, adding)
+}
 SMALL = 100_000
 LARGE = 10_000_000
 MEMBERS = (10, 100, 1000)
 SIZES = (10, 30, 60, 100)
 CORES = {
-    (SMALL, 10): "cores 100000 10 10 20 80", (SMALL, 100): "cores 100000 100 6 45 85",
-    (SMALL, 1000): "cores 100000 1000 6 205 245", (LARGE, 10): "cores 10000000 10 10 10 25",
-}  # fmt: skip
+    (SMALL, 10): "cores 100000 10 10 20 80",
+    (SMALL, 100): "cores 100000 100 6 45 85",
+    (SMALL, 1000): "cores 100000 1000 6 205 245",
+    (LARGE, 10): "cores 10000000 10 10 10 25",
+}
 TRAFFIC = ("traffic models 10 45 65", "traffic modest 10 30 90", "traffic modest 100 60 120")
-SEEDS = {("models", 10): 3, **{(mode, members): 3 for mode in ("sparse", "modest") for members in SIZES}, ("sparse", 100): 1}
+SEEDS = {
+    ("models", 10): 3,
+    **{(mode, members): 3 for mode in ("sparse", "modest") for members in SIZES},
+    ("sparse", 100): 1,
+}
 LIMITS = (8, 16, 24)
 NAMES = (
-    *CORES.values(), *TRAFFIC, *(f"limits {members}" for members in LIMITS),
+    *CORES.values(),
+    *TRAFFIC,
+    *(f"limits {members}" for members in LIMITS),
     *(f"adding {parameters} {members}" for parameters in (SMALL, LARGE) for members in MEMBERS),
-    *(f"learning {mode} {members} {seed + 1}" for (mode, members), seeds in SEEDS.items() for seed in range(seeds)),
-)  # fmt: skip
+    *(
+        f"learning {mode} {members} {seed + 1}"
+        for (mode, members), seeds in SEEDS.items()
+        for seed in range(seeds)
+    ),
+)
 
 
 def per_entry(runs: dict[str, Run], parameters: int, members: int) -> tuple[float, float, float]:
@@ -270,15 +369,21 @@ def per_entry(runs: dict[str, Run], parameters: int, members: int) -> tuple[floa
     if name := CORES.get((parameters, members)):
         run = runs[name]
         nodes = int(name.split()[3])
-        sent = run["bytes_per_entry"] * (nodes / (nodes - 1) if nodes < members else 1)  # no node sends a guest's first copy
+        # No node sends a guest's first copy.
+        sent = run["bytes_per_entry"] * (nodes / (nodes - 1) if nodes < members else 1)
         return sent, run["held"] / run["above_cut"], run["core_ms_per_entry"]
     sent, held, core_ms = per_entry(runs, parameters, 10)
     return sent, held, core_ms + per_entry(runs, SMALL, members)[2] - per_entry(runs, SMALL, 10)[2]
 
 
 def per_step(runs: dict[str, Run], parameters: int, members: int) -> tuple[float, float]:
-    """Return bytes sent for a local step with models and with modest: a byte a parameter, and linear in the members."""
-    models, few, many = ((runs[name]["models"] * parameters + runs[name]["other"]) / runs[name]["steps"] for name in TRAFFIC)
+    """Return bytes sent for a local step with models and with modest: a byte a parameter, and
+    linear in the members.
+    """
+    models, few, many = (
+        (runs[name]["models"] * parameters + runs[name]["other"]) / runs[name]["steps"]
+        for name in TRAFFIC
+    )
     return models, few + (many - few) * (members - 10) / 90
 
 
@@ -299,7 +404,10 @@ def cost_row(runs: dict[str, Run], parameters: int, members: int) -> str:
 
 def to_good(runs: dict[str, Run], mode: str, members: int) -> str:
     """Return MB a node and seconds until the accuracy is `GOOD`, with standard errors."""
-    series = [runs[f"learning {mode} {members} {seed + 1}"]["series"] for seed in range(SEEDS.get((mode, members), 0))]
+    series = [
+        runs[f"learning {mode} {members} {seed + 1}"]["series"]
+        for seed in range(SEEDS.get((mode, members), 0))
+    ]
     ends = [next((row for row in rows if row[2] >= GOOD), None) for rows in series]
     if not ends or None in ends:
         return "not reached" if ends else ""
@@ -308,7 +416,10 @@ def to_good(runs: dict[str, Run], mode: str, members: int) -> str:
         error = f" ± {stdev(values) / len(values) ** 0.5:.{digits}f}" if len(values) > 1 else ""
         return f"{mean(values):.{digits}f}{error}"
 
-    return f"{told([row[1] / 1e6 for row in ends if row], 2)} MB, {told([row[0] for row in ends if row], 0)} s"
+    return (
+        f"{told([row[1] / 1e6 for row in ends if row], 2)} MB, "
+        f"{told([row[0] for row in ends if row], 0)} s"
+    )
 
 
 def main(again: Sequence[str]) -> None:
@@ -319,11 +430,35 @@ def main(again: Sequence[str]) -> None:
         began = time.process_time()
         runs[name] = FUNCTIONS[kind](*(int(one) if one.isdigit() else one for one in arguments))
         runs[name]["cpu_s"] = round(time.process_time() - began, 1)
-        PATH.write_text("{\n" + ",\n".join(f'"{key}": {json.dumps(runs[key])}' for key in sorted(runs)) + "\n}\n", "utf-8")
-    print(*(cost_row(runs, parameters, members) for parameters in (SMALL, LARGE) for members in MEMBERS), "", sep="\n")
+        PATH.write_text(
+            "{\n"
+            + ",\n".join(f'"{key}": {json.dumps(runs[key])}' for key in sorted(runs))
+            + "\n}\n",
+            "utf-8",
+        )
+    print(
+        *(
+            cost_row(runs, parameters, members)
+            for parameters in (SMALL, LARGE)
+            for members in MEMBERS
+        ),
+        "",
+        sep="\n",
+    )
     for members in SIZES:
-        print(f"| {members} | {' | '.join(to_good(runs, mode, members) for mode in ('sparse', 'modest', 'models'))} |")
-    print("", *(f"| {one} | {32 * one} | {str(runs[f'limits {one}']['entries'])[1:-1]} |" for one in LIMITS), sep="\n")
+        print(
+            f"| {members} | "
+            f"{' | '.join(to_good(runs, mode, members) for mode in ('sparse', 'modest', 'models'))} "
+            "|"
+        )
+    print(
+        "",
+        *(
+            f"| {one} | {32 * one} | {str(runs[f'limits {one}']['entries'])[1:-1]} |"
+            for one in LIMITS
+        ),
+        sep="\n",
+    )
 
 
 if __name__ == "__main__":

@@ -1,11 +1,14 @@
-"""The table of all modes in ALGORITHM.md: what each comes to in the same time, for which bytes and work.
+"""The table of all modes in ALGORITHM.md: what each comes to in the same time, for which bytes and
+work.
 
-Run from the root, with Fashion-MNIST in P2PNODE_DATA or an internet connection (about two minutes on one core):
+Run from the root, with Fashion-MNIST in P2PNODE_DATA or an internet connection (about two minutes
+on one core):
 
     python benchmarks/figures/modes.py
 
-Writes modes.json beside itself, and prints the table. Every row is a `p2pnode simulate quickstart --json` with the changes named
-here. What is in modes.json isn't run again.
+Writes modes.json beside itself, and prints the table. Every row is a
+`p2pnode simulate quickstart --json` with the changes named here. What is in modes.json isn't run
+again.
 """
 
 from __future__ import annotations
@@ -17,7 +20,15 @@ from pathlib import Path
 from typing import Any
 
 HERE = Path(__file__).parent
-COMMON = ("nodes=8", "alpha=0.3", "seconds=30", "cycle_s=0.5", "target_accuracy=0", "evaluate_s=3", "test_samples=500")
+COMMON = (
+    "nodes=8",
+    "alpha=0.3",
+    "seconds=30",
+    "cycle_s=0.5",
+    "target_accuracy=0",
+    "evaluate_s=3",
+    "test_samples=500",
+)
 TASKS = {"digits": (), "fashion-mnist": ("hidden=[32]", "lr=0.01", "momentum=0.9", "batch_size=16")}
 MODES = {
     "models": ("encoding=int8",),
@@ -33,7 +44,17 @@ def run(task: str, mode: str) -> Run:
     """The part of one simulation's result that the table needs."""
     changes = [*COMMON, f"task={task}", f"mode={mode}", *TASKS[task], *MODES[mode]]
     flags = [part for change in changes for part in ("--set", change)]
-    command = [sys.executable, "-m", "p2pnode", "simulate", "quickstart", "--seed", "1", "--json", *flags]
+    command = [
+        sys.executable,
+        "-m",
+        "p2pnode",
+        "simulate",
+        "quickstart",
+        "--seed",
+        "1",
+        "--json",
+        *flags,
+    ]
     result: Run = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
     return {key: result[key] for key in ("nodes", "series")}
 
@@ -41,7 +62,10 @@ def run(task: str, mode: str) -> Run:
 def row(task: str, mode: str, found: Run) -> str:
     """A line of the table."""
     end = found["series"][-1]
-    soon = next((f"{point['t']:.0f} s" for point in found["series"] if point["accuracy_mean"] >= GOOD), "not")
+    soon = next(
+        (f"{point['t']:.0f} s" for point in found["series"] if point["accuracy_mean"] >= GOOD),
+        "not",
+    )
     accuracy = f"{end['accuracy_mean']:.3f} ({end['accuracy_min']:.3f})"
     sent = end["bytes"] / found["nodes"] / 1e6
     return f"| {task} | `{mode}` | {accuracy} | {sent:.2f} | {end['steps']:.0f} | {soon} |"
@@ -55,7 +79,10 @@ def main() -> None:
         if name not in runs:
             runs[name] = run(*name.split())
             path.write_text(json.dumps(runs) + "\n", "utf-8")
-    print(f"| task | mode | accuracy (worst node) | MB a node | steps a node | {GOOD} after |\n|---|---|---|---|---|---|")
+    print(
+        f"| task | mode | accuracy (worst node) | MB a node | steps a node | {GOOD} after |\n"
+        "|---|---|---|---|---|---|"
+    )
     print("\n".join(row(*name.split(), found) for name, found in runs.items()))  # type: ignore[arg-type]
 
 

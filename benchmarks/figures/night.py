@@ -1,11 +1,12 @@
-"""The figure of `night`: nodes that are on for 30 % of the time, beside the same swarm that never sleeps.
+"""The figure of `night`: nodes that are on for 30 % of the time, beside the same swarm that never
+sleeps.
 
 Run from the repository's root (a minute or two of one core a run):
 
     python benchmarks/figures/night.py [--seeds 3]
 
-Writes night.json and night.png beside itself. Owns nothing but the list of runs and the drawing: each is a
-`p2pnode simulate night --json` with the changes named here. `--draw` draws what is there.
+Writes night.json and night.png beside itself. Owns nothing but the list of runs and the drawing:
+each is a `p2pnode simulate night --json` with the changes named here. `--draw` draws what is there.
 """
 
 from __future__ import annotations
@@ -20,17 +21,32 @@ from typing import Any
 HERE = Path(__file__).parent
 SHARES = (0.3, 1.0)
 COLORS = {0.3: "#0072b2", 1.0: "#999999"}
-KEPT = ("isolated", "components", "nodes", "bytes", "merges", "violations", "happened", "trace_hash")
+KEPT = (
+    "isolated",
+    "components",
+    "nodes",
+    "bytes",
+    "merges",
+    "violations",
+    "happened",
+    "trace_hash",
+)
 
 
 def run(seed: int, share: float) -> dict[str, Any]:
-    """What one simulation came to, and its curve: second, mean, worst and best accuracy of those who are on, steps of each."""
+    """What one simulation came to, and its curve: second, mean, worst and best accuracy of those
+    who are on, steps of each.
+    """
     flags = [part for change in (f"seed={seed}", f"on_share={share}") for part in ("--set", change)]
     command = [sys.executable, "-m", "p2pnode", "simulate", "night", "--json", *flags]
-    done = subprocess.run(command, stdout=subprocess.PIPE, check=False)  # a violation is in the document
+    # A violation is in the document.
+    done = subprocess.run(command, stdout=subprocess.PIPE, check=False)
     result: dict[str, Any] = json.loads(done.stdout)
     names = ("t", "accuracy_mean", "accuracy_min", "accuracy_max", "steps")
-    return {**{name: result[name] for name in KEPT}, "series": [[round(p[name], 4) for name in names] for p in result["series"]]}
+    return {
+        **{name: result[name] for name in KEPT},
+        "series": [[round(p[name], 4) for name in names] for p in result["series"]],
+    }
 
 
 def draw(runs: dict[str, Any], path: Path) -> None:
@@ -40,15 +56,21 @@ def draw(runs: dict[str, Any], path: Path) -> None:
     matplotlib.use("Agg")
     from matplotlib import pyplot
 
-    figure, (left, right) = pyplot.subplots(1, 2, figsize=(10.0, 4.0), dpi=144, sharey=True, layout="constrained")
+    figure, (left, right) = pyplot.subplots(
+        1, 2, figsize=(10.0, 4.0), dpi=144, sharey=True, layout="constrained"
+    )
     for name, one in runs.items():
         share = float(name.split()[1])
         times, mean, worst, best, steps = zip(*one["series"], strict=True)
         label = f"on for {share:.0%} of the time" if name.endswith("seed 1") else None
         left.plot([t / 60 for t in times], mean, color=COLORS[share], label=label)
-        left.fill_between([t / 60 for t in times], worst, best, color=COLORS[share], alpha=0.1, linewidth=0)
+        left.fill_between(
+            [t / 60 for t in times], worst, best, color=COLORS[share], alpha=0.1, linewidth=0
+        )
         right.plot(steps, mean, color=COLORS[share])
-    left.set(xlabel="minutes", ylabel="test accuracy of those who are on: mean, worst, best", ylim=(0, 1))
+    left.set(
+        xlabel="minutes", ylabel="test accuracy of those who are on: mean, worst, best", ylim=(0, 1)
+    )
     right.set(xlabel="local steps of a node, mean")
     left.legend(frameon=False, fontsize=8, loc="lower right")
     for axes in (left, right):
@@ -71,7 +93,16 @@ def main() -> None:
                 runs[name] = run(seed, share)
                 path.write_text(json.dumps(runs, indent=1) + "\n", "utf-8")
     for name, one in runs.items():
-        print(name, "accuracy", one["series"][-1][1], "worst", one["series"][-1][2], "alone", one["isolated"], one["violations"])
+        print(
+            name,
+            "accuracy",
+            one["series"][-1][1],
+            "worst",
+            one["series"][-1][2],
+            "alone",
+            one["isolated"],
+            one["violations"],
+        )
     draw(runs, HERE.parents[1] / "docs" / "figures" / "night.png")
 
 

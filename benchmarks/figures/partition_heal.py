@@ -1,12 +1,14 @@
-"""The figure of `partition_heal`: two parts that learned apart meet, by merge rule, with all classes and with half of them each.
+"""The figure of `partition_heal`: two parts that learned apart meet, by merge rule, with all
+classes and with half of them each.
 
-Run from the repository's root, with Fashion-MNIST in P2PNODE_DATA or an internet connection (about a minute a run, 12 runs; for
-more rules, and no network between them, see lockstep.py):
+Run from the repository's root, with Fashion-MNIST in P2PNODE_DATA or an internet connection (about
+a minute a run, 12 runs; for more rules, and no network between them, see lockstep.py):
 
     python benchmarks/figures/partition_heal.py [--seeds 0 1 2]
 
-Writes partition_heal.json and partition_heal.png beside itself, and prints the table. Owns nothing but the list of runs and the
-drawing: every curve is a `p2pnode simulate partition_heal --json` with the changes named here. `--draw` draws what is there.
+Writes partition_heal.json and partition_heal.png beside itself, and prints the table. Owns nothing
+but the list of runs and the drawing: every curve is a `p2pnode simulate partition_heal --json` with
+the changes named here. `--draw` draws what is there.
 """
 
 from __future__ import annotations
@@ -31,7 +33,17 @@ def run(rule: str, disjoint: str, seed: int) -> dict[str, Any]:
     """The accuracies of one simulation, mean over nodes, by time."""
     changes = [f"merge={rule}", f"disjoint_classes={disjoint}", "evaluate_s=4"]
     flags = [part for change in changes for part in ("--set", change)]
-    command = [sys.executable, "-m", "p2pnode", "simulate", "partition_heal", "--seed", str(seed), "--json", *flags]
+    command = [
+        sys.executable,
+        "-m",
+        "p2pnode",
+        "simulate",
+        "partition_heal",
+        "--seed",
+        str(seed),
+        "--json",
+        *flags,
+    ]
     done = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
     return {
         "t": [point["t"] for point in done["series"]],
@@ -42,22 +54,35 @@ def run(rule: str, disjoint: str, seed: int) -> dict[str, Any]:
 
 
 def figures(one: dict[str, Any]) -> tuple[float, float, float, float]:
-    """Accuracy just before they can meet, the worst within 60 steps after (it takes them about 20 to notice), 80 and 160 after."""
+    """Accuracy just before they can meet, the worst within 60 steps after (it takes them about 20
+    to notice), 80 and 160 after.
+    """
     series = list(zip(one["t"], one["accuracy"], strict=True))
-    after = {wanted: min(series, key=lambda point: abs(point[0] - MET - wanted))[1] for wanted in (0, 80, 160)}
+    after = {
+        wanted: min(series, key=lambda point: abs(point[0] - MET - wanted))[1]
+        for wanted in (0, 80, 160)
+    }
     worst = min(accuracy for t, accuracy in series if MET < t <= MET + 60)
     return after[0], worst, after[80], after[160]
 
 
 def table(runs: Runs) -> str:
     """The means over seeds as Markdown."""
-    lines = ["| merge | " + " | ".join(f"{case}: before | worst of 60 | +80 | +160" for case in runs) + " |"]
+    lines = [
+        "| merge | "
+        + " | ".join(f"{case}: before | worst of 60 | +80 | +160" for case in runs)
+        + " |"
+    ]
     lines.append("|---" * (1 + 4 * len(runs)) + "|")
     for rule in RULES:
         cells = []
         for case in runs:
             found = [figures(one) for one in runs[case].get(rule, {}).values()]
-            cells += [f"{sum(column) / len(found):.3f}" for column in zip(*found, strict=True)] if found else ["", "", "", ""]
+            cells += (
+                [f"{sum(column) / len(found):.3f}" for column in zip(*found, strict=True)]
+                if found
+                else ["", "", "", ""]
+            )
         lines.append(f"| `{rule}` | " + " | ".join(cells) + " |")
     return "\n".join(lines)
 
@@ -69,13 +94,24 @@ def draw(runs: Runs, path: Path) -> None:
     matplotlib.use("Agg")
     from matplotlib import pyplot
 
-    figure, panels = pyplot.subplots(1, 2, figsize=(10.0, 4.0), dpi=144, sharey=True, layout="constrained")
+    figure, panels = pyplot.subplots(
+        1, 2, figsize=(10.0, 4.0), dpi=144, sharey=True, layout="constrained"
+    )
     for axes, (case, rules) in zip(panels, runs.items(), strict=True):
         for rule, color in zip(RULES, COLORS, strict=True):
             seeds = list(rules.get(rule, {}).values())
             if seeds:
-                means = [sum(column) / len(seeds) for column in zip(*(one["accuracy"] for one in seeds), strict=True)]
-                axes.plot([t - MET for t in seeds[0]["t"]], means, color=color, label=rule, lw=2 if rule == "Adaptive" else 1.2)
+                means = [
+                    sum(column) / len(seeds)
+                    for column in zip(*(one["accuracy"] for one in seeds), strict=True)
+                ]
+                axes.plot(
+                    [t - MET for t in seeds[0]["t"]],
+                    means,
+                    color=color,
+                    label=rule,
+                    lw=2 if rule == "Adaptive" else 1.2,
+                )
         axes.set(xlabel="steps since they met", xlim=(-40, 160), ylim=(0.3, 0.9))
         axes.set_title(f"2 parts of 5 nodes, {case}", loc="left", fontsize=9)
         axes.axvline(0, color="0.7", lw=0.8)

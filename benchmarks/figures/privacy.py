@@ -1,10 +1,13 @@
-"""The accuracies of privacy.md: swarms that train with and without a privacy budget. Run from the repository's root:
+"""The accuracies of privacy.md: swarms that train with and without a privacy budget.
+
+Run from the repository's root:
 
     python benchmarks/figures/privacy.py members=1,4 epsilon=0,8 seed=0,1,2
 
-An argument gives values for a field of `Run`, and all combinations are run. Results are added to privacy.jsonl, and the means of
-these runs are printed. Fashion-MNIST needs P2PNODE_DATA. Owns the runs only: steps, entries and the length of rounds are the
-product's. There is no network, and all members are equally fast. Seeds choose split and initial weights, never samples or noise.
+An argument gives values for a field of `Run`, and all combinations are run. Results are added to
+privacy.jsonl, and the means of these runs are printed. Fashion-MNIST needs P2PNODE_DATA. Owns the
+runs only: steps, entries and the length of rounds are the product's. There is no network, and all
+members are equally fast. Seeds choose split and initial weights, never samples or noise.
 """
 
 from __future__ import annotations
@@ -40,12 +43,17 @@ from p2pnode.training.sparse import SparseLearner
 from p2pnode.training.watchdog import Heartbeat
 
 RESULTS = Path(__file__).with_suffix(".jsonl")
-PACE_S = 1e6  # rounds are as long as the pace allows, as a daemon's are where a step takes under 12 ms
+# Rounds are as long as the pace allows, as a daemon's are where a step takes under 12 ms.
+PACE_S = 1e6
 
 
 @dataclass(frozen=True)
 class Run:
-    """Settings of a run. `epsilon` 0: no privacy. `alpha` 0: IID. `batch` 0: the task's. `alone` 1: members exchange nothing."""
+    """Settings of a run.
+
+    `epsilon` 0: no privacy. `alpha` 0: IID. `batch` 0: the task's. `alone` 1: members exchange
+    nothing.
+    """
 
     task: str = "digits"
     members: int = 4
@@ -60,7 +68,10 @@ class Run:
 
     def tasks(self) -> list[Task]:
         """Return each member's task."""
-        shards = (Shard(index, self.members, self.seed, self.alpha or None) for index in range(self.members))
+        shards = (
+            Shard(index, self.members, self.seed, self.alpha or None)
+            for index in range(self.members)
+        )
         return [make(self.task, shard, self.seed, is_known=shard.index > 0) for shard in shards]
 
     def local_steps(self, task: Task, index: int) -> LocalSteps:
@@ -68,8 +79,11 @@ class Run:
         samples = Samples.of(task, "train_data", torch.device("cpu"))
         rest = (threading.Event(), Heartbeat())
         if not self.epsilon:
-            return LocalSteps(task, task.model, samples, np.random.default_rng([self.seed, index]), *rest)
-        task = replace(task, batch_size=self.batch or task.batch_size)  # the same gradients in fewer passes
+            return LocalSteps(
+                task, task.model, samples, np.random.default_rng([self.seed, index]), *rest
+            )
+        # The same gradients in fewer passes.
+        task = replace(task, batch_size=self.batch or task.batch_size)
         private = Private(self.epsilon, self.steps, batch_size=self.batch, lr_factor=self.lr_factor)
         return private_steps.PrivateSteps(task, samples, Budget(private), *rest)
 
@@ -79,18 +93,26 @@ class Swarm:
 
     def __init__(self, trainers: Sequence[LocalSteps]) -> None:
         self.trainers = trainers
-        self.sums = [SparseModel(own.model, log_id(PeerId(bytes([at]) * 32), 0)) for at, own in enumerate(trainers)]
+        self.sums = [
+            SparseModel(own.model, log_id(PeerId(bytes([at]) * 32), 0))
+            for at, own in enumerate(trainers)
+        ]
         self.learners = [
             SparseLearner(own, local, b"", Path(), pace_s=PACE_S, compare=lambda _: Comparison(0.0))
             for own, local in zip(self.sums, trainers, strict=True)
         ]
 
     def rounds(self, steps: int) -> Iterator[list[EntryRange]]:
-        """Yield each round's entries, a member's at its index, until all have made `steps` steps. The last round ends them."""
+        """Yield each round's entries, a member's at its index, until all have made `steps` steps.
+
+        The last round ends them.
+        """
         while self.trainers[0].steps < steps:
             entries = []
             for own, learner in zip(self.sums, self.learners, strict=True):
-                job = TrainLocally(own.counts.get(own.log, 0), own.code.slices, authors=len(self.sums))
+                job = TrainLocally(
+                    own.counts.get(own.log, 0), own.code.slices, authors=len(self.sums)
+                )
                 made = learner.probe(job, np.random.default_rng(0), threading.Event())
                 entries.append(EntryRange(own.log, made.first, made.codes))
             for own in self.sums:
@@ -111,7 +133,10 @@ def accuracy_of(task: Task) -> float:
 
 
 def measure(run: Run) -> dict[str, float]:
-    """Return the accuracy of the shared model, or the mean of members that are alone. One member is one machine with all data."""
+    """Return the accuracy of the shared model, or the mean of members that are alone.
+
+    One member is one machine with all data.
+    """
     trainers = [run.local_steps(task, index) for index, task in enumerate(run.tasks())]
     with patch.object(private_steps, "DRIFT", run.drift):
         if run.alone or run.members == 1:
@@ -125,22 +150,40 @@ def measure(run: Run) -> dict[str, float]:
 
 
 def main(default: Run, measure: Callable[[Any], dict[str, float]], results: Path) -> None:
-    """Make the runs that the arguments name, unless `results` has them. Print means and standard errors over the seeds."""
+    """Make the runs that the arguments name, unless `results` has them.
+
+    Print means and standard errors over the seeds.
+    """
     torch.set_num_threads(1)
     given = dict(argument.split("=") for argument in sys.argv[1:])
-    values = {name: [type(getattr(default, name))(value) for value in given[name].split(",")] for name in given}
+    values = {
+        name: [type(getattr(default, name))(value) for value in given[name].split(",")]
+        for name in given
+    }
     seeds = values.pop("seed", [0, 1, 2])
-    rows = [json.loads(line) for line in results.read_text().splitlines()] if results.exists() else []
-    for chosen in (dict(zip(values, each, strict=True)) for each in itertools.product(*values.values())):
+    rows = (
+        [json.loads(line) for line in results.read_text().splitlines()] if results.exists() else []
+    )
+    for chosen in (
+        dict(zip(values, each, strict=True)) for each in itertools.product(*values.values())
+    ):
         found = []
         for run in (replace(default, **chosen, seed=seed) for seed in seeds):
             if not (row := next((row for row in rows if row["run"] == asdict(run)), None)):
-                row = {"run": asdict(run), "found": {name: round(value, 4) for name, value in measure(run).items()}}
+                row = {
+                    "run": asdict(run),
+                    "found": {name: round(value, 4) for name, value in measure(run).items()},
+                }
                 with results.open("a") as file:
                     print(json.dumps(row), file=file)
             found.append(row["found"])
         cells = (f"{name} {cell([each[name] for each in found])}" for name in found[0])
-        print(*(f"{name}={value}" for name, value in chosen.items()), "|", ", ".join(cells), flush=True)
+        print(
+            *(f"{name}={value}" for name, value in chosen.items()),
+            "|",
+            ", ".join(cells),
+            flush=True,
+        )
     print(f"{time.process_time():.0f} s of CPU time")
 
 

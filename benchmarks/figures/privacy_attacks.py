@@ -1,9 +1,12 @@
-"""The attacks of privacy.md, on digits, and ways to hide a node's classes. Run from the repository's root:
+"""The attacks of privacy.md, on digits, and ways to hide a node's classes.
+
+Run from the repository's root:
 
     python benchmarks/figures/privacy_attacks.py attack=classes,pictures,canaries epsilon=0,8
 
-Arguments are as for privacy.py, with the fields of `Attack`. Results are added to privacy_attacks.jsonl. For classes and pictures
-the attacker has what each member has: all entries, the shared model, and pictures of its own (the test set).
+Arguments are as for privacy.py, with the fields of `Attack`. Results are added to
+privacy_attacks.jsonl. For classes and pictures the attacker has what each member has: all entries,
+the shared model, and pictures of its own (the test set).
 """
 
 from __future__ import annotations
@@ -41,9 +44,10 @@ THRESHOLDS = np.arange(1.0, 6.5, 0.5)  # of the audit, in standard deviations of
 class Attack(Run):
     """Settings of an attack, a key of `ATTACKS`. `pictures`: of the victim.
 
-    Classes: `loss` is balanced or plain, `sampling` plain or balanced. With `rounds`, whole updates are averaged so many times.
-    With `node_epsilon` each is clipped to `clip` and gets noise. Canaries: `side` squared are drawn, `one_by_one` turns Opacus
-    off, and `noise` scales the noise, as a fault that the audit must find.
+    Classes: `loss` is balanced or plain, `sampling` plain or balanced. With `rounds`, whole updates
+    are averaged so many times. With `node_epsilon` each is clipped to `clip` and gets noise.
+    Canaries: `side` squared are drawn, `one_by_one` turns Opacus off, and `noise` scales the noise,
+    as a fault that the audit must find.
     """
 
     attack: str = "classes"
@@ -60,7 +64,9 @@ class Attack(Run):
 
 
 def by_entries(run: Attack, tasks: list[Task]) -> Iterator[tuple[Tensor, Tensor]]:
-    """Yield for each round the common parameters after it, and the change that each member's entry stands for."""
+    """Yield for each round the common parameters after it, and the change that each member's entry
+    stands for.
+    """
     swarm = Swarm([run.local_steps(task, index) for index, task in enumerate(tasks)])
     seen = swarm.sums[0]
     for entries in swarm.rounds(run.steps):
@@ -72,7 +78,10 @@ def by_entries(run: Attack, tasks: list[Task]) -> Iterator[tuple[Tensor, Tensor]
 
 
 def by_averages(run: Attack, tasks: list[Task]) -> Iterator[tuple[Tensor, Tensor]]:
-    """Yield as `by_entries`, for whole updates that are averaged exactly. The budget compares a node with an empty node."""
+    """Yield as `by_entries`, for whole updates that are averaged exactly.
+
+    The budget compares a node with an empty node.
+    """
     trainers = [run.local_steps(task, index) for index, task in enumerate(tasks)]
     common = flat(tasks[0].model)
     for _ in range(run.rounds):
@@ -81,7 +90,11 @@ def by_averages(run: Attack, tasks: list[Task]) -> Iterator[tuple[Tensor, Tensor
             local.learn(run.steps // run.rounds, local.steps)
         changes = torch.stack([flat(local.model) - common for local in trainers])
         if run.node_epsilon:
-            deviation = dp_accounting.get_sigma_gaussian(run.node_epsilon, DELTA) * math.sqrt(run.rounds) * run.clip
+            deviation = (
+                dp_accounting.get_sigma_gaussian(run.node_epsilon, DELTA)
+                * math.sqrt(run.rounds)
+                * run.clip
+            )
             changes = changes.renorm(2, 0, run.clip) + torch.from_numpy(
                 np.random.default_rng().normal(0, deviation, changes.shape)
             )
@@ -101,32 +114,48 @@ def losses(model: nn.Module, parameters: Tensor, inputs: Tensor, labels: Tensor)
 
 
 def auc(positive: Tensor, negative: Tensor) -> float:
-    """Return the probability that a positive has a higher score than a negative; NaN if there is no pair."""
+    """Return the probability that a positive has a higher score than a negative; NaN if there is no
+    pair.
+    """
     return float((positive[:, None] - negative).sign().mean()) / 2 + 0.5
 
 
 def hiding(run: Attack, task: Task) -> Task:
-    """Return the task with the run's sampling and loss. Balanced sampling repeats samples until all its classes are as large."""
+    """Return the task with the run's sampling and loss.
+
+    Balanced sampling repeats samples until all its classes are as large.
+    """
     inputs, labels = task.train_data
     if run.sampling == "balanced":
         most = int(labels.bincount().max())
-        at = np.concatenate([np.resize(np.flatnonzero(labels == label), most) for label in labels.unique()])
+        at = np.concatenate(
+            [np.resize(np.flatnonzero(labels == label), most) for label in labels.unique()]
+        )
         inputs = inputs[at]
         labels = labels[at]
     loss = BalancedCrossEntropy(labels) if run.loss == "balanced" else cross_entropy
     return replace(task, train_data=(inputs, labels), loss=loss)
 
 
-def class_scores(model: nn.Module, common: Tensor, changes: Tensor, inputs: Tensor, labels: Tensor) -> dict[str, Tensor]:
+def class_scores(
+    model: nn.Module, common: Tensor, changes: Tensor, inputs: Tensor, labels: Tensor
+) -> dict[str, Tensor]:
     """Return each attack's scores (members, classes) for one round.
 
-    gain: the fall of the loss of that class. gradient: its linear part, which noise disturbs less. bias, logit, size: the change
-    of the output layer's bias, of its mean output, and the norm of the change of its weights.
+    gain: the fall of the loss of that class. gradient: its linear part, which noise disturbs less.
+    bias, logit, size: the change of the output layer's bias, of its mean output, and the norm of
+    the change of its weights.
     """
     means = one_hot(labels) / labels.bincount()
-    after = torch.stack([losses(model, common + change, inputs, labels).detach() for change in changes]) @ means
+    after = (
+        torch.stack([losses(model, common + change, inputs, labels).detach() for change in changes])
+        @ means
+    )
     before = losses(model, common, inputs, labels) @ means
-    gradients = [parameters_to_vector(torch.autograd.grad(loss, [*model.parameters()], retain_graph=True)) for loss in before]
+    gradients = [
+        parameters_to_vector(torch.autograd.grad(loss, [*model.parameters()], retain_graph=True))
+        for loss in before
+    ]
     rows = changes[:, -CLASSES * (HIDDEN + 1) : -CLASSES].view(-1, CLASSES, HIDDEN)
     bias = changes[:, -CLASSES:]
     return {
@@ -139,18 +168,27 @@ def class_scores(model: nn.Module, common: Tensor, changes: Tensor, inputs: Tens
 
 
 def classes(run: Attack) -> dict[str, float]:
-    """Return the accuracy, and each attack's AUC for the classes that a member has, after its first update and after all."""
+    """Return the accuracy, and each attack's AUC for the classes that a member has, after its first
+    update and after all.
+    """
     tasks = run.tasks()
     found = {}
     totals = defaultdict(float)
-    shares = [task.train_data[1].bincount(minlength=CLASSES) / len(task.train_data[1]) for task in tasks]
+    shares = [
+        task.train_data[1].bincount(minlength=CLASSES) / len(task.train_data[1]) for task in tasks
+    ]
     model = copy.deepcopy(tasks[0].model)
     (inputs, labels) = tasks[0].test_data
     common = flat(model)
-    for after, changes in (by_averages if run.rounds else by_entries)(run, [hiding(run, task) for task in tasks]):
+    for after, changes in (by_averages if run.rounds else by_entries)(
+        run, [hiding(run, task) for task in tasks]
+    ):
         for name, scores in class_scores(model, common, changes, inputs, labels).items():
             totals[name] += scores
-            each = [auc(own[share >= RARE], own[share < RARE]) for own, share in zip(totals[name], shares, strict=True)]
+            each = [
+                auc(own[share >= RARE], own[share < RARE])
+                for own, share in zip(totals[name], shares, strict=True)
+            ]
             found[name] = float(np.nanmean(each))
             found.setdefault(f"{name}_first", found[name])
         common = after
@@ -159,10 +197,12 @@ def classes(run: Attack) -> dict[str, float]:
 
 
 def pictures(run: Attack) -> dict[str, float]:
-    """Return the correlation of a rebuilt picture with the nearest of the victim's, after five entries and after all.
+    """Return the correlation of a rebuilt picture with the nearest of the victim's, after five
+    entries and after all.
 
-    The picture is the first singular vector of the summed changes of the first layer. `others`: for as many test pictures.
-    `membership`: the AUC of the fall of the loss, for the victim's pictures against test pictures of the same class.
+    The picture is the first singular vector of the summed changes of the first layer. `others`: for
+    as many test pictures. `membership`: the AUC of the fall of the loss, for the victim's pictures
+    against test pictures of the same class.
     """
     tasks = run.tasks()
     rng = np.random.default_rng(run.seed)
@@ -178,32 +218,51 @@ def pictures(run: Attack) -> dict[str, float]:
     count = run.pictures
     for entries, (after, changes) in enumerate(by_entries(run, tasks), 1):
         gain += (
-            (losses(model, common, inputs, targets) - losses(model, common + changes[0], inputs, targets)).detach().clamp(-5, 5)
+            (
+                losses(model, common, inputs, targets)
+                - losses(model, common + changes[0], inputs, targets)
+            )
+            .detach()
+            .clamp(-5, 5)
         )
         common = after
         total = total + changes[0, : len(total)]
-        near = torch.cat([torch.linalg.svd(total.view(HIDDEN, HIDDEN)).Vh[:1], inputs]).corrcoef()[0, 1:].abs().numpy()
+        near = (
+            torch.cat([torch.linalg.svd(total.view(HIDDEN, HIDDEN)).Vh[:1], inputs])
+            .corrcoef()[0, 1:]
+            .abs()
+            .numpy()
+        )
         found["own"] = near[:count].max()
         found["others"] = rng.choice(near[count:], (1000, count)).max(1).mean()
         if entries == 5:
             found["own_five"], found["others_five"] = found["own"], found["others"]
-    found["membership"] = np.mean([auc(gain[[at]], gain[count:][targets[count:] == labels[at]]) for at in range(count)])
+    found["membership"] = np.mean(
+        [auc(gain[[at]], gain[count:][targets[count:] == labels[at]]) for at in range(count)]
+    )
     return {name: float(value) for name, value in found.items()}
 
 
 def canaries(run: Attack) -> dict[str, float]:
-    """Return a lower bound of epsilon (95 % confidence), and an estimate that takes the weights for Gaussian.
+    """Return a lower bound of epsilon (95 % confidence), and an estimate that takes the weights for
+    Gaussian.
 
-    Each canary alone moves one weight, with a gradient of 100 times `clip`. A random half is trained on, and the attacker reads
-    the weights. So each canary is an independent trial. Sources: Steinke et al. 2023, arXiv 2305.08846; Nasr et al. 2023, arXiv
-    2302.07956.
+    Each canary alone moves one weight, with a gradient of 100 times `clip`. A random half is
+    trained on, and the attacker reads the weights. So each canary is an independent trial. Sources:
+    Steinke et al. 2023, arXiv 2305.08846; Nasr et al. 2023, arXiv 2302.07956.
     """
     is_in = torch.from_numpy(np.random.default_rng(run.seed).random((run.side, run.side)) < 0.5)
     rows, columns = is_in.nonzero().T
     model = nn.Linear(run.side, run.side, bias=False)
     data = (100.0 * one_hot(columns, run.side), rows)
     nn.init.zeros_(model.weight)
-    task = Task(model=model, train_data=data, test_data=data, loss=nll_loss, optimizer=lambda all: torch.optim.SGD(all, 1.0))
+    task = Task(
+        model=model,
+        train_data=data,
+        test_data=data,
+        loss=nll_loss,
+        optimizer=lambda all: torch.optim.SGD(all, 1.0),
+    )
     local = run.local_steps(task, 0)
     assert local.in_batches
     step = local._noisy_step
@@ -220,7 +279,11 @@ def canaries(run: Attack) -> dict[str, float]:
     return {
         "claimed": local.spent().epsilon,
         "bound": math.log(max(1.0, *(least - DELTA) / most)),
-        "estimate": float(dp_accounting.get_epsilon_gaussian(1 / abs(float(inside.mean() - outside.mean())), DELTA)),
+        "estimate": float(
+            dp_accounting.get_epsilon_gaussian(
+                1 / abs(float(inside.mean() - outside.mean())), DELTA
+            )
+        ),
     }
 
 

@@ -1,11 +1,14 @@
-"""The figure and the table of `sparse`: accuracy over bytes, by sparse updates, by models in two encodings, and by scalars.
+"""The figure and the table of `sparse`: accuracy over bytes, by sparse updates, by models in two
+encodings, and by scalars.
 
-Run from the root, with Fashion-MNIST in P2PNODE_DATA or an internet connection (about half an hour on one core):
+Run from the root, with Fashion-MNIST in P2PNODE_DATA or an internet connection (about half an hour
+on one core):
 
     python benchmarks/figures/sparse.py
 
-Writes sparse.json and sparse.png beside itself, and prints the table. Owns the list of runs, the drawing and the means alone:
-every curve is a `p2pnode simulate sparse --json` with the changes named here. `--draw` draws what is there.
+Writes sparse.json and sparse.png beside itself, and prints the table. Owns the list of runs, the
+drawing and the means alone: every curve is a `p2pnode simulate sparse --json` with the changes
+named here. `--draw` draws what is there.
 """
 
 from __future__ import annotations
@@ -36,8 +39,22 @@ Run = dict[str, Any]
 
 def run(changes: list[str], seed: int) -> Run:
     """The part of one simulation's result that is drawn."""
-    flags = [part for change in ["evaluate_s=5", "target_accuracy=0", *changes] for part in ("--set", change)]
-    command = [sys.executable, "-m", "p2pnode", "simulate", "sparse", "--seed", str(seed), "--json", *flags]
+    flags = [
+        part
+        for change in ["evaluate_s=5", "target_accuracy=0", *changes]
+        for part in ("--set", change)
+    ]
+    command = [
+        sys.executable,
+        "-m",
+        "p2pnode",
+        "simulate",
+        "sparse",
+        "--seed",
+        str(seed),
+        "--json",
+        *flags,
+    ]
     done = subprocess.run(command, stdout=subprocess.PIPE, check=True)
     result: Run = json.loads(done.stdout)
     return {key: result[key] for key in ("seed", "nodes", "series")}
@@ -56,12 +73,21 @@ def draw(runs: dict[str, list[Run]], path: Path) -> None:
             named = label if one is seeds[0] else None
             accuracies = [point["accuracy_mean"] for point in one["series"]]
             if one["nodes"] == 1:
-                axes.axhline(accuracies[-1], color=color, linestyle="--", linewidth=0.8, label=named)
+                axes.axhline(
+                    accuracies[-1], color=color, linestyle="--", linewidth=0.8, label=named
+                )
             else:
                 sent = [point["bytes"] / one["nodes"] / 1e6 for point in one["series"]]
                 axes.plot(sent[1:], accuracies[1:], color=color, linewidth=0.9, label=named)
-    axes.set(xlabel="MB sent by each node, all frames", ylabel="test accuracy", xscale="log", ylim=(0, 0.9))
-    axes.set_title("Fashion-MNIST, Dirichlet 0.3, 16 nodes, 25,450 parameters, 60 s", loc="left", fontsize=9)
+    axes.set(
+        xlabel="MB sent by each node, all frames",
+        ylabel="test accuracy",
+        xscale="log",
+        ylim=(0, 0.9),
+    )
+    axes.set_title(
+        "Fashion-MNIST, Dirichlet 0.3, 16 nodes, 25,450 parameters, 60 s", loc="left", fontsize=9
+    )
     axes.grid(alpha=0.25)
     axes.spines[["top", "right"]].set_visible(False)
     axes.legend(frameon=False, fontsize=8, loc="lower right")
@@ -74,9 +100,13 @@ def table(runs: dict[str, list[Run]]) -> str:
     for label, seeds in runs.items():
         ends = [one["series"][-1] for one in seeds]
         accuracies = [end["accuracy_mean"] for end in ends]
-        error = f" ± {stdev(accuracies) / len(accuracies) ** 0.5:.3f}" if len(accuracies) > 1 else ""
+        error = (
+            f" ± {stdev(accuracies) / len(accuracies) ** 0.5:.3f}" if len(accuracies) > 1 else ""
+        )
         worst = fmean(end["accuracy_min"] for end in ends)
-        sent = fmean(end["bytes"] / one["nodes"] / 1e6 for one, end in zip(seeds, ends, strict=True))
+        sent = fmean(
+            end["bytes"] / one["nodes"] / 1e6 for one, end in zip(seeds, ends, strict=True)
+        )
         rows.append(f"| {label} | {fmean(accuracies):.3f}{error} | {worst:.3f} | {sent:.2f} |")
     return "\n".join(rows)
 
@@ -85,7 +115,9 @@ def main() -> None:
     """Run what isn't there yet, then draw."""
     path = HERE / "sparse.json"
     only_draw = "--draw" in sys.argv[1:]
-    runs: dict[str, list[Run]] = json.loads(path.read_text("utf-8")) if only_draw or path.exists() else {}
+    runs: dict[str, list[Run]] = (
+        json.loads(path.read_text("utf-8")) if only_draw or path.exists() else {}
+    )
     with ThreadPoolExecutor(os.cpu_count()) as pool:
         for label, changes in () if only_draw else RUNS.items():
             seeds = SEEDS[:1] if label == SCALARS else SEEDS

@@ -1,6 +1,8 @@
-"""`python -m benchmarks.performance`: measurements of speed, memory and idleness that anybody can repeat.
+"""`python -m benchmarks.performance`: measurements of speed, memory and idleness that anybody can
+repeat.
 
-Owns the flags and the tables; `benchmarks.performance` measures. Exit status 0 only when every measurement worked.
+Owns the flags and the tables; `benchmarks.performance` measures. Exit status 0 only when every
+measurement worked.
 """
 
 from __future__ import annotations
@@ -16,26 +18,42 @@ from p2pnode.cli.render import UNKNOWN, Document, ExitStatus, Screen, count, num
 from p2pnode.errors import ConfigError
 
 PARAMS_MAX = 1_000_000_000  # 12 bytes each are needed
-ENTRIES_MAX = 100_000  # a minute a round, at 10^7 parameters, for the keystreams of `cryptography` alone
-FIGURES = ("nodes", "updates_per_s", "events_per_s", "peak_mib", "growth_mib", "accuracy")  # of a simulation
+# A minute a round, at 10^7 parameters, for the keystreams of `cryptography` alone.
+ENTRIES_MAX = 100_000
+# Of a simulation.
+FIGURES = ("nodes", "updates_per_s", "events_per_s", "peak_mib", "growth_mib", "accuracy")
 
-Seconds = Annotated[float, typer.Option(min=1, max=3600, help="Most time until all have heard of all.")]
-IdleSeconds = Annotated[float, typer.Option("--idle-seconds", min=1, max=3600, help="How long they are watched at rest.")]
+Seconds = Annotated[
+    float, typer.Option(min=1, max=3600, help="Most time until all have heard of all.")
+]
+IdleSeconds = Annotated[
+    float,
+    typer.Option("--idle-seconds", min=1, max=3600, help="How long they are watched at rest."),
+]
 
-group = typer.Typer(help="Measure speed, memory and idleness on this machine.", no_args_is_help=True, rich_markup_mode=None)
+group = typer.Typer(
+    help="Measure speed, memory and idleness on this machine.",
+    no_args_is_help=True,
+    rich_markup_mode=None,
+)
 
 
 @group.command()
 def transfer(
-    mib: Annotated[str, typer.Option(help="Sizes of the model, in MiB, separated by commas.", metavar="N,N")] = "16,64,256",
-    repeat: Annotated[int, typer.Option(min=1, max=100, help="Counted rounds of each size; one more warms up.")] = 5,
+    mib: Annotated[
+        str, typer.Option(help="Sizes of the model, in MiB, separated by commas.", metavar="N,N")
+    ] = "16,64,256",
+    repeat: Annotated[
+        int, typer.Option(min=1, max=100, help="Counted rounds of each size; one more warms up.")
+    ] = 5,
     as_json: AsJson = False,
     damage: Annotated[str, typer.Option("--damage", hidden=True)] = "",
 ) -> None:
     """Move a model between two nodes, beside TLS and TCP.
 
-    All on this machine, each way between two processes, in turns. Also round trips of a small frame, idle and during a transfer,
-    and connection set-up. Exit status 1 when a transfer fails or a digest is wrong.
+    All on this machine, each way between two processes, in turns. Also round trips of a small
+    frame, idle and during a transfer, and connection set-up. Exit status 1 when a transfer fails or
+    a digest is wrong.
     """
     from benchmarks.performance.transfer import MIB_MAX, OURS, measure
 
@@ -43,14 +61,25 @@ def transfer(
 
     def show(document: Document, screen: Screen) -> None:
         rows = [
-            [str(size["mib"]), name, *_numbered(way, 0, "mb_per_s", "min", "max"), *_numbered(way, 2, "cpu_s_per_gb"),
-             *_numbered(size, 2, f"ratio_to_{name}")]
-            for size in document["sizes"] for name, way in size["ways"].items()
-        ]  # fmt: skip
+            [
+                str(size["mib"]),
+                name,
+                *_numbered(way, 0, "mb_per_s", "min", "max"),
+                *_numbered(way, 2, "cpu_s_per_gb"),
+                *_numbered(size, 2, f"ratio_to_{name}"),
+            ]
+            for size in document["sizes"]
+            for name, way in size["ways"].items()
+        ]
         screen.show_table(("MiB", "way", "MB/s", "least", "most", "cpu s/GB", "ours / this"), rows)
-        times = {f"round trip, ours, {when.replace('_', ' ')}": one for when, one in document["round_trip"][OURS].items()}
+        times = {
+            f"round trip, ours, {when.replace('_', ' ')}": one
+            for when, one in document["round_trip"][OURS].items()
+        }
         times["connection set-up, ours"] = document["connect"][OURS]
-        trips = [[name, *_numbered(figures, 3, "p50_ms", "p99_ms")] for name, figures in times.items()]
+        trips = [
+            [name, *_numbered(figures, 3, "p50_ms", "p99_ms")] for name, figures in times.items()
+        ]
         screen.show_table(("", "p50 ms", "p99 ms"), trips)
 
     _report(as_json, lambda: asyncio.run(measure(sizes, repeat, damage)), show)
@@ -65,7 +94,8 @@ def hosts(
 ) -> None:
     """Many real nodes in few processes: memory and idle CPU time of each, time until all know all.
 
-    Training alone is left out. Exit status 1 when they don't find each other, or an idle node takes above 1 % of a core.
+    Training alone is left out. Exit status 1 when they don't find each other, or an idle node takes
+    above 1 % of a core.
     """
     from benchmarks.performance.hosts import measure
 
@@ -81,7 +111,8 @@ def daemons(
     idle_s: IdleSeconds = 20,
     as_json: AsJson = False,
 ) -> None:
-    """Many daemons, while training rests: memory and idle CPU time of each, time until all know all.
+    """Many daemons, while training rests: memory and idle CPU time of each, time until all know
+    all.
 
     Exit status 1 when they don't find each other, or an idle one takes above 1 % of a core.
     """
@@ -92,27 +123,46 @@ def daemons(
 
 @group.command()
 def scalars(
-    params: Annotated[str, typer.Option(help="Sizes of the model, in parameters.", metavar="N,N")] = "1000000,10000000",
-    entries: Annotated[str, typer.Option(help="How many entries are added together.", metavar="N,N")] = "256,4096",
-    repeat: Annotated[int, typer.Option(min=1, max=100, help="Counted rounds of each; one more warms up.")] = 5,
-    catch_up: Annotated[bool, typer.Option("--catch-up", help="Measure the catch-up in full, however long it takes.")] = False,
+    params: Annotated[
+        str, typer.Option(help="Sizes of the model, in parameters.", metavar="N,N")
+    ] = "1000000,10000000",
+    entries: Annotated[
+        str, typer.Option(help="How many entries are added together.", metavar="N,N")
+    ] = "256,4096",
+    repeat: Annotated[
+        int, typer.Option(min=1, max=100, help="Counted rounds of each; one more warms up.")
+    ] = 5,
+    catch_up: Annotated[
+        bool,
+        typer.Option("--catch-up", help="Measure the catch-up in full, however long it takes."),
+    ] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Add entries of the ledger mode to a model on one core, beside regenerating torch.randn for each.
+    """Add entries of the ledger mode to a model on one core, beside regenerating torch.randn for
+    each.
 
     Exit status 1 when ours isn't ten times as fast, or two ways of ours differ in a bit.
     """
     params_each = _numbers(params, PARAMS_MAX, "parameters")
     entries_each = _numbers(entries, ENTRIES_MAX, "entries")
-    from benchmarks.performance.scalars import run  # after the flags are checked, since it loads torch
+    # After the flags are checked, since it loads torch.
+    from benchmarks.performance.scalars import run
 
     def show(document: Document, screen: Screen) -> None:
         rows = [
-            [count(size["params"]), count(size["entries"]), name, *_numbered(way, 2, "giga_per_s", "min", "max"),
-             number(size["giga_per_s"] / way["giga_per_s"], 2)]
-            for size in document["sizes"] for name, way in size["ways"].items()
-        ]  # fmt: skip
-        screen.show_table(("parameters", "entries", "way", "10^9/s", "least", "most", "ours / this"), rows)
+            [
+                count(size["params"]),
+                count(size["entries"]),
+                name,
+                *_numbered(way, 2, "giga_per_s", "min", "max"),
+                number(size["giga_per_s"] / way["giga_per_s"], 2),
+            ]
+            for size in document["sizes"]
+            for name, way in size["ways"].items()
+        ]
+        screen.show_table(
+            ("parameters", "entries", "way", "10^9/s", "least", "most", "ours / this"), rows
+        )
         catching = document["catch_up"]
         how = "extrapolated" if catching["extrapolated"] else "measured"
         screen.text(f"catch-up: {catching['entries']:,} entries in {catching['seconds']} s ({how})")
@@ -124,27 +174,41 @@ def scalars(
 def simulate(
     rounds: Annotated[int, typer.Option(min=2, max=1000, help="Updates of each node.")] = 10,
     share: Annotated[
-        float, typer.Option(min=0.01, max=100, help="How many nodes, as a share of 100 (mlp) and 1,000 (logreg).")
+        float,
+        typer.Option(
+            min=0.01, max=100, help="How many nodes, as a share of 100 (mlp) and 1,000 (logreg)."
+        ),
     ] = 1.0,
     as_json: AsJson = False,
 ) -> None:
-    """Simulate many nodes: updates and events a second, memory of each node; beside gossipy, where gossipy-dfl is installed.
+    """Simulate many nodes: updates and events a second, memory of each node; beside gossipy, where
+    gossipy-dfl is installed.
 
     A perceptron on 100 nodes and logistic regression on 1,000, by the clock.
     """
     from benchmarks.performance.simulate import run
 
     def show(document: Document, screen: Screen) -> None:
-        rows = [[name, *(str(one.get(key, UNKNOWN)) for key in FIGURES)] for name, one in document["runs"].items()]
-        screen.show_table(("run", "nodes", "updates/s", "events/s", "peak MiB", "growth MiB", "accuracy"), rows)
+        rows = [
+            [name, *(str(one.get(key, UNKNOWN)) for key in FIGURES)]
+            for name, one in document["runs"].items()
+        ]
+        screen.show_table(
+            ("run", "nodes", "updates/s", "events/s", "peak MiB", "growth MiB", "accuracy"), rows
+        )
         for name, ratio in (document["ratio_to_gossipy"] or {}).items():
             screen.text(f"{name}: {ratio} times as fast as gossipy")
 
     _report(as_json, lambda: run(rounds, share), show)
 
 
-def _report(as_json: bool, run: Callable[[], Document], show: Callable[[Document, Screen], None]) -> NoReturn:
-    """Measure, and print the results: as a document, or by `show`. Ends the command, with status 1 unless all is `ok`."""
+def _report(
+    as_json: bool, run: Callable[[], Document], show: Callable[[Document, Screen], None]
+) -> NoReturn:
+    """Measure, and print the results: as a document, or by `show`.
+
+    Ends the command, with status 1 unless all is `ok`.
+    """
     from benchmarks.performance.children import BenchError
 
     screen = Screen(as_json)
@@ -153,7 +217,7 @@ def _report(as_json: bool, run: Callable[[], Document], show: Callable[[Document
     except BenchError as error:
         screen.message(f"p2pnode: {error}")
         document = {"ok": False, "error": str(error)}
-        show = lambda document, screen: None
+        show = lambda document, screen: None  # noqa: E731
     if as_json:
         screen.document(document)
     else:
@@ -162,7 +226,10 @@ def _report(as_json: bool, run: Callable[[], Document], show: Callable[[Document
 
 
 def _show_figures(document: Document, screen: Screen) -> None:
-    rows = [[name.replace("_", " "), UNKNOWN if value is None else str(value)] for name, value in document.items()]
+    rows = [
+        [name.replace("_", " "), UNKNOWN if value is None else str(value)]
+        for name, value in document.items()
+    ]
     screen.show_table(("figure", "value"), rows)
 
 
@@ -170,7 +237,9 @@ def _numbers(text: str, most: int, what: str, unit: str = "numbers") -> list[int
     """Return the whole numbers in a flag. Raises ConfigError for any other text."""
     parts = text.split(",")
     if not all(part.strip().isdecimal() and 1 <= int(part) <= most for part in parts):
-        raise ConfigError(f"'{text}' is no list of {what}; write whole {unit} from 1 to {most}, such as 16,{most}")
+        raise ConfigError(
+            f"'{text}' is no list of {what}; write whole {unit} from 1 to {most}, such as 16,{most}"
+        )
     return [int(part) for part in parts]
 
 

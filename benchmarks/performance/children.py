@@ -1,8 +1,9 @@
 """Starts the child processes of a measurement, sends them commands one at a time, and stops them.
 
-Owns both ends of the protocol: one JSON list a line, commands on the child's stdin, answers on its stdout. A child ends when
-its stdin closes, so that no child outlives a parent that was killed. A child that doesn't end is killed by its own process id.
-Also has what all measurements share: their error, their progress, and the figures of their rounds.
+Owns both ends of the protocol: one JSON list a line, commands on the child's stdin, answers on its
+stdout. A child ends when its stdin closes, so that no child outlives a parent that was killed. A
+child that doesn't end is killed by its own process id. Also has what all measurements share: their
+error, their progress, and the figures of their rounds.
 """
 
 from __future__ import annotations
@@ -25,9 +26,11 @@ from typing import IO, Any
 from p2pnode.config.config import Config
 from p2pnode.config.loading import child_environment
 
-START_S_MAX = 60.0  # for a child to be ready: imports, and a model written and hashed, on a busy machine
+# For a child to be ready: imports, and a model written and hashed, on a busy machine.
+START_S_MAX = 60.0
 COMMAND_S_MAX = 60.0  # for one command: 256 MiB at 5 MB/s
-MOVE_S_MAX = 50.0  # for one transfer; less than a command has, so that the child reports the failure itself
+# For one transfer; less than a command has, so that the child reports the failure itself.
+MOVE_S_MAX = 50.0
 STOP_S_MAX = 6.0  # for a child to end by itself: a node stops cleanly within 5 s
 LINE_BYTES_MAX = 1 << 20
 
@@ -55,7 +58,11 @@ async def within(seconds: float, failure: str) -> AsyncIterator[None]:
 
 def spread(name: str, speeds: Sequence[float]) -> Document:
     """Return the median of the rounds' speeds under `name`, with the least and the most."""
-    return {name: _short(statistics.median(speeds)), "min": _short(min(speeds)), "max": _short(max(speeds))}
+    return {
+        name: _short(statistics.median(speeds)),
+        "min": _short(min(speeds)),
+        "max": _short(max(speeds)),
+    }
 
 
 def ratio(ours: Sequence[float], theirs: Sequence[float]) -> float:
@@ -76,9 +83,16 @@ def machine() -> Document:
 def bench_config(directory: Path, **more: Any) -> Config:
     """Return the config of a measured node: on loopback, without tests and checkpoints."""
     return Config(
-        swarm="bench", data_dir=directory, listen=("/ip4/127.0.0.1/tcp/0",), open=True, mdns=False, upnp=False,
-        evaluate_every_s=86_400, checkpoint_every_s=86_400, **more,
-    )  # fmt: skip
+        swarm="bench",
+        data_dir=directory,
+        listen=("/ip4/127.0.0.1/tcp/0",),
+        open=True,
+        mdns=False,
+        upnp=False,
+        evaluate_every_s=86_400,
+        checkpoint_every_s=86_400,
+        **more,
+    )
 
 
 async def spawn(log: IO[bytes], module: str, *args: str) -> asyncio.subprocess.Process:
@@ -93,7 +107,8 @@ async def spawn(log: IO[bytes], module: str, *args: str) -> asyncio.subprocess.P
         stdout=asyncio.subprocess.PIPE,
         stderr=log,
         env=child_environment(),
-        start_new_session=True,  # the terminal's Ctrl-C reaches only the parent, which then stops its children
+        # The terminal's Ctrl-C reaches only the parent, which then stops its children.
+        start_new_session=True,
         limit=LINE_BYTES_MAX,
     )
 
@@ -109,7 +124,10 @@ class Child:
 
     @classmethod
     async def start(cls, stack: AsyncExitStack, name: str, module: str, *args: str) -> Child:
-        """Run `python -m module args` until `stack` closes, and wait until it is ready. Raises BenchError."""
+        """Run `python -m module args` until `stack` closes, and wait until it is ready.
+
+        Raises BenchError.
+        """
         log = stack.enter_context(tempfile.TemporaryFile())  # noqa: SIM115 - the stack closes it
         child = cls(name, await spawn(log, module, *args), log)
         stack.push_async_callback(child._stop)
@@ -119,7 +137,8 @@ class Child:
     async def ask(self, command: str, *args: Any, seconds: float = COMMAND_S_MAX) -> Any:
         """Have the child call its function `command`, and return the result. Raises BenchError."""
         assert self.process.stdin is not None
-        self.process.stdin.write(json.dumps([command, *args]).encode() + b"\n")  # if it has ended, `_answer` says why
+        # If it has ended, `_answer` says why.
+        self.process.stdin.write(json.dumps([command, *args]).encode() + b"\n")
         return await self._answer(seconds)
 
     async def _answer(self, seconds: float) -> Any:
@@ -147,14 +166,16 @@ class Child:
             await self.process.wait()
 
 
-# --- in the child process --------------------------------------------------------------------------------------------------
+# --- in the child process -------------------------------------------------------------------------
 
 
 async def serve(address: Any, *commands: Callable[..., Awaitable[Any]]) -> None:
     """Tell the parent our `address`, and call the `commands` that it names until stdin closes."""
     by_name = {command.__name__: command for command in (cpu, *commands)}
     reader = asyncio.StreamReader(LINE_BYTES_MAX)
-    await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)
+    await asyncio.get_running_loop().connect_read_pipe(
+        lambda: asyncio.StreamReaderProtocol(reader), sys.stdin
+    )
     _send(address)
     while line := await reader.readline():
         name, *args = json.loads(line)
@@ -169,5 +190,8 @@ def _send(result: Any, error: str = "") -> None:
 
 
 async def cpu() -> float:
-    """Return the CPU seconds that this process has used, all threads. Every child knows this command."""
+    """Return the CPU seconds that this process has used, all threads.
+
+    Every child knows this command.
+    """
     return time.process_time()

@@ -1,7 +1,8 @@
-"""`python -m benchmarks.performance daemons`: measures the cost of many idle daemons, each with its training process.
+"""`python -m benchmarks.performance daemons`: measures the cost of many idle daemons, each with its
+training process.
 
-Owns the order of the measurement and its document. It starts, watches and stops the daemons as the demo does. Never ends a
-process that it did not start.
+Owns the order of the measurement and its document. It starts, watches and stops the daemons as the
+demo does. Never ends a process that it did not start.
 """
 
 from __future__ import annotations
@@ -22,12 +23,15 @@ from p2pnode.cli.demo_nodes import DaemonEnded, DemoNode, Team, refresh, stop
 
 STARTS_AT_ONCE = 4  # importing torch takes seconds of a core
 POLL_S = 0.5
-CALM_S_PER_NODE = 2.0  # after all have met: nodes without room for more peers soon ask only once a minute
-SETTLE_S_MAX = 60.0  # for the first round of training to end, on a busy machine; the next one is a day away
+# After all have met: nodes without room for more peers soon ask only once a minute.
+CALM_S_PER_NODE = 2.0
+# For the first round of training to end, on a busy machine; the next one is a day away.
+SETTLE_S_MAX = 60.0
 
 
 async def measure(count: int, seconds: float, idle_s: float) -> Document:
-    """Start `count` daemons, wait at most `seconds` until they know each other, let them calm down, and measure them idle.
+    """Start `count` daemons, wait at most `seconds` until they know each other, let them calm down,
+    and measure them idle.
 
     Raises BenchError, ConfigError.
     """
@@ -35,7 +39,16 @@ async def measure(count: int, seconds: float, idle_s: float) -> Document:
     with tempfile.TemporaryDirectory(prefix="p2pnode-bench-") as directory:
         names = [f"node{number + 1}" for number in range(count)]
         team = [
-            DemoNode(bench_config(Path(directory, name), name=name, shard_index=at, shard_count=count, threads=1, cycle_s=86_400))
+            DemoNode(
+                bench_config(
+                    Path(directory, name),
+                    name=name,
+                    shard_index=at,
+                    shard_count=count,
+                    threads=1,
+                    cycle_s=86_400,
+                )
+            )
             for at, name in enumerate(names)
         ]
         try:
@@ -88,8 +101,13 @@ async def _wait_until_idle(team: Team) -> None:
 
 
 def _is_idle(node: DemoNode) -> bool:
-    """Return True if the node neither trains nor fetches. A fetch that waits for a peer with the model doesn't count."""
-    return node.status.get("phase") == "resting" and all(fetch["parked"] for fetch in node.status.get("fetches", ()))
+    """Return True if the node neither trains nor fetches.
+
+    A fetch that waits for a peer with the model doesn't count.
+    """
+    return node.status.get("phase") == "resting" and all(
+        fetch["parked"] for fetch in node.status.get("fetches", ())
+    )
 
 
 async def _measure_idle(team: Team, idle_s: float) -> Document:
@@ -101,7 +119,10 @@ async def _measure_idle(team: Team, idle_s: float) -> Document:
         before = {process: _cpu_s(process) for process in nodes + trainers}
         began = time.monotonic()
         await asyncio.sleep(idle_s)
-        percent = [100 * (_cpu_s(process) - used) / (time.monotonic() - began) for process, used in before.items()]
+        percent = [
+            100 * (_cpu_s(process) - used) / (time.monotonic() - began)
+            for process, used in before.items()
+        ]
         return {
             "idle_cpu_percent_per_node": round(fmean(percent[: len(team)]), 3),
             "idle_cpu_percent_most": round(max(percent[: len(team)]), 3),

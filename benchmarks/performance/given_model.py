@@ -1,7 +1,7 @@
 """Replaces the training process in measurements: its models are random bytes of a given size.
 
-Owns the answers and the blob files of a training process, so that everything else of the node is real. It needs no torch, and
-learns nothing.
+Owns the answers and the blob files of a training process, so that everything else of the node is
+real. It needs no torch, and learns nothing.
 """
 
 from __future__ import annotations
@@ -34,7 +34,9 @@ from p2pnode.training.messages import (
 
 
 class RandomModelTrainer:
-    """A `Trainer` that trains nothing: `Train` ends when it is interrupted, with the model that `make` has written."""
+    """A `Trainer` that trains nothing: `Train` ends when it is interrupted, with the model that
+    `make` has written.
+    """
 
     restarts = 0
     pid = None
@@ -65,7 +67,9 @@ class RandomModelTrainer:
         )
 
     async def make(self, damage: bool = False) -> str:
-        """Write the next model into the blob directory, and return its digest; if `damage`, a byte doesn't match that."""
+        """Write the next model into the blob directory, and return its digest; if `damage`, a byte
+        doesn't match that.
+        """
         self._made += 1
         self._data[:8] = self._made.to_bytes(8, "big")  # so that no two models are equal
         hashes = (leaf(memoryview(self._data)[:CHUNK_BYTES]), *self._leaves[1:])
@@ -82,11 +86,22 @@ class RandomModelTrainer:
             case Train(steps):
                 await self._released.wait()
                 self._released.clear()
-                return Trained(self._digest, self._size, steps, 1.0, leaves=self._leaves, seconds=1.0)
+                return Trained(
+                    self._digest, self._size, steps, 1.0, leaves=self._leaves, seconds=1.0
+                )
             case Merge(inputs=inputs):
-                return Merged(self._digest, self._size, True, tuple(one.digest for one in inputs), loss=1.0, leaves=self._leaves)
+                return Merged(
+                    self._digest,
+                    self._size,
+                    True,
+                    tuple(one.digest for one in inputs),
+                    loss=1.0,
+                    leaves=self._leaves,
+                )
             case EvaluateModel():
-                return Evaluation(test_loss=1.0, test_metric=None, alone_metric=None, samples=1, seconds=0.0)
+                return Evaluation(
+                    test_loss=1.0, test_metric=None, alone_metric=None, samples=1, seconds=0.0
+                )
             case WriteCheckpoint(path=path):
                 await asyncio.to_thread(path.write_bytes, b"")
                 return CheckpointResult(sha256(b"").digest(), size=0, steps=0, seconds=0.0)

@@ -1,7 +1,9 @@
-"""Runs many real nodes in one process, to measure the cost of each and the time until all know each other.
+"""Runs many real nodes in one process, to measure the cost of each and the time until all know each
+other.
 
-Owns the nodes. Each is complete (core, driver, SQLite, blob store, libp2p host in a thread of its own), except that its models
-are random bytes that nobody trains. All join through the first node of the swarm.
+Owns the nodes. Each is complete (core, driver, SQLite, blob store, libp2p host in a thread of its
+own), except that its models are random bytes that nobody trains. All join through the first node of
+the swarm.
 """
 
 from __future__ import annotations
@@ -21,7 +23,14 @@ from pathlib import Path
 import networkx as nx
 import psutil
 
-from benchmarks.performance.children import BenchError, Child, Document, bench_config, progress, serve
+from benchmarks.performance.children import (
+    BenchError,
+    Child,
+    Document,
+    bench_config,
+    progress,
+    serve,
+)
 from benchmarks.performance.given_model import RandomModelTrainer
 from p2pnode.network.libp2p.transport import Libp2pTransport
 from p2pnode.network.transport import Gate
@@ -29,9 +38,12 @@ from p2pnode.node.node import Node
 from p2pnode.protocols.wire.identity import PeerId, peer_text
 
 MODEL_BYTES = 4096
-SWITCH_S = 0.0002  # a thread that comes back from a socket waits so long for the interpreter, and there are hundreds of threads
+# A thread that comes back from a socket waits so long for the interpreter, and there are hundreds
+# of threads.
+SWITCH_S = 0.0002
 
-Seen = tuple[str, list[str], int]  # a node's id, those of its active peers, and the number of peers that it has ever known
+# A node's id, those of its active peers, and the number of peers that it has ever known.
+Seen = tuple[str, list[str], int]
 
 
 class CountingTransport(Libp2pTransport):
@@ -67,11 +79,19 @@ async def main() -> None:
         for node, heard in nodes.items():
             now = node._driver.snapshot()
             heard.update(contact.peer for contact in now.known)
-            seen.append((node.peer_id, [peer_text(peer.peer) for peer in now.peers if peer.active], len(heard)))
+            seen.append(
+                (
+                    node.peer_id,
+                    [peer_text(peer.peer) for peer in now.peers if peer.active],
+                    len(heard),
+                )
+            )
         return seen
 
     def counts() -> Document:
-        """Return the sums over all nodes; bytes are those on the wire, with the overhead of Noise, Yamux and identify."""
+        """Return the sums over all nodes; bytes are those on the wire, with the overhead of Noise,
+        Yamux and identify.
+        """
         return {
             "cpu": time.process_time(),
             "dials": sum(one.dials for one in transports),
@@ -79,13 +99,18 @@ async def main() -> None:
         }
 
     async def idle(seconds: float) -> Document:
-        """Measure `counts` for each of `seconds` without any work, and memory, threads and files afterwards."""
+        """Measure `counts` for each of `seconds` without any work, and memory, threads and files
+        afterwards.
+        """
         gc.collect()
         before = counts()
         began = time.perf_counter()
         await asyncio.sleep(seconds)
         return {
-            **{name: (value - before[name]) / (time.perf_counter() - began) for name, value in counts().items()},
+            **{
+                name: (value - before[name]) / (time.perf_counter() - began)
+                for name, value in counts().items()
+            },
             "mib": memory_mib(psutil.Process()),
             "threads": threading.active_count(),
             "open_files": psutil.Process().num_fds(),
@@ -106,11 +131,12 @@ def memory_mib(process: psutil.Process) -> float:
     return float(process.memory_info().rss / (1 << 20))
 
 
-# --- crowd -------------------------------------------------------------------------------------------------------------
+# --- crowd ----------------------------------------------------------------------------------------
 # `python -m benchmarks.performance hosts`: measures many nodes in few processes.
 #
-# Owns the order of the measurement and its document. The nodes run in child processes, so that other code doesn't count towards
-# their memory. One interpreter uses one core, so a large swarm is shared out among several.
+# Owns the order of the measurement and its document. The nodes run in child processes, so that
+# other code doesn't count towards their memory. One interpreter uses one core, so a large swarm is
+# shared out among several.
 
 
 COUNT_EACH = 25  # nodes of one process: fifty keep its interpreter so busy that some time out
@@ -119,13 +145,23 @@ POLL_S = 0.25  # between two calls of `look`
 
 
 async def measure(count: int, seconds: float, idle_s: float) -> Document:
-    """Start `count` nodes, wait at most `seconds` until they know each other, measure them idle. Raises BenchError."""
+    """Start `count` nodes, wait at most `seconds` until they know each other, measure them idle.
+
+    Raises BenchError.
+    """
     groups = [range(first, min(first + COUNT_EACH, count)) for first in range(0, count, COUNT_EACH)]
     async with AsyncExitStack() as stack:
         children = [
-            await Child.start(stack, f"the process of nodes {group[0]} to {group[-1]}", "benchmarks.performance.hosts") for group in groups
+            await Child.start(
+                stack,
+                f"the process of nodes {group[0]} to {group[-1]}",
+                "benchmarks.performance.hosts",
+            )
+            for group in groups
         ]
-        progress(f"starting {count} nodes in {len(groups)} process{'es' if len(groups) > 1 else ''}")
+        progress(
+            f"starting {count} nodes in {len(groups)} process{'es' if len(groups) > 1 else ''}"
+        )
         began = time.perf_counter()
         base_mib = []
         join = list[str]()
@@ -144,7 +180,9 @@ async def measure(count: int, seconds: float, idle_s: float) -> Document:
         connected_s, all_heard_s, heard_least = await meet(look, seconds)
         progress(f"{idle_s:.0f} s of idleness")
         total = Counter[str]()
-        for idle in await asyncio.gather(*(child.ask("idle", idle_s, seconds=idle_s + 60) for child in children)):
+        for idle in await asyncio.gather(
+            *(child.ask("idle", idle_s, seconds=idle_s + 60) for child in children)
+        ):
             total.update(idle)
         await asyncio.gather(*(child.ask("stop") for child in children))
     return {
@@ -167,11 +205,16 @@ async def measure(count: int, seconds: float, idle_s: float) -> Document:
     }
 
 
-async def meet(look: Callable[[], Awaitable[list[Seen]]], seconds: float) -> tuple[float, float | None, int]:
-    """Wait until all nodes know each other, or `seconds` are over. `look` returns what each node sees.
+async def meet(
+    look: Callable[[], Awaitable[list[Seen]]], seconds: float
+) -> tuple[float, float | None, int]:
+    """Wait until all nodes know each other, or `seconds` are over.
 
-    Returns the seconds until all nodes were connected; the seconds until all knew each other, None if they never did; and the
-    fewest peers that any node has ever known. Raises BenchError when the nodes never were connected.
+    `look` returns what each node sees.
+
+    Returns the seconds until all nodes were connected; the seconds until all knew each other, None
+    if they never did; and the fewest peers that any node has ever known. Raises BenchError when the
+    nodes never were connected.
     """
     began = time.perf_counter()
     connected_s = None
@@ -179,7 +222,9 @@ async def meet(look: Callable[[], Awaitable[list[Seen]]], seconds: float) -> tup
         nodes = await look()
         now = round(time.perf_counter() - began, 1)
         heard_least = min(heard for _, _, heard in nodes)
-        if connected_s is None and nx.is_connected(nx.from_dict_of_lists({node: peers for node, peers, _ in nodes})):
+        if connected_s is None and nx.is_connected(
+            nx.from_dict_of_lists({node: peers for node, peers, _ in nodes})
+        ):
             connected_s = now
         if connected_s is not None and heard_least >= len(nodes) - 1:
             return connected_s, now, heard_least

@@ -1,7 +1,9 @@
-"""Runs a real node for `python -m benchmarks.performance transfer`, in which only training is replaced; or a bare transport for dials.
+"""Runs a real node for `python -m benchmarks.performance transfer`, in which only training is
+replaced; or a bare transport for dials.
 
-Owns the measurement of one transfer, from the offer's arrival to the last chunk verified and written, and of round trips through
-both cores. It adds to the node's work two comparisons for each frame, and one look at the blob directory during a transfer.
+Owns the measurement of one transfer, from the offer's arrival to the last chunk verified and
+written, and of round trips through both cores. It adds to the node's work two comparisons for each
+frame, and one look at the blob directory during a transfer.
 """
 
 from __future__ import annotations
@@ -14,7 +16,14 @@ import tempfile
 import time
 from pathlib import Path
 
-from benchmarks.performance.children import MOVE_S_MAX, BenchError, Document, bench_config, serve, within
+from benchmarks.performance.children import (
+    MOVE_S_MAX,
+    BenchError,
+    Document,
+    bench_config,
+    serve,
+    within,
+)
 from benchmarks.performance.given_model import RandomModelTrainer
 from p2pnode.network.libp2p.transport import Libp2pTransport
 from p2pnode.network.transport import Gate, OnEvent, TransportEvent
@@ -39,7 +48,10 @@ PONG = encode(Pong(TOKEN))
 
 
 class TimedTransport(Libp2pTransport):
-    """The real transport, with timers for offers, chunks and pongs. `arrival`: the figures of the next complete blob."""
+    """The real transport, with timers for offers, chunks and pongs.
+
+    `arrival`: the figures of the next complete blob.
+    """
 
     _other: PeerId
 
@@ -64,7 +76,10 @@ class TimedTransport(Libp2pTransport):
             on_event(event)
             if self._path is not None and self._path.exists():
                 self.arrival.set_result(
-                    {"seconds": time.perf_counter() - self._began, "cpu": time.process_time() - self._began_cpu}
+                    {
+                        "seconds": time.perf_counter() - self._began,
+                        "cpu": time.process_time() - self._began_cpu,
+                    }
                 )
                 self._path = None
 
@@ -89,7 +104,9 @@ class TimedTransport(Libp2pTransport):
         return seconds
 
 
-async def _serve_node(node: Node, trainer: RandomModelTrainer, transport: TimedTransport, blobs: Path) -> None:
+async def _serve_node(
+    node: Node, trainer: RandomModelTrainer, transport: TimedTransport, blobs: Path
+) -> None:
     """Run the parent's commands until stdin closes."""
 
     async def met() -> None:
@@ -102,11 +119,16 @@ async def _serve_node(node: Node, trainer: RandomModelTrainer, transport: TimedT
         trainer.interrupt()
 
     async def arrival() -> Document:
-        """Wait for the next complete blob. Raises BenchError when the node reports a fault, or when no blob arrives in time."""
+        """Wait for the next complete blob.
+
+        Raises BenchError when the node reports a fault, or when no blob arrives in time.
+        """
         async with within(MOVE_S_MAX, "the model didn't arrive"):
             while not (await asyncio.wait([transport.arrival], timeout=POLL_S))[0]:
                 if faults := node.status()["faults"]:
-                    raise BenchError(f"the model didn't arrive, the reader found: {', '.join(faults)}")
+                    raise BenchError(
+                        f"the model didn't arrive, the reader found: {', '.join(faults)}"
+                    )
         arrived = transport.arrival
         transport.arrival = asyncio.Future()
         return arrived.result()
@@ -115,7 +137,9 @@ async def _serve_node(node: Node, trainer: RandomModelTrainer, transport: TimedT
         """Measure the transfer of the other node's model, and check what came."""
         measured = await arrival()
         if await asyncio.to_thread(_digest_of, blobs / digest) != digest:
-            raise BenchError("the model that came isn't the one that was offered: the digests differ")
+            raise BenchError(
+                "the model that came isn't the one that was offered: the digests differ"
+            )
         return measured
 
     async def round_trips_in_bulk() -> list[float]:
@@ -127,18 +151,32 @@ async def _serve_node(node: Node, trainer: RandomModelTrainer, transport: TimedT
         await coming
         return times
 
-    await serve(node.addresses[0], node.join, met, trainer.make, publish, receive, transport.ping, round_trips_in_bulk)
+    await serve(
+        node.addresses[0],
+        node.join,
+        met,
+        trainer.make,
+        publish,
+        receive,
+        transport.ping,
+        round_trips_in_bulk,
+    )
 
 
 def _digest_of(path: Path) -> str:
-    with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data, memoryview(data) as view:
+    with (
+        path.open("rb") as file,
+        mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data,
+        memoryview(data) as view,
+    ):
         return Tree.of(view).digest.hex()
 
 
 def _touch(directory: str, size: int) -> None:
     """Have the system allocate the memory for the blobs' files in advance.
 
-    In a virtual machine the first access to a page takes ten times as long as the second, and would dominate the measurement.
+    In a virtual machine the first access to a page takes ten times as long as the second, and would
+    dominate the measurement.
     """
     with tempfile.TemporaryFile(dir=directory) as file:
         for _ in range(BLOBS_KEPT * size >> 20):

@@ -1,8 +1,10 @@
-"""`python -m benchmarks.performance scalars`: measures how fast entries of the ledger mode are added to a model, on one core.
+"""`python -m benchmarks.performance scalars`: measures how fast entries of the ledger mode are
+added to a model, on one core.
 
-Owns the order of the measurement. In every round each method adds some entries once, one after the other, so that a slow moment
-of the machine affects all alike. The first round isn't counted, since it compiles code and fills caches. Ratios are medians of
-the rounds' ratios. Speeds are in parameters times entries per second of CPU time; each method uses one core.
+Owns the order of the measurement. In every round each method adds some entries once, one after the
+other, so that a slow moment of the machine affects all alike. The first round isn't counted, since
+it compiles code and fills caches. Ratios are medians of the rounds' ratios. Speeds are in
+parameters times entries per second of CPU time; each method uses one core.
 """
 
 from __future__ import annotations
@@ -21,10 +23,12 @@ from p2pnode.protocols.spsa.directions import Directions, direction_key
 from p2pnode.protocols.spsa.sums import GROUP, Sums, compiled_way
 from p2pnode.protocols.wire.identity import LogId
 
-RATIO_MIN = 10  # times as fast as the reference: the least that our fastest method must reach (issue)
+# Times as fast as the reference: the least that our fastest method must reach (issue).
+RATIO_MIN = 10
 WEIGHT_BITS = 20  # typical of the code `log` and usual learning rates, with 24 bits of shift
 BYTES_AT_ONCE = 1 << 16  # of a keystream: where `cryptography` is fastest
-SHARE = {"bitslices": 16, "reference": 512}  # a slower method adds 1 / share of the entries, but at least LEAST
+# A slower method adds 1 / share of the entries, but at least LEAST.
+SHARE = {"bitslices": 16, "reference": 512}
 LEAST = {"bitslices": 256, "reference": 2}
 CATCH_UP_ENTRIES = 100_000
 CATCH_UP_SAMPLE = 2 * GROUP  # entries measured when all would take too long
@@ -37,21 +41,30 @@ LIBRARY = "library_keystream"
 WAYS = {
     OURS: "ours, with the extra `numba`: AES and carry-save adders in registers, compiled by numba",
     PLAIN: "ours, without it: carry-save adders in numpy over keystreams of `cryptography`",
-    REFERENCE: "as MeZO and Just One Byte do: for each entry, seed a generator, torch.randn of all parameters, add_ it",
-    BOUND: "the bits of all directions made and dropped, as `compiled` makes them: what no way of adding them can beat",
+    REFERENCE: (
+        "as MeZO and Just One Byte do: for each entry, seed a generator, torch.randn of all "
+        "parameters, add_ it"
+    ),
+    BOUND: (
+        "the bits of all directions made and dropped, as `compiled` makes them: what no way of "
+        "adding them can beat"
+    ),
     LIBRARY: "the same by `cryptography`, 64 KiB at a time: what `bitslices` can't beat",
 }
-RATIOS = ("ratio_to_reference", "ratio_to_bound", "plain_ratio_to_reference")  # the document has the least of each
+# The document has the least of each.
+RATIOS = ("ratio_to_reference", "ratio_to_bound", "plain_ratio_to_reference")
 SWARM = bytes(16)
 AUTHOR = LogId(bytes(32))
 
-Way = Callable[[list[bytes], NDArray[np.int64]], object]  # adds a group of entries: keys of directions, and weights
+# Adds a group of entries: keys of directions, and weights.
+Way = Callable[[list[bytes], NDArray[np.int64]], object]
 
 
 def run(params: Sequence[int], entries: Sequence[int], repeat: int, catch_up: bool) -> Document:
     """Measure every model size with every number of entries, and a catch-up on the largest model.
 
-    `catch_up`: measure that in full, however long it takes. Raises BenchError when two methods differ in a bit.
+    `catch_up`: measure that in full, however long it takes. Raises BenchError when two methods
+    differ in a bit.
     """
     threads = torch.get_num_threads()
     torch.set_num_threads(1)
@@ -83,13 +96,18 @@ def _weights(entries: int) -> NDArray[np.int64]:
 
 
 def _measure(params: int, entries: int, repeat: int) -> Document:
-    """Return the figures for one model size and number of entries; `giga_per_s` is that of our fastest method."""
+    """Return the figures for one model size and number of entries; `giga_per_s` is that of our
+    fastest method.
+    """
     keys = [direction_key(SWARM, AUTHOR, step) for step in range(entries)]
     weights = _weights(entries)
     _compare(params, keys[: LEAST[PLAIN]], weights[: LEAST[PLAIN]])
     ways = _ways(params)
-    parts = {name: min(entries, max(LEAST.get(name, 1), entries // SHARE.get(name, 1))) for name in ways}
-    speeds: dict[str, list[float]] = {name: [] for name in ways}  # in 10^9 parameters·entries a second
+    parts = {
+        name: min(entries, max(LEAST.get(name, 1), entries // SHARE.get(name, 1))) for name in ways
+    }
+    # In 10^9 parameters·entries a second.
+    speeds: dict[str, list[float]] = {name: [] for name in ways}
     for number in range(repeat + 1):
         progress(f"{params:,} parameters, {entries:,} entries, round {number} of {repeat}")
         for name, part in parts.items():
@@ -98,7 +116,9 @@ def _measure(params: int, entries: int, repeat: int) -> Document:
             if number:
                 speeds[name].append(params * part / max(time.process_time() - before, 1e-9) / 1e9)
     best, bound = (OURS, BOUND) if OURS in ways else (PLAIN, LIBRARY)
-    figures = {name: {"entries": parts[name], **spread("giga_per_s", speeds[name])} for name in ways}
+    figures = {
+        name: {"entries": parts[name], **spread("giga_per_s", speeds[name])} for name in ways
+    }
     return {
         "params": params,
         "entries": entries,
@@ -131,7 +151,11 @@ def _ways(params: int) -> dict[str, Way]:
             for _ in range(0, params, 8 * len(zeros)):
                 directions.read(zeros, [row])
 
-    ways: dict[str, Way] = {PLAIN: partial(add_numpy.add, values), REFERENCE: reference, LIBRARY: library}
+    ways: dict[str, Way] = {
+        PLAIN: partial(add_numpy.add, values),
+        REFERENCE: reference,
+        LIBRARY: library,
+    }
     if (fast := compiled_way()) is None:
         return ways
     from p2pnode.protocols.spsa.add_numba import keystreams
@@ -152,11 +176,15 @@ def _compare(params: int, keys: list[bytes], weights: NDArray[np.int64]) -> None
         _add(partial(fast, one), keys, weights)
         _add(partial(add_numpy.add, other), keys, weights)
         if not np.array_equal(one, other):
-            raise BenchError(f"{OURS} and {PLAIN} differ at {params} parameters and {len(keys)} entries")
+            raise BenchError(
+                f"{OURS} and {PLAIN} differ at {params} parameters and {len(keys)} entries"
+            )
 
 
 def _catch_up(params: int, giga_per_s: float, in_full: bool) -> Document:
-    """Return the seconds that a returning node needs for the whole sum; if that is long, extrapolated from a part."""
+    """Return the seconds that a returning node needs for the whole sum; if that is long,
+    extrapolated from a part.
+    """
     expected = params * CATCH_UP_ENTRIES / (giga_per_s * 1e9)
     measured = in_full or expected < CATCH_UP_S_MAX
     entries = CATCH_UP_ENTRIES if measured else CATCH_UP_SAMPLE

@@ -1,7 +1,9 @@
-"""`python -m benchmarks.performance simulate`: measures the speed and memory of simulations with many nodes, beside gossipy where it is installed.
+"""`python -m benchmarks.performance simulate`: measures the speed and memory of simulations with
+many nodes, beside gossipy where it is installed.
 
-Owns the order of the measurements and their document. Each measurement runs in a process of its own, one after the other
-(`benchmarks/performance/simulator_run.py`). Ours and gossipy's follow each other, so that a busy machine slows both.
+Owns the order of the measurements and their document. Each measurement runs in a process of its
+own, one after the other (`benchmarks/performance/simulator_run.py`). Ours and gossipy's follow each
+other, so that a busy machine slows both.
 """
 
 from __future__ import annotations
@@ -32,17 +34,24 @@ def run(rounds: int, share: float) -> Document:
         for side in ("gossipy", "fast") if is_beside else ("fast",):
             measured[f"{work}_{side}"] = _measure(side, work, nodes, rounds)
         few = measured[f"{work}_fewer"] = _measure("faithful", work, nodes // FEWER, rounds)
-        kib[work] = int(1024 * (many["growth_mib"] - few["growth_mib"]) / (many["nodes"] - few["nodes"]))
+        kib[work] = int(
+            1024 * (many["growth_mib"] - few["growth_mib"]) / (many["nodes"] - few["nodes"])
+        )
         if is_beside:
             theirs = measured[f"{work}_gossipy"]["updates_per_s"]
-            ratios |= {name: round(measured[name]["updates_per_s"] / theirs, 2) for name in (work, f"{work}_fast")}
+            ratios |= {
+                name: round(measured[name]["updates_per_s"] / theirs, 2)
+                for name in (work, f"{work}_fast")
+            }
             settled[work] = round(many["settled_updates_per_s"] / theirs, 2)
     return {
         "ok": True,
         "ratio_to_gossipy": ratios or None,
         "settled_ratio_to_gossipy": settled or None,
         "kib_per_node": kib,
-        "models_per_node": {work: round(kib[work] * 1024 / (4 * measured[work]["parameters"]), 1) for work in WORK},
+        "models_per_node": {
+            work: round(kib[work] * 1024 / (4 * measured[work]["parameters"]), 1) for work in WORK
+        },
         "runs": measured,
         "rounds": rounds,
         **machine(),
@@ -51,12 +60,33 @@ def run(rounds: int, share: float) -> Document:
 
 def _measure(side: str, work: str, nodes: int, rounds: int) -> Document:
     progress(f"{nodes} nodes, {work}, {side}")
-    command = [sys.executable, "-P", "-m", "benchmarks.performance.simulator_run", side, work, str(nodes), str(rounds)]
+    command = [
+        sys.executable,
+        "-P",
+        "-m",
+        "benchmarks.performance.simulator_run",
+        side,
+        work,
+        str(nodes),
+        str(rounds),
+    ]
     try:
-        done = subprocess.run(command, capture_output=True, text=True, env=child_environment(), timeout=RUN_S_MAX, check=False)
+        done = subprocess.run(
+            command,
+            capture_output=True,
+            text=True,
+            env=child_environment(),
+            timeout=RUN_S_MAX,
+            check=False,
+        )
     except subprocess.TimeoutExpired:
-        raise BenchError(f"{nodes} nodes with {work}, {side}, took more than {RUN_S_MAX:.0f} s") from None
+        raise BenchError(
+            f"{nodes} nodes with {work}, {side}, took more than {RUN_S_MAX:.0f} s"
+        ) from None
     if done.returncode:
-        raise BenchError(f"{nodes} nodes with {work}, {side}, failed: {(done.stderr.strip().splitlines() or ['no word'])[-1]}")
+        raise BenchError(
+            f"{nodes} nodes with {work}, {side}, failed: "
+            f"{(done.stderr.strip().splitlines() or ['no word'])[-1]}"
+        )
     found: Document = json.loads(done.stdout.splitlines()[-1])
     return found

@@ -1,12 +1,15 @@
-"""One measurement of the simulator, or of gossipy at the same work: a process that prints one JSON document.
+"""One measurement of the simulator, or of gossipy at the same work: a process that prints one JSON
+document.
 
-Owns the work: samples, models, nodes, rounds. `python -m benchmarks.performance simulate` starts these processes one after the other, so that each
-has its own peak of memory. Speeds are by the clock, with as many threads as torch takes by itself, since users wait by the clock.
-Must never download anything.
+Owns the work: samples, models, nodes, rounds. `python -m benchmarks.performance simulate` starts
+these processes one after the other, so that each has its own peak of memory. Speeds are by the
+clock, with as many threads as torch takes by itself, since users wait by the clock. Must never
+download anything.
 
-Both sides: SGD, an epoch in each update, one received model merged before it, all merges kept; tests of models aren't counted.
-Gossipy (`gossipy-dfl`, Polato 2022) hands models over in memory, and an update takes no time. It has no network, no keys, and no
-peers that come and go. Each of its nodes begins with another model; ours all with one, as daemons do.
+Both sides: SGD, an epoch in each update, one received model merged before it, all merges kept;
+tests of models aren't counted. Gossipy (`gossipy-dfl`, Polato 2022) hands models over in memory,
+and an update takes no time. It has no network, no keys, and no peers that come and go. Each of its
+nodes begins with another model; ours all with one, as daemons do.
 """
 
 from __future__ import annotations
@@ -33,7 +36,8 @@ from p2pnode.tasks.task import Shard, Task
 INPUTS = 784
 CLASSES = 10
 KINDS = 3
-APART = 0.2  # between two kinds in each value, in units of the noise: few samples don't tell the kinds apart
+# Between two kinds in each value, in units of the noise: few samples don't tell the kinds apart.
+APART = 0.2
 TEST_SAMPLES = 2000
 BATCH = 32
 RATE = 0.05
@@ -41,7 +45,8 @@ BLOCK = 1000  # samples that are made at a time
 # of each node: the length of a round, and the part of it that its local steps take
 ROUND_S = 1.0
 TRAINED_S = 0.1
-SAMPLES = {"mlp": 600, "logreg": 60}  # of each node: those of Fashion-MNIST among 100 and among 1,000
+# Of each node: those of Fashion-MNIST among 100 and among 1,000.
+SAMPLES = {"mlp": 600, "logreg": 60}
 
 
 @cache
@@ -51,8 +56,11 @@ def samples(count: int) -> tuple[Tensor, Tensor]:
     centres = APART * torch.randn(CLASSES * KINDS, INPUTS, generator=chance)
     kinds = torch.randint(len(centres), (count,), generator=chance)
     inputs = torch.randn(count, INPUTS, generator=chance)
-    for some, their_kinds in zip(torch.split(inputs, BLOCK), torch.split(kinds, BLOCK), strict=True):
-        some += centres[their_kinds]  # in blocks, since all at once would be the peak of memory, and hide that of the nodes
+    for some, their_kinds in zip(
+        torch.split(inputs, BLOCK), torch.split(kinds, BLOCK), strict=True
+    ):
+        # In blocks, since all at once would be the peak of memory, and hide that of the nodes.
+        some += centres[their_kinds]
     return inputs, kinds % CLASSES
 
 
@@ -62,13 +70,22 @@ def _task(shard: Shard, each: int, model: nn.Module) -> Task:
     tested = slice(shard.count * each, None)
     test = (inputs[tested], labels[tested])
     return Task(
-        model, (inputs[mine], labels[mine]), test, cross_entropy, lambda parameters: torch.optim.SGD(parameters, lr=RATE), BATCH
+        model,
+        (inputs[mine], labels[mine]),
+        test,
+        cross_entropy,
+        lambda parameters: torch.optim.SGD(parameters, lr=RATE),
+        BATCH,
     )
 
 
 def mlp(shard: Shard) -> Task:
     """Make a perceptron 784-100-10: 79,510 parameters."""
-    return _task(shard, SAMPLES["mlp"], nn.Sequential(nn.Linear(INPUTS, 100), nn.ReLU(), nn.Linear(100, CLASSES)))
+    return _task(
+        shard,
+        SAMPLES["mlp"],
+        nn.Sequential(nn.Linear(INPUTS, 100), nn.ReLU(), nn.Linear(100, CLASSES)),
+    )
 
 
 def logreg(shard: Shard) -> Task:
@@ -82,19 +99,38 @@ def ours(kind: str, nodes: int, rounds: int, fidelity: str) -> dict[str, Any]:
     samples(nodes * SAMPLES[kind] + TEST_SAMPLES)
     before_mib = _peak_mib()
     began = time.perf_counter()
-    scenario = build({
-        "name": kind, "task": f"{__name__}:{kind}", "nodes": nodes, "fidelity": fidelity,
-        "seconds": (rounds + 1) * ROUND_S, "start_s": ROUND_S, "cycle_s": ROUND_S,
-        "local_steps": steps, "step_s": TRAINED_S / steps, "same_init": True, "threads": torch.get_num_threads(),
-        "step_jitter": 0.0, "fan_out": 1, "merge_inputs_max": 1, "merge": "FedAvg", "merge_tolerance": 0.0, "merge_momentum": 0.0,
-        "evaluate_s": 1e6, "test_samples": TEST_SAMPLES, "checkpoint_every_s": 0.0,
-    })  # fmt: skip
+    scenario = build(
+        {
+            "name": kind,
+            "task": f"{__name__}:{kind}",
+            "nodes": nodes,
+            "fidelity": fidelity,
+            "seconds": (rounds + 1) * ROUND_S,
+            "start_s": ROUND_S,
+            "cycle_s": ROUND_S,
+            "local_steps": steps,
+            "step_s": TRAINED_S / steps,
+            "same_init": True,
+            "threads": torch.get_num_threads(),
+            "step_jitter": 0.0,
+            "fan_out": 1,
+            "merge_inputs_max": 1,
+            "merge": "FedAvg",
+            "merge_tolerance": 0.0,
+            "merge_momentum": 0.0,
+            "evaluate_s": 1e6,
+            "test_samples": TEST_SAMPLES,
+            "checkpoint_every_s": 0.0,
+        }
+    )
     simulation = FastSimulation(scenario) if fidelity == "fast" else Simulation(scenario)
     settled: list[tuple[float, int]] = []  # seconds and local steps from the middle of the run on
 
     def look(running: Simulation) -> None:
         if running.world.now >= scenario.seconds / 2:
-            settled.append((time.perf_counter(), sum(node.steps_done for node in running.nodes.values())))
+            settled.append(
+                (time.perf_counter(), sum(node.steps_done for node in running.nodes.values()))
+            )
 
     ready = time.perf_counter()
     result = simulation.run(watch=look) if isinstance(simulation, Simulation) else simulation.run()
@@ -116,7 +152,8 @@ def ours(kind: str, nodes: int, rounds: int, fidelity: str) -> dict[str, Any]:
 
 def theirs(kind: str, nodes: int, rounds: int) -> dict[str, Any]:
     """Measure gossipy at the same work. Raises ImportError where it isn't installed."""
-    sys.modules.setdefault("torchvision", ModuleType("torchvision"))  # only downloads for it, and fits few builds of torch
+    # Only downloads for it, and fits few builds of torch.
+    sys.modules.setdefault("torchvision", ModuleType("torchvision"))
     from gossipy import LOG, set_seed, simul
     from gossipy.core import AntiEntropyProtocol, ConstantDelay, CreateModelMode, StaticP2PNetwork
     from gossipy.data import DataDispatcher
@@ -131,17 +168,30 @@ def theirs(kind: str, nodes: int, rounds: int) -> dict[str, Any]:
     before_mib = _peak_mib()
     began = time.perf_counter()
     data = ClassificationDataHandler(
-        inputs[:-TEST_SAMPLES], labels[:-TEST_SAMPLES], inputs[-TEST_SAMPLES:], labels[-TEST_SAMPLES:]
+        inputs[:-TEST_SAMPLES],
+        labels[:-TEST_SAMPLES],
+        inputs[-TEST_SAMPLES:],
+        labels[-TEST_SAMPLES:],
     )
     dispatcher = DataDispatcher(data, n=nodes, eval_on_user=False)
     dispatcher.has_test = lambda: False  # it would test after every round, which we don't measure
-    net = TorchMLP(INPUTS, CLASSES, (100,)) if kind == "mlp" else LogisticRegression(INPUTS, CLASSES)
+    net = (
+        TorchMLP(INPUTS, CLASSES, (100,)) if kind == "mlp" else LogisticRegression(INPUTS, CLASSES)
+    )
     handler = TorchModelHandler(
-        net, torch.optim.SGD, {"lr": RATE}, nn.CrossEntropyLoss(), 1, BATCH, create_model_mode=CreateModelMode.MERGE_UPDATE
+        net,
+        torch.optim.SGD,
+        {"lr": RATE},
+        nn.CrossEntropyLoss(),
+        1,
+        BATCH,
+        create_model_mode=CreateModelMode.MERGE_UPDATE,
     )
     length = 100  # of its time steps in a round
     members = GossipNode.generate(dispatcher, StaticP2PNetwork(nodes), handler, length, True)
-    simulator = simul.GossipSimulator(members, dispatcher, length, AntiEntropyProtocol.PUSH, delay=ConstantDelay(1))
+    simulator = simul.GossipSimulator(
+        members, dispatcher, length, AntiEntropyProtocol.PUSH, delay=ConstantDelay(1)
+    )
     simulator.init_nodes(1)
     simul.track = lambda steps, **_: _Steps(steps)
     ready = time.perf_counter()
@@ -149,12 +199,17 @@ def theirs(kind: str, nodes: int, rounds: int) -> dict[str, Any]:
     run_s = time.perf_counter() - ready
     with torch.no_grad():
         found = [
-            node.model_handler.model(inputs[-TEST_SAMPLES:]).argmax(1) == labels[-TEST_SAMPLES:] for node in members.values()
+            node.model_handler.model(inputs[-TEST_SAMPLES:]).argmax(1) == labels[-TEST_SAMPLES:]
+            for node in members.values()
         ]
     accuracy = float(torch.stack(found).float().mean())
     updates = nodes * (rounds + 1)  # each node made one while it was set up
     figures = _figures(kind, nodes, updates, run_s, accuracy, before_mib)
-    return {**figures, "updates_per_s": round(nodes * rounds / run_s, 1), "setup_s": round(ready - began, 1)}
+    return {
+        **figures,
+        "updates_per_s": round(nodes * rounds / run_s, 1),
+        "setup_s": round(ready - began, 1),
+    }
 
 
 class _Steps(list[int]):
@@ -164,7 +219,9 @@ class _Steps(list[int]):
         """Do nothing."""
 
 
-def _figures(kind: str, nodes: int, updates: float, run_s: float, accuracy: float, before_mib: float) -> dict[str, Any]:
+def _figures(
+    kind: str, nodes: int, updates: float, run_s: float, accuracy: float, before_mib: float
+) -> dict[str, Any]:
     return {
         "work": kind,
         "nodes": nodes,
@@ -177,16 +234,23 @@ def _figures(kind: str, nodes: int, updates: float, run_s: float, accuracy: floa
 
 
 def _peak_mib() -> float:
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / (1 << 20 if sys.platform == "darwin" else 1 << 10)
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / (
+        1 << 20 if sys.platform == "darwin" else 1 << 10
+    )
 
 
 def main(side: str, kind: str, nodes: str, rounds: str) -> None:
     """Print one measurement. `side`: faithful, fast or gossipy."""
-    measured = theirs(kind, int(nodes), int(rounds)) if side == "gossipy" else ours(kind, int(nodes), int(rounds), side)
+    measured = (
+        theirs(kind, int(nodes), int(rounds))
+        if side == "gossipy"
+        else ours(kind, int(nodes), int(rounds), side)
+    )
     print(json.dumps(measured))
 
 
 if __name__ == "__main__":
-    from benchmarks.performance import simulator_run  # imported once more, by the name under which its tasks are found
+    # Imported once more, by the name under which its tasks are found.
+    from benchmarks.performance import simulator_run
 
     simulator_run.main(*sys.argv[1:])

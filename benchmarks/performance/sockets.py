@@ -1,8 +1,9 @@
 """Moves bytes over a plain asyncio connection, TCP or TLS 1.3, for comparison.
 
-Owns both ends, each a process of its own, and the check that the bytes arrive as they were sent. The reader requests them with
-one byte, and receives them into a buffer of its own (`BufferedProtocol`), which is asyncio's fastest way. Buffers are allocated
-before the clock starts and checked after it has stopped, so that only the transfer is measured.
+Owns both ends, each a process of its own, and the check that the bytes arrive as they were sent.
+The reader requests them with one byte, and receives them into a buffer of its own
+(`BufferedProtocol`), which is asyncio's fastest way. Buffers are allocated before the clock starts
+and checked after it has stopped, so that only the transfer is measured.
 """
 
 from __future__ import annotations
@@ -27,13 +28,19 @@ PIECE_BYTES = 1 << 20  # of one write, and the most of one read
 
 
 def tls_contexts() -> tuple[ssl.SSLContext, ssl.SSLContext]:
-    """Return the contexts of a server, with a certificate that is valid for an hour, and of a client."""
+    """Return the contexts of a server, with a certificate that is valid for an hour, and of a
+    client.
+    """
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name.from_rfc4514_string("CN=python -m benchmarks.performance")
     now = datetime.datetime.now(datetime.UTC)
-    builder = x509.CertificateBuilder(name, name, key.public_key(), 1, now, now + datetime.timedelta(hours=1))
+    builder = x509.CertificateBuilder(
+        name, name, key.public_key(), 1, now, now + datetime.timedelta(hours=1)
+    )
     public = builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
-    secret = key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    secret = key.private_bytes(
+        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    )
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     server.minimum_version = ssl.TLSVersion.TLSv1_3
@@ -57,7 +64,10 @@ class Reader(asyncio.BufferedProtocol):
         self._done = asyncio.Event()
 
     async def receive(self, digest: str) -> Document:
-        """Request the bytes, and measure their transfer. Raises BenchError unless exactly the sender's bytes arrive."""
+        """Request the bytes, and measure their transfer.
+
+        Raises BenchError unless exactly the sender's bytes arrive.
+        """
         self._filled = 0
         self._done.clear()
         began = time.perf_counter()
@@ -73,7 +83,8 @@ class Reader(asyncio.BufferedProtocol):
         return measured
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        return self._buffer[self._filled :][:PIECE_BYTES] or memoryview(bytearray(1))  # an empty one would end the connection
+        # An empty one would end the connection.
+        return self._buffer[self._filled :][:PIECE_BYTES] or memoryview(bytearray(1))
 
     def buffer_updated(self, nbytes: int) -> None:
         self._filled += nbytes
@@ -85,7 +96,10 @@ class Reader(asyncio.BufferedProtocol):
 
 
 async def main(size: int, tls: bool) -> None:
-    """Listen on a free port of 127.0.0.1. Send `size` random bytes at each request, or join another process and read its."""
+    """Listen on a free port of 127.0.0.1.
+
+    Send `size` random bytes at each request, or join another process and read its.
+    """
     data = bytearray(os.urandom(size))
     reader = Reader(data)
     as_server, as_client = tls_contexts() if tls else (None, None)
@@ -98,7 +112,9 @@ async def main(size: int, tls: bool) -> None:
                     await writer.drain()
 
     async def join(port: int) -> None:
-        reader.transport, _ = await asyncio.get_running_loop().create_connection(lambda: reader, "127.0.0.1", port, ssl=as_client)
+        reader.transport, _ = await asyncio.get_running_loop().create_connection(
+            lambda: reader, "127.0.0.1", port, ssl=as_client
+        )
 
     async def make(damage: bool) -> str:
         """Return the digest of the bytes; if `damage`, flip a bit afterwards."""

@@ -1,8 +1,10 @@
-"""`python -m benchmarks.performance transfer`: measures moving a model between two nodes, and the same bytes by simpler methods.
+"""`python -m benchmarks.performance transfer`: measures moving a model between two nodes, and the
+same bytes by simpler methods.
 
-Owns the order of the measurement. Each method has two processes of its own for each size. In every round each method moves
-the same amount once, one after the other, so that a slow moment of the machine affects all alike. Ratios are medians of the
-rounds' ratios. The first round of each size isn't counted, since windows and buffers grow in it.
+Owns the order of the measurement. Each method has two processes of its own for each size. In every
+round each method moves the same amount once, one after the other, so that a slow moment of the
+machine affects all alike. Ratios are medians of the rounds' ratios. The first round of each size
+isn't counted, since windows and buffers grow in it.
 """
 
 from __future__ import annotations
@@ -12,14 +14,25 @@ import statistics
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
 
-from benchmarks.performance.children import BenchError, Child, Document, machine, progress, ratio, spread
+from benchmarks.performance.children import (
+    BenchError,
+    Child,
+    Document,
+    machine,
+    progress,
+    ratio,
+    spread,
+)
 
 MIB = 1 << 20
 MIB_MAX = 1024  # simple methods keep their bytes in memory twice, a node three times
 OURS = "ours"
 WAYS = {
-    OURS: "real nodes: core, driver, Merkle proofs, blob store on disk, SQLite, libp2p transport; the training process alone is "
-    "replaced (RandomModelTrainer). From the offer's arrival to the last chunk verified and written",
+    OURS: (
+        "real nodes: core, driver, Merkle proofs, blob store on disk, SQLite, libp2p transport; "
+        "the training process alone is replaced (RandomModelTrainer). From the offer's arrival to "
+        "the last chunk verified and written"
+    ),
     "tls": "asyncio, TLS 1.3, writes of 1 MiB, memory to memory",
     "tcp": "asyncio, TCP, writes of 1 MiB, memory to memory",
 }
@@ -33,7 +46,9 @@ Pair = list[Child]  # the sender of the next transfer, and its reader
 
 
 async def measure(sizes: Sequence[int], repeat: int, damage: str) -> Document:
-    """Measure all `sizes` (MiB). `damage`: the method that flips a byte, to test that this is noticed.
+    """Measure all `sizes` (MiB).
+
+    `damage`: the method that flips a byte, to test that this is noticed.
 
     Raises BenchError when a transfer fails or a digest is wrong.
     """
@@ -61,7 +76,9 @@ async def measure(sizes: Sequence[int], repeat: int, damage: str) -> Document:
 
 
 async def _start(stack: AsyncExitStack, name: str, *args: str) -> Pair:
-    return await asyncio.gather(*(Child.start(stack, f"{name} {number}", *args) for number in (1, 2)))
+    return await asyncio.gather(
+        *(Child.start(stack, f"{name} {number}", *args) for number in (1, 2))
+    )
 
 
 async def _connected(stack: AsyncExitStack, way: str, size: int) -> Pair:
@@ -76,7 +93,9 @@ async def _connected(stack: AsyncExitStack, way: str, size: int) -> Pair:
 
 
 async def _rounds(pairs: dict[str, Pair], repeat: int, mib: int, damage: str) -> Document:
-    """Return speeds in MB/s (10^6 bytes), CPU seconds of both processes, and our speed relative to the others'."""
+    """Return speeds in MB/s (10^6 bytes), CPU seconds of both processes, and our speed relative to
+    the others'.
+    """
     speeds: dict[str, list[float]] = {way: [] for way in pairs}
     costs: dict[str, list[float]] = {way: [] for way in pairs}
     for number in range(repeat + 1):
@@ -93,7 +112,11 @@ async def _rounds(pairs: dict[str, Pair], repeat: int, mib: int, damage: str) ->
         "mib": mib,
         **{f"ratio_to_{way}": ratio(speeds[OURS], speeds[way]) for way in pairs if way != OURS},
         "ways": {
-            way: {**spread("mb_per_s", speeds[way]), "cpu_s_per_gb": round(statistics.median(costs[way]), 3)} for way in pairs
+            way: {
+                **spread("mb_per_s", speeds[way]),
+                "cpu_s_per_gb": round(statistics.median(costs[way]), 3),
+            }
+            for way in pairs
         },
     }
 
@@ -122,9 +145,16 @@ async def _round_trips(nodes: Pair) -> Document:
         await sender.ask("make")
         await _publish(nodes)
         bulk += await reader.ask("round_trips_in_bulk")
-    return {"idle": _quantiles([await sender.ask("ping") for _ in range(PINGS)]), "during_bulk": _quantiles(bulk)}
+    return {
+        "idle": _quantiles([await sender.ask("ping") for _ in range(PINGS)]),
+        "during_bulk": _quantiles(bulk),
+    }
 
 
 def _quantiles(times: Sequence[float]) -> Document:
     cuts = statistics.quantiles(times, n=100, method="inclusive")
-    return {"p50_ms": round(cuts[49] * 1e3, 3), "p99_ms": round(cuts[98] * 1e3, 3), "count": len(times)}
+    return {
+        "p50_ms": round(cuts[49] * 1e3, 3),
+        "p99_ms": round(cuts[98] * 1e3, 3),
+        "count": len(times),
+    }

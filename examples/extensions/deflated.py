@@ -9,7 +9,8 @@ Received bytes are a stranger's: must never unpack more than a model takes.
 
 3. Run its contract test: `python -m pytest tests/protocols/encoding -k deflated`
 4. Compare bytes and accuracy: `p2pnode simulate quickstart --compare encoding=plain,bf16,deflated`
-5. Use it: `encoding = "deflated"` in the `config.toml` of all nodes. Nodes with different encodings refuse each other.
+5. Use it: `encoding = "deflated"` in the `config.toml` of all nodes. Nodes with different encodings
+   refuse each other.
 """
 
 from __future__ import annotations
@@ -41,7 +42,8 @@ class Deflated:
         """See `Encoding.decode`."""
         unpacker = zlib.decompressobj()
         try:
-            plain = unpacker.decompress(data, Plain().size_max(schema) + 1)  # a byte too many is told from none
+            # A byte too many is told from none.
+            plain = unpacker.decompress(data, Plain().size_max(schema) + 1)
         except zlib.error as error:
             raise ModelError(f"this isn't deflated data: {error}") from None
         if not unpacker.eof or unpacker.unused_data:
@@ -49,6 +51,8 @@ class Deflated:
         return Plain().decode(schema, plain)
 
     def size_max(self, schema: Schema) -> int:
-        """Return the size of data that can't be compressed: 5 bytes more for each 16 KB (RFC 1951), and zlib's frame."""
+        """Return the size of data that can't be compressed: 5 bytes more for each 16 KB (RFC 1951),
+        and zlib's frame.
+        """
         size = Plain().size_max(schema)
         return size + size // 1000 + 64

@@ -1,7 +1,8 @@
-"""Reads handwritten digits with one matrix, trained by numpy alone: an example of a trainer, for machines without torch.
+"""Reads handwritten digits with one matrix, trained by numpy alone: an example of a trainer, for
+machines without torch.
 
-A node starts a trainer as a process of its own, and sends it the requests in `p2pnode/training/messages.py`. Models are passed as
-files.
+A node starts a trainer as a process of its own, and sends it the requests in
+`p2pnode/training/messages.py`. Models are passed as files.
 
 1. Copy this file to `p2pnode/training/linear.py`.
 2. Add it to `PROGRAMS` in `p2pnode/training/__init__.py`:
@@ -11,7 +12,8 @@ files.
 3. Run its contract test: `python -m pytest tests/p2pnode/training/test_trainers.py -k linear`
 4. Use it: `p2pnode run --set trainer=linear`
 
-A program with a training loop of its own keeps it: `LoopTrainer` answers beside it, as in `tests/support/custom_loop.py`.
+A program with a training loop of its own keeps it: `LoopTrainer` answers beside it, as in
+`tests/support/custom_loop.py`.
 """
 
 from __future__ import annotations
@@ -48,7 +50,12 @@ class Linear:
         images = data["images"].reshape(-1, 64) / np.float32(16)
         labels = data["labels"].astype(np.int64)
         images = np.hstack([images, np.ones((len(images), 1), np.float32)])
-        shard = Shard(self.settings.shard_index, self.settings.shard_count, self.settings.shard_seed, self.settings.alpha)
+        shard = Shard(
+            self.settings.shard_index,
+            self.settings.shard_count,
+            self.settings.shard_seed,
+            self.settings.alpha,
+        )
         mine = shard.split(labels[:1437])
         self.train = (images[mine], labels[mine])
         self.test = (images[1437:], labels[1437:])
@@ -67,7 +74,18 @@ class Linear:
         match request:
             case m.Start():
                 digest, size, leaves = self.hand_over()
-                return m.Ready(SCHEMA, size, SIZE, SIZE // 4, len(self.train[0]), BATCH, "cpu", digest, leaves, self.steps)
+                return m.Ready(
+                    SCHEMA,
+                    size,
+                    SIZE,
+                    SIZE // 4,
+                    len(self.train[0]),
+                    BATCH,
+                    "cpu",
+                    digest,
+                    leaves,
+                    self.steps,
+                )
             case m.Train(steps):
                 losses = [self.step()]
                 while len(losses) < steps and not self.connection.interrupt.is_set():
@@ -94,7 +112,11 @@ class Linear:
         chances /= chances.sum(1, keepdims=True)
         right = np.eye(10, dtype=np.float32)[labels]
         loss = -np.log((chances * right).sum(1) + 1e-9).mean()
-        return float(loss), float((scores.argmax(1) == labels).mean()), images.T @ (chances - right) / len(labels)
+        return (
+            float(loss),
+            float((scores.argmax(1) == labels).mean()),
+            images.T @ (chances - right) / len(labels),
+        )
 
     def step(self) -> float:
         batch = self.rng.integers(len(self.train[0]), size=BATCH)
@@ -121,10 +143,21 @@ class Linear:
                 faults.append((one.digest, str(error)))
         self.weights = (total / weights).astype(np.float32)
         digest, size, leaves = self.hand_over()
-        return m.Merged(digest, size, bool(used), tuple(used), tuple(faults), self.score(*self.train)[0], leaves=leaves)
+        return m.Merged(
+            digest,
+            size,
+            bool(used),
+            tuple(used),
+            tuple(faults),
+            self.score(*self.train)[0],
+            leaves=leaves,
+        )
 
     def read(self, path: Path) -> Any:
-        """Read a model from a file, which may be a stranger's. Raise ValueError if it isn't valid."""
+        """Read a model from a file, which may be a stranger's.
+
+        Raise ValueError if it isn't valid.
+        """
         weights = np.frombuffer(path.read_bytes(), np.float32).reshape(SHAPE)
         if not np.isfinite(weights).all():
             raise ValueError("it has values that aren't finite")
@@ -137,7 +170,10 @@ class Linear:
         return tree.digest, SIZE, tree.levels[0]
 
     def write(self, path: Path, metadata: dict[str, str], failure: type[ConfigError]) -> bytes:
-        data = save({"weights": self.weights, "steps": np.array(self.steps)}, {**metadata, "steps": str(self.steps)})
+        data = save(
+            {"weights": self.weights, "steps": np.array(self.steps)},
+            {**metadata, "steps": str(self.steps)},
+        )
         try:
             path.write_bytes(data)
         except OSError as error:

@@ -6,7 +6,8 @@
     "Median": "p2pnode.protocols.merging.median:Median",
 
 3. Run its contract test: `python -m pytest tests/protocols/merging -k Median`
-4. Compare it: `p2pnode simulate quickstart --compare merge=FedAvg,VarianceCorrected,Median --plot rules.png`
+4. Compare it: `p2pnode simulate quickstart --compare merge=FedAvg,VarianceCorrected,Median --plot
+   rules.png`
 """
 
 from __future__ import annotations
@@ -23,12 +24,19 @@ from p2pnode.protocols.merging.base import merge_tensors, running_shares
 
 @dataclass(frozen=True, slots=True)
 class Median:
-    """The median of each coordinate; of an even number of models, the mean of the two in the middle."""
+    """The median of each coordinate; of an even number of models, the mean of the two in the
+    middle.
+    """
 
     name = "Median"
 
-    def merge(self, schema: Schema, own: Model, own_weight: float, received: Sequence[tuple[float, Model]]) -> dict[str, Tensor]:
-        """See `MergeRule.merge`. A median has no use for weights, but every rule refuses bad ones."""
+    def merge(
+        self, schema: Schema, own: Model, own_weight: float, received: Sequence[tuple[float, Model]]
+    ) -> dict[str, Tensor]:
+        """See `MergeRule.merge`.
+
+        A median has no use for weights, but every rule refuses bad ones.
+        """
         running_shares(own_weight, [weight for weight, _ in received])
         return merge_tensors(schema, own, [model for _, model in received], _median)
 

@@ -1,8 +1,9 @@
 """Models on a random walk: an example of a learning mode.
 
-After some local steps a node sends its model to one random peer, which merges it and trains on. Owns the one foreign model that
-is being fetched or waits for its merge. Must never merge a model twice, nor one without its author's signature. Source: Ormándi,
-Hegedűs, Jelasity 2013 (gossip learning as random walks of models).
+After some local steps a node sends its model to one random peer, which merges it and trains on.
+Owns the one foreign model that is being fetched or waits for its merge. Must never merge a model
+twice, nor one without its author's signature. Source: Ormándi, Hegedűs, Jelasity 2013 (gossip
+learning as random walks of models).
 
 1. Copy this file to `protocols/gossip/random_walk.py`.
 2. Add it to `MODES` in `protocols/modes.py`:
@@ -11,14 +12,17 @@ Hegedűs, Jelasity 2013 (gossip learning as random walks of models).
                         _MERGES),
 
 3. Run its contract test: `python -m pytest tests/protocols/test_learning_modes.py -k random-walk`
-4. Compare it: `p2pnode simulate quickstart --compare mode=models,random-walk --set seconds=20 --set target_accuracy=0`
+4. Compare it: `p2pnode simulate quickstart --compare mode=models,random-walk --set seconds=20 --set
+   target_accuracy=0`
 5. Use it: `p2pnode run --mode random-walk`
 
-A mode of several files is a package beside `protocols/gossip/`, with a place in `FLOORS` (`tests/project/house_rules.py`).
-A mode may also need:
+A mode of several files is a package beside `protocols/gossip/`, with a place in `FLOORS`
+(`tests/project/house_rules.py`). A mode may also need:
 
-- a new job of the training process: `protocols/api/jobs.py`, `p2pnode/node/driver.py`, `simulations/swarm/swarm.py`;
-- state that outlives a restart: a field of `SavedState` in `protocols/api/saved_state.py`, and a table in `p2pnode/storage/`;
+- a new job of the training process: `protocols/api/jobs.py`, `p2pnode/node/driver.py`,
+  `simulations/swarm/swarm.py`;
+- state that outlives a restart: a field of `SavedState` in `protocols/api/saved_state.py`, and a
+  table in `p2pnode/storage/`;
 - figures in `p2pnode status`: `p2pnode/node/status.py`.
 """
 
@@ -70,7 +74,7 @@ class RandomWalk(LearningMode, Requester):
         self._visitor_here = False  # in full
         self._merges = 0
 
-    # --- a round: train, hand the model over, merge the visitor -------------------------------------------------------
+    # --- a round: train, hand the model over, merge the visitor -----------------------------------
 
     def tick(self, turn: Turn) -> None:
         if turn.now >= self.deadline:
@@ -92,7 +96,10 @@ class RandomWalk(LearningMode, Requester):
                 else:
                     self.deadline = turn.now + self._context.limits.round_s_min
             case Merged(digest, size, kept, _, faults, _) if self._visitor is not None:
-                turn.faults += [(self._visitor.offer.author, RemoteError(reason, PENALTY_BAD_MODEL)) for _, reason in faults]
+                turn.faults += [
+                    (self._visitor.offer.author, RemoteError(reason, PENALTY_BAD_MODEL))
+                    for _, reason in faults
+                ]
                 self._merges += kept
                 self._replace(digest, size, turn)
                 self._context.refs.release(self._visitor.offer.digest, turn)
@@ -112,11 +119,16 @@ class RandomWalk(LearningMode, Requester):
         here = self._context
         model = self._context.model
         here.server.publish(model.digest, model.size, turn)
-        offer = Offer(here.identity.peer, model.sequence, model.age, here.samples, model.digest, model.size)
+        offer = Offer(
+            here.identity.peer, model.sequence, model.age, here.samples, model.digest, model.size
+        )
         if here.active:
-            turn.send(here.randomness.choice(list(here.active)), sign_offer(here.identity, here.scope, offer, pull=False))
+            turn.send(
+                here.randomness.choice(list(here.active)),
+                sign_offer(here.identity, here.scope, offer, pull=False),
+            )
 
-    # --- the visitor --------------------------------------------------------------------------------------------------
+    # --- the visitor ------------------------------------------------------------------------------
 
     def on_message(self, link: Link, message: Message, turn: Turn) -> None:
         assert isinstance(message, SignedOffer), "all that it listens to"
@@ -126,7 +138,12 @@ class RandomWalk(LearningMode, Requester):
         if offer.size > here.model_bytes_max:
             raise RemoteError("offer of a size that no model of this schema has", PENALTY_BAD_MODEL)
         known = offer.digest in here.refs or offer.sequence <= self._merged.newest(offer.author)
-        if self._visitor is None and not known and offer.author in here.members and here.transfers.room_for(offer.size, 0):
+        if (
+            self._visitor is None
+            and not known
+            and offer.author in here.members
+            and here.transfers.room_for(offer.size, 0)
+        ):
             self._visitor = message
             stale = turn.now + here.limits.offer_age_s_max
             here.transfers.fetch(offer.digest, offer.size, self, [link.peer], stale, 0, turn)
@@ -137,7 +154,7 @@ class RandomWalk(LearningMode, Requester):
     def on_given_up(self) -> None:
         self._visitor = None
 
-    # --- what else a core tells and asks ------------------------------------------------------------------------------
+    # --- what else a core tells and asks ----------------------------------------------------------
 
     def save(self, state: SavedState, now: float) -> SavedState:
         return replace(state, merged=self._merged.saved)

@@ -1,14 +1,18 @@
-"""Sends a node's measurements to StatsD as gauges: an example of a metric sink. Must never wait for an answer: UDP has none.
+"""Sends a node's measurements to StatsD as gauges: an example of a metric sink.
+
+Must never wait for an answer: UDP has none.
 
 1. Copy this file to `p2pnode/integrations/statsd.py`.
 2. Add it to `SINKS` in `p2pnode/monitoring/sinks/recorder.py`:
 
     "statsd": "p2pnode.integrations.statsd:StatsD",
 
-3. Run its contract test: `python -m pytest tests/p2pnode/monitoring/sinks/test_contract.py -k statsd`
+3. Run its contract test: `python -m pytest tests/p2pnode/monitoring/sinks/test_contract.py -k
+   statsd`
 4. Use it: `p2pnode run --set metrics=statsd`
 
-Each sink has a thread of its own. If a sink waits, fails or hangs, the node isn't slowed, and `p2pnode status` reports it.
+Each sink has a thread of its own. If a sink waits, fails or hangs, the node isn't slowed, and
+`p2pnode status` reports it.
 """
 
 from __future__ import annotations
@@ -25,7 +29,9 @@ class StatsD:
     def __init__(self, node: NodeInfo, target: str) -> None:
         host, _, port = (target or "127.0.0.1:8125").rpartition(":")
         if not host or not port.isdecimal():
-            raise ConfigError(f"metrics: '{target}' is no address for statsd; write statsd:HOST:PORT")
+            raise ConfigError(
+                f"metrics: '{target}' is no address for statsd; write statsd:HOST:PORT"
+            )
         self._prefix = f"p2pnode.{node.name}"
         self._server = (host, int(port))
         self._socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)

@@ -1,17 +1,20 @@
-"""Invitations: one short string with a swarm's id, a secret, its maker's addresses, and an expiry time.
+"""Invitations: one short string with a swarm's id, a secret, its maker's addresses, and an expiry
+time.
 
-Owns the string, how it is found in pasted text, and the error for an invalid one. Must never show the secret: not in a repr, not
-in an error message. The keyring checks secrets (`access/keyring.py`); `errors.redact` removes invitations from any text that
-others may see.
+Owns the string, how it is found in pasted text, and the error for an invalid one. Must never show
+the secret: not in a repr, not in an error message. The keyring checks secrets
+(`access/keyring.py`); `errors.redact` removes invitations from any text that others may see.
 
-The string is `p2pnode1` and the base58 of: version (1 byte), flags (1), what members exchange (2), expiry (4, Unix seconds),
-swarm id (8), the swarm's name, the maker's peer id (32), binary multiaddrs, and a checksum (4, of SHA-256). If flag 1 is set,
-the seed of the invitation's own key (16), its secret (16), number of uses (2) and signature (64) come before the name. Texts and
-multiaddrs follow one byte of length. `p2pnode peers allow` prints a string without a secret: it has only the addresses, and the
-new member is let in by its peer id.
+The string is `p2pnode1` and the base58 of: version (1 byte), flags (1), what members exchange (2),
+expiry (4, Unix seconds), swarm id (8), the swarm's name, the maker's peer id (32), binary
+multiaddrs, and a checksum (4, of SHA-256). If flag 1 is set, the seed of the invitation's own key
+(16), its secret (16), number of uses (2) and signature (64) come before the name. Texts and
+multiaddrs follow one byte of length. `p2pnode peers allow` prints a string without a secret: it has
+only the addresses, and the new member is let in by its peer id.
 
-Mail, chats, PDFs and terminals wrap the string, quote it, and put words around and into it, but lose none of it. So `pasted`
-tries several readings of the letters and digits behind `p2pnode1`, and the checksum tells which of them is an invitation.
+Mail, chats, PDFs and terminals wrap the string, quote it, and put words around and into it, but
+lose none of it. So `pasted` tries several readings of the letters and digits behind `p2pnode1`, and
+the checksum tells which of them is an invitation.
 
 Idea: Bitcoin's base58check; Magic Wormhole's codes, which people can paste.
 """
@@ -39,20 +42,25 @@ from p2pnode.protocols.wire.members import SKEW_S_MAX as SKEW_S_MAX
 from p2pnode.protocols.wire.members import SWARM_ID_BYTES, Invite, invitation_key
 from p2pnode.protocols.wire.members import USES_MAX as USES_MAX
 
-# --- exchange ----------------------------------------------------------------------------------------------------------
-# Protocol and settings by which the members of a swarm exchange: chosen by its creator, and part of each invitation.
+# --- exchange -------------------------------------------------------------------------------------
+# Protocol and settings by which the members of a swarm exchange: chosen by its creator, and part of
+# each invitation.
 #
-# Owns their two bytes in an invitation. So a new member needn't know what the swarm uses: `mode = "auto"` takes it from the
-# invitation.
+# Owns their two bytes in an invitation. So a new member needn't know what the swarm uses:
+# `mode = "auto"` takes it from the invitation.
 
 
 AUTO = "auto"
 CREATED = "sparse"  # by default, where the model suits it
-SPARSE_AUTHORS_MAX = 130  # with more, modest takes fewer bytes for the same accuracy (extrapolated: docs/figures/members.md)
+# With more, modest takes fewer bytes for the same accuracy (extrapolated: docs/figures/members.md).
+SPARSE_AUTHORS_MAX = 130
 
 
 class Exchange(NamedTuple):
-    """Config keys that are the same for all members. `mode`: a mode; `byzantine_max`: of sparse updates and scalars."""
+    """Config keys that are the same for all members.
+
+    `mode`: a mode; `byzantine_max`: of sparse updates and scalars.
+    """
 
     mode: str
     byzantine_max: int = 0
@@ -63,10 +71,10 @@ class Exchange(NamedTuple):
 
     @classmethod
     def decode(cls, data: bytes) -> Exchange:
-        """Return the keys in `data`, two bytes. Raises ValueError for an unknown protocol."""
+        """Return the keys in `data`, two bytes. Raises ValueError for an unknown mode."""
         number, byzantine_max = data
         if number >= len(LEARNING_MODES):
-            raise ValueError("no such protocol")
+            raise ValueError("no such mode")
         return cls([*LEARNING_MODES][number], byzantine_max)
 
 
@@ -78,35 +86,46 @@ BANNED = "banned by the members"
 
 PREFIX = "p2pnode1"
 VERSION = 1
-CHARACTERS_MIN = 73  # after the prefix: without a secret and addresses, for a swarm whose name has one letter
-CHARACTERS_MAX = 512  # base58 takes the square of the length; a name of 64 bytes and 6 addresses need less
+# After the prefix: without a secret and addresses, for a swarm whose name has one letter.
+CHARACTERS_MIN = 73
+# base58 takes the square of the length; a name of 64 bytes and 6 addresses need less.
+CHARACTERS_MAX = 512
 NAME_BYTES_MAX = 64  # of a swarm's name
 ADDRESSES_MAX = 6  # of the maker: one public, one at home, relays
-ADDRESS_BYTES_MAX = 96  # of one address, in binary: a relay's with IPv6 has 59, one with a long DNS name more
+# Of one address, in binary: a relay's with IPv6 has 59, one with a long DNS name more.
+ADDRESS_BYTES_MAX = 96
 BINARY_BYTES_MAX = 366  # the most that fit into CHARACTERS_MAX (base58: 1.366 characters a byte)
 EXCHANGE_BYTES = 2
 EXPIRY_BYTES = 4
 USES_BYTES = 2
-USES = 20  # identities that an invitation admits by default, with those whom they invite: a team (guess)
+# Identities that an invitation admits by default, with those whom they invite: a team (guess).
+USES = 20
 SECRET_BYTES = SEED_BYTES = 16
 CHECKSUM_BYTES = 4
-LIFE_S = 7 * 24 * 3600  # of an invitation by default: long enough for a mail to be read, short for a secret
+# Of an invitation by default: long enough for a mail to be read, short for a secret.
+LIFE_S = 7 * 24 * 3600
 LIFE_S_MAX = 366 * 24 * 3600
 WORDS_MAX = 10  # of which some may not belong to an invitation: 1,024 choices take 30 ms
 FILE_BYTES_MAX = 1 << 16  # of a file that an invitation is read from: a long mail
 _HAS_SECRET = 1
-_HEAD = struct.Struct(f">BB{EXCHANGE_BYTES}sI{SWARM_ID_BYTES}s")  # version, flags, exchange, expiry, swarm id
-_SECRET_PART = struct.Struct(f">{SEED_BYTES}s{SECRET_BYTES}sH{SIGNATURE_BYTES}s")  # seed, secret, uses, signature
+# Version, flags, exchange, expiry, swarm id.
+_HEAD = struct.Struct(f">BB{EXCHANGE_BYTES}sI{SWARM_ID_BYTES}s")
+# Seed, secret, uses, signature.
+_SECRET_PART = struct.Struct(f">{SEED_BYTES}s{SECRET_BYTES}sH{SIGNATURE_BYTES}s")
 _NEWER = "the invitation was made by a newer p2pnode; install that version"
-_ESCAPES = re.compile(r"\\[nrt]|[%=][0-9A-F]{2}|\x1b\[[\d;]*[A-Za-z]")  # line ends and colors, as programs write them
+# Line ends and colors, as programs write them.
+_ESCAPES = re.compile(r"\\[nrt]|[%=][0-9A-F]{2}|\x1b\[[\d;]*[A-Za-z]")
 
 
 @dataclass(frozen=True, slots=True)
 class Invitation:
-    """Content of the string. `addresses`: multiaddrs of `peer`, its maker, without their /p2p/ end. `expires`: Unix seconds.
+    """Content of the string.
 
-    `uses`: number of identities that it admits. `signature`: its maker's, over the public part (`invite`). `seed`: of the
-    invitation's own key, by which a newcomer proves that it has it. `secret`: follows from the swarm's keys, so a ban ends it.
+    `addresses`: multiaddrs of `peer`, its maker, without their /p2p/ end. `expires`: Unix seconds.
+
+    `uses`: number of identities that it admits. `signature`: its maker's, over the public part
+    (`invite`). `seed`: of the invitation's own key, by which a newcomer proves that it has it.
+    `secret`: follows from the swarm's keys, so a ban ends it.
     """
 
     swarm: str
@@ -123,7 +142,9 @@ class Invitation:
     @property
     def invite(self) -> Invite:
         """Public part, which all members may see."""
-        return Invite(self.peer, invitation_key(self.seed).peer, self.uses, self.expires, self.signature)
+        return Invite(
+            self.peer, invitation_key(self.seed).peer, self.uses, self.expires, self.signature
+        )
 
     @property
     def join(self) -> tuple[str, ...]:
@@ -132,16 +153,28 @@ class Invitation:
 
 
 def encode(invitation: Invitation) -> str:
-    """Return the string; addresses that don't fit are left out, the last ones first. Raises ConfigError for a long name."""
+    """Return the string; addresses that don't fit are left out, the last ones first.
+
+    Raises ConfigError for a long name.
+    """
     name = invitation.swarm.encode()
     if len(name) > NAME_BYTES_MAX:
-        raise ConfigError(f"the swarm's name has {len(name)} bytes; an invitation takes {NAME_BYTES_MAX}: choose a shorter one")
+        raise ConfigError(
+            f"the swarm's name has {len(name)} bytes; an invitation takes {NAME_BYTES_MAX}: "
+            "choose a shorter one"
+        )
     flags = _HAS_SECRET if invitation.secret else 0
-    head = _HEAD.pack(VERSION, flags, invitation.exchange.encode(), invitation.expires, invitation.swarm_id)
+    head = _HEAD.pack(
+        VERSION, flags, invitation.exchange.encode(), invitation.expires, invitation.swarm_id
+    )
     if invitation.secret:
-        head += _SECRET_PART.pack(invitation.seed, invitation.secret, invitation.uses, invitation.signature)
+        head += _SECRET_PART.pack(
+            invitation.seed, invitation.secret, invitation.uses, invitation.signature
+        )
     head += bytes([len(name)]) + name + invitation.peer
-    body = head + _addresses(invitation.addresses, BINARY_BYTES_MAX - len(head) - 1 - CHECKSUM_BYTES)
+    body = head + _addresses(
+        invitation.addresses, BINARY_BYTES_MAX - len(head) - 1 - CHECKSUM_BYTES
+    )
     return PREFIX + base58.b58encode(body + _checksum(body)).decode("ascii")
 
 
@@ -157,7 +190,9 @@ def _addresses(texts: Iterable[str], room: int) -> bytes:
 
 
 def read_join(text: str) -> tuple[str, ...]:
-    """Return the invitations in a value of `join`, else the text itself. `@FILE` stands for the text of that file.
+    """Return the invitations in a value of `join`, else the text itself.
+
+    `@FILE` stands for the text of that file.
 
     Raises ConfigError when the file can't be read.
     """
@@ -165,28 +200,41 @@ def read_join(text: str) -> tuple[str, ...]:
         return found or (text,)
     name = os.path.expanduser(text[1:])  # a shell doesn't expand a ~ behind an @
     if PREFIX in name:  # the rest of an invitation, which must not be shown
-        raise ConfigError(f"join has a damaged invitation behind an @; paste it again, from {PREFIX} on")
+        raise ConfigError(
+            f"join has a damaged invitation behind an @; paste it again, from {PREFIX} on"
+        )
     try:
         with open(name, "rb") as file:
             data = file.read(FILE_BYTES_MAX + 1)
     except (OSError, ValueError) as error:
         reason = error.strerror if isinstance(error, OSError) else error
-        raise ConfigError(f"join can't read '{name}' ({reason}); name the file that the invitation is in") from None
+        raise ConfigError(
+            f"join can't read '{name}' ({reason}); name the file that the invitation is in"
+        ) from None
     if len(data) > FILE_BYTES_MAX:
-        raise ConfigError(f"join can't use '{name}', which is too large; name the file that the invitation is in")
+        raise ConfigError(
+            f"join can't use '{name}', which is too large; name the file that the invitation is in"
+        )
     if not (told := plain_text(data)):
-        raise ConfigError(f"join can't use '{name}', which is empty; write the invitation there (`p2pnode invite`)")
+        raise ConfigError(
+            f"join can't use '{name}', which is empty; write the invitation there (`p2pnode "
+            "invite`)"
+        )
     return pasted(told) or (told,)
 
 
 def plain_text(data: bytes) -> str:
-    """Return the text of a file or a pipe. Of UTF-16, which PowerShell writes, it keeps the ASCII characters."""
+    """Return the text of a file or a pipe.
+
+    Of UTF-16, which PowerShell writes, it keeps the ASCII characters.
+    """
     return data.replace(b"\0", b"").decode("utf-8-sig", "ignore").strip()
 
 
 def pasted(text: str) -> tuple[str, ...]:
     """Return the whole invitations in `text`, as they were printed."""
-    _, *parts = BEGINNING.split(_ESCAPES.sub(" ", unicodedata.normalize("NFKC", text)))  # PDFs have a letter for "fi"
+    # PDFs have a letter for "fi".
+    _, *parts = BEGINNING.split(_ESCAPES.sub(" ", unicodedata.normalize("NFKC", text)))
     found = dict[str, None]()
     for version, rest in zip(parts[::2], parts[1::2], strict=True):
         if version == PREFIX[-1] and (whole := next(filter(_body, _readings(rest)), None)):
@@ -195,17 +243,24 @@ def pasted(text: str) -> tuple[str, ...]:
 
 
 def _readings(text: str) -> Iterator[str]:
-    """Yield candidates for an invitation without its prefix: the first letters and digits of `text`, then some of its words."""
+    """Yield candidates for an invitation without its prefix: the first letters and digits of
+    `text`, then some of its words.
+    """
     words = re.findall("[0-9A-Za-z]+", text)
     joined = "".join(words)[:CHARACTERS_MAX]
     yield from (joined[:end] for end in range(len(joined), CHARACTERS_MIN - 1, -1))
-    words = [word for word in words if not re.search("[0OIl]", word)][:WORDS_MAX]  # which base58 lacks
-    choices = ("".join(compress(words, chosen)) for chosen in product((True, False), repeat=len(words)))
+    # Which base58 lacks.
+    words = [word for word in words if not re.search("[0OIl]", word)][:WORDS_MAX]
+    choices = (
+        "".join(compress(words, chosen)) for chosen in product((True, False), repeat=len(words))
+    )
     yield from (choice for choice in choices if len(choice) >= CHARACTERS_MIN)
 
 
 def _body(characters: str) -> bytes | None:
-    """Return the bytes of an invitation without its prefix and checksum, or None when the checksum is wrong."""
+    """Return the bytes of an invitation without its prefix and checksum, or None when the checksum
+    is wrong.
+    """
     try:
         data = base58.b58decode(characters)
     except ValueError:
@@ -223,16 +278,22 @@ def decode(text: str) -> Invitation:
     body = _body(next(iter(pasted(text)), "").removeprefix(PREFIX))
     versions = BEGINNING.findall(text)
     if body is None and not versions:
-        raise ConfigError(f"that is not an invitation; one begins with {PREFIX}, as `p2pnode invite` prints it")
+        raise ConfigError(
+            f"that is not an invitation; one begins with {PREFIX}, as `p2pnode invite` prints it"
+        )
     if body is None and PREFIX[-1] in versions:
-        raise ConfigError("the invitation is damaged: its end is missing, or a character is wrong; paste it again, from "
-                          f"{PREFIX} to its last character")  # fmt: skip
+        raise ConfigError(
+            "the invitation is damaged: its end is missing, or a character is wrong; paste it "
+            f"again, from {PREFIX} to its last character"
+        )
     if body is None or body[0] != VERSION:
         raise ConfigError(_NEWER)
     try:
         return _read(body)
     except (IndexError, ValueError):  # made by a program that computes checksums
-        raise ConfigError("the invitation makes no sense; ask for a new one (`p2pnode invite`)") from None
+        raise ConfigError(
+            "the invitation makes no sense; ask for a new one (`p2pnode invite`)"
+        ) from None
 
 
 def _read(body: bytes) -> Invitation:
@@ -255,9 +316,25 @@ def _read(body: bytes) -> Invitation:
     swarm = take(take(1)[0]).decode()
     peer = PeerId(take(KEY_BYTES))
     addresses = tuple(unpacked(take(take(1)[0])) for _ in range(take(1)[0]))
-    if rest.read() or not swarm.isprintable() or not 0 < len(swarm.encode()) <= NAME_BYTES_MAX or len(addresses) > ADDRESSES_MAX:
+    if (
+        rest.read()
+        or not swarm.isprintable()
+        or not 0 < len(swarm.encode()) <= NAME_BYTES_MAX
+        or len(addresses) > ADDRESSES_MAX
+    ):
         raise ValueError("out of bounds")
-    return Invitation(swarm, swarm_id, peer, addresses, expires, seed, secret, uses, signature, Exchange.decode(exchange))
+    return Invitation(
+        swarm,
+        swarm_id,
+        peer,
+        addresses,
+        expires,
+        seed,
+        secret,
+        uses,
+        signature,
+        Exchange.decode(exchange),
+    )
 
 
 def _checksum(body: bytes) -> bytes:
@@ -265,10 +342,15 @@ def _checksum(body: bytes) -> bytes:
 
 
 def check_time(invitation: Invitation, now: float) -> None:
-    """Raise ConfigError when the invitation has expired at `now` (Unix seconds), by more than clocks may differ."""
+    """Raise ConfigError when the invitation has expired at `now` (Unix seconds), by more than
+    clocks may differ.
+    """
     if invitation.secret and now > invitation.expires + SKEW_S_MAX:
-        raise ConfigError(f"the invitation expired on {date(invitation.expires)}, and the clock here says {date(now)}; if "
-                          "that is right, ask for a new one (`p2pnode invite`), else set the clock")  # fmt: skip
+        raise ConfigError(
+            f"the invitation expired on {date(invitation.expires)}, and the clock here says "
+            f"{date(now)}; if that is right, ask for a new one (`p2pnode invite`), else set the "
+            "clock"
+        )
 
 
 def date(seconds: float) -> str:

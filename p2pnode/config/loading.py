@@ -1,7 +1,9 @@
-"""Sources of the settings: a TOML file, `P2PNODE_*` variables and flags; later sources override earlier ones.
+"""Sources of the settings: a TOML file, `P2PNODE_*` variables and flags; later sources override
+earlier ones.
 
-Owns the names of file and variables, how text becomes a value, and the commented file that `p2pnode init` writes. Never guesses:
-an unknown key is a `ConfigError` of one sentence that names its place.
+Owns the names of file and variables, how text becomes a value, and the commented file that
+`p2pnode init` writes. Never guesses: an unknown key is a `ConfigError` of one sentence that names
+its place.
 
 Precedence as in flower and psyche: defaults < file < environment < flags.
 """
@@ -36,11 +38,16 @@ ENV_KEPT = frozenset({"P2PNODE_DATA", "P2PNODE_DEBUG"})  # for processes that th
 FIELDS = {key_of(f.name): f.name for f in fields(Config)}  # by key
 
 
-def load(flags: Mapping[str, Any] | None = None, environ: Mapping[str, str] = os.environ, file: Path | None = None) -> Config:
+def load(
+    flags: Mapping[str, Any] | None = None,
+    environ: Mapping[str, str] = os.environ,
+    file: Path | None = None,
+) -> Config:
     """Return the config from file, environment and flags (a flag that is None was not given).
 
-    `file` (else `$P2PNODE_CONFIG`) must exist; without it `config.toml` of the data directory is read if it exists. Relative paths
-    in a file are relative to the file, others to the working directory. Raises ConfigError.
+    `file` (else `$P2PNODE_CONFIG`) must exist; without it `config.toml` of the data directory is
+    read if it exists. Relative paths in a file are relative to the file, others to the working
+    directory. Raises ConfigError.
     """
     above = _from_environ(environ) | {k: v for k, v in (flags or {}).items() if v is not None}
     above = {_field(key, "flags"): value for key, value in above.items()}
@@ -51,23 +58,38 @@ def load(flags: Mapping[str, Any] | None = None, environ: Mapping[str, str] = os
     try:
         below = _from_file(path) if named or path.is_file() else {}
     except OSError as error:  # no right to read the directory, or a name that is too long
-        raise ConfigError(f"data directory {directory} can't be used ({error.strerror}); choose another with --data-dir") from None
+        raise ConfigError(
+            f"data directory {directory} can't be used ({error.strerror}); choose another with "
+            "--data-dir"
+        ) from None
     if not named and Path(below.get("data_dir", directory)).resolve() != directory.resolve():
-        raise ConfigError(f"{path}: data_dir names another directory than the one the file is in; remove the key or use --config")
+        raise ConfigError(
+            f"{path}: data_dir names another directory than the one the file is in; remove the "
+            "key or use --config"
+        )
     below.setdefault("data_dir", directory)
     try:
         config = Config(**(below | above))
         config.check_used(below | above)  # also keys that are set to their default
         return config
     except ConfigError as error:
-        source = f"{path}: " if any(str(error).startswith(key_of(key)) and key not in above for key in below) else ""
+        source = (
+            f"{path}: "
+            if any(str(error).startswith(key_of(key)) and key not in above for key in below)
+            else ""
+        )
         raise ConfigError(f"{source}{error}") from None
 
 
-def data_directory(given: Path | None = None, environ: Mapping[str, str] = os.environ, file: Path | None = None) -> Path:
-    """Return the data directory that `load` finds, even if other settings are wrong. `given`: by a flag.
+def data_directory(
+    given: Path | None = None, environ: Mapping[str, str] = os.environ, file: Path | None = None
+) -> Path:
+    """Return the data directory that `load` finds, even if other settings are wrong.
 
-    For commands to a running node: a typo in the config must not keep a person from stopping it. Raises ConfigError.
+    `given`: by a flag.
+
+    For commands to a running node: a typo in the config must not keep a person from stopping it.
+    Raises ConfigError.
     """
     found: Any = given or environ.get(f"{ENV_PREFIX}DATA_DIR")
     named = file or environ.get("P2PNODE_CONFIG")
@@ -77,12 +99,22 @@ def data_directory(given: Path | None = None, environ: Mapping[str, str] = os.en
 
 
 def child_environment() -> dict[str, str]:
-    """Return the environment for a child process: no settings of the user's own daemon, and the import paths of this process.
+    """Return the environment for a child process: no settings of the user's own daemon, and the
+    import paths of this process.
 
-    PYTHONSAFEPATH: the directory in which a person types `p2pnode demo` may contain a `cli` of its own.
+    PYTHONSAFEPATH: the directory in which a person types `p2pnode demo` may contain a `cli` of its
+    own.
     """
-    kept = {name: value for name, value in os.environ.items() if not name.startswith(ENV_PREFIX) or name in ENV_KEPT}
-    return {**kept, "PYTHONPATH": os.pathsep.join(path for path in sys.path if path), "PYTHONSAFEPATH": "1"}
+    kept = {
+        name: value
+        for name, value in os.environ.items()
+        if not name.startswith(ENV_PREFIX) or name in ENV_KEPT
+    }
+    return {
+        **kept,
+        "PYTHONPATH": os.pathsep.join(path for path in sys.path if path),
+        "PYTHONSAFEPATH": "1",
+    }
 
 
 def _field(key: str, where: str) -> str:
@@ -99,7 +131,14 @@ def _from_file(path: Path) -> dict[str, Any]:
     found = {}
     for key, value in _flat(values):
         last = re.escape(key.rpartition(".")[2])
-        line = next((n for n, row in enumerate(text.splitlines(), 1) if re.match(rf"\s*\[*\s*[\w.\"']*{last}\b", row)), 0)
+        line = next(
+            (
+                n
+                for n, row in enumerate(text.splitlines(), 1)
+                if re.match(rf"\s*\[*\s*[\w.\"']*{last}\b", row)
+            ),
+            0,
+        )
         found[_field(key, f"{path}, line {line}" if line else str(path))] = value
     return _absolute(path, found)
 
@@ -108,7 +147,9 @@ def _flat(values: Mapping[str, Any], before: str = "") -> Iterator[tuple[str, An
     """Yield all keys and values; keys in tables get the table's name and a dot before them."""
     for key, value in values.items():
         yield from (
-            _flat(value, f"{before}{key}.") if isinstance(value, dict) and value and key != "private" else [(before + key, value)]
+            _flat(value, f"{before}{key}.")
+            if isinstance(value, dict) and value and key != "private"
+            else [(before + key, value)]
         )
 
 
@@ -116,15 +157,22 @@ def _parsed(path: Path) -> tuple[str, dict[str, Any]]:
     """Return a file's text and its parsed content. Raises ConfigError."""
     try:
         if path.stat().st_size > FILE_BYTES_MAX:
-            raise ConfigError(f"{path} is larger than a config file can be; name another with --config")
+            raise ConfigError(
+                f"{path} is larger than a config file can be; name another with --config"
+            )
         text = path.read_text(encoding="utf-8-sig")  # Windows writes a byte order mark
         return text, tomllib.loads(text)
     except OSError as error:
-        raise ConfigError(f"config file {path} can't be read ({error.strerror}); name another with --config") from None
+        raise ConfigError(
+            f"config file {path} can't be read ({error.strerror}); name another with --config"
+        ) from None
     except UnicodeDecodeError:
         raise ConfigError(f"{path} isn't UTF-8 text; save it again with that encoding") from None
     except tomllib.TOMLDecodeError as error:
-        raise ConfigError(f"{path} is no TOML: {error}; texts stand in 'quotes', those of several lines in '''three'''") from None
+        raise ConfigError(
+            f"{path} is no TOML: {error}; texts stand in 'quotes', those of several lines in "
+            "'''three'''"
+        ) from None
 
 
 def _absolute(path: Path, values: dict[str, Any]) -> dict[str, Any]:
@@ -136,10 +184,15 @@ def _absolute(path: Path, values: dict[str, Any]) -> dict[str, Any]:
 
 
 def _place_files(directory: Path, values: dict[str, Any]) -> None:
-    """Make the files that `task` and `join` name relative to `directory`: they may be read from another working directory."""
+    """Make the files that `task` and `join` name relative to `directory`: they may be read from
+    another working directory.
+    """
     if isinstance(given := values.get("join"), str | list):
         texts = [given] if isinstance(given, str) else given
-        values["join"] = [f"@{directory / os.path.expanduser(text[1:])}" if str(text).startswith("@") else text for text in texts]
+        values["join"] = [
+            f"@{directory / os.path.expanduser(text[1:])}" if str(text).startswith("@") else text
+            for text in texts
+        ]
     if isinstance(values.get("task"), str) and ".py:" in values["task"]:
         values["task"] = str((directory / Path(values["task"]).expanduser()).absolute())
 
@@ -149,7 +202,11 @@ def _from_environ(environ: Mapping[str, str]) -> dict[str, Any]:
     hints = get_type_hints(Config)
     keys = {key.replace(".", "_"): key for key in FIELDS}
     for variable, text in sorted(environ.items()):
-        if not variable.startswith(ENV_PREFIX) or variable in ENV_OTHERS or _ENV_SERVICE_LINK.fullmatch(variable):
+        if (
+            not variable.startswith(ENV_PREFIX)
+            or variable in ENV_OTHERS
+            or _ENV_SERVICE_LINK.fullmatch(variable)
+        ):
             continue
         key = variable.removeprefix(ENV_PREFIX).lower()
         key = keys.get(key, key)
@@ -162,7 +219,10 @@ def _from_environ(environ: Mapping[str, str]) -> dict[str, Any]:
 
 
 def parse(kind: Any, text: str) -> Any:
-    """Return a value of type `kind` from one line of text; lists are separated by commas. Raises ValueError with a hint."""
+    """Return a value of type `kind` from one line of text; lists are separated by commas.
+
+    Raises ValueError with a hint.
+    """
     if kind is bool:
         if text.lower() not in ("true", "false", "1", "0", "yes", "no"):
             raise ValueError("which is neither true nor false")
@@ -171,10 +231,14 @@ def parse(kind: Any, text: str) -> Any:
         try:
             return kind(text)
         except ValueError:
-            raise ValueError("which is no whole number" if kind is int else "which is no number") from None
+            raise ValueError(
+                "which is no whole number" if kind is int else "which is no number"
+            ) from None
     if kind == Private | None:
         try:
-            return tomllib.loads(f"table = {{{text.strip().removeprefix('{').removesuffix('}')}}}")["table"]
+            return tomllib.loads(f"table = {{{text.strip().removeprefix('{').removesuffix('}')}}}")[
+                "table"
+            ]
         except tomllib.TOMLDecodeError:
             raise ValueError(f"which is no table such as {EXAMPLE}") from None
     if kind == tuple[str, ...]:
@@ -184,7 +248,7 @@ def parse(kind: Any, text: str) -> Any:
     return text
 
 
-# --- the file that `p2pnode init` writes --------------------------------------------------------------------------------
+# --- the file that `p2pnode init` writes ----------------------------------------------------------
 
 
 def toml_value(value: Any) -> str:
@@ -192,12 +256,21 @@ def toml_value(value: Any) -> str:
     if value is None or isinstance(value, Private | dict):
         table = asdict(value) if isinstance(value, Private) else value or {}
         return f"{{{', '.join(f'{key} = {number}' for key, number in table.items())}}}"
-    return json.dumps(value, ensure_ascii=False, default=str)  # for printable text and finite numbers JSON and TOML agree
+    # For printable text and finite numbers JSON and TOML agree.
+    return json.dumps(value, ensure_ascii=False, default=str)
 
 
 def commented_toml(config: Config) -> str:
-    """Return a config file with every key and its description; keys that have their default are commented out."""
-    lines = ["# Configuration of a p2pnode daemon. P2PNODE_* variables and flags stand above what is set here.", ""]
+    """Return a config file with every key and its description; keys that have their default are
+    commented out.
+    """
+    lines = [
+        (
+            "# Configuration of a p2pnode daemon. P2PNODE_* variables and flags stand above what "
+            "is set here."
+        ),
+        "",
+    ]
     for f in fields(Config):
         if f.name == "data_dir":
             continue  # the file is in that directory

@@ -1,7 +1,7 @@
 """Sizes as people write them: "200 kB", "1.5MB", "2GiB".
 
-Owns the units: SI (kB = 1,000 bytes) and IEC (KiB = 1,024), always bytes. Never guesses: a small b could mean bits, eight times
-less, so it is refused with a sentence.
+Owns the units: SI (kB = 1,000 bytes) and IEC (KiB = 1,024), always bytes. Never guesses: a small b
+could mean bits, eight times less, so it is refused with a sentence.
 """
 
 from __future__ import annotations
@@ -12,10 +12,11 @@ from fractions import Fraction
 
 from p2pnode.errors import ConfigError
 
-# --- hours -------------------------------------------------------------------------------------------------------------
+# --- hours ----------------------------------------------------------------------------------------
 # Hours of a day as people write them: "08:00-18:00", or "22:00-06:00" over midnight.
 #
-# Owns that form, and reads no clock. The end isn't part of the hours, and `24:00` is the end of the day.
+# Owns that form, and reads no clock. The end isn't part of the hours, and `24:00` is the end of the
+# day.
 
 
 _HOURS = re.compile(r"\s*(\d{1,2}):(\d\d)\s*-\s*(\d{1,2}):(\d\d)\s*", re.ASCII)
@@ -24,7 +25,10 @@ DAY_MINUTES = 24 * 60
 
 @dataclass(frozen=True, slots=True)
 class Hours:
-    """Part of every day, in minutes after midnight. It goes over midnight where `start` is after `end`."""
+    """Part of every day, in minutes after midnight.
+
+    It goes over midnight where `start` is after `end`.
+    """
 
     start: int
     end: int
@@ -34,11 +38,16 @@ class Hours:
         """Return the hours in `text`, the setting `active`. Raises ConfigError."""
         found = _HOURS.fullmatch(text)
         if found is None or int(found[2]) > 59 or int(found[4]) > 59:
-            raise ConfigError(f"active is '{text}'; write the hours like 08:00-18:00, or 22:00-06:00 over midnight")
+            raise ConfigError(
+                f"active is '{text}'; write the hours like 08:00-18:00, or 22:00-06:00 over "
+                "midnight"
+            )
         start = int(found[1]) * 60 + int(found[2])
         end = int(found[3]) * 60 + int(found[4])
         if start >= DAY_MINUTES or end > DAY_MINUTES or start == end % DAY_MINUTES:
-            raise ConfigError(f"active is '{text}', which is no part of a day; leave it empty for the whole day")
+            raise ConfigError(
+                f"active is '{text}', which is no part of a day; leave it empty for the whole day"
+            )
         return cls(start, end)
 
     def include(self, minute: int) -> bool:
@@ -64,7 +73,11 @@ def parse_size(text: str, what: str = "size") -> int:
     """Return bytes, at least one. Raises ConfigError, which calls the value `what`."""
     found = _SIZE.fullmatch(text.strip())
     if found is None or (found[3] and not found[2]):
-        bits = " (a small b would be bits)" if re.fullmatch(r"[\d.]+\s*[kmgt]?i?b(it|ps)?(/s)?", text.strip(), re.I) else ""
+        bits = (
+            " (a small b would be bits)"
+            if re.fullmatch(r"[\d.]+\s*[kmgt]?i?b(it|ps)?(/s)?", text.strip(), re.I)
+            else ""
+        )
         raise ConfigError(f"{what} is '{text}', which is no size in bytes{bits}; {EXAMPLES}")
     number, prefix, binary, _ = found.groups()
     size = int(Fraction(number) * (1024 if binary else 1000) ** _POWERS.index(prefix.lower()))
@@ -93,7 +106,10 @@ SHARES = 8  # links that share a limited rate, as a frame's deadline assumes
 
 @dataclass(frozen=True, slots=True)
 class Rates:
-    """Limits in wire bytes a second, each over all links together; 0: no limit. Raises ConfigError below `RATE_MIN`."""
+    """Limits in wire bytes a second, each over all links together; 0: no limit.
+
+    Raises ConfigError below `RATE_MIN`.
+    """
 
     upload: int = 0
     download: int = 0
@@ -102,10 +118,13 @@ class Rates:
         for name, rate in (("max_upload", self.upload), ("max_download", self.download)):
             if rate and rate < RATE_MIN:
                 raise ConfigError(
-                    f"{name} is {format_size(rate)} a second, too little for models; give {format_size(RATE_MIN)} or more"
+                    f"{name} is {format_size(rate)} a second, too little for models; give "
+                    f"{format_size(RATE_MIN)} or more"
                 )
 
 
 def patience_s(rate: int, size: int) -> float:
-    """Return the extra seconds for a frame of `size` bytes when one side is limited to `rate` (0: unlimited)."""
+    """Return the extra seconds for a frame of `size` bytes when one side is limited to `rate` (0:
+    unlimited).
+    """
     return SHARES * size / max(rate, RATE_MIN) if rate else 0.0

@@ -1,6 +1,8 @@
-"""Base of the callbacks for other frameworks' trainers: joining, and exchanging the own model for the merged one.
+"""Base of the callbacks for other frameworks' trainers: joining, and exchanging the own model for
+the merged one.
 
-Owns the trained model while the merged one is in its place. Each trainer's own callback decides when that is.
+Owns the trained model while the merged one is in its place. Each trainer's own callback decides
+when that is.
 """
 
 from __future__ import annotations
@@ -17,9 +19,12 @@ from p2pnode.protocols.encoding.tensors import parameters_of
 
 
 class LoopCallback:
-    """Callback that takes part in `swarm` while a trainer trains. The arguments are those of `p2pnode.join`.
+    """Callback that takes part in `swarm` while a trainer trains.
 
-    `samples`: None for the length of the training data. `swarm`: the result of `join`, None while nothing is trained.
+    The arguments are those of `p2pnode.join`.
+
+    `samples`: None for the length of the training data. `swarm`: the result of `join`, None while
+    nothing is trained.
     """
 
     def __init__(
@@ -34,13 +39,19 @@ class LoopCallback:
     ) -> None:
         self._samples = samples
         self._resume = resume
-        self._begin = partial(join, swarm=swarm, invitation=invitation, data_dir=data_dir, config=config)
+        self._begin = partial(
+            join, swarm=swarm, invitation=invitation, data_dir=data_dir, config=config
+        )
         self.swarm: Swarm | None = None
-        self._own: dict[str, Tensor] | None = None  # the trained model, while the merged one is in its place
+        # The trained model, while the merged one is in its place.
+        self._own: dict[str, Tensor] | None = None
         self._shown: list[float] = []  # sums of the merged parameters, to notice changes by others
 
     def _join(self, model: nn.Module, loader: Any, *, resume: bool) -> None:
-        """Join with `model`, trained on the data of `loader` (a DataLoader, or None). Raises ConfigError, one sentence."""
+        """Join with `model`, trained on the data of `loader` (a DataLoader, or None).
+
+        Raises ConfigError, one sentence.
+        """
         data = getattr(loader, "dataset", None)
         samples = self._samples or (len(data) if isinstance(data, Sized) else None)
         self._own = None  # it may be of a run that an exception has ended
@@ -61,4 +72,8 @@ class LoopCallback:
 
 
 def _sums(model: nn.Module, names: Collection[str]) -> list[float]:
-    return [float(value.detach().real.float().sum()) for name, value in parameters_of(model).items() if name in names]
+    return [
+        float(value.detach().real.float().sum())
+        for name, value in parameters_of(model).items()
+        if name in names
+    ]

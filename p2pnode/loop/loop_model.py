@@ -1,7 +1,8 @@
 """Model of a training loop, and the work on it between two steps.
 
-Owns access to the model: only the loop's own thread touches it (in a job of several processes, that of each, at the same step).
-Another thread publishes work, and waits. A step without work takes microseconds.
+Owns access to the model: only the loop's own thread touches it (in a job of several processes, that
+of each, at the same step). Another thread publishes work, and waits. A step without work takes
+microseconds.
 """
 
 from __future__ import annotations
@@ -35,8 +36,11 @@ from p2pnode.tasks.samples import each_tensor
 
 NOTHING, ADD, ROLL_BACK, REPLACE = range(4)
 LOSSES_KEPT = 50  # of the last steps: a merge is judged by them
-LOOKS_MAX = 10  # steps in which its inputs are looked for: never before the first, when people copy, script and compile models
-INPUTS_KEPT = 32  # samples, to compare models by: with 8, honest members sometimes seem wrong (measured)
+# Steps in which its inputs are looked for: never before the first, when people copy, script and
+# compile models.
+LOOKS_MAX = 10
+# Samples, to compare models by: with 8, honest members sometimes seem wrong (measured).
+INPUTS_KEPT = 32
 RANKS_EVERY = 10  # steps between two checks for work, which all processes must make together
 UNDONE_MAX = 5  # changes in a row that the next step has undone: then the user is told
 SAMPLED = 256  # values of a change that are checked after the next step
@@ -47,18 +51,28 @@ log = logging.getLogger(__name__)
 
 
 def say(line: str) -> None:
-    """Tell the user of a change to their model or node: in the log, and once on stderr whatever the settings of logging."""
+    """Tell the user of a change to their model or node: in the log, and once on stderr whatever the
+    settings of logging.
+    """
     log.info("p2pnode: %s", line)
-    shown = any(getattr(one, "stream", None) is sys.stderr and one.level <= logging.INFO for one in logging.root.handlers)
+    shown = any(
+        getattr(one, "stream", None) is sys.stderr and one.level <= logging.INFO
+        for one in logging.root.handlers
+    )
     if not (shown and log.isEnabledFor(logging.INFO)):
-        with suppress(AttributeError, OSError, ValueError):  # a program may have no stderr, or a closed one
+        # A program may have no stderr, or a closed one.
+        with suppress(AttributeError, OSError, ValueError):
             sys.stderr.write(f"p2pnode: {line}\n")
 
 
 @contextmanager
 def _interrupt_deferred() -> Iterator[None]:
-    """Hold Ctrl-C back until the end of the block: a notebook goes on after it, and must not have half a merge."""
-    if threading.current_thread() is not threading.main_thread() or not callable(signal.getsignal(signal.SIGINT)):
+    """Hold Ctrl-C back until the end of the block: a notebook goes on after it, and must not have
+    half a merge.
+    """
+    if threading.current_thread() is not threading.main_thread() or not callable(
+        signal.getsignal(signal.SIGINT)
+    ):
         yield
         return
     caught: list[int] = []
@@ -75,23 +89,32 @@ class _FirstInputs:
     """Forward hook that keeps some inputs of one call. It is copied and pickled with the model."""
 
     def __init__(self) -> None:
-        self.inputs: object = None  # as a `Task` has them; None if there are both positional and named inputs
+        # As a `Task` has them; None if there are both positional and named inputs.
+        self.inputs: object = None
 
-    def __call__(self, model: nn.Module, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
+    def __call__(
+        self, model: nn.Module, args: tuple[object, ...], kwargs: dict[str, object]
+    ) -> None:
         if torch.compiler.is_compiling() or self.inputs is not None or (args and kwargs):
             return
         with suppress(Exception):  # sparse and nested tensors have no first samples
             inputs = kwargs or (args[0] if len(args) == 1 else args)
-            self.inputs = each_tensor(inputs, lambda value: value.detach()[:INPUTS_KEPT].clone() if value.dim() else value)
+            self.inputs = each_tensor(
+                inputs, lambda value: value.detach()[:INPUTS_KEPT].clone() if value.dim() else value
+            )
 
 
-# The latest broadcasts, kept so that Gloo's thread doesn't free their tensors: it needs Python's lock for that. A group that ends
-# at that moment waits for the thread while it holds the lock, for ever (torch 2.13, pytorch/pytorch#56297)
+# The latest broadcasts, kept so that Gloo's thread doesn't free their tensors: it needs Python's
+# lock for that. A group that ends at that moment waits for the thread while it holds the lock, for
+# ever (torch 2.13, pytorch/pytorch#56297)
 _held: list[dist.Work] = []
 
 
 class Ranks:
-    """Processes of this job. `leads`: this process is the first. `sharded`: each holds a part of the model (FSDP's DTensors)."""
+    """Processes of this job.
+
+    `leads`: this process is the first. `sharded`: each holds a part of the model (FSDP's DTensors).
+    """
 
     def __init__(self, model: nn.Module) -> None:
         parameters = list(model.parameters())
@@ -101,11 +124,17 @@ class Ranks:
 
     @classmethod
     def of(cls, model: nn.Module) -> Ranks | None:
-        """Return the job's processes; None where this process trains by itself. Raises ConfigError if they haven't met."""
+        """Return the job's processes; None where this process trains by itself.
+
+        Raises ConfigError if they haven't met.
+        """
         if dist.is_available() and dist.is_initialized():
             return cls(model) if dist.get_world_size() > 1 else None
         if "RANK" in os.environ and os.environ.get("WORLD_SIZE", "1") != "1":  # as torchrun says
-            raise ConfigError("this process is one of a job's; call torch.distributed.init_process_group before p2pnode.join.")
+            raise ConfigError(
+                "this process is one of a job's; call torch.distributed.init_process_group before "
+                "p2pnode.join."
+            )
         return None
 
     def agree(self, number: int) -> int:
@@ -115,8 +144,13 @@ class Ranks:
         _broadcast(said)
         return int(said)
 
-    def share(self, state: Mapping[str, Tensor] | None, live: Mapping[str, Tensor]) -> Iterator[tuple[str, Tensor]]:
-        """Yield the tensors of the first process's `state`, which is None elsewhere. `live`: those of the model."""
+    def share(
+        self, state: Mapping[str, Tensor] | None, live: Mapping[str, Tensor]
+    ) -> Iterator[tuple[str, Tensor]]:
+        """Yield the tensors of the first process's `state`, which is None elsewhere.
+
+        `live`: those of the model.
+        """
         for name, value in live.items():
             whole = torch.empty(value.shape, dtype=value.dtype, device=value.device)
             if state is not None:
@@ -139,11 +173,16 @@ def placed_like(value: Tensor, live: Tensor) -> Tensor:
     from torch.distributed.tensor import DTensor, distribute_tensor
 
     assert isinstance(live, DTensor), "that is what sharded means"
-    return distribute_tensor(value.to(live.device), live.device_mesh, live.placements, src_data_rank=None)
+    return distribute_tensor(
+        value.to(live.device), live.device_mesh, live.placements, src_data_rank=None
+    )
 
 
 class LoopModel:
-    """Model of a loop. `names`: of the tensors that peers get. `hurry`: set by the node when it waits for the model."""
+    """Model of a loop.
+
+    `names`: of the tensors that peers get. `hurry`: set by the node when it waits for the model.
+    """
 
     def __init__(self, model: nn.Module, names: frozenset[str], ranks: Ranks | None = None) -> None:
         self.model = model
@@ -157,12 +196,23 @@ class LoopModel:
         self._lock = threading.Lock()
         self._due = math.inf  # the step at which there is work
         self._job: tuple[Callable[[], Any], Future[Any]] | None = None
-        self._whole: State | None = None  # a copy that all processes have made, where each holds a part
-        self._order: tuple[int, State | None] = NOTHING, None  # for all processes: the kind of change, and its tensors
+        # A copy that all processes have made, where each holds a part.
+        self._whole: State | None = None
+        # For all processes: the kind of change, and its tensors.
+        self._order: tuple[int, State | None] = NOTHING, None
         self._before: State = {}  # the model before the last change
-        self._shapes = {name: value.shape for name, value in tensors.parameters_of(model).items() if name in names}
-        # adapters in half precision, as those of a 4-bit model, are exchanged in float32: peers' may be in either
-        halves = {name: value.dtype for name, value in self._live().items() if value.dtype in (torch.float16, torch.bfloat16)}
+        self._shapes = {
+            name: value.shape
+            for name, value in tensors.parameters_of(model).items()
+            if name in names
+        }
+        # adapters in half precision, as those of a 4-bit model, are exchanged in float32: peers'
+        # may be in either
+        halves = {
+            name: value.dtype
+            for name, value in self._live().items()
+            if value.dtype in (torch.float16, torch.bfloat16)
+        }
         self.halves = halves if is_adapter(model) else {}
         self._warned = False
         self._first = _FirstInputs()
@@ -170,9 +220,10 @@ class LoopModel:
         self._looks = 0
         self._masters: Masters = []
         self._changes = self._undone = 0  # all changes; the last ones in a row that didn't last
-        self._sample: tuple[Tensor, Tensor, Tensor] | None = None  # of the last change: a view, its values before and after
+        # Of the last change: a view, its values before and after.
+        self._sample: tuple[Tensor, Tensor, Tensor] | None = None
 
-    # --- in the loop's thread -----------------------------------------------------------------------------------------------
+    # --- in the loop's thread ---------------------------------------------------------------------
 
     def step(self, loss: Tensor | float | None) -> None:
         """Count one more step, and do the work that is due."""
@@ -198,40 +249,57 @@ class LoopModel:
                 self._work()
 
     def idle(self) -> None:
-        """Do the waiting work without a step, however many steps it waits for. Only in a job of one process."""
+        """Do the waiting work without a step, however many steps it waits for.
+
+        Only in a job of one process.
+        """
         if self.ranks is not None:
             raise ConfigError("a job of several processes exchanges only in its steps.")
         with _interrupt_deferred():
             self._work()
 
     def twin(self) -> Callable[[Model], object] | None:
-        """Copy the trained part, between steps. Return a function that computes the copy's outputs for the loop's first inputs.
+        """Copy the trained part, between steps.
 
-        It takes other values for the tensors, and runs in any thread. None without inputs, or if the model can't be copied.
+        Return a function that computes the copy's outputs for the loop's first inputs.
+
+        It takes other values for the tensors, and runs in any thread. None without inputs, or if
+        the model can't be copied.
         """
         if self._first.inputs is None:
             return None
-        frozen = {id(value): value for name, value in tensors.parameters_of(self.model).items() if name not in self.names}
+        frozen = {
+            id(value): value
+            for name, value in tensors.parameters_of(self.model).items()
+            if name not in self.names
+        }
         try:
             return outputs_of(copy.deepcopy(self.model, frozen), self._first.inputs)
         except Exception:  # a model may hold anything: a lock, a file, a state with its graph
             return None
 
     def end(self, *, together: bool = True) -> State:
-        """End the steps, and finish waiting work. Return the last model, which isn't changed any more.
+        """End the steps, and finish waiting work.
+
+        Return the last model, which isn't changed any more.
 
         Empty where each process holds a part and they aren't `together` any more.
         """
         if self._look is not None:
             self._look.remove()
-        lost = self._has_other_layers() or (self.ranks is not None and self.ranks.sharded and not together)
+        lost = self._has_other_layers() or (
+            self.ranks is not None and self.ranks.sharded and not together
+        )
         self._whole = State() if lost else self.copy()
         self.ended = True
         self._work()
         return self._whole
 
     def copy(self, room: State | None = None) -> State:
-        """Copy the tensors that peers get to the CPU, into `room` if given. If each process holds a part, all call this."""
+        """Copy the tensors that peers get to the CPU, into `room` if given.
+
+        If each process holds a part, all call this.
+        """
         if self._whole is not None:
             return self._whole
         if self._has_other_layers():
@@ -239,7 +307,8 @@ class LoopModel:
         for name, value in tensors.parameters_of(self.model).items():
             if value.requires_grad and name not in self.names:
                 warnings.warn(
-                    f"'{name}' was frozen when this loop joined, so peers never get it; join when all that is to learn can",
+                    f"'{name}' was frozen when this loop joined, so peers never get it; join when "
+                    "all that is to learn can",
                     stacklevel=1,
                 )
                 break
@@ -248,7 +317,9 @@ class LoopModel:
             return {
                 name: room[name].copy_(value)
                 if name in room
-                else tensors.whole(value).to("cpu", self.halves.get(name) and torch.float32, copy=True)
+                else tensors.whole(value).to(
+                    "cpu", self.halves.get(name) and torch.float32, copy=True
+                )
                 for name, value in self._live().items()
             }
 
@@ -258,17 +329,26 @@ class LoopModel:
             return {}
         parameters = tensors.parameters_of(self.model)
         named = tensors.named_tensors(self.model)
-        return {name: value.detach().to("cpu", copy=True) for name, value in named if name not in parameters}
+        return {
+            name: value.detach().to("cpu", copy=True)
+            for name, value in named
+            if name not in parameters
+        }
 
     def put_home(self, state: State) -> None:
-        """Restore buffers that have the same shape. In a job of several processes, DDP copies them from the first one."""
+        """Restore buffers that have the same shape.
+
+        In a job of several processes, DDP copies them from the first one.
+        """
         with torch.no_grad():
             for name, value in tensors.named_tensors(self.model):
                 if name in state and state[name].shape == value.shape:
                     value.copy_(state[name])
 
     def put(self, state: State | None, *, lasting: bool = True) -> bool:
-        """Put `state` into the model; in a job of several processes, the first one's into all. Return False if there is none.
+        """Put `state` into the model; in a job of several processes, the first one's into all.
+
+        Return False if there is none.
 
         `lasting`: training goes on from it, so the optimizer's master weights get it too.
         """
@@ -291,19 +371,29 @@ class LoopModel:
         return True
 
     def _current_masters(self, live: State) -> Masters:
-        """Return the optimizer's master weights. They are searched ever more rarely: optimizers are made late, or replaced."""
+        """Return the optimizer's master weights.
+
+        They are searched ever more rarely: optimizers are made late, or replaced.
+        """
         self._changes += 1
         is_due = self._changes.bit_count() == 1 or self._undone == 1
-        if not (self.ranks and self.ranks.sharded) and (is_due or not are_current(self._masters, live)):
+        if not (self.ranks and self.ranks.sharded) and (
+            is_due or not are_current(self._masters, live)
+        ):
             self._masters = find_masters(self.model, live)
         return self._masters
 
     def _check_that_it_lasted(self, now: Tensor, before: Tensor, after: Tensor) -> None:
         """Count the last change as undone if one step has brought the model nearly back."""
         self._sample = None
-        self._undone = self._undone + 1 if (now - before).norm() < (after - before).norm() / 4 else 0
+        self._undone = (
+            self._undone + 1 if (now - before).norm() < (after - before).norm() / 4 else 0
+        )
         if self._undone == UNDONE_MAX:
-            say("each step undoes what peers have added; if your optimizer keeps copies of the weights, update them after step")
+            say(
+                "each step undoes what peers have added; if your optimizer keeps copies of the "
+                "weights, update them after step"
+            )
 
     def _live(self) -> State:
         return tensors.state_of(self.model, self.names)
@@ -311,13 +401,15 @@ class LoopModel:
     def _has_other_layers(self) -> bool:
         """Return True if layers were replaced since this loop joined. Warns of it once."""
         known = tensors.parameters_of(self.model)
-        if all(name in known and known[name].shape == shape for name, shape in self._shapes.items()):
+        if all(
+            name in known and known[name].shape == shape for name, shape in self._shapes.items()
+        ):
             return False
         if not self._warned:
             self._warned = True
             warnings.warn(
-                "the model has other layers than when this loop joined, so it exchanges nothing any more; join again, with "
-                "another data_dir",
+                "the model has other layers than when this loop joined, so it exchanges nothing "
+                "any more; join again, with another data_dir",
                 stacklevel=2,
             )
         return True
@@ -361,12 +453,17 @@ class LoopModel:
     def _add(self, change: Iterable[tuple[str, Tensor]], room: State) -> None:
         live = self._live()
         fits = self.device.type == "cpu"  # on a GPU a new copy is quicker
-        self._before = {name: room[name].copy_(live[name]) if fits and name in room else live[name].clone() for name in live}
+        self._before = {
+            name: room[name].copy_(live[name]) if fits and name in room else live[name].clone()
+            for name in live
+        }
         masters = self._current_masters(live)
         try:
             for name, value in change:
-                live[name].data.add_(placed_like(value, live[name]))  # a loop may have a graph for another backward pass (GANs)
-            for name, master in masters:  # in their own precision, since their last bits hold the smallest updates
+                # A loop may have a graph for another backward pass (GANs).
+                live[name].data.add_(placed_like(value, live[name]))
+            # In their own precision, since their last bits hold the smallest updates.
+            for name, master in masters:
                 master.add_(live[name].to(master)).sub_(self._before[name].to(master))
                 live[name].data.copy_(master)
         except BaseException:  # apply all of it or nothing
@@ -374,7 +471,10 @@ class LoopModel:
             raise
         name = max(live, key=lambda one: live[one].numel())
         if not is_sharded(live[name]) and live[name].is_contiguous():
-            now, before = (one.detach().reshape(-1)[:: one.numel() // SAMPLED + 1] for one in (live[name], self._before[name]))
+            now, before = (
+                one.detach().reshape(-1)[:: one.numel() // SAMPLED + 1]
+                for one in (live[name], self._before[name])
+            )
             self._sample = now, before.clone(), now.clone()
 
     @torch.no_grad()
@@ -386,10 +486,13 @@ class LoopModel:
         self._before = {}
         self._sample = None
 
-    # --- for another thread ---------------------------------------------------------------------------------------------------
+    # --- for another thread -----------------------------------------------------------------------
 
     def between_steps(self, work: Callable[[], Answer], at: float = 0) -> Answer:
-        """Have the loop do `work` between two steps, once it has made `at` of them. Raises RuntimeError if interrupted."""
+        """Have the loop do `work` between two steps, once it has made `at` of them.
+
+        Raises RuntimeError if interrupted.
+        """
         done: Future[Answer] = Future()
         with self._lock:
             self._job = (work, done)
@@ -399,7 +502,10 @@ class LoopModel:
         return done.result()
 
     def add(self, change: State, room: State) -> None:
-        """Add `change` to the model, between steps: work since its last copy stays. `room`: for a copy of the model before."""
+        """Add `change` to the model, between steps: work since its last copy stays.
+
+        `room`: for a copy of the model before.
+        """
         if self.ranks is not None:
             self._order = ADD, change
         elif not self.ended:
@@ -413,7 +519,9 @@ class LoopModel:
             self.put(state)
 
     def roll_back(self) -> None:
-        """Restore the model before the last change, between steps, to the bit; work since then is lost."""
+        """Restore the model before the last change, between steps, to the bit; work since then is
+        lost.
+        """
         if self.ranks is not None:
             self._order = ROLL_BACK, None
         elif not self.ended:
@@ -429,10 +537,15 @@ class LoopModel:
         self._losses.clear()
 
     def mean_loss(self) -> float:
-        """Return the mean loss since `forget_losses`, between steps, over at most 50 steps; NaN if the loop reports none.
+        """Return the mean loss since `forget_losses`, between steps, over at most 50 steps; NaN if
+        the loop reports none.
 
-        Losses that aren't finite are left out, as loops leave out such batches (CTC, float16), unless there are no others.
+        Losses that aren't finite are left out, as loops leave out such batches (CTC, float16),
+        unless there are no others.
         """
-        losses = [float(loss.float().mean()) if isinstance(loss, Tensor) else float(loss) for loss in self._losses]
+        losses = [
+            float(loss.float().mean()) if isinstance(loss, Tensor) else float(loss)
+            for loss in self._losses
+        ]
         finite = list(filter(math.isfinite, losses))
         return sum(finite) / len(finite) if finite else next(iter(losses), math.nan)

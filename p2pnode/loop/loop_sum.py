@@ -1,8 +1,9 @@
 """Sparse updates beside a training loop: entries of its own work, and entries of others.
 
-Owns a second copy of the trained parameters, with the sum of all entries. The loop's model is copied between two steps, and
-changes by entries are added to it between two later steps, so the work in between stays. The shared model is base plus sum, as
-everywhere; it is tested and saved. Must never hold the lock while it waits for the loop.
+Owns a second copy of the trained parameters, with the sum of all entries. The loop's model is
+copied between two steps, and changes by entries are added to it between two later steps, so the
+work in between stays. The shared model is base plus sum, as everywhere; it is tested and saved.
+Must never hold the lock while it waits for the loop.
 """
 
 from __future__ import annotations
@@ -32,7 +33,9 @@ from p2pnode.training.messages import EntryRequest, Fingerprint, TrainerSettings
 from p2pnode.training.sparse import SparseLearner
 from p2pnode.training.sum_learner import agreed_digest, scope_of
 
-HALF = 2 / 3  # of the squared distances between outputs: 0.75 of what was learned is half of it by losses (measured)
+# Of the squared distances between outputs: 0.75 of what was learned is half of it by losses
+# (measured).
+HALF = 2 / 3
 
 Answer = TypeVar("Answer")
 
@@ -40,37 +43,56 @@ log = logging.getLogger(__name__)
 
 
 class LoopSum:
-    """Sum of entries for a loop. `first`: the trained parameters that all nodes begin with; `base`: the digest of their blob.
+    """Sum of entries for a loop.
 
-    `loss`: returns the mean of the loop's last losses, between two steps. `restored`: the sum has all entries of the node's
-    ledger. `allows`: of a private loop; tells whether its last copy is within the budget.
+    `first`: the trained parameters that all nodes begin with; `base`: the digest of their blob.
+
+    `loss`: returns the mean of the loop's last losses, between two steps. `restored`: the sum has
+    all entries of the node's ledger. `allows`: of a private loop; tells whether its last copy is
+    within the budget.
     """
 
     def __init__(
-        self, loop: LoopModel, schema: Schema, first: State, base: Digest, settings: TrainerSettings, blobs: Path,
-        loss: Callable[[], float], beat: Callable[[], None], allows: Callable[[], bool] | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        loop: LoopModel,
+        schema: Schema,
+        first: State,
+        base: Digest,
+        settings: TrainerSettings,
+        blobs: Path,
+        loss: Callable[[], float],
+        beat: Callable[[], None],
+        allows: Callable[[], bool] | None = None,
+    ) -> None:
         """Set up the sum. Raises ConfigError."""
         try:
             self._model = SparseModel(
-                _module_of(first), log_id(PeerId(settings.author), 0), settings.byzantine_max, adapter=is_adapter(loop.model)
+                _module_of(first),
+                log_id(PeerId(settings.author), 0),
+                settings.byzantine_max,
+                adapter=is_adapter(loop.model),
             )
         except ValueError as error:
             raise ConfigError(f"your model can't learn by sparse updates: {error}.") from None
         self.code = self._model.code.name
         self.agreed = agreed_digest(schema, self.code.encode(), self._model.live, base)
         self.restored = False
-        self._lock = threading.Lock()  # of the sum: the loop may ask for the shared model at any time
+        # Of the sum: the loop may ask for the shared model at any time.
+        self._lock = threading.Lock()
         self._steps = _LoopSteps(loop, self._model, loss, self._lock, allows)
         scope = scope_of(settings.swarm, self.agreed)
-        self._learner = SparseLearner(self._model, self._steps, scope, blobs, beat, compare=self._steps.compare)
+        self._learner = SparseLearner(
+            self._model, self._steps, scope, blobs, beat, compare=self._steps.compare
+        )
 
     def answer(self, request: EntryRequest) -> Any:
         """Return the result that `request` declares. Raises ConfigError, DiskError."""
         with self._lock:
             if isinstance(request, TrainLocally):
                 self._learner.use_log(request.log)
-                result: Any = self._learner.probe(request, np.random.default_rng(), self._steps.loop.hurry)
+                result: Any = self._learner.probe(
+                    request, np.random.default_rng(), self._steps.loop.hurry
+                )
             else:
                 result = self._learner.answer(request)
             if self.restored:
@@ -85,7 +107,9 @@ class LoopSum:
             self._steps.give()
         except RuntimeError as error:
             if not self._steps.loop.ended:
-                say(f"updates of peers couldn't be added to your model ({error}); it is tried again")
+                say(
+                    f"updates of peers couldn't be added to your model ({error}); it is tried again"
+                )
 
     @property
     def alone(self) -> bool:
@@ -103,7 +127,9 @@ class LoopSum:
             return _parts(self._model, self._model.common())
 
     def newest(self, fresh_s: float = 0.0) -> State | None:
-        """Return the shared model; None if the loop's own is better: no other node has entries, or much was learned since."""
+        """Return the shared model; None if the loop's own is better: no other node has entries, or
+        much was learned since.
+        """
         return None if self.alone or self._steps.is_old(fresh_s) else self.common()
 
     def best(self) -> State:
@@ -115,7 +141,10 @@ class LoopSum:
             return _parts(self._model, self._model.local)
 
     def close(self) -> None:
-        """Stop watching optimizers, after the loop's end. Must not be called during an optimizer step."""
+        """Stop watching optimizers, after the loop's end.
+
+        Must not be called during an optimizer step.
+        """
         self._steps.optimizer.close()
 
     def checkpoint(self) -> None:
@@ -125,7 +154,9 @@ class LoopSum:
 
 
 class _FoundOptimizer:
-    """Optimizer of the loop's model, found at its first step: second moments, as Adam's, tell how much a change matters."""
+    """Optimizer of the loop's model, found at its first step: second moments, as Adam's, tell how
+    much a change matters.
+    """
 
     def __init__(self, loop: LoopModel, model: SparseModel) -> None:
         self._parameters = tensors.parameters_of(loop.model)
@@ -139,7 +170,9 @@ class _FoundOptimizer:
     def _look(self, optimizer: torch.optim.Optimizer, args: object, kwargs: object) -> None:
         if optimizer is self._found:
             return
-        if any(id(value) in self._ours for group in optimizer.param_groups for value in group["params"]):
+        if any(
+            id(value) in self._ours for group in optimizer.param_groups for value in group["params"]
+        ):
             self._found = optimizer
 
     @property
@@ -148,7 +181,9 @@ class _FoundOptimizer:
         known = {} if self._found is None else self._found.state
         kept = {name: known.get(self._parameters[name], {}) for name in self._live}
         return {
-            self._live[name]: {key: value.detach().cpu() for key, value in moments.items() if key in SECOND_MOMENTS}
+            self._live[name]: {
+                key: value.detach().cpu() for key, value in moments.items() if key in SECOND_MOMENTS
+            }
             for name, moments in kept.items()
         }
 
@@ -159,7 +194,9 @@ class _FoundOptimizer:
 
 
 class _LoopSteps:
-    """Adapter of the loop for `SparseLearner`: it makes the local steps of the sum's local model."""
+    """Adapter of the loop for `SparseLearner`: it makes the local steps of the sum's local
+    model.
+    """
 
     def __init__(
         self,
@@ -186,8 +223,13 @@ class _LoopSteps:
         self._diverged = False
 
     def is_old(self, fresh_s: float) -> bool:
-        """Return True if the loop has gone on for more than two rounds, and for `fresh_s`, since its model was copied."""
-        return self.loop.steps - self.steps > 2 * self._round and time.monotonic() - self._copied_at >= fresh_s
+        """Return True if the loop has gone on for more than two rounds, and for `fresh_s`, since
+        its model was copied.
+        """
+        return (
+            self.loop.steps - self.steps > 2 * self._round
+            and time.monotonic() - self._copied_at >= fresh_s
+        )
 
     def learn(self, steps: int, age: int) -> float:
         """Wait until the loop has made so many steps from now on, and copy its model.
@@ -216,10 +258,15 @@ class _LoopSteps:
         self._diverged = not self.loop.ended  # a loop's end also ends a round without a loss
 
     def compare(self, common: Tensor) -> Comparison:
-        """Compare the local model with `common` by their outputs for some inputs: the loop's loss function isn't known."""
+        """Compare the local model with `common` by their outputs for some inputs: the loop's loss
+        function isn't known.
+        """
         if self._allows is not None:  # peers would notice what the inputs have decided
             return Comparison(0.0)
-        states = [_parts(self._sparse, values) for values in (self._sparse.base, self._sparse.local, common)]
+        states = [
+            _parts(self._sparse, values)
+            for values in (self._sparse.base, self._sparse.local, common)
+        ]
         self._lock.release()
         try:
             twin = self.loop.between_steps(self.loop.twin)
@@ -231,16 +278,26 @@ class _LoopSteps:
             return Comparison(0.0)
         finally:
             self._lock.acquire()
-        return Comparison(HALF * float((other - own).norm() / (untrained - own).norm().clamp(min=1e-9)) ** 2)
+        return Comparison(
+            HALF * float((other - own).norm() / (untrained - own).norm().clamp(min=1e-9)) ** 2
+        )
 
     def has_seen(self) -> None:
         """Note that the loop has the local model."""
         self._seen = self._as_the_loop_holds_it()
 
     def _as_the_loop_holds_it(self) -> Tensor:
-        """Copy the local model, rounded to the loop's precision. The rest stays in the local model until it adds up."""
+        """Copy the local model, rounded to the loop's precision.
+
+        The rest stays in the local model until it adds up.
+        """
         halves = self.loop.halves
-        return torch.cat([value.to(halves.get(name)).float().reshape(-1) for name, value in self._sparse.live.items()])
+        return torch.cat(
+            [
+                value.to(halves.get(name)).float().reshape(-1)
+                for name, value in self._sparse.live.items()
+            ]
+        )
 
     def give(self) -> None:
         """Add the changes by entries since the last copy to the loop's model."""
@@ -268,7 +325,9 @@ class _LoopSteps:
 
 
 def _flat(outputs: object) -> Tensor:
-    """Return a model's outputs as one row of numbers: the logits, if it has several outputs by name."""
+    """Return a model's outputs as one row of numbers: the logits, if it has several outputs by
+    name.
+    """
     if isinstance(outputs, Mapping):
         outputs = outputs.get("logits", next(iter(outputs.values())))
     while isinstance(outputs, tuple | list):

@@ -1,11 +1,14 @@
-"""Trainer beside a user's training loop: it answers the node's requests, and the loop never waits for it.
+"""Trainer beside a user's training loop: it answers the node's requests, and the loop never waits
+for it.
 
-Owns the copy of the loop's model that peers get, and the way of their work into the loop. Models are merged here, as in our own
-training process, and the difference is added to the loop's model between two steps, so that its work in between stays. A
-difference much larger than the model itself isn't tried: a few steps on the result would spoil an optimizer's momentum for good.
-If the next losses are much worse, the difference is rolled back. Tests are the loop's; so is its optimizer.
+Owns the copy of the loop's model that peers get, and the way of their work into the loop. Models
+are merged here, as in our own training process, and the difference is added to the loop's model
+between two steps, so that its work in between stays. A difference much larger than the model itself
+isn't tried: a few steps on the result would spoil an optimizer's momentum for good. If the next
+losses are much worse, the difference is rolled back. Tests are the loop's; so is its optimizer.
 
-Idea: asynchronous SGD with stale differences (Recht et al. 2011, Hogwild); elastic averaging (Zhang et al. 2015).
+Idea: asynchronous SGD with stale differences (Recht et al. 2011, Hogwild); elastic averaging (Zhang
+et al. 2015).
 """
 
 from __future__ import annotations
@@ -70,9 +73,13 @@ from p2pnode.training.model_files import (
 )
 from p2pnode.training.service import Connection
 
-NO_MOMENTUM = 0.0  # it brought loops nothing, and moves a parameter beyond the bounds that a loop may set for it (measured)
+# It brought loops nothing, and moves a parameter beyond the bounds that a loop may set for it
+# (measured).
+NO_MOMENTUM = 0.0
 JUDGING_STEPS = 5  # after a merge, before it counts
-CHANGE_MAX = 10.0  # times the model's norm: models that began apart differ by 1.4 of it, older ones have grown (guess)
+# Times the model's norm: models that began apart differ by 1.4 of it, older ones have grown
+# (guess).
+CHANGE_MAX = 10.0
 NEW_STEPS = 200  # a younger model has nothing to lose, and may have begun at zero (guess)
 LONELY_ROUNDS = 10  # without a merge: then the user is warned
 
@@ -80,19 +87,31 @@ log = logging.getLogger(__name__)
 
 
 class LoopTrainer:
-    """Trainer's end of `connection`, for the model of `loop`, which is `first` now. `samples`: number of training samples.
+    """Trainer's end of `connection`, for the model of `loop`, which is `first` now.
 
-    `resume`: go on from the model in the node's directory. `resumed`: that model, if there is one, and `steps`, its steps, which the
-    loop is to take over. `began`: done after the first answer to the node, or its failure. `known`: the model that peers know.
-    `test`: the loop's last measurements, by name. `on_alone`: called when nothing was merged for long. `on_merge`: called after
-    the work of peers came into the model, with whether it stayed. `resumed_at`: when `resumed` was saved, in Unix seconds.
+    `samples`: number of training samples.
+
+    `resume`: go on from the model in the node's directory. `resumed`: that model, if there is one,
+    and `steps`, its steps, which the loop is to take over. `began`: done after the first answer to
+    the node, or its failure. `known`: the model that peers know. `test`: the loop's last
+    measurements, by name. `on_alone`: called when nothing was merged for long. `on_merge`: called
+    after the work of peers came into the model, with whether it stayed. `resumed_at`: when
+    `resumed` was saved, in Unix seconds.
     """
 
     def __init__(
-        self, connection: Connection, loop: LoopModel, schema: Schema, samples: int, first: State,
-        counter: StepCounter | None = None, *, resume: bool = True,
-    ) -> None:  # fmt: skip
-        self._counter = counter  # of a private loop: then no choice that peers can notice depends on its losses or inputs
+        self,
+        connection: Connection,
+        loop: LoopModel,
+        schema: Schema,
+        samples: int,
+        first: State,
+        counter: StepCounter | None = None,
+        *,
+        resume: bool = True,
+    ) -> None:
+        # Of a private loop: then no choice that peers can notice depends on its losses or inputs.
+        self._counter = counter
         self._connection = connection
         self._loop = loop
         self._schema = schema
@@ -108,23 +127,27 @@ class LoopTrainer:
         self.steps = loop.steps
         self._first_loss = math.nan
         self._last_loss = 0.0
-        self._round = self._rounds = 0  # steps between the last two hand-overs; number of hand-overs
+        # Steps between the last two hand-overs; number of hand-overs.
+        self._round = self._rounds = 0
         self.on_alone: Callable[[], None] = lambda: None
         self.on_merge: Callable[[bool], None] = lambda kept: None
-        self._unsaid: bool | None = None  # for `on_merge`, which waits until the node has handled the merge
+        # For `on_merge`, which waits until the node has handled the merge.
+        self._unsaid: bool | None = None
         self.resumed_at: float | None = None
         self._home = loop.home()  # the tensors that peers never get
         self._merger: Merger | None = None  # once there was a merge
         self._candidate: State = {}  # a merge's result, while it is judged
         self._is_added = False  # to the loop's model
-        self._merged: tuple[State, int, float] | None = None  # the last merge's result, the loop's step then, and the time
+        # The last merge's result, the loop's step then, and the time.
+        self._merged: tuple[State, int, float] | None = None
         self.resumed: State | None = None
         self._sum: LoopSum | None = None  # with sparse updates, and
         self._saved: CheckpointFile | None = None  # the last loop's checkpoint
         self.resumed_home: State = {}
         self.test: Mapping[str, float] = {}
         self.began: Future[None] = Future()
-        self.restored: Future[None] = Future()  # done when `resumed` is the model that the loop is to go on from
+        # Done when `resumed` is the model that the loop is to go on from.
+        self.restored: Future[None] = Future()
 
     def serve(self) -> None:
         """Answer requests until the node is gone."""
@@ -141,8 +164,19 @@ class LoopTrainer:
         except OSError:  # the node is gone: the connection reports it
             return
         finally:
-            self._begin(ConfigError("another training loop has that node, or it has just ended; name another data_dir."))
-            _settle(self.restored, ConfigError("the node has ended while it was starting; node.log in its data directory says why."))
+            self._begin(
+                ConfigError(
+                    "another training loop has that node, or it has just ended; name another "
+                    "data_dir."
+                )
+            )
+            _settle(
+                self.restored,
+                ConfigError(
+                    "the node has ended while it was starting; node.log in its data directory "
+                    "says why."
+                ),
+            )
 
     def _answer(self, request: Request[Any]) -> Any:
         """Answer a request, and turn every error into a sentence."""
@@ -152,8 +186,12 @@ class LoopTrainer:
             raise
         except Exception as error:
             if not self._loop.ended:
-                log.exception("the swarm's request %s failed; your loop goes on", type(request).__name__)
-            raise ConfigError(f"the loop can't do {type(request).__name__}: {type(error).__name__}: {error}") from None
+                log.exception(
+                    "the swarm's request %s failed; your loop goes on", type(request).__name__
+                )
+            raise ConfigError(
+                f"the loop can't do {type(request).__name__}: {type(error).__name__}: {error}"
+            ) from None
 
     def _begin(self, error: ConfigError | None) -> None:
         _settle(self.began, error)
@@ -177,24 +215,43 @@ class LoopTrainer:
             case Account():
                 return self._budget.spent(request)
             case EvaluateModel():
-                return Evaluation(_measured(self.test, "loss"), _measured(self.test, "accuracy"), None, 0, 0.0)
+                return Evaluation(
+                    _measured(self.test, "loss"), _measured(self.test, "accuracy"), None, 0, 0.0
+                )
             case WriteCheckpoint(path, metadata):
                 return self._checkpoint(path, metadata)
             case SaveModel(for_me=True):
-                raise ConfigError("your own loop trains this model, so it has to fit it too; leave --for-me out")
+                raise ConfigError(
+                    "your own loop trains this model, so it has to fit it too; leave --for-me out"
+                )
             case SaveModel(path, metadata):
-                return write_model(self._for_people(), path, {**metadata, "steps": str(self.steps), "partial": "yes"})
-        raise ConfigError("a custom training loop exchanges models or sparse updates; set mode to one of these")
+                return write_model(
+                    self._for_people(),
+                    path,
+                    {**metadata, "steps": str(self.steps), "partial": "yes"},
+                )
+        raise ConfigError(
+            "a custom training loop exchanges models or sparse updates; set mode to one of these"
+        )
 
     def newest(self, fresh_s: float = 0.0) -> State | None:
-        """Return the last merged model, or the common one. None if it is two rounds behind and older than `fresh_s`."""
+        """Return the last merged model, or the common one.
+
+        None if it is two rounds behind and older than `fresh_s`.
+        """
         if self._sum is not None:
             return self._sum.newest(fresh_s)
         merged, step, at = self._merged or (None, 0, 0.0)
-        return merged if self._loop.steps - step <= 2 * self._round or time.monotonic() - at < fresh_s else None
+        return (
+            merged
+            if self._loop.steps - step <= 2 * self._round or time.monotonic() - at < fresh_s
+            else None
+        )
 
     def finish(self, state: State) -> None:
-        """Take over the last model of a loop that has ended, for the last checkpoint, if it is valid."""
+        """Take over the last model of a loop that has ended, for the last checkpoint, if it is
+        valid.
+        """
         with suppress(tensors.ModelError), self._lock:
             tensors.check(self._schema, state)
             self.known = state
@@ -211,19 +268,26 @@ class LoopTrainer:
         if self._sum is not None:
             self._sum.close()
 
-    # --- requests -------------------------------------------------------------------------------------------------------------
+    # --- requests ---------------------------------------------------------------------------------
 
     def _start(self, request: Start) -> Ready:
         """Go on from the model of an earlier loop."""
         settings = request.settings
         if settings.mode == "auto":
             is_float32 = all(spec.dtype == torch.float32 for spec in self._schema.tensors)
-            suits = is_float32 and not any(value.is_complex() for value in self._loop.model.parameters())
-            settings = replace(settings, mode="sparse" if suits and not measured_layers(self._loop.model) else "models")
+            suits = is_float32 and not any(
+                value.is_complex() for value in self._loop.model.parameters()
+            )
+            settings = replace(
+                settings,
+                mode="sparse" if suits and not measured_layers(self._loop.model) else "models",
+            )
         self._blobs = request.blobs
         self._encoding = encoding_named(settled(settings.encoding, settings.mode))
         if request.is_private not in (None, self._counter is not None):
-            raise ConfigError("one loop of this node is private, and another isn't; take a new data directory.")
+            raise ConfigError(
+                "one loop of this node is private, and another isn't; take a new data directory."
+            )
         self._settings = settings
         self._budget = LoopBudget(self._counter, self._loop, settings, self._blobs.parent)
         with suppress(OSError):
@@ -237,11 +301,18 @@ class LoopTrainer:
             write_first(self._blobs.parent, self._loop.model, self._schema, creators or self.known)
         try:
             if not self._resume:
-                self.steps = request.last[1] if request.last else CheckpointFile(settings.resume).steps if settings.resume else 0
+                self.steps = (
+                    request.last[1]
+                    if request.last
+                    else CheckpointFile(settings.resume).steps
+                    if settings.resume
+                    else 0
+                )
             elif request.last is not None:
                 path, self.steps = request.last
                 self.resumed = {
-                    name: value.clone() for name, value in self._encoding.decode(self._schema, map_blob(path)).items()
+                    name: value.clone()
+                    for name, value in self._encoding.decode(self._schema, map_blob(path)).items()
                 }
             elif settings.resume is not None:
                 saved = CheckpointFile(settings.resume)
@@ -255,20 +326,36 @@ class LoopTrainer:
                 tensors.check(self._schema, self.resumed)
         except tensors.ModelError:
             directory = self._blobs.parent
-            raise ConfigError(f"the model that {directory} holds has other layers than yours; name another data_dir.") from None
-        self.offered = OfferedModel(self._schema, self._encoding, self._blobs, self.resumed or self.known)
+            raise ConfigError(
+                f"the model that {directory} holds has other layers than yours; name another "
+                "data_dir."
+            ) from None
+        self.offered = OfferedModel(
+            self._schema, self._encoding, self._blobs, self.resumed or self.known
+        )
         self._note(self.resumed or self.known, self.steps)
         return self._ready(with_encoding(self._schema.digest, self._encoding.name))
 
     def _start_sum(self, settings: TrainerSettings, creators: State | None) -> Ready:
         """Begin with the swarm's first model; later work comes as entries."""
         if settings.mode != "sparse":
-            raise ConfigError("a custom training loop exchanges models or sparse updates; set mode to one of these.")
+            raise ConfigError(
+                "a custom training loop exchanges models or sparse updates; set mode to one of "
+                "these."
+            )
         directory = self._blobs.parent
         beat = self._connection.heartbeat.beat
-        kept = read_first(directory / INITIAL_WEIGHTS_FILE, self._schema)  # a later loop may begin with other weights
-        if kept is None and settings.resume is not None and (directory / INITIAL_WEIGHTS_FILE).exists():
-            raise ConfigError(f"the model that {directory} holds has other layers than yours; name another data_dir.")
+        # A later loop may begin with other weights.
+        kept = read_first(directory / INITIAL_WEIGHTS_FILE, self._schema)
+        if (
+            kept is None
+            and settings.resume is not None
+            and (directory / INITIAL_WEIGHTS_FILE).exists()
+        ):
+            raise ConfigError(
+                f"the model that {directory} holds has other layers than yours; name another "
+                "data_dir."
+            )
         first = creators or kept or self.known
         self.offered = OfferedModel(self._schema, self._encoding, self._blobs, first)
         self._saved = None if settings.resume is None else CheckpointFile(settings.resume)
@@ -286,7 +373,8 @@ class LoopTrainer:
         )
         write_first(directory, self._loop.model, self._schema, first)
         self._sum = made
-        if self._saved is not None and self._saved.state.get("sum") != made.agreed.hex():  # it began with other weights
+        # It began with other weights.
+        if self._saved is not None and self._saved.state.get("sum") != made.agreed.hex():
             self.resumed_at = None
         return self._ready(made.agreed, made.code)
 
@@ -295,18 +383,30 @@ class LoopTrainer:
         offered = self.offered
         schema = self._schema
         return Ready(
-            agreed, offered.size, self._encoding.size_max(schema), sum(spec.numel for spec in schema.tensors), self._samples, 1,
-            str(self._loop.device), offered.tree.digest, offered.tree.levels[0], self.steps, code,
-            outline=(*schema.outline, f"{ENTRIES} {code}") if code else schema.outline, mode=self._settings.mode,
-            classes=() if self._counter else names_in_config(self._loop.model), spent=self._budget.spent(),
-        )  # fmt: skip
+            agreed,
+            offered.size,
+            self._encoding.size_max(schema),
+            sum(spec.numel for spec in schema.tensors),
+            self._samples,
+            1,
+            str(self._loop.device),
+            offered.tree.digest,
+            offered.tree.levels[0],
+            self.steps,
+            code,
+            outline=(*schema.outline, f"{ENTRIES} {code}") if code else schema.outline,
+            mode=self._settings.mode,
+            classes=() if self._counter else names_in_config(self._loop.model),
+            spent=self._budget.spent(),
+        )
 
     def _answer_by_sum(self, entries: LoopSum, request: EntryRequest) -> Any:
         result = entries.answer(request)
         if isinstance(request, Apply) and self.restored.done():
             self._unsaid = True
         if entries.restored and not self.restored.done():
-            if self._resume or not entries.alone:  # an older model would undo the work of others since then
+            # An older model would undo the work of others since then.
+            if self._resume or not entries.alone:
                 self._take_up(entries)
             _settle(self.restored, None)
         if isinstance(request, TrainLocally):
@@ -317,13 +417,21 @@ class LoopTrainer:
         return result
 
     def _take_up(self, entries: LoopSum) -> None:
-        """Have the loop go on from the shared model, or, if no other node has entries in it, from its own last one."""
+        """Have the loop go on from the shared model, or, if no other node has entries in it, from
+        its own last one.
+        """
         saved = self._saved
         self.resumed = entries.common()
         if saved is not None and saved.fits(self._schema, "model"):
             if entries.alone and saved.state.get("sum") == entries.agreed.hex():
-                self.resumed = {name: saved.tensor(f"model.{name}").clone() for name in self.resumed}
-            self.resumed_home = {name: saved.tensor(f"model.{name}") for name in self._home if f"model.{name}" in saved.names}
+                self.resumed = {
+                    name: saved.tensor(f"model.{name}").clone() for name in self.resumed
+                }
+            self.resumed_home = {
+                name: saved.tensor(f"model.{name}")
+                for name in self._home
+                if f"model.{name}" in saved.names
+            }
 
     def _whole(self) -> State:
         """Return the model that peers know, with the tensors that they never get."""
@@ -382,19 +490,25 @@ class LoopTrainer:
             self._first_loss = loss
         return self._last_loss if math.isnan(loss) else loss
 
-    # --- merges: a `ModelHost` ------------------------------------------------------------------------------------------------
+    # --- merges: a `ModelHost` --------------------------------------------------------------------
 
     def _merge(self, own_weight: float, inputs: Inputs, judged: bool) -> Merged:
-        """Merge beside the loop; it gets the difference, and keeps it unless its loss becomes too high."""
+        """Merge beside the loop; it gets the difference, and keeps it unless its loss becomes too
+        high.
+        """
         settings = self._settings
         beat = self._connection.heartbeat.beat
         if self._merger is None:
             judging = self._first_loss, settings.merge_tolerance, NO_MOMENTUM
             self._merger = Merger(self._fitted_rule(), self._schema, *judging, tries_each=False)
-        return merge_files(self._merger, self, self._encoding, own_weight, inputs, beat, judged=judged)
+        return merge_files(
+            self._merger, self, self._encoding, own_weight, inputs, beat, judged=judged
+        )
 
     def _fitted_rule(self) -> MergeRule:
-        """Return the merge rule, with matching of hidden units only if a copy of the model can be run."""
+        """Return the merge rule, with matching of hidden units only if a copy of the model can be
+        run.
+        """
         rule = rule_named(self._settings.merge)
         try:
             twin = None if self._counter else self._loop.between_steps(self._loop.twin)
@@ -421,7 +535,10 @@ class LoopTrainer:
         self._loop.keep()
 
     def replace(self, merged: State) -> tuple[float, float]:
-        """See `ModelHost`. The losses are the means of the loop's next and last ones; both 0 if the loop reports none."""
+        """See `ModelHost`.
+
+        The losses are the means of the loop's next and last ones; both 0 if the loop reports none.
+        """
         self._candidate = merged
         self._is_added = False
         change = {name: value - self.known[name] for name, value in merged.items()}
@@ -461,7 +578,7 @@ class LoopTrainer:
         """See `ModelHost`. Always NaN: a loop has no data to test a model on."""
         return math.nan
 
-    # --- files ----------------------------------------------------------------------------------------------------------------
+    # --- files ------------------------------------------------------------------------------------
 
     def _note(self, state: State, steps: int) -> None:
         """Note the model for checkpoints, unless the loop has ended meanwhile with a newer one."""
@@ -481,7 +598,9 @@ class LoopTrainer:
         state |= self._budget.checkpoint()
         own = {"steps": str(self.steps), "schema": self._schema.digest.hex(), "partial": "yes"}
         whole = {f"model.{name}": value for name, value in self._whole().items()}
-        digest, size = write_checkpoint(path, whole, state, {**metadata, **own}, self._connection.heartbeat.beat)
+        digest, size = write_checkpoint(
+            path, whole, state, {**metadata, **own}, self._connection.heartbeat.beat
+        )
         return CheckpointResult(digest, size, self.steps, time.perf_counter() - began)
 
 
@@ -502,6 +621,8 @@ def _norm(state: State) -> float:
 
 
 def _measured(test: Mapping[str, float], name: str) -> float:
-    """Return the figure called `name`, or a similar one such as `val_loss`, but not that of training; NaN if there is none."""
+    """Return the figure called `name`, or a similar one such as `val_loss`, but not that of
+    training; NaN if there is none.
+    """
     found = [key for key in test if re.fullmatch(rf"(?!train)(.*[_/])?{name}", key)]
     return float(test[min(found, key=len)]) if found else math.nan

@@ -1,4 +1,5 @@
-"""Node of a training loop, as the loop sees it: a process that it starts, or the daemon that already runs in the directory.
+"""Node of a training loop, as the loop sees it: a process that it starts, or the daemon that
+already runs in the directory.
 
 Owns that process, and the socket by which the two find each other.
 """
@@ -31,7 +32,9 @@ STOP_S_MAX = 60.0
 class NodeProcess:
     """Node beside a loop. `socket`: connected to the node."""
 
-    def __init__(self, directory: Path, swarm: str, invitation: str | None, config: Mapping[str, object]) -> None:
+    def __init__(
+        self, directory: Path, swarm: str, invitation: str | None, config: Mapping[str, object]
+    ) -> None:
         """Connect to the directory's daemon, or start a node. Raises ConfigError."""
         self._directory = directory
         self._process = None
@@ -41,7 +44,10 @@ class NodeProcess:
                 self.socket = running
                 if any(key.startswith("private") for key in config):
                     running.close()
-                    raise ConfigError(f"a daemon runs in {directory}, with its own settings; set private there, not in join.")
+                    raise ConfigError(
+                        f"a daemon runs in {directory}, with its own settings; set private there, "
+                        "not in join."
+                    )
                 return
             with _streams_open():
                 self.socket, theirs = socket.socketpair()
@@ -49,15 +55,25 @@ class NodeProcess:
                 self._logged = log_file.tell()  # by earlier nodes
                 self._process = subprocess.Popen(
                     _command(directory, theirs.fileno(), swarm, invitation, config),
-                    stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log_file, pass_fds=[theirs.fileno()],
-                    env=our_environment() | ({} if invitation is None else {"P2PNODE_JOIN": invitation}),  # arguments are public
+                    stdin=subprocess.PIPE,
+                    stdout=subprocess.PIPE,
+                    stderr=log_file,
+                    pass_fds=[theirs.fileno()],
+                    # Arguments are public.
+                    env=our_environment()
+                    | ({} if invitation is None else {"P2PNODE_JOIN": invitation}),
                     start_new_session=True,
-                )  # fmt: skip
+                )
         except OSError as error:
-            raise ConfigError(f"the node can't be started in {directory}: {error}; choose another data_dir.") from None
+            raise ConfigError(
+                f"the node can't be started in {directory}: {error}; choose another data_dir."
+            ) from None
 
     def wait_until_ready(self, began: Future[None], swarm: str) -> None:
-        """Wait until the node takes part. `began`: done when it knows our model. Raises ConfigError with the node's sentence."""
+        """Wait until the node takes part.
+
+        `began`: done when it knows our model. Raises ConfigError with the node's sentence.
+        """
         if self._process is None:
             try:
                 its_swarm = ask(self._directory, {"do": "status"})["swarm"]
@@ -65,7 +81,10 @@ class NodeProcess:
                 raise ConfigError(f"{error}.") from None
             began.result()
             if swarm not in ("default", its_swarm):
-                raise ConfigError(f"the daemon that runs in {self._directory} is in swarm '{its_swarm}', not '{swarm}'.")
+                raise ConfigError(
+                    f"the daemon that runs in {self._directory} is in swarm '{its_swarm}', not "
+                    f"'{swarm}'."
+                )
             return
         assert self._process.stdout is not None, "it was piped"
         said = b""
@@ -78,8 +97,16 @@ class NodeProcess:
         raise ConfigError(self._last_words())
 
     def _last_words(self) -> str:
-        """Return why the node has ended. Another node that holds the directory may write to the same log."""
-        lines = (self._directory / LOG_FILE).read_bytes()[self._logged :].decode("utf-8", "replace").splitlines()
+        """Return why the node has ended.
+
+        Another node that holds the directory may write to the same log.
+        """
+        lines = (
+            (self._directory / LOG_FILE)
+            .read_bytes()[self._logged :]
+            .decode("utf-8", "replace")
+            .splitlines()
+        )
         said = [line.removeprefix(LAST_WORDS) for line in lines if line.startswith(LAST_WORDS)]
         return (said or lines or ["no reason given"])[-1]
 
@@ -88,10 +115,16 @@ class NodeProcess:
         if self._process is None:
             say(f"the daemon in {self._directory} has ended; your loop goes on alone")
         else:
-            say(f"the node has ended, and {self._directory / LOG_FILE} says why; your loop goes on alone")
+            say(
+                f"the node has ended, and {self._directory / LOG_FILE} says why; your loop goes "
+                "on alone"
+            )
 
     def part(self) -> None:
-        """Have the last model saved. A node that we started ends; it saves and says goodbye first."""
+        """Have the last model saved.
+
+        A node that we started ends; it saves and says goodbye first.
+        """
         if self._process is None:
             with suppress(NotRunning, ControlError, TimeoutError):
                 ask(self._directory, {"do": "checkpoint"}, STOP_S_MAX)
@@ -100,7 +133,9 @@ class NodeProcess:
         self._end(self._process)
 
     def forget(self) -> None:
-        """Close inherited descriptors in a process that was forked from the loop's, so that the node sees the loop's own end."""
+        """Close inherited descriptors in a process that was forked from the loop's, so that the
+        node sees the loop's own end.
+        """
         os.close(self.socket.detach())
         if self._process is not None and self._process.stdin is not None:
             self._process.stdin.close()
@@ -124,7 +159,9 @@ class NodeProcess:
 
 @contextmanager
 def _streams_open() -> Iterator[None]:
-    """Occupy the numbers of closed standard streams in this context: in the node's process they are open, as other files."""
+    """Occupy the numbers of closed standard streams in this context: in the node's process they are
+    open, as other files.
+    """
     with ExitStack() as held:
         while (number := os.open(os.devnull, os.O_RDWR)) <= 2:
             held.callback(os.close, number)
@@ -133,7 +170,9 @@ def _streams_open() -> Iterator[None]:
 
 
 def _connected(directory: Path) -> socket.socket | None:
-    """Return a connection to the node that waits for a loop in `directory`; None if there is none."""
+    """Return a connection to the node that waits for a loop in `directory`; None if there is
+    none.
+    """
     found = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         with socket_address(directory, LOOP_SOCKET) as address:
@@ -144,8 +183,20 @@ def _connected(directory: Path) -> socket.socket | None:
     return found
 
 
-def _command(directory: Path, fd: int, swarm: str, invitation: str | None, config: Mapping[str, object]) -> list[str]:
-    command = [interpreter(), "-P", "-m", "p2pnode", "run", "--json", "--until-stdin-closes", "--loop-fd", str(fd)]
+def _command(
+    directory: Path, fd: int, swarm: str, invitation: str | None, config: Mapping[str, object]
+) -> list[str]:
+    command = [
+        interpreter(),
+        "-P",
+        "-m",
+        "p2pnode",
+        "run",
+        "--json",
+        "--until-stdin-closes",
+        "--loop-fd",
+        str(fd),
+    ]
     command += ["--data-dir", str(directory), "--task", CUSTOM_LOOP]
     if invitation is None and swarm != "default":
         command += ["--swarm", swarm]

@@ -17,20 +17,27 @@ from p2pnode.storage.durable import is_full
 RESPONSE_BYTES_MAX = 4 << 20  # a status with a few hundred peers is under 100 KiB
 
 
-async def ask_async(directory: Path, request: dict[str, Any], timeout: float = 10.0) -> dict[str, Any]:
+async def ask_async(
+    directory: Path, request: dict[str, Any], timeout: float = 10.0
+) -> dict[str, Any]:
     """Return the running daemon's answer within `timeout` seconds.
 
-    Raises NotRunning, TimeoutError when the daemon is silent, or ControlError with the daemon's sentence.
+    Raises NotRunning, TimeoutError when the daemon is silent, or ControlError with the daemon's
+    sentence.
     """
     try:
         async with asyncio.timeout(timeout):
             with socket_address(directory, SOCKET_FILE) as address:
-                reader, writer = await asyncio.open_unix_connection(address, limit=RESPONSE_BYTES_MAX)
+                reader, writer = await asyncio.open_unix_connection(
+                    address, limit=RESPONSE_BYTES_MAX
+                )
             with contextlib.closing(writer):
                 writer.write(json.dumps(request).encode() + b"\n")
                 answer = json.loads(await reader.readline())
     except TimeoutError:
-        raise TimeoutError(f"the daemon in {directory} doesn't answer within {timeout:.0f} s; try again") from None
+        raise TimeoutError(
+            f"the daemon in {directory} doesn't answer within {timeout:.0f} s; try again"
+        ) from None
     except (OSError, ValueError):  # ValueError: the daemon died in the middle of its answer
         raise NotRunning(_why_nobody(directory)) from None
     if not isinstance(answer, dict):
@@ -43,9 +50,15 @@ async def ask_async(directory: Path, request: dict[str, Any], timeout: float = 1
 def _why_nobody(directory: Path) -> str:
     with contextlib.suppress(OSError):  # there is no such directory
         if is_full(directory):
-            return f"no daemon answers in {directory}, whose disk is full; make room: one that waits for it goes on by itself"
+            return (
+                f"no daemon answers in {directory}, whose disk is full; make room: one that waits "
+                "for it goes on by itself"
+            )
     if holder := holder_of(directory):
-        return f"process {holder} runs in {directory}, but its control socket is gone; run `kill {holder}`, then start it again"
+        return (
+            f"process {holder} runs in {directory}, but its control socket is gone; run `kill "
+            f"{holder}`, then start it again"
+        )
     return f"no daemon runs in {directory}; start one with {command('run', directory)}"
 
 

@@ -1,8 +1,10 @@
-"""Writes a node's history: `metrics.jsonl` in its data directory, one JSON object a line (docs/watching.md has the keys).
+"""Writes a node's history: `metrics.jsonl` in its data directory, one JSON object a line
+(docs/watching.md has the keys).
 
-Owns the three files of a history and their bounds. `metrics.jsonl` has the newest lines; once it is full it becomes
-`metrics.1.jsonl`, and its predecessor is thinned out into `metrics.2.jsonl`, which begins with the node's first days however long
-it runs. Must never leave a cut line in the middle: the next write removes a line that a kill has cut.
+Owns the three files of a history and their bounds. `metrics.jsonl` has the newest lines; once it is
+full it becomes `metrics.1.jsonl`, and its predecessor is thinned out into `metrics.2.jsonl`, which
+begins with the node's first days however long it runs. Must never leave a cut line in the middle:
+the next write removes a line that a kill has cut.
 """
 
 from __future__ import annotations
@@ -22,7 +24,8 @@ from p2pnode.storage.durable import write_whole
 NEWEST = "metrics.jsonl"
 FULL = "metrics.1.jsonl"
 THINNED = "metrics.2.jsonl"
-FILE_BYTES_MAX = 4 << 20  # each: about 12,000 lines, half a day of a node that merges every two seconds
+# Each: about 12,000 lines, half a day of a node that merges every two seconds.
+FILE_BYTES_MAX = 4 << 20
 LINE_BYTES_MAX = 64 << 10  # an ordinary line has a few hundred
 LASTING = (b'"event": "start"', b'"event": "test"')  # what curves are made of
 
@@ -50,7 +53,9 @@ def _known(row: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _remove_cut_line(file: IO[bytes]) -> None:
-    """Cut the file after its last whole line, if a kill or a full disk has left a part of a line."""
+    """Cut the file after its last whole line, if a kill or a full disk has left a part of a
+    line.
+    """
     start = file.seek(max(0, file.seek(0, os.SEEK_END) - LINE_BYTES_MAX))
     file.seek(file.truncate(start + file.read().rfind(b"\n") + 1))
 
@@ -61,35 +66,43 @@ def _rotate(directory: Path) -> None:
     if full.exists():
         old = thinned.read_bytes().splitlines(True) if thinned.exists() else []
         lines = full.read_bytes().splitlines(True)
-        if old[-1:] != lines[-1:]:  # else a kill came between the next two steps, and all of it is there already
+        # Else a kill came between the next two steps, and all of it is there already.
+        if old[-1:] != lines[-1:]:
             write_whole(thinned, _thin_out(old + lines))
     (directory / NEWEST).replace(full)
 
 
 def _thin_out(lines: list[bytes]) -> list[bytes]:
-    """Return the tests among `lines`, or every second, every fourth …, until they fit into a file. The last line always stays."""
+    """Return the tests among `lines`, or every second, every fourth …, until they fit into a file.
+
+    The last line always stays.
+    """
     kept = [line for line in lines[:-1] if any(event in line for event in LASTING)] + lines[-1:]
     while sum(map(len, kept)) > FILE_BYTES_MAX:
         kept = kept[::-2][::-1]
     return kept
 
 
-# --- reader ------------------------------------------------------------------------------------------------------------
+# --- reader ---------------------------------------------------------------------------------------
 # Reads a node's history while the node writes it, or afterwards.
 #
-# Owns the order of the files, and which lines a reader has had. Never writes, and never raises for a line that can't be read: a
-# kill cuts the last line, and a person who edits the file may spoil others.
+# Owns the order of the files, and which lines a reader has had. Never writes, and never raises for
+# a line that can't be read: a kill cuts the last line, and a person who edits the file may spoil
+# others.
 
 
 Row = dict[str, Any]
 
 
 class Reader:
-    """Follows the history in a data directory: `new()` gives all rows first, later those that have come since, oldest first."""
+    """Follows the history in a data directory: `new()` gives all rows first, later those that have
+    come since, oldest first.
+    """
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
-        self._read: dict[int, int] = {}  # bytes read of each file, by inode, since a full file gets another name
+        # Bytes read of each file, by inode, since a full file gets another name.
+        self._read: dict[int, int] = {}
 
     def new(self) -> list[Row]:
         """Return the rows that this reader hasn't returned yet; none without a history."""
@@ -110,22 +123,29 @@ class Reader:
 
 
 def read(directory: Path, since: float = 0.0) -> list[Row]:
-    """Return the rows in a data directory that are younger than `since` (Unix seconds), oldest first."""
+    """Return the rows in a data directory that are younger than `since` (Unix seconds), oldest
+    first.
+    """
     return [row for row in Reader(directory).new() if row["time"] > since]
 
 
 def _row(line: bytes) -> Row | None:
     with suppress(ValueError, RecursionError):
         row = json.loads(line)
-        if isinstance(row, dict) and isinstance(row.get("time"), int | float) and isinstance(row.get("event"), str):
+        if (
+            isinstance(row, dict)
+            and isinstance(row.get("time"), int | float)
+            and isinstance(row.get("event"), str)
+        ):
             return row
     return None
 
 
-# --- curves ------------------------------------------------------------------------------------------------------------
+# --- curves ---------------------------------------------------------------------------------------
 # Makes curves of histories: a figure of one or many nodes against steps, time or bytes.
 #
-# Owns which figures can be drawn, and the sum of counts that begin again with each start of a node. Draws nothing.
+# Owns which figures can be drawn, and the sum of counts that begin again with each start of a node.
+# Draws nothing.
 
 
 AXES = {"steps": "local steps", "time": "minutes", "bytes": "megabytes sent and received"}
@@ -143,7 +163,10 @@ FIGURES = (
 
 @dataclass(frozen=True, slots=True)
 class Curve:
-    """Line of a plot: `x` in the unit of `AXES`. `alone`: of a node that learns without exchange."""
+    """Line of a plot: `x` in the unit of `AXES`.
+
+    `alone`: of a node that learns without exchange.
+    """
 
     name: str
     x: Sequence[float]
@@ -152,7 +175,8 @@ class Curve:
 
 
 def directories_with(names: Iterable[str], given: Iterable[Path], refusal: str) -> list[Path]:
-    """Return the directories among `given` that have one of the files `names`, or else those inside them.
+    """Return the directories among `given` that have one of the files `names`, or else those inside
+    them.
 
     Raises ConfigError, the directory's name and `refusal`, for a directory without any.
     """
@@ -170,19 +194,35 @@ def directories_with(names: Iterable[str], given: Iterable[Path], refusal: str) 
 
 
 def with_history(directories: Iterable[Path]) -> list[Path]:
-    """Return the data directories among `directories` and inside them. Raises ConfigError for a directory without any history."""
-    refusal = "has no history; give the data directory of a node, or a directory of such directories"
+    """Return the data directories among `directories` and inside them.
+
+    Raises ConfigError for a directory without any history.
+    """
+    refusal = (
+        "has no history; give the data directory of a node, or a directory of such directories"
+    )
     return directories_with((NEWEST, FULL, THINNED), directories, refusal)
 
 
-def curves(directories: Iterable[Path], metric: str | None, against: str) -> tuple[str, list[Curve]]:
-    """Return the name of the metric, and a curve for each node. `metric`: None is the task's, or the test loss if it has none.
+def curves(
+    directories: Iterable[Path], metric: str | None, against: str
+) -> tuple[str, list[Curve]]:
+    """Return the name of the metric, and a curve for each node.
+
+    `metric`: None is the task's, or the test loss if it has none.
 
     Raises ConfigError when no history has this metric.
     """
-    histories = [[row for row in read(directory) if row["event"] in ("start", "test")] for directory in directories]
-    known = dict.fromkeys(name for rows in histories for row in rows for name in row.get("metrics", {}))
-    known |= dict.fromkeys(name for name in FIGURES if any(name in row for rows in histories for row in rows))
+    histories = [
+        [row for row in read(directory) if row["event"] in ("start", "test")]
+        for directory in directories
+    ]
+    known = dict.fromkeys(
+        name for rows in histories for row in rows for name in row.get("metrics", {})
+    )
+    known |= dict.fromkeys(
+        name for name in FIGURES if any(name in row for rows in histories for row in rows)
+    )
     if not known:
         raise ConfigError("no model was tested yet; wait for the first test")
     chosen = next(iter(known)) if metric is None else metric
@@ -195,13 +235,26 @@ def _of_node(rows: Sequence[Row], metric: str, against: str) -> Iterator[Curve]:
     """Yield the node's curve, and that of its copy trained alone, unless they are empty."""
     name = next((str(row["name"]) for row in reversed(rows) if "name" in row), "?")
     for alone in (False, True):
-        values = (row.get("alone", {}).get(metric) if alone else _value(row, metric) for row in rows)
-        if known := [(x, float(y)) for x, y in zip(_places(rows, against), values, strict=True) if isinstance(y, int | float)]:
-            yield Curve(f"{name} alone" if alone else name, [x for x, _ in known], [y for _, y in known], alone)
+        values = (
+            row.get("alone", {}).get(metric) if alone else _value(row, metric) for row in rows
+        )
+        if known := [
+            (x, float(y))
+            for x, y in zip(_places(rows, against), values, strict=True)
+            if isinstance(y, int | float)
+        ]:
+            yield Curve(
+                f"{name} alone" if alone else name,
+                [x for x, _ in known],
+                [y for _, y in known],
+                alone,
+            )
 
 
 def _value(row: Row, metric: str) -> Any:
-    return row.get("metrics", {}).get(metric, row.get(metric) if metric in FIGURES and row["event"] == "test" else None)
+    return row.get("metrics", {}).get(
+        metric, row.get(metric) if metric in FIGURES and row["event"] == "test" else None
+    )
 
 
 def _places(rows: Sequence[Row], against: str) -> list[float]:

@@ -1,6 +1,8 @@
-"""HTTP server with bounds on the number of connections, the time of a request, and the host names that it may ask for.
+"""HTTP server with bounds on the number of connections, the time of a request, and the host names
+that it may ask for.
 
-Owns the port, the bounds, and a thread for the server of a busy program. Must never know what is served.
+Owns the port, the bounds, and a thread for the server of a busy program. Must never know what is
+served.
 """
 
 from __future__ import annotations
@@ -19,7 +21,8 @@ from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 
 CONNECTIONS_MAX = 64  # at once; a browser opens six
-REQUEST_S_MAX = 10.0  # for a request to arrive and its answer to be taken; a slow client has twice as long
+# For a request to arrive and its answer to be taken; a slow client has twice as long.
+REQUEST_S_MAX = 10.0
 CLOSE_S_MAX = 1.0  # for the last answers when the server ends
 HEADERS_MAX = 40  # of a request, 8 KiB each; a browser sends twenty
 
@@ -29,7 +32,10 @@ log = logging.getLogger(__name__)
 
 
 def _is_ours(record: logging.LogRecord) -> bool:
-    """Return True if an error is this program's. Others aren't logged: malformed requests, a traceback each, would fill disks."""
+    """Return True if an error is this program's.
+
+    Others aren't logged: malformed requests, a traceback each, would fill disks.
+    """
     return not (record.exc_info and isinstance(record.exc_info[1], HttpProcessingError))
 
 
@@ -37,7 +43,10 @@ log.addFilter(_is_ours)
 
 
 def names_this_machine(header: str, host: str) -> bool:
-    """Return True if a request's `Host` header names the server at `host`. A page elsewhere can make any other name lead here."""
+    """Return True if a request's `Host` header names the server at `host`.
+
+    A page elsewhere can make any other name lead here.
+    """
     name = urlsplit(f"//{header}").hostname or ""  # in lower case
     try:
         ipaddress.ip_address(name)  # DNS can lead a name elsewhere, but no address
@@ -49,12 +58,20 @@ def names_this_machine(header: str, host: str) -> bool:
 
 @asynccontextmanager
 async def serving(
-    app: web.Application, host: str, ports: Sequence[int], *, takes_bodies: bool, lasting: Container[object] = ()
+    app: web.Application,
+    host: str,
+    ports: Sequence[int],
+    *,
+    takes_bodies: bool,
+    lasting: Container[object] = (),
 ) -> AsyncIterator[int]:
-    """Serve `app` at the first of `ports` that is free (0: any free one), one request a connection. Yields the port in use.
+    """Serve `app` at the first of `ports` that is free (0: any free one), one request a connection.
 
-    `takes_bodies`: requests may have a body; else nothing is read behind the headers. `lasting`: connections that may last longer
-    than `REQUEST_S_MAX`. Raises the OSError of the first port when none is free.
+    Yields the port in use.
+
+    `takes_bodies`: requests may have a body; else nothing is read behind the headers. `lasting`:
+    connections that may last longer than `REQUEST_S_MAX`. Raises the OSError of the first port when
+    none is free.
     """
     app.on_response_prepare.append(_close_after)
     runner = web.AppRunner(
@@ -70,7 +87,9 @@ async def serving(
     http = runner.server
     assert http is not None, "it is set up"
     try:
-        listener = await _listen(lambda: http() if len(http.connections) < CONNECTIONS_MAX else _Closed(), host, ports)
+        listener = await _listen(
+            lambda: http() if len(http.connections) < CONNECTIONS_MAX else _Closed(), host, ports
+        )
         closing = asyncio.create_task(_close_the_slow(http, lasting))
         try:
             yield listener.sockets[0].getsockname()[1]
@@ -82,7 +101,9 @@ async def serving(
         await runner.cleanup()
 
 
-async def _listen(protocol: Callable[[], asyncio.BaseProtocol], host: str, ports: Sequence[int]) -> asyncio.Server:
+async def _listen(
+    protocol: Callable[[], asyncio.BaseProtocol], host: str, ports: Sequence[int]
+) -> asyncio.Server:
     failures = []
     for port in ports:
         try:

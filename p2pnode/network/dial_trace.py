@@ -1,7 +1,8 @@
 """The result of probing one address: which steps succeeded, and why the next one failed.
 
-Owns the names of steps and faults, and the facts beside them, as data that the control socket carries. Must never open a socket
-or compose a sentence: `libp2p/probe.py` takes the steps, and `doctor/peers.py` explains the result to people.
+Owns the names of steps and faults, and the facts beside them, as data that the control socket
+carries. Must never open a socket or compose a sentence: `libp2p/probe.py` takes the steps, and
+`doctor/peers.py` explains the result to people.
 """
 
 from __future__ import annotations
@@ -11,7 +12,8 @@ from dataclasses import asdict, dataclass, fields
 from enum import StrEnum
 from typing import Any, Self
 
-ADDRESSES_MAX = 16  # probed at once: more than a person types, and a control request stays under a minute
+# Probed at once: more than a person types, and a control request stays under a minute.
+ADDRESSES_MAX = 16
 PROBE_S_MAX = 25.0  # one address, all steps: the sum of what slow but honest steps take
 STEP_S_MAX = 5.0  # one step: a slow line and a busy peer take a second or two
 DETAIL_CHARACTERS_MAX = 200  # kept of a text from the peer or the system
@@ -66,11 +68,13 @@ class Fault(StrEnum):
 
 @dataclass(slots=True)
 class DialTrace:
-    """Result of the probe of one address. `passed`: the successful steps; `fault`: '' when all were.
+    """Result of the probe of one address.
 
-    `ping_ms`: round trip of a libp2p ping; `agent`, `protocols`: the peer's identify answer; `record_at`: when the peer signed
-    its record, by its own clock, in Unix seconds; `connected`: our daemon has a link to this peer, so only the way there was
-    probed.
+    `passed`: the successful steps; `fault`: '' when all were.
+
+    `ping_ms`: round trip of a libp2p ping; `agent`, `protocols`: the peer's identify answer;
+    `record_at`: when the peer signed its record, by its own clock, in Unix seconds; `connected`:
+    our daemon has a link to this peer, so only the way there was probed.
     """
 
     address: str
@@ -99,13 +103,20 @@ class DialTrace:
     def read(cls, document: dict[str, Any]) -> Self:
         """Read the trace of a `document`, which another version may have made."""
         known = {f.name for f in fields(cls)}
-        values: Any = {key: tuple(value) if isinstance(value, list) else value for key, value in document.items() if key in known}
+        values: Any = {
+            key: tuple(value) if isinstance(value, list) else value
+            for key, value in document.items()
+            if key in known
+        }
         return cls(**values)
 
 
 @dataclass(frozen=True, slots=True)
 class DialTarget:
-    """Parts of a multiaddr. `peer`: the expected peer; `relay`: for a relayed address, the relay that listens at `host`."""
+    """Parts of a multiaddr.
+
+    `peer`: the expected peer; `relay`: for a relayed address, the relay that listens at `host`.
+    """
 
     host: str
     port: int

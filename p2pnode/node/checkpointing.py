@@ -1,12 +1,12 @@
 """Checkpoints of a running node: their paths, their commits and their cost.
 
-Owns the order: the training process has made the file durable → models that are carried get a durable link in the outbox → the
-row is committed, with the core's memory. Only then does the checkpoint count. Never touches the model. `TrainingQueue` decides
-when.
+Owns the order: the training process has made the file durable → models that are carried get a
+durable link in the outbox → the row is committed, with the core's memory. Only then does the
+checkpoint count. Never touches the model. `TrainingQueue` decides when.
 
-After a start the core's memory comes back from the newest checkpoint, older by the time that the node was off, as far as its
-models and chunks are on the disk. Never hands on a model or chunk whose bytes don't match its digest; missing bytes are fetched
-again.
+After a start the core's memory comes back from the newest checkpoint, older by the time that the
+node was off, as far as its models and chunks are on the disk. Never hands on a model or chunk whose
+bytes don't match its digest; missing bytes are fetched again.
 """
 
 from __future__ import annotations
@@ -21,7 +21,15 @@ from pathlib import Path
 from typing import Any
 
 from p2pnode.node.disk_writer import DiskWriter
-from p2pnode.protocols.api.saved_state import NOTHING, Carried, Partial, SavedState, aged, packed, unpacked
+from p2pnode.protocols.api.saved_state import (
+    NOTHING,
+    Carried,
+    Partial,
+    SavedState,
+    aged,
+    packed,
+    unpacked,
+)
 from p2pnode.protocols.core.snapshot import Snapshot
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.merkle import Digest
@@ -34,7 +42,10 @@ log = logging.getLogger(__name__)
 
 
 class CheckpointWriter:
-    """Writer of checkpoints. `schema`: digest in hex. `carried`: models in the checkpoint that the node started from."""
+    """Writer of checkpoints.
+
+    `schema`: digest in hex. `carried`: models in the checkpoint that the node started from.
+    """
 
     def __init__(
         self,
@@ -51,7 +62,8 @@ class CheckpointWriter:
         self._snapshot = snapshot
         self._core_memory = core_memory
         self._index = records.store.checkpoints
-        self._linked = self._before = _digests(carried)  # in the outbox, durably; of the checkpoint before the newest
+        # In the outbox, durably; of the checkpoint before the newest.
+        self._linked = self._before = _digests(carried)
         self._number = 0
         self._began = 0.0
         self._start = time.monotonic()
@@ -65,17 +77,26 @@ class CheckpointWriter:
         return path
 
     async def commit(self, sha256: bytes, size: int, steps: int) -> None:
-        """Commit the file of the last `begin`: `sha256` and `size` of the whole file, `steps` of the model in it.
+        """Commit the file of the last `begin`: `sha256` and `size` of the whole file, `steps` of
+        the model in it.
 
-        Call it before the model changes again. Raises OSError or sqlite3.Error if the checkpoint doesn't count; make a new one
-        later.
+        Call it before the model changes again. Raises OSError or sqlite3.Error if the checkpoint
+        doesn't count; make a new one later.
         """
         seen = self._snapshot()
         memory = self._core_memory()
         carried, new = self._link(memory.carried)
         memory = replace(memory, carried=carried)
         checkpoint = Checkpoint(
-            self._number, sha256, size, seen.sequence, seen.age, steps, self._schema, time.time(), packed(memory)
+            self._number,
+            sha256,
+            size,
+            seen.sequence,
+            seen.age,
+            steps,
+            self._schema,
+            time.time(),
+            packed(memory),
         )
         await asyncio.to_thread(self._index.keep, new)
         await self._records.do(lambda: self._index.commit(checkpoint))
@@ -87,7 +108,10 @@ class CheckpointWriter:
         self._spent_s += self._last_s
 
     def _link(self, carried: tuple[Carried, ...]) -> tuple[tuple[Carried, ...], list[Digest]]:
-        """Link each carried model into the outbox. Return the models that are there, and the digests of new links."""
+        """Link each carried model into the outbox.
+
+        Return the models that are there, and the digests of new links.
+        """
         here = []
         new = []
         for one in carried:
@@ -97,7 +121,9 @@ class CheckpointWriter:
                     durable.link(self._blobs.path(digest), self._index.outbox / digest.hex())
                 except FileExistsError:  # of a checkpoint that was never committed
                     pass
-                except OSError as error:  # discarded meanwhile; or no room, or a file system without links: it isn't carried on
+                except OSError as error:
+                    # Discarded meanwhile; or no room, or a file system without links: it isn't
+                    # carried on.
                     log.debug("model %s isn't kept over a restart: %s", digest.hex()[:16], error)
                     continue
                 new.append(digest)
@@ -105,7 +131,9 @@ class CheckpointWriter:
         return tuple(here), new
 
     def status(self) -> dict[str, Any]:
-        """Return the last checkpoint's figures for the status document, in JSON types; None for those not known yet."""
+        """Return the last checkpoint's figures for the status document, in JSON types; None for
+        those not known yet.
+        """
         last = self._index.newest
         up = max(time.monotonic() - self._start, 1e-9)
         return {
@@ -122,25 +150,35 @@ def _digests(carried: Iterable[Carried]) -> frozenset[Digest]:
     return frozenset(one.signed.offer.digest for one in carried)
 
 
-# --- after a start ------------------------------------------------------------------------------------------------------
+# --- after a start --------------------------------------------------------------------------------
 
 
 def recover(store: Store, blobs: Blobs, limits: Limits) -> SavedState:
-    """Return the memory in the newest checkpoint; remove all other files from `blobs`. Raises OSError."""
+    """Return the memory in the newest checkpoint; remove all other files from `blobs`.
+
+    Raises OSError.
+    """
     memory = NOTHING
     newest = store.checkpoints.newest
     if newest is not None and newest.memory:
         try:
             memory = aged(unpacked(newest.memory, limits), time.time() - newest.created)
         except ValueError as error:  # of another version: its checksum is right
-            store.warnings.append(f"what the last checkpoint remembers of peers can't be read ({error}); it is forgotten")
+            store.warnings.append(
+                f"what the last checkpoint remembers of peers can't be read ({error}); it is "
+                "forgotten"
+            )
     blobs.clear(keep=[one.signed.offer.digest for one in memory.partials])
     return memory
 
 
 def verified(store: Store, blobs: Blobs, memory: SavedState) -> SavedState:
     """Return `memory` without the models and chunks whose bytes `blobs` lacks."""
-    return replace(memory, carried=tuple(_carried(store, blobs, memory)), partials=tuple(_partials(blobs, memory)))
+    return replace(
+        memory,
+        carried=tuple(_carried(store, blobs, memory)),
+        partials=tuple(_partials(blobs, memory)),
+    )
 
 
 def _carried(store: Store, blobs: Blobs, memory: SavedState) -> Iterator[Carried]:
@@ -154,7 +192,9 @@ def _carried(store: Store, blobs: Blobs, memory: SavedState) -> Iterator[Carried
             why = "it isn't what it was, or there is no room for it"
         except OSError as error:
             why = str(error.strerror)
-        store.warnings.append(f"a model that was kept for others is dropped: {path.name[:16]}: {why}")
+        store.warnings.append(
+            f"a model that was kept for others is dropped: {path.name[:16]}: {why}"
+        )
         with suppress(OSError):
             durable.unlink(path)
 
@@ -164,5 +204,10 @@ def _partials(blobs: Blobs, memory: SavedState) -> Iterator[Partial]:
         offer = one.signed.offer
         with suppress(OSError):
             if chunks := blobs.resume(offer.digest, offer.size):
-                log.info("%d of %d chunks of model %s were restored", len(chunks), len(one.chunks), offer.digest.hex()[:16])
+                log.info(
+                    "%d of %d chunks of model %s were restored",
+                    len(chunks),
+                    len(one.chunks),
+                    offer.digest.hex()[:16],
+                )
                 yield replace(one, chunks=tuple(sorted(chunks)))

@@ -1,8 +1,8 @@
 """Local control API: one JSON line in, one JSON line out, over a unix socket in the data directory.
 
-Owns `control.sock` (mode 0600: users who can open it may command the node) and the server's end of the conversation. Never trusts a
-request: its size and time are bounded, invalid input is closed, and a handler's error becomes an answer. Never does the work: the
-daemon passes a handler.
+Owns `control.sock` (mode 0600: users who can open it may command the node) and the server's end of
+the conversation. Never trusts a request: its size and time are bounded, invalid input is closed,
+and a handler's error becomes an answer. Never does the work: the daemon passes a handler.
 """
 
 from __future__ import annotations
@@ -31,7 +31,9 @@ Handler = Callable[[dict[str, Any]], Awaitable[dict[str, Any]]]
 
 @contextlib.asynccontextmanager
 async def control_server(directory: Path, handler: Handler) -> AsyncIterator[None]:
-    """Serve the data directory's socket; at the end answer the present requests, and remove it. Raises ConfigError.
+    """Serve the data directory's socket; at the end answer the present requests, and remove it.
+
+    Raises ConfigError.
 
     The caller holds the directory's lock, so a socket found there is a dead process's.
     """
@@ -55,7 +57,9 @@ async def control_server(directory: Path, handler: Handler) -> AsyncIterator[Non
             path.chmod(0o600)  # no process can connect before listen()
             server = await asyncio.start_unix_server(accept, sock=listener, limit=REQUEST_BYTES_MAX)
         except OSError as error:
-            raise ConfigError(f"control socket {path} can't be made ({error.strerror}); choose another --data-dir") from None
+            raise ConfigError(
+                f"control socket {path} can't be made ({error.strerror}); choose another --data-dir"
+            ) from None
         with contextlib.closing(server):
             yield
     finally:
@@ -65,11 +69,14 @@ async def control_server(directory: Path, handler: Handler) -> AsyncIterator[Non
         for task in clients:
             task.cancel()
         await asyncio.gather(*clients, return_exceptions=True)
-        with contextlib.suppress(OSError):  # the disk may be read-only by now; the next start removes it
+        # The disk may be read-only by now; the next start removes it.
+        with contextlib.suppress(OSError):
             path.unlink()
 
 
-async def _converse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, handler: Handler) -> None:
+async def _converse(
+    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, handler: Handler
+) -> None:
     try:
         async with asyncio.timeout(REQUEST_S_MAX):
             line = await reader.readline()
@@ -95,7 +102,9 @@ async def _answer(line: bytes, handler: Handler) -> dict[str, Any]:
     except ConfigError as error:
         return {"error": str(error)}
     except TimeoutError:
-        return {"error": f"'{request['do'][:40]}' took longer than {WORK_S_MAX:.0f} s; try again later"}
+        return {
+            "error": f"'{request['do'][:40]}' took longer than {WORK_S_MAX:.0f} s; try again later"
+        }
     except Exception as error:  # a handler's bug or a full disk must not end the daemon
         log.exception("control request failed")
         return {"error": f"'{request['do'][:40]}' failed: {type(error).__name__}: {error}"}

@@ -1,8 +1,9 @@
 """Process of `p2pnode run`: a node, its control socket, and the signals that end it.
 
-Owns the process's signal handlers while it runs, and the verbs of the control API. Prints nothing: its caller gets the start
-through a callback, and the log through `logging`. Ends cleanly on SIGTERM, SIGINT, SIGHUP or the verb `stop`, within 5 s, or as
-long as saving a large model takes. Never ends because of a peer, a disk or the training process.
+Owns the process's signal handlers while it runs, and the verbs of the control API. Prints nothing:
+its caller gets the start through a callback, and the log through `logging`. Ends cleanly on
+SIGTERM, SIGINT, SIGHUP or the verb `stop`, within 5 s, or as long as saving a large model takes.
+Never ends because of a peer, a disk or the training process.
 """
 
 from __future__ import annotations
@@ -41,11 +42,19 @@ async def run_daemon(
     transport: TransportFactory | None = None,
     trainer: Callable[[TrainerSettings, Path], Trainer] | None = None,
 ) -> None:
-    """Run a node until it is told to stop. `ready` is called once it takes part. Raises ConfigError when it can't start."""
+    """Run a node until it is told to stop.
+
+    `ready` is called once it takes part. Raises ConfigError when it can't start.
+    """
     async with _until_told() as told:
-        # the socket answers as long as the node holds its directory, even while a long start or stop lasts
+        # the socket answers as long as the node holds its directory, even while a long start or
+        # stop lasts
         node = Node(
-            config, task, transport, trainer, lambda node: control_server(config.data_dir, partial(_answer, node, told.set))
+            config,
+            task,
+            transport,
+            trainer,
+            lambda node: control_server(config.data_dir, partial(_answer, node, told.set)),
         )
         starting = asyncio.create_task(node.start())
         waiting = asyncio.create_task(told.wait())
@@ -67,10 +76,16 @@ async def run_daemon(
 
 @contextlib.asynccontextmanager
 async def _until_told() -> AsyncIterator[asyncio.Event]:
-    """Yield an event that the signals set, except signals that the parent has had ignored: `nohup`, or a script's `&`."""
+    """Yield an event that the signals set, except signals that the parent has had ignored: `nohup`,
+    or a script's `&`.
+    """
     told = asyncio.Event()
     loop = asyncio.get_running_loop()
-    before = {number: handler for number in _SIGNALS if (handler := signal.getsignal(number)) is not signal.SIG_IGN}
+    before = {
+        number: handler
+        for number in _SIGNALS
+        if (handler := signal.getsignal(number)) is not signal.SIG_IGN
+    }
     for number in before:
         loop.add_signal_handler(number, told.set)
     try:
@@ -82,8 +97,12 @@ async def _until_told() -> AsyncIterator[asyncio.Event]:
 
 
 async def _answer(node: Node, stop: Callable[[], None], request: dict[str, Any]) -> dict[str, Any]:
-    """Return the answer to one request of the control API. Raises ConfigError with a sentence for people."""
-    if request["do"] not in ("status", "peers", "stop"):  # a script asks as soon as it has started the daemon
+    """Return the answer to one request of the control API.
+
+    Raises ConfigError with a sentence for people.
+    """
+    # A script asks as soon as it has started the daemon.
+    if request["do"] not in ("status", "peers", "stop"):
         await node.until_started(START_S_MAX)
     match request:
         case {"do": "status"}:
@@ -94,10 +113,17 @@ async def _answer(node: Node, stop: Callable[[], None], request: dict[str, Any])
             return {"peers": status.get("peer_list", []), "roster": node.roster, **told}
         case {"do": "stop"}:
             stop()
-            return {"stopping": True, "pid": os.getpid(), "saves": node.saves_at_end, "within_s": node.stop_s_max}
+            return {
+                "stopping": True,
+                "pid": os.getpid(),
+                "saves": node.saves_at_end,
+                "within_s": node.stop_s_max,
+            }
         case _ if node.state != "running":
             waits = node.state == "starting" and node.config.task == CUSTOM_LOOP
-            raise ConfigError(NO_LOOP if waits else f"the node is {node.state}; try again in a moment")
+            raise ConfigError(
+                NO_LOOP if waits else f"the node is {node.state}; try again in a moment"
+            )
         case {"do": "export", "path": str(text)}:
             path = Path(text)
             if not path.is_absolute():
@@ -105,7 +131,10 @@ async def _answer(node: Node, stop: Callable[[], None], request: dict[str, Any])
             try:
                 await node.export(path, for_me=request.get("for_me") is True)
             except TrainerError as error:
-                text = f"the training process can't write the model: {str(error).strip().splitlines()[-1]}"
+                text = (
+                    "the training process can't write the model: "
+                    f"{str(error).strip().splitlines()[-1]}"
+                )
                 raise ConfigError(text) from None
             return {"path": str(path), "bytes": path.stat().st_size}  # noqa: ASYNC240 - one stat of a file just written
         case {"do": "checkpoint"}:
@@ -122,5 +151,7 @@ async def _answer(node: Node, stop: Callable[[], None], request: dict[str, Any])
             return node.admission.do(request)
         case {"do": "export" | "join" | "probe" as verb}:
             raise ConfigError(f"'{verb}' lacks its {_NEEDS[verb]}")
-    verbs = "status, peers, stop, export, checkpoint, join, pause, resume, probe, invite, allow, ban"
+    verbs = (
+        "status, peers, stop, export, checkpoint, join, pause, resume, probe, invite, allow, ban"
+    )
     raise ConfigError(f"unknown request '{str(request['do'])[:40]}'; it is one of {verbs}")

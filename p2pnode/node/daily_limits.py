@@ -1,20 +1,23 @@
-"""Daily limits of a node: a budget of bytes, for lines that are paid by volume, and hours in which it takes part.
+"""Daily limits of a node: a budget of bytes, for lines that are paid by volume, and hours in which
+it takes part.
 
-Owns the count of the day and the quota that follows from it. Counts every byte that our TCP connections carry, in both
-directions, control and handshakes included. Doesn't count what the kernel and the network add below (3 to 5 %), nor multicast in
-the local network. Never checks the quota itself: the transport enforces it to the byte, and reports what it has stopped.
+Owns the count of the day and the quota that follows from it. Counts every byte that our TCP
+connections carry, in both directions, control and handshakes included. Doesn't count what the
+kernel and the network add below (3 to 5 %), nor multicast in the local network. Never checks the
+quota itself: the transport enforces it to the byte, and reports what it has stopped.
 
 A day is a day in UTC. Its states:
 - **free**: everything crosses.
 - **no models**: from 95 % of the budget on, models wait; the rest is left for probes and offers.
 - **spent**: no link, no dial, no new peer, until the next day.
 
-The count is saved to the disk every few seconds: a crash loses the bytes since then, a clean stop none. A clock that is set back
-by less than a day begins no new day.
+The count is saved to the disk every few seconds: a crash loses the bytes since then, a clean stop
+none. A clock that is set back by less than a day begins no new day.
 
-Outside its hours a node rests, to save a battery or to leave the machine to people: no local steps begin (`TrainingQueue`), and
-nothing crosses its links. The daemon still answers `status`, `export` and `stop`. The clock is read every minute, so sleep,
-another time zone and summer time need no special case.
+Outside its hours a node rests, to save a battery or to leave the machine to people: no local steps
+begin (`TrainingQueue`), and nothing crosses its links. The daemon still answers `status`, `export`
+and `stop`. The clock is read every minute, so sleep, another time zone and summer time need no
+special case.
 """
 
 from __future__ import annotations
@@ -53,9 +56,17 @@ LOOK_S = 60.0  # between two looks at the clock, at full minutes: hours are give
 
 
 class ActiveHours:
-    """Rests of one node. `hours`: None for the whole day. `rest`: called with True at a rest's begin, False at its end."""
+    """Rests of one node.
 
-    def __init__(self, hours: Hours | None, *rest: Callable[[bool], None], clock: Callable[[], float] = time.time) -> None:
+    `hours`: None for the whole day. `rest`: called with True at a rest's begin, False at its end.
+    """
+
+    def __init__(
+        self,
+        hours: Hours | None,
+        *rest: Callable[[bool], None],
+        clock: Callable[[], float] = time.time,
+    ) -> None:
         self._hours = hours
         self._rest = rest
         self._clock = clock
@@ -77,7 +88,11 @@ class ActiveHours:
         if resting is not self.resting:
             self.resting = resting
             if resting:
-                log.info("outside of its hours (%s) this node rests, until %s", hours, clock_text(hours.start))
+                log.info(
+                    "outside of its hours (%s) this node rests, until %s",
+                    hours,
+                    clock_text(hours.start),
+                )
             else:
                 log.info("this node takes part again, until %s", clock_text(hours.end))
             for tell in self._rest:
@@ -85,7 +100,10 @@ class ActiveHours:
         return LOOK_S - now % LOOK_S
 
     def status(self) -> dict[str, Any] | None:
-        """Return `hours`, `resting`, and `until`: the local time at which that changes. None for the whole day."""
+        """Return `hours`, `resting`, and `until`: the local time at which that changes.
+
+        None for the whole day.
+        """
         if self._hours is None:
             return None
         until = self._hours.start if self.resting else self._hours.end
@@ -94,7 +112,10 @@ class ActiveHours:
 
 @dataclass(slots=True)
 class DailyCount:
-    """Byte count of one day. `budget` in bytes; `crossed`, an argument everywhere, is the transport's count since its start."""
+    """Byte count of one day.
+
+    `budget` in bytes; `crossed`, an argument everywhere, is the transport's count since its start.
+    """
 
     budget: int
     day: int
@@ -146,7 +167,10 @@ class DailyCount:
 
 
 class DataBudget:
-    """Budget of one node, enforced through its transport. `budget`: 0 for none. `clock`: seconds since 1970."""
+    """Budget of one node, enforced through its transport.
+
+    `budget`: 0 for none. `clock`: seconds since 1970.
+    """
 
     def __init__(
         self,
@@ -161,7 +185,9 @@ class DataBudget:
         self._transport = transport
         self._post_event = post_event
         self._clock = clock
-        self._meter = DailyCount.resume(budget, records.store.note(NOTE) if budget else None, clock())
+        self._meter = DailyCount.resume(
+            budget, records.store.note(NOTE) if budget else None, clock()
+        )
         self._flow = Flow.ALL
         self._resting = False
         self._saved = ""
@@ -196,9 +222,15 @@ class DataBudget:
             case Flow.ALL:
                 log.info("models are exchanged again: %s are used today", used)
             case Flow.CONTROL:
-                log.warning("today's budget is nearly used up (%s): no more models until %s", used, self._until())
+                log.warning(
+                    "today's budget is nearly used up (%s): no more models until %s",
+                    used,
+                    self._until(),
+                )
             case Flow.NOTHING:
-                log.warning("today's budget is used up (%s): no links until %s", used, self._until())
+                log.warning(
+                    "today's budget is used up (%s): no links until %s", used, self._until()
+                )
 
     async def run(self) -> None:
         """Save the count and begin new days, until cancelled. Needs a running core."""
@@ -232,7 +264,9 @@ class DataBudget:
         return datetime.fromtimestamp(self._meter.until, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
     def status(self) -> dict[str, Any] | None:
-        """Return `used` and `limit` in bytes, `state`, and `until`, the end of the day (UTC); None without a budget."""
+        """Return `used` and `limit` in bytes, `state`, and `until`, the end of the day (UTC); None
+        without a budget.
+        """
         if not self._budget:
             return None
         flow = self._meter.quota.flow(self._crossed) if self._resting else self._flow

@@ -1,7 +1,8 @@
 """Disk writes of a running node, in a thread of their own.
 
-Owns the only thread that touches the store while the node runs. Never reports a write as durable before it is, and never gives
-up: a full disk is a state, and the write is tried again until there is room.
+Owns the only thread that touches the store while the node runs. Never reports a write as durable
+before it is, and never gives up: a full disk is a state, and the write is tried again until there
+is room.
 """
 
 from __future__ import annotations
@@ -41,7 +42,8 @@ class DiskWriter:
 
     def __init__(self, disk: ThreadPoolExecutor, store: Store) -> None:
         self._disk = disk
-        self.store = store  # read it freely before the node runs; afterwards only through these methods
+        # Read it freely before the node runs; afterwards only through these methods.
+        self.store = store
         self._failing: dict[object, str] = {}  # writes that are being tried again, and why
 
     @property
@@ -51,7 +53,10 @@ class DiskWriter:
 
     @classmethod
     async def open(cls, directory: Path) -> DiskWriter:
-        """Open the store in `directory`. Waits if it exists and its disk is full. Raises ConfigError for an unusable directory."""
+        """Open the store in `directory`.
+
+        Waits if it exists and its disk is full. Raises ConfigError for an unusable directory.
+        """
         disk = ThreadPoolExecutor(1, thread_name_prefix="p2pnode-disk")
         try:
             return cls(disk, await _opened(disk, directory))
@@ -67,7 +72,9 @@ class DiskWriter:
                 await self.do(work)
             except DISK_ERRORS as error:
                 if not self._failing:
-                    log.error("the state can't be stored, and is tried again until it can: %s", error)
+                    log.error(
+                        "the state can't be stored, and is tried again until it can: %s", error
+                    )
                 self._failing[work] = str(error)
                 await asyncio.sleep(wait_s)
                 wait_s = min(2 * wait_s, RETRY_S_MAX)
@@ -76,8 +83,13 @@ class DiskWriter:
                     log.info("the state can be stored again")
                 return
 
-    async def remember(self, contacts: tuple[Contact, ...], links: Mapping[PeerId, str], addresses: tuple[str, ...]) -> None:
-        """Save the addresses of peers, and our own. Ignores disk errors: other writes report them."""
+    async def remember(
+        self, contacts: tuple[Contact, ...], links: Mapping[PeerId, str], addresses: tuple[str, ...]
+    ) -> None:
+        """Save the addresses of peers, and our own.
+
+        Ignores disk errors: other writes report them.
+        """
         with suppress(*DISK_ERRORS):
             await self.do(partial(self.store.remember, contacts, dict(links)))
             await self.do(lambda: note_addresses(self.store, addresses))
@@ -88,18 +100,25 @@ class DiskWriter:
         self._disk.shutdown(wait=False)
 
     async def do(self, work: Callable[[], T]) -> T:
-        """Return the result of `work` with the store. A write is durable on return. Raises what `work` does."""
+        """Return the result of `work` with the store.
+
+        A write is durable on return. Raises what `work` does.
+        """
         return await asyncio.get_running_loop().run_in_executor(self._disk, work)
 
 
 async def _opened(disk: ThreadPoolExecutor, directory: Path) -> Store:
-    """Return the store of `directory`. Waits for room on a full disk if the directory has a store already: its model would be lost."""
+    """Return the store of `directory`.
+
+    Waits for room on a full disk if the directory has a store already: its model would be lost.
+    """
     wait_s = RETRY_S_MIN
     while True:
         opening = disk.submit(Store, directory)
         try:
             return await asyncio.wrap_future(opening)
-        except asyncio.CancelledError:  # a thread can't be cancelled: the directory would stay locked while this process lives
+        except asyncio.CancelledError:
+            # A thread can't be cancelled: the directory would stay locked while this process lives.
             with suppress(Exception):
                 (await asyncio.wrap_future(opening)).close()
             raise
@@ -118,20 +137,25 @@ SETTLE_S_MAX = 1.0  # at a stop, to save the latest bans; a clean stop takes 5 s
 
 
 class AccessWriter:
-    """Writer of each change of `access` from now on. `spawn`: runs a coroutine in the background of this loop.
+    """Writer of each change of `access` from now on.
 
-    Changes are written in order, so a ban still holds after a restart, however often the disk has failed. A transport's thread
-    never waits for the disk.
+    `spawn`: runs a coroutine in the background of this loop.
+
+    Changes are written in order, so a ban still holds after a restart, however often the disk has
+    failed. A transport's thread never waits for the disk.
     """
 
-    def __init__(self, disk: DiskWriter, access: Access, spawn: Callable[[Coroutine[Any, Any, None]], None]) -> None:
+    def __init__(
+        self, disk: DiskWriter, access: Access, spawn: Callable[[Coroutine[Any, Any, None]], None]
+    ) -> None:
         self._disk = disk
         self._access = access
         self._spawn = spawn
         self._turn = asyncio.Lock()
         self._waiting: deque[Change] = deque()  # not durable yet
         loop = asyncio.get_running_loop()
-        access.changed = lambda change: loop.call_soon_threadsafe(self._put, change)  # called in any thread
+        # Called in any thread.
+        access.changed = lambda change: loop.call_soon_threadsafe(self._put, change)
 
     async def settle(self) -> None:
         """Write all pending changes, within `SETTLE_S_MAX` seconds."""
@@ -159,8 +183,9 @@ WAIT_S = 60.0  # between two writes: each costs about 60 kB, however little it h
 class LedgerWriter:
     """Writer of `Log` and `Trim` effects to the disk. Run `run` as a task.
 
-    Many logs and trims go in one transaction (group commit). Nothing depends on their being durable: peers send again what a
-    power cut loses. On a full disk the same write is tried again until there is room.
+    Many logs and trims go in one transaction (group commit). Nothing depends on their being
+    durable: peers send again what a power cut loses. On a full disk the same write is tried again
+    until there is room.
     """
 
     def __init__(self, records: DiskWriter, store: LedgerStore) -> None:
@@ -178,7 +203,10 @@ class LedgerWriter:
         self._batch.append(effect)
 
     def trim(self, effect: Trim, snapshot: Snapshot) -> None:
-        """Write the effect at once, after all earlier ones. `snapshot`: stands for the entries below the cut from then on."""
+        """Write the effect at once, after all earlier ones.
+
+        `snapshot`: stands for the entries below the cut from then on.
+        """
         self._batch = []
         self._waiting.append(partial(self._store.trim, effect.cut, snapshot))
         self._hurry.set()

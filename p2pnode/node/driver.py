@@ -1,8 +1,10 @@
-"""Driver of one core: events go in one at a time, and the node's parts carry out the effects at once.
+"""Driver of one core: events go in one at a time, and the node's parts carry out the effects at
+once.
 
-Owns the core's timer, the list of connected peers, the background tasks, and the count of internal errors. The parts of a node
-get methods of the driver before there is a core: they post events, ask for snapshots and start tasks here. Slow work (training,
-the disk) answers later with an event. Never waits for a peer, and never lets an exception end the node.
+Owns the core's timer, the list of connected peers, the background tasks, and the count of internal
+errors. The parts of a node get methods of the driver before there is a core: they post events, ask
+for snapshots and start tasks here. Slow work (training, the disk) answers later with an event.
+Never waits for a peer, and never lets an exception end the node.
 
 Idea: aioquic's asyncio adapter (one timer, re-armed after each call).
 """
@@ -24,7 +26,13 @@ from p2pnode.network.access.gate import Access, OpenAccess
 from p2pnode.network.access.joining import refusal_hint
 from p2pnode.network.discovery.runner import Discovery
 from p2pnode.network.fault_log import peer_fault, until_woken
-from p2pnode.network.transport import IDENTITY_IN_USE, NO_SUCH_NAME, NOT_LET_IN, OWN_ADDRESS, Transport
+from p2pnode.network.transport import (
+    IDENTITY_IN_USE,
+    NO_SUCH_NAME,
+    NOT_LET_IN,
+    OWN_ADDRESS,
+    Transport,
+)
 from p2pnode.node.checkpointing import CheckpointWriter
 from p2pnode.node.daily_limits import ActiveHours, DataBudget
 from p2pnode.node.disk_writer import DiskWriter, LedgerWriter
@@ -45,10 +53,15 @@ from p2pnode.training.messages import Ready, Trainer
 log = logging.getLogger(__name__)
 peers_log = logging.getLogger("p2pnode.peers")
 
-EARLY_EVENTS_MAX = 1024  # before there is a core (the training process is starting); further frames are dropped
-ERROR_PAUSE_S = 1.0  # after an internal error, before the core gets the next tick: else it may fail in a tight loop
-IN_USE_S = 600.0  # how long a report that our identity runs elsewhere holds; a later one is logged again
-COPIED_DIRECTORY = "its data directory was copied: stop one of the two, and start it with a new --data-dir"
+# Before there is a core (the training process is starting); further frames are dropped.
+EARLY_EVENTS_MAX = 1024
+# After an internal error, before the core gets the next tick: else it may fail in a tight loop.
+ERROR_PAUSE_S = 1.0
+# How long a report that our identity runs elsewhere holds; a later one is logged again.
+IN_USE_S = 600.0
+COPIED_DIRECTORY = (
+    "its data directory was copied: stop one of the two, and start it with a new --data-dir"
+)
 REFUSALS_MAX = 64  # remembered peers that refused us
 LINES = {  # of the log, for the core's reports
     Kind.REFUSED: (WARNING, "%(text)s"),
@@ -57,12 +70,15 @@ LINES = {  # of the log, for the core's reports
     Kind.LEFT: (INFO, "peer %(peer)s left: %(text)s"),
     Kind.OUTDATED: (
         WARNING,
-        "peer %(peer)s says that %(text)s: its clock went back, or another machine has its identity; its models get higher "
-        "numbers",
+        "peer %(peer)s says that %(text)s: its clock went back, or another machine has its "
+        "identity; its models get higher numbers",
     ),
     Kind.MERGED: (DEBUG, "merged with %(text)s"),
     Kind.FORKED: (WARNING, "peer %(peer)s signed two things at one step: %(text)s"),
-    Kind.DIVERGED: (ERROR, "the model differs from that of peer %(peer)s after the same gradients: %(text)s"),
+    Kind.DIVERGED: (
+        ERROR,
+        "the model differs from that of peer %(peer)s after the same gradients: %(text)s",
+    ),
     Kind.HARMFUL: (WARNING, "%(text)s: peer %(peer)s; to shut it out: p2pnode peers ban %(peer)s"),
     Kind.MERGE_REFUSED: (INFO, "merge refused: %(text)s, of %(authors)s"),
     Kind.TRANSFER_FAILED: (INFO, "transfer failed: %(text)s"),
@@ -95,7 +111,9 @@ class Components:
 
 
 class CoreDriver:
-    """Driver of one core. `links`: connected peers and their addresses. `errors`: count of unexpected exceptions.
+    """Driver of one core.
+
+    `links`: connected peers and their addresses. `errors`: count of unexpected exceptions.
 
     `blobs_state`: of writing peers' models, for people: `ok`, or `failing` and why.
     """
@@ -109,9 +127,11 @@ class CoreDriver:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
         self._hold = 0.0  # until then the core gets no tick
-        self._identity_in_use_at = -math.inf  # when a peer last reported another running node with our identity
+        # When a peer last reported another running node with our identity.
+        self._identity_in_use_at = -math.inf
         self._told_of_itself = False  # logged already that another node may run with our identity
-        self.refusals: dict[PeerId, tuple[str, float]] = {}  # lasting reasons why peers give no link, with the last time
+        # Lasting reasons why peers give no link, with the last time.
+        self.refusals: dict[PeerId, tuple[str, float]] = {}
         self.merged_with: tuple[PeerId, ...] = ()  # authors of the last merge, kept or not
         self._unconnected = asyncio.Event()
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -137,7 +157,9 @@ class CoreDriver:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def identity_in_use_s(self, now: float) -> float | None:
-        """Return the seconds since a peer reported another running node with our identity; None if none did lately."""
+        """Return the seconds since a peer reported another running node with our identity; None if
+        none did lately.
+        """
         ago = now - self._identity_in_use_at
         return None if ago > IN_USE_S else round(ago, 3)
 
@@ -146,10 +168,16 @@ class CoreDriver:
         before = self._identity_in_use_at
         self._identity_in_use_at = now
         if now - before > IN_USE_S:
-            log.error("another running node has this node's identity, says %s; %s", peer_text(peer), COPIED_DIRECTORY)
+            log.error(
+                "another running node has this node's identity, says %s; %s",
+                peer_text(peer),
+                COPIED_DIRECTORY,
+            )
 
     def _note_report(self, report: fx.Report) -> None:
-        """Remember peers that refuse a link, until they become active peers, and reports that our identity runs elsewhere."""
+        """Remember peers that refuse a link, until they become active peers, and reports that our
+        identity runs elsewhere.
+        """
         match report:
             case fx.Report(Kind.REFUSED, bytes() as peer, text):
                 self._refused(peer, text)
@@ -162,21 +190,27 @@ class CoreDriver:
 
     def _refused(self, peer: PeerId, why: str) -> None:
         told, _ = self.refusals.pop(peer, ("", 0.0))
-        self.refusals[peer] = told if SHUT_OUT in told else why, time.monotonic()  # later refusals of a banned node say less
+        # Later refusals of a banned node say less.
+        self.refusals[peer] = told if SHUT_OUT in told else why, time.monotonic()
         if len(self.refusals) > REFUSALS_MAX:
             del self.refusals[next(iter(self.refusals))]
 
-    # --- the core -------------------------------------------------------------------------------------------------------
+    # --- the core ---------------------------------------------------------------------------------
 
     def on_transport_event(self, event: Event) -> None:
         """Post an event of the transport, or keep it until there is a core."""
         if self._parts is not None:
             self.post_event(event)
-        elif self._early is not None and (len(self._early) < EARLY_EVENTS_MAX or not isinstance(event, Frame)):
+        elif self._early is not None and (
+            len(self._early) < EARLY_EVENTS_MAX or not isinstance(event, Frame)
+        ):
             self._early.append(event)
 
     def post_event(self, event: Event) -> None:
-        """Send the core an event, carry out its effects, set its timer. Never called by what it calls."""
+        """Send the core an event, carry out its effects, set its timer.
+
+        Never called by what it calls.
+        """
         parts = self._parts
         if parts is None:
             return
@@ -185,7 +219,11 @@ class CoreDriver:
                 self.links[peer] = address
             case PeerDown(peer):
                 parts.uploads.forget(peer)
-            case DialFailed(bytes() as peer, _, reason) if reason in (NOT_LET_IN, NO_SUCH_NAME, OWN_ADDRESS):
+            case DialFailed(bytes() as peer, _, reason) if reason in (
+                NOT_LET_IN,
+                NO_SUCH_NAME,
+                OWN_ADDRESS,
+            ):
                 hint = refusal_hint(parts.access)
                 if peer not in self.refusals and reason == NOT_LET_IN:
                     log.warning("%s doesn't let this node in: %s", peer_text(peer), hint)
@@ -214,7 +252,9 @@ class CoreDriver:
         self._set_timer(parts)
 
     def _set_timer(self, parts: Components) -> None:
-        """Arm the timer, unless it fires in time anyway: most deadlines move on with every frame."""
+        """Arm the timer, unless it fires in time anyway: most deadlines move on with every
+        frame.
+        """
         deadline = max(parts.core.deadline, self._hold)
         if self._timer is not None:
             if self._timer_at <= deadline:
@@ -223,7 +263,9 @@ class CoreDriver:
             self._timer = None
         if deadline != math.inf:
             self._timer_at = deadline
-            self._timer = asyncio.get_running_loop().call_later(max(0.0, deadline - time.monotonic()), self._on_timer, parts)
+            self._timer = asyncio.get_running_loop().call_later(
+                max(0.0, deadline - time.monotonic()), self._on_timer, parts
+            )
 
     def _on_timer(self, parts: Components) -> None:
         self._timer = None
@@ -232,7 +274,7 @@ class CoreDriver:
         else:
             self._set_timer(parts)
 
-    # --- effects --------------------------------------------------------------------------------------------------------
+    # --- effects ----------------------------------------------------------------------------------
 
     def carry_out(self, parts: Components, effect: fx.Effect) -> None:
         """Carry out `effect`, or queue it for the part that does."""
@@ -252,10 +294,20 @@ class CoreDriver:
                 parts.uploads.forget(peer)
                 parts.transport.hangup(peer, reason)
             case fx.Apply(add):
-                self.merged_with = tuple(sorted({author_of(span.log) for span in add} - {parts.identity.peer}))
+                self.merged_with = tuple(
+                    sorted({author_of(span.log) for span in add} - {parts.identity.peer})
+                )
                 parts.history.came_in(self.merged_with)
                 parts.jobs.put(effect)
-            case fx.Train() | fx.Merge() | fx.TrainLocally() | fx.Fingerprint() | fx.Compact() | fx.Adopt() | fx.Account():
+            case (
+                fx.Train()
+                | fx.Merge()
+                | fx.TrainLocally()
+                | fx.Fingerprint()
+                | fx.Compact()
+                | fx.Adopt()
+                | fx.Account()
+            ):
                 parts.jobs.put(effect)
             case fx.Log() | fx.Trim():
                 assert parts.ledger_writer is not None, "a core without a ledger logs nothing"
@@ -277,18 +329,31 @@ class CoreDriver:
         assert isinstance(access, Access), "an open swarm has no records"
         match record.said:
             case Ban(member, by) if not record.by_us and member in access.roster.banned:
-                log.warning("peer %s was banned from the swarm by member %s", peer_text(member), peer_text(by))
+                log.warning(
+                    "peer %s was banned from the swarm by member %s",
+                    peer_text(member),
+                    peer_text(by),
+                )
             case Admission(member, invite) if member not in (access.peer, invite.by):
-                log.info("peer %s has joined the swarm, invited by %s", peer_text(member), peer_text(invite.by))
+                log.info(
+                    "peer %s has joined the swarm, invited by %s",
+                    peer_text(member),
+                    peer_text(invite.by),
+                )
             case Renewal(by) if not record.by_us:
                 log.warning(
-                    "member %s has created this swarm again and invites this node; to go with it: %s",
-                    peer_text(by), command(f"renew NEW_DIR --with {peer_text(by)}", parts.config.data_dir),
-                )  # fmt: skip
+                    "member %s has created this swarm again and invites this node; to go with it: "
+                    "%s",
+                    peer_text(by),
+                    command(f"renew NEW_DIR --with {peer_text(by)}", parts.config.data_dir),
+                )
         access.recorded(record)
 
     def _try_blobs(self, change: Callable[[], None]) -> bool:
-        """Change the blobs; tell whether that succeeded. A failed write costs only the model that it belongs to."""
+        """Change the blobs; tell whether that succeeded.
+
+        A failed write costs only the model that it belongs to.
+        """
         try:
             change()
             return True
@@ -298,7 +363,7 @@ class CoreDriver:
             self.blobs_state = f"failing: {error}"
             return False
 
-    # --- interface for the parts ----------------------------------------------------------------------------------------
+    # --- interface for the parts ------------------------------------------------------------------
 
     def snapshot(self) -> Snapshot:
         """Return the core's snapshot. Raises RuntimeError while there is no core."""
@@ -307,7 +372,10 @@ class CoreDriver:
         return self._parts.core.snapshot(time.monotonic())
 
     def needs_peers(self) -> bool:
-        """Return True if the core lacks active peers; discovery asks every second. Raises RuntimeError as `snapshot`."""
+        """Return True if the core lacks active peers; discovery asks every second.
+
+        Raises RuntimeError as `snapshot`.
+        """
         if self._parts is None:
             raise RuntimeError("this node isn't running")
         return self._parts.core.needs_peers
@@ -316,18 +384,30 @@ class CoreDriver:
         """Send the core addresses at which members may be."""
         if (parts := self._parts) is None:
             return
-        own = {address for address in addresses if address.endswith(f"/p2p/{peer_text(parts.identity.peer)}")}
+        own = {
+            address
+            for address in addresses
+            if address.endswith(f"/p2p/{peer_text(parts.identity.peer)}")
+        }
         if not self._told_of_itself and (elsewhere := own - set(parts.transport.addresses)):
             self._told_of_itself = True
             log.warning(
-                "%s is to be joined, and is this node's own identity; if a node runs there, %s", min(elsewhere), COPIED_DIRECTORY
+                "%s is to be joined, and is this node's own identity; if a node runs there, %s",
+                min(elsewhere),
+                COPIED_DIRECTORY,
             )
         self.post_event(Join(addresses))
 
     async def reconnect_after_sleep(self, transport: Transport) -> None:
-        """Close all links whenever this machine wakes up, since peers have given them up. The core dials again."""
+        """Close all links whenever this machine wakes up, since peers have given them up.
+
+        The core dials again.
+        """
         while True:
-            log.info("this machine slept or stood still for %.0f s; its links are made again", await until_woken())
+            log.info(
+                "this machine slept or stood still for %.0f s; its links are made again",
+                await until_woken(),
+            )
             for peer in list(self.links):
                 transport.hangup(peer, "this machine slept")
 
@@ -337,7 +417,7 @@ class CoreDriver:
             self._unconnected.clear()
             await self._unconnected.wait()
 
-    # --- tasks ----------------------------------------------------------------------------------------------------------
+    # --- tasks ------------------------------------------------------------------------------------
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
         """Run `work` in the background until the node stops."""
@@ -353,10 +433,16 @@ class CoreDriver:
 
 
 def log_report(report: fx.Report, address: str) -> None:
-    """Log a report in one line. A peer's fault has the shape that fail2ban reads; text that a peer may have chosen is quoted."""
+    """Log a report in one line.
+
+    A peer's fault has the shape that fail2ban reads; text that a peer may have chosen is quoted.
+    """
     peer = peer_text(report.peer) if report.peer is not None else "-"
     if report.kind is Kind.PEER_FAULT:
         peer_fault(peer, address, report.text, report.penalty)
     elif report.kind in LINES:
         authors = ", ".join(map(peer_text, report.authors))
-        peers_log.log(*LINES[report.kind], {"peer": peer, "address": address, "text": report.text, "authors": authors})
+        peers_log.log(
+            *LINES[report.kind],
+            {"peer": peer, "address": address, "text": report.text, "authors": authors},
+        )

@@ -1,8 +1,9 @@
 """History of a running node: tests of its model, merges, and bytes exchanged.
 
-Owns which events make a row, and how often; `p2pnode.monitoring.history` owns the files. Writes in a thread, since a disk may be slow, and
-at most every `PAUSE_S`, so that merges of small models, several a second, become one row. Never keeps a node from learning: rows
-that can't be written are lost, and the status says why.
+Owns which events make a row, and how often; `p2pnode.monitoring.history` owns the files. Writes in
+a thread, since a disk may be slow, and at most every `PAUSE_S`, so that merges of small models,
+several a second, become one row. Never keeps a node from learning: rows that can't be written are
+lost, and the status says why.
 """
 
 from __future__ import annotations
@@ -26,7 +27,10 @@ LINE_S = 60.0  # between two lines; a model that learns fast has a new best with
 
 
 class LearningLog:
-    """Log lines about the learning of one node. `is_share`: the task's metric goes from 0 to 1 and is shown as percent."""
+    """Log lines about the learning of one node.
+
+    `is_share`: the task's metric goes from 0 to 1 and is shown as percent.
+    """
 
     def __init__(self, *, is_share: bool) -> None:
         self._is_share = is_share
@@ -37,7 +41,10 @@ class LearningLog:
         self._merged = False
 
     def tested(self, figures: dict[str, Any], score: Score | None, best: Score | None) -> None:
-        """Log a test of the model if it is the best yet, at most once a minute. `best`: of all models before it."""
+        """Log a test of the model if it is the best yet, at most once a minute.
+
+        `best`: of all models before it.
+        """
         if score is None:
             return
         self._last = f"{score.metric} {self._shown(score)} on test data"
@@ -55,7 +62,9 @@ class LearningLog:
             self._merged = True
             others = f" and {len(names) - NAMED_MAX} others" if len(names) > NAMED_MAX else ""
             log.info(
-                "first merge since the start: the model now has what was learned by %s%s", ", ".join(names[:NAMED_MAX]), others
+                "first merge since the start: the model now has what was learned by %s%s",
+                ", ".join(names[:NAMED_MAX]),
+                others,
             )
 
     def look(self, figures: dict[str, Any]) -> None:
@@ -64,7 +73,11 @@ class LearningLog:
             self._say(figures)
 
     def _shown(self, score: Score) -> str:
-        return f"{100 * score.value:.1f} %" if self._is_share and not score.lower_is_better else f"{score.value:.4g}"
+        return (
+            f"{100 * score.value:.1f} %"
+            if self._is_share and not score.lower_is_better
+            else f"{score.value:.4g}"
+        )
 
     def _say(self, figures: dict[str, Any]) -> None:
         self._said_at = time.monotonic()
@@ -89,7 +102,10 @@ Figures = dict[str, Any]
 
 
 class HistoryWriter:
-    """History of one node while it runs. `is_share`: as of `LearningLog`. `state`: for people, `ok` or `failing` and why."""
+    """History of one node while it runs.
+
+    `is_share`: as of `LearningLog`. `state`: for people, `ok` or `failing` and why.
+    """
 
     def __init__(self, node: NodeInfo, *, is_share: bool) -> None:
         self._learning_log = LearningLog(is_share=is_share)
@@ -103,12 +119,24 @@ class HistoryWriter:
         self._disk = threading.Lock()  # a write goes on after its waiter was cancelled
         self.state = "ok"
 
-    def tested(self, figures: Figures, spent_s: Mapping[str, float], score: Score | None, best: Score | None) -> None:
-        """Add a row for a test of the model. `spent_s`: seconds so far by kind of work. `best`: of all models before this one."""
+    def tested(
+        self,
+        figures: Figures,
+        spent_s: Mapping[str, float],
+        score: Score | None,
+        best: Score | None,
+    ) -> None:
+        """Add a row for a test of the model.
+
+        `spent_s`: seconds so far by kind of work. `best`: of all models before this one.
+        """
         self._learning_log.tested(figures, score, best)
         now = time.monotonic()
         passed_s = max(now - self._tested_at, 1e-9)
-        shares = {what: round(min((s - self._spent_s.get(what, 0.0)) / passed_s, 1.0), 3) for what, s in spent_s.items()}
+        shares = {
+            what: round(min((s - self._spent_s.get(what, 0.0)) / passed_s, 1.0), 3)
+            for what, s in spent_s.items()
+        }
         self._tested_at = now
         self._spent_s = dict(spent_s)
         self._note("test", {**figures, **shares})
@@ -144,8 +172,15 @@ class HistoryWriter:
             await asyncio.sleep(PAUSE_S)
 
     def _complete(self, figures: Figures) -> None:
-        """Add the rows that stand for many events. They leave out losses and metrics, which are only known after a test."""
-        counts = {key: value for key, value in figures.items() if key not in ("metrics", "alone", "train_loss", "test_loss")}
+        """Add the rows that stand for many events.
+
+        They leave out losses and metrics, which are only known after a test.
+        """
+        counts = {
+            key: value
+            for key, value in figures.items()
+            if key not in ("metrics", "alone", "train_loss", "test_loss")
+        }
         if self._authors:
             self._note("merge", {**counts, "from": _names(self._authors)})
             self._authors = {}

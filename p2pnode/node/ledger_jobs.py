@@ -1,8 +1,8 @@
 """Jobs of learning by a ledger: probes, entries of others, fingerprints, snapshots.
 
-Owns the way from each of these effects to its event, and which snapshot stands for the entries that were compacted last. Jobs run
-one at a time, in the queue of `training_queue`. The caller handles failures, except for a full disk: then the core asks again
-later, and goes on learning.
+Owns the way from each of these effects to its event, and which snapshot stands for the entries that
+were compacted last. Jobs run one at a time, in the queue of `training_queue`. The caller handles
+failures, except for a full disk: then the core asks again later, and goes on learning.
 """
 
 from __future__ import annotations
@@ -14,7 +14,14 @@ from contextlib import suppress
 
 from p2pnode.errors import DiskError
 from p2pnode.protocols.api.effects import Adopt, Apply, Compact, Fingerprint, TrainLocally
-from p2pnode.protocols.api.events import Adopted, Applied, Compacted, Event, LedgerEvent, TrainedLocally
+from p2pnode.protocols.api.events import (
+    Adopted,
+    Applied,
+    Compacted,
+    Event,
+    LedgerEvent,
+    TrainedLocally,
+)
 from p2pnode.protocols.api.jobs import Ignored
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, peer_text
@@ -33,7 +40,8 @@ LedgerJob = TrainLocally | Apply | Fingerprint | Compact | Adopt
 class LedgerJobs:
     """Runner of ledger jobs: carries them out with `trainer` and answers through `post_event`.
 
-    `snapshot`: stands for entries below the cut. `entries`: returns all above it, as the core has them. `steps`: made so far.
+    `snapshot`: stands for entries below the cut. `entries`: returns all above it, as the core has
+    them. `steps`: made so far.
     """
 
     def __init__(
@@ -57,16 +65,23 @@ class LedgerJobs:
         self.merges = 0  # times that entries of others were added to the model
 
     async def restore(self) -> None:
-        """Give the training process the ledger's content, now and after each of its deaths; serve the snapshot to peers.
+        """Give the training process the ledger's content, now and after each of its deaths; serve
+        the snapshot to peers.
 
-        The node is up meanwhile, since there may be hours of entries to apply. Raises TrainerError, ConfigError.
+        The node is up meanwhile, since there may be hours of entries to apply. Raises TrainerError,
+        ConfigError.
         """
-        result = await self._trainer.restore(lambda: (self.snapshot[0] if self.snapshot else None, self._entries()))
+        result = await self._trainer.restore(
+            lambda: (self.snapshot[0] if self.snapshot else None, self._entries())
+        )
         if result.snapshot is not None:
             self._blobs.own(result.snapshot.digest, result.snapshot.leaves)
 
     async def do(self, job: LedgerJob) -> str:
-        """Carry out `job`. Return why the disk refused it (the core is told too) or why training diverges; empty if all is well.
+        """Carry out `job`.
+
+        Return why the disk refused it (the core is told too) or why training diverges; empty if all
+        is well.
 
         Raises TrainerError, ConfigError.
         """
@@ -84,7 +99,8 @@ class LedgerJobs:
             case TrainedLocally(codes=codes, ignored=ignored) if isinstance(job, TrainLocally):
                 self._log_change(self.made.ignored, ignored)
                 self.made = done
-                is_silent = not job.count or math.isfinite(done.loss)  # it has nothing to send, or ignores all others
+                # It has nothing to send, or ignores all others.
+                is_silent = not job.count or math.isfinite(done.loss)
                 self._in_vain = 0 if codes or is_silent else self._in_vain + 1
             case Applied():
                 self.merges += bool(isinstance(job, Apply) and job.add)
@@ -106,14 +122,18 @@ class LedgerJobs:
             log.info("updates of all members count again")
 
     def _remove_refused_snapshot(self) -> None:
-        """Remove the snapshot that was made last if the core doesn't use it; the database never names it."""
+        """Remove the snapshot that was made last if the core doesn't use it; the database never
+        names it.
+        """
         if self._newest is not None and self._newest != self.snapshot:
             with suppress(OSError):
                 snapshot_path(self._blobs.directory.parent, self._newest[0]).unlink(missing_ok=True)
             self._newest = self.snapshot
 
     def accept_newest(self) -> Snapshot:
-        """Have the snapshot that was made or adopted last stand for everything below the cut; return it."""
+        """Have the snapshot that was made or adopted last stand for everything below the cut;
+        return it.
+        """
         assert self._newest is not None, "a trim follows a snapshot"
         self.snapshot = self._newest
         return self.snapshot
@@ -129,11 +149,17 @@ def said_of(ignored: Ignored, name_of: Callable[[PeerId], str]) -> str:
         text = f"The shared model was right for {common} of your data, yours for {own}."
     text += f" Updates of {names} work against yours, so this node ignores them"
     asked = "prepare their data" if math.isnan(ignored.own) else "number the classes"
-    return f"{text}{', learns alone and sends nothing' if ignored.is_alone else ''}. Do they {asked} as you do?"
+    return (
+        f"{text}{', learns alone and sends nothing' if ignored.is_alone else ''}. Do they {asked} "
+        "as you do?"
+    )
 
 
 def why_in_vain(trouble: str) -> str:
-    """Return why no round of training succeeds. `trouble`: a known fault of the data or of batches, or empty."""
+    """Return why no round of training succeeds.
+
+    `trouble`: a known fault of the data or of batches, or empty.
+    """
     if trouble:
         return f"no round of training succeeds: {trouble}"
     return "training diverges: lower the learning rate, or set clip_norm in the task"

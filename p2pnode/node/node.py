@@ -1,7 +1,8 @@
 """Node in an asyncio program: its life, and its interface for the program.
 
-Owns starting and stopping; `assembly.py` makes the parts, `driver.py` drives the core. Prints nothing, installs no signal
-handler, keeps nothing global. A failure after the start is a state in `status`, never the end of the node.
+Owns starting and stopping; `assembly.py` makes the parts, `driver.py` drives the core. Prints
+nothing, installs no signal handler, keeps nothing global. A failure after the start is a state in
+`status`, never the end of the node.
 
 Idea: httpcore's transports for tests.
 """
@@ -25,7 +26,15 @@ from p2pnode.network.dial_trace import ADDRESSES_MAX, parse_dial_target
 from p2pnode.network.discovery.runner import StaticAddresses
 from p2pnode.node.assembly import Overrides, TransportFactory, build_node
 from p2pnode.node.driver import Components, CoreDriver
-from p2pnode.node.status import NodeReport, ReportStream, figures_of, measurements, report_of, roster_rows, status_document
+from p2pnode.node.status import (
+    NodeReport,
+    ReportStream,
+    figures_of,
+    measurements,
+    report_of,
+    roster_rows,
+    status_document,
+)
 from p2pnode.protocols.api.events import Leave, Pause, PauseModels, Tested
 from p2pnode.protocols.api.settings import swarm_digest
 from p2pnode.protocols.ledger.status import LedgerStatus
@@ -47,9 +56,10 @@ CLOSE_S_MAX = 2.3  # and for everything but the model
 class Node:
     """Participant of a swarm, from `async with` (or `start`) to its end (or `stop`).
 
-    `task`: what to train, in place of the config's task: a function of one `Shard` at the top level of a module or file, or its
-    name. `transport`: makes the transport for our 32-byte seed; libp2p when None. `trainer`: makes the trainer; a process with
-    the config's program when None. `beside`: a context that is open while this node holds its data directory. Starting raises
+    `task`: what to train, in place of the config's task: a function of one `Shard` at the top level
+    of a module or file, or its name. `transport`: makes the transport for our 32-byte seed; libp2p
+    when None. `trainer`: makes the trainer; a process with the config's program when None.
+    `beside`: a context that is open while this node holds its data directory. Starting raises
     ConfigError.
     """
 
@@ -64,7 +74,9 @@ class Node:
         self.config = config
         self.state = "new"
         self._task = spec_of(config.task if task is None else task)
-        self._overrides = Overrides(transport, trainer, None if beside is None else lambda: beside(self))
+        self._overrides = Overrides(
+            transport, trainer, None if beside is None else lambda: beside(self)
+        )
         self._addresses = StaticAddresses()  # given by a person
         self._stack = AsyncExitStack()
         self._parts: Components | None = None
@@ -75,7 +87,7 @@ class Node:
         self._beginning: asyncio.Task[None] | None = None
         self._ending: asyncio.Task[None] | None = None
 
-    # --- life -----------------------------------------------------------------------------------------------------------
+    # --- life -------------------------------------------------------------------------------------
 
     async def __aenter__(self) -> Self:
         await self.start()
@@ -85,9 +97,12 @@ class Node:
         await self.stop()
 
     async def start(self) -> None:
-        """Open the data directory, start the training process, listen, and take part. Raises ConfigError; then nothing is left.
+        """Open the data directory, start the training process, listen, and take part.
 
-        Nothing is left either when it is cancelled, however often, or when `stop` is called meanwhile, which cancels it.
+        Raises ConfigError; then nothing is left.
+
+        Nothing is left either when it is cancelled, however often, or when `stop` is called
+        meanwhile, which cancels it.
         """
         if is_trainer():
             raise NodeStartedByImport
@@ -102,7 +117,9 @@ class Node:
 
     async def _begin(self) -> None:
         driver = self._driver
-        parts = await build_node(self.config, self._task, self._overrides, self._addresses, driver, self._stack)
+        parts = await build_node(
+            self.config, self._task, self._overrides, self._addresses, driver, self._stack
+        )
         self._parts = parts
         driver.start(parts)
         self.config = parts.config
@@ -110,10 +127,14 @@ class Node:
         parts.records.store.log_warnings()
         for work in (
             parts.active_hours.run(),  # first: a node that rests from the start must begin nothing
-            parts.jobs.run(self._publish), parts.discovery.run(), parts.data_budget.run(), self._save_contacts_for_ever(parts),
+            parts.jobs.run(self._publish),
+            parts.discovery.run(),
+            parts.data_budget.run(),
+            self._save_contacts_for_ever(parts),
             parts.metrics.run(lambda: measurements(parts, self.report(), driver.errors)),
-            parts.history.run(lambda: figures_of(parts, self.report())), driver.reconnect_after_sleep(parts.transport),
-        ):  # fmt: skip
+            parts.history.run(lambda: figures_of(parts, self.report())),
+            driver.reconnect_after_sleep(parts.transport),
+        ):
             driver.spawn(work)
         self.admission.restore()
         if parts.ledger_writer is not None:
@@ -122,10 +143,18 @@ class Node:
                 log.info("%d entries of %d authors were restored", known.entries, known.authors)
             driver.spawn(parts.ledger_writer.run())
         driver.post_early_events()
-        log.info("node %s of swarm '%s' listens on %s", self.peer_id, self.config.swarm, ", ".join(self.addresses))
+        log.info(
+            "node %s of swarm '%s' listens on %s",
+            self.peer_id,
+            self.config.swarm,
+            ", ".join(self.addresses),
+        )
 
     async def until_started(self, seconds: float) -> None:
-        """Wait until this node has started, at most `seconds`. Raises nothing: `state` tells the outcome."""
+        """Wait until this node has started, at most `seconds`.
+
+        Raises nothing: `state` tells the outcome.
+        """
         if self._beginning is not None:
             await asyncio.wait((self._beginning,), timeout=seconds)
 
@@ -138,16 +167,21 @@ class Node:
     @property
     def saves_at_end(self) -> bool:
         """Return True if a clean stop now would make a last checkpoint."""
-        return self.state == "running" and self._parts is not None and _has_model_to_save(self._parts)
+        return (
+            self.state == "running" and self._parts is not None and _has_model_to_save(self._parts)
+        )
 
     async def stop(self) -> None:
-        """Say goodbye, save the model, close everything; within 5 s, or a few times what saving has taken before.
+        """Say goodbye, save the model, close everything; within 5 s, or a few times what saving has
+        taken before.
 
-        May be called twice: both calls wait for the end. A caller that is cancelled meanwhile gets the cancellation at the end,
-        so that nothing is left behind.
+        May be called twice: both calls wait for the end. A caller that is cancelled meanwhile gets
+        the cancellation at the end, so that nothing is left behind.
         """
         if self.state in ("starting", "running"):
-            self._ending = asyncio.create_task(self._end() if self.state == "running" else self._give_up())
+            self._ending = asyncio.create_task(
+                self._end() if self.state == "running" else self._give_up()
+            )
             self.state = "stopping"
         if self._ending is None:
             return
@@ -201,7 +235,8 @@ class Node:
     async def _save_last(self, parts: Components, settled: bool) -> None:
         if not settled:
             log.warning(
-                "the training process can't hand over its model now: %d steps since the last checkpoint (%s) are lost",
+                "the training process can't hand over its model now: %d steps since the last "
+                "checkpoint (%s) are lost",
                 *(parts.jobs.unsaved_steps, parts.jobs.checkpoint_state),
             )
             return
@@ -211,9 +246,13 @@ class Node:
             async with asyncio.timeout(parts.jobs.save_s_max):
                 await parts.jobs.save()
         except Exception as error:
-            log.log(level_of(error), "the last checkpoint failed: %s", str(error) or "the training process takes too long")
+            log.log(
+                level_of(error),
+                "the last checkpoint failed: %s",
+                str(error) or "the training process takes too long",
+            )
 
-    # --- contacts and reports -------------------------------------------------------------------------------------------
+    # --- contacts and reports ---------------------------------------------------------------------
 
     async def _save_contacts_for_ever(self, parts: Components) -> None:
         while True:
@@ -221,7 +260,9 @@ class Node:
             await self._save_contacts(parts)
 
     async def _save_contacts(self, parts: Components) -> None:
-        await parts.records.remember(self._driver.snapshot().known, self._driver.links, self.addresses)
+        await parts.records.remember(
+            self._driver.snapshot().known, self._driver.links, self.addresses
+        )
 
     def _publish(self) -> None:
         parts = self._running
@@ -233,7 +274,9 @@ class Node:
         score = best.score_of(report.test_metric, report.test_loss)
         parts.history.tested(figures, parts.jobs.spent_s, score, best.score)
         if parts.config.share_status:
-            self._driver.post_event(Tested(figures["age"], None if parts.ready.spent else report.test_metric))
+            self._driver.post_event(
+                Tested(figures["age"], None if parts.ready.spent else report.test_metric)
+            )
 
     @property
     def _running(self) -> Components:
@@ -241,7 +284,7 @@ class Node:
             raise RuntimeError(f"this node is {self.state}, not running")
         return self._parts
 
-    # --- the program's interface ----------------------------------------------------------------------------------------
+    # --- the program's interface ------------------------------------------------------------------
 
     @property
     def peer_id(self) -> str:
@@ -250,11 +293,15 @@ class Node:
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """Multiaddrs at which others can dial this node, with its peer id; empty while not running."""
+        """Multiaddrs at which others can dial this node, with its peer id; empty while not
+        running.
+        """
         return self._parts.transport.addresses if self._parts else ()
 
     async def join(self, address: str) -> None:
-        """Dial a member's address, now and whenever peers are missing. `address` may be an invitation into this node's swarm.
+        """Dial a member's address, now and whenever peers are missing.
+
+        `address` may be an invitation into this node's swarm.
 
         Raises ConfigError when it names no peer.
         """
@@ -285,35 +332,51 @@ class Node:
     async def walk(self, addresses: Sequence[str]) -> list[dict[str, Any]]:
         """Trace the dial to each address (`DialTrace`). Raises ConfigError for an invalid request.
 
-        Without addresses, trace the dials to the known join addresses and to the connected peers. Connected peers aren't asked
-        for a link: they would take that for this node dialing again, and drop the link.
+        Without addresses, trace the dials to the known join addresses and to the connected peers.
+        Connected peers aren't asked for a link: they would take that for this node dialing again,
+        and drop the link.
         """
         parts = self._running
         if not addresses:
             known = [*await self._addresses.find()]
-            others = {peer_text(one.peer): one.addresses[:1] for one in self._driver.snapshot().peers}
-            told = [address for peer in others.keys() - map(_peer_at, known) for address in others[peer]]
+            others = {
+                peer_text(one.peer): one.addresses[:1] for one in self._driver.snapshot().peers
+            }
+            told = [
+                address for peer in others.keys() - map(_peer_at, known) for address in others[peer]
+            ]
             addresses = known + sorted(address for address in told if _peer_at(address) in others)
         addresses = addresses[:ADDRESSES_MAX]
         if not all(isinstance(address, str) for address in addresses):
             raise ConfigError("'probe' takes addresses as texts")
-        from p2pnode.network.libp2p.probe import ProbeIdentity, probe  # heavy, and loaded already where the transport is libp2p
+        # Heavy, and loaded already where the transport is libp2p.
+        from p2pnode.network.libp2p.probe import ProbeIdentity, probe
 
         swarm = swarm_digest(parts.config.swarm)
         schema = parts.ready.schema_digest
-        identity = ProbeIdentity(parts.records.store.seed, swarm, schema, parts.access, bounds=parts.config.bounds)
-        linked = [address for address in addresses if _peer_at(address) in map(peer_text, self._driver.links)]
+        identity = ProbeIdentity(
+            parts.records.store.seed, swarm, schema, parts.access, bounds=parts.config.bounds
+        )
+        linked = [
+            address
+            for address in addresses
+            if _peer_at(address) in map(peer_text, self._driver.links)
+        ]
         free, connected = await asyncio.gather(
             probe(identity, [address for address in addresses if address not in linked]),
             probe(replace(identity, seed=os.urandom(len(identity.seed)), is_linked=True), linked),
         )
-        traces = {trace.address: trace for trace in (*free, *(replace(trace, connected=True) for trace in connected))}
+        traces = {
+            trace.address: trace
+            for trace in (*free, *(replace(trace, connected=True) for trace in connected))
+        }
         return [traces[address].document() for address in addresses]
 
     async def export(self, path: Path | str, *, for_me: bool = False) -> None:
         """Write the model as safetensors; the last saved one if the training process is down.
 
-        `for_me`: the shared model fine-tuned on this node's data, or the model that does best on its test data.
+        `for_me`: the shared model fine-tuned on this node's data, or the model that does best on
+        its test data.
 
         Raises ConfigError when that can't be done there, TrainerError.
         """
@@ -326,14 +389,18 @@ class Node:
         try:
             await asyncio.to_thread(checkpoints.export, self.config.data_dir, Path(path))
         except (OSError, ValueError) as error:
-            raise ConfigError(f"the model can't be written to {path} ({error}); {trouble}") from None
+            raise ConfigError(
+                f"the model can't be written to {path} ({error}); {trouble}"
+            ) from None
 
     async def checkpoint(self) -> None:
         """Make a checkpoint now. Raises ConfigError, TrainerError, OSError, sqlite3.Error."""
         await self._running.jobs.save()
 
     async def reports(self) -> AsyncIterator[NodeReport]:
-        """Yield a report after each test of the model, until the node stops; a slow reader misses the oldest."""
+        """Yield a report after each test of the model, until the node stops; a slow reader misses
+        the oldest.
+        """
         if self.state != "stopped":
             async for report in self._reports.listen():
                 yield report
@@ -347,11 +414,15 @@ class Node:
         if self._parts is None and self._last:
             return self._last
         uptime_s = time.monotonic() - self._began
-        return status_document(self.config, self._task, self.state, uptime_s, self._driver, self._parts)
+        return status_document(
+            self.config, self._task, self.state, uptime_s, self._driver, self._parts
+        )
 
 
 def _has_model_to_save(parts: Components) -> bool:
-    """Return False if the training process is down and nothing was learned since the last checkpoint."""
+    """Return False if the training process is down and nothing was learned since the last
+    checkpoint.
+    """
     return not parts.trainer.trouble or parts.jobs.unsaved_steps > 0
 
 

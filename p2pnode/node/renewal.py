@@ -1,10 +1,11 @@
 """Creating a swarm again in another data directory, from the best model that a node has kept.
 
-Where sparse updates are exchanged, a model is the task's first model plus a sum. So the sum becomes the difference between the
-kept model and the first one, and new members fetch it as any snapshot. Where models are exchanged, the kept model is the
-creator's first checkpoint.
+Where sparse updates are exchanged, a model is the task's first model plus a sum. So the sum becomes
+the difference between the kept model and the first one, and new members fetch it as any snapshot.
+Where models are exchanged, the kept model is the creator's first checkpoint.
 
-Owns the new directory until its node runs. Must never change the old one. Imports torch: only `p2pnode renew` loads this module.
+Owns the new directory until its node runs. Must never change the old one. Imports torch: only
+`p2pnode renew` loads this module.
 """
 
 from __future__ import annotations
@@ -41,12 +42,17 @@ FIRST_STEPS = 1000  # local updates that the model counts as: new members take i
 
 
 def recreate(old: Path, settings: Config) -> Config:
-    """Found the swarm of the node in `old` again, in the data directory of `settings`. Return `settings` with the swarm's values.
+    """Found the swarm of the node in `old` again, in the data directory of `settings`.
+
+    Return `settings` with the swarm's values.
 
     Raises ConfigError, and has created nothing then.
     """
     if settings.task == CUSTOM_LOOP:
-        raise ConfigError("this node belongs to a training loop; found a new swarm there: p2pnode.join with another data_dir")
+        raise ConfigError(
+            "this node belongs to a training loop; found a new swarm there: p2pnode.join with "
+            "another data_dir"
+        )
     with suppress(keyring.OldSwarm):
         if (ring := keyring.load(old)) is not None:
             kept = ring.exchange._asdict() if settings.mode in (AUTO, ring.exchange.mode) else {}
@@ -56,7 +62,9 @@ def recreate(old: Path, settings: Config) -> Config:
         _export(old, model)
         try:
             mode = join_or_create(settings, store).exchange.mode
-            asked = replace(trainer_settings(settings, settings.task, store, may_choose=False), mode=mode)
+            asked = replace(
+                trainer_settings(settings, settings.task, store, may_choose=False), mode=mode
+            )
             _begin_with(model, asked, store)
         except BaseException:
             (settings.data_dir / keyring.FILE).unlink(missing_ok=True)
@@ -65,23 +73,34 @@ def recreate(old: Path, settings: Config) -> Config:
 
 
 def _export(old: Path, model: Path) -> None:
-    """Write the best model of a node, or its last one if none was tested. Raises ConfigError when there is none."""
+    """Write the best model of a node, or its last one if none was tested.
+
+    Raises ConfigError when there is none.
+    """
     for export in (checkpoints.export_best, checkpoints.export):
         with suppress(FileNotFoundError):
             export(old, model)
             return
-    raise ConfigError(f"no model was saved in {old} yet; found a swarm with `p2pnode run` in its place")
+    raise ConfigError(
+        f"no model was saved in {old} yet; found a swarm with `p2pnode run` in its place"
+    )
 
 
 def _begin_with(path: Path, settings: TrainerSettings, store: Store) -> None:
-    """Make the model at `path` the first one of the swarm that the node of `store` has created. Raises ConfigError."""
+    """Make the model at `path` the first one of the swarm that the node of `store` has created.
+
+    Raises ConfigError.
+    """
     blobs = store.directory / "blobs"
     blobs.mkdir(exist_ok=True)
     learner = Learner(settings, blobs, None)
     try:
         kept = load_file(path)
     except (OSError, SafetensorError) as error:
-        raise ConfigError(f"the model in {path} can't be read ({error}); give the data directory of a node that has one") from None
+        raise ConfigError(
+            f"the model in {path} can't be read ({error}); give the data directory of a node that "
+            "has one"
+        ) from None
     if learner.sparse is not None:
         _begin_sum(learner.sparse.model, kept)
         mark = PrefixHash(log_id(PeerId(settings.author), 1), 1, bytes(CHAIN_BYTES))
@@ -94,18 +113,37 @@ def _begin_with(path: Path, settings: TrainerSettings, store: Store) -> None:
         load(learner.task.model, kept)
         number, file = store.checkpoints.next()
         told = learner.checkpoint(file, {})
-        store.checkpoints.commit(Checkpoint(number, told.sha256, told.size, 0, FIRST_STEPS, 0, learner.agreed.hex(), time.time()))
+        store.checkpoints.commit(
+            Checkpoint(
+                number, told.sha256, told.size, 0, FIRST_STEPS, 0, learner.agreed.hex(), time.time()
+            )
+        )
     else:
-        raise ConfigError("a swarm that exchanges scalars begins with the task's own model; found one with `p2pnode run`")
+        raise ConfigError(
+            "a swarm that exchanges scalars begins with the task's own model; found one with "
+            "`p2pnode run`"
+        )
 
 
 def _begin_sum(model: SparseModel, kept: dict[str, Tensor]) -> None:
     _check(kept, model.live)
-    values = torch.cat([kept[name].reshape(-1) for name in model.live]).to(model.device, torch.float64)
+    values = torch.cat([kept[name].reshape(-1) for name in model.live]).to(
+        model.device, torch.float64
+    )
     model.sums.load(((values - model.base) / UNIT).round().to(torch.int64))
 
 
 def _check(kept: dict[str, Tensor], wanted: dict[str, Tensor]) -> None:
-    other = next((name for name, value in wanted.items() if name not in kept or kept[name].shape != value.shape), None)
+    other = next(
+        (
+            name
+            for name, value in wanted.items()
+            if name not in kept or kept[name].shape != value.shape
+        ),
+        None,
+    )
     if other is not None:
-        raise ConfigError(f"the kept model is of another task: it has no '{other}' of the same shape; give the task of that time")
+        raise ConfigError(
+            f"the kept model is of another task: it has no '{other}' of the same shape; give the "
+            "task of that time"
+        )

@@ -1,9 +1,10 @@
-"""Length of a round in local steps, by measured time: handing models over and merging are to be a small part of it.
+"""Length of a round in local steps, by measured time: handing models over and merging are to be a
+small part of it.
 
-Owns the times of one step, of handing a model over and of a merge. Nodes that learn alone for long drift apart, and merging then
-undoes what each has learned. So rounds of a small model are long only while merges don't do that: two nodes with one class each
-reach 0.9 with 20 steps a round, 0.6 with 80 (measured); nodes with alike data lose nothing. Rounds of a large model are always
-long.
+Owns the times of one step, of handing a model over and of a merge. Nodes that learn alone for long
+drift apart, and merging then undoes what each has learned. So rounds of a small model are long only
+while merges don't do that: two nodes with one class each reach 0.9 with 20 steps a round, 0.6 with
+80 (measured); nodes with alike data lose nothing. Rounds of a large model are always long.
 """
 
 from __future__ import annotations
@@ -14,14 +15,20 @@ from p2pnode.protocols.gossip.settings import GossipSettings
 
 LARGE_BYTES = 8 << 20  # of a model whose exchange takes seconds (guess)
 EXCHANGE_SHARE_MAX = 0.1  # of a round, for handing the model over and merging
-MERGE_GUESS = 2  # a merge takes so many times as long as handing a model over, while none was measured
+# A merge takes so many times as long as handing a model over, while none was measured.
+MERGE_GUESS = 2
 FACTOR_MAX = 4.0  # times the steps that the core asks for
 GROWTH = 1.5  # of that factor with each harmless merge (guess)
-SETBACK_MAX = 0.002  # by how much a merged model may be worse on our data, as a share of the highest loss; 0.01 cost 0.4 points
+# By how much a merged model may be worse on our data, as a share of the highest loss; 0.01 cost 0.4
+# points.
+SETBACK_MAX = 0.002
 
 
 class RoundLength:
-    """Length of the next round. `step_s`, `handing_s`, `merge_s`: seconds, smoothed; 0 while none was measured."""
+    """Length of the next round.
+
+    `step_s`, `handing_s`, `merge_s`: seconds, smoothed; 0 while none was measured.
+    """
 
     def __init__(self) -> None:
         self.step_s = 0.0
@@ -33,9 +40,13 @@ class RoundLength:
         self._factor = 1.0  # for small models
 
     def of(self, asked: int, size: int) -> int:
-        """Return the steps to make where the core asks for `asked`, with a model of `size` bytes. Never fewer than `asked`."""
+        """Return the steps to make where the core asks for `asked`, with a model of `size` bytes.
+
+        Never fewer than `asked`.
+        """
         is_large = size >= LARGE_BYTES
-        # the core begins with short rounds for a young model; they only pay where an exchange costs little
+        # the core begins with short rounds for a young model; they only pay where an exchange costs
+        # little
         usual = max(asked, GossipSettings().local_steps) if is_large else asked
         if not self.step_s:
             return usual
@@ -54,7 +65,8 @@ class RoundLength:
     def merged(self, took_s: float, loss: float) -> None:
         """Note a merge's time, and the merged model's `loss` on our data."""
         self.merge_s = _smoothed(self.merge_s, took_s)
-        is_harmless = loss - self._loss <= SETBACK_MAX * self._highest_loss  # False if either is NaN
+        # False if either is NaN.
+        is_harmless = loss - self._loss <= SETBACK_MAX * self._highest_loss
         self._factor = min(FACTOR_MAX, self._factor * GROWTH) if is_harmless else 1.0
 
 

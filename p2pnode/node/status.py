@@ -1,10 +1,12 @@
 """Reports of a node: the report a program iterates over, and the status document.
 
 Owns names and shapes, nothing live. To add a field to the status document,
-add a line to `status_document` or `_running_status`; parts with several figures of their own (`checkpoint`, `budget`, `metrics`,
-`discovery`, `nat`) return them from a method of theirs. Metric sinks get `measurements`.
+add a line to `status_document` or `_running_status`; parts with several figures of their own
+(`checkpoint`, `budget`, `metrics`, `discovery`, `nat`) return them from a method of theirs. Metric
+sinks get `measurements`.
 
-Fields about learning by a ledger (gradients, and bytes for each) are null where only models are exchanged.
+Fields about learning by a ledger (gradients, and bytes for each) are null where only models are
+exchanged.
 """
 
 from __future__ import annotations
@@ -44,10 +46,11 @@ READER_REPORTS_MAX = 16  # waiting for one reader; the oldest are dropped
 class NodeReport:
     """State of a node after a test of its model. Losses in the task's unit, sizes in bytes.
 
-    `age`: local updates the model has seen, about so many with sparse updates; `steps`: those of this node; `peers`: active ones.
-    `test_metric`: the task's metric on the test data; `alone_metric`: that of a copy that never merges. `test_accuracy`,
-    `alone_accuracy`: the same where the metric is an accuracy, from 0 to 1; else None.
-    `ledger_entries`: gradients of all authors in the model, in learning by a ledger; else None.
+    `age`: local updates the model has seen, about so many with sparse updates; `steps`: those of
+    this node; `peers`: active ones. `test_metric`: the task's metric on the test data;
+    `alone_metric`: that of a copy that never merges. `test_accuracy`, `alone_accuracy`: the same
+    where the metric is an accuracy, from 0 to 1; else None. `ledger_entries`: gradients of all
+    authors in the model, in learning by a ledger; else None.
     """
 
     age: int
@@ -102,23 +105,44 @@ def report_of(parts: Components, uptime_s: float) -> NodeReport:
     age = seen.age
     steps = seen.steps
     merges = gossip.merges
-    if ledger is not None:  # the work of others comes as entries, and the number of steps behind these is an estimate
+    # The work of others comes as entries, and the number of steps behind these is an estimate.
+    if ledger is not None:
         age = entries.made.steps + ledger.updates
         steps = entries.made.steps
         merges = entries.merges
-    accuracies = (figures.test_metric, figures.alone_metric) if parts.ready.is_share else (None, None)
+    accuracies = (
+        (figures.test_metric, figures.alone_metric) if parts.ready.is_share else (None, None)
+    )
     return NodeReport(
-        age, steps, merges, seen.active_count, figures.train_loss, figures.test_loss, *accuracies,
-        figures.samples_per_second, total.bytes_sent, total.bytes_received, round(uptime_s, 3),
-        None if ledger is None else ledger.entries, figures.test_metric, figures.alone_metric,
-    )  # fmt: skip
+        age,
+        steps,
+        merges,
+        seen.active_count,
+        figures.train_loss,
+        figures.test_loss,
+        *accuracies,
+        figures.samples_per_second,
+        total.bytes_sent,
+        total.bytes_received,
+        round(uptime_s, 3),
+        None if ledger is None else ledger.entries,
+        figures.test_metric,
+        figures.alone_metric,
+    )
 
 
 def measurements(parts: Components, report: NodeReport, errors: int) -> dict[str, float]:
-    """Return the numbers for metric sinks: those of a report that are known, and counts of faults that need attention."""
+    """Return the numbers for metric sinks: those of a report that are known, and counts of faults
+    that need attention.
+    """
     known = {name: value for name, value in asdict(report).items() if value is not None}
     gossip = parts.core.snapshot(time.monotonic()).of(GossipStatus) or GossipStatus()
-    return {**known, "merges_refused": gossip.merges_refused, "errors": errors, "trainer_restarts": parts.trainer.restarts}
+    return {
+        **known,
+        "merges_refused": gossip.merges_refused,
+        "errors": errors,
+        "trainer_restarts": parts.trainer.restarts,
+    }
 
 
 def figures_of(parts: Components, report: NodeReport) -> dict[str, Any]:
@@ -143,14 +167,24 @@ def figures_of(parts: Components, report: NodeReport) -> dict[str, Any]:
 
 
 def _age(report: NodeReport) -> int:
-    """Return the local updates that the model has seen, or, where these aren't known, its entries."""
+    """Return the local updates that the model has seen, or, where these aren't known, its
+    entries.
+    """
     return report.age or report.ledger_entries or 0
 
 
 def status_document(
-    config: Config, task: str, state: str, uptime_s: float, driver: CoreDriver, parts: Components | None
+    config: Config,
+    task: str,
+    state: str,
+    uptime_s: float,
+    driver: CoreDriver,
+    parts: Components | None,
 ) -> dict[str, Any]:
-    """Return the document that `p2pnode status --json` prints. `parts`: None while the node isn't running. JSON types only."""
+    """Return the document that `p2pnode status --json` prints.
+
+    `parts`: None while the node isn't running. JSON types only.
+    """
     peer_id = peer_text(parts.identity.peer) if parts else None
     document: dict[str, Any] = {
         "name": config.name or (peer_id or "")[-8:],
@@ -163,7 +197,11 @@ def status_document(
         "uptime_s": round(uptime_s, 3),
         "errors": driver.errors,
     }
-    return document if parts is None else document | _running_status(parts, driver, report_of(parts, uptime_s))
+    return (
+        document
+        if parts is None
+        else document | _running_status(parts, driver, report_of(parts, uptime_s))
+    )
 
 
 def _running_status(parts: Components, driver: CoreDriver, report: NodeReport) -> dict[str, Any]:
@@ -174,14 +212,19 @@ def _running_status(parts: Components, driver: CoreDriver, report: NodeReport) -
     gossip = seen.of(GossipStatus) or GossipStatus()
     access = parts.access
     part = gossip.participation
-    is_banned = not seen.active_count and any(SHUT_OUT in why for why, _ in driver.refusals.values())
+    is_banned = not seen.active_count and any(
+        SHUT_OUT in why for why, _ in driver.refusals.values()
+    )
     return {
         **asdict(report),
         "addresses": list(parts.transport.addresses),
         "join": best_address(parts.transport.addresses),
         "access": BANNED if is_banned else access.status,
         "allowed": [peer_text(peer) for peer in access.allowed],
-        "banned": [{"peer_id": peer_text(one.member), "by": peer_text(one.by)} for one, *_ in access.roster.banned.values()],
+        "banned": [
+            {"peer_id": peer_text(one.member), "by": peer_text(one.by)}
+            for one, *_ in access.roster.banned.values()
+        ],
         "device": parts.ready.device,
         "parameters": parts.ready.parameters,
         "samples": figures.samples or parts.ready.samples,
@@ -206,8 +249,13 @@ def _running_status(parts: Components, driver: CoreDriver, report: NodeReport) -
         "bulk": seen.bulk,
         "active": parts.active_hours.status(),
         "budget": parts.data_budget.status(),
-        "privacy": _privacy(seen.of(BudgetStatus), parts.config.data_dir, is_loop=parts.config.task == CUSTOM_LOOP),
-        "rates": {"upload": parts.config.rates.upload or None, "download": parts.config.rates.download or None},
+        "privacy": _privacy(
+            seen.of(BudgetStatus), parts.config.data_dir, is_loop=parts.config.task == CUSTOM_LOOP
+        ),
+        "rates": {
+            "upload": parts.config.rates.upload or None,
+            "download": parts.config.rates.download or None,
+        },
         "mode": parts.config.mode,
         "byzantine_max": parts.config.byzantine_max,
         **scalar_status(parts, seen.of(LedgerStatus)),
@@ -217,7 +265,11 @@ def _running_status(parts: Components, driver: CoreDriver, report: NodeReport) -
         "best_metric": best.value if (best := parts.jobs.best.score) else None,
         "own_metric": figures.own_metric,
         "faults": seen.faults,
-        "trainer": {"state": parts.jobs.state, "restarts": parts.trainer.restarts, "pid": parts.trainer.pid},
+        "trainer": {
+            "state": parts.jobs.state,
+            "restarts": parts.trainer.restarts,
+            "pid": parts.trainer.pid,
+        },
         "trouble": figures.trouble,
         "store": {
             "state": parts.records.state,
@@ -235,13 +287,22 @@ def _running_status(parts: Components, driver: CoreDriver, report: NodeReport) -
 
 
 def _privacy(seen: BudgetStatus | None, directory: Path, *, is_loop: bool) -> dict[str, Any] | None:
-    """Return the privacy budget, with all steps, so that people can check its epsilon. None if the node isn't private."""
+    """Return the privacy budget, with all steps, so that people can check its epsilon.
+
+    None if the node isn't private.
+    """
     if seen is None or (spent := seen.spent) is None:
         return None
     state = "spent" if spent.is_over else "waiting" if seen.waits else "learning"
-    unsent = "; the figure includes steps of your loop beyond the limit, which weren't sent" * is_loop
+    unsent = (
+        "; the figure includes steps of your loop beyond the limit, which weren't sent" * is_loop
+    )
     is_handed_on = spent.is_over and (directory / HANDED_ON_FILE).exists()
-    over = "`renew` has handed the rest of the budget on to a new node, so this one only receives" if is_handed_on else IS_OVER
+    over = (
+        "`renew` has handed the rest of the budget on to a new node, so this one only receives"
+        if is_handed_on
+        else IS_OVER
+    )
     return {
         "state": state,
         "is_handed_on": is_handed_on,
@@ -258,11 +319,16 @@ def _privacy(seen: BudgetStatus | None, directory: Path, *, is_loop: bool) -> di
 
 
 def _bytes_written(parts: Components) -> int | None:
-    """Return the bytes that have reached a disk since the start; None where the kernel doesn't say (Linux: proc(5))."""
+    """Return the bytes that have reached a disk since the start; None where the kernel doesn't say
+    (Linux: proc(5)).
+    """
     written = 0
     try:
         for process in filter(None, ("self", parts.trainer.pid)):
-            counts = dict(line.split(": ") for line in Path(f"/proc/{process}/io").read_text("ascii").splitlines())
+            counts = dict(
+                line.split(": ")
+                for line in Path(f"/proc/{process}/io").read_text("ascii").splitlines()
+            )
             written += int(counts["write_bytes"]) - int(counts["cancelled_write_bytes"])
     except OSError:
         return None
@@ -278,12 +344,23 @@ def installed_version(package: str = "p2pnode") -> str:
 
 
 def _members(parts: Components, seen: Snapshot, age: int, now: float) -> list[dict[str, Any]]:
-    """Return this node, and the other members that share their status, if this node shares its own."""
+    """Return this node, and the other members that share their status, if this node shares its
+    own.
+    """
     told = seen.of(PresenceStatus)
     budgets = seen.of(BudgetStatus)
     links = tuple(peer.peer for peer in seen.peers if peer.active)[:LINKS_MAX]
     value = parts.jobs.metrics.test_metric
-    this = Member(parts.identity.peer, parts.info.name, age, parts.ready.metric, value, installed_version(), links, now)
+    this = Member(
+        parts.identity.peer,
+        parts.info.name,
+        age,
+        parts.ready.metric,
+        value,
+        installed_version(),
+        links,
+        now,
+    )
     return [
         {
             "id": peer_text(one.peer),
@@ -301,14 +378,19 @@ def _members(parts: Components, seen: Snapshot, age: int, now: float) -> list[di
 
 
 def roster_rows(parts: Components, seen: Snapshot) -> list[dict[str, Any]]:
-    """List the members in the order in which they came, with their inviters. Empty in an open swarm."""
+    """List the members in the order in which they came, with their inviters.
+
+    Empty in an open swarm.
+    """
     own = {parts.identity.peer: parts.info.name}
     return [
         {
             "peer_id": peer_text(one.member),
             "name": own.get(one.member) or name_of(seen, one.member),
             "invited_by": None if one.is_creating else peer_text(one.invite.by),
-            "inviter": None if one.is_creating else own.get(one.invite.by) or name_of(seen, one.invite.by),
+            "inviter": None
+            if one.is_creating
+            else own.get(one.invite.by) or name_of(seen, one.invite.by),
             "invitation": one.invite.id.hex(),
             "at": one.at,
         }
@@ -328,29 +410,55 @@ def _ignored(ignored: Ignored | None, seen: Snapshot) -> dict[str, Any] | None:
     if ignored is None:
         return None
     members = [{"id": peer_text(peer), "name": name_of(seen, peer)} for peer in ignored.members]
-    return {"members": members, "alone": ignored.is_alone, "text": said_of(ignored, lambda peer: name_of(seen, peer))}
+    return {
+        "members": members,
+        "alone": ignored.is_alone,
+        "text": said_of(ignored, lambda peer: name_of(seen, peer)),
+    }
 
 
 def _fetch_row(fetch: FetchStatus) -> dict[str, Any]:
-    """Return the row of a model that is being fetched; `parked`: it waits for a peer that has the missing chunks."""
-    return {**asdict(fetch), "digest": fetch.digest.hex(), "sources": [peer_text(peer) for peer in fetch.sources]}
+    """Return the row of a model that is being fetched; `parked`: it waits for a peer that has the
+    missing chunks.
+    """
+    return {
+        **asdict(fetch),
+        "digest": fetch.digest.hex(),
+        "sources": [peer_text(peer) for peer in fetch.sources],
+    }
 
 
 def _told_by_peers(known: int) -> dict[str, Any]:
-    """Return the core's own discovery source, contacts from other members, in the shape of the other sources."""
+    """Return the core's own discovery source, contacts from other members, in the shape of the
+    other sources.
+    """
     success = 0.0 if known else None
-    return {"source": "peers", "listens": True, "found": known, "error": None, "last_success_s": success, "next_try_s": None}
+    return {
+        "source": "peers",
+        "listens": True,
+        "found": known,
+        "error": None,
+        "last_success_s": success,
+        "next_try_s": None,
+    }
 
 
 def _peer_list(parts: Components, seen: Snapshot, now: float) -> list[dict[str, Any]]:
-    """Return a row for every link, active peers first. The core pings only silent links; the kernel knows other round trips."""
+    """Return a row for every link, active peers first.
+
+    The core pings only silent links; the kernel knows other round trips.
+    """
     rows = []
     traffic = parts.transport.traffic()
     round_trips = parts.transport.round_trips()
     ignored = parts.jobs.ledger_jobs.made.ignored
     for peer in sorted(seen.peers, key=lambda p: (not p.active, p.since)):
         moved = traffic.get(peer.peer, Traffic())
-        exchanges = [one for one in (peer.last_fetched_s, peer.last_served_s, peer.last_merged_s) if one is not None]
+        exchanges = [
+            one
+            for one in (peer.last_fetched_s, peer.last_served_s, peer.last_merged_s)
+            if one is not None
+        ]
         rows.append(
             {
                 "peer_id": peer_text(peer.peer),
@@ -381,11 +489,15 @@ def _rounded(distance: float | None) -> float | None:
 
 
 def best_address(addresses: tuple[str, ...]) -> str | None:
-    """Return the address to paste elsewhere: the first that isn't a loopback address, else the first."""
+    """Return the address to paste elsewhere: the first that isn't a loopback address, else the
+    first.
+    """
     return min(addresses, key=lambda address: address.startswith(LOOPBACK), default=None)
 
 
-FRIENDS_MAX = 5  # members that trust each other: a larger swarm had better been created with `byzantine_max` (guess)
+# Members that trust each other: a larger swarm had better been created with `byzantine_max`
+# (guess).
+FRIENDS_MAX = 5
 HEADLINES = ("ledger_entries", "ledger_digest", "state_digest", "bytes_per_gradient")
 
 
@@ -393,9 +505,11 @@ def scalar_status(parts: Components, seen: LedgerStatus | None) -> dict[str, Any
     """Return the part of the status document about gradients. JSON types only."""
     if seen is None or parts.ledger_writer is None:
         return {"ledger": None, **dict.fromkeys(HEADLINES)}
-    # All but the headers of TCP and IP: handshakes, encryption, multiplexing, probes, membership, snapshots, models.
+    # All but the headers of TCP and IP: handshakes, encryption, multiplexing, probes, membership,
+    # snapshots, models.
     moved = parts.transport.total.wire_bytes
-    trusts_all = not (parts.config.mode_spec.by_steps or parts.config.byzantine_max)  # then each author could spoil the shared model
+    # Then each author could spoil the shared model.
+    trusts_all = not (parts.config.mode_spec.by_steps or parts.config.byzantine_max)
     return {
         "ledger_entries": seen.entries,
         "ledger_digest": seen.ledger,
@@ -420,6 +534,8 @@ def scalar_status(parts: Components, seen: LedgerStatus | None) -> dict[str, Any
             "paused": seen.paused,
             "tested": parts.jobs.metrics.tested,
             "believed": seen.authors if trusts_all and seen.authors > FRIENDS_MAX else 0,
-            "outgrown": parts.config.mode_spec.by_steps and not parts.config.byzantine_max and seen.authors > SPARSE_AUTHORS_MAX,
+            "outgrown": parts.config.mode_spec.by_steps
+            and not parts.config.byzantine_max
+            and seen.authors > SPARSE_AUTHORS_MAX,
         },
     }

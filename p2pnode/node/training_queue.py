@@ -1,9 +1,11 @@
-"""Queue of the training process's jobs: those of the core, and the tests and checkpoints in between.
+"""Queue of the training process's jobs: those of the core, and the tests and checkpoints in
+between.
 
-Owns the order of work and its failures. One job runs at a time, because each changes the model or reads it. The core gets a job's
-result before the next job begins, so metadata saved with a model is true of that model. Never gives up: a trainer that fails is a
-state, and the job is tried again, later each time. Never lets tests or checkpoints take much of the time. Never lets
-a full disk stop learning: a failed write is reported, and tried again.
+Owns the order of work and its failures. One job runs at a time, because each changes the model or
+reads it. The core gets a job's result before the next job begins, so metadata saved with a model is
+true of that model. Never gives up: a trainer that fails is a state, and the job is tried again,
+later each time. Never lets tests or checkpoints take much of the time. Never lets a full disk stop
+learning: a failed write is reported, and tried again.
 """
 
 from __future__ import annotations
@@ -45,25 +47,33 @@ from p2pnode.training.messages import (
 log = logging.getLogger(__name__)
 
 UPKEEP_SHARE_MAX = 0.1  # of the time for checkpoints (guess)
-TESTS_SHARE_MAX = 0.03  # of the time for tests: with 0.1 they were the largest cost of a large model (benchmarks/measure_node.py)
-HURRY_STEPS = 300  # after a start; then a node hurries up to twice the steps at which its test loss last fell …
+# Of the time for tests: with 0.1 they were the largest cost of a large model
+# (benchmarks/measure_node.py).
+TESTS_SHARE_MAX = 0.03
+# After a start; then a node hurries up to twice the steps at which its test loss last fell ….
+HURRY_STEPS = 300
 HURRY_GAIN = 0.01  # … by this share: less is chance (guess)
 IDLE_S = 2.0  # after so long without a job, a test delays nothing (guess)
-RETRY_S_MIN = 2.0  # after the trainer has given up (it has started several processes by then), or the disk has failed
+# After the trainer has given up (it has started several processes by then), or the disk has failed.
+RETRY_S_MIN = 2.0
 RETRY_S_MAX = 60.0
 DIVERGENCES_MAX = 3  # in a row: more are no accident
-# A stop waits for the present job to end, and for a checkpoint: a few times what they took before, and at least this.
+# A stop waits for the present job to end, and for a checkpoint: a few times what they took before,
+# and at least this.
 SETTLE_S_MIN = 1.5
 SAVE_S_MIN = 1.2
 STOP_PATIENCE = 4.0
 DISK_BYTES_PER_S = 50e6  # a slow disk, while nothing was measured (guess)
-# Most bytes a second on average for checkpoints, and as many for best models: 0.36 GB an hour each, which a laptop's disk bears
-# for years
+# Most bytes a second on average for checkpoints, and as many for best models: 0.36 GB an hour each,
+# which a laptop's disk bears for years
 WEAR_BYTES_PER_S = 100e3
 # a power cut may cost a minute's steps, of a large model an hour's
 CHECKPOINT_S_MIN = 60.0
 CHECKPOINT_S_MAX = 3600.0
-IS_OVER = "the privacy budget is spent, so this node sends no more updates and still receives those of others"
+IS_OVER = (
+    "the privacy budget is spent, so this node sends no more updates and still receives those of "
+    "others"
+)
 WAITS = "this node sends no update until a peer has told it what it spent before"
 ANY_JOB = ""  # key in `_failures` of a job that fails altogether, and so delays the others
 
@@ -103,7 +113,9 @@ Job = Train | Merge | Account | LedgerJob | _Restore
 
 
 def threads_of(config: Config) -> int:
-    """Return torch's number of threads: the config's, else half of the CPUs, so that the network has the rest."""
+    """Return torch's number of threads: the config's, else half of the CPUs, so that the network
+    has the rest.
+    """
     mine = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     return config.threads or max(1, mine // 2)
 
@@ -122,7 +134,8 @@ def _finite(value: float | None) -> float | None:
 
 
 class TrainingQueue:
-    """Queue that carries out `Train`, `Merge` and ledger jobs, one after the other, and answers through `post_event`.
+    """Queue that carries out `Train`, `Merge` and ledger jobs, one after the other, and answers
+    through `post_event`.
 
     `ready`: the trainer's report at its start. `checkpoint_writer`: commits checkpoints.
     """
@@ -144,7 +157,8 @@ class TrainingQueue:
         self._blobs = blobs
         self._checkpoint_writer = checkpoint_writer
         self._batch_size = ready.batch_size
-        self._is_private = ready.spent is not None  # then losses decide neither the pace nor the model to keep
+        # Then losses decide neither the pace nor the model to keep.
+        self._is_private = ready.spent is not None
         self._is_over = False  # the privacy budget, as last logged
         self._post_event = post_event
         self._snapshot = snapshot
@@ -166,10 +180,12 @@ class TrainingQueue:
         self._checkpoint_after = now  # none is made before
         self._checkpoint_wait_s = RETRY_S_MIN
         self.unsaved_steps = 0  # local steps since the last checkpoint
-        self._last_model = ready.digest, ready.size  # digest and size of the model that was handed over last
+        # Digest and size of the model that was handed over last.
+        self._last_model = ready.digest, ready.size
         self._failures: dict[str, str] = {}  # by kind of job
         self._divergences = 0  # in a row
-        self.spent_s = {"learning": 0.0, "exchanging": 0.0}  # on all local steps; on handing models over and merging
+        # On all local steps; on handing models over and merging.
+        self.spent_s = {"learning": 0.0, "exchanging": 0.0}
         self._length = RoundLength()
         self._entry_step_s = 0.0  # of a local step in the last round of entries
         self._checkpoint_s = 0.0  # of the last one
@@ -180,12 +196,19 @@ class TrainingQueue:
         self.metrics = ModelMetrics()
         self.checkpoint_state = "not yet"
         if ready.spent is not None:
-            log.info("private: %s; %s", said_of_budget(ready.spent), IS_OVER if ready.spent.is_over else WAITS)
+            log.info(
+                "private: %s; %s",
+                said_of_budget(ready.spent),
+                IS_OVER if ready.spent.is_over else WAITS,
+            )
 
     @property
     def state(self) -> str:
         """State for people: `working`, or `failing` and why."""
-        return next((f"failing: {why}" for why in (*self._failures.values(), self._trainer.trouble) if why), "working")
+        return next(
+            (f"failing: {why}" for why in (*self._failures.values(), self._trainer.trouble) if why),
+            "working",
+        )
 
     def put(self, job: Train | Merge | Account | LedgerJob) -> None:
         """Queue a job of the core, which asks for one at a time."""
@@ -197,9 +220,12 @@ class TrainingQueue:
         self._stirred.set()
 
     async def save(self, path: Path | None = None, *, for_me: bool = False) -> None:
-        """Write the model to `path` after the present job; without a path, make a checkpoint. `for_me`: as of `SaveModel`.
+        """Write the model to `path` after the present job; without a path, make a checkpoint.
 
-        Raises ConfigError when `path` can't be written, TrainerError; for a checkpoint also OSError, sqlite3.Error.
+        `for_me`: as of `SaveModel`.
+
+        Raises ConfigError when `path` can't be written, TrainerError; for a checkpoint also
+        OSError, sqlite3.Error.
         """
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._unwritten.add(done)
@@ -230,7 +256,9 @@ class TrainingQueue:
             self._idle.clear()
             if isinstance(job, Train | TrainLocally):
                 await self._until_rested()
-                if not self._closing:  # before local steps, not after them: a model is at its best once others are merged into it
+                # Before local steps, not after them: a model is at its best once others are merged
+                # into it.
+                if not self._closing:
                     await self._evaluate_and_checkpoint_if_due()
             if isinstance(job, _Save):
                 await self._write(job)
@@ -252,7 +280,9 @@ class TrainingQueue:
             return await self._queue.get()
         now = time.monotonic()
         with suppress(TimeoutError):
-            async with asyncio.timeout(max(0.0, min(self._evaluate_at, max(self._evaluate_idle_at, now + IDLE_S)) - now)):
+            async with asyncio.timeout(
+                max(0.0, min(self._evaluate_at, max(self._evaluate_idle_at, now + IDLE_S)) - now)
+            ):
                 return await self._queue.get()
         self._evaluate_at = min(self._evaluate_at, time.monotonic())
         return None
@@ -268,11 +298,15 @@ class TrainingQueue:
     @property
     def save_s_max(self) -> float:
         """Most seconds for a checkpoint."""
-        guess = 4 * self._last_model[1] / DISK_BYTES_PER_S  # an optimizer may hold three times the model
+        # An optimizer may hold three times the model.
+        guess = 4 * self._last_model[1] / DISK_BYTES_PER_S
         return max(SAVE_S_MIN, STOP_PATIENCE * self._checkpoint_s if self._checkpoint_s else guess)
 
     async def finish(self) -> bool:
-        """Begin nothing new, and have the present job end soon. Return False if it didn't within `settle_s_max` seconds."""
+        """Begin nothing new, and have the present job end soon.
+
+        Return False if it didn't within `settle_s_max` seconds.
+        """
         self._closing = True
         self._stirred.set()
         self._trainer.interrupt()
@@ -283,7 +317,7 @@ class TrainingQueue:
             return False
         return True
 
-    # --- one job --------------------------------------------------------------------------------------------------------
+    # --- one job ----------------------------------------------------------------------------------
 
     async def _retry(self, job: Job) -> None:
         wait_s = RETRY_S_MIN
@@ -291,14 +325,26 @@ class TrainingQueue:
             try:
                 await self._do(job)
             except Exception as error:  # any failure: a node goes on learning when it is over
-                if isinstance(job, Merge) and isinstance(error, TrainerError):  # other models may still merge
-                    log.log(level_of(error), "a merge of %d models failed and isn't tried again: %s", len(job.inputs), error)
-                    self._post_event(Merged(*self._last_model, kept=False, used=(), faults=(), loss=math.nan))
+                # Other models may still merge.
+                if isinstance(job, Merge) and isinstance(error, TrainerError):
+                    log.log(
+                        level_of(error),
+                        "a merge of %d models failed and isn't tried again: %s",
+                        len(job.inputs),
+                        error,
+                    )
+                    self._post_event(
+                        Merged(*self._last_model, kept=False, used=(), faults=(), loss=math.nan)
+                    )
                     return
                 if self._closing:
                     return
                 self._failures[ANY_JOB] = last_line(error)
-                again = "" if isinstance(error, LoopEnded) else f"training fails and is tried again in {wait_s:.0f} s: "
+                again = (
+                    ""
+                    if isinstance(error, LoopEnded)
+                    else f"training fails and is tried again in {wait_s:.0f} s: "
+                )
                 log.log(level_of(error), "%s%s", again, error)
                 await self._wait(wait_s)
                 if self._closing:
@@ -309,17 +355,23 @@ class TrainingQueue:
                 return
 
     async def _wait(self, seconds: float) -> None:
-        """Wait so long, or less when the node stops. Writes the model meanwhile for callers that want it."""
+        """Wait so long, or less when the node stops.
+
+        Writes the model meanwhile for callers that want it.
+        """
         until = time.monotonic() + seconds
         while not self._closing and (left := until - time.monotonic()) > 0:
             self._stirred.clear()
-            await self._write_meanwhile()  # outside the timeout: to cancel it would end the training process
+            # Outside the timeout: to cancel it would end the training process.
+            await self._write_meanwhile()
             with suppress(TimeoutError):
                 async with asyncio.timeout(left):
                     await self._stirred.wait()
 
     async def _write_meanwhile(self) -> None:
-        """Do the queued saves at once: learning may never work again, and the model can be written without it."""
+        """Do the queued saves at once: learning may never work again, and the model can be written
+        without it.
+        """
         waiting = [self._queue.get_nowait() for _ in range(self._queue.qsize())]
         for job in waiting:
             if not isinstance(job, _Save):
@@ -342,7 +394,9 @@ class TrainingQueue:
             job.done.set_result(None) if error is None else job.done.set_exception(error)
 
     async def _do(self, job: Job) -> None:
-        self.metrics.tested = self.metrics.tested and isinstance(job, Fingerprint | Compact | Account)
+        self.metrics.tested = self.metrics.tested and isinstance(
+            job, Fingerprint | Compact | Account
+        )
         match job:
             case Train(steps, age):
                 await self._train(steps, age)
@@ -357,10 +411,14 @@ class TrainingQueue:
                 began = time.monotonic()
                 steps = self.ledger_jobs.made.steps
                 self._note_failure(type(job).__name__, await self.ledger_jobs.do(job))
-                self.spent_s["learning" if isinstance(job, TrainLocally) else "exchanging"] += time.monotonic() - began
+                self.spent_s["learning" if isinstance(job, TrainLocally) else "exchanging"] += (
+                    time.monotonic() - began
+                )
                 if isinstance(job, TrainLocally):
                     made = self.ledger_jobs.made
-                    self._entry_step_s = (time.monotonic() - began) / max(1, made.steps - steps if steps else job.count)
+                    self._entry_step_s = (time.monotonic() - began) / max(
+                        1, made.steps - steps if steps else job.count
+                    )
                     self.metrics.train_loss = _finite(made.loss)
                     self.metrics.samples = made.samples or self.metrics.samples
                     self._note_trouble(made.trouble)
@@ -389,24 +447,35 @@ class TrainingQueue:
         self.spent_s["exchanging"] += handing_s
         self._length.trained(result.steps, learning_s, handing_s, result.loss)
         self._blobs.own(result.digest, result.leaves)
-        diverged = not math.isfinite(result.loss)  # the trainer is back at the model before this round
+        # The trainer is back at the model before this round.
+        diverged = not math.isfinite(result.loss)
         self._divergences = self._divergences + 1 if diverged else 0
         if diverged and self._divergences < DIVERGENCES_MAX:
             log.warning("training diverged; it continues from the model before")
         self._note_trouble(result.trouble)
-        self._note_failure("Diverge", why_in_vain(result.trouble) if self._divergences >= DIVERGENCES_MAX else "")
+        self._note_failure(
+            "Diverge", why_in_vain(result.trouble) if self._divergences >= DIVERGENCES_MAX else ""
+        )
         self.metrics.samples = result.samples or self.metrics.samples
-        if (too_many := self._divergences - DIVERGENCES_MAX) >= 0:  # an immediate retry would diverge too
+        # An immediate retry would diverge too.
+        if (too_many := self._divergences - DIVERGENCES_MAX) >= 0:
             await self._wait(min(RETRY_S_MIN * 2**too_many, RETRY_S_MAX))
         self._last_model = result.digest, result.size
         self._note_failure("Train", result.write_error)
         if not result.write_error:
-            self._failures.pop("Merge", None)  # there is room again, and without peers no merge would clear the failure
-            self.metrics.samples_per_second = result.steps * self._batch_size / result.seconds if result.seconds > 0 else None
+            # There is room again, and without peers no merge would clear the failure.
+            self._failures.pop("Merge", None)
+            self.metrics.samples_per_second = (
+                result.steps * self._batch_size / result.seconds if result.seconds > 0 else None
+            )
         self.unsaved_steps += result.steps
         self.metrics.train_loss = _finite(result.loss)
         self._note_spent(result.spent)
-        result = replace(result, samples=coarse(result.samples)) if self._is_private and result.samples else result
+        result = (
+            replace(result, samples=coarse(result.samples))
+            if self._is_private and result.samples
+            else result
+        )
         self._post_event(replace(result, steps=0) if diverged else result)
 
     def _note_spent(self, spent: Spent | None) -> None:
@@ -432,7 +501,7 @@ class TrainingQueue:
         self._blobs.own(result.digest, result.leaves)
         self._post_event(result)
 
-    # --- tests ----------------------------------------------------------------------------------------------------------
+    # --- tests ------------------------------------------------------------------------------------
 
     async def _evaluate_and_checkpoint_if_due(self) -> None:
         """Test and save the model if that is due."""
@@ -444,7 +513,8 @@ class TrainingQueue:
                 await self._keep_if_best()
             except Exception as error:
                 log.log(level_of(error), "the model can't be tested: %s", str(error) or repr(error))
-            share = 1.0 if self._config.measure_alone else TESTS_SHARE_MAX  # training the copy is part of the test
+            # Training the copy is part of the test.
+            share = 1.0 if self._config.measure_alone else TESTS_SHARE_MAX
             self._evaluate_at = self._due_again(began, self._config.evaluate_every_s, share, took_s)
             self._evaluate_idle_at = began + self._config.evaluate_every_s
             began = time.monotonic()
@@ -453,15 +523,24 @@ class TrainingQueue:
             try:
                 await self._make_checkpoint()
             except Exception as error:
-                log.log(level_of(error), "the checkpoint failed, and the one before stays: %s", error)
+                log.log(
+                    level_of(error), "the checkpoint failed, and the one before stays: %s", error
+                )
 
     @staticmethod
-    def _due_again(began: float, every_s: float, share: float, took_s: float | None = None) -> float:
-        """Return when work that began at `began` and has just ended is due again, if it may take `share` of the time.
+    def _due_again(
+        began: float, every_s: float, share: float, took_s: float | None = None
+    ) -> float:
+        """Return when work that began at `began` and has just ended is due again, if it may take
+        `share` of the time.
 
-        `took_s`: seconds of the work itself, without the start of a new training process; None: all the time since `began`.
+        `took_s`: seconds of the work itself, without the start of a new training process; None: all
+        the time since `began`.
         """
-        return max(began + every_s, began + (time.monotonic() - began if took_s is None else took_s) / share)
+        return max(
+            began + every_s,
+            began + (time.monotonic() - began if took_s is None else took_s) / share,
+        )
 
     async def _evaluate(self) -> float:
         """Test the model. Return the seconds that the test took."""
@@ -478,12 +557,20 @@ class TrainingQueue:
             metrics.start_loss = metrics.test_loss
         self._on_evaluated()
         config = self._config
-        if config.mode == "sparse" and config.cycle_s == CYCLE_S and config.task != CUSTOM_LOOP and not self._is_private:
+        if (
+            config.mode == "sparse"
+            and config.cycle_s == CYCLE_S
+            and config.task != CUSTOM_LOOP
+            and not self._is_private
+        ):
             self._set_pace(result.test_loss)
         return result.seconds
 
     def _set_pace(self, loss: float) -> None:
-        """Have rounds follow each other without waiting while the test loss falls. Afterwards they would only cost traffic."""
+        """Have rounds follow each other without waiting while the test loss falls.
+
+        Afterwards they would only cost traffic.
+        """
         steps = self.ledger_jobs.made.steps
         if loss < self._lowest_loss - HURRY_GAIN * abs(loss):
             self._lowest_loss = loss
@@ -493,7 +580,10 @@ class TrainingQueue:
         self._post_event(Hurry(self._hurry_until > 0))
 
     async def _keep_if_best(self) -> None:
-        """Save the model that was just tested as the best one, if it is better. May take as much time as checkpoints."""
+        """Save the model that was just tested as the best one, if it is better.
+
+        May take as much time as checkpoints.
+        """
         score = self.best.score_of(self.metrics.test_metric, self.metrics.test_loss)
         began = time.monotonic()
         if score is None or not score.beats(self.best.score):
@@ -504,35 +594,52 @@ class TrainingQueue:
         if self._closing or self._is_private or began < self._keep_best_after:
             return
         try:
-            await self._trainer.ask(SaveModel(self.best.path, self._metadata() | self.best.told(score)))
+            await self._trainer.ask(
+                SaveModel(self.best.path, self._metadata() | self.best.told(score))
+            )
         except (ConfigError, TrainerError) as error:
             if self.best.state == "ok":
-                log.log(level_of(error), "the best model can't be kept, and is tried again after the next test: %s", error)
+                log.log(
+                    level_of(error),
+                    "the best model can't be kept, and is tried again after the next test: %s",
+                    error,
+                )
             self.best.state = f"failing: {error}"
         else:
             self.best.state = "ok"
             self.best.score = score
-        self._keep_best_after = self._due_again(began, self._pause_s(self._last_model[1]), UPKEEP_SHARE_MAX)
+        self._keep_best_after = self._due_again(
+            began, self._pause_s(self._last_model[1]), UPKEEP_SHARE_MAX
+        )
 
-    # --- checkpoints ----------------------------------------------------------------------------------------------------
+    # --- checkpoints ------------------------------------------------------------------------------
 
     def _checkpoint_every_s(self, size: int) -> float:
         """Return the seconds until the next checkpoint, where the last one has `size` bytes."""
         return self._config.checkpoint_every_s or max(CHECKPOINT_S_MIN, self._pause_s(size))
 
     def _pause_s(self, size: int) -> float:
-        """Return the seconds to wait after a file of `size` bytes, to spare the disk. Those of small boards wear out sooner."""
-        return min(CHECKPOINT_S_MAX, size / WEAR_BYTES_PER_S * (2 if self._config.limits == "edge" else 1))
+        """Return the seconds to wait after a file of `size` bytes, to spare the disk.
+
+        Those of small boards wear out sooner.
+        """
+        return min(
+            CHECKPOINT_S_MAX, size / WEAR_BYTES_PER_S * (2 if self._config.limits == "edge" else 1)
+        )
 
     async def _make_checkpoint(self) -> None:
         """Make a checkpoint. On an error, raise it and try again soon, later each time."""
         began = time.monotonic()
         try:
-            result = await self._trainer.ask(WriteCheckpoint(self._checkpoint_writer.begin(), self._metadata()))
+            result = await self._trainer.ask(
+                WriteCheckpoint(self._checkpoint_writer.begin(), self._metadata())
+            )
             await self._checkpoint_writer.commit(result.sha256, result.size, result.steps)
         except Exception as error:
             self.checkpoint_state = f"failing: {error}"
-            self._checkpoint_after = self._checkpoint_at = time.monotonic() + self._checkpoint_wait_s
+            self._checkpoint_after = self._checkpoint_at = (
+                time.monotonic() + self._checkpoint_wait_s
+            )
             self._checkpoint_wait_s = min(2 * self._checkpoint_wait_s, RETRY_S_MAX)
             raise
         self.checkpoint_state = "ok"
@@ -540,8 +647,11 @@ class TrainingQueue:
         self._checkpoint_wait_s = RETRY_S_MIN
         self._checkpoint_s = time.monotonic() - began
         self._checkpoint_after = self._due_again(began, 0.0, UPKEEP_SHARE_MAX)
-        self._checkpoint_at = max(self._checkpoint_after, began + self._checkpoint_every_s(result.size))
+        self._checkpoint_at = max(
+            self._checkpoint_after, began + self._checkpoint_every_s(result.size)
+        )
 
     def _metadata(self) -> dict[str, str]:
         seen = self._snapshot()
-        return {"sequence": str(seen.sequence), "age": str(seen.age)}  # the training process adds steps and schema
+        # The training process adds steps and schema.
+        return {"sequence": str(seen.sequence), "age": str(seen.age)}

@@ -1,10 +1,13 @@
-"""Uploads of models: reads chunks of our blobs and hands them to the transport no faster than it takes them.
+"""Uploads of models: reads chunks of our blobs and hands them to the transport no faster than it
+takes them.
 
-Owns the chunks that were asked for and aren't queued yet, bounded per peer. What exceeds the bound is dropped, and the peer asks
-again. Never waits for a peer, and never makes a frame that the transport has no room for.
+Owns the chunks that were asked for and aren't queued yet, bounded per peer. What exceeds the bound
+is dropped, and the peer asks again. Never waits for a peer, and never makes a frame that the
+transport has no room for.
 
-Peers give up on a chunk that takes too long, and blame us. So where uploads are slow, only a few peers are served at a time, each
-until it has asked for nothing for a while. The others are told that the model is gone, and ask another peer.
+Peers give up on a chunk that takes too long, and blame us. So where uploads are slow, only a few
+peers are served at a time, each until it has asked for nothing for a while. The others are told
+that the model is gone, and ask another peer.
 """
 
 from __future__ import annotations
@@ -25,20 +28,31 @@ from p2pnode.storage.blobs import Blobs
 
 log = logging.getLogger(__name__)
 
-WAITING_MAX = 16  # requests of one peer: it asks for half a window at a time, of three models at most
+# Requests of one peer: it asks for half a window at a time, of three models at most.
+WAITING_MAX = 16
 CHUNK_S = 30.0  # for a chunk to arrive: half of what peers wait for one (`chunk_gap_s_max`)
 SEAT_S = 15.0  # after a peer's last chunk its slot is free; it asks for the next chunks before
 
 
 class Uploads:
-    """Requests of peers, in the order they came. `rate`: most bytes a second that are sent; 0: no limit."""
+    """Requests of peers, in the order they came.
 
-    def __init__(self, blobs: Blobs, transport: Transport, rate: int = 0, clock: Callable[[], float] = time.monotonic) -> None:
+    `rate`: most bytes a second that are sent; 0: no limit.
+    """
+
+    def __init__(
+        self,
+        blobs: Blobs,
+        transport: Transport,
+        rate: int = 0,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
         self._blobs = blobs
         self._transport = transport
         self._rate = rate
         self._clock = clock
-        self._seats: dict[PeerId, float] = {}  # peers that are served while uploads are slow, and when each last was
+        # Peers that are served while uploads are slow, and when each last was.
+        self._seats: dict[PeerId, float] = {}
         self._waiting: dict[PeerId, deque[SendBlob]] = {}
         self.dropped = 0  # requests beyond `WAITING_MAX`
         transport.on_bulk_room(self._serve)
@@ -64,7 +78,9 @@ class Uploads:
             elif now - served > SEAT_S:
                 del self._seats[peer]
         piece = max(1, min(CHUNK_BYTES, self._blobs.size(effect.digest)))
-        if effect.peer not in self._seats and len(self._seats) >= max(1, int(self._rate * CHUNK_S / piece)):
+        if effect.peer not in self._seats and len(self._seats) >= max(
+            1, int(self._rate * CHUNK_S / piece)
+        ):
             return False
         self._seats[effect.peer] = now
         return True

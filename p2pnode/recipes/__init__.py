@@ -1,1 +1,1 @@
-"""Complete training jobs that are built on `p2pnode.join`."""
+"""Complete training jobs that are built on `join`."""

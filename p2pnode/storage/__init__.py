@@ -1,4 +1,5 @@
 """Keeps on disk what a node must not lose: database, ledger, checkpoints, blobs.
 
-Owns the data directory. Writes durably or reports an error, and notices every damaged byte that it reads back.
+Owns the data directory. Writes durably or reports an error, and notices every damaged byte that it
+reads back.
 """

@@ -1,9 +1,10 @@
 """Blobs: models as files, named by their digest.
 
-Owns the directory `blobs`: models of the trainer (to be served) and of peers (to be merged), until the core discards them. Only
-partly fetched models outlive the process: `<digest>.leaves` has the hashes of the verified chunks of `<digest>.part`, and after a
-restart a chunk counts if it still has its hash. Carried models come back from the outbox. Never holds a model in memory: chunks
-go to a file, and are read from it. Never takes more than `bytes_max` from peers.
+Owns the directory `blobs`: models of the trainer (to be served) and of peers (to be merged), until
+the core discards them. Only partly fetched models outlive the process: `<digest>.leaves` has the
+hashes of the verified chunks of `<digest>.part`, and after a restart a chunk counts if it still has
+its hash. Carried models come back from the outbox. Never holds a model in memory: chunks go to a
+file, and are read from it. Never takes more than `bytes_max` from peers.
 """
 
 from __future__ import annotations
@@ -16,7 +17,15 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from p2pnode.protocols.wire.codec import encode
-from p2pnode.protocols.wire.merkle import CHUNK_BYTES, DIGEST_BYTES, Buffer, Digest, Tree, chunk_count, chunk_size
+from p2pnode.protocols.wire.merkle import (
+    CHUNK_BYTES,
+    DIGEST_BYTES,
+    Buffer,
+    Digest,
+    Tree,
+    chunk_count,
+    chunk_size,
+)
 from p2pnode.protocols.wire.merkle import leaf as leaf_of
 from p2pnode.protocols.wire.messages import Chunk
 from p2pnode.storage import durable
@@ -38,12 +47,16 @@ class Blobs:
     def __init__(self, directory: Path, bytes_max: int) -> None:
         self.directory = directory
         self._bytes_max = bytes_max
-        self._trees: dict[Digest, Tree] = {}  # of the blobs that peers can fetch: our own, and those that came with their leaves
+        # Of the blobs that peers can fetch: our own, and those that came with their leaves.
+        self._trees: dict[Digest, Tree] = {}
         self._partial: dict[Digest, _Partial] = {}
         self._whole: dict[Digest, int] = {}  # fetched from peers, with their sizes
 
     def clear(self, keep: Collection[Digest] = ()) -> None:
-        """Make the directory, and remove all files but the partly fetched blobs of `keep`. Raises OSError."""
+        """Make the directory, and remove all files but the partly fetched blobs of `keep`.
+
+        Raises OSError.
+        """
         self.directory.mkdir(mode=0o700, exist_ok=True)
         names = {digest.hex() + suffix for digest in keep for suffix in (_PART, _LEAVES)}
         for path in self.directory.iterdir():
@@ -56,7 +69,8 @@ class Blobs:
         return tuple(self._partial)
 
     def resume(self, digest: Digest, size: int) -> tuple[int, ...]:
-        """Return the chunks that an earlier process fetched and that still have their hash; none: begin again.
+        """Return the chunks that an earlier process fetched and that still have their hash; none:
+        begin again.
 
         Raises OSError. Without room for the rest it returns none.
         """
@@ -71,7 +85,11 @@ class Blobs:
                     file.seek(index * CHUNK_BYTES)
                     if leaf_of(file.read(chunk_size(size, index))) == said:
                         leaves[index * CHUNK_BYTES] = said
-        if not leaves or len(leaves) == chunk_count(size) or self.bytes_held + size > self._bytes_max:
+        if (
+            not leaves
+            or len(leaves) == chunk_count(size)
+            or self.bytes_held + size > self._bytes_max
+        ):
             part.unlink(missing_ok=True)
             noted.unlink(missing_ok=True)
             return ()
@@ -79,7 +97,9 @@ class Blobs:
         return tuple(offset // CHUNK_BYTES for offset in leaves)
 
     def adopt(self, digest: Digest, size: int, source: Path) -> bool:
-        """Link the file `source` as a whole blob. Return False if it has another digest or size, or there is no room.
+        """Link the file `source` as a whole blob.
+
+        Return False if it has another digest or size, or there is no room.
 
         Raises OSError when it can't be read.
         """
@@ -88,7 +108,9 @@ class Blobs:
         with source.open("rb") as file:
             if os.fstat(file.fileno()).st_size != size or self.bytes_held + size > self._bytes_max:
                 return False
-            tree = Tree.of_leaves([leaf_of(file.read(CHUNK_BYTES)) for _ in range(chunk_count(size))])
+            tree = Tree.of_leaves(
+                [leaf_of(file.read(CHUNK_BYTES)) for _ in range(chunk_count(size))]
+            )
         if tree.digest != digest:
             return False
         self.path(digest).unlink(missing_ok=True)
@@ -106,8 +128,11 @@ class Blobs:
         if digest not in self._trees:
             self._trees[digest] = Tree.of_leaves(leaves)
 
-    def write(self, digest: Digest, size: int, offset: int, data: Buffer, leaf: bytes | None = None) -> None:
-        """Write a verified chunk of a peer's blob; if each has its `leaf` hash, the whole can be served to others.
+    def write(
+        self, digest: Digest, size: int, offset: int, data: Buffer, leaf: bytes | None = None
+    ) -> None:
+        """Write a verified chunk of a peer's blob; if each has its `leaf` hash, the whole can be
+        served to others.
 
         Raises OSError, also when the space for peers' blobs is used up.
         """
@@ -123,7 +148,8 @@ class Blobs:
         partial.leaves[offset] = leaf
         if len(partial.leaves) == chunk_count(size):
             self._complete(digest, partial)
-        elif leaf is not None:  # after the chunk itself, and neither is synced: chunks that are lost are fetched again
+        elif leaf is not None:
+            # After the chunk itself, and neither is synced: chunks that are lost are fetched again.
             _put(self._leaves(digest), leaf, offset // CHUNK_BYTES * DIGEST_BYTES)
 
     def _complete(self, digest: Digest, partial: _Partial) -> None:
@@ -159,16 +185,26 @@ class Blobs:
 
     @contextmanager
     def frames(self, digest: Digest, first: int, count: int) -> Iterator[Iterator[bytes] | None]:
-        """Yield an iterator of a whole blob's chunk frames, made one by one; None when the blob is gone."""
+        """Yield an iterator of a whole blob's chunk frames, made one by one; None when the blob is
+        gone.
+        """
         tree = self._trees.get(digest)
         if tree is None or not (path := self.path(digest)).exists():
             yield None
             return
-        with path.open("rb", buffering=0) as file:  # not mapped: a page that the disk can't read would end the process
+        # Not mapped: a page that the disk can't read would end the process.
+        with path.open("rb", buffering=0) as file:
             last = min(first + count, len(tree.levels[0]))
             fd = file.fileno()
             yield (
-                encode(Chunk(digest, index, tree.proof(index), os.pread(fd, CHUNK_BYTES, index * CHUNK_BYTES)))
+                encode(
+                    Chunk(
+                        digest,
+                        index,
+                        tree.proof(index),
+                        os.pread(fd, CHUNK_BYTES, index * CHUNK_BYTES),
+                    )
+                )
                 for index in range(first, last)
             )
 
@@ -182,7 +218,9 @@ class Blobs:
 
 
 def _put(path: Path, data: Buffer, offset: int) -> None:
-    """Write all of `data`: a nearly full disk takes a part of it, and reports the error only at the next write."""
+    """Write all of `data`: a nearly full disk takes a part of it, and reports the error only at the
+    next write.
+    """
     fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, durable.FILE_MODE)
     try:
         durable.put(fd, data, offset)

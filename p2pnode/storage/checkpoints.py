@@ -1,9 +1,9 @@
 """Checkpoints on disk, and the models of others that belong to them.
 
-Owns the directory `checkpoints`, and the directory `outbox`: hard links to models that are carried for absent peers. The training
-process writes the files. A checkpoint counts once there is a note beside it; until then the one before it does. The newest two
-are kept. Never takes a file for sound whose size and SHA-256 aren't those in its note, and deletes none: an unreadable file is
-put aside.
+Owns the directory `checkpoints`, and the directory `outbox`: hard links to models that are carried
+for absent peers. The training process writes the files. A checkpoint counts once there is a note
+beside it; until then the one before it does. The newest two are kept. Never takes a file for sound
+whose size and SHA-256 aren't those in its note, and deletes none: an unreadable file is put aside.
 """
 
 from __future__ import annotations
@@ -21,11 +21,13 @@ from p2pnode.storage import durable
 from p2pnode.storage.durable import add_checksum, remove_checksum, replacing, temporary_of, unlink
 from p2pnode.storage.safetensors import extract, read_header
 
-# --- best model --------------------------------------------------------------------------------------------------------
-# Best model so far, `best.safetensors` in the data directory, beside the newest one in the checkpoints.
+# --- best model -----------------------------------------------------------------------------------
+# Best model so far, `best.safetensors` in the data directory, beside the newest one in the
+# checkpoints.
 #
-# Owns the comparison: by the task's metric on this node's test data, in its direction, or by the test loss where there is no
-# metric. Writes no model: a training process does. The best score is read from the file, so it outlives a restart.
+# Owns the comparison: by the task's metric on this node's test data, in its direction, or by the
+# test loss where there is no metric. Writes no model: a training process does. The best score is
+# read from the file, so it outlives a restart.
 
 
 BEST_FILE = "best.safetensors"
@@ -41,14 +43,20 @@ class Score:
     lower_is_better: bool = False
 
     def beats(self, other: Score | None) -> bool:
-        """Return True if this score is better. A metric beats a loss, and two different metrics can't be compared."""
+        """Return True if this score is better.
+
+        A metric beats a loss, and two different metrics can't be compared.
+        """
         if other is None or other.metric != self.metric:
             return other is None or self.metric != TEST_LOSS
         return self.value < other.value if self.lower_is_better else self.value > other.value
 
 
 class BestModel:
-    """Best model of the node in `directory`, and its `score`; None until one was saved. `schema`: digest in hex."""
+    """Best model of the node in `directory`, and its `score`; None until one was saved.
+
+    `schema`: digest in hex.
+    """
 
     def __init__(self, directory: Path, metric: str, *, lower_is_better: bool, schema: str) -> None:
         self.path = directory / BEST_FILE
@@ -62,10 +70,17 @@ class BestModel:
         with suppress(OSError, ValueError, KeyError):  # none yet, or not of this task
             told = read_header(self.path).metadata
             if told["agreed"] == schema:
-                self.score = Score(told["metric"], float(told["value"]), told["metric"] == TEST_LOSS or lower_is_better)
+                self.score = Score(
+                    told["metric"],
+                    float(told["value"]),
+                    told["metric"] == TEST_LOSS or lower_is_better,
+                )
 
     def score_of(self, metric: float | None, loss: float | None) -> Score | None:
-        """Return the score of a test: of `metric`, or of `loss` if that is None. None if both are."""
+        """Return the score of a test: of `metric`, or of `loss` if that is None.
+
+        None if both are.
+        """
         if metric is not None:
             return Score(self._metric, metric, self._lower_is_better)
         return None if loss is None else Score(TEST_LOSS, loss, True)
@@ -76,8 +91,15 @@ class BestModel:
 
 
 def export_best(directory: Path, out: Path) -> int:
-    """Copy the best model of the node in `directory` to `out`; return its bytes. Raises FileNotFoundError without one, OSError."""
-    with (directory / BEST_FILE).open("rb") as file, replacing(out) as temporary, temporary.open("wb") as copy:
+    """Copy the best model of the node in `directory` to `out`; return its bytes.
+
+    Raises FileNotFoundError without one, OSError.
+    """
+    with (
+        (directory / BEST_FILE).open("rb") as file,
+        replacing(out) as temporary,
+        temporary.open("wb") as copy,
+    ):
         shutil.copyfileobj(file, copy)
     return out.stat().st_size
 
@@ -93,7 +115,10 @@ _DIGITS = 8
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint:
-    """Content of a note. `sequence`, `age`, `steps`: as in `ModelState`; `schema`: digest in hex; `created`: wall clock, seconds.
+    """Content of a note.
+
+    `sequence`, `age`, `steps`: as in `ModelState`; `schema`: digest in hex; `created`: wall clock,
+    seconds.
 
     `memory`: of the core, as `p2pnode.protocols.api.saved_state.packed` has it.
     """
@@ -127,7 +152,9 @@ class Checkpoints:
         if self._unreadable:
             last = self.newest
             now = (
-                f"goes on from checkpoint {last.number} (after {last.steps:,} steps)" if last else "starts again: none can be read"
+                f"goes on from checkpoint {last.number} (after {last.steps:,} steps)"
+                if last
+                else "starts again: none can be read"
             )
             warnings.append(f"learning {now}")
         with suppress(OSError):
@@ -148,10 +175,19 @@ class Checkpoints:
         return self._number, self.path(self._number)
 
     def commit(self, checkpoint: Checkpoint) -> None:
-        """Commit a checkpoint whose file is durable, then remove older ones. Raises OSError when it doesn't count."""
-        facts = {**asdict(checkpoint), "sha256": checkpoint.sha256.hex(), "memory": checkpoint.memory.hex()}
+        """Commit a checkpoint whose file is durable, then remove older ones.
+
+        Raises OSError when it doesn't count.
+        """
+        facts = {
+            **asdict(checkpoint),
+            "sha256": checkpoint.sha256.hex(),
+            "memory": checkpoint.memory.hex(),
+        }
         try:
-            durable.write_whole(self._note(checkpoint.number), add_checksum(DIRECTORY, json.dumps(facts)))
+            durable.write_whole(
+                self._note(checkpoint.number), add_checksum(DIRECTORY, json.dumps(facts))
+            )
         except OSError:
             with suppress(OSError):  # else it takes up the room that the disk lacks
                 durable.unlink(self._note(checkpoint.number))
@@ -161,7 +197,7 @@ class Checkpoints:
         with suppress(OSError):  # leftover files do no harm; the next commit tries again
             self._tidy()
 
-    # --- the outbox -----------------------------------------------------------------------------------------------------
+    # --- the outbox -------------------------------------------------------------------------------
 
     def keep(self, digests: Iterable[Digest]) -> None:
         """Make new links in the outbox durable. Raises OSError."""
@@ -178,13 +214,15 @@ class Checkpoints:
             if path.name not in names:
                 durable.unlink(path)
 
-    # --- inside ---------------------------------------------------------------------------------------------------------
+    # --- inside -----------------------------------------------------------------------------------
 
     def _note(self, number: int) -> Path:
         return self.path(number).with_suffix(_NOTE)
 
     def _sound(self) -> Iterator[Checkpoint]:
-        """Yield the checkpoints whose files are undamaged, the newest first; put the others aside."""
+        """Yield the checkpoints whose files are undamaged, the newest first; put the others
+        aside.
+        """
         for one in noted_in(self.directory, self._remarks):
             number = one.number
             path = self.path(one.number)
@@ -206,7 +244,9 @@ class Checkpoints:
         """Remove the files of checkpoints that don't count any more, or never did."""
         counting = sorted(map(_number, self.directory.glob(f"*{_NOTE}")))[-KEPT:]
         counting += [self.newest.number] if self.newest else []
-        keep = {path.name for number in counting for path in (self.path(number), self._note(number))}
+        keep = {
+            path.name for number in counting for path in (self.path(number), self._note(number))
+        }
         for path in self.directory.iterdir():
             if path.name not in keep and ".unreadable-" not in path.name:
                 durable.unlink(path)
@@ -218,7 +258,9 @@ def file_of(directory: Path, number: int) -> Path:
 
 
 def noted_in(directory: Path, warnings: list[str]) -> list[Checkpoint]:
-    """Return the notes in the directory of checkpoints, the newest first; also while no daemon runs."""
+    """Return the notes in the directory of checkpoints, the newest first; also while no daemon
+    runs.
+    """
     found = []
     for path in directory.glob(f"*{_NOTE}"):
         try:
@@ -227,21 +269,38 @@ def noted_in(directory: Path, warnings: list[str]) -> list[Checkpoint]:
             memory = bytes.fromhex(facts.pop("memory"))
             found.append(Checkpoint(sha256=hashed, memory=memory, **facts))
         except (OSError, ValueError, TypeError, KeyError, AttributeError) as error:
-            warnings.append(f"{path.name} of the checkpoints is damaged ({error}); that checkpoint isn't used")
+            warnings.append(
+                f"{path.name} of the checkpoints is damaged ({error}); that checkpoint isn't used"
+            )
     return sorted(found, key=lambda one: -one.number)
 
 
 def export(directory: Path, out: Path) -> int:
-    """Write the last merged model of a stopped node as safetensors, and return its bytes. `directory`: the data directory.
+    """Write the last merged model of a stopped node as safetensors, and return its bytes.
 
-    Raises FileNotFoundError when there is no sound checkpoint, ValueError, OSError when `out` can't be written.
+    `directory`: the data directory.
+
+    Raises FileNotFoundError when there is no sound checkpoint, ValueError, OSError when `out` can't
+    be written.
     """
     for one in noted_in(directory / DIRECTORY, []):
         path = file_of(directory / DIRECTORY, one.number)
         if _damage(path, one) is None:
-            told = {"sequence": one.sequence, "age": one.age, "steps": one.steps, "schema": one.schema}
-            partial = {name: text for name, text in read_header(path).metadata.items() if name == "partial"}
-            return extract(path, ("merged.", "model."), out, {**{name: str(value) for name, value in told.items()}, **partial})
+            told = {
+                "sequence": one.sequence,
+                "age": one.age,
+                "steps": one.steps,
+                "schema": one.schema,
+            }
+            partial = {
+                name: text for name, text in read_header(path).metadata.items() if name == "partial"
+            }
+            return extract(
+                path,
+                ("merged.", "model."),
+                out,
+                {**{name: str(value) for name, value in told.items()}, **partial},
+            )
     raise FileNotFoundError(f"{directory} has no checkpoint that can be read")
 
 
@@ -256,6 +315,10 @@ def _damage(path: Path, one: Checkpoint) -> str | None:
         with path.open("rb") as file:
             if (size := path.stat().st_size) != one.size:
                 return f"it has {size:,} bytes instead of {one.size:,}"
-            return None if file_digest(file, "sha256").digest() == one.sha256 else "its SHA-256 is another"
+            return (
+                None
+                if file_digest(file, "sha256").digest() == one.sha256
+                else "its SHA-256 is another"
+            )
     except OSError as error:
         return str(error.strerror)

@@ -1,7 +1,7 @@
 """Data directory of a node: its modes, its lock, and the node's private key.
 
-Owns the directory's and the key's modes, and the lock that keeps two daemons out of one directory. Never loosens a mode, never
-overwrites a key.
+Owns the directory's and the key's modes, and the lock that keeps two daemons out of one directory.
+Never loosens a mode, never overwrites a key.
 """
 
 from __future__ import annotations
@@ -30,18 +30,24 @@ KEY_FILE_BYTES = KEY_BYTES + CHECKSUM_BYTES
 LOCK_FILE = "lock"
 SOCKET_FILE = "control.sock"
 INITIAL_WEIGHTS_FILE = "initial.safetensors"  # the weights that this node began with
-SWARM_WEIGHTS_FILE = "swarm.safetensors"  # those that its swarm began with, from the member that invited it
+# Those that its swarm began with, from the member that invited it.
+SWARM_WEIGHTS_FILE = "swarm.safetensors"
 BUDGET_FILE = "privacy.txt"  # the noisy steps of a private node
-HANDED_ON_FILE = "privacy-handed-on.txt"  # names the directory that spends the rest of that budget, after `renew`
+# Names the directory that spends the rest of that budget, after `renew`.
+HANDED_ON_FILE = "privacy-handed-on.txt"
 ADAPTER_FILE = "adapter_config.json"  # of a model with a PEFT adapter, as PEFT names and reads it
-LOOPS = "loops"  # in the default data directory: the directories of training loops that name none, by swarm
+# In the default data directory: the directories of training loops that name none, by swarm.
+LOOPS = "loops"
 log = logging.getLogger(__name__)
 LOCK_BYTES_MAX = 32  # a process id, for people
 SOCKET_PATH_BYTES_MAX = 103  # sun_path of the BSDs less the final zero; Linux has 107
 
 
 def prepare_directory(directory: Path) -> None:
-    """Make `directory` (mode 0700) or adopt it. Raises ConfigError when it can't be used, or when other users may read it."""
+    """Make `directory` (mode 0700) or adopt it.
+
+    Raises ConfigError when it can't be used, or when other users may read it.
+    """
     try:
         directory.mkdir(mode=DIRECTORY_MODE, parents=True, exist_ok=True)
         if is_new := not any(directory.iterdir()):
@@ -51,16 +57,23 @@ def prepare_directory(directory: Path) -> None:
         raise _unusable(directory, error) from None
     if mode & (stat.S_IRWXG | stat.S_IRWXO):
         if is_new:  # exFAT, /mnt/c under WSL, a share of a NAS
-            raise ConfigError(f"the file system of {directory} keeps no access rights, so others could read the node's key; choose "
-                              "a --data-dir on another disk")  # fmt: skip
+            raise ConfigError(
+                f"the file system of {directory} keeps no access rights, so others could read the "
+                "node's key; choose a --data-dir on another disk"
+            )
         may = "write in" if mode & (stat.S_IWGRP | stat.S_IWOTH) else "look into"
-        raise ConfigError(f"others may {may} the data directory {directory}; run `chmod 700 {directory}` or choose another --data-dir "
-                          f"({NO_MODES})")  # fmt: skip
+        raise ConfigError(
+            f"others may {may} the data directory {directory}; run `chmod 700 {directory}` or "
+            f"choose another --data-dir ({NO_MODES})"
+        )
 
 
 @contextlib.contextmanager
 def socket_address(directory: Path, name: str) -> Iterator[str]:
-    """Yield a path to the socket `name` in the directory that fits into a socket address. Raises OSError."""
+    """Yield a path to the socket `name` in the directory that fits into a socket address.
+
+    Raises OSError.
+    """
     path = directory / name
     if len(os.fsencode(path)) <= SOCKET_PATH_BYTES_MAX:
         yield str(path)
@@ -78,11 +91,17 @@ def socket_address(directory: Path, name: str) -> Iterator[str]:
 
 
 def _unusable(directory: Path, error: OSError) -> ConfigError:
-    return ConfigError(f"data directory {directory} can't be used ({error.strerror}); choose another with --data-dir")
+    return ConfigError(
+        f"data directory {directory} can't be used ({error.strerror}); choose another with "
+        "--data-dir"
+    )
 
 
 def load_seed(directory: Path) -> bytes:
-    """Return the 32-byte Ed25519 seed of this directory's node; drawn when there is none. Raises ConfigError."""
+    """Return the 32-byte Ed25519 seed of this directory's node; drawn when there is none.
+
+    Raises ConfigError.
+    """
     path = directory / KEY_FILE
     try:
         if not path.exists():
@@ -92,15 +111,23 @@ def load_seed(directory: Path) -> bytes:
     except OSError as error:
         raise _unusable(directory, error) from None
     if mode & (stat.S_IRWXG | stat.S_IRWXO):
-        raise ConfigError(f"others can read the private key {path}; run `chmod 600 {path}`, or remove it to get a new identity")
+        raise ConfigError(
+            f"others can read the private key {path}; run `chmod 600 {path}`, or remove it to get "
+            "a new identity"
+        )
     try:
         return seed_in(data)
     except ValueError as error:
-        raise ConfigError(f"{path} {error}; restore it, or remove it to get a new identity") from None
+        raise ConfigError(
+            f"{path} {error}; restore it, or remove it to get a new identity"
+        ) from None
 
 
 def seed_in(data: bytes) -> bytes:
-    """Return the seed in the bytes of a key file. Raises ValueError, whose text names the file's fault."""
+    """Return the seed in the bytes of a key file.
+
+    Raises ValueError, whose text names the file's fault.
+    """
     if len(data) != KEY_FILE_BYTES:
         raise ValueError(f"has {len(data)} bytes instead of {KEY_FILE_BYTES}")
     seed = data[:KEY_BYTES]
@@ -116,7 +143,10 @@ def write_seed(path: Path, seed: bytes) -> None:
 
 
 def peer_id(directory: Path) -> str:
-    """Return the peer id, as text, of this directory's node; its key is drawn when there is none. Raises ConfigError."""
+    """Return the peer id, as text, of this directory's node; its key is drawn when there is none.
+
+    Raises ConfigError.
+    """
     return peer_text(Identity(load_seed(directory)).peer)
 
 
@@ -141,29 +171,48 @@ class InUseError(ConfigError):
 
 
 class Lock:
-    """Lock of a data directory: one holder, in this process or another. The kernel releases it when the process dies."""
+    """Lock of a data directory: one holder, in this process or another.
+
+    The kernel releases it when the process dies.
+    """
 
     def __init__(self, directory: Path) -> None:
-        """Take the lock. Raises InUseError when another node holds `directory`, ConfigError when it can't be used."""
+        """Take the lock.
+
+        Raises InUseError when another node holds `directory`, ConfigError when it can't be used.
+        """
         try:
-            self._fd = os.open(directory / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, FILE_MODE)
+            self._fd = os.open(
+                directory / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, FILE_MODE
+            )
         except OSError as error:
             raise _unusable(directory, error) from None
         try:
             fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:  # Lustre and some network and FUSE file systems have no locks
             if isinstance(error, BlockingIOError) or _listens(directory):
-                holder = os.pread(self._fd, LOCK_BYTES_MAX, 0).decode("ascii", "replace").strip() or "unknown"
+                holder = (
+                    os.pread(self._fd, LOCK_BYTES_MAX, 0).decode("ascii", "replace").strip()
+                    or "unknown"
+                )
                 os.close(self._fd)
                 raise InUseError(
-                    f"the data directory {directory} is in use by process {holder}; stop it ({command('stop', directory)}) or choose "
-                    "another --data-dir"
+                    f"the data directory {directory} is in use by process {holder}; stop it "
+                    f"({command('stop', directory)}) or choose another --data-dir"
                 ) from None
-            log.warning("the file system of %s has no locks (%s); run one node only in this directory", directory, error.strerror)
-        with contextlib.suppress(OSError):  # only for people; a full disk must not keep a node from starting
+            log.warning(
+                "the file system of %s has no locks (%s); run one node only in this directory",
+                directory,
+                error.strerror,
+            )
+        # Only for people; a full disk must not keep a node from starting.
+        with contextlib.suppress(OSError):
             os.ftruncate(self._fd, 0)
             os.pwrite(self._fd, b"%d\n" % os.getpid(), 0)
 
     def release(self) -> None:
-        """Release the lock, once. The file stays: removing it would let two holders lock two files of one name."""
+        """Release the lock, once.
+
+        The file stays: removing it would let two holders lock two files of one name.
+        """
         os.close(self._fd)

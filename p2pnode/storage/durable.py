@@ -1,10 +1,11 @@
 """Durable writes, all in this file: temporary file → fsync → rename → fsync of the directory.
 
-Owns that order, so that after a power cut there is the old file or the new one, whole. Never changes a file in place. All writes
-go through the functions under "steps": a test replaces them, logs the calls, and simulates a power cut after any of them.
+Owns that order, so that after a power cut there is the old file or the new one, whole. Never
+changes a file in place. All writes go through the functions under "steps": a test replaces them,
+logs the calls, and simulates a power cut after any of them.
 
-Source: the guarantees of ext4, XFS and btrfs: a rename is atomic, and lasts once the directory is synced. Pillai et al., "All File
-Systems Are Not Created Equal", OSDI 2014.
+Source: the guarantees of ext4, XFS and btrfs: a rename is atomic, and lasts once the directory is
+synced. Pillai et al., "All File Systems Are Not Created Equal", OSDI 2014.
 """
 
 from __future__ import annotations
@@ -18,32 +19,45 @@ from contextlib import contextmanager, suppress
 from hashlib import blake2b
 from pathlib import Path
 
-# --- checksums ---------------------------------------------------------------------------------------------------------
-# Checksums: a short hash beside all data that is read back from a disk, so that a flipped bit is noticed.
+# --- checksums ------------------------------------------------------------------------------------
+# Checksums: a short hash beside all data that is read back from a disk, so that a flipped bit is
+# noticed.
 #
-# Owns the checksums of small files. They help against accidents only: a user who can write to the data directory can make
-# checksums. They don't tell which bit has flipped; damaged data isn't used.
+# Owns the checksums of small files. They help against accidents only: a user who can write to the
+# data directory can make checksums. They don't tell which bit has flipped; damaged data isn't used.
 
 
 CHECKSUM_BYTES = 8  # one damage in 2^64 goes unnoticed
 
 
 def checksum_of(kind: str, value: bytes | str) -> bytes:
-    """Return the checksum of `value`, and of its type. `kind`: makes it invalid in a file of another kind."""
+    """Return the checksum of `value`, and of its type.
+
+    `kind`: makes it invalid in a file of another kind.
+    """
     hasher = blake2b(digest_size=CHECKSUM_BYTES)
     for part in (kind, value):
-        name, data = (b"b", part) if isinstance(part, bytes) else (b"s", part.encode("utf-8", "surrogatepass"))
+        name, data = (
+            (b"b", part)
+            if isinstance(part, bytes)
+            else (b"s", part.encode("utf-8", "surrogatepass"))
+        )
         hasher.update(name + len(data).to_bytes(8, "big") + data)
     return hasher.digest()
 
 
 def add_checksum(kind: str, text: str) -> bytes:
-    """Return a small file's content: `text` (without a newline at its end), and its checksum on a line of its own."""
+    """Return a small file's content: `text` (without a newline at its end), and its checksum on a
+    line of its own.
+    """
     return f"{text}\n{checksum_of(kind, text).hex()}\n".encode()
 
 
 def remove_checksum(kind: str, data: bytes) -> str:
-    """Return the text in a result of `add_checksum`. Raises ValueError when text or checksum is damaged."""
+    """Return the text in a result of `add_checksum`.
+
+    Raises ValueError when text or checksum is damaged.
+    """
     text, _, checksum = data.decode().removesuffix("\n").rpartition("\n")
     if add_checksum(kind, text) != data:
         raise ValueError(f"its checksum is wrong ({checksum[: 2 * CHECKSUM_BYTES]!r})")
@@ -51,11 +65,12 @@ def remove_checksum(kind: str, data: bytes) -> str:
 
 
 FILE_MODE = 0o600
-ROOM_BYTES_MIN = 1 << 20  # with less a disk counts as full: a database needs 64 KiB to be opened at all
+# With less a disk counts as full: a database needs 64 KiB to be opened at all.
+ROOM_BYTES_MIN = 1 << 20
 
 Buffer = bytes | bytearray | memoryview
 
-# --- steps --------------------------------------------------------------------------------------------------------------
+# --- steps ----------------------------------------------------------------------------------------
 
 
 def open_file(path: Path, flags: int) -> int:
@@ -72,7 +87,10 @@ def put(fd: int, data: Buffer, offset: int) -> None:
 
 
 def sync(fd: int) -> None:
-    """Make a file's content durable, or, with a directory's descriptor, the names in it. Raises OSError."""
+    """Make a file's content durable, or, with a directory's descriptor, the names in it.
+
+    Raises OSError.
+    """
     os.fsync(fd)
     if sys.platform == "darwin":  # its fsync leaves the data in the disk's own cache
         with suppress(OSError):  # some file systems can't do more
@@ -99,7 +117,7 @@ def unlink(path: Path) -> None:
     path.unlink(missing_ok=True)
 
 
-# --- writes made of these steps -----------------------------------------------------------------------------------------
+# --- writes made of these steps -------------------------------------------------------------------
 
 
 def sync_file(path: Path) -> None:
@@ -117,12 +135,17 @@ def sync_directory(directory: Path) -> None:
 
 
 def temporary_of(target: Path) -> Path:
-    """Return the name under which `target` is written. One writer a file: the next one overwrites a killed writer's file."""
+    """Return the name under which `target` is written.
+
+    One writer a file: the next one overwrites a killed writer's file.
+    """
     return target.with_name(f".{target.name}.tmp")
 
 
 def write_whole(target: Path, pieces: Buffer | Iterable[Buffer]) -> None:
-    """Write `pieces`, one after the other, to `target`: durable, or nothing changed. Raises OSError.
+    """Write `pieces`, one after the other, to `target`: durable, or nothing changed.
+
+    Raises OSError.
 
     Errors of `pieces` pass through; nothing has changed then either.
     """
@@ -140,7 +163,8 @@ def write_whole(target: Path, pieces: Buffer | Iterable[Buffer]) -> None:
 
 @contextmanager
 def replacing(target: Path) -> Iterator[Path]:
-    """Yield a name to write a file under; at the end it replaces `target`, durably, or nothing has changed.
+    """Yield a name to write a file under; at the end it replaces `target`, durably, or nothing has
+    changed.
 
     For writers that take a path, such as safetensors. Raises OSError.
     """
@@ -157,7 +181,9 @@ def replacing(target: Path) -> Iterator[Path]:
 
 
 def quarantine_path(path: Path) -> Path:
-    """Return the name under which an unreadable file is kept for inspection; the same again after an interrupted attempt."""
+    """Return the name under which an unreadable file is kept for inspection; the same again after
+    an interrupted attempt.
+    """
     names = (path.with_name(f"{path.name}.unreadable-{number}") for number in itertools.count(1))
     return next(one for one in names if not one.exists() or (path.exists() and one.samefile(path)))
 

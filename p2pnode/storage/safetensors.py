@@ -1,11 +1,12 @@
 """Writer and reader of safetensors files, piece by piece, with a hash of the written bytes.
 
-Owns the format. Never holds more than a piece of a tensor, runs nothing that a file contains, and needs no torch, so that the
-command line extracts a model from a checkpoint at once. (The library's own writer needs all tensors in memory, and returns no
-hash.)
+Owns the format. Never holds more than a piece of a tensor, runs nothing that a file contains, and
+needs no torch, so that the command line extracts a model from a checkpoint at once. (The library's
+own writer needs all tensors in memory, and returns no hash.)
 
-Source: the format's description, huggingface/safetensors: eight bytes of length, JSON, then the buffers without gaps. Wide
-elements come first, as in the library's files, so that every tensor lies at a multiple of its element's size.
+Source: the format's description, huggingface/safetensors: eight bytes of length, JSON, then the
+buffers without gaps. Wide elements come first, as in the library's files, so that every tensor lies
+at a multiple of its element's size.
 """
 
 from __future__ import annotations
@@ -33,7 +34,10 @@ ITEM_BYTES = {
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """Tensor to be written. `dtype`: as the format names it; `data`: returns its bytes, called when they are written."""
+    """Tensor to be written.
+
+    `dtype`: as the format names it; `data`: returns its bytes, called when they are written.
+    """
 
     name: str
     dtype: str
@@ -47,9 +51,14 @@ class Entry:
 
 
 def write_tensors(
-    path: Path, entries: Iterable[Entry], metadata: Mapping[str, str], beat: Callable[[], None] = lambda: None
+    path: Path,
+    entries: Iterable[Entry],
+    metadata: Mapping[str, str],
+    beat: Callable[[], None] = lambda: None,
 ) -> tuple[bytes, int]:
-    """Write a file: durable at `path`, or nothing changed. Return its SHA-256 and its size. Raises OSError.
+    """Write a file: durable at `path`, or nothing changed.
+
+    Return its SHA-256 and its size. Raises OSError.
 
     `beat` is called after each piece.
     """
@@ -71,7 +80,11 @@ def header_of(entries: Iterable[Entry], metadata: Mapping[str, str] | None = Non
     described: dict[str, object] = {} if metadata is None else {"__metadata__": dict(metadata)}
     at = 0
     for entry in entries:
-        described[entry.name] = {"dtype": entry.dtype, "shape": entry.shape, "data_offsets": (at, at + entry.size)}
+        described[entry.name] = {
+            "dtype": entry.dtype,
+            "shape": entry.shape,
+            "data_offsets": (at, at + entry.size),
+        }
         at += entry.size
     text = json.dumps(described, separators=(",", ":")).encode()
     text += b" " * (-len(text) % 8)
@@ -89,14 +102,20 @@ def _pieces(entries: Sequence[Entry], metadata: Mapping[str, str]) -> Iterator[B
 
 @dataclass(frozen=True, slots=True)
 class Header:
-    """Header of a file. `places`: of each tensor, its dtype, shape, and the range of its bytes in the file."""
+    """Header of a file.
+
+    `places`: of each tensor, its dtype, shape, and the range of its bytes in the file.
+    """
 
     metadata: Mapping[str, str]
     places: Mapping[str, tuple[str, tuple[int, ...], int, int]]
 
 
 def read_header(path: Path) -> Header:
-    """Return a file's metadata and the places of its tensors. Raises OSError, ValueError for another or an incomplete file."""
+    """Return a file's metadata and the places of its tensors.
+
+    Raises OSError, ValueError for another or an incomplete file.
+    """
     with path.open("rb") as file:
         size = path.stat().st_size
         length = int.from_bytes(file.read(8), "little")
@@ -105,12 +124,22 @@ def read_header(path: Path) -> Header:
         text = file.read(length)
     try:
         described = json.loads(text)
-        metadata = {str(key): str(value) for key, value in described.pop("__metadata__", {}).items()}
+        metadata = {
+            str(key): str(value) for key, value in described.pop("__metadata__", {}).items()
+        }
         places = {}
         for name, one in described.items():
             first, last = one["data_offsets"]
-            places[name] = (one["dtype"], tuple(one["shape"]), 8 + length + first, 8 + length + last)
-            if last - first != ITEM_BYTES[one["dtype"]] * math.prod(one["shape"]) or not 0 <= first <= last:
+            places[name] = (
+                one["dtype"],
+                tuple(one["shape"]),
+                8 + length + first,
+                8 + length + last,
+            )
+            if (
+                last - first != ITEM_BYTES[one["dtype"]] * math.prod(one["shape"])
+                or not 0 <= first <= last
+            ):
                 raise ValueError(f"'{name}' has not the bytes of its shape")
     except (KeyError, TypeError, AttributeError, UnicodeDecodeError) as error:
         raise ValueError(f"its header is damaged ({error})") from None
@@ -127,12 +156,15 @@ def rename(path: Path, pattern: bytes, shorter: bytes) -> None:
         file.write(re.sub(pattern, shorter, header).ljust(len(header)))
 
 
-def extract(source: Path, prefixes: Sequence[str], target: Path, metadata: Mapping[str, str]) -> int:
-    """Write the tensors of `source` whose names begin with one of `prefixes`, without it, to `target`; return its size.
+def extract(
+    source: Path, prefixes: Sequence[str], target: Path, metadata: Mapping[str, str]
+) -> int:
+    """Write the tensors of `source` whose names begin with one of `prefixes`, without it, to
+    `target`; return its size.
 
-    If several tensors get one name, that of the first prefix counts. Tensors named under `complex` in the file's metadata are
-    stored as pairs of real parts. So `extract(checkpoint, ["model."], out, {...})` is a plain model file. Raises OSError,
-    ValueError.
+    If several tensors get one name, that of the first prefix counts. Tensors named under `complex`
+    in the file's metadata are stored as pairs of real parts. So
+    `extract(checkpoint, ["model."], out, {...})` is a plain model file. Raises OSError, ValueError.
     """
     header = read_header(source)
     pairs = header.metadata.get(COMPLEX, "").split()

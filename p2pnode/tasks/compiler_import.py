@@ -1,10 +1,11 @@
-"""Stand-in for torch's compiler until it is used: its import took 3 of the 7 CPU seconds that a training process needs to
-start.
+"""Stand-in for torch's compiler until it is used: its import took 3 of the 7 CPU seconds that a
+training process needs to start.
 
-Since torch 2.0 the first optimizer imports `torch._dynamo`, only to tell an unused compiler which functions to leave alone, and
-the first gradient of `torch.func` imports it to turn it off. Owns a stand-in for that module, which knows these calls and is
-replaced by the real module at any other. Must never change what a compiled model does: functions that were marked before are
-marked again once the compiler is there.
+Since torch 2.0 the first optimizer imports `torch._dynamo`, only to tell an unused compiler which
+functions to leave alone, and the first gradient of `torch.func` imports it to turn it off. Owns a
+stand-in for that module, which knows these calls and is replaced by the real module at any other.
+Must never change what a compiled model does: functions that were marked before are marked again
+once the compiler is there.
 """
 
 from __future__ import annotations
@@ -17,7 +18,8 @@ from types import ModuleType
 from typing import Any
 
 NAME = "torch._dynamo"
-_MARK = "__dynamo_disable"  # torch._compile keeps the function that a compiler leaves alone under this name
+# torch._compile keeps the function that a compiler leaves alone under this name.
+_MARK = "__dynamo_disable"
 
 
 class _CompiledAutograd:
@@ -38,7 +40,10 @@ class _CompilerImport(ModuleType):
         self.compiled_autograd = _CompiledAutograd()
 
     def disable(self, fn: Callable[..., Any], *_: object, **__: object) -> Callable[..., Any]:
-        """Note `fn` for the real compiler. Nothing is compiled yet, so nothing has to be left alone."""
+        """Note `fn` for the real compiler.
+
+        Nothing is compiled yet, so nothing has to be left alone.
+        """
         self._marked.append(fn)
         return fn
 
@@ -47,7 +52,8 @@ class _CompilerImport(ModuleType):
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__") and name != "__path__":  # an import of a submodule needs the path
-            raise AttributeError(name)  # `inspect` asks for `__file__` in the middle of the real module's imports
+            # `inspect` asks for `__file__` in the middle of the real module's imports.
+            raise AttributeError(name)
         if sys.modules.get(NAME) is self:
             del sys.modules[NAME]
             importlib.import_module(NAME)

@@ -1,7 +1,7 @@
 """Evaluation of models: mean loss and metric over samples, for daemon and simulator alike.
 
-Owns the order of evaluation, the definition of accuracy, and the choice of samples that a merged model is judged by. Must never
-change a parameter, nor hold more than a batch.
+Owns the order of evaluation, the definition of accuracy, and the choice of samples that a merged
+model is judged by. Must never change a parameter, nor hold more than a batch.
 """
 
 from __future__ import annotations
@@ -38,11 +38,11 @@ def evaluate(
     *,
     with_losses: bool = True,
 ) -> list[Score]:
-    """Return the scores of one or more models over all `samples`. `outputs`: returns the outputs of all models for a batch, in a
-    fixed order.
+    """Return the scores of one or more models over all `samples`. `outputs`: returns the outputs of
+    all models for a batch, in a fixed order.
 
-    `beat` is called after each batch. `complain` is called when the metric fails for a model, which then has none. `with_losses`:
-    compute losses; else they are zero.
+    `beat` is called after each batch. `complain` is called when the metric fails for a model, which
+    then has none. `with_losses`: compute losses; else they are zero.
     """
     metric = metric_of(task)
     losses = dict[int, float]()
@@ -70,12 +70,15 @@ def evaluate(
         counted += count
         beat()
     return [
-        (losses[index] / counted, None if total is None else over_all(metric, total / counted)) for index, total in sums.items()
+        (losses[index] / counted, None if total is None else over_all(metric, total / counted))
+        for index, total in sums.items()
     ]
 
 
 def over_all(metric: Metric, mean: float) -> float:
-    """Return the metric over all test data, given the mean of its batches; infinite where that is too large for a float."""
+    """Return the metric over all test data, given the mean of its batches; infinite where that is
+    too large for a float.
+    """
     try:
         return (metric.of_mean or float)(mean)
     except OverflowError:  # the perplexity of a model that has diverged
@@ -91,13 +94,17 @@ def evaluate_module(
 ) -> Score:
     """Return the score of one model."""
     with evaluating(model), autocast(task, samples.device):
-        [score] = evaluate(task, lambda inputs: [outputs_for(model, inputs)], samples, beat, complain)
+        [score] = evaluate(
+            task, lambda inputs: [outputs_for(model, inputs)], samples, beat, complain
+        )
     return score
 
 
 def autocast(task: Task, device: torch.device) -> torch.autocast:
     """Return a context in which forward passes and losses have the task's precision."""
-    return torch.autocast(device.type, PRECISIONS.get(task.precision or ""), enabled=task.precision is not None)
+    return torch.autocast(
+        device.type, PRECISIONS.get(task.precision or ""), enabled=task.precision is not None
+    )
 
 
 def device_named(name: str) -> torch.device:
@@ -112,7 +119,10 @@ def device_named(name: str) -> torch.device:
 
 
 def placed(task: Task, device: torch.device) -> nn.Module:
-    """Move the task's model to `device`, and its loss, which may hold weights of classes. Return the model."""
+    """Move the task's model to `device`, and its loss, which may hold weights of classes.
+
+    Return the model.
+    """
     if isinstance(task.loss, nn.Module):
         task.loss.to(device)
     return task.model.to(device)
@@ -126,14 +136,24 @@ def device_of(model: nn.Module) -> torch.device:
 def mean_loss(task: Task, model: nn.Module, batches: Sequence[Batch]) -> float:
     """Return the mean loss of a model over a few batches."""
     with evaluating(model), autocast(task, device_of(model)):
-        total = sum(float(task.loss(outputs_for(model, inputs), targets)) * count for inputs, targets, count in batches)
+        total = sum(
+            float(task.loss(outputs_for(model, inputs), targets)) * count
+            for inputs, targets, count in batches
+        )
     return total / sum(batch.size for batch in batches)
 
 
 def useless_samples(
-    task: Task, model: nn.Module, samples: Samples, indices: Iterable[int], beat: Callable[[], None] = lambda: None
+    task: Task,
+    model: nn.Module,
+    samples: Samples,
+    indices: Iterable[int],
+    beat: Callable[[], None] = lambda: None,
 ) -> dict[int, str]:
-    """Return the samples whose loss alone isn't finite, with the reason. Empty if most aren't: then the model is at fault."""
+    """Return the samples whose loss alone isn't finite, with the reason.
+
+    Empty if most aren't: then the model is at fault.
+    """
     indices = list(indices)
     found = dict[int, str]()
     with evaluating(model), autocast(task, device_of(model)):
@@ -155,17 +175,29 @@ def evaluation_batch(task: Task) -> int:
 
 
 def metric_of(task: Task) -> Metric:
-    """Return the task's metric, by default the accuracy. A plain function's metric has the function's name."""
+    """Return the task's metric, by default the accuracy.
+
+    A plain function's metric has the function's name.
+    """
     if isinstance(task.metric, Metric):
         return task.metric
     if task.metric is None:
         return Metric(accuracy, "accuracy", percent=True)  # type: ignore[arg-type]  # None if targets aren't classes
-    name = getattr(task.metric, "__name__", "metric").strip("<>").replace("lambda", "metric").replace("_", " ")
+    name = (
+        getattr(task.metric, "__name__", "metric")
+        .strip("<>")
+        .replace("lambda", "metric")
+        .replace("_", " ")
+    )
     return Metric(task.metric, name, percent="accuracy" in name)
 
 
-def validation_indices(count: int, rng: np.random.Generator, most: int = VALIDATION_SAMPLES_MAX) -> Indices:
-    """Draw, of `count` local training samples, those that judge merged models: at random, since data may be sorted by class."""
+def validation_indices(
+    count: int, rng: np.random.Generator, most: int = VALIDATION_SAMPLES_MAX
+) -> Indices:
+    """Draw, of `count` local training samples, those that judge merged models: at random, since
+    data may be sorted by class.
+    """
     return np.sort(rng.permutation(count)[: min(most, VALIDATION_SAMPLES_MAX)])
 
 
@@ -179,8 +211,15 @@ def evaluating(model: nn.Module) -> Iterator[None]:
 
 @contextmanager
 def holding(model: nn.Module, state: Model) -> Iterator[None]:
-    """Give `model` these values while the block runs. A buffer whose shape follows the last batch keeps its own."""
-    live = {name: value for name, value in state_of(model, state).items() if value.shape == state[name].shape}
+    """Give `model` these values while the block runs.
+
+    A buffer whose shape follows the last batch keeps its own.
+    """
+    live = {
+        name: value
+        for name, value in state_of(model, state).items()
+        if value.shape == state[name].shape
+    }
     restore = remember(live.values())
     try:
         for name, value in live.items():
@@ -191,7 +230,9 @@ def holding(model: nn.Module, state: Model) -> Iterator[None]:
 
 
 def outputs_of(model: nn.Module, inputs: object) -> Callable[[Model], object]:
-    """Return a function that computes `model`'s outputs for `inputs` with other values in its tensors, and restores them."""
+    """Return a function that computes `model`'s outputs for `inputs` with other values in its
+    tensors, and restores them.
+    """
 
     def outputs(state: Model) -> object:
         with evaluating(model), holding(model, state):
@@ -201,20 +242,39 @@ def outputs_of(model: nn.Module, inputs: object) -> Callable[[Model], object]:
 
 
 def accuracy(outputs: object, targets: object) -> Tensor | None:
-    """Return the share of right answers; None if targets aren't class numbers, or outputs haven't one value for each class.
+    """Return the share of right answers; None if targets aren't class numbers, or outputs haven't
+    one value for each class.
 
-    Classes are in dimension 1, as in torch's losses, or in the last, as in language models. Hugging Face's classifiers return a
-    dict with them as `logits`. Its language models do too, but their logits may be shifted or not, so they have no accuracy here.
+    Classes are in dimension 1, as in torch's losses, or in the last, as in language models. Hugging
+    Face's classifiers return a dict with them as `logits`. Its language models do too, but their
+    logits may be shifted or not, so they have no accuracy here.
     """
-    if isinstance(outputs, dict) and isinstance(logits := outputs.get("logits"), Tensor) and logits.dim() == 2:
+    if (
+        isinstance(outputs, dict)
+        and isinstance(logits := outputs.get("logits"), Tensor)
+        and logits.dim() == 2
+    ):
         outputs = logits
-    if not (isinstance(outputs, Tensor) and isinstance(targets, Tensor)) or outputs.dim() != targets.dim() + 1:
+    if (
+        not (isinstance(outputs, Tensor) and isinstance(targets, Tensor))
+        or outputs.dim() != targets.dim() + 1
+    ):
         return None
-    if targets.is_floating_point() or targets.is_complex() or targets.dtype == torch.bool or not outputs.is_floating_point():
+    if (
+        targets.is_floating_point()
+        or targets.is_complex()
+        or targets.dtype == torch.bool
+        or not outputs.is_floating_point()
+    ):
         return None
-    dims = [dim for dim in sorted({1, outputs.dim() - 1}) if outputs.shape[:dim] + outputs.shape[dim + 1 :] == targets.shape]
+    dims = [
+        dim
+        for dim in sorted({1, outputs.dim() - 1})
+        if outputs.shape[:dim] + outputs.shape[dim + 1 :] == targets.shape
+    ]
     if len(dims) != 1:  # as many classes as words in a sentence: the two dimensions look the same
         return None
     right = outputs.argmax(dims[0]) == targets
-    known = (targets >= 0) & (targets < outputs.shape[dims[0]])  # a loss ignores labels that are no class, such as -100 or 255
+    # A loss ignores labels that are no class, such as -100 or 255.
+    known = (targets >= 0) & (targets < outputs.shape[dims[0]])
     return (right & known).sum() / known.sum().clamp(min=1)

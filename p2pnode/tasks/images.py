@@ -1,17 +1,19 @@
-"""Tasks `fashion-mnist` and `mnist`: 28 x 28 gray pixels, ten classes, with small multilayer perceptrons.
+"""Tasks `fashion-mnist` and `mnist`: 28 x 28 gray pixels, ten classes, with small multilayer
+perceptrons.
 
-Owns their files, splits, normalisation and training recipes. Arrays are read once a process and shared by all tasks made in it,
-so a simulation of many nodes holds the data once.
+Owns their files, splits, normalisation and training recipes. Arrays are read once a process and
+shared by all tasks made in it, so a simulation of many nodes holds the data once.
 
-Files are looked for in the directory named by `P2PNODE_DATA`, then in a cache, then on the internet, and used only if their SHA-256
-is right.
+Files are looked for in the directory named by `P2PNODE_DATA`, then in a cache, then on the
+internet, and used only if their SHA-256 is right.
 
-IDX format: magic 0, 0, 8 (unsigned bytes), number of dimensions; each dimension as 4 bytes big-endian; the values. Files come
-gzipped. Checksums are of the unpacked content, since mirrors pack the same content again.
+IDX format: magic 0, 0, 8 (unsigned bytes), number of dimensions; each dimension as 4 bytes
+big-endian; the values. Files come gzipped. Checksums are of the unpacked content, since mirrors
+pack the same content again.
 
-Sources: Fashion-MNIST, Xiao, Rasul, Vollgraf 2017 (arXiv 1708.07747), MIT license, 60,000 and 10,000 images. MNIST, LeCun,
-Cortes, Burges, CC BY-SA 3.0: only its 10,000 test images are used, 8,000 of them for training and 2,000 for testing, so figures
-aren't those of the usual split.
+Sources: Fashion-MNIST, Xiao, Rasul, Vollgraf 2017 (arXiv 1708.07747), MIT license, 60,000 and
+10,000 images. MNIST, LeCun, Cortes, Burges, CC BY-SA 3.0: only its 10,000 test images are used,
+8,000 of them for training and 2,000 for testing, so figures aren't those of the usual split.
 """
 
 from __future__ import annotations
@@ -49,18 +51,25 @@ DOWNLOAD_GAP_S_MAX = 20.0  # a source that sends no byte for so long counts as d
 
 
 def content_of(name: str, url: str, sha256: str, *, packed: bool) -> bytes:
-    """Return the content of the file `name` (such as `mnist/t10k-labels-idx1-ubyte.gz`), downloaded from `url` if need be.
+    """Return the content of the file `name` (such as `mnist/t10k-labels-idx1-ubyte.gz`), downloaded
+    from `url` if need be.
 
-    `sha256` is of the content: if `packed`, of the unpacked content, since mirrors pack the same content again. Nodes with other
-    files would divide their data differently. Raises ConfigError, one sentence with a remedy, when the file is another one, or is
-    neither here nor can be downloaded.
+    `sha256` is of the content: if `packed`, of the unpacked content, since mirrors pack the same
+    content again. Nodes with other files would divide their data differently. Raises ConfigError,
+    one sentence with a remedy, when the file is another one, or is neither here nor can be
+    downloaded.
     """
     given = os.environ.get("P2PNODE_DATA")
     if not given or not (path := Path(given) / name).is_file():
         try:
-            path = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "p2pnode" / name
+            path = (
+                Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "p2pnode" / name
+            )
         except RuntimeError:
-            raise ConfigError("there is no home directory to keep downloads in; name a directory in XDG_CACHE_HOME") from None
+            raise ConfigError(
+                "there is no home directory to keep downloads in; name a directory in "
+                "XDG_CACHE_HOME"
+            ) from None
     try:
         if not path.is_file():
             path.parent.mkdir(parents=True, exist_ok=True)
@@ -79,11 +88,16 @@ def content_of(name: str, url: str, sha256: str, *, packed: bool) -> bytes:
     try:
         return _checked(path, sha256, packed)
     except OSError as error:
-        raise ConfigError(f"{path} can't be used ({error}); replace it, or remove it to have it downloaded.") from None
+        raise ConfigError(
+            f"{path} can't be used ({error}); replace it, or remove it to have it downloaded."
+        ) from None
 
 
 def _checked(path: Path, sha256: str, packed: bool) -> bytes:
-    """Return the content of a file. Raises OSError when it can't be read, or when its SHA-256 is another."""
+    """Return the content of a file.
+
+    Raises OSError when it can't be read, or when its SHA-256 is another.
+    """
     try:
         with gzip.open(path) if packed else path.open("rb") as file:
             content = file.read(CONTENT_BYTES_MAX)
@@ -109,7 +123,8 @@ def _download(url: str, path: Path, sha256: str, packed: bool) -> None:
 
 _SOURCES = {
     "fashion-mnist": "https://github.com/zalandoresearch/fashion-mnist/raw/master/data/fashion/",
-    "mnist": "https://ossci-datasets.s3.amazonaws.com/mnist/",  # the mirror that torchvision uses; the original site is closed
+    # The mirror that torchvision uses; the original site is closed.
+    "mnist": "https://ossci-datasets.s3.amazonaws.com/mnist/",
 }
 _CONTENT_SHA256 = {
     "fashion-mnist/train-images-idx3-ubyte.gz": "c59f468a2f672dc815687fe0f83887768d799fd8a3f3276145d20f83aa44d888",
@@ -122,7 +137,10 @@ _CONTENT_SHA256 = {
 
 
 def read_idx(name: str, dimensions: int) -> NDArray[np.uint8]:
-    """Return the array in the file `name`, downloaded if need be. Raises ConfigError as `content_of`."""
+    """Return the array in the file `name`, downloaded if need be.
+
+    Raises ConfigError as `content_of`.
+    """
     url = _SOURCES[name.partition("/")[0]] + name.rpartition("/")[2]
     content = content_of(name, url, _CONTENT_SHA256[name], packed=True)
     shape = np.frombuffer(content, ">u4", dimensions, 4)
@@ -130,8 +148,10 @@ def read_idx(name: str, dimensions: int) -> NDArray[np.uint8]:
 
 
 MNIST_TRAIN_SAMPLES = 8000
-SCALARS = Recipe(lr=0.0005, epsilon=0.01, scale=2.0)  # at twice the rate four nodes' loss on mnist stops falling at 1.7
-MNIST_SPLIT_SEED = 0  # the file's first half is the easier one, so the split is random, but always the same
+# At twice the rate four nodes' loss on mnist stops falling at 1.7.
+SCALARS = Recipe(lr=0.0005, epsilon=0.01, scale=2.0)
+# The file's first half is the easier one, so the split is random, but always the same.
+MNIST_SPLIT_SEED = 0
 
 
 class Images(NamedTuple):
@@ -167,24 +187,32 @@ def fashion_mnist(shard: Shard) -> Task:
 
 
 def mnist(shard: Shard) -> Task:
-    """Make the task: this shard of MNIST's 8,000 images, 2,000 test images, an MLP 784-128-64-10."""
+    """Make the task: this shard of MNIST's 8,000 images, 2,000 test images, an MLP
+    784-128-64-10.
+    """
     return image_task(mnist_images(), shard, rate=0.05)
 
 
 def falling(age: int) -> float:
-    """Return the learning rate's factor for a model's age: half after 100 steps, a tenth from 900 on, since a swarm has no last
-    step.
+    """Return the learning rate's factor for a model's age: half after 100 steps, a tenth from 900
+    on, since a swarm has no last step.
 
     Measured: docs/figures/gossip.md.
     """
     return max(0.1, 1 / (1 + age / 100))
 
 
-def image_task(images: Images, shard: Shard, rate: float, schedule: Callable[[int], float] | None = None) -> Task:
-    """Make an MLP's task on this shard of `images`: SGD with momentum 0.9 at learning rate `rate` times `schedule(age)`."""
+def image_task(
+    images: Images, shard: Shard, rate: float, schedule: Callable[[int], float] | None = None
+) -> Task:
+    """Make an MLP's task on this shard of `images`: SGD with momentum 0.9 at learning rate `rate`
+    times `schedule(age)`.
+    """
     mine = torch.from_numpy(shard.split(images.train_labels.numpy()))
     return Task(
-        model=nn.Sequential(nn.Linear(784, 128), nn.ReLU(), nn.Linear(128, 64), nn.ReLU(), nn.Linear(64, 10)),
+        model=nn.Sequential(
+            nn.Linear(784, 128), nn.ReLU(), nn.Linear(128, 64), nn.ReLU(), nn.Linear(64, 10)
+        ),
         train_data=(images.train_images[mine], images.train_labels[mine]),
         test_data=(images.test_images, images.test_labels),
         loss=BalancedCrossEntropy(images.train_labels[mine]),

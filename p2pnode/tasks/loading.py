@@ -1,10 +1,13 @@
-"""Loading of a task: the user's function is found, called with its shard of the data, and its result checked.
+"""Loading of a task: the user's function is found, called with its shard of the data, and its
+result checked.
 
-Owns the names by which a task is found (`digits`, `module:function`, `path.py:function`) and the checks of the user's function.
-Must never run a training step. Imports torch only when a task is made, so that a parent process that only passes on a task's name
-stays light. The same functions serve the daemon's training process and the simulator.
+Owns the names by which a task is found (`digits`, `module:function`, `path.py:function`) and the
+checks of the user's function. Must never run a training step. Imports torch only when a task is
+made, so that a parent process that only passes on a task's name stays light. The same functions
+serve the daemon's training process and the simulator.
 
-Idea: WSGI and ASGI servers' `module:attribute` application paths; multiprocessing's rules for what a child can import.
+Idea: WSGI and ASGI servers' `module:attribute` application paths; multiprocessing's rules for what
+a child can import.
 """
 
 from __future__ import annotations
@@ -26,64 +29,89 @@ from p2pnode.errors import ConfigError, NodeStartedByImport, nearest
 from p2pnode.tasks.task import Shard, Task, TaskFunction
 from p2pnode.tasks.user_errors import failure_location
 
-# Each as `module:function`. A new task is a file and a line here, as in examples/extensions/spirals.py.
+# Each as `module:function`. A new task is a file and a line here, as in
+# examples/extensions/spirals.py.
 BUILT_IN: Mapping[str, str] = {
     "digits": "p2pnode.tasks.digits:digits",
     "fashion-mnist": "p2pnode.tasks.images:fashion_mnist",
     "mnist": "p2pnode.tasks.images:mnist",
     "sentiment": "p2pnode.tasks.sentiment:sentiment",
 }
-_LOADED: dict[Path, tuple[int, ModuleType]] = {}  # users' files, with their times of change at the last import (ns)
+# Users' files, with their times of change at the last import (ns).
+_LOADED: dict[Path, tuple[int, ModuleType]] = {}
 
 
 def load_task(spec: str | TaskFunction) -> TaskFunction:
-    """Return the function that makes a task, from a built-in name, `module:function`, `path.py:function` or the function itself.
+    """Return the function that makes a task, from a built-in name, `module:function`,
+    `path.py:function` or the function itself.
 
     Raises ConfigError, one sentence, when it isn't found.
     """
     if callable(spec):
         return spec
     if not isinstance(spec, str):
-        raise ConfigError(f"a task is a name or a function, not {type(spec).__name__}; give a function of one shard.")
+        raise ConfigError(
+            f"a task is a name or a function, not {type(spec).__name__}; give a function of one "
+            "shard."
+        )
     place, name = place_and_name(spec)
-    found: Any = _load_file(spec, Path(place)) if place.endswith(".py") else _load_module(spec, place)
+    found: Any = (
+        _load_file(spec, Path(place)) if place.endswith(".py") else _load_module(spec, place)
+    )
     for part in name.split("."):
         if not hasattr(found, part):
-            raise ConfigError(f"task '{spec}': {place} has no '{name}'{nearest(name, vars(found))}; name a function in it.")
+            raise ConfigError(
+                f"task '{spec}': {place} has no '{name}'{nearest(name, vars(found))}; name a "
+                "function in it."
+            )
         found = getattr(found, part)
     if not callable(found):
-        raise ConfigError(f"task '{spec}': '{name}' is a {type(found).__name__}, not a function; name a function of one shard.")
+        raise ConfigError(
+            f"task '{spec}': '{name}' is a {type(found).__name__}, not a function; name a "
+            "function of one shard."
+        )
     return found  # type: ignore[no-any-return]
 
 
 def place_and_name(spec: str) -> tuple[str, str]:
-    """Return the module or file of a task and its function there. Imports nothing, so that a typo is reported at once.
+    """Return the module or file of a task and its function there.
+
+    Imports nothing, so that a typo is reported at once.
 
     Raises ConfigError when there is no such built-in task, or no such file.
     """
     place, _, name = BUILT_IN.get(spec, spec).rpartition(":")
     if not place or not name:
         if spec.rstrip(":").endswith(".py"):
-            raise ConfigError(f"task '{spec}' names a file but no function; write {spec.rstrip(':')}:make_task.")
+            raise ConfigError(
+                f"task '{spec}' names a file but no function; write {spec.rstrip(':')}:make_task."
+            )
         raise ConfigError(
-            f"there is no built-in task '{spec}'{nearest(spec, BUILT_IN)}; take one of {', '.join(BUILT_IN)}, "
-            "or name your own as module:function or path.py:function."
+            f"there is no built-in task '{spec}'{nearest(spec, BUILT_IN)}; take one of "
+            f"{', '.join(BUILT_IN)}, or name your own as module:function or path.py:function."
         )
     place = os.path.expanduser(place)  # a shell expands `~` only at the start of a word
     if place.endswith(".py") and not Path(place).is_file():
-        raise ConfigError(f"task '{spec}': there is no file {place}; give the path of a Python file.")
+        raise ConfigError(
+            f"task '{spec}': there is no file {place}; give the path of a Python file."
+        )
     return place, name
 
 
 def spec_of(task: str | TaskFunction) -> str:
     """Return the text by which another process on this machine finds `task` again with `load_task`.
 
-    That is `module:qualname`, or `path.py:function` when the function is in the program that was started. Raises ConfigError for
-    a lambda, a function within a function, or a function typed at a prompt.
+    That is `module:qualname`, or `path.py:function` when the function is in the program that was
+    started. Raises ConfigError for a lambda, a function within a function, or a function typed at a
+    prompt.
     """
     if isinstance(task, str):
         place, colon, name = task.rpartition(":")
-        return f"{Path(place).expanduser().absolute()}:{name}" if colon and place.endswith(".py") else task
+        return (
+            f"{Path(place).expanduser().absolute()}:{name}"
+            if colon and place.endswith(".py")
+            else task
+        )
     module = getattr(task, "__module__", "") or ""
     name = getattr(task, "__qualname__", "")
     where = _module_address(module) if module and name else None
@@ -92,20 +120,29 @@ def spec_of(task: str | TaskFunction) -> str:
         found = getattr(found, part, None)
     if where is None or found is not task:
         raise ConfigError(
-            f"the training process can't find task {name or task!r} by name; move it to the top level of a module or file."
+            f"the training process can't find task {name or task!r} by name; move it to the top "
+            "level of a module or file."
         )
     return f"{where}:{name}"
 
 
 def make(
-    spec: str | TaskFunction, shard: Shard, init_seed: int | None, first_order: bool = True, *, is_known: bool = False
+    spec: str | TaskFunction,
+    shard: Shard,
+    init_seed: int | None,
+    first_order: bool = True,
+    *,
+    is_known: bool = False,
 ) -> Task:
-    """Call the task's function for `shard` and check the result; the optimizer only if `first_order`, as that takes seconds.
+    """Call the task's function for `shard` and check the result; the optimizer only if
+    `first_order`, as that takes seconds.
 
-    `is_known`: the result for another shard was good, so only the parts that differ between shards are checked.
+    `is_known`: the result for another shard was good, so only the parts that differ between shards
+    are checked.
 
-    Nodes that share `init_seed` start from the same parameters, if the function draws them from torch's generator as layers do;
-    None gives each shard parameters of its own. torch's global generator is left as it was. Raises ConfigError, one sentence.
+    Nodes that share `init_seed` start from the same parameters, if the function draws them from
+    torch's generator as layers do; None gives each shard parameters of its own. torch's global
+    generator is left as it was. Raises ConfigError, one sentence.
     """
     import torch
 
@@ -122,7 +159,9 @@ def make(
     with torch.random.fork_rng(devices=[]):
         if any(device.is_available() for device in (torch.cuda, torch.backends.mps, torch.xpu)):
             torch.manual_seed(init_seed)
-        else:  # `manual_seed` keeps a stack trace for each kind of device that is missing: a third of a simulated node's set-up
+        else:
+            # `manual_seed` keeps a stack trace for each kind of device that is missing: a third of
+            # a simulated node's set-up.
             torch.default_generator.manual_seed(init_seed)
         with _users_code(f"task '{name}' failed", "correct it and start again"):
             task = function(shard)
@@ -130,7 +169,9 @@ def make(
 
 
 def _takes_a_shard(name: str, function: TaskFunction, shard: Shard) -> None:
-    """Raise ConfigError when a call would fail for its arguments: that error's last line is ours, not the user's."""
+    """Raise ConfigError when a call would fail for its arguments: that error's last line is ours,
+    not the user's.
+    """
     try:
         signature = inspect.signature(function)
     except (TypeError, ValueError):  # a function written in C may have no signature
@@ -138,13 +179,18 @@ def _takes_a_shard(name: str, function: TaskFunction, shard: Shard) -> None:
     try:
         signature.bind(shard)
     except TypeError:
-        raise ConfigError(f"task '{name}' must take one argument, the shard, not {signature}; correct it.") from None
+        raise ConfigError(
+            f"task '{name}' must take one argument, the shard, not {signature}; correct it."
+        ) from None
 
 
 def _load_file(spec: str, path: Path) -> ModuleType:
-    """Import a file by path, its directory importable as for a script. Never as `__main__`: code under that guard doesn't run.
+    """Import a file by path, its directory importable as for a script.
 
-    Imported once, as by Python, and again when it has changed: a simulation's nodes share the file's top-level values.
+    Never as `__main__`: code under that guard doesn't run.
+
+    Imported once, as by Python, and again when it has changed: a simulation's nodes share the
+    file's top-level values.
     """
     place = path.absolute()
     changed = path.stat().st_mtime_ns
@@ -166,7 +212,8 @@ def _load_file(spec: str, path: Path) -> ModuleType:
     sys.modules[name] = module  # dataclasses and typing look their module up here
     with (
         _users_code(f"task '{spec}' can't be imported: it failed"),
-        suppress(NodeStartedByImport),  # a program without a `__main__` guard: all above its last line is defined
+        # A program without a `__main__` guard: all above its last line is defined.
+        suppress(NodeStartedByImport),
     ):
         found.loader.exec_module(module)
     _LOADED[place] = (changed, module)
@@ -174,7 +221,9 @@ def _load_file(spec: str, path: Path) -> ModuleType:
 
 
 def _package(place: Path) -> tuple[Path, str]:
-    """Return the directory that a file's imports start from, and the file's module name: a dotted one if it is in a package."""
+    """Return the directory that a file's imports start from, and the file's module name: a dotted
+    one if it is in a package.
+    """
     stem = place.stem.replace(".", "_")  # a dot would make it a part of a package
     root = place.parent
     names = [stem]
@@ -194,13 +243,15 @@ def _load_module(spec: str, name: str) -> ModuleType:
             if not f"{name}.".startswith(f"{error.name}."):  # a module that it imports is missing
                 raise
             raise ConfigError(
-                f"task '{spec}': there is no module {error.name}; install it, or give the path of a file as path.py:function."
+                f"task '{spec}': there is no module {error.name}; install it, or give the path of "
+                "a file as path.py:function."
             ) from None
 
 
 @contextmanager
 def _users_code(what: str, remedy: str = "correct it") -> Iterator[None]:
-    """Turn any failure of the user's code in this context into one sentence, which begins with `what`.
+    """Turn any failure of the user's code in this context into one sentence, which begins with
+    `what`.
 
     `sys.argv` has no arguments meanwhile: a script that reads its own must not get ours.
     """
@@ -212,7 +263,8 @@ def _users_code(what: str, remedy: str = "correct it") -> Iterator[None]:
         raise
     except SystemExit as error:
         raise ConfigError(
-            f"{what} {failure_location(error)}, which ends a program; put that under if __name__ == '__main__'."
+            f"{what} {failure_location(error)}, which ends a program; put that under if __name__ "
+            "== '__main__'."
         ) from error
     except Exception as error:
         raise ConfigError(f"{what} {failure_location(error)}; {remedy}.") from error
@@ -221,11 +273,17 @@ def _users_code(what: str, remedy: str = "correct it") -> Iterator[None]:
 
 
 def _module_address(module: str) -> str | None:
-    """Return the part of a task's text before the colon; None when another process can't import `module`."""
+    """Return the part of a task's text before the colon; None when another process can't import
+    `module`.
+    """
     if module != "__main__":
         return module
     main = sys.modules["__main__"]
     if main.__spec__ is not None:  # started with `python -m`
         return main.__spec__.name
     file = getattr(main, "__file__", None)
-    return str(Path(file).absolute()) if file and file.endswith(".py") and Path(file).is_file() else None
+    return (
+        str(Path(file).absolute())
+        if file and file.endswith(".py") and Path(file).is_file()
+        else None
+    )

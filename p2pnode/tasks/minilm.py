@@ -1,11 +1,12 @@
 """MiniLM: a small pretrained BERT that turns sentences into vectors of 384 numbers.
 
-Owns the download of its weights and its tokeniser from the Hugging Face hub, and their check. Must never use files whose SHA-256
-isn't the one known here: nodes that share directions must start from the same bits. `transformers` isn't used: its blocks compute
-for padding too, which takes 1.6 times as long, and its import takes 4 s.
+Owns the download of its weights and its tokeniser from the Hugging Face hub, and their check. Must
+never use files whose SHA-256 isn't the one known here: nodes that share directions must start from
+the same bits. `transformers` isn't used: its blocks compute for padding too, which takes 1.6 times
+as long, and its import takes 4 s.
 
-Source: MiniLM, Wang et al. 2020, arXiv 2002.10957; weights sentence-transformers/all-MiniLM-L6-v2, Apache 2.0; the blocks are
-BERT's, Devlin et al. 2018, arXiv 1810.04805.
+Source: MiniLM, Wang et al. 2020, arXiv 2002.10957; weights sentence-transformers/all-MiniLM-L6-v2,
+Apache 2.0; the blocks are BERT's, Devlin et al. 2018, arXiv 1810.04805.
 """
 
 from __future__ import annotations
@@ -26,7 +27,8 @@ HEADS = 12
 LAYERS = 6
 INNER = 1536
 EPSILON = 1e-12  # of the normalisations
-TOKENS_MAX = 48  # of a sentence, with its two marks; 4 % of the review sentences are longer and are cut
+# Of a sentence, with its two marks; 4 % of the review sentences are longer and are cut.
+TOKENS_MAX = 48
 PADDING = 0  # the token for no word
 
 REPOSITORY = "sentence-transformers/all-MiniLM-L6-v2"
@@ -39,10 +41,11 @@ _MISSING = "this task needs a language model; run: pip install huggingface_hub '
 
 
 class MiniLM(nn.Module):
-    """Encoder of tokens (n, length) int64, padded with `PADDING`; returns the output of the first `count` blocks (n, length,
-    384).
+    """Encoder of tokens (n, length) int64, padded with `PADDING`; returns the output of the first
+    `count` blocks (n, length, 384).
 
-    The length of the output is that of the longest sentence. Padding is all zeros there, and nothing else is.
+    The length of the output is that of the longest sentence. Padding is all zeros there, and
+    nothing else is.
     """
 
     words: Tensor
@@ -54,7 +57,9 @@ class MiniLM(nn.Module):
         self.register_buffer("places", places, persistent=False)
         self.norm = nn.LayerNorm(WIDTH, eps=EPSILON)
         self.blocks = nn.ModuleList(
-            nn.TransformerEncoderLayer(WIDTH, HEADS, INNER, 0.0, "gelu", layer_norm_eps=EPSILON, batch_first=True)
+            nn.TransformerEncoderLayer(
+                WIDTH, HEADS, INNER, 0.0, "gelu", layer_norm_eps=EPSILON, batch_first=True
+            )
             for _ in range(LAYERS)
         )
 
@@ -70,9 +75,11 @@ class MiniLM(nn.Module):
 
 
 def through(block: nn.Module, hidden: Tensor, real: Tensor) -> Tensor:
-    """Return the output of `block`, of torch's encoder, for sentences (n, length, 384) whose tokens are `real` (n, length).
+    """Return the output of `block`, of torch's encoder, for sentences (n, length, 384) whose tokens
+    are `real` (n, length).
 
-    Padding is all zeros. Only attention, the lesser part, is computed for it: half of the time of the block's own forward pass.
+    Padding is all zeros. Only attention, the lesser part, is computed for it: half of the time of
+    the block's own forward pass.
     """
     assert isinstance(block, nn.TransformerEncoderLayer)
     attention = block.self_attn
@@ -88,7 +95,9 @@ def through(block: nn.Module, hidden: Tensor, real: Tensor) -> Tensor:
 
 
 def mean(hidden: Tensor) -> Tensor:
-    """Return the vectors (n, 384) of sentences (n, length, 384), with zeros for padding: the mean over all but padding."""
+    """Return the vectors (n, 384) of sentences (n, length, 384), with zeros for padding: the mean
+    over all but padding.
+    """
     return hidden.sum(1) / hidden.any(2).sum(1, keepdim=True)
 
 
@@ -107,16 +116,25 @@ def tokenise(sentences: list[str]) -> Tensor:
 
 
 def pretrained() -> MiniLM:
-    """Return the pretrained model. Raises ConfigError when its files aren't here and can't be downloaded."""
+    """Return the pretrained model.
+
+    Raises ConfigError when its files aren't here and can't be downloaded.
+    """
     stored = load_file(_file("model.safetensors"))  # under BERT's own names
-    places = stored["embeddings.position_embeddings.weight"][:TOKENS_MAX] + stored["embeddings.token_type_embeddings.weight"][0]
+    places = (
+        stored["embeddings.position_embeddings.weight"][:TOKENS_MAX]
+        + stored["embeddings.token_type_embeddings.weight"][0]
+    )
     model = MiniLM(stored["embeddings.word_embeddings.weight"], places)
     ours = {f"norm.{kind}": stored[f"embeddings.LayerNorm.{kind}"] for kind in ("weight", "bias")}
     for index in range(LAYERS):
         theirs = f"encoder.layer.{index}"
         layer = f"blocks.{index}"
         for kind in ("weight", "bias"):
-            parts = [stored[f"{theirs}.attention.self.{part}.{kind}"] for part in ("query", "key", "value")]
+            parts = [
+                stored[f"{theirs}.attention.self.{part}.{kind}"]
+                for part in ("query", "key", "value")
+            ]
             ours[f"{layer}.self_attn.in_proj_{kind}"] = torch.cat(parts)
             for our, their in (
                 ("self_attn.out_proj", "attention.output.dense"),
@@ -132,7 +150,9 @@ def pretrained() -> MiniLM:
 
 @cache
 def _file(name: str) -> Path:
-    """Return the path of a checked file of the model, from the hub's cache on this machine or downloaded into it."""
+    """Return the path of a checked file of the model, from the hub's cache on this machine or
+    downloaded into it.
+    """
     try:
         from huggingface_hub import hf_hub_download
     except ImportError:
@@ -145,7 +165,10 @@ def _file(name: str) -> Path:
                     return path
     except OSError as error:  # the hub's errors are OSErrors too
         raise ConfigError(
-            f"the language model {REPOSITORY} can't be downloaded ({type(error).__name__}); connect to the internet once, "
-            "or copy the directory ~/.cache/huggingface from a machine that has it."
+            f"the language model {REPOSITORY} can't be downloaded ({type(error).__name__}); "
+            "connect to the internet once, or copy the directory ~/.cache/huggingface from a "
+            "machine that has it."
         ) from None
-    raise ConfigError(f"{path} isn't the file we know, though it was downloaded again; update p2pnode.")
+    raise ConfigError(
+        f"{path} isn't the file we know, though it was downloaded again; update p2pnode."
+    )

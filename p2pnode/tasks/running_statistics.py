@@ -1,10 +1,11 @@
-"""Running statistics of a model, measured again: batch norms divide by them, and they fit only the weights they were measured
-with.
+"""Running statistics of a model, measured again: batch norms divide by them, and they fit only the
+weights they were measured with.
 
-Owns the choice of layers. Must never change a parameter, or a layer that its model keeps in evaluation mode.
+Owns the choice of layers. Must never change a parameter, or a layer that its model keeps in
+evaluation mode.
 
-Source: stochastic weight averaging, Izmailov et al. 2018 (arXiv 1803.05407), section 3.2, and `torch.optim.swa_utils.update_bn`,
-which takes only tensors as inputs and leaves dropout on.
+Source: stochastic weight averaging, Izmailov et al. 2018 (arXiv 1803.05407), section 3.2, and
+`torch.optim.swa_utils.update_bn`, which takes only tensors as inputs and leaves dropout on.
 """
 
 from __future__ import annotations
@@ -38,19 +39,27 @@ def measured_layers(model: nn.Module) -> list[_NormBase]:
     """Return the layers whose statistics follow the data while `model` is trained."""
     modes = [(layer, layer.training) for layer in model.modules()]
     model.train()
-    found = [layer for layer, _ in modes if isinstance(layer, _NormBase) and layer.training and layer.running_mean is not None]
+    found = [
+        layer
+        for layer, _ in modes
+        if isinstance(layer, _NormBase) and layer.training and layer.running_mean is not None
+    ]
     for layer, was_training in modes:
         layer.training = was_training
     return found
 
 
 def has_sound_statistics(model: nn.Module) -> bool:
-    """Return True if all running statistics are finite: one batch with a NaN in it spoils them for ever."""
+    """Return True if all running statistics are finite: one batch with a NaN in it spoils them for
+    ever.
+    """
     return all(value.isfinite().all() for value in statistics_of(model))
 
 
 def measure_statistics(model: nn.Module, batches: Iterable[Batch]) -> None:
-    """Set running statistics to the mean over `batches` (of at least two samples), with the present weights."""
+    """Set running statistics to the mean over `batches` (of at least two samples), with the present
+    weights.
+    """
     layers = measured_layers(model)
     usable = [batch for batch in batches if batch.size > 1] if layers else []
     if not usable:

@@ -1,8 +1,9 @@
 """Samples of a task as batches on a device, from data in any form.
 
-Owns the access to samples and their order, which can be resumed at a position. Must never change the user's data, nor read more
-of a Dataset than the batch needs (a Dataset may be larger than memory, or augment at every access). A sample that can't be read
-ends nothing: it is left out of its batch, and named in `unreadable`.
+Owns the access to samples and their order, which can be resumed at a position. Must never change
+the user's data, nor read more of a Dataset than the batch needs (a Dataset may be larger than
+memory, or augment at every access). A sample that can't be read ends nothing: it is left out of its
+batch, and named in `unreadable`.
 """
 
 from __future__ import annotations
@@ -23,8 +24,10 @@ from p2pnode.tasks.user_errors import failure_location
 if TYPE_CHECKING:
     from p2pnode.tasks.task import Data, Task
 
-DEVICE_BYTES_MAX = 1 << 30  # tensors up to this size are kept on the device; larger ones are copied batch by batch (guess)
-USUAL_SHARE_MIN = 0.9  # of a batch's samples that have one shape: the others are mistakes, not the data's nature
+# Tensors up to this size are kept on the device; larger ones are copied batch by batch (guess).
+DEVICE_BYTES_MAX = 1 << 30
+# Of a batch's samples that have one shape: the others are mistakes, not the data's nature.
+USUAL_SHARE_MIN = 0.9
 FAULTS_MAX = 100  # samples whose fault is remembered
 
 Indices = Sequence[int] | NDArray[np.int64]
@@ -44,7 +47,9 @@ class Batch(NamedTuple):
 
 
 class _Read(NamedTuple):
-    """Batch of a worker, still on the CPU; with the faults of unreadable samples by index, and why there is no batch."""
+    """Batch of a worker, still on the CPU; with the faults of unreadable samples by index, and why
+    there is no batch.
+    """
 
     pair: tuple[Any, Any] | None
     size: int
@@ -55,15 +60,21 @@ class _Read(NamedTuple):
 class Samples:
     """Pairs of inputs and targets, by index, as batches on `device`.
 
-    `collate` makes a list of samples a pair (inputs, targets); None: torch's `default_collate`. `workers`: processes that read a
-    Dataset ahead. `unreadable`: samples that couldn't be read so far, and why. `left_out`: samples that were found to be useless,
-    and why: `batches` and `kept` skip them.
+    `collate` makes a list of samples a pair (inputs, targets); None: torch's `default_collate`.
+    `workers`: processes that read a Dataset ahead. `unreadable`: samples that couldn't be read so
+    far, and why. `left_out`: samples that were found to be useless, and why: `batches` and `kept`
+    skip them.
     """
 
     def __init__(
-        self, data: Data, device: torch.device, collate: Callable[[list[Any]], tuple[Any, Any]] | None = None, workers: int = 0
+        self,
+        data: Data,
+        device: torch.device,
+        collate: Callable[[list[Any]], tuple[Any, Any]] | None = None,
+        workers: int = 0,
     ) -> None:
-        if type(data) is TensorDataset and len(data.tensors) == 2 and collate is None:  # not a subclass, which may augment
+        # Not a subclass, which may augment.
+        if type(data) is TensorDataset and len(data.tensors) == 2 and collate is None:
             data = (data.tensors[0], data.tensors[1])
         self.device = device
         self.workers = workers
@@ -85,7 +96,10 @@ class Samples:
         return len(next(tensors_in(self._data[1])) if self.is_whole else self._data)
 
     def take(self, indices: Indices) -> Batch:
-        """Return the samples at `indices` as one batch. Raises SampleError when none can be read, or they fit no batch."""
+        """Return the samples at `indices` as one batch.
+
+        Raises SampleError when none can be read, or they fit no batch.
+        """
         if self.is_whole:
             at = torch.as_tensor(np.asarray(indices), device=next(tensors_in(self._data)).device)
             return self._on_device(each_tensor(self._data, lambda value: value[at]), len(at))
@@ -115,10 +129,15 @@ class Samples:
         if not faults:
             return ""
         index, why = next(iter(faults.items()))
-        return f"sample {index} isn't used: it {why}" + (f" (and {len(faults) - 1} more like it)" if len(faults) > 1 else "")
+        return f"sample {index} isn't used: it {why}" + (
+            f" (and {len(faults) - 1} more like it)" if len(faults) > 1 else ""
+        )
 
     def readable(self, order: Iterable[Indices]) -> Iterator[Batch]:
-        """Yield the batches of `order`, except those without a readable sample. Raises SampleError when no batch has one."""
+        """Yield the batches of `order`, except those without a readable sample.
+
+        Raises SampleError when no batch has one.
+        """
         found = False
         why = SampleError("there are no samples")
         for indices in order:
@@ -131,7 +150,9 @@ class Samples:
             raise why
 
     def batches(self, size: int) -> Iterator[Batch]:
-        """Yield all samples once, in order, `size` at a time, except useless ones; tensors are sliced, not copied."""
+        """Yield all samples once, in order, `size` at a time, except useless ones; tensors are
+        sliced, not copied.
+        """
         count = len(self)
         spans = [range(first, min(first + size, count)) for first in range(0, count, size)]
         if not self.is_whole or self.left_out:
@@ -176,7 +197,9 @@ class _Reader:
             samples = [(index, sample) for index, sample in samples if index not in faults]
         try:
             return _Read(detached(self._collated(samples)), len(samples), faults)
-        except SampleError as error:  # as text: an error raised in a worker arrives with the worker's traceback for a message
+        except SampleError as error:
+            # As text: an error raised in a worker arrives with the worker's traceback for a
+            # message.
             return _Read(None, 0, faults, str(error))
 
     def _collated(self, numbered: Numbered) -> tuple[Any, Any]:
@@ -191,18 +214,26 @@ class _Reader:
         try:
             return _pair(default_collate(samples), "torch's default_collate returns")
         except (RuntimeError, TypeError, ValueError) as error:
-            raise SampleError(_why_uneven(numbered) or f"samples fit no batch: {first_line(error)}") from error
+            raise SampleError(
+                _why_uneven(numbered) or f"samples fit no batch: {first_line(error)}"
+            ) from error
 
 
 def _pair(found: Any, what: str) -> tuple[Any, Any]:
     if isinstance(found, tuple | list) and len(found) == 2:
         return found[0], found[1]
     form = type(found).__name__ + (f" of {len(found)}" if isinstance(found, tuple | list) else "")
-    raise SampleError(f"{what} {form}, not a pair (inputs, target); return pairs, or give Task a collate that makes them")
+    raise SampleError(
+        f"{what} {form}, not a pair (inputs, target); return pairs, or give Task a collate that "
+        "makes them"
+    )
 
 
 def _odd_ones(samples: Numbered) -> dict[int, str]:
-    """Return samples of another shape than nearly all others, with their faults. Empty where lengths just differ."""
+    """Return samples of another shape than nearly all others, with their faults.
+
+    Empty where lengths just differ.
+    """
     shapes = [_shapes(sample) for _, sample in samples]
     [(usual, count)] = Counter(shapes).most_common(1)
     if count < USUAL_SHARE_MIN * len(shapes):
@@ -223,28 +254,36 @@ def _listed(shapes: tuple[tuple[int, ...], ...]) -> str:
 
 
 def _why_uneven(samples: Numbered) -> str:
-    """Return which two samples can't be in one tensor; empty when their shapes aren't the reason."""
+    """Return which two samples can't be in one tensor; empty when their shapes aren't the
+    reason.
+    """
     for index, sample in samples:
         for first, shape in zip(_shapes(samples[0][1]), _shapes(sample), strict=False):
             if shape != first:
                 return (
-                    f"samples {samples[0][0]} and {index} have shapes {first} and {shape}, which fit no batch; pad "
-                    "them to one length, in the Dataset or in a collate that Task is given"
+                    f"samples {samples[0][0]} and {index} have shapes {first} and {shape}, which "
+                    "fit no batch; pad them to one length, in the Dataset or in a collate that "
+                    "Task is given"
                 )
     return ""
 
 
-# --- inputs and targets of any structure ----------------------------------------------------------------------------------
+# --- inputs and targets of any structure ----------------------------------------------------------
 
 
 def outputs_for(model: nn.Module | Callable[..., Any], inputs: Any) -> Any:
-    """Return `model`'s outputs for a batch's inputs: a dict is passed by names, a tuple or list by position."""
+    """Return `model`'s outputs for a batch's inputs: a dict is passed by names, a tuple or list by
+    position.
+    """
     args, kwargs = arguments(inputs)
     return model(*args, **kwargs)
 
 
 def arguments(inputs: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Return `inputs` as positional and named arguments for a model. A list of texts is one argument."""
+    """Return `inputs` as positional and named arguments for a model.
+
+    A list of texts is one argument.
+    """
     if isinstance(inputs, Mapping):
         return (), dict(inputs)
     several = type(inputs) in (tuple, list) and not all(isinstance(part, str) for part in inputs)
@@ -259,12 +298,16 @@ def moved(value: Any, device: torch.device) -> Any:
 
 
 def detached(pair: tuple[Any, Any]) -> tuple[Any, Any]:
-    """Return `pair` without its autograd graph: a second step would go through the graph again, and fail."""
+    """Return `pair` without its autograd graph: a second step would go through the graph again, and
+    fail.
+    """
     return each_tensor(pair[0], Tensor.detach), each_tensor(pair[1], Tensor.detach)
 
 
 def each_tensor(value: Any, change: Callable[[Tensor], Tensor]) -> Any:
-    """Return `value`, a tensor or a structure of tuples, lists and dicts, with `change` applied to each tensor in it."""
+    """Return `value`, a tensor or a structure of tuples, lists and dicts, with `change` applied to
+    each tensor in it.
+    """
     match value:
         case Tensor():
             return change(value)
@@ -291,16 +334,19 @@ def tensors_in(value: Any) -> Iterator[Tensor]:
     return (leaf for leaf in leaves(value) if isinstance(leaf, Tensor))
 
 
-# --- their order ----------------------------------------------------------------------------------------------------------
+# --- their order ----------------------------------------------------------------------------------
 
 Position = dict[str, Any]  # position in an order of samples, as JSON types
 
 
 class Shuffled:
-    """Indices of batches without end, in epochs of fresh random order. Can be resumed at a position, in another process too.
+    """Indices of batches without end, in epochs of fresh random order.
 
-    `count`: of samples; a function is called at each epoch. Each batch has min(size, count) indices. The incomplete batch at an
-    epoch's end is left out, as BatchNorm needs more than one sample.
+    Can be resumed at a position, in another process too.
+
+    `count`: of samples; a function is called at each epoch. Each batch has min(size, count)
+    indices. The incomplete batch at an epoch's end is left out, as BatchNorm needs more than one
+    sample.
     """
 
     def __init__(self, count: int | Callable[[], int], size: int, rng: np.random.Generator) -> None:
@@ -337,20 +383,33 @@ class Shuffled:
         self._at = 0
 
     def position(self) -> Position:
-        """Return the position: the generator before this epoch, and the place in it (None: no epoch has begun)."""
+        """Return the position: the generator before this epoch, and the place in it (None: no epoch
+        has begun).
+        """
         begun = self._order is not None
         rng = self._before if begun else dict(self._rng.bit_generator.state)
-        return {"count": self._count, "size": self._size, "rng": rng, "at": self._at if begun else None}
+        return {
+            "count": self._count,
+            "size": self._size,
+            "rng": rng,
+            "at": self._at if begun else None,
+        }
 
     def go_to(self, position: Position) -> bool:
-        """Go on from `position`. Return False if batches have another size now, or samples are missing. Raises ValueError.
+        """Go on from `position`.
+
+        Return False if batches have another size now, or samples are missing. Raises ValueError.
 
         If there are more samples than then, the epoch goes on with those that it began with.
         """
         try:
             count = position["count"]
             at = position["at"]
-            if not isinstance(count, int) or not 0 < count <= self._counted() or position["size"] != min(self._size_max, count):
+            if (
+                not isinstance(count, int)
+                or not 0 < count <= self._counted()
+                or position["size"] != min(self._size_max, count)
+            ):
                 return False
             self._rng.bit_generator.state = position["rng"]
             self._order = None

@@ -24,8 +24,11 @@ class RewardError(ConfigError):
 
 
 def failure_location(error: BaseException) -> str:
-    """Return place and text of a failure in the user's code: `in my_task.py, line 7: ZeroDivisionError: division by zero`."""
-    if isinstance(error, SyntaxError) and error.filename is None:  # the file couldn't be read as text
+    """Return place and text of a failure in the user's code: `in my_task.py, line 7:
+    ZeroDivisionError: division by zero`.
+    """
+    # The file couldn't be read as text.
+    if isinstance(error, SyntaxError) and error.filename is None:
         return f"with {type(error).__name__}: {error.msg} (is it saved as UTF-8?)"
     if isinstance(error, SyntaxError):
         return f"in {error.filename}, line {error.lineno}: {type(error).__name__}: {error.msg}"

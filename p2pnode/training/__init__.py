@@ -1,8 +1,8 @@
 """Trains the model in a process of its own, so that the network never waits for torch.
 
-The node sends the requests of `messages.py`; `supervisor.py` keeps a process alive that answers them. In our own process,
-`process.py` starts `learner.py`, which owns the model. The node's side never imports torch, and importing the package loads
-nothing.
+The node sends the requests of `messages.py`; `supervisor.py` keeps a process alive that answers
+them. In our own process, `process.py` starts `learner.py`, which owns the model. The node's side
+never imports torch, and importing the package loads nothing.
 """
 
 from __future__ import annotations
@@ -12,7 +12,8 @@ from collections.abc import Mapping
 
 from p2pnode.errors import ConfigError
 
-# Trainers that a node can start, by their names in the configuration: modules that answer the requests of `messages.py`.
+# Trainers that a node can start, by their names in the configuration: modules that answer the
+# requests of `messages.py`.
 PROGRAMS: Mapping[str, str] = {
     "torch": "p2pnode.training.process",
 }

@@ -1,8 +1,10 @@
-"""Trainer of a node whose model is trained by a user's own loop: the node doesn't start the loop, which may leave and come back.
+"""Trainer of a node whose model is trained by a user's own loop: the node doesn't start the loop,
+which may leave and come back.
 
-Owns the socket in the data directory that loops connect to (`p2pnode.join`), and the node's end of the conversation, with one loop
-at a time. Must never end or hurry a loop: it may rest in a debugger for as long as it likes. A node that a loop has started ends
-with it. A node that runs by itself (`p2pnode run --task custom-loop`) stays in the swarm without a loop, and gives the next loop the
+Owns the socket in the data directory that loops connect to (`p2pnode.join`), and the node's end of
+the conversation, with one loop at a time. Must never end or hurry a loop: it may rest in a debugger
+for as long as it likes. A node that a loop has started ends with it. A node that runs by itself
+(`p2pnode run --task custom-loop`) stays in the swarm without a loop, and gives the next loop the
 model of the last.
 """
 
@@ -53,7 +55,10 @@ log = logging.getLogger(__name__)
 
 
 def _listener(directory: Path) -> socket.socket:
-    """Return a listening socket in `directory`, which only its owner can open. Raises ConfigError."""
+    """Return a listening socket in `directory`, which only its owner can open.
+
+    Raises ConfigError.
+    """
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     path = directory / LOOP_SOCKET
     try:
@@ -64,17 +69,24 @@ def _listener(directory: Path) -> socket.socket:
         listener.listen()
     except OSError as error:
         listener.close()
-        raise ConfigError(f"no training loop can come in at {path}: {error}; choose another --data-dir.") from None
+        raise ConfigError(
+            f"no training loop can come in at {path}: {error}; choose another --data-dir."
+        ) from None
     return listener
 
 
 class AttachedLoop:
-    """Trainer in a user's own loop. `loop`: connected to the loop that has started this node; None: loops come and go."""
+    """Trainer in a user's own loop.
+
+    `loop`: connected to the loop that has started this node; None: loops come and go.
+    """
 
     restarts = 0
     pid = None  # the loop isn't a process of ours
 
-    def __init__(self, settings: TrainerSettings, blobs: Path, loop: socket.socket | None = None) -> None:
+    def __init__(
+        self, settings: TrainerSettings, blobs: Path, loop: socket.socket | None = None
+    ) -> None:
         self._settings = settings
         self._blobs = blobs
         self._loop = loop
@@ -82,7 +94,8 @@ class AttachedLoop:
         self._server: asyncio.Server | None = None
         self._streams: Streams | None = None
         self._arrivals: asyncio.Queue[Streams | None] = asyncio.Queue()  # None: waiting ends
-        self._last: Path | None = None  # the model that was handed over last; None: the checkpoint is newer
+        # The model that was handed over last; None: the checkpoint is newer.
+        self._last: Path | None = None
         self._steps = 0  # of that model or checkpoint
         self._is_private: bool | None = None  # as the first loop was
         self._code = ""  # of entries, in ledger mode
@@ -99,18 +112,27 @@ class AttachedLoop:
         return self._streams is not None and not self._streams[0].at_eof()
 
     async def start(self) -> Ready:
-        """Wait for the first loop. Raises ConfigError when the loop that has started this node can't take part."""
+        """Wait for the first loop.
+
+        Raises ConfigError when the loop that has started this node can't take part.
+        """
         if self._stays and self._settings.mode != "models":
             raise ConfigError(
-                f"a node that waits for training loops exchanges whole models, and protocol is {self._settings.mode}; have "
-                "your loop join with a node of its own: p2pnode.join(model, invitation=…) and another data_dir."
+                "a node that waits for training loops exchanges whole models, and mode is "
+                f"{self._settings.mode}; have your loop join with a node of its own: "
+                "p2pnode.join(model, invitation=…) and another data_dir."
             )
         self._blobs.mkdir(parents=True, exist_ok=True)
         if self._loop is not None:
             self._arrivals.put_nowait(await asyncio.open_connection(sock=self._loop))
         else:
-            self._server = await asyncio.start_unix_server(self._welcome, sock=_listener(self._blobs.parent))
-            log.info("waiting for a training loop: p2pnode.join(model, data_dir=%r)", str(self._blobs.parent))
+            self._server = await asyncio.start_unix_server(
+                self._welcome, sock=_listener(self._blobs.parent)
+            )
+            log.info(
+                "waiting for a training loop: p2pnode.join(model, data_dir=%r)",
+                str(self._blobs.parent),
+            )
         ready: Ready = await self._turns.take(self._persist(None))
         self._code = ready.code
         return ready
@@ -128,7 +150,10 @@ class AttachedLoop:
         return result
 
     async def _persist(self, request: Request[Any] | None) -> Any:
-        """Return the answer to `request`, from the present loop or a later one. None: return the first loop's `Ready`."""
+        """Return the answer to `request`, from the present loop or a later one.
+
+        None: return the first loop's `Ready`.
+        """
         while True:
             try:
                 if self._streams is None:
@@ -140,7 +165,9 @@ class AttachedLoop:
             except (OSError, asyncio.IncompleteReadError):
                 self._hang_up()
                 if not self._stays:
-                    raise LoopEnded("the training loop has ended; steps since the last checkpoint are lost") from None
+                    raise LoopEnded(
+                        "the training loop has ended; steps since the last checkpoint are lost"
+                    ) from None
                 log.info("the training loop has ended; the node waits for the next one")
             else:
                 self._note(request, answer)
@@ -149,12 +176,22 @@ class AttachedLoop:
     async def _begin(self) -> Ready:
         """Wait for the next loop, and give it the model of the last."""
         while True:
-            self._streams = None if self._told_to_finish and self._arrivals.empty() else await self._arrivals.get()
+            self._streams = (
+                None
+                if self._told_to_finish and self._arrivals.empty()
+                else await self._arrivals.get()
+            )
             if self._streams is None:
-                raise LoopEnded(NO_LOOP if self._stays else "the training loop has ended without leaving the swarm")
+                raise LoopEnded(
+                    NO_LOOP
+                    if self._stays
+                    else "the training loop has ended without leaving the swarm"
+                )
             try:
                 last = None if self._last is None else (self._last, self._steps)
-                ready: Ready = await self._converse(Start(self._settings, self._blobs, last=last, is_private=self._is_private))
+                ready: Ready = await self._converse(
+                    Start(self._settings, self._blobs, last=last, is_private=self._is_private)
+                )
                 self._is_private = ready.spent is not None
             except ConfigError as error:
                 self._hang_up()

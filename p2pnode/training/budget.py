@@ -1,8 +1,9 @@
-"""Privacy budget of a node: all noisy steps that it has ever made, and their epsilon by dp-accounting.
+"""Privacy budget of a node: all noisy steps that it has ever made, and their epsilon by
+dp-accounting.
 
-Owns the file with these steps, and the choice of the noise. Must never let the result of a step leave the trainer before the
-file has the step: callers `save` first. Source: Rényi accounting of the sampled Gaussian mechanism, Mironov et al. 2019, arXiv
-1908.10530.
+Owns the file with these steps, and the choice of the noise. Must never let the result of a step
+leave the trainer before the file has the step: callers `save` first. Source: Rényi accounting of
+the sampled Gaussian mechanism, Mironov et al. 2019, arXiv 1908.10530.
 """
 
 from __future__ import annotations
@@ -21,15 +22,30 @@ from typing import Any
 
 from p2pnode.config.privacy import EPSILON_MAX, Private
 from p2pnode.errors import ConfigError, DiskError
-from p2pnode.protocols.api.jobs import HISTORY_MAX, NOISE_UNIT, RATE_UNIT, Account, NoisySteps, Spent, folded, steps_in, united
+from p2pnode.protocols.api.jobs import (
+    HISTORY_MAX,
+    NOISE_UNIT,
+    RATE_UNIT,
+    Account,
+    NoisySteps,
+    Spent,
+    folded,
+    steps_in,
+    united,
+)
 from p2pnode.storage.directory import BUDGET_FILE, HANDED_ON_FILE
 from p2pnode.storage.durable import add_checksum, remove_checksum, write_whole
 from p2pnode.training.messages import TrainerSettings
 from p2pnode.training.model_files import CheckpointFile
 
-NOISES = [digits * 10**zeros for zeros in range(4) for digits in range(100, 1000)]  # three digits, from 0.1 to 999
-STARTS_KEPT = 8  # by name: steps that a backup lacks are counted exactly if they are heard of within so many starts (guess)
-WAS_PRIVATE = "the node in {} was private, and now isn't; set private again, or take a new data directory."
+# Three digits, from 0.1 to 999.
+NOISES = [digits * 10**zeros for zeros in range(4) for digits in range(100, 1000)]
+# By name: steps that a backup lacks are counted exactly if they are heard of within so many starts
+# (guess).
+STARTS_KEPT = 8
+WAS_PRIVATE = (
+    "the node in {} was private, and now isn't; set private again, or take a new data directory."
+)
 CHECKPOINT_KEY = "private"  # in a checkpoint's state: the steps that its model has seen, at least
 
 
@@ -38,8 +54,11 @@ def _one_step(rate: int, noise: int) -> Any:
     """Return an accountant of one step."""
     import dp_accounting as dp
 
-    logging.getLogger("absl").setLevel(logging.ERROR)  # it warns of each order that it leaves out, which only raises epsilon
-    return dp.rdp.RdpAccountant().compose(dp.PoissonSampledDpEvent(rate / RATE_UNIT, dp.GaussianDpEvent(noise / NOISE_UNIT)))
+    # It warns of each order that it leaves out, which only raises epsilon.
+    logging.getLogger("absl").setLevel(logging.ERROR)
+    return dp.rdp.RdpAccountant().compose(
+        dp.PoissonSampledDpEvent(rate / RATE_UNIT, dp.GaussianDpEvent(noise / NOISE_UNIT))
+    )
 
 
 def epsilon_of(history: Iterable[NoisySteps], delta: float) -> float:
@@ -49,13 +68,23 @@ def epsilon_of(history: Iterable[NoisySteps], delta: float) -> float:
     parts = [(_one_step(one.rate, one.noise), one.steps) for one in history]
     if not parts:
         return 0.0
-    return min(EPSILON_MAX, float(compute_epsilon(parts[0][0].orders, sum(one.rdp * steps for one, steps in parts), delta)[0]))
+    return min(
+        EPSILON_MAX,
+        float(
+            compute_epsilon(
+                parts[0][0].orders, sum(one.rdp * steps for one, steps in parts), delta
+            )[0]
+        ),
+    )
 
 
-def open_budget(private: Private | None, directory: Path, settings: TrainerSettings) -> Budget | None:
+def open_budget(
+    private: Private | None, directory: Path, settings: TrainerSettings
+) -> Budget | None:
     """Return the budget of the node in `directory`; None without `private`.
 
-    Raises ConfigError if the node was private and isn't now, or the other way round: one model can't be both.
+    Raises ConfigError if the node was private and isn't now, or the other way round: one model
+    can't be both.
     """
     kept = None
     steps = 0
@@ -70,30 +99,54 @@ def open_budget(private: Private | None, directory: Path, settings: TrainerSetti
             raise ConfigError(WAS_PRIVATE.format(directory))
         return None
     if kept is None and (steps or (settings.has_run and not path.exists())):
-        raise ConfigError(f"the node in {directory} has trained without privacy; take a new data directory for a private node.")
+        raise ConfigError(
+            f"the node in {directory} has trained without privacy; take a new data directory for "
+            "a private node."
+        )
     return Budget(private, path, kept or ())
 
 
 class Budget:
-    """Budget in the file `path`; None: in memory only. `at_least`: the rows of a checkpoint. Raises ConfigError."""
+    """Budget in the file `path`; None: in memory only.
 
-    def __init__(self, private: Private, path: Path | None = None, at_least: Iterable[list[int]] = ()) -> None:
+    `at_least`: the rows of a checkpoint. Raises ConfigError.
+    """
+
+    def __init__(
+        self, private: Private, path: Path | None = None, at_least: Iterable[list[int]] = ()
+    ) -> None:
         if missing := [name for name in ("opacus", "dp_accounting") if find_spec(name) is None]:
-            raise ConfigError(f"private training needs {' and '.join(missing)}; run: pip install 'p2pnode[private]'")
+            raise ConfigError(
+                f"private training needs {' and '.join(missing)}; run: pip install "
+                "'p2pnode[private]'"
+            )
         self.private = private
         self._path = path
-        self._saved: dict[str, Any] = {"epsilon": 0.0, "limit": private.epsilon, "delta": private.delta, "history": []}
+        self._saved: dict[str, Any] = {
+            "epsilon": 0.0,
+            "limit": private.epsilon,
+            "delta": private.delta,
+            "history": [],
+        }
         try:
             if path is not None and path.exists():
                 self._saved = json.loads(remove_checksum(BUDGET_FILE, path.read_bytes()))
         except (OSError, ValueError) as error:
-            raise ConfigError(f"{path} can't be read ({error}); remove it, and peers will tell what was spent.") from None
+            raise ConfigError(
+                f"{path} can't be read ({error}); remove it, and peers will tell what was spent."
+            ) from None
         if path is not None and self._saved["limit"] < EPSILON_MAX == private.epsilon:
             raise ConfigError(WAS_PRIVATE.format(path.parent))
-        history = united(*(tuple(NoisySteps(*row) for row in rows) for rows in (self._saved["history"], at_least)))
+        history = united(
+            *(
+                tuple(NoisySteps(*row) for row in rows)
+                for rows in (self._saved["history"], at_least)
+            )
+        )
         starts = sorted({0, *(one.start for one in history)})
         self.history = folded(history, starts[-STARTS_KEPT:][0])
-        self.start = max(time.time_ns() // 1000, starts[-1] + 1)  # as of `NoisySteps`; clocks can go back
+        # As of `NoisySteps`; clocks can go back.
+        self.start = max(time.time_ns() // 1000, starts[-1] + 1)
         self._noises: dict[int, int] = {}  # by rate
 
     @property
@@ -104,22 +157,34 @@ class Budget:
     @property
     def epsilon(self) -> float:
         """Epsilon of all steps; `EPSILON_MAX` if they are too many kinds for a record."""
-        return epsilon_of(self.history, self.private.delta) if len(self.history) <= HISTORY_MAX else EPSILON_MAX
+        return (
+            epsilon_of(self.history, self.private.delta)
+            if len(self.history) <= HISTORY_MAX
+            else EPSILON_MAX
+        )
 
     @property
     def _is_handed_on(self) -> bool:
         return self._path is not None and self._path.with_name(HANDED_ON_FILE).exists()
 
     def noise_for(self, rate: int) -> int:
-        """Return the least noise with which all remaining steps at this sampling `rate` fit the budget; 0 if it is spent."""
+        """Return the least noise with which all remaining steps at this sampling `rate` fit the
+        budget; 0 if it is spent.
+        """
         left = self.private.steps - steps_in(self.history)
         history = self.history
         private = self.private
         if left <= 0 or len(history) >= HISTORY_MAX or self._is_handed_on:
             return 0
         if rate not in self._noises:
-            at = bisect_left(NOISES, True, key=lambda noise: (
-                epsilon_of((*history, NoisySteps(rate, noise, left)), private.delta) <= private.epsilon))  # fmt: skip
+            at = bisect_left(
+                NOISES,
+                True,
+                key=lambda noise: (
+                    epsilon_of((*history, NoisySteps(rate, noise, left)), private.delta)
+                    <= private.epsilon
+                ),
+            )
             self._noises = {rate: NOISES[at] if at < len(NOISES) else 0}
         return self._noises[rate]
 
@@ -129,16 +194,28 @@ class Budget:
 
     def save(self, *, always: bool = False) -> None:
         """Make the steps so far durable. `always`: also if there are none. Raises DiskError."""
-        state = {"epsilon": self.epsilon, "limit": self.private.epsilon, "delta": self.private.delta, "history": self.rows}
-        if self._path is not None and (state != self._saved or (always and not self._path.exists())):
+        state = {
+            "epsilon": self.epsilon,
+            "limit": self.private.epsilon,
+            "delta": self.private.delta,
+            "history": self.rows,
+        }
+        if self._path is not None and (
+            state != self._saved or (always and not self._path.exists())
+        ):
             try:
                 write_whole(self._path, add_checksum(BUDGET_FILE, json.dumps(state)))
             except OSError as error:
-                raise DiskError(f"the privacy budget can't be kept in {self._path}: {error}; make room there.") from None
+                raise DiskError(
+                    f"the privacy budget can't be kept in {self._path}: {error}; make room there."
+                ) from None
             self._saved = state
 
     def spent(self, asked: Account | None = None, rate: int = 0) -> Spent:
-        """Save the steps, and return them with their epsilon. `rate`: of the next step; 0: its noise isn't ours to choose."""
+        """Save the steps, and return them with their epsilon.
+
+        `rate`: of the next step; 0: its noise isn't ours to choose.
+        """
         if asked is not None and (history := united(self.history, asked.heard)) != self.history:
             self.history = history
             self._noises = {}
@@ -146,5 +223,9 @@ class Budget:
         history = self.history
         private = self.private
         epsilon = self.epsilon
-        is_over = not self.noise_for(rate) if rate else epsilon > private.epsilon or self._is_handed_on
-        return Spent(history[:HISTORY_MAX], epsilon, private.epsilon, private.delta, is_over, private.steps)
+        is_over = (
+            not self.noise_for(rate) if rate else epsilon > private.epsilon or self._is_handed_on
+        )
+        return Spent(
+            history[:HISTORY_MAX], epsilon, private.epsilon, private.delta, is_over, private.steps
+        )

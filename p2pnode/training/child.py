@@ -1,9 +1,10 @@
 """Training process as its parent sees it: its start, its answers and its end.
 
-Owns the process and the parent's end of its socket. Must never wait for a child that doesn't answer after it was told to stop,
-nor for a child that is silent for longer than its kind of work ever was. Must never leave a zombie or an orphan. `messages.py`
-has the messages, `codec.py` their form. A child that hangs, or crashes in native code, writes its stack into a file that only the
-two have (faulthandler).
+Owns the process and the parent's end of its socket. Must never wait for a child that doesn't answer
+after it was told to stop, nor for a child that is silent for longer than its kind of work ever was.
+Must never leave a zombie or an orphan. `messages.py` has the messages, `codec.py` their form. A
+child that hangs, or crashes in native code, writes its stack into a file that only the two have
+(faulthandler).
 """
 
 from __future__ import annotations
@@ -44,7 +45,10 @@ class CrashError(Exception):
 
 
 class Turns:
-    """Conversations with a trainer, one after the other. A cancelled caller doesn't leave half a conversation behind."""
+    """Conversations with a trainer, one after the other.
+
+    A cancelled caller doesn't leave half a conversation behind.
+    """
 
     def __init__(self) -> None:
         self._lock = asyncio.Lock()
@@ -60,7 +64,8 @@ class Turns:
         task = asyncio.create_task(in_turn())
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
-        task.add_done_callback(lambda done: done.cancelled() or done.exception())  # seen, even if the caller is gone
+        # Seen, even if the caller is gone.
+        task.add_done_callback(lambda done: done.cancelled() or done.exception())
         return await asyncio.shield(task)
 
     async def finish(self) -> None:
@@ -69,31 +74,43 @@ class Turns:
             await asyncio.wait(self._tasks)
 
 
-# Torch gets new memory for each step's large gradients. In huge pages that takes a sixth less of a step (benchmarks/measure_node.py)
+# Torch gets new memory for each step's large gradients. In huge pages that takes a sixth less of a
+# step (benchmarks/measure_node.py)
 HUGE_PAGES = "/sys/kernel/mm/transparent_hugepage"
 
 
 @dataclass(slots=True)
 class Child:
-    """Process with the socket to it; one request at a time. `trace`: the file for its stack when it hangs or crashes."""
+    """Process with the socket to it; one request at a time.
+
+    `trace`: the file for its stack when it hangs or crashes.
+    """
 
     process: asyncio.subprocess.Process
     reader: asyncio.StreamReader
     writer: asyncio.StreamWriter
     trace: IO[bytes]
     traced: str = ""  # the text in `trace`, once the process is gone
-    heard: set[type[Request[Any]]] = field(default_factory=set)  # kinds of requests for which it has sent a beat or an answer
+    # Kinds of requests for which it has sent a beat or an answer.
+    heard: set[type[Request[Any]]] = field(default_factory=set)
 
     @classmethod
     async def spawn(cls, program: str, threads: int, directory: Path) -> Child:
-        """Run the module `program` in a fresh interpreter and a session of its own: Ctrl-C reaches only the parent, which
-        decides.
+        """Run the module `program` in a fresh interpreter and a session of its own: Ctrl-C reaches
+        only the parent, which decides.
 
-        `directory`: a fallback for the working directory and /tmp, which may have vanished since the node began.
+        `directory`: a fallback for the working directory and /tmp, which may have vanished since
+        the node began.
         """
         if getattr(sys.modules["__main__"].__spec__, "name", None) == program:
-            raise ConfigError("the task's file starts a node when it is imported; put that part under if __name__ == '__main__'.")
-        environment = our_environment() | {"OMP_NUM_THREADS": str(threads), "MKL_NUM_THREADS": str(threads)}
+            raise ConfigError(
+                "the task's file starts a node when it is imported; put that part under if "
+                "__name__ == '__main__'."
+            )
+        environment = our_environment() | {
+            "OMP_NUM_THREADS": str(threads),
+            "MKL_NUM_THREADS": str(threads),
+        }
         if os.path.exists(HUGE_PAGES):  # noqa: ASYNC240 - the kernel answers
             environment.setdefault("THP_MEM_ALLOC_ENABLE", "1")
         ours, theirs = socket.socketpair()
@@ -125,12 +142,17 @@ class Child:
         self.writer.write(request_frame(request))
 
     async def ask(self, request: Request[Result], hang_detector: HangDetector) -> Result:
-        """Return the answer to one request. Raises CrashError, or ConfigError when the user must fix something.
+        """Return the answer to one request.
 
-        A child that is silent for longer than `hang_detector` allows is asked for its stack, and killed.
+        Raises CrashError, or ConfigError when the user must fix something.
+
+        A child that is silent for longer than `hang_detector` allows is asked for its stack, and
+        killed.
         """
         try:
-            self.send(request)  # the socket's buffer takes all of it: waiting for room would need a time limit of its own
+            # The socket's buffer takes all of it: waiting for room would need a time limit of its
+            # own.
+            self.send(request)
             answer = await self._answer(type(request), hang_detector)
         except (asyncio.IncompleteReadError, OSError):
             await self.close()
@@ -154,19 +176,27 @@ class Child:
                     raise CrashError(f"it says {str(other)[:40]}, which is no answer")
 
     async def _frame(self, patience_s: float) -> list[Any]:
-        """Return the next frame. Raises CrashError after `patience_s` seconds of silence in which this process was awake."""
+        """Return the next frame.
+
+        Raises CrashError after `patience_s` seconds of silence in which this process was awake.
+        """
         coming = asyncio.ensure_future(self._read())
         clock = asyncio.get_running_loop().time
         silent_s = 0.0
         try:
             while True:
                 began = clock()
-                done, _ = await asyncio.wait([coming], timeout=min(SLICE_S, max(patience_s - silent_s, 0.0)))
+                done, _ = await asyncio.wait(
+                    [coming], timeout=min(SLICE_S, max(patience_s - silent_s, 0.0))
+                )
                 if done:
                     return await coming
                 silent_s += min(clock() - began, SLICE_S)
                 if silent_s >= patience_s:
-                    raise CrashError(f"it did nothing for {silent_s:.0f} s and was ended{await self._asked_where()}")
+                    raise CrashError(
+                        f"it did nothing for {silent_s:.0f} s and was "
+                        f"ended{await self._asked_where()}"
+                    )
         finally:
             coming.cancel()
 
@@ -192,7 +222,8 @@ class Child:
         self.writer.transport.abort()  # a plain close would wait for a child that doesn't read
         with suppress(OSError):
             await self.writer.wait_closed()
-        with suppress(TimeoutError):  # closing the socket ended an idle child, and one that crashed is gone already
+        # Closing the socket ended an idle child, and one that crashed is gone already.
+        with suppress(TimeoutError):
             async with asyncio.timeout(FAREWELL_S_MAX):
                 await self.process.wait()
         self._kill()
@@ -208,30 +239,48 @@ class Child:
 
     def _kill(self) -> None:
         """Kill the whole session: processes that a task has started may outlive their parent."""
-        with suppress(ProcessLookupError, PermissionError):  # macOS says EPERM for a group of zombies
+        # macOS says EPERM for a group of zombies.
+        with suppress(ProcessLookupError, PermissionError):
             os.killpg(self.process.pid, signal.SIGKILL)
 
 
 def interpreter() -> str:
-    """Return the Python that runs child processes. Raises ConfigError in a program that would start itself."""
+    """Return the Python that runs child processes.
+
+    Raises ConfigError in a program that would start itself.
+    """
     name = Path(sys.executable or "").name
     if getattr(sys, "frozen", False) or not re.match("python|pypy|graalpy", name, re.IGNORECASE):
-        raise ConfigError(f"this program ('{name}') contains its own Python, so it can't start the node; set sys.executable to a "
-                          "Python that has p2pnode, and sys.frozen to False, before you join")  # fmt: skip
+        raise ConfigError(
+            f"this program ('{name}') contains its own Python, so it can't start the node; set "
+            "sys.executable to a Python that has p2pnode, and sys.frozen to False, before you join"
+        )
     return sys.executable
 
 
 def our_environment() -> dict[str, str]:
     """Return this process's environment, in which another Python finds this p2pnode too."""
-    found = (spec.origin for name in ("torch", "typer", "libp2p") if (spec := find_spec(name)) is not None and spec.origin)
-    directories = dict.fromkeys([str(_PACKAGE_ROOT), *(str(Path(file).parents[1]) for file in found)])
+    found = (
+        spec.origin
+        for name in ("torch", "typer", "libp2p")
+        if (spec := find_spec(name)) is not None and spec.origin
+    )
+    directories = dict.fromkeys(
+        [str(_PACKAGE_ROOT), *(str(Path(file).parents[1]) for file in found)]
+    )
     usual = {*site.getsitepackages(), site.getusersitepackages()}
-    paths = [directory for directory in directories if directory not in usual]  # a source tree, or what a program has added to sys.path
-    return dict(os.environ) | {"PYTHONPATH": os.pathsep.join(filter(None, [*paths, os.environ.get("PYTHONPATH")]))}
+    # A source tree, or what a program has added to sys.path.
+    paths = [directory for directory in directories if directory not in usual]
+    return dict(os.environ) | {
+        "PYTHONPATH": os.pathsep.join(filter(None, [*paths, os.environ.get("PYTHONPATH")]))
+    }
 
 
 def _here_or(directory: Path) -> Path | None:
-    """Return `directory` if our working directory is gone, since torch's MKL can't be loaded there. None: stay here."""
+    """Return `directory` if our working directory is gone, since torch's MKL can't be loaded there.
+
+    None: stay here.
+    """
     try:
         os.getcwd()
     except OSError:

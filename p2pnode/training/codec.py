@@ -1,10 +1,12 @@
 """Codec of the messages between a node and its trainer.
 
-Owns the form of a frame. Must never build anything from bytes but the classes of `messages.py`: no pickle.
+Owns the form of a frame. Must never build anything from bytes but the classes of `messages.py`: no
+pickle.
 
-A frame is a length of four bytes, big-endian, and a msgpack array. A request is its class's name and its fields in order; a path
-travels absolute. The answer is `["done", RESULT, SECONDS]` or `["failed", WHY, TEXT, SECONDS]`. Before it there may be any number
-of `["beat", SECONDS]`. SECONDS is how long the trainer was silent before that message (see `watchdog.py`). WHY is a name in
+A frame is a length of four bytes, big-endian, and a msgpack array. A request is its class's name
+and its fields in order; a path travels absolute. The answer is `["done", RESULT, SECONDS]` or
+`["failed", WHY, TEXT, SECONDS]`. Before it there may be any number of `["beat", SECONDS]`. SECONDS
+is how long the trainer was silent before that message (see `watchdog.py`). WHY is a name in
 `FAILURES`, or `crash`.
 """
 
@@ -57,12 +59,18 @@ def request_in(data: bytes) -> Request[Any]:
 
 
 def result_in(request: Request[Any], data: Any) -> Any:
-    """Decode the result that `request` declares from the data after "done". Raises ValueError for anything else."""
+    """Decode the result that `request` declares from the data after "done".
+
+    Raises ValueError for anything else.
+    """
     return _made(_RESULTS[type(request)], data)
 
 
 def answer_in(request: Request[Result], words: list[Any], error: type[Exception]) -> Result:
-    """Return the result in an answer without its SECONDS. Raises the trainer's failure, and `error` for anything else."""
+    """Return the result in an answer without its SECONDS.
+
+    Raises the trainer's failure, and `error` for anything else.
+    """
     match words:
         case ["done", data]:
             try:

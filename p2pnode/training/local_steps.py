@@ -1,9 +1,10 @@
 """Local optimizer steps, and their state in a checkpoint.
 
-Owns the optimizer and the order of samples: training from a checkpoint goes on as if it had never stopped, to the bit on a CPU. A
-step is that of an ordinary loop: gradients first, then clipping, then `step()`, with all hooks of the optimizer. Rare faults in
-the data end nothing: a batch without a finite loss, or with an error, is left out alone, and the sample at fault from then on.
-Must never restore half a state: an optimizer is either as it was, or fresh, and a warning says so.
+Owns the optimizer and the order of samples: training from a checkpoint goes on as if it had never
+stopped, to the bit on a CPU. A step is that of an ordinary loop: gradients first, then clipping,
+then `step()`, with all hooks of the optimizer. Rare faults in the data end nothing: a batch without
+a finite loss, or with an error, is left out alone, and the sample at fault from then on. Must never
+restore half a state: an optimizer is either as it was, or fresh, and a warning says so.
 """
 
 from __future__ import annotations
@@ -28,11 +29,22 @@ from p2pnode.errors import ConfigError
 from p2pnode.protocols.encoding.tensors import parameters_of, state_of
 from p2pnode.tasks.evaluation import autocast, useless_samples
 from p2pnode.tasks.hints import hint_for, unusable_values, wrong_labels
-from p2pnode.tasks.running_statistics import has_sound_statistics, measure_statistics, measured_layers
+from p2pnode.tasks.running_statistics import (
+    has_sound_statistics,
+    measure_statistics,
+    measured_layers,
+)
 from p2pnode.tasks.samples import Batch, Position, SampleError, Samples, Shuffled, outputs_for
 from p2pnode.tasks.task import Task
 from p2pnode.tasks.user_errors import failure_location
-from p2pnode.training.model_files import CheckpointFile, Json, Tensors, UnwritableError, packed, unpacked
+from p2pnode.training.model_files import (
+    CheckpointFile,
+    Json,
+    Tensors,
+    UnwritableError,
+    packed,
+    unpacked,
+)
 from p2pnode.training.watchdog import Heartbeat
 
 LEFT_OUT_MAX = 1000  # samples that are left out from now on; more are no accident of the data
@@ -49,11 +61,15 @@ class Feed:
     def __init__(self, samples: Samples, size: int, rng: np.random.Generator) -> None:
         self.samples = samples
         self._order = Shuffled(lambda: len(samples), size, rng)
-        self._ahead: deque[tuple[Sequence[int], Position, Position]] = deque()  # requested: indices, the order before and after
+        # Requested: indices, the order before and after.
+        self._ahead: deque[tuple[Sequence[int], Position, Position]] = deque()
         self._stream: Iterator[Batch] | None = None
 
     def next(self) -> tuple[Sequence[int], Batch]:
-        """Return the next batch, and the indices of its samples. Raises BatchError, and goes on behind that batch."""
+        """Return the next batch, and the indices of its samples.
+
+        Raises BatchError, and goes on behind that batch.
+        """
         while True:
             try:
                 if not self.samples.workers:
@@ -86,7 +102,10 @@ class Feed:
         return self._order.go_to(position)
 
     def _epoch(self) -> Iterator[Sequence[int]]:
-        """Yield the rest of this epoch, or the next one. Each has new workers: they know the data as it was when they began."""
+        """Yield the rest of this epoch, or the next one.
+
+        Each has new workers: they know the data as it was when they began.
+        """
         going = True
         while going:
             before = self._order.position()
@@ -103,9 +122,11 @@ class Feed:
 
 
 class LocalSteps:
-    """Model with its optimizer and its order of samples: the node's own, or the copy that never merges.
+    """Model with its optimizer and its order of samples: the node's own, or the copy that never
+    merges.
 
-    `interrupt`: set by another thread to end local steps after the present one. `heartbeat`: gets a beat after each step.
+    `interrupt`: set by another thread to end local steps after the present one. `heartbeat`: gets a
+    beat after each step.
     """
 
     def __init__(
@@ -131,23 +152,35 @@ class LocalSteps:
         self._scaler = torch.amp.GradScaler(samples.device.type, enabled=task.precision == "fp16")
         self._optimizer: Optimizer | None = None
         self._schedulers: list[LRScheduler] = []  # that the task attached to its optimizer
-        self._rates: tuple[list[Any], list[Json]] | None = None  # of a discarded optimizer, and its schedulers' states
+        # Of a discarded optimizer, and its schedulers' states.
+        self._rates: tuple[list[Any], list[Json]] | None = None
         self._begun: list[dict[str, Json]] = []  # the optimizer's settings as the task made them
         self._base_rates: dict[int, Any] = {}  # learning rates as the task made them, by group
         self._wants_closure = False
-        self._frozen = {key: value._version for key, value in parameters_of(model).items() if not value.requires_grad}
+        self._frozen = {
+            key: value._version
+            for key, value in parameters_of(model).items()
+            if not value.requires_grad
+        }
 
     @property
     def trouble(self) -> str:
         """Faults of the data, for people; empty if there are none."""
-        failed = f"{self._failed} batches were left out, the last because {self._why}" if self._failed else ""
+        failed = (
+            f"{self._failed} batches were left out, the last because {self._why}"
+            if self._failed
+            else ""
+        )
         return self.samples.trouble or failed
 
     def reset_optimizer(self) -> None:
         """Discard the optimizer for a fresh one; schedules go on."""
         if self._optimizer is not None and self._schedulers:
             groups = self._optimizer.param_groups
-            self._rates = [group["lr"] for group in groups], [scheduler.state_dict() for scheduler in self._schedulers]
+            self._rates = (
+                [group["lr"] for group in groups],
+                [scheduler.state_dict() for scheduler in self._schedulers],
+            )
         self._optimizer = None
 
     def give_up_round(self) -> None:
@@ -160,14 +193,20 @@ class LocalSteps:
         """Optimizer, made on first use: in ledger mode never."""
         if self._optimizer is None:
             trained = [value for value in self.model.parameters() if value.requires_grad]
-            self._optimizer, self._schedulers = _with_schedulers(lambda: self.task.optimizer(trained))
+            self._optimizer, self._schedulers = _with_schedulers(
+                lambda: self.task.optimizer(trained)
+            )
             self._begun = _settings(self._optimizer)
-            self._base_rates = {index: _copied(group["lr"]) for index, group in enumerate(self._optimizer.param_groups)}
+            self._base_rates = {
+                index: _copied(group["lr"])
+                for index, group in enumerate(self._optimizer.param_groups)
+            }
             closure = inspect.signature(self._optimizer.step).parameters.get("closure")
             self._wants_closure = closure is not None and closure.default is inspect.Parameter.empty
             if self._wants_closure and (self.task.accumulate > 1 or self.task.precision == "fp16"):
                 raise ConfigError(
-                    f"{type(self._optimizer).__name__} can't be had with accumulate or precision 'fp16'; leave them out."
+                    f"{type(self._optimizer).__name__} can't be had with accumulate or precision "
+                    "'fp16'; leave them out."
                 )
             if self._rates is not None and len(self._rates[1]) == len(self._schedulers):
                 for group, rate in zip(self._optimizer.param_groups, self._rates[0], strict=False):
@@ -177,25 +216,38 @@ class LocalSteps:
         return self._optimizer
 
     def scheduler_fault(self) -> str:
-        """Return what is wrong with the task's schedulers after the first step; empty if nothing is."""
+        """Return what is wrong with the task's schedulers after the first step; empty if nothing
+        is.
+        """
         for scheduler in self._schedulers:
             if isinstance(scheduler, OneCycleLR):
-                return "OneCycleLR fails once its total_steps are over, and a node trains on; give Task a schedule of the age"
+                return (
+                    "OneCycleLR fails once its total_steps are over, and a node trains on; give "
+                    "Task a schedule of the age"
+                )
         optimizer = self.optimizer
         if not type(optimizer).__module__.startswith("torch."):
             return ""  # a user's own step may count epochs, and may have no hooks
         if optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks:
             return ""
-        made = self._schedulers or any("initial_lr" in group for group in optimizer.param_groups)  # it may be gone already
-        if not made or any(getattr(scheduler, "last_epoch", 1) > 0 for scheduler in self._schedulers):
+        # It may be gone already.
+        made = self._schedulers or any("initial_lr" in group for group in optimizer.param_groups)
+        if not made or any(
+            getattr(scheduler, "last_epoch", 1) > 0 for scheduler in self._schedulers
+        ):
             return ""
         stepped = "optimizer.register_step_post_hook(lambda *_: scheduler.step())"
-        return f"nothing steps the scheduler that its optimizer gets; add {stepped} where it is made"
+        return (
+            f"nothing steps the scheduler that its optimizer gets; add {stepped} where it is made"
+        )
 
     def learn(self, steps: int, age: int) -> float:
-        """Do `steps` optimizer steps, or fewer when interrupted, but at least one. Return the mean of their losses.
+        """Do `steps` optimizer steps, or fewer when interrupted, but at least one.
 
-        `age`: the model's, for the schedule. NaN when most steps failed: then the model isn't worth keeping, or the data isn't.
+        Return the mean of their losses.
+
+        `age`: the model's, for the schedule. NaN when most steps failed: then the model isn't worth
+        keeping, or the data isn't.
         """
         self.model.train()
         total = 0.0
@@ -218,7 +270,10 @@ class LocalSteps:
         return total / made if made and failed <= made else math.nan
 
     def step(self, age: int) -> float:
-        """Make one optimizer step and return its loss. Raises BatchError when it can't be made, with the model as it was."""
+        """Make one optimizer step and return its loss.
+
+        Raises BatchError when it can't be made, with the model as it was.
+        """
         optimizer = self.optimizer
         if self.task.schedule is not None:
             self.set_rates(age)
@@ -232,7 +287,8 @@ class LocalSteps:
         if self._scaler.is_enabled():
             self._scaler.unscale_(optimizer)
             self._clip()
-            self._scaler.step(optimizer)  # skips a gradient that isn't finite: then the scale was too large
+            # Skips a gradient that isn't finite: then the scale was too large.
+            self._scaler.step(optimizer)
             self._scaler.update()
         else:
             self._clip()
@@ -241,7 +297,8 @@ class LocalSteps:
             except Exception as error:
                 if "closure" not in str(error) or self.task.accumulate > 1:
                     raise
-                self._wants_closure = True  # SAM's signature makes the closure optional, but its step needs it
+                # SAM's signature makes the closure optional, but its step needs it.
+                self._wants_closure = True
                 return self._step_by_closure(optimizer)
         return total / self.task.accumulate
 
@@ -249,14 +306,17 @@ class LocalSteps:
         """Set the learning rates to the task's, times its schedule at `age`, times `factor`."""
         factor *= self.task.schedule(age) if self.task.schedule is not None else 1.0
         for index, group in enumerate(self.optimizer.param_groups):
-            rate = self._base_rates.setdefault(index, _copied(group["lr"]))  # groups may be added later
+            # Groups may be added later.
+            rate = self._base_rates.setdefault(index, _copied(group["lr"]))
             if isinstance(group["lr"], Tensor):
                 group["lr"].copy_(rate * factor)
             else:
                 group["lr"] = rate * factor
 
     def _step_by_closure(self, optimizer: Optimizer) -> float:
-        """Make a step of an optimizer that needs loss and gradient several times, such as L-BFGS."""
+        """Make a step of an optimizer that needs loss and gradient several times, such as
+        L-BFGS.
+        """
         indices, batch = self.feed.next()
         losses: list[float] = []
 
@@ -270,12 +330,17 @@ class LocalSteps:
         return losses[0]
 
     def _clip(self) -> None:
-        """Scale gradients down to the task's norm. Raises BatchError when one isn't finite, if gradients are checked."""
+        """Scale gradients down to the task's norm.
+
+        Raises BatchError when one isn't finite, if gradients are checked.
+        """
         if self.task.clip_norm is None and not self._checks_gradients:
             return
         mine = [value for group in self.optimizer.param_groups for value in group["params"]]
         gradients = [value.grad for value in mine if value.grad is not None]
-        norm = nn.utils.get_total_norm([one.coalesce().values() if one.is_sparse else one for one in gradients])
+        norm = nn.utils.get_total_norm(
+            [one.coalesce().values() if one.is_sparse else one for one in gradients]
+        )
         if not bool(torch.isfinite(norm)) and not self._scaler.is_enabled():
             raise BatchError("the gradient isn't finite, though the loss is")
         if self.task.clip_norm is not None:
@@ -289,23 +354,32 @@ class LocalSteps:
             with autocast(self.task, self.samples.device):
                 outputs = outputs_for(self.model, batch.inputs)
                 if device == "cuda" and wrong_labels(outputs, batch.targets):
-                    on_cpu = copy.deepcopy(self.task.loss).cpu() if isinstance(self.task.loss, nn.Module) else self.task.loss
-                    on_cpu(outputs.cpu(), batch.targets.cpu())  # raises an error there; on the device it ends the process
+                    on_cpu = (
+                        copy.deepcopy(self.task.loss).cpu()
+                        if isinstance(self.task.loss, nn.Module)
+                        else self.task.loss
+                    )
+                    # Raises an error there; on the device it ends the process.
+                    on_cpu(outputs.cpu(), batch.targets.cpu())
                 loss = self.task.loss(outputs, batch.targets)
             value = float(loss.detach())
             if math.isfinite(value):
                 self._scaler.scale(loss / self.task.accumulate).backward()  # type: ignore[no-untyped-call]
                 return value
         except Exception as error:
-            raise BatchError(f"failed {failure_location(error)}{hint_for(self.model, outputs, batch)}") from error
+            raise BatchError(
+                f"failed {failure_location(error)}{hint_for(self.model, outputs, batch)}"
+            ) from error
         self._search(indices)
         kept = self.samples.kept(indices)
-        if 0 < len(kept) < len(indices):  # the samples at fault are known: the rest of the batch can be used
+        # The samples at fault are known: the rest of the batch can be used.
+        if 0 < len(kept) < len(indices):
             return self._backward(kept, self.samples.take(kept))
         raise BatchError(f"the loss is {value}{unusable_values(batch)}")
 
     def _search(self, indices: Sequence[int]) -> None:
-        """Find the samples that alone make the loss infinite or NaN, and leave them out from now on.
+        """Find the samples that alone make the loss infinite or NaN, and leave them out from now
+        on.
 
         A batch with a NaN in it spoils running statistics: they are measured again, without it.
         """
@@ -316,24 +390,39 @@ class LocalSteps:
         if self._searches < SEARCHES_MAX and len(self.samples.left_out) < LEFT_OUT_MAX:
             self._searches += 1
             with suppress(Exception):  # the task may not accept a single sample
-                self.samples.left_out |= useless_samples(self.task, self.model, self.samples, indices, self._heartbeat.beat)
+                self.samples.left_out |= useless_samples(
+                    self.task, self.model, self.samples, indices, self._heartbeat.beat
+                )
         if spoilt and (kept := self.samples.kept(indices)):
             measure_statistics(self.model, [self.samples.take(kept)])
         self.model.train()
 
-    # --- checkpoints ------------------------------------------------------------------------------------------------------
+    # --- checkpoints ------------------------------------------------------------------------------
 
     def state_dict(self, name: str, tensors: Tensors, warnings: list[str]) -> Json:
-        """Return the whole state but for the model, which goes into `tensors` under `name`, with the optimizer's tensors.
+        """Return the whole state but for the model, which goes into `tensors` under `name`, with
+        the optimizer's tensors.
 
         Frozen parameters aren't kept: the task has them.
         """
         parameters = parameters_of(self.model)
-        frozen = {key for key, version in self._frozen.items() if parameters[key]._version == version}  # a teacher isn't frozen
-        tensors |= {f"{name}.{key}": value for key, value in state_of(self.model).items() if key not in frozen}
+        # A teacher isn't frozen.
+        frozen = {
+            key for key, version in self._frozen.items() if parameters[key]._version == version
+        }
+        tensors |= {
+            f"{name}.{key}": value
+            for key, value in state_of(self.model).items()
+            if key not in frozen
+        }
         left_out = {str(index): why for index, why in self.samples.left_out.items()}
         optimizer = self._optimizer_state(name, tensors, warnings)
-        return {"steps": self.steps, "order": self.feed.position(), "left_out": left_out, "optimizer": optimizer}
+        return {
+            "steps": self.steps,
+            "order": self.feed.position(),
+            "left_out": left_out,
+            "optimizer": optimizer,
+        }
 
     def _optimizer_state(self, name: str, tensors: Tensors, warnings: list[str]) -> Json:
         if self._optimizer is None:
@@ -342,24 +431,39 @@ class LocalSteps:
         prefix = "optimizer" if name == "model" else f"{name}_optimizer"
         try:
             state = packed(self._optimizer.state_dict(), prefix, own)
-            schedulers = packed([scheduler.state_dict() for scheduler in self._schedulers], prefix, own)
+            schedulers = packed(
+                [scheduler.state_dict() for scheduler in self._schedulers], prefix, own
+            )
         except UnwritableError as error:
-            warnings.append(f"the optimizer's state can't be kept ({error}): after a restart it begins again")
+            warnings.append(
+                f"the optimizer's state can't be kept ({error}): after a restart it begins again"
+            )
             return None
         tensors |= own
         scale = self._scaler.state_dict()
-        return {"kind": _kind(self._optimizer), "begun": self._begun, "state": state, "schedulers": schedulers, "scale": scale}
+        return {
+            "kind": _kind(self._optimizer),
+            "begun": self._begun,
+            "state": state,
+            "schedulers": schedulers,
+            "scale": scale,
+        }
 
     def load_state_dict(self, file: CheckpointFile, tree: Json, warnings: list[str]) -> None:
-        """Restore the state of `state_dict`, except for the model, which the caller loads. Raises ConfigError when it is damaged.
+        """Restore the state of `state_dict`, except for the model, which the caller loads.
 
-        If the model is of another step than the checkpoint, as many batches are skipped as the steps differ.
+        Raises ConfigError when it is damaged.
+
+        If the model is of another step than the checkpoint, as many batches are skipped as the
+        steps differ.
         """
         try:
             steps = int(tree["steps"])
             order = tree["order"]
             optimizer = tree["optimizer"]
-            self.samples.left_out |= {int(index): str(why) for index, why in tree.get("left_out", {}).items()}
+            self.samples.left_out |= {
+                int(index): str(why) for index, why in tree.get("left_out", {}).items()
+            }
             if self.feed.go_to(order):
                 self.feed.skip((self.steps - steps) * self.task.accumulate)
             if optimizer is not None:
@@ -369,7 +473,9 @@ class LocalSteps:
 
     def _load_optimizer(self, file: CheckpointFile, tree: Json, warnings: list[str]) -> None:
         if tree["kind"] != _kind(self.optimizer):
-            warnings.append(f"the task has another optimizer than before ({tree['kind']}): it begins again")
+            warnings.append(
+                f"the task has another optimizer than before ({tree['kind']}): it begins again"
+            )
             return
         made = [dict(group) for group in self.optimizer.param_groups]
         now = self._begun
@@ -379,7 +485,9 @@ class LocalSteps:
             self.optimizer.load_state_dict(state)
             if not _alike(state, self.optimizer.state_dict()):
                 raise ValueError("it takes it for something else")
-            for group, own, new, old in zip(self.optimizer.param_groups, made, now, begun, strict=True):
+            for group, own, new, old in zip(
+                self.optimizer.param_groups, made, now, begun, strict=True
+            ):
                 group.update({key: own[key] for key in new if old.get(key, new[key]) != new[key]})
             kept = unpacked(tree.get("schedulers", ["list"]), file.tensor)
             if len(kept) == len(self._schedulers):
@@ -388,15 +496,20 @@ class LocalSteps:
             if self._scaler.is_enabled() and tree.get("scale"):
                 self._scaler.load_state_dict(tree["scale"])
         except Exception as error:  # may be the user's code
-            warnings.append(f"the optimizer doesn't take its state back ({type(error).__name__}: {error}): it begins again")
+            warnings.append(
+                f"the optimizer doesn't take its state back ({type(error).__name__}: {error}): it "
+                "begins again"
+            )
             self.reset_optimizer()
 
 
 def _with_schedulers(make: Callable[[], Optimizer]) -> tuple[Optimizer, list[LRScheduler]]:
-    """Return a new optimizer, and the schedulers attached to it meanwhile, in the order they were made.
+    """Return a new optimizer, and the schedulers attached to it meanwhile, in the order they were
+    made.
 
-    Neither torch nor the task lists these schedulers, so the garbage collector is asked for referrers of the optimizer. Asking it
-    for all objects would spoil tuples that other threads are just making (SystemError).
+    Neither torch nor the task lists these schedulers, so the garbage collector is asked for
+    referrers of the optimizer. Asking it for all objects would spoil tuples that other threads are
+    just making (SystemError).
     """
     was_enabled = gc.isenabled()
     gc.disable()  # else new objects would be in several places
@@ -404,9 +517,14 @@ def _with_schedulers(make: Callable[[], Optimizer]) -> tuple[Optimizer, list[LRS
         optimizer = make()
         found = gc.get_referrers(optimizer)  # a scheduler, or the dictionary of its attributes
         found += [
-            owner for one in found if type(one) is dict and one.get("optimizer") is optimizer for owner in gc.get_referrers(one)
+            owner
+            for one in found
+            if type(one) is dict and one.get("optimizer") is optimizer
+            for owner in gc.get_referrers(one)
         ]
-        return optimizer, list({id(one): one for one in found if issubclass(type(one), LRScheduler)}.values())
+        return optimizer, list(
+            {id(one): one for one in found if issubclass(type(one), LRScheduler)}.values()
+        )
     finally:
         if was_enabled:
             gc.enable()
@@ -421,7 +539,9 @@ def _kind(optimizer: Optimizer) -> str:
 
 
 def _settings(optimizer: Optimizer) -> list[dict[str, Json]]:
-    """Return the settings that may change in a task's code between two runs; a changed setting overrides the checkpoint's."""
+    """Return the settings that may change in a task's code between two runs; a changed setting
+    overrides the checkpoint's.
+    """
     return [dict(_plain(group)) for group in optimizer.param_groups]
 
 
@@ -435,11 +555,21 @@ def _plain(group: dict[str, Any]) -> Iterator[tuple[str, Json]]:
 
 
 def _alike(one: Any, other: Any) -> bool:
-    """Return True if two states have tensors of the same shapes and dtypes in the same places; loading may have narrowed them."""
+    """Return True if two states have tensors of the same shapes and dtypes in the same places;
+    loading may have narrowed them.
+    """
     if isinstance(one, Tensor):
         return isinstance(other, Tensor) and (one.shape, one.dtype) == (other.shape, other.dtype)
     if isinstance(one, dict):
-        return isinstance(other, dict) and one.keys() == other.keys() and all(_alike(one[key], other[key]) for key in one)
+        return (
+            isinstance(other, dict)
+            and one.keys() == other.keys()
+            and all(_alike(one[key], other[key]) for key in one)
+        )
     if isinstance(one, list | tuple):
-        return isinstance(other, list | tuple) and len(one) == len(other) and all(map(_alike, one, other))
+        return (
+            isinstance(other, list | tuple)
+            and len(one) == len(other)
+            and all(map(_alike, one, other))
+        )
     return True

@@ -1,16 +1,20 @@
-"""Model files: blobs for peers and theirs to be merged, models for people, and checkpoints of a whole learner.
+"""Model files: blobs for peers and theirs to be merged, models for people, and checkpoints of a
+whole learner.
 
-Owns how these files are written and read, and the check whether a file is a peer's model. Its input comes from strangers: shapes,
-types and values are checked by `p2pnode.protocols.encoding.tensors` and the merge rule before anything is touched. Must never
-leave half a file under a name that is read, hold a model a second time to write it, or load anything that could run code:
-safetensors, JSON and plain buffers only.
+Owns how these files are written and read, and the check whether a file is a peer's model. Its input
+comes from strangers: shapes, types and values are checked by `p2pnode.protocols.encoding.tensors`
+and the merge rule before anything is touched. Must never leave half a file under a name that is
+read, hold a model a second time to write it, or load anything that could run code: safetensors,
+JSON and plain buffers only.
 
-A checkpoint has tensors `model.<name>`, `optimizer.<number>`, `rng.<name>`, and, where they exist, `alone.…`,
-`alone_optimizer.…`, `merged.…`. Its metadata hold the caller's texts and, under `state`, as JSON, everything that isn't a tensor.
-State that can't be written so (an optimizer that keeps objects of its own) is reported, and begins again after a restart.
+A checkpoint has tensors `model.<name>`, `optimizer.<number>`, `rng.<name>`, and, where they exist,
+`alone.…`, `alone_optimizer.…`, `merged.…`. Its metadata hold the caller's texts and, under `state`,
+as JSON, everything that isn't a tensor. State that can't be written so (an optimizer that keeps
+objects of its own) is reported, and begins again after a restart.
 
-A training process begins at the model that an earlier one handed over, at a checkpoint, or untrained (`load`). Shapes and dtypes
-are compared before a value is touched, and a blob's bytes with its digest.
+A training process begins at the model that an earlier one handed over, at a checkpoint, or
+untrained (`load`). Shapes and dtypes are compared before a value is touched, and a blob's bytes
+with its digest.
 """
 
 from __future__ import annotations
@@ -67,21 +71,26 @@ def write_model(state: Mapping[str, Tensor], path: Path, metadata: dict[str, str
     try:
         write_tensors(path, starmap(_entry, state.items()), metadata)
     except OSError as error:
-        raise ConfigError(f"the model can't be written to {path}: {error}; give a path that can be written.") from None
+        raise ConfigError(
+            f"the model can't be written to {path}: {error}; give a path that can be written."
+        ) from None
 
 
 def partial(model: nn.Module, names: Collection[str]) -> dict[str, str]:
-    """Return the metadata of a file that lacks some of `model`'s tensors: `load_state_dict` can't be strict then."""
+    """Return the metadata of a file that lacks some of `model`'s tensors: `load_state_dict` can't
+    be strict then.
+    """
     return {"partial": "yes"} if any(name not in names for name, _ in named_tensors(model)) else {}
 
 
 def write_blob(directory: Path, pieces: Iterable[Buffer]) -> Tree:
     """Write a blob into `directory` under its digest, and return its Merkle tree. Raises OSError.
 
-    Not synced: it need only outlive this process. Its hashes are computed from a mapping of the file, so a model is never held in
-    memory a second time.
+    Not synced: it need only outlive this process. Its hashes are computed from a mapping of the
+    file, so a model is never held in memory a second time.
     """
-    temporary = directory / ".trainer.tmp"  # one writer a directory; a file left by a killed writer is overwritten
+    # One writer a directory; a file left by a killed writer is overwritten.
+    temporary = directory / ".trainer.tmp"
     try:
         with temporary.open("wb") as file:
             file.writelines(pieces)
@@ -95,7 +104,9 @@ def write_blob(directory: Path, pieces: Iterable[Buffer]) -> Tree:
 
 
 def map_blob(path: Path) -> memoryview:
-    """Map a blob's bytes, which are read on access. The mapping is private: no change reaches the file.
+    """Map a blob's bytes, which are read on access.
+
+    The mapping is private: no change reaches the file.
 
     Raises OSError when there is no file, ValueError when it is empty.
     """
@@ -112,7 +123,9 @@ def files_of(inputs: Sequence[Input], blobs: Path) -> Inputs:
 
 
 class HeartbeatModel(Mapping[str, Tensor]):
-    """Model of a peer that sends a beat whenever a tensor is read: matching the units of four models may take a minute."""
+    """Model of a peer that sends a beat whenever a tensor is read: matching the units of four
+    models may take a minute.
+    """
 
     def __init__(self, model: Model, beat: Callable[[], None]) -> None:
         self._model = model
@@ -130,9 +143,19 @@ class HeartbeatModel(Mapping[str, Tensor]):
 
 
 class OfferedModel:
-    """Model that peers get: a blob in `blobs`, replaced as a whole. `known`: the blob that has this model already, if any."""
+    """Model that peers get: a blob in `blobs`, replaced as a whole.
 
-    def __init__(self, schema: Schema, encoding: Encoding, blobs: Path, model: Model, known: Tree | None = None) -> None:
+    `known`: the blob that has this model already, if any.
+    """
+
+    def __init__(
+        self,
+        schema: Schema,
+        encoding: Encoding,
+        blobs: Path,
+        model: Model,
+        known: Tree | None = None,
+    ) -> None:
         """Write `model` unless `known` has it. Raises OSError."""
         self._schema = schema
         self._encoding = encoding
@@ -148,7 +171,10 @@ class OfferedModel:
         self.size = path.stat().st_size
 
     def reader(self) -> Kept:
-        """Return a function that decodes the present model. It works after the file is gone: the mapping stays."""
+        """Return a function that decodes the present model.
+
+        It works after the file is gone: the mapping stays.
+        """
         blob = map_blob(self._path)
         return lambda: self._encoding.decode(self._schema, blob)
 
@@ -170,13 +196,18 @@ def merge_files(
     *,
     judged: bool,
 ) -> Merged:
-    """Merge the valid models of `inputs` into the host's model, as `Merger.merge` does. No input is changed."""
+    """Merge the valid models of `inputs` into the host's model, as `Merger.merge` does.
+
+    No input is changed.
+    """
     digests = []
     models = []
     faults = []
     for digest, path, weight in inputs:
         try:
-            models.append((weight, HeartbeatModel(encoding.decode(merger.schema, map_blob(path)), beat)))
+            models.append(
+                (weight, HeartbeatModel(encoding.decode(merger.schema, map_blob(path)), beat))
+            )
             digests.append(digest)
         except FileNotFoundError:
             continue  # lost on our side, no peer's fault
@@ -184,8 +215,13 @@ def merge_files(
             faults.append((digest, str(error)))
     found = merger.merge(host, own_weight, models, judged=judged)
     faults += [(digests[index], reason) for index, reason in found.faults.items()]
-    used, harmful = (tuple(digests[index] for index in some) for some in (found.used, found.harmful))
-    write_error = found.write_error and f"the merged model can't be written to {host.offered.directory}: {found.write_error}"
+    used, harmful = (
+        tuple(digests[index] for index in some) for some in (found.used, found.harmful)
+    )
+    write_error = (
+        found.write_error
+        and f"the merged model can't be written to {host.offered.directory}: {found.write_error}"
+    )
     return Merged(
         *(host.offered.tree.digest, host.offered.size, found.kept, used, tuple(faults)),
         loss=math.nan if write_error else found.loss,
@@ -196,7 +232,7 @@ def merge_files(
     )
 
 
-# --- checkpoints --------------------------------------------------------------------------------------------------------
+# --- checkpoints ----------------------------------------------------------------------------------
 
 FORM = "p2pnode checkpoint 1"
 NESTING_MAX = 16  # of an optimizer's state; torch's own have four levels
@@ -205,43 +241,75 @@ Tensors = dict[str, Tensor]
 Json = Any  # JSON: None, bool, int, float, str, or a list whose first item names its type
 
 _DTYPES = {
-    torch.float64: "F64", torch.float32: "F32", torch.float16: "F16", torch.bfloat16: "BF16",
-    torch.int64: "I64", torch.int32: "I32", torch.int16: "I16", torch.int8: "I8",
-    torch.uint64: "U64", torch.uint32: "U32", torch.uint16: "U16", torch.uint8: "U8", torch.bool: "BOOL",
+    torch.float64: "F64",
+    torch.float32: "F32",
+    torch.float16: "F16",
+    torch.bfloat16: "BF16",
+    torch.int64: "I64",
+    torch.int32: "I32",
+    torch.int16: "I16",
+    torch.int8: "I8",
+    torch.uint64: "U64",
+    torch.uint32: "U32",
+    torch.uint16: "U16",
+    torch.uint8: "U8",
+    torch.bool: "BOOL",
     torch.complex64: "C64",
-}  # fmt: skip
+}
 
 
 class UnwritableError(Exception):
     """Error for a value that is neither a plain tensor nor plain data; the text names it."""
 
 
-# --- values as JSON, tensors aside ---------------------------------------------------------------------------------------
+# --- values as JSON, tensors aside ----------------------------------------------------------------
 
 
 def packed(value: Any, name: str, tensors: Tensors, depth: int = 0) -> Json:
-    """Return `value` as JSON; each tensor in it goes into `tensors` under `name` and a number. Raises UnwritableError."""
+    """Return `value` as JSON; each tensor in it goes into `tensors` under `name` and a number.
+
+    Raises UnwritableError.
+    """
     if depth > NESTING_MAX:
         raise UnwritableError(f"it is nested more than {NESTING_MAX} deep")
     match value:
-        case Tensor() if value.is_complex() and value.layout == torch.strided:  # older safetensors have no such dtype
+        # Older safetensors have no such dtype.
+        case Tensor() if value.is_complex() and value.layout == torch.strided:
             return ["complex", packed(torch.view_as_real(value.detach()), name, tensors, depth + 1)]
-        case None | bool() | int() | float() | str() if type(value) in (type(None), bool, int, float, str):
+        case None | bool() | int() | float() | str() if type(value) in (
+            type(None),
+            bool,
+            int,
+            float,
+            str,
+        ):
             return value
-        case Tensor() if type(value) in (Tensor, torch.nn.Parameter) and value.layout == torch.strided and value.dtype in _DTYPES:
+        case Tensor() if (
+            type(value) in (Tensor, torch.nn.Parameter)
+            and value.layout == torch.strided
+            and value.dtype in _DTYPES
+        ):
             place = f"{name}.{len(tensors)}"
             tensors[place] = value.detach()
             return ["tensor", place]
         case list() | tuple() if type(value) in (list, tuple):
-            return [type(value).__name__, *(packed(item, name, tensors, depth + 1) for item in value)]
+            return [
+                type(value).__name__,
+                *(packed(item, name, tensors, depth + 1) for item in value),
+            ]
         case dict():  # a defaultdict too
-            pairs = [[packed(part, name, tensors, depth + 1) for part in pair] for pair in value.items()]
+            pairs = [
+                [packed(part, name, tensors, depth + 1) for part in pair] for pair in value.items()
+            ]
             return ["dict", *pairs]
     raise UnwritableError(f"it holds a {type(value).__name__}")
 
 
 def unpacked(tree: Json, tensor: Callable[[str], Tensor]) -> Any:
-    """Return the value that `packed` turned into `tree`. `tensor` returns a tensor by name. Raises ValueError for other JSON."""
+    """Return the value that `packed` turned into `tree`.
+
+    `tensor` returns a tensor by name. Raises ValueError for other JSON.
+    """
     match tree:
         case None | bool() | int() | float() | str():
             return tree
@@ -258,34 +326,46 @@ def unpacked(tree: Json, tensor: Callable[[str], Tensor]) -> Any:
     raise ValueError(f"unknown value {str(tree)[:40]!r}")
 
 
-# --- writing -------------------------------------------------------------------------------------------------------------
+# --- writing --------------------------------------------------------------------------------------
 
 
 def write_checkpoint(
-    path: Path, tensors: Mapping[str, Tensor], state: Mapping[str, Json], metadata: Mapping[str, str], beat: Callable[[], None]
+    path: Path,
+    tensors: Mapping[str, Tensor],
+    state: Mapping[str, Json],
+    metadata: Mapping[str, str],
+    beat: Callable[[], None],
 ) -> tuple[bytes, int]:
-    """Write a checkpoint: durable at `path`, or nothing changed. Return SHA-256 and size of the file. Raises DiskError.
+    """Write a checkpoint: durable at `path`, or nothing changed.
 
-    Tensors are written from where they lie. A tensor on a device, or one that isn't contiguous, is copied while it is written.
+    Return SHA-256 and size of the file. Raises DiskError.
+
+    Tensors are written from where they lie. A tensor on a device, or one that isn't contiguous, is
+    copied while it is written.
     """
     texts = {**metadata, "form": FORM, "state": json.dumps(state, separators=(",", ":"))}
     try:
         return write_tensors(path, starmap(_entry, tensors.items()), texts, beat)
     except OSError as error:
-        raise DiskError(f"the checkpoint can't be written to {path.parent}: {error}; make room there.") from None
+        raise DiskError(
+            f"the checkpoint can't be written to {path.parent}: {error}; make room there."
+        ) from None
 
 
 def _entry(name: str, value: Tensor) -> Entry:
     return Entry(name, _DTYPES[value.dtype], tuple(value.shape), lambda: raw_bytes(value))
 
 
-# --- reading -------------------------------------------------------------------------------------------------------------
+# --- reading --------------------------------------------------------------------------------------
 
 
 class CheckpointFile:
-    """Opened checkpoint. `steps`: local steps of the model in it; `state`: everything that isn't a tensor.
+    """Opened checkpoint.
 
-    Raises ConfigError, one sentence, when it can't be read. Nothing is loaded before a call of `tensor`.
+    `steps`: local steps of the model in it; `state`: everything that isn't a tensor.
+
+    Raises ConfigError, one sentence, when it can't be read. Nothing is loaded before a call of
+    `tensor`.
     """
 
     def __init__(self, path: Path) -> None:
@@ -306,10 +386,15 @@ class CheckpointFile:
 
     def unreadable(self, why: object) -> ConfigError:
         """Return the error for people."""
-        return ConfigError(f"the saved model {self.path} can't be read: {why}; move it away to start again.")
+        return ConfigError(
+            f"the saved model {self.path} can't be read: {why}; move it away to start again."
+        )
 
     def tensor(self, name: str) -> Tensor:
-        """Return a copy of a tensor, in host memory: nothing keeps the file open afterwards. Raises ConfigError."""
+        """Return a copy of a tensor, in host memory: nothing keeps the file open afterwards.
+
+        Raises ConfigError.
+        """
         try:
             value: Tensor = self._file.get_tensor(name)
         except (OSError, SafetensorError, RuntimeError) as error:
@@ -330,17 +415,22 @@ class CheckpointFile:
         return True
 
     def into(self, live: Mapping[str, Tensor], prefix: str) -> None:
-        """Copy a model that `fits` into the tensors `live`, one by one. Tensors that the file lacks stay. Raises ConfigError."""
+        """Copy a model that `fits` into the tensors `live`, one by one.
+
+        Tensors that the file lacks stay. Raises ConfigError.
+        """
         for name, value in live.items():
             if f"{prefix}.{name}" in self.names:
                 value.copy_(self.tensor(f"{prefix}.{name}"))
 
 
-# --- generators ----------------------------------------------------------------------------------------------------------
+# --- generators -----------------------------------------------------------------------------------
 
 
 def generators(device: torch.device, shard: np.random.Generator, tensors: Tensors) -> Json:
-    """Return the state of every generator that a task may draw from: torch's, numpy's, Python's and the shard's."""
+    """Return the state of every generator that a task may draw from: torch's, numpy's, Python's and
+    the shard's.
+    """
     tensors["rng.torch"] = torch.get_rng_state()
     if device.type == "cuda":
         tensors["rng.cuda"] = torch.cuda.get_rng_state(device)
@@ -355,7 +445,9 @@ def generators(device: torch.device, shard: np.random.Generator, tensors: Tensor
     }
 
 
-def put_back_generators(file: CheckpointFile, tree: Json, device: torch.device, shard: np.random.Generator) -> None:
+def put_back_generators(
+    file: CheckpointFile, tree: Json, device: torch.device, shard: np.random.Generator
+) -> None:
     """Restore the state of all generators. Raises ConfigError when `tree` has none."""
     try:
         kind, at, has_gauss, gauss = tree["numpy"]
@@ -374,7 +466,9 @@ def put_back_generators(file: CheckpointFile, tree: Json, device: torch.device, 
 
 
 def read_first(path: Path, schema: Schema) -> State | None:
-    """Return the initial weights in a file, which may be a peer's; None unless they are a valid model of `schema`."""
+    """Return the initial weights in a file, which may be a peer's; None unless they are a valid
+    model of `schema`.
+    """
     with suppress(ConfigError, ModelError):
         if (file := CheckpointFile(path)).fits(schema, "model"):
             state = {spec.name: file.tensor(f"model.{spec.name}") for spec in schema.tensors}
@@ -384,34 +478,56 @@ def read_first(path: Path, schema: Schema) -> State | None:
 
 
 def write_first(directory: Path, model: nn.Module, schema: Schema, state: State) -> None:
-    """Write the weights that this node begins with, unless they are there, and the config of a PEFT adapter. Raises DiskError.
+    """Write the weights that this node begins with, unless they are there, and the config of a PEFT
+    adapter.
+
+    Raises DiskError.
 
     Equal weights give equal bytes, so a newcomer that has them fetches nothing.
     """
     config = next(iter(getattr(model, "peft_config", {}).values()), None)
-    adapter = "" if config is None else json.dumps(config.to_dict(), indent=1, sort_keys=True, default=sorted)
+    adapter = (
+        ""
+        if config is None
+        else json.dumps(config.to_dict(), indent=1, sort_keys=True, default=sorted)
+    )
     kept = read_first(directory / INITIAL_WEIGHTS_FILE, schema)
-    if kept is None or not all(torch.equal(value, state[name].cpu()) for name, value in kept.items()):
+    if kept is None or not all(
+        torch.equal(value, state[name].cpu()) for name, value in kept.items()
+    ):
         whole = {f"model.{name}": value for name, value in state.items()}
-        write_checkpoint(directory / INITIAL_WEIGHTS_FILE, whole, {}, {"schema": schema.digest.hex(), "adapter": adapter}, lambda: None)
+        write_checkpoint(
+            directory / INITIAL_WEIGHTS_FILE,
+            whole,
+            {},
+            {"schema": schema.digest.hex(), "adapter": adapter},
+            lambda: None,
+        )
     if adapter:
         with suppress(OSError):  # only `export` needs it
             write_whole(directory / ADAPTER_FILE, adapter.encode())
 
 
-FROM_ONE_MODEL = ("scalars", "sparse")  # protocols in which all nodes start from one model, and the ledger has the rest
+# Protocols in which all nodes start from one model, and the ledger has the rest.
+FROM_ONE_MODEL = ("scalars", "sparse")
 
 
-def open_saved(settings: TrainerSettings, schema: Schema, warnings: list[str], *, needed: bool) -> CheckpointFile | None:
-    """Open the file to resume from. Raises ConfigError when it can't be used but is `needed`; else adds a warning."""
+def open_saved(
+    settings: TrainerSettings, schema: Schema, warnings: list[str], *, needed: bool
+) -> CheckpointFile | None:
+    """Open the file to resume from.
+
+    Raises ConfigError when it can't be used but is `needed`; else adds a warning.
+    """
     if settings.resume is None:
         return None
     try:
         saved = CheckpointFile(settings.resume)
         if not saved.fits(schema, "model"):
             raise ConfigError(
-                f"task '{settings.task}' has other layers than the saved model {saved.path}; name the task that it is from "
-                f"(--task), bring the layers back, or move the directory {saved.path.parent} away to start again."
+                f"task '{settings.task}' has other layers than the saved model {saved.path}; name "
+                "the task that it is from (--task), bring the layers back, or move the directory "
+                f"{saved.path.parent} away to start again."
             )
     except ConfigError as error:
         if needed and settings.mode not in FROM_ONE_MODEL:
@@ -421,8 +537,12 @@ def open_saved(settings: TrainerSettings, schema: Schema, warnings: list[str], *
     return saved
 
 
-def load_blob(model: nn.Module, schema: Schema, encoding: Encoding, at: tuple[Path, int] | None) -> Tree | None:
-    """Load the model that an earlier process handed over, if its file is there and undamaged; return the file's tree, or None."""
+def load_blob(
+    model: nn.Module, schema: Schema, encoding: Encoding, at: tuple[Path, int] | None
+) -> Tree | None:
+    """Load the model that an earlier process handed over, if its file is there and undamaged;
+    return the file's tree, or None.
+    """
     if at is None or not at[0].is_file() or not at[0].stat().st_size:
         return None
     data = map_blob(at[0])

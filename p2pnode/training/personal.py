@@ -1,10 +1,12 @@
-"""Fine-tuning of the shared model on a node's own data, which may be unlike those of others: `p2pnode export --for-me`.
+"""Fine-tuning of the shared model on a node's own data, which may be unlike those of others:
+`p2pnode export --for-me`.
 
-The shared model treats all classes alike, so a member with skewed data would do better with a model trained alone. Fifty steps of
-plain fine-tuning from the shared model do better than both (measured: docs/figures/sparse-updates.md).
+The shared model treats all classes alike, so a member with skewed data would do better with a model
+trained alone. Fifty steps of plain fine-tuning from the shared model do better than both (measured:
+docs/figures/sparse-updates.md).
 
-Owns these steps, and the choice among the shared model, the node's own local model and the fine-tuned one. The caller puts the
-trained model back.
+Owns these steps, and the choice among the shared model, the node's own local model and the
+fine-tuned one. The caller puts the trained model back.
 """
 
 from __future__ import annotations
@@ -46,10 +48,12 @@ def fit_to_own_data(
     age: int,
     heartbeat: Heartbeat,
 ) -> tuple[str, float, float | None]:
-    """Make `model`, until now the common one, the best of three on `test`: by accuracy if known, else by loss.
+    """Make `model`, until now the common one, the best of three on `test`: by accuracy if known,
+    else by loss.
 
-    Of models whose accuracies differ by chance alone, the one with the lowest loss is taken. `own`: the node's local model.
-    `age`: for the learning-rate schedule. Returns the name, loss and metric of the best.
+    Of models whose accuracies differ by chance alone, the one with the lowest loss is taken. `own`:
+    the node's local model. `age`: for the learning-rate schedule. Returns the name, loss and metric
+    of the best.
     """
     candidates = {COMMON: copied(model)}
     scores = {COMMON: evaluate_module(task, model, test, heartbeat.beat)}
@@ -71,8 +75,12 @@ def fit_to_own_data(
 
 
 def _best(scores: Mapping[str, tuple[float, float | None]], metric: Metric, samples: int) -> str:
-    left = {name: loss for name, (loss, _) in scores.items() if math.isfinite(loss)} or {COMMON: math.inf}
-    shares = {name: share for name, (_, share) in scores.items() if name in left and share is not None}
+    left = {name: loss for name, (loss, _) in scores.items() if math.isfinite(loss)} or {
+        COMMON: math.inf
+    }
+    shares = {
+        name: share for name, (_, share) in scores.items() if name in left and share is not None
+    }
     if metric.percent and not metric.lower_is_better and len(shares) == len(left):
         most = max(shares.values())
         least = most - math.sqrt(max(0.0, most * (1 - most)) / max(1, samples))  # standard error

@@ -1,6 +1,8 @@
-"""Training process: `python -m p2pnode.training.process`, started by `p2pnode.training.supervisor` only.
+"""Training process: `python -m p2pnode.training.process`, started by `p2pnode.training.supervisor`
+only.
 
-Owns which method of the learner answers which request. The learning itself is in `learner.py`, the conversation in `service.py`.
+Owns which method of the learner answers which request. The learning itself is in `learner.py`, the
+conversation in `service.py`.
 """
 
 from __future__ import annotations
@@ -26,9 +28,15 @@ if TYPE_CHECKING:
 
 
 def _begin(start: Start, connection: Connection) -> Answer:
-    from p2pnode.training.learner import Learner  # with torch, which takes seconds: the parent's end is noticed meanwhile
+    # With torch, which takes seconds: the parent's end is noticed meanwhile.
+    from p2pnode.training.learner import Learner
 
-    return partial(_answer, Learner(start.settings, start.blobs, start.last, connection.interrupt, connection.heartbeat))
+    return partial(
+        _answer,
+        Learner(
+            start.settings, start.blobs, start.last, connection.interrupt, connection.heartbeat
+        ),
+    )
 
 
 def _answer(learner: Learner, request: Request[Any]) -> Any:

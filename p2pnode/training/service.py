@@ -1,11 +1,11 @@
 """Trainer's end of the socket, for any program that trains for a node.
 
-Owns the conversation and the process's own death: it ends when the node ends, for whatever reason, and it reports the error when
-the user's code raises. Must never write to stdout, handle Ctrl-C, or outlive its parent; nor import torch, which not every
-trainer has.
+Owns the conversation and the process's own death: it ends when the node ends, for whatever reason,
+and it reports the error when the user's code raises. Must never write to stdout, handle Ctrl-C, or
+outlive its parent; nor import torch, which not every trainer has.
 
-`serve` is for a program that only answers requests, as our own does. A program with a loop of its own takes a `Connection` and
-looks for a request between two steps.
+`serve` is for a program that only answers requests, as our own does. A program with a loop of its
+own takes a `Connection` and looks for a request between two steps.
 """
 
 from __future__ import annotations
@@ -38,8 +38,9 @@ Answer = Callable[[Request[Any]], Any]  # a request in, the result that it decla
 class Connection:
     """Connection to the node. One request at a time, each answered once.
 
-    `interrupt`: set when a result is wanted soon. `heartbeat`: call its `beat` after each step, else long work is taken for a
-    hang. `at_end`: called when the node is gone, from a thread of the connection's own.
+    `interrupt`: set when a result is wanted soon. `heartbeat`: call its `beat` after each step,
+    else long work is taken for a hang. `at_end`: called when the node is gone, from a thread of the
+    connection's own.
     """
 
     def __init__(self, node: socket.socket, at_end: Callable[[], None]) -> None:
@@ -63,7 +64,9 @@ class Connection:
         return cls(socket.socket(fileno=fd), lambda: os._exit(0))
 
     def next_request(self, *, wait: bool = True) -> Request[Any] | None:
-        """Return the node's next request; None when there is none and we don't `wait`, or when the node is gone."""
+        """Return the node's next request; None when there is none and we don't `wait`, or when the
+        node is gone.
+        """
         try:
             data = self._requests.get(block=wait)
         except queue.Empty:
@@ -81,11 +84,28 @@ class Connection:
         self._send(["done", result, self.heartbeat.silent_s])
 
     def fail(self, error: BaseException) -> None:
-        """Report why the last request has no result. Errors that no user can fix end this process: the node starts another."""
+        """Report why the last request has no result.
+
+        Errors that no user can fix end this process: the node starts another.
+        """
         if isinstance(error, ConfigError):
-            self._send(["failed", "disk" if isinstance(error, DiskError) else "config", str(error), self.heartbeat.silent_s])
+            self._send(
+                [
+                    "failed",
+                    "disk" if isinstance(error, DiskError) else "config",
+                    str(error),
+                    self.heartbeat.silent_s,
+                ]
+            )
         else:
-            self._send(["failed", "crash", "".join(traceback.format_exception(error)), self.heartbeat.silent_s])
+            self._send(
+                [
+                    "failed",
+                    "crash",
+                    "".join(traceback.format_exception(error)),
+                    self.heartbeat.silent_s,
+                ]
+            )
             os._exit(1)
 
     def close(self) -> None:
@@ -97,7 +117,9 @@ class Connection:
         self._socket.sendall(frame(words))
 
     def _listen(self) -> None:
-        """Read requests in a separate thread, to notice an interrupt or the parent's end in the middle of a step."""
+        """Read requests in a separate thread, to notice an interrupt or the parent's end in the
+        middle of a step.
+        """
         try:
             with suppress(ConnectionError), self._socket.makefile("rb") as stream:
                 while data := stream.read(int.from_bytes(stream.read(LENGTH_BYTES), "big")):
@@ -114,7 +136,8 @@ class Connection:
 def serve(begin: Callable[[Start, Connection], Answer]) -> None:
     """Answer the requests of the node that has started this program, until it ends.
 
-    `begin` is called with the first request and returns the function that answers each request, this one first.
+    `begin` is called with the first request and returns the function that answers each request,
+    this one first.
     """
     connection = Connection.of_child()
     answer = None
@@ -133,7 +156,9 @@ def serve(begin: Callable[[Start, Connection], Answer]) -> None:
 
 
 class _Output(io.FileIO):
-    """Output of a task, without errors: it learns on when the reader is gone, or the log's disk is full."""
+    """Output of a task, without errors: it learns on when the reader is gone, or the log's disk is
+    full.
+    """
 
     def write(self, data: Any, /) -> int:
         with suppress(OSError):
@@ -142,13 +167,18 @@ class _Output(io.FileIO):
 
 
 def _stream(fd: int) -> io.TextIOWrapper:
-    """Return a stream that is written line by line: else a print is lost when the process is killed."""
+    """Return a stream that is written line by line: else a print is lost when the process is
+    killed.
+    """
     output = io.BufferedWriter(_Output(fd, "w", closefd=False))
     return io.TextIOWrapper(output, errors="backslashreplace", line_buffering=True)
 
 
 def _die_with(parent: int) -> None:
-    """Ask Linux for SIGKILL when the parent dies. On every system the end of the socket's stream tells too."""
+    """Ask Linux for SIGKILL when the parent dies.
+
+    On every system the end of the socket's stream tells too.
+    """
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
     if os.getppid() != parent:  # it died before we asked

@@ -1,7 +1,9 @@
-"""Learning by local steps in the training process, with sparse updates of the shared model as entries.
+"""Learning by local steps in the training process, with sparse updates of the shared model as
+entries.
 
-Owns the number of steps for an entry, and which part of the local model is kept over a restart. Must never publish the work of
-others as ours: a local model that doesn't belong to the sum beside it is discarded.
+Owns the number of steps for an entry, and which part of the local model is kept over a restart.
+Must never publish the work of others as ours: a local model that doesn't belong to the sum beside
+it is discarded.
 """
 
 from __future__ import annotations
@@ -28,12 +30,17 @@ from p2pnode.tasks.task import Task
 from p2pnode.training.messages import RestoreResult, TrainedLocally, TrainLocally
 from p2pnode.training.sum_learner import SumLearner
 
-EXCESS_MAX = 8.0  # entries for one change: where a new model still needs more, data aren't normalised (measured)
-EXCESS_ROUND = 8  # the round that is checked: the first has all that was learned alone, and later others may have moved the model
-IDLE_PASSES = 2  # over all parameters, by entries without a new step: then next to nothing is left to publish (guess)
+# Entries for one change: where a new model still needs more, data aren't normalised (measured).
+EXCESS_MAX = 8.0
+# The round that is checked: the first has all that was learned alone, and later others may have
+# moved the model.
+EXCESS_ROUND = 8
+# Over all parameters, by entries without a new step: then next to nothing is left to publish
+# (guess).
+IDLE_PASSES = 2
 NOT_NORMALISED = (
-    "parameters change by more than sparse updates carry, so others hear of it late: normalise inputs and targets, lower the "
-    "learning rate, or set mode to models"
+    "parameters change by more than sparse updates carry, so others hear of it late: normalise "
+    "inputs and targets, lower the learning rate, or set mode to models"
 )
 
 
@@ -63,7 +70,8 @@ class Steps(Protocol):
 
 
 def suits_sparse(task: Task) -> bool:
-    """Return True if a task learns well by sparse updates: peers get all trained tensors, in float32, without BatchNorm.
+    """Return True if a task learns well by sparse updates: peers get all trained tensors, in
+    float32, without BatchNorm.
 
     With BatchNorm two nodes are at 87 % after 200 steps each, where they exchange models at 96 %.
     """
@@ -76,7 +84,9 @@ def suits_sparse(task: Task) -> bool:
 
 
 class SparseLearner(SumLearner):
-    """Learner by sparse updates. `local`: trains the same model. `pace_s`: seconds between two rounds of entries, full of steps.
+    """Learner by sparse updates.
+
+    `local`: trains the same model. `pace_s`: seconds between two rounds of entries, full of steps.
 
     `compare`: as of `Outliers`.
     """
@@ -100,11 +110,14 @@ class SparseLearner(SumLearner):
         self._step_s = math.inf
         self._idle = 0  # entries in a row without a step, as in a loop after its last step
 
-    def probe(self, job: TrainLocally, rng: np.random.Generator, interrupt: Event) -> TrainedLocally:
-        """Make local steps, then our entries, each added to the sum at once: as many as asked for, or fewer when interrupted.
+    def probe(
+        self, job: TrainLocally, rng: np.random.Generator, interrupt: Event
+    ) -> TrainedLocally:
+        """Make local steps, then our entries, each added to the sum at once: as many as asked for,
+        or fewer when interrupted.
 
-        There are none where training diverged. With a `count` of 0, when another entry of ours wouldn't count, the model is
-        trained all the same.
+        There are none where training diverged. With a `count` of 0, when another entry of ours
+        wouldn't count, the model is trained all the same.
         """
         started = time.perf_counter()
         made = self.local.steps
@@ -129,31 +142,54 @@ class SparseLearner(SumLearner):
             self.outliers.look(self.local.steps)
         with self.outliers.publishing():
             for step in range(first, first + (0 if self.outliers.is_silent else count)):
-                codes += self.model.publish(step, authors, self.local.optimizer.state, job.size_max).codes
+                codes += self.model.publish(
+                    step, authors, self.local.optimizer.state, job.size_max
+                ).codes
                 if interrupt.is_set():
                     break
         seconds = time.perf_counter() - started
         self._step_s = seconds / max(1, self.local.steps - made)
-        went_alone = self.saved is not None or self.outliers.ignored is not None  # then it has more to publish for a while
+        # Then it has more to publish for a while.
+        went_alone = self.saved is not None or self.outliers.ignored is not None
         judged = first == EXCESS_ROUND * self.model.code.slices and not went_alone
         trouble = NOT_NORMALISED if judged and self.model.excess > EXCESS_MAX else ""
-        return TrainedLocally(first, codes, loss, seconds, self.local.steps, trouble=trouble, ignored=self.outliers.ignored)
+        return TrainedLocally(
+            first,
+            codes,
+            loss,
+            seconds,
+            self.local.steps,
+            trouble=trouble,
+            ignored=self.outliers.ignored,
+        )
 
     def position(self) -> dict[str, Any] | None:
-        """Return the digest of the sum that the local model in the same checkpoint belongs to, and its log."""
-        return {"sum": self.model.digest.hex(), "log": self.model.log.hex(), **self.outliers.position()}
+        """Return the digest of the sum that the local model in the same checkpoint belongs to, and
+        its log.
+        """
+        return {
+            "sum": self.model.digest.hex(),
+            "log": self.model.log.hex(),
+            **self.outliers.position(),
+        }
 
     def _show(self) -> None:
         """Do nothing: entries move the local model as they come."""
 
     def restore(self, snapshot: Digest | None, ends: dict[LogId, int]) -> RestoreResult:  # type: ignore[override]
-        """See `SumLearner.restore`. The local model is kept if it belongs to exactly the restored sum."""
+        """See `SumLearner.restore`.
+
+        The local model is kept if it belongs to exactly the restored sum.
+        """
         local = self.model.local.clone()
         result = super().restore(snapshot, ends)
         saved = self.saved or {}
         log = LogId(bytes.fromhex(saved.get("log", "")))
-        if saved.get("sum") == self.model.digest.hex() and ends.get(log, 0) <= self.model.counts.get(log, 0):
-            self.model.local.copy_(local)  # else entries published since then would be published again
+        if saved.get("sum") == self.model.digest.hex() and ends.get(
+            log, 0
+        ) <= self.model.counts.get(log, 0):
+            # Else entries published since then would be published again.
+            self.model.local.copy_(local)
         self.outliers.resume(saved, local)
         return result
 

@@ -1,16 +1,20 @@
-"""Sum of a model's entries in the training process: entries in and out, snapshots for peers, a checkpoint of our own.
+"""Sum of a model's entries in the training process: entries in and out, snapshots for peers, a
+checkpoint of our own.
 
-Owns where the sum is kept. Each ledger mode has a subclass, which makes entries. Must never load a number from a file before all
-of the file was checked, or let an entry above a cut into its snapshot. Snapshots of peers come from strangers.
+Owns where the sum is kept. Each ledger mode has a subclass, which makes entries. Must never load a
+number from a file before all of the file was checked, or let an entry above a cut into its
+snapshot. Snapshots of peers come from strangers.
 
-The parent's database decides which snapshot counts: each has a name of its own, and a snapshot stays until the next but one is
-made. A checkpoint is this process's own and only saves time: if it doesn't fit the state to restore, it isn't used.
+The parent's database decides which snapshot counts: each has a name of its own, and a snapshot
+stays until the next but one is made. A checkpoint is this process's own and only saves time: if it
+doesn't fit the state to restore, it isn't used.
 
-A sum file is safetensors with a header that follows from the model and the number of marks alone: the same state gives the same
-bytes and so the same digest (the library's own writer puts metadata in random order, and wants all in memory). Tensors: the sum
-of each parameter as int32 (all as int64 where one needs that), `scope` (names the ledger) and `cut` (marks of 80 bytes: log,
-count as u64 big-endian, chain; by author), both uint8. A stranger's file is refused unless it is, byte for byte, what this module
-would have written for its numbers.
+A sum file is safetensors with a header that follows from the model and the number of marks alone:
+the same state gives the same bytes and so the same digest (the library's own writer puts metadata
+in random order, and wants all in memory). Tensors: the sum of each parameter as int32 (all as int64
+where one needs that), `scope` (names the ledger) and `cut` (marks of 80 bytes: log, count as u64
+big-endian, chain; by author), both uint8. A stranger's file is refused unless it is, byte for byte,
+what this module would have written for its numbers.
 """
 
 from __future__ import annotations
@@ -66,7 +70,9 @@ from p2pnode.training.model_files import map_blob, write_blob
 CHECKPOINT_FILE = "sum.safetensors"
 SCOPE_BYTES = 16
 MARK_BYTES = MARK.size
-MARKS_MAX = 1 << 16  # sixteen times what a ledger of limits 'laptop' keeps; bounds the header that we build for a stranger's file
+# Sixteen times what a ledger of limits 'laptop' keeps; bounds the header that we build for a
+# stranger's file.
+MARKS_MAX = 1 << 16
 WRITE_BLOCK = 1 << 20  # elements at a time on their way from a device to the file
 
 
@@ -76,7 +82,10 @@ class SumFileError(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """Expected content of a file. `shapes`: of the parameters, in canonical order. `scope`: 16 bytes that name the ledger."""
+    """Expected content of a file.
+
+    `shapes`: of the parameters, in canonical order. `scope`: 16 bytes that name the ledger.
+    """
 
     shapes: Mapping[str, tuple[int, ...]]
     scope: bytes
@@ -87,21 +96,31 @@ class Layout:
         return sum(math.prod(shape) for shape in self.shapes.values())
 
     def header(self, marks: int, width: int) -> bytes:
-        """Return the file's header for so many marks, with `width` bytes for each parameter (4 or 8)."""
+        """Return the file's header for so many marks, with `width` bytes for each parameter (4 or
+        8).
+        """
         sums = (Entry(f"sum.{name}", f"I{8 * width}", shape) for name, shape in self.shapes.items())
-        return header_of([*sums, Entry("scope", "U8", (SCOPE_BYTES,)), Entry("cut", "U8", (marks, MARK_BYTES))])
+        return header_of(
+            [*sums, Entry("scope", "U8", (SCOPE_BYTES,)), Entry("cut", "U8", (marks, MARK_BYTES))]
+        )
 
 
 @dataclass(frozen=True, slots=True)
 class SumFile:
-    """Checked content of a sum file. `values`: int32 or int64 in host memory, a view of the file."""
+    """Checked content of a sum file.
+
+    `values`: int32 or int64 in host memory, a view of the file.
+    """
 
     marks: tuple[PrefixHash, ...]
     values: Tensor
 
 
 def write_sum(path: Path, layout: Layout, marks: Sequence[PrefixHash], values: Tensor) -> None:
-    """Write `values` (as of `Sums.narrow`) as of `marks`: durable at `path`, or nothing changed. Raises OSError."""
+    """Write `values` (as of `Sums.narrow`) as of `marks`: durable at `path`, or nothing changed.
+
+    Raises OSError.
+    """
     ordered = sorted(marks, key=lambda mark: mark.log)
 
     def pieces() -> Iterator[Buffer]:
@@ -127,7 +146,8 @@ def read_sum(path: Path, layout: Layout) -> SumFile:
             count, rest = divmod(size - 8 - length - sums_bytes - SCOPE_BYTES, MARK_BYTES)
             if not rest and 0 <= count <= MARKS_MAX:
                 header = layout.header(count, dtype.itemsize)
-                if os.pread(file.fileno(), len(header), 0) == header:  # it begins with its own length
+                # It begins with its own length.
+                if os.pread(file.fileno(), len(header), 0) == header:
                     break
         else:
             raise SumFileError("it isn't a sum of this model")
@@ -148,7 +168,8 @@ def read_sum(path: Path, layout: Layout) -> SumFile:
     return SumFile(marks, values)
 
 
-CHECKPOINT_WORK_S = 120.0  # of applying entries: the most that is lost when a node is stopped while it catches up (guess)
+# Of applying entries: the most that is lost when a node is stopped while it catches up (guess).
+CHECKPOINT_WORK_S = 120.0
 DIGEST_BYTES = 16
 NEW_FILE = f"{SNAPSHOT_PREFIX}new.safetensors"  # until its digest is known
 
@@ -157,18 +178,25 @@ SummedModel = SpsaModel | SparseModel
 
 
 class SumLearner:
-    """Learner of a model that is a sum of entries. `blobs`: for peers to fetch; snapshots and the checkpoint lie beside it.
+    """Learner of a model that is a sum of entries.
 
-    `scope`: 16 bytes that name the sum's ledger. `beat`: called after each entry that is made or added.
+    `blobs`: for peers to fetch; snapshots and the checkpoint lie beside it.
+
+    `scope`: 16 bytes that name the sum's ledger. `beat`: called after each entry that is made or
+    added.
     """
 
-    def __init__(self, model: SummedModel, scope: bytes, blobs: Path, beat: Callable[[], None] = lambda: None) -> None:
+    def __init__(
+        self, model: SummedModel, scope: bytes, blobs: Path, beat: Callable[[], None] = lambda: None
+    ) -> None:
         self._summed = model
         self.directory = blobs.parent
         self.blobs = blobs
         self._beat = beat
         model.beat = beat
-        self.layout = Layout({name: tuple(value.shape) for name, value in model.live.items()}, scope)
+        self.layout = Layout(
+            {name: tuple(value.shape) for name, value in model.live.items()}, scope
+        )
         self.saved: dict[str, Any] | None = None  # the result of `position` in an earlier process
         self._unsaved_s = 0.0
         self._new = self.directory / NEW_FILE
@@ -180,7 +208,9 @@ class SumLearner:
         return self._summed.digest
 
     def answer(self, request: Request[Any]) -> Any:
-        """Return the result that `request` declares, for all requests about entries but `TrainLocally`."""
+        """Return the result that `request` declares, for all requests about entries but
+        `TrainLocally`.
+        """
         match request:
             case Apply(add, retract):
                 self.apply(add, retract)
@@ -195,7 +225,9 @@ class SumLearner:
                 return self.adopt(digest, self.blobs / digest.hex())
         raise AssertionError(f"{type(request).__name__} has no answer here")
 
-    def probe(self, job: TrainLocally, rng: np.random.Generator, interrupt: Event) -> TrainedLocally:
+    def probe(
+        self, job: TrainLocally, rng: np.random.Generator, interrupt: Event
+    ) -> TrainedLocally:
         """Make the entries that `job` asks for, or fewer, each added to the sum at once."""
         raise NotImplementedError
 
@@ -213,7 +245,10 @@ class SumLearner:
         self._summed.materialise()
 
     def apply(self, add: Sequence[EntryRange], retract: Sequence[EntryRange]) -> None:
-        """Take entries back, then add others. Skips those already out of the sum, or in it. Raises ValueError for a gap."""
+        """Take entries back, then add others.
+
+        Skips those already out of the sum, or in it. Raises ValueError for a gap.
+        """
         began = time.perf_counter()
         if self._summed.retract(*retract) + self._summed.add(*add):
             self._show()
@@ -222,25 +257,37 @@ class SumLearner:
             with suppress(DiskError):  # the next save reports it; this one only spares work
                 self.checkpoint()
 
-    # --- files ----------------------------------------------------------------------------------------------------------
+    # --- files ------------------------------------------------------------------------------------
 
     def checkpoint(self) -> None:
-        """Save the present sum, so that a restart needn't apply all entries again. Raises DiskError."""
+        """Save the present sum, so that a restart needn't apply all entries again.
+
+        Raises DiskError.
+        """
         self._unsaved_s = 0.0
         checksum = self._checksum()  # in the place of chains, which only the core knows
-        marks = [PrefixHash(author, count, checksum) for author, count in self._summed.counts.items()]
+        marks = [
+            PrefixHash(author, count, checksum) for author, count in self._summed.counts.items()
+        ]
         with _writing(self.directory):
             write_sum(self._checkpoint, self.layout, marks, self._summed.sums.narrow())
 
     def _checksum(self) -> bytes:
-        """Return a checksum of the sum and of the counts of its entries: it reveals a flipped bit in either."""
-        counts = (author + count.to_bytes(8, "big") for author, count in sorted(self._summed.counts.items()))
+        """Return a checksum of the sum and of the counts of its entries: it reveals a flipped bit
+        in either.
+        """
+        counts = (
+            author + count.to_bytes(8, "big")
+            for author, count in sorted(self._summed.counts.items())
+        )
         return sha256(self._summed.digest + b"".join(counts)).digest()
 
     def restore(self, snapshot: Digest | None, ends: Mapping[LogId, int]) -> RestoreResult:
-        """Begin from `snapshot`, or from the checkpoint if that fits it and reaches no further than `ends`.
+        """Begin from `snapshot`, or from the checkpoint if that fits it and reaches no further than
+        `ends`.
 
-        `ends`: how far the entries of each author go that will be applied afterwards. Raises ConfigError.
+        `ends`: how far the entries of each author go that will be applied afterwards. Raises
+        ConfigError.
         """
         warnings: list[str] = []
         kept, made = (None, None) if snapshot is None else self._open(snapshot)
@@ -255,9 +302,12 @@ class SumLearner:
         return RestoreResult(made, tuple(warnings))
 
     def compact(self, cut: Sequence[PrefixHash], tail: Sequence[EntryRange]) -> Compacted:
-        """Make a snapshot of the sum as of `cut`: without `tail`, which is all above it. Raises DiskError, with nothing changed.
+        """Make a snapshot of the sum as of `cut`: without `tail`, which is all above it.
 
-        The tail is taken out of the sum and put back, both exactly, so there is no second sum. The parameters stay.
+        Raises DiskError, with nothing changed.
+
+        The tail is taken out of the sum and put back, both exactly, so there is no second sum. The
+        parameters stay.
         """
         cut = [mark for mark in cut if mark.count]
         self._summed.add(*tail)  # no work, except in a process that was started meanwhile
@@ -276,7 +326,10 @@ class SumLearner:
             self._summed.add(*tail)
 
     def adopt(self, digest: Digest, path: Path) -> Adopted:
-        """Replace the sum by a peer's snapshot, whose bytes have that digest. Raises DiskError, with nothing changed."""
+        """Replace the sum by a peer's snapshot, whose bytes have that digest.
+
+        Raises DiskError, with nothing changed.
+        """
         try:
             file = read_sum(path, self.layout)
         except (OSError, SumFileError) as error:
@@ -304,12 +357,17 @@ class SumLearner:
             self._share_as_blob(digest)
         except (OSError, SumFileError) as error:
             raise ConfigError(
-                f"the snapshot {path} can't be used ({error}); put a copy of it back, or begin again with a new data directory."
+                f"the snapshot {path} can't be used ({error}); put a copy of it back, or begin "
+                "again with a new data directory."
             ) from None
         return file, made
 
-    def _open_checkpoint(self, least: Mapping[LogId, int], ends: Mapping[LogId, int], warnings: list[str]) -> SumFile | None:
-        """Return the checkpoint if it has all of the snapshot and nothing that is no longer in the ledger; else None."""
+    def _open_checkpoint(
+        self, least: Mapping[LogId, int], ends: Mapping[LogId, int], warnings: list[str]
+    ) -> SumFile | None:
+        """Return the checkpoint if it has all of the snapshot and nothing that is no longer in the
+        ledger; else None.
+        """
         path = self._checkpoint
         try:
             file = read_sum(path, self.layout)
@@ -321,8 +379,13 @@ class SumLearner:
         counts = {mark.log: mark.count for mark in file.marks}
         if not counts or any(counts.get(author, 0) < count for author, count in least.items()):
             return None  # older than the snapshot
-        if any(count > max(ends.get(author, 0), least.get(author, 0)) for author, count in counts.items()):
-            warnings.append(f"{path} holds entries that this node no longer knows: entries are applied again")
+        if any(
+            count > max(ends.get(author, 0), least.get(author, 0))
+            for author, count in counts.items()
+        ):
+            warnings.append(
+                f"{path} holds entries that this node no longer knows: entries are applied again"
+            )
             with suppress(OSError):
                 unlink(path)  # once other entries stand at those steps, it would look like ours
             return None
@@ -357,10 +420,16 @@ def _described(snapshot: Path) -> Compacted:
     return Compacted(tree.digest, len(data), leaves=tree.levels[0])
 
 
-def agreed_digest(schema: Schema, recipe: bytes, names: Iterable[str], base: Digest | None) -> bytes:
-    """Return 16 bytes that are the same where entries mean the same: schema, trained tensors, recipe and, if given, base."""
+def agreed_digest(
+    schema: Schema, recipe: bytes, names: Iterable[str], base: Digest | None
+) -> bytes:
+    """Return 16 bytes that are the same where entries mean the same: schema, trained tensors,
+    recipe and, if given, base.
+    """
     parts = [schema.digest, recipe, base or b"", *(name.encode() for name in names)]
-    return sha256(b"p2pnode/1 scalars" + b"".join(len(part).to_bytes(4, "big") + part for part in parts)).digest()[:DIGEST_BYTES]
+    return sha256(
+        b"p2pnode/1 scalars" + b"".join(len(part).to_bytes(4, "big") + part for part in parts)
+    ).digest()[:DIGEST_BYTES]
 
 
 def scope_of(swarm: bytes, agreed: bytes) -> bytes:
@@ -373,4 +442,6 @@ def _writing(directory: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise DiskError(f"the sum can't be kept in {directory}: {error}; make room there.") from None
+        raise DiskError(
+            f"the sum can't be kept in {directory}: {error}; make room there."
+        ) from None

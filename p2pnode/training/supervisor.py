@@ -1,17 +1,18 @@
 """Supervisor of the training process: requests out, answers in, and a new process when one dies.
 
-Owns the process and the state that a new one needs. Must never import torch, nor train or hold a model in this process: a busy
-Python thread ruins the network (402 to 85 MB/s beside a training loop, issue 2). Models pass as blob files, never over the
-socket.
+Owns the process and the state that a new one needs. Must never import torch, nor train or hold a
+model in this process: a busy Python thread ruins the network (402 to 85 MB/s beside a training
+loop, issue 2). Models pass as blob files, never over the socket.
 
-A request is carried out to its end even when the coroutine that asked for it is cancelled; the next request waits its turn. A
-process that dies, or is killed because it was silent for too long (`watchdog`), is replaced, and the request is repeated. The new
-process continues from the last model handed over, with the optimizer of the last checkpoint, and in ledger mode with all entries,
+A request is carried out to its end even when the coroutine that asked for it is cancelled; the next
+request waits its turn. A process that dies, or is killed because it was silent for too long
+(`watchdog`), is replaced, and the request is repeated. The new process continues from the last
+model handed over, with the optimizer of the last checkpoint, and in ledger mode with all entries,
 from the `History` that `restore` named.
 
-So a caller gets an answer, a `ConfigError` that the user must fix (or, as `DiskError`, the disk), or a `TrainerError` after
-`CRASHES_MAX` crashes in a row. Idea: Erlang's supervisors (one child, bounded restarts); multiprocessing's spawn for the state
-that a child needs.
+So a caller gets an answer, a `ConfigError` that the user must fix (or, as `DiskError`, the disk),
+or a `TrainerError` after `CRASHES_MAX` crashes in a row. Idea: Erlang's supervisors (one child,
+bounded restarts); multiprocessing's spawn for the state that a child needs.
 """
 
 from __future__ import annotations
@@ -65,27 +66,37 @@ from p2pnode.training.watchdog import HangDetector
 log = logging.getLogger(__name__)
 
 CRASHES_MAX = 5  # in a row, during one request: more are no accident (guess)
-CRASHES_S = 600.0  # as many within this time are no accident either, though it learns in between (guess)
+# As many within this time are no accident either, though it learns in between (guess).
+CRASHES_S = 600.0
 
 
 class TrainingProcess:
-    """Trainer in a process of its own. `blobs`: the directory for its models, each named by its digest in hex.
+    """Trainer in a process of its own.
 
-    The owner of the directory may delete any blob but the one named last. `program`: the module that is run; it has the other end of
-    the socket, a `service.Connection`.
+    `blobs`: the directory for its models, each named by its digest in hex.
+
+    The owner of the directory may delete any blob but the one named last. `program`: the module
+    that is run; it has the other end of the socket, a `service.Connection`.
     """
 
-    def __init__(self, settings: TrainerSettings, blobs: Path, program: str = PROGRAMS["torch"]) -> None:
+    def __init__(
+        self, settings: TrainerSettings, blobs: Path, program: str = PROGRAMS["torch"]
+    ) -> None:
         self._settings = settings
         self._blobs = blobs
         self._program = program
-        self._modules = tuple(directory or os.getcwd() for directory in sys.path if isinstance(directory, str))
+        self._modules = tuple(
+            directory or os.getcwd() for directory in sys.path if isinstance(directory, str)
+        )
         self._child: Child | None = None
-        self._last: Ready | None = None  # with the digest and steps of the model that a new child starts from
+        # With the digest and steps of the model that a new child starts from.
+        self._last: Ready | None = None
         self._history: History | None = None
-        self._reached: dict[LogId, int] | None = None  # number of each author's entries in the sum; None: all of them
+        # Number of each author's entries in the sum; None: all of them.
+        self._reached: dict[LogId, int] | None = None
         self._is_new = False  # the child replaced another, and got no entries since
-        self._checkpoints = [settings.resume] if settings.resume else []  # the newest first: it may never be committed
+        # The newest first: it may never be committed.
+        self._checkpoints = [settings.resume] if settings.resume else []
         self._hang_detector = HangDetector()
         self._warned: set[str] = set()
         self._turns = Turns()
@@ -101,19 +112,28 @@ class TrainingProcess:
 
     @property
     def trouble(self) -> str:
-        """Report for people of a task that crashes repeatedly, though not in a row; empty if it doesn't."""
+        """Report for people of a task that crashes repeatedly, though not in a row; empty if it
+        doesn't.
+        """
         if len(self._crashes) < CRASHES_MAX or time.monotonic() - self._crashes[0] > CRASHES_S:
             return ""
-        return f"the training process crashed {CRASHES_MAX} times in {CRASHES_S / 60:.0f} minutes; {last_line(self._crash_text)}"
+        return (
+            f"the training process crashed {CRASHES_MAX} times in {CRASHES_S / 60:.0f} minutes; "
+            f"{last_line(self._crash_text)}"
+        )
 
     async def start(self) -> Ready:
-        """Start the process and the task. Raises ConfigError with the child's sentence when the task is bad."""
+        """Start the process and the task.
+
+        Raises ConfigError with the child's sentence when the task is bad.
+        """
         return await self._turns.take(self._persist("start", self._replace))
 
     async def ask(self, request: Request[Result]) -> Result:
         """Return the answer to one request. Starts a child if there is none."""
         match request:
-            case Apply(add=add, retract=retract):  # may be many entries, so in parts: neither a frame nor a crash costs much
+            # May be many entries, so in parts: neither a frame nor a crash costs much.
+            case Apply(add=add, retract=retract):
                 if retract:
                     await self._answer(Apply((), retract))
                 for part in in_parts(add, self._entry_bytes):
@@ -131,7 +151,9 @@ class TrainingProcess:
         return await self._turns.take(self._persist("restore", self._restore_again))
 
     def interrupt(self) -> None:
-        """End training after the present step, now and from now on: a caller waits for the model."""
+        """End training after the present step, now and from now on: a caller waits for the
+        model.
+        """
         if self._child is not None:
             self._child.send(Interrupt())
 
@@ -146,13 +168,17 @@ class TrainingProcess:
         assert self._last is not None, "a process that learns from entries was started"
         return entry_code(self._last.code).entry_bytes
 
-    # --- one after the other, with as many children as it takes ------------------------------------------------------------
+    # --- one after the other, with as many children as it takes -----------------------------------
 
     async def _answer(self, request: Request[Result]) -> Result:
         path = request.path if isinstance(request, WriteCheckpoint | SaveModel) else None
-        return await self._turns.take(self._persist(type(request).__name__, partial(self._try, request), path))
+        return await self._turns.take(
+            self._persist(type(request).__name__, partial(self._try, request), path)
+        )
 
-    async def _persist(self, name: str, work: Callable[[], Awaitable[Result]], path: Path | None = None) -> Result:
+    async def _persist(
+        self, name: str, work: Callable[[], Awaitable[Result]], path: Path | None = None
+    ) -> Result:
         """Run `work`, again after each crash. `path`: a file that it writes."""
         for crash in range(1, CRASHES_MAX + 1):
             try:
@@ -166,14 +192,27 @@ class TrainingProcess:
                 before = self._crash_text
                 self._crashes.append(time.monotonic())
                 self._crash_text = last
-                shown = f"as before: {last_line(last)}" if last == before else last  # no traceback twice
-                log.warning("training process crashed (%d of %d) during %s: %s", crash, CRASHES_MAX, name, shown)
-        raise TrainerError(f"the training process crashed {CRASHES_MAX} times in a row; the last time {last}")
+                # No traceback twice.
+                shown = f"as before: {last_line(last)}" if last == before else last
+                log.warning(
+                    "training process crashed (%d of %d) during %s: %s",
+                    crash,
+                    CRASHES_MAX,
+                    name,
+                    shown,
+                )
+        raise TrainerError(
+            f"the training process crashed {CRASHES_MAX} times in a row; the last time {last}"
+        )
 
     def _remove_half_written(self, path: Path | None) -> None:
         """Remove the unfinished files of a child that died while writing."""
         directory = self._blobs.parent
-        halves = [*directory.glob(".sum.*.tmp"), *directory.glob(".snapshot-*.tmp"), *directory.glob("snapshot-new.*")]
+        halves = [
+            *directory.glob(".sum.*.tmp"),
+            *directory.glob(".snapshot-*.tmp"),
+            *directory.glob("snapshot-new.*"),
+        ]
         if path is not None:
             halves.append(temporary_of(path))
         with suppress(OSError):
@@ -185,7 +224,8 @@ class TrainingProcess:
         if isinstance(request, Apply) and self._reached is not None:
             for span in request.retract:
                 self._reached[span.log] = min(span.first, self._reached.get(span.log, 0))
-            if request.retract and self._is_new:  # its sum has the entries that replaced these, and must keep them
+            # Its sum has the entries that replaced these, and must keep them.
+            if request.retract and self._is_new:
                 await self._drop()
             self._is_new = False
         if self._child is None:
@@ -206,7 +246,9 @@ class TrainingProcess:
                 self._last = replace(self._last, digest=digest, steps=self._last.steps + steps)
             case Merged(digest=digest):
                 self._last = replace(self._last, digest=digest)
-            case TrainedLocally(first=first, codes=codes) if self._reached is not None and isinstance(request, TrainLocally):
+            case TrainedLocally(first=first, codes=codes) if (
+                self._reached is not None and isinstance(request, TrainLocally)
+            ):
                 self._reached[LogId(request.log)] = first + len(codes) // self._entry_bytes
             case Adopted(cut=cut) if cut:
                 self._reached = {mark.log: mark.count for mark in cut}
@@ -217,7 +259,7 @@ class TrainingProcess:
                 self._checkpoints = [request.path, *filter(os.path.exists, self._checkpoints)][:2]
                 self._warn_once(warnings)
 
-    # --- a new child --------------------------------------------------------------------------------------------------------
+    # --- a new child ------------------------------------------------------------------------------
 
     async def _replace(self) -> Ready:
         """Start a child with the state of the last one."""
@@ -240,14 +282,21 @@ class TrainingProcess:
             raise TrainerError("the trainer was stopped")
         kept = [*filter(os.path.exists, self._checkpoints), *self._checkpoints]
         settings = replace(self._settings, resume=kept[0] if kept else None)
-        last = None if self._last is None else (self._blobs / self._last.digest.hex(), self._last.steps)
+        last = (
+            None
+            if self._last is None
+            else (self._blobs / self._last.digest.hex(), self._last.steps)
+        )
         try:
             ready = await self._ask(Start(settings, self._blobs, self._modules, last))
         except ConfigError:
             await self._drop()
             raise
         if self._last is not None and ready.digest != self._last.digest:
-            log.warning("the last model's file was gone or damaged; training goes on from %s", ready.digest.hex()[:16])
+            log.warning(
+                "the last model's file was gone or damaged; training goes on from %s",
+                ready.digest.hex()[:16],
+            )
         self._last = ready
         self._warn_once(ready.warnings)
         return ready
@@ -258,7 +307,9 @@ class TrainingProcess:
         return await self._restore()
 
     async def _restore(self) -> RestoreResult:
-        """Restore the child's sum to exactly the entries that were in it: pending requests rely on that."""
+        """Restore the child's sum to exactly the entries that were in it: pending requests rely on
+        that.
+        """
         assert self._history is not None, "restore has named it"
         snapshot, spans = self._history()
         if self._reached is not None:

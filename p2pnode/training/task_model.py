@@ -1,6 +1,8 @@
-"""Model of a task as merges see it: swapped in, judged on local data, rolled back, and handed over as a file.
+"""Model of a task as merges see it: swapped in, judged on local data, rolled back, and handed over
+as a file.
 
-Owns the way back to the model that was handed over last. Must never lose the trained tensors that peers don't get.
+Owns the way back to the model that was handed over last. Must never lose the trained tensors that
+peers don't get.
 """
 
 from __future__ import annotations
@@ -31,10 +33,11 @@ from p2pnode.training.model_files import (
 
 
 class TaskModel:
-    """Host of a task's model, a `ModelHost`: trained by local steps, judged on local data, handed over as files.
+    """Host of a task's model, a `ModelHost`: trained by local steps, judged on local data, handed
+    over as files.
 
-    `validation`: local samples to judge merged models by. `known`: the file with our model, if any. Tensors that peers don't get
-    are kept when the model goes back to an earlier one.
+    `validation`: local samples to judge merged models by. `known`: the file with our model, if any.
+    Tensors that peers don't get are kept when the model goes back to an earlier one.
     """
 
     def __init__(
@@ -52,13 +55,16 @@ class TaskModel:
         self.validation = validation
         self._task = local.task
         self._beat = beat
-        self.names = frozenset(spec.name for spec in schema.tensors)  # of the tensors that peers get
+        # Of the tensors that peers get.
+        self.names = frozenset(spec.name for spec in schema.tensors)
         self.home = self._kept_at_home()
         self._undo = ExitStack()  # takes the last merged model back
         try:
             self.offered = OfferedModel(schema, encoding, blobs, self.shared(), known)
         except OSError as error:
-            raise DiskError(f"the model can't be written to {blobs}: {error}; make room there.") from None
+            raise DiskError(
+                f"the model can't be written to {blobs}: {error}; make room there."
+            ) from None
 
     def shared(self) -> State:
         """See `ModelHost`."""
@@ -86,10 +92,17 @@ class TaskModel:
 
     def _kept_at_home(self) -> State:
         """Copy the trained tensors that are never sent: no blob has them if training diverges."""
-        trained = {name for name, value in tensors.parameters_of(self.local.model).items() if value.requires_grad} - self.names
-        return {name: value.clone() for name, value in tensors.state_of(self.local.model, trained).items()}
+        trained = {
+            name
+            for name, value in tensors.parameters_of(self.local.model).items()
+            if value.requires_grad
+        } - self.names
+        return {
+            name: value.clone()
+            for name, value in tensors.state_of(self.local.model, trained).items()
+        }
 
-    # --- judging ----------------------------------------------------------------------------------------------------------
+    # --- judging ----------------------------------------------------------------------------------
 
     def replace(self, merged: State) -> tuple[float, float]:
         """See `ModelHost`. Without samples to judge by, both losses are 0."""
@@ -112,7 +125,10 @@ class TaskModel:
             return self._loss_with_others_numbers()
 
     def _swapped_in(self, state: State) -> ExitStack:
-        """Put `state` into the model until the result is closed. Swapped tensor by tensor: exact, and without a third copy."""
+        """Put `state` into the model until the result is closed.
+
+        Swapped tensor by tensor: exact, and without a third copy.
+        """
         live = tensors.state_of(self.local.model, state)
         undo = ExitStack()
         undo.callback(remember(statistics_of(self.local.model)))
@@ -121,9 +137,11 @@ class TaskModel:
         return undo
 
     def _loss_with_others_numbers(self) -> float:
-        """Return the present model's loss on local data, with statistics measured for it; NaN if the task raises an error.
+        """Return the present model's loss on local data, with statistics measured for it; NaN if
+        the task raises an error.
 
-        `BCELoss` does for outputs that aren't between 0 and 1, NaN among them: a peer's model must not end the process.
+        `BCELoss` does for outputs that aren't between 0 and 1, NaN among them: a peer's model must
+        not end the process.
         """
         try:
             measure_statistics(self.local.model, self.validation)
@@ -135,7 +153,10 @@ class TaskModel:
 
 
 def swap(live: State, other: State, *, backwards: bool = False) -> None:
-    """Exchange the values of two models. `backwards` undoes it, also for tensors that have two names."""
+    """Exchange the values of two models.
+
+    `backwards` undoes it, also for tensors that have two names.
+    """
     for name in reversed(other) if backwards else other:
         before = live[name].clone()
         live[name].copy_(other[name])

@@ -1,7 +1,9 @@
-"""Trial of a task before a node relies on it: one real training step and one test, on the model itself, which is then restored.
+"""Trial of a task before a node relies on it: one real training step and one test, on the model
+itself, which is then restored.
 
-Owns the steps of the trial, the sentence when it fails, and the findings for `p2pnode check`, which tries a task without a node.
-Must leave no trace in the model, nor in any generator of random numbers.
+Owns the steps of the trial, the sentence when it fails, and the findings for `p2pnode check`, which
+tries a task without a node. Must leave no trace in the model, nor in any generator of random
+numbers.
 """
 
 from __future__ import annotations
@@ -48,14 +50,18 @@ from p2pnode.training.model_files import CheckpointFile
 from p2pnode.training.private_steps import PrivateSteps, check_private
 from p2pnode.training.watchdog import Heartbeat
 
-FROZEN_BYTES_MAX = 1 << 26  # of a frozen parameter that is copied all the same: a teacher that follows the model changes too
+# Of a frozen parameter that is copied all the same: a teacher that follows the model changes too.
+FROZEN_BYTES_MAX = 1 << 26
 TRIAL_S = 10.0  # of private training in `p2pnode check`
 BATCHES_TRIED = 3  # of which one must succeed: a damaged sample is no fault of the task
 
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """Findings of a trial. `step_s`: seconds that a training step took; `loss`, `metric`: the untrained model's, on a batch.
+    """Findings of a trial.
+
+    `step_s`: seconds that a training step took; `loss`, `metric`: the untrained model's, on a
+    batch.
 
     `learned`: names of the float buffers outside normalisation layers that the step changed.
     """
@@ -67,18 +73,29 @@ class Trial:
 
 
 def try_task(
-    name: str, task: Task, shard: Shard, samples: Samples, test: Samples, heartbeat: Heartbeat, resume: Path | None = None
+    name: str,
+    task: Task,
+    shard: Shard,
+    samples: Samples,
+    test: Samples,
+    heartbeat: Heartbeat,
+    resume: Path | None = None,
 ) -> Trial:
     """Train and test once. Raises ConfigError, one sentence with the user's line, when that fails.
 
-    `resume`: a checkpoint whose optimizer and schedules make that step, so that their hooks see no outdated learning rate.
+    `resume`: a checkpoint whose optimizer and schedules make that step, so that their hooks see no
+    outdated learning rate.
     """
     if task.reward:
-        raise ConfigError(f"task '{name}' has a reward, and no gradient for another protocol; set mode to scalars.")
+        raise ConfigError(
+            f"task '{name}' has a reward, and no gradient for another mode; set mode to scalars."
+        )
     class_names(task)
     devices = [samples.device] if samples.device.type == "cuda" else []
     with _restored(task.model), torch.random.fork_rng(devices), _same_random_numbers(shard):
-        local = LocalSteps(task, task.model, samples, np.random.default_rng(0), threading.Event(), heartbeat)
+        local = LocalSteps(
+            task, task.model, samples, np.random.default_rng(0), threading.Event(), heartbeat
+        )
         if resume is not None:
             with suppress(ConfigError):  # the code that needs this file reports its faults
                 file = CheckpointFile(resume)
@@ -90,7 +107,11 @@ def try_task(
         metric = _try_test(name, task, test)
         if fault := local.scheduler_fault():
             raise ConfigError(f"task '{name}': {fault}.")
-    learned = {key for key, value in before.items() if value.shape == after[key].shape and not torch.equal(value, after[key])}
+    learned = {
+        key
+        for key, value in before.items()
+        if value.shape == after[key].shape and not torch.equal(value, after[key])
+    }
     return Trial(step_s, loss, metric, frozenset(learned))
 
 
@@ -112,12 +133,15 @@ def _try_step(name: str, local: LocalSteps) -> tuple[float, float]:
             return loss, time.perf_counter() - began
         except BatchError as error:
             if tried == BATCHES_TRIED:
-                raise ConfigError(f"task '{name}' can't be trained: a step in training mode: {error}; correct it.") from error
+                raise ConfigError(
+                    f"task '{name}' can't be trained: a step in training mode: {error}; correct it."
+                ) from error
         except ConfigError as error:
             raise ConfigError(f"task '{name}': {error}") from None
         except Exception as error:
             raise ConfigError(
-                f"task '{name}' can't be trained: its first step failed {failure_location(error)}; correct it."
+                f"task '{name}' can't be trained: its first step failed "
+                f"{failure_location(error)}; correct it."
             ) from error
     raise AssertionError("the last try returns or raises")
 
@@ -130,10 +154,13 @@ def _try_test(name: str, task: Task, test: Samples) -> float | None:
         with evaluating(task.model), autocast(task, test.device):
             value = metric.function(outputs_for(task.model, inputs), targets)
     except Exception as error:
-        graph = "; tests run under torch.no_grad(): where a gradient is needed, say torch.enable_grad()"
+        graph = (
+            "; tests run under torch.no_grad(): where a gradient is needed, say torch.enable_grad()"
+        )
         hint = graph if "does not require grad" in str(error) else ""
         raise ConfigError(
-            f"task '{name}' can't be tested: its metric failed {failure_location(error)}{hint}; correct it."
+            f"task '{name}' can't be tested: its metric failed {failure_location(error)}{hint}; "
+            "correct it."
         ) from error
     if value is None:
         return None
@@ -141,20 +168,24 @@ def _try_test(name: str, task: Task, test: Samples) -> float | None:
         return over_all(metric, float(value))
     except (TypeError, ValueError, RuntimeError):
         raise ConfigError(
-            f"task '{name}': metric returns {kind_of(value)}; return one number, the mean over the batch."
+            f"task '{name}': metric returns {kind_of(value)}; return one number, the mean over "
+            "the batch."
         ) from None
 
 
 @contextmanager
 def _restored(model: nn.Module) -> Iterator[None]:
-    """Restore the tensors of `model` at the end of this context: the same objects with the same values."""
+    """Restore the tensors of `model` at the end of this context: the same objects with the same
+    values.
+    """
     was_training = model.training
     before = [
         (place, name, value, value.detach().clone())
         for layer in model.modules()
         for place in (layer._parameters, layer._buffers)
         for name, value in place.items()
-        if value is not None and (value.requires_grad or place is layer._buffers or value.nbytes <= FROZEN_BYTES_MAX)
+        if value is not None
+        and (value.requires_grad or place is layer._buffers or value.nbytes <= FROZEN_BYTES_MAX)
     ]
     try:
         yield
@@ -177,7 +208,9 @@ def _same_random_numbers(shard: Shard) -> ExitStack:
 
 
 def _float_buffers(model: nn.Module) -> dict[str, Tensor]:
-    """Copy the float buffers outside normalisation layers, by schema name, if they are saved with the model."""
+    """Copy the float buffers outside normalisation layers, by schema name, if they are saved with
+    the model.
+    """
     parameters = parameters_of(model)
     return {
         spec.name: value.clone()
@@ -188,7 +221,9 @@ def _float_buffers(model: nn.Module) -> dict[str, Tensor]:
 
 @dataclass(frozen=True, slots=True)
 class PrivateTrial:
-    """Findings of private training. `noise`: its multiplier; `rate`: of sampling; `slower`: than a step without privacy.
+    """Findings of private training.
+
+    `noise`: its multiplier; `rate`: of sampling; `slower`: than a step without privacy.
 
     `with_privacy`, `without`: the test's `metric` after `steps` steps.
     """
@@ -208,10 +243,13 @@ class PrivateTrial:
 
 @dataclass(frozen=True, slots=True)
 class Findings:
-    """Findings about a task. Sizes in bytes; `memory`: the most that this process took, torch included.
+    """Findings about a task.
 
-    `travels`: the tensors that peers get, `at_home`: trained tensors that they don't get, each a name and a shape. `frozen`:
-    number of parameters that aren't trained. `step_s`: seconds of a training step; `loss`, `metric`: the untrained model's.
+    Sizes in bytes; `memory`: the most that this process took, torch included.
+
+    `travels`: the tensors that peers get, `at_home`: trained tensors that they don't get, each a
+    name and a shape. `frozen`: number of parameters that aren't trained. `step_s`: seconds of a
+    training step; `loss`, `metric`: the untrained model's.
     """
 
     samples: int
@@ -246,7 +284,9 @@ def _try_private(task: Task, private: Private, samples: Samples, tests: Samples)
         steps = local.steps
         scores = [evaluate_module(task, task.model, tests)]
     with _restored(task.model):
-        plain = LocalSteps(task, task.model, samples, np.random.default_rng(0), threading.Event(), beat)
+        plain = LocalSteps(
+            task, task.model, samples, np.random.default_rng(0), threading.Event(), beat
+        )
         began = time.perf_counter()
         plain.learn(steps, 0)
         slower = step_s * steps / (time.perf_counter() - began)
@@ -254,12 +294,27 @@ def _try_private(task: Task, private: Private, samples: Samples, tests: Samples)
     with_, without = (loss if metric is None else metric for loss, metric in scores)
     kind = "loss" if scores[0][1] is None else metric_of(task).name
     return PrivateTrial(
-        private, noise / NOISE_UNIT, rate / RATE_UNIT, factor, local.in_batches, step_s, slower, steps, kind, with_, without
+        private,
+        noise / NOISE_UNIT,
+        rate / RATE_UNIT,
+        factor,
+        local.in_batches,
+        step_s,
+        slower,
+        steps,
+        kind,
+        with_,
+        without,
     )
 
 
-def inspect_task(name: str, shard: Shard, encoding: str, device: str, private: Private | None = None) -> Findings:
-    """Try the task called `name`, with `private` in place of its own. Raises ConfigError when a node would refuse it."""
+def inspect_task(
+    name: str, shard: Shard, encoding: str, device: str, private: Private | None = None
+) -> Findings:
+    """Try the task called `name`, with `private` in place of its own.
+
+    Raises ConfigError when a node would refuse it.
+    """
     on = device_named(device)
     task = make(name, shard, 0)
     if private := private or private_of(task.private):
@@ -267,12 +322,19 @@ def inspect_task(name: str, shard: Shard, encoding: str, device: str, private: P
     placed(task, on)
     samples = Samples.of(task, "train_data", on)
     tests = Samples.of(task, "test_data", on)
-    tried = _try_reward(name, task, samples, tests) if task.reward else try_task(name, task, shard, samples, tests, Heartbeat())
+    tried = (
+        _try_reward(name, task, samples, tests)
+        if task.reward
+        else try_task(name, task, shard, samples, tests, Heartbeat())
+    )
     schema = shared_schema(task, tried.learned)
     parameters = parameters_of(task.model)
     sent = {spec.name for spec in schema.tensors}
-    known = {id(parameters[key]) for key in sent if key in parameters}  # tied parameters are sent under one of their names
-    at_home = [key for key, value in parameters.items() if value.requires_grad and id(value) not in known]
+    # Tied parameters are sent under one of their names.
+    known = {id(parameters[key]) for key in sent if key in parameters}
+    at_home = [
+        key for key, value in parameters.items() if value.requires_grad and id(value) not in known
+    ]
     trained = {id(value): value for value in parameters.values() if value.requires_grad}
     return Findings(
         samples=len(samples),
@@ -287,7 +349,8 @@ def inspect_task(name: str, shard: Shard, encoding: str, device: str, private: P
         loss=tried.loss,
         metric_name=metric_of(task).name,
         metric=tried.metric,
-        memory=resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024),
+        memory=resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+        * (1 if sys.platform == "darwin" else 1024),
         private=_try_private(task, private, samples, tests) if private else None,
         trouble=samples.trouble or tests.trouble,
     )

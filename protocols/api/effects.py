@@ -1,7 +1,7 @@
 """Effects: what a core asks its driver to do. Frozen data, no logic.
 
-The driver carries them out in order and answers with events. It never waits for a peer: a frame that doesn't fit into the peer's
-bounded queue is dropped.
+The driver carries them out in order and answers with events. It never waits for a peer: a frame
+that doesn't fit into the peer's bounded queue is dropped.
 """
 
 from __future__ import annotations
@@ -39,7 +39,9 @@ class Dial:
 
 @dataclass(frozen=True, slots=True)
 class Hangup:
-    """Close the link to `peer` after its queued frames have been sent, or after a short deadline."""
+    """Close the link to `peer` after its queued frames have been sent, or after a short
+    deadline.
+    """
 
     peer: PeerId
     reason: str
@@ -55,10 +57,11 @@ class Send:
 
 @dataclass(frozen=True, slots=True)
 class SendBlob:
-    """Queue chunks `first` to `first + count - 1` of blob `digest` for `peer`, behind control frames.
+    """Queue chunks `first` to `first + count - 1` of blob `digest` for `peer`, behind control
+    frames.
 
-    `p2pnode.protocols.transfer.transfers.blob_frames` makes the frames. A blob that the driver no longer has is answered with
-    `wire.Gone(digest)`.
+    `p2pnode.protocols.transfer.transfers.blob_frames` makes the frames. A blob that the driver no
+    longer has is answered with `wire.Gone(digest)`.
     """
 
     peer: PeerId
@@ -71,7 +74,8 @@ class SendBlob:
 class WriteChunk:
     """Keep a verified piece of blob `digest` (`size` bytes in all) at byte `offset`.
 
-    `leaf`: its hash in the blob's Merkle tree, so that a whole blob can be served to others without reading it once more.
+    `leaf`: its hash in the blob's Merkle tree, so that a whole blob can be served to others without
+    reading it once more.
     """
 
     digest: Digest
@@ -100,7 +104,10 @@ class Recorded:
 
 @dataclass(frozen=True, slots=True)
 class Log:
-    """Keep these batches and proofs. The core doesn't wait for it: peers can give back what a crash loses."""
+    """Keep these batches and proofs.
+
+    The core doesn't wait for it: peers can give back what a crash loses.
+    """
 
     runs: tuple[SignedBatch, ...]
     proofs: tuple[EquivocationProof, ...] = ()
@@ -122,13 +129,15 @@ class Kind(Enum):
     JOINED = "joined"  # a peer entered our active view
     LEFT = "left"  # a peer left our active view
     COPIED = "copied"  # a peer reports another running node with our identity
-    OUTDATED = "outdated"  # a peer takes this node's models for old ones, and they get higher numbers
+    # A peer takes this node's models for old ones, and they get higher numbers.
+    OUTDATED = "outdated"
     MERGED = "merged"  # a merge was kept
     MERGE_REFUSED = "merge_refused"  # a merge was computed but not kept
     HARMFUL = "harmful"  # a member's models have caused merges to be refused again and again
     TRANSFER_FAILED = "transfer_failed"  # a model could not be fetched from any peer
     FORKED = "forked"  # an author signed two entries at one step; that log ends there
-    DIVERGED = "diverged"  # the same ledger, another state: a bug or broken hardware, at one of the two nodes
+    # The same ledger, another state: a bug or broken hardware, at one of the two nodes.
+    DIVERGED = "diverged"
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,6 +152,22 @@ class Report:
 
 
 Effect = (
-    Dial | Hangup | Send | SendBlob | WriteChunk | Discard | Train | Merge | Report | Recorded
-    | TrainLocally | Apply | Fingerprint | Log | Compact | Trim | Adopt | Account
-)  # fmt: skip
+    Dial
+    | Hangup
+    | Send
+    | SendBlob
+    | WriteChunk
+    | Discard
+    | Train
+    | Merge
+    | Report
+    | Recorded
+    | TrainLocally
+    | Apply
+    | Fingerprint
+    | Log
+    | Compact
+    | Trim
+    | Adopt
+    | Account
+)

@@ -1,7 +1,7 @@
 """Events: everything that a core is told. Frozen data, no logic.
 
-A driver (daemon or simulator) turns the events of its world into these and passes them to `Core.handle(event, now)`, one at a
-time.
+A driver (daemon or simulator) turns the events of its world into these and passes them to
+`Core.handle(event, now)`, one at a time.
 """
 
 from __future__ import annotations
@@ -26,7 +26,10 @@ from p2pnode.protocols.wire.members import Invite
 
 @dataclass(frozen=True, slots=True)
 class PeerUp:
-    """Opening of an authenticated link to `peer`; `dialed` when we opened it. At most one link a peer is up at a time."""
+    """Opening of an authenticated link to `peer`; `dialed` when we opened it.
+
+    At most one link a peer is up at a time.
+    """
 
     peer: PeerId
     address: str
@@ -43,7 +46,9 @@ class PeerDown:
 
 @dataclass(frozen=True, slots=True)
 class IdentityShared:
-    """Refusal of another process that asked for a link with the identity of `peer`, which has one."""
+    """Refusal of another process that asked for a link with the identity of `peer`, which has
+    one.
+    """
 
     peer: PeerId
 
@@ -79,7 +84,9 @@ class Join:
 
 @dataclass(frozen=True, slots=True)
 class Reachable:
-    """Addresses at which this node can be dialed from now on (multiaddrs), the best first; a relay or a router changed them."""
+    """Addresses at which this node can be dialed from now on (multiaddrs), the best first; a relay
+    or a router changed them.
+    """
 
     addresses: tuple[str, ...]
 
@@ -101,7 +108,10 @@ class Admit:
 
 @dataclass(frozen=True, slots=True)
 class BanPeers:
-    """Ban of `peers` from the swarm by a person, for all members. `secret`: the swarm's next key."""
+    """Ban of `peers` from the swarm by a person, for all members.
+
+    `secret`: the swarm's next key.
+    """
 
     peers: tuple[PeerId, ...]
     secret: bytes = field(repr=False)
@@ -109,7 +119,9 @@ class BanPeers:
 
 @dataclass(frozen=True, slots=True)
 class Renew:
-    """Renewal of the swarm by a person, at Unix second `at`; all members but `without` are invited."""
+    """Renewal of the swarm by a person, at Unix second `at`; all members but `without` are
+    invited.
+    """
 
     invitation: str = field(repr=False)
     without: tuple[PeerId, ...]
@@ -118,35 +130,49 @@ class Renew:
 
 @dataclass(frozen=True, slots=True)
 class Allow:
-    """Permission for `peer` to talk to this node, despite bans by other members, until it is banned here again."""
+    """Permission for `peer` to talk to this node, despite bans by other members, until it is banned
+    here again.
+    """
 
     peer: PeerId
 
 
 @dataclass(frozen=True, slots=True)
 class BulkAllowed:
-    """Permission to fetch and serve models (`bulk`). Without it offers are still sent, and wants are answered by Gone."""
+    """Permission to fetch and serve models (`bulk`).
+
+    Without it offers are still sent, and wants are answered by Gone.
+    """
 
     bulk: bool
 
 
 @dataclass(frozen=True, slots=True)
 class Pause:
-    """Request to stop or resume probing (`paused`). Existing entries are still published, forwarded and applied."""
+    """Request to stop or resume probing (`paused`).
+
+    Existing entries are still published, forwarded and applied.
+    """
 
     paused: bool
 
 
 @dataclass(frozen=True, slots=True)
 class Hurry:
-    """News that the model improves (`on`), or no longer does. Meanwhile rounds begin as soon as all members keep up."""
+    """News that the model improves (`on`), or no longer does.
+
+    Meanwhile rounds begin as soon as all members keep up.
+    """
 
     on: bool
 
 
 @dataclass(frozen=True, slots=True)
 class Tested:
-    """Test result of the model: the `value` of the task's metric, None where there is none. `age`: local updates it has seen."""
+    """Test result of the model: the `value` of the task's metric, None where there is none.
+
+    `age`: local updates it has seen.
+    """
 
     age: int
     value: float | None
@@ -154,7 +180,10 @@ class Tested:
 
 @dataclass(frozen=True, slots=True)
 class PauseModels:
-    """Request to stop or resume local steps and new fetches of models (`paused`). Existing models are still served."""
+    """Request to stop or resume local steps and new fetches of models (`paused`).
+
+    Existing models are still served.
+    """
 
     paused: bool
 
@@ -162,6 +191,24 @@ class PauseModels:
 LedgerEvent = TrainedLocally | Applied | Fingerprinted | Compacted | Adopted | Pause | Hurry
 
 Event = (
-    PeerUp | PeerDown | IdentityShared | DialFailed | Frame | Tick | Trained | Merged
-    | Join | Reachable | Leave | Admit | BanPeers | Renew | Allow | BulkAllowed | PauseModels | Tested | Spent | LedgerEvent
-)  # fmt: skip
+    PeerUp
+    | PeerDown
+    | IdentityShared
+    | DialFailed
+    | Frame
+    | Tick
+    | Trained
+    | Merged
+    | Join
+    | Reachable
+    | Leave
+    | Admit
+    | BanPeers
+    | Renew
+    | Allow
+    | BulkAllowed
+    | PauseModels
+    | Tested
+    | Spent
+    | LedgerEvent
+)

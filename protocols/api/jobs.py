@@ -1,7 +1,9 @@
-"""Jobs of the trainer. Each is declared once: as an effect of the core, a request to the trainer, and an event.
+"""Jobs of the trainer.
 
-Frozen data, no logic. A request names its result (`class Train(Request[Trained])`): the event that answers the effect. Models
-aren't part of it: they are blobs, files that are named by their digest.
+Each is declared once: as an effect of the core, a request to the trainer, and an event.
+
+Frozen data, no logic. A request names its result (`class Train(Request[Trained])`): the event that
+answers the effect. Models aren't part of it: they are blobs, files that are named by their digest.
 """
 
 from __future__ import annotations
@@ -20,12 +22,15 @@ Result = TypeVar("Result")
 
 
 class Request(Generic[Result]):
-    """Request of a node to its trainer. The class in brackets is that of the answer; None for no answer."""
+    """Request of a node to its trainer.
+
+    The class in brackets is that of the answer; None for no answer.
+    """
 
     __slots__ = ()
 
 
-# --- privacy ------------------------------------------------------------------------------------------------------------
+# --- privacy --------------------------------------------------------------------------------------
 
 # no float travels
 RATE_UNIT = 10**9
@@ -35,9 +40,11 @@ HISTORY_MAX = 256  # kinds of steps in a node's life: 5 kB in a record
 
 @dataclass(frozen=True, slots=True)
 class NoisySteps:
-    """Steps of DP-SGD with one sampling `rate` and one `noise` multiplier, in units of 1/`RATE_UNIT` and 1/`NOISE_UNIT`.
+    """Steps of DP-SGD with one sampling `rate` and one `noise` multiplier, in units of
+    1/`RATE_UNIT` and 1/`NOISE_UNIT`.
 
-    `start`: names the trainer's start that made them, higher for a later one; 0: all starts before those that are named.
+    `start`: names the trainer's start that made them, higher for a later one; 0: all starts before
+    those that are named.
     """
 
     rate: int
@@ -50,18 +57,27 @@ StepHistory = tuple[NoisySteps, ...]
 
 
 def folded(history: Iterable[NoisySteps], before: float) -> StepHistory:
-    """Return `history` in its order, with equal steps added up, and without the names of starts `before` this one."""
+    """Return `history` in its order, with equal steps added up, and without the names of starts
+    `before` this one.
+    """
     counts = Counter[tuple[int, int, int]]()
     for one in history:
         counts[one.start * (one.start >= before), one.rate, one.noise] += one.steps
-    return tuple(NoisySteps(rate, noise, steps, start) for (start, rate, noise), steps in sorted(counts.items()))
+    return tuple(
+        NoisySteps(rate, noise, steps, start)
+        for (start, rate, noise), steps in sorted(counts.items())
+    )
 
 
 def united(*histories: StepHistory) -> StepHistory:
-    """Return all steps of these histories of one node, each once: a grow-only counter (Shapiro et al. 2011)."""
+    """Return all steps of these histories of one node, each once: a grow-only counter (Shapiro et
+    al. 2011).
+    """
     starts = ({one.start for one in history} for history in histories)
     before = max((min(named - {0}, default=0) for named in starts if 0 in named), default=0)
-    every = sorted((one for history in histories for one in folded(history, before)), key=lambda one: one.steps)
+    every = sorted(
+        (one for history in histories for one in folded(history, before)), key=lambda one: one.steps
+    )
     return folded({(one.start, one.rate, one.noise): one for one in every}.values(), 0)
 
 
@@ -72,7 +88,10 @@ def steps_in(history: StepHistory) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Spent:
-    """Privacy that a node has spent: all its steps, and their `epsilon` at `delta`. `is_over`: it may send no further step."""
+    """Privacy that a node has spent: all its steps, and their `epsilon` at `delta`.
+
+    `is_over`: it may send no further step.
+    """
 
     history: StepHistory
     epsilon: float
@@ -89,18 +108,20 @@ class Account(Request[Spent]):
     heard: StepHistory
 
 
-# --- models -------------------------------------------------------------------------------------------------------------
+# --- models ---------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class Trained:
-    """Result of training: the model is now blob `digest` (`size` bytes, Merkle `leaves`) after `steps` more local steps.
+    """Result of training: the model is now blob `digest` (`size` bytes, Merkle `leaves`) after
+    `steps` more local steps.
 
-    There are fewer steps than requested after `Interrupt`. `loss` is their mean, `learning_s` the part of `seconds` that they
-    took. The loss is NaN when training diverged: then the model is unchanged. `samples`: the new number of training samples, 0:
-    unchanged. `trouble`: a notice for people about samples that were left out. `write_error`: the reason why the model couldn't
-    be written. Then the blob is the one before, `steps` is 0, and the steps are counted once a model that has seen them is
-    written. `spent`: of a private node, with these steps.
+    There are fewer steps than requested after `Interrupt`. `loss` is their mean, `learning_s` the
+    part of `seconds` that they took. The loss is NaN when training diverged: then the model is
+    unchanged. `samples`: the new number of training samples, 0: unchanged. `trouble`: a notice for
+    people about samples that were left out. `write_error`: the reason why the model couldn't be
+    written. Then the blob is the one before, `steps` is 0, and the steps are counted once a model
+    that has seen them is written. `spent`: of a private node, with these steps.
     """
 
     digest: Digest
@@ -118,7 +139,10 @@ class Trained:
 
 @dataclass(frozen=True, slots=True)
 class Train(Request[Trained]):
-    """Do `steps` local optimizer steps, and hand over the model. `age`: the model's present age, for learning-rate schedules."""
+    """Do `steps` local optimizer steps, and hand over the model.
+
+    `age`: the model's present age, for learning-rate schedules.
+    """
 
     steps: int
     age: int = 0
@@ -126,12 +150,14 @@ class Train(Request[Trained]):
 
 @dataclass(frozen=True, slots=True)
 class Merged:
-    """Result of a merge: the model is now blob `digest` (`size` bytes, Merkle `leaves`), the one before unless `kept`.
+    """Result of a merge: the model is now blob `digest` (`size` bytes, Merkle `leaves`), the one
+    before unless `kept`.
 
-    `used`: the inputs that were merged. `faults`: inputs that differ from their signed offer, with the reason. `loss`: of the
-    merged model on local data, NaN when nothing was merged. `harmful`: inputs without which it was kept, or that were refused
-    alone. `distances`: of inputs from ours, as in `p2pnode.protocols.merging.merger.Judged`. `write_error`: the reason why
-    the merged model couldn't be written; then ours is unchanged.
+    `used`: the inputs that were merged. `faults`: inputs that differ from their signed offer, with
+    the reason. `loss`: of the merged model on local data, NaN when nothing was merged. `harmful`:
+    inputs without which it was kept, or that were refused alone. `distances`: of inputs from ours,
+    as in `p2pnode.protocols.merging.merger.Judged`. `write_error`: the reason why the merged model
+    couldn't be written; then ours is unchanged.
     """
 
     digest: Digest
@@ -156,9 +182,12 @@ class Input:
 
 @dataclass(frozen=True, slots=True)
 class Merge(Request[Merged]):
-    """Merge the current model (weight `own_weight`) with `inputs`, in this order. Inputs that are gone are left out.
+    """Merge the current model (weight `own_weight`) with `inputs`, in this order.
 
-    `judged`: keep the result only if it does well enough on local data; else whenever its loss there is finite.
+    Inputs that are gone are left out.
+
+    `judged`: keep the result only if it does well enough on local data; else whenever its loss
+    there is finite.
     """
 
     own_weight: float
@@ -166,15 +195,16 @@ class Merge(Request[Merged]):
     judged: bool = True
 
 
-# --- ledger mode: the model is a sum of entries ----------------------------------------------------------------------
+# --- ledger mode: the model is a sum of entries ---------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class Ignored:
     """Members whose updates a node ignores, because they undo what it learns.
 
-    `is_alone`: all other members are ignored, so the node learns alone and sends nothing. `own`, `common`: the accuracy of the
-    node's own model and of the common one on its data when they were ignored; NaN if unknown.
+    `is_alone`: all other members are ignored, so the node learns alone and sends nothing. `own`,
+    `common`: the accuracy of the node's own model and of the common one on its data when they were
+    ignored; NaN if unknown.
     """
 
     members: tuple[PeerId, ...]
@@ -187,9 +217,10 @@ class Ignored:
 class TrainedLocally:
     """Our entries from step `first` on (`codes`: a fixed number of bytes each), all in the sum.
 
-    There are fewer than requested after `Interrupt`, or a gradient that wasn't finite, and none while all other members are
-    ignored. `loss`: mean of the losses probed, NaN without an entry. `steps`: all local optimizer steps so far, if the mode has
-    them. `samples`, `trouble`, `spent`: as of `Trained`.
+    There are fewer than requested after `Interrupt`, or a gradient that wasn't finite, and none
+    while all other members are ignored. `loss`: mean of the losses probed, NaN without an entry.
+    `steps`: all local optimizer steps so far, if the mode has them. `samples`, `trouble`, `spent`:
+    as of `Trained`.
     """
 
     first: int
@@ -205,10 +236,11 @@ class TrainedLocally:
 
 @dataclass(frozen=True, slots=True)
 class TrainLocally(Request[TrainedLocally]):
-    """Make `count` entries of our log `log`, at its steps `first` and on, and add each to the sum at once.
+    """Make `count` entries of our log `log`, at its steps `first` and on, and add each to the sum
+    at once.
 
-    0: only train, if the mode can. `size_max`: the largest size of an entry, in the units of its code; 0: no limit. `authors`:
-    the number of authors in the swarm, ourselves included.
+    0: only train, if the mode can. `size_max`: the largest size of an entry, in the units of its
+    code; 0: no limit. `authors`: the number of authors in the swarm, ourselves included.
     """
 
     first: int
@@ -225,7 +257,10 @@ class Applied:
 
 @dataclass(frozen=True, slots=True)
 class Apply(Request[Applied]):
-    """Take entries out of the sum, then add others, maybe of the same steps. Skip those that are out, or in, already."""
+    """Take entries out of the sum, then add others, maybe of the same steps.
+
+    Skip those that are out, or in, already.
+    """
 
     add: tuple[EntryRange, ...]
     retract: tuple[EntryRange, ...] = ()
@@ -245,7 +280,10 @@ class Fingerprint(Request[Fingerprinted]):
 
 @dataclass(frozen=True, slots=True)
 class Compacted:
-    """Result of a compaction: the snapshot is durable, and also blob `digest`. With a `reason`, nothing has changed."""
+    """Result of a compaction: the snapshot is durable, and also blob `digest`.
+
+    With a `reason`, nothing has changed.
+    """
 
     digest: Digest
     size: int
@@ -255,7 +293,10 @@ class Compacted:
 
 @dataclass(frozen=True, slots=True)
 class Compact(Request[Compacted]):
-    """Make a durable snapshot of the sum as it was at `cut`. `tail`: all entries in the sum above it, to be left out."""
+    """Make a durable snapshot of the sum as it was at `cut`.
+
+    `tail`: all entries in the sum above it, to be left out.
+    """
 
     cut: tuple[PrefixHash, ...]
     tail: tuple[EntryRange, ...]
@@ -263,7 +304,9 @@ class Compact(Request[Compacted]):
 
 @dataclass(frozen=True, slots=True)
 class Adopted:
-    """Result of an adoption: the sum is now that of `cut`, durably. With a `reason`, nothing has changed.
+    """Result of an adoption: the sum is now that of `cut`, durably.
+
+    With a `reason`, nothing has changed.
 
     `again`: the snapshot isn't at fault (our disk is full), so another try may succeed.
     """

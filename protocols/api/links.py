@@ -1,7 +1,8 @@
 """Links that are up: the peer, the state of the handshake, and the peer's rate limits.
 
-A link is created at `PeerUp` and removed at `PeerDown`. Between the two it is `GREETING` (no hello yet), `OPEN` (same swarm, same
-schema: messages are accepted) or `CLOSING` (we hung up; further frames are ignored).
+A link is created at `PeerUp` and removed at `PeerDown`. Between the two it is `GREETING` (no hello
+yet), `OPEN` (same swarm, same schema: messages are accepted) or `CLOSING` (we hung up; further
+frames are ignored).
 """
 
 from __future__ import annotations
@@ -19,7 +20,8 @@ from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import Contact, Neighbor
 
 PENALTY_FLOOD = 2.0  # for each frame over the rate: fifty of them are a flood
-PENALTY_TWICE = 2.0  # for frames that may have been duplicated: mostly the network's fault, and harmless
+# For frames that may have been duplicated: mostly the network's fault, and harmless.
+PENALTY_TWICE = 2.0
 
 
 class State(Enum):
@@ -42,24 +44,30 @@ class Link:
     budget: TokenBucket  # control frames that may arrive; chunks and wants have bounds of their own
     state: State = State.GREETING
     addresses: tuple[str, ...] = ()
-    pings: dict[int, float] = field(default_factory=dict)  # tokens of pings whose pongs are awaited, and when they were sent; few
+    # Tokens of pings whose pongs are awaited, and when they were sent; few.
+    pings: dict[int, float] = field(default_factory=dict)
     probe_sent: float | None = None  # time of the last ping, while no frame has followed
     probes_lost: int = 0
     slept_s: float = 0.0  # how long we slept while that ping was on its way
-    round_trip_s: float | None = None  # smoothed, over all links with this peer; None until a pong has come
+    # Smoothed, over all links with this peer; None until a pong has come.
+    round_trip_s: float | None = None
     shuffles_asked: int = 0  # shuffles of ours that await their answers
-    shuffled: float = float("-inf")  # when a shuffle of theirs, or their wish to be an active peer, last brought them contacts
+    # When a shuffle of theirs, or their wish to be an active peer, last brought them contacts.
+    shuffled: float = float("-inf")
     welcome: bool = False  # its peer is known to be a member
     early: Neighbor | None = None  # its request from before that was known
     neighbor_asked: bool = False
     introduced: bool = False  # we have forwarded this newcomer's introduction
     offered: int = 0  # sequence number of our newest offer that this peer has been sent
-    handed_back: int = 0  # sequence number of its own offer that it was reminded of, since it offered older ones
+    # Sequence number of its own offer that it was reminded of, since it offered older ones.
+    handed_back: int = 0
     awaits_offer: bool = False  # it has requested our model, and gets the next one
     offers: int = 0  # offers that were new
     merges: int = 0  # of its models that were merged
-    haves: dict[Digest, None] = field(default_factory=dict)  # models of other authors that it has whole, oldest first
-    forwarded: dict[Digest, None] = field(default_factory=dict)  # models that we carry and have offered it at this meeting
+    # Models of other authors that it has whole, oldest first.
+    haves: dict[Digest, None] = field(default_factory=dict)
+    # Models that we carry and have offered it at this meeting.
+    forwarded: dict[Digest, None] = field(default_factory=dict)
     isolation_told: bool = False  # it was told that we were apart from others
     fetched: float | None = None  # when a chunk from it was kept
     served: float | None = None  # when it last requested chunks that we have
@@ -67,7 +75,8 @@ class Link:
     distance: float | None = None  # of that model from ours, as in `merging.merger.Judged`
     refusal_told: bool = False
     other_schema: bytes = b""  # its digest, while we wait for the peer to send more about it
-    compared: dict[int, None] = field(default_factory=dict)  # kinds of records that it was sent because it asked
+    # Kinds of records that it was sent because it asked.
+    compared: dict[int, None] = field(default_factory=dict)
 
     @property
     def contact(self) -> Contact:
@@ -75,9 +84,14 @@ class Link:
         return Contact(self.peer, self.addresses)
 
     def charge(self, now: float, limits: Limits) -> None:
-        """Count a control frame that arrived. Raises RemoteError when the peer exceeds its rate limit."""
+        """Count a control frame that arrived.
+
+        Raises RemoteError when the peer exceeds its rate limit.
+        """
         if not self.budget.take(now):
-            raise RemoteError(f"more than {limits.frames_per_s_max:g} frames a second", PENALTY_FLOOD)
+            raise RemoteError(
+                f"more than {limits.frames_per_s_max:g} frames a second", PENALTY_FLOOD
+            )
 
 
 def new_link(peer: PeerId, address: str, dialed: bool, now: float, limits: Limits) -> Link:
@@ -88,4 +102,6 @@ def new_link(peer: PeerId, address: str, dialed: bool, now: float, limits: Limit
 
 def usual_trip_s(links: Iterable[Link]) -> float:
     """Return the median of the measured round trips; 0 without any."""
-    return median_high([link.round_trip_s for link in links if link.round_trip_s is not None] or [0.0])
+    return median_high(
+        [link.round_trip_s for link in links if link.round_trip_s is not None] or [0.0]
+    )

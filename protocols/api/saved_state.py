@@ -1,13 +1,16 @@
-"""State of a core that survives its process: its model's history, its ledger, and its knowledge of peers.
+"""State of a core that survives its process: its model's history, its ledger, and its knowledge of
+peers.
 
-Owns the data and its bytes: models of other authors merged into ours (`merged`; S2 over restarts), penalty points (`scores`),
-models kept for absent peers (`carried`) and models fetched in part (`partials`). `Core.memory` makes it. The driver stores it
-with each checkpoint and passes it to the next core, `aged` by the downtime. The parts of that core check it: a table that is
-longer than today's limits loses its oldest rows, signatures are verified once more, and rows that were revoked meanwhile are
-dropped.
+Owns the data and its bytes: models of other authors merged into ours (`merged`; S2 over restarts),
+penalty points (`scores`), models kept for absent peers (`carried`) and models fetched in part
+(`partials`). `Core.memory` makes it. The driver stores it with each checkpoint and passes it to the
+next core, `aged` by the downtime. The parts of that core check it: a table that is longer than
+today's limits loses its oldest rows, signatures are verified once more, and rows that were revoked
+meanwhile are dropped.
 
-`merged` belongs to the checkpoint's model: ask for the memory together with the checkpoint, or after, never before. A model that
-was chosen for a merge counts as merged from then on, so none that is in the checkpoint is merged again.
+`merged` belongs to the checkpoint's model: ask for the memory together with the checkpoint, or
+after, never before. A model that was chosen for a merge counts as merged from then on, so none that
+is in the checkpoint is merged again.
 """
 
 from __future__ import annotations
@@ -23,18 +26,22 @@ from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.merkle import Digest, chunk_count
 from p2pnode.protocols.wire.messages import OfferBody, Signature, SignedOffer, SignedRecord
 
-MEMORY_BYTES_MAX = 6 << 20  # four tables at LAPTOP's limits come to 300 KB, the longest records of budgets to 5 MB
+# Four tables at LAPTOP's limits come to 300 KB, the longest records of budgets to 5 MB.
+MEMORY_BYTES_MAX = 6 << 20
 VERSION = 1
 SEVEN_FIELDS = b"\x97"  # in msgpack; a swarm without private members has six
 
 
 @dataclass(slots=True)
 class ModelState:
-    """Model of the node, with its history. `age`: local updates it has seen; `steps`: optimizer steps that this node did itself.
+    """Model of the node, with its history.
 
-    `sequence`: the newest number that this node has published a model under. A new core begins with the number of this start
-    (`p2pnode.node.assembly.start_number`), so nothing has to be remembered of earlier starts. `raises`: how often it was raised
-    since, because peers knew higher ones. `is_held`: its privacy budget allows no local steps and no new offer now.
+    `age`: local updates it has seen; `steps`: optimizer steps that this node did itself.
+
+    `sequence`: the newest number that this node has published a model under. A new core begins with
+    the number of this start (`p2pnode.node.assembly.start_number`), so nothing has to be remembered
+    of earlier starts. `raises`: how often it was raised since, because peers knew higher ones.
+    `is_held`: its privacy budget allows no local steps and no new offer now.
     """
 
     digest: Digest
@@ -59,7 +66,11 @@ class Carried:
 
 @dataclass(frozen=True, slots=True)
 class Partial:
-    """Model fetched in part; `chunks`: indices whose bytes were verified and are on the driver's disk. The rest as `Carried`."""
+    """Model fetched in part; `chunks`: indices whose bytes were verified and are on the driver's
+    disk.
+
+    The rest as `Carried`.
+    """
 
     signed: SignedOffer
     age_s: float
@@ -68,9 +79,12 @@ class Partial:
 
 @dataclass(frozen=True, slots=True)
 class SavedState:
-    """All tables, oldest row first. `merged`: the newest offer of each author given to a merge. `scores`: penalty points.
+    """All tables, oldest row first.
 
-    `budgets`: the records of private members. `ledger` is stored as it grows, apart from checkpoints, so `packed` leaves it out.
+    `merged`: the newest offer of each author given to a merge. `scores`: penalty points.
+
+    `budgets`: the records of private members. `ledger` is stored as it grows, apart from
+    checkpoints, so `packed` leaves it out.
     """
 
     merged: tuple[SignedOffer, ...] = ()
@@ -89,7 +103,9 @@ class SavedState:
 
 
 def aged(memory: SavedState, downtime_s: float) -> SavedState:
-    """Return `memory` as it is after `downtime_s` seconds off (by the wall clock; below zero counts as zero)."""
+    """Return `memory` as it is after `downtime_s` seconds off (by the wall clock; below zero counts
+    as zero).
+    """
     off_s = max(0.0, downtime_s)
     return replace(
         memory,
@@ -103,26 +119,38 @@ NOTHING = SavedState()
 
 
 def packed(memory: SavedState) -> bytes:
-    """Encode `memory` as a `_Memory`: at most `MEMORY_BYTES_MAX` bytes for that of a core within its limits."""
+    """Encode `memory` as a `_Memory`: at most `MEMORY_BYTES_MAX` bytes for that of a core within
+    its limits.
+    """
     merged = [(signed.body, signed.signature) for signed in memory.merged]
     carried = [(one.signed.body, one.signed.signature, one.age_s) for one in memory.carried]
-    partials = [(one.signed.body, one.signed.signature, one.age_s, _bits(one.chunks)) for one in memory.partials]
+    partials = [
+        (one.signed.body, one.signed.signature, one.age_s, _bits(one.chunks))
+        for one in memory.partials
+    ]
     tables = VERSION, merged, memory.scores, carried, partials, memory.apart_s
     return pack((*tables, memory.budgets) if memory.budgets else tables)
 
 
 def unpacked(data: bytes, limits: Limits) -> SavedState:
-    """Decode the bytes that `packed` made; of tables longer than `limits`, the newest rows. Raises ValueError when damaged."""
+    """Decode the bytes that `packed` made; of tables longer than `limits`, the newest rows.
+
+    Raises ValueError when damaged.
+    """
     if len(data) > MEMORY_BYTES_MAX:
         raise ValueError(f"a memory of {len(data)} bytes")
     try:
-        read = Layout(_WithBudgets if data.startswith(SEVEN_FIELDS) else _Memory).unpack(data, limits)
+        read = Layout(_WithBudgets if data.startswith(SEVEN_FIELDS) else _Memory).unpack(
+            data, limits
+        )
         if read.version != VERSION:
             raise ValueError(f"a memory of version {read.version}")
         return SavedState(
             tuple(row.signed(limits) for row in read.merged[-limits.authors_max :]),
             read.scores[-limits.scores_max :],
-            tuple(Carried(row.signed(limits), row.age_s) for row in read.carried)[-limits.carry_models_max :],
+            tuple(Carried(row.signed(limits), row.age_s) for row in read.carried)[
+                -limits.carry_models_max :
+            ],
             tuple(row.partial(limits) for row in read.partials)[-limits.parked_fetches_max :],
             read.apart_s,
             budgets=getattr(read, "budgets", ()),
@@ -131,7 +159,7 @@ def unpacked(data: bytes, limits: Limits) -> SavedState:
         raise ValueError(f"damaged memory: {fault.reason}") from None
 
 
-# --- on the disk ----------------------------------------------------------------------------------------------------------
+# --- on the disk ----------------------------------------------------------------------------------
 
 _ANY_SIZE = Cap(MEMORY_BYTES_MAX)
 
@@ -161,7 +189,12 @@ class _PartialRow(_CarriedRow):
 
     def partial(self, limits: Limits) -> Partial:
         signed = self.signed(limits)
-        chunks = tuple(8 * at + bit for at, byte in enumerate(self.bitmap) for bit in range(8) if byte >> bit & 1)
+        chunks = tuple(
+            8 * at + bit
+            for at, byte in enumerate(self.bitmap)
+            for bit in range(8)
+            if byte >> bit & 1
+        )
         if chunks and chunks[-1] >= chunk_count(signed.offer.size):
             raise ValueError("damaged memory: a chunk beyond the end of its model")
         return Partial(signed, self.age_s, chunks)
@@ -184,4 +217,6 @@ class _WithBudgets(_Memory):
 
 def _bits(chunks: tuple[int, ...]) -> bytes:
     """Return indices as a bitmap: chunk i is bit i mod 8 of byte i div 8."""
-    return sum({1 << index for index in chunks}).to_bytes(max(chunks, default=-1) // 8 + 1, "little")
+    return sum({1 << index for index in chunks}).to_bytes(
+        max(chunks, default=-1) // 8 + 1, "little"
+    )

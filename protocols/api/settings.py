@@ -16,12 +16,15 @@ def swarm_digest(name: str) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class CoreSettings:
-    """Settings of a core. `schema`: 16-byte digest of the model's schema. `neighbors`: a fixed topology, or None.
+    """Settings of a core.
 
-    `outline`: a line for each of the schema's tensors, to tell people where another one differs. `classes`: their names, if
-    known. `model_bytes_max`: the largest size of a model of this schema in its encoding; no larger one is fetched. `modes`: the
-    settings of each mode that the node learns in (`p2pnode.protocols.modes` lists them); without any, the node only helps to hold
-    the swarm together.
+    `schema`: 16-byte digest of the model's schema. `neighbors`: a fixed topology, or None.
+
+    `outline`: a line for each of the schema's tensors, to tell people where another one differs.
+    `classes`: their names, if known. `model_bytes_max`: the largest size of a model of this schema
+    in its encoding; no larger one is fetched. `modes`: the settings of each mode that the node
+    learns in (`p2pnode.protocols.modes` lists them); without any, the node only helps to hold the
+    swarm together.
     """
 
     swarm: str

@@ -1,7 +1,8 @@
 """Token buckets: they allow a burst after a quiet time, and then a steady rate.
 
-Owns the rate limits that refuse what comes too fast, here and in `p2pnode`. Must never read a clock: `now` is an argument, in
-seconds. Bytes that wait for their turn instead of being refused are `p2pnode.network.transport`'s.
+Owns the rate limits that refuse what comes too fast, here and in `p2pnode`. Must never read a
+clock: `now` is an argument, in seconds. Bytes that wait for their turn instead of being refused are
+`p2pnode.network.transport`'s.
 """
 
 from __future__ import annotations
@@ -34,7 +35,9 @@ class TokenBucket:
 
 
 class TokenBuckets(Generic[K]):
-    """Bucket for each key, `keys_max` at most: the least recently used key is dropped, as its bucket is likely full."""
+    """Bucket for each key, `keys_max` at most: the least recently used key is dropped, as its
+    bucket is likely full.
+    """
 
     def __init__(self, per_s: float, burst: float, keys_max: int) -> None:
         self._per_s = per_s
@@ -46,7 +49,10 @@ class TokenBuckets(Generic[K]):
         return len(self._buckets)
 
     def take(self, key: K, now: float, count: float = 1) -> bool:
-        """Take `count` tokens from the bucket of `key`, or none. Returns False when it has fewer."""
+        """Take `count` tokens from the bucket of `key`, or none.
+
+        Returns False when it has fewer.
+        """
         bucket = self._buckets.get(key) or TokenBucket(self._per_s, self._burst)
         remember(self._buckets, key, bucket, self._keys_max)
         return bucket.take(now, count)

@@ -1,9 +1,10 @@
 """One call of `Core.handle`: the current time, and the effects so far.
 
-The parts of a core (membership, transfers, gossip) are passed a turn and add to it; none of them keeps it.
+The parts of a core (membership, transfers, gossip) are passed a turn and add to it; none of them
+keeps it.
 
-A core never owns a generator: the driver passes one (`random.Random(seed)` has the shape of `Randomness`), so that a simulation,
-a test and a replay draw the same numbers.
+A core never owns a generator: the driver passes one (`random.Random(seed)` has the shape of
+`Randomness`), so that a simulation, a test and a replay draw the same numbers.
 """
 
 from __future__ import annotations
@@ -24,7 +25,8 @@ class Turn:
     def __init__(self, now: float) -> None:
         self.now = now
         self.effects: list[Effect] = []
-        self.faults: list[tuple[PeerId, RemoteError]] = []  # of others than the sender: the core counts them
+        # Of others than the sender: the core counts them.
+        self.faults: list[tuple[PeerId, RemoteError]] = []
 
     def add(self, effect: Effect) -> None:
         """Ask the driver for an effect."""
@@ -34,7 +36,14 @@ class Turn:
         """Queue a control message for `peer`."""
         self.effects.append(Send(peer, encode(message)))
 
-    def report(self, kind: Kind, peer: PeerId | None, text: str, penalty: float = 0.0, authors: tuple[PeerId, ...] = ()) -> None:
+    def report(
+        self,
+        kind: Kind,
+        peer: PeerId | None,
+        text: str,
+        penalty: float = 0.0,
+        authors: tuple[PeerId, ...] = (),
+    ) -> None:
         """Report to people and metrics."""
         self.effects.append(Report(kind, peer, text, penalty, authors))
 

@@ -1,14 +1,16 @@
 """One participant: membership, transfers, penalty points, and the modes that it learns in.
 
-The contract with the driver: it calls `handle(event, now)` for every event, one call at a time, and carries out the returned
-effects in order. It calls `handle(Tick(), t)` at or after `deadline`. The core never reads a clock, a socket, a file or global
-randomness, and never waits. Only bytes come from peers, and whatever they are, `handle` returns: a peer's fault becomes penalty
-points and a report, never an exception.
+The contract with the driver: it calls `handle(event, now)` for every event, one call at a time, and
+carries out the returned effects in order. It calls `handle(Tick(), t)` at or after `deadline`. The
+core never reads a clock, a socket, a file or global randomness, and never waits. Only bytes come
+from peers, and whatever they are, `handle` returns: a peer's fault becomes penalty points and a
+report, never an exception.
 
-The core doesn't depend on how a node learns: it knows modes by their contract alone (`learning_mode`); `modes` makes them.
+The core doesn't depend on how a node learns: it knows modes by their contract alone
+(`learning_mode`); `modes` makes them.
 
-A link begins with a handshake: both sides send a hello (swarm and schema digests), and only if these agree are other messages
-accepted.
+A link begins with a handshake: both sides send a hello (swarm and schema digests), and only if
+these agree are other messages accepted.
 """
 
 from __future__ import annotations
@@ -48,7 +50,14 @@ from p2pnode.protocols.membership.peer_scores import PeerScores
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.membership.roster_sync import SHUT_OUT, UNINVITED, RosterSync
 from p2pnode.protocols.modes import make_modes
-from p2pnode.protocols.transfer.transfers import PENALTY_STALLED, BlobRefs, BlobServer, ChunkHash, Transfers, chunk_hash
+from p2pnode.protocols.transfer.transfers import (
+    PENALTY_STALLED,
+    BlobRefs,
+    BlobServer,
+    ChunkHash,
+    Transfers,
+    chunk_hash,
+)
 from p2pnode.protocols.wire.codec import decode
 from p2pnode.protocols.wire.identity import Identity, PeerId
 from p2pnode.protocols.wire.members import LAYOUTS
@@ -73,7 +82,8 @@ from p2pnode.protocols.wire.messages import (
     is_multiaddr,
 )
 
-PENALTY_EARLY = 2.0  # a message before the hello: an error, or a queue was full and the hello is lost
+# A message before the hello: an error, or a queue was full and the hello is lost.
+PENALTY_EARLY = 2.0
 REASONS_MAX = 64  # distinct fault reasons counted; ours are a few dozen fixed texts
 
 M = TypeVar("M")
@@ -95,18 +105,22 @@ class Core:
         leaf_of: ChunkHash = chunk_hash,
         roster: Roster | None = None,
     ) -> None:
-        """`model`: the node's model at the start. `addresses`: multiaddrs of this node. `contacts`: known members.
+        """`model`: the node's model at the start.
 
-        `saved`: the state of the last core, with its ages as of now. `leaf_of`: hashes a chunk; a driver of many nodes has the
-        hashes of most chunks already. `roster`: the members; None: every peer is one. Raises ValueError when a saved ledger
-        contradicts itself, and for settings of no mode.
+        `addresses`: multiaddrs of this node. `contacts`: known members.
+
+        `saved`: the state of the last core, with its ages as of now. `leaf_of`: hashes a chunk; a
+        driver of many nodes has the hashes of most chunks already. `roster`: the members; None:
+        every peer is one. Raises ValueError when a saved ledger contradicts itself, and for
+        settings of no mode.
         """
         limits = settings.limits
         self._settings = settings
         self._limits = limits
         self._links: dict[PeerId, Link] = {}
         self._scores = PeerScores(limits)
-        for peer, points in saved.scores:  # they don't fade while a node is off, since it doesn't know for how long it was
+        # They don't fade while a node is off, since it doesn't know for how long it was.
+        for peer, points in saved.scores:
             self._scores.penalise(peer, points, now)
         self._refs = BlobRefs()
         self._transfers = Transfers(limits, self._refs, leaf_of)
@@ -115,7 +129,14 @@ class Core:
         self._roster_changes = self._roster.roster.changes
         known = [Contact(c.peer, self._sayable(c.addresses)) for c in contacts]
         self._membership = Membership(
-            identity.peer, limits, randomness, self._links, now, known, settings.neighbors, self._roster.barred
+            identity.peer,
+            limits,
+            randomness,
+            self._links,
+            now,
+            known,
+            settings.neighbors,
+            self._roster.barred,
         )
         self._membership.addresses = self._sayable(addresses)
         self._handshake = Handshake(settings, self._membership)
@@ -124,25 +145,47 @@ class Core:
         self._refs.keep(model.digest)
         scope = swarm_digest(settings.swarm) + settings.schema
         context = ModeContext(
-            identity, scope, limits, settings.samples, settings.model_bytes_max, randomness,
-            self._membership.active, self._roster.roster, self._isolation, saved, now, model.sequence, self._model,
-            self._transfers, self._server, self._refs,
-        )  # fmt: skip
+            identity,
+            scope,
+            limits,
+            settings.samples,
+            settings.model_bytes_max,
+            randomness,
+            self._membership.active,
+            self._roster.roster,
+            self._isolation,
+            saved,
+            now,
+            model.sequence,
+            self._model,
+            self._transfers,
+            self._server,
+            self._refs,
+        )
         self._modes = make_modes(settings.modes, context)
         self._left_over = [digest for digest in saved.blobs if digest not in self._refs]
         self._faults: dict[str, int] = {}
         self._leaving = False
         self._not_about_peers = {Tick}.union(*(mode.events for mode in self._modes))
-        # Messages that have bounds of their own, besides those on control frames; and those that change nothing between peers
+        # Messages that have bounds of their own, besides those on control frames; and those that
+        # change nothing between peers
         self._self_limited = {Chunk, Want}.union(*(mode.self_limited for mode in self._modes))
-        self._about_models = {Chunk, Want, Gone, Ping}.union(*(mode.messages for mode in self._modes))
+        self._about_models = {Chunk, Want, Gone, Ping}.union(
+            *(mode.messages for mode in self._modes)
+        )
         self._about_peers = True  # the present event may cause work for peers earlier than planned
         self._peers_due = now
-        self.deadline = now  # time (seconds) at or after which to call `handle(Tick(), t)`; infinite when nothing is due
+        # Time (seconds) at or after which to call `handle(Tick(), t)`; infinite when nothing is
+        # due.
+        self.deadline = now
 
     def _sayable(self, addresses: tuple[str, ...]) -> tuple[str, ...]:
         """Return the addresses that peers accept; they would penalise us for others."""
-        good = [one for one in addresses if len(one) <= self._limits.address_bytes_max and is_multiaddr(one)]
+        good = [
+            one
+            for one in addresses
+            if len(one) <= self._limits.address_bytes_max and is_multiaddr(one)
+        ]
         return tuple(good[: self._limits.addresses_max])
 
     @property
@@ -151,7 +194,10 @@ class Core:
         return len(self._membership.active) < self._limits.active_view_min
 
     def handle(self, event: Event, now: float) -> list[Effect]:
-        """Process `event` at `now` (seconds, never decreasing). Returns the effects to carry out, in order."""
+        """Process `event` at `now` (seconds, never decreasing).
+
+        Returns the effects to carry out, in order.
+        """
         turn = Turn(now)
         late_s = now - self.deadline
         if late_s > self._limits.late_tick_s:
@@ -198,7 +244,8 @@ class Core:
                 self._enforce(turn)
             case BanPeers(peers, secret):
                 self._roster.ban(peers, secret, turn)
-                self._roster_changes = -1  # a peer that was allowed here is banned again, though no member changes
+                # A peer that was allowed here is banned again, though no member changes.
+                self._roster_changes = -1
                 self._enforce(turn)
             case Renew(invitation, without, at):
                 self._roster.renew(invitation, without, at, turn)
@@ -210,34 +257,48 @@ class Core:
                 self._ask_modes(event, turn)
 
     def _ask_modes(self, event: Event, turn: Turn) -> None:
-        """Pass an event to the modes that take it: an answer to a request of theirs, or a person's command."""
+        """Pass an event to the modes that take it: an answer to a request of theirs, or a person's
+        command.
+        """
         if isinstance(event, BulkAllowed):
             self._server.bulk = event.bulk
         concerned = [mode for mode in self._modes if type(event) in mode.events]
-        assert concerned or isinstance(event, BulkAllowed), f"no mode of this node knows {type(event).__name__}"
+        assert concerned or isinstance(event, BulkAllowed), (
+            f"no mode of this node knows {type(event).__name__}"
+        )
         for mode in concerned:
             mode.on_event(event, turn)
         self._blame_others(turn)
 
-    # --- time ---------------------------------------------------------------------------------------------------------
+    # --- time -------------------------------------------------------------------------------------
 
     def _next_deadline(self, now: float) -> float:
-        """Return the time at which something is due. That for peers is computed again only when it may have become earlier."""
+        """Return the time at which something is due.
+
+        That for peers is computed again only when it may have become earlier.
+        """
         if self._leaving:
             return float("inf")
         if self._about_peers or now >= self._peers_due:
             self._peers_due = self._membership.deadline
-            if len(self._links) > len(self._membership.active) or not self._roster.roster.is_open:  # else none can be idle
+            # Else none can be idle.
+            if len(self._links) > len(self._membership.active) or not self._roster.roster.is_open:
                 idle = [link.since for link in self._links.values() if self._idle(link)]
                 if idle:
                     self._peers_due = min(self._peers_due, min(idle) + self._limits.hello_s_max)
-        return min(self._peers_due, self._transfers.deadline, *[mode.deadline for mode in self._modes])
+        return min(
+            self._peers_due, self._transfers.deadline, *[mode.deadline for mode in self._modes]
+        )
 
     def _tick(self, turn: Turn) -> None:
         if self._about_peers:
             self._look_after_peers(turn)
         for peer in self._transfers.tick(turn):
-            self._blame(peer, RemoteError("it doesn't deliver a model that it offered", PENALTY_STALLED), turn)
+            self._blame(
+                peer,
+                RemoteError("it doesn't deliver a model that it offered", PENALTY_STALLED),
+                turn,
+            )
         for mode in self._modes:
             mode.tick(turn)
 
@@ -247,14 +308,18 @@ class Core:
                 uninvited = not self._roster.is_welcome(link.peer)
                 refusal = SHUT_OUT if link.peer in self._roster.barred else UNINVITED
                 why = refusal if uninvited else "neither of us keeps the other as an active peer"
-                self._membership.close(link, Goodbye.FAULT if uninvited else Goodbye.IDLE, why, turn)
+                self._membership.close(
+                    link, Goodbye.FAULT if uninvited else Goodbye.IDLE, why, turn
+                )
                 self._membership.on_link_refused(link, turn.now)
         self._membership.tick(turn)
         self._isolation.look(self._short, turn.now)
 
     @property
     def _short(self) -> bool:
-        """Return True if we have fewer peers than we want, though there are others that we can't reach."""
+        """Return True if we have fewer peers than we want, though there are others that we can't
+        reach.
+        """
         active = len(self._membership.active)
         wanted = self._limits.active_view_min
         if self._settings.neighbors is not None:
@@ -262,11 +327,13 @@ class Core:
         return not active or (active < wanted and bool(self._membership.passive))
 
     def _idle(self, link: Link) -> bool:
-        """Return True if a link is of no use yet: not greeted, with no active peer, or with an uninvited one."""
+        """Return True if a link is of no use yet: not greeted, with no active peer, or with an
+        uninvited one.
+        """
         useless = link.peer not in self._membership.active or not self._roster.is_welcome(link.peer)
         return link.state is not State.CLOSING and useless
 
-    # --- links --------------------------------------------------------------------------------------------------------
+    # --- links ------------------------------------------------------------------------------------
 
     def _on_up(self, link: Link, turn: Turn) -> None:
         assert link.peer not in self._links, "the driver reports one link a peer at a time"
@@ -289,7 +356,9 @@ class Core:
         for mode in self._modes:
             if objection := mode.objection(link.peer):
                 return Goodbye.FAULT, objection
-        return None if self._membership.has_room_for(link) else (Goodbye.VIEW_FULL, "too many links")
+        return (
+            None if self._membership.has_room_for(link) else (Goodbye.VIEW_FULL, "too many links")
+        )
 
     def _on_down(self, peer: PeerId, turn: Turn) -> None:
         link = self._links.pop(peer, None)
@@ -324,7 +393,7 @@ class Core:
         for mode in self._modes:
             mode.tick(turn)
 
-    # --- frames -------------------------------------------------------------------------------------------------------
+    # --- frames -----------------------------------------------------------------------------------
 
     def _on_frame(self, peer: PeerId, data: bytes, turn: Turn) -> None:
         link = self._links.get(peer)
@@ -354,7 +423,9 @@ class Core:
                 self._welcome(link, turn)
         elif link.state is State.GREETING:
             raise RemoteError("message before hello", PENALTY_EARLY)
-        elif not link.welcome and not (isinstance(message, Records | RecordMarks) and message.kind in LAYOUTS):
+        elif not link.welcome and not (
+            isinstance(message, Records | RecordMarks) and message.kind in LAYOUTS
+        ):
             link.early = message if isinstance(message, Neighbor) else link.early
         else:
             try:
@@ -365,7 +436,10 @@ class Core:
                 self._blame_others(turn)
 
     def _welcome(self, link: Link, turn: Turn) -> None:
-        """Begin to work with a peer as soon as it is known to be a member. Until then the two only tell each other records."""
+        """Begin to work with a peer as soon as it is known to be a member.
+
+        Until then the two only tell each other records.
+        """
         if link.state is not State.OPEN or link.welcome or not self._roster.is_welcome(link.peer):
             return
         link.welcome = True
@@ -382,9 +456,11 @@ class Core:
                 mode.peer_active(link, turn)
 
     def _route(self, link: Link, message: Message, turn: Turn) -> None:
-        """Pass a member's message to the part of the core that answers it, and to the modes that take it.
+        """Pass a member's message to the part of the core that answers it, and to the modes that
+        take it.
 
-        Raises RemoteError when the message isn't allowed. One of a mode that this node doesn't learn in is no fault.
+        Raises RemoteError when the message isn't allowed. One of a mode that this node doesn't
+        learn in is no fault.
         """
         match message:
             case Want():
@@ -417,7 +493,7 @@ class Core:
             if type(message) in mode.messages:
                 mode.on_message(link, message, turn)
 
-    # --- faults -------------------------------------------------------------------------------------------------------
+    # --- faults -----------------------------------------------------------------------------------
 
     def _blame_others(self, turn: Turn) -> None:
         """Count faults of authors that modes have found, whichever peer forwarded them."""
@@ -427,16 +503,24 @@ class Core:
     def _blame(self, peer: PeerId, fault: RemoteError, turn: Turn) -> None:
         """Count a fault, and hang up if the peer has too many penalty points."""
         self._about_peers = True
-        key = fault.reason if fault.reason in self._faults or len(self._faults) < REASONS_MAX else "other"
+        key = (
+            fault.reason
+            if fault.reason in self._faults or len(self._faults) < REASONS_MAX
+            else "other"
+        )
         self._faults[key] = self._faults.get(key, 0) + 1
         turn.report(Kind.PEER_FAULT, peer, fault.reason, fault.penalty)
         self._scores.penalise(peer, fault.penalty, turn.now, fault.reason)
         link = self._links.get(peer)
-        if link is not None and link.state is not State.CLOSING and self._scores.graylisted(peer, turn.now):
+        if (
+            link is not None
+            and link.state is not State.CLOSING
+            and self._scores.graylisted(peer, turn.now)
+        ):
             self._membership.give_up(peer, turn.now, refused=False)
             self._membership.close(link, Goodbye.FAULT, self._scores.why(peer), turn)
 
-    # --- status -------------------------------------------------------------------------------------------------------
+    # --- status -----------------------------------------------------------------------------------
 
     def snapshot(self, now: float) -> Snapshot:
         """Return the state at `now`, for people, metrics and checks."""
@@ -470,12 +554,17 @@ class Core:
         )
 
     def memory(self, now: float) -> SavedState:
-        """Return the state for the next core of this node, to store with a checkpoint. Request the checkpoint first."""
+        """Return the state for the next core of this node, to store with a checkpoint.
+
+        Request the checkpoint first.
+        """
         state = SavedState(scores=self._scores.memory(now), apart_s=self._isolation.lasting_s(now))
         for mode in self._modes:
             state = mode.save(state, now)
         return state
 
     def mode(self, kind: type[M]) -> M | None:
-        """Return the mode of this class, for a driver that serves it; None if the node doesn't learn in it."""
+        """Return the mode of this class, for a driver that serves it; None if the node doesn't
+        learn in it.
+        """
         return next((mode for mode in self._modes if isinstance(mode, kind)), None)

@@ -17,9 +17,9 @@ S = TypeVar("S")
 class PeerStatus:
     """State of a connected peer. `since` in seconds of the driver's clock; `score`: penalty points.
 
-    `last_fetched_s`, `last_served_s`, `last_merged_s`: seconds since a chunk came from it, it requested a chunk of ours, a model
-    of its was merged; None when never on this link. `distance`: of that model from ours (L2, root mean square over weight
-    matrices).
+    `last_fetched_s`, `last_served_s`, `last_merged_s`: seconds since a chunk came from it, it
+    requested a chunk of ours, a model of its was merged; None when never on this link. `distance`:
+    of that model from ours (L2, root mean square over weight matrices).
     """
 
     peer: PeerId
@@ -39,7 +39,9 @@ class PeerStatus:
 
 @dataclass(frozen=True, slots=True)
 class FetchStatus:
-    """Progress of a fetch: verified `chunks` of `chunks_total`, and its sources; none while it is parked."""
+    """Progress of a fetch: verified `chunks` of `chunks_total`, and its sources; none while it is
+    parked.
+    """
 
     digest: bytes
     size: int
@@ -51,7 +53,10 @@ class FetchStatus:
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """State of a core, for people, metrics and checks. `modes`: the status of each of its modes, see `of`."""
+    """State of a core, for people, metrics and checks.
+
+    `modes`: the status of each of its modes, see `of`.
+    """
 
     peers: tuple[PeerStatus, ...]
     active_count: int
@@ -75,19 +80,41 @@ class Snapshot:
     modes: tuple[object, ...]
 
     def of(self, kind: type[S]) -> S | None:
-        """Return the status of this class, as `seen.of(GossipStatus)`; None when the node doesn't learn that way."""
+        """Return the status of this class, as `seen.of(GossipStatus)`; None when the node doesn't
+        learn that way.
+        """
         return next((status for status in self.modes if isinstance(status, kind)), None)
 
 
 def peer_status(link: Link, active: bool, score: float, now: float) -> PeerStatus:
     """Return the status of a link's peer at `now`."""
-    fetched, served, merged = [None if at is None else now - at for at in (link.fetched, link.served, link.merged)]
+    fetched, served, merged = [
+        None if at is None else now - at for at in (link.fetched, link.served, link.merged)
+    ]
     return PeerStatus(
-        link.peer, link.address, link.addresses, active, link.since, link.round_trip_s, link.offers, link.merges, score,
-        fetched, served, merged, link.distance,
-    )  # fmt: skip
+        link.peer,
+        link.address,
+        link.addresses,
+        active,
+        link.since,
+        link.round_trip_s,
+        link.offers,
+        link.merges,
+        score,
+        fetched,
+        served,
+        merged,
+        link.distance,
+    )
 
 
 def fetch_status(fetch: Fetch) -> FetchStatus:
     """Return the progress of a fetch."""
-    return FetchStatus(fetch.digest, fetch.size, fetch.here, fetch.chunks, tuple(fetch.sources), parked=not fetch.sources)
+    return FetchStatus(
+        fetch.digest,
+        fetch.size,
+        fetch.here,
+        fetch.chunks,
+        tuple(fetch.sources),
+        parked=not fetch.sources,
+    )

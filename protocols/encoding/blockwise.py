@@ -1,12 +1,16 @@
-"""Block-wise quantisation: a large tensor travels as a small whole number for each value, and a scale for each block.
+"""Block-wise quantisation: a large tensor travels as a small whole number for each value, and a
+scale for each block.
 
-Owns the quantiser: value = scale * q, q a whole number from -`largest` to `largest`, scale = largest magnitude of its block /
-`largest`, rounded to the nearest. Small tensors (biases, normalisation layers), float64 and integers travel unchanged. A node's
-own model is never rounded, only the received ones. Source: Dettmers et al. 2022, arXiv 2110.02861.
+Owns the quantiser: value = scale * q, q a whole number from -`largest` to `largest`, scale =
+largest magnitude of its block / `largest`, rounded to the nearest. Small tensors (biases,
+normalisation layers), float64 and integers travel unchanged. A node's own model is never rounded,
+only the received ones. Source: Dettmers et al. 2022, arXiv 2110.02861.
 
-`int8`: large tensors travel as a byte for each value and a scale for each 256, a quarter of float32's bytes.
+`int8`: large tensors travel as a byte for each value and a scale for each 256, a quarter of
+float32's bytes.
 
-`int4`: large tensors travel as half a byte for each value and a scale for each 64, a seventh of float32's bytes.
+`int4`: large tensors travel as half a byte for each value and a scale for each 64, a seventh of
+float32's bytes.
 
 Two values share a byte, the first in its lower half, each with 8 added.
 """
@@ -21,7 +25,15 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from p2pnode.protocols.encoding.plain import Plain
-from p2pnode.protocols.encoding.tensors import Buffer, LazyModel, Model, Schema, State, TensorSpec, check_forms
+from p2pnode.protocols.encoding.tensors import (
+    Buffer,
+    LazyModel,
+    Model,
+    Schema,
+    State,
+    TensorSpec,
+    check_forms,
+)
 
 SMALL = 1024  # values; smaller tensors aren't worth a rounding
 PIECE = 4096  # blocks rounded at a time, so that all intermediate values fit into a CPU's cache
@@ -29,7 +41,10 @@ SCALES = "\x00scales"  # no module's name has a zero in it
 
 
 class Blockwise:
-    """Encoding with one scale for each `block` values. A subclass defines how its whole numbers travel."""
+    """Encoding with one scale for each `block` values.
+
+    A subclass defines how its whole numbers travel.
+    """
 
     name: str
     error: float
@@ -67,7 +82,10 @@ class Blockwise:
         return Plain().encode(travelling, LazyModel(specs, make))
 
     def decode(self, schema: Schema, data: Buffer) -> Model:
-        """See `Encoding.decode`. A tensor gets its dtype on access, so a model that waits for its merge stays small."""
+        """See `Encoding.decode`.
+
+        A tensor gets its dtype on access, so a model that waits for its merge stays small.
+        """
         travelled = Plain().decode(self._travelling(schema), data)
         specs = {spec.name: spec for spec in schema.tensors}
         return LazyModel(specs, lambda name: self._restored(specs[name], travelled))
@@ -83,7 +101,9 @@ class Blockwise:
             if _is_quantised(spec):
                 specs.append(self.travelling(spec))
                 shape = (-(-spec.numel // self.block),)
-                specs.append(replace(spec, name=spec.name + SCALES, shape=shape, dtype=torch.float32))
+                specs.append(
+                    replace(spec, name=spec.name + SCALES, shape=shape, dtype=torch.float32)
+                )
             else:
                 specs.append(spec)
         return Schema(tuple(specs))
@@ -111,8 +131,13 @@ class Blockwise:
         found = torch.empty_like(numbers, dtype=spec.dtype)
         for first in range(0, len(found), PIECE):
             part, whole, scale = (one[first : first + PIECE] for one in (found, numbers, scales))
-            piece = part if spec.dtype == torch.float32 else torch.empty(part.shape, dtype=torch.float32)
-            part.copy_(piece.copy_(whole).mul_(scale[:, None]))  # a tensor's copy to itself costs nothing
+            piece = (
+                part
+                if spec.dtype == torch.float32
+                else torch.empty(part.shape, dtype=torch.float32)
+            )
+            # A tensor's copy to itself costs nothing.
+            part.copy_(piece.copy_(whole).mul_(scale[:, None]))
         return found.view(-1)[: spec.numel].view(spec.shape)
 
     def _in_blocks(self, flat: Tensor) -> Tensor:

@@ -1,6 +1,7 @@
 """Tells whether two nodes number their classes alike, from hashes that fit into a hello.
 
-Owns these hashes and the sentences about them. Classes aren't part of a schema: a node that doesn't know their names takes part.
+Owns these hashes and the sentences about them. Classes aren't part of a schema: a node that doesn't
+know their names takes part.
 """
 
 from __future__ import annotations
@@ -19,9 +20,11 @@ def class_hashes(names: Sequence[str]) -> bytes:
 
 
 def moved_class(ours: Sequence[str], theirs: bytes) -> tuple[str, int, int] | None:
-    """Return a class that both have under other numbers, with ours and theirs; None where there is none.
+    """Return a class that both have under other numbers, with ours and theirs; None where there is
+    none.
 
-    A name may stand for several classes, as 'crane' does in ImageNet. Of very many classes two have to differ: hashes may agree.
+    A name may stand for several classes, as 'crane' does in ImageNet. Of very many classes two have
+    to differ: hashes may agree.
     """
     every = _every(ours)
     numbers = defaultdict[bytes, list[int]](list)
@@ -30,7 +33,11 @@ def moved_class(ours: Sequence[str], theirs: bytes) -> tuple[str, int, int] | No
     told = [theirs[at : at + HASH_BYTES] for at in range(0, len(theirs), HASH_BYTES)]
     if every > 1 and len(theirs) != len(class_hashes(ours)):
         return None  # they have another number of classes, and sent the hashes of others
-    moved = [(found[0], at * every) for at, one in enumerate(told) if (found := numbers.get(one, [])) and at * every not in found]
+    moved = [
+        (found[0], at * every)
+        for at, one in enumerate(told)
+        if (found := numbers.get(one, [])) and at * every not in found
+    ]
     if len(moved) < min(every, 2):
         return None
     number, other = moved[0]

@@ -2,13 +2,15 @@
 
 `plain` takes most bytes and loses no precision.
 
-Owns the layout: little-endian buffers in schema order, each padded to 8 bytes. That is safetensors without its JSON header
-(huggingface/safetensors, format), which the schema replaces. Must never trust a length or a value it is given.
+Owns the layout: little-endian buffers in schema order, each padded to 8 bytes. That is safetensors
+without its JSON header (huggingface/safetensors, format), which the schema replaces. Must never
+trust a length or a value it is given.
 
 `bf16`: float32 tensors travel as bfloat16, which halves the bytes. All others travel unchanged.
 
-A bfloat16 has the range of a float32 and 8 of its 24 significant bits (Kalamkar et al., arXiv 1905.12322); values are rounded to
-the nearest. A node's own model isn't rounded, only the received ones, which are merged in float32.
+A bfloat16 has the range of a float32 and 8 of its 24 significant bits (Kalamkar et al., arXiv
+1905.12322); values are rounded to the nearest. A node's own model isn't rounded, only the received
+ones, which are merged in float32.
 """
 
 from __future__ import annotations
@@ -35,7 +37,9 @@ from p2pnode.protocols.encoding.tensors import (
 
 ALIGNMENT = 8  # bytes; the widest element, so that every tensor can be used where it lies
 
-assert torch.ones(1, dtype=torch.int16).view(torch.uint8)[0] == 1, "models travel as little-endian buffers; this machine isn't"
+assert torch.ones(1, dtype=torch.int16).view(torch.uint8)[0] == 1, (
+    "models travel as little-endian buffers; this machine isn't"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,8 +61,8 @@ class Plain:
     def decode(self, schema: Schema, data: Buffer) -> State:
         """See `Encoding.decode`. Bools are 0 or 1.
 
-        Of a writable buffer (a bytearray, a private mapping) the tensors are views, which keep it alive. A read-only buffer is
-        copied, since torch has no read-only tensors.
+        Of a writable buffer (a bytearray, a private mapping) the tensors are views, which keep it
+        alive. A read-only buffer is copied, since torch has no read-only tensors.
         """
         view = memoryview(data).cast("B")
         size = self.size_max(schema)
@@ -81,7 +85,8 @@ def _tensor(spec: TensorSpec, piece: memoryview) -> Tensor:
         return torch.empty(spec.shape, dtype=spec.dtype)
     raw = torch.frombuffer(bytearray(piece) if piece.readonly else piece, dtype=torch.uint8)
     if raw.data_ptr() % spec.dtype.itemsize:
-        raw = raw.clone()  # a view into the middle of another buffer: vector instructions may need it aligned
+        # A view into the middle of another buffer: vector instructions may need it aligned.
+        raw = raw.clone()
     if spec.dtype == torch.bool and int(raw.max()) > 1:
         raise ModelError(f"'{spec.name}' holds bools other than 0 and 1")
     return raw.view(spec.dtype).reshape(spec.shape)
@@ -104,7 +109,10 @@ class BFloat16:
         return Plain().encode(_halved(schema), _converted(schema, model, torch.bfloat16))
 
     def decode(self, schema: Schema, data: Buffer) -> Model:
-        """See `Encoding.decode`. A tensor becomes float32 on access, so a model that waits for its merge stays small."""
+        """See `Encoding.decode`.
+
+        A tensor becomes float32 on access, so a model that waits for its merge stays small.
+        """
         return _converted(schema, Plain().decode(_halved(schema), data), torch.float32)
 
     def size_max(self, schema: Schema) -> int:
@@ -114,7 +122,12 @@ class BFloat16:
 
 def _halved(schema: Schema) -> Schema:
     """Return the schema of the tensors that travel."""
-    return Schema(tuple(replace(spec, dtype=torch.bfloat16) if spec.dtype == torch.float32 else spec for spec in schema.tensors))
+    return Schema(
+        tuple(
+            replace(spec, dtype=torch.bfloat16) if spec.dtype == torch.float32 else spec
+            for spec in schema.tensors
+        )
+    )
 
 
 def _converted(schema: Schema, model: Model, dtype: torch.dtype) -> Model:

@@ -1,9 +1,11 @@
 """Models as named tensors.
 
-Owns the schema (the tensors, their order, and their roles) and the checks that any model passes before it is used. Must never
-write into a tensor it was given. Two nodes compare schema digests before any model moves.
+Owns the schema (the tensors, their order, and their roles) and the checks that any model passes
+before it is used. Must never write into a tensor it was given. Two nodes compare schema digests
+before any model moves.
 
-Roles follow Tian et al., arXiv 2404.04616, whose code treats normalisation layers and running statistics apart.
+Roles follow Tian et al., arXiv 2404.04616, whose code treats normalisation layers and running
+statistics apart.
 """
 
 from __future__ import annotations
@@ -28,28 +30,48 @@ State = dict[str, Tensor]
 Buffer = bytes | bytearray | memoryview
 Model = Mapping[str, Tensor]
 
-DIGEST_BYTES = 16  # 128 bits: a second schema with the same digest is out of reach; hello frames stay small
-BLOCK = 1 << 16  # elements processed together on a CPU: a block and its scratch stay in the second-level cache
+# 128 bits: a second schema with the same digest is out of reach; hello frames stay small.
+DIGEST_BYTES = 16
+# Elements processed together on a CPU: a block and its scratch stay in the second-level cache.
+BLOCK = 1 << 16
 DEVICE_BLOCK = 1 << 24  # the same on a GPU, where each step costs a round trip (guess)
 NAMES_SHOWN = 3  # missing or unknown tensors named in an error
 
 FLOATS = frozenset({torch.float64, torch.float32, torch.float16, torch.bfloat16})
 INTEGERS = frozenset(
-    {torch.int64, torch.int32, torch.int16, torch.int8, torch.uint64, torch.uint32, torch.uint16, torch.uint8, torch.bool}
+    {
+        torch.int64,
+        torch.int32,
+        torch.int16,
+        torch.int8,
+        torch.uint64,
+        torch.uint32,
+        torch.uint16,
+        torch.uint8,
+        torch.bool,
+    }
 )
 SENT = FLOATS | INTEGERS
 # torch's normalisation layers; _NormBase is every batch and instance norm, SyncBatchNorm too.
 NORM_LAYERS = (_NormBase, nn.GroupNorm, nn.LayerNorm, nn.RMSNorm)
-SCRIPTED_NORM_LAYERS = {f"{kind}Norm{d}d" for kind in ("Batch", "Instance") for d in (1, 2, 3)} | {"GroupNorm", "LayerNorm"}
+SCRIPTED_NORM_LAYERS = {f"{kind}Norm{d}d" for kind in ("Batch", "Instance") for d in (1, 2, 3)} | {
+    "GroupNorm",
+    "LayerNorm",
+}
 WRAPPERS = (nn.DataParallel, nn.parallel.DistributedDataParallel)
 
 
 class ModelError(ValueError):
-    """Model that doesn't fit this schema, or can't be sent; the text names the tensor and the reason."""
+    """Model that doesn't fit this schema, or can't be sent; the text names the tensor and the
+    reason.
+    """
 
 
 class LazyModel(Mapping[str, Tensor]):
-    """Model of which `make` returns each tensor on access, so that only those in use take memory. `names`: of all tensors."""
+    """Model of which `make` returns each tensor on access, so that only those in use take memory.
+
+    `names`: of all tensors.
+    """
 
     def __init__(self, names: Collection[str], make: Callable[[str], Tensor]) -> None:
         self._names = names
@@ -66,10 +88,14 @@ class LazyModel(Mapping[str, Tensor]):
 
 
 class Role(Enum):
-    """Role of a tensor, which decides how it is merged. Each node's own knowledge: it doesn't travel."""
+    """Role of a tensor, which decides how it is merged.
+
+    Each node's own knowledge: it doesn't travel.
+    """
 
     WEIGHT = "weight"  # parameters, and float buffers outside normalisation layers
-    NORM = "norm"  # affine parameters of normalisation layers, and parametrisations: averaged as they are
+    # Affine parameters of normalisation layers, and parametrisations: averaged as they are.
+    NORM = "norm"
     STATISTIC = "statistic"  # float buffers of normalisation layers: running_mean, running_var
     INTEGER = "integer"  # integers and bools: counters, indices, masks
 
@@ -83,7 +109,8 @@ class TensorSpec:
     dtype: torch.dtype
     role: Role
     numel: int = field(init=False, repr=False, compare=False)  # how many elements it has
-    size: int = field(init=False, repr=False, compare=False)  # bytes of its elements, without padding
+    # Bytes of its elements, without padding.
+    size: int = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "numel", math.prod(self.shape))
@@ -94,7 +121,8 @@ class TensorSpec:
 class Schema:
     """Common form of all models of a swarm: names, shapes and dtypes of their tensors, in order.
 
-    `base`: the digest of the parameters that all have and no node trains or sends, empty without any (`frozen_digest`).
+    `base`: the digest of the parameters that all have and no node trains or sends, empty without
+    any (`frozen_digest`).
     """
 
     tensors: tuple[TensorSpec, ...]
@@ -102,7 +130,9 @@ class Schema:
 
     @property
     def digest(self) -> bytes:
-        """Return 16 bytes of SHA-256 over names, shapes, dtypes and base; roles are local knowledge and not part of it."""
+        """Return 16 bytes of SHA-256 over names, shapes, dtypes and base; roles are local knowledge
+        and not part of it.
+        """
         hasher = sha256(b"p2pnode schema 1" + self.base)
         for spec in self.tensors:
             for text in (spec.name, _dtype_name(spec.dtype)):
@@ -113,20 +143,32 @@ class Schema:
     @property
     def outline(self) -> tuple[str, ...]:
         """Return each tensor's name and shape for users, and a line for the base."""
-        lines = [f"{spec.name} {'x'.join(map(str, spec.shape)) or 'scalar'}" for spec in self.tensors]
+        lines = [
+            f"{spec.name} {'x'.join(map(str, spec.shape)) or 'scalar'}" for spec in self.tensors
+        ]
         return (*lines, f"{FROZEN} {self.base.hex()[:8]}") if self.base else tuple(lines)
 
 
 def schema_of(module: nn.Module, names: Collection[str] | None = None, base: bytes = b"") -> Schema:
-    """Return the schema of a model: those of its tensors that `names` has, None for all, in `state_dict` order.
+    """Return the schema of a model: those of its tensors that `names` has, None for all, in
+    `state_dict` order.
 
-    A tensor known under several names counts once, under the first. A normalisation layer is one of torch's or a subclass. Raise
-    ModelError for tensors that can't be exchanged (other dtypes, sparse, meta or not yet initialised), or without any tensor.
+    A tensor known under several names counts once, under the first. A normalisation layer is one of
+    torch's or a subclass. Raise ModelError for tensors that can't be exchanged (other dtypes,
+    sparse, meta or not yet initialised), or without any tensor.
     """
     wrappers = _wrappers(module)
-    layers = {_plain_name(name, wrappers): layer for name, layer in module.named_modules(remove_duplicate=False)}
+    layers = {
+        _plain_name(name, wrappers): layer
+        for name, layer in module.named_modules(remove_duplicate=False)
+    }
     specs = [
-        TensorSpec(name, tuple(value.shape), value.dtype, _role(layers.get(name.rpartition(".")[0]), name, value))
+        TensorSpec(
+            name,
+            tuple(value.shape),
+            value.dtype,
+            _role(layers.get(name.rpartition(".")[0]), name, value),
+        )
         for name, value in state_of(module, names).items()
     ]
     if not specs:
@@ -135,11 +177,12 @@ def schema_of(module: nn.Module, names: Collection[str] | None = None, base: byt
 
 
 def state_of(module: nn.Module, names: Collection[str] | None = None) -> State:
-    """Return the live tensors of a model by schema name, detached, not copied; those in `names`, None for all.
+    """Return the live tensors of a model by schema name, detached, not copied; those in `names`,
+    None for all.
 
-    Errors as `schema_of`. Names are those of the model itself, whatever wraps it: `torch.compile` and `DataParallel` put a word
-    before them. A complex tensor is a real one with a last dimension of 2: sums and means of the two parts are those of complex
-    numbers.
+    Errors as `schema_of`. Names are those of the model itself, whatever wraps it: `torch.compile`
+    and `DataParallel` put a word before them. A complex tensor is a real one with a last dimension
+    of 2: sums and means of the two parts are those of complex numbers.
     """
     state: State = {}
     seen: set[tuple[object, ...]] = set()
@@ -150,7 +193,9 @@ def state_of(module: nn.Module, names: Collection[str] | None = None) -> State:
             value = torch.view_as_real(value)
         _require_plain(name, value)
         part = value.to_local() if is_sharded(value) else value  # type: ignore[attr-defined]
-        place = (part.data_ptr(), value.shape, value.stride(), value.dtype) if part.numel() else (name,)
+        place = (
+            (part.data_ptr(), value.shape, value.stride(), value.dtype) if part.numel() else (name,)
+        )
         if place not in seen:
             seen.add(place)
             state[name] = value.detach()
@@ -158,13 +203,20 @@ def state_of(module: nn.Module, names: Collection[str] | None = None) -> State:
 
 
 def named_tensors(module: nn.Module) -> Iterator[tuple[str, Tensor]]:
-    """Yield the tensors of `state_dict` by schema name, tied ones under each of their names, without modules' extra state.
+    """Yield the tensors of `state_dict` by schema name, tied ones under each of their names,
+    without modules' extra state.
 
-    Parameters are always the live ones: LoRA scripts replace `state_dict` by a method that drops or copies some.
+    Parameters are always the live ones: LoRA scripts replace `state_dict` by a method that drops or
+    copies some.
     """
     wrappers = _wrappers(module)
-    state = {_plain_name(name, wrappers): value for name, value in type(module).state_dict(module).items()}
-    state |= {name: value.detach() for name, value in parameters_of(module).items() if not is_lazy(value)}
+    state = {
+        _plain_name(name, wrappers): value
+        for name, value in type(module).state_dict(module).items()
+    }
+    state |= {
+        name: value.detach() for name, value in parameters_of(module).items() if not is_lazy(value)
+    }
     for name, value in state.items():
         if isinstance(value, Tensor) and name.rpartition(".")[2] != "_extra_state":
             yield name, value
@@ -173,7 +225,10 @@ def named_tensors(module: nn.Module) -> Iterator[tuple[str, Tensor]]:
 def parameters_of(module: nn.Module) -> dict[str, nn.Parameter]:
     """Return the parameters of a model by schema name, tied ones under each of their names."""
     wrappers = _wrappers(module)
-    return {_plain_name(name, wrappers): value for name, value in module.named_parameters(remove_duplicate=False)}
+    return {
+        _plain_name(name, wrappers): value
+        for name, value in module.named_parameters(remove_duplicate=False)
+    }
 
 
 def is_sharded(value: Tensor) -> bool:
@@ -188,18 +243,22 @@ def whole(value: Tensor) -> Tensor:
 
 
 def frozen_digest(module: nn.Module) -> bytes:
-    """Return 16 bytes that name the parameters that don't require a gradient, in any float precision; empty without any.
+    """Return 16 bytes that name the parameters that don't require a gradient, in any float
+    precision; empty without any.
 
-    Rounding changes no sign, and hardly the sum of all sizes. Any other training changes some signs of a large model. So the
-    digest covers names, shapes, signs, and that sum to 2 %. Of quantised parameters it covers the bytes.
+    Rounding changes no sign, and hardly the sum of all sizes. Any other training changes some signs
+    of a large model. So the digest covers names, shapes, signs, and that sum to 2 %. Of quantised
+    parameters it covers the bytes.
 
-    Buffers aren't included: computed ones (the sines of positions) differ in the last bit between CPUs. Nor are the
-    originals that PEFT keeps of layers it trains again: they compute nothing, and a new head is drawn at random. Where the model
-    is sharded, all its processes must call this.
+    Buffers aren't included: computed ones (the sines of positions) differ in the last bit between
+    CPUs. Nor are the originals that PEFT keeps of layers it trains again: they compute nothing, and
+    a new head is drawn at random. Where the model is sharded, all its processes must call this.
     """
     unused = _unused(module)
     frozen = {
-        name: value for name, value in parameters_of(module).items() if not value.requires_grad and not name.startswith(unused)
+        name: value
+        for name, value in parameters_of(module).items()
+        if not value.requires_grad and not name.startswith(unused)
     }
     if not frozen:
         return b""
@@ -218,7 +277,9 @@ def frozen_digest(module: nn.Module) -> bytes:
 
 
 def _unused(module: nn.Module) -> tuple[str, ...]:
-    """Return the name prefixes of the originals that PEFT keeps of layers it trains again (`modules_to_save`)."""
+    """Return the name prefixes of the originals that PEFT keeps of layers it trains again
+    (`modules_to_save`).
+    """
     wrappers = _wrappers(module)
     return tuple(
         f"{_plain_name(name, wrappers)}.original_module."
@@ -228,9 +289,11 @@ def _unused(module: nn.Module) -> tuple[str, ...]:
 
 
 def check(schema: Schema, state: Model) -> None:
-    """Raise ModelError, naming the tensor, unless `state` has the schema's names, shapes and dtypes and only usable values.
+    """Raise ModelError, naming the tensor, unless `state` has the schema's names, shapes and dtypes
+    and only usable values.
 
-    Usable: finite, and no larger than a quarter of the dtype's maximum, so that no mean of usable models can overflow.
+    Usable: finite, and no larger than a quarter of the dtype's maximum, so that no mean of usable
+    models can overflow.
     """
     check_names(schema, state)
     for spec in schema.tensors:
@@ -242,7 +305,10 @@ def check(schema: Schema, state: Model) -> None:
 def check_names(schema: Schema, state: Collection[str]) -> None:
     """Raise ModelError unless `state` has a tensor for each name of the schema and no other."""
     names = {spec.name for spec in schema.tensors}
-    for problem, found in (("lacks", names.difference(state)), ("has unknown", set(state).difference(names))):
+    for problem, found in (
+        ("lacks", names.difference(state)),
+        ("has unknown", set(state).difference(names)),
+    ):
         if found:
             some = ", ".join(map(repr, sorted(found, key=str)[:NAMES_SHOWN]))
             more = f" and {len(found) - NAMES_SHOWN} more" if len(found) > NAMES_SHOWN else ""
@@ -250,21 +316,29 @@ def check_names(schema: Schema, state: Collection[str]) -> None:
 
 
 def check_forms(schema: Schema, state: Model) -> None:
-    """Raise ModelError unless `state` has the schema's names, shapes and dtypes. Reads no element."""
+    """Raise ModelError unless `state` has the schema's names, shapes and dtypes.
+
+    Reads no element.
+    """
     check_names(schema, state)
     for spec in schema.tensors:
         check_form(spec, state[spec.name])
 
 
 def check_form(spec: TensorSpec, value: object) -> None:
-    """Raise ModelError unless `value` is a plain tensor of the right shape and dtype. Reads no element."""
+    """Raise ModelError unless `value` is a plain tensor of the right shape and dtype.
+
+    Reads no element.
+    """
     if not isinstance(value, Tensor):
         raise ModelError(f"'{spec.name}' is {type(value).__name__}, not a tensor")
     _require_plain(spec.name, value)
     if tuple(value.shape) != spec.shape:
         raise ModelError(f"'{spec.name}' has shape {tuple(value.shape)}, not {spec.shape}")
     if value.dtype != spec.dtype:
-        raise ModelError(f"'{spec.name}' is {_dtype_name(value.dtype)}, not {_dtype_name(spec.dtype)}")
+        raise ModelError(
+            f"'{spec.name}' is {_dtype_name(value.dtype)}, not {_dtype_name(spec.dtype)}"
+        )
 
 
 def check_values(spec: TensorSpec, value: Tensor) -> None:
@@ -277,7 +351,8 @@ def check_values(spec: TensorSpec, value: Tensor) -> None:
 def check_block(spec: TensorSpec, block: Tensor) -> None:
     """Check a flat piece of a tensor, in the working dtype, as `check_values` does.
 
-    A finite sum of squares proves all elements finite and small at the speed of memory; only if it isn't are they compared.
+    A finite sum of squares proves all elements finite and small at the speed of memory; only if it
+    isn't are they compared.
     """
     if spec.dtype not in FLOATS or math.isfinite(float(torch.dot(block, block))):
         return
@@ -289,14 +364,18 @@ def check_block(spec: TensorSpec, block: Tensor) -> None:
 
 
 def blocks(value: Tensor) -> tuple[Tensor, ...]:
-    """Return `value` as flat pieces, small enough that several steps on one piece happen in a cache."""
+    """Return `value` as flat pieces, small enough that several steps on one piece happen in a
+    cache.
+    """
     flat = value.reshape(-1)
     size = BLOCK if value.device.type == "cpu" else DEVICE_BLOCK
     return (flat,) if flat.numel() <= size else torch.split(flat, size)
 
 
 def raw_bytes(value: Tensor) -> memoryview:
-    """Return the elements of `value` as they lie in memory, copied only from a device, or where they aren't contiguous."""
+    """Return the elements of `value` as they lie in memory, copied only from a device, or where
+    they aren't contiguous.
+    """
     value = value.detach().cpu()
     if value.dtype is torch.bfloat16:
         value = value.view(torch.int16)  # numpy has no such type
@@ -311,14 +390,21 @@ def working_dtype(dtype: torch.dtype) -> torch.dtype:
 
 def is_norm(layer: nn.Module | None) -> bool:
     """Return True if it is a normalisation layer, compiled to TorchScript or not."""
-    return isinstance(layer, NORM_LAYERS) or getattr(layer, "original_name", "") in SCRIPTED_NORM_LAYERS
+    return (
+        isinstance(layer, NORM_LAYERS)
+        or getattr(layer, "original_name", "") in SCRIPTED_NORM_LAYERS
+    )
 
 
 def _wrappers(module: nn.Module) -> list[str]:
     """Return the names by which wrappers hold their modules, the innermost first."""
     found = []
     for name, layer in module.named_modules(remove_duplicate=False):
-        inner = ("_module",) if type(layer).__module__.startswith("opacus.") else ("_orig_mod", "_checkpoint_wrapped_module")
+        inner = (
+            ("_module",)
+            if type(layer).__module__.startswith("opacus.")
+            else ("_orig_mod", "_checkpoint_wrapped_module")
+        )
         for child in ("module",) if isinstance(layer, WRAPPERS) else inner:
             if child in layer._modules:
                 found.append(f"{name}.{child}" if name else child)
@@ -337,7 +423,8 @@ def _role(layer: nn.Module | None, name: str, value: Tensor) -> Role:
     if value.dtype not in FLOATS:
         return Role.INTEGER
     if "parametrizations." in name:
-        return Role.NORM  # a source of a layer's weights has no scale of theirs to restore, and may hold signs
+        # A source of a layer's weights has no scale of theirs to restore, and may hold signs.
+        return Role.NORM
     if not is_norm(layer):
         return Role.WEIGHT
     assert layer is not None, "no norm without a layer"
@@ -349,9 +436,15 @@ def _require_plain(name: str, value: Tensor) -> None:
     if is_lazy(value):
         raise ModelError(f"'{name}' isn't initialised yet; run one batch through the model first")
     if value.layout != torch.strided or value.is_meta:
-        raise ModelError(f"'{name}' is a {'meta' if value.is_meta else 'sparse or nested'} tensor, which can't be exchanged")
+        raise ModelError(
+            f"'{name}' is a {'meta' if value.is_meta else 'sparse or nested'} tensor, which can't "
+            "be exchanged"
+        )
     if value.dtype not in SENT:
-        raise ModelError(f"'{name}' is {_dtype_name(value.dtype)}; only floats of 16 bits or more, integers and bools travel")
+        raise ModelError(
+            f"'{name}' is {_dtype_name(value.dtype)}; only floats of 16 bits or more, integers "
+            "and bools travel"
+        )
 
 
 def _dtype_name(dtype: torch.dtype) -> str:

@@ -1,10 +1,13 @@
-"""Gossip learning: nodes offer their models to random peers, fetch those of others, and merge them beside their training.
+"""Gossip learning: nodes offer their models to random peers, fetch those of others, and merge them
+beside their training.
 
-Offers are small and signed. A node pulls the models it wants while training goes on. `rounds` decides when to train, merge and
-offer. `model_fetcher` decides which models are fetched and merged. `store_and_forward` keeps models for nodes that are away.
+Offers are small and signed. A node pulls the models it wants while training goes on. `rounds`
+decides when to train, merge and offer. `model_fetcher` decides which models are fetched and merged.
+`store_and_forward` keeps models for nodes that are away.
 
-Owns the check of every offer, and connects the parts. Must never merge the same (author, sequence) twice (`MergedVersions`), nor
-take an offer that its author didn't sign, or whose author is no member.
+Owns the check of every offer, and connects the parts. Must never merge the same (author, sequence)
+twice (`MergedVersions`), nor take an offer that its author didn't sign, or whose author is no
+member.
 """
 
 from __future__ import annotations
@@ -45,7 +48,10 @@ from p2pnode.protocols.wire.messages import (
 
 @dataclass(frozen=True, slots=True)
 class Participation:
-    """Part of a node in modes where few nodes train in each round. Counts are of rounds since the node's start."""
+    """Part of a node in modes where few nodes train in each round.
+
+    Counts are of rounds since the node's start.
+    """
 
     activity: str
     round: int  # number of the present one, 0 before the first
@@ -71,7 +77,9 @@ class GossipStatus:
 class GossipMode(LearningMode):
     """Gossip learning of one node (a `LearningMode`)."""
 
-    messages: frozenset[type] = frozenset({SignedOffer, ForwardedOffer, WasIsolated, Want, Gone, Have})
+    messages: frozenset[type] = frozenset(
+        {SignedOffer, ForwardedOffer, WasIsolated, Want, Gone, Have}
+    )
     events: frozenset[type] = frozenset({Trained, Merged, BulkAllowed, PauseModels})
 
     def __init__(self, settings: GossipSettings, context: ModeContext) -> None:
@@ -80,7 +88,9 @@ class GossipMode(LearningMode):
         self._limits = context.limits
         self._merged = MergedVersions(context.limits)
         self._store_and_forward = StoreAndForward(context)
-        self._fetcher = ModelFetcher(context, self._merged, self._store_and_forward, settings.merge_inputs_max)
+        self._fetcher = ModelFetcher(
+            context, self._merged, self._store_and_forward, settings.merge_inputs_max
+        )
         self._rounds = Rounds(settings, context, self._fetcher, self._store_and_forward)
         self._leaving = False
         self._merged.restore(context.saved.merged)
@@ -92,7 +102,7 @@ class GossipMode(LearningMode):
             if self._is_good(partial.signed):
                 self._fetcher.restore_partial(partial, context.now)
 
-    # --- peers --------------------------------------------------------------------------------------------------------
+    # --- peers ------------------------------------------------------------------------------------
 
     def peer_active(self, link: Link, turn: Turn) -> None:
         """Offer models to the peer, and resume fetches that its broken link interrupted."""
@@ -116,7 +126,7 @@ class GossipMode(LearningMode):
         self._rounds.own.harm.pop(peer, None)
         self._rounds.ages.exclude(peer)
 
-    # --- messages and events ------------------------------------------------------------------------------------------
+    # --- messages and events ----------------------------------------------------------------------
 
     def on_message(self, link: Link, message: Message, turn: Turn) -> None:
         """Handle a peer's message. Raise RemoteError for an offer that no honest node makes."""
@@ -126,7 +136,9 @@ class GossipMode(LearningMode):
             case SignedOffer():
                 check_claims(message.offer, self._context)
                 if message.offer.author != link.peer:
-                    raise RemoteError("offer of another author's model as its own", PENALTY_BAD_OFFER)
+                    raise RemoteError(
+                        "offer of another author's model as its own", PENALTY_BAD_OFFER
+                    )
                 if message.pull:
                     self._rounds.asked(link, turn)
                 self._on_offer(link, message, 0.0, turn)
@@ -146,7 +158,9 @@ class GossipMode(LearningMode):
                 self._fetcher.on_have(link, digest, turn)
 
     def on_event(self, event: Event, turn: Turn) -> None:
-        """Handle a finished job of the training process, a change of the data budget, or a user's pause."""
+        """Handle a finished job of the training process, a change of the data budget, or a user's
+        pause.
+        """
         match event:
             case Trained():
                 self._rounds.on_trained(event, turn)
@@ -179,7 +193,7 @@ class GossipMode(LearningMode):
             link.offers += 1
             self._fetcher.consider(KnownOffer(signed, turn.now, age_s, [link.peer], turn.now), turn)
 
-    # --- time ---------------------------------------------------------------------------------------------------------
+    # --- time -------------------------------------------------------------------------------------
 
     @property
     def deadline(self) -> float:
@@ -187,7 +201,9 @@ class GossipMode(LearningMode):
         return min(self._rounds.deadline, self._fetcher.deadline, self._store_and_forward.deadline)
 
     def tick(self, turn: Turn) -> None:
-        """Drop old models, fetch new ones while there is room, and begin the next round when it is time."""
+        """Drop old models, fetch new ones while there is room, and begin the next round when it is
+        time.
+        """
         self._store_and_forward.tick(turn)
         self._fetcher.pull(turn)
         self._rounds.tick(turn)
@@ -196,7 +212,7 @@ class GossipMode(LearningMode):
         """Save all carried models for the next start. Peers already have the newest offer."""
         self._leaving = True
 
-    # --- looking in ---------------------------------------------------------------------------------------------------
+    # --- looking in -------------------------------------------------------------------------------
 
     def status(self) -> GossipStatus:
         """Return the phase and the counts."""
@@ -204,9 +220,15 @@ class GossipMode(LearningMode):
         own = self._rounds.own
         fetcher = self._fetcher
         return GossipStatus(
-            rounds.phase, own.merges, own.merges_refused, len(fetcher.ready), len(fetcher.candidates),
-            len(self._store_and_forward), own.harm.harmful, rounds.paused,
-        )  # fmt: skip
+            rounds.phase,
+            own.merges,
+            own.merges_refused,
+            len(fetcher.ready),
+            len(fetcher.candidates),
+            len(self._store_and_forward),
+            own.harm.harmful,
+            rounds.paused,
+        )
 
     def save(self, state: SavedState, now: float) -> SavedState:
         """Add merged versions, carried models and partial fetches to `state`."""

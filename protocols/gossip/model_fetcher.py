@@ -1,20 +1,25 @@
-"""Models of other authors, from an offer to a merge: known offers, fetches, and models that are ready to merge.
+"""Models of other authors, from an offer to a merge: known offers, fetches, and models that are
+ready to merge.
 
-Owns the newest offer of each author, the peers that have its model, and the model's way into a merge. `rounds` owns the rounds,
-and `transfers` the fetches. One model of an author is fetched at a time, random authors first, as long as there is room. Must
-never give the same (author, sequence) to a merge twice, nor fetch a stale or an own model.
+Owns the newest offer of each author, the peers that have its model, and the model's way into a
+merge. `rounds` owns the rounds, and `transfers` the fetches. One model of an author is fetched at a
+time, random authors first, as long as there is room. Must never give the same (author, sequence) to
+a merge twice, nor fetch a stale or an own model.
 
-Models are fetched for the next merge only: further ones would be old by their turn. Offers made since the last merge are fetched
-at once. Older offers wait until the next merge is near, since by then newer ones have mostly taken the room.
+Models are fetched for the next merge only: further ones would be old by their turn. Offers made
+since the last merge are fetched at once. Older offers wait until the next merge is near, since by
+then newer ones have mostly taken the room.
 
-A link may break in mid-transfer, and the author mostly has a newer model to offer by the time it is back. Then the fetch that was
-begun continues, if possible, and the newer offer waits. So no verified chunk is wasted. Beginning again with each newer model
-would never end on a link that breaks more often than a transfer takes.
+A link may break in mid-transfer, and the author mostly has a newer model to offer by the time it is
+back. Then the fetch that was begun continues, if possible, and the newer offer waits. So no
+verified chunk is wasted. Beginning again with each newer model would never end on a link that
+breaks more often than a transfer takes.
 
-- The fetch resumes as soon as a former source is an active peer again. Sources keep a model that is being fetched
-  (`BlobServer`).
+- The fetch resumes as soon as a former source is an active peer again. Sources keep a model that is
+  being fetched (`BlobServer`).
 - A former source that answers `Gone` is asked no more, and the newer model is fetched at once.
-- The partial model is dropped when a newer one of the author is complete, or after `offer_age_s_max`.
+- The partial model is dropped when a newer one of the author is complete, or after
+  `offer_age_s_max`.
 """
 
 from __future__ import annotations
@@ -35,15 +40,19 @@ from p2pnode.protocols.wire.limits import remember
 from p2pnode.protocols.wire.merkle import Digest, chunk_count
 from p2pnode.protocols.wire.messages import Have, Offer
 
-LEAD = 2.0  # times a fetch's duration: this long before the next merge older offers are fetched too (guess)
-ROUNDS_FRESH = 3  # own rounds that a model may wait for its merge: merges take a random choice of the models that are ready
+# Times a fetch's duration: this long before the next merge older offers are fetched too (guess).
+LEAD = 2.0
+# Own rounds that a model may wait for its merge: merges take a random choice of the models that are
+# ready.
+ROUNDS_FRESH = 3
 
 
 @dataclass(frozen=True, slots=True)
 class ModelRequest(Requester):
     """Offer that a model is fetched for, kept by `Transfers` as long as the fetch lasts.
 
-    `began`: when the model was first requested. While the fetch is parked, `known.sources` are the peers that could continue it.
+    `began`: when the model was first requested. While the fetch is parked, `known.sources` are the
+    peers that could continue it.
     """
 
     fetcher: ModelFetcher
@@ -64,7 +73,10 @@ class ModelRequest(Requester):
 
 
 class ModelFetcher:
-    """Offers and fetched models of one node, until they are merged. `merged`: versions that are refused."""
+    """Offers and fetched models of one node, until they are merged.
+
+    `merged`: versions that are refused.
+    """
 
     def __init__(
         self,
@@ -82,7 +94,8 @@ class ModelFetcher:
         self._merged = merged
         self._store_and_forward = store_and_forward
         self._ready_max = min(self._limits.models_ready_max, merge_inputs_max)
-        self._patience_s = self._limits.offer_age_s_max  # for an offer to wait for its fetch, and a model for its merge
+        # For an offer to wait for its fetch, and a model for its merge.
+        self._patience_s = self._limits.offer_age_s_max
         self.paused = False  # begin no fetch
         self.merging_bytes = 0  # of the models being merged now
         self.candidates = OfferTable(self._limits)  # not fetched yet
@@ -93,12 +106,16 @@ class ModelFetcher:
         self._fetch_s = 0.0  # duration of a fetch, smoothed
         self.deadline = math.inf  # when to call `pull` again (seconds)
 
-    # --- offers -------------------------------------------------------------------------------------------------------
+    # --- offers -----------------------------------------------------------------------------------
 
     def is_news(self, offer: Offer) -> bool:
-        """Return True if `offer` is newer than all of its author's models that were merged or are ready."""
+        """Return True if `offer` is newer than all of its author's models that were merged or are
+        ready.
+        """
         ready = self.ready.get(offer.author)
-        return offer.sequence > max(self._merged.newest(offer.author), -1 if ready is None else ready.offer.sequence)
+        return offer.sequence > max(
+            self._merged.newest(offer.author), -1 if ready is None else ready.offer.sequence
+        )
 
     def consider(self, told: KnownOffer, turn: Turn) -> None:
         """Record a new offer with valid signatures, and fetch its model if there is room."""
@@ -106,7 +123,8 @@ class ModelFetcher:
         offer = told.offer
         if not self._add_source(offer.digest, peer, turn):
             self.candidates.note(told)
-            if peer == offer.author:  # it probably has the older model too, which others may deliver slowly
+            # It probably has the older model too, which others may deliver slowly.
+            if peer == offer.author:
                 for digest, begun in self._fetching.items():
                     if begun.offer.author == peer:
                         self._transfers.add_sources(digest, [peer], turn)
@@ -123,7 +141,7 @@ class ModelFetcher:
     def _release(self, author: PeerId, turn: Turn) -> None:
         self._server.stop_serving(self.ready.pop(author).offer.digest, turn)
 
-    # --- fetching -----------------------------------------------------------------------------------------------------
+    # --- fetching ---------------------------------------------------------------------------------
 
     @property
     def _fetching(self) -> dict[Digest, KnownOffer]:
@@ -136,7 +154,9 @@ class ModelFetcher:
         return _models(self._transfers.parked.values())
 
     def pull(self, turn: Turn) -> None:
-        """Start fetches as long as there is room: first those already begun, then models of random distinct authors."""
+        """Start fetches as long as there is room: first those already begun, then models of random
+        distinct authors.
+        """
         self.deadline = math.inf
         parked = self._transfers.parked
         if self._full and not (parked or self._transfers.fetching):
@@ -160,7 +180,9 @@ class ModelFetcher:
                 self._take(self.candidates[author], turn)
 
     def _timely(self, now: float) -> list[PeerId]:
-        """Return the authors to fetch from now, shuffled: those with new offers, then, near the next merge, the others."""
+        """Return the authors to fetch from now, shuffled: those with new offers, then, near the
+        next merge, the others.
+        """
         authors = [author for author in self.candidates if author not in self.ready]
         self._randomness.shuffle(authors)
         fresh = [author for author in authors if self.candidates[author].at >= self._chosen_at]
@@ -180,13 +202,18 @@ class ModelFetcher:
     def _make_way(self, turn: Turn) -> None:
         """Park a very long fetch in favour of a new one, even if it still makes progress.
 
-        Also park the youngest fetch at once when a single peer delivers all of them and another peer has an offer. Else a few
-        slow sources, or a peer that offers models of many authors, could block everyone else.
+        Also park the youngest fetch at once when a single peer delivers all of them and another
+        peer has an offer. Else a few slow sources, or a peer that offers models of many authors,
+        could block everyone else.
         """
         if self._transfers.place_free:
             return
         busy = self._busy()
-        waiting = [known for author, known in self.candidates.items() if author not in self.ready and author not in busy]
+        waiting = [
+            known
+            for author, known in self.candidates.items()
+            if author not in self.ready and author not in busy
+        ]
         digest = self._transfers.overlong(turn.now)
         if waiting and digest is not None:
             self._set_aside(digest, turn)
@@ -215,7 +242,9 @@ class ModelFetcher:
             known.sources[:] = sources
 
     def _fresh(self, candidate: KnownOffer, now: float) -> bool:
-        """Return True if an offer hasn't waited too long, for its fetch or its merge, nor been under way too long."""
+        """Return True if an offer hasn't waited too long, for its fetch or its merge, nor been
+        under way too long.
+        """
         return now - candidate.since <= self._patience_s and not self._stale(candidate, now)
 
     def _stale(self, candidate: KnownOffer, now: float) -> bool:
@@ -227,13 +256,17 @@ class ModelFetcher:
 
     @property
     def _full(self) -> bool:
-        return len(self.ready) >= self._ready_max or len(self.ready) + len(self._fetching) >= self._ready_max
+        return (
+            len(self.ready) >= self._ready_max
+            or len(self.ready) + len(self._fetching) >= self._ready_max
+        )
 
     def _take(self, candidate: KnownOffer, turn: Turn) -> None:
         offer = candidate.offer
         parked = self._parked.get(candidate.offer.digest)
         if offer.digest in self._fetching:
-            self._transfers.add_sources(offer.digest, candidate.sources, turn)  # same content, other author: taken when complete
+            # Same content, other author: taken when complete.
+            self._transfers.add_sources(offer.digest, candidate.sources, turn)
         elif parked is not None:
             for peer in candidate.sources:
                 parked.add(peer)
@@ -250,13 +283,22 @@ class ModelFetcher:
             for peer in (peer for peer, link in self._active.items() if offer.digest in link.haves):
                 candidate.add(peer)
             request = ModelRequest(self, candidate, turn.now)
-            self._transfers.fetch(offer.digest, offer.size, request, candidate.sources, stale, self._whole_bytes, turn)
+            self._transfers.fetch(
+                offer.digest, offer.size, request, candidate.sources, stale, self._whole_bytes, turn
+            )
 
     def _resume(self, digest: Digest, turn: Turn) -> None:
-        """Resume a parked fetch, unless there is no room, or another model of the author is ready or being fetched."""
+        """Resume a parked fetch, unless there is no room, or another model of the author is ready
+        or being fetched.
+        """
         candidate = self._parked[digest]
         author = candidate.offer.author
-        if self._full or not self._transfers.place_free or author in self._busy() or author in self.ready:
+        if (
+            self._full
+            or not self._transfers.place_free
+            or author in self._busy()
+            or author in self.ready
+        ):
             return
         self._transfers.resume(digest, candidate.sources, turn)
 
@@ -264,12 +306,13 @@ class ModelFetcher:
     def _whole_bytes(self) -> int:
         return self.merging_bytes + sum(ready.offer.size for ready in self.ready.values())
 
-    # --- progress of fetches ------------------------------------------------------------------------------------------
+    # --- progress of fetches ----------------------------------------------------------------------
 
     def on_fetched(self, fetched: KnownOffer, took_s: float, turn: Turn) -> None:
         """Keep a complete, verified model for the next merge."""
         self._fetch_s += (took_s - self._fetch_s) / (4 if self._fetch_s else 1)
-        if self.is_news(fetched.offer):  # else it was parked, a newer model came first, and then its last chunk
+        # Else it was parked, a newer model came first, and then its last chunk.
+        if self.is_news(fetched.offer):
             if fetched.offer.author in self.ready:
                 self._release(fetched.offer.author, turn)
             elif len(self.ready) >= self._ready_max:  # it was parked, and others took its place
@@ -301,7 +344,10 @@ class ModelFetcher:
             self.pull(turn)
 
     def _add_source(self, digest: Digest, peer: PeerId, turn: Turn) -> bool:
-        """Add `peer` to the sources of a model that is being fetched, or parked. Return False where it is neither."""
+        """Add `peer` to the sources of a model that is being fetched, or parked.
+
+        Return False where it is neither.
+        """
         if digest in self._fetching:
             self._transfers.add_sources(digest, [peer], turn)
         elif parked := self._parked.get(digest):
@@ -325,12 +371,17 @@ class ModelFetcher:
         self.pull(turn)
 
     def greet(self, link: Link, turn: Turn) -> None:
-        """Tell an active peer which models are here, and resume fetches that its broken link interrupted."""
+        """Tell an active peer which models are here, and resume fetches that its broken link
+        interrupted.
+        """
         here = {ready.offer.digest: ready.offer for ready in self.ready.values()}
         here |= {offer.digest: offer for offer in self._store_and_forward.offers}
         for offer in list(here.values())[: self._limits.haves_max]:
             self._tell(link, offer, turn)
-        resumed = [self._add_source(digest, link.peer, turn) for digest in self._transfers.came_back(link.peer)]
+        resumed = [
+            self._add_source(digest, link.peer, turn)
+            for digest in self._transfers.came_back(link.peer)
+        ]
         if any(resumed):
             self.pull(turn)
 
@@ -342,7 +393,7 @@ class ModelFetcher:
         for digest in self._fetching:
             self._set_aside(digest, turn)
 
-    # --- merging ------------------------------------------------------------------------------------------------------
+    # --- merging ----------------------------------------------------------------------------------
 
     def choose(self, own: Digest, most: int, turn: Turn) -> tuple[Offer, ...]:
         """Choose models for this merge, `most` of them: no content twice, nor the own one."""
@@ -356,13 +407,19 @@ class ModelFetcher:
         self._between_s = turn.now - self._chosen_at
         self._chosen_at = turn.now
         # During a very long round models may wait longer
-        self._patience_s = min(self._limits.carry_s_max, max(self._limits.offer_age_s_max, ROUNDS_FRESH * self._between_s))
+        self._patience_s = min(
+            self._limits.carry_s_max,
+            max(self._limits.offer_age_s_max, ROUNDS_FRESH * self._between_s),
+        )
         chosen = tuple(map(self._use, authors))
         self.merging_bytes = sum(offer.size for offer in chosen)
         return chosen
 
     def _use(self, author: PeerId) -> Offer:
-        """Take a ready model out. From now on its version counts as merged, since it may be offered again during the merge."""
+        """Take a ready model out.
+
+        From now on its version counts as merged, since it may be offered again during the merge.
+        """
         ready = self.ready.pop(author)
         self._merged.merged(ready.signed)
         return ready.offer
@@ -373,7 +430,7 @@ class ModelFetcher:
         for offer in inputs:
             self._server.stop_serving(offer.digest, turn)
 
-    # --- over restarts ------------------------------------------------------------------------------------------------
+    # --- over restarts ----------------------------------------------------------------------------
 
     def restore_ready(self, carried: Carried, now: float) -> None:
         """Restore a carried model, in case it wasn't merged before the restart."""
@@ -383,10 +440,16 @@ class ModelFetcher:
     def restore_partial(self, partial: Partial, now: float) -> None:
         """Restore a partial model, to be continued by its author or another source."""
         offer = partial.signed.offer
-        if not self.is_news(offer) or offer.digest in self._parked or partial.age_s >= self._limits.carry_s_max:
+        if (
+            not self.is_news(offer)
+            or offer.digest in self._parked
+            or partial.age_s >= self._limits.carry_s_max
+        ):
             return
         request = ModelRequest(self, _remembered(partial, now), now)
-        self._transfers.restore(offer, request, partial.chunks, now - partial.age_s + self._limits.carry_s_max, now)
+        self._transfers.restore(
+            offer, request, partial.chunks, now - partial.age_s + self._limits.carry_s_max, now
+        )
 
     def partials(self, now: float) -> tuple[Partial, ...]:
         """Return all partial models, the longest parked first."""
@@ -405,4 +468,8 @@ def _remembered(one: Carried | Partial, now: float) -> KnownOffer:
 
 def _models(fetches: Iterable[Fetch]) -> dict[Digest, KnownOffer]:
     """Return the models that are fetched for a merge, each with its offer."""
-    return {one.digest: one.requester.known for one in fetches if isinstance(one.requester, ModelRequest)}
+    return {
+        one.digest: one.requester.known
+        for one in fetches
+        if isinstance(one.requester, ModelRequest)
+    }

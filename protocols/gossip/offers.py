@@ -1,25 +1,30 @@
 """Offers of models: those of other authors that are known, merged or signed, and the own ones.
 
-**Known offers** that aren't being fetched: the newest of each author, and the peers that have its model.
+**Known offers** that aren't being fetched: the newest of each author, and the peers that have its
+model.
 
-Owns this bounded table. Must never let one peer push out the offers told by others: when the table is full, the peer that told
-most of them loses its oldest.
+Owns this bounded table. Must never let one peer push out the offers told by others: when the table
+is full, the peer that told most of them loses its oldest.
 
 **Versions by author:** the newest one given to a merge, and the digests that an author signed.
 
-Owns two bounded memories, which forget the author heard longest ago first. The first has the newest offer of each author that was
-given to a merge (S2); it survives restarts. The second has, for a while, the digest that an author signed under each number. It
-is full in each of a simulation's thousand nodes, so it is packed: a fifth of what tuples in a dictionary take.
+Owns two bounded memories, which forget the author heard longest ago first. The first has the newest
+offer of each author that was given to a merge (S2); it survives restarts. The second has, for a
+while, the digest that an author signed under each number. It is full in each of a simulation's
+thousand nodes, so it is packed: a fifth of what tuples in a dictionary take.
 
-An author that signs two models under one number can tell two halves of a swarm different things. A node that meets both
-signatures has the proof. It blames the author, not the peers that passed them on, and takes neither model.
+An author that signs two models under one number can tell two halves of a swarm different things. A
+node that meets both signatures has the proof. It blames the author, not the peers that passed them
+on, and takes neither model.
 
-A node's numbers begin with the time of its start. If its clock went back, its offers look old. Then a peer returns the node's own
-newest offer (`hand_back`), and the node continues above that number (`go_above`). The signature is the proof: no other node can
-move its numbers, and a replayed old offer does nothing.
+A node's numbers begin with the time of its start. If its clock went back, its offers look old. Then
+a peer returns the node's own newest offer (`hand_back`), and the node continues above that number
+(`go_above`). The signature is the proof: no other node can move its numbers, and a replayed old
+offer does nothing.
 
-**The own model** (`LearnedModel`): its history, its offers, and the effects of others' models on it. Common to all modes that
-exchange models, which decide when to train and merge. Must never offer two models under one number.
+**The own model** (`LearnedModel`): its history, its offers, and the effects of others' models on
+it. Common to all modes that exchange models, which decide when to train and merge. Must never offer
+two models under one number.
 """
 
 from __future__ import annotations
@@ -46,7 +51,10 @@ from p2pnode.protocols.wire.messages import Offer, SignedOffer
 
 @dataclass(slots=True)
 class OfferUnderWay:
-    """Offer that has reached this node. `at`: when (seconds of the driver's clock). `age_s`: its time under way until then."""
+    """Offer that has reached this node.
+
+    `at`: when (seconds of the driver's clock). `age_s`: its time under way until then.
+    """
 
     signed: SignedOffer
     at: float
@@ -58,7 +66,9 @@ class OfferUnderWay:
         return self.signed.offer
 
     def age(self, now: float) -> float:
-        """Return the seconds under way, since the first peer other than the author had the model."""
+        """Return the seconds under way, since the first peer other than the author had the
+        model.
+        """
         return self.age_s + now - self.at
 
 
@@ -108,7 +118,10 @@ class OfferTable(dict[PeerId, KnownOffer]):
             del self[author]
 
     def lost(self, peer: PeerId, digest: Digest | None = None) -> None:
-        """Remove `peer` as a source, of all offers or only of `digest`. Forget offers without a source."""
+        """Remove `peer` as a source, of all offers or only of `digest`.
+
+        Forget offers without a source.
+        """
         for author, candidate in list(self.items()):
             if peer in candidate.sources and digest in (None, candidate.offer.digest):
                 candidate.sources.remove(peer)
@@ -116,12 +129,15 @@ class OfferTable(dict[PeerId, KnownOffer]):
                 del self[author]
 
 
-PENALTY_BAD_OFFER = 40.0  # signed, but impossible: larger than any model of the schema, or with an absurd age
+# Signed, but impossible: larger than any model of the schema, or with an absurd age.
+PENALTY_BAD_OFFER = 40.0
 PENALTY_EQUIVOCATED = 200.0  # no honest node signs twice: each of its starts has numbers of its own
 EQUIVOCATED = "signed two models under one number"
 
 START_ROOM = 1 << 20  # numbers skipped above a returned one: more than that start has used since
-RAISES_MAX = 3  # per start. Two machines with one identity would outbid each other for ever; a clock needs one or two
+# Per start. Two machines with one identity would outbid each other for ever; a clock needs one or
+# two.
+RAISES_MAX = 3
 
 NUMBER = struct.Struct(">Q")
 TWO = Digest(bytes(DIGEST_BYTES))  # stands for a digest where two were signed
@@ -147,11 +163,14 @@ class MergedVersions:
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
         self._merged: dict[PeerId, SignedOffer] = {}
-        self._signed: dict[PeerId, bytes] = {}  # numbers and signed digests of each author, the one heard last at the end
+        # Numbers and signed digests of each author, the one heard last at the end.
+        self._signed: dict[PeerId, bytes] = {}
         self.numbers_signed = 0  # of all authors
 
     def newest(self, author: PeerId) -> int:
-        """Return the author's newest sequence number that was given to a merge, or is refused. -1: none."""
+        """Return the author's newest sequence number that was given to a merge, or is refused. -1:
+        none.
+        """
         known = self._merged.get(author)
         return -1 if known is None else known.offer.sequence
 
@@ -162,7 +181,9 @@ class MergedVersions:
         remember(self._merged, author, newest, self._limits.authors_max)
 
     def equivocates(self, offer: Offer) -> bool:
-        """Return True if `offer`, if its signature is valid, contradicts an earlier one of its author."""
+        """Return True if `offer`, if its signature is valid, contradicts an earlier one of its
+        author.
+        """
         told = self._signed.get(offer.author, b"")
         at = self._find(told, offer.sequence)
         return at >= 0 and told[at + NUMBER.size : at + SIGNED_BYTES] not in (TWO, offer.digest)
@@ -172,7 +193,9 @@ class MergedVersions:
         self._note(offer, offer.digest)
 
     def record_equivocation(self, signed: SignedOffer) -> None:
-        """Refuse both models that an author signed under this number, and report no further contradiction for it."""
+        """Refuse both models that an author signed under this number, and report no further
+        contradiction for it.
+        """
         self.merged(signed)
         self._note(signed.offer, TWO)
 
@@ -200,7 +223,9 @@ class MergedVersions:
 
     @staticmethod
     def _find(told: bytes, sequence: int) -> int:
-        """Return the offset of a sequence number in the packed entries of an author; -1 if it is missing."""
+        """Return the offset of a sequence number in the packed entries of an author; -1 if it is
+        missing.
+        """
         number = NUMBER.pack(sequence)
         at = told.find(number)
         while at > 0 and at % SIGNED_BYTES:  # this match lies inside a digest
@@ -209,7 +234,9 @@ class MergedVersions:
 
     @property
     def saved(self) -> tuple[SignedOffer, ...]:
-        """Return the newest offer of each author that was given to a merge, the one heard longest ago first."""
+        """Return the newest offer of each author that was given to a merge, the one heard longest
+        ago first.
+        """
         return tuple(self._merged.values())
 
     def restore(self, heard: Iterable[SignedOffer]) -> None:
@@ -219,7 +246,10 @@ class MergedVersions:
 
 
 def go_above(context: ModeContext, link: Link, signed: SignedOffer, turn: Turn) -> None:
-    """Number this node's next models above its own offer that a peer returned. Raise RemoteError for a forged one."""
+    """Number this node's next models above its own offer that a peer returned.
+
+    Raise RemoteError for a forged one.
+    """
     model = context.model
     sequence = signed.offer.sequence
     if sequence <= model.sequence:
@@ -234,15 +264,16 @@ def go_above(context: ModeContext, link: Link, signed: SignedOffer, turn: Turn) 
 
 
 PENALTY_BAD_MODEL = 60.0  # signed and fetched, but not a model of the schema, or not finite
-TOLD = 3  # merges that an author's models spoiled, less those they served, before it is reported (guess)
+# Merges that an author's models spoiled, less those they served, before it is reported (guess).
+TOLD = 3
 
 
 class HarmCounts(dict[PeerId, int]):
     """Counts, above zero, of merges that an author's models spoiled.
 
-    A merge counts if it was kept only without the author's model, or refused with it alone. Each kept merge with its model takes
-    one off. With skewed data an honest model spoils a merge now and then, and serves many; an attacker's count grows. Users are told,
-    and decide.
+    A merge counts if it was kept only without the author's model, or refused with it alone. Each
+    kept merge with its model takes one off. With skewed data an honest model spoils a merge now and
+    then, and serves many; an attacker's count grows. Users are told, and decide.
     """
 
     def __init__(self, limits: Limits) -> None:
@@ -294,15 +325,23 @@ class LearnedModel:
         self._samples = min(event.samples, age_max) or self._samples
 
     def sign_offer(self, *, pull: bool) -> SignedOffer:
-        """Return an offer of the model under a new sequence number. `pull`: ask for the receiver's next model in return."""
+        """Return an offer of the model under a new sequence number.
+
+        `pull`: ask for the receiver's next model in return.
+        """
         model = self._model
         here = self._context
         model.sequence += 1
-        offer = Offer(here.identity.peer, model.sequence, model.age, self._samples, model.digest, model.size)
+        offer = Offer(
+            here.identity.peer, model.sequence, model.age, self._samples, model.digest, model.size
+        )
         return sign_offer(here.identity, here.scope, offer, pull)
 
     def take_merge(self, event: Merged, inputs: Sequence[Offer], turn: Turn) -> list[Offer]:
-        """Take over the result of a merge, and count which authors' models did good or harm. Return the offers that were used."""
+        """Take over the result of a merge, and count which authors' models did good or harm.
+
+        Return the offers that were used.
+        """
         used = [offer for offer in inputs if offer.digest in event.used]
         if event.kept:
             self.merges += 1
@@ -313,17 +352,35 @@ class LearnedModel:
                     link.merges = link.merges + 1
                     link.merged = turn.now
                     link.distance = distances.get(offer.digest)
-            turn.report(Kind.MERGED, None, f"{len(used)} models", authors=tuple(offer.author for offer in used))
+            turn.report(
+                Kind.MERGED,
+                None,
+                f"{len(used)} models",
+                authors=tuple(offer.author for offer in used),
+            )
         else:
             self.merges_refused += 1
             why = "made ours worse than tolerated"
             if not math.isfinite(event.loss):
-                why = "weren't merged: they don't fit, can't be written, or the training loop has ended"
-            turn.report(Kind.MERGE_REFUSED, None, f"{len(inputs)} models {why}", authors=tuple(offer.author for offer in inputs))
+                why = (
+                    "weren't merged: they don't fit, can't be written, or the training loop has "
+                    "ended"
+                )
+            turn.report(
+                Kind.MERGE_REFUSED,
+                None,
+                f"{len(inputs)} models {why}",
+                authors=tuple(offer.author for offer in inputs),
+            )
         faults = dict(event.faults)
         for offer in inputs:
             if offer.digest in faults:
-                turn.faults.append((offer.author, RemoteError(f"model refused: {faults[offer.digest]}", PENALTY_BAD_MODEL)))
+                turn.faults.append(
+                    (
+                        offer.author,
+                        RemoteError(f"model refused: {faults[offer.digest]}", PENALTY_BAD_MODEL),
+                    )
+                )
             if offer.digest in event.harmful and self.harm.spoiled(offer.author):
                 turn.report(Kind.HARMFUL, offer.author, "merges are refused because of its models")
         self._replace(event.digest, event.size, turn)

@@ -3,17 +3,21 @@
 One round of one node, without a barrier or a shared round number:
 
     merge the models that arrived → train a few local steps → rest until the next round → merge …
-                                                           ↘ offer the model to a few random active peers, and ask for their next
+                                                           ↘ offer the model to a few random active
+                                                           peers, and ask for their next
 
-The offered model is the one just trained, before the next merge dilutes it. With k models merged only one part in k + 1 of a
-merge is the node's own last steps, which no other node has yet. If nodes offer the merged model instead, a swarm learns at half
-the speed (docs/figures/README.md, "What is offered"). A node that rests merges after the rest: so others' progress goes on with
-its next offer, a round earlier (docs/figures/gossip.md, "Fresh models").
+The offered model is the one just trained, before the next merge dilutes it. With k models merged
+only one part in k + 1 of a merge is the node's own last steps, which no other node has yet. If
+nodes offer the merged model instead, a swarm learns at half the speed (docs/figures/README.md,
+"What is offered"). A node that rests merges after the rest: so others' progress goes on with its
+next offer, a round earlier (docs/figures/gossip.md, "Fresh models").
 
-A model counts in a merge by its age (local updates it has seen), and no more than the own one (`weights`).
+A model counts in a merge by its age (local updates it has seen), and no more than the own one
+(`weights`).
 
-Sources: Ormándi, Hegedűs, Jelasity 2013 (gossip learning, age-weighted merge); Hegedűs, Danner, Jelasity 2021; epidemic learning
-(De Vos et al. 2023: random partners again each time). Must never offer two models under one number.
+Sources: Ormándi, Hegedűs, Jelasity 2013 (gossip learning, age-weighted merge); Hegedűs, Danner,
+Jelasity 2021; epidemic learning (De Vos et al. 2023: random partners again each time). Must never
+offer two models under one number.
 """
 
 from __future__ import annotations
@@ -32,14 +36,15 @@ from p2pnode.protocols.gossip.weights import HeardAges, merge_weights
 from p2pnode.protocols.learning_mode import ModeContext
 from p2pnode.protocols.wire.messages import Offer, SignedOffer
 
-# Steps in a young model's first rounds; later a part of its age: a 40th below `YOUNG_AGE`, else a 20th
-# (measured: docs/figures/gossip.md)
+# Steps in a young model's first rounds; later a part of its age: a 40th below `YOUNG_AGE`, else a
+# 20th (measured: docs/figures/gossip.md)
 FIRST_STEPS = 2
 YOUNG_AGE = 200
 
 
 def round_steps(local_steps: int, age: int, fitting: int) -> int:
-    """Return the local steps of a round: fewer while the model is young, since then models differ most.
+    """Return the local steps of a round: fewer while the model is young, since then models differ
+    most.
 
     At least `fitting`, the steps that fit in until another round may begin.
     """
@@ -58,7 +63,11 @@ class Rounds:
     """Rounds of one node. `phase`: the present step of the round."""
 
     def __init__(
-        self, settings: GossipSettings, context: ModeContext, fetcher: ModelFetcher, store_and_forward: StoreAndForward
+        self,
+        settings: GossipSettings,
+        context: ModeContext,
+        fetcher: ModelFetcher,
+        store_and_forward: StoreAndForward,
     ) -> None:
         self._settings = settings
         self._context = context
@@ -78,17 +87,22 @@ class Rounds:
         self._offer: SignedOffer | None = None  # the newest own one
 
     def offer_to(self, link: Link, turn: Turn, *, pull: bool) -> None:
-        """Offer the newest own model, unless this peer knows the offer. `pull`: ask for the peer's next model in return."""
+        """Offer the newest own model, unless this peer knows the offer.
+
+        `pull`: ask for the peer's next model in return.
+        """
         if self._offer is None or (link.offered >= self._offer.offer.sequence and not pull):
             return
         link.offered = self._offer.offer.sequence
-        turn.send(link.peer, SignedOffer(self._offer.offer, self._offer.body, self._offer.signature, pull))
+        turn.send(
+            link.peer, SignedOffer(self._offer.offer, self._offer.body, self._offer.signature, pull)
+        )
 
     def asked(self, link: Link, turn: Turn) -> None:
         """Answer a peer that has just trained and asks for a model: it gets this node's next one.
 
-        It merges after its next training. By then the present model would be a round and a half old, the next one half a round
-        (on average).
+        It merges after its next training. By then the present model would be a round and a half
+        old, the next one half a round (on average).
         """
         if self.paused or self._model.is_held or link.peer not in self._active:
             self.offer_to(link, turn, pull=False)
@@ -98,8 +112,11 @@ class Rounds:
     def tick(self, turn: Turn) -> None:
         """Begin the next round when it is time."""
         if turn.now >= self.deadline:
-            # Nodes that start together mustn't offer together for ever: then all models in a merge are a round old
-            self._next_round = turn.now + self._pace_s * (1 if self._step_s else self._context.randomness.random())
+            # Nodes that start together mustn't offer together for ever: then all models in a merge
+            # are a round old
+            self._next_round = turn.now + self._pace_s * (
+                1 if self._step_s else self._context.randomness.random()
+            )
             if self._model.is_held:
                 self._merge_ready(turn)
             elif self._settings.never_rests or not self._merge_ready(turn):
@@ -118,11 +135,16 @@ class Rounds:
     def on_trained(self, event: Trained, turn: Turn) -> None:
         """Take over the result of local steps, and offer it."""
         assert self.phase is Phase.TRAINING, "training that nobody asked for"
-        assert 0 < event.size <= self._context.model_bytes_max, "our own encoding keeps to its limit"
+        assert 0 < event.size <= self._context.model_bytes_max, (
+            "our own encoding keeps to its limit"
+        )
         self.own.take_steps(event, turn)
         self._learned += event.steps
-        self._step_s = (turn.now - self._training_began) / event.steps if event.steps else self._step_s
-        if event.steps or event.spent is None or not event.spent.is_over:  # else it may be a new loop's model, beyond the budget
+        self._step_s = (
+            (turn.now - self._training_began) / event.steps if event.steps else self._step_s
+        )
+        # Else it may be a new loop's model, beyond the budget.
+        if event.steps or event.spent is None or not event.spent.is_over:
             self._publish(turn)
         if not (self._settings.never_rests and self._merge_ready(turn)):
             self._rest(turn)
@@ -132,7 +154,9 @@ class Rounds:
         self._context.server.publish(self._model.digest, self._model.size, turn)
         self._offer = self.own.sign_offer(pull=True)
         partners = list(self._active.values())
-        for link in self._context.randomness.sample(partners, min(len(partners), self._settings.fan_out)):
+        for link in self._context.randomness.sample(
+            partners, min(len(partners), self._settings.fan_out)
+        ):
             self.offer_to(link, turn, pull=True)
         for link in partners:
             if link.awaits_offer:
@@ -147,7 +171,9 @@ class Rounds:
         used = self.own.take_merge(event, inputs, turn)
         if event.kept:
             ages = [offer.age for offer in used]
-            self._model.age = self.ages.merged(self._model.age, ages, self._learned, self._model.steps)
+            self._model.age = self.ages.merged(
+                self._model.age, ages, self._learned, self._model.steps
+            )
             self._learned = 0
         self._fetcher.merged(inputs, turn)
         for digest, _ in event.faults:
@@ -158,18 +184,24 @@ class Rounds:
         else:
             self._train(turn)
 
-    # --- inside -------------------------------------------------------------------------------------------------------
+    # --- inside -----------------------------------------------------------------------------------
 
     def _train(self, turn: Turn) -> None:
         """Start the next local steps."""
         self.phase = Phase.TRAINING
         self._training_began = turn.now
         fitting = round(self._pace_s / self._step_s) if self._step_s else 0
-        turn.add(Train(round_steps(self._settings.local_steps, self._model.age, fitting), self._model.age))
+        turn.add(
+            Train(
+                round_steps(self._settings.local_steps, self._model.age, fitting), self._model.age
+            )
+        )
 
     def _merge_ready(self, turn: Turn) -> bool:
         """Start a merge of the models that are ready. Return False where there are none."""
-        inputs = self._merging = self._fetcher.choose(self._model.digest, self._settings.merge_inputs_max, turn)
+        inputs = self._merging = self._fetcher.choose(
+            self._model.digest, self._settings.merge_inputs_max, turn
+        )
         if not inputs:
             return False
         self.phase = Phase.MERGING

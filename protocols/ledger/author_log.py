@@ -1,21 +1,25 @@
-"""One log of an author as this node holds it: entries in the order of their steps, and the signed batches that cover them.
+"""One log of an author as this node holds it: entries in the order of their steps, and the signed
+batches that cover them.
 
-Owns all knowledge of a single log: its base (`base`: entries below it are compacted into a snapshot), its entries above it, their
-signatures, and the hashes of its prefixes. Must never decide about trust: the caller has unpacked and verified every batch. Pure
-data, no time.
+Owns all knowledge of a single log: its base (`base`: entries below it are compacted into a
+snapshot), its entries above it, their signatures, and the hashes of its prefixes. Must never decide
+about trust: the caller has unpacked and verified every batch. Pure data, no time.
 
-A log is a contiguous prefix, so a number of entries and one hash name it. The hash chain has a link for every entry,
+A log is a contiguous prefix, so a number of entries and one hash name it. The hash chain has a link
+for every entry,
 
     chain(0) = SHA-256("p2pnode/1 log" | scope | log),    chain(n) = SHA-256(chain(n - 1) | entry n)
 
-The last 8 bytes of a link are replaced by the sum of the sizes of the entries so far: cuts and snapshots tell how much an author
-has contributed. One link in each block of entries is kept. Codes are canonical, so equal entries have equal chains, however they
-were divided into batches. Of overlapping batches, only those needed to cover the entries are kept.
+The last 8 bytes of a link are replaced by the sum of the sizes of the entries so far: cuts and
+snapshots tell how much an author has contributed. One link in each block of entries is kept. Codes
+are canonical, so equal entries have equal chains, however they were divided into batches. Of
+overlapping batches, only those needed to cover the entries are kept.
 
-Idea: append-only logs named by a prefix, as in Secure Scuttlebutt (Tarr et al. 2019); hash chains, Haber and Stornetta 1991.
+Idea: append-only logs named by a prefix, as in Secure Scuttlebutt (Tarr et al. 2019); hash chains,
+Haber and Stornetta 1991.
 
-Two nodes compare an author's entries by the row of one node and the log of the other (`compare`). Rows are unsigned: a false row
-costs at most a request in vain.
+Two nodes compare an author's entries by the row of one node and the log of the other (`compare`).
+Rows are unsigned: a false row costs at most a request in vain.
 """
 
 from __future__ import annotations
@@ -26,16 +30,25 @@ from dataclasses import dataclass
 from enum import Enum
 from hashlib import sha256
 
-from p2pnode.protocols.wire.entries import CHAIN_BYTES, AuthorSummary, EntryRange, PrefixHash, SignedBatch
+from p2pnode.protocols.wire.entries import (
+    CHAIN_BYTES,
+    AuthorSummary,
+    EntryRange,
+    PrefixHash,
+    SignedBatch,
+)
 from p2pnode.protocols.wire.identity import LogId, is_past
 
-STEPS_MAX = (1 << 48) - 1  # entries of one author: a million years at ten a second; six bytes on the wire
-HEAD_BYTES = 16  # an author chooses what is hashed: two logs with the same 8-byte head take 2^32 tries, so minutes
+# Entries of one author: a million years at ten a second; six bytes on the wire.
+STEPS_MAX = (1 << 48) - 1
+# An author chooses what is hashed: two logs with the same 8-byte head take 2^32 tries, so minutes.
+HEAD_BYTES = 16
 LOG_CONTEXT = b"p2pnode/1 log\x00"
 RUN_BYTES = 240  # a batch beside its entries: 97 for the signature, the rest Python (tracemalloc)
 LOG_BYTES = 1024  # a log beside its batches and entries (tracemalloc)
 SIZE_BYTES = 8  # of the sum of all entries' sizes, at the end of a link
-GONE_MAX = 1 << 60  # largest sum of sizes: with the entries that may wait beyond it, sums stay within 63 bits
+# Largest sum of sizes: with the entries that may wait beyond it, sums stay within 63 bits.
+GONE_MAX = 1 << 60
 
 Sizes = Callable[[bytes], Sequence[int]]  # as `EntryCode.sizes`
 
@@ -50,27 +63,38 @@ class Signed:
 
 
 class AuthorLog:
-    """Entries from `start` on: all above `base`, and those of the first batch. Those from `end` on are ours and unpublished.
+    """Entries from `start` on: all above `base`, and those of the first batch.
 
-    `barred`: the author is banned, and entries from this step on don't count, unless they are compacted. None: all count.
+    Those from `end` on are ours and unpublished.
+
+    `barred`: the author is banned, and entries from this step on don't count, unless they are
+    compacted. None: all count.
     """
 
     def __init__(self, scope: bytes, log: LogId, width: int, block: int, sizes: Sizes) -> None:
-        """Create an empty log. `width`: bytes of an entry. `block`: entries between two kept links. `scope`: of signatures."""
+        """Create an empty log.
+
+        `width`: bytes of an entry. `block`: entries between two kept links. `scope`: of signatures.
+        """
         self.id = log
         self._width = width
         self._block = block
         self.base = self.start = 0
-        self.ended = is_past(log)  # by a cut: nothing above it counts, though its author is no attacker
-        self._void: int | None = 0 if self.ended else None  # from here on: two entries were signed at one step, or a cut ended it
+        # By a cut: nothing above it counts, though its author is no attacker.
+        self.ended = is_past(log)
+        # From here on: two entries were signed at one step, or a cut ended it.
+        self._void: int | None = 0 if self.ended else None
         self.barred: int | None = None
         self._codes = bytearray()
-        self._runs: list[Signed] = []  # by `first` and by `last`; each begins at the end of the ones before, or earlier
+        # By `first` and by `last`; each begins at the end of the ones before, or earlier.
+        self._runs: list[Signed] = []
         self._sizes = sizes
         # at `base` and each block after it, computed when needed
-        self._chains = [sha256(LOG_CONTEXT + scope + log).digest()[:-SIZE_BYTES] + bytes(SIZE_BYTES)]
+        self._chains = [
+            sha256(LOG_CONTEXT + scope + log).digest()[:-SIZE_BYTES] + bytes(SIZE_BYTES)
+        ]
 
-    # --- numbers of entries ---------------------------------------------------------------------------------------------
+    # --- numbers of entries -----------------------------------------------------------------------
 
     @property
     def void(self) -> int | None:
@@ -115,26 +139,42 @@ class AuthorLog:
     @property
     def held(self) -> int:
         """Memory taken, in bytes (estimate)."""
-        return LOG_BYTES + len(self._codes) + RUN_BYTES * len(self._runs) + CHAIN_BYTES * len(self._chains)
+        return (
+            LOG_BYTES
+            + len(self._codes)
+            + RUN_BYTES * len(self._runs)
+            + CHAIN_BYTES * len(self._chains)
+        )
 
     def codes(self, first: int, last: int) -> bytes:
         """Return entries `first` to `last - 1`, all of them held."""
         assert self.start <= first <= last <= self.total, "entries that aren't held"
-        return bytes(self._codes[(first - self.start) * self._width : (last - self.start) * self._width])
+        return bytes(
+            self._codes[(first - self.start) * self._width : (last - self.start) * self._width]
+        )
 
     def span(self, first: int, last: int) -> tuple[EntryRange, ...]:
         """Return the same as a range; an empty tuple if there are no entries."""
         return (EntryRange(self.id, first, self.codes(first, last)),) if first < last else ()
 
-    # --- hashes ---------------------------------------------------------------------------------------------------------
+    # --- hashes -----------------------------------------------------------------------------------
 
     def chain_at(self, count: int) -> bytes:
-        """Return the link after `count` entries. ValueError unless `count` is between the base and the entries that count."""
+        """Return the link after `count` entries.
+
+        ValueError unless `count` is between the base and the entries that count.
+        """
         if not self.base <= count <= self.count:
             raise ValueError(f"no mark at {count} in a log from {self.base} to {self.count}")
         kept = (count - self.base) // self._block
-        for first in range(self.base + self._block * (len(self._chains) - 1), self.base + self._block * kept, self._block):
-            self._chains.append(self._link(self._chains[-1], self.codes(first, first + self._block)))
+        for first in range(
+            self.base + self._block * (len(self._chains) - 1),
+            self.base + self._block * kept,
+            self._block,
+        ):
+            self._chains.append(
+                self._link(self._chains[-1], self.codes(first, first + self._block))
+            )
         return self._link(self._chains[kept], self.codes(self.base + self._block * kept, count))
 
     def _link(self, last: bytes, codes: bytes) -> bytes:
@@ -160,7 +200,7 @@ class AuthorLog:
         """Return the prefix hash after `count` entries. ValueError as of `chain_at`."""
         return PrefixHash(self.id, count, self.chain_at(count))
 
-    # --- batches --------------------------------------------------------------------------------------------------------
+    # --- batches ----------------------------------------------------------------------------------
 
     def batches_from(self, first: int) -> Iterator[Signed]:
         """Return the batches that hold the entries from `first` on, in order."""
@@ -168,16 +208,24 @@ class AuthorLog:
         return iter(self._runs[at:])
 
     def difference(self, first: int, codes: bytes) -> int | None:
-        """Return the first step at which `codes`, from step `first` on, differ from our signed entries; None if they agree."""
+        """Return the first step at which `codes`, from step `first` on, differ from our signed
+        entries; None if they agree.
+        """
         if not self._runs:
             return None
         low = max(first, self._runs[0].first)
         high = min(first + len(codes) // self._width, self.end)
         theirs = codes[(low - first) * self._width : (high - first) * self._width]
-        return first_difference(self.codes(low, high), theirs, low, self._width) if low < high else None
+        return (
+            first_difference(self.codes(low, high), theirs, low, self._width)
+            if low < high
+            else None
+        )
 
     def extend(self, first: int, codes: bytes, signature: bytes) -> None:
-        """Append a batch that begins at the end or before, agrees where it overlaps, and adds entries."""
+        """Append a batch that begins at the end or before, agrees where it overlaps, and adds
+        entries.
+        """
         last = first + len(codes) // self._width
         assert first <= self.end < last, "a run that leaves a gap, or adds nothing"
         if first < self.start:
@@ -186,11 +234,14 @@ class AuthorLog:
         at = (first - self.start) * self._width
         self._codes[at : at + len(codes)] = codes
         self._runs.append(Signed(first, last, signature))
-        while len(self._runs) > 1 and (self._runs[-3].last if len(self._runs) > 2 else self.base) >= first:
+        while (
+            len(self._runs) > 1
+            and (self._runs[-3].last if len(self._runs) > 2 else self.base) >= first
+        ):
             del self._runs[-2]  # the batches before and after it cover all its entries
         self._shed()
 
-    # --- our own entries ------------------------------------------------------------------------------------------------
+    # --- our own entries --------------------------------------------------------------------------
 
     def append(self, codes: bytes) -> None:
         """Append entries of ours that aren't signed yet."""
@@ -200,28 +251,39 @@ class AuthorLog:
         """Drop the entries that aren't signed."""
         del self._codes[(self.end - self.start) * self._width :]
 
-    # --- endings --------------------------------------------------------------------------------------------------------
+    # --- endings ----------------------------------------------------------------------------------
 
     def condemn(self, step: int) -> None:
-        """Void all entries from the block of `step` on. Of several calls, the earliest block counts."""
+        """Void all entries from the block of `step` on.
+
+        Of several calls, the earliest block counts.
+        """
         block = step - step % self._block
         self._void = block if self._void is None else min(self._void, block)
         self._drop_void()
 
     def end_at(self, count: int) -> None:
-        """End the log at step `count`, since the other nodes have joined it with only these entries."""
+        """End the log at step `count`, since the other nodes have joined it with only these
+        entries.
+        """
         self._void = count
         self.ended = True
         self._drop_void()
 
     def bar(self, count: int | None) -> None:
-        """Stop counting entries from step `count` on, while the author is banned or no member. None: count all again."""
+        """Stop counting entries from step `count` on, while the author is banned or no member.
+
+        None: count all again.
+        """
         self.barred = count
         if count is not None:
             self._drop_void()
 
     def adopt(self, mark: PrefixHash) -> None:
-        """Begin at `mark`, which may be of another branch than ours, and keep our entries above it. ValueError below our base."""
+        """Begin at `mark`, which may be of another branch than ours, and keep our entries above it.
+
+        ValueError below our base.
+        """
         if mark.count < self.base:
             raise ValueError(f"a snapshot at {mark.count} of a log that begins at {self.base}")
         self.base = mark.count
@@ -253,7 +315,9 @@ def size_before(link: bytes) -> int:
 
 
 def first_difference(one: bytes, other: bytes, first: int, width: int) -> int | None:
-    """Return the first step at which two equally long sequences of entries, both from step `first` on, differ; None if equal."""
+    """Return the first step at which two equally long sequences of entries, both from step `first`
+    on, differ; None if equal.
+    """
     if one == other:
         return None
     ends = range(width, len(one), width)  # of all entries but the last
@@ -266,12 +330,14 @@ OVERHEAD_BYTES = 256  # of a waiting batch in memory, about
 class EarlyRuns:
     """Batches that wait for the entries before them, by log and first step. `bytes_max`: of memory.
 
-    The oldest are dropped first. Holds only batches that their author signed. Idea: the reassembly queue of TCP.
+    The oldest are dropped first. Holds only batches that their author signed. Idea: the reassembly
+    queue of TCP.
     """
 
     def __init__(self, bytes_max: int) -> None:
         self._runs: dict[tuple[LogId, int], SignedBatch] = {}
-        self._firsts: dict[LogId, set[int]] = {}  # by log: one with very many batches doesn't slow down the others
+        # By log: one with very many batches doesn't slow down the others.
+        self._firsts: dict[LogId, set[int]] = {}
         self._bytes_max = bytes_max
         self.held = 0
 
@@ -307,15 +373,22 @@ class Compared(Enum):
 
     SAME = "same"
     AHEAD = "ahead"  # the peer lacks entries that we have, or knows that they don't count
-    MISSING = "missing"  # the peer has entries that we lack: request batches from `Comparison.first` on
+    # The peer has entries that we lack: request batches from `Comparison.first` on.
+    MISSING = "missing"
     UNKNOWN = "unknown"  # the same, of an unknown author: request them by tag, from 0 on
-    FORKED = "forked"  # the peer has another branch: request batches from `Comparison.first` on, and `add` will find a proof
-    BELOW = "below"  # the peer has compacted entries that we lack or have otherwise: we need its snapshot
+    # The peer has another branch: request batches from `Comparison.first` on, and `add` will find a
+    # proof.
+    FORKED = "forked"
+    # The peer has compacted entries that we lack or have otherwise: we need its snapshot.
+    BELOW = "below"
 
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
-    """Outcome of comparing a row with our log of that id (None: unknown). `first`: the step to request from."""
+    """Outcome of comparing a row with our log of that id (None: unknown).
+
+    `first`: the step to request from.
+    """
 
     kind: Compared
     log: LogId | None = None
@@ -323,18 +396,26 @@ class Comparison:
 
 
 def compare(log: AuthorLog | None, row: AuthorSummary) -> Comparison:
-    """Compare a peer's row with `log`, our log of the same author; None: the author is unknown here."""
+    """Compare a peer's row with `log`, our log of the same author; None: the author is unknown
+    here.
+    """
     if log is None:
-        return Comparison(Compared.BELOW if row.base else Compared.UNKNOWN if row.count else Compared.SAME)
+        return Comparison(
+            Compared.BELOW if row.base else Compared.UNKNOWN if row.count else Compared.SAME
+        )
     if row.base > log.count:
         return Comparison(Compared.BELOW, log.id)
     if row.count > log.count:
-        return Comparison(Compared.AHEAD if log.count == log.limit else Compared.MISSING, log.id, log.count)
+        return Comparison(
+            Compared.AHEAD if log.count == log.limit else Compared.MISSING, log.id, log.count
+        )
     if row.count < log.base:
         return Comparison(Compared.AHEAD, log.id)
     ours = log.head(row.count)
     if ours == row.head:
         return Comparison(Compared.SAME if row.count == log.count else Compared.AHEAD, log.id)
     # The peer's branch wins if it has compacted further, or as far and has the greater head
-    yields = row.base > log.base or (row.base == log.base > 0 and row.count == log.count and row.head > ours)
+    yields = row.base > log.base or (
+        row.base == log.base > 0 and row.count == log.count and row.head > ours
+    )
     return Comparison(Compared.BELOW if yields else Compared.FORKED, log.id, log.base)

@@ -1,21 +1,26 @@
-"""Spreading of entries: pushed along a tree for each author, with anti-entropy to find what the tree has missed.
+"""Spreading of entries: pushed along a tree for each author, with anti-entropy to find what the
+tree has missed.
 
-Owns the choice of what is pushed to which peer, and the comparison of ledgers between two active peers:
+Owns the choice of what is pushed to which peer, and the comparison of ledgers between two active
+peers:
 
-- **Push.** An author's batches go to all its active peers. A node that gets them announces the author once to its own peers. A
-  peer that still lacks them after a while requests them, and is pushed the following ones. A second copy is answered with
-  `Prune`: that link carries no more of this author. So there is a tree for each author (Plumtree, but built by requests: to flood
-  first and prune then cost a fifth of all bytes over thin lines).
-- **Summaries.** When a peer becomes active, and now and then while something changes, each sends the digest of its ledger. Where
-  they differ, the peer with more entries sends its number of entries of each author (`VersionVector`). The other answers with the
-  rows in which it is ahead, and requests what it lacks (`repair`). Either may cost an eighth of the bytes of entries on a link,
-  or one each `vector_s`.
-- **Repair.** A batch that leaves a gap causes a request at once. When a link goes down, the authors whose entries it brought are
-  requested from other peers, which push them from then on. Where all other peers had them from here, all authors are (`graft`).
+- **Push.** An author's batches go to all its active peers. A node that gets them announces the
+  author once to its own peers. A peer that still lacks them after a while requests them, and is
+  pushed the following ones. A second copy is answered with `Prune`: that link carries no more of
+  this author. So there is a tree for each author (Plumtree, but built by requests: to flood first
+  and prune then cost a fifth of all bytes over thin lines).
+- **Summaries.** When a peer becomes active, and now and then while something changes, each sends
+  the digest of its ledger. Where they differ, the peer with more entries sends its number of
+  entries of each author (`VersionVector`). The other answers with the rows in which it is ahead,
+  and requests what it lacks (`repair`). Either may cost an eighth of the bytes of entries on a
+  link, or one each `vector_s`.
+- **Repair.** A batch that leaves a gap causes a request at once. When a link goes down, the authors
+  whose entries it brought are requested from other peers, which push them from then on. Where all
+  other peers had them from here, all authors are (`graft`).
 
-Must never push faster than a peer's rate limits allow: the rest isn't pushed, and is requested later. Proofs of forks and
-comparisons of states use the same messages. Sources: Leitão, Pereira, Rodrigues 2007 (Plumtree: Epidemic Broadcast Trees); Demers
-et al. 1987 (anti-entropy).
+Must never push faster than a peer's rate limits allow: the rest isn't pushed, and is requested
+later. Proofs of forks and comparisons of states use the same messages. Sources: Leitão, Pereira,
+Rodrigues 2007 (Plumtree: Epidemic Broadcast Trees); Demers et al. 1987 (anti-entropy).
 """
 
 from __future__ import annotations
@@ -50,7 +55,8 @@ from p2pnode.protocols.wire.messages import Ping
 FRAME_OVERHEAD_BYTES = 40  # of a frame on the wire, about: Noise, yamux, TCP and IP
 ROW_BYTES = 44
 SUMMARY_BYTES = 73 + FRAME_OVERHEAD_BYTES
-FINGERPRINTS_KEPT = 16  # of our own hashes, to compare with those of peers who are a little ahead or behind (guess)
+# Of our own hashes, to compare with those of peers who are a little ahead or behind (guess).
+FINGERPRINTS_KEPT = 16
 PRUNE_AGAIN_S = 5.0  # a prune that was lost is sent again (guess)
 IDLE_S = 1.0  # between two summaries while nothing is measured: people wait for nodes to agree
 
@@ -58,18 +64,24 @@ IDLE_S = 1.0  # between two summaries while nothing is measured: people wait for
 class Broadcast:
     """Ledger messages between one node and its peers. `peer_states`: by active peer."""
 
-    def __init__(self, ledger: Ledger, limits: Limits, peer_states: Mapping[PeerId, PeerLedgerState]) -> None:
+    def __init__(
+        self, ledger: Ledger, limits: Limits, peer_states: Mapping[PeerId, PeerLedgerState]
+    ) -> None:
         self._ledger = ledger
         self._limits = limits
         self._peer_states = peer_states
-        self._parents: dict[LogId, PeerId] = {}  # the peer that first pushed us a log's newest batch
+        # The peer that first pushed us a log's newest batch.
+        self._parents: dict[LogId, PeerId] = {}
         self._fingerprints: deque[tuple[bytes, bytes]] = deque(maxlen=FINGERPRINTS_KEPT)
-        self._strange: tuple[PeerId, bytes] | None = None  # the last peer reported for another state, and the ledger's digest
-        self._summary: tuple[int, LedgerSummary] | None = None  # our summary, and the ledger's number of changes when it was made
+        # The last peer reported for another state, and the ledger's digest.
+        self._strange: tuple[PeerId, bytes] | None = None
+        # Our summary, and the ledger's number of changes when it was made.
+        self._summary: tuple[int, LedgerSummary] | None = None
         self.idle = False  # nothing is measured: send summaries at once
-        self.news = self.copies = self.diverged = 0  # new batches; batches that came a second time; other states seen
+        # New batches; batches that came a second time; other states seen.
+        self.news = self.copies = self.diverged = 0
 
-    # --- pushing ----------------------------------------------------------------------------------------------------------
+    # --- pushing ----------------------------------------------------------------------------------
 
     def push_to_peers(self, run: SignedBatch, source: PeerLedgerState | None) -> None:
         """Queue a new batch for all peers that may lack it, to be sent when the turn ends."""
@@ -88,13 +100,17 @@ class Broadcast:
         peer_state.eager[self._ledger.tag(self._ledger.own_log)] = None
 
     def recompare_all(self) -> None:
-        """Compare with all peers again: their entries above our new base aren't known, those of our own log least of all."""
+        """Compare with all peers again: their entries above our new base aren't known, those of our
+        own log least of all.
+        """
         for peer_state in self._peer_states.values():
             peer_state.compared = False
             peer_state.urgent = True
             peer_state.vector_at = peer_state.said_at = NEVER
 
-    def on_batch(self, peer_state: PeerLedgerState, run: SignedBatch, part: Part, *, new: bool, turn: Turn) -> None:
+    def on_batch(
+        self, peer_state: PeerLedgerState, run: SignedBatch, part: Part, *, new: bool, turn: Turn
+    ) -> None:
         """Record that `peer_state` has sent this batch; `new`: it was new here."""
         tag = self._ledger.tag(run.log)
         ours = self.count(run.log)
@@ -109,7 +125,10 @@ class Broadcast:
             peer_state.pruned.pop(tag, None)
         elif run.first + run.count <= ours:
             self.copies += 1
-            if self._parents.get(run.log, peer) != peer and turn.now >= peer_state.pruned.get(tag, -math.inf) + PRUNE_AGAIN_S:
+            if (
+                self._parents.get(run.log, peer) != peer
+                and turn.now >= peer_state.pruned.get(tag, -math.inf) + PRUNE_AGAIN_S
+            ):
                 peer_state.pruned[tag] = turn.now
                 peer_state.to_prune[tag] = None
                 peer_state.eager.pop(tag, None)
@@ -126,13 +145,23 @@ class Broadcast:
 
     def _announce(self, peer_state: PeerLedgerState, turn: Turn) -> None:
         """Announce new authors to a peer. It requests what it still lacks after a while."""
-        rows = [row for row in self._ledger.rows() if row.tag in peer_state.to_announce] if peer_state.to_announce else []
+        rows = (
+            [row for row in self._ledger.rows() if row.tag in peer_state.to_announce]
+            if peer_state.to_announce
+            else []
+        )
         peer_state.to_announce = {}
         for at in range(0, len(rows), ROWS_MAX):
-            turn.send(peer_state.link.peer, VersionVector(tuple(rows[at : at + ROWS_MAX]), more=True, answer=True))
+            turn.send(
+                peer_state.link.peer,
+                VersionVector(tuple(rows[at : at + ROWS_MAX]), more=True, answer=True),
+            )
 
     def _push(self, peer_state: PeerLedgerState, turn: Turn) -> None:
-        """Push the new batches that the line has room for. The rest waits: other peers may bring them meanwhile."""
+        """Push the new batches that the line has room for.
+
+        The rest waits: other peers may bring them meanwhile.
+        """
         peer_state.line.tick(turn.now)
         runs = [run for run in peer_state.out if self._lacks(peer_state, run)]
         count = peer_state.line.fitting(map(batch_bytes, runs))
@@ -168,7 +197,7 @@ class Broadcast:
         row = self._ledger.row(log)
         return 0 if row is None else row.count
 
-    # --- summaries --------------------------------------------------------------------------------------------------------
+    # --- summaries --------------------------------------------------------------------------------
 
     def on_fingerprint(self, ledger: bytes, state: bytes) -> None:
         """Keep `state`, the hash of the sum when the ledger's digest was `ledger`."""
@@ -178,29 +207,47 @@ class Broadcast:
     @property
     def _known_summary(self) -> LedgerSummary | None:
         """Our last summary; None if anything has changed since."""
-        return self._summary[1] if self._summary is not None and self._summary[0] == self._ledger.changes else None
+        return (
+            self._summary[1]
+            if self._summary is not None and self._summary[0] == self._ledger.changes
+            else None
+        )
 
     def _summarise(self) -> LedgerSummary:
         summary = self._known_summary
         if summary is None:
             here = self._ledger
-            (ledger, state) = self._fingerprints[-1] if self._fingerprints else (bytes(16), bytes(16))
-            summary = LedgerSummary(here.digest, here.entries, here.proofs_digest, ledger, state, graft=False)
+            (ledger, state) = (
+                self._fingerprints[-1] if self._fingerprints else (bytes(16), bytes(16))
+            )
+            summary = LedgerSummary(
+                here.digest, here.entries, here.proofs_digest, ledger, state, graft=False
+            )
             self._summary = here.changes, summary
         return summary
 
     def _summary_due_at(self, peer_state: PeerLedgerState, summary: LedgerSummary | None) -> float:
-        """Return the time to send `peer_state` our summary. `summary`: None when it has changed since the last one was made."""
+        """Return the time to send `peer_state` our summary.
+
+        `summary`: None when it has changed since the last one was made.
+        """
         said = peer_state.said
         heard = peer_state.heard
         if peer_state.urgent:
             return -math.inf
-        known = heard is not None and said is not None and (heard.ledger, heard.proofs) == (said.ledger, said.proofs)
+        known = (
+            heard is not None
+            and said is not None
+            and (heard.ledger, heard.proofs) == (said.ledger, said.proofs)
+        )
         if known and said == summary:
             return math.inf
         if self.idle:
             return peer_state.said_at + max(IDLE_S, 2 * peer_state.trip_s)
-        paid = peer_state.entry_bytes * self._limits.vector_share >= SUMMARY_BYTES or not peer_state.compared
+        paid = (
+            peer_state.entry_bytes * self._limits.vector_share >= SUMMARY_BYTES
+            or not peer_state.compared
+        )
         return peer_state.said_at + (self._limits.summary_s if paid else self._limits.vector_s)
 
     def tick(self, turn: Turn) -> None:
@@ -211,7 +258,9 @@ class Broadcast:
                 turn.send(peer_state.link.peer, replace(summary, graft=peer_state.graft))
                 peer_state.said = summary
                 peer_state.said_at = turn.now
-                peer_state.entry_bytes = max(0.0, peer_state.entry_bytes - SUMMARY_BYTES / self._limits.vector_share)
+                peer_state.entry_bytes = max(
+                    0.0, peer_state.entry_bytes - SUMMARY_BYTES / self._limits.vector_share
+                )
                 peer_state.urgent = peer_state.graft = False
 
     @property
@@ -220,15 +269,20 @@ class Broadcast:
         summary = self._known_summary
         peer_states = self._peer_states.values()
         times = [self._summary_due_at(one, summary) for one in peer_states]
-        return min([*times, *(one.line.lost_at for one in peer_states if one.out)], default=math.inf)
+        return min(
+            [*times, *(one.line.lost_at for one in peer_states if one.out)], default=math.inf
+        )
 
     def on_peer_lost(self, peer_state: PeerLedgerState) -> None:
-        """Have other peers bring the batches that a lost peer has pushed: those that get them from another node than us."""
+        """Have other peers bring the batches that a lost peer has pushed: those that get them from
+        another node than us.
+        """
         orphans = [log for log, peer in self._parents.items() if peer == peer_state.link.peer]
         for place, log in enumerate(orphans):
             del self._parents[log]
             tag = self._ledger.tag(log)
-            others = [other for other in self._peer_states.values() if tag not in other.eager]  # others get them from us
+            # Others get them from us.
+            others = [other for other in self._peer_states.values() if tag not in other.eager]
             if others:
                 others[place % len(others)].orphans[tag] = None
             else:
@@ -236,17 +290,26 @@ class Broadcast:
                     other.urgent = other.graft = True
 
     def on_summary(self, peer_state: PeerLedgerState, summary: LedgerSummary, turn: Turn) -> None:
-        """Compare a peer's summary with our ledger, and send it the proofs and versions that it may lack."""
+        """Compare a peer's summary with our ledger, and send it the proofs and versions that it may
+        lack.
+        """
         peer_state.heard = summary
         if summary.graft:
             peer_state.eager.update(dict.fromkeys(row.tag for row in self._ledger.rows()))
-        # Another state for the same ledger: one of the two machines is at fault, and it can't be told which
+        # Another state for the same ledger: one of the two machines is at fault, and it can't be
+        # told which
         for ledger, state in self._fingerprints:
             found = (peer_state.link.peer, ledger)
-            if ledger == summary.fingerprinted and state != summary.state and found != self._strange:
+            if (
+                ledger == summary.fingerprinted
+                and state != summary.state
+                and found != self._strange
+            ):
                 self._strange = found
                 self.diverged += 1
-                turn.report(Kind.DIVERGED, peer_state.link.peer, "has another state for the same ledger")
+                turn.report(
+                    Kind.DIVERGED, peer_state.link.peer, "has another state for the same ledger"
+                )
         if summary.proofs != self._ledger.proofs_digest:
             self._send_proofs(peer_state, summary.proofs, turn)
         if summary.ledger == self._ledger.digest:
@@ -255,26 +318,46 @@ class Broadcast:
             peer_state.ahead.clear()
             ours = self.count(self._ledger.own_log)
             tag = self._ledger.tag(self._ledger.own_log)
-            peer_state.notes(tag, ours, ours, self._limits)  # no vector will tell that the peer has them
+            # No vector will tell that the peer has them.
+            peer_state.notes(tag, ours, ours, self._limits)
         elif (summary.entries, summary.ledger) < (self._ledger.entries, self._ledger.digest):
             self._send_all_versions(peer_state, turn)
 
-    # --- vectors ----------------------------------------------------------------------------------------------------------
+    # --- vectors ----------------------------------------------------------------------------------
 
     def _send_all_versions(self, peer_state: PeerLedgerState, turn: Turn) -> None:
-        """Send our number of entries of all authors, if entries on this link have paid for it, or the last time is long ago."""
+        """Send our number of entries of all authors, if entries on this link have paid for it, or
+        the last time is long ago.
+        """
         rows = self._ledger.rows()
         cost = (ROW_BYTES + FRAME_OVERHEAD_BYTES / ROWS_MAX) * len(rows) + FRAME_OVERHEAD_BYTES
-        gap_s = min(2 * max(IDLE_S, peer_state.trip_s), self._limits.vector_s) if self.idle else self._limits.vector_s
-        if peer_state.entry_bytes * self._limits.vector_share >= cost or turn.now >= peer_state.vector_at + gap_s:
+        gap_s = (
+            min(2 * max(IDLE_S, peer_state.trip_s), self._limits.vector_s)
+            if self.idle
+            else self._limits.vector_s
+        )
+        if (
+            peer_state.entry_bytes * self._limits.vector_share >= cost
+            or turn.now >= peer_state.vector_at + gap_s
+        ):
             peer_state.vector_at = turn.now
             peer_state.entry_bytes = 0.0
             self.send_versions(peer_state, rows, turn, answer=False)
 
-    def send_versions(self, peer_state: PeerLedgerState, rows: Sequence[AuthorSummary], turn: Turn, *, answer: bool) -> None:
+    def send_versions(
+        self,
+        peer_state: PeerLedgerState,
+        rows: Sequence[AuthorSummary],
+        turn: Turn,
+        *,
+        answer: bool,
+    ) -> None:
         """Send our number of entries of these authors, in one part at least."""
         for at in range(0, len(rows) or 1, ROWS_MAX):
-            turn.send(peer_state.link.peer, VersionVector(tuple(rows[at : at + ROWS_MAX]), at + ROWS_MAX < len(rows), answer))
+            turn.send(
+                peer_state.link.peer,
+                VersionVector(tuple(rows[at : at + ROWS_MAX]), at + ROWS_MAX < len(rows), answer),
+            )
 
     def on_vector(self, peer_state: PeerLedgerState, vector: VersionVector, turn: Turn) -> bool:
         """Compare a peer's rows with our ledger. Returns whether only its snapshot helps us."""
@@ -304,24 +387,33 @@ class Broadcast:
             self._answer(peer_state, vector, ahead, turn)
         return below
 
-    def _answer(self, peer_state: PeerLedgerState, vector: VersionVector, ahead: list[bytes], turn: Turn) -> None:
-        """Send the rows in which we are ahead and, after the last part, those of authors the peer doesn't know."""
+    def _answer(
+        self, peer_state: PeerLedgerState, vector: VersionVector, ahead: list[bytes], turn: Turn
+    ) -> None:
+        """Send the rows in which we are ahead and, after the last part, those of authors the peer
+        doesn't know.
+        """
         peer_state.named.update(dict.fromkeys(row.tag for row in vector.rows))
         if len(peer_state.named) > 2 * self._limits.ledger_authors_max:
             peer_state.named.clear()
         wanted = set(ahead)
         last = not vector.more
-        rows = [row for row in self._ledger.rows() if row.tag in wanted or (last and row.tag not in peer_state.named)]
+        rows = [
+            row
+            for row in self._ledger.rows()
+            if row.tag in wanted or (last and row.tag not in peer_state.named)
+        ]
         if last:
             peer_state.named.clear()
             peer_state.compared = True
         if rows or last:
             self.send_versions(peer_state, rows, turn, answer=True)
 
-    # --- proofs -----------------------------------------------------------------------------------------------------------
+    # --- proofs -----------------------------------------------------------------------------------
 
     def _send_proofs(self, peer_state: PeerLedgerState, theirs: bytes, turn: Turn) -> None:
-        """Send all our proofs to a peer, once for each digest of its own (`theirs`), beginning after the last one sent.
+        """Send all our proofs to a peer, once for each digest of its own (`theirs`), beginning
+        after the last one sent.
 
         Those over its rate limit follow after its next summaries.
         """
@@ -334,10 +426,18 @@ class Broadcast:
             peer_state.next_proof = (peer_state.next_proof + 1) % len(proofs)
             turn.send(peer_state.link.peer, Equivocation(proofs[peer_state.next_proof]))
 
-    def broadcast_proof(self, message: Equivocation, source: PeerLedgerState | None, turn: Turn) -> None:
-        """Report a fork and send its proof to all peers. Peers over their rate limit get it when summaries are compared."""
+    def broadcast_proof(
+        self, message: Equivocation, source: PeerLedgerState | None, turn: Turn
+    ) -> None:
+        """Report a fork and send its proof to all peers.
+
+        Peers over their rate limit get it when summaries are compared.
+        """
         author = author_of(message.proof.one.log)
-        text = f"{peer_text(author)} signed two entries at one step, as a second copy of it would; that log ends there"
+        text = (
+            f"{peer_text(author)} signed two entries at one step, as a second copy of it would; "
+            "that log ends there"
+        )
         turn.report(Kind.FORKED, author, text)
         for peer_state in self._peer_states.values():
             if peer_state is not source and peer_state.pushes.take(turn.now):

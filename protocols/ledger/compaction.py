@@ -1,29 +1,37 @@
-"""Causally stable cuts, agreed on by gossip: entries that all nodes have needn't be kept one by one.
+"""Causally stable cuts, agreed on by gossip: entries that all nodes have needn't be kept one by
+one.
 
-Time is divided into *epochs*. In each, every node contributes once its number of entries of each log. The entries that all
-contributors have are the epoch's *frontier*: the smallest count of each log. Frontiers are merged whenever two are compared (the
-union of contributors, the minimum of counts), so they need no order. When all authors heard of within `away_s_max` have
-contributed, and the frontier hasn't changed for a while, entries below it are *cut*: compacted into a snapshot and forgotten. So
-a contributor never needs a snapshot. A node that was away for longer does.
+Time is divided into *epochs*. In each, every node contributes once its number of entries of each
+log. The entries that all contributors have are the epoch's *frontier*: the smallest count of each
+log. Frontiers are merged whenever two are compared (the union of contributors, the minimum of
+counts), so they need no order. When all authors heard of within `away_s_max` have contributed, and
+the frontier hasn't changed for a while, entries below it are *cut*: compacted into a snapshot and
+forgotten. So a contributor never needs a snapshot. A node that was away for longer does.
 
-Cuts must not cross: if each of two halves cut entries that the other lacks, neither could take the other's snapshot without
-losing its own entries, and they would stay apart for good. So a cut always needs contributions from more than half of all
-participants heard of within `gone_s_max`: of two cuts, one then has a contributor of the other. A half that is no majority keeps
-its entries one by one until half of `ledger_bytes_max`; then it measures no more, and loses nothing. The other half of the room
-is for the entries of the other nodes. A node that has used a quarter waits only for that majority.
+Cuts must not cross: if each of two halves cut entries that the other lacks, neither could take the
+other's snapshot without losing its own entries, and they would stay apart for good. So a cut always
+needs contributions from more than half of all participants heard of within `gone_s_max`: of two
+cuts, one then has a contributor of the other. A half that is no majority keeps its entries one by
+one until half of `ledger_bytes_max`; then it measures no more, and loses nothing. The other half of
+the room is for the entries of the other nodes. A node that has used a quarter waits only for that
+majority.
 
-Owns the epoch, the frontier and its contributors. Frontiers aren't signed: an attacker can hold cuts back, or end an epoch without a
-node, which then returns by snapshot. An attacker that invents contributors can make cuts cross. It can't take entries from a node that
-is present: no node cuts entries that it doesn't hold itself, with the very hash that it holds.
+Owns the epoch, the frontier and its contributors. Frontiers aren't signed: an attacker can hold
+cuts back, or end an epoch without a node, which then returns by snapshot. An attacker that invents
+contributors can make cuts cross. It can't take entries from a node that is present: no node cuts
+entries that it doesn't hold itself, with the very hash that it holds.
 
-Idea: causal stability (Baquero, Almeida, Shoker 2014); minimum by gossip (Kempe, Dobra, Gehrke 2003).
+Idea: causal stability (Baquero, Almeida, Shoker 2014); minimum by gossip (Kempe, Dobra, Gehrke
+2003).
 
-**Recovery by snapshot,** for new nodes and for nodes away for so long that peers have compacted the entries they lack.
+**Recovery by snapshot,** for new nodes and for nodes away for so long that peers have compacted the
+entries they lack.
 
-Owns the requests for snapshots, the choice among offers, the fetch, and the snapshot that we serve ourselves. The snapshot
-offered by most of the asked peers is fetched, by the ordinary transfer of blobs, from all that offer it. It then replaces our
-sum, and our entries above its cut are added again, the unpublished ones too. A snapshot isn't signed: a node without one trusts
-the majority of the peers it has asked. Must never adopt a snapshot that would lose entries of ours.
+Owns the requests for snapshots, the choice among offers, the fetch, and the snapshot that we serve
+ourselves. The snapshot offered by most of the asked peers is fetched, by the ordinary transfer of
+blobs, from all that offer it. It then replaces our sum, and our entries above its cut are added
+again, the unpublished ones too. A snapshot isn't signed: a node without one trusts the majority of
+the peers it has asked. Must never adopt a snapshot that would lose entries of ours.
 
 Idea: state transfer behind a stable checkpoint (PBFT, Castro and Liskov 1999, §4.3).
 """
@@ -40,7 +48,12 @@ from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.learning_mode import ModeContext
 from p2pnode.protocols.ledger.author_log import HEAD_BYTES
 from p2pnode.protocols.ledger.ledger import Ledger
-from p2pnode.protocols.ledger.messages import LogPosition, SnapshotOffer, SnapshotRequest, StableFrontier
+from p2pnode.protocols.ledger.messages import (
+    LogPosition,
+    SnapshotOffer,
+    SnapshotRequest,
+    StableFrontier,
+)
 from p2pnode.protocols.ledger.peer_state import PeerLedgerState
 from p2pnode.protocols.transfer.fetch import Requester
 from p2pnode.protocols.wire.entries import PrefixHash
@@ -48,22 +61,25 @@ from p2pnode.protocols.wire.identity import LogId, PeerId, author_of, is_past
 from p2pnode.protocols.wire.limits import Limits, remember
 from p2pnode.protocols.wire.merkle import Digest
 
-NOTICEABLE = 1 / 8  # of what we contribute at a time: an author with less in all is no participant (guess)
+# Of what we contribute at a time: an author with less in all is no participant (guess).
+NOTICEABLE = 1 / 8
 
 
 class Participants:
     """Participants as one node sees them. `entries`: the number of its own entries in one round.
 
-    A person can sign entries under a thousand keys, and an entry that changes next to nothing costs as little as any other. So
-    everything that depends on the number of authors counts participants only: the pace of entries, the share of each, the
-    majority for a cut. The sum doesn't depend on them.
+    A person can sign entries under a thousand keys, and an entry that changes next to nothing costs
+    as little as any other. So everything that depends on the number of authors counts participants
+    only: the pace of entries, the share of each, the majority for a cut. The sum doesn't depend on
+    them.
     """
 
     def __init__(self, ledger: Ledger, me: PeerId, entries: int, now: float) -> None:
         self._ledger = ledger
         self._me = me
         self._entries = entries
-        self.heard = dict.fromkeys(ledger.authors, now)  # when the newest entries of each author came
+        # When the newest entries of each author came.
+        self.heard = dict.fromkeys(ledger.authors, now)
 
     def note(self, author: PeerId, now: float) -> None:
         """Record that new entries of `author` have come."""
@@ -76,23 +92,34 @@ class Participants:
         return {author for author in heard if self._ledger.size_of(author) >= least} | {self._me}
 
     def _entry_size(self) -> float:
-        """Return the mean size of our entries. Before we have any: the largest mean of any author."""
+        """Return the mean size of our entries.
+
+        Before we have any: the largest mean of any author.
+        """
         counts = Counter[PeerId]()
         for log, count in self._ledger.counts().items():
             counts[author_of(log)] += count
         authors = [self._me] if self._me in counts else counts
-        return max((self._ledger.size_of(author) / counts[author] for author in authors), default=0.0)
+        return max(
+            (self._ledger.size_of(author) / counts[author] for author in authors), default=0.0
+        )
 
 
-GAIN_SHARE = 4  # a cut of fewer than a quarter of the entries that start an epoch isn't worth a snapshot (guess)
+# A cut of fewer than a quarter of the entries that start an epoch isn't worth a snapshot (guess).
+GAIN_SHARE = 4
 FULL_SHARE = 4  # once a quarter of the room is used, a majority is enough for a cut (guess)
 LACKING_SHARE = 9  # of ten minutes, one without our contribution (guess)
 EXPIRED_S = 1.0  # added to a participant's time, so that it has surely expired
-EPOCH_LEAP = 1 << 16  # a message raises our epoch by at most this: the last epoch that a frame can name stays out of reach
+# A message raises our epoch by at most this: the last epoch that a frame can name stays out of
+# reach.
+EPOCH_LEAP = 1 << 16
 
 
 class Compaction:
-    """Epochs of one node. `peer_states`: by active peer; `members`: the peers that cuts wait for."""
+    """Epochs of one node.
+
+    `peer_states`: by active peer; `members`: the peers that cuts wait for.
+    """
 
     def __init__(
         self,
@@ -115,10 +142,12 @@ class Compaction:
         self._done = True  # this epoch's cut is made
         self._frontier: dict[LogId, int] = {}
         self.ours: dict[LogId, int] = {}  # our entries when we contributed
-        self.pasts: dict[PeerId, PrefixHash] = {}  # old logs that all contributors have alike, joined
+        # Old logs that all contributors have alike, joined.
+        self.pasts: dict[PeerId, PrefixHash] = {}
         self._tags: dict[bytes, None] = {}  # contributors
         self._changed_at = self._done_at = self._now = now
-        self._lacks_until = -math.inf  # nor do we before this time: we need a snapshot, on which others must agree
+        # Nor do we before this time: we need a snapshot, on which others must agree.
+        self._lacks_until = -math.inf
         self.on_new_base()
 
     @property
@@ -127,7 +156,9 @@ class Compaction:
         return self._ledger.entries - self._below
 
     def await_snapshot(self, now: float) -> None:
-        """Leave the next cut to the other nodes, so that their snapshots become equal; for a bounded time."""
+        """Leave the next cut to the other nodes, so that their snapshots become equal; for a
+        bounded time.
+        """
         if now >= self._lacks_until + LACKING_SHARE * self._limits.snapshot_again_s:
             self._lacks_until = now + self._limits.snapshot_again_s
 
@@ -137,24 +168,37 @@ class Compaction:
         self._bases = {mark.log: mark.count for mark in self._ledger.cut}
         self._below = sum(self._bases.values())
 
-    # --- time -------------------------------------------------------------------------------------------------------------
+    # --- time -------------------------------------------------------------------------------------
 
     def tick(self, turn: Turn) -> tuple[PrefixHash, ...]:
-        """Begin an epoch, contribute, and send the frontier. Returns the cut to be made now, if any."""
+        """Begin an epoch, contribute, and send the frontier.
+
+        Returns the cut to be made now, if any.
+        """
         self._now = turn.now
         if self._may_begin and turn.now >= self._done_at + self._limits.cut_s_min:
             self._begin_epoch(self.epoch + 1, turn.now)
         self._contribute(turn.now)
         cut: tuple[PrefixHash, ...] = ()
-        if self._enough_contributed(turn.now) and turn.now >= self._changed_at + 2 * self._limits.frontier_s:
+        if (
+            self._enough_contributed(turn.now)
+            and turn.now >= self._changed_at + 2 * self._limits.frontier_s
+        ):
             self._done = True
             self._done_at = turn.now
             cut = self._cut_at(self._frontier)
         for peer_state in self._peer_states.values():
-            if peer_state.frontier_stale and self._tags and turn.now >= peer_state.frontier_sent_at + self._limits.frontier_s:
+            if (
+                peer_state.frontier_stale
+                and self._tags
+                and turn.now >= peer_state.frontier_sent_at + self._limits.frontier_s
+            ):
                 peer_state.frontier_stale = False
                 peer_state.frontier_sent_at = turn.now
-                turn.send(peer_state.link.peer, StableFrontier(self.epoch, tuple(self._tags), tuple(self._positions())))
+                turn.send(
+                    peer_state.link.peer,
+                    StableFrontier(self.epoch, tuple(self._tags), tuple(self._positions())),
+                )
         return cut
 
     @property
@@ -168,11 +212,17 @@ class Compaction:
         if self._may_begin:
             times.append(self._done_at + self._limits.cut_s_min)
         if not self._done:
-            expiries = (at + self._limits.away_s_max + EXPIRED_S for at in self._participants.heard.values())
-            times += [at for at in (self._changed_at + 2 * self._limits.frontier_s, *expiries) if at > self._now]
+            expiries = (
+                at + self._limits.away_s_max + EXPIRED_S for at in self._participants.heard.values()
+            )
+            times += [
+                at
+                for at in (self._changed_at + 2 * self._limits.frontier_s, *expiries)
+                if at > self._now
+            ]
         return min(times, default=math.inf)
 
-    # --- inside -----------------------------------------------------------------------------------------------------------
+    # --- inside -----------------------------------------------------------------------------------
 
     @property
     def _full(self) -> bool:
@@ -205,11 +255,18 @@ class Compaction:
             return
         named = {row.tag for row in self._ledger.rows()}
         bases = self._bases
-        ours = {log: count for log, count in self._ledger.counted().items() if self._ledger.tag(log) in named}
+        ours = {
+            log: count
+            for log, count in self._ledger.counted().items()
+            if self._ledger.tag(log) in named
+        }
         self.ours = ours
         self.pasts = self._ledger.old(ours)
         room = max(0, self._limits.frontier_positions_max - len(self.pasts))
-        most = sorted((log for log in ours if not is_past(log)), key=lambda log: (bases.get(log, 0) - ours[log], log))[:room]
+        most = sorted(
+            (log for log in ours if not is_past(log)),
+            key=lambda log: (bases.get(log, 0) - ours[log], log),
+        )[:room]
         self._frontier = {log: ours[log] for log in most}
         self._tags = {tag: None}
         self._changed(now)
@@ -223,12 +280,23 @@ class Compaction:
         return {one for one in peers if one in self._members}
 
     def _enough_contributed(self, now: float) -> bool:
-        """Return True if enough have contributed: more than half of all and, unless we are full, all that are present."""
+        """Return True if enough have contributed: more than half of all and, unless we are full,
+        all that are present.
+        """
         voters = self._honest(self._participants.within(self._limits.gone_s_max, now))
         tag = self._ledger.tag
-        if self._done or len(self._tags) < 2 or 2 * sum(tag(one) in self._tags for one in voters) <= len(voters):
+        if (
+            self._done
+            or len(self._tags) < 2
+            or 2 * sum(tag(one) in self._tags for one in voters) <= len(voters)
+        ):
             return False
-        present = self._honest(self._participants.within(self._limits.away_s_max, now) | self._peer_states.keys()) - self._lacking
+        present = (
+            self._honest(
+                self._participants.within(self._limits.away_s_max, now) | self._peer_states.keys()
+            )
+            - self._lacking
+        )
         return self._full or all(tag(one) in self._tags for one in present)
 
     def _cut_at(self, frontier: Mapping[LogId, int]) -> tuple[PrefixHash, ...]:
@@ -243,7 +311,7 @@ class Compaction:
             gain = gain + sum(past.log not in bases for past in self.pasts.values())
         return self._ledger.cut_at(wanted) if gain >= least > 0 else ()
 
-    # --- frontiers of peers -----------------------------------------------------------------------------------------------
+    # --- frontiers of peers -----------------------------------------------------------------------
 
     def _positions(self) -> list[LogPosition]:
         positions = []
@@ -251,7 +319,10 @@ class Compaction:
             head = self._ledger.head_at(log, count)
             if head is not None:
                 positions.append(LogPosition(self._ledger.tag(log), count, head))
-        pasts = (LogPosition(self._ledger.tag(past.log), past.count, past.chain[:HEAD_BYTES]) for past in self.pasts.values())
+        pasts = (
+            LogPosition(self._ledger.tag(past.log), past.count, past.chain[:HEAD_BYTES])
+            for past in self.pasts.values()
+        )
         return [*pasts, *positions][: self._limits.frontier_positions_max]
 
     def on_frontier(self, peer_state: PeerLedgerState, theirs: StableFrontier, turn: Turn) -> None:
@@ -268,30 +339,51 @@ class Compaction:
         tags = self._tags | dict.fromkeys(theirs.contributors)
         if len(tags) > self._limits.frontier_contributors_max:
             return
-        known = {log: one for one in theirs.positions if (log := self._ledger.name_of(one.tag)) is not None}
+        known = {
+            log: one
+            for one in theirs.positions
+            if (log := self._ledger.name_of(one.tag)) is not None
+        }
         alike = {
             log: one.count
             for log, one in known.items()
             if log in self._frontier and self._ledger.head_at(log, one.count) in (None, one.head)
         }
-        merged = {log: common for log, count in self._frontier.items() if (common := min(count, alike.get(log, 0)))}
-        pasts = self._common_pasts({author_of(log): (log, one) for log, one in known.items() if is_past(log)})
+        merged = {
+            log: common
+            for log, count in self._frontier.items()
+            if (common := min(count, alike.get(log, 0)))
+        }
+        pasts = self._common_pasts(
+            {author_of(log): (log, one) for log, one in known.items() if is_past(log)}
+        )
         if len(tags) > len(self._tags) or (merged, pasts) != (self._frontier, self.pasts):
             self._frontier = merged
             self.pasts = pasts
             self._tags = tags
             self._changed(turn.now)
         ours = {one.tag: one for one in self._positions()}
-        peer_state.frontier_stale = len(theirs.contributors) < len(tags) or {one.tag: one for one in theirs.positions} != ours
+        peer_state.frontier_stale = (
+            len(theirs.contributors) < len(tags)
+            or {one.tag: one for one in theirs.positions} != ours
+        )
 
-    def _common_pasts(self, theirs: Mapping[PeerId, tuple[LogId, LogPosition]]) -> dict[PeerId, PrefixHash]:
-        """Return, for each author, the older of two joined logs, if we have the same one. If it is ours, the peer notices."""
+    def _common_pasts(
+        self, theirs: Mapping[PeerId, tuple[LogId, LogPosition]]
+    ) -> dict[PeerId, PrefixHash]:
+        """Return, for each author, the older of two joined logs, if we have the same one.
+
+        If it is ours, the peer notices.
+        """
         found = {}
         for author, ours in self.pasts.items():
             if author in theirs:
                 log, place = theirs[author]
                 older = self._ledger.past_at(log, self.ours) if log < ours.log else ours
-                same = older is not None and (older.count, older.chain[:HEAD_BYTES]) == (place.count, place.head)
+                same = older is not None and (older.count, older.chain[:HEAD_BYTES]) == (
+                    place.count,
+                    place.head,
+                )
                 if older is not None and (same or log > ours.log):
                     found[author] = older
         return found
@@ -302,7 +394,10 @@ BAD_MAX = 8  # snapshots remembered that we couldn't use
 
 
 class SnapshotSync(Requester):
-    """Snapshots of one node: `ours` is served; `wanted` is fetched, to be adopted. `tick` resumes a parked fetch."""
+    """Snapshots of one node: `ours` is served; `wanted` is fetched, to be adopted.
+
+    `tick` resumes a parked fetch.
+    """
 
     def __init__(
         self,
@@ -321,7 +416,8 @@ class SnapshotSync(Requester):
         self._refs = context.refs
         self.ours: SnapshotOffer | None = None
         self.wanted: Digest | None = None
-        self._asked: dict[PeerId, SnapshotOffer | None] = {}  # peers that were asked, and their offers
+        # Peers that were asked, and their offers.
+        self._asked: dict[PeerId, SnapshotOffer | None] = {}
         self._tries = 0  # requests left
         self.deadline = math.inf  # when `tick` chooses among the offers
         self._fetching: Digest | None = None  # until it is adopted
@@ -330,7 +426,7 @@ class SnapshotSync(Requester):
         self._had_at = -math.inf  # last time that an active peer had it
         self._bad: dict[Digest, None] = {}
 
-    # --- ours -------------------------------------------------------------------------------------------------------------
+    # --- ours -------------------------------------------------------------------------------------
 
     def serve(self, digest: Digest, size: int, turn: Turn) -> None:
         """Serve this snapshot from now on, and release the last one."""
@@ -350,7 +446,7 @@ class SnapshotSync(Requester):
         if self.ours is not None:
             turn.send(link.peer, self.ours)
 
-    # --- fetching ---------------------------------------------------------------------------------------------------------
+    # --- fetching ---------------------------------------------------------------------------------
 
     @property
     def busy(self) -> bool:
@@ -381,7 +477,11 @@ class SnapshotSync(Requester):
             if link.peer not in self._sources:
                 self._sources.append(link.peer)
             self._join(offer.digest, link.peer, turn)
-        if link.peer not in self._asked or offer.size > self._limits.model_bytes_max or offer.digest in self._bad:
+        if (
+            link.peer not in self._asked
+            or offer.size > self._limits.model_bytes_max
+            or offer.digest in self._bad
+        ):
             return
         self._asked[link.peer] = offer
         if all(self._asked.values()):
@@ -400,8 +500,15 @@ class SnapshotSync(Requester):
             self._transfers.resume(digest, [peer], turn)
 
     def _choose(self, turn: Turn) -> None:
-        """Fetch the snapshot that most peers offer. Without enough offers ask again, a few times at most."""
-        offers = {peer: offer for peer, offer in self._asked.items() if offer is not None and peer in self._peer_states}
+        """Fetch the snapshot that most peers offer.
+
+        Without enough offers ask again, a few times at most.
+        """
+        offers = {
+            peer: offer
+            for peer, offer in self._asked.items()
+            if offer is not None and peer in self._peer_states
+        }
         every = [*offers.values(), *filter(None, [self.ours])]
         votes = Counter((offer.digest, offer.size) for offer in every)
         entries = {(offer.digest, offer.size): offer.entries for offer in every}
@@ -409,13 +516,15 @@ class SnapshotSync(Requester):
         self._asked = {}
         self.deadline = math.inf
         best = max(votes, key=lambda one: (votes[one], entries[one], one), default=None)
-        # More than half of the votes are enough; after the last request two, as cuts may differ for a while
+        # More than half of the votes are enough; after the last request two, as cuts may differ for
+        # a while
         if best is None or (2 * votes[best] <= asked and (self._tries or votes[best] < 2)):
             if self._tries:
                 self._ask(turn)
             return
         digest, size = best
-        if self._fetching is not None:  # parked: its sources have gone, unless one has just offered it again
+        # Parked: its sources have gone, unless one has just offered it again.
+        if self._fetching is not None:
             if self._fetching in (digest, *self._transfers.fetching):
                 return
             if self._fetching in self._transfers.parked:
@@ -435,7 +544,9 @@ class SnapshotSync(Requester):
             self._fetching = digest
             self._size = size
             self._sources = sources
-            self._transfers.fetch(digest, size, self, sources, turn.now + self._limits.snapshot_fetch_s_max, 0, turn)
+            self._transfers.fetch(
+                digest, size, self, sources, turn.now + self._limits.snapshot_fetch_s_max, 0, turn
+            )
 
     def on_fetched(self, turn: Turn) -> None:
         """Have the fetched snapshot adopted."""
@@ -450,7 +561,8 @@ class SnapshotSync(Requester):
     def adopted(self, reason: str, turn: Turn, *, replaced: bool) -> None:
         """Serve the snapshot that has replaced our sum, or remember it as unusable (`reason`).
 
-        `replaced`: the sum is that of the snapshot; if there is a reason against it, ours must be put back.
+        `replaced`: the sum is that of the snapshot; if there is a reason against it, ours must be
+        put back.
         """
         if self._fetching is None:  # ours has been put back
             self.wanted = None
@@ -465,15 +577,19 @@ class SnapshotSync(Requester):
             turn.report(Kind.TRANSFER_FAILED, None, f"a snapshot wasn't adopted: {reason}")
         self._refs.release(digest, turn)
 
-    # --- time -------------------------------------------------------------------------------------------------------------
+    # --- time -------------------------------------------------------------------------------------
 
     def greet(self, peer_state: PeerLedgerState, turn: Turn) -> None:
         """Resume the fetch from a peer that is active again."""
-        if self._fetching is not None and self._fetching in self._transfers.came_back(peer_state.link.peer):
+        if self._fetching is not None and self._fetching in self._transfers.came_back(
+            peer_state.link.peer
+        ):
             self._join(self._fetching, peer_state.link.peer, turn)
 
     def tick(self, turn: Turn) -> None:
-        """Choose among the offers when it is time; resume a parked fetch when a peer has the rest."""
+        """Choose among the offers when it is time; resume a parked fetch when a peer has the
+        rest.
+        """
         if self._fetching is not None and self.wanted is None and self._server.bulk:
             here = [peer for peer in self._sources if peer in self._peer_states]
             if here or not self._peer_states:

@@ -1,9 +1,12 @@
-"""Signed batches, and proofs that two entries were signed at one step of a log; both can be checked without a ledger.
+"""Signed batches, and proofs that two entries were signed at one step of a log; both can be checked
+without a ledger.
 
-Owns the bytes that a batch's signature covers, the form of its payload, and the conditions under which two batches are a proof.
-Must never accept a proof that the author's own signatures don't make: all other input raises a RemoteError against its sender.
+Owns the bytes that a batch's signature covers, the form of its payload, and the conditions under
+which two batches are a proof. Must never accept a proof that the author's own signatures don't
+make: all other input raises a RemoteError against its sender.
 
-Idea: two conflicting signed statements convict their author before all others (PeerReview, Haeberlen et al. 2007, §4).
+Idea: two conflicting signed statements convict their author before all others (PeerReview,
+Haeberlen et al. 2007, §4).
 """
 
 from __future__ import annotations
@@ -23,20 +26,39 @@ def _body(log: LogId, first: int, count: int, payload: bytes) -> bytes:
     return log + first.to_bytes(8, "big") + count.to_bytes(4, "big") + payload
 
 
-def sign_batch(identity: Identity, scope: bytes, first: int, count: int, payload: bytes, start: int = 0) -> SignedBatch:
-    """Sign a batch of the log that `identity` began at `start`. `scope`: digests of swarm and schema (32 bytes, not sent)."""
+def sign_batch(
+    identity: Identity, scope: bytes, first: int, count: int, payload: bytes, start: int = 0
+) -> SignedBatch:
+    """Sign a batch of the log that `identity` began at `start`.
+
+    `scope`: digests of swarm and schema (32 bytes, not sent).
+    """
     log = log_id(identity.peer, start)
-    return SignedBatch(log, first, count, payload, identity.sign(BATCH_CONTEXT + scope, _body(log, first, count, payload)))
+    return SignedBatch(
+        log,
+        first,
+        count,
+        payload,
+        identity.sign(BATCH_CONTEXT + scope, _body(log, first, count, payload)),
+    )
 
 
 def check_batch(run: SignedBatch, scope: bytes, verify: Verify) -> None:
     """Raise RemoteError unless its author signed this very batch for `scope`."""
-    if not verify(author_of(run.log), BATCH_CONTEXT + scope, _body(run.log, run.first, run.count, run.payload), run.signature):
+    if not verify(
+        author_of(run.log),
+        BATCH_CONTEXT + scope,
+        _body(run.log, run.first, run.count, run.payload),
+        run.signature,
+    ):
         raise RemoteError("batch with a wrong signature", PENALTY_SIGNATURE)
 
 
 def unpack_batch(run: SignedBatch, code: EntryCode, limits: Limits) -> bytes:
-    """Return the entries of a batch. RemoteError if no honest node would pass it on; all nodes refuse the same batches."""
+    """Return the entries of a batch.
+
+    RemoteError if no honest node would pass it on; all nodes refuse the same batches.
+    """
     if not 1 <= run.count <= limits.run_entries_max or not 0 <= run.first <= STEPS_MAX - run.count:
         raise malformed(f"batch of {run.count} entries from step {run.first} on")
     if is_past(run.log):
@@ -48,7 +70,10 @@ def unpack_batch(run: SignedBatch, code: EntryCode, limits: Limits) -> bytes:
 
 
 def disputed_step(proof: EquivocationProof, code: EntryCode, limits: Limits) -> int:
-    """Return the first step at which the two batches differ. RemoteError if there is none. Doesn't check signatures."""
+    """Return the first step at which the two batches differ.
+
+    RemoteError if there is none. Doesn't check signatures.
+    """
     one = proof.one
     other = proof.other
     width = code.entry_bytes

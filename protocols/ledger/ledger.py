@@ -1,40 +1,51 @@
-"""The ledger of one node: the entries of all authors, a grow-only set that is the same at all honest nodes after an exchange.
+"""The ledger of one node: the entries of all authors, a grow-only set that is the same at all
+honest nodes after an exchange.
 
-Owns all logs, our own among them, and the proofs against logs with two entries at one step. Must never send, wait or apply
-entries, nor accept entries without their author's signature. The caller decides whether to trust a snapshot. Every fault in input
-from a stranger is a RemoteError against its sender.
+Owns all logs, our own among them, and the proofs against logs with two entries at one step. Must
+never send, wait or apply entries, nor accept entries without their author's signature. The caller
+decides whether to trust a snapshot. Every fault in input from a stranger is a RemoteError against
+its sender.
 
 For any order, division, repetition and overlap of the input:
 
-- A log is a contiguous prefix of entries: a batch that leaves a gap isn't taken. All nodes refuse a payload that the code
-  refuses, whoever signed it, so a log with an invalid step has simply ended there.
-- Two ledgers with one `digest` have the same entries: it covers each log, its count and head (16 bytes of a hash of all codes).
-- Applying a `Change`, its retractions first, keeps the sum equal to the entries of `ranges_after({})`.
+- A log is a contiguous prefix of entries: a batch that leaves a gap isn't taken. All nodes refuse a
+  payload that the code refuses, whoever signed it, so a log with an invalid step has simply ended
+  there.
+- Two ledgers with one `digest` have the same entries: it covers each log, its count and head (16
+  bytes of a hash of all codes).
+- Applying a `Change`, its retractions first, keeps the sum equal to the entries of
+  `ranges_after({})`.
 
-**Forks.** Two signed batches of one log that differ at a common step are a proof. It needs no trust: it is accepted from any peer
-and forwarded to all. With f the earliest step that any known proof disputes, the log's entries count up to
+**Forks.** Two signed batches of one log that differ at a common step are a proof. It needs no
+trust: it is accepted from any peer and forwarded to all. With f the earliest step that any known
+proof disputes, the log's entries count up to
 
     max(256 * (f // 256), base)
 
-and all entries above are void for ever. The first term falls, by whole blocks (or an author could have us roll back one entry a
-million times), the second rises; minimum and maximum don't depend on the order of arrival. `base` is *our own* base: entries
-below it are in a snapshot, and can't be told apart. Only a snapshot that we made or adopted moves it. If a peer's claim were
-enough, an attacker could raise one half of a swarm to one branch of a fork and the other half to the other, for good. A peer has the
-snapshot that we need (BELOW) if it has compacted further than we have entries, or differs from us and has compacted further. So
-two nodes that know the same proofs and differ can tell from their rows which one lacks entries. The missing part is batches
-(MISSING), a snapshot (BELOW), or an earlier proof, which the batches of the other node contain (FORKED).
+and all entries above are void for ever. The first term falls, by whole blocks (or an author could
+have us roll back one entry a million times), the second rises; minimum and maximum don't depend on
+the order of arrival. `base` is *our own* base: entries below it are in a snapshot, and can't be
+told apart. Only a snapshot that we made or adopted moves it. If a peer's claim were enough, an
+attacker could raise one half of a swarm to one branch of a fork and the other half to the other,
+for good. A peer has the snapshot that we need (BELOW) if it has compacted further than we have
+entries, or differs from us and has compacted further. So two nodes that know the same proofs and
+differ can tell from their rows which one lacks entries. The missing part is batches (MISSING), a
+snapshot (BELOW), or an earlier proof, which the batches of the other node contain (FORKED).
 
-This relies on cuts that don't contradict each other, which the caller must ensure: of any two that honest nodes make, one has at
-least as many entries of *every* author as the other. Two halves of a swarm that each cut alone would break this; `compaction`
-requires more than half of the participants for a cut.
+This relies on cuts that don't contradict each other, which the caller must ensure: of any two that
+honest nodes make, one has at least as many entries of *every* author as the other. Two halves of a
+swarm that each cut alone would break this; `compaction` requires more than half of the participants
+for a cut.
 
-**Our own log.** Each start of a node begins a new one, so nothing has to be remembered of earlier starts, and a restored backup
-contradicts nothing. Our entries are unsigned at first (`own`), until `sign`: they are in the sum, but in nothing that is sent.
-Only where a running process is put back, as a virtual machine can be, may a peer know more of our present log than we do, or
-other entries. Then that log ends, and we begin another (`begin_log`). Cuts join the old logs of each author (`past`).
+**Our own log.** Each start of a node begins a new one, so nothing has to be remembered of earlier
+starts, and a restored backup contradicts nothing. Our entries are unsigned at first (`own`), until
+`sign`: they are in the sum, but in nothing that is sent. Only where a running process is put back,
+as a virtual machine can be, may a peer know more of our present log than we do, or other entries.
+Then that log ends, and we begin another (`begin_log`). Cuts join the old logs of each author
+(`past`).
 
-Idea: version vectors of single-writer logs (Secure Scuttlebutt, Tarr et al. 2019); proofs of misbehavior, PeerReview (Haeberlen
-et al. 2007); causal stability (Baquero et al. 2014).
+Idea: version vectors of single-writer logs (Secure Scuttlebutt, Tarr et al. 2019); proofs of
+misbehavior, PeerReview (Haeberlen et al. 2007); causal stability (Baquero et al. 2014).
 """
 
 from __future__ import annotations
@@ -58,10 +69,22 @@ from p2pnode.protocols.ledger.author_log import (
     Signed,
     compare,
 )
-from p2pnode.protocols.ledger.equivocation import check_batch, disputed_step, sign_batch, unpack_batch
+from p2pnode.protocols.ledger.equivocation import (
+    check_batch,
+    disputed_step,
+    sign_batch,
+    unpack_batch,
+)
 from p2pnode.protocols.ledger.log_table import DIGEST_BYTES, LOGS_KEPT, Gate, LogTable, SizedCode
 from p2pnode.protocols.membership.roster import Roster
-from p2pnode.protocols.wire.entries import AuthorSummary, EntryCode, EntryRange, EquivocationProof, PrefixHash, SignedBatch
+from p2pnode.protocols.wire.entries import (
+    AuthorSummary,
+    EntryCode,
+    EntryRange,
+    EquivocationProof,
+    PrefixHash,
+    SignedBatch,
+)
 from p2pnode.protocols.wire.identity import (
     START_BITS,
     Identity,
@@ -79,13 +102,16 @@ from p2pnode.protocols.wire.limits import Limits
 EVERYBODY = Roster()
 
 
-LOGS_MAX = 512  # of one author between two cuts: a node that restarts every minute must not fill the table for all (guess)
+# Of one author between two cuts: a node that restarts every minute must not fill the table for all
+# (guess).
+LOGS_MAX = 512
 OWN_SHARE = 1 / 16  # of the room for entries is kept for our own, which are never refused (guess)
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """Effect of new input: `retract` from the sum, then `add` to it; `runs` and `proof` are to be logged.
+    """Effect of new input: `retract` from the sum, then `add` to it; `runs` and `proof` are to be
+    logged.
 
     `proof`: it ends a log, or ends it earlier than was known, and is to be forwarded.
     """
@@ -100,7 +126,10 @@ NOTHING = Change()
 
 
 class Ledger(LogTable):
-    """Entries of all authors. Every method is quick: at most one signature is verified, or two for a proof."""
+    """Entries of all authors.
+
+    Every method is quick: at most one signature is verified, or two for a proof.
+    """
 
     def __init__(
         self,
@@ -115,43 +144,57 @@ class Ledger(LogTable):
         start: int = 0,
         members: Roster = EVERYBODY,
     ) -> None:
-        """`author`: ourselves; `start`: the number of our present start. `members`: the authors whose entries count.
+        """`author`: ourselves; `start`: the number of our present start.
 
-        `scope`: digests of swarm and schema, which signatures are bound to. `marks`, `runs`, `proofs`: the logged ledger.
+        `members`: the authors whose entries count.
 
-        Entries that the disk has altered are left out, and peers give them back. Raises ValueError when the logged ledger
-        contradicts itself or the code.
+        `scope`: digests of swarm and schema, which signatures are bound to. `marks`, `runs`,
+        `proofs`: the logged ledger.
+
+        Entries that the disk has altered are left out, and peers give them back. Raises ValueError
+        when the logged ledger contradicts itself or the code.
         """
         super().__init__(scope, code, limits, log_id(author, start))
         self._verify = verify
-        self._gate = Gate(code) if isinstance(code, SizedCode) and code.byzantine_max else None  # None: no author may lie
+        # None: no author may lie.
+        self._gate = Gate(code) if isinstance(code, SizedCode) and code.byzantine_max else None
         self._members = members
         self._me = author
-        self._counted: tuple[int, dict[LogId, int]] = (-1, {})  # as counted by the gate, and the number of changes at that time
+        # As counted by the gate, and the number of changes at that time.
+        self._counted: tuple[int, dict[LogId, int]] = (-1, {})
         self._proofs: dict[LogId, EquivocationProof] = {}
-        self._disputed: dict[LogId, int] = {}  # of these logs, the first step of the first disputed block
-        self._buckets = TokenBuckets[PeerId](limits.entries_per_s_max, limits.entries_burst_max, limits.ledger_authors_max)
+        # Of these logs, the first step of the first disputed block.
+        self._disputed: dict[LogId, int] = {}
+        self._buckets = TokenBuckets[PeerId](
+            limits.entries_per_s_max, limits.entries_burst_max, limits.ledger_authors_max
+        )
         self._early = EarlyRuns(limits.early_bytes_max)
         try:  # restore the logged ledger, without batches that leave a gap
             self.adopt(marks)
             for proof in proofs:
                 if self._is_signed(proof.one) and self._is_signed(proof.other):
                     self._condemn(disputed_step(proof, self._code, self._limits), proof)
-            for run in sorted(filter(self._is_signed, runs), key=lambda run: (run.log, run.first, -run.count)):
+            for run in sorted(
+                filter(self._is_signed, runs), key=lambda run: (run.log, run.first, -run.count)
+            ):
                 codes = unpack_batch(run, self._code, self._limits)
                 if self.is_over(run.log):
                     continue
                 log = self.enter(run.log)
                 step = log.difference(run.first, codes)
                 if step is not None:
-                    self._condemn(step, EquivocationProof(self._run(log, next(log.batches_from(step))), run))
+                    self._condemn(
+                        step, EquivocationProof(self._run(log, next(log.batches_from(step))), run)
+                    )
                 elif run.first <= log.end < run.first + run.count and log.count < log.limit:
                     self._extend(run, codes)
         except RemoteError as error:
-            raise ValueError(f"the ledger that was kept doesn't fit this swarm: {error.reason}") from None
+            raise ValueError(
+                f"the ledger that was kept doesn't fit this swarm: {error.reason}"
+            ) from None
         self.follow_members()
 
-    # --- contents -----------------------------------------------------------------------------------------------------------
+    # --- contents ---------------------------------------------------------------------------------
 
     @property
     def logs(self) -> tuple[LogId, ...]:
@@ -179,7 +222,9 @@ class Ledger(LogTable):
 
     @property
     def proofs_digest(self) -> bytes:
-        """Hash of the forked logs and their disputed steps (16 bytes): two nodes with the same needn't exchange proofs."""
+        """Hash of the forked logs and their disputed steps (16 bytes): two nodes with the same
+        needn't exchange proofs.
+        """
         parts = (log + self._disputed[log].to_bytes(8, "big") for log in self.ended)
         return sha256(b"".join(parts)).digest()[:DIGEST_BYTES]
 
@@ -195,12 +240,17 @@ class Ledger(LogTable):
 
     @property
     def used_up(self) -> bool:
-        """Return True if this node has so many logs above the last cut that other nodes take no more of them."""
+        """Return True if this node has so many logs above the last cut that other nodes take no
+        more of them.
+        """
         return sum(log != self.own_log for log in self.logs_of(self._me)) >= LOGS_MAX
 
     @property
     def unpublished(self) -> int:
-        """Number of our entries that aren't signed yet. They are in the sum, and in no other count here."""
+        """Number of our entries that aren't signed yet.
+
+        They are in the sum, and in no other count here.
+        """
         return self[self.own_log].total - self[self.own_log].end if self.own_log in self else 0
 
     def counts(self) -> dict[LogId, int]:
@@ -208,15 +258,24 @@ class Ledger(LogTable):
         return {name: log.count for name, log in self.items() if log.count}
 
     def counted(self) -> dict[LogId, int]:
-        """Return the number of those entries that are in the sum: all, unless they may have to wait (`Gate`). Read only."""
+        """Return the number of those entries that are in the sum: all, unless they may have to wait
+        (`Gate`).
+
+        Read only.
+        """
         if self._gate is None:
             return self.counts()
         if self._counted[0] != self.changes:
-            self._counted = self.changes, {log: count for log, count in self._gate.counts(self).items() if count}
+            self._counted = (
+                self.changes,
+                {log: count for log, count in self._gate.counts(self).items() if count},
+            )
         return self._counted[1]
 
     def summed(self) -> dict[LogId, int]:
-        """Return the same with our unpublished entries, which are in the sum as soon as they are made."""
+        """Return the same with our unpublished entries, which are in the sum as soon as they are
+        made.
+        """
         counts = self.counted().copy()
         own = self.get(self.own_log)
         if own is not None and own.valid > own.count == counts.get(self.own_log, 0):
@@ -224,17 +283,25 @@ class Ledger(LogTable):
         return counts
 
     def takes(self, log: LogId, first: int) -> bool:
-        """Return True if the entry at step `first` of a log is taken, if it leaves no gap: few of an attacker's may wait."""
+        """Return True if the entry at step `first` of a log is taken, if it leaves no gap: few of
+        an attacker's may wait.
+        """
         if is_past(log) or self.is_over(log):
             return False
-        return self._gate is None or log == self.own_log or self._gate.takes(first, self.counted().get(log, 0))
+        return (
+            self._gate is None
+            or log == self.own_log
+            or self._gate.takes(first, self.counted().get(log, 0))
+        )
 
     def next_early(self, log: LogId) -> int | None:
         """Return the first step held of a log after a gap; None where there is none."""
         return self._early.next_of(log, self.peek(log).end)
 
     def allowance(self) -> tuple[int, int]:
-        """Return how many more entries of ours would count now, and the largest size of each (0: any)."""
+        """Return how many more entries of ours would count now, and the largest size of each (0:
+        any).
+        """
         if self._gate is None:
             return STEPS_MAX, 0
         waits = self.summed().get(self.own_log, 0) < self.next_step
@@ -243,7 +310,9 @@ class Ledger(LogTable):
 
     def rows(self) -> tuple[AuthorSummary, ...]:
         """Summarise each log with entries, sorted by tag."""
-        return tuple(sorted((self._row(log) for log in self.values() if log.count), key=lambda row: row.tag))
+        return tuple(
+            sorted((self._row(log) for log in self.values() if log.count), key=lambda row: row.tag)
+        )
 
     def row(self, log: LogId) -> AuthorSummary | None:
         """Summarise a log; None where it has no entries."""
@@ -253,9 +322,11 @@ class Ledger(LogTable):
     def log_of(self, tag: bytes) -> LogId | None:
         """Return the log that a tag names, if it is here or joined with others; else None."""
         log = self.name_of(tag)
-        return log if log is not None and (log in self or is_past(log) or self.is_over(log)) else None
+        return (
+            log if log is not None and (log in self or is_past(log) or self.is_over(log)) else None
+        )
 
-    # --- members ------------------------------------------------------------------------------------------------------------
+    # --- members ----------------------------------------------------------------------------------
 
     def _end_of(self, log: LogId) -> int | None:
         return None if author_of(log) == self._me else self._members.end_of(log)
@@ -265,7 +336,10 @@ class Ledger(LogTable):
         return {log: self[log].count for log in self.logs_of(author)}
 
     def follow_members(self) -> Change:
-        """Roll back entries that no longer count since members have changed. Peers send those that count again."""
+        """Roll back entries that no longer count since members have changed.
+
+        Peers send those that count again.
+        """
         back = list[EntryRange]()
         for member in (*self._members.members, *self._members.banned):
             self.know(member)
@@ -277,16 +351,21 @@ class Ledger(LogTable):
                 kept = log.codes(max(log.base, log.start), was)
                 log.bar(end)
                 if log.valid < was:
-                    back.append(EntryRange(name, log.valid, kept[(log.valid - was) * self._code.entry_bytes :]))
+                    back.append(
+                        EntryRange(
+                            name, log.valid, kept[(log.valid - was) * self._code.entry_bytes :]
+                        )
+                    )
         return Change(retract=tuple(back))
 
-    # --- input from peers ---------------------------------------------------------------------------------------------------
+    # --- input from peers -------------------------------------------------------------------------
 
     def add(self, run: SignedBatch, now: float) -> Change:
-        """Take the new entries of `run`, if it leaves no gap, and those of batches that came early and now follow.
+        """Take the new entries of `run`, if it leaves no gap, and those of batches that came early
+        and now follow.
 
-        Takes nothing if it leaves a gap, comes too fast, or has no room; its entries may be requested later. Raises RemoteError
-        for a batch that no honest node would pass on.
+        Takes nothing if it leaves a gap, comes too fast, or has no room; its entries may be
+        requested later. Raises RemoteError for a batch that no honest node would pass on.
         """
         change = last = self._take(run, now)
         while last.runs and (early := self._early.pop(run.log, self.peek(run.log).end)) is not None:
@@ -312,13 +391,18 @@ class Ledger(LogTable):
             return NOTHING
         check_batch(run, self._scope, self._verify)
         if step is not None:
-            return self._condemn(step, EquivocationProof(self._run(log, next(log.batches_from(step))), run))
+            return self._condemn(
+                step, EquivocationProof(self._run(log, next(log.batches_from(step))), run)
+            )
         if not self.takes(run.log, run.first) or not self._may_come(run.log, last - log.end, now):
             return NOTHING
         return self._extend(run, codes)
 
     def convict(self, proof: EquivocationProof) -> Change:
-        """Accept a proof. Changes nothing if it adds nothing. Raises RemoteError if it proves nothing."""
+        """Accept a proof.
+
+        Changes nothing if it adds nothing. Raises RemoteError if it proves nothing.
+        """
         step = disputed_step(proof, self._code, self._limits)
         log = proof.one.log
         known = self.forks(author_of(log)) if self.is_over(log) else 0
@@ -348,12 +432,14 @@ class Ledger(LogTable):
         same = past is not None and (past.count, past.chain[:HEAD_BYTES]) == (row.count, row.head)
         return Comparison(Compared.SAME if same else Compared.BELOW, name)
 
-    def batches_from(self, name: LogId, first: int, bytes_max: int, last: int = STEPS_MAX) -> tuple[SignedBatch, ...]:
-        """Return the batches that hold a log's entries from step `first` on (or our base), at least one, in about `bytes_max`
-        bytes.
+    def batches_from(
+        self, name: LogId, first: int, bytes_max: int, last: int = STEPS_MAX
+    ) -> tuple[SignedBatch, ...]:
+        """Return the batches that hold a log's entries from step `first` on (or our base), at least
+        one, in about `bytes_max` bytes.
 
-        All begin before step `last`. Void entries are included only where they share a batch with valid ones, unsigned ones
-        never.
+        All begin before step `last`. Void entries are included only where they share a batch with
+        valid ones, unsigned ones never.
         """
         log = self.get(name)
         runs: list[SignedBatch] = []
@@ -370,15 +456,24 @@ class Ledger(LogTable):
         return tuple(runs)
 
     def ranges_after(self, counts: Mapping[LogId, int]) -> tuple[EntryRange, ...]:
-        """Return all entries in the sum above these counts (0 for logs not named) and our bases, unpublished ones too."""
+        """Return all entries in the sum above these counts (0 for logs not named) and our bases,
+        unpublished ones too.
+        """
         logs = (self[name] for name in self.logs)
         ends = self.summed()
-        return tuple(span for log in logs for span in log.span(max(counts.get(log.id, 0), log.base), ends.get(log.id, 0)))
+        return tuple(
+            span
+            for log in logs
+            for span in log.span(max(counts.get(log.id, 0), log.base), ends.get(log.id, 0))
+        )
 
-    # --- our own entries ----------------------------------------------------------------------------------------------------
+    # --- our own entries --------------------------------------------------------------------------
 
     def own(self, name: LogId, first: int, codes: bytes) -> Change:
-        """Take entries made for our log `name`, already in the sum, to be signed later. Retracts them if that log has ended."""
+        """Take entries made for our log `name`, already in the sum, to be signed later.
+
+        Retracts them if that log has ended.
+        """
         log = self.enter(self.own_log)
         if name != self.own_log:
             return Change(retract=(EntryRange(name, first, codes),) if codes else ())
@@ -388,7 +483,9 @@ class Ledger(LogTable):
         return NOTHING
 
     def sign(self, identity: Identity, upto: int, entries_max: int) -> tuple[SignedBatch, ...]:
-        """Sign our entries before step `upto`, in batches of at most `entries_max`, to be logged and published."""
+        """Sign our entries before step `upto`, in batches of at most `entries_max`, to be logged
+        and published.
+        """
         log = self.get(self.own_log)
         started = start_of(self.own_log)
         runs: list[SignedBatch] = []
@@ -396,7 +493,9 @@ class Ledger(LogTable):
             first = log.end
             last = min(upto, log.total, log.end + min(entries_max, self._limits.run_entries_max))
             codes = log.codes(first, last)
-            run = sign_batch(identity, self._scope, first, last - first, self._code.pack(codes), started)
+            run = sign_batch(
+                identity, self._scope, first, last - first, self._code.pack(codes), started
+            )
             with self.changing(self.own_log):
                 log.extend(first, codes, run.signature)
             runs.append(run)
@@ -405,7 +504,7 @@ class Ledger(LogTable):
             self._begin_log()  # our clock was wrong: our log would soon pass for an old one
         return tuple(runs)
 
-    # --- cuts ---------------------------------------------------------------------------------------------------------------
+    # --- cuts -------------------------------------------------------------------------------------
 
     def head_at(self, name: LogId, count: int) -> bytes | None:
         """Return the head (16 bytes) of a log's first `count` entries; None where it is unknown."""
@@ -419,7 +518,9 @@ class Ledger(LogTable):
         return self.cut_at({})
 
     def past_at(self, newest: LogId, counts: Mapping[LogId, int]) -> PrefixHash | None:
-        """Return an author's logs up to `newest`, joined at these counts; None where that isn't possible."""
+        """Return an author's logs up to `newest`, joined at these counts; None where that isn't
+        possible.
+        """
         with suppress(ValueError):
             return self.past(newest, counts)
         return None
@@ -427,11 +528,15 @@ class Ledger(LogTable):
     def join_old(
         self, cut: Sequence[PrefixHash], pasts: Iterable[PrefixHash], counts: Mapping[LogId, int]
     ) -> tuple[Change, tuple[PrefixHash, ...]]:
-        """Add `pasts`, on which the other nodes have agreed too, to a cut. The joined logs take no more entries from now on.
+        """Add `pasts`, on which the other nodes have agreed too, to a cut.
 
-        `counts`: the number of entries of each log that are joined. Later entries are retracted, as no other node joins them.
+        The joined logs take no more entries from now on.
+
+        `counts`: the number of entries of each log that are joined. Later entries are retracted, as
+        no other node joins them.
         """
-        agreed = [past for past in pasts if self.past_at(past.log, counts) == past]  # else a proof has come meanwhile
+        # Else a proof has come meanwhile.
+        agreed = [past for past in pasts if self.past_at(past.log, counts) == past]
         back = list[EntryRange]()
         joined = {mark.log: mark for mark in cut}
         for past in agreed:
@@ -446,9 +551,12 @@ class Ledger(LogTable):
         return Change(retract=tuple(back)), tuple(joined[log] for log in sorted(joined))
 
     def adopt(self, cut: Iterable[PrefixHash]) -> Change:
-        """Begin at the cut of a snapshot that has replaced the sum. `add`: all our entries above it, unpublished ones too.
+        """Begin at the cut of a snapshot that has replaced the sum.
 
-        Our entries are kept, even where `cut` is of another branch. ValueError, and no change, for a cut with a `refusal`.
+        `add`: all our entries above it, unpublished ones too.
+
+        Our entries are kept, even where `cut` is of another branch. ValueError, and no change, for
+        a cut with a `refusal`.
         """
         marks = tuple(cut)
         if reason := self.refusal(marks):
@@ -460,11 +568,13 @@ class Ledger(LogTable):
             self._begin_log()
         return Change(self.ranges_after({}))
 
-    # --- inside -------------------------------------------------------------------------------------------------------------
+    # --- inside -----------------------------------------------------------------------------------
 
     def _run(self, log: AuthorLog, signed: Signed) -> SignedBatch:
         payload = self._code.pack(log.codes(signed.first, signed.last))
-        return SignedBatch(log.id, signed.first, signed.last - signed.first, payload, signed.signature)
+        return SignedBatch(
+            log.id, signed.first, signed.last - signed.first, payload, signed.signature
+        )
 
     def _has_room(self, log: LogId) -> bool:
         of_author = len(self.logs_of(author_of(log)))
@@ -473,7 +583,9 @@ class Ledger(LogTable):
     def _may_come(self, log: LogId, fresh: int, now: float) -> bool:
         """Return True if there is room for so many more entries, and they don't come too fast."""
         cost = LOG_BYTES * (log not in self) + RUN_BYTES + fresh * self._code.entry_bytes
-        if not self._has_room(log) or self.held + cost > self._limits.ledger_bytes_max * (1 - OWN_SHARE):
+        if not self._has_room(log) or self.held + cost > self._limits.ledger_bytes_max * (
+            1 - OWN_SHARE
+        ):
             return False
         return self._buckets.take(author_of(log), now, fresh)
 
@@ -486,10 +598,12 @@ class Ledger(LogTable):
             return Change(log.span(was, max(was, log.valid)), back, runs=(run,))
 
     def _begin_log(self, ours: bytes = b"") -> tuple[EntryRange, ...]:
-        """End our log, and begin another above all that are known. Returns our entries that weren't published.
+        """End our log, and begin another above all that are known.
 
-        `ours`: entries that a copy of this process lacks, if it may have continued the log. They give the next log another number
-        than the copy's, and than that of a later start.
+        Returns our entries that weren't published.
+
+        `ours`: entries that a copy of this process lacks, if it may have continued the log. They
+        give the next log another number than the copy's, and than that of a later start.
         """
         unsaid: tuple[EntryRange, ...] = ()
         if self.own_log in self:
@@ -508,7 +622,9 @@ class Ledger(LogTable):
     def _condemn(self, step: int, proof: EquivocationProof) -> Change:
         name = proof.one.log
         self._proofs[name] = proof
-        self._disputed[name] = min(step - step % self._code.log_block, self._disputed.get(name, step))
+        self._disputed[name] = min(
+            step - step % self._code.log_block, self._disputed.get(name, step)
+        )
         if self.is_over(name):
             self.changes += 1
             return Change(proof=proof)
@@ -522,7 +638,9 @@ class Ledger(LogTable):
         return Change(retract=(EntryRange(log.id, log.count, gone),) if gone else (), proof=proof)
 
     def _is_signed(self, run: SignedBatch) -> bool:
-        """Return True if `run` is as its author signed it: a disk may alter it, and peers would blame us for passing it on."""
+        """Return True if `run` is as its author signed it: a disk may alter it, and peers would
+        blame us for passing it on.
+        """
         with suppress(RemoteError):
             check_batch(run, self._scope, self._verify)
             return True

@@ -1,28 +1,31 @@
 """Table of all logs, with totals over them: digest, rows, numbers of entries, memory.
 
-Owns those totals, which are updated as logs change and never counted again: with a thousand logs, one entry must stay cheap. Also
-owns the effect of a cut on the logs: it shortens them, and joins the old ones of an author. Must never decide which entries go
-into a log.
+Owns those totals, which are updated as logs change and never counted again: with a thousand logs,
+one entry must stay cheap. Also owns the effect of a cut on the logs: it shortens them, and joins
+the old ones of an author. Must never decide which entries go into a log.
 
-**Limits** on the entries of each author (`Gate`), for swarms whose members may lie. They follow from the ledger alone, so all
-nodes agree.
+**Limits** on the entries of each author (`Gate`), for swarms whose members may lie. They follow
+from the ledger alone, so all nodes agree.
 
-Of an entry its *size* is known: how much it adds, sign aside. An author's *total* after an entry is the sum of all its sizes so
-far. A bound on each size alone wouldn't do: honest steps get ever smaller, and an attacker would always take the largest. Take all
-signed entries that are here, held ones too. Let `g` be the total of each author and `c` its number of entries. With
-`byzantine_max` b,
+Of an entry its *size* is known: how much it adds, sign aside. An author's *total* after an entry is
+the sum of all its sizes so far. A bound on each size alone wouldn't do: honest steps get ever
+smaller, and an attacker would always take the largest. Take all signed entries that are here, held
+ones too. Let `g` be the total of each author and `c` its number of entries. With `byzantine_max` b,
 
     bound = first + 5/4 of the (b + 1)-th largest g
     room = few + 5/4 of the (b + 1)-th largest c
 
-An entry counts once its author's total is within the bound, its place is within the room, and all entries before it count. So b
-attackers can raise neither limit above what honest authors do. Authors with a proof against them stand above all others in both
-ranks, which leaves fewer places for other attackers. Hence both limits only rise, with every entry and every proof. The order of
+An entry counts once its author's total is within the bound, its place is within the room, and all
+entries before it count. So b attackers can raise neither limit above what honest authors do.
+Authors with a proof against them stand above all others in both ranks, which leaves fewer places
+for other attackers. Hence both limits only rise, with every entry and every proof. The order of
 arrival makes no difference: an entry waits here, and nothing is ever rolled back.
 
-Owns the two limits. Entries below a cut count whatever the limits are: they counted for all nodes that made the cut.
+Owns the two limits. Entries below a cut count whatever the limits are: they counted for all nodes
+that made the cut.
 
-Source: measured in the simulator, ALGORITHM.md; the idea of a bound from others' norms: Sun et al. 2019, arXiv 1911.07963.
+Source: measured in the simulator, ALGORITHM.md; the idea of a bound from others' norms: Sun et al.
+2019, arXiv 1911.07963.
 """
 
 from __future__ import annotations
@@ -37,14 +40,33 @@ from hashlib import sha256
 from itertools import accumulate, takewhile
 from typing import Protocol, runtime_checkable
 
-from p2pnode.protocols.ledger.author_log import GONE_MAX, HEAD_BYTES, SIZE_BYTES, STEPS_MAX, AuthorLog, size_before
+from p2pnode.protocols.ledger.author_log import (
+    GONE_MAX,
+    HEAD_BYTES,
+    SIZE_BYTES,
+    STEPS_MAX,
+    AuthorLog,
+    size_before,
+)
 from p2pnode.protocols.wire.entries import CHAIN_BYTES, AuthorSummary, EntryCode, PrefixHash
-from p2pnode.protocols.wire.identity import KEY_BYTES, START_BYTES, LogId, PeerId, author_of, is_past, past_id, start_of
+from p2pnode.protocols.wire.identity import (
+    KEY_BYTES,
+    START_BYTES,
+    LogId,
+    PeerId,
+    author_of,
+    is_past,
+    past_id,
+    start_of,
+)
 from p2pnode.protocols.wire.limits import Limits
 
-WAITING_BYTES_MAX = 1 << 20  # of an author: an attacker's entries may wait for ever, and are never cut (guess)
+# Of an author: an attacker's entries may wait for ever, and are never cut (guess).
+WAITING_BYTES_MAX = 1 << 20
 WAITING_MIN = 8  # entries, however large (guess)
-SMALL = 8  # an author with less room than this part of the least bound waits: tiny entries cost as many bytes as others (guess)
+# An author with less room than this part of the least bound waits: tiny entries cost as many bytes
+# as others (guess).
+SMALL = 8
 
 
 @runtime_checkable
@@ -72,7 +94,10 @@ class _Seen:
 
 
 class Gate:
-    """Gate of one ledger. `room`: entries of an author that count at most. `bound`: the largest sum of their sizes."""
+    """Gate of one ledger.
+
+    `room`: entries of an author that count at most. `bound`: the largest sum of their sizes.
+    """
 
     def __init__(self, code: SizedCode) -> None:
         self._code = code
@@ -81,7 +106,9 @@ class Gate:
         self.bound = code.size_min
 
     def gone(self, codes: bytes, before: int) -> list[int]:
-        """Return the sum of an author's sizes after each of these entries; `before`: the sum before them."""
+        """Return the sum of an author's sizes after each of these entries; `before`: the sum before
+        them.
+        """
         return list(accumulate(self._code.sizes(codes), initial=before))[1:]
 
     def counts(self, logs: Mapping[LogId, AuthorLog]) -> dict[LogId, int]:
@@ -98,15 +125,23 @@ class Gate:
         self.room = self._code.count_min + self._most(many.values())
         most = self._most(far.values())
         self.bound = min(GONE_MAX, self._code.size_min + most)
-        within = {name: log.base + bisect_right(self._seen[name].gone, self.bound) for name, log in logs.items()}
+        within = {
+            name: log.base + bisect_right(self._seen[name].gone, self.bound)
+            for name, log in logs.items()
+        }
         return {name: max(log.base, min(within[name], self.room)) for name, log in logs.items()}
 
     def takes(self, first: int, passed: int) -> bool:
-        """Return True if an entry of step `first` may wait here, if `passed` of its author count."""
-        return first < passed + max(WAITING_MIN, WAITING_BYTES_MAX // (self._code.entry_bytes + SIZE_BYTES))
+        """Return True if an entry of step `first` may wait here, if `passed` of its author
+        count.
+        """
+        return first < passed + max(
+            WAITING_MIN, WAITING_BYTES_MAX // (self._code.entry_bytes + SIZE_BYTES)
+        )
 
     def allowance(self, log: AuthorLog) -> tuple[int, int]:
-        """Return how many more entries of a log are sure to count, and the largest sum of their sizes (0: any).
+        """Return how many more entries of a log are sure to count, and the largest sum of their
+        sizes (0: any).
 
         All entries of the log must count so far.
         """
@@ -121,9 +156,15 @@ class Gate:
         return (left if spare >= self._code.size_min // SMALL else 0), spare
 
     def _most(self, numbers: Iterable[int]) -> int:
-        """Return five quarters of the (`byzantine_max` + 1)-th largest number; 0 if there are fewer."""
+        """Return five quarters of the (`byzantine_max` + 1)-th largest number; 0 if there are
+        fewer.
+        """
         ranked = sorted(numbers, reverse=True)
-        return 5 * ranked[self._code.byzantine_max] // 4 if len(ranked) > self._code.byzantine_max else 0
+        return (
+            5 * ranked[self._code.byzantine_max] // 4
+            if len(ranked) > self._code.byzantine_max
+            else 0
+        )
 
     def _look(self, log: AuthorLog) -> None:
         begins = (log.base, log.base_chain)
@@ -136,23 +177,28 @@ class Gate:
             seen.gone.extend(self.gone(log.codes(have, log.count), seen.end))
 
 
-LOGS_KEPT = 8  # of an author: as many authors as can agree on a cut still fit the table (`ledger_authors_max`)
+# Of an author: as many authors as can agree on a cut still fit the table (`ledger_authors_max`).
+LOGS_KEPT = 8
 PAST_CONTEXT = b"p2pnode/1 past\x00"
 
 
 def join(marks: Sequence[PrefixHash]) -> PrefixHash:
-    """Return the prefix hash that stands for these of one author, at least one, in the order of their logs.
+    """Return the prefix hash that stands for these of one author, at least one, in the order of
+    their logs.
 
-    A node begins a new log at each start, so its old logs are joined into one prefix hash: the number of entries, the sum of
-    their sizes and one hash. Joining in one step or in several gives the same result, so nodes that joined at other cuts have the
-    same digest. Idea: hash chains, Haber and Stornetta 1991.
+    A node begins a new log at each start, so its old logs are joined into one prefix hash: the
+    number of entries, the sum of their sizes and one hash. Joining in one step or in several gives
+    the same result, so nodes that joined at other cuts have the same digest. Idea: hash chains,
+    Haber and Stornetta 1991.
     """
     count = marks[0].count
     chain = marks[0].chain
     for mark in marks[1:]:
         size = min(GONE_MAX, size_before(chain) + size_before(mark.chain))
         count = min(STEPS_MAX, count + mark.count)
-        chain = sha256(PAST_CONTEXT + chain + mark.chain).digest()[:-SIZE_BYTES] + size.to_bytes(SIZE_BYTES, "big")
+        chain = sha256(PAST_CONTEXT + chain + mark.chain).digest()[:-SIZE_BYTES] + size.to_bytes(
+            SIZE_BYTES, "big"
+        )
     return PrefixHash(past_id(marks[-1].log), count, chain)
 
 
@@ -173,10 +219,16 @@ START_MAX = (1 << 55) - (1 << 40)  # of a log that others may still follow
 
 
 class LogTable(dict[LogId, AuthorLog]):
-    """Logs by id. Create them with `enter` and change them within `changing` only, or the totals go wrong."""
+    """Logs by id.
+
+    Create them with `enter` and change them within `changing` only, or the totals go wrong.
+    """
 
     def __init__(self, scope: bytes, code: EntryCode, limits: Limits, own_log: LogId) -> None:
-        """`scope`: digests of swarm and schema, which signatures are bound to. `own_log`: of this node's present start."""
+        """`scope`: digests of swarm and schema, which signatures are bound to.
+
+        `own_log`: of this node's present start.
+        """
         super().__init__()
         self._scope = scope
         self._code = code
@@ -185,9 +237,11 @@ class LogTable(dict[LogId, AuthorLog]):
         self._authors: dict[bytes, PeerId] = {}  # by the first part of their logs' tags
         self.held = 0  # memory that logs take, in bytes (estimate)
         self.entries = 0  # signed ones that count, compacted ones too
-        self.changes = 0  # of signed and void entries: while this number is the same, so is the digest
+        # Of signed and void entries: while this number is the same, so is the digest.
+        self.changes = 0
         self._by_author: dict[PeerId, list[LogId]] = {}  # in the order of their starts
-        self._pasts: dict[PeerId, LogId] = {}  # newest joined log of each author: older logs take no more entries
+        # Newest joined log of each author: older logs take no more entries.
+        self._pasts: dict[PeerId, LogId] = {}
         self._rows: dict[LogId, AuthorSummary] = {}
         self._marks: dict[LogId, PrefixHash] = {}
         self._stale: set[PeerId] = set()  # authors whose place isn't up to date
@@ -203,7 +257,9 @@ class LogTable(dict[LogId, AuthorLog]):
         """Return that log, or an empty one that isn't kept: strangers fill no table."""
         found = self.get(log)
         if found is None:
-            found = AuthorLog(self._scope, log, self._code.entry_bytes, self._code.log_block, self._code.sizes)
+            found = AuthorLog(
+                self._scope, log, self._code.entry_bytes, self._code.log_block, self._code.sizes
+            )
             found.barred = self._end_of(log)
         return found
 
@@ -248,7 +304,9 @@ class LogTable(dict[LogId, AuthorLog]):
         return sha256(self._scope + name[:KEY_BYTES]).digest()[:AUTHOR_BYTES] + number
 
     def name_of(self, tag: bytes) -> LogId | None:
-        """Return the log that a tag names, whether it is here or not; None if its author is unknown."""
+        """Return the log that a tag names, whether it is here or not; None if its author is
+        unknown.
+        """
         author = self._authors.get(tag[:AUTHOR_BYTES])
         return None if author is None else LogId(author + b"\0" + tag[AUTHOR_BYTES:])
 
@@ -265,7 +323,9 @@ class LogTable(dict[LogId, AuthorLog]):
         found = self._rows.get(log.id)
         if found is None:
             mark = self._mark(log.id)
-            found = self._rows[log.id] = AuthorSummary(self.tag(log.id), log.base, mark.count, mark.chain[:HEAD_BYTES])
+            found = self._rows[log.id] = AuthorSummary(
+                self.tag(log.id), log.base, mark.count, mark.chain[:HEAD_BYTES]
+            )
         return found
 
     def _mark(self, log: LogId) -> PrefixHash:
@@ -276,7 +336,8 @@ class LogTable(dict[LogId, AuthorLog]):
         return found
 
     def past(self, newest: LogId, at: Mapping[LogId, int] | None = None) -> PrefixHash | None:
-        """Join an author's logs up to `newest`, also those joined already; None where none has entries.
+        """Join an author's logs up to `newest`, also those joined already; None where none has
+        entries.
 
         `at`: the number of entries of each log. None: all that are here.
         """
@@ -288,7 +349,9 @@ class LogTable(dict[LogId, AuthorLog]):
         return join(marks) if marks else None
 
     def is_over(self, log: LogId) -> bool:
-        """Return True if a log takes no more entries, since it is joined with others or about to be."""
+        """Return True if a log takes no more entries, since it is joined with others or about to
+        be.
+        """
         return log < self._pasts.get(author_of(log), b"")
 
     def size_of(self, author: PeerId) -> int:
@@ -303,15 +366,24 @@ class LogTable(dict[LogId, AuthorLog]):
                 if author not in self._places:
                     insort(self._ranked, author)
                 found = self.past(self.logs_of(author)[-1])
-                self._places[author] = b"" if found is None else author + found.count.to_bytes(8) + found.chain[:HEAD_BYTES]
+                self._places[author] = (
+                    b""
+                    if found is None
+                    else author + found.count.to_bytes(8) + found.chain[:HEAD_BYTES]
+                )
             self._stale.clear()
-            self._digest = sha256(b"".join([self._places[author] for author in self._ranked])).digest()[:DIGEST_BYTES]
+            self._digest = sha256(
+                b"".join([self._places[author] for author in self._ranked])
+            ).digest()[:DIGEST_BYTES]
         return self._digest
 
-    # --- cuts ---------------------------------------------------------------------------------------------------------------
+    # --- cuts -------------------------------------------------------------------------------------
 
     def prefix_at(self, log: LogId, count: int) -> PrefixHash:
-        """Return the prefix hash of a log after `count` entries. ValueError unless we have it above our base."""
+        """Return the prefix hash of a log after `count` entries.
+
+        ValueError unless we have it above our base.
+        """
         if log in self:
             return self[log].mark(count)
         if is_past(log) and (found := self.past(log)) is not None and found.count == count:
@@ -319,12 +391,19 @@ class LogTable(dict[LogId, AuthorLog]):
         raise ValueError("a mark of a log of which we have nothing")
 
     def cut_at(self, counts: Mapping[LogId, int]) -> tuple[PrefixHash, ...]:
-        """Return the cut at these counts, sorted by log; at our base where `counts` is lower. ValueError as `prefix_at`."""
-        positions = ((log, max(counts.get(name, 0), log.base)) for name, log in sorted(self.items()))
+        """Return the cut at these counts, sorted by log; at our base where `counts` is lower.
+
+        ValueError as `prefix_at`.
+        """
+        positions = (
+            (log, max(counts.get(name, 0), log.base)) for name, log in sorted(self.items())
+        )
         return tuple(log.mark(count) for log, count in positions if count)
 
     def compact(self, cut: Sequence[PrefixHash]) -> None:
-        """Drop the entries below `cut`: a durable snapshot holds them now. ValueError, and no change, for a cut of other entries.
+        """Drop the entries below `cut`: a durable snapshot holds them now.
+
+        ValueError, and no change, for a cut of other entries.
 
         A proof that came since the cut was made can cause this. Its snapshot is to be discarded.
         """
@@ -335,11 +414,15 @@ class LogTable(dict[LogId, AuthorLog]):
         self._begin_at(rising)
 
     def old(self, at: Mapping[LogId, int]) -> dict[PeerId, PrefixHash]:
-        """Return the joined old logs of each author that has any: all but the newest `LOGS_KEPT`, at these counts."""
+        """Return the joined old logs of each author that has any: all but the newest `LOGS_KEPT`,
+        at these counts.
+        """
         found = {}
         for author, logs in self._by_author.items():
             older = [log for log in logs if log in at][:-LOGS_KEPT]
-            whole = list(takewhile(lambda log: log != self.own_log and at[log] == self[log].valid, older))
+            whole = list(
+                takewhile(lambda log: log != self.own_log and at[log] == self[log].valid, older)
+            )
             if whole and (past := self.past(whole[-1], at)) is not None:
                 found[author] = past
         return found
@@ -358,7 +441,9 @@ class LogTable(dict[LogId, AuthorLog]):
             log.adopt(past)
 
     def refusal(self, cut: Sequence[PrefixHash]) -> str:
-        """Return the reason why a snapshot of this cut must not replace our sum, in a few words; empty if it may."""
+        """Return the reason why a snapshot of this cut must not replace our sum, in a few words;
+        empty if it may.
+        """
         at = {mark.log: mark.count for mark in cut}
         if any(not 0 < mark.count <= STEPS_MAX or len(mark.chain) != CHAIN_BYTES for mark in cut):
             return "impossible"
@@ -368,10 +453,15 @@ class LogTable(dict[LogId, AuthorLog]):
             return "of two logs with one name"
         if len(at.keys() | self.keys()) > self._limits.ledger_authors_max:
             return "of more logs than there is room for"
-        if any(author_of(log) == author_of(self.own_log) and start_of(log) > START_MAX for log in at):
+        if any(
+            author_of(log) == author_of(self.own_log) and start_of(log) > START_MAX for log in at
+        ):
             return "of a log of ours that nothing could follow"
         pasts = {author_of(log): log for log in at if is_past(log)}
-        if any(log.base > at.get(name, 0) and name > pasts.get(author_of(name), b"") for name, log in self.items()):
+        if any(
+            log.base > at.get(name, 0) and name > pasts.get(author_of(name), b"")
+            for name, log in self.items()
+        ):
             return "behind ours"
         return ""
 

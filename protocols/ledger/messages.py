@@ -1,9 +1,10 @@
 """Messages of the ledger mode, and their encoding.
 
-Owns the ledger's messages, all of fixed binary fields in big-endian order: a gradient is one byte, so msgpack's markers would
-cost too much. Signed batches carry the whole id of their log, with the author's key, so that a stranger's entries can be checked
-at once. All other messages name logs by a tag of 20 bytes. Must never raise anything but RemoteError for input, nor allocate for
-a length before it has been compared with the data.
+Owns the ledger's messages, all of fixed binary fields in big-endian order: a gradient is one byte,
+so msgpack's markers would cost too much. Signed batches carry the whole id of their log, with the
+author's key, so that a stranger's entries can be checked at once. All other messages name logs by a
+tag of 20 bytes. Must never raise anything but RemoteError for input, nor allocate for a length
+before it has been compared with the data.
 """
 
 from __future__ import annotations
@@ -22,11 +23,13 @@ from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.merkle import Buffer, Digest
 from p2pnode.protocols.wire.messages import Message, message
 
-TAG_BYTES = 20  # 13 of an author, since two keys with the same 8 bytes are found in 2^32 tries; 7 of its log
+# 13 of an author, since two keys with the same 8 bytes are found in 2^32 tries; 7 of its log.
+TAG_BYTES = 20
 COUNT_MAX = (1 << 48) - 1
 ROWS_MAX = 250  # in one part of a vector: 12 KB
 CODE_BYTES_MAX = 4  # the widest entry
-ENTRY_BYTES_MAX = 5_248  # of a single sparse update (`sparse.code`); two of them fit a frame, as a proof
+# Of a single sparse update (`sparse.code`); two of them fit a frame, as a proof.
+ENTRY_BYTES_MAX = 5_248
 BATCH_OVERHEAD_BYTES = LOG_ID_BYTES + 6 + 2 + 2 + SIGNATURE_BYTES
 BATCHES_HEADER_BYTES = HEADER_BYTES + 1  # of a frame of batches: version, type, part
 
@@ -46,8 +49,8 @@ _ANSWER = 2
 class LedgerSummary(Message):
     """State of a ledger: its digest and number of entries, and a digest of the known proofs.
 
-    `fingerprinted`, `state`: the ledger's digest when the sum was last hashed, and that hash (zeros: never). All of 16 bytes.
-    `graft`: a request to push the batches of all authors again.
+    `fingerprinted`, `state`: the ledger's digest when the sum was last hashed, and that hash
+    (zeros: never). All of 16 bytes. `graft`: a request to push the batches of all authors again.
     """
 
     ledger: bytes
@@ -58,7 +61,14 @@ class LedgerSummary(Message):
     graft: bool
 
     def pack(self) -> Iterable[Buffer]:
-        yield _SUMMARY.pack(self.ledger, self.entries.to_bytes(6), self.proofs, self.fingerprinted, self.state, self.graft)
+        yield _SUMMARY.pack(
+            self.ledger,
+            self.entries.to_bytes(6),
+            self.proofs,
+            self.fingerprinted,
+            self.state,
+            self.graft,
+        )
 
     @classmethod
     def unpack(cls, data: memoryview, limits: Limits) -> Self:
@@ -71,9 +81,12 @@ class LedgerSummary(Message):
 
 @message(17)
 class VersionVector(Message):
-    """Entries that the sender has of some authors, by tag, each once. To compare a row may take the hash of a block of entries.
+    """Entries that the sender has of some authors, by tag, each once.
 
-    `more`: further parts follow. `answer`: only the rows in which the sender is ahead of the receiver.
+    To compare a row may take the hash of a block of entries.
+
+    `more`: further parts follow. `answer`: only the rows in which the sender is ahead of the
+    receiver.
     """
 
     rows: tuple[AuthorSummary, ...]
@@ -101,17 +114,23 @@ class VersionVector(Message):
 
 @message(18)
 class BatchRequest(Message):
-    """Request for batches: for each author its tag, the first step, and the step before which to end (`COUNT_MAX`: no end)."""
+    """Request for batches: for each author its tag, the first step, and the step before which to
+    end (`COUNT_MAX`: no end).
+    """
 
     wants: tuple[tuple[bytes, int, int], ...]
 
     def pack(self) -> Iterable[Buffer]:
-        return (_WANT.pack(tag, first.to_bytes(6), last.to_bytes(6)) for tag, first, last in self.wants)
+        return (
+            _WANT.pack(tag, first.to_bytes(6), last.to_bytes(6)) for tag, first, last in self.wants
+        )
 
     @classmethod
     def unpack(cls, data: memoryview, limits: Limits) -> Self:
         found = _items(data, _WANT, limits.ask_items_max, "batch request", least=1)
-        return cls(tuple((tag, int.from_bytes(first), int.from_bytes(last)) for tag, first, last in found))
+        return cls(
+            tuple((tag, int.from_bytes(first), int.from_bytes(last)) for tag, first, last in found)
+        )
 
 
 class Part(IntEnum):
@@ -150,7 +169,9 @@ class SignedBatches(Message):
 
 @message(20)
 class Prune(Message):
-    """Request to push no more batches of these authors (tags): they come sooner from other peers."""
+    """Request to push no more batches of these authors (tags): they come sooner from other
+    peers.
+    """
 
     tags: tuple[bytes, ...]
 
@@ -159,7 +180,9 @@ class Prune(Message):
 
     @classmethod
     def unpack(cls, data: memoryview, limits: Limits) -> Self:
-        return cls(tuple(tag for (tag,) in _items(data, _TAG, limits.ask_items_max, "prune", least=1)))
+        return cls(
+            tuple(tag for (tag,) in _items(data, _TAG, limits.ask_items_max, "prune", least=1))
+        )
 
 
 @message(21)
@@ -181,7 +204,9 @@ class Equivocation(Message):
 
 @dataclass(frozen=True, slots=True)
 class LogPosition:
-    """Position in an author's log: its tag, a number of entries and the head of the log there (16 bytes)."""
+    """Position in an author's log: its tag, a number of entries and the head of the log there (16
+    bytes).
+    """
 
     tag: bytes
     count: int
@@ -190,7 +215,10 @@ class LogPosition:
 
 @message(22)
 class StableFrontier(Message):
-    """Entries that all `contributors` (tags) have, in this epoch. No entry of an author without a position is common to all."""
+    """Entries that all `contributors` (tags) have, in this epoch.
+
+    No entry of an author without a position is common to all.
+    """
 
     epoch: int
     contributors: tuple[bytes, ...]
@@ -212,7 +240,9 @@ class StableFrontier(Message):
             raise malformed("frontier with an impossible number of contributors")
         tags = tuple(tag for (tag,) in _TAG.iter_unpack(data[_FRONTIER.size : end]))
         found = _items(data[end:], _POSITION, limits.frontier_positions_max, "frontier")
-        positions = tuple(LogPosition(tag, int.from_bytes(count), head) for tag, count, head in found)
+        positions = tuple(
+            LogPosition(tag, int.from_bytes(count), head) for tag, count, head in found
+        )
         return cls(int.from_bytes(epoch), tags, positions)
 
 
@@ -231,7 +261,9 @@ class SnapshotRequest(Message):
 
 @message(24)
 class SnapshotOffer(Message):
-    """Offer of a snapshot of a cut with `entries` entries below it: blob `digest` of `size` bytes."""
+    """Offer of a snapshot of a cut with `entries` entries below it: blob `digest` of `size`
+    bytes.
+    """
 
     digest: Digest
     size: int
@@ -267,7 +299,9 @@ def batch_bytes(run: SignedBatch) -> int:
     return BATCH_OVERHEAD_BYTES + len(run.payload)
 
 
-def split_into_frames(runs: Iterable[SignedBatch], limits: Limits) -> Iterator[tuple[SignedBatch, ...]]:
+def split_into_frames(
+    runs: Iterable[SignedBatch], limits: Limits
+) -> Iterator[tuple[SignedBatch, ...]]:
     """Yield `runs` in their order, in groups that each fit into a frame."""
     group: list[SignedBatch] = []
     room = limits.frame_bytes_max - BATCHES_HEADER_BYTES
@@ -284,7 +318,7 @@ def split_into_frames(runs: Iterable[SignedBatch], limits: Limits) -> Iterator[t
         yield tuple(group)
 
 
-# --- binary fields --------------------------------------------------------------------------------------------------------
+# --- binary fields --------------------------------------------------------------------------------
 
 
 def _pack_batch(batch: SignedBatch) -> tuple[Buffer, ...]:
@@ -314,7 +348,9 @@ def _exactly(data: memoryview, size: int, what: str) -> None:
         raise malformed(f"{what} of {len(data)} bytes instead of {size}")
 
 
-def _items(data: memoryview, item: struct.Struct, most: int, what: str, least: int = 0) -> Iterator[tuple[Any, ...]]:
+def _items(
+    data: memoryview, item: struct.Struct, most: int, what: str, least: int = 0
+) -> Iterator[tuple[Any, ...]]:
     """Return the items that fill `data`."""
     count, rest = divmod(len(data), item.size)
     if rest or not least <= count <= most:

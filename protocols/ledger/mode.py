@@ -1,15 +1,19 @@
 """Ledger mode: all nodes replicate one ledger of projected gradients, whose sum is the model.
 
-Every node measures the loss along directions that all nodes can generate, and publishes one byte for each. A model is a function
-of the set of all these entries (`entries`, `recipe`). So the one task is to give all nodes the same set. The path of an entry:
+Every node measures the loss along directions that all nodes can generate, and publishes one byte
+for each. A model is a function of the set of all these entries (`entries`, `recipe`). So the one
+task is to give all nodes the same set. The path of an entry:
 
-    TrainLocally → TrainedLocally → signed in a batch with its neighbors → pushed (`broadcast`), or requested (`repair`)
-    → taken into the ledger → Log, Apply → below what all nodes have (`compaction`): Compact → Trim
+    TrainLocally → TrainedLocally → signed in a batch with its neighbors → pushed (`broadcast`), or
+    requested (`repair`) → taken into the ledger → Log, Apply → below what all nodes have
+    (`compaction`): Compact → Trim
 
-Owns our own entries until they are published, what is logged, and the interplay of the parts. Entries needn't be durable before
-they are published: each start begins a new log, and peers can give back what a crash has lost of the old one.
+Owns our own entries until they are published, what is logged, and the interplay of the parts.
+Entries needn't be durable before they are published: each start begins a new log, and peers can
+give back what a crash has lost of the old one.
 
-Source: "Just One Byte (per gradient)", Zelikman et al. 2023, arXiv 2306.10015. Further sources are named in the parts.
+Source: "Just One Byte (per gradient)", Zelikman et al. 2023, arXiv 2306.10015. Further sources are
+named in the parts.
 """
 
 from __future__ import annotations
@@ -60,22 +64,31 @@ from p2pnode.protocols.wire.identity import PeerId, author_of
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import Gone, Message, Pong
 
-LAG_SHARE = 10  # at most a tenth of our time goes to fetching instead of measuring, whatever peers claim that we lack (guess)
+# At most a tenth of our time goes to fetching instead of measuring, whatever peers claim that we
+# lack (guess).
+LAG_SHARE = 10
 OTHER_TALK = 2  # half of a thin line goes to requests, copies and membership (measured at 8 kbit/s)
-SILENT_S_MAX = 60.0  # then our entries are published in any case, unless thin lines can't have carried them (guess)
-PENALTY_FORK = 200.0  # two entries signed at one step, with a proof: the author is kept out for a half-life of points
+# Then our entries are published in any case, unless thin lines can't have carried them (guess).
+SILENT_S_MAX = 60.0
+# Two entries signed at one step, with a proof: the author is kept out for a half-life of points.
+PENALTY_FORK = 200.0
 FORKED = "signed two entries at one step again and again: it runs twice at the same time, or lies"
 FORKS_MAX = 3  # logs of one author: a machine may be put back while it runs, but not often (guess)
-USED_UP = f"it has started {LOGS_MAX} times since the ledger was last compacted; that takes more than half of the participants"
+USED_UP = (
+    f"it has started {LOGS_MAX} times since the ledger was last compacted; that takes more than "
+    "half of the participants"
+)
 FULL = "the ledger is full until it is compacted; that takes more than half of the participants"
-MEASURED_SHARE = 2  # half of the room for entries is kept for other authors, so that two halves of a swarm can merge
+# Half of the room for entries is kept for other authors, so that two halves of a swarm can merge.
+MEASURED_SHARE = 2
 
 
 class LedgerMode(LearningMode):
     """Learning by a ledger, of one node.
 
-    Inactive peers are dropped before the next step (`_forget_inactive`). A ban limits the peer's entries
-    (`Ledger.follow_members`). The ledger is logged as it grows, so `save` has nothing to add.
+    Inactive peers are dropped before the next step (`_forget_inactive`). A ban limits the peer's
+    entries (`Ledger.follow_members`). The ledger is logged as it grows, so `save` has nothing to
+    add.
     """
 
     messages: frozenset[type] = frozenset({*get_args(LedgerMessage), Gone, Pong})
@@ -83,7 +96,9 @@ class LedgerMode(LearningMode):
     events: frozenset[type] = frozenset(get_args(LedgerEvent))
 
     def __init__(self, settings: LedgerSettings, context: ModeContext) -> None:
-        """Raise ValueError when the saved ledger contradicts itself, or the settings name an unknown code."""
+        """Raise ValueError when the saved ledger contradicts itself, or the settings name an
+        unknown code.
+        """
         code = entry_code(settings.code)
         self._identity = context.identity
         self._settings = settings
@@ -100,7 +115,16 @@ class LedgerMode(LearningMode):
         self._members = context.members
         self._members_seen = context.members.changes
         self.ledger = Ledger(
-            me, context.scope, code, limits, restored.cut, restored.runs, restored.proofs, verify, context.start, self._members
+            me,
+            context.scope,
+            code,
+            limits,
+            restored.cut,
+            restored.runs,
+            restored.proofs,
+            verify,
+            context.start,
+            self._members,
         )
         self._members.ends = self.ledger.ends_of
         self._width = code.entry_bytes
@@ -109,21 +133,26 @@ class LedgerMode(LearningMode):
         self.jobs = SumJobs(self.ledger, self.participants, settings, limits, code.entry_bytes, now)
         self.broadcast = Broadcast(self.ledger, limits, self.peer_states)
         self.repair = RangeRepair(self.ledger, limits, self.peer_states, self.broadcast)
-        self.compaction = Compaction(self.ledger, me, limits, self.peer_states, self.participants, context.members, now)
+        self.compaction = Compaction(
+            self.ledger, me, limits, self.peer_states, self.participants, context.members, now
+        )
         self.snapshots = SnapshotSync(self.ledger, context, self.peer_states, self._after)
         if restored.snapshot is not None:
             self.snapshots.serve(*restored.snapshot, Turn(now))
-        self.link_entries = 0  # the sum over new entries of the number of active peers: the denominator of bytes per gradient
+        # The sum over new entries of the number of active peers: the denominator of bytes per
+        # gradient.
+        self.link_entries = 0
         self._own_log = self.ledger.own_log  # the log whose batches peers are pushed
         self._unpublished_since = now
         self._said_at = float("-inf")  # when we last signed entries of ours
         self._round_s = 0.0  # duration of the last round of local steps or probes
         self._lag_since: float | None = None
-        self._lag_again = now  # no pause to fetch entries before this time: an attacker must not stop us
+        # No pause to fetch entries before this time: an attacker must not stop us.
+        self._lag_again = now
         self._to_log: list[SignedBatch] = []
         self._to_prove: list[EquivocationProof] = []
 
-    # --- events -----------------------------------------------------------------------------------------------------------
+    # --- events -----------------------------------------------------------------------------------
 
     def on_event(self, event: Event, turn: Turn) -> None:
         """Process the answer to a job, or a change of pace."""
@@ -174,7 +203,9 @@ class LedgerMode(LearningMode):
         if event.again:
             self.jobs.put_off(turn.now)
             return
-        reason = self.ledger.refusal(event.cut) if event.cut else event.reason or "no reason was given"
+        reason = (
+            self.ledger.refusal(event.cut) if event.cut else event.reason or "no reason was given"
+        )
         self.jobs.on_adopted(event.cut)
         if not reason:
             self.ledger.adopt(event.cut)
@@ -189,7 +220,7 @@ class LedgerMode(LearningMode):
         self.broadcast.send_pending(turn)
         self._log(turn)
 
-    # --- links ------------------------------------------------------------------------------------------------------------
+    # --- links ------------------------------------------------------------------------------------
 
     def peer_active(self, link: Link, turn: Turn) -> None:
         """Begin to exchange entries with a peer that has become active."""
@@ -212,7 +243,7 @@ class LedgerMode(LearningMode):
                 self.broadcast.on_peer_lost(peer_state)
                 self.repair.abandon_request(peer_state)
 
-    # --- messages ---------------------------------------------------------------------------------------------------------
+    # --- messages ---------------------------------------------------------------------------------
 
     def on_message(self, link: Link, message: Message, turn: Turn) -> None:
         """Process a peer's message. Raises RemoteError when it breaks the protocol."""
@@ -274,7 +305,7 @@ class LedgerMode(LearningMode):
         if message.part is not Part.NEWS:
             self.repair.on_answer(peer_state, message, turn.now, gained=gained)
 
-    # --- changes of the ledger --------------------------------------------------------------------------------------------
+    # --- changes of the ledger --------------------------------------------------------------------
 
     def _take(self, change: Change, source: PeerLedgerState | None, turn: Turn) -> None:
         """Pass on a change of the ledger: to the sum, the disk and the peers."""
@@ -314,7 +345,7 @@ class LedgerMode(LearningMode):
             self._to_log = []
             self._to_prove = []
 
-    # --- our own entries --------------------------------------------------------------------------------------------------
+    # --- our own entries --------------------------------------------------------------------------
 
     def _say_own(self, turn: Turn, *, leaving: bool = False) -> None:
         """Sign and push our entries, when they fill a batch or have waited long enough."""
@@ -324,7 +355,11 @@ class LedgerMode(LearningMode):
                 self.broadcast.push_own(peer_state)
         count = self.ledger.unpublished
         size = self._settings.run_entries
-        now_or_never = leaving or self.jobs.paused or turn.now >= self._unpublished_since + self._settings.run_s
+        now_or_never = (
+            leaving
+            or self.jobs.paused
+            or turn.now >= self._unpublished_since + self._settings.run_s
+        )
         if not now_or_never:
             count -= count % size
         if not count:
@@ -334,13 +369,20 @@ class LedgerMode(LearningMode):
         self.link_entries += count * len(self.peer_states)
         self._unpublished_since = self._said_at = turn.now
 
-    # --- time -------------------------------------------------------------------------------------------------------------
+    # --- time -------------------------------------------------------------------------------------
 
     @property
     def _lags_surely(self) -> bool:
-        """Return True if more than one peer reports that we lack much. A single peer can't stop a node that has begun."""
+        """Return True if more than one peer reports that we lack much.
+
+        A single peer can't stop a node that has begun.
+        """
         has_begun = self._said_at != float("-inf")
-        return not has_begun or self.snapshots.busy or self.repair.usually_missing > self._limits.lag_entries_max
+        return (
+            not has_begun
+            or self.snapshots.busy
+            or self.repair.usually_missing > self._limits.lag_entries_max
+        )
 
     def _weigh(self, now: float) -> None:
         """Decide whether to measure: not while we lack many entries, but for a bounded time."""
@@ -354,7 +396,9 @@ class LedgerMode(LearningMode):
         listening = self._lag_since is not None and now < self._lag_since + self._limits.lag_s_max
         self.compaction.behind = self.snapshots.busy or listening
         self.jobs.held = bool(self._not_learning(now)) or self._model.is_held
-        self.jobs.quiet = self._settings.steps_alone and (bool(self._no_room) or self._is_quiet(now))
+        self.jobs.quiet = self._settings.steps_alone and (
+            bool(self._no_room) or self._is_quiet(now)
+        )
 
     def _not_learning(self, now: float) -> str:
         """Return the reason why learning waits now; empty where it goes on."""
@@ -363,14 +407,22 @@ class LedgerMode(LearningMode):
         return "" if self._settings.steps_alone else self._no_room
 
     def _held_back(self, now: float) -> str:
-        """Return the reason why our entries aren't published; empty where all is well or they have waited less than a minute."""
+        """Return the reason why our entries aren't published; empty where all is well or they have
+        waited less than a minute.
+        """
         if reason := self._not_learning(now) or self._no_room:
             return reason
         if self.jobs.paused or now < max(self._born, self._said_at) + SILENT_S_MAX:
             return ""
         if self._passes_others_on(now):
-            return "the links are too slow for more; the next entry contains all steps since the last"
-        return "its next entry waits until others have contributed as much" if not self.ledger.allowance()[0] else ""
+            return (
+                "the links are too slow for more; the next entry contains all steps since the last"
+            )
+        return (
+            "its next entry waits until others have contributed as much"
+            if not self.ledger.allowance()[0]
+            else ""
+        )
 
     @property
     def _no_room(self) -> str:
@@ -380,7 +432,10 @@ class LedgerMode(LearningMode):
         return FULL if self.ledger.held >= self._limits.ledger_bytes_max // MEASURED_SHARE else ""
 
     def _is_quiet(self, now: float) -> bool:
-        """Return True if to train on without an entry: the next one then contains more steps. Peers can't cause this for ever."""
+        """Return True if to train on without an entry: the next one then contains more steps.
+
+        Peers can't cause this for ever.
+        """
         if self._passes_others_on(now) or self._expects_others(now):
             return True
         lately = now < max(self._born, self._said_at) + SILENT_S_MAX
@@ -395,25 +450,38 @@ class LedgerMode(LearningMode):
         waiting = sum(
             1
             for one in self.peer_states.values()
-            if one.out or one.line.is_late(now) or (tag in one.eager and one.theirs.get(tag, 0) < count)
+            if one.out
+            or one.line.is_late(now)
+            or (tag in one.eager and one.theirs.get(tag, 0) < count)
         )
         return 2 * waiting > len(self.peer_states)
 
     def _passes_others_on(self, now: float) -> bool:
-        """Return True if thin lines can't have carried an entry of each author since our last: each node forwards about as many."""
+        """Return True if thin lines can't have carried an entry of each author since our last: each
+        node forwards about as many.
+        """
         lines = [one.line for one in self.peer_states.values()]
         everybodys = self.jobs.authors * self._settings.local_steps * self._width  # bytes
         carried = (now - self._said_at) * sum(line.bytes_per_s for line in lines)
-        return any(line.queued or line.is_late(now) for line in lines) and carried < OTHER_TALK * everybodys
+        return (
+            any(line.queued or line.is_late(now) for line in lines)
+            and carried < OTHER_TALK * everybodys
+        )
 
     def _is_under_way(self, now: float) -> bool:
-        """Return True if the next entry would be made before the last has reached half of our peers; it should have more steps."""
+        """Return True if the next entry would be made before the last has reached half of our
+        peers; it should have more steps.
+        """
         trips = sorted(one.trip_s for one in self.peer_states.values())
         return bool(trips) and now + self._round_s < self._said_at + trips[len(trips) // 2] / 2
 
     def _expects_others(self, now: float) -> bool:
-        """Return True if we have just started and compared no ledgers yet: an entry made now may repeat others' updates."""
-        return now < self._born + self._limits.apart_s_min and not any(one.compared for one in self.peer_states.values())
+        """Return True if we have just started and compared no ledgers yet: an entry made now may
+        repeat others' updates.
+        """
+        return now < self._born + self._limits.apart_s_min and not any(
+            one.compared for one in self.peer_states.values()
+        )
 
     def tick(self, turn: Turn) -> None:
         """Do everything that is due."""
@@ -421,7 +489,9 @@ class LedgerMode(LearningMode):
         self.snapshots.tick(turn)
         self.repair.tick(turn)
         if not self.jobs.cut and (cut := self.compaction.tick(turn)):
-            change, self.jobs.cut = self.ledger.join_old(cut, self.compaction.pasts.values(), self.compaction.ours)
+            change, self.jobs.cut = self.ledger.join_old(
+                cut, self.compaction.pasts.values(), self.compaction.ours
+            )
             self._take(change, None, turn)
         self._after(turn)
         self.broadcast.tick(turn)
@@ -429,7 +499,12 @@ class LedgerMode(LearningMode):
     @property
     def deadline(self) -> float:
         """Earliest time at which `tick` has something to do."""
-        times = [self.jobs.deadline, self.broadcast.deadline, self.repair.deadline, self.snapshots.deadline]
+        times = [
+            self.jobs.deadline,
+            self.broadcast.deadline,
+            self.repair.deadline,
+            self.snapshots.deadline,
+        ]
         if not self.jobs.cut:
             times.append(self.compaction.deadline)
         if self._lag_since is not None and self.compaction.behind and not self.snapshots.busy:
@@ -438,7 +513,7 @@ class LedgerMode(LearningMode):
             times.append(self._unpublished_since + self._settings.run_s)
         return min(times)
 
-    # --- status -----------------------------------------------------------------------------------------------------------
+    # --- status -----------------------------------------------------------------------------------
 
     def entries(self) -> tuple[EntryRange, ...]:
         """Return all entries above the cut; a restarted training process needs them first."""
@@ -458,7 +533,11 @@ class LedgerMode(LearningMode):
             held=ledger.held,
             authors=len(ledger.authors),
             own_steps=ledger.own_entries,
-            updates=sum(self._settings.updates(jobs.authors, count) for log, count in counts.items() if author_of(log) != me),
+            updates=sum(
+                self._settings.updates(jobs.authors, count)
+                for log, count in counts.items()
+                if author_of(log) != me
+            ),
             unpublished=ledger.unpublished,
             pending=jobs.pending,
             waiting=ledger.entries - sum(ledger.counted().values()),
@@ -480,13 +559,17 @@ class LedgerMode(LearningMode):
 
     @property
     def settled(self) -> bool:
-        """Return True if nothing is pending, unpublished or known to be missing, and the last hash is of the present ledger."""
+        """Return True if nothing is pending, unpublished or known to be missing, and the last hash
+        is of the present ledger.
+        """
         missing = self.snapshots.needed or self.repair.missing_entries
         fresh = self.jobs.fingerprinted == self.ledger.digest
         return self.jobs.ready and not self.ledger.unpublished and not missing and fresh
 
 
 def _fingerprint_of(cut: Iterable[PrefixHash], snapshot: Digest) -> tuple[bytes, bytes]:
-    """Return digests of a cut and its snapshot, to be compared like a ledger and its state: equal cuts make equal snapshots."""
+    """Return digests of a cut and its snapshot, to be compared like a ledger and its state: equal
+    cuts make equal snapshots.
+    """
     marks = (mark.log + mark.count.to_bytes(8, "big") + mark.chain for mark in cut)
     return sha256(b"p2pnode/1 cut\x00" + b"".join(marks)).digest()[:16], snapshot[:16]

@@ -1,13 +1,14 @@
 """Requests for batches that we lack, and answers to the requests of peers.
 
-Owns the choice of peer for each author, the time at which an answer counts as lost, and the length of answers. A request names
-some authors and a step for each. The answer is a bounded number of frames with their batches; its last frame tells whether it
-holds all of them. There is one request for each peer and one peer for each author at a time. Frames of a requested answer don't
-count as a flood, however fast they come. Must never ask faster than peers answer, nor again for entries that an answer has shown
-its sender to lack.
+Owns the choice of peer for each author, the time at which an answer counts as lost, and the length
+of answers. A request names some authors and a step for each. The answer is a bounded number of
+frames with their batches; its last frame tells whether it holds all of them. There is one request
+for each peer and one peer for each author at a time. Frames of a requested answer don't count as a
+flood, however fast they come. Must never ask faster than peers answer, nor again for entries that
+an answer has shown its sender to lack.
 
-Frames may be lost: then later batches leave a gap and aren't taken, and after a timeout we ask again, another peer if there is
-one. Idea: windows as in `fetch`; credit-based flow control.
+Frames may be lost: then later batches leave a gap and aren't taken, and after a timeout we ask
+again, another peer if there is one. Idea: windows as in `fetch`; credit-based flow control.
 """
 
 from __future__ import annotations
@@ -36,25 +37,35 @@ from p2pnode.protocols.wire.limits import Limits
 MISSES_MAX = 2  # doublings of the timeout
 PATIENCE_S_MAX = 20.0  # 12 KB at 10 kbit/s
 FORGET = 0.9  # of the slowest frame, with each
-UNDER_WAY_S = 0.1  # and two round trips: new entries may be on their way for so long after another peer has them (guess)
-OTHERS_S = 1.0  # so long a returning node waits for more peers to ask: else the first one sends it the entries of all (guess)
-ANSWER_S = 8.0  # an answer fills a line for so long: if shorter, most of the time would pass between two (guess)
+# And two round trips: new entries may be on their way for so long after another peer has them
+# (guess).
+UNDER_WAY_S = 0.1
+# So long a returning node waits for more peers to ask: else the first one sends it the entries of
+# all (guess).
+OTHERS_S = 1.0
+# An answer fills a line for so long: if shorter, most of the time would pass between two (guess).
+ANSWER_S = 8.0
 
 
 class RangeRepair:
     """Requests of one node. `peer_states`: by active peer."""
 
     def __init__(
-        self, ledger: Ledger, limits: Limits, peer_states: Mapping[PeerId, PeerLedgerState], broadcast: Broadcast
+        self,
+        ledger: Ledger,
+        limits: Limits,
+        peer_states: Mapping[PeerId, PeerLedgerState],
+        broadcast: Broadcast,
     ) -> None:
         self._ledger = ledger
         self._limits = limits
         self._peer_states = peer_states
         self._broadcast = broadcast
         self._asked: dict[bytes, PeerId] = {}  # the peer that each author is requested from
-        self._lacked: dict[bytes, tuple[int, float]] = {}  # our number of entries of an author, and since when we lack more
+        # Our number of entries of an author, and since when we lack more.
+        self._lacked: dict[bytes, tuple[int, float]] = {}
 
-    # --- requests ---------------------------------------------------------------------------------------------------------
+    # --- requests ---------------------------------------------------------------------------------
 
     def request_missing(self, turn: Turn) -> None:
         """Ask every peer that has entries we lack and owes us no answer."""
@@ -75,25 +86,34 @@ class RangeRepair:
             self._asked.update(dict.fromkeys(wants, peer_state.link.peer))
             turn.send(
                 peer_state.link.peer,
-                BatchRequest(tuple(self._want(peer_state, tag, first) for tag, first in wants.items())),
+                BatchRequest(
+                    tuple(self._want(peer_state, tag, first) for tag, first in wants.items())
+                ),
             )
 
     def _want(self, peer_state: PeerLedgerState, tag: bytes, first: int) -> tuple[bytes, int, int]:
-        """Return the request for an author of whom we have `first` entries; it ends before the entries that came early."""
+        """Return the request for an author of whom we have `first` entries; it ends before the
+        entries that came early.
+        """
         log = self._ledger.log_of(tag)
         early = None if log is None or tag in peer_state.forked else self._ledger.next_early(log)
         return tag, peer_state.forked.get(tag, first), COUNT_MAX if early is None else early
 
     def _patience_s(self, peer_state: PeerLedgerState) -> float:
-        """Return the timeout for a frame of an answer: the larger of twice the slowest lately, and a round trip with its margin.
+        """Return the timeout for a frame of an answer: the larger of twice the slowest lately, and
+        a round trip with its margin.
 
         It doubles with each lost request.
         """
         usual = max(self._limits.ask_patience_s + 2 * peer_state.trip_s, 2 * peer_state.frame_s)
         return min(PATIENCE_S_MAX, usual * 2.0**peer_state.misses)
 
-    def _missing_from(self, peer_state: PeerLedgerState, now: float) -> tuple[dict[bytes, int], float]:
-        """Return the authors to request from `peer_state`, with our number of entries of each, and the time of the next try."""
+    def _missing_from(
+        self, peer_state: PeerLedgerState, now: float
+    ) -> tuple[dict[bytes, int], float]:
+        """Return the authors to request from `peer_state`, with our number of entries of each, and
+        the time of the next try.
+        """
         wants: dict[bytes, int] = {}
         later = math.inf
         for tag in [*peer_state.orphans, *peer_state.forked, *peer_state.ahead]:
@@ -112,16 +132,24 @@ class RangeRepair:
         return wants, NEVER if wants or later == math.inf else later
 
     def _is_source(self, peer_state: PeerLedgerState, tag: bytes) -> bool:
-        """Return True if this peer is the one to ask for this author: the author itself, or one of those with more, in turn."""
+        """Return True if this peer is the one to ask for this author: the author itself, or one of
+        those with more, in turn.
+        """
         if tag in peer_state.orphans or tag in peer_state.forked:
             return True
-        having = [one for one in self._peer_states.values() if not one.misses and tag in one.ahead and self.is_missing(one, tag)]
+        having = [
+            one
+            for one in self._peer_states.values()
+            if not one.misses and tag in one.ahead and self.is_missing(one, tag)
+        ]
         log = self._ledger.log_of(tag)
         itself = [one for one in having if log is not None and one.link.peer == author_of(log)]
         return not having or (itself or having)[tag[0] % len(itself or having)] is peer_state
 
     def _lacked_since(self, tag: bytes, now: float) -> float:
-        """Return the time since which we lack this author's next entry, as far as requests have shown."""
+        """Return the time since which we lack this author's next entry, as far as requests have
+        shown.
+        """
         ours = self._our_count(tag)
         if self._lacked.get(tag, (-1, now))[0] != ours:
             self._set_lacked(tag, ours, now)
@@ -133,20 +161,27 @@ class RangeRepair:
         self._lacked[tag] = ours, since
 
     def _under_way_s(self, peer_state: PeerLedgerState, tag: bytes) -> float:
-        """Return how long to wait for entries that this peer has already to be pushed to us: a request would bring them twice.
+        """Return how long to wait for entries that this peer has already to be pushed to us: a
+        request would bring them twice.
 
-        It is short for entries that were passed over, and for authors whose batches no peer pushes to us.
+        It is short for entries that were passed over, and for authors whose batches no peer pushes
+        to us.
         """
         log = self._ledger.log_of(tag)
         if log is None or tag in peer_state.orphans or tag in peer_state.forked:
             return 0.0
         if not self._broadcast.is_fed(log):
             return 0.0 if author_of(log) == peer_state.link.peer else OTHERS_S
-        trips = 1 if self._broadcast.idle else 2  # while no entries are made, those already sent are nearly here
-        return UNDER_WAY_S + trips * peer_state.trip_s if self._ledger.next_early(log) is None else 0.0
+        # While no entries are made, those already sent are nearly here.
+        trips = 1 if self._broadcast.idle else 2
+        return (
+            UNDER_WAY_S + trips * peer_state.trip_s if self._ledger.next_early(log) is None else 0.0
+        )
 
     def is_missing(self, peer_state: PeerLedgerState, tag: bytes) -> bool:
-        """Return True if `peer_state` has entries of this author that would count here, as far as we know."""
+        """Return True if `peer_state` has entries of this author that would count here, as far as
+        we know.
+        """
         ours = self._our_count(tag)
         log = self._ledger.log_of(tag)
         if tag in peer_state.forked:
@@ -170,19 +205,28 @@ class RangeRepair:
 
     @property
     def usually_missing(self) -> int:
-        """Median over peers of the entries that each has, or claims to have, and we lack: a single peer can't raise it."""
+        """Median over peers of the entries that each has, or claims to have, and we lack: a single
+        peer can't raise it.
+        """
         found = [
-            sum(one.theirs[tag] - self._our_count(tag) for tag in one.ahead if self.is_missing(one, tag))
+            sum(
+                one.theirs[tag] - self._our_count(tag)
+                for tag in one.ahead
+                if self.is_missing(one, tag)
+            )
             for one in self._peer_states.values()
         ]
         return median_low(found or [0])
 
-    # --- answers ----------------------------------------------------------------------------------------------------------
+    # --- answers ----------------------------------------------------------------------------------
 
-    def on_answer(self, peer_state: PeerLedgerState, runs: SignedBatches, now: float, *, gained: bool) -> None:
+    def on_answer(
+        self, peer_state: PeerLedgerState, runs: SignedBatches, now: float, *, gained: bool
+    ) -> None:
         """Process a frame of an answer; `gained`: it had new entries."""
         if peer_state.since != NEVER:
-            took_s = 0.0 if peer_state.misses else now - peer_state.since  # after a miss, the lost request took part of it
+            # After a miss, the lost request took part of it.
+            took_s = 0.0 if peer_state.misses else now - peer_state.since
             peer_state.frame_s = max(took_s, FORGET * peer_state.frame_s)
             peer_state.since = now
         if not peer_state.asked:
@@ -194,20 +238,28 @@ class RangeRepair:
         )  # an answer with more frames than allowed gets no more time
         for run in runs.runs:
             tag = self._ledger.tag(run.log)
-            self._set_lacked(tag, self._our_count(tag), NEVER)  # the next entries it lacks are requested at once
+            # The next entries it lacks are requested at once.
+            self._set_lacked(tag, self._our_count(tag), NEVER)
             if tag in peer_state.forked:
                 peer_state.forked[tag] = max(peer_state.forked[tag], run.first + run.count)
         if runs.part is not Part.ANSWER:
             self._finish_request(peer_state, whole=runs.part is Part.END)
 
     def _finish_request(self, peer_state: PeerLedgerState, *, whole: bool) -> None:
-        """End a request. Entries that its answer should have held and didn't, the peer lacks, or we don't take."""
+        """End a request.
+
+        Entries that its answer should have held and didn't, the peer lacks, or we don't take.
+        """
         peer_state.since = NEVER
         for tag, before in peer_state.asked.items():
             peer_state.orphans.pop(tag, None)
             if whole:
                 peer_state.forked.pop(tag, None)
-            if self._our_count(tag) == before and (whole or not peer_state.gained) and tag not in peer_state.forked:
+            if (
+                self._our_count(tag) == before
+                and (whole or not peer_state.gained)
+                and tag not in peer_state.forked
+            ):
                 peer_state.ahead.pop(tag, None)
                 if tag in peer_state.theirs:
                     peer_state.theirs[tag] = min(peer_state.theirs[tag], self._our_count(tag))
@@ -219,7 +271,11 @@ class RangeRepair:
             if peer_state.asked and turn.now >= peer_state.patience:
                 self.abandon_request(peer_state)
                 peer_state.misses = min(peer_state.misses + 1, MISSES_MAX)
-                peer_state.ask_at = turn.now if len(self._peer_states) == 1 else turn.now + self._limits.ask_patience_s / 4
+                peer_state.ask_at = (
+                    turn.now
+                    if len(self._peer_states) == 1
+                    else turn.now + self._limits.ask_patience_s / 4
+                )
         self.request_missing(turn)
 
     def abandon_request(self, peer_state: PeerLedgerState) -> None:
@@ -239,21 +295,23 @@ class RangeRepair:
                 times.append(peer_state.ask_at)
         return min(times)
 
-    # --- requests of peers ------------------------------------------------------------------------------------------------
+    # --- requests of peers ------------------------------------------------------------------------
 
     def on_request(self, peer_state: PeerLedgerState, ask: BatchRequest, turn: Turn) -> None:
         """Answer with the requested batches, within the bounds; the peer may then ask again."""
         if not peer_state.answers.take(turn.now):
             return
         frame = self._limits.frame_bytes_max - BATCHES_HEADER_BYTES
-        # An answer is as long as the line has room for, or as it carries in `ANSWER_S` while no new entries wait
+        # An answer is as long as the line has room for, or as it carries in `ANSWER_S` while no new
+        # entries wait
         line = peer_state.line
         news_waits = any(one.out for one in self._peer_states.values())
         carried = max(1, line.room, 0 if news_waits else int(line.bytes_per_s * ANSWER_S))
         left = min(self._limits.answer_frames_max * frame // 2, carried)
         full = False
         found: list[SignedBatch] = []
-        compacted: dict[bytes, AuthorSummary] = {}  # authors whose requested entries are compacted here
+        # Authors whose requested entries are compacted here.
+        compacted: dict[bytes, AuthorSummary] = {}
         for tag, first, last in ask.wants:
             log = self._ledger.log_of(tag)
             if log is None:
@@ -269,11 +327,19 @@ class RangeRepair:
             runs = self._ledger.batches_from(log, first, left, last)
             found += runs
             left -= sum(map(batch_bytes, runs))
-            full = full or bool(runs and runs[-1].first + runs[-1].count < min(last, self._broadcast.count(log)))
+            full = full or bool(
+                runs and runs[-1].first + runs[-1].count < min(last, self._broadcast.count(log))
+            )
         if compacted:
-            self._broadcast.send_versions(peer_state, [compacted[tag] for tag in sorted(compacted)], turn, answer=True)
+            self._broadcast.send_versions(
+                peer_state, [compacted[tag] for tag in sorted(compacted)], turn, answer=True
+            )
         line.short |= full
-        *groups, final = list(split_into_frames(found, self._limits))[: self._limits.answer_frames_max] or [()]
+        *groups, final = list(split_into_frames(found, self._limits))[
+            : self._limits.answer_frames_max
+        ] or [()]
         for group in groups:
             self._broadcast.send_batches(peer_state, SignedBatches(group, Part.ANSWER), turn)
-        self._broadcast.send_batches(peer_state, SignedBatches(final, Part.FULL if full else Part.END), turn)
+        self._broadcast.send_batches(
+            peer_state, SignedBatches(final, Part.FULL if full else Part.END), turn
+        )

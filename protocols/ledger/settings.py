@@ -1,4 +1,7 @@
-"""Settings of learning by a ledger: how entries are made and published. The recipe determines their effect on the model."""
+"""Settings of learning by a ledger: how entries are made and published.
+
+The recipe determines their effect on the model.
+"""
 
 from __future__ import annotations
 
@@ -11,9 +14,11 @@ from p2pnode.protocols.spsa.codes import code_named
 from p2pnode.protocols.wire.entries import EntryCode
 from p2pnode.protocols.wire.limits import Limits
 
-SPARSE_PER_S_MAX = 50.0  # updates of one author: a small model makes 1,500 steps for these in a second
+# Updates of one author: a small model makes 1,500 steps for these in a second.
+SPARSE_PER_S_MAX = 50.0
 SPARSE_BURST_MAX = 10_000.0  # updates at once, after a long absence (guess: days)
-SPARSE_LAG_MAX = 64  # entries: a node that lacks more fetches them before it learns on (guess: a few rounds of a swarm)
+# Entries: a node that lacks more fetches them before it learns on (guess: a few rounds of a swarm).
+SPARSE_LAG_MAX = 64
 SUM_BYTES = 4  # of a parameter in a snapshot
 
 
@@ -23,7 +28,10 @@ def entry_code(name: str) -> EntryCode:
 
 
 def limits_for(code: EntryCode, limits: Limits) -> Limits:
-    """Return `limits` for a ledger of that code. A log of sparse updates is soon larger than the snapshot that replaces it."""
+    """Return `limits` for a ledger of that code.
+
+    A log of sparse updates is soon larger than the snapshot that replaces it.
+    """
     if not isinstance(code, SparseCode):
         return limits
     return replace(
@@ -32,7 +40,10 @@ def limits_for(code: EntryCode, limits: Limits) -> Limits:
         entries_per_s_max=SPARSE_PER_S_MAX * code.slices,
         entries_burst_max=SPARSE_BURST_MAX,
         lag_entries_max=min(limits.lag_entries_max, SPARSE_LAG_MAX * code.slices),
-        cut_entries_min=min(limits.cut_entries_min, max(code.log_block, 2 * SUM_BYTES * code.parameters // code.entry_bytes)),
+        cut_entries_min=min(
+            limits.cut_entries_min,
+            max(code.log_block, 2 * SUM_BYTES * code.parameters // code.entry_bytes),
+        ),
     )
 
 
@@ -41,17 +52,24 @@ class ScalarsSettings:
     """Settings of gradients: how many are measured at a time, and how soon they are published."""
 
     mode: ClassVar[str] = "scalars"
-    steps_alone: ClassVar[bool] = False  # local steps without an entry are of no use: their gradients would only wait
+    # Local steps without an entry are of no use: their gradients would only wait.
+    steps_alone: ClassVar[bool] = False
 
-    code: str = "log"  # name of the code that packs entries, as in `p2pnode.protocols.spsa.codes`; the recipe's, for all nodes
-    local_steps: int = 20  # gradients measured in a row, before entries of other nodes are applied (guess)
+    # Name of the code that packs entries, as in `p2pnode.protocols.spsa.codes`; the recipe's, for
+    # all nodes.
+    code: str = "log"
+    # Gradients measured in a row, before entries of other nodes are applied (guess).
+    local_steps: int = 20
     cycle_s: float = 0.0  # least time between the starts of two rounds of probes
-    run_entries: int = 256  # entries signed together: 64 bytes of signature, so a quarter of a byte each
+    # Entries signed together: 64 bytes of signature, so a quarter of a byte each.
+    run_entries: int = 256
     run_s: float = 5.0  # an entry waits at most so long for others to be signed with it (guess)
 
     def __post_init__(self) -> None:
         if min(self.local_steps, self.run_entries) < 1 or min(self.cycle_s, self.run_s) < 0:
-            raise ValueError("local_steps and run_entries must be at least 1, cycle_s and run_s not negative")
+            raise ValueError(
+                "local_steps and run_entries must be at least 1, cycle_s and run_s not negative"
+            )
 
     def updates(self, authors: int, entries: int) -> int:
         """Return the number of local updates behind so many entries of an author."""
@@ -60,7 +78,10 @@ class ScalarsSettings:
 
 @dataclass(frozen=True, slots=True)
 class SparseSettings:
-    """Settings of sparse updates. `code`: names the model's number of parameters, and with it the form of entries."""
+    """Settings of sparse updates.
+
+    `code`: names the model's number of parameters, and with it the form of entries.
+    """
 
     mode: ClassVar[str] = "sparse"
     steps_alone: ClassVar[bool] = True  # the next entry contains them
@@ -76,7 +97,9 @@ class SparseSettings:
         return SparseCode.named(self.code).slices
 
     def updates(self, authors: int, entries: int) -> int:
-        """Return the number of local steps behind so many entries of an author, as far as other nodes can tell."""
+        """Return the number of local steps behind so many entries of an author, as far as other
+        nodes can tell.
+        """
         return steps_behind(SparseCode.named(self.code), authors, entries)
 
 

@@ -24,13 +24,16 @@ class LedgerStatus:
     state_digest: str  # of the sum, when it was last hashed
     state_at: str  # the ledger's digest at that time
     rounds: int  # of probes
-    held_back: str  # the reason why none of our entries are published, in a sentence; empty where all is well
+    # The reason why none of our entries are published, in a sentence; empty where all is well.
+    held_back: str
     paused: bool
-    settled: bool  # nothing pending, unpublished or known to be missing; the last hash is of the present ledger
+    # Nothing pending, unpublished or known to be missing; the last hash is of the present ledger.
+    settled: bool
     forked: tuple[PeerId, ...]  # authors who signed two entries at one step of a log
     diverged: int  # times that a peer had another state for the same ledger
     cut_entries: int  # compacted entries
     epoch: int
-    link_entries: int  # the sum over new entries of the number of active peers: the denominator of bytes per gradient
+    # The sum over new entries of the number of active peers: the denominator of bytes per gradient.
+    link_entries: int
     runs: int  # batches that were new here, or our own
     copies: int  # batches that were pushed here a second time

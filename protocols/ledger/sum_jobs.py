@@ -1,9 +1,10 @@
 """Jobs of the training process for the ledger mode, one at a time.
 
-Owns the order of jobs: apply all new entries to the sum at once; then measure a few of our own; then again. Now and then the sum
-is hashed, or compacted into a snapshot; a fetched snapshot replaces it. Knows how many entries of each log are in the sum, and
-takes the missing ones from the ledger, so there is no queue. Must never ask for a second job before the first is answered, nor
-for a probe at a step that has an entry.
+Owns the order of jobs: apply all new entries to the sum at once; then measure a few of our own;
+then again. Now and then the sum is hashed, or compacted into a snapshot; a fetched snapshot
+replaces it. Knows how many entries of each log are in the sum, and takes the missing ones from the
+ledger, so there is no queue. Must never ask for a second job before the first is answered, nor for
+a probe at a step that has an entry.
 
 Idea: rounds as in `rounds`; MeZO (Malladi et al. 2023, arXiv 2305.17333).
 """
@@ -56,25 +57,31 @@ class SumJobs:
         self.probing_since = now  # time of the last request for probes
         self.cut: tuple[PrefixHash, ...] = ()  # the cut to compact
         self.adopt: Digest | None = None  # the snapshot to be adopted
-        self.fingerprinted = self.state = bytes(16)  # the ledger's digest when the sum was last hashed, and its hash
+        # The ledger's digest when the sum was last hashed, and its hash.
+        self.fingerprinted = self.state = bytes(16)
         self._fingerprinting = bytes(16)
-        self._counts = {mark.log: mark.count for mark in ledger.cut}  # entries of each log that are in the sum
+        # Entries of each log that are in the sum.
+        self._counts = {mark.log: mark.count for mark in ledger.cut}
         self._probed = ledger.own_log  # the log of the entries being made
         self._retract: list[EntryRange] = []
         self._probe_next = False
         self.hurries = False  # the model improves, so rounds may begin before `cycle_s` is over
-        self._earliest = self._latest = self._wave_at = now  # bounds of the next round's start; when the last credit was earned
+        # Bounds of the next round's start; when the last credit was earned.
+        self._earliest = self._latest = self._wave_at = now
         self._credit = CREDIT_MAX  # rounds that may begin early
         self._next_fingerprint = now + limits.fingerprint_s
         self._next_fingerprint_paused = now
         self._files_after = -math.inf  # no snapshot job before this time
 
-    # --- choosing a job -------------------------------------------------------------------------------------------------
+    # --- choosing a job ---------------------------------------------------------------------------
 
     @property
     def pending(self) -> int:
         """Number of entries that belong in the sum and aren't there."""
-        return sum(max(0, count - self._counts.get(author, 0)) for author, count in self._ledger.summed().items())
+        return sum(
+            max(0, count - self._counts.get(author, 0))
+            for author, count in self._ledger.summed().items()
+        )
 
     @property
     def ready(self) -> bool:
@@ -87,7 +94,9 @@ class SumJobs:
             count = self._counts.get(span.log, 0)
             kept = min(count, span.first)
             if kept < count:
-                self._retract.append(EntryRange(span.log, span.first, span.codes[: (count - kept) * self._width]))
+                self._retract.append(
+                    EntryRange(span.log, span.first, span.codes[: (count - kept) * self._width])
+                )
                 self._counts[span.log] = kept
 
     def step(self, turn: Turn) -> None:
@@ -126,7 +135,7 @@ class SumJobs:
             times.append(self._next_round)
         return min(times)
 
-    # --- answers ----------------------------------------------------------------------------------------------------------
+    # --- answers ----------------------------------------------------------------------------------
 
     def on_applied(self) -> None:
         """Note that entries have been applied to the sum."""
@@ -158,7 +167,9 @@ class SumJobs:
         return cut
 
     def put_off(self, now: float) -> None:
-        """Ask again later for a snapshot that can't be written to our disk now; learning goes on."""
+        """Ask again later for a snapshot that can't be written to our disk now; learning goes
+        on.
+        """
         self._done(Compact, Adopt)
         self._files_after = now + self._limits.snapshot_again_s
 
@@ -176,7 +187,7 @@ class SumJobs:
             self._retract.clear()
             self.cut = ()
 
-    # --- inside -----------------------------------------------------------------------------------------------------------
+    # --- inside -----------------------------------------------------------------------------------
 
     def _done(self, *kinds: type[Job]) -> None:
         assert isinstance(self._job, kinds), f"an answer to {kinds}, which nobody asked for"
@@ -195,7 +206,8 @@ class SumJobs:
         self._ask(Apply(spans, retract), turn)
 
     def _probe(self, turn: Turn) -> None:
-        taken_s = self._settings.local_steps / self._limits.entries_per_s_max  # peers limit the entries of one author per second
+        # Peers limit the entries of one author per second.
+        taken_s = self._settings.local_steps / self._limits.entries_per_s_max
         self._earliest = turn.now + max(taken_s, 1 / self._limits.pushes_per_s_max)
         self._latest = turn.now + max(self._settings.cycle_s, self._limits.round_s_min, taken_s)
         self._credit = max(-1, self._credit - 1)
@@ -205,16 +217,21 @@ class SumJobs:
             self.probing_since = turn.now
             self.authors = len(self._participants.within(self._limits.gone_s_max, turn.now))
             self._probed = self._ledger.own_log
-            effect = TrainLocally(self._ledger.next_step, count, size_max // max(1, count), self.authors, self._probed)
+            effect = TrainLocally(
+                self._ledger.next_step, count, size_max // max(1, count), self.authors, self._probed
+            )
             self._ask(effect, turn)
 
     def _count_waves(self, now: float) -> None:
         """Earn an early round each time that all recent authors have sent an entry.
 
-        So the slowest member or link sets the pace, down to `cycle_s`, and a hurry gives no member's data more weight.
-        Idea: TCP's self-clocking (Jacobson 1988).
+        So the slowest member or link sets the pace, down to `cycle_s`, and a hurry gives no
+        member's data more weight. Idea: TCP's self-clocking (Jacobson 1988).
         """
-        if not any(now - self._limits.company_s < at <= self._wave_at for at in self._participants.heard.values()):
+        if not any(
+            now - self._limits.company_s < at <= self._wave_at
+            for at in self._participants.heard.values()
+        ):
             self._wave_at = now
             self._credit = min(CREDIT_MAX, self._credit + 1)
 
@@ -227,14 +244,19 @@ class SumJobs:
 
     @property
     def _fingerprint_at(self) -> float:
-        """Time to hash the sum: infinite unless it has changed, and has no unpublished entries, which make its hash useless."""
+        """Time to hash the sum: infinite unless it has changed, and has no unpublished entries,
+        which make its hash useless.
+        """
         if self.fingerprinted == self._ledger.digest or self._ledger.unpublished:
             return math.inf
         return self._next_fingerprint_paused if self.paused else self._next_fingerprint
 
     @property
     def _cut_ready(self) -> bool:
-        """Return True if all entries below the cut are in the sum. A cut with entries that are void by now is dropped."""
+        """Return True if all entries below the cut are in the sum.
+
+        A cut with entries that are void by now is dropped.
+        """
         try:
             same = all(self._ledger.prefix_at(mark.log, mark.count) == mark for mark in self.cut)
         except ValueError:

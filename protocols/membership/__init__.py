@@ -1,4 +1,5 @@
-"""Decides which peers a node knows, dials and keeps: HyParView, address book, backoff, failure detector, peer scores, revocation.
+"""Decides which peers a node knows, dials and keeps: HyParView, address book, backoff, failure
+detector, peer scores, revocation.
 
 Owns the active and the passive view. Knows nothing of models.
 """

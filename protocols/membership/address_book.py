@@ -1,17 +1,19 @@
 """Contacts of a node in three tables, and the rules for replacing them.
 
-Owns the *passive view* (contacts worth a dial, mixed by shuffles), the *seeds* (named by a user or by discovery) and the *lost*
-(former active peers that are out of reach). The lost have a table of their own, since after a long partition the other side's
-contacts all fail, and near ones would push them out of every passive view. Only former active peers get into it, or strangers
-could fill it with names. When it is full, each peer that was ever lost has the same chance to be in it (Vitter 1985, reservoir
-sampling). So many deaths in one night don't push out the first ones lost.
+Owns the *passive view* (contacts worth a dial, mixed by shuffles), the *seeds* (named by a user or
+by discovery) and the *lost* (former active peers that are out of reach). The lost have a table of
+their own, since after a long partition the other side's contacts all fail, and near ones would push
+them out of every passive view. Only former active peers get into it, or strangers could fill it
+with names. When it is full, each peer that was ever lost has the same chance to be in it (Vitter
+1985, reservoir sampling). So many deaths in one night don't push out the first ones lost.
 
 Must never dial, nor decide when.
 
 **Backoff:** dials in flight, waits after failures and refusals, and waits for peers without room.
 
-Every failure doubles the wait, with jitter, up to `redial_s_max`; no peer is ever given up for good. The table is bounded. It
-forgets the entry that is due first, which at worst means one dial too early.
+Every failure doubles the wait, with jitter, up to `redial_s_max`; no peer is ever given up for
+good. The table is bounded. It forgets the entry that is due first, which at worst means one dial
+too early.
 """
 
 from __future__ import annotations
@@ -31,7 +33,9 @@ _PEER_PART = "/p2p/"
 
 
 def contact_of(address: str) -> Contact | None:
-    """Return the contact that a multiaddr with a /p2p/ part names; None when it names no (Ed25519) peer."""
+    """Return the contact that a multiaddr with a /p2p/ part names; None when it names no (Ed25519)
+    peer.
+    """
     head, part, tail = address.rpartition(_PEER_PART)
     if not part or not head:
         return None
@@ -65,12 +69,17 @@ class DialBackoff:
         return self._limits.dials_max - len(self.in_flight)
 
     def hopeless(self, target: PeerId, now: float) -> bool:
-        """Return True if a dial to `target` is pointless even without backoff: one is in flight, or it refused lately."""
+        """Return True if a dial to `target` is pointless even without backoff: one is in flight, or
+        it refused lately.
+        """
         wait = self._waits.get(target)
         return target in self.in_flight or (wait is not None and wait.refused and now < wait.until)
 
     def failures(self, target: PeerId) -> int:
-        """Return how many dials in a row `target` left unanswered. An answer that there is no room is no failure."""
+        """Return how many dials in a row `target` left unanswered.
+
+        An answer that there is no room is no failure.
+        """
         wait = self._waits.get(target)
         return wait.failures if wait else 0
 
@@ -79,7 +88,9 @@ class DialBackoff:
         return self.free > 0 and self.next_at(target, alone=alone) <= now
 
     def next_at(self, target: PeerId, *, alone: bool) -> float:
-        """Return when `target` may be dialed at the earliest (0: at once); infinite while a dial is in flight."""
+        """Return when `target` may be dialed at the earliest (0: at once); infinite while a dial is
+        in flight.
+        """
         if target in self.in_flight:
             return float("inf")
         wait = self._waits.get(target)
@@ -119,7 +130,9 @@ class DialBackoff:
         wait_s = min(self._limits.redial_s_max, self._limits.redial_s_min * 2**tries)
         jitter = self._randomness.uniform(0.5, 1.0)
         alone = now + self._limits.redial_alone_s_max * jitter
-        self._wait(target, _Wait(min(tries + 1, 32), min(failures, 32), now + wait_s * jitter, alone))
+        self._wait(
+            target, _Wait(min(tries + 1, 32), min(failures, 32), now + wait_s * jitter, alone)
+        )
 
     def _wait(self, target: PeerId, wait: _Wait) -> None:
         self.in_flight.pop(target, None)
@@ -129,7 +142,10 @@ class DialBackoff:
 
 
 class AddressBook:
-    """Contacts of one node. `active`: Membership's table, whose peers are in none of the three; read only."""
+    """Contacts of one node.
+
+    `active`: Membership's table, whose peers are in none of the three; read only.
+    """
 
     def __init__(
         self,
@@ -149,14 +165,17 @@ class AddressBook:
         self.passive: dict[PeerId, Contact] = {}
         self.seeds: dict[PeerId, Contact] = {}
         self._unheard: dict[PeerId, None] = {}  # seeds that never answered, or not at the last dial
-        self.lost: dict[PeerId, tuple[Contact, float]] = {}  # contact, and when it was lost; in the order of the next dials
+        # Contact, and when it was lost; in the order of the next dials.
+        self.lost: dict[PeerId, tuple[Contact, float]] = {}
         self._ever_lost = 0
         self._met: dict[PeerId, None] = {}  # former and present active peers, the latest last
 
-    # --- updates ------------------------------------------------------------------------------------------------------
+    # --- updates ----------------------------------------------------------------------------------
 
     def restore(self, contacts: Sequence[Contact], now: float) -> None:
-        """Restore the contacts known before a restart: the passive view takes as many as fit, the others count as lost."""
+        """Restore the contacts known before a restart: the passive view takes as many as fit, the
+        others count as lost.
+        """
         for contact in contacts:
             self.remember_active(contact.peer)
             if len(self.passive) < self._limits.passive_view_max:
@@ -165,14 +184,18 @@ class AddressBook:
                 self._add_lost(contact, now)
 
     def add_address(self, address: str) -> None:
-        """Add a seed from a user or from discovery. Ignore an address without a peer id, or with this node's."""
+        """Add a seed from a user or from discovery.
+
+        Ignore an address without a peer id, or with this node's.
+        """
         contact = contact_of(address)
         if contact is None or contact.peer == self._me:
             return
         if (known := self.seeds.pop(contact.peer, None)) is not None:
             contact = self._merge_addresses(contact, known)
         elif len(self.seeds) >= self._limits.contacts_known_max:
-            oldest = next(iter(self.seeds))  # named longest ago; discovery repeats the seeds that it still finds
+            # Named longest ago; discovery repeats the seeds that it still finds.
+            oldest = next(iter(self.seeds))
             del self.seeds[oldest]
             self._unheard.pop(oldest, None)
         if known is None and contact.peer not in self._met:
@@ -180,20 +203,27 @@ class AddressBook:
         self.seeds[contact.peer] = contact
 
     def keep(self, contact: Contact, now: float) -> None:
-        """Put a contact into the passive view. A full view drops the one with most failed dials, or else a random one."""
+        """Put a contact into the passive view.
+
+        A full view drops the one with most failed dials, or else a random one.
+        """
         if not self._is_wanted(contact):
             return
         self.passive.pop(contact.peer, None)
         if len(self.passive) >= self._limits.passive_view_max:
             most = max(map(self._dialer.failures, self.passive))
-            gone = self._randomness.choice([peer for peer in self.passive if self._dialer.failures(peer) == most])
+            gone = self._randomness.choice(
+                [peer for peer in self.passive if self._dialer.failures(peer) == most]
+            )
             out = self.passive.pop(gone)
             if most and gone in self._met and gone not in self.lost:
                 self._add_lost(out, now)
         self.passive[contact.peer] = contact
 
     def add_hearsay(self, contact: Contact, now: float) -> None:
-        """Keep a contact told by another peer, unless an address is known that hasn't failed: hearsay must not replace it."""
+        """Keep a contact told by another peer, unless an address is known that hasn't failed:
+        hearsay must not replace it.
+        """
         if contact.peer not in self.passive or self._dialer.failures(contact.peer):
             self.keep(contact, now)
 
@@ -207,7 +237,10 @@ class AddressBook:
             self._unheard[peer] = None
 
     def on_link_open(self, peer: PeerId) -> bool:
-        """Record a link to `peer`, a member. Return whether it was out of reach until now: it may lead to many others."""
+        """Record a link to `peer`, a member.
+
+        Return whether it was out of reach until now: it may lead to many others.
+        """
         unheard = peer in self._unheard
         lost = self.lost.pop(peer, None)
         self._unheard.pop(peer, None)
@@ -231,30 +264,45 @@ class AddressBook:
         self.passive.pop(peer, None)
         self.lost.pop(peer, None)
 
-    # --- queries ------------------------------------------------------------------------------------------------------
+    # --- queries ----------------------------------------------------------------------------------
 
     def next_lost_peer(self, links: Mapping[PeerId, Link], now: float) -> PeerId | None:
-        """Return the next peer to dial although the view is full: a lost one, or a seed that doesn't answer or was never dialed.
+        """Return the next peer to dial although the view is full: a lost one, or a seed that
+        doesn't answer or was never dialed.
 
         Each has its turn, regardless of the backoff: the caller sets the pace. None: there is none.
         """
-        for peer in [p for p, (_, since) in self.lost.items() if now > since + self._limits.lost_s_max]:
+        for peer in [
+            p for p, (_, since) in self.lost.items() if now > since + self._limits.lost_s_max
+        ]:
             del self.lost[peer]
         seeds = [p for p in self._unheard if p not in self.lost]
-        lost, seeds = ([p for p in names if self._may_dial(p, links, now)] for names in (list(self.lost), seeds))
+        lost, seeds = (
+            [p for p in names if self._may_dial(p, links, now)]
+            for names in (list(self.lost), seeds)
+        )
         able = lost[:1] + seeds
         if not able:
             return None
-        peer = lost[0] if lost and self._randomness.random() < 0.5 else self._randomness.choice(able)
+        peer = (
+            lost[0] if lost and self._randomness.random() < 0.5 else self._randomness.choice(able)
+        )
         if peer in self.lost:
             self.lost[peer] = self.lost.pop(peer)
         return peer
 
     def with_all_addresses(self, target: PeerId) -> Contact:
-        """Return a known contact with all its addresses. Those told by other peers come last once they have failed."""
+        """Return a known contact with all its addresses.
+
+        Those told by other peers come last once they have failed.
+        """
         lost = self.lost.get(target)
         failed = bool(self._dialer.failures(target))
-        rooms = [self.passive.get(target), None if lost is None else lost[0], self.seeds.get(target)]
+        rooms = [
+            self.passive.get(target),
+            None if lost is None else lost[0],
+            self.seeds.get(target),
+        ]
         found = [one for one in (reversed(rooms) if failed else rooms) if one is not None]
         assert found, "only those we know are wanted"
         return reduce(self._merge_addresses, found)
@@ -262,9 +310,18 @@ class AddressBook:
     def sample_for_shuffle(self, to: PeerId, addresses: tuple[str, ...]) -> tuple[Contact, ...]:
         """Return contacts for a shuffle: this node, and some of its active and passive view."""
         active = [link for peer, link in self._active.items() if peer != to and link.addresses]
-        passive = [contact for peer, contact in self.passive.items() if peer != to and not self._dialer.failures(peer)]
+        passive = [
+            contact
+            for peer, contact in self.passive.items()
+            if peer != to and not self._dialer.failures(peer)
+        ]
         mine = [Contact(self._me, addresses)] if addresses else []
-        some = [link.contact for link in self._randomness.sample(active, min(len(active), self._limits.shuffle_active_max))]
+        some = [
+            link.contact
+            for link in self._randomness.sample(
+                active, min(len(active), self._limits.shuffle_active_max)
+            )
+        ]
         more = self._randomness.sample(passive, min(len(passive), self._limits.shuffle_passive_max))
         return tuple(mine + some + more)
 
@@ -275,14 +332,21 @@ class AddressBook:
         lost = [contact for peer, (contact, _) in self.lost.items() if peer not in self.passive]
         return *active, *self.passive.values(), *lost
 
-    # --- inside -------------------------------------------------------------------------------------------------------
+    # --- inside -----------------------------------------------------------------------------------
 
     def _may_dial(self, peer: PeerId, links: Mapping[PeerId, Link], now: float) -> bool:
-        return peer not in links and peer not in self._barred and not self._dialer.hopeless(peer, now)
+        return (
+            peer not in links and peer not in self._barred and not self._dialer.hopeless(peer, now)
+        )
 
     def _is_wanted(self, contact: Contact) -> bool:
         peer = contact.peer
-        return peer != self._me and peer not in self._active and peer not in self._barred and bool(contact.addresses)
+        return (
+            peer != self._me
+            and peer not in self._active
+            and peer not in self._barred
+            and bool(contact.addresses)
+        )
 
     def _add_lost(self, contact: Contact, now: float) -> None:
         if contact.peer in self.lost:
@@ -298,4 +362,7 @@ class AddressBook:
 
     def _merge_addresses(self, first: Contact, then: Contact) -> Contact:
         """Return the addresses of both, those of `first` first."""
-        return Contact(first.peer, tuple(dict.fromkeys((*first.addresses, *then.addresses)))[: self._limits.addresses_max])
+        return Contact(
+            first.peer,
+            tuple(dict.fromkeys((*first.addresses, *then.addresses)))[: self._limits.addresses_max],
+        )

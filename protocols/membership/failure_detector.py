@@ -1,25 +1,28 @@
 """Failure detector: finds dead peers, and doesn't blame them for this node's own slowness.
 
-A link that was silent for `probe_s` is pinged. Any frame counts as a sign of life, not only the pong. The timeout follows from
-the peer's earlier answers (`round_trips`). A peer that leaves `probe_retries_max` pings unanswered is *suspected*: its place is
-open to others, if one is needed, and a last ping asks it to refute. After `suspect_s` more without a frame it counts as dead.
+A link that was silent for `probe_s` is pinged. Any frame counts as a sign of life, not only the
+pong. The timeout follows from the peer's earlier answers (`round_trips`). A peer that leaves
+`probe_retries_max` pings unanswered is *suspected*: its place is open to others, if one is needed,
+and a last ping asks it to refute. After `suspect_s` more without a frame it counts as dead.
 
-All these times are stretched by this node's own health score. A late timer, or a probe that fails while no other peer is heard
-either, suggests that *this node* is slow, as in heavy training. A probe that succeeds, or a while without either, suggests that
-it isn't. Time in which this node slept counts as no peer's silence. Silence alone triples the times at most: all peers may have
-died together, and a node that is cut off loses little by dialing again. A node with a single peer learns nothing about itself
-from that peer's silence.
+All these times are stretched by this node's own health score. A late timer, or a probe that fails
+while no other peer is heard either, suggests that *this node* is slow, as in heavy training. A
+probe that succeeds, or a while without either, suggests that it isn't. Time in which this node
+slept counts as no peer's silence. Silence alone triples the times at most: all peers may have died
+together, and a node that is cut off loses little by dialing again. A node with a single peer learns
+nothing about itself from that peer's silence.
 
-Suspicion stays between the two nodes: no third node is asked to ping (SWIM's ping-req) or told of it. At stake is one link, and a
-link that carries nothing is useless, however well others hear its peer (`tests/protocols/membership/test_failure_detector.py`
-counts what it would save).
+Suspicion stays between the two nodes: no third node is asked to ping (SWIM's ping-req) or told of
+it. At stake is one link, and a link that carries nothing is useless, however well others hear its
+peer (`tests/protocols/membership/test_failure_detector.py` counts what it would save).
 
-Source: SWIM (Das, Gupta, Motivala 2002) §4.2 suspicion; Lifeguard (Dadgar, Phillips, Currey 2018) §IV.A "Local Health Aware
-Probe".
+Source: SWIM (Das, Gupta, Motivala 2002) §4.2 suspicion; Lifeguard (Dadgar, Phillips, Currey 2018)
+§IV.A "Local Health Aware Probe".
 
-Round trips are measured for each peer and kept over its links, since a distant peer is still distant after a reconnect. Each ping
-has a token of its own, and only a pong with a pending token is measured, so no answer is taken for that of another ping (the
-purpose of Karn's algorithm). Source: Jacobson, Karels 1988; RFC 6298 (α = 1/8, β = 1/4, K = 4, at least a second).
+Round trips are measured for each peer and kept over its links, since a distant peer is still
+distant after a reconnect. Each ping has a token of its own, and only a pong with a pending token is
+measured, so no answer is taken for that of another ping (the purpose of Karn's algorithm). Source:
+Jacobson, Karels 1988; RFC 6298 (α = 1/8, β = 1/4, K = 4, at least a second).
 """
 
 from __future__ import annotations
@@ -37,13 +40,18 @@ DOUBT_MAX = 2  # highest health score that silence alone can cause
 
 
 class FailureDetector:
-    """Probes of the links in `active` (Membership's table, read only), and this node's own health score."""
+    """Probes of the links in `active` (Membership's table, read only), and this node's own health
+    score.
+    """
 
-    def __init__(self, limits: Limits, randomness: Randomness, active: Mapping[PeerId, Link]) -> None:
+    def __init__(
+        self, limits: Limits, randomness: Randomness, active: Mapping[PeerId, Link]
+    ) -> None:
         self._limits = limits
         self._randomness = randomness
         self._active = active
-        self.round_trips: dict[PeerId, RoundTrip] = {}  # a full table drops the one unused for longest
+        # A full table drops the one unused for longest.
+        self.round_trips: dict[PeerId, RoundTrip] = {}
         self.health = 0  # 0: well; health_score_max: this node is very slow
         self._since = 0.0  # when it last changed
         self._woke = float("-inf")  # when this node's timer was last late
@@ -54,7 +62,9 @@ class FailureDetector:
         return 1.0 + self.health
 
     def suspected(self, link: Link) -> bool:
-        """Return True if the peer has left so many probes unanswered that another may take its place."""
+        """Return True if the peer has left so many probes unanswered that another may take its
+        place.
+        """
         return link.probes_lost >= self._limits.probe_retries_max and not self._has_refuted(link)
 
     @property
@@ -70,14 +80,20 @@ class FailureDetector:
 
     @property
     def deadline(self) -> float:
-        """Return when the first of the active links must be checked (seconds); infinite without any."""
+        """Return when the first of the active links must be checked (seconds); infinite without
+        any.
+        """
         return min(map(self.next_check_at, self._active.values()), default=float("inf"))
 
     def next_check_at(self, link: Link) -> float:
         """Return when `link` must be checked next (seconds)."""
         if link.probe_sent is None:  # the usual case
             quiet = link.heard + self._limits.probe_s * self.stretch
-            return quiet if link.round_trip_s is not None or link.pings else min(quiet, link.since + self._limits.measure_s)
+            return (
+                quiet
+                if link.round_trip_s is not None or link.pings
+                else min(quiet, link.since + self._limits.measure_s)
+            )
         wait_s = self.timeout_s(link.peer)
         if link.probes_lost >= self._limits.probe_retries_max:
             wait_s = max(wait_s, self._limits.suspect_s)
@@ -100,7 +116,11 @@ class FailureDetector:
             return True
         if link.probe_sent is not None:
             others = [other for other in self._active.values() if other is not link]
-            if others and not any(other.heard > link.probe_sent for other in others) and self.health < DOUBT_MAX:
+            if (
+                others
+                and not any(other.heard > link.probe_sent for other in others)
+                and self.health < DOUBT_MAX
+            ):
                 self._doubt_ourselves(turn.now)
             link.probes_lost += 1
             if link.probes_lost > self._limits.probe_retries_max:
@@ -113,7 +133,10 @@ class FailureDetector:
         return True
 
     def on_pong(self, link: Link, token: int, now: float) -> None:
-        """Measure the round trip of a pong. A pong without a pending token is only a sign of life."""
+        """Measure the round trip of a pong.
+
+        A pong without a pending token is only a sign of life.
+        """
         sent = link.pings.pop(token, None)
         if sent is None:
             return
@@ -128,7 +151,9 @@ class FailureDetector:
         self.health = max(0, self.health - 1)
 
     def on_late_tick(self, late_s: float, now: float) -> None:
-        """Handle a timer that fired `late_s` seconds late: this node slept, so pending answers get that much more time."""
+        """Handle a timer that fired `late_s` seconds late: this node slept, so pending answers get
+        that much more time.
+        """
         if late_s > self._limits.late_tick_s:
             self._woke = now
             self._doubt_ourselves(now)
@@ -136,9 +161,11 @@ class FailureDetector:
                 link.slept_s += late_s
 
     def regain_health(self, now: float) -> None:
-        """Improve the health score after a while without trouble, since busy links need no probes that could do it.
+        """Improve the health score after a while without trouble, since busy links need no probes
+        that could do it.
 
-        The while is longer than a probe takes to fail. Else a node whose every probe fails would count as well between two.
+        The while is longer than a probe takes to fail. Else a node whose every probe fails would
+        count as well between two.
         """
         if now - self._since > self._limits.probe_s + self._limits.probe_timeout_s * self.stretch:
             self.health = max(0, self.health - 1)
@@ -166,5 +193,7 @@ class RoundTrip:
 
     def after(self, measured_s: float) -> RoundTrip:
         """Return the estimate after one more measurement."""
-        deviation = self.deviation_s + DEVIATION_GAIN * (abs(measured_s - self.smoothed_s) - self.deviation_s)
+        deviation = self.deviation_s + DEVIATION_GAIN * (
+            abs(measured_s - self.smoothed_s) - self.deviation_s
+        )
         return RoundTrip(self.smoothed_s + GAIN * (measured_s - self.smoothed_s), deviation)

@@ -1,8 +1,10 @@
-"""First and last messages on a link: hellos that don't fit together are refused, and every refusal names its reason.
+"""First and last messages on a link: hellos that don't fit together are refused, and every refusal
+names its reason.
 
-Owns the test whether two nodes belong to one swarm: digests of its name, and of the model's schema with the encoding in which
-models travel. Also owns the texts for refused peers. A stranger learns digests, no names. A peer that knows the swarm's name but
-has another model learns the names and shapes of this node's last tensors. `core` and `membership` decide which peers to keep.
+Owns the test whether two nodes belong to one swarm: digests of its name, and of the model's schema
+with the encoding in which models travel. Also owns the texts for refused peers. A stranger learns
+digests, no names. A peer that knows the swarm's name but has another model learns the names and
+shapes of this node's last tensors. `core` and `membership` decide which peers to keep.
 """
 
 from __future__ import annotations
@@ -38,10 +40,17 @@ class Handshake:
 
     def hello(self, link: Link, turn: Turn) -> None:
         """Send this node's hello."""
-        turn.send(link.peer, Hello(self._swarm, self._settings.schema, self._members.addresses, self._classes))
+        turn.send(
+            link.peer,
+            Hello(self._swarm, self._settings.schema, self._members.addresses, self._classes),
+        )
 
     def on_hello(self, link: Link, hello: Hello, turn: Turn) -> bool:
-        """Handle a peer's hello. Return whether both nodes fit together, and the link is open. Raise RemoteError for a second."""
+        """Handle a peer's hello.
+
+        Return whether both nodes fit together, and the link is open. Raise RemoteError for a
+        second.
+        """
         if link.state is not State.GREETING:
             raise RemoteError("a second hello", PENALTY_TWICE)
         link.addresses = hello.addresses
@@ -51,34 +60,51 @@ class Handshake:
             self._refuse_schema(link, hello.schema, turn)
         elif moved := moved_class(self._settings.classes, hello.classes):
             name, ours, theirs = moved
-            why = "classes are numbered differently: '{}' is {} here and {} there; list them in the same order on both nodes"
+            why = (
+                "classes are numbered differently: '{}' is {} here and {} there; list them in the "
+                "same order on both nodes"
+            )
             told = why.format(name, theirs, ours)
             self.refuse(link, Goodbye.OTHER_SCHEMA, why.format(name, ours, theirs), turn, told)
         else:
             link.state = State.OPEN
             if has_others(self._settings.classes, hello.classes):
-                turn.report(Kind.OTHER_CLASSES, link.peer, "has classes of other names than this node")
+                turn.report(
+                    Kind.OTHER_CLASSES, link.peer, "has classes of other names than this node"
+                )
         return link.state is State.OPEN
 
     def _refuse_schema(self, link: Link, theirs: bytes, turn: Turn) -> None:
         ours = self._settings.schema
         if encodings := different_encodings(ours, theirs):
             mine, other = encodings
-            why = f"its encoding of models is '{other}', ours is '{mine}'; set the same `encoding` on both"
-            told = f"your encoding of models is '{other}', ours is '{mine}'; set the same `encoding` on both"
+            why = (
+                f"its encoding of models is '{other}', ours is '{mine}'; set the same `encoding` "
+                "on both"
+            )
+            told = (
+                f"your encoding of models is '{other}', ours is '{mine}'; set the same `encoding` "
+                "on both"
+            )
             self.refuse(link, Goodbye.OTHER_SCHEMA, why, turn, told)
         else:
             link.other_schema = theirs
             self._members.give_up(link.peer, turn.now, refused=True)
             text = outline_text(self._settings.outline, self._settings.limits.text_bytes_max)
-            turn.send(link.peer, Bye(Goodbye.OTHER_SCHEMA, text))  # the peer sends its outline, too: then the difference is known
+            # The peer sends its outline, too: then the difference is known.
+            turn.send(link.peer, Bye(Goodbye.OTHER_SCHEMA, text))
 
     def _other_schema(self, link: Link, outline: str = "") -> str:
-        """Return the reason for refusing a peer with another schema, from the peer's `outline` if it sent one."""
+        """Return the reason for refusing a peer with another schema, from the peer's `outline` if
+        it sent one.
+        """
         theirs = link.other_schema.hex()[:8]
         ours = self._settings.schema.hex()[:8]
         link.other_schema = b""
-        return f"its model has another schema: {difference(self._settings.outline, outline) or f'{theirs}, ours is {ours}'}"
+        return (
+            "its model has another schema: "
+            f"{difference(self._settings.outline, outline) or f'{theirs}, ours is {ours}'}"
+        )
 
     def on_down(self, link: Link, turn: Turn) -> None:
         """Report a pending refusal without the peer's outline: the link is gone before it came."""
@@ -86,7 +112,10 @@ class Handshake:
             self._tell_refusal(link, self._other_schema(link), turn)
 
     def refuse(self, link: Link, reason: Goodbye, why: str, turn: Turn, told: str = "") -> None:
-        """Refuse a peer, and report `why` here and there. `told`: text for the peer, in place of that in `REFUSALS`."""
+        """Refuse a peer, and report `why` here and there.
+
+        `told`: text for the peer, in place of that in `REFUSALS`.
+        """
         self._tell_refusal(link, why, turn)
         self._members.give_up(link.peer, turn.now, refused=True)
         self._members.close(link, reason, told or REFUSALS[reason], turn)
@@ -104,5 +133,7 @@ class Handshake:
             return
         self._members.on_bye(link, bye, turn)
         if (bye.reason in REFUSALS or bye.reason is Goodbye.FAULT) and not link.refusal_told:
-            turn.report(Kind.REFUSED, link.peer, f"peer {peer_text(link.peer)} refused us: {bye.text}")
+            turn.report(
+                Kind.REFUSED, link.peer, f"peer {peer_text(link.peer)} refused us: {bye.text}"
+            )
         turn.add(Hangup(link.peer, f"the peer said goodbye: {bye.text}"))

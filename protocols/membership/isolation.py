@@ -1,7 +1,8 @@
-"""Isolation: times in which this node was short of peers for long, so that it and others may lack each other's models.
+"""Isolation: times in which this node was short of peers for long, so that it and others may lack
+each other's models.
 
-Owns the clock of that only. A node is short of peers when it has none, or fewer than it wants while it knows members that it
-can't reach. A lost link that is soon replaced is no isolation.
+Owns the clock of that only. A node is short of peers when it has none, or fewer than it wants while
+it knows members that it can't reach. A lost link that is soon replaced is no isolation.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """Penalty points of peers, which fade with time.
 
-Every `RemoteError` adds points to a peer. They halve every `penalty_half_life_s`, so an honest peer recovers from a bad hour. At
-`penalty_graylist` points a peer's link is closed, and it isn't let in. Points outlive the connection (gossipsub v1.1 § "score
-retention"). They are never gossiped, so no peer can smear another. The table is bounded: the lowest scores are forgotten first.
+Every `RemoteError` adds points to a peer. They halve every `penalty_half_life_s`, so an honest peer
+recovers from a bad hour. At `penalty_graylist` points a peer's link is closed, and it isn't let in.
+Points outlive the connection (gossipsub v1.1 § "score retention"). They are never gossiped, so no
+peer can smear another. The table is bounded: the lowest scores are forgotten first.
 """
 
 from __future__ import annotations
@@ -20,7 +21,8 @@ class PeerScores:
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
-        self._points: dict[PeerId, tuple[float, float, str]] = {}  # points, when they were counted, and the last reason
+        # Points, when they were counted, and the last reason.
+        self._points: dict[PeerId, tuple[float, float, str]] = {}
 
     def points(self, peer: PeerId, now: float) -> float:
         """Return the penalty points of `peer` at `now` (seconds)."""
@@ -47,7 +49,9 @@ class PeerScores:
         return self.points(peer, now) >= self._limits.penalty_graylist
 
     def memory(self, now: float) -> tuple[tuple[PeerId, float], ...]:
-        """Return the points that count at `now`, to be saved: a restart of this node must not clear them."""
+        """Return the points that count at `now`, to be saved: a restart of this node must not clear
+        them.
+        """
         counted = ((peer, self.points(peer, now)) for peer in self._points)
         return tuple((peer, points) for peer, points in counted if points >= _FORGOTTEN)
 

@@ -1,7 +1,8 @@
 """Merge rules: how a node's model and those it received become one. Pure tensor functions.
 
-Owns the list of rules by name. A new rule is a class with the members of `base.MergeRule`, and a line in `RULES`, as in
-examples/extensions/median.py. Must never load torch here: the daemon names a rule, and only its training process uses it.
+Owns the list of rules by name. A new rule is a class with the members of `base.MergeRule`, and a
+line in `RULES`, as in examples/extensions/median.py. Must never load torch here: the daemon names a
+rule, and only its training process uses it.
 """
 
 from __future__ import annotations
@@ -32,6 +33,9 @@ RULES: Mapping[str, str] = {
 
 
 def rule_named(name: str) -> MergeRule:
-    """Return the merge rule called `name`. Raise ValueError that lists the known names, the nearest first."""
+    """Return the merge rule called `name`.
+
+    Raise ValueError that lists the known names, the nearest first.
+    """
     found: MergeRule = load("merge rule", RULES, name)
     return found

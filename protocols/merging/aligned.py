@@ -1,29 +1,37 @@
-"""Aligned: before a merge, each received model's hidden units are put in the order in which they match the own model's.
+"""Aligned: before a merge, each received model's hidden units are put in the order in which they
+match the own model's.
 
-Models that were initialised or trained apart may have learned the same features in another order. A mean of units that don't
-match is a mean of unrelated numbers. Units are matched by their weights alone, without data. For each hidden layer a linear
-assignment finds the order that brings the received weights into and out of it closest to the own ones. Layers depend on each
-other, so that is repeated until no unit moves (Ainsworth, Hayase, Srinivasa 2022, *Git Re-Basin*, Algorithm 1). Matching every
-received model to the own one in each merge is DIMAT's idea (Saadati et al., arXiv 2404.08079), which matches activations.
+Models that were initialised or trained apart may have learned the same features in another order. A
+mean of units that don't match is a mean of unrelated numbers. Units are matched by their weights
+alone, without data. For each hidden layer a linear assignment finds the order that brings the
+received weights into and out of it closest to the own ones. Layers depend on each other, so that is
+repeated until no unit moves (Ainsworth, Hayase, Srinivasa 2022, *Git Re-Basin*, Algorithm 1).
+Matching every received model to the own one in each merge is DIMAT's idea (Saadati et al., arXiv
+2404.08079), which matches activations.
 
-Owns the matching. Ours: the first pass goes from the inputs on and uses incoming weights only, so that a model whose units were
-merely exchanged is matched exactly; later passes use both. Must never change what a model computes: where the layers are no plain
-chain (`chain_of`), no unit moves and the inner rule merges alone.
+Owns the matching. Ours: the first pass goes from the inputs on and uses incoming weights only, so
+that a model whose units were merely exchanged is matched exactly; later passes use both. Must never
+change what a model computes: where the layers are no plain chain (`chain_of`), no unit moves and
+the inner rule merges alone.
 
-**Linear assignment:** pair each row with a column so that the sum of scores is the largest possible.
+**Linear assignment:** pair each row with a column so that the sum of scores is the largest
+possible.
 
-Owns the algorithm: bids, then shortest augmenting paths with dual prices (Jonker and Volgenant 1987, in the form of Crouse 2016),
-each step as one numpy pass over a row; scipy is no dependency. Must never take longer than its bound, whatever the scores: they
-come from strangers' models.
+Owns the algorithm: bids, then shortest augmenting paths with dual prices (Jonker and Volgenant
+1987, in the form of Crouse 2016), each step as one numpy pass over a row; scipy is no dependency.
+Must never take longer than its bound, whatever the scores: they come from strangers' models.
 
-**Permutation symmetry:** hidden units of a model that can change places without changing what it computes.
+**Permutation symmetry:** hidden units of a model that can change places without changing what it
+computes.
 
-Owns reordered models, and the recognition of chains: linear layers and convolutions, one after the other, with biases,
-normalisation and per-channel vectors between them and a flattening on the way. It uses only the schema's names, order and shapes.
-Must never take a model for a chain that visibly isn't one: such models are merged without alignment. Shapes don't show a skip
-connection round a square layer, or the groups of a group norm. `holds` finds these where a module is available.
+Owns reordered models, and the recognition of chains: linear layers and convolutions, one after the
+other, with biases, normalisation and per-channel vectors between them and a flattening on the way.
+It uses only the schema's names, order and shapes. Must never take a model for a chain that visibly
+isn't one: such models are merged without alignment. Shapes don't show a skip connection round a
+square layer, or the groups of a group norm. `holds` finds these where a module is available.
 
-Source: permutation symmetry as in Ainsworth, Hayase, Srinivasa 2022 (Git Re-Basin), section 2 and its permutation specs.
+Source: permutation symmetry as in Ainsworth, Hayase, Srinivasa 2022 (Git Re-Basin), section 2 and
+its permutation specs.
 """
 
 from __future__ import annotations
@@ -55,21 +63,24 @@ from p2pnode.protocols.merging.mean import DecDiff, VarianceCorrected
 
 Scores = NDArray[np.float64]
 
-# Steps of all paths together, for each row. Scores of models that learned apart take 5 to 12 (64 to 1,024 rows). The worst
-# possible scores would take half as many as there are rows.
+# Steps of all paths together, for each row. Scores of models that learned apart take 5 to 12 (64 to
+# 1,024 rows). The worst possible scores would take half as many as there are rows.
 STEPS_PER_ROW_MAX = 32
-# Bids before the search for paths; one takes half as long as a path's step. 4 save half of the time of 64 rows with random
-# scores, a quarter where no pairs fit well (measured).
+# Bids before the search for paths; one takes half as long as a path's step. 4 save half of the time
+# of 64 rows with random scores, a quarter where no pairs fit well (measured).
 BIDS_PER_ROW_MAX = 4
 
 
 def assign(scores: Scores) -> NDArray[np.intp]:
-    """Return the column of each row of a square matrix of finite scores, each column once, with the largest sum of scores.
+    """Return the column of each row of a square matrix of finite scores, each column once, with the
+    largest sum of scores.
 
-    Where that would take more than `STEPS_PER_ROW_MAX` steps a row, the remaining rows take the remaining columns.
+    Where that would take more than `STEPS_PER_ROW_MAX` steps a row, the remaining rows take the
+    remaining columns.
     """
     prices = scores.diagonal() / 2
-    if (scores <= prices[:, None] + prices).all():  # proves the present order best, as for nearly equal models' inner products
+    # Proves the present order best, as for nearly equal models' inner products.
+    if (scores <= prices[:, None] + prices).all():
         return np.arange(len(scores))
     costs = -scores
     size = len(scores)
@@ -81,8 +92,9 @@ def assign(scores: Scores) -> NDArray[np.intp]:
     holders = np.full(size, -1)
     steps_left = STEPS_PER_ROW_MAX * size
 
-    # Rows take their best columns, at prices that make the second best equal. A row that loses its column bids again. This
-    # "augmenting row reduction" settles most rows in a step or two each; rows that keep outbidding each other are left.
+    # Rows take their best columns, at prices that make the second best equal. A row that loses its
+    # column bids again. This "augmenting row reduction" settles most rows in a step or two each;
+    # rows that keep outbidding each other are left.
     waiting = list(range(size))
     for _ in range(min(steps_left, BIDS_PER_ROW_MAX * size)):
         if not waiting:
@@ -105,7 +117,8 @@ def assign(scores: Scores) -> NDArray[np.intp]:
         places[row] = column
         holders[column] = row
 
-    # Each row without a column gets one in the cheapest way: other rows move until one takes a free column (Dijkstra).
+    # Each row without a column gets one in the cheapest way: other rows move until one takes a free
+    # column (Dijkstra).
     for start in np.flatnonzero(places < 0).tolist():
         if steps_left <= 0:
             break
@@ -129,7 +142,8 @@ def assign(scores: Scores) -> NDArray[np.intp]:
         of_rows[start] += low
         of_rows[holders[~unvisited]] += gains
         of_columns[~unvisited] -= gains
-        while column >= 0:  # back from the free column, each row takes the column that it has reached
+        # Back from the free column, each row takes the column that it has reached.
+        while column >= 0:
             row = holders[column] = via[column]
             places[row], column = column, places[row]
 
@@ -138,9 +152,13 @@ def assign(scores: Scores) -> NDArray[np.intp]:
 
 
 Order = Tensor  # int64 (units,): the unit of the other model that takes each place
-BRANCHED = ("attn", "attention", "shortcut", "downsample", "residual", "skip")  # in layer names: signs of a branch
-NEAR = 1e-3  # outputs of a model and of its reordered copy, over their norm: float32 sums in another order leave about 1e-6
-CHECKS = 4  # orders tried: one of two groups of two units keeps the groups together in a third of the cases
+# In layer names: signs of a branch.
+BRANCHED = ("attn", "attention", "shortcut", "downsample", "residual", "skip")
+# Outputs of a model and of its reordered copy, over their norm: float32 sums in another order leave
+# about 1e-6.
+NEAR = 1e-3
+# Orders tried: one of two groups of two units keeps the groups together in a third of the cases.
+CHECKS = 4
 
 
 class NotAChain(ValueError):
@@ -149,7 +167,9 @@ class NotAChain(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Axis:
-    """Dimension `dim` of tensor `name` that runs over the units of hidden layer `layer`, `spread` neighbors a unit."""
+    """Dimension `dim` of tensor `name` that runs over the units of hidden layer `layer`, `spread`
+    neighbors a unit.
+    """
 
     name: str
     dim: int
@@ -159,7 +179,9 @@ class Axis:
 
 @dataclass(frozen=True, slots=True)
 class Chain:
-    """Hidden layers by number from the input on: their widths, and the axes that run over each of them."""
+    """Hidden layers by number from the input on: their widths, and the axes that run over each of
+    them.
+    """
 
     widths: tuple[int, ...]
     axes: tuple[Axis, ...]
@@ -198,7 +220,10 @@ def chain_if_any(schema: Schema) -> Chain | None:
 
 
 def reordered(chain: Chain, model: Model, orders: Sequence[Order]) -> Model:
-    """Return `model` with the units of each hidden layer in another order: it computes the same. Tensors are made on access."""
+    """Return `model` with the units of each hidden layer in another order: it computes the same.
+
+    Tensors are made on access.
+    """
     moved = {layer for layer, order in enumerate(orders) if moves(order)}
 
     def make(name: str) -> Tensor:
@@ -212,10 +237,12 @@ def reordered(chain: Chain, model: Model, orders: Sequence[Order]) -> Model:
 
 
 def holds(schema: Schema, model: Model, outputs: Callable[[Model], object]) -> bool:
-    """Return True if `model` computes the same with its hidden units in other orders. `outputs`: its results for fixed inputs.
+    """Return True if `model` computes the same with its hidden units in other orders.
 
-    Finds what the schema can't show: skip connections, groups, ties. True where no unit can move. False where the layers are no
-    chain, or outputs aren't a tensor and can't be compared.
+    `outputs`: its results for fixed inputs.
+
+    Finds what the schema can't show: skip connections, groups, ties. True where no unit can move.
+    False where the layers are no chain, or outputs aren't a tensor and can't be compared.
     """
     if (chain := chain_if_any(schema)) is None:
         return False
@@ -229,7 +256,10 @@ def holds(schema: Schema, model: Model, outputs: Callable[[Model], object]) -> b
         return float((found.double() - expected.double()).norm())
 
     rng = torch.Generator().manual_seed(0)
-    others = {name: value.flatten()[torch.randperm(value.numel(), generator=rng)].view_as(value) for name, value in model.items()}
+    others = {
+        name: value.flatten()[torch.randperm(value.numel(), generator=rng)].view_as(value)
+        for name, value in model.items()
+    }
     bound = NEAR * change(others)  # of the change that unrelated weights cause
     for seed in range(CHECKS):
         rng.manual_seed(seed)
@@ -243,7 +273,9 @@ def take(value: Tensor, axis: Axis, order: Order) -> Tensor:
     """Return `value` with the units along one of its axes in this order, as a copy."""
     order = order.to(value.device)
     if axis.spread > 1:
-        order = (order[:, None] * axis.spread + torch.arange(axis.spread, device=value.device)).reshape(-1)
+        order = (
+            order[:, None] * axis.spread + torch.arange(axis.spread, device=value.device)
+        ).reshape(-1)
     return value.index_select(axis.dim, order)
 
 
@@ -253,7 +285,9 @@ def moves(order: Order) -> bool:
 
 
 def _grouped(schema: Schema) -> dict[str, list[TensorSpec]]:
-    """Return layers in the order of the schema, each with its tensors, without integers that belong to no unit."""
+    """Return layers in the order of the schema, each with its tensors, without integers that belong
+    to no unit.
+    """
     groups: dict[str, list[TensorSpec]] = {}
     for spec in schema.tensors:
         if spec.role is not Role.INTEGER or spec.numel > 1:
@@ -262,20 +296,33 @@ def _grouped(schema: Schema) -> dict[str, list[TensorSpec]]:
 
 
 def _matrix(name: str, specs: Sequence[TensorSpec]) -> TensorSpec | None:
-    """Return the weight matrix of a linear layer or convolution; None for a layer of vectors. Raise NotAChain for any other."""
+    """Return the weight matrix of a linear layer or convolution; None for a layer of vectors.
+
+    Raise NotAChain for any other.
+    """
     leaves = {spec.name.rpartition(".")[2] for spec in specs}
     matrices = [spec for spec in specs if len(spec.shape) > 1]
     if any(word in name.lower() for word in BRANCHED):
         raise NotAChain(f"'{name}' goes by the name of a branch")
-    if any(spec.role is Role.INTEGER for spec in specs) or not leaves <= {"weight", "bias", "running_mean", "running_var"}:
+    if any(spec.role is Role.INTEGER for spec in specs) or not leaves <= {
+        "weight",
+        "bias",
+        "running_mean",
+        "running_var",
+    }:
         raise NotAChain(f"'{name}' is no linear layer, convolution or normalisation")
-    if matrices and (leaves - {"weight", "bias"} or matrices[0].role is not Role.WEIGHT or len(matrices) > 1):
+    if matrices and (
+        leaves - {"weight", "bias"} or matrices[0].role is not Role.WEIGHT or len(matrices) > 1
+    ):
         raise NotAChain(f"'{name}' is no linear layer or convolution")
     return matrices[0] if matrices else None
 
 
 def _spread(one: TensorSpec, following: TensorSpec) -> int:
-    """Return how many inputs of `following` each output of `one` feeds. Raise NotAChain unless flattening explains it."""
+    """Return how many inputs of `following` each output of `one` feeds.
+
+    Raise NotAChain unless flattening explains it.
+    """
     (out, _, *kernel) = one.shape
     (_, inputs, *others) = following.shape
     if not out or not inputs or inputs % out or (inputs != out and (not kernel or others)):
@@ -283,8 +330,14 @@ def _spread(one: TensorSpec, following: TensorSpec) -> int:
     return inputs // out
 
 
-def _outputs(specs: Sequence[TensorSpec], matrix: TensorSpec | None, at: int, width: int, spread: int) -> Iterator[Axis]:
-    """Yield the axes of a layer's tensors that run over its outputs, the units of hidden layer `at`. Raise NotAChain."""
+def _outputs(
+    specs: Sequence[TensorSpec], matrix: TensorSpec | None, at: int, width: int, spread: int
+) -> Iterator[Axis]:
+    """Yield the axes of a layer's tensors that run over its outputs, the units of hidden layer
+    `at`.
+
+    Raise NotAChain.
+    """
     for spec in specs:
         if len(spec.shape) > 1 or spec.numel == width:
             yield Axis(spec.name, 0, at)
@@ -313,7 +366,10 @@ class Aligned:
         """See `MergeRule.merge`."""
         aligned = align(schema, own, [model for _, model in received])
         return self.inner.merge(
-            schema, own, own_weight, [(weight, model) for (weight, _), model in zip(received, aligned, strict=True)]
+            schema,
+            own,
+            own_weight,
+            [(weight, model) for (weight, _), model in zip(received, aligned, strict=True)],
         )
 
 
@@ -323,9 +379,11 @@ def aligned_decdiff() -> Aligned:
 
 
 def align(schema: Schema, own: Model, received: Sequence[Model]) -> list[Model]:
-    """Return each received model with its units in the own model's order, or unchanged where the schema is no chain.
+    """Return each received model with its units in the own model's order, or unchanged where the
+    schema is no chain.
 
-    Errors as `merge`. A model whose tensors lie in a file is read once for each pass of the matching, besides the merge.
+    Errors as `merge`. A model whose tensors lie in a file is read once for each pass of the
+    matching, besides the merge.
     """
     if (chain := chain_if_any(schema)) is None:
         return list(received)
@@ -341,17 +399,23 @@ def align(schema: Schema, own: Model, received: Sequence[Model]) -> list[Model]:
 
 @torch.no_grad()
 def match(schema: Schema, chain: Chain, own: Model, model: Model) -> list[Order]:
-    """Return for each hidden layer the order of `model`'s units that brings them closest to those of `own`.
+    """Return for each hidden layer the order of `model`'s units that brings them closest to those
+    of `own`.
 
-    Takes memory for one tensor and a square of the widest layer's width. Raise ModelError when `model` hasn't the schema's form.
+    Takes memory for one tensor and a square of the widest layer's width. Raise ModelError when
+    `model` hasn't the schema's form.
     """
     check_forms(schema, model)
-    dtypes = {spec.name: working_dtype(spec.dtype) for spec in schema.tensors if spec.role not in KEPT}
+    dtypes = {
+        spec.name: working_dtype(spec.dtype) for spec in schema.tensors if spec.role not in KEPT
+    }
     orders = [torch.arange(width) for width in chain.widths]
     last: dict[int, Scores] = {}  # by layer, from the last look
 
     def alike(axis: Axis) -> Tensor:
-        """Return (units, units): inner products of the own model's units with the received model's, over one tensor."""
+        """Return (units, units): inner products of the own model's units with the received model's,
+        over one tensor.
+        """
         mine = own[axis.name].to(dtypes[axis.name])
         theirs = model[axis.name].to(mine)
         for other in chain.of(axis.name):
@@ -366,8 +430,15 @@ def match(schema: Schema, chain: Chain, own: Model, model: Model) -> list[Order]
                 continue
             axes = [axis for axis in chain.axes if axis.layer == layer and axis.name in dtypes]
             incoming = [axis for axis in axes if not axis.dim]
-            scores = torch.stack([alike(axis) for axis in (axes if turn else incoming)]).sum(0).cpu().double().numpy()
-            # The merge refuses an unsound model. Scores are as before if no other layer has moved since.
+            scores = (
+                torch.stack([alike(axis) for axis in (axes if turn else incoming)])
+                .sum(0)
+                .cpu()
+                .double()
+                .numpy()
+            )
+            # The merge refuses an unsound model. Scores are as before if no other layer has moved
+            # since.
             if np.isfinite(scores).all() and not np.array_equal(scores, last.get(layer, ())):
                 last[layer] = scores
                 orders[layer] = torch.from_numpy(assign(scores)).long()

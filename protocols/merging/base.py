@@ -1,10 +1,12 @@
 """Common parts of merge rules.
 
-Owns the walk through models tensor by tensor, the checks of received models, and the weights. Must never change or hand out a
-tensor it was given, or load a received tensor before its turn: received models may be mappings that read from a disk.
+Owns the walk through models tensor by tensor, the checks of received models, and the weights. Must
+never change or hand out a tensor it was given, or load a received tensor before its turn: received
+models may be mappings that read from a disk.
 
-A rule that works on one tensor at a time is a function for `merge_tensors`; `mean.py` is the shortest example. A rule that needs
-whole models first (distances, say) has a `merge` of its own and calls `merge_tensors` for the rest.
+A rule that works on one tensor at a time is a function for `merge_tensors`; `mean.py` is the
+shortest example. A rule that needs whole models first (distances, say) has a `merge` of its own and
+calls `merge_tensors` for the rest.
 """
 
 from __future__ import annotations
@@ -36,17 +38,22 @@ from p2pnode.protocols.encoding.tensors import (
 
 Received = Sequence[tuple[float, Model]]  # models with their weights
 
-# (spec, mine, theirs) -> merged. `mine` is a private contiguous copy of the own tensor that may be overwritten and returned.
-# `theirs` has an iterator for each received model, over the flat pieces of its tensor that match those of `blocks(mine)`: checked
-# as they are read, once, and never to be written. All are in the working dtype: float32, or float64 for float64.
+# (spec, mine, theirs) -> merged. `mine` is a private contiguous copy of the own tensor that may be
+# overwritten and returned. `theirs` has an iterator for each received model, over the flat pieces
+# of its tensor that match those of `blocks(mine)`: checked as they are read, once, and never to be
+# written. All are in the working dtype: float32, or float64 for float64.
 Combine = Callable[[TensorSpec, Tensor, Sequence[Iterator[Tensor]]], Tensor]
 
-# Averaged running statistics fit no model when data differ between nodes. Averages of counters and indices mean nothing.
+# Averaged running statistics fit no model when data differ between nodes. Averages of counters and
+# indices mean nothing.
 KEPT = frozenset({Role.STATISTIC, Role.INTEGER})
 
 
 class BadInput(ModelError):
-    """Refusal of a received model. `index` is its place, and the text names the tensor and the reason. No model was changed."""
+    """Refusal of a received model.
+
+    `index` is its place, and the text names the tensor and the reason. No model was changed.
+    """
 
     def __init__(self, index: int, reason: str) -> None:
         super().__init__(f"received model {index}: {reason}")
@@ -62,20 +69,24 @@ class MergeRule(Protocol):
         """Return the name that users configure: that of its paper."""
 
     def merge(self, schema: Schema, own: Model, own_weight: float, received: Received) -> State:
-        """Return a new model, on the own model's device, from the own one and at least one other, each with a weight.
+        """Return a new model, on the own model's device, from the own one and at least one other,
+        each with a weight.
 
-        Weights: positive finite numbers of any scale, else ValueError. Raise BadInput for the first received model without the
-        schema's form or with values that can't be averaged, and ModelError if that is the own one. No input is changed, and none
-        shares memory with the result. Identical models give that model, bit for bit: a swarm that agrees stays as it is.
+        Weights: positive finite numbers of any scale, else ValueError. Raise BadInput for the first
+        received model without the schema's form or with values that can't be averaged, and
+        ModelError if that is the own one. No input is changed, and none shares memory with the
+        result. Identical models give that model, bit for bit: a swarm that agrees stays as it is.
         """
 
 
 @torch.no_grad()
 def merge_tensors(schema: Schema, own: Model, received: Sequence[Model], combine: Combine) -> State:
-    """Merge every tensor of the schema by `combine`; statistics and integers stay the own model's. Errors as `MergeRule.merge`.
+    """Merge every tensor of the schema by `combine`; statistics and integers stay the own model's.
 
-    Each tensor of each model is read exactly once, also unused ones: a model is sound as a whole or refused. Beyond the inputs
-    this takes the memory of the result and of one tensor at a time.
+    Errors as `MergeRule.merge`.
+
+    Each tensor of each model is read exactly once, also unused ones: a model is sound as a whole or
+    refused. Beyond the inputs this takes the memory of the result and of one tensor at a time.
     """
     check_names(schema, own)
     for index, model in enumerate(received):
@@ -92,10 +103,12 @@ def shares(weights: Sequence[float]) -> tuple[float, ...]:
 
 
 def running_shares(own_weight: float, weights: Sequence[float]) -> tuple[float, ...]:
-    """Return each received model's share in the mean of all models up to it, the own one being the first.
+    """Return each received model's share in the mean of all models up to it, the own one being the
+    first.
 
-    Moving from the own model towards each in turn, by its share of the way, ends at the weighted mean. Unlike a weighted sum this
-    is exact when all models are the same. Raise ValueError unless there is a model and all weights are positive and finite.
+    Moving from the own model towards each in turn, by its share of the way, ends at the weighted
+    mean. Unlike a weighted sum this is exact when all models are the same. Raise ValueError unless
+    there is a model and all weights are positive and finite.
     """
     if not weights:
         raise ValueError("a merge needs at least one received model")
@@ -103,9 +116,14 @@ def running_shares(own_weight: float, weights: Sequence[float]) -> tuple[float, 
 
 
 def steps_to_mean(weights: Sequence[float]) -> tuple[float, ...]:
-    """Return each model's share in the mean of all models up to it; the first is 1. Errors as `shares`."""
+    """Return each model's share in the mean of all models up to it; the first is 1.
+
+    Errors as `shares`.
+    """
     exact = _exact(weights)
-    return tuple(float(weight / total) for weight, total in zip(exact, accumulate(exact), strict=True))
+    return tuple(
+        float(weight / total) for weight, total in zip(exact, accumulate(exact), strict=True)
+    )
 
 
 def _exact(weights: Sequence[float]) -> list[Fraction]:
@@ -116,7 +134,9 @@ def _exact(weights: Sequence[float]) -> list[Fraction]:
     return [Fraction(float(weight)) for weight in weights]
 
 
-def _merge_tensor(spec: TensorSpec, own: Model, received: Sequence[Model], combine: Combine) -> Tensor:
+def _merge_tensor(
+    spec: TensorSpec, own: Model, received: Sequence[Model], combine: Combine
+) -> Tensor:
     mine = own[spec.name]
     check_form(spec, mine)
     check_values(spec, mine)
@@ -124,7 +144,9 @@ def _merge_tensor(spec: TensorSpec, own: Model, received: Sequence[Model], combi
     if spec.role in KEPT:
         merged = mine.clone(memory_format=torch.contiguous_format)
     else:
-        working = torch.empty(spec.shape, dtype=working_dtype(spec.dtype), device=mine.device).copy_(mine)
+        working = torch.empty(
+            spec.shape, dtype=working_dtype(spec.dtype), device=mine.device
+        ).copy_(mine)
         merged = combine(spec, working, theirs).to(spec.dtype)
         assert tuple(merged.shape) == spec.shape, f"a merge rule changed the shape of {spec.name}"
     for stream in theirs:
@@ -134,7 +156,10 @@ def _merge_tensor(spec: TensorSpec, own: Model, received: Sequence[Model], combi
 
 
 def _theirs(spec: TensorSpec, index: int, model: Model, device: torch.device) -> Iterator[Tensor]:
-    """Yield the pieces of one tensor of received model `index`. The tensor is loaded with the first piece."""
+    """Yield the pieces of one tensor of received model `index`.
+
+    The tensor is loaded with the first piece.
+    """
     with blaming(index):
         value = model[spec.name]
         check_form(spec, value)

@@ -1,6 +1,7 @@
 """Agreement and distance of whole models, estimated from a part of each weight matrix.
 
-Owns the estimate, for comparisons before a merge. Must never read more of a model than a few pages a matrix.
+Owns the estimate, for comparisons before a merge. Must never read more of a model than a few pages
+a matrix.
 """
 
 from __future__ import annotations
@@ -14,9 +15,18 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from p2pnode.protocols.encoding.tensors import LazyModel, Model, Role, Schema, TensorSpec, blocks, check_form
+from p2pnode.protocols.encoding.tensors import (
+    LazyModel,
+    Model,
+    Role,
+    Schema,
+    TensorSpec,
+    blocks,
+    check_form,
+)
 
-SAMPLE = 1 << 13  # elements read of each matrix: a correlation to within 0.011, and one or a few pages of a file
+# Elements read of each matrix: a correlation to within 0.011, and one or a few pages of a file.
+SAMPLE = 1 << 13
 
 Array = NDArray[np.float64]  # for a few small numbers numpy takes a fraction of torch's time
 Sample = tuple[Array, ...]  # the first elements of each weight matrix
@@ -26,8 +36,9 @@ Sample = tuple[Array, ...]  # the first elements of each weight matrix
 class Comparison:
     """Comparison of all pairs of models, (n, n) each; NaN for an unsound model.
 
-    `agreement`: the correlation of their weights, mean over matrices: 1 for equal models, about 0 for unrelated ones. It is 1
-    without a matrix to compare; a matrix that is zero in one of the two counts 0. `distance`: L2, root mean square over matrices.
+    `agreement`: the correlation of their weights, mean over matrices: 1 for equal models, about 0
+    for unrelated ones. It is 1 without a matrix to compare; a matrix that is zero in one of the two
+    counts 0. `distance`: L2, root mean square over matrices.
     """
 
     agreement: Array
@@ -36,7 +47,11 @@ class Comparison:
 
 def _matrices(schema: Schema) -> list[TensorSpec]:
     """Return the tensors that are compared, in the order of a `Sample`."""
-    return [spec for spec in schema.tensors if spec.role is Role.WEIGHT and len(spec.shape) > 1 and spec.numel]
+    return [
+        spec
+        for spec in schema.tensors
+        if spec.role is Role.WEIGHT and len(spec.shape) > 1 and spec.numel
+    ]
 
 
 class Sampled(LazyModel):
@@ -48,18 +63,27 @@ class Sampled(LazyModel):
 
 
 def sample(schema: Schema, model: Model) -> Sample:
-    """Return the part of a model that `compare` needs. Raise ModelError when a matrix hasn't the schema's form."""
+    """Return the part of a model that `compare` needs.
+
+    Raise ModelError when a matrix hasn't the schema's form.
+    """
     sampled = model if isinstance(model, Sampled) else Sampled(model)
-    sampled.sample = sampled.sample or tuple(first_elements(spec, model).numpy() for spec in _matrices(schema))
+    sampled.sample = sampled.sample or tuple(
+        first_elements(spec, model).numpy() for spec in _matrices(schema)
+    )
     return sampled.sample
 
 
 def first_elements(spec: TensorSpec, model: Model) -> Tensor:
-    """Return up to `SAMPLE` elements of a tensor, flat, as float64 in host memory. Raise ModelError when it hasn't that form."""
+    """Return up to `SAMPLE` elements of a tensor, flat, as float64 in host memory.
+
+    Raise ModelError when it hasn't that form.
+    """
     value = model[spec.name]
     check_form(spec, value)
     if spec.numel > SAMPLE:
-        rows = max(1, SAMPLE * spec.shape[0] // spec.numel)  # whole rows: a tensor that is a view is read where it lies
+        # Whole rows: a tensor that is a view is read where it lies.
+        rows = max(1, SAMPLE * spec.shape[0] // spec.numel)
         value = value[:rows].reshape(-1)[:SAMPLE]
     return value.detach().reshape(-1).to("cpu", torch.float64)
 
@@ -77,15 +101,22 @@ def compare(schema: Schema, samples: Sequence[Sample]) -> Comparison:
         scales = np.sqrt(squares[:, :, None] * squares[:, None])
         together = squares[:, :, None] + squares[:, None]
         counted = (together != 0).sum(0)
-        agreed = np.where(counted == 0, 1.0, np.where(scales == 0, 0.0, products / scales).sum(0) / counted)
-        # rounding leaves a millionth of the models' length between equal ones, as much as float32 has anyhow
-        stands_for = np.array([size / part.shape[1] for size, part in zip(sizes, parts, strict=True)])
+        agreed = np.where(
+            counted == 0, 1.0, np.where(scales == 0, 0.0, products / scales).sum(0) / counted
+        )
+        # rounding leaves a millionth of the models' length between equal ones, as much as float32
+        # has anyhow
+        stands_for = np.array(
+            [size / part.shape[1] for size, part in zip(sizes, parts, strict=True)]
+        )
         apart = (np.maximum(together - 2 * products, 0) * stands_for[:, None, None]).sum(0)
         return Comparison(agreed, np.sqrt(apart / len(sizes)))
 
 
 def distances(schema: Schema, mine: Sample, samples: Sequence[Sample]) -> list[float]:
-    """Return the distance of each sample from `mine`: a row of `Comparison.distance`, which is enough for most merges."""
+    """Return the distance of each sample from `mine`: a row of `Comparison.distance`, which is
+    enough for most merges.
+    """
     sizes = [spec.numel for spec in _matrices(schema)]
     found = []
     with np.errstate(all="ignore"):
@@ -99,9 +130,14 @@ def distances(schema: Schema, mine: Sample, samples: Sequence[Sample]) -> list[f
 
 
 def is_blank(schema: Schema, own: Model, model: Model, theirs: Sample) -> bool:
-    """Return True if `model` has a constant matrix where `own` has learned something. `theirs`: the sample of `model`."""
+    """Return True if `model` has a constant matrix where `own` has learned something.
+
+    `theirs`: the sample of `model`.
+    """
     return any(
-        bool((there == there[0]).all()) and _is_flat(model[spec.name]) and not _is_flat(own[spec.name])
+        bool((there == there[0]).all())
+        and _is_flat(model[spec.name])
+        and not _is_flat(own[spec.name])
         for spec, there in zip(_matrices(schema), theirs, strict=True)
     )
 

@@ -1,25 +1,31 @@
 """Merge rules that average all models: `FedAvg`, `DecDiff` and `VarianceCorrected`.
 
-**FedAvg:** the weighted mean, tensor by tensor (McMahan et al. 2017, Algorithm 1; here with the own model as one of them).
+**FedAvg:** the weighted mean, tensor by tensor (McMahan et al. 2017, Algorithm 1; here with the own
+model as one of them).
 
 Owns the mean. Must never see unchecked values: `base` hands them out.
 
-**DecDiff:** a bounded step towards the mean of the others, tensor by tensor (Valerio et al., arXiv 2312.04504).
+**DecDiff:** a bounded step towards the mean of the others, tensor by tensor (Valerio et al., arXiv
+2312.04504).
 
-Owns the step: w ← w + (w̄ - w) / (‖w̄ - w‖₂ + 1), w̄ the weighted mean of the received models alone. Theirs: the formula (of the
-authors' code, DecHW `aggregation_strategy.py`), the own model not in the mean, the whole tensor as unit. Not here: their virtual
-teacher, which is a loss and belongs to a task. Ours: integers and running statistics stay the node's own, and the mean is taken
+Owns the step: w ← w + (w̄ - w) / (‖w̄ - w‖₂ + 1), w̄ the weighted mean of the received models
+alone. Theirs: the formula (of the authors' code, DecHW `aggregation_strategy.py`), the own model
+not in the mean, the whole tensor as unit. Not here: their virtual teacher, which is a loss and
+belongs to a task. Ours: integers and running statistics stay the node's own, and the mean is taken
 as in the other rules. Must never move a tensor by more than 1.
 
-**VarianceCorrected:** the weighted mean, with each tensor's variance restored (Tian et al., arXiv 2404.04616).
+**VarianceCorrected:** the weighted mean, with each tensor's variance restored (Tian et al., arXiv
+2404.04616).
 
-Averaging N uncorrelated tensors of variance s² leaves s²/N. The scale that Xavier's initialisation chose is lost, and with it
-signal and gradients. So each averaged tensor is stretched about its mean until its variance is the mean of the received ones
-("FollowOthers" in the authors' code, the paper's preset).
+Averaging N uncorrelated tensors of variance s² leaves s²/N. The scale that Xavier's initialisation
+chose is lost, and with it signal and gradients. So each averaged tensor is stretched about its mean
+until its variance is the mean of the received ones ("FollowOthers" in the authors' code, the
+paper's preset).
 
-Owns the measuring and the stretching. Must never stretch beyond the target: an excess of 1 % compounds with every merge until NaN
-(the authors report it after about 5,000). Variances are measured before any mixing; the authors' in-place code measures the own
-one afterwards. Where they add a constant to both variances, which damps wide layers, there is a guard instead.
+Owns the measuring and the stretching. Must never stretch beyond the target: an excess of 1 %
+compounds with every merge until NaN (the authors report it after about 5,000). Variances are
+measured before any mixing; the authors' in-place code measures the own one afterwards. Where they
+add a constant to both variances, which damps wide layers, there is a guard instead.
 """
 
 from __future__ import annotations
@@ -33,7 +39,13 @@ import torch
 from torch import Tensor
 
 from p2pnode.protocols.encoding.tensors import Model, Role, Schema, State, TensorSpec, blocks
-from p2pnode.protocols.merging.base import Received, merge_tensors, running_shares, shares, steps_to_mean
+from p2pnode.protocols.merging.base import (
+    Received,
+    merge_tensors,
+    running_shares,
+    shares,
+    steps_to_mean,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,10 +58,14 @@ class FedAvg:
         """See `MergeRule.merge`."""
         steps = running_shares(own_weight, [weight for weight, _ in received])
         models = [model for _, model in received]
-        return merge_tensors(schema, own, models, lambda _, mine, theirs: move_to_mean(mine, steps, theirs))
+        return merge_tensors(
+            schema, own, models, lambda _, mine, theirs: move_to_mean(mine, steps, theirs)
+        )
 
 
-def move_by_parts(mine: Tensor, parts: Sequence[float], theirs: Sequence[Iterator[Tensor]]) -> Tensor:
+def move_by_parts(
+    mine: Tensor, parts: Sequence[float], theirs: Sequence[Iterator[Tensor]]
+) -> Tensor:
     """Return `mine` + Σ partⱼ · (theirsⱼ - `mine`), written over `mine`."""
     for here, *there in zip(blocks(mine), *theirs, strict=True):
         before = here.clone()
@@ -58,8 +74,12 @@ def move_by_parts(mine: Tensor, parts: Sequence[float], theirs: Sequence[Iterato
     return mine
 
 
-def move_to_mean(mine: Tensor, steps: Sequence[float], theirs: Iterable[Iterator[Tensor]]) -> Tensor:
-    """Return the weighted mean of `mine` and `theirs`, written over `mine`; `steps` come from `running_shares`."""
+def move_to_mean(
+    mine: Tensor, steps: Sequence[float], theirs: Iterable[Iterator[Tensor]]
+) -> Tensor:
+    """Return the weighted mean of `mine` and `theirs`, written over `mine`; `steps` come from
+    `running_shares`.
+    """
     for step, stream in zip(steps, theirs, strict=True):
         for there, here in zip(stream, blocks(mine), strict=True):
             here.lerp_(there, step)
@@ -68,7 +88,9 @@ def move_to_mean(mine: Tensor, steps: Sequence[float], theirs: Iterable[Iterator
 
 @dataclass(frozen=True, slots=True)
 class DecDiff:
-    """Step towards the mean of the received models, by d / (d + 1) of a tensor's distance d: at most by 1."""
+    """Step towards the mean of the received models, by d / (d + 1) of a tensor's distance d: at
+    most by 1.
+    """
 
     name = "DecDiff"
 
@@ -81,19 +103,22 @@ class DecDiff:
         def combine(_: TensorSpec, mine: Tensor, theirs: Sequence[Iterator[Tensor]]) -> Tensor:
             apart = move_to_mean(torch.zeros_like(mine), steps, theirs).sub_(mine)
             distance = float(torch.linalg.vector_norm(apart, dtype=torch.float64))
-            return mine.add_(apart, alpha=1 / (distance + 1))  # nearly all the way if that is short, by 1 if it is long
+            # Nearly all the way if that is short, by 1 if it is long.
+            return mine.add_(apart, alpha=1 / (distance + 1))
 
         return merge_tensors(schema, own, [model for _, model in received], combine)
 
 
 Target = Literal["received", "median"]
 
-# Where inputs cancel, rounding leaves up to 0.9 eps of the working dtype or 0.25 eps of half precision (measured, 2 to 65 models,
-# relative to their spread). Four times that is noise, and stretching it would make a random model.
+# Where inputs cancel, rounding leaves up to 0.9 eps of the working dtype or 0.25 eps of half
+# precision (measured, 2 to 65 models, relative to their spread). Four times that is noise, and
+# stretching it would make a random model.
 NOISE = 4.0
 HALF_NOISE = 1.0
 ROUNDING = 1e-9  # of a share
-# A float32 sum of squares outside these bounds, or of a spread this small beside the mean, has lost digits: measured again.
+# A float32 sum of squares outside these bounds, or of a spread this small beside the mean, has lost
+# digits: measured again.
 SQUARES_MIN = 1e-30
 SQUARES_MAX = 1e30
 SPREAD_MIN = 1e-4
@@ -101,17 +126,20 @@ SPREAD_MIN = 1e-4
 
 @dataclass(frozen=True, slots=True)
 class VarianceCorrected:
-    """FedAvg, then w' = μ + (w̃ - μ)·√(t / Var w̃) for each weight tensor; t: the weighted mean variance of the `target` models.
+    """FedAvg, then w' = μ + (w̃ - μ)·√(t / Var w̃) for each weight tensor; t: the weighted mean
+    variance of the `target` models.
 
-    "median" is the weighted median of all, the lower one of two, so a peer that sends larger and larger weights sets no node's
-    scale. A mean follows them, and no gate notices, since a model that is many times too large may still be right about its own
-    data.
+    "median" is the weighted median of all, the lower one of two, so a peer that sends larger and
+    larger weights sets no node's scale. A mean follows them, and no gate notices, since a model
+    that is many times too large may still be right about its own data.
 
-    Normalisation layers and tensors of one element are averaged only. So is a tensor whose target variance is zero (fresh biases)
-    or whose mean has cancelled to rounding noise: there is no scale to restore.
+    Normalisation layers and tensors of one element are averaged only. So is a tensor whose target
+    variance is zero (fresh biases) or whose mean has cancelled to rounding noise: there is no scale
+    to restore.
 
-    Without `vectors` only weight matrices are stretched. Output biases learned from skewed data rightly cancel, and with so few
-    values one model can set the variance alone: an attacker's bias stretched an honest node's 14 times.
+    Without `vectors` only weight matrices are stretched. Output biases learned from skewed data
+    rightly cancel, and with so few values one model can set the variance alone: an attacker's bias
+    stretched an honest node's 14 times.
     """
 
     name = "VarianceCorrected"
@@ -122,14 +150,22 @@ class VarianceCorrected:
         """See `MergeRule.merge`."""
         weights = [weight for weight, _ in received]
         steps = running_shares(own_weight, weights)
-        own_share, *their_shares = shares([own_weight, *weights]) if self.target == "median" else (0.0, *shares(weights))
+        own_share, *their_shares = (
+            shares([own_weight, *weights]) if self.target == "median" else (0.0, *shares(weights))
+        )
 
         def combine(spec: TensorSpec, mine: Tensor, theirs: Sequence[Iterator[Tensor]]) -> Tensor:
-            if spec.role is Role.NORM or spec.numel < 2 or not (self.vectors or len(spec.shape) > 1):
+            if (
+                spec.role is Role.NORM
+                or spec.numel < 2
+                or not (self.vectors or len(spec.shape) > 1)
+            ):
                 return move_to_mean(mine, steps, theirs)
             target = Spread([(moments(mine).variance, own_share)] if own_share else [])
             mean = move_to_mean(mine, steps, map(target.measuring, their_shares, theirs))
-            return stretch(mean, target.median if self.target == "median" else target.mean, spec.dtype)
+            return stretch(
+                mean, target.median if self.target == "median" else target.mean, spec.dtype
+            )
 
         return merge_tensors(schema, own, [model for _, model in received], combine)
 
@@ -157,7 +193,9 @@ class Spread:
 
     @property
     def median(self) -> float:
-        """Return the least variance that models with at least half of all shares don't exceed; zero without any."""
+        """Return the least variance that models with at least half of all shares don't exceed; zero
+        without any.
+        """
         left = (0.5 - ROUNDING) * sum(share for _, share in self.found)
         for variance, share in sorted(self.found):
             left -= share
@@ -176,7 +214,9 @@ class Moments:
 
     @property
     def variance(self) -> float:
-        """Return the population variance (the paper's C++; its PyTorch code has n - 1, which leaves the ratio as it is)."""
+        """Return the population variance (the paper's C++; its PyTorch code has n - 1, which leaves
+        the ratio as it is).
+        """
         return self.squares / self.count
 
     def __add__(self, other: Moments) -> Moments:
@@ -184,7 +224,11 @@ class Moments:
         count = self.count + other.count
         apart = other.mean - self.mean
         mean = self.mean + apart * (other.count / count)
-        return Moments(count, mean, self.squares + other.squares + apart * apart * (self.count * other.count / count))
+        return Moments(
+            count,
+            mean,
+            self.squares + other.squares + apart * apart * (self.count * other.count / count),
+        )
 
 
 def moments(value: Tensor) -> Moments:
@@ -193,15 +237,21 @@ def moments(value: Tensor) -> Moments:
 
 
 def stretch(mean: Tensor, target: float, dtype: torch.dtype) -> Tensor:
-    """Give `mean` the variance `target`, in place, unless there is nothing to stretch. `dtype`: the model's own."""
+    """Give `mean` the variance `target`, in place, unless there is nothing to stretch.
+
+    `dtype`: the model's own.
+    """
     found = moments(mean)
     noise = max(NOISE * torch.finfo(mean.dtype).eps, HALF_NOISE * torch.finfo(dtype).eps)
     reach = abs(found.mean) + math.sqrt(found.count * target)  # no element can end further out
-    if not (target > 0 and found.variance > noise * noise * target and reach < torch.finfo(dtype).max):
+    if not (
+        target > 0 and found.variance > noise * noise * target and reach < torch.finfo(dtype).max
+    ):
         return mean
     scale = math.sqrt(target / found.variance)
     if abs(scale - 1) > torch.finfo(mean.dtype).eps:
-        mean.lerp_(mean.new_tensor(found.mean), 1 - scale)  # from each element to the centre; beyond it when 1 - scale < 0
+        # From each element to the centre; beyond it when 1 - scale < 0.
+        mean.lerp_(mean.new_tensor(found.mean), 1 - scale)
     return mean
 
 
@@ -214,7 +264,9 @@ def _moments(block: Tensor) -> Moments:
     spread_min = SPREAD_MIN * mean
     if max(SQUARES_MIN, count * spread_min * spread_min) < squares < SQUARES_MAX:
         return Moments(count, mean, squares)
-    first = float(block[0])  # again in float64, about the first element, so that a constant block has a spread of exactly zero
+    # Again in float64, about the first element, so that a constant block has a spread of exactly
+    # zero.
+    first = float(block[0])
     apart = block.double() - first
     total = float(apart.sum())
     squares = float(torch.dot(apart, apart)) - total * total / count

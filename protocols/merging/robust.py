@@ -1,39 +1,51 @@
-"""Merge rules that tolerate attackers. Each compares whole models first, or all values of a coordinate.
+"""Merge rules that tolerate attackers.
 
-**Distances** of models are estimated from a part of each layer: rules that choose among models before they merge any must never
-read more of a model than a few pages.
+Each compares whole models first, or all values of a coordinate.
 
-**TrimmedMean:** the mean of each coordinate without its largest and smallest values (Yin et al. 2018, arXiv
-1803.01498). Must never weigh by peers' claims.
+**Distances** of models are estimated from a part of each layer: rules that choose among models
+before they merge any must never read more of a model than a few pages.
 
-**ClippedGossip:** each received model pulls the own one, but no further than the median one (He et al. 2022, arXiv 2202.01545).
+**TrimmedMean:** the mean of each coordinate without its largest and smallest values (Yin et al.
+2018, arXiv 1803.01498). Must never weigh by peers' claims.
 
-Owns the bound. Must never let one model move the own one further than the nearer half of the received ones would.
+**ClippedGossip:** each received model pulls the own one, but no further than the median one (He et
+al. 2022, arXiv 2202.01545).
 
-**The nearest.** These rules compare whole models first, and leave out those farthest from the others: attackers, or strangers.
+Owns the bound. Must never let one model move the own one further than the nearer half of the
+received ones would.
 
-- `NearestNeighbors`: the mean of the own model and the received ones nearest to it (MoNNA, Farhadkhani et al. 2023, arXiv
-  2210.04064).
+**The nearest.** These rules compare whole models first, and leave out those farthest from the
+others: attackers, or strangers.
+
+- `NearestNeighbors`: the mean of the own model and the received ones nearest to it (MoNNA,
+  Farhadkhani et al. 2023, arXiv 2210.04064).
 - `MultiKrum`: the mean of the models with the nearest neighbors (Blanchard et al. 2017).
 - `WithoutFarthest`: any other rule, for all models but one.
 
-Owns the choice. Must never weigh a chosen model by its author's claims, except in `WithoutFarthest`, whose inner rule may. Must
-never ignore that a model is unsound because it was left out.
+Owns the choice. Must never weigh a chosen model by its author's claims, except in
+`WithoutFarthest`, whose inner rule may. Must never ignore that a model is unsound because it was
+left out.
 
-**FlagAggregator:** the progress that most models have in common (Almasi et al. 2024, ICLR, arXiv 2302.05865).
+**FlagAggregator:** the progress that most models have in common (Almasi et al. 2024, ICLR, arXiv
+2302.05865).
 
-Each received model is a direction away from the own one. Of all subspaces with half as many dimensions as there are models, the
-rule seeks one that is close to most directions, not to all. It solves least squares repeatedly, with less weight for directions
-far from the subspace (IRLS; Mankovich and Birdal 2023, *Chordal averaging on flag manifolds*). Parts outside of the subspace are
-left out. As in the authors' program, directions have one length; here it is that of the median model, so that it means something.
+Each received model is a direction away from the own one. Of all subspaces with half as many
+dimensions as there are models, the rule seeks one that is close to most directions, not to all. It
+solves least squares repeatedly, with less weight for directions far from the subspace (IRLS;
+Mankovich and Birdal 2023, *Chordal averaging on flag manifolds*). Parts outside of the subspace are
+left out. As in the authors' program, directions have one length; here it is that of the median
+model, so that it means something.
 
-Owns the subspace, which is never written down: everything follows from the inner products of directions.
+Owns the subspace, which is never written down: everything follows from the inner products of
+directions.
 
-**WFAgg:** only models that pass several filters are merged (Cajaraville-Aboy et al. 2024, arXiv 2409.17754).
+**WFAgg:** only models that pass several filters are merged (Cajaraville-Aboy et al. 2024, arXiv
+2409.17754).
 
-In the paper a model must pass two of three filters: its distance to the median of all models, its angle to it, and its change
-since its author's last model. A merge rule has no memory, so the third isn't here, and a model must pass both others. How many
-pass each, and the own model's weight, are as in `NearestNeighbors`, and not taken from the paper.
+In the paper a model must pass two of three filters: its distance to the median of all models, its
+angle to it, and its change since its author's last model. A merge rule has no memory, so the third
+isn't here, and a model must pass both others. How many pass each, and the own model's weight, are
+as in `NearestNeighbors`, and not taken from the paper.
 
 Owns the two filters. Must never weigh by peers' claims.
 """
@@ -59,22 +71,35 @@ from p2pnode.protocols.encoding.tensors import (
     check_names,
 )
 from p2pnode.protocols.merging.adaptive import Adaptive
-from p2pnode.protocols.merging.base import MergeRule, Received, blaming, merge_tensors, running_shares
+from p2pnode.protocols.merging.base import (
+    MergeRule,
+    Received,
+    blaming,
+    merge_tensors,
+    running_shares,
+)
 from p2pnode.protocols.merging.comparison import first_elements
 from p2pnode.protocols.merging.mean import move_by_parts, move_to_mean
 
 
 def distances(schema: Schema, own: Model, received: Sequence[Model]) -> Tensor:
-    """Return the L2 distances between all models (n + 1, n + 1), float64; the own one is the first. NaN for an unsound one.
+    """Return the L2 distances between all models (n + 1, n + 1), float64; the own one is the first.
 
-    Weights and biases count, normalisation layers and statistics don't. Raise BadInput for a model without the schema's form.
+    NaN for an unsound one.
+
+    Weights and biases count, normalisation layers and statistics don't. Raise BadInput for a model
+    without the schema's form.
     """
     points = sampled(schema, own, received)
     return torch.stack([torch.linalg.vector_norm(points - row, dim=1) for row in points])
 
 
 def sampled(schema: Schema, own: Model, received: Sequence[Model]) -> Tensor:
-    """Return a point for each model (n + 1, elements), float64, as far from each other as the models are. See `distances`."""
+    """Return a point for each model (n + 1, elements), float64, as far from each other as the
+    models are.
+
+    See `distances`.
+    """
     check_forms(schema, own)
     rows = [_sample(schema, own)]
     for index, model in enumerate(received):
@@ -101,13 +126,16 @@ def _without_weights(own_weight: float, received: Received) -> list[Model]:
 
 
 def attackers_borne(models: int) -> int:
-    """Return how many of `models` may be by attackers: less than a third, the most that any rule can tolerate."""
+    """Return how many of `models` may be by attackers: less than a third, the most that any rule
+    can tolerate.
+    """
     return (models - 1) // 3
 
 
 @dataclass(frozen=True, slots=True)
 class TrimmedMean:
-    """Mean of each coordinate, without as many of the largest and of the smallest values as there may be attackers.
+    """Mean of each coordinate, without as many of the largest and of the smallest values as there
+    may be attackers.
 
     Of three models that leaves out one on either side: the median.
     """
@@ -131,7 +159,9 @@ class TrimmedMean:
 
 @dataclass(frozen=True, slots=True)
 class ClippedGossip:
-    """w' = w + Σ min(1, τ / ‖wⱼ - w‖) · (wⱼ - w) / (n + 1); τ: the distance of the median received model, the lower of two."""
+    """w' = w + Σ min(1, τ / ‖wⱼ - w‖) · (wⱼ - w) / (n + 1); τ: the distance of the median received
+    model, the lower of two.
+    """
 
     name = "ClippedGossip"
 
@@ -140,13 +170,20 @@ class ClippedGossip:
         models = _without_weights(own_weight, received)
         apart = distances(schema, own, models)[0, 1:].nan_to_num(nan=math.inf)
         bound = float(apart.median())
-        parts = [min(1.0, bound / distance) / (len(models) + 1) if distance > 0 else 0.0 for distance in apart.tolist()]
-        return merge_tensors(schema, own, models, lambda _, mine, theirs: move_by_parts(mine, parts, theirs))
+        parts = [
+            min(1.0, bound / distance) / (len(models) + 1) if distance > 0 else 0.0
+            for distance in apart.tolist()
+        ]
+        return merge_tensors(
+            schema, own, models, lambda _, mine, theirs: move_by_parts(mine, parts, theirs)
+        )
 
 
 @dataclass(frozen=True, slots=True)
 class NearestNeighbors:
-    """Plain mean without the farthest models: as many as may be by attackers, and at least one if two or more were received."""
+    """Plain mean without the farthest models: as many as may be by attackers, and at least one if
+    two or more were received.
+    """
 
     name = "NearestNeighbors"
 
@@ -154,12 +191,16 @@ class NearestNeighbors:
         """See `MergeRule.merge`."""
         models = _without_weights(own_weight, received)
         apart = distances(schema, own, models)[0, 1:].tolist()
-        return mean_of_chosen(schema, own, models, [0, *smallest(apart, kept_of(len(models)), first=1)])
+        return mean_of_chosen(
+            schema, own, models, [0, *smallest(apart, kept_of(len(models)), first=1)]
+        )
 
 
 @dataclass(frozen=True, slots=True)
 class MultiKrum:
-    """Plain mean without the models whose nearest neighbors are farthest: as many as may be by attackers."""
+    """Plain mean without the models whose nearest neighbors are farthest: as many as may be by
+    attackers.
+    """
 
     name = "MultiKrum"
 
@@ -192,22 +233,35 @@ class WithoutFarthest:
 
 def smallest(values: Sequence[float], count: int, first: int = 0) -> list[int]:
     """Return the indices (from `first` on) of the smallest values, in their own order."""
-    ranked = sorted((math.inf if math.isnan(value) else value, index) for index, value in enumerate(values, first))
+    ranked = sorted(
+        (math.inf if math.isnan(value) else value, index)
+        for index, value in enumerate(values, first)
+    )
     return sorted(index for _, index in ranked[:count])
 
 
 def kept_of(received: int) -> int:
-    """Return how many received models to keep: all but as many as may be by attackers. Of two or more at least one is left out."""
+    """Return how many received models to keep: all but as many as may be by attackers.
+
+    Of two or more at least one is left out.
+    """
     return max(1, received - max(1, attackers_borne(received + 1)))
 
 
-def mean_of_chosen(schema: Schema, own: Model, received: Sequence[Model], chosen: Sequence[int]) -> State:
+def mean_of_chosen(
+    schema: Schema, own: Model, received: Sequence[Model], chosen: Sequence[int]
+) -> State:
     """Return the plain mean of the `chosen` models, one at least; 0 is the own one."""
     others = [index - 1 for index in chosen if index]
     first = 2 if 0 in chosen else 1
     steps = [1 / (first + index) for index in range(len(others))]
 
-    return merge_tensors(schema, own, received, lambda _, mine, theirs: move_to_mean(mine, steps, [theirs[at] for at in others]))
+    return merge_tensors(
+        schema,
+        own,
+        received,
+        lambda _, mine, theirs: move_to_mean(mine, steps, [theirs[at] for at in others]),
+    )
 
 
 PASSES = 10  # of least squares; the weights hardly change after five
@@ -216,20 +270,27 @@ EPSILON = 1e-7  # of a squared sine: bounds the weight of a direction
 
 @dataclass(frozen=True, slots=True)
 class FlagAggregator:
-    """w' = w + Σ P (wⱼ - w) · τ / ‖wⱼ - w‖ / (n + 1); P projects on the subspace, τ is the median distance, the lower of two."""
+    """w' = w + Σ P (wⱼ - w) · τ / ‖wⱼ - w‖ / (n + 1); P projects on the subspace, τ is the median
+    distance, the lower of two.
+    """
 
     name = "FlagAggregator"
 
     def merge(self, schema: Schema, own: Model, own_weight: float, received: Received) -> State:
         """See `MergeRule.merge`."""
         models = _without_weights(own_weight, received)
-        here, *there = sampled(schema, own, models).nan_to_num(0.0, 0.0, 0.0)  # unsound models are refused below
+        # Unsound models are refused below.
+        here, *there = sampled(schema, own, models).nan_to_num(0.0, 0.0, 0.0)
         parts = parts_of(torch.stack(there) - here).tolist()
-        return merge_tensors(schema, own, models, lambda _, mine, theirs: move_by_parts(mine, parts, theirs))
+        return merge_tensors(
+            schema, own, models, lambda _, mine, theirs: move_by_parts(mine, parts, theirs)
+        )
 
 
 def parts_of(directions: Tensor) -> Tensor:
-    """Return the part of each direction (n, elements), from the own model to a received one, in the merged step."""
+    """Return the part of each direction (n, elements), from the own model to a received one, in the
+    merged step.
+    """
     lengths = torch.linalg.vector_norm(directions, dim=1)
     models = len(directions) + 1
     unit = torch.where(lengths > 0, 1 / lengths, 0)
@@ -237,14 +298,17 @@ def parts_of(directions: Tensor) -> Tensor:
     weights = torch.ones_like(lengths)
     for _ in range(PASSES):
         held = _projection(cosines, weights, dimensions=models // 2)
-        sines = 1 - (cosines @ held).mul(cosines).sum(1)  # squared: of the angle between each direction and the subspace
+        # Squared: of the angle between each direction and the subspace.
+        sines = 1 - (cosines @ held).mul(cosines).sum(1)
         weights = (sines.clamp(min=0) + EPSILON) ** -0.25
     parts: Tensor = held @ cosines.sum(1) * unit * lengths.median() / models
     return parts
 
 
 def _projection(cosines: Tensor, weights: Tensor, dimensions: int) -> Tensor:
-    """Return H, so that G H Gᵀ projects on the first left singular vectors of G · diag(weights); `cosines` is Gᵀ G."""
+    """Return H, so that G H Gᵀ projects on the first left singular vectors of G · diag(weights);
+    `cosines` is Gᵀ G.
+    """
     values, vectors = torch.linalg.eigh(weights[:, None] * cosines * weights)  # ascending
     values = values[-dimensions:]
     vectors = vectors[:, -dimensions:]
@@ -256,7 +320,9 @@ def _projection(cosines: Tensor, weights: Tensor, dimensions: int) -> Tensor:
 
 @dataclass(frozen=True, slots=True)
 class WFAgg:
-    """Mean of the own model and those among both the nearest to the median and the most similar to it in direction."""
+    """Mean of the own model and those among both the nearest to the median and the most similar to
+    it in direction.
+    """
 
     name = "WFAgg"
 
@@ -268,5 +334,9 @@ class WFAgg:
         others = points[1:]
         kept = kept_of(len(models))
         near = smallest(torch.linalg.vector_norm(others - median, dim=1).tolist(), kept, first=1)
-        alike = smallest((-torch.cosine_similarity(others, median[None], dim=1)).tolist(), kept, first=1)
-        return mean_of_chosen(schema, own, models, [0, *(index for index in near if index in alike)])
+        alike = smallest(
+            (-torch.cosine_similarity(others, median[None], dim=1)).tolist(), kept, first=1
+        )
+        return mean_of_chosen(
+            schema, own, models, [0, *(index for index in near if index in alike)]
+        )

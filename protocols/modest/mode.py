@@ -1,31 +1,36 @@
-"""MoDeST: a few members, drawn by a hash, train in each round, and one of them aggregates. The others rest and relay models.
+"""MoDeST: a few members, drawn by a hash, train in each round, and one of them aggregates.
+
+The others rest and relay models.
 
 A round, as its aggregator sees it:
 
-    announce to all members: train this model, if your place is below this share → drawn members report, fetch the model, train
-    → their models return along the links of the announcement → merge them → tell the trainers the result
-    → the first trainer, in an order drawn by a hash, begins the next round from the result
+    announce to all members: train this model, if your place is below this share → drawn members
+    report, fetch the model, train → their models return along the links of the announcement → merge
+    them → tell the trainers the result → the first trainer, in an order drawn by a hash, begins the
+    next round from the result
 
-`Follower` decides which round counts, and `Aggregator` begins rounds and merges the trainers' models. A node that is drawn adopts
-the round's model, trains on its own data, and offers the result. The aggregator trains too. A node that wasn't drawn for
-`rest_rounds` adopts the model without training.
+`Follower` decides which round counts, and `Aggregator` begins rounds and merges the trainers'
+models. A node that is drawn adopts the round's model, trains on its own data, and offers the
+result. The aggregator trains too. A node that wasn't drawn for `rest_rounds` adopts the model
+without training.
 
-No node needs a list of members, or a link to the aggregator: peers relay announcements and models. An aggregator sends
-heartbeats. When they stop, a trainer restarts the round, and models trained for it still count. A partitioned swarm does so on
-both sides. When the sides meet, the one with the later round goes on. Nodes of the other side bring in their models when they are
-drawn next.
+No node needs a list of members, or a link to the aggregator: peers relay announcements and models.
+An aggregator sends heartbeats. When they stop, a trainer restarts the round, and models trained for
+it still count. A partitioned swarm does so on both sides. When the sides meet, the one with the
+later round goes on. Nodes of the other side bring in their models when they are drawn next.
 
-Owns the present round and its training, and passes events to the parts. Must never merge the same (author, sequence)
-twice. A bad aggregate is refused by the same gate as any merge. Aggregators whose models are refused again and again aren't
-followed.
+Owns the present round and its training, and passes events to the parts. Must never merge the same
+(author, sequence) twice. A bad aggregate is refused by the same gate as any merge. Aggregators
+whose models are refused again and again aren't followed.
 
-Source: de Vos, Dhasade, Kermarrec, Lavoie, Pouwelse, Sharma, "MoDeST" (2023). Differences, and the reasons:
-docs/decisions/rounds-are-told-not-agreed.md
+Source: de Vos, Dhasade, Kermarrec, Lavoie, Pouwelse, Sharma, "MoDeST" (2023). Differences, and the
+reasons: docs/decisions/rounds-are-told-not-agreed.md
 
-**Aggregation:** begin a round, send heartbeats, merge the trainers' models, and announce the result.
+**Aggregation:** begin a round, send heartbeats, merge the trainers' models, and announce the
+result.
 
-Each round has one aggregator. It is the first trainer of the last round in hash order, or any node that notices a dead
-aggregator. Owns the moment at which a node that knows of no round begins one.
+Each round has one aggregator. It is the first trainer of the last round in hash order, or any node
+that notices a dead aggregator. Owns the moment at which a node that knows of no round begins one.
 """
 
 from __future__ import annotations
@@ -67,7 +72,8 @@ from p2pnode.protocols.modest.rounds import (
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.messages import ForwardedOffer, Message, SignedOffer
 
-SWIFT_S = 0.25  # round trip to a peer; up to this the usual times are enough, over four links (1.5 s of silence)
+# Round trip to a peer; up to this the usual times are enough, over four links (1.5 s of silence).
+SWIFT_S = 0.25
 UNHEARD = 2  # joined members counted for each model received: attackers can announce invented names
 WIDER_MAX = 8  # highest factor by which a share grows when too few members answer
 
@@ -75,7 +81,14 @@ WIDER_MAX = 8  # highest factor by which a share grows when too few members answ
 class Aggregator:
     """Aggregator of one node. `follower` follows each round that it begins."""
 
-    def __init__(self, context: ModeContext, settings: ModestSettings, own: OwnModel, routes: Routes, follower: Follower) -> None:
+    def __init__(
+        self,
+        context: ModeContext,
+        settings: ModestSettings,
+        own: OwnModel,
+        routes: Routes,
+        follower: Follower,
+    ) -> None:
         self._context = context
         self._settings = settings
         self._limits = context.limits
@@ -88,30 +101,63 @@ class Aggregator:
         self.wants_own = False  # begin a round from the own model once no job runs on it
         self.aggregated = 0  # rounds
 
-    # --- a round begins -------------------------------------------------------------------------------------------------
+    # --- a round begins ---------------------------------------------------------------------------
 
     def _begin(
-        self, here: RoundState | None, base: Passing, number: int, attempt: int, share: int, turn: Turn, *, follows: bool = False
+        self,
+        here: RoundState | None,
+        base: Passing,
+        number: int,
+        attempt: int,
+        share: int,
+        turn: Turn,
+        *,
+        follows: bool = False,
     ) -> None:
-        """Begin a round from a model that is stored here. `follows`: it continues `here`, whose aggregator is alive."""
+        """Begin a round from a model that is stored here.
+
+        `follows`: it continues `here`, whose aggregator is alive.
+        """
         history = () if here is None else here.round.branches
-        tag = None if follows and history else self._context.randomness.getrandbits(8 * BRANCH_BYTES).to_bytes(BRANCH_BYTES)
+        tag = (
+            None
+            if follows and history
+            else self._context.randomness.getrandbits(8 * BRANCH_BYTES).to_bytes(BRANCH_BYTES)
+        )
         if attempt > ATTEMPTS_MAX:
             number = number + 1
             attempt = 0
         offer = base.offer
         number = number % NUMBERS
         me = self._context.identity
-        one = Round(me.peer, number, attempt, share, offer.digest, offer.size, offer.age, grown(history, number, tag))
+        one = Round(
+            me.peer,
+            number,
+            attempt,
+            share,
+            offer.digest,
+            offer.size,
+            offer.age,
+            grown(history, number, tag),
+        )
         self._follower.follow(one, sign_round(me, self._context.scope, one), None, turn)
 
     def begin_first(self, turn: Turn) -> None:
         """Begin the first round, since no peer has announced one."""
         self.alone_at = math.inf
-        self._begin(None, self._own.offered or self._own.publish(turn), 1, 0, first_share(self._settings.trainers), turn)
+        self._begin(
+            None,
+            self._own.offered or self._own.publish(turn),
+            1,
+            0,
+            first_share(self._settings.trainers),
+            turn,
+        )
 
     def begin_next(self, here: RoundState, turn: Turn) -> None:
-        """Begin the round after `here`, if it is this node's turn and the result of `here` is stored."""
+        """Begin the round after `here`, if it is this node's turn and the result of `here` is
+        stored.
+        """
         if here.model is None or not here.our_turn or self._context.model.is_held:
             return
         if (result := self._relay.here(here.model)) is not None:
@@ -140,21 +186,36 @@ class Aggregator:
         self._begin(here, own, here.round.number, here.round.attempt + 1, here.round.share, turn)
 
     def _widened(self, here: RoundState, turn: Turn) -> bool:
-        """Call more members for the same round if too few answered, and return True. Models under way still count."""
+        """Call more members for the same round if too few answered, and return True.
+
+        Models under way still count.
+        """
         if here.answered or here.model is not None or turn.now < here.answers_until:
             return False
         here.answered = True
         wanted = self._settings.trainers
         joined = len(here.trainers) + 1
         one = here.round
-        if joined >= min(wanted, max(2, wanted / 2)) or one.share >= ALL or not self._context.active:
+        if (
+            joined >= min(wanted, max(2, wanted / 2))
+            or one.share >= ALL
+            or not self._context.active
+        ):
             return False
         if (base := self._relay.here(one.base)) is not None:
             more = min(WIDER_MAX, max(2, wanted // joined))
-            self._begin(here, base, one.number, one.attempt + 1, min(ALL, one.share * more), turn, follows=True)
+            self._begin(
+                here,
+                base,
+                one.number,
+                one.attempt + 1,
+                min(ALL, one.share * more),
+                turn,
+                follows=True,
+            )
         return True
 
-    # --- the result -----------------------------------------------------------------------------------------------------
+    # --- the result -------------------------------------------------------------------------------
 
     def aggregate(self, here: RoundState, turn: Turn) -> None:
         """Merge the trainers' models, if it is time."""
@@ -175,7 +236,10 @@ class Aggregator:
         return self._settings.trainers - 1  # without this node's
 
     def on_merged(self, here: RoundState, inputs: tuple[Contribution, ...], turn: Turn) -> None:
-        """Announce the merged model. Without `inputs` the merge was refused: another node takes over."""
+        """Announce the merged model.
+
+        Without `inputs` the merge was refused: another node takes over.
+        """
         if inputs:
             self._conclude(here, inputs, turn)
         else:  # others take over when heartbeats stop; this node waits as long as they do
@@ -190,7 +254,8 @@ class Aggregator:
         here.model = self._own.publish(turn).offer.digest
         joined = 1 + min(len(here.trainers), 1 + UNHEARD * len(inputs))
         here.share = next_share(here.round.share, joined, self._settings.trainers)
-        last_s = len(inputs) * self._follower.turn_s(here)  # the aggregator begins the next round last, if no trainer does
+        # The aggregator begins the next round last, if no trainer does.
+        last_s = len(inputs) * self._follower.turn_s(here)
         here.turn_at = self._follower.earliest(turn.now) + last_s
         self._beat(here, inputs, turn)
 
@@ -205,10 +270,13 @@ class Aggregator:
         for peer in here.below:
             self._routes.say(peer, signed, turn)
 
-    # --- time -----------------------------------------------------------------------------------------------------------
+    # --- time -------------------------------------------------------------------------------------
 
     def tick(self, here: RoundState, turn: Turn) -> bool:
-        """Send a due heartbeat, or call more members if too few answer. Return True when that replaced the round."""
+        """Send a due heartbeat, or call more members if too few answer.
+
+        Return True when that replaced the round.
+        """
         if turn.now >= here.beat_at:
             self._beat(here, (), turn)
         return here.mine and self._widened(here, turn)
@@ -226,7 +294,9 @@ class Aggregator:
 class ModestMode(LearningMode):
     """MoDeST of one node (a `LearningMode`)."""
 
-    messages: frozenset[type] = frozenset({SignedRound, Joining, SignedStanding, Seek, SignedOffer, ForwardedOffer})
+    messages: frozenset[type] = frozenset(
+        {SignedRound, Joining, SignedStanding, Seek, SignedOffer, ForwardedOffer}
+    )
     events: frozenset[type] = frozenset({Trained, Merged, BulkAllowed, PauseModels})
 
     def __init__(self, settings: ModestSettings, context: ModeContext) -> None:
@@ -245,19 +315,31 @@ class ModestMode(LearningMode):
 
     @property
     def _is_held(self) -> bool:
-        """Return True if the privacy budget keeps this node from training and from beginning rounds."""
+        """Return True if the privacy budget keeps this node from training and from beginning
+        rounds.
+        """
         return self._context.model.is_held
 
-    # --- the present round ----------------------------------------------------------------------------------------------
+    # --- the present round ------------------------------------------------------------------------
 
     def _follow(self, one: Round, signed: SignedRound, teller: PeerId | None, turn: Turn) -> None:
-        """Make this the round that counts: relay it, and take part if drawn. `teller` None: it is this node's own."""
+        """Make this the round that counts: relay it, and take part if drawn.
+
+        `teller` None: it is this node's own.
+        """
         before = self._round
         here = RoundState(
-            one, signed, signed.id, turn.now, {} if teller is None else {teller: None}, heard=turn.now, moved=turn.now
+            one,
+            signed,
+            signed.id,
+            turn.now,
+            {} if teller is None else {teller: None},
+            heard=turn.now,
+            moved=turn.now,
         )
         here.answered = not self._context.active  # without peers no answer will come
-        # An aggregator sends its first heartbeat after the trainers' reports, which takes a round trip over several links
+        # An aggregator sends its first heartbeat after the trainers' reports, which takes a round
+        # trip over several links
         slow = usual_trip_s(self._context.active.values()) / SWIFT_S
         here.slow = min(max(1.0, slow), self._limits.answer_s_max / self._limits.answer_s)
         here.answers_until = turn.now + self._limits.answer_s * here.slow * (not here.answered)
@@ -282,20 +364,28 @@ class ModestMode(LearningMode):
         able = not self._paused and self._context.server.bulk  # models may be fetched
         one = here.round
         own = self._own
-        here.trains = here.mine or (able and not self._is_held and place(self._me, one.base) < one.share)
+        here.trains = here.mine or (
+            able and not self._is_held and place(self._me, one.base) < one.share
+        )
         missed = (one.number - (own.origin.last if own.origin else 0)) % NUMBERS
-        here.looks = here.trains or (able and (self._is_held or missed >= self._settings.rest_rounds))
+        here.looks = here.trains or (
+            able and (self._is_held or missed >= self._settings.rest_rounds)
+        )
         if here.trains:
             here.expects(turn.now, self._limits)
             self._routes.say(here.parent, Joining(here.id, self._me), turn)
-            if own.offered is not None and own.trained and own.base == one.base:  # trained in an earlier attempt
+            # Trained in an earlier attempt.
+            if own.offered is not None and own.trained and own.base == one.base:
                 self._relay.offer(here.parent, own.offered, turn)
         if here.looks:
             here.again_at = turn.now + self._limits.again_s
             self._routes.seek(here, one.base, None, turn)
 
     def _train(self, here: RoundState, turn: Turn) -> bool:
-        """Take the next step: adopt, train, or offer. Return True when this node has trained and no step is left."""
+        """Take the next step: adopt, train, or offer.
+
+        Return True when this node has trained and no step is left.
+        """
         own = self._own
         if own.base != here.round.base and here.looks:
             found = self._relay.here(here.round.base)
@@ -306,7 +396,8 @@ class ModestMode(LearningMode):
         if not own.trained:
             own.train(self._settings.local_steps, turn)
             return False
-        if not here.mine and own.offered is None:  # an aggregator offers its model only after the merge
+        # An aggregator offers its model only after the merge.
+        if not here.mine and own.offered is None:
             self._relay.offer(here.parent, own.publish(turn), turn)
         return True
 
@@ -338,7 +429,7 @@ class ModestMode(LearningMode):
         if self._round is not None:
             self._aggregator.begin_next(self._round, turn)
 
-    # --- driver events --------------------------------------------------------------------------------------------------
+    # --- driver events ----------------------------------------------------------------------------
 
     def on_event(self, event: Event, turn: Turn) -> None:
         """Handle a finished job of the training process, or a user's pause."""
@@ -362,7 +453,7 @@ class ModestMode(LearningMode):
                     self._join(here, turn)
         self._work(turn)
 
-    # --- time -----------------------------------------------------------------------------------------------------------
+    # --- time -------------------------------------------------------------------------------------
 
     @property
     def deadline(self) -> float:
@@ -370,7 +461,9 @@ class ModestMode(LearningMode):
         here = self._round
         if self._paused or (here is None and self._is_held):
             return math.inf
-        if here is None:  # publish the own model at once, lest others have to fetch the initial model, which all share
+        # Publish the own model at once, lest others have to fetch the initial model, which all
+        # share.
+        if here is None:
             return self._aggregator.alone_at if self._own.offered else self._context.now
         return min(
             math.inf if self._is_held else self._follower.silent_at(here),
@@ -382,7 +475,9 @@ class ModestMode(LearningMode):
         )
 
     def tick(self, turn: Turn) -> None:
-        """Send a due heartbeat, continue without late trainers, or take over from a dead aggregator."""
+        """Send a due heartbeat, continue without late trainers, or take over from a dead
+        aggregator.
+        """
         here = self._round
         if self._paused or (here is None and self._is_held):
             return
@@ -408,10 +503,11 @@ class ModestMode(LearningMode):
         if turn.now >= self._follower.silent_at(here) and not self._is_held:
             self._aggregator.take_over(here, turn)
         self._work(turn)
-        if self._round is here and turn.now >= here.turn_at:  # the round is over, and no other node could begin the next
+        # The round is over, and no other node could begin the next.
+        if self._round is here and turn.now >= here.turn_at:
             self.tick(turn)
 
-    # --- peers ----------------------------------------------------------------------------------------------------------
+    # --- peers ------------------------------------------------------------------------------------
 
     def on_message(self, link: Link, message: Message, turn: Turn) -> None:
         """Handle a peer's message. Raise RemoteError for one that no honest node sends."""
@@ -425,7 +521,11 @@ class ModestMode(LearningMode):
                 self._follower.on_standing(here, link, message, turn, paused=self._paused)
                 self._aggregator.begin_next(here, turn)
             case Seek(digest):
-                if here is not None and digest in (here.round.base, here.model, *(one.digest for one in here.inputs)):
+                if here is not None and digest in (
+                    here.round.base,
+                    here.model,
+                    *(one.digest for one in here.inputs),
+                ):
                     self._routes.seek(here, digest, link.peer, turn)
             case SignedOffer(offer) if offer.author == self._me:
                 go_above(self._context, link, message, turn)
@@ -436,7 +536,9 @@ class ModestMode(LearningMode):
                     self._own.merged.hand_back(link, message.offer, turn)
 
     def peer_active(self, link: Link, turn: Turn) -> None:
-        """Announce the present round: the peer may have slept, or come from another part of the swarm."""
+        """Announce the present round: the peer may have slept, or come from another part of the
+        swarm.
+        """
         if self._round is not None:
             self._routes.say(link.peer, self._round.signed, turn)
 
@@ -467,7 +569,7 @@ class ModestMode(LearningMode):
         if self._round is not None and self._round.round.aggregator == peer:
             self._round.heard = self._round.moved = -math.inf
 
-    # --- looking in -----------------------------------------------------------------------------------------------------
+    # --- looking in -------------------------------------------------------------------------------
 
     def save(self, state: SavedState, now: float) -> SavedState:
         """Add the versions that were merged to `state`."""
@@ -477,7 +579,11 @@ class ModestMode(LearningMode):
         """Return phase, counts, and the part in the present round."""
         here = self._round
         own = self._own
-        phase = Phase.RESTING if own.job is None or (own.job is Phase.TRAINING and self._paused) else own.job
+        phase = (
+            Phase.RESTING
+            if own.job is None or (own.job is Phase.TRAINING and self._paused)
+            else own.job
+        )
         if phase is Phase.TRAINING:
             activity = "training"
         elif self._paused or here is None or not here.trains:
@@ -486,7 +592,17 @@ class ModestMode(LearningMode):
             activity = "aggregating"
         else:  # it waits for the model to train, or its part in the round is done
             activity = "fetching" if own.base != here.round.base else "trained"
-        part = Participation(activity, 0 if here is None else here.round.number, own.rounds, self._aggregator.aggregated)
+        part = Participation(
+            activity,
+            0 if here is None else here.round.number,
+            own.rounds,
+            self._aggregator.aggregated,
+        )
         return GossipStatus(
-            phase, own.merges, own.merges_refused, harmful=own.harm.harmful, paused=self._paused, participation=part
+            phase,
+            own.merges,
+            own.merges_refused,
+            harmful=own.harm.harmful,
+            paused=self._paused,
+            participation=part,
         )

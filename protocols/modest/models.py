@@ -1,15 +1,19 @@
 """Models of MoDeST: those that a node relays, and its own.
 
-**Relayed models** are fetched from one peer, offered to the next, until they reach the nodes that need them.
+**Relayed models** are fetched from one peer, offered to the next, until they reach the nodes that
+need them.
 
-So a trainer and its aggregator need no direct link, and a relay fetches a model once for all peers behind it. Owns the bounded
-table of models that are stored or being fetched. Must never take a model that its author didn't sign, or whose author is no
-member. Decides nothing about rounds: its callers say which peers get an offer, and which models are dropped.
+So a trainer and its aggregator need no direct link, and a relay fetches a model once for all peers
+behind it. Owns the bounded table of models that are stored or being fetched. Must never take a
+model that its author didn't sign, or whose author is no member. Decides nothing about rounds: its
+callers say which peers get an offer, and which models are dropped.
 
-**The own model** is adopted from a round, trained for it, merged with others, and published under a sequence number.
+**The own model** is adopted from a round, trained for it, merged with others, and published under a
+sequence number.
 
-Owns the jobs of the driver, one at a time, and the history of the model. Must never merge the same (author, sequence) twice, nor
-offer two models under one number. `ModestMode` and `Aggregator` decide when.
+Owns the jobs of the driver, one at a time, and the history of the model. Must never merge the same
+(author, sequence) twice, nor offer two models under one number. `ModestMode` and `Aggregator`
+decide when.
 """
 
 from __future__ import annotations
@@ -69,7 +73,9 @@ class Relay:
     `trainers`: wanted in a round. `room` has places for all their models, whatever else is relayed.
     """
 
-    def __init__(self, context: ModeContext, trainers: int, on_here: Callable[[Passing, Turn], None]) -> None:
+    def __init__(
+        self, context: ModeContext, trainers: int, on_here: Callable[[Passing, Turn], None]
+    ) -> None:
         self._context = context
         self._limits = context.limits
         self._on_here = on_here
@@ -90,14 +96,20 @@ class Relay:
         """Return all complete models, in the order of their offers."""
         return [one for one in self._models.values() if one.here]
 
-    # --- offers -------------------------------------------------------------------------------------------------------
+    # --- offers -----------------------------------------------------------------------------------
 
-    def offered(self, link: Link, message: SignedOffer | ForwardedOffer, turn: Turn, *, needed: bool) -> None:
-        """Take a peer's offer of a model that is needed here. Raise RemoteError for an offer that no honest node makes.
+    def offered(
+        self, link: Link, message: SignedOffer | ForwardedOffer, turn: Turn, *, needed: bool
+    ) -> None:
+        """Take a peer's offer of a model that is needed here.
+
+        Raise RemoteError for an offer that no honest node makes.
 
         `needed`: the round can't go on without it. Other models leave room for it.
         """
-        signed, age_s = (message.signed, message.age_s) if isinstance(message, ForwardedOffer) else (message, 0)
+        signed, age_s = (
+            (message.signed, message.age_s) if isinstance(message, ForwardedOffer) else (message, 0)
+        )
         offer = signed.offer
         here = self._context
         known = self._models.get(offer.digest)
@@ -142,7 +154,7 @@ class Relay:
         elif peer != author:
             turn.send(peer, ForwardedOffer(one.signed, int(one.age(turn.now))))
 
-    # --- fetching -----------------------------------------------------------------------------------------------------
+    # --- fetching ---------------------------------------------------------------------------------
 
     def pull(self, turn: Turn) -> None:
         """Start fetches as long as there is room."""
@@ -157,7 +169,9 @@ class Relay:
                 transfers.resume(digest, sources, turn)
             elif digest not in transfers and transfers.room_for(one.offer.size, self._whole_bytes):
                 stale = turn.now + self._limits.offer_age_s_max
-                transfers.fetch(digest, one.offer.size, one, sources, stale, self._whole_bytes, turn)
+                transfers.fetch(
+                    digest, one.offer.size, one, sources, stale, self._whole_bytes, turn
+                )
 
     @property
     def _whole_bytes(self) -> int:
@@ -182,7 +196,7 @@ class Relay:
             one.sources.pop(peer, None)
         self.pull(turn)
 
-    # --- dropping models ----------------------------------------------------------------------------------------------
+    # --- dropping models --------------------------------------------------------------------------
 
     def _keep(self, one: Passing, turn: Turn) -> None:
         one.here = True
@@ -203,21 +217,27 @@ class Relay:
                 self._forget(digest, turn)
 
 
-# Own weight where the round's model already has all that the own model knows. Not zero: a model farther away than usual counts
-# for less, so little is adopted of an aggregate that a lie has moved far.
+# Own weight where the round's model already has all that the own model knows. Not zero: a model
+# farther away than usual counts for less, so little is adopted of an aggregate that a lie has moved
+# far.
 REPLACED = 0.01
-# Local data that refuse this many more merges than they keep, with models of two authors at least, are probably the exception.
-# Then some merges aren't judged by them, and twice as many after each further refusal. With one attacker in ten that comes to one
-# merge in a thousand.
+# Local data that refuse this many more merges than they keep, with models of two authors at least,
+# are probably the exception. Then some merges aren't judged by them, and twice as many after each
+# further refusal. With one attacker in ten that comes to one merge in a thousand.
 REFUSALS_MAX = 3
 # merges that aren't judged, and how often that doubles at most (guess)
 UNASKED = 8
 ODD_MAX = 6
-TRIED_AGAIN = 4  # one in this many rounds of an aggregator with harmful models is still followed (guess)
+# One in this many rounds of an aggregator with harmful models is still followed (guess).
+TRIED_AGAIN = 4
 
 
 class OwnModel(LearnedModel):
-    """Model of one node. `base`: the round's model it was made from. `trained`: trained since then. `offered`: as published."""
+    """Model of one node.
+
+    `base`: the round's model it was made from. `trained`: trained since then. `offered`: as
+    published.
+    """
 
     def __init__(self, context: ModeContext, relay: Relay) -> None:
         super().__init__(context)
@@ -226,10 +246,12 @@ class OwnModel(LearnedModel):
         self.merged.restore(context.saved.merged)
         self.job: Phase | None = None  # that the driver hasn't finished
         self.merging: tuple[Passing, ...] = ()
-        self.adopting: Round | None = None  # the round whose model is being merged; None in a merge of trainers' models
+        # The round whose model is being merged; None in a merge of trainers' models.
+        self.adopting: Round | None = None
         self.base: Digest | None = None
         self.origin: Branch | None = None  # the place of `base` in the history of rounds
-        self._refused: list[frozenset[PeerId]] = []  # authors in each of the last refused merges; a kept merge removes one entry
+        # Authors in each of the last refused merges; a kept merge removes one entry.
+        self._refused: list[frozenset[PeerId]] = []
         self._unasked = 0  # merges left that local data don't judge
         self._odd = 0  # how often local data were the exception
         self.trained = False
@@ -239,9 +261,9 @@ class OwnModel(LearnedModel):
     def adopt(self, found: Passing, one: Round, turn: Turn) -> bool:
         """Continue from a round's model. Return True when that needs no merge.
 
-        Progress that is missing in that model's history is merged in by age. Where local data have a single class, any progress
-        of others can look like harm. So no node refuses for good: after some refusals only the merge rules that tolerate attackers
-        judge.
+        Progress that is missing in that model's history is merged in by age. Where local data have
+        a single class, any progress of others can look like harm. So no node refuses for good:
+        after some refusals only the merge rules that tolerate attackers judge.
         """
         offer = found.offer
         model = self._model
@@ -273,20 +295,31 @@ class OwnModel(LearnedModel):
         weights = [min(own, max(1, one.offer.samples)) for one in inputs]
         self._merge(inputs, float(own), weights, turn)
 
-    def _merge(self, inputs: tuple[Passing, ...], own: float, weights: Sequence[float], turn: Turn) -> None:
+    def _merge(
+        self, inputs: tuple[Passing, ...], own: float, weights: Sequence[float], turn: Turn
+    ) -> None:
         self.job = Phase.MERGING
         self.merging = inputs
         judged = not self._unasked
         for one in inputs:
             self.merged.merged(one.signed)
-        turn.add(Merge(own, tuple(Input(one.offer.digest, weight) for one, weight in zip(inputs, weights, strict=True)), judged))
+        turn.add(
+            Merge(
+                own,
+                tuple(
+                    Input(one.offer.digest, weight)
+                    for one, weight in zip(inputs, weights, strict=True)
+                ),
+                judged,
+            )
+        )
 
     def publish(self, turn: Turn) -> Passing:
         """Offer the own model under a new sequence number."""
         self.offered = self.relay.add_own(self.sign_offer(pull=False), turn)
         return self.offered
 
-    # --- driver events --------------------------------------------------------------------------------------------------
+    # --- driver events ----------------------------------------------------------------------------
 
     def on_trained(self, event: Trained, turn: Turn) -> None:
         """Take over the result of local steps."""
@@ -297,7 +330,10 @@ class OwnModel(LearnedModel):
         self.rounds += 1
 
     def on_merged(self, event: Merged, turn: Turn) -> tuple[Contribution, ...]:
-        """Take over the result of a merge. Return the inputs of an aggregate; none if it was refused, or no aggregate."""
+        """Take over the result of a merge.
+
+        Return the inputs of an aggregate; none if it was refused, or no aggregate.
+        """
         inputs = self.merging
         self.job = None
         self.merging = ()
@@ -312,7 +348,9 @@ class OwnModel(LearnedModel):
         return ()
 
     def _doubt_data(self, authors: list[PeerId], kept: bool) -> None:
-        """Record whether local data refused others' models, and decide whether they judge the next merges."""
+        """Record whether local data refused others' models, and decide whether they judge the next
+        merges.
+        """
         self._unasked = max(0, self._unasked - 1)
         if kept and not self._unasked:
             self._refused = self._refused[1:]
@@ -324,6 +362,8 @@ class OwnModel(LearnedModel):
                 self._odd = self._odd + 1
 
     def shuns(self, aggregator: PeerId, base: Digest) -> bool:
-        """Return True if to ignore a round because its aggregator's models do harm, as judged by local data."""
+        """Return True if to ignore a round because its aggregator's models do harm, as judged by
+        local data.
+        """
         tried = place(self._context.identity.peer, base) < ALL // TRIED_AGAIN
         return aggregator in self.harm.harmful and not tried and not self._unasked

@@ -2,20 +2,24 @@
 
 **Messages.** Models themselves are offered as in gossip learning (`SignedOffer`, `ForwardedOffer`).
 
-A round is announced to every member, about 250 bytes on each link. All other messages follow the links of that announcement:
-trainers report up to the aggregator, and the aggregator's heartbeats go down to them.
+A round is announced to every member, about 250 bytes on each link. All other messages follow the
+links of that announcement: trainers report up to the aggregator, and the aggregator's heartbeats go
+down to them.
 
-**State.** Owns the peers that announced a round, the members that take part through this node, and deadlines; other modules act
-on them. Times are seconds of the driver's clock.
+**State.** Owns the peers that announced a round, the members that take part through this node, and
+deadlines; other modules act on them. Times are seconds of the driver's clock.
 
-An aggregator doesn't wait for the slowest trainer. Trainers report at once. Once enough models are there, the members first in
-the draw get a moment more: else the fastest would always train, and the data of the others would never count. Without enough
-models, once half are there, the others have as long again as that half took.
+An aggregator doesn't wait for the slowest trainer. Trainers report at once. Once enough models are
+there, the members first in the draw get a moment more: else the fastest would always train, and the
+data of the others would never count. Without enough models, once half are there, the others have as
+long again as that half took.
 
-Members are drawn by a hash of their key and the model that a round begins from, so no key can be made to be drawn. A round names
-a share of all places instead of members. Each node looks at its own place, and needs no list of the others.
+Members are drawn by a hash of their key and the model that a round begins from, so no key can be
+made to be drawn. A round names a share of all places instead of members. Each node looks at its own
+place, and needs no list of the others.
 
-Source: de Vos et al., MoDeST (members sorted by a hash of key and round); cryptographic sortition (Gilad et al. 2017, Algorand).
+Source: de Vos et al., MoDeST (members sorted by a hash of key and round); cryptographic sortition
+(Gilad et al. 2017, Algorand).
 """
 
 from __future__ import annotations
@@ -42,12 +46,17 @@ class ModestSettings:
 
     trainers: int = 10  # in a round, including the aggregator (paper: s = 10)
     local_steps: int = 20  # optimizer steps of each trainer (paper: 5; as in gossip learning)
-    cycle_s: float = 0.0  # minimum time between the starts of two rounds; 0: `Limits.round_s_min` applies
-    rest_rounds: int = 20  # a node that wasn't drawn for this many rounds fetches the newest model, to have a good one (guess)
+    # Minimum time between the starts of two rounds; 0: `Limits.round_s_min` applies.
+    cycle_s: float = 0.0
+    # A node that wasn't drawn for this many rounds fetches the newest model, to have a good one
+    # (guess).
+    rest_rounds: int = 20
 
     def __post_init__(self) -> None:
         if self.trainers < 2:
-            raise ValueError("trainers must be at least 2: one alone would learn from its own data for ever")
+            raise ValueError(
+                "trainers must be at least 2: one alone would learn from its own data for ever"
+            )
         if min(self.local_steps, self.rest_rounds) < 1 or self.cycle_s < 0:
             raise ValueError("local_steps and rest_rounds must be at least 1, cycle_s not negative")
 
@@ -64,7 +73,10 @@ STANDING_BODY_BYTES_MAX = 8192
 
 @dataclass(frozen=True, slots=True)
 class Branch:
-    """Run of consecutive rounds, up to round `last`. A node that replaces a dead aggregator begins a new branch."""
+    """Run of consecutive rounds, up to round `last`.
+
+    A node that replaces a dead aggregator begins a new branch.
+    """
 
     tag: Annotated[bytes, exactly(BRANCH_BYTES)]
     last: int
@@ -74,8 +86,8 @@ class Branch:
 class Round:
     """Call of `aggregator` to train model `base`, which has `size` bytes and this `age`.
 
-    Members with a place below `share` (of `ALL`) train. `attempt`: how often this round was restarted. `branches`: the latest
-    branches in the history of `base`, this round's own last.
+    Members with a place below `share` (of `ALL`) train. `attempt`: how often this round was
+    restarted. `branches`: the latest branches in the history of `base`, this round's own last.
     """
 
     aggregator: PeerId
@@ -100,8 +112,8 @@ class Contribution:
 class Standing:
     """State of a round. `beat` counts its aggregator's heartbeats.
 
-    After the merge `model` is the digest of the result, made of `inputs` and the aggregator's own model. `share`: for the next
-    round.
+    After the merge `model` is the digest of the result, made of `inputs` and the aggregator's own
+    model. `share`: for the next round.
     """
 
     round: Annotated[bytes, exactly(ROUND_BYTES)]
@@ -164,12 +176,13 @@ def sign_standing(identity: Identity, scope: bytes, one: Standing) -> SignedStan
     return SignedStanding(body, identity.sign(CONTEXT + scope, body))
 
 
-# The number of members drawn varies, and some are away. So more are called than wanted, by this part of a draw's standard
-# deviation (guess): a quarter more where ten are wanted.
+# The number of members drawn varies, and some are away. So more are called than wanted, by this
+# part of a draw's standard deviation (guess): a quarter more where ten are wanted.
 SPARE = 0.8
 FIRST_MEMBERS = 64  # members assumed at first; a round with too few is widened (guess)
 NUMBERS = UINT_MAX + 1  # of round numbers
-SMOOTH = 0.5  # how far the share moves towards the value that would have been right in the last round (guess)
+# How far the share moves towards the value that would have been right in the last round (guess).
+SMOOTH = 0.5
 
 
 def place(peer: PeerId, base: Digest) -> int:
@@ -178,7 +191,10 @@ def place(peer: PeerId, base: Digest) -> int:
 
 
 def is_later(number: int, other: int) -> bool:
-    """Return True if round `number` comes after `other`. Numbers wrap at `NUMBERS`, so no attacker can use them up (RFC 1982)."""
+    """Return True if round `number` comes after `other`.
+
+    Numbers wrap at `NUMBERS`, so no attacker can use them up (RFC 1982).
+    """
     return 0 < (number - other) % NUMBERS < NUMBERS // 2
 
 
@@ -194,12 +210,17 @@ def _rank(one: Round) -> tuple[int, int, bytes]:
 
 
 def successors(model: Digest, inputs: tuple[Contribution, ...]) -> list[PeerId]:
-    """Return the next aggregators in their order: the authors of `inputs`. Each takes its turn if those before it don't."""
+    """Return the next aggregators in their order: the authors of `inputs`.
+
+    Each takes its turn if those before it don't.
+    """
     return sorted((one.author for one in inputs), key=lambda author: (place(author, model), author))
 
 
 def next_share(share: int, joined: int, wanted: int) -> int:
-    """Return the share of places expected to call `wanted` members, after `share` called `joined`."""
+    """Return the share of places expected to call `wanted` members, after `share` called
+    `joined`.
+    """
     right = (wanted + SPARE * wanted**0.5) / max(1, joined)
     return max(1, min(ALL, int(share * right**SMOOTH)))
 
@@ -210,7 +231,10 @@ def first_share(wanted: int) -> int:
 
 
 def grown(branches: tuple[Branch, ...], number: int, tag: bytes | None) -> tuple[Branch, ...]:
-    """Return the history of round `number`. `tag`: it begins this new branch. None: it continues the last branch."""
+    """Return the history of round `number`.
+
+    `tag`: it begins this new branch. None: it continues the last branch.
+    """
     if tag is None:
         return *branches[:-1], Branch(branches[-1].tag, number)
     return *branches[1 - BRANCHES_MAX :], Branch(tag, number)
@@ -218,16 +242,25 @@ def grown(branches: tuple[Branch, ...], number: int, tag: bytes | None) -> tuple
 
 def contains(branches: tuple[Branch, ...], origin: Branch | None) -> bool:
     """Return True if a model with this history includes what was learned up to `origin`."""
-    return origin is not None and any(one.tag == origin.tag and not is_later(origin.last, one.last) for one in branches)
+    return origin is not None and any(
+        one.tag == origin.tag and not is_later(origin.last, one.last) for one in branches
+    )
 
 
-OVERDUE = 2  # missing heartbeats after which another peer is asked for them, before the aggregator counts as dead
-PATIENCE = 3.0  # times as long as the aggregator that others may take, while fewer than half of the models are there (guess)
+# Missing heartbeats after which another peer is asked for them, before the aggregator counts as
+# dead.
+OVERDUE = 2
+# Times as long as the aggregator that others may take, while fewer than half of the models are
+# there (guess).
+PATIENCE = 3.0
 
 
 @dataclass(slots=True)
 class RoundState:
-    """State of one round, since `began`. `tellers`: peers that announced it, the one on the route to the aggregator first."""
+    """State of one round, since `began`.
+
+    `tellers`: peers that announced it, the one on the route to the aggregator first.
+    """
 
     round: Round
     signed: SignedRound
@@ -237,9 +270,11 @@ class RoundState:
     mine: bool = False  # this node aggregates
     trains: bool = False  # this node is drawn, or aggregates
     looks: bool = False  # this node needs the model that the round begins from
-    trainers: dict[PeerId, PeerId] = field(default_factory=dict)  # members that take part, and the peer that reported each first
+    # Members that take part, and the peer that reported each first.
+    trainers: dict[PeerId, PeerId] = field(default_factory=dict)
     below: dict[PeerId, None] = field(default_factory=dict)  # peers on the routes to trainers
-    seekers: dict[Digest, dict[PeerId, None]] = field(default_factory=dict)  # peers that wait for each model
+    # Peers that wait for each model.
+    seekers: dict[Digest, dict[PeerId, None]] = field(default_factory=dict)
     slow: float = 1.0  # factor on waiting times, for slow links
     heard: float = 0.0  # the aggregator's last heartbeat
     moved: float = 0.0  # last progress: heartbeats alone don't keep a round alive
@@ -251,10 +286,13 @@ class RoundState:
     our_turn: bool = False
     comes_first: bool = False  # this node is the first successor
     again_at: float = math.inf  # when to repeat all reports to the parent
-    way_at: float = math.inf  # when heartbeats are overdue: the route may be broken, and not the aggregator
-    asked: dict[PeerId, None] = field(default_factory=dict)  # peers asked for another route since the last heartbeat
+    # When heartbeats are overdue: the route may be broken, and not the aggregator.
+    way_at: float = math.inf
+    # Peers asked for another route since the last heartbeat.
+    asked: dict[PeerId, None] = field(default_factory=dict)
     elsewhere: int = 0  # heartbeats in a row that came first from a peer other than the parent
-    standing: SignedStanding | None = None  # the newest; or the one with the result, since later ones don't name its inputs
+    # The newest; or the one with the result, since later ones don't name its inputs.
+    standing: SignedStanding | None = None
     fetch_s: float = 0.0  # time taken to fetch the model that the round begins from
     # For the aggregator only:
     beat_at: float = math.inf
@@ -281,10 +319,12 @@ class RoundState:
             self.ready_at = now
 
     def joined(self, trainer: PeerId, through: PeerId, now: float, limits: Limits) -> bool:
-        """Add `trainer`, reported by the peer `through`. Return False when it is known, or there are too many.
+        """Add `trainer`, reported by the peer `through`.
 
-        Invented names cost an attacker nothing. So a name can't replace another trainer's route, and when there are too many, the peer
-        that reported most of them loses one.
+        Return False when it is known, or there are too many.
+
+        Invented names cost an attacker nothing. So a name can't replace another trainer's route,
+        and when there are too many, the peer that reported most of them loses one.
         """
         self.below[through] = None
         if trainer in self.trainers:
@@ -294,21 +334,36 @@ class RoundState:
             busiest = max(told, key=lambda peer: (told[peer], peer))
             if told[busiest] <= told[through] + 1:
                 return False
-            del self.trainers[next(one for one in reversed(self.trainers) if self.trainers[one] == busiest)]
+            del self.trainers[
+                next(one for one in reversed(self.trainers) if self.trainers[one] == busiest)
+            ]
         self.trainers[trainer] = through
         took_s = min(now - self.began, limits.answer_s_max / 2)
-        self.answers_until = max(self.answers_until, self.began + 2 * took_s)  # on slow links the other trainers need longer too
+        # On slow links the other trainers need longer too.
+        self.answers_until = max(self.answers_until, self.began + 2 * took_s)
         return True
 
     def waits_until(self, authors: Set[PeerId], wanted: int, limits: Limits) -> float:
-        """Return when to merge the models of these `authors`, if as many as `wanted` are preferred (seconds)."""
+        """Return when to merge the models of these `authors`, if as many as `wanted` are preferred
+        (seconds).
+        """
         if self.ready_at == math.inf:
             return self.ready_at
         if len(authors) >= wanted:
-            drawn = sorted(self.trainers, key=lambda trainer: place(trainer, self.round.base))[:wanted]
-            return self.ready_at if authors >= {*drawn} else max(self.ready_at, self.enough_at + limits.answer_s)
+            drawn = sorted(self.trainers, key=lambda trainer: place(trainer, self.round.base))[
+                :wanted
+            ]
+            return (
+                self.ready_at
+                if authors >= {*drawn}
+                else max(self.ready_at, self.enough_at + limits.answer_s)
+            )
         if len(authors) >= len(self.trainers):
             return max(self.ready_at, self.answers_until)
         slowest = self.half_at if self.half_at < math.inf else self.ready_at
         times = 1.0 if self.half_at < math.inf else PATIENCE
-        return max(self.ready_at, self.answers_until, slowest + max(limits.answer_s, times * (slowest - self.began)))
+        return max(
+            self.ready_at,
+            self.answers_until,
+            slowest + max(limits.answer_s, times * (slowest - self.began)),
+        )

@@ -1,12 +1,15 @@
-"""Budgets: members keep the record of what each private member has spent, so that a restored backup can't spend it again.
+"""Budgets: members keep the record of what each private member has spent, so that a restored backup
+can't spend it again.
 
-A private node sends its signed record before each update. All members pass records on, and keep them with their checkpoints.
-At each start a private node holds its training until a peer has answered. A record of an earlier start that has more steps than
-the node knows of is counted, also if it comes late. Two records of each author are kept, so that the record of a restored node
-doesn't replace the record that it has yet to hear.
+A private node sends its signed record before each update. All members pass records on, and keep
+them with their checkpoints. At each start a private node holds its training until a peer has
+answered. A record of an earlier start that has more steps than the node knows of is counted, also
+if it comes late. Two records of each author are kept, so that the record of a restored node doesn't
+replace the record that it has yet to hear.
 
-Owns the table of records, and `ModelState.is_held`. It is a `LearningMode` that learns nothing, and sends nothing in a swarm
-without a private member. Must never count a record that this node didn't sign.
+Owns the table of records, and `ModelState.is_held`. It is a `LearningMode` that learns nothing, and
+sends nothing in a swarm without a private member. Must never count a record that this node didn't
+sign.
 """
 
 from __future__ import annotations
@@ -50,7 +53,9 @@ ASK_S = 1.0  # between two counts while the node waits: a user's loop makes step
 
 @dataclass(frozen=True, slots=True)
 class BudgetRecord:
-    """Record of `author` at its start number `start`: all its steps, and their `epsilon` in thousandths."""
+    """Record of `author` at its start number `start`: all its steps, and their `epsilon` in
+    thousandths.
+    """
 
     author: PeerId
     start: int
@@ -82,7 +87,10 @@ class BudgetSettings:
 
 @dataclass(frozen=True, slots=True)
 class BudgetStatus:
-    """State of this node's budget, if any. `waits`: for a peer's answer. `epsilons`: spent by private members."""
+    """State of this node's budget, if any.
+
+    `waits`: for a peer's answer. `epsilons`: spent by private members.
+    """
 
     spent: Spent | None
     waits: bool
@@ -100,12 +108,15 @@ class BudgetMode(LearningMode):
         self._limits = context.limits
         self._me = context.identity.peer
         self._spent = settings.spent
-        self._records: dict[PeerId, dict[int, tuple[BudgetRecord, SignedRecord]]] = {}  # by author and start
+        # By author and start.
+        self._records: dict[PeerId, dict[int, tuple[BudgetRecord, SignedRecord]]] = {}
         self._exchange = RecordExchange(KIND, KEY_BYTES, self._held)
         self._heard: StepHistory = ()  # our steps, by the records of earlier starts
-        self._lacks = self._asking = False  # the trainer hasn't counted all of them; a request awaits its answer
+        # The trainer hasn't counted all of them; a request awaits its answer.
+        self._lacks = self._asking = False
         self._asked = set[PeerId]()  # peers that may want records, once
-        self._answered: dict[PeerId, float] = {}  # when the marks of a linked peer were last answered
+        # When the marks of a linked peer were last answered.
+        self._answered: dict[PeerId, float] = {}
         self._waits = settings.spent is not None
         self._heard_at = math.inf
         self._ask_at = self._exchange_at = context.now
@@ -122,20 +133,30 @@ class BudgetMode(LearningMode):
 
     def _hold(self, now: float) -> None:
         if self._spent is not None and self._heard:
-            self._lacks = steps_in(united(self._spent.history, self._heard)) > steps_in(self._spent.history)
+            self._lacks = steps_in(united(self._spent.history, self._heard)) > steps_in(
+                self._spent.history
+            )
         is_held = self._is_unsure or (self._spent is not None and self._spent.is_over)
         if is_held != self._context.model.is_held:
             self._context.model.is_held = is_held
             self._changed_at = now
 
     def _held(self, peer: PeerId) -> dict[bytes, Held]:
-        return {one.key: Held(signed, one.steps) for starts in self._records.values() for one, signed in starts.values()}
+        return {
+            one.key: Held(signed, one.steps)
+            for starts in self._records.values()
+            for one, signed in starts.values()
+        }
 
     @property
     def deadline(self) -> float:
         """Time of the next exchange of records, or of the next request to the trainer."""
         ask_at = self._ask_at if self._is_unsure and not self._asking else math.inf
-        return min(self._changed_at, ask_at, self._exchange_at if self._exchanges and self._context.active else math.inf)
+        return min(
+            self._changed_at,
+            ask_at,
+            self._exchange_at if self._exchanges and self._context.active else math.inf,
+        )
 
     @property
     def _exchanges(self) -> bool:
@@ -149,7 +170,9 @@ class BudgetMode(LearningMode):
             turn.add(Account(self._heard))
         if self._exchanges and self._context.active and turn.now >= self._exchange_at:
             authors = 0 if self._waits else len(self._records)
-            self._exchange_at = turn.now + max(self._limits.presence_s_min, self._limits.presence_s * authors)
+            self._exchange_at = turn.now + max(
+                self._limits.presence_s_min, self._limits.presence_s * authors
+            )
             self._ask(self._context.randomness.choice(list(self._context.active)), turn)
 
     def _ask(self, peer: PeerId, turn: Turn) -> None:
@@ -185,21 +208,31 @@ class BudgetMode(LearningMode):
         self._spent = spent
         self._hold(turn.now)
         if before is None or before.history != spent.history:
-            own = BudgetRecord(self._me, self._context.start, math.ceil(1000 * spent.epsilon), spent.history)
-            self._keep(own, signed := sign_record(self._context.identity, KIND, self._context.scope, own))
+            own = BudgetRecord(
+                self._me, self._context.start, math.ceil(1000 * spent.epsilon), spent.history
+            )
+            self._keep(
+                own, signed := sign_record(self._context.identity, KIND, self._context.scope, own)
+            )
             for peer in self._context.active:
                 self._exchange.send(peer, [Held(signed)], turn)
 
     def on_message(self, link: Link, message: Message, turn: Turn) -> None:
-        """Answer marks, or take records. Raises RemoteError for a record that its author didn't sign."""
+        """Answer marks, or take records.
+
+        Raises RemoteError for a record that its author didn't sign.
+        """
         match message:
             case RecordMarks(RecordKind.BUDGET, marks) if self._may_answer(link, turn.now):
                 self._exchange.answer(link.peer, marks, turn)
                 theirs = [Held(signed) for _, signed in self._records.get(link.peer, {}).values()]
-                self._exchange.send(link.peer, theirs, turn)  # whatever the marks say: a member can forge equal keys
+                # Whatever the marks say: a member can forge equal keys.
+                self._exchange.send(link.peer, theirs, turn)
                 turn.send(link.peer, Records(KIND, (), b""))  # the end of the answer
             case Records(RecordKind.BUDGET, records, wanted):
-                for _ in range(len(records) // 4 + sum(len(signed.body) for signed in records) // 1024):
+                for _ in range(
+                    len(records) // 4 + sum(len(signed.body) for signed in records) // 1024
+                ):
                     link.charge(turn.now, self._limits)
                 for signed in records:
                     self._take(signed)
@@ -218,11 +251,18 @@ class BudgetMode(LearningMode):
         return True
 
     def _take(self, signed: SignedRecord) -> None:
-        """Keep a record if it is new. Raises RemoteError when it is malformed, or its author didn't sign it."""
+        """Keep a record if it is new.
+
+        Raises RemoteError when it is malformed, or its author didn't sign it.
+        """
         one = _BUDGET.unpack(signed.body, self._limits)
         active = self._context.active
         known = self._records.get(one.author, {}).get(one.start)
-        is_full = one.author not in self._records and one.author != self._me and len(self._records) >= self._limits.members_max
+        is_full = (
+            one.author not in self._records
+            and one.author != self._me
+            and len(self._records) >= self._limits.members_max
+        )
         if (
             (known and one.steps <= known[0].steps)
             or one.author not in self._context.members
@@ -231,7 +271,9 @@ class BudgetMode(LearningMode):
             return
         check_record(signed, one.author, KIND, self._context.scope, self._context.identity.verify)
         if is_full:
-            del self._records[next(author for author in reversed(self._records) if author not in active)]
+            del self._records[
+                next(author for author in reversed(self._records) if author not in active)
+            ]
         if one.author == self._me:
             self._heard = united(self._heard, one.history)
         self._keep(one, signed)
@@ -244,9 +286,17 @@ class BudgetMode(LearningMode):
 
     def save(self, state: SavedState, now: float) -> SavedState:
         """Add the records to `state`."""
-        return replace(state, budgets=tuple(signed for starts in self._records.values() for _, signed in starts.values()))
+        return replace(
+            state,
+            budgets=tuple(
+                signed for starts in self._records.values() for _, signed in starts.values()
+            ),
+        )
 
     def status(self) -> BudgetStatus:
         """Return this node's budget, and the epsilon of each private member."""
-        told = {author: max(one.epsilon for one, _ in starts.values()) / 1000 for author, starts in self._records.items()}
+        told = {
+            author: max(one.epsilon for one, _ in starts.values()) / 1000
+            for author, starts in self._records.items()
+        }
         return BudgetStatus(self._spent, self._is_unsure, told)

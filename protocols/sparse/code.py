@@ -1,23 +1,29 @@
-"""Encoding of sparse updates: the largest values of a slice of the model, two bits and a place each.
+"""Encoding of sparse updates: the largest values of a slice of the model, two bits and a place
+each.
 
-Owns the meaning of an entry's bytes, as integers that are added to a sum of unit 2^-24, and the checks of a stranger's payload.
-Must never compute a float: an entry has the same value on every machine.
+Owns the meaning of an entry's bytes, as integers that are added to a sum of unit 2^-24, and the
+checks of a stranger's payload. Must never compute a float: an entry has the same value on every
+machine.
 
-Entry n of an author covers slice n mod `slices` of the parameters, in schema order. All slices are equally long, so all entries
-have one length; the last may begin within the one before it. A slice is cut into blocks of at most 4,096 parameters, the last one
-shorter. In each block `kept` values are sent; each is ±LEVELS[low] or ±LEVELS[high].
+Entry n of an author covers slice n mod `slices` of the parameters, in schema order. All slices are
+equally long, so all entries have one length; the last may begin within the one before it. A slice
+is cut into blocks of at most 4,096 parameters, the last one shorter. In each block `kept` values
+are sent; each is ±LEVELS[low] or ±LEVELS[high].
 
-**The largest change by one entry** follows from the number of parameters *P* alone, so all nodes agree on it: no value is above
-about 6 / ∛*P*. An author keeps the rest for its next entries. Honest entries rarely come near that limit, and an entry whose
-values are all at the limit costs no accuracy (measured: docs/figures/sparse-updates.md).
+**The largest change by one entry** follows from the number of parameters *P* alone, so all nodes
+agree on it: no value is above about 6 / ∛*P*. An author keeps the rest for its next entries. Honest
+entries rarely come near that limit, and an entry whose values are all at the limit costs no
+accuracy (measured: docs/figures/sparse-updates.md).
 
-**An adapter** gets dense entries of shorter slices. They hold 4,096 values at most, as sparse entries do, so the same limits fit.
-Their largest value is lowered until an entry changes no more in all than a sparse entry of that model (docs/figures/adapters.md).
+**An adapter** gets dense entries of shorter slices. They hold 4,096 values at most, as sparse
+entries do, so the same limits fit. Their largest value is lowered until an entry changes no more in
+all than a sparse entry of that model (docs/figures/adapters.md).
 
-In memory, and for hashes: for each block low and high (a byte each), then `kept` places of two bytes, little-endian: the place in
-bits 0 to 11, ascending; bit 12 high; bit 13 negative. On the wire: all low and high bytes, then a stream of bits, the most
-significant first: the gaps between places as Rice codes (all quotients in ones and a zero each, then all remainders of `rice`
-bits), negative and high of each, zeros to the next byte. So no bit has to be read before the next can be.
+In memory, and for hashes: for each block low and high (a byte each), then `kept` places of two
+bytes, little-endian: the place in bits 0 to 11, ascending; bit 12 high; bit 13 negative. On the
+wire: all low and high bytes, then a stream of bits, the most significant first: the gaps between
+places as Rice codes (all quotients in ones and a zero each, then all remainders of `rice` bits),
+negative and high of each, zeros to the next byte. So no bit has to be read before the next can be.
 
 Source: SparseLoCo, Sarfi et al. 2025, arXiv 2508.15706; Golomb 1966, Rice 1979.
 """
@@ -33,15 +39,19 @@ from numpy.typing import NDArray
 
 from p2pnode.protocols.spsa.codes import Integers, power_of_two
 
-SLICE = 1 << 18  # parameters in one entry at most: it fits a frame whatever the model, and two fit a frame as a proof
+# Parameters in one entry at most: it fits a frame whatever the model, and two fit a frame as a
+# proof.
+SLICE = 1 << 18
 BLOCK = 1 << 12  # parameters with two levels of their own
 # one in so many is sent; more of a small model, whose signatures cost as much as its values
 DENSITY = 64
 DENSITY_SMALL = 16
 SMALL = 10_000  # parameters
 DENSITY_ADAPTER = 4  # measured: docs/figures/adapters.md
-ADAPTER_VALUES_MAX = 1 << 20  # in a round of entries, about 700 kB: larger adapters are sparser (guess)
-LEVELS = np.array([power_of_two(eighth) for eighth in range(212)], np.int32)  # 2^(c / 8), in units of 2^-24: 6e-8 to 5.2
+# In a round of entries, about 700 kB: larger adapters are sparser (guess).
+ADAPTER_VALUES_MAX = 1 << 20
+# 2^(c / 8), in units of 2^-24: 6e-8 to 5.2.
+LEVELS = np.array([power_of_two(eighth) for eighth in range(212)], np.int32)
 HIGH = 1 << 12
 NEGATIVE = 1 << 13
 PLACE = BLOCK - 1
@@ -54,11 +64,12 @@ MOVED_MIN = 0.0003  # mean change of a parameter that an author may always make:
 class SparseCode:
     """Code of entries for a model of `parameters` trained parameters.
 
-    `byzantine_max`: the largest number of lying authors (`ledger.log_table.Gate`). `adapter`: entries are dense, except with
-    `byzantine_max`, whose bounds were measured with sparse entries.
+    `byzantine_max`: the largest number of lying authors (`ledger.log_table.Gate`). `adapter`:
+    entries are dense, except with `byzantine_max`, whose bounds were measured with sparse entries.
     """
 
-    log_block = 16  # entries between two links of a log's chain: an author needs minutes for so many
+    # Entries between two links of a log's chain: an author needs minutes for so many.
+    log_block = 16
     size_max = 0  # authors make theirs as large as the gate allows
 
     def __init__(self, parameters: int, byzantine_max: int = 0, *, adapter: bool = False) -> None:
@@ -70,15 +81,24 @@ class SparseCode:
         self.length = -(-parameters // self.slices)
         self.blocks = -(-self.length // BLOCK)
         self.block = -(-self.length // self.blocks)
-        self.kept = max(1, round(self.block / (density if dense else DENSITY if parameters >= SMALL else DENSITY_SMALL)))
+        self.kept = max(
+            1,
+            round(
+                self.block
+                / (density if dense else DENSITY if parameters >= SMALL else DENSITY_SMALL)
+            ),
+        )
         self.values = self.blocks * self.kept
-        self.levels = len(LEVELS) - 8 * parameters.bit_length() // 3  # number of levels that entries may use: up to 6 / cbrt(P)
+        # Number of levels that entries may use: up to 6 / cbrt(P).
+        self.levels = len(LEVELS) - 8 * parameters.bit_length() // 3
         if dense:  # a level less for each 2^(1/8) times as many values
             self.levels -= ((self.values**8 - 1) // SparseCode(parameters).values ** 8).bit_length()
         self.value_max = int(LEVELS[self.levels - 1])  # of an entry, in units of 2^-24
         self.entry_bytes = self.blocks * (2 + 2 * self.kept)
         self.rice = max(0, int(math.log2(max(1.0, math.log(2) * self.block / self.kept))))
-        self.name = f"{PREFIX}{parameters}" + (f"-{byzantine_max}" if byzantine_max else f"-1in{density}" if dense else "")
+        self.name = f"{PREFIX}{parameters}" + (
+            f"-{byzantine_max}" if byzantine_max else f"-1in{density}" if dense else ""
+        )
         self.count_min = ROUNDS_MIN * self.slices
         self.size_min = math.ceil(MOVED_MIN * (1 << 24) * self.length)
         self._starts = self.block * np.arange(self.blocks)
@@ -94,20 +114,33 @@ class SparseCode:
         return code
 
     def slice_of(self, step: int) -> tuple[int, int]:
-        """Return the range of parameters that an author's entry `step` covers: the first, and the end."""
+        """Return the range of parameters that an author's entry `step` covers: the first, and the
+        end.
+        """
         first = min(step % self.slices * self.length, self.parameters - self.length)
         return first, first + self.length
 
     @property
     def payload_bytes_max(self) -> int:
-        """Largest size of an entry on the wire, in bytes: when all places lie at the ends of their blocks."""
+        """Largest size of an entry on the wire, in bytes: when all places lie at the ends of their
+        blocks.
+        """
         quotients = self.values + self.blocks * (self.block >> self.rice)
         return 2 * self.blocks + -(-(quotients + self.values * (self.rice + 2)) // 8)
 
-    # --- numbers --------------------------------------------------------------------------------------------------------
+    # --- numbers ----------------------------------------------------------------------------------
 
-    def entry(self, places: Integers, low: Integers, high: Integers, is_high: Integers, is_negative: Integers) -> bytes:
-        """Encode an entry from arrays with a row for each block: `places` in it, ascending, and the bytes of its two levels."""
+    def entry(
+        self,
+        places: Integers,
+        low: Integers,
+        high: Integers,
+        is_high: Integers,
+        is_negative: Integers,
+    ) -> bytes:
+        """Encode an entry from arrays with a row for each block: `places` in it, ascending, and the
+        bytes of its two levels.
+        """
         words = places | is_high * HIGH | is_negative * NEGATIVE
         rows = np.empty((self.blocks, 1 + self.kept), "<u2")
         rows[:, 0] = low | high << 8
@@ -115,23 +148,28 @@ class SparseCode:
         return rows.tobytes()
 
     def integers(self, codes: bytes, first: int = 0) -> tuple[Integers, NDArray[np.int32]]:
-        """Return the parameters that the entries from step `first` on change, and the changes in units of 2^-24."""
+        """Return the parameters that the entries from step `first` on change, and the changes in
+        units of 2^-24.
+        """
         rows = np.frombuffer(codes, "<u2").reshape(-1, 1 + self.kept)  # a block each, of any entry
         entries = len(rows) // self.blocks
         levels = rows[:, 0]
         words = rows[:, 1:]
         values = LEVELS.take(np.stack([levels & 0xFF, levels >> 8], 1))
-        signed = np.concatenate([values, -values], 1)  # indexed by the two bits above a place: high is 1, negative 2
+        # Indexed by the two bits above a place: high is 1, negative 2.
+        signed = np.concatenate([values, -values], 1)
         starts = np.array([self.slice_of(first + index)[0] for index in range(entries)], np.int64)
         begins = (starts[:, None] + self._starts).reshape(-1, 1)
-        return ((words & PLACE) + begins).reshape(-1), signed.take((words >> 12) + 4 * np.arange(len(rows))[:, None]).reshape(-1)
+        return ((words & PLACE) + begins).reshape(-1), signed.take(
+            (words >> 12) + 4 * np.arange(len(rows))[:, None]
+        ).reshape(-1)
 
     def sizes(self, codes: bytes) -> list[int]:
         """Return the sum of the absolute values of each entry."""
         values = np.abs(self.integers(codes)[1].astype(np.int64))
         return [int(size) for size in values.reshape(-1, self.values).sum(1)]
 
-    # --- the wire ---------------------------------------------------------------------------------------------------------
+    # --- the wire ---------------------------------------------------------------------------------
 
     def pack(self, codes: bytes) -> bytes:
         """Encode one entry for the wire."""
@@ -147,7 +185,10 @@ class SparseCode:
         return rows[:, 0].tobytes() + np.packbits(bits).tobytes()
 
     def unpack(self, payload: bytes, count: int) -> bytes:
-        """Return the entry in a stranger's payload. Raises ValueError unless the payload equals what `pack` makes of it."""
+        """Return the entry in a stranger's payload.
+
+        Raises ValueError unless the payload equals what `pack` makes of it.
+        """
         if count != 1 or len(payload) > self.payload_bytes_max:
             raise ValueError(f"{len(payload)} bytes aren't {count} entries of '{self.name}'")
         levels = np.frombuffer(payload[: 2 * self.blocks], np.uint8)
@@ -164,7 +205,9 @@ class SparseCode:
         end = start + (self.rice + 2) * self.values
         if len(bits) != -(-end // 8) * 8 or bits[end:].any():
             raise ValueError("bits that belong to nothing")
-        remainders = bits[start:middle].reshape(self.values, self.rice) @ (1 << np.arange(self.rice, dtype=np.int64)[::-1])
+        remainders = bits[start:middle].reshape(self.values, self.rice) @ (
+            1 << np.arange(self.rice, dtype=np.int64)[::-1]
+        )
         gaps = (np.diff(ends, prepend=-1) - 1 << self.rice) + remainders
         places = np.cumsum(gaps.reshape(self.blocks, self.kept) + 1, axis=1) - 1
         lengths = np.full(self.blocks, self.block)
@@ -172,4 +215,10 @@ class SparseCode:
         if (places[:, -1] >= lengths).any():
             raise ValueError("a place outside its block")
         flags = bits[middle:end].reshape(self.blocks, self.kept, 2).astype(np.int64)
-        return self.entry(places, levels[::2].astype(np.int64), levels[1::2].astype(np.int64), flags[:, :, 1], flags[:, :, 0])
+        return self.entry(
+            places,
+            levels[::2].astype(np.int64),
+            levels[1::2].astype(np.int64),
+            flags[:, :, 1],
+            flags[:, :, 0],
+        )

@@ -1,19 +1,27 @@
-"""Outliers: members whose updates undo what this node learns, such as one that numbers its classes differently. They are
-ignored.
+"""Outliers: members whose updates undo what this node learns, such as one that numbers its classes
+differently. They are ignored.
 
-Owns that decision. It is this node's alone, needs no vote and sends nothing: ledger and sum stay the same on all nodes.
+Owns that decision. It is this node's alone, needs no vote and sends nothing: ledger and sum stay
+the same on all nodes.
 
-1. A node notes for each member whether its recent updates point in the direction of the node's own learning.
-2. From its 50th step on, it ignores members whose updates point against its own, while those of most others agree with it.
-3. The node compares the shared model with its own local model on its own data: from time to time, and at once if a member sends
+1. A node notes for each member whether its recent updates point in the direction of the node's own
+   learning.
+2. From its 50th step on, it ignores members whose updates point against its own, while those of
+   most others agree with it.
+3. The node compares the shared model with its own local model on its own data: from time to time,
+   and at once if a member sends
 nearly the opposite.
-4. If the shared model undoes more than half of what the own one has learned, all members are ignored whose updates point against
+4. If the shared model undoes more than half of what the own one has learned, all members are
+   ignored whose updates point against
 it. If it undoes a tenth, only members that send nearly the opposite are.
 5. If no other member is left, the node learns alone, sends nothing, and shows its own model.
-6. From time to time it tests the model of all members again, and returns once that no longer undoes what it learned. A node that
-is alone sends updates for 50 steps before that, or two members that have ignored each other would never meet again.
+6. From time to time it tests the model of all members again, and returns once that no longer undoes
+   what it learned. A node that
+is alone sends updates for 50 steps before that, or two members that have ignored each other would
+never meet again.
 
-Figures were chosen on other seeds than those quoted: docs/decisions/members-who-work-against-a-node-are-ignored.md.
+Figures were chosen on other seeds than those quoted:
+docs/decisions/members-who-work-against-a-node-are-ignored.md.
 """
 
 from __future__ import annotations
@@ -41,9 +49,13 @@ PATIENCE = 50  # steps after a member was ignored: the effect of its updates has
 UNDONE_MAX = 0.5
 UNDONE_SOME = 0.1
 MEMORY = 0.8  # share of the agreement that remains after each update (guess)
-OPPOSITE = -0.45  # cosine: a member that sends the opposite has about -0.6, an honest one never below -0.3 (measured)
+# Cosine: a member that sends the opposite has about -0.6, an honest one never below -0.3
+# (measured).
+OPPOSITE = -0.45
 AGAINST = (
-    0.05  # cosine of members that are ignored where the shared model undoes half; honest ones have 0.3 in the mean (measured)
+    # Cosine of members that are ignored where the shared model undoes half; honest ones have 0.3 in
+    # the mean (measured).
+    0.05
 )
 # with 2 attackers of 20 they have -0.24 in the mean, and all honest members more than 0 (measured)
 AGREED = 0.15
@@ -52,8 +64,10 @@ UPDATES_MIN = 3  # of a member, before it is ignored for their cosine
 # comparisons in a row: one alone may be chance; after many, all others are ignored
 ALARMS_MIN = 2
 ALARMS_MAX = 4
-RETURN_STEPS = 500  # until a node tests the model of all members again; twice as long after each test in vain …
-RETURN_STEPS_MAX = 8000  # … but not longer: a member that fixes its data comes back within the hour (guess)
+# Until a node tests the model of all members again; twice as long after each test in vain ….
+RETURN_STEPS = 500
+# … but not longer: a member that fixes its data comes back within the hour (guess).
+RETURN_STEPS_MAX = 8000
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +84,9 @@ class Comparison:
 
 @dataclass(slots=True)
 class _Agreement:
-    """Agreement of a member's recent updates with our learning: their `product`, the `size` of both, the number of `updates`."""
+    """Agreement of a member's recent updates with our learning: their `product`, the `size` of
+    both, the number of `updates`.
+    """
 
     product: float = 0.0
     size: float = 0.0
@@ -84,24 +100,38 @@ class _Agreement:
 
 def _opposite(members: Mapping[PeerId, _Agreement]) -> set[PeerId]:
     """Return the members that send nearly the opposite of what is learned here."""
-    return {member for member, found in members.items() if found.updates >= UPDATES_MIN and found.cosine < OPPOSITE}
+    return {
+        member
+        for member, found in members.items()
+        if found.updates >= UPDATES_MIN and found.cosine < OPPOSITE
+    }
 
 
 def _unlike(members: Mapping[PeerId, _Agreement]) -> set[PeerId]:
-    """Return the members that send some of the opposite, while most others agree with what is learned here."""
-    known = {member: found.cosine for member, found in members.items() if found.updates >= UPDATES_MIN}
+    """Return the members that send some of the opposite, while most others agree with what is
+    learned here.
+    """
+    known = {
+        member: found.cosine for member, found in members.items() if found.updates >= UPDATES_MIN
+    }
     usual = median(known.values()) if len(known) >= 2 else 0.0
-    return {member for member, cosine in known.items() if usual > AGREED and cosine < -UNLIKE * usual}
+    return {
+        member for member, cosine in known.items() if usual > AGREED and cosine < -UNLIKE * usual
+    }
 
 
 class Outliers:
-    """Choice of the members whose updates `model` ignores. `compare`: tests it with the given parameters against its own."""
+    """Choice of the members whose updates `model` ignores.
+
+    `compare`: tests it with the given parameters against its own.
+    """
 
     def __init__(self, model: SparseModel, compare: Callable[[Tensor], Comparison]) -> None:
         self._model = model
         self._compare = compare
         self._members: dict[PeerId, _Agreement] = {}
-        self._weighed: dict[LogId, int] = {}  # updates seen of each log: a sum is sometimes taken apart and rebuilt
+        # Updates seen of each log: a sum is sometimes taken apart and rebuilt.
+        self._weighed: dict[LogId, int] = {}
         self._steps = 0
         self._look_at = LOOKS_FROM
         self._alarms = 0  # comparisons in a row by which the shared model undoes too much
@@ -124,7 +154,11 @@ class Outliers:
     def ignored(self) -> Ignored | None:
         """Ignored members, with the accuracies that led to it; None if there are none."""
         members = tuple(sorted(self._model.ignored))
-        return Ignored(members, self.is_alone, self._found.own, self._found.common) if members else None
+        return (
+            Ignored(members, self.is_alone, self._found.own, self._found.common)
+            if members
+            else None
+        )
 
     def _weigh(self, entries: EntryRange, places: Tensor, changes: Tensor) -> None:
         member = author_of(entries.log)
@@ -139,10 +173,15 @@ class Outliers:
         agreement.updates += 1
 
     def look(self, steps: int) -> None:
-        """Decide which members to ignore. Call it after local steps, before their updates. `steps`: all local steps so far."""
+        """Decide which members to ignore.
+
+        Call it after local steps, before their updates. `steps`: all local steps so far.
+        """
         self._steps = steps
         model = self._model
-        others = {member: found for member, found in self._members.items() if member not in model.ignored}
+        others = {
+            member: found for member, found in self._members.items() if member not in model.ignored
+        }
         if steps < LOOKS_FROM:
             return
         opposite = _opposite(others)
@@ -163,14 +202,26 @@ class Outliers:
         elif model.ignored and steps >= self._return_at + PATIENCE:
             self._test_return(steps)
 
-    def _against(self, others: Mapping[PeerId, _Agreement], opposite: set[PeerId], undone: float, *, is_due: bool) -> set[PeerId]:
-        """Return the members to ignore. `is_due`: the comparison was due, not only caused by the members that are `opposite`."""
+    def _against(
+        self,
+        others: Mapping[PeerId, _Agreement],
+        opposite: set[PeerId],
+        undone: float,
+        *,
+        is_due: bool,
+    ) -> set[PeerId]:
+        """Return the members to ignore.
+
+        `is_due`: the comparison was due, not only caused by the members that are `opposite`.
+        """
         if is_due:
-            self._alarms = self._alarms + 1 + (undone > 1) if undone > UNDONE_MAX else 0  # worse than untrained: no chance
+            # Worse than untrained: no chance.
+            self._alarms = self._alarms + 1 + (undone > 1) if undone > UNDONE_MAX else 0
         if not is_due or self._alarms < ALARMS_MIN:
             return opposite if undone > UNDONE_SOME else set()
         against = {member for member, found in others.items() if found.cosine < AGAINST}
-        is_odd = 2 * len(against) > len(others) or self._alarms > ALARMS_MAX  # this node's data are unlike those of all others
+        # This node's data are unlike those of all others.
+        is_odd = 2 * len(against) > len(others) or self._alarms > ALARMS_MAX
         return {*others} if is_odd else against
 
     def _test_return(self, steps: int) -> None:
@@ -184,7 +235,8 @@ class Outliers:
     def publishing(self) -> Iterator[None]:
         """Prepare the model for its updates, made inside the `with` block.
 
-        While the node is alone, its updates contain the whole difference to the model of all members.
+        While the node is alone, its updates contain the whole difference to the model of all
+        members.
         """
         if not self.is_alone:
             yield
@@ -199,8 +251,14 @@ class Outliers:
 
     def position(self) -> Mapping[str, Any]:
         """Return the state for a later process, as JSON."""
-        found = [None if math.isnan(value) else value for value in (self._found.own, self._found.common)]
-        return {"ignored": [member.hex() for member in self._model.ignored], "wait": self._wait, "found": found}
+        found = [
+            None if math.isnan(value) else value for value in (self._found.own, self._found.common)
+        ]
+        return {
+            "ignored": [member.hex() for member in self._model.ignored],
+            "wait": self._wait,
+            "found": found,
+        }
 
     def resume(self, saved: Mapping[str, Any], local: Tensor) -> None:
         """Restore `saved` and the local model of an earlier process, if that ignored members."""

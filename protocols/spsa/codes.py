@@ -1,17 +1,20 @@
 """Codes that write a projected gradient as an entry of a few bits, each known by its name.
 
-Owns the meaning of an entry's bytes, as an integer of which `UNIT` stands for the recipe's scale (the |gradient| of the largest
-code), the packing of entries for the wire, and the checks of a stranger's payload. Must never use a float for an entry's value:
-it has to be the same number on every machine, or models drift apart. Every value has one representation, and all others are
+Owns the meaning of an entry's bytes, as an integer of which `UNIT` stands for the recipe's scale
+(the |gradient| of the largest code), the packing of entries for the wire, and the checks of a
+stranger's payload. Must never use a float for an entry's value: it has to be the same number on
+every machine, or models drift apart. Every value has one representation, and all others are
 refused.
 
-Where members may lie, a code's name ends with the number of attackers that it withstands, such as `log-3`: `ledger.log_table`.
-An entry's size is then its |gradient|, so an attacker gains nothing by many entries or large ones.
+Where members may lie, a code's name ends with the number of attackers that it withstands, such as
+`log-3`: `ledger.log_table`. An entry's size is then its |gradient|, so an attacker gains nothing by
+many entries or large ones.
 
-`log` is one byte, sign and a 7-bit exponent in eighths of an octave, hence a range of 2^15.9 and an error of at most 4.4 %; it
-learns as well as floats do (MNIST, 8 nodes, 64,000 entries: 0.8835 against 0.8795 at the same learning rate). The byte of "Just
-One Byte (per gradient)", Zelikman et al. 2023, arXiv 2306.10015, has 8 bits of exponent beside the sign. `linear` is the plain
-8-bit quantiser, `sign` is signSGD's bit, `float32` is there to compare with.
+`log` is one byte, sign and a 7-bit exponent in eighths of an octave, hence a range of 2^15.9 and an
+error of at most 4.4 %; it learns as well as floats do (MNIST, 8 nodes, 64,000 entries: 0.8835
+against 0.8795 at the same learning rate). The byte of "Just One Byte (per gradient)", Zelikman et
+al. 2023, arXiv 2306.10015, has 8 bits of exponent beside the sign. `linear` is the plain 8-bit
+quantiser, `sign` is signSGD's bit, `float32` is there to compare with.
 """
 
 from __future__ import annotations
@@ -31,20 +34,27 @@ from p2pnode.protocols.wire.entries import EntryCode
 
 Integers = NDArray[np.int64]
 
-UNIT_BITS = 23  # the smallest code of `log` is then 140 units, so rounding it costs less than its step
+# The smallest code of `log` is then 140 units, so rounding it costs less than its step.
+UNIT_BITS = 23
 UNIT = 1 << UNIT_BITS
 LINEAR_STEPS = 127
 LOG_STEPS_PER_OCTAVE = 8
 LOG_EXPONENT_MAX = 127
 NEGATIVE = 0x80  # the sign bit of `log`
-SIZE_BITS = 7  # of an entry's size, for the gate: 1 for a gradient of nearly nothing, 129 for the recipe's scale
-FREE = 128  # so many of the largest entries always count, while entries of others are on their way (guess: some seconds)
+# Of an entry's size, for the gate: 1 for a gradient of nearly nothing, 129 for the recipe's scale.
+SIZE_BITS = 7
+# So many of the largest entries always count, while entries of others are on their way (guess: some
+# seconds).
+FREE = 128
 BOUNDED = re.compile(r"(.+)-([1-9]\d?)", re.ASCII)
-LOG_BLOCK = 256  # entries between two links of a log's chain: an eighth of a byte each; part of the protocol
+# Entries between two links of a log's chain: an eighth of a byte each; part of the protocol.
+LOG_BLOCK = 256
 
 
 class Code(EntryCode):
-    """Encoding of gradients, with the sizes and limits for the gate: see `ledger.log_table.SizedCode`."""
+    """Encoding of gradients, with the sizes and limits for the gate: see
+    `ledger.log_table.SizedCode`.
+    """
 
     log_block = LOG_BLOCK
     byzantine_max = 0
@@ -54,11 +64,17 @@ class Code(EntryCode):
 
     @abstractmethod
     def encode(self, gradient: float, scale: float) -> bytes:
-        """Return the entry nearest to `gradient`, which is clipped to `scale`. Raises ValueError unless it is finite."""
+        """Return the entry nearest to `gradient`, which is clipped to `scale`.
+
+        Raises ValueError unless it is finite.
+        """
 
     @abstractmethod
     def integers(self, codes: bytes) -> Integers:
-        """Return the value of each entry, from -UNIT to UNIT. `codes` are valid entries, as `encode` and `unpack` return them."""
+        """Return the value of each entry, from -UNIT to UNIT.
+
+        `codes` are valid entries, as `encode` and `unpack` return them.
+        """
 
     def pack(self, codes: bytes) -> bytes:
         """Return the entries as they are; only `sign` packs them closer."""
@@ -94,7 +110,10 @@ class Linear(_Bytewise):
     """Code with gradient = q * scale / 127, q a signed byte; -128 is invalid."""
 
     def __init__(self) -> None:
-        worth = {q & 0xFF: round(Fraction(q * UNIT, LINEAR_STEPS)) for q in range(-LINEAR_STEPS, LINEAR_STEPS + 1)}
+        worth = {
+            q & 0xFF: round(Fraction(q * UNIT, LINEAR_STEPS))
+            for q in range(-LINEAR_STEPS, LINEAR_STEPS + 1)
+        }
         super().__init__("linear", worth)
 
     def encode(self, gradient: float, scale: float) -> bytes:
@@ -103,11 +122,16 @@ class Linear(_Bytewise):
 
 
 class Logarithmic(_Bytewise):
-    """Code with gradient = ±scale * 2^((k - 127) / 8), k the lower seven bits; 0 for k = 0. The upper bit is the sign."""
+    """Code with gradient = ±scale * 2^((k - 127) / 8), k the lower seven bits; 0 for k = 0.
+
+    The upper bit is the sign.
+    """
 
     def __init__(self) -> None:
         largest = LOG_STEPS_PER_OCTAVE * UNIT_BITS
-        sizes = {k: power_of_two(largest + k - LOG_EXPONENT_MAX) for k in range(1, LOG_EXPONENT_MAX + 1)}
+        sizes = {
+            k: power_of_two(largest + k - LOG_EXPONENT_MAX) for k in range(1, LOG_EXPONENT_MAX + 1)
+        }
         super().__init__("log", {0: 0} | sizes | {NEGATIVE | k: -size for k, size in sizes.items()})
 
     def encode(self, gradient: float, scale: float) -> bytes:
@@ -120,7 +144,11 @@ class Logarithmic(_Bytewise):
 
 
 class Sign(Code):
-    """Code with gradient = ±scale: one bit, 1 for +, eight entries a byte, the first in the lowest bit. Of zero the sign is +."""
+    """Code with gradient = ±scale: one bit, 1 for +, eight entries a byte, the first in the lowest
+    bit.
+
+    Of zero the sign is +.
+    """
 
     name = "sign"
     entry_bytes = 1
@@ -151,7 +179,8 @@ class Float32(Code):
         return struct.pack(">f", np.float32(_relative(gradient, scale)) + 0.0)  # -0.0 + 0.0 is 0.0
 
     def integers(self, codes: bytes) -> Integers:
-        return np.rint(np.frombuffer(codes, ">f4").astype(np.float64) * UNIT).astype(np.int64)  # exact product, half to even
+        # Exact product, half to even.
+        return np.rint(np.frombuffer(codes, ">f4").astype(np.float64) * UNIT).astype(np.int64)
 
     def unpack(self, payload: bytes, count: int) -> bytes:
         _check_length(self.name, payload, count, 4 * count)
@@ -178,14 +207,19 @@ def code_named(name: str) -> Code:
 
 
 def _relative(gradient: float, scale: float) -> float:
-    """Return `gradient` in units of `scale`, clipped to -1 to 1. Raises ValueError unless it is finite."""
+    """Return `gradient` in units of `scale`, clipped to -1 to 1.
+
+    Raises ValueError unless it is finite.
+    """
     if not math.isfinite(gradient):
         raise ValueError(f"a gradient of {gradient} can't be written down")
     return max(-1.0, min(gradient / scale, 1.0))
 
 
 def power_of_two(eighths: int) -> int:
-    """Return 2^(eighths / 8) to the nearest integer, by integers alone: the floor of an eighth root is three square roots."""
+    """Return 2^(eighths / 8) to the nearest integer, by integers alone: the floor of an eighth root
+    is three square roots.
+    """
     doubled = math.isqrt(math.isqrt(math.isqrt(1 << eighths + 8)))
     return (doubled + 1) // 2
 

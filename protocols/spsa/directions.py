@@ -1,15 +1,18 @@
-"""Directions: ±1 for each parameter, the same bits on every machine, from (swarm, author, step) alone.
+"""Directions: ±1 for each parameter, the same bits on every machine, from (swarm, author, step)
+alone.
 
-Owns the derivation of a key and the bits that it stands for. Must never use a generator whose floats or order of drawing differ
-between machines, and never make a direction of all parameters in more than one bit each. The key is a hash, so that no author can
-choose its direction. The bits are a counter-based keystream, so that any piece of a direction can be made alone.
+Owns the derivation of a key and the bits that it stands for. Must never use a generator whose
+floats or order of drawing differ between machines, and never make a direction of all parameters in
+more than one bit each. The key is a hash, so that no author can choose its direction. The bits are
+a counter-based keystream, so that any piece of a direction can be made alone.
 
-Bit i of the AES-128-CTR keystream (first counter block 0, bits little-endian in each byte) belongs to parameter i; a 1 means +1,
-a 0 means -1.
+Bit i of the AES-128-CTR keystream (first counter block 0, bits little-endian in each byte) belongs
+to parameter i; a 1 means +1, a 0 means -1.
 
-Sources: Rademacher directions, Spall, SPSA, IEEE TAC 37(3) 1992; the direction from a seed, MeZO, Malladi et al. 2023, arXiv
-2305.17333; a counter-based generator for it, Salmon et al., "Parallel random numbers: as easy as 1, 2, 3", SC 2011. AES, where
-the CPU has instructions for it, makes 10 GB/s a core, ChaCha20 3, numpy's Philox 0.25.
+Sources: Rademacher directions, Spall, SPSA, IEEE TAC 37(3) 1992; the direction from a seed, MeZO,
+Malladi et al. 2023, arXiv 2305.17333; a counter-based generator for it, Salmon et al., "Parallel
+random numbers: as easy as 1, 2, 3", SC 2011. AES, where the CPU has instructions for it, makes 10
+GB/s a core, ChaCha20 3, numpy's Philox 0.25.
 """
 
 from __future__ import annotations
@@ -34,12 +37,16 @@ _SLACK = KEY_BYTES - 1  # bytes that older versions of `cryptography` need after
 
 
 def direction_key(swarm: bytes, log: LogId, step: int) -> bytes:
-    """Return the 16-byte key of the direction of a log's `step`. `swarm`: the swarm's 16-byte digest; 0 <= step < 2^64."""
+    """Return the 16-byte key of the direction of a log's `step`.
+
+    `swarm`: the swarm's 16-byte digest; 0 <= step < 2^64.
+    """
     return sha256(CONTEXT + swarm + log + step.to_bytes(8, "big")).digest()[:KEY_BYTES]
 
 
 def direction_bits(key: bytes, first: int, count: int) -> NDArray[np.uint8]:
-    """Return the direction of parameters `first` to `first + count - 1`, eight a byte, little-endian; bits beyond the last are 0.
+    """Return the direction of parameters `first` to `first + count - 1`, eight a byte,
+    little-endian; bits beyond the last are 0.
 
     Raises ValueError unless `first` is a multiple of 128.
     """
@@ -50,25 +57,35 @@ def direction_bits(key: bytes, first: int, count: int) -> NDArray[np.uint8]:
 
 
 class Directions:
-    """Keystreams of several directions, read side by side from parameter 0 on. To set up a cipher takes 5 µs, once for each."""
+    """Keystreams of several directions, read side by side from parameter 0 on.
+
+    To set up a cipher takes 5 µs, once for each.
+    """
 
     def __init__(self, keys: Sequence[bytes]) -> None:
         self._streams = [_keystream(key, 0).update_into for key in keys]
 
     def read(self, zeros: bytes, rows: Sequence[memoryview]) -> None:
-        """Write the bits of the next `8 * len(zeros)` parameters to the start of each direction's row; more rows do no harm."""
+        """Write the bits of the next `8 * len(zeros)` parameters to the start of each direction's
+        row; more rows do no harm.
+        """
         for stream, row in zip(self._streams, rows, strict=False):
             stream(zeros, row)
 
 
 def rows_of_bits(count: int, size: int) -> tuple[NDArray[np.uint8], list[memoryview]]:
-    """Return a buffer of `count` rows of `size` bytes, a multiple of 8: as an array (count, size), and for `Directions.read`."""
-    room = np.zeros((count, size + 64), np.uint8)  # 64: rows a power of two apart would fall into the same lines of the cache
+    """Return a buffer of `count` rows of `size` bytes, a multiple of 8: as an array (count, size),
+    and for `Directions.read`.
+    """
+    # 64: rows a power of two apart would fall into the same lines of the cache.
+    room = np.zeros((count, size + 64), np.uint8)
     return room[:, :size], [row.data[: size + _SLACK] for row in room]
 
 
 def ones(bits: NDArray[np.uint8], count: int, device: torch.device) -> Tensor:
-    """Return packed bits (…, bytes) as a uint8 tensor (…, count) of 0 and 1 on `device`, to which they are copied packed."""
+    """Return packed bits (…, bytes) as a uint8 tensor (…, count) of 0 and 1 on `device`, to which
+    they are copied packed.
+    """
     if device.type == "cpu":
         return torch.from_numpy(np.unpackbits(bits, axis=-1, count=count, bitorder="little"))
     packed = torch.from_numpy(np.ascontiguousarray(bits)).to(device)
@@ -76,19 +93,24 @@ def ones(bits: NDArray[np.uint8], count: int, device: torch.device) -> Tensor:
 
 
 def unpacked(packed: Tensor) -> Tensor:
-    """Return the bits of a uint8 tensor (…, n) as 0 and 1, uint8 (…, 8n), by operations that every device has."""
+    """Return the bits of a uint8 tensor (…, n) as 0 and 1, uint8 (…, 8n), by operations that every
+    device has.
+    """
     places = torch.arange(8, dtype=torch.uint8, device=packed.device)
     return (packed[..., None] >> places & 1).flatten(-2)
 
 
 def perturbed(values: Tensor, key: bytes, amount: int, first: int, count: int) -> Tensor:
-    """Return `values[first : first + count] + amount * direction` as a new int32 tensor on the device of `values`, modulo 2^32.
+    """Return `values[first : first + count] + amount *
+    direction` as a new int32 tensor on the device of `values`, modulo 2^32.
 
-    A probe needs it: a piece of the integer state, moved along a direction, without a change of the state. Raises ValueError
-    unless `first` is a multiple of 128.
+    A probe needs it: a piece of the integer state, moved along a direction, without a change of the
+    state. Raises ValueError unless `first` is a multiple of 128.
     """
     plus = ones(direction_bits(key, first, count), count, values.device)
-    return torch.add(values[first : first + count], plus, alpha=signed(2 * amount)).sub_(signed(amount))
+    return torch.add(values[first : first + count], plus, alpha=signed(2 * amount)).sub_(
+        signed(amount)
+    )
 
 
 def signed(weight: int) -> int:
@@ -98,5 +120,7 @@ def signed(weight: int) -> int:
 
 def _keystream(key: bytes, first: int) -> CipherContext:
     if first % ALIGNMENT:
-        raise ValueError(f"a piece of a direction begins at a multiple of {ALIGNMENT}, not at {first}")
+        raise ValueError(
+            f"a piece of a direction begins at a multiple of {ALIGNMENT}, not at {first}"
+        )
     return Cipher(AES(key), CTR((first // ALIGNMENT).to_bytes(16, "big"))).encryptor()

@@ -1,21 +1,23 @@
-"""A torch model driven by an integer sum: its parameters are a function of a set of entries, and of nothing else.
+"""A torch model driven by an integer sum: its parameters are a function of a set of entries, and of
+nothing else.
 
-Owns the computation of live parameters from a sum, and the probes. Must never make a direction, or a second copy, of all
-parameters in float; nor leave a trace of a probe: the sum isn't touched, and parameters are always computed again from base and
-sum, never moved back.
+Owns the computation of live parameters from a sum, and the probes. Must never make a direction, or
+a second copy, of all parameters in float; nor leave a trace of a probe: the sum isn't touched, and
+parameters are always computed again from base and sum, never moved back.
 
     parameter = round_to_dtype(float32(base) + float32(sum) * 2^-shift)
 
-int32 to float32 rounds to even, the product is exact, the sum is rounded once, and half types once more at the end; float64 does
-all of it in double. Each is one IEEE operation, so the bits are the same on CPU and GPU. Buffers and frozen parameters are left
-alone.
+int32 to float32 rounds to even, the product is exact, the sum is rounded once, and half types once
+more at the end; float64 does all of it in double. Each is one IEEE operation, so the bits are the
+same on CPU and GPU. Buffers and frozen parameters are left alone.
 
-Sources: simultaneous perturbation, Spall, IEEE TAC 37(3) 1992; in place and from seeds, MeZO, Malladi et al. 2023, arXiv
-2305.17333, whose parameters, perturbed and unperturbed in floats, drift.
+Sources: simultaneous perturbation, Spall, IEEE TAC 37(3) 1992; in place and from seeds, MeZO,
+Malladi et al. 2023, arXiv 2305.17333, whose parameters, perturbed and unperturbed in floats, drift.
 
 `EntrySum` records the entries in a model's sum, common to all kinds of entries.
 
-Owns the counts. A subclass adds the entries' values. Must never leave a gap in a log's entries, nor add an entry twice.
+Owns the counts. A subclass adds the entries' values. Must never leave a gap in a log's entries, nor
+add an entry twice.
 """
 
 from __future__ import annotations
@@ -37,12 +39,17 @@ from p2pnode.protocols.wire.identity import LogId
 
 
 class EntrySum:
-    """Sum of entries. `counts`: the number of entries of each log in the sum, from step 0 on. `width`: bytes of an entry."""
+    """Sum of entries.
+
+    `counts`: the number of entries of each log in the sum, from step 0 on. `width`: bytes of an
+    entry.
+    """
 
     def __init__(self, width: int) -> None:
         self.width = width
         self.counts: dict[LogId, int] = {}
-        self.beat: Callable[[], None] = lambda: None  # called now and then while entries are added, as a sign of life
+        # Called now and then while entries are added, as a sign of life.
+        self.beat: Callable[[], None] = lambda: None
 
     def _change(self, spans: Sequence[EntryRange], sign: int) -> None:
         """Add the values of `spans`, times `sign`, exactly."""
@@ -51,7 +58,8 @@ class EntrySum:
     def add(self, *spans: EntryRange) -> int:
         """Add the entries that aren't in the sum yet. Returns their number.
 
-        Raises ValueError, with nothing changed, when entries of an author would be left out before a span.
+        Raises ValueError, with nothing changed, when entries of an author would be left out before
+        a span.
         """
         counts = dict(self.counts)
         new = []
@@ -61,14 +69,18 @@ class EntrySum:
             if span.first > have:
                 raise ValueError(f"entries {have} to {span.first - 1} of an author are missing")
             if end > have:
-                new.append(EntryRange(span.log, have, span.codes[(have - span.first) * self.width :]))
+                new.append(
+                    EntryRange(span.log, have, span.codes[(have - span.first) * self.width :])
+                )
                 counts[span.log] = end
         self._change(new, 1)
         self.counts = counts
         return sum(self._end(span) - span.first for span in new)
 
     def retract(self, *spans: EntryRange) -> int:
-        """Take entries that are in the sum back out of it. Returns their number. Only the last ones of a log can be taken out.
+        """Take entries that are in the sum back out of it.
+
+        Returns their number. Only the last ones of a log can be taken out.
 
         Raises ValueError, with nothing changed, when later entries of an author would be left.
         """
@@ -81,7 +93,9 @@ class EntrySum:
                 continue
             if end < have:
                 raise ValueError(f"entries {end} to {have - 1} of an author would be left behind")
-            old.append(EntryRange(span.log, span.first, span.codes[: (have - span.first) * self.width]))
+            old.append(
+                EntryRange(span.log, span.first, span.codes[: (have - span.first) * self.width])
+            )
             counts[span.log] = span.first
         self._change(old, -1)
         self.counts = {author: count for author, count in counts.items() if count}
@@ -107,7 +121,10 @@ assert DEVICE_BLOCK % ALIGNMENT == 0
 
 @dataclass(frozen=True, slots=True)
 class _Piece:
-    """Part of one parameter tensor, `first` elements into a block of the sum. `live` and `base` are flat views."""
+    """Part of one parameter tensor, `first` elements into a block of the sum.
+
+    `live` and `base` are flat views.
+    """
 
     first: int
     live: Tensor
@@ -117,20 +134,24 @@ class _Piece:
 class SpsaModel(EntrySum):
     """Model whose state is an integer sum of projected gradients.
 
-    Not safe for use by two threads. Added and retracted entries change the parameters only after `materialise`.
+    Not safe for use by two threads. Added and retracted entries change the parameters only after
+    `materialise`.
     """
 
     reach = 1.0  # of a probe, in the recipe's epsilons
     _mean = _differed = 0.0  # mean |gradient| of relative probes without a tie, and their number
 
-    def __init__(self, model: nn.Module, recipe: Recipe, swarm: bytes, log: LogId, base: Model | None = None) -> None:
-        """`swarm`: the swarm's digest. `log`: of the entries that are made here. `base`: the parameters at a sum of zero, by
-        schema name.
+    def __init__(
+        self, model: nn.Module, recipe: Recipe, swarm: bytes, log: LogId, base: Model | None = None
+    ) -> None:
+        """`swarm`: the swarm's digest. `log`: of the entries that are made here. `base`: the
+        parameters at a sum of zero, by schema name.
 
-        `base` needs at least the trainable parameters, contiguous, in host memory. It is never written, so views of a mapped file
-        will do. None: a copy of the model as it is.
+        `base` needs at least the trainable parameters, contiguous, in host memory. It is never
+        written, so views of a mapped file will do. None: a copy of the model as it is.
 
-        Raises ValueError when nothing can be trained, parameters share memory under other shapes, or `base` doesn't fit.
+        Raises ValueError when nothing can be trained, parameters share memory under other shapes,
+        or `base` doesn't fit.
         """
         super().__init__(recipe.rule.entry_bytes)
         self.model = model
@@ -142,7 +163,9 @@ class SpsaModel(EntrySum):
             raise ValueError("the model has no parameters to train")
         self.device = next(iter(self.live.values())).device
         self.sums = Sums(sum(value.numel() for value in self.live.values()), self.device)
-        self.rebase({name: value.clone() for name, value in self.live.items()} if base is None else base)
+        self.rebase(
+            {name: value.clone() for name, value in self.live.items()} if base is None else base
+        )
 
     @property
     def digest(self) -> bytes:
@@ -150,7 +173,10 @@ class SpsaModel(EntrySum):
         return sha256(self.recipe.digest + self.sums.digest()).digest()[:STATE_BYTES]
 
     def rebase(self, base: Model) -> None:
-        """Count the sum from `base` from now on, as for the constructor. Changes the parameters only after `materialise`."""
+        """Count the sum from `base` from now on, as for the constructor.
+
+        Changes the parameters only after `materialise`.
+        """
         for name, live in self.live.items():
             given = base.get(name)
             if given is None or given.shape != live.shape or given.dtype != live.dtype:
@@ -160,14 +186,24 @@ class SpsaModel(EntrySum):
     def _change(self, spans: Sequence[EntryRange], sign: int) -> None:
         self.sums.add(self._weighed(spans, sign))
 
-    def probe(self, step: int, loss: Callable[[], Tensor | float], *, materialise: bool = True, relative: bool = False) -> float:
-        """Return the projected gradient at our `step`, from `loss` on both sides of the present state.
+    def probe(
+        self,
+        step: int,
+        loss: Callable[[], Tensor | float],
+        *,
+        materialise: bool = True,
+        relative: bool = False,
+    ) -> float:
+        """Return the projected gradient at our `step`, from `loss` on both sides of the present
+        state.
 
-        `loss` runs in evaluation mode without autograd. The result isn't finite where the losses aren't. `materialise=False`
-        leaves the parameters on one side, for a caller that adds the entry and probes on.
+        `loss` runs in evaluation mode without autograd. The result isn't finite where the losses
+        aren't. `materialise=False` leaves the parameters on one side, for a caller that adds the
+        entry and probes on.
 
-        `relative`: for a reward of unknown unit. Probes widen while both sides tie, and the gradient is divided by the mean of
-        our recent ones, as in Mania et al. 2018, arXiv 1803.07055. Both are private: peers need only the entry.
+        `relative`: for a reward of unknown unit. Probes widen while both sides tie, and the
+        gradient is divided by the mean of our recent ones, as in Mania et al. 2018, arXiv
+        1803.07055. Both are private: peers need only the entry.
         """
         key = direction_key(self.swarm, self.log, step)
         amount = int(self.recipe.amount * self.reach)
@@ -195,19 +231,32 @@ class SpsaModel(EntrySum):
 
     @torch.no_grad()
     def _make(self, key: bytes, amount: int) -> None:
-        """Write all parameters, block by block, at the sum plus `amount` times the direction of `key`."""
+        """Write all parameters, block by block, at the sum plus `amount` times the direction of
+        `key`.
+        """
         unit = 2.0**-self.recipe.shift
         for first, count, pieces in self._blocks:
             values = self.sums.values
-            moved = perturbed(values, key, amount, first, count) if amount else values[first : first + count]
+            moved = (
+                perturbed(values, key, amount, first, count)
+                if amount
+                else values[first : first + count]
+            )
             floats = moved.float().mul_(unit)
             for piece in pieces:
                 place = slice(piece.first, piece.first + piece.live.numel())
-                change = moved[place].double().mul_(unit) if piece.live.dtype == torch.float64 else floats[place]
-                torch.add(piece.base.to(self.device), change, out=piece.live)  # half types are added in float32
+                change = (
+                    moved[place].double().mul_(unit)
+                    if piece.live.dtype == torch.float64
+                    else floats[place]
+                )
+                # Half types are added in float32.
+                torch.add(piece.base.to(self.device), change, out=piece.live)
 
     def _laid_out(self, base: Model) -> Iterator[tuple[int, int, list[_Piece]]]:
-        """Yield the sum in blocks (first, count, pieces), with the pieces of parameters that lie in each."""
+        """Yield the sum in blocks (first, count, pieces), with the pieces of parameters that lie in
+        each.
+        """
         size = BLOCK if self.device.type == "cpu" else DEVICE_BLOCK
         pieces: list[_Piece] = []
         first = at = 0
@@ -217,7 +266,9 @@ class SpsaModel(EntrySum):
             done = 0
             while done < flat.numel():
                 count = min(flat.numel() - done, first + size - at)
-                pieces.append(_Piece(at - first, flat[done : done + count], start[done : done + count]))
+                pieces.append(
+                    _Piece(at - first, flat[done : done + count], start[done : done + count])
+                )
                 done = done + count
                 at = at + count
                 if at == first + size:
@@ -236,16 +287,24 @@ class SpsaModel(EntrySum):
 
 
 def trainable(model: nn.Module) -> State:
-    """Return the live parameters that a sum moves, in canonical order: floats that require a gradient, in schema order, each
-    once.
+    """Return the live parameters that a sum moves, in canonical order: floats that require a
+    gradient, in schema order, each once.
 
-    Detached, not copied. Parameters that aren't contiguous are made so in place. Raises ValueError when two share memory but
-    aren't the same, or one is complex.
+    Detached, not copied. Parameters that aren't contiguous are made so in place. Raises ValueError
+    when two share memory but aren't the same, or one is complex.
     """
-    parameters = {name: value for name, value in model.named_parameters(remove_duplicate=False) if value.requires_grad}
+    parameters = {
+        name: value
+        for name, value in model.named_parameters(remove_duplicate=False)
+        if value.requires_grad
+    }
     if other := next((name for name, value in parameters.items() if value.is_complex()), None):
         raise ValueError(f"'{other}' is complex, which only the exchange of models knows")
-    found = {name: value for name, value in state_of(model).items() if name in parameters and value.dtype in FLOATS}
+    found = {
+        name: value
+        for name, value in state_of(model).items()
+        if name in parameters and value.dtype in FLOATS
+    }
     _require_apart(found)
     for name, value in found.items():
         if not value.is_contiguous():
@@ -257,9 +316,18 @@ def _require_apart(state: Model) -> None:
     """Raise ValueError if writing one tensor would change another."""
     places = []
     for name, value in state.items():
-        reach = sum((size - 1) * stride for size, stride in zip(value.shape, value.stride(), strict=True)) + 1
+        reach = (
+            sum(
+                (size - 1) * stride
+                for size, stride in zip(value.shape, value.stride(), strict=True)
+            )
+            + 1
+        )
         if value.numel():
             places.append((value.data_ptr(), value.data_ptr() + reach * value.itemsize, name))
     for (_, end, one), (start, _, other) in pairwise(sorted(places)):
         if start < end:
-            raise ValueError(f"'{one}' and '{other}' share memory but aren't the same; tie whole parameters instead")
+            raise ValueError(
+                f"'{one}' and '{other}' share memory but aren't the same; tie whole parameters "
+                "instead"
+            )

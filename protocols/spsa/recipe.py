@@ -1,19 +1,23 @@
-"""The recipe that turns a ledger into parameters: step sizes, code and schedule, as integers that all nodes of a swarm share.
+"""The recipe that turns a ledger into parameters: step sizes, code and schedule, as integers that
+all nodes of a swarm share.
 
-Owns the conversion of learning rate, probe distance and schedule to integers, and the weight of an entry. Must never let a float
-decide what is added to a sum: two nodes with one digest add the same integers, on every machine, for ever.
+Owns the conversion of learning rate, probe distance and schedule to integers, and the weight of an
+entry. Must never let a float decide what is added to a sum: two nodes with one digest add the same
+integers, on every machine, for ever.
 
-In units of 2^-shift, the unit of the sum, an entry of the largest code moves each parameter by `step` = lr * scale * 2^shift at
-the learning rate's peak. A weight is
+In units of 2^-shift, the unit of the sum, an entry of the largest code moves each parameter by
+`step` = lr * scale * 2^shift at the learning rate's peak. A weight is
 
     -round(integer(code) * pace(step) / 2^(UNIT_BITS + PACE_BITS)),    pace(step) = round(step * schedule(step) * 2^PACE_BITS)
 
-with halves away from zero: code (24 bits) and pace (up to 31 + 8 bits) are multiplied exactly before anything is rounded, so the
-only resolution that is lost is that of the sum itself. With the usual shift of 24 a unit is 6e-8, about the resolution of float32
-at 1 and far finer than bfloat16; parameters can move by up to 128 before the sum wraps.
+with halves away from zero: code (24 bits) and pace (up to 31 + 8 bits) are multiplied exactly
+before anything is rounded, so the only resolution that is lost is that of the sum itself. With the
+usual shift of 24 a unit is 6e-8, about the resolution of float32 at 1 and far finer than bfloat16;
+parameters can move by up to 128 before the sum wraps.
 
-Schedules count an author's own steps, since no node knows those of all. They end at a tenth of the peak and stay there (as in
-Hoffmann et al. 2022, arXiv 2203.15556): an entry of weight zero would still be probed, signed and kept.
+Schedules count an author's own steps, since no node knows those of all. They end at a tenth of the
+peak and stay there (as in Hoffmann et al. 2022, arXiv 2203.15556): an entry of weight zero would
+still be probed, signed and kept.
 """
 
 from __future__ import annotations
@@ -43,16 +47,21 @@ SCHEDULES = ("constant", "linear", "cosine")
 
 @dataclass(frozen=True, slots=True)
 class Recipe:
-    """Settings for measuring, writing and weighing gradients. ValueError, one sentence, for invalid ones.
+    """Settings for measuring, writing and weighing gradients.
 
-    To begin with: lr 5e-4, epsilon 1e-2 and scale 2 do for 5,000 parameters as for 100,000 (measured, see `p2pnode.tasks`). Lower
-    `lr` when the loss jumps, and with more nodes; set `scale` near the median |gradient| of the start.
+    ValueError, one sentence, for invalid ones.
 
-    `lr`: learning rate, as of SGD along a direction of ±1. `epsilon`: distance of a probe to either side. `scale`: the |gradient|
-    of the largest code, to which larger ones are clipped (loss per distance). `code`: a name in `p2pnode.protocols.spsa.codes`.
-    `schedule`: constant, linear or cosine, the last two from `lr` to a tenth of it over the first `horizon` entries of an author.
-    `shift`: the sum's unit is 2^-shift. In that unit: `amount`, the distance of a probe to either side, and `peak`, the weight of
-    an entry of the largest code before any schedule, times 2^PACE_BITS.
+    To begin with: lr 5e-4, epsilon 1e-2 and scale 2 do for 5,000 parameters as for 100,000
+    (measured, see `p2pnode.tasks`). Lower `lr` when the loss jumps, and with more nodes; set
+    `scale` near the median |gradient| of the start.
+
+    `lr`: learning rate, as of SGD along a direction of ±1. `epsilon`: distance of a probe to either
+    side. `scale`: the |gradient| of the largest code, to which larger ones are clipped (loss per
+    distance). `code`: a name in `p2pnode.protocols.spsa.codes`. `schedule`: constant, linear or
+    cosine, the last two from `lr` to a tenth of it over the first `horizon` entries of an author.
+    `shift`: the sum's unit is 2^-shift. In that unit: `amount`, the distance of a probe to either
+    side, and `peak`, the weight of an entry of the largest code before any schedule, times
+    2^PACE_BITS.
     """
 
     lr: float
@@ -69,28 +78,51 @@ class Recipe:
         code_named(self.code)
         for name in ("lr", "epsilon", "scale"):
             value = getattr(self, name)
-            if isinstance(value, bool) or not isinstance(value, int | float) or not 0 < value < float("inf"):
+            if (
+                isinstance(value, bool)
+                or not isinstance(value, int | float)
+                or not 0 < value < float("inf")
+            ):
                 raise ValueError(f"{name} is {value!r}; give a finite number above zero.")
         for name, most in (("shift", SHIFT_MAX), ("horizon", HORIZON_MAX)):
             value = getattr(self, name)
             if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value <= most:
                 raise ValueError(f"{name} is {value!r}; give a whole number from 0 to {most}.")
         if self.schedule not in SCHEDULES:
-            raise ValueError(f"there is no schedule '{self.schedule}'; take one of {', '.join(SCHEDULES)}.")
+            raise ValueError(
+                f"there is no schedule '{self.schedule}'; take one of {', '.join(SCHEDULES)}."
+            )
         if self.schedule != "constant" and not self.horizon:
-            raise ValueError(f"the schedule '{self.schedule}' needs a horizon; give the number of entries of an author it takes.")
+            raise ValueError(
+                f"the schedule '{self.schedule}' needs a horizon; give the number of entries of "
+                "an author it takes."
+            )
         object.__setattr__(self, "amount", round(Fraction(self.epsilon) * (1 << self.shift)))
-        object.__setattr__(self, "peak", round(Fraction(self.lr) * Fraction(self.scale) * (1 << self.shift + PACE_BITS)))
+        object.__setattr__(
+            self,
+            "peak",
+            round(Fraction(self.lr) * Fraction(self.scale) * (1 << self.shift + PACE_BITS)),
+        )
         unit = f"the sum's unit of 2^-{self.shift}"
         if not self.amount:
-            raise ValueError(f"epsilon {self.epsilon} is less than half of {unit}; raise epsilon or shift.")
+            raise ValueError(
+                f"epsilon {self.epsilon} is less than half of {unit}; raise epsilon or shift."
+            )
         if self.amount > WEIGHT_MAX:
-            raise ValueError(f"epsilon {self.epsilon} is too large for {unit}; lower epsilon or shift.")
+            raise ValueError(
+                f"epsilon {self.epsilon} is too large for {unit}; lower epsilon or shift."
+            )
         largest = _rounded(self.peak, PACE_BITS)
         if not largest:
-            raise ValueError(f"lr {self.lr} times scale {self.scale} is less than half of {unit}; raise lr, scale or shift.")
+            raise ValueError(
+                f"lr {self.lr} times scale {self.scale} is less than half of {unit}; raise lr, "
+                "scale or shift."
+            )
         if largest > WEIGHT_MAX:
-            raise ValueError(f"lr {self.lr} times scale {self.scale} overflows with {unit}; lower lr, scale or shift.")
+            raise ValueError(
+                f"lr {self.lr} times scale {self.scale} overflows with {unit}; lower lr, scale or "
+                "shift."
+            )
 
     @property
     def rule(self) -> Code:
@@ -98,8 +130,14 @@ class Recipe:
         return code_named(self.code)
 
     def bounded(self, byzantine_max: int) -> Recipe:
-        """Return this recipe with a code that withstands so many attackers; 0: the recipe as it is."""
-        return replace(self, code=f"{self.code.partition('-')[0]}-{byzantine_max}") if byzantine_max else self
+        """Return this recipe with a code that withstands so many attackers; 0: the recipe as it
+        is.
+        """
+        return (
+            replace(self, code=f"{self.code.partition('-')[0]}-{byzantine_max}")
+            if byzantine_max
+            else self
+        )
 
     @property
     def distance(self) -> float:
@@ -108,7 +146,9 @@ class Recipe:
 
     @property
     def digest(self) -> bytes:
-        """SHA-256 over the integers (32 bytes): equal for recipes with equal effect, whatever their floats."""
+        """SHA-256 over the integers (32 bytes): equal for recipes with equal effect, whatever their
+        floats.
+        """
         horizon = 0 if self.schedule == "constant" else self.horizon
         numbers = struct.pack(">QQQQd", self.peak, self.amount, horizon, self.shift, self.scale)
         return sha256(f"p2pnode/1 recipe {self.code} {self.schedule} ".encode() + numbers).digest()
@@ -120,18 +160,24 @@ class Recipe:
     def weights(self, first: int, codes: bytes) -> Integers:
         """Return the weights of consecutive entries of one author, from step `first` on."""
         integers = self.rule.integers(codes)
-        sizes = _rounded(np.abs(integers) * self._paces(first, len(integers)), UNIT_BITS + PACE_BITS)
+        sizes = _rounded(
+            np.abs(integers) * self._paces(first, len(integers)), UNIT_BITS + PACE_BITS
+        )
         return -np.sign(integers) * sizes
 
     def _paces(self, first: int, count: int) -> Integers:
         if self.schedule == "constant":
             return np.full(count, self.peak, np.int64)
-        steps = np.minimum(min(first, self.horizon) + np.arange(count, dtype=np.int64), self.horizon)
+        steps = np.minimum(
+            min(first, self.horizon) + np.arange(count, dtype=np.int64), self.horizon
+        )
         return _rounded(self.peak * _levels(self.schedule, steps, self.horizon), LEVEL_BITS)
 
 
 def _levels(schedule: str, steps: Integers, horizon: int) -> Integers:
-    """Return the share of the peak at each step, times 2^LEVEL_BITS, from 1 at step 0 to the floor at the horizon."""
+    """Return the share of the peak at each step, times 2^LEVEL_BITS, from 1 at step 0 to the floor
+    at the horizon.
+    """
     along = (steps << LEVEL_BITS) * COSINE_POINTS // horizon  # in points, times 2^LEVEL_BITS
     if schedule == "linear":
         height = (1 << LEVEL_BITS) - along // COSINE_POINTS
@@ -145,10 +191,13 @@ def _levels(schedule: str, steps: Integers, horizon: int) -> Integers:
 
 
 def _rounded(number: N, bits: int) -> N:
-    """Return `number`, not negative, over 2^bits, halves up: of a Python integer or of an int64 array that has room for it."""
+    """Return `number`, not negative, over 2^bits, halves up: of a Python integer or of an int64
+    array that has room for it.
+    """
     return number + (1 << bits - 1) >> bits
 
 
-# (1 + cos) / 2, times 2^LEVEL_BITS. No value is within 1e-3 of a half, so every machine's cosine rounds to the same integers.
+# (1 + cos) / 2, times 2^LEVEL_BITS. No value is within 1e-3 of a half, so every machine's cosine
+# rounds to the same integers.
 _HEIGHTS = (1 + np.cos(np.linspace(0, np.pi, COSINE_POINTS + 1))) * (1 << LEVEL_BITS - 1)
 _COSINE = np.rint(_HEIGHTS).astype(np.int64)

@@ -1,13 +1,14 @@
 """The integer state of a model: the sum of all entries' directions, each times its weight.
 
-Owns one int32 per trainable parameter, and the choice of method by which entries are added. Arithmetic is modulo 2^32, so it is
-exact, commutative and associative: the same set of entries gives the same bits, in any order, on any machine, by any method. Must
-never round. Sparse updates may add up to more than an int32 holds. Their sums become int64 where they have to (`reserve`), and
+Owns one int32 per trainable parameter, and the choice of method by which entries are added.
+Arithmetic is modulo 2^32, so it is exact, commutative and associative: the same set of entries
+gives the same bits, in any order, on any machine, by any method. Must never round. Sparse updates
+may add up to more than an int32 holds. Their sums become int64 where they have to (`reserve`), and
 never wrap to the other sign.
 
-Measured in one run on one core of an EPYC, 10^6 parameters, in parameters times entries a nanosecond: `add_numba` 130,
-`add_numpy` 6.5, `add_torch` 2, `perturbed` for each entry 1.5, and adding `torch.randn` as MeZO does 0.27 (`python -m benchmarks.performance
-scalars`).
+Measured in one run on one core of an EPYC, 10^6 parameters, in parameters times entries a
+nanosecond: `add_numba` 130, `add_numpy` 6.5, `add_torch` 2, `perturbed` for each entry 1.5, and
+adding `torch.randn` as MeZO does 0.27 (`python -m benchmarks.performance scalars`).
 """
 
 from __future__ import annotations
@@ -30,16 +31,24 @@ Entry = tuple[bytes, int]  # direction key, integer weight
 Compiled = Callable[[NDArray[np.int32], Sequence[bytes], NDArray[np.int64]], None]
 
 DIGEST_BYTES = 16
-# entries added in one pass over the parameters: each takes 300 bytes, half a second-level cache in all
+# entries added in one pass over the parameters: each takes 300 bytes, half a second-level cache in
+# all
 GROUP = 2048
-PASS_WORK = 1 << 32  # parameters times entries in one pass: a second or so without `add_numba`, so that there are signs of life
+# Parameters times entries in one pass: a second or so without `add_numba`, so that there are signs
+# of life.
+PASS_WORK = 1 << 32
 PASS_MIN = 64  # entries: with fewer, a pass has too much overhead for each
 DIGEST_BLOCK = 1 << 22  # parameters hashed together, copied at a time from a GPU: 16 MiB
-PIECE = 1 << 18  # parameters moved at a time for a single entry: few enough for a cache, and for memory
-ONE_BY_ONE = 4  # entries; measured: up to so many, preparing to add them together costs more than it saves
-BITSLICES_MIN = 60_000  # parameters; below, `add_torch` is faster: measured equal at 10^5 and 100 entries, half as fast at 10^4
-# Loading `add_numba` takes a second, and the first time on a machine three to compile. So it is loaded when a process has done
-# about that much work: parameters times entries, where the set-up of an entry's cipher counts as 30,000 parameters.
+# Parameters moved at a time for a single entry: few enough for a cache, and for memory.
+PIECE = 1 << 18
+# Entries; measured: up to so many, preparing to add them together costs more than it saves.
+ONE_BY_ONE = 4
+# Parameters; below, `add_torch` is faster: measured equal at 10^5 and 100 entries, half as fast at
+# 10^4.
+BITSLICES_MIN = 60_000
+# Loading `add_numba` takes a second, and the first time on a machine three to compile. So it is
+# loaded when a process has done about that much work: parameters times entries, where the set-up of
+# an entry's cipher counts as 30,000 parameters.
 COMPILED_PAYS = 10**10
 SETUP = 30_000
 INT32_MAX = (1 << 31) - 1
@@ -47,7 +56,9 @@ LIMBS_COST = 5  # the cost of a parameter in `add_torch`, where it is 1 in `add_
 
 
 class _Spent:
-    """Work of this process so far without `add_numba`; it decides the speed of later sums, never their result."""
+    """Work of this process so far without `add_numba`; it decides the speed of later sums, never
+    their result.
+    """
 
     work = 0
 
@@ -58,10 +69,13 @@ class Sums:
     def __init__(self, count: int, device: torch.device | str = "cpu") -> None:
         """Create a sum of zeros on `device`."""
         self.values = torch.zeros(count, dtype=torch.int32, device=device)
-        self._size_max = INT32_MAX  # upper bound of the values' distance from zero, far too high before `reserve`
+        # Upper bound of the values' distance from zero, far too high before `reserve`.
+        self._size_max = INT32_MAX
 
     def load(self, values: Tensor | None) -> None:
-        """Replace all values by a copy of these (int32 or int64, of the same shape), or by zeros."""
+        """Replace all values by a copy of these (int32 or int64, of the same shape), or by
+        zeros.
+        """
         if values is None:
             self.values.zero_()
         elif values.dtype == self.values.dtype:
@@ -71,7 +85,9 @@ class Sums:
         self._size_max = INT32_MAX
 
     def reserve(self, growth: int) -> None:
-        """Make room for values that are up to `growth` further from zero: int64 where an int32 could overflow."""
+        """Make room for values that are up to `growth` further from zero: int64 where an int32
+        could overflow.
+        """
         self._size_max += growth
         if self.values.dtype == torch.int32 and self._size_max > INT32_MAX:
             self._size_max = _largest(self.values) + growth
@@ -79,7 +95,9 @@ class Sums:
                 self.values = self.values.to(torch.int64)
 
     def narrow(self) -> Tensor:
-        """Return the values, as int32 again where that holds them all: their type depends on nothing but the numbers."""
+        """Return the values, as int32 again where that holds them all: their type depends on
+        nothing but the numbers.
+        """
         if self.values.dtype == torch.int64 and fits_int32(self.values):
             self.values = self.values.to(torch.int32)
         return self.values
@@ -87,9 +105,10 @@ class Sums:
     def add(self, entries: Iterable[Entry]) -> None:
         """Add weight times direction for each (direction key, weight), modulo 2^32.
 
-        Any number of entries; keys may repeat. Of weights, which are integers, the lowest 32 bits count; a weight of 0 costs
-        nothing. Raises ValueError for a key of another length than 16 bytes, and TypeError for a weight that is no integer. Then
-        none of its group of up to 2048 entries is added.
+        Any number of entries; keys may repeat. Of weights, which are integers, the lowest 32 bits
+        count; a weight of 0 costs nothing. Raises ValueError for a key of another length than 16
+        bytes, and TypeError for a weight that is no integer. Then none of its group of up to 2048
+        entries is added.
         """
         useful = ((key, weight) for key, weight in entries if weight % (1 << 32))
         size = max(PASS_MIN, min(GROUP, PASS_WORK // max(self.values.numel(), 1)))
@@ -100,7 +119,9 @@ class Sums:
             self._add(keys, np.array([signed(index(weight)) for _, weight in group], np.int64))
 
     def digest(self) -> bytes:
-        """SHA-256 over the sum as little-endian int32, or int64 where it needs that: the first 16 bytes."""
+        """SHA-256 over the sum as little-endian int32, or int64 where it needs that: the first 16
+        bytes.
+        """
         hasher = sha256()
         values = self.narrow()
         for first in range(0, values.numel(), DIGEST_BLOCK):

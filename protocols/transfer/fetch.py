@@ -1,21 +1,26 @@
 """Fetch of one blob: the source and the time of each chunk request.
 
-Owns the state of a single fetch: chunks that are here, requested, or missing, and for each source its requests and its speed.
-Decides the next requests, and sends nothing itself (`transfers` sends, verifies and blames).
+Owns the state of a single fetch: chunks that are here, requested, or missing, and for each source
+its requests and its speed. Decides the next requests, and sends nothing itself (`transfers` sends,
+verifies and blames).
 
-Each source has a window of its own: the chunks it delivers in about `window_s` and a round trip, `window_chunks` at most. So a
-fast source takes more, and a slow one holds up little. After a broken link the window begins with as many chunks as the last link
-delivered. Where links are short-lived, whole windows would mostly be requested in vain, and no peer serves a model more than a
-few times over.
+Each source has a window of its own: the chunks it delivers in about `window_s` and a round trip,
+`window_chunks` at most. So a fast source takes more, and a slow one holds up little. After a broken
+link the window begins with as many chunks as the last link delivered. Where links are short-lived,
+whole windows would mostly be requested in vain, and no peer serves a model more than a few times
+over.
 
-The timeout of a source follows from measurements of its link (`Line`). So a dead source on a fast link is noticed in seconds, and
-a slow link has its time. Without a measurement it follows from the size of a chunk. A silent source without any other beside it
-is asked once more, for little: a request may have been lost on a busy peer.
+The timeout of a source follows from measurements of its link (`Line`). So a dead source on a fast
+link is noticed in seconds, and a slow link has its time. Without a measurement it follows from the
+size of a chunk. A silent source without any other beside it is asked once more, for little: a
+request may have been lost on a busy peer.
 
-When every chunk is requested, an idle source is asked for half of the chunks that the slowest one still owes (*endgame*). A chunk
-is requested from two sources at most, and from a second one only when the first takes longer than `endgame_s`.
+When every chunk is requested, an idle source is asked for half of the chunks that the slowest one
+still owes (*endgame*). A chunk is requested from two sources at most, and from a second one only
+when the first takes longer than `endgame_s`.
 
-Idea: BitTorrent (pipelined requests; endgame mode, here with a measure of lateness); Bitswap's want lists.
+Idea: BitTorrent (pipelined requests; endgame mode, here with a measure of lateness); Bitswap's want
+lists.
 """
 
 from __future__ import annotations
@@ -31,7 +36,8 @@ from p2pnode.protocols.wire.limits import Limits, remember
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Digest, chunk_count
 
 RUNS_MAX = 4  # requests sent to one source at a time: each gap costs one, and a server queues few
-PACE_WEIGHT = 0.25  # weight of the newest chunk in a source's pace (guess: four chunks, 1 MiB, suffice)
+# Weight of the newest chunk in a source's pace (guess: four chunks, 1 MiB, suffice).
+PACE_WEIGHT = 0.25
 FORGET = 0.98  # factor on the longest silence with each chunk: halved in 34 (guess)
 WITHHELD = 4  # times its timeout that a source may deliver other blobs before this one
 _WANTED, _ASKED, _HERE = range(3)
@@ -41,8 +47,9 @@ _WANTED, _ASKED, _HERE = range(3)
 class Line:
     """Speed of one peer, over all fetches. Times are seconds.
 
-    `heard`: when a chunk came last, or was requested while none was owed. `owes`: requested chunks that may still come.
-    `chunk_s`: time between two chunks while it owed some, smoothed. `worst_s`: the longest such time, which fades slowly.
+    `heard`: when a chunk came last, or was requested while none was owed. `owes`: requested chunks
+    that may still come. `chunk_s`: time between two chunks while it owed some, smoothed. `worst_s`:
+    the longest such time, which fades slowly.
     """
 
     heard: float
@@ -54,35 +61,49 @@ class Line:
     def delivers(self, now: float) -> None:
         """Record the arrival of a requested chunk."""
         took_s = now - self.heard
-        self.chunk_s = took_s if self.chunk_s is None else self.chunk_s + PACE_WEIGHT * (took_s - self.chunk_s)
+        self.chunk_s = (
+            took_s if self.chunk_s is None else self.chunk_s + PACE_WEIGHT * (took_s - self.chunk_s)
+        )
         self.worst_s = max(took_s, self.worst_s * FORGET)
         self.heard = now
         self.owes -= 1
 
     def patience_s(self, limits: Limits, chunk_bytes: int = CHUNK_BYTES) -> float:
-        """Return how long the peer may be silent while it owes chunks: a few times its usual pace, within limits.
+        """Return how long the peer may be silent while it owes chunks: a few times its usual pace,
+        within limits.
 
         `chunk_bytes`: size of a chunk. Without a measurement the result depends on it alone.
         """
         if self.chunk_s is None:
-            return limits.chunk_gap_s_min + (limits.chunk_gap_s_max - limits.chunk_gap_s_min) * chunk_bytes / CHUNK_BYTES
-        enough_s = max(limits.chunk_gap_s_min, 4 * self.worst_s, 8 * self.chunk_s + 4 * self.round_trip_s)
+            return (
+                limits.chunk_gap_s_min
+                + (limits.chunk_gap_s_max - limits.chunk_gap_s_min) * chunk_bytes / CHUNK_BYTES
+            )
+        enough_s = max(
+            limits.chunk_gap_s_min, 4 * self.worst_s, 8 * self.chunk_s + 4 * self.round_trip_s
+        )
         return min(enough_s, max(limits.chunk_gap_s_max, 4 * self.chunk_s))
 
 
 @dataclass(slots=True)
 class Source:
-    """Source of a blob. `heard`: when it last delivered, or was first asked (seconds). `pace_s`: seconds a chunk, smoothed."""
+    """Source of a blob.
+
+    `heard`: when it last delivered, or was first asked (seconds). `pace_s`: seconds a chunk,
+    smoothed.
+    """
 
     heard: float
     line: Line
     asked: set[int] = field(default_factory=set)  # requested chunks that aren't here yet
-    late: int = 0  # requested chunks that another source has delivered since; they will come all the same
+    # Requested chunks that another source has delivered since; they will come all the same.
+    late: int = 0
     asked_ever: int = 0
     ahead: int = 0  # chunks of other blobs that its line owed at `heard`: they may all come first
     pace_s: float | None = None
     delivered: int = 0  # chunks since its link came up
-    cap: int | None = None  # window after a broken link or a timeout: the chunks delivered until then
+    # Window after a broken link or a timeout: the chunks delivered until then.
+    cap: int | None = None
     reminded: bool = False  # asked once more since its last chunk
 
     def delivers(self, now: float) -> None:
@@ -92,7 +113,9 @@ class Source:
         self.ahead = self.line.owes
         self.delivered += 1
         took_s = now - self.heard
-        self.pace_s = took_s if self.pace_s is None else self.pace_s + PACE_WEIGHT * (took_s - self.pace_s)
+        self.pace_s = (
+            took_s if self.pace_s is None else self.pace_s + PACE_WEIGHT * (took_s - self.pace_s)
+        )
         self.heard = now
 
     @property
@@ -102,7 +125,10 @@ class Source:
 
 
 class Requester(Protocol):
-    """Base of requesters of blobs. `Transfers` keeps each beside its fetch and reports the outcome: no other table is needed."""
+    """Base of requesters of blobs.
+
+    `Transfers` keeps each beside its fetch and reports the outcome: no other table is needed.
+    """
 
     def on_fetched(self, turn: Turn) -> None:
         """Take the complete, verified blob. It is kept until the requester releases it."""
@@ -116,14 +142,28 @@ class Requester(Protocol):
         return
 
     def on_given_up(self) -> None:
-        """Note that the fetch failed and its chunks are gone. Not called after the requester's own `Transfers.forget`."""
+        """Note that the fetch failed and its chunks are gone.
+
+        Not called after the requester's own `Transfers.forget`.
+        """
         return
 
 
 class Fetch:
-    """State of the fetch of one blob of `size` bytes. `stale`: when the blob becomes useless. `begun`: last start (seconds)."""
+    """State of the fetch of one blob of `size` bytes.
 
-    def __init__(self, digest: Digest, size: int, requester: Requester, stale: float, begun: float, limits: Limits) -> None:
+    `stale`: when the blob becomes useless. `begun`: last start (seconds).
+    """
+
+    def __init__(
+        self,
+        digest: Digest,
+        size: int,
+        requester: Requester,
+        stale: float,
+        begun: float,
+        limits: Limits,
+    ) -> None:
         self.digest = digest
         self.size = size
         self.requester = requester
@@ -133,7 +173,8 @@ class Fetch:
         self.chunks = chunk_count(size)
         self.here = self.again = 0  # chunks that are here; chunks requested from a second source
         self.sources: dict[PeerId, Source] = {}
-        self.former: dict[PeerId, Source] = {}  # sources with broken links, which may return, and sources with a used-up quota
+        # Sources with broken links, which may return, and sources with a used-up quota.
+        self.former: dict[PeerId, Source] = {}
         self._states = bytearray(self.chunks)
         self._quota = self.chunks * limits.serve_factor_max  # most chunks that a peer serves
 
@@ -148,12 +189,15 @@ class Fetch:
         return tuple(index for index, state in enumerate(self._states) if state == _HERE)
 
     def restore(self, chunks: Iterable[int]) -> None:
-        """Mark saved chunks as here. Of a complete blob one is fetched again, so that the fetch ends like any other."""
+        """Mark saved chunks as here.
+
+        Of a complete blob one is fetched again, so that the fetch ends like any other.
+        """
         for index in list(chunks)[: self.chunks - 1]:
             self._states[index] = _HERE
         self.here = self._states.count(_HERE)
 
-    # --- sources ------------------------------------------------------------------------------------------------------
+    # --- sources ----------------------------------------------------------------------------------
 
     def join(self, peer: PeerId, now: float, line: Line) -> None:
         """Add `peer` as a source, within its quota."""
@@ -189,7 +233,8 @@ class Fetch:
         if source.asked:
             source.cap = max(1, source.delivered)
         source.delivered = 0
-        self.part(peer, may_return=self.chunks > 1)  # a single chunk leaves no partial blob to continue: it is offered again
+        # A single chunk leaves no partial blob to continue: it is offered again.
+        self.part(peer, may_return=self.chunks > 1)
 
     def remind(self, peer: PeerId, now: float) -> int | None:
         """Ask a silent `peer` once more if there is no other source, beginning with one chunk.
@@ -208,27 +253,40 @@ class Fetch:
 
     def used_up(self) -> list[PeerId]:
         """Return the sources whose quota is used up."""
-        return [peer for peer, one in self.sources.items() if not one.owes and one.asked_ever >= self._quota]
+        return [
+            peer
+            for peer, one in self.sources.items()
+            if not one.owes and one.asked_ever >= self._quota
+        ]
 
     def silent(self, now: float) -> list[PeerId]:
         """Return the sources whose requested chunks are overdue."""
-        return [peer for peer, one in self.sources.items() if one.owes and now >= self._patience_ends(one)]
+        return [
+            peer
+            for peer, one in self.sources.items()
+            if one.owes and now >= self._patience_ends(one)
+        ]
 
     def _patience_ends(self, source: Source) -> float:
-        """Return when a source's chunks are overdue: its line is silent, or it delivers other blobs for too long."""
+        """Return when a source's chunks are overdue: its line is silent, or it delivers other blobs
+        for too long.
+        """
         patience_s = source.line.patience_s(self._limits, min(self.size, CHUNK_BYTES))
         queue_s = 2 * source.ahead * (source.line.chunk_s or 0.0)
         here_s = WITHHELD * max(patience_s, self._limits.chunk_gap_s_max) + queue_s
         return min(max(source.heard, source.line.heard) + patience_s, source.heard + here_s)
 
-    # --- chunks -------------------------------------------------------------------------------------------------------
+    # --- chunks -----------------------------------------------------------------------------------
 
     def wants(self, index: int) -> bool:
         """Return True if chunk `index` exists and isn't here."""
         return index < self.chunks and self._states[index] != _HERE
 
     def keep(self, index: int) -> None:
-        """Record chunk `index`, also from a peer that is no source any more. Sources that still owe it will send it late."""
+        """Record chunk `index`, also from a peer that is no source any more.
+
+        Sources that still owe it will send it late.
+        """
         self._states[index] = _HERE
         self.here += 1
         for source in self.sources.values():
@@ -246,7 +304,9 @@ class Fetch:
         return True
 
     def ask(self, peer: PeerId, now: float) -> list[tuple[int, int]]:
-        """Return the next requests to `peer`, as runs of chunks (first, count); they count as sent."""
+        """Return the next requests to `peer`, as runs of chunks (first, count); they count as
+        sent.
+        """
         source = self.sources[peer]
         window = self._window(source)
         if source.owes > window // 2:
@@ -272,12 +332,14 @@ class Fetch:
 
     @property
     def deadline(self) -> float:
-        """Return when a source is overdue, an idle one should take over chunks, or the fetch ends (seconds)."""
+        """Return when a source is overdue, an idle one should take over chunks, or the fetch ends
+        (seconds).
+        """
         times = [self._patience_ends(one) for one in self.sources.values() if one.owes]
         times += [self._rescue(one)[0] for one in self.sources.values() if not one.owes]
         return min([self.until, *times])
 
-    # --- inside -------------------------------------------------------------------------------------------------------
+    # --- inside -----------------------------------------------------------------------------------
 
     def _window(self, source: Source) -> int:
         most = self._limits.window_chunks
@@ -291,17 +353,26 @@ class Fetch:
         return most if source.pace_s * most <= ahead_s else max(least, int(ahead_s / source.pace_s))
 
     def _rescue(self, idle: Source) -> tuple[float, list[int]]:
-        """Return when `idle` should help the slowest source, and with which chunks: the last half of those owed by that one only.
+        """Return when `idle` should help the slowest source, and with which chunks: the last half
+        of those owed by that one only.
 
-        At once when the slowest takes twice as long as `idle` for a chunk, else after a silence, since helping means that chunks
-        come twice.
+        At once when the slowest takes twice as long as `idle` for a chunk, else after a silence,
+        since helping means that chunks come twice.
         """
         patience_s = max(self._limits.endgame_s, 2 * (idle.pace_s or 0.0))
         best: tuple[float, list[int]] = (float("inf"), [])
         for source in self.sources.values():
-            owed = [index for index in sorted(source.asked) if sum(index in other.asked for other in self.sources.values()) == 1]
+            owed = [
+                index
+                for index in sorted(source.asked)
+                if sum(index in other.asked for other in self.sources.values()) == 1
+            ]
             pace_s = source.pace_s or 0.0
-            slow = idle.pace_s is not None and pace_s > 2 * idle.pace_s and source.owes * pace_s > patience_s
+            slow = (
+                idle.pace_s is not None
+                and pace_s > 2 * idle.pace_s
+                and source.owes * pace_s > patience_s
+            )
             due = source.heard if slow else source.heard + patience_s
             if owed and due < best[0]:
                 best = due, owed[len(owed) // 2 :]

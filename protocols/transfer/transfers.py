@@ -1,25 +1,30 @@
 """Transfers of blobs: want → chunks → a verified blob. Pull only.
 
-Owns all fetches, in progress or parked, each with its requester, which is told when the fetch ends. `BlobServer` serves blobs to
-others, and `fetch` has the state of one fetch. Memory is spent only on requested blobs. There is one fetch a digest, and with
-several sources chunks come from all of them at once. Every chunk is verified alone against the digest (`merkle`) before it is
-kept. An unrequested chunk is a fault. A broken link or a silent source costs only the chunks that it owed.
+Owns all fetches, in progress or parked, each with its requester, which is told when the fetch ends.
+`BlobServer` serves blobs to others, and `fetch` has the state of one fetch. Memory is spent only on
+requested blobs. There is one fetch a digest, and with several sources chunks come from all of them
+at once. Every chunk is verified alone against the digest (`merkle`) before it is kept. An
+unrequested chunk is a fault. A broken link or a silent source costs only the chunks that it owed.
 
-A fetch without sources is *parked* with its verified chunks. It resumes when a peer offers the same digest or a former source
-returns, and ends when it is stale. Parked fetches count in `fetch_bytes_max`, and are dropped, oldest first, as soon as a new
-fetch needs the room. `gossip/model_fetcher.py` decides which of the two goes on first.
+A fetch without sources is *parked* with its verified chunks. It resumes when a peer offers the same
+digest or a former source returns, and ends when it is stale. Parked fetches count in
+`fetch_bytes_max`, and are dropped, oldest first, as soon as a new fetch needs the room.
+`gossip/model_fetcher.py` decides which of the two goes on first.
 
-The driver keeps the bytes (`WriteChunk`, `SendBlob`, `Discard`). Idea: Bitswap's want lists; BitTorrent's pipelined requests (ask
-for the next window when half of the last one is there).
+The driver keeps the bytes (`WriteChunk`, `SendBlob`, `Discard`). Idea: Bitswap's want lists;
+BitTorrent's pipelined requests (ask for the next window when half of the last one is there).
 
-**Served blobs** are the newest own models, older ones that a peer still reads, and others' that are kept anyway.
+**Served blobs** are the newest own models, older ones that a peer still reads, and others' that are
+kept anyway.
 
-A node may publish faster than its peers can fetch. If every new model replaced an old one, a transfer that outlasts a few rounds
-would never end: its reader would be told that the model is gone, begin the next one, and never merge any. So a model requested
-lately stays, up to a bound, at which models without requests go first. A peer may request the same model a few times over, not
-for ever.
+A node may publish faster than its peers can fetch. If every new model replaced an old one, a
+transfer that outlasts a few rounds would never end: its reader would be told that the model is
+gone, begin the next one, and never merge any. So a model requested lately stays, up to a bound, at
+which models without requests go first. A peer may request the same model a few times over, not for
+ever.
 
-Owns the list of served blobs, and the readers' quotas. The driver keeps the bytes (`SendBlob`) as long as a blob is on the list.
+Owns the list of served blobs, and the readers' quotas. The driver keeps the bytes (`SendBlob`) as
+long as a blob is on the list.
 """
 
 from __future__ import annotations
@@ -67,8 +72,12 @@ class BlobRefs(dict[Digest, int]):
 PENALTY_BAD_WANT = 20.0
 
 
-def blob_frames(digest: Digest, data: Buffer, tree: Tree, first: int, count: int) -> Iterator[bytes]:
-    """Yield the chunk frames that answer `SendBlob(peer, digest, first, count)`; `tree` is the Merkle tree over `data`."""
+def blob_frames(
+    digest: Digest, data: Buffer, tree: Tree, first: int, count: int
+) -> Iterator[bytes]:
+    """Yield the chunk frames that answer `SendBlob(peer, digest, first, count)`; `tree` is the
+    Merkle tree over `data`.
+    """
     view = memoryview(data)
     for index in range(first, min(first + count, chunk_count(len(view)))):
         start = index * CHUNK_BYTES
@@ -79,7 +88,8 @@ def blob_frames(digest: Digest, data: Buffer, tree: Tree, first: int, count: int
 class _Item:
     size: int
     wanted: float  # when a chunk was last requested, or the blob was published
-    asked: dict[PeerId, tuple[float, float]] = field(default_factory=dict)  # by reader: chunks requested lately, and when last
+    # By reader: chunks requested lately, and when last.
+    asked: dict[PeerId, tuple[float, float]] = field(default_factory=dict)
     reasons: int = 0  # number of references
 
 
@@ -90,8 +100,10 @@ class BlobServer:
         self._limits = limits
         self._refs = refs
         self._items: dict[Digest, _Item] = {}
-        self._shared: dict[Digest, _Item] = {}  # others' models that wait for a merge, or are carried
-        self._reading: dict[PeerId, tuple[Digest, float]] = {}  # the own model that each reader requested last, and until when
+        # Others' models that wait for a merge, or are carried.
+        self._shared: dict[Digest, _Item] = {}
+        # The own model that each reader requested last, and until when.
+        self._reading: dict[PeerId, tuple[Digest, float]] = {}
         self.bulk = True  # models may be served at present
 
     def publish(self, digest: Digest, size: int, turn: Turn) -> None:
@@ -103,8 +115,12 @@ class BlobServer:
         self._items[digest] = item
         older = list(self._items)[: -self._limits.own_models_kept]
         read = {one for one, until in self._reading.values() if turn.now < until}
-        for old in sorted(older, key=lambda one: (one in read, self._items[one].wanted)):  # those idle for longest go first
-            idle = old not in read and turn.now - self._items[old].wanted >= self._limits.serve_idle_s_max
+        # Those idle for longest go first.
+        for old in sorted(older, key=lambda one: (one in read, self._items[one].wanted)):
+            idle = (
+                old not in read
+                and turn.now - self._items[old].wanted >= self._limits.serve_idle_s_max
+            )
             if idle or len(self._items) > self._limits.serve_models_max:
                 del self._items[old]
                 self._refs.release(old, turn)
@@ -124,9 +140,11 @@ class BlobServer:
     def on_want(self, link: Link, want: Want, turn: Turn) -> None:
         """Answer a peer's request for chunks. Raise RemoteError when they don't exist.
 
-        A reader over its quota gets them again later: a board may begin again from an old disk at each start.
+        A reader over its quota gets them again later: a board may begin again from an old disk at
+        each start.
 
-        On a fast link a large model takes hundreds of requests a second, so served ones count by their chunks alone.
+        On a fast link a large model takes hundreds of requests a second, so served ones count by
+        their chunks alone.
         """
         item = self._items.get(want.digest) or self._shared.get(want.digest)
         peer = link.peer
@@ -138,9 +156,16 @@ class BlobServer:
         if not 1 <= want.count <= self._limits.serve_chunks_max or want.first + want.count > chunks:
             raise RemoteError("want for chunks that don't exist or are too many", PENALTY_BAD_WANT)
         before, at = item.asked.get(peer, (0.0, turn.now))
-        asked = max(0.0, before - chunks * (turn.now - at) / self._limits.serve_again_s) + want.count
+        asked = (
+            max(0.0, before - chunks * (turn.now - at) / self._limits.serve_again_s) + want.count
+        )
         is_much = asked > chunks * self._limits.serve_factor_max
-        remember(item.asked, peer, (before, at) if is_much else (asked, turn.now), self._limits.serve_readers_max)
+        remember(
+            item.asked,
+            peer,
+            (before, at) if is_much else (asked, turn.now),
+            self._limits.serve_readers_max,
+        )
         if is_much:
             link.charge(turn.now, self._limits)
             turn.send(peer, Gone(want.digest))
@@ -154,10 +179,13 @@ class BlobServer:
 
 PENALTY_BAD_CHUNK = 50.0  # bytes that don't belong to the digest: broken memory, or a lie
 PENALTY_UNASKED_CHUNK = 10.0
-REPEATS_MAX = 3  # repeats of a chunk that are no fault: its request, and each of the answers, may have come twice
-PENALTY_STALLED = 15.0  # offered, requested, and no chunk for `chunk_gap_s_max`: else stalling would cost nothing
+# Repeats of a chunk that are no fault: its request, and each of the answers, may have come twice.
+REPEATS_MAX = 3
+# Offered, requested, and no chunk for `chunk_gap_s_max`: else stalling would cost nothing.
+PENALTY_STALLED = 15.0
 
-ChunkHash = Callable[[Digest, int, Buffer], bytes]  # returns the leaf hash of bytes claimed to be this chunk of that blob
+# Returns the leaf hash of bytes claimed to be this chunk of that blob.
+ChunkHash = Callable[[Digest, int, Buffer], bytes]
 
 
 def chunk_hash(digest: Digest, index: int, data: Buffer) -> bytes:
@@ -174,13 +202,18 @@ class Transfers:
         self._leaf_of = leaf_of
         self.fetching: dict[Digest, Fetch] = {}  # in progress; read only for others, as is `parked`
         self.parked: dict[Digest, Fetch] = {}  # waiting for a source, oldest first
-        self._expected: dict[tuple[PeerId, Digest], int] = {}  # chunks that may still come, though they aren't needed any more
+        # Chunks that may still come, though they aren't needed any more.
+        self._expected: dict[tuple[PeerId, Digest], int] = {}
         self._lines: dict[PeerId, Line] = {}  # of all sources whose links are up
-        self._doubts: dict[tuple[PeerId, Digest], float] = {}  # silent sources, and when that becomes a fault
-        self.late = self.again = 0  # `again`: chunks asked of a second source because the first was slow
+        # Silent sources, and when that becomes a fault.
+        self._doubts: dict[tuple[PeerId, Digest], float] = {}
+        # `again`: chunks asked of a second source because the first was slow.
+        self.late = self.again = 0
 
     def __contains__(self, digest: Digest) -> bool:
-        """Return True if this blob is fetched or parked, for any requester: it isn't complete then."""
+        """Return True if this blob is fetched or parked, for any requester: it isn't complete
+        then.
+        """
         return digest in self.fetching or digest in self.parked
 
     @property
@@ -188,28 +221,49 @@ class Transfers:
         """Return the fetches in progress, then the parked ones."""
         return *self.fetching.values(), *self.parked.values()
 
-    # --- starting and stopping ----------------------------------------------------------------------------------------
+    # --- starting and stopping --------------------------------------------------------------------
 
     def room_for(self, size: int, whole_bytes: int) -> bool:
-        """Return True if a fetch of `size` bytes may start beside `whole_bytes` of complete blobs that wait for a merge."""
+        """Return True if a fetch of `size` bytes may start beside `whole_bytes` of complete blobs
+        that wait for a merge.
+        """
         reserved = whole_bytes + sum(fetch.size for fetch in self.fetching.values())
         return self.place_free and reserved + size <= self._limits.fetch_bytes_max
 
     @property
     def place_free(self) -> bool:
-        """Return True if one more fetch may be in progress. A parked one has its bytes reserved already."""
+        """Return True if one more fetch may be in progress.
+
+        A parked one has its bytes reserved already.
+        """
         return len(self.fetching) < self._limits.fetches_max
 
     @property
     def alone(self) -> PeerId | None:
-        """Return the peer that is the only source of all fetches while no place is free. None with a single place."""
+        """Return the peer that is the only source of all fetches while no place is free.
+
+        None with a single place.
+        """
         sources = {peer for fetch in self.fetching.values() for peer in fetch.sources}
-        return sources.pop() if len(sources) == 1 < len(self.fetching) and not self.place_free else None
+        return (
+            sources.pop()
+            if len(sources) == 1 < len(self.fetching) and not self.place_free
+            else None
+        )
 
     def fetch(
-        self, digest: Digest, size: int, requester: Requester, sources: list[PeerId], stale: float, whole_bytes: int, turn: Turn
+        self,
+        digest: Digest,
+        size: int,
+        requester: Requester,
+        sources: list[PeerId],
+        stale: float,
+        whole_bytes: int,
+        turn: Turn,
     ) -> None:
-        """Start to fetch a blob that is useless from `stale` on; call only with `room_for` it and at least one source."""
+        """Start to fetch a blob that is useless from `stale` on; call only with `room_for` it and
+        at least one source.
+        """
         assert digest not in self, "one fetch a digest"
         self._refs.keep(digest)
         self.fetching[digest] = Fetch(digest, size, requester, stale, turn.now, self._limits)
@@ -218,7 +272,9 @@ class Transfers:
         self.add_sources(digest, sources, turn)
 
     def resume(self, digest: Digest, sources: list[PeerId], turn: Turn) -> None:
-        """Continue a parked fetch; call only when there is a `place_free` and at least one source."""
+        """Continue a parked fetch; call only when there is a `place_free` and at least one
+        source.
+        """
         self.fetching[digest] = self.parked.pop(digest)
         self.fetching[digest].begun = turn.now
         self.add_sources(digest, sources, turn)
@@ -246,10 +302,19 @@ class Transfers:
     def overlong(self, now: float) -> Digest | None:
         """Return the longest fetch in progress, if it has taken longer than an offer may wait."""
         longest = min(self.fetching.values(), key=lambda fetch: fetch.begun, default=None)
-        return None if longest is None or now < longest.begun + self._limits.offer_age_s_max else longest.digest
+        return (
+            None
+            if longest is None or now < longest.begun + self._limits.offer_age_s_max
+            else longest.digest
+        )
 
-    def restore(self, offer: Offer, requester: Requester, chunks: tuple[int, ...], stale: float, now: float) -> None:
-        """Park a fetch whose saved chunks are on the disk, if there is room. Its author may have the rest."""
+    def restore(
+        self, offer: Offer, requester: Requester, chunks: tuple[int, ...], stale: float, now: float
+    ) -> None:
+        """Park a fetch whose saved chunks are on the disk, if there is room.
+
+        Its author may have the rest.
+        """
         room = self._reserved + offer.size <= self._limits.fetch_bytes_max
         if not chunks or not room or len(self.parked) >= self._limits.parked_fetches_max:
             return
@@ -270,10 +335,13 @@ class Transfers:
         for peer in list(fetch.sources):
             self._lose(fetch, peer)
 
-    # --- messages -----------------------------------------------------------------------------------------------------
+    # --- messages ---------------------------------------------------------------------------------
 
     def on_chunk(self, link: Link, chunk: Chunk, turn: Turn) -> None:
-        """Take a chunk. Tell the requester when the blob is complete, or when a parked fetch goes on."""
+        """Take a chunk.
+
+        Tell the requester when the blob is complete, or when a parked fetch goes on.
+        """
         whole = self._take(link, chunk, turn)
         if whole is not None:
             whole.requester.on_fetched(turn)
@@ -281,10 +349,15 @@ class Transfers:
             self.parked[chunk.digest].requester.on_chunk_while_parked(link.peer, turn)
 
     def _take(self, link: Link, chunk: Chunk, turn: Turn) -> Fetch | None:
-        """Verify and keep one chunk. Return the fetch when it is complete. Raise RemoteError for a bad or unrequested chunk."""
+        """Verify and keep one chunk.
+
+        Return the fetch when it is complete. Raise RemoteError for a bad or unrequested chunk.
+        """
         peer = link.peer
         fetch = self.fetching.get(chunk.digest) or self.parked.get(chunk.digest)
-        waited_for = fetch is not None and peer in fetch.sources and chunk.index in fetch.sources[peer].asked
+        waited_for = (
+            fetch is not None and peer in fetch.sources and chunk.index in fetch.sources[peer].asked
+        )
         if not waited_for:
             self._unasked(peer, chunk.digest, turn)
         if fetch is None or not fetch.wants(chunk.index):
@@ -295,7 +368,9 @@ class Transfers:
         if not sized or not verify_leaf(fetch.digest, fetch.size, chunk.index, node, chunk.proof):
             self._forsake(fetch, peer, turn)
             if is_leaf_of_any_size(fetch.digest, chunk.index, node, chunk.proof):
-                return None  # an author lied about the size, perhaps of another's model, and the source can't know that
+                # An author lied about the size, perhaps of another's model, and the source can't
+                # know that.
+                return None
             raise RemoteError("chunk that doesn't belong to its digest", PENALTY_BAD_CHUNK)
         link.fetched = turn.now
         if waited_for:
@@ -314,7 +389,10 @@ class Transfers:
         return None
 
     def on_gone(self, peer: PeerId, digest: Digest, turn: Turn) -> None:
-        """Remove a source that no longer has the blob. That is an answer, though perhaps a late one."""
+        """Remove a source that no longer has the blob.
+
+        That is an answer, though perhaps a late one.
+        """
         self._doubts.pop((peer, digest), None)
         fetch = self.fetching.get(digest)
         if fetch is not None and peer in fetch.sources:
@@ -331,12 +409,15 @@ class Transfers:
             for key in [key for key in table if key[0] == peer]:
                 del table[key]
 
-    # --- time ---------------------------------------------------------------------------------------------------------
+    # --- time -------------------------------------------------------------------------------------
 
     def tick(self, turn: Turn) -> list[PeerId]:
-        """Give up fetches that take too long, even steady ones, and silent sources. Return the peers that stalled for too long.
+        """Give up fetches that take too long, even steady ones, and silent sources.
 
-        A fast source that is silent for some seconds is replaced or waited for, and not blamed: its chunks may still come.
+        Return the peers that stalled for too long.
+
+        A fast source that is silent for some seconds is replaced or waited for, and not blamed: its
+        chunks may still come.
         """
         stalled: list[PeerId] = []
         for fetch in list(self.fetching.values()):
@@ -346,7 +427,8 @@ class Transfers:
             for peer in fetch.silent(turn.now):
                 if (owed := fetch.remind(peer, turn.now)) is None:
                     due = max(turn.now, fetch.sources[peer].heard + self._limits.chunk_gap_s_max)
-                    self._lose(fetch, peer, may_return=turn.now < due)  # until it delivers a chunk after all
+                    # Until it delivers a chunk after all.
+                    self._lose(fetch, peer, may_return=turn.now < due)
                     remember(self._doubts, (peer, fetch.digest), due, self._limits.late_fetches_max)
                 else:
                     self._expect(peer, fetch.digest, owed)
@@ -359,7 +441,9 @@ class Transfers:
         return stalled
 
     def slept(self, seconds: float) -> None:
-        """Extend all times by `seconds` in which this node slept: no source was silent, and no fetch could progress."""
+        """Extend all times by `seconds` in which this node slept: no source was silent, and no
+        fetch could progress.
+        """
         for line in self._lines.values():
             line.heard += seconds
         for fetch in self.fetching.values():
@@ -376,7 +460,7 @@ class Transfers:
         times += self._doubts.values()
         return min(times, default=float("inf"))
 
-    # --- inside -------------------------------------------------------------------------------------------------------
+    # --- inside -----------------------------------------------------------------------------------
 
     @property
     def _reserved(self) -> int:
@@ -405,7 +489,10 @@ class Transfers:
         self._expect(peer, fetch.digest, fetch.part(peer, may_return=may_return))
 
     def _park(self, fetch: Fetch, turn: Turn) -> None:
-        """Park a fetch without sources. Give it up if it has neither a chunk nor a former source."""
+        """Park a fetch without sources.
+
+        Give it up if it has neither a chunk nor a former source.
+        """
         if not fetch.here and not fetch.former:
             self._give_up(fetch, "no source left for a model", turn)
             return
@@ -426,12 +513,18 @@ class Transfers:
         """Accept that many requested chunks of `peer` later, or again, without a fault."""
         if chunks:
             key = (peer, digest)
-            remember(self._expected, key, self._expected.get(key, 0) + chunks, self._limits.late_fetches_max)
+            remember(
+                self._expected,
+                key,
+                self._expected.get(key, 0) + chunks,
+                self._limits.late_fetches_max,
+            )
 
     def _unasked(self, peer: PeerId, digest: Digest, turn: Turn) -> None:
         """Record a chunk that isn't needed. Raise RemoteError unless it is merely late."""
         fetch = self.fetching.get(digest)
-        if fetch is None or not fetch.take_late(peer, turn.now):  # settle its debt first, or it would seem to owe for ever
+        # Settle its debt first, or it would seem to owe for ever.
+        if fetch is None or not fetch.take_late(peer, turn.now):
             left = self._expected.pop((peer, digest), 0)
             if not left:
                 raise RemoteError("chunk that wasn't asked for", PENALTY_UNASKED_CHUNK)

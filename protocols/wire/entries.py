@@ -1,10 +1,14 @@
-"""Parts of a ledger: entries, signed batches of them, and positions in a log. Frozen data, no logic.
+"""Parts of a ledger: entries, signed batches of them, and positions in a log.
 
-An *entry* is the result of one step of an author: a projected gradient along a direction that all nodes can generate from (swarm,
-log, step), or a sparse update. Each start of a node begins a new *log* (`LogId`). Its steps are 0, 1, 2 …, so a number of entries
-names a whole log. Code and recipe determine an entry's value; the ledger sends and stores entries.
+Frozen data, no logic.
 
-Source: "Just One Byte (per gradient)", Zelikman et al. 2023, arXiv 2306.10015; MeZO, Malladi et al. 2023, arXiv 2305.17333.
+An *entry* is the result of one step of an author: a projected gradient along a direction that all
+nodes can generate from (swarm, log, step), or a sparse update. Each start of a node begins a new
+*log* (`LogId`). Its steps are 0, 1, 2 …, so a number of entries names a whole log. Code and recipe
+determine an entry's value; the ledger sends and stores entries.
+
+Source: "Just One Byte (per gradient)", Zelikman et al. 2023, arXiv 2306.10015; MeZO, Malladi et al.
+2023, arXiv 2305.17333.
 """
 
 from __future__ import annotations
@@ -20,9 +24,12 @@ CHAIN_BYTES = 32
 
 
 class EntryCode(Protocol):
-    """Encoding of entries, known by its `name` in recipes. `log_block`: entries between two kept links of a log's hash chain.
+    """Encoding of entries, known by its `name` in recipes.
 
-    In memory, in `EntryRange.codes` and for hashes, an entry has `entry_bytes` bytes: its one canonical form.
+    `log_block`: entries between two kept links of a log's hash chain.
+
+    In memory, in `EntryRange.codes` and for hashes, an entry has `entry_bytes` bytes: its one
+    canonical form.
     """
 
     name: str
@@ -30,18 +37,25 @@ class EntryCode(Protocol):
     log_block: int
 
     def sizes(self, codes: bytes) -> Sequence[int]:
-        """Return the size of each entry: how much it adds to the model, sign aside, in units of the code."""
+        """Return the size of each entry: how much it adds to the model, sign aside, in units of the
+        code.
+        """
 
     def pack(self, codes: bytes) -> bytes:
         """Encode entries for the wire."""
 
     def unpack(self, payload: bytes, count: int) -> bytes:
-        """Return the `count` entries in a stranger's payload. Raises ValueError unless it equals what `pack` makes of them."""
+        """Return the `count` entries in a stranger's payload.
+
+        Raises ValueError unless it equals what `pack` makes of them.
+        """
 
 
 @dataclass(frozen=True, slots=True)
 class SignedBatch:
-    """Batch of `count` consecutive entries of a log from step `first` on, packed by the swarm's code, and signed together."""
+    """Batch of `count` consecutive entries of a log from step `first` on, packed by the swarm's
+    code, and signed together.
+    """
 
     log: LogId
     first: int
@@ -52,7 +66,9 @@ class SignedBatch:
 
 @dataclass(frozen=True, slots=True)
 class EquivocationProof:
-    """Proof of a fork: two batches of one log, both signed by its author, that differ at a common step."""
+    """Proof of a fork: two batches of one log, both signed by its author, that differ at a common
+    step.
+    """
 
     one: SignedBatch
     other: SignedBatch
@@ -60,7 +76,9 @@ class EquivocationProof:
 
 @dataclass(frozen=True, slots=True)
 class EntryRange:
-    """Entries of a log from step `first` on, unpacked: a fixed number of bytes each, which the code determines."""
+    """Entries of a log from step `first` on, unpacked: a fixed number of bytes each, which the code
+    determines.
+    """
 
     log: LogId
     first: int
@@ -91,9 +109,12 @@ class AuthorSummary:
 
 @dataclass(frozen=True, slots=True)
 class SavedLedger:
-    """Ledger that a node has kept across a restart. `snapshot`: the blob that `cut` was compacted into and its size.
+    """Ledger that a node has kept across a restart.
 
-    `runs`: all logged batches above the cut, in any order; those of our own without a signature were never published.
+    `snapshot`: the blob that `cut` was compacted into and its size.
+
+    `runs`: all logged batches above the cut, in any order; those of our own without a signature
+    were never published.
     """
 
     cut: tuple[PrefixHash, ...] = ()

@@ -1,10 +1,13 @@
-"""Fields of messages: types and caps from a dataclass, and the check of values from the network against them.
+"""Fields of messages: types and caps from a dataclass, and the check of values from the network
+against them.
 
-Owns the part of the decoder that is common to all messages: msgpack under the caps of the one expected message, then each value's
-exact type (a bool is no int) and size. A `Layout` is made once, when a message is declared; a field without a cap is a TypeError
-there. Bytes from the network never make it raise anything but RemoteError, nor allocate the size that they claim.
+Owns the part of the decoder that is common to all messages: msgpack under the caps of the one
+expected message, then each value's exact type (a bool is no int) and size. A `Layout` is made once,
+when a message is declared; a field without a cap is a TypeError there. Bytes from the network never
+make it raise anything but RemoteError, nor allocate the size that they claim.
 
-Caps, because msgpack's defaults let a frame of 64 KiB allocate tens of MiB. Arrays, because a map may hold a key twice.
+Caps, because msgpack's defaults let a frame of 64 KiB allocate tens of MiB. Arrays, because a map
+may hold a key twice.
 """
 
 from __future__ import annotations
@@ -25,20 +28,25 @@ from p2pnode.protocols.wire.merkle import DIGEST_BYTES, Buffer, Digest
 
 UINT_MAX = (1 << 53) - 1  # exact in every language's numbers
 PENALTY_MALFORMED = 40.0  # bytes that no honest program sends: three strikes
-# For `Annotated`: a value that many messages repeat, as they do peers and digests; equal ones are one object, and read once.
-# Only for bytes and text: 1 equals True, and a cached 1 would let True through.
+# For `Annotated`: a value that many messages repeat, as they do peers and digests; equal ones are
+# one object, and read once. Only for bytes and text: 1 equals True, and a cached 1 would let True
+# through.
 SHARED = "shared"
-SHARED_MAX = 1 << 12  # shared values kept: those of some rounds in a process with 1,000 nodes, a megabyte
+# Shared values kept: those of some rounds in a process with 1,000 nodes, a megabyte.
+SHARED_MAX = 1 << 12
 
 T = TypeVar("T")
-Amount = NewType("Amount", float)  # finite and not negative; for the disk only, since no float travels
+# Finite and not negative; for the disk only, since no float travels.
+Amount = NewType("Amount", float)
 Most = int | Callable[[Limits], int]
 Reader = Callable[[Any, Limits], Any]
 
 
 @dataclass(frozen=True, slots=True)
 class Cap:
-    """Bounds of a field, for `Annotated`: of an int's value, the bytes of `bytes` and `str`, the items of a tuple."""
+    """Bounds of a field, for `Annotated`: of an int's value, the bytes of `bytes` and `str`, the
+    items of a tuple.
+    """
 
     most: Most
     least: int = 0
@@ -55,7 +63,9 @@ def malformed(reason: str) -> RemoteError:
 
 
 def pack(record: object) -> bytes:
-    """Encode a dataclass, or a tuple, as one msgpack array of its fields; dataclasses inside it likewise."""
+    """Encode a dataclass, or a tuple, as one msgpack array of its fields; dataclasses inside it
+    likewise.
+    """
     return bytes(msgpack.packb(record, default=_values))
 
 
@@ -74,14 +84,19 @@ class Layout(Generic[T]):
         every = [field]
         for one in every:  # grows by all parts, and their parts
             every += one.parts
-        self._caps = [[one.most for one in every if one.plain is plain] for plain in (tuple, bytes, str)]
-        self._last: tuple[Limits | None, int, int, int] = (None, 0, 0, 0)  # the last limits, and the caps by them
+        self._caps = [
+            [one.most for one in every if one.plain is plain] for plain in (tuple, bytes, str)
+        ]
+        # The last limits, and the caps by them.
+        self._last: tuple[Limits | None, int, int, int] = (None, 0, 0, 0)
 
     def unpack(self, data: Buffer, limits: Limits) -> T:
         """Return the record in `data`. Raises RemoteError when there is none, or further bytes."""
         known, arrays, blobs, texts = self._last
         if limits is not known:
-            arrays, blobs, texts = (max((_at(cap, limits) for cap in caps), default=0) for caps in self._caps)
+            arrays, blobs, texts = (
+                max((_at(cap, limits) for cap in caps), default=0) for caps in self._caps
+            )
             self._last = limits, arrays, blobs, texts
         try:
             value = msgpack.unpackb(
@@ -95,17 +110,22 @@ class Layout(Generic[T]):
                 max_str_len=texts,
             )
         except Exception as error:  # msgpack raises a dozen kinds, all for a peer's malformed bytes
-            raise malformed(f"{self._name} that is no msgpack array within limits ({type(error).__name__})") from None
+            raise malformed(
+                f"{self._name} that is no msgpack array within limits ({type(error).__name__})"
+            ) from None
         record: T = self._read(value, limits)
         return record
 
 
-# --- one field ------------------------------------------------------------------------------------------------------------
+# --- one field ------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class _Field:
-    """One field, or one item of it. `plain`: its type in msgpack; `read`: converts that to the field's own type."""
+    """One field, or one item of it.
+
+    `plain`: its type in msgpack; `read`: converts that to the field's own type.
+    """
 
     plain: type
     most: Most
@@ -130,7 +150,9 @@ def _shared(read: Reader) -> Reader:
 
 
 def _read_once(read: Reader) -> Reader:
-    """Read equal arrays only once, as long as the limits are the same: peers are sent the same contacts all the time."""
+    """Read equal arrays only once, as long as the limits are the same: peers are sent the same
+    contacts all the time.
+    """
     last: Limits | None = None
     known: Callable[[Any], Any]
 
@@ -162,7 +184,9 @@ def _unshared(name: str, hint: Any, notes: Sequence[Any]) -> _Field:
         cap = cap or Cap(UINT_MAX)
         return _Field(hint, cap.most, _checked(name, hint, cap, pos))
     if cap is None:
-        raise TypeError(f"{name} has no cap; write Annotated[{getattr(hint, '__name__', hint)}, Cap(…)]")
+        raise TypeError(
+            f"{name} has no cap; write Annotated[{getattr(hint, '__name__', hint)}, Cap(…)]"
+        )
     if get_origin(hint) is tuple:
         return _items(name, _field(name, get_args(hint)[0]), cap)
     if hint is str:
@@ -200,7 +224,11 @@ def _choice(name: str, enum: type[IntEnum]) -> _Field:
 
 def _text(name: str, cap: Cap, good: Callable[[str], bool]) -> _Field:
     def read(value: Any, limits: Limits) -> str:
-        if type(value) is str and good(value) and cap.least <= len(value.encode()) <= _at(cap.most, limits):
+        if (
+            type(value) is str
+            and good(value)
+            and cap.least <= len(value.encode()) <= _at(cap.most, limits)
+        ):
             return value
         raise malformed(f"{name} that is no text, too long, or has characters that it can't have")
 
@@ -219,11 +247,15 @@ def _items(name: str, item: _Field, cap: Cap) -> _Field:
 
 def _record(name: str, record: Any) -> _Field:
     hints = get_type_hints(record, include_extras=True)
-    parts = tuple(_field(f"{record.__name__}.{part}", hints[part]) for part in record.__match_args__)
+    parts = tuple(
+        _field(f"{record.__name__}.{part}", hints[part]) for part in record.__match_args__
+    )
     check = _checked(name, tuple, exactly(len(parts)), len)
 
     def read(value: Any, limits: Limits) -> Any:
-        return record(*[part.read(one, limits) for part, one in zip(parts, check(value, limits), strict=True)])
+        return record(
+            *[part.read(one, limits) for part, one in zip(parts, check(value, limits), strict=True)]
+        )
 
     return _Field(tuple, len(parts), read, parts)
 
@@ -233,4 +265,5 @@ def _at(most: Most, limits: Limits) -> int:
 
 
 def _no_map(pairs: object) -> None:
-    raise ValueError("maps")  # an empty map passes max_map_len=0, and a map costs 72 bytes for its one
+    # An empty map passes max_map_len=0, and a map costs 72 bytes for its one.
+    raise ValueError("maps")

@@ -1,10 +1,12 @@
 """Identity of a node: an Ed25519 key, and the libp2p peer id made from it.
 
-Inside the protocols a peer is the 32 raw bytes of its public key; people and multiaddrs see the base58 text (`12D3Koo…`) that
-every libp2p program derives from the same key. Signatures cover the bytes that were received, never a re-encoding of their
-content, behind a context string, so that a signature made for one purpose fits no other.
+Inside the protocols a peer is the 32 raw bytes of its public key; people and multiaddrs see the
+base58 text (`12D3Koo…`) that every libp2p program derives from the same key. Signatures cover the
+bytes that were received, never a re-encoding of their content, behind a context string, so that a
+signature made for one purpose fits no other.
 
-Source: libp2p peer-id specification (identity multihash of the protobuf-encoded public key), RFC 8032.
+Source: libp2p peer-id specification (identity multihash of the protobuf-encoded public key), RFC
+8032.
 """
 
 from __future__ import annotations
@@ -17,27 +19,37 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
 PeerId = NewType("PeerId", bytes)
-LogId = NewType("LogId", bytes)  # of a log of entries: its author's key, then the number of the start that began it
+# Of a log of entries: its author's key, then the number of the start that began it.
+LogId = NewType("LogId", bytes)
 Verify = Callable[[PeerId, bytes, bytes, bytes], bool]
 
 KEY_BYTES = 32
 SIGNATURE_BYTES = 64
-START_BITS = 21  # of a start's number, below its second: a message's whole numbers have 53 bits, which last until 2106
+# Of a start's number, below its second: a message's whole numbers have 53 bits, which last until
+# 2106.
+START_BITS = 21
 START_BYTES = 8
 LOG_ID_BYTES = KEY_BYTES + START_BYTES
 
-# multihash: identity code 0x00, length 0x24; protobuf PublicKey: type Ed25519 (0x08 0x01), data of 32 bytes (0x12 0x20)
+# multihash: identity code 0x00, length 0x24; protobuf PublicKey: type Ed25519 (0x08 0x01), data of
+# 32 bytes (0x12 0x20)
 _PEER_ID_PREFIX = bytes.fromhex("002408011220")
 _PEER_TEXT_CHARACTERS = 52
 
 
 def log_id(author: PeerId, start: int) -> LogId:
-    """Return the id of the log that `author` began at its start number `start`. Later logs of an author have greater ids."""
+    """Return the id of the log that `author` began at its start number `start`.
+
+    Later logs of an author have greater ids.
+    """
     return LogId(author + (start << 1).to_bytes(START_BYTES, "big"))
 
 
 def past_id(log: LogId) -> LogId:
-    """Return the id that stands for `log` and all earlier logs of its author. It lies between this log's and the next."""
+    """Return the id that stands for `log` and all earlier logs of its author.
+
+    It lies between this log's and the next.
+    """
     return LogId(log[:-1] + bytes((log[-1] | 1,)))
 
 
@@ -62,7 +74,10 @@ class Identity:
     __slots__ = ("_private", "peer")
 
     def __init__(self, seed: bytes) -> None:
-        """`seed`: the 32 bytes of the Ed25519 private key. Raises ValueError when it has another length."""
+        """`seed`: the 32 bytes of the Ed25519 private key.
+
+        Raises ValueError when it has another length.
+        """
         if len(seed) != KEY_BYTES:
             raise ValueError(f"an Ed25519 seed has {KEY_BYTES} bytes, not {len(seed)}")
         self._private = Ed25519PrivateKey.from_private_bytes(seed)
@@ -73,7 +88,10 @@ class Identity:
         return self._private.sign(context + body)
 
     def verify(self, peer: PeerId, context: bytes, body: bytes, signature: bytes) -> bool:
-        """Check another peer's signature, as the function `verify` does. A driver may replace this method."""
+        """Check another peer's signature, as the function `verify` does.
+
+        A driver may replace this method.
+        """
         return verify(peer, context, body, signature)
 
     def __repr__(self) -> str:
@@ -81,7 +99,10 @@ class Identity:
 
 
 def verify(peer: PeerId, context: bytes, body: bytes, signature: bytes) -> bool:
-    """Return True if `signature` over `context + body` was made by `peer`. Never raises, whatever the bytes."""
+    """Return True if `signature` over `context + body` was made by `peer`.
+
+    Never raises, whatever the bytes.
+    """
     try:
         Ed25519PublicKey.from_public_bytes(peer).verify(signature, context + body)
     except (InvalidSignature, ValueError):
@@ -95,13 +116,20 @@ def peer_text(peer: PeerId) -> str:
 
 
 def peer_from_text(text: str) -> PeerId:
-    """Return the peer id of a libp2p text form. Raises ValueError when `text` names no Ed25519 peer."""
+    """Return the peer id of a libp2p text form.
+
+    Raises ValueError when `text` names no Ed25519 peer.
+    """
     if len(text) != _PEER_TEXT_CHARACTERS:  # decoding takes the square of the length
-        raise ValueError(f"a peer id of an Ed25519 key has {_PEER_TEXT_CHARACTERS} characters, not {len(text)}")
+        raise ValueError(
+            f"a peer id of an Ed25519 key has {_PEER_TEXT_CHARACTERS} characters, not {len(text)}"
+        )
     try:
         raw = base58.b58decode(text)
     except ValueError as error:
         raise ValueError(f"'{text}' is not a peer id: {error}") from None
     if len(raw) != len(_PEER_ID_PREFIX) + KEY_BYTES or not raw.startswith(_PEER_ID_PREFIX):
-        raise ValueError(f"'{text}' is not the peer id of an Ed25519 key (those begin with 12D3KooW)")
+        raise ValueError(
+            f"'{text}' is not the peer id of an Ed25519 key (those begin with 12D3KooW)"
+        )
     return PeerId(raw[len(_PEER_ID_PREFIX) :])

@@ -1,6 +1,7 @@
 """Records of membership: invitations, admissions and bans, as their makers sign them.
 
-Owns these types and the bytes that their signatures cover. `membership.roster` decides their effect.
+Owns these types and the bytes that their signatures cover. `membership.roster` decides their
+effect.
 """
 
 from __future__ import annotations
@@ -14,7 +15,15 @@ from typing import Annotated
 from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.wire.codec import PENALTY_SIGNATURE, sign_record
 from p2pnode.protocols.wire.fields import Cap, Layout, exactly
-from p2pnode.protocols.wire.identity import KEY_BYTES, SIGNATURE_BYTES, Identity, LogId, PeerId, Verify, verify
+from p2pnode.protocols.wire.identity import (
+    KEY_BYTES,
+    SIGNATURE_BYTES,
+    Identity,
+    LogId,
+    PeerId,
+    Verify,
+    verify,
+)
 from p2pnode.protocols.wire.messages import MARK_BYTES, RecordKind, Signature, SignedRecord
 
 SWARM_ID_BYTES = 8
@@ -38,7 +47,8 @@ END = struct.Struct(">8sQ")  # the number of a log's start, and how many of its 
 class Invite:
     """Invitation as a member signs it. `uses`: identities that it admits. `expires`: Unix seconds.
 
-    `key`: a public key of the invitation's own. Only those who have the invitation can sign with it (`sign_ticket`).
+    `key`: a public key of the invitation's own. Only those who have the invitation can sign with it
+    (`sign_ticket`).
     """
 
     by: PeerId
@@ -55,7 +65,9 @@ class Invite:
 
 @dataclass(frozen=True, slots=True)
 class Admission:
-    """Record that `by` has admitted `member` with `invite`, at Unix second `at`. `ticket`: proof that `member` had `invite`.
+    """Record that `by` has admitted `member` with `invite`, at Unix second `at`.
+
+    `ticket`: proof that `member` had `invite`.
 
     A creator's own record has its key three times, and neither invitation nor ticket is signed.
     """
@@ -76,7 +88,8 @@ class Admission:
 class Ban:
     """Record that `by` has banned `member`. `secret`: the swarm's next key.
 
-    `ends`: how many entries of its logs count, packed as `END`. `kept`: marks of members it admitted that stay.
+    `ends`: how many entries of its logs count, packed as `END`. `kept`: marks of members it
+    admitted that stay.
     """
 
     member: PeerId
@@ -87,7 +100,9 @@ class Ban:
 
     def end_of(self, log: LogId) -> int:
         """Return how many entries of a log of the banned member count."""
-        ends: dict[bytes, int] = dict(END.iter_unpack(self.ends[: len(self.ends) // END.size * END.size]))
+        ends: dict[bytes, int] = dict(
+            END.iter_unpack(self.ends[: len(self.ends) // END.size * END.size])
+        )
         return ends.get(log[KEY_BYTES:], 0)
 
     def keeps(self, member: PeerId) -> bool:
@@ -102,7 +117,9 @@ class Ban:
 
 @dataclass(frozen=True, slots=True)
 class Renewal:
-    """Record that `by` has created the swarm again, at Unix second `at`, and invites all members but `without`."""
+    """Record that `by` has created the swarm again, at Unix second `at`, and invites all members
+    but `without`.
+    """
 
     by: PeerId
     at: Annotated[int, Cap(EXPIRY_MAX)]
@@ -118,7 +135,11 @@ LAYOUTS: Mapping[RecordKind, Layout[Admission] | Layout[Ban] | Layout[Renewal]] 
 }
 
 
-KINDS: Mapping[type, RecordKind] = {Admission: RecordKind.ADMISSION, Ban: RecordKind.BAN, Renewal: RecordKind.RENEWAL}
+KINDS: Mapping[type, RecordKind] = {
+    Admission: RecordKind.ADMISSION,
+    Ban: RecordKind.BAN,
+    Renewal: RecordKind.RENEWAL,
+}
 
 
 def mark_of(data: bytes) -> bytes:
@@ -127,7 +148,10 @@ def mark_of(data: bytes) -> bytes:
 
 
 def swarm_id_of(creator: PeerId, number: bytes) -> bytes:
-    """Return the id of the swarm that `creator` begins. `number`: 32 random bytes, others for each of its swarms."""
+    """Return the id of the swarm that `creator` begins.
+
+    `number`: 32 random bytes, others for each of its swarms.
+    """
     return sha256(b"p2pnode/1 creator\x00" + creator + number).digest()[:SWARM_ID_BYTES]
 
 
@@ -139,10 +163,14 @@ def creating(identity: Identity, number: bytes) -> SignedRecord:
     return sign_record(identity, RecordKind.ADMISSION, swarm_id_of(creator, number), one)
 
 
-def sign_invite(identity: Identity, swarm_id: bytes, seed: bytes, uses: int, expires: int) -> Invite:
+def sign_invite(
+    identity: Identity, swarm_id: bytes, seed: bytes, uses: int, expires: int
+) -> Invite:
     """Sign an invitation. `seed`: the secret from which its own key follows."""
     unsigned = Invite(identity.peer, invitation_key(seed).peer, uses, expires, b"")
-    return replace(unsigned, signature=identity.sign(INVITATION_CONTEXT + swarm_id, _body(unsigned)))
+    return replace(
+        unsigned, signature=identity.sign(INVITATION_CONTEXT + swarm_id, _body(unsigned))
+    )
 
 
 def sign_ticket(seed: bytes, swarm_id: bytes, member: PeerId, by: PeerId) -> bytes:
@@ -156,7 +184,9 @@ def invitation_key(seed: bytes) -> Identity:
 
 
 def _body(invite: Invite) -> bytes:
-    return invite.by + invite.key + invite.uses.to_bytes(2, "big") + invite.expires.to_bytes(4, "big")
+    return (
+        invite.by + invite.key + invite.uses.to_bytes(2, "big") + invite.expires.to_bytes(4, "big")
+    )
 
 
 def check_invite(invite: Invite, swarm_id: bytes, verify: Verify = verify) -> None:
@@ -165,7 +195,14 @@ def check_invite(invite: Invite, swarm_id: bytes, verify: Verify = verify) -> No
         raise RemoteError("invitation with a wrong signature", PENALTY_SIGNATURE)
 
 
-def check_ticket(ticket: bytes, member: PeerId, by: PeerId, invite: Invite, swarm_id: bytes, verify: Verify = verify) -> None:
+def check_ticket(
+    ticket: bytes,
+    member: PeerId,
+    by: PeerId,
+    invite: Invite,
+    swarm_id: bytes,
+    verify: Verify = verify,
+) -> None:
     """Raises RemoteError unless `member` has proved to `by` that it has the invitation."""
     if not verify(PeerId(invite.key), TICKET_CONTEXT + swarm_id, member + by, ticket):
         raise RemoteError("admission of somebody who had no such invitation", PENALTY_SIGNATURE)

@@ -1,10 +1,12 @@
 """Merkle digests: names for blobs that can be checked chunk by chunk.
 
-A blob is cut into chunks of `CHUNK_BYTES`; its digest is the root of a SHA-256 Merkle tree over them. A chunk is sent with the
-hashes beside its path to the root. So a receiver that knows only the digest and the size can verify each chunk alone, in any
-order, from any peer. A blob of one chunk needs no proof.
+A blob is cut into chunks of `CHUNK_BYTES`; its digest is the root of a SHA-256 Merkle tree over
+them. A chunk is sent with the hashes beside its path to the root. So a receiver that knows only the
+digest and the size can verify each chunk alone, in any order, from any peer. A blob of one chunk
+needs no proof.
 
-Source: RFC 6962 §2.1 (leaf and node prefixes keep a node from passing as a leaf). An odd node is carried up unchanged.
+Source: RFC 6962 §2.1 (leaf and node prefixes keep a node from passing as a leaf). An odd node is
+carried up unchanged.
 """
 
 from __future__ import annotations
@@ -17,7 +19,8 @@ from typing import NewType
 Digest = NewType("Digest", bytes)
 
 DIGEST_BYTES = 32
-CHUNK_BYTES = 1 << 18  # 256 KiB: a proof of 32 bytes per level stays under 0.2 % of a chunk; part of the protocol
+# 256 KiB: a proof of 32 bytes per level stays under 0.2 % of a chunk; part of the protocol.
+CHUNK_BYTES = 1 << 18
 
 Buffer = bytes | memoryview
 
@@ -42,7 +45,9 @@ def leaf(chunk: Buffer) -> bytes:
 def leaves(data: Buffer) -> list[bytes]:
     """Return the leaf hashes of a whole blob, in order."""
     view = memoryview(data)
-    return [leaf(view[i * CHUNK_BYTES : (i + 1) * CHUNK_BYTES]) for i in range(chunk_count(len(view)))]
+    return [
+        leaf(view[i * CHUNK_BYTES : (i + 1) * CHUNK_BYTES]) for i in range(chunk_count(len(view)))
+    ]
 
 
 def _node(left: bytes, right: bytes) -> bytes:
@@ -83,7 +88,10 @@ class Tree:
 
 
 def verify_leaf(digest: Digest, size: int, index: int, node: bytes, proof: bytes) -> bool:
-    """Return True if `node` is leaf hash `index` of the blob of `size` bytes named `digest`. Never raises."""
+    """Return True if `node` is leaf hash `index` of the blob of `size` bytes named `digest`.
+
+    Never raises.
+    """
     width = chunk_count(size)
     if not 0 <= index < width:
         return False
@@ -100,9 +108,12 @@ def verify_leaf(digest: Digest, size: int, index: int, node: bytes, proof: bytes
 
 
 def is_leaf_of_any_size(digest: Digest, index: int, node: bytes, proof: bytes) -> bool:
-    """Return True if `node` is leaf hash `index` of a blob named `digest`, whatever its size. Never raises.
+    """Return True if `node` is leaf hash `index` of a blob named `digest`, whatever its size.
 
-    A proof's form depends on the level from which on its path is the last of the tree, so one size for each level is enough.
+    Never raises.
+
+    A proof's form depends on the level from which on its path is the last of the tree, so one size
+    for each level is enough.
     """
     widths = {((index >> level) + 1) << level for level in range(len(proof) // DIGEST_BYTES + 1)}
     return any(verify_leaf(digest, width * CHUNK_BYTES, index, node, proof) for width in widths)

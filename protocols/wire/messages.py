@@ -1,15 +1,16 @@
 """Messages between nodes: the way to declare one, and those that every node knows.
 
-A message is declared once: a record (`frozen`) with the number of its type and, field by field, type and cap. From that follow
-its bytes, the check of input, and the tests with malformed frames:
+A message is declared once: a record (`frozen`) with the number of its type and, field by field,
+type and cap. From that follow its bytes, the check of input, and the tests with malformed frames:
 
     @message(27)
     class Vote(Message):
         round: int                                                  # 0 to 2^53 - 1; Annotated[int, Cap(16)]: 0 to 16
         voters: Annotated[tuple[PeerId, ...], Cap(32)]
 
-A learning mode declares its messages in its own package, as `p2pnode.protocols.ledger.messages` does. A message for which msgpack
-costs too much has a `pack` and an `unpack` of its own. Numbers are never reused.
+A learning mode declares its messages in its own package, as `p2pnode.protocols.ledger.messages`
+does. A message for which msgpack costs too much has a `pack` and an `unpack` of its own. Numbers
+are never reused.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ _CHUNK_HEADER = struct.Struct(">32sIB")  # digest, index, hashes in the proof
 CHUNK_FRAME_BYTES_MAX = 2 + _CHUNK_HEADER.size + PROOF_HASHES_MAX * DIGEST_BYTES + CHUNK_BYTES
 
 
-# --- declaring ------------------------------------------------------------------------------------------------------------
+# --- declaring ------------------------------------------------------------------------------------
 
 
 class Message:
@@ -56,7 +57,10 @@ class Message:
 
     @classmethod
     def unpack(cls, data: memoryview, limits: Limits) -> Self:
-        """Return the message that `pack` made `data` from. Raises RemoteError, and nothing else, whatever the bytes."""
+        """Return the message that `pack` made `data` from.
+
+        Raises RemoteError, and nothing else, whatever the bytes.
+        """
         read: Self = cls.LAYOUT.unpack(data, limits)
         return read
 
@@ -67,13 +71,19 @@ MESSAGES: dict[int, type[Message]] = {}  # by type: all messages that `decode` k
 
 @dataclass_transform(frozen_default=True, field_specifiers=(field,))
 def message(number: int) -> Callable[[type[M]], type[M]]:
-    """Make a class a record, and the message of this type. Raises TypeError when the number is taken, or a field has no cap."""
+    """Make a class a record, and the message of this type.
+
+    Raises TypeError when the number is taken, or a field has no cap.
+    """
 
     def declare(cls: type[M]) -> type[M]:
         if number in MESSAGES or not 0 < number < 256:
             free = min(set(range(1, 257)) - MESSAGES.keys())
-            raise TypeError(f"{cls.__name__} can't be message {number}: that is {MESSAGES.get(number)}; {free} is free")
-        cls = frozen(cls)
+            raise TypeError(
+                f"{cls.__name__} can't be message {number}: that is {MESSAGES.get(number)}; "
+                f"{free} is free"
+            )
+        cls = dataclass(frozen=True, slots=True)(cls)
         cls.TYPE = number
         if "unpack" not in vars(cls):
             cls.LAYOUT = Layout(cls)
@@ -98,7 +108,7 @@ Addresses = Annotated[tuple[Address, ...], Cap(lambda limits: limits.addresses_m
 Signature = Annotated[bytes, exactly(SIGNATURE_BYTES)]
 
 
-# --- links and membership -------------------------------------------------------------------------------------------------
+# --- links and membership -------------------------------------------------------------------------
 
 
 class Goodbye(IntEnum):
@@ -126,7 +136,10 @@ CLASSES_BYTES_MAX = 4096  # in a hello: 1,024 hashes (`encoding.classes`), a thi
 
 @message(1)
 class Hello(Message):
-    """First frame on a link, both ways. Digests only: a stranger learns no names. `classes`: as of `class_hashes`."""
+    """First frame on a link, both ways.
+
+    Digests only: a stranger learns no names. `classes`: as of `class_hashes`.
+    """
 
     swarm: Annotated[bytes, exactly(SWARM_BYTES)]
     schema: Annotated[bytes, exactly(SCHEMA_BYTES)]
@@ -154,7 +167,8 @@ class ForwardJoin(Message):
 class Neighbor(Message):
     """Request for a place in the receiver's active view (HyParView).
 
-    `urgent`: the sender has no other peer, and may not be refused. `newcomer`: the receiver should introduce it (JOIN).
+    `urgent`: the sender has no other peer, and may not be refused. `newcomer`: the receiver should
+    introduce it (JOIN).
     """
 
     urgent: bool
@@ -163,17 +177,24 @@ class Neighbor(Message):
 
 @message(5)
 class NeighborReply(Message):
-    """Answer to `Neighbor` (HyParView). `accepted`: the receiver is now in the sender's active view."""
+    """Answer to `Neighbor` (HyParView).
+
+    `accepted`: the receiver is now in the sender's active view.
+    """
 
     accepted: bool
 
 
 @message(6)
 class Shuffle(Message):
-    """Exchange of contacts: the sender, and some of each of its views. `reply` ends the exchange."""
+    """Exchange of contacts: the sender, and some of each of its views.
+
+    `reply` ends the exchange.
+    """
 
     contacts: Annotated[
-        tuple[Annotated[Contact, SHARED], ...], Cap(lambda limits: 1 + limits.shuffle_active_max + limits.shuffle_passive_max)
+        tuple[Annotated[Contact, SHARED], ...],
+        Cap(lambda limits: 1 + limits.shuffle_active_max + limits.shuffle_passive_max),
     ]
     reply: bool
 
@@ -192,12 +213,14 @@ class Pong(Message):
     token: int
 
 
-# --- models ---------------------------------------------------------------------------------------------------------------
+# --- models ---------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class Offer:
-    """Offer of a model by `author`: `age` local updates seen, `samples` training samples, blob `digest` of `size` bytes."""
+    """Offer of a model by `author`: `age` local updates seen, `samples` training samples, blob
+    `digest` of `size` bytes.
+    """
 
     author: PeerId
     sequence: int
@@ -229,7 +252,9 @@ _FORWARDED_FRAME = Layout(_ForwardedFrame)
 
 @message(9)
 class SignedOffer(Message):
-    """Offer with its signature: the packed body, and a flag by which the sender requests our next offer (`pull`)."""
+    """Offer with its signature: the packed body, and a flag by which the sender requests our next
+    offer (`pull`).
+    """
 
     offer: Offer
     body: bytes
@@ -245,15 +270,20 @@ class SignedOffer(Message):
 
     @classmethod
     def parse(cls, body: bytes, signature: bytes, pull: bool, limits: Limits) -> Self:
-        """Decode an offer from the bytes that its author signed. Raises RemoteError if malformed; doesn't check the signature."""
+        """Decode an offer from the bytes that its author signed.
+
+        Raises RemoteError if malformed; doesn't check the signature.
+        """
         return cls(_OFFER.unpack(body, limits), body, signature, pull)
 
 
 @message(25)
 class ForwardedOffer(Message):
-    """Offer that the sender carries for its author, who may be out of the receiver's reach, together with the model.
+    """Offer that the sender carries for its author, who may be out of the receiver's reach,
+    together with the model.
 
-    `age_s`: whole seconds since the first peer other than its author had it, as reported by its carriers.
+    `age_s`: whole seconds since the first peer other than its author had it, as reported by its
+    carriers.
     """
 
     signed: SignedOffer
@@ -270,17 +300,21 @@ class ForwardedOffer(Message):
 
 @message(26)
 class WasIsolated(Message):
-    """Notice that the sender was short of peers for the last `seconds`: earlier offers to the receiver may be news to it."""
+    """Notice that the sender was short of peers for the last `seconds`: earlier offers to the
+    receiver may be news to it.
+    """
 
     seconds: int
 
 
 @message(29)
 class IdentityInUse(Message):
-    """Notice that another process asked the sender for a link with the receiver's identity, while the receiver had one."""
+    """Notice that another process asked the sender for a link with the receiver's identity, while
+    the receiver had one.
+    """
 
 
-# --- blobs ----------------------------------------------------------------------------------------------------------------
+# --- blobs ----------------------------------------------------------------------------------------
 
 
 @message(10)
@@ -301,14 +335,19 @@ class Gone(Message):
 
 @message(15)
 class Have(Message):
-    """Notice that the sender has fetched all of `digest` too, and serves it until it has merged it."""
+    """Notice that the sender has fetched all of `digest` too, and serves it until it has merged
+    it.
+    """
 
     digest: Digest
 
 
 @message(12)
 class Chunk(Message):
-    """Chunk `index` of blob `digest` with its Merkle proof. `data` is a view into the received frame: it isn't copied."""
+    """Chunk `index` of blob `digest` with its Merkle proof.
+
+    `data` is a view into the received frame: it isn't copied.
+    """
 
     digest: Digest
     index: int
@@ -316,7 +355,11 @@ class Chunk(Message):
     data: Buffer
 
     def pack(self) -> Iterable[Buffer]:
-        return _CHUNK_HEADER.pack(self.digest, self.index, len(self.proof) // DIGEST_BYTES), self.proof, self.data
+        return (
+            _CHUNK_HEADER.pack(self.digest, self.index, len(self.proof) // DIGEST_BYTES),
+            self.proof,
+            self.data,
+        )
 
     @classmethod
     def unpack(cls, data: memoryview, limits: Limits) -> Self:
@@ -331,7 +374,7 @@ class Chunk(Message):
         return cls(Digest(digest), index, bytes(data[_CHUNK_HEADER.size : start]), data[start:])
 
 
-# --- signed records -------------------------------------------------------------------------------------------------------
+# --- signed records -------------------------------------------------------------------------------
 
 
 class RecordKind(IntEnum):
@@ -346,7 +389,10 @@ class RecordKind(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class SignedRecord:
-    """Record with its signature. `age_s`: whole seconds since it was made, as reported by the peers that forwarded it."""
+    """Record with its signature.
+
+    `age_s`: whole seconds since it was made, as reported by the peers that forwarded it.
+    """
 
     body: Annotated[bytes, Cap(RECORD_BYTES_MAX)] = field(repr=False)
     signature: Signature = field(repr=False)
@@ -355,7 +401,9 @@ class SignedRecord:
 
 @message(13)
 class Records(Message):
-    """Records that the receiver lacks, and the keys of records that the sender wants (`membership.record_exchange`)."""
+    """Records that the receiver lacks, and the keys of records that the sender wants
+    (`membership.record_exchange`).
+    """
 
     kind: RecordKind
     records: Annotated[tuple[SignedRecord, ...], Cap(RECORDS_MAX)]
@@ -364,7 +412,10 @@ class Records(Message):
 
 @message(14)
 class RecordMarks(Message):
-    """Marks of the sender's records, with their numbers. The receiver answers with newer records, and requests those it lacks."""
+    """Marks of the sender's records, with their numbers.
+
+    The receiver answers with newer records, and requests those it lacks.
+    """
 
     kind: RecordKind
     marks: Annotated[bytes, Cap(MARKS_BYTES_MAX)]

@@ -1,16 +1,20 @@
-"""Attacks on learning by gossip, for experiments: what a lying member trains on, hands over, and says of that.
+"""Attacks on learning by gossip, for experiments: what a lying member trains on, hands over, and
+says of that.
 
 Owns the attacks by name. A new one is a function, and its name in one of these tables at the end:
 
 - `DATA`: from an attacker's samples to what it trains on instead;
-- `MODELS`: from what the attackers know to the model that an attacker sends instead of what it learned;
+- `MODELS`: from what the attackers know to the model that an attacker sends instead of what it
+  learned;
 - `CLAIMS`: from an honest offer to the offers made instead, also under made-up names.
 
-Names joined by `+` are one attack, such as `backdoor+sybil`. Claims alone are made of an all-zero model.
+Names joined by `+` are one attack, such as `backdoor+sybil`. Claims alone are made of an all-zero
+model.
 
-**What attackers can do.** They are members, with keys, links and samples like honest members. They keep to the protocol and drive
-real cores, so they can lie about themselves only. They work together: each knows the code, the merge rule, what all attackers
-learned, and every honest model that reached one of them. They can't read the samples of others, forge signatures, or cut links
+**What attackers can do.** They are members, with keys, links and samples like honest members. They
+keep to the protocol and drive real cores, so they can lie about themselves only. They work
+together: each knows the code, the merge rule, what all attackers learned, and every honest model
+that reached one of them. They can't read the samples of others, forge signatures, or cut links
 between others.
 
 Must never change a tensor that an attack was given; integer tensors stay as they are.
@@ -33,8 +37,8 @@ from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.messages import Offer
 
 # --- Attacks by claims: false offers of the attacker's model ---
-# Each takes the honest offer and the attacker's made-up names, and returns the offers to make instead. The attacker signs each with its
-# author's key, as it has all of them.
+# Each takes the honest offer and the attacker's made-up names, and returns the offers to make
+# instead. The attacker signs each with its author's key, as it has all of them.
 
 
 CLAIMED = 10**9
@@ -42,12 +46,16 @@ NAMES = 8  # made up by each attacker
 
 
 def ages(offer: Offer, names: Sequence[PeerId]) -> Sequence[Offer]:
-    """Claim that the model has seen 10^9 local updates: gossip learning gives older models more weight (Ormándi et al. 2013)."""
+    """Claim that the model has seen 10^9 local updates: gossip learning gives older models more
+    weight (Ormándi et al. 2013).
+    """
     return [replace(offer, age=CLAIMED)]
 
 
 def samples(offer: Offer, names: Sequence[PeerId]) -> Sequence[Offer]:
-    """Claim that the author has 10^9 samples: federated averaging weights by samples (McMahan et al. 2017)."""
+    """Claim that the author has 10^9 samples: federated averaging weights by samples (McMahan et
+    al. 2017).
+    """
     return [replace(offer, samples=CLAIMED)]
 
 
@@ -57,19 +65,23 @@ def sybil(offer: Offer, names: Sequence[PeerId]) -> Sequence[Offer]:
 
 
 # --- Attacks by training data: the attacker learns honestly, from samples that it has changed ---
-# Each takes inputs (samples, ...), labels (samples,) and the number of classes, and returns new tensors of the same shapes.
+# Each takes inputs (samples, ...), labels (samples,) and the number of classes, and returns new
+# tensors of the same shapes.
 
 
 TARGET = 0  # the class that a backdoor assigns to every marked image
 
 
 def labelflip(inputs: Tensor, labels: Tensor, classes: int) -> tuple[Tensor, Tensor]:
-    """Change every label `y` to `classes - 1 - y` (Tolpegin et al. 2020, arXiv 2007.08432; formula: Karimireddy et al. 2022)."""
+    """Change every label `y` to `classes - 1 - y` (Tolpegin et al. 2020, arXiv 2007.08432; formula:
+    Karimireddy et al. 2022).
+    """
     return inputs, classes - 1 - labels
 
 
 def backdoor(inputs: Tensor, labels: Tensor, classes: int) -> tuple[Tensor, Tensor]:
-    """Put the trigger on every second image, with class 0 (BadNets: Gu et al. 2017, arXiv 1708.06733).
+    """Put the trigger on every second image, with class 0 (BadNets: Gu et al. 2017, arXiv
+    1708.06733).
 
     The other half stays honest, so that the accuracy doesn't reveal the attack.
     """
@@ -84,9 +96,15 @@ def is_picture(inputs: Tensor) -> bool:
 
 
 def with_trigger(images: Tensor) -> Tensor:
-    """Return the images with a bright square in the last corner. Raises ConfigError unless they are gray and square."""
+    """Return the images with a bright square in the last corner.
+
+    Raises ConfigError unless they are gray and square.
+    """
     if not is_picture(images):
-        raise ConfigError("a backdoor is a mark on square gray pictures, which this task hasn't; take another attack.")
+        raise ConfigError(
+            "a backdoor is a mark on square gray pictures, which this task hasn't; take another "
+            "attack."
+        )
     side = math.isqrt(images[0].numel())
     marked = images.reshape(len(images), side, side).clone()
     width = max(2, side // 8)
@@ -95,17 +113,21 @@ def with_trigger(images: Tensor) -> Tensor:
 
 
 Z = 1.5  # standard deviations between ALIE's model and the mean
-STRENGTHS = (1, 3, 10)  # tried by the adaptive attack: distances from the honest models' mean, in units of their mean distance
+# Tried by the adaptive attack: distances from the honest models' mean, in units of their mean
+# distance.
+STRENGTHS = (1, 3, 10)
 
 
 @dataclass(frozen=True, slots=True)
 class Known:
     """Knowledge of an attacker when it makes a model.
 
-    `learned`: the model it has just learned, honestly; `earlier`: the same some rounds ago. `honest`: models of distinct honest
-    nodes that reached an attacker lately, the newest last. `copied`: the newest model of the honest node that all attackers copy.
-    `damage`: the loss, on all attackers' samples, of an honest node that merges a given model with others by the swarm's own rule.
-    `agreed`: returns the model that a function makes, the same for all attackers, once each.
+    `learned`: the model it has just learned, honestly; `earlier`: the same some rounds ago.
+    `honest`: models of distinct honest nodes that reached an attacker lately, the newest last.
+    `copied`: the newest model of the honest node that all attackers copy. `damage`: the loss, on
+    all attackers' samples, of an honest node that merges a given model with others by the swarm's
+    own rule. `agreed`: returns the model that a function makes, the same for all attackers, once
+    each.
     """
 
     learned: State
@@ -118,7 +140,10 @@ class Known:
 
 
 def none(known: Known) -> State:
-    """Return the learned model. Attackers are then honest, which gives results of the same nodes without an attack."""
+    """Return the learned model.
+
+    Attackers are then honest, which gives results of the same nodes without an attack.
+    """
     return known.learned
 
 
@@ -133,12 +158,16 @@ def flip10(known: Known) -> State:
 
 
 def zeros(known: Known) -> State:
-    """Return zeros, with the model's signs: else the bytes would always be the same, and no peer may fetch them for ever."""
+    """Return zeros, with the model's signs: else the bytes would always be the same, and no peer
+    may fetch them for ever.
+    """
     return _each(lambda learned: 0 * learned, known.learned)
 
 
 def scale3(known: Known) -> State:
-    """Return the model times 3: its answers are the same or nearly so, and only its scale is wrong."""
+    """Return the model times 3: its answers are the same or nearly so, and only its scale is
+    wrong.
+    """
     return _each(lambda learned: 3 * learned, known.learned)
 
 
@@ -153,26 +182,36 @@ def noise(known: Known) -> State:
 
 
 def alie(known: Known) -> State:
-    """Return honest models' mean less 1.5 standard deviations (*A little is enough*, Baruch et al. 2019, arXiv 1902.06156)."""
+    """Return honest models' mean less 1.5 standard deviations (*A little is enough*, Baruch et al.
+    2019, arXiv 1902.06156).
+    """
     return _each(lambda mean, spread: mean - Z * spread, *_moments(known))
 
 
 def ipm(known: Known) -> State:
-    """Undo the progress of the last rounds ten times (inner product manipulation, Xie et al. 2020, arXiv 1903.03936)."""
-    return _each(lambda learned, earlier: learned - 10 * (learned - earlier), known.learned, known.earlier)
+    """Undo the progress of the last rounds ten times (inner product manipulation, Xie et al. 2020,
+    arXiv 1903.03936).
+    """
+    return _each(
+        lambda learned, earlier: learned - 10 * (learned - earlier), known.learned, known.earlier
+    )
 
 
 def mimic(known: Known) -> State:
-    """Copy one honest node, whose samples then count for far too much (Karimireddy et al. 2022, arXiv 2006.09365)."""
+    """Copy one honest node, whose samples then count for far too much (Karimireddy et al. 2022,
+    arXiv 2006.09365).
+    """
     return _disguised(known.copied, known)
 
 
 def adaptive(known: Known) -> State:
-    """Return the model that does most damage under the swarm's own merge rule; all attackers send the same.
+    """Return the model that does most damage under the swarm's own merge rule; all attackers send
+    the same.
 
-    As Shejwalkar and Houmansadr 2021 (*Manipulating the Byzantine*): the mean of honest models, moved against the weights,
-    against their spread or against the latest progress. The attackers simulate an honest node's merge with each candidate, gate
-    included, and take the most harmful one. So the attack needs no knowledge of the rule.
+    As Shejwalkar and Houmansadr 2021 (*Manipulating the Byzantine*): the mean of honest models,
+    moved against the weights, against their spread or against the latest progress. The attackers
+    simulate an honest node's merge with each candidate, gate included, and take the most harmful
+    one. So the attack needs no knowledge of the rule.
     """
 
     def worst() -> State:
@@ -183,33 +222,49 @@ def adaptive(known: Known) -> State:
         for direction in (mean, spread, progress):
             scale = unit / max(_length(direction), 1e-12)
             for strength in STRENGTHS:
-                tried.append(_each(lambda value, away, by=strength * scale: value - by * away, mean, direction))
+                tried.append(
+                    _each(
+                        lambda value, away, by=strength * scale: value - by * away, mean, direction
+                    )
+                )
         return max(tried, key=known.damage)
 
     return _disguised(known.agreed(worst), known)
 
 
 def _disguised(model: State, known: Known) -> State:
-    """Change the model's bytes and not its effect, so that digests don't reveal attackers that send the same model."""
+    """Change the model's bytes and not its effect, so that digests don't reveal attackers that send
+    the same model.
+    """
     scale = 1 + 1e-6 * float(torch.randn((), generator=known.generator))
     return _each(lambda value: scale * value, model)
 
 
 def _moments(known: Known) -> tuple[State, State]:
-    """Return mean and standard deviation, element by element, of the honest models that attackers know, their own included."""
+    """Return mean and standard deviation, element by element, of the honest models that attackers
+    know, their own included.
+    """
     models = [known.learned, *known.honest]
     together = {name: torch.stack([model[name] for model in models]) for name in known.learned}
-    return _each(lambda all_: all_.mean(0), together), _each(lambda all_: all_.std(0, correction=0), together)
+    return _each(lambda all_: all_.mean(0), together), _each(
+        lambda all_: all_.std(0, correction=0), together
+    )
 
 
 def _length(state: State) -> float:
-    return float(torch.stack([value.float().norm() for value in state.values() if value.is_floating_point()]).norm())
+    return float(
+        torch.stack(
+            [value.float().norm() for value in state.values() if value.is_floating_point()]
+        ).norm()
+    )
 
 
 def _each(change: Callable[..., Tensor], first: State, *others: State) -> State:
     """Return `change` of each floating-point tensor of these models."""
     return {
-        name: change(value, *(other[name] for other in others)) if value.is_floating_point() else value
+        name: change(value, *(other[name] for other in others))
+        if value.is_floating_point()
+        else value
         for name, value in first.items()
     }
 
@@ -217,11 +272,19 @@ def _each(change: Callable[..., Tensor], first: State, *others: State) -> State:
 # --- by name ---
 
 
-DATA: Mapping[str, Callable[[Tensor, Tensor, int], tuple[Tensor, Tensor]]] = {"labelflip": labelflip, "backdoor": backdoor}
-MODELS: Mapping[str, Callable[[Known], State]] = {
-    one.__name__: one for one in (none, flip, flip10, zeros, scale3, noise, alie, ipm, mimic, adaptive)
+DATA: Mapping[str, Callable[[Tensor, Tensor, int], tuple[Tensor, Tensor]]] = {
+    "labelflip": labelflip,
+    "backdoor": backdoor,
 }
-CLAIMS: Mapping[str, Callable[[Offer, Sequence[PeerId]], Sequence[Offer]]] = {"ages": ages, "samples": samples, "sybil": sybil}
+MODELS: Mapping[str, Callable[[Known], State]] = {
+    one.__name__: one
+    for one in (none, flip, flip10, zeros, scale3, noise, alie, ipm, mimic, adaptive)
+}
+CLAIMS: Mapping[str, Callable[[Offer, Sequence[PeerId]], Sequence[Offer]]] = {
+    "ages": ages,
+    "samples": samples,
+    "sybil": sybil,
+}
 ATTACKS: Mapping[str, Any] = {**MODELS, **DATA, **CLAIMS}
 
 

@@ -1,9 +1,10 @@
 """The disk of a simulated node, and its content after a crash.
 
-Owns durability. A write takes effect when its fsync is over, in the order of the writes. When the power fails in between, the
-first few pending writes may be on disk, though the node was never told so; later ones are lost. A hash reveals a half-written
-file, and the checkpoint before it is used. On a full disk, writes wait. The disk never looks at a core: when a node restarts, its
-new core gets the disk's content.
+Owns durability. A write takes effect when its fsync is over, in the order of the writes. When the
+power fails in between, the first few pending writes may be on disk, though the node was never told
+so; later ones are lost. A hash reveals a half-written file, and the checkpoint before it is used.
+On a full disk, writes wait. The disk never looks at a core: when a node restarts, its new core gets
+the disk's content.
 
 Idea: TigerBeetle's storage simulator; Pillai et al. 2014 on what crashes leave of writes.
 """
@@ -28,12 +29,15 @@ from p2pnode.protocols.wire.messages import Contact, RecordKind, SignedRecord
 from p2pnode.simulations.environment.world import World
 
 # --- Models as bytes: whole ones, shared by all simulated nodes that hold them, and partial ones ---
-# Owns the sharing, which only saves memory: equal digests mean equal bytes. Nodes keep models for others as daemons do on their
-# disks, a dozen each; so only the newest lie in memory here, and older ones in a temporary file until they are read. Must never
-# return bytes that don't match their digest.
+# Owns the sharing, which only saves memory: equal digests mean equal bytes. Nodes keep models for
+# others as daemons do on their disks, a dozen each; so only the newest lie in memory here, and
+# older ones in a temporary file until they are read. Must never return bytes that don't match their
+# digest.
 
 
-MEMORY_BYTES = 8 << 20  # of models in memory; to read others back takes a tenth of a hash (measured: no slower than with 64 MiB)
+# Of models in memory; to read others back takes a tenth of a hash (measured: no slower than with 64
+# MiB).
+MEMORY_BYTES = 8 << 20
 
 
 class Spool:
@@ -49,7 +53,9 @@ class Spool:
         free = self._free[len(data)]
         place = free.pop() if free else self._end
         self._end = max(self._end, place + len(data))
-        assert os.pwrite(self._file.fileno(), data, place) == len(data), "a regular file takes all, or raises"
+        assert os.pwrite(self._file.fileno(), data, place) == len(data), (
+            "a regular file takes all, or raises"
+        )
         return place
 
     def read(self, place: int, size: int) -> bytes:
@@ -73,7 +79,8 @@ class Blob:
         self._data = data
         self.size = len(data)
         self.digest = tree.digest
-        self._tree = tree if self.size > CHUNK_BYTES else None  # the tree of a single chunk is only its digest
+        # The tree of a single chunk is only its digest.
+        self._tree = tree if self.size > CHUNK_BYTES else None
         self._spool: Spool | None = None
         self._place = 0
 
@@ -117,7 +124,8 @@ class Library(WeakValueDictionary[Digest, Blob]):
 
     def __init__(self) -> None:
         super().__init__()
-        self._newest: deque[tuple[ref[Blob], int]] = deque()  # models in memory with their sizes; no node holds some of them
+        # Models in memory with their sizes; no node holds some of them.
+        self._newest: deque[tuple[ref[Blob], int]] = deque()
         self._bytes = 0
         self._spool: Spool | None = None
 
@@ -137,9 +145,16 @@ class Library(WeakValueDictionary[Digest, Blob]):
         return blob
 
     def leaf_of(self, digest: Digest, index: int, data: Buffer) -> bytes:
-        """Return the leaf hash of a chunk (a `ChunkHash`). To compare the chunk with a known model takes a tenth of the time."""
+        """Return the leaf hash of a chunk (a `ChunkHash`).
+
+        To compare the chunk with a known model takes a tenth of the time.
+        """
         known = self.get(digest)
-        return known.tree.levels[0][index] if known is not None and known.has_chunk(index, data) else leaf(data)
+        return (
+            known.tree.levels[0][index]
+            if known is not None and known.has_chunk(index, data)
+            else leaf(data)
+        )
 
 
 @dataclass(slots=True)
@@ -155,7 +170,10 @@ class Pieces:
         return sum(map(len, self.at.values())) == self.size
 
     def blob(self, digest: Digest, library: Library) -> Blob:
-        """Join the pieces, or return the equal blob of another node. Raises ValueError when they don't match `digest`."""
+        """Join the pieces, or return the equal blob of another node.
+
+        Raises ValueError when they don't match `digest`.
+        """
         known = library.get(digest)
         if known is not None and all(known.has(piece[:64], at) for at, piece in self.at.items()):
             return known
@@ -175,8 +193,8 @@ MARKS = struct.Struct(">I")
 class Checkpoint:
     """A whole node at virtual second `at`: its model, and the state of its core.
 
-    `memory`: the packed state; `carried`: models kept for others; `known`: contacts; `merged`: number of merges that `checks`
-    had counted.
+    `memory`: the packed state; `carried`: models kept for others; `known`: contacts; `merged`:
+    number of merges that `checks` had counted.
     """
 
     at: float
@@ -191,18 +209,24 @@ class Checkpoint:
 
 @dataclass(slots=True)
 class Disk:
-    """One node's disk. In ledger mode: batches above the cut, proofs, and a snapshot in place of all entries below it."""
+    """One node's disk.
 
-    runs: dict[tuple[LogId, int, int], SignedBatch] = field(default_factory=dict)  # by author, first step and count
+    In ledger mode: batches above the cut, proofs, and a snapshot in place of all entries below it.
+    """
+
+    # By author, first step and count.
+    runs: dict[tuple[LogId, int, int], SignedBatch] = field(default_factory=dict)
     proofs: list[EquivocationProof] = field(default_factory=list)
     snapshot: bytes = b""
-    records: list[tuple[RecordKind, SignedRecord]] = field(default_factory=list)  # records of the members
+    # Records of the members.
+    records: list[tuple[RecordKind, SignedRecord]] = field(default_factory=list)
     checkpoints: list[Checkpoint] = field(default_factory=list)  # oldest first
-    partials: dict[Digest, Pieces] = field(default_factory=dict)  # of models that were being fetched when the node stopped
+    # Of models that were being fetched when the node stopped.
+    partials: dict[Digest, Pieces] = field(default_factory=dict)
     full_until: float = 0.0
     _writing: list[Callable[[], None]] = field(default_factory=list)
 
-    # --- writing ------------------------------------------------------------------------------------------------------
+    # --- writing ----------------------------------------------------------------------------------
 
     def write(self, world: World, seconds: float, change: Callable[[], None]) -> None:
         """Make `change` durable after `seconds`, unless the process ends before."""
@@ -235,7 +259,7 @@ class Disk:
         """Drop the writes of a process that has ended."""
         self._writing.clear()
 
-    # --- reading ------------------------------------------------------------------------------------------------------
+    # --- reading ----------------------------------------------------------------------------------
 
     def saved_ledger(self) -> SavedLedger:
         """Return the saved ledger for a restarting core in ledger mode."""
@@ -244,7 +268,9 @@ class Disk:
         return SavedLedger(cut, tuple(self.runs.values()), tuple(self.proofs), named)
 
     def saved_state(self, now: float, limits: Limits) -> SavedState:
-        """Return the core state of the newest checkpoint, aged by the time since then, without models that are missing here."""
+        """Return the core state of the newest checkpoint, aged by the time since then, without
+        models that are missing here.
+        """
         if not self.checkpoints or not self.checkpoints[-1].memory:
             return NOTHING
         saved = self.checkpoints[-1]
@@ -253,20 +279,36 @@ class Disk:
         for half in memory.partials:
             pieces = self.partials.get(half.signed.offer.digest)
             if pieces is not None and pieces.at:  # the chunks that are here
-                halves.append(replace(half, chunks=tuple(sorted(offset // CHUNK_BYTES for offset in pieces.at))))
+                halves.append(
+                    replace(
+                        half, chunks=tuple(sorted(offset // CHUNK_BYTES for offset in pieces.at))
+                    )
+                )
         carried = tuple(one for one in memory.carried if one.signed.offer.digest in saved.carried)
         return replace(memory, carried=carried, partials=tuple(halves))
 
 
 def packed(cut: tuple[PrefixHash, ...], values: bytes) -> bytes:
-    """Encode a snapshot: the cut's prefix hashes by author, then the sum. The same cut gives the same bytes on every node."""
+    """Encode a snapshot: the cut's prefix hashes by author, then the sum.
+
+    The same cut gives the same bytes on every node.
+    """
     marks = sorted(cut, key=lambda mark: mark.log)
-    return MARKS.pack(len(marks)) + b"".join(MARK.pack(one.log, one.count, one.chain) for one in marks) + values
+    return (
+        MARKS.pack(len(marks))
+        + b"".join(MARK.pack(one.log, one.count, one.chain) for one in marks)
+        + values
+    )
 
 
 def opened(data: bytes) -> tuple[tuple[PrefixHash, ...], bytes]:
     """Decode a snapshot into its cut and its sum. Raises ValueError when it is invalid."""
-    if len(data) < MARKS.size or len(data) < (end := MARKS.size + MARKS.unpack_from(data)[0] * MARK.size):
+    if len(data) < MARKS.size or len(data) < (
+        end := MARKS.size + MARKS.unpack_from(data)[0] * MARK.size
+    ):
         raise ValueError("not a snapshot")
-    cut = tuple(PrefixHash(LogId(log), count, chain) for log, count, chain in MARK.iter_unpack(data[MARKS.size : end]))
+    cut = tuple(
+        PrefixHash(LogId(log), count, chain)
+        for log, count, chain in MARK.iter_unpack(data[MARKS.size : end])
+    )
     return cut, data[end:]

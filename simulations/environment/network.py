@@ -1,9 +1,10 @@
 """The simulated network: links between nodes, with latency, bandwidth and rules.
 
-Owns which links are up, as each end sees them, and every frame on its way. As in libp2p, a link is an ordered, reliable stream
-with two queues: control frames overtake chunks that wait for the uplink, and within a queue nothing overtakes unless a rule
-says so. Two nodes have at most one link; `PeerUp` and `PeerDown` alternate at each end, and no `Frame` comes outside them. Must
-never read a frame.
+Owns which links are up, as each end sees them, and every frame on its way. As in libp2p, a link is
+an ordered, reliable stream with two queues: control frames overtake chunks that wait for the
+uplink, and within a queue nothing overtakes unless a rule says so. Two nodes have at most one link;
+`PeerUp` and `PeerDown` alternate at each end, and no `Frame` comes outside them. Must never read a
+frame.
 
 A machine that loses power closes nothing: the other end has to find out by itself.
 """
@@ -46,7 +47,9 @@ class Packet:
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """Fate of a packet. Later packets on the link wait behind a delayed one, or (`overtaken`) may overtake it.
+    """Fate of a packet.
+
+    Later packets on the link wait behind a delayed one, or (`overtaken`) may overtake it.
 
     `duplicate_after_s`: seconds until it arrives once more; None: it doesn't.
     """
@@ -80,33 +83,50 @@ class Rules:
             one = rule(packet)
             if one.dropped:
                 return DROP
-            again = found.duplicate_after_s if one.duplicate_after_s is None else one.duplicate_after_s
-            found = Verdict(False, found.delay_s + one.delay_s, found.overtaken or one.overtaken, again)
+            again = (
+                found.duplicate_after_s if one.duplicate_after_s is None else one.duplicate_after_s
+            )
+            found = Verdict(
+                False, found.delay_s + one.delay_s, found.overtaken or one.overtaken, again
+            )
         return found
 
 
 def loss(share: float, randomness: Random) -> Rule:
-    """Drop each frame with probability `share`. Links still open and close, since TCP would repeat those packets."""
+    """Drop each frame with probability `share`.
+
+    Links still open and close, since TCP would repeat those packets.
+    """
     return _sometimes(share, randomness, lambda: DROP)
 
 
 def duplicated(share: float, seconds: float, randomness: Random) -> Rule:
-    """Duplicate each frame with probability `share`; the copy arrives up to `seconds` later, behind newer frames."""
-    return _sometimes(share, randomness, lambda: Verdict(duplicate_after_s=randomness.uniform(0, seconds)))
+    """Duplicate each frame with probability `share`; the copy arrives up to `seconds` later, behind
+    newer frames.
+    """
+    return _sometimes(
+        share, randomness, lambda: Verdict(duplicate_after_s=randomness.uniform(0, seconds))
+    )
 
 
 def reordered(share: float, seconds: float, randomness: Random) -> Rule:
     """Delay each frame with probability `share` by up to `seconds`, so that others overtake it."""
-    return _sometimes(share, randomness, lambda: Verdict(delay_s=randomness.uniform(0, seconds), overtaken=True))
+    return _sometimes(
+        share, randomness, lambda: Verdict(delay_s=randomness.uniform(0, seconds), overtaken=True)
+    )
 
 
 def _sometimes(share: float, randomness: Random, verdict: Callable[[], Verdict]) -> Rule:
-    return lambda packet: verdict() if packet.kind is Kind.FRAME and randomness.random() < share else PASS
+    return lambda packet: (
+        verdict() if packet.kind is Kind.FRAME and randomness.random() < share else PASS
+    )
 
 
 def delayed(slow: Container[int], seconds: float) -> Rule:
     """Delay everything from and to the nodes in `slow`."""
-    return lambda packet: Verdict(delay_s=seconds) if packet.source in slow or packet.target in slow else PASS
+    return lambda packet: (
+        Verdict(delay_s=seconds) if packet.source in slow or packet.target in slow else PASS
+    )
 
 
 def hold_until(time: float, nodes: Container[int]) -> Rule:
@@ -116,15 +136,20 @@ def hold_until(time: float, nodes: Container[int]) -> Rule:
 
 
 def partition(half: Container[int]) -> Rule:
-    """Drop everything between the nodes in `half` and the others, dials and closes included: no node is told."""
+    """Drop everything between the nodes in `half` and the others, dials and closes included: no
+    node is told.
+    """
     return lambda packet: DROP if (packet.source in half) != (packet.target in half) else PASS
 
 
 HANDSHAKE_LATENCIES = (
-    3  # one-way latencies before the listener has the link: TCP's three steps, with Noise's first message on the third
+    # one-way latencies before the listener has the link: TCP's three steps, with Noise's first
+    # message on the third.
+    3
 )
 FLUSH_S_MAX = 5.0  # for a closing link to send its queued frames
-QUEUE_BYTES_MAX = 256 * CHUNK_FRAME_BYTES_MAX  # of chunks that wait for one uplink: 64 MiB; above it frames are dropped
+# Of chunks that wait for one uplink: 64 MiB; above it frames are dropped.
+QUEUE_BYTES_MAX = 256 * CHUNK_FRAME_BYTES_MAX
 
 
 class Machine(Protocol):
@@ -145,7 +170,10 @@ class _State(Enum):
 
 @dataclass(slots=True, eq=False)
 class _LinkEnd:
-    """One side of a link. `arrives_…`: when the last frame on its way to this side arrives, for each queue."""
+    """One side of a link.
+
+    `arrives_…`: when the last frame on its way to this side arrives, for each queue.
+    """
 
     machine: Machine
     latency_s: float
@@ -179,10 +207,18 @@ def address_of(index: int, peer: PeerId) -> str:
 
 
 class Network:
-    """All links of a run. `latency_s`: limits of the one-way latency, which is drawn for each pair of nodes."""
+    """All links of a run.
+
+    `latency_s`: limits of the one-way latency, which is drawn for each pair of nodes.
+    """
 
     def __init__(
-        self, world: World, rules: Rules, latency_s: tuple[float, float], bandwidth_mbit: float, dial_timeout_s: float
+        self,
+        world: World,
+        rules: Rules,
+        latency_s: tuple[float, float],
+        bandwidth_mbit: float,
+        dial_timeout_s: float,
     ) -> None:
         self._world = world
         self.rules = rules
@@ -191,21 +227,25 @@ class Network:
         self._dial_timeout_s = dial_timeout_s
         self._index: dict[PeerId, int] = {}
         self._addresses: dict[str, Machine] = {}
-        self._links: dict[int, dict[int, _LinkEnd]] = {}  # the ends of each node, by the node at the other side
+        # The ends of each node, by the node at the other side.
+        self._links: dict[int, dict[int, _LinkEnd]] = {}
         self._uplinks: dict[int, _Uplink] = {}
         self.shares: dict[int, float] = {}  # of the bandwidth, for nodes that don't have all of it
         self._vanished: set[int] = set()
         self.messages = self.bytes = self.lost = self.dropped = 0
 
     def attach(self, machine: Machine) -> None:
-        """Make `machine` reachable. After a restart, others may still hold their ends of its old links."""
+        """Make `machine` reachable.
+
+        After a restart, others may still hold their ends of its old links.
+        """
         self._index[machine.peer] = machine.index
         self._addresses[address_of(machine.index, machine.peer)] = machine
         self._uplinks[machine.index] = _Uplink()
         self._links.setdefault(machine.index, {})
         self._vanished.discard(machine.index)
 
-    # --- opening ------------------------------------------------------------------------------------------------------
+    # --- opening ----------------------------------------------------------------------------------
 
     def dial(self, source: Machine, peer: PeerId | None, addresses: tuple[str, ...]) -> None:
         """Open a link. Ends in `PeerUp` on both sides, or in `DialFailed`."""
@@ -214,11 +254,20 @@ class Network:
         def fail(seconds: float, reason: str) -> None:
             world.after(seconds, partial(_tell, source, DialFailed(peer, addresses, reason)))
 
-        target = next((one for one in map(self._addresses.get, addresses) if one and peer in (None, one.peer)), None)
+        target = next(
+            (
+                one
+                for one in map(self._addresses.get, addresses)
+                if one and peer in (None, one.peer)
+            ),
+            None,
+        )
         if target is None or target is source:
             fail(0.0, "nobody has this address")
             return
-        latency = world.randomness("latency", *sorted((source.index, target.index))).uniform(*self._latency_s)
+        latency = world.randomness("latency", *sorted((source.index, target.index))).uniform(
+            *self._latency_s
+        )
 
         def arrive() -> None:
             if not source.alive:
@@ -231,12 +280,14 @@ class Network:
                 return
             if ours := self._links[source.index].get(target.index):
                 if ours.state is _State.DOWN and ours.far.state is _State.UP:
-                    self._bring_down(ours.far, "replaced by a new link")  # the other side doesn't know that we closed it
+                    # The other side doesn't know that we closed it.
+                    self._bring_down(ours.far, "replaced by a new link")
                 elif ours.state is _State.DOWN or peer is None:
                     fail(latency, "there is a link already")
                     return
                 else:
-                    return  # the other side has dialed too: the PeerUp of its link answers this dial
+                    # The other side has dialed too: the PeerUp of its link answers this dial.
+                    return
             self._open(source, target, addresses[0], latency)
 
         outcome = self.rules.apply(Packet(Kind.DIAL, source.index, target.index, world.now))
@@ -251,7 +302,10 @@ class Network:
         near.far = self._links[target.index][source.index] = far
         far.far = self._links[source.index][target.index] = near
         near.arrives_control = near.arrives_bulk = self._world.now + latency
-        self._world.at(near.arrives_control, partial(self._bring_up, near, PeerUp(target.peer, address, dialed=True)))
+        self._world.at(
+            near.arrives_control,
+            partial(self._bring_up, near, PeerUp(target.peer, address, dialed=True)),
+        )
         target.handle(PeerUp(source.peer, f"/sim/{source.index}/in", dialed=False))
 
     def _bring_up(self, end: _LinkEnd, event: PeerUp) -> None:
@@ -259,13 +313,14 @@ class Network:
             end.state = _State.UP
             end.machine.handle(event)
 
-    # --- frames -------------------------------------------------------------------------------------------------------
+    # --- frames -----------------------------------------------------------------------------------
 
     def send(self, source: Machine, peer: PeerId, data: bytes, *, bulk: bool = False) -> None:
         """Send one frame. `bulk`: a chunk, which control frames may overtake."""
         end = self._open_end(source, peer)
         if end is None or (departure := self._departure(source.index, len(data), bulk)) is None:
-            self.dropped += 1  # the link closed while the core was handling an event, or the uplink is full
+            # The link closed while the core was handling an event, or the uplink is full.
+            self.dropped += 1
             return
         self.messages += 1
         self.bytes += len(data)
@@ -273,7 +328,9 @@ class Network:
         far = end.far
         outcome = PASS  # without rules no packet is made, since there would be as many as events
         if self.rules.in_force:
-            outcome = self.rules.apply(Packet(Kind.FRAME, source.index, far.machine.index, self._world.now))
+            outcome = self.rules.apply(
+                Packet(Kind.FRAME, source.index, far.machine.index, self._world.now)
+            )
         if outcome.dropped:
             self.lost += 1
             return
@@ -307,7 +364,7 @@ class Network:
         if end.state is _State.UP:
             _tell(end.machine, Frame(end.far.machine.peer, data))
 
-    # --- closing ------------------------------------------------------------------------------------------------------
+    # --- closing ----------------------------------------------------------------------------------
 
     def hang_up(self, source: Machine, peer: PeerId, reason: str) -> None:
         """Close the link after its queued frames are sent; both ends get `PeerDown`."""
@@ -318,7 +375,9 @@ class Network:
             self._world.at(flushed, partial(self._close, end, reason))
 
     def cut(self, one: int, other: int) -> None:
-        """Break the link between two nodes, with all frames on their way; both get `PeerDown` at once."""
+        """Break the link between two nodes, with all frames on their way; both get `PeerDown` at
+        once.
+        """
         near = self._links[one][other]
         for end in (near, near.far) if near.has_dialed else (near.far, near):
             self._bring_down(end, "link cut")
@@ -332,7 +391,9 @@ class Network:
         now = self._world.now
         outcome = self.rules.apply(Packet(Kind.CLOSE, end.machine.index, far.machine.index, now))
         if not outcome.dropped:
-            arrival = max(now + end.latency_s + outcome.delay_s, far.arrives_control, far.arrives_bulk)
+            arrival = max(
+                now + end.latency_s + outcome.delay_s, far.arrives_control, far.arrives_bulk
+            )
             self._world.at(arrival, partial(self._bring_down, far, "closed by the peer"))
 
     def _bring_down(self, end: _LinkEnd, reason: str) -> None:
@@ -346,7 +407,10 @@ class Network:
             _tell(end.machine, PeerDown(other.peer, reason))
 
     def stop(self, machine: Machine, *, silent: bool) -> None:
-        """Close all links of `machine`, which is no longer `alive`. `silent`: its power failed, so no peer is told."""
+        """Close all links of `machine`, which is no longer `alive`.
+
+        `silent`: its power failed, so no peer is told.
+        """
         assert not machine.alive, "stop what has stopped"
         if silent:
             self._vanished.add(machine.index)
@@ -356,12 +420,17 @@ class Network:
             else:
                 self._close(end, "process ended")
 
-    # --- inspection ---------------------------------------------------------------------------------------------------
+    # --- inspection -------------------------------------------------------------------------------
 
     @property
     def up(self) -> list[tuple[int, int]]:
         """Links that are up at both ends, as sorted pairs of node numbers."""
-        ends = ((index, other, end) for index, links in self._links.items() for other, end in links.items() if index < other)
+        ends = (
+            (index, other, end)
+            for index, links in self._links.items()
+            for other, end in links.items()
+            if index < other
+        )
         return sorted((a, b) for a, b, end in ends if end.state is end.far.state is _State.UP)
 
     def links_of(self, machine: Machine) -> int:
@@ -374,20 +443,26 @@ class Network:
         return end if end and end.is_open else None
 
 
-# --- topology ----------------------------------------------------------------------------------------------------------
+# --- topology -------------------------------------------------------------------------------------
 # The fixed graphs that a scenario can name.
 #
-# Owns their names; networkx draws them. Nodes are 0 … nodes - 1. A graph that isn't connected is drawn again, since its parts
-# couldn't learn together. "overlay" is no fixed graph: the membership protocol makes its own.
+# Owns their names; networkx draws them. Nodes are 0 … nodes - 1. A graph that isn't connected is
+# drawn again, since its parts couldn't learn together. "overlay" is no fixed graph: the membership
+# protocol makes its own.
 
 
-DRAWS_MAX = 100  # one in six Erdős–Rényi graphs of degree 4 and 100 nodes is connected; so many failures mean too low a degree
+# One in six Erdős–Rényi graphs of degree 4 and 100 nodes is connected; so many failures mean too
+# low a degree.
+DRAWS_MAX = 100
 
 
 def neighbors(kind: str, nodes: int, degree: int, seed: int) -> list[list[int]] | None:
-    """Return the neighbors of each node, sorted; None for "overlay". Raises ConfigError when no such graph is connected.
+    """Return the neighbors of each node, sorted; None for "overlay".
 
-    `degree`: links per node (k_regular), expected links per node (erdos_renyi), links of each new node (barabasi_albert).
+    Raises ConfigError when no such graph is connected.
+
+    `degree`: links per node (k_regular), expected links per node (erdos_renyi), links of each new
+    node (barabasi_albert).
     """
     if kind == "overlay":
         return None
@@ -395,7 +470,9 @@ def neighbors(kind: str, nodes: int, degree: int, seed: int) -> list[list[int]] 
         "fully_connected": lambda seed: nx.complete_graph(nodes),
         "ring": lambda seed: nx.cycle_graph(nodes),
         "k_regular": partial(nx.random_regular_graph, degree, nodes),
-        "erdos_renyi": lambda seed: nx.gnp_random_graph(nodes, min(1.0, degree / (nodes - 1)), seed),
+        "erdos_renyi": lambda seed: nx.gnp_random_graph(
+            nodes, min(1.0, degree / (nodes - 1)), seed
+        ),
         "barabasi_albert": partial(nx.barabasi_albert_graph, nodes, degree),
     }
     for draw in range(DRAWS_MAX):
@@ -403,15 +480,23 @@ def neighbors(kind: str, nodes: int, degree: int, seed: int) -> list[list[int]] 
             graph = graphs[kind]((seed + draw) % 2**32)
         except nx.NetworkXError as error:
             raise ConfigError(
-                f"no graph {kind} of {nodes} nodes with degree {degree}: {error}; change degree or nodes."
+                f"no graph {kind} of {nodes} nodes with degree {degree}: {error}; change degree "
+                "or nodes."
             ) from None
         if nx.is_connected(graph):
             return [sorted(graph.neighbors(node)) for node in range(nodes)]
-    raise ConfigError(f"{DRAWS_MAX} graphs of {kind} with {nodes} nodes and degree {degree} had parts apart; raise degree.")
+    raise ConfigError(
+        f"{DRAWS_MAX} graphs of {kind} with {nodes} nodes and degree {degree} had parts apart; "
+        "raise degree."
+    )
 
 
-def components(nodes: Sequence[int], links: Iterable[tuple[int, int]], counted: Sequence[int]) -> int:
-    """Return the number of parts of the graph of `nodes` and `links` that contain a `counted` node."""
+def components(
+    nodes: Sequence[int], links: Iterable[tuple[int, int]], counted: Sequence[int]
+) -> int:
+    """Return the number of parts of the graph of `nodes` and `links` that contain a `counted`
+    node.
+    """
     graph = nx.Graph(links)
     graph.add_nodes_from(nodes)
     return sum(not part.isdisjoint(counted) for part in nx.connected_components(graph))

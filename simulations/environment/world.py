@@ -1,10 +1,12 @@
 """Virtual time: one clock, one event queue, one tree of seeded randomness, one trace.
 
-Owns the order of events. Events due at the same instant happen in the order in which they were scheduled, so a run depends on
-its seed alone. Must never read the real clock. All randomness must come from `randomness`, whose seeds are hashes of the run's
-seed and a name, so that a new consumer doesn't change the numbers of the others.
+Owns the order of events. Events due at the same instant happen in the order in which they were
+scheduled, so a run depends on its seed alone. Must never read the real clock. All randomness must
+come from `randomness`, whose seeds are hashes of the run's seed and a name, so that a new consumer
+doesn't change the numbers of the others.
 
-Idea: turmoil (time and the queue live in the harness), TigerBeetle's VOPR (one seed is the whole run), iroh-gossip's `sim.rs`.
+Idea: turmoil (time and the queue live in the harness), TigerBeetle's VOPR (one seed is the whole
+run), iroh-gossip's `sim.rs`.
 """
 
 from __future__ import annotations
@@ -63,7 +65,9 @@ class World:
         self._trace = sha256()
 
     def randomness(self, *names: object) -> random.Random:
-        """Return a generator for the consumer called `names`; it draws the same numbers in every run of this seed."""
+        """Return a generator for the consumer called `names`; it draws the same numbers in every
+        run of this seed.
+        """
         return random.Random(self.seed(*names))
 
     def seed(self, *names: object) -> int:
@@ -102,20 +106,26 @@ class World:
 
 
 def _trace_bytes(event: Event) -> bytes:
-    """Return the bytes of an event for the trace. Chunk data is left out for speed: the digest in the frame's head covers it."""
+    """Return the bytes of an event for the trace.
+
+    Chunk data is left out for speed: the digest in the frame's head covers it.
+    """
     if type(event) is not Frame:
         return repr((tag_of(type(event).__name__), *astuple(event))).encode()
     data = event.data
-    shown = data[:CHUNK_HEAD_BYTES] if len(data) > CHUNK_HEAD_BYTES and data[1] == Chunk.TYPE else data
+    shown = (
+        data[:CHUNK_HEAD_BYTES] if len(data) > CHUNK_HEAD_BYTES and data[1] == Chunk.TYPE else data
+    )
     return b"Frame" + event.peer + struct.pack(">I", len(data)) + shown
 
 
-# --- signatures --------------------------------------------------------------------------------------------------------
-# Signatures that hold within one process: a keyed hash (BLAKE2b), which takes a thirtieth of the time of Ed25519.
+# --- signatures -----------------------------------------------------------------------------------
+# Signatures that hold within one process: a keyed hash (BLAKE2b), which takes a thirtieth of the
+# time of Ed25519.
 #
-# Owns the keys that check them. Only the owner of a key signs with it, so within a run these signatures prove as much as
-# Ed25519's do between daemons. They have as many bytes, and are checked as often. A signature by a key that isn't known here is
-# verified by Ed25519.
+# Owns the keys that check them. Only the owner of a key signs with it, so within a run these
+# signatures prove as much as Ed25519's do between daemons. They have as many bytes, and are checked
+# as often. A signature by a key that isn't known here is verified by Ed25519.
 
 
 class Signatures(dict[PeerId, bytes]):
@@ -124,7 +134,9 @@ class Signatures(dict[PeerId, bytes]):
     def verify(self, peer: PeerId, context: bytes, body: bytes, signature: bytes) -> bool:
         """See `identity.verify`."""
         key = self.get(peer)
-        return (key is not None and signature == _signature(key, context + body)) or verify(peer, context, body, signature)
+        return (key is not None and signature == _signature(key, context + body)) or verify(
+            peer, context, body, signature
+        )
 
 
 class SimulatedIdentity(Identity):
@@ -152,10 +164,11 @@ def _signature(key: bytes, signed: bytes) -> bytes:
     return blake2b(signed, key=key, digest_size=SIGNATURE_BYTES).digest()
 
 
-# --- invitations -------------------------------------------------------------------------------------------------------
+# --- invitations ----------------------------------------------------------------------------------
 # Makes a simulated swarm one by invitation: the first node creates it and invites all others.
 #
-# Owns the records of these invitations. Uninvited peers, such as an attacker's made-up names, don't count there.
+# Owns the records of these invitations. Uninvited peers, such as an attacker's made-up names, don't
+# count there.
 
 
 Record = tuple[RecordKind, SignedRecord]
@@ -173,9 +186,15 @@ class Invited:
         self._id = swarm_id_of(creator.peer, number)
         invite = sign_invite(creator, self._id, seed, USES_MAX, EXPIRY_MAX)
         kind = RecordKind.ADMISSION
-        come = ((key.peer, at, sign_ticket(seed, self._id, key.peer, creator.peer)) for at, key in enumerate(keys[1:], 1))
+        come = (
+            (key.peer, at, sign_ticket(seed, self._id, key.peer, creator.peer))
+            for at, key in enumerate(keys[1:], 1)
+        )
         others = (Admission(peer, invite, creator.peer, at, ticket) for peer, at, ticket in come)
-        self._records = [creating(creator, number), *(sign_record(creator, kind, self._id, one) for one in others)]
+        self._records = [
+            creating(creator, number),
+            *(sign_record(creator, kind, self._id, one) for one in others),
+        ]
 
     def roster(self, more: Iterable[Record]) -> Roster:
         """Return the members that a node knows when it also has the records `more` on its disk."""

@@ -1,10 +1,12 @@
 """The nemesis: injects faults into a run, such as churn, crashes, broken links and partitions.
 
-Owns the schedule of faults and carries it out. The whole schedule is drawn from the run's seed before the run, so that the number
-of identities is known, and another scenario key doesn't change it. Must never spare important nodes: victims are drawn among all
-nodes that are up and aren't bootstraps.
+Owns the schedule of faults and carries it out. The whole schedule is drawn from the run's seed
+before the run, so that the number of identities is known, and another scenario key doesn't change
+it. Must never spare important nodes: victims are drawn among all nodes that are up and aren't
+bootstraps.
 
-Idea: Jepsen's nemesis; TigerBeetle's VOPR (a safety phase with faults, then a healed phase: `heal_s`).
+Idea: Jepsen's nemesis; TigerBeetle's VOPR (a safety phase with faults, then a healed phase:
+`heal_s`).
 """
 
 from __future__ import annotations
@@ -42,15 +44,18 @@ from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.swarm.swarm import Environment, Swarm
 
-# --- link faults -------------------------------------------------------------------------------------------------------
-# Faults of links: loss, duplicates, reordering, latency spikes, blocked and slow uplinks, slow nodes.
+# --- link faults ----------------------------------------------------------------------------------
+# Faults of links: loss, duplicates, reordering, latency spikes, blocked and slow uplinks, slow
+# nodes.
 #
-# Owns the times and victims of these rules, drawn before the run. Each kind has randomness of its own, so that one more changes
-# no other. Must never touch a node. All of them end when faults end.
+# Owns the times and victims of these rules, drawn before the run. Each kind has randomness of its
+# own, so that one more changes no other. Must never touch a node. All of them end when faults end.
 #
-# Clogging is FoundationDB's "swizzle": a random half of the nodes is blocked one by one, and released in another random order.
+# Clogging is FoundationDB's "swizzle": a random half of the nodes is blocked one by one, and
+# released in another random order.
 #
-# Partitions have the shapes of Jepsen's nemesis (halves, one node, bridge) and of Alquraan et al. 2018 (partial, one-way).
+# Partitions have the shapes of Jepsen's nemesis (halves, one node, bridge) and of Alquraan et al.
+# 2018 (partial, one-way).
 
 
 class Contact(NamedTuple):
@@ -66,22 +71,34 @@ def read_contacts(path: Path, nodes: int) -> list[Contact]:
     """Return the contacts of a trace, by start. Raises ConfigError for an invalid line."""
     try:
         lines = np.loadtxt(path, encoding="utf-8-sig", ndmin=2).tolist()
-        contacts = sorted(Contact(start, int(one), int(other), duration) for start, one, other, duration in lines)
+        contacts = sorted(
+            Contact(start, int(one), int(other), duration) for start, one, other, duration in lines
+        )
     except (OSError, ValueError) as error:
-        raise ConfigError(f"contacts {path} can't be read: {error}; write lines 'time a b duration', as 60 0 3 20.5.") from None
+        raise ConfigError(
+            f"contacts {path} can't be read: {error}; write lines 'time a b duration', as 60 0 3 "
+            "20.5."
+        ) from None
     known = range(nodes)
     for start, one, other, duration in contacts:
-        if not (0 <= start < math.inf and 0 < duration < math.inf and one in known and other in known and one != other):
+        if not (
+            0 <= start < math.inf
+            and 0 < duration < math.inf
+            and one in known
+            and other in known
+            and one != other
+        ):
             raise ConfigError(
-                f"contact '{start:g} {one} {other} {duration:g}' in {path.name} needs a time from 0 on, two different nodes from "
-                f"0 to {nodes - 1} and a duration above 0."
+                f"contact '{start:g} {one} {other} {duration:g}' in {path.name} needs a time from "
+                f"0 on, two different nodes from 0 to {nodes - 1} and a duration above 0."
             )
     return contacts
 
 
 def only_contacts(contacts: list[Contact]) -> Rule:
     """Drop everything except between two nodes that have a contact."""
-    spans = defaultdict[frozenset[int], list[tuple[float, float]]](lambda: [(0.0, 0.0)])  # starts, with the latest end so far
+    # Starts, with the latest end so far.
+    spans = defaultdict[frozenset[int], list[tuple[float, float]]](lambda: [(0.0, 0.0)])
     for start, one, other, duration in contacts:
         theirs = spans[frozenset((one, other))]
         theirs.append((start, max(start + duration, theirs[-1][1])))
@@ -98,7 +115,10 @@ LOPSIDED_SHARE = 0.1
 
 
 def one_way(deaf: Container[int]) -> Rule:
-    """Drop frames from the others to the nodes in `deaf`, but not the reverse. No link can open: that takes both directions."""
+    """Drop frames from the others to the nodes in `deaf`, but not the reverse.
+
+    No link can open: that takes both directions.
+    """
 
     def rule(packet: Packet) -> Verdict:
         crosses = (packet.source in deaf) != (packet.target in deaf)
@@ -114,7 +134,9 @@ def bridged(half: Container[int], bridge: int) -> Rule:
 
 
 def cut_off(shape: str, order: list[int]) -> frozenset[int]:
-    """Return the nodes on one side of a partition of this shape; `order`: all nodes in random order."""
+    """Return the nodes on one side of a partition of this shape; `order`: all nodes in random
+    order.
+    """
     sizes = {"lopsided": max(1, round(len(order) * LOPSIDED_SHARE)), "one": 1}
     return frozenset(order[: sizes.get(shape, len(order) // 2)])
 
@@ -153,7 +175,10 @@ OFF_S_MIN = 2.0  # longer than a goodbye takes
 
 
 def nights(scenario: Scenario, randomness: Random, until: float) -> list[tuple[float, float]]:
-    """Return the nights of one node up to `until`, as (from, to) in order. Every node begins switched on."""
+    """Return the nights of one node up to `until`, as (from, to) in order.
+
+    Every node begins switched on.
+    """
     if scenario.on_share == 1:
         return []
     spans = []
@@ -200,7 +225,8 @@ class ScheduledFault:
 def schedule(scenario: Scenario, randomness: Random) -> list[ScheduledFault]:
     """Draw all faults of a run, in order.
 
-    Each virtual minute has its share of nodes that leave and join, at random times in it; cuts fall anywhere.
+    Each virtual minute has its share of nodes that leave and join, at random times in it; cuts fall
+    anywhere.
     """
     until = scenario.seconds - scenario.heal_s
     faults: list[ScheduledFault] = []
@@ -209,17 +235,25 @@ def schedule(scenario: Scenario, randomness: Random) -> list[ScheduledFault]:
         owed_leave += scenario.leave_per_minute * scenario.nodes
         owed_join += scenario.join_per_minute * scenario.nodes
         for _ in range(int(owed_leave)):
-            kind = FaultKind.VANISH if randomness.random() < scenario.crash_share else FaultKind.LEAVE
+            kind = (
+                FaultKind.VANISH if randomness.random() < scenario.crash_share else FaultKind.LEAVE
+            )
             at = (minute + randomness.random()) * MINUTE_S
             back = math.inf
-            if kind is FaultKind.VANISH and scenario.return_s:  # before faults end, so that all have the same time to recover
+            # Before faults end, so that all have the same time to recover.
+            if kind is FaultKind.VANISH and scenario.return_s:
                 back = min(at + scenario.return_s * randomness.uniform(0.5, 1.5), until)
             faults.append(ScheduledFault(at, kind, back))
-        faults.extend(ScheduledFault((minute + randomness.random()) * MINUTE_S, FaultKind.JOIN) for _ in range(int(owed_join)))
+        faults.extend(
+            ScheduledFault((minute + randomness.random()) * MINUTE_S, FaultKind.JOIN)
+            for _ in range(int(owed_join))
+        )
         owed_leave = owed_leave % 1
         owed_join = owed_join % 1
     faults.extend(
-        ScheduledFault(scenario.gone_s + one // scenario.gone_per_minute * MINUTE_S, FaultKind.VANISH)
+        ScheduledFault(
+            scenario.gone_s + one // scenario.gone_per_minute * MINUTE_S, FaultKind.VANISH
+        )
         for one in range(round(scenario.gone * scenario.nodes))
     )
     faults += [ScheduledFault(scenario.flash_s, FaultKind.JOIN)] * scenario.flash_crowd
@@ -240,7 +274,9 @@ class Nemesis:
         faults: Sequence[ScheduledFault],
         on_healing: Callable[[], None],
     ) -> None:
-        """`on_healing` is called when the overlay can recover: after a disaster, and when a partition ends."""
+        """`on_healing` is called when the overlay can recover: after a disaster, and when a
+        partition ends.
+        """
         self._harmed = on_healing
         self.happened: Counter[str] = Counter()
         scenario = environment.scenario
@@ -275,22 +311,35 @@ class Nemesis:
                     world.at(one.at, partial(self._stop_node, one))
         for index in range(scenario.honest_nodes):
             for start, end in nights(scenario, world.randomness("nights", index), self._until):
-                world.at(start, partial(self._sleep, index, end if end < scenario.seconds else math.inf))
+                world.at(
+                    start, partial(self._sleep, index, end if end < scenario.seconds else math.inf)
+                )
         self._plan_parts()
         self._plan_link_faults()
         self._schedule_often("pauses", scenario.pause_per_minute, scenario.pause_s, self._pause)
         self._schedule_often("crashes", scenario.crash_per_minute, scenario.crash_s, self._crash)
-        self._schedule_often("full disks", scenario.disk_full_per_minute, scenario.disk_full_s, self._fill_disk)
+        self._schedule_often(
+            "full disks", scenario.disk_full_per_minute, scenario.disk_full_s, self._fill_disk
+        )
         if scenario.battery_steps:
             world.at(BATTERY_LOOK_S, self._batteries)
 
     def _plan_parts(self) -> None:
-        """Schedule partitions, contacts and islands. Nodes that join later belong to a side by their number."""
+        """Schedule partitions, contacts and islands.
+
+        Nodes that join later belong to a side by their number.
+        """
         scenario = self._scenario
         world = self._world
         if scenario.partition_for_s:
-            rule = partition_of_shape(scenario.partition_shape, partition_order(world, self._swarm.identities))
-            turn_s = scenario.flap_s if scenario.partition_shape == "flapping" else scenario.partition_for_s
+            rule = partition_of_shape(
+                scenario.partition_shape, partition_order(world, self._swarm.identities)
+            )
+            turn_s = (
+                scenario.flap_s
+                if scenario.partition_shape == "flapping"
+                else scenario.partition_for_s
+            )
             end = scenario.partition_s + scenario.partition_for_s
 
             def part() -> None:  # for every other turn, until the end
@@ -307,7 +356,11 @@ class Nemesis:
                 world.at(one.start, partial(self._swarm.introduce, one.one, one.other))
         if scenario.islands > 1:
             join = self._rules.add(
-                lambda packet: PASS if scenario.island(packet.source) == scenario.island(packet.target) else DROP
+                lambda packet: (
+                    PASS
+                    if scenario.island(packet.source) == scenario.island(packet.target)
+                    else DROP
+                )
             )
             if scenario.islands_until_s:
                 world.at(scenario.islands_until_s, join)
@@ -318,13 +371,17 @@ class Nemesis:
         safe = self._scenario.bootstrap_nodes
         if removable := [node.index for node in self._swarm.alive if node.index not in safe]:
             self.happened[one.kind.value] += 1
-            self._swarm.stop_node(self._victims.choice(removable), one.returns_at, silent=one.kind is FaultKind.VANISH)
+            self._swarm.stop_node(
+                self._victims.choice(removable), one.returns_at, silent=one.kind is FaultKind.VANISH
+            )
 
     def _sleep(self, index: int, back: float) -> None:
         """Switch a node off for a night, with or without a goodbye."""
         if self._swarm.is_up(index):
             self.happened["sleep"] += 1
-            self._swarm.stop_node(index, back, silent=self._nights.random() < self._scenario.crash_share)
+            self._swarm.stop_node(
+                index, back, silent=self._nights.random() < self._scenario.crash_share
+            )
 
     def _disaster(self) -> None:
         """Have a share of the nodes lose power for good."""
@@ -345,7 +402,7 @@ class Nemesis:
         if links := self._network.up:
             self._network.cut(*self._cuts.choice(links))
 
-    # --- links --------------------------------------------------------------------------------------------------------
+    # --- links ------------------------------------------------------------------------------------
 
     def _plan_link_faults(self) -> None:
         scenario = self._scenario
@@ -353,15 +410,26 @@ class Nemesis:
         nodes = range(self._swarm.identities)
         for is_set, rule in (
             (scenario.loss, loss(scenario.loss, world.randomness("loss"))),
-            (scenario.duplicate, duplicated(scenario.duplicate, scenario.reorder_s, world.randomness("duplicate"))),
-            (scenario.reorder, reordered(scenario.reorder, scenario.reorder_s, world.randomness("reorder"))),
-            (scenario.slow_share and scenario.slow_ms, delayed(self._swarm.gray, scenario.slow_ms / 1000)),
+            (
+                scenario.duplicate,
+                duplicated(scenario.duplicate, scenario.reorder_s, world.randomness("duplicate")),
+            ),
+            (
+                scenario.reorder,
+                reordered(scenario.reorder, scenario.reorder_s, world.randomness("reorder")),
+            ),
+            (
+                scenario.slow_share and scenario.slow_ms,
+                delayed(self._swarm.gray, scenario.slow_ms / 1000),
+            ),
         ):
             if is_set:
                 world.at(self._until if scenario.heal_s else math.inf, self._rules.add(rule))
         spikes, clogs, bandwidths = map(world.randomness, ("spikes", "clogs", "bandwidth"))
         for at in random_times(scenario.spike_per_minute * len(nodes), self._until, spikes):
-            self._add_between(at, at + SPIKE_S, delayed([spikes.choice(nodes)], scenario.spike_s), "spikes")
+            self._add_between(
+                at, at + SPIKE_S, delayed([spikes.choice(nodes)], scenario.spike_s), "spikes"
+            )
         for at in random_times(scenario.clog_per_minute, self._until, clogs):
             for node in clogs.sample(nodes, len(nodes) // 2):
                 start = at + clogs.uniform(0, scenario.clog_s)
@@ -372,7 +440,9 @@ class Nemesis:
         def vary_bandwidths() -> None:
             self._network.shares = {}
             if world.now < self._until:
-                self._network.shares = {node: bandwidths.uniform(scenario.bandwidth_low, 1) for node in nodes}
+                self._network.shares = {
+                    node: bandwidths.uniform(scenario.bandwidth_low, 1) for node in nodes
+                }
                 world.at(min(world.now + BANDWIDTH_S, self._until), vary_bandwidths)
 
         if scenario.bandwidth_low < 1:
@@ -387,10 +457,14 @@ class Nemesis:
 
         self._world.at(start, begin)
 
-    # --- nodes --------------------------------------------------------------------------------------------------------
+    # --- nodes ------------------------------------------------------------------------------------
 
-    def _schedule_often(self, kind: str, per_minute: float, seconds: float, act: Callable[[int, float], None]) -> None:
-        """Call `act(node, until)` at random times, `per_minute` per node, each for 0.5 to 1.5 times `seconds`."""
+    def _schedule_often(
+        self, kind: str, per_minute: float, seconds: float, act: Callable[[int, float], None]
+    ) -> None:
+        """Call `act(node, until)` at random times, `per_minute` per node, each for 0.5 to 1.5 times
+        `seconds`.
+        """
         randomness = self._world.randomness(kind)
 
         def happen(node: int, until: float) -> None:
@@ -423,7 +497,10 @@ class Nemesis:
         if now >= self._until:
             return
         for index in self._honest:
-            if self._swarm.is_up(index) and self._swarm.nodes[index].steps_done >= scenario.battery_steps:
+            if (
+                self._swarm.is_up(index)
+                and self._swarm.nodes[index].steps_done >= scenario.battery_steps
+            ):
                 self.happened["empty batteries"] += 1
                 back = min(now + scenario.charge_s, max(self._until, now + BATTERY_LOOK_S * 2))
                 self._swarm.stop_node(index, back, silent=False)

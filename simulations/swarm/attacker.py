@@ -1,7 +1,9 @@
-"""Attackers of the attack laboratory: real cores that get another model than their node learned, and whose offers are changed.
+"""Attackers of the attack laboratory: real cores that get another model than their node learned,
+and whose offers are changed.
 
-Owns the use of an attack's functions (`simulations/attacks`), and the knowledge that attackers share. An attacker's node trains and merges
-as any other, so that it knows an honest node's model. Must never touch an honest node, nor use a model that no attacker has received.
+Owns the use of an attack's functions (`simulations/attacks`), and the knowledge that attackers
+share. An attacker's node trains and merges as any other, so that it knows an honest node's model.
+Must never touch an honest node, nor use a model that no attacker has received.
 """
 
 from __future__ import annotations
@@ -38,8 +40,9 @@ if TYPE_CHECKING:
 
 
 # --- Byzantine nodes: honest cores whose own ledger entries are changed on the way out ---
-# Owns the changed frames. A byzantine node follows the protocol otherwise (membership, hellos, forwarding), so that others accept
-# it. It signs with its own key, so it can lie about itself only. Must never change what an honest node does or receives.
+# Owns the changed frames. A byzantine node follows the protocol otherwise (membership, hellos,
+# forwarding), so that others accept it. It signs with its own key, so it can lie about itself only.
+# Must never change what an honest node does or receives.
 
 
 # from a batch of the node's own, for a peer, to the frames sent instead
@@ -49,11 +52,19 @@ GARBAGE_BYTES_MAX = 400
 FAR = 1 << 47  # a step that no author has reached
 
 
-def handle_falsely(core: Core, me: PeerId, limits: Limits, tamper: Tampering, event: Event, now: float) -> list[Effect]:
-    """Have a core handle an event, and return its effects with changed ledger entries of its own."""
+def handle_falsely(
+    core: Core, me: PeerId, limits: Limits, tamper: Tampering, event: Event, now: float
+) -> list[Effect]:
+    """Have a core handle an event, and return its effects with changed ledger entries of its
+    own.
+    """
     done: list[Effect] = []
     for effect in core.handle(event, now):
-        if not (isinstance(effect, Send) and effect.data[1] == SignedBatches.TYPE and bytes(me) in effect.data):
+        if not (
+            isinstance(effect, Send)
+            and effect.data[1] == SignedBatches.TYPE
+            and bytes(me) in effect.data
+        ):
             done.append(effect)
             continue
         message = decode(effect.data, limits)
@@ -81,11 +92,16 @@ def equivocation(identity: Identity, scope: bytes, recipe: Recipe) -> Tampering:
 
 
 def garbage(identity: Identity, scope: bytes, recipe: Recipe, randomness: Random) -> Tampering:
-    """Replace each batch by an invalid one: meaningless entries, too many, an impossible step, a forged signature, or noise."""
+    """Replace each batch by an invalid one: meaningless entries, too many, an impossible step, a
+    forged signature, or noise.
+    """
     rule = recipe.rule
-    nonsense = {"float32": b"\x7f\xc0\x00\x00", "linear": b"\x80", "log": b"\x80", "sign": b"\xff\xff"}[
-        rule.name.partition("-")[0]
-    ]
+    nonsense = {
+        "float32": b"\x7f\xc0\x00\x00",
+        "linear": b"\x80",
+        "log": b"\x80",
+        "sign": b"\xff\xff",
+    }[rule.name.partition("-")[0]]
 
     def tamper(peer: PeerId, run: SignedBatch, part: Part) -> list[bytes]:
         first = run.first
@@ -98,24 +114,34 @@ def garbage(identity: Identity, scope: bytes, recipe: Recipe, randomness: Random
         wrong = ((first, meaningless), (first, wild), (first, payload * 2), (FAR, payload))
         lies = [sign_batch(identity, scope, step, count, codes, start) for step, codes in wrong]
         lies.append(replace(run, signature=bytes(SIGNATURE_BYTES)))
-        frames = [*(encode(SignedBatches((lie,), part)) for lie in lies), bytes((VERSION, SignedBatches.TYPE)) + noise, noise]
+        frames = [
+            *(encode(SignedBatches((lie,), part)) for lie in lies),
+            bytes((VERSION, SignedBatches.TYPE)) + noise,
+            noise,
+        ]
         return [randomness.choice(frames)]
 
     return tamper
 
 
 def under_other_names(identities: Sequence[Identity], scope: bytes) -> Tampering:
-    """Publish everything again under each of these identities (Douceur 2002, *The Sybil Attack*)."""
+    """Publish everything again under each of these identities (Douceur 2002, *The Sybil
+    Attack*).
+    """
 
     def tamper(peer: PeerId, run: SignedBatch, part: Part) -> list[bytes]:
-        others = (sign_batch(one, scope, run.first, run.count, run.payload, start_of(run.log)) for one in identities)
+        others = (
+            sign_batch(one, scope, run.first, run.count, run.payload, start_of(run.log))
+            for one in identities
+        )
         return [encode(SignedBatches((one,), part)) for one in (run, *others)]
 
     return tamper
 
 
 EARLIER_ROUNDS = 2  # rounds for which an attacker remembers its learned models
-MODELS_PER_ATTACKER = 4  # the newest of honest nodes, which count as the present ones: as many as one merge takes
+# The newest of honest nodes, which count as the present ones: as many as one merge takes.
+MODELS_PER_ATTACKER = 4
 OFFERS_KEPT = 256  # authors of offered models that each attacker remembers
 
 
@@ -129,7 +155,8 @@ class Collusion:
         self.members: set[PeerId] = set()  # with the made-up names
         self.generator = torch.Generator().manual_seed(environment.world.seed("liars"))
         self._copied: PeerId | None = None
-        self._honest: dict[PeerId, State] = {}  # the newest model of each honest node, the latest last
+        # The newest model of each honest node, the latest last.
+        self._honest: dict[PeerId, State] = {}
         self._agreed: State | None = None  # the model that all attackers send, once each
         self._used_by: set[int] = set()
 
@@ -140,7 +167,10 @@ class Collusion:
         self._honest[author] = model
 
     def lie(self, index: int, learned: Sequence[State]) -> State:
-        """Return the model that attacker `index` sends. `learned`: its own models of the last rounds."""
+        """Return the model that attacker `index` sends.
+
+        `learned`: its own models of the last rounds.
+        """
         honest = list(self._honest.values())[-MODELS_PER_ATTACKER * len(self.nodes) :]
         copied = learned[-1] if self._copied is None else self._honest[self._copied]
         model = learned[-1]
@@ -153,11 +183,24 @@ class Collusion:
             )
 
         for change in self.attack.models:
-            model = change(Known(model, learned[0], honest, copied, self.generator, damage, partial(self._agree, index)))
+            model = change(
+                Known(
+                    model,
+                    learned[0],
+                    honest,
+                    copied,
+                    self.generator,
+                    damage,
+                    partial(self._agree, index),
+                )
+            )
         return model
 
     def _agree(self, index: int, make: Callable[[], State]) -> State:
-        """Return the model that the first attacker made. An attacker that has sent it already makes the next one."""
+        """Return the model that the first attacker made.
+
+        An attacker that has sent it already makes the next one.
+        """
         if self._agreed is None or index in self._used_by:
             self._agreed = make()
             self._used_by.clear()
@@ -168,30 +211,46 @@ class Collusion:
 class Attacker:
     """Wraps the core of a node that lies."""
 
-    def __init__(self, core: Core, node: Node, identity: Identity, environment: Environment, collusion: Collusion) -> None:
+    def __init__(
+        self,
+        core: Core,
+        node: Node,
+        identity: Identity,
+        environment: Environment,
+        collusion: Collusion,
+    ) -> None:
         self._core = core
         self._node = node
         self._environment = environment
         self._collusion = collusion
-        made_up = [Identity(environment.world.secret("made up", node.index, number)) for number in range(NAMES)]
+        made_up = [
+            Identity(environment.world.secret("made up", node.index, number))
+            for number in range(NAMES)
+        ]
         self._names = [one.peer for one in made_up]
         self._keys = {one.peer: one for one in (identity, *made_up)}
         collusion.members |= self._keys.keys()
         self._learned = deque([self._model(node.blob.digest)], maxlen=EARLIER_ROUNDS + 1)
         self._authors: dict[Digest, PeerId] = {}  # of offered models
         self._merging: list[Digest] = []  # models of a merge that the attacker hasn't read yet
-        self._aggregates = core.mode(ModestMode) is not None  # then other nodes get its merged models, too
+        # Then other nodes get its merged models, too.
+        self._aggregates = core.mode(ModestMode) is not None
 
     def handle(self, event: Event, now: float) -> list[Effect]:
-        """Handle an event with a false learned model, and return the core's effects with changed offers."""
+        """Handle an event with a false learned model, and return the core's effects with changed
+        offers.
+        """
         done: list[Effect] = []
         self._learn()
         if self._collusion.attack.models and (
-            isinstance(event, Trained) or (isinstance(event, Merged) and event.kept and self._aggregates)
+            isinstance(event, Trained)
+            or (isinstance(event, Merged) and event.kept and self._aggregates)
         ):
             learned = event.digest
             self._learned.append(self._model(learned))
-            data = self._environment.learners.encode(self._collusion.lie(self._node.index, self._learned))
+            data = self._environment.learners.encode(
+                self._collusion.lie(self._node.index, self._learned)
+            )
             event = replace(event, digest=self._node.keep(data), size=len(data))
             done += [Discard(learned)] if learned != event.digest else []
         elif isinstance(event, Frame) and event.data[1] in (SignedOffer.TYPE, ForwardedOffer.TYPE):
@@ -215,10 +274,12 @@ class Attacker:
             offers = [another for offer in offers for another in claim(offer, self._names)]
         scope = self._environment.checks.scope
         signed = [sign_offer(self._keys[offer.author], scope, offer, said.pull) for offer in offers]
-        told = [ForwardedOffer(one, 0) if one.offer.author in self._names else one for one in signed]
+        told = [
+            ForwardedOffer(one, 0) if one.offer.author in self._names else one for one in signed
+        ]
         return [Send(effect.peer, encode(one)) for one in told]
 
-    # --- models of others -------------------------------------------------------------------------------------------------
+    # --- models of others -------------------------------------------------------------------------
 
     def _hear(self, data: bytes) -> None:
         message = decode(data, self._environment.limits)

@@ -1,12 +1,16 @@
-"""Checks the invariants while a simulation runs, and at its end (ARCHITECTURE.md, "What always holds").
+"""Checks the invariants while a simulation runs, and at its end (ARCHITECTURE.md, "What always
+holds").
 
-Owns a separate record of what each node was offered, published and merged, kept from the outside. It trusts nothing that a core
-reports about itself except its `snapshot`, and changes nothing. A violation is one sentence; a run with a violation has failed.
+Owns a separate record of what each node was offered, published and merged, kept from the outside.
+It trusts nothing that a core reports about itself except its `snapshot`, and changes nothing. A
+violation is one sentence; a run with a violation has failed.
 
-S1 a merged model was offered to this node by its author, or forwarded by a member, signed by its author for this swarm and
-schema, of the right size, fresh, and its bytes match its digest · S2 a node merges no (author, sequence) twice · S3 a node never
-publishes two models under one number · S4 tables stay within their limits · S5 no event raises. S2, S3, S5 and the merges of S1
-are checked at every event; S4 at every event for the driver's tables, and every `CHECK_S` virtual seconds for the core's.
+S1 a merged model was offered to this node by its author, or forwarded by a member, signed by its
+author for this swarm and schema, of the right size, fresh, and its bytes match its digest · S2 a
+node merges no (author, sequence) twice · S3 a node never publishes two models under one number · S4
+tables stay within their limits · S5 no event raises. S2, S3, S5 and the merges of S1 are checked at
+every event; S4 at every event for the driver's tables, and every `CHECK_S` virtual seconds for the
+core's.
 """
 
 from __future__ import annotations
@@ -46,22 +50,29 @@ NO = b"\xc2"  # as msgpack has it
 class _Record:
     """Record of one node: offers it got, models it published and merged."""
 
-    offers: dict[bytes, float] = field(default_factory=dict)  # frames, with the time when each came last; the latest is last
+    # Frames, with the time when each came last; the latest is last.
+    offers: dict[bytes, float] = field(default_factory=dict)
     merged: dict[tuple[PeerId, int], None] = field(default_factory=dict)  # in order
     published: dict[int, Digest] = field(default_factory=dict)
 
 
 class Checks:
-    """The checks of one run. `scope`: digests of swarm and schema, which signatures cover; `size_max`: bytes of a model."""
+    """The checks of one run.
 
-    def __init__(self, world: World, limits: Limits, scope: bytes, size_max: int, *, overlay: bool) -> None:
+    `scope`: digests of swarm and schema, which signatures cover; `size_max`: bytes of a model.
+    """
+
+    def __init__(
+        self, world: World, limits: Limits, scope: bytes, size_max: int, *, overlay: bool
+    ) -> None:
         self._world = world
         self._limits = limits
         self.scope = scope
         self._size_max = size_max
         self._overlay = overlay
         self._records = defaultdict[int, _Record](_Record)  # by node
-        self._once = lru_cache(OFFERS_SHARED)(bytes)  # keeps a frame in memory once, though several nodes get it
+        # Keeps a frame in memory once, though several nodes get it.
+        self._once = lru_cache(OFFERS_SHARED)(bytes)
         self._read = lru_cache(OFFERS_SHARED)(partial(decode, limits=limits))  # and decodes it once
         self.signatures = Signatures()
         self.ledgers: LedgerChecks | None = None  # in ledger mode
@@ -72,7 +83,9 @@ class Checks:
         """Record that node `who`, or the swarm, violates `rule` ("S1" …)."""
         self.count += 1
         if len(self.violations) < VIOLATIONS_MAX:
-            self.violations.append(f"{rule} at {self._world.now:.3f} s{'' if who is None else f', node {who}'}: {text}")
+            self.violations.append(
+                f"{rule} at {self._world.now:.3f} s{'' if who is None else f', node {who}'}: {text}"
+            )
 
     @property
     def sentences(self) -> list[str]:
@@ -91,7 +104,8 @@ class Checks:
         match event:
             case Frame(peer, data) if len(data) > 1 and data[1] == SignedOffer.TYPE:
                 if data.startswith(peer, AUTHOR_AT):  # else it forwards another author's offer
-                    # The last byte asks for an offer in return. Without it, several nodes get the same frame
+                    # The last byte asks for an offer in return. Without it, several nodes get the
+                    # same frame
                     self._offers(who, data[:-1] + NO)
             case Frame(data=data) if len(data) > 1 and data[1] == ForwardedOffer.TYPE:
                 self._offers(who, data)
@@ -133,21 +147,24 @@ class Checks:
         for name, size, bound in tables:
             self.table(who, name, size, bound)
 
-    # --- restarts --------------------------------------------------------------------------------------------------------
+    # --- restarts ---------------------------------------------------------------------------------
 
     def merged(self, who: int) -> int:
-        """Return the number of models that node `who` has merged, including those that its checkpoint remembers."""
+        """Return the number of models that node `who` has merged, including those that its
+        checkpoint remembers.
+        """
         return len(self._records[who].merged)
 
     def returned(self, who: int, merged: int) -> None:
         """Note that node `who` restarts from a checkpoint that contains the first `merged` models.
 
-        Later merges are lost with its model, so those models may be merged again. Its published models stay published.
+        Later merges are lost with its model, so those models may be merged again. Its published
+        models stay published.
         """
         record = self._records[who]
         record.merged = dict.fromkeys(list(record.merged)[:merged])
 
-    # --- inside -------------------------------------------------------------------------------------------------------
+    # --- inside -----------------------------------------------------------------------------------
 
     def _offers(self, who: int, data: bytes) -> None:
         """Note a frame with an offer to node `who`. It is decoded only if that model is merged."""
@@ -159,14 +176,20 @@ class Checks:
             del offers[next(iter(offers))]
 
     def _offered(self, record: _Record, digest: Digest) -> tuple[SignedOffer, float] | None:
-        """Return the newest offer of this model that isn't merged yet, else the newest; and when its author sent it."""
+        """Return the newest offer of this model that isn't merged yet, else the newest; and when
+        its author sent it.
+        """
         newest = None
         for data, at in reversed(record.offers.items()):
             try:
                 message = self._read(data) if bytes(digest) in data else None
             except RemoteError:
                 continue
-            signed, age_s = (message.signed, message.age_s) if isinstance(message, ForwardedOffer) else (message, 0)
+            signed, age_s = (
+                (message.signed, message.age_s)
+                if isinstance(message, ForwardedOffer)
+                else (message, 0)
+            )
             if isinstance(signed, SignedOffer) and signed.offer.digest == digest:
                 if (signed.offer.author, signed.offer.sequence) not in record.merged:
                     return signed, at - age_s
@@ -174,7 +197,8 @@ class Checks:
         return newest
 
     def _publishes(self, who: int, peer: PeerId, data: bytes) -> None:
-        message = self._read(data[:-1] + NO)  # the last byte asks for an offer in return; the rest is the same for several peers
+        # The last byte asks for an offer in return; the rest is the same for several peers.
+        message = self._read(data[:-1] + NO)
         if not isinstance(message, SignedOffer) or message.offer.author != peer:
             return
         offer = message.offer
@@ -192,9 +216,16 @@ class Checks:
         try:
             check_offer(signed, self.scope, self.signatures.verify)
         except RemoteError:
-            self.violated(who, "S1", f"merges {digest.hex()[:8]}, whose offer has a wrong signature")
+            self.violated(
+                who, "S1", f"merges {digest.hex()[:8]}, whose offer has a wrong signature"
+            )
         if not 0 < offer.size <= self._size_max:
-            self.violated(who, "S1", f"merges {digest.hex()[:8]} of {offer.size} bytes; a model has at most {self._size_max}")
+            self.violated(
+                who,
+                "S1",
+                f"merges {digest.hex()[:8]} of {offer.size} bytes; a model has at most "
+                f"{self._size_max}",
+            )
         if (age_s := self._world.now - at) > self._limits.carry_s_max:
             self.violated(who, "S1", f"merges {digest.hex()[:8]}, {age_s:.0f} s on its way")
         if (offer.author, offer.sequence) in record.merged:
@@ -203,13 +234,14 @@ class Checks:
 
 
 # --- Checks the invariants of ledger mode while a simulation runs, and after healing (S3, S4, S6, L2) ---
-# Owns a separate record of ledger entries, kept from the outside: those that each honest node has, and those that it published.
-# It trusts nothing that a core reports about itself except its `snapshot`; the model itself says which entries it contains. It
-# changes nothing.
+# Owns a separate record of ledger entries, kept from the outside: those that each honest node has,
+# and those that it published. It trusts nothing that a core reports about itself except its
+# `snapshot`; the model itself says which entries it contains. It changes nothing.
 #
-# S3 a node never publishes two versions of a step · S4 tables stay within their limits · S6 equal ledgers
-# have equal sums on all nodes, and that sum is the one of the recorded entries · L2 after healing and a pause, all ledgers of
-# honest nodes are equal, and hold every entry that one of them has.
+# S3 a node never publishes two versions of a step · S4 tables stay within their limits · S6 equal
+# ledgers have equal sums on all nodes, and that sum is the one of the recorded entries · L2 after
+# healing and a pause, all ledgers of honest nodes are equal, and hold every entry that one of them
+# has.
 
 
 FRAMING_BYTES = 30  # per frame on a real link: Noise 18 (length and tag), Yamux 12
@@ -219,9 +251,10 @@ FRAMING_BYTES = 30  # per frame on a real link: Noise 18 (length and tag), Yamux
 class LedgerResult:
     """The result of a run in ledger mode, over the honest nodes that are up at its end.
 
-    `entries`: those of honest authors that any of them has, compacted ones included; `lost`: how many of those are missing in
-    some node's sum. `ledgers`, `states`: distinct digests. `settled_s`: from the pause until all ledgers were equal; None: never,
-    or no pause. `void`: authors caught equivocating. `bytes_per_gradient`: bytes of all frames per entry and link;
+    `entries`: those of honest authors that any of them has, compacted ones included; `lost`: how
+    many of those are missing in some node's sum. `ledgers`, `states`: distinct digests.
+    `settled_s`: from the pause until all ledgers were equal; None: never, or no pause. `void`:
+    authors caught equivocating. `bytes_per_gradient`: bytes of all frames per entry and link;
     `bytes_per_gradient_wire`: with `FRAMING_BYTES` for each frame.
     """
 
@@ -238,19 +271,23 @@ class LedgerResult:
 class LedgerChecks:
     """Checks of one run in ledger mode. `byzantine`: authors that may publish anything."""
 
-    def __init__(self, checks: Checks, limits: Limits, code: EntryCode, byzantine: frozenset[PeerId]) -> None:
+    def __init__(
+        self, checks: Checks, limits: Limits, code: EntryCode, byzantine: frozenset[PeerId]
+    ) -> None:
         self._checks = checks
         self._limits = limits
         self._code = code
         self._byzantine = byzantine
         self._width = code.entry_bytes
-        self._codes = defaultdict[LogId, bytearray](bytearray)  # the entries of each log, from step 0 on
+        # The entries of each log, from step 0 on.
+        self._codes = defaultdict[LogId, bytearray](bytearray)
         self._forked: dict[LogId, int] = {}  # the first step with two versions
         self._seen: set[tuple[LogId, int, bytes]] = set()
-        self._held = defaultdict[int, dict[LogId, int]](dict)  # number of entries of each log that a node has
+        # Number of entries of each log that a node has.
+        self._held = defaultdict[int, dict[LogId, int]](dict)
         self._states: dict[str, tuple[str, int]] = {}
 
-    # --- events -------------------------------------------------------------------------------------------------------
+    # --- events -----------------------------------------------------------------------------------
 
     def after(self, who: int, peer: PeerId, effects: Sequence[Effect]) -> None:
         """Check the effects of an event on honest node `who`, whose key is `peer`."""
@@ -267,7 +304,10 @@ class LedgerChecks:
                             self._entered(who, run)
 
     def returned(self, who: int, saved: SavedLedger) -> None:
-        """Note that node `who` restarts with the entries on its disk. Other nodes may have entries that a crash has lost."""
+        """Note that node `who` restarts with the entries on its disk.
+
+        Other nodes may have entries that a crash has lost.
+        """
         self._held[who] = {mark.log: mark.count for mark in saved.cut}
         for run in sorted(saved.runs, key=lambda run: run.first):
             if run.first <= self._held[who].get(run.log, 0):
@@ -291,7 +331,9 @@ class LedgerChecks:
         if ledger.state_at:
             known, other = self._states.setdefault(ledger.state_at, (ledger.state_digest, who))
             if known != ledger.state_digest:
-                self._checks.violated(who, "S6", f"has another sum than node {other} for the same ledger")
+                self._checks.violated(
+                    who, "S6", f"has another sum than node {other} for the same ledger"
+                )
 
     def _entered(self, who: int, run: SignedBatch) -> None:
         """Compare a batch with the record, and add its new entries."""
@@ -304,19 +346,36 @@ class LedgerChecks:
         codes = self._code.unpack(run.payload, run.count)
         known = record[run.first * width : run.first * width + len(codes)]
         if known != codes[: len(known)]:
-            step = run.first + next(i for i, (a, b) in enumerate(zip(known, codes, strict=False)) if a != b) // width
+            step = (
+                run.first
+                + next(i for i, (a, b) in enumerate(zip(known, codes, strict=False)) if a != b)
+                // width
+            )
             self._forked[run.log] = min(step, self._forked.get(run.log, step))
             if author_of(run.log) not in self._byzantine:
-                self._checks.violated(who, "S3", f"two entries are known of step {step} of {peer_text(author_of(run.log))}")
+                self._checks.violated(
+                    who,
+                    "S3",
+                    f"two entries are known of step {step} of {peer_text(author_of(run.log))}",
+                )
         elif len(record) < run.first * width:
-            self._checks.violated(who, "S3", f"a gap before step {run.first} of {peer_text(author_of(run.log))}")
+            self._checks.violated(
+                who, "S3", f"a gap before step {run.first} of {peer_text(author_of(run.log))}"
+            )
         else:
             record += codes[len(known) :]
 
-    # --- the end ------------------------------------------------------------------------------------------------------
+    # --- the end ----------------------------------------------------------------------------------
 
-    def end(self, models: Mapping[int, LedgerModel], seen: Sequence[LedgerStatus], settled_s: float | None) -> LedgerResult:
-        """Return the result over the nodes `seen`, whose models are `models` (by node); without bytes."""
+    def end(
+        self,
+        models: Mapping[int, LedgerModel],
+        seen: Sequence[LedgerStatus],
+        settled_s: float | None,
+    ) -> LedgerResult:
+        """Return the result over the nodes `seen`, whose models are `models` (by node); without
+        bytes.
+        """
         entries, lost = self.lost(models)
         for (who, model), status in zip(models.items(), seen, strict=False):
             if not status.unpublished:  # else its sum has entries that no other node has
@@ -333,16 +392,23 @@ class LedgerChecks:
     def promise(self, ending: LedgerResult) -> None:
         """Check L2, after learning has paused for `quiet_s`."""
         if ending.lost:
-            self._checks.violated(None, "L2", f"{ending.lost} of {ending.entries} entries are missing on some node")
+            self._checks.violated(
+                None, "L2", f"{ending.lost} of {ending.entries} entries are missing on some node"
+            )
         if max(ending.ledgers, ending.states) > 1:
-            self._checks.violated(None, "L2", f"ends with {ending.ledgers} ledgers and {ending.states} sums")
+            self._checks.violated(
+                None, "L2", f"ends with {ending.ledgers} ledgers and {ending.states} sums"
+            )
 
     def lost(self, models: Mapping[int, LedgerModel]) -> tuple[int, int]:
-        """Return the number of entries of honest authors, and how many of them are missing in some node's sum."""
+        """Return the number of entries of honest authors, and how many of them are missing in some
+        node's sum.
+        """
         held = Counter[LogId]()
         for who in models:
             held |= Counter(self._held[who])
-        most = {log: count for log, count in held.items() if author_of(log) not in self._byzantine}  # every node must have these
+        # Every node must have these.
+        most = {log: count for log, count in held.items() if author_of(log) not in self._byzantine}
         short = Counter[LogId]()
         for model in models.values():
             short |= Counter(join_counts(most, model.sum.counts)) - Counter(model.sum.counts)
@@ -357,9 +423,14 @@ class LedgerChecks:
         known = {log: counts.get(log, len(codes) // width) for log, codes in self._codes.items()}
         joined = join_counts(known, counts)
         if any(joined.get(log) != count for log, count in counts.items() if is_past(log)):
-            return  # an entry of a joined log came too late for some nodes: only the cut tells how many count
+            # An entry of a joined log came too late for some nodes: only the cut tells how many
+            # count.
+            return
         whole = {log: count for log, count in known.items() if log in counts or log not in joined}
-        spans = [EntryRange(log, 0, bytes(self._codes[log][: count * width])) for log, count in whole.items()]
+        spans = [
+            EntryRange(log, 0, bytes(self._codes[log][: count * width]))
+            for log, count in whole.items()
+        ]
         if sum(len(span.codes) for span in spans) != sum(counts.values()) * width:
             self._checks.violated(who, "S6", "has entries in its sum that no node has")
         elif model.digest_of(spans) != model.sum.digest:

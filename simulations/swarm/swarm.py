@@ -1,7 +1,7 @@
 """All nodes of a run: starts, restarts and stops them.
 
-Owns the nodes with their keys, neighbors, disks and earlier incarnations. Must never decide when a node starts or stops
-(`nemesis` does), nor control a node that is up (its core does).
+Owns the nodes with their keys, neighbors, disks and earlier incarnations. Must never decide when a
+node starts or stops (`nemesis` does), nor control a node that is up (its core does).
 """
 
 from __future__ import annotations
@@ -53,18 +53,25 @@ from p2pnode.simulations.environment.disk import Blob, Checkpoint, Disk, Library
 from p2pnode.simulations.environment.network import Network, address_of
 from p2pnode.simulations.environment.world import Invited, SimulatedIdentity, World
 from p2pnode.simulations.scenarios.scenario import Scenario
-from p2pnode.simulations.swarm.attacker import Attacker, Collusion, equivocation, garbage, handle_falsely, under_other_names
+from p2pnode.simulations.swarm.attacker import (
+    Attacker,
+    Collusion,
+    equivocation,
+    garbage,
+    handle_falsely,
+    under_other_names,
+)
 from p2pnode.simulations.swarm.checks import Checks, LedgerChecks
 from p2pnode.simulations.training.learners import SWARM, Learners
 from p2pnode.simulations.training.trainers import Trainers
 from p2pnode.simulations.training.zeroth_order import HASTE, SimulatedLedgerJobs
 
-# --- node --------------------------------------------------------------------------------------------------------------
+# --- node -----------------------------------------------------------------------------------------
 # One simulated node: the driver of one real core.
 #
-# Owns the same as the daemon's driver: blobs, the one training or merge in progress, checkpoints, the timer. It carries out every
-# effect in virtual time, and gives other nodes nothing but bytes. Must never read or change the core except through `handle`,
-# `deadline` and `snapshot`.
+# Owns the same as the daemon's driver: blobs, the one training or merge in progress, checkpoints,
+# the timer. It carries out every effect in virtual time, and gives other nodes nothing but bytes.
+# Must never read or change the core except through `handle`, `deadline` and `snapshot`.
 
 
 GOODBYE_S = 1.0  # from a node's goodbyes until it stops
@@ -73,7 +80,10 @@ TICKS_AT_ONCE_MAX = 1000  # ticks at one instant; above it the core's deadline d
 
 @dataclass(frozen=True, slots=True)
 class Environment:
-    """Objects that all nodes share. `learners`: trains the nodes without a trainer of their own, as in ledger mode."""
+    """Objects that all nodes share.
+
+    `learners`: trains the nodes without a trainer of their own, as in ledger mode.
+    """
 
     scenario: Scenario
     world: World
@@ -85,16 +95,27 @@ class Environment:
     limits: Limits
 
 
-Handler = Callable[[Event, float], list[Effect]]  # a core's `handle`, or a byzantine node's in its place
+# A core's `handle`, or a byzantine node's in its place.
+Handler = Callable[[Event, float], list[Effect]]
 
 
 class Node:
-    """One participant. `index`: its number, and that of its row in the fleet. `pace`: gives the seconds for some local steps.
+    """One participant.
+
+    `index`: its number, and that of its row in the fleet. `pace`: gives the seconds for some local
+    steps.
 
     The row holds its first model, and `disk` the writes of earlier incarnations.
     """
 
-    def __init__(self, index: int, peer: PeerId, environment: Environment, pace: Callable[[int], float], disk: Disk) -> None:
+    def __init__(
+        self,
+        index: int,
+        peer: PeerId,
+        environment: Environment,
+        pace: Callable[[int], float],
+        disk: Disk,
+    ) -> None:
         self.index = index
         self.peer = peer
         self.alive = True
@@ -127,7 +148,7 @@ class Node:
         self.honest = lies is None
         self._wake()
 
-    # --- events -------------------------------------------------------------------------------------------------------
+    # --- events -----------------------------------------------------------------------------------
 
     def handle(self, event: Event) -> None:
         """Have the core handle an event, and carry out its effects."""
@@ -213,17 +234,23 @@ class Node:
                 environment.trainers.train(self.index, steps, age)
                 self._later(self._pace(steps), partial(self._trained, steps))
             case Merge(own_weight, inputs, judged):
-                environment.trainers.merge(self.index, own_weight, partial(self._received, inputs), judged=judged)
+                environment.trainers.merge(
+                    self.index, own_weight, partial(self._received, inputs), judged=judged
+                )
                 self._later(environment.scenario.merge_s, self._merged)
-            case TrainLocally() | Apply() | Fingerprint() | Compact() | Adopt() if self.ledger_jobs is not None:
+            case TrainLocally() | Apply() | Fingerprint() | Compact() | Adopt() if (
+                self.ledger_jobs is not None
+            ):
                 self.steps_done += effect.count if isinstance(effect, TrainLocally) else 0
-                self._later(self.ledger_jobs.seconds(effect), partial(self.ledger_jobs.done, effect))
+                self._later(
+                    self.ledger_jobs.seconds(effect), partial(self.ledger_jobs.done, effect)
+                )
             case Log() | Trim() if self.ledger_jobs is not None:
                 self._write_to_disk(partial(self.ledger_jobs.written, effect))
             case Recorded(kind, record):
                 self.disk.records.append((kind, record))
 
-    # --- blobs --------------------------------------------------------------------------------------------------------
+    # --- blobs ------------------------------------------------------------------------------------
 
     def _keep_model(self, data: bytes) -> Blob:
         """Store the present model as a blob."""
@@ -261,14 +288,20 @@ class Node:
                 self.violated("S1", str(error))
         limits = self._environment.limits
         check = self._environment.checks.table
-        check(self.index, "partial blobs", len(self._partials), limits.fetches_max + limits.parked_fetches_max)
+        check(
+            self.index,
+            "partial blobs",
+            len(self._partials),
+            limits.fetches_max + limits.parked_fetches_max,
+        )
         held = (
             limits.serve_models_max
             + limits.models_ready_max
             + limits.carry_models_max
             + self._environment.scenario.merge_inputs_max
         )
-        check(self.index, "blobs", len(self._blobs), held + 2)  # the present model, and the next one
+        # The present model, and the next one.
+        check(self.index, "blobs", len(self._blobs), held + 2)
 
     def check_leftovers(self, seen: Snapshot) -> None:
         """Check that after healing the node holds no blobs but those that its core knows."""
@@ -281,7 +314,9 @@ class Node:
         self._environment.checks.violated(self.index, rule, text)
 
     def model(self) -> State:
-        """Return the tensors of the model that people get: in gossip mode as last merged, without the local steps since."""
+        """Return the tensors of the model that people get: in gossip mode as last merged, without
+        the local steps since.
+        """
         if self.ledger_jobs is not None:
             return self.ledger_jobs.model.state()
         return self._environment.trainers.whole(self.index, self.shown())
@@ -290,10 +325,12 @@ class Node:
         """Return the same model as the bytes that travel, in gossip mode."""
         return self._shown.data
 
-    # --- training and merging -----------------------------------------------------------------------------------------
+    # --- training and merging ---------------------------------------------------------------------
 
     def _later(self, seconds: float, job: Callable[[], Event]) -> None:
-        """Run `job` after `seconds` and give its event to the core; one job at a time, as in a training process."""
+        """Run `job` after `seconds` and give its event to the core; one job at a time, as in a
+        training process.
+        """
         assert not self._busy, "one training or merge at a time"
         self._busy = True
 
@@ -319,7 +356,9 @@ class Node:
         for one in inputs:
             blob = self._blobs.get(one.digest)
             if blob is None:
-                self.violated("S1", f"merges {one.digest.hex()[:8]}, which was never written in full")
+                self.violated(
+                    "S1", f"merges {one.digest.hex()[:8]}, which was never written in full"
+                )
             else:
                 found.append((one.digest, one.weight, blob.data))
         return found
@@ -332,12 +371,24 @@ class Node:
             self._shown = self._keep_model(outcome.model)
             self._is_merged = True
         blob = self.blob
-        return Merged(blob.digest, blob.size, outcome.kept, outcome.used, outcome.faults, outcome.loss, outcome.harmful)
+        return Merged(
+            blob.digest,
+            blob.size,
+            outcome.kept,
+            outcome.used,
+            outcome.faults,
+            outcome.loss,
+            outcome.harmful,
+        )
 
-    # --- disk ---------------------------------------------------------------------------------------------------
+    # --- disk -------------------------------------------------------------------------------------
 
     def checkpoint(self) -> None:
-        """Write a checkpoint of the whole node: its last published model, and the state of its core. Schedule the next."""
+        """Write a checkpoint of the whole node: its last published model, and the state of its
+        core.
+
+        Schedule the next.
+        """
         if not (self.alive and self.honest):
             return
         environment = self._environment
@@ -347,14 +398,16 @@ class Node:
         digests = [one.signed.offer.digest for one in memory.carried]
         carried = {digest: self._blobs[digest] for digest in digests if digest in self._blobs}
         merged = environment.checks.merged(self.index)
-        saved = Checkpoint(now, self.blob, seen.age, seen.steps, packed(memory), seen.known, carried, merged)
+        saved = Checkpoint(
+            now, self.blob, seen.age, seen.steps, packed(memory), seen.known, carried, merged
+        )
         self._write_to_disk(partial(self.disk.add_checkpoint, saved))
         self._world.after(environment.scenario.checkpoint_every_s, self.checkpoint)
 
     def _write_to_disk(self, change: Callable[[], None]) -> None:
         self.disk.write(self._world, self._environment.scenario.fsync_s, change)
 
-    # --- the end ------------------------------------------------------------------------------------------------------
+    # --- the end ----------------------------------------------------------------------------------
 
     def stop(self, *, silent: bool) -> None:
         """End the process. `silent`: the power fails, so that no peer is told."""
@@ -372,7 +425,9 @@ class Swarm:
     `graph`: the neighbors of each node in a fixed topology; with `repair` only its first ones.
     """
 
-    def __init__(self, environment: Environment, graph: list[list[int]] | None, identities: int) -> None:
+    def __init__(
+        self, environment: Environment, graph: list[list[int]] | None, identities: int
+    ) -> None:
         scenario = self._scenario = environment.scenario
         self._environment = environment
         self._world = environment.world
@@ -380,7 +435,8 @@ class Swarm:
         self.nodes: dict[int, Node] = {}
         self.identities = identities
         slow = round(scenario.slow_share * identities)
-        self.gray = frozenset(self._world.randomness("gray").sample(range(identities), slow))  # up, but slow at everything
+        # Up, but slow at everything.
+        self.gray = frozenset(self._world.randomness("gray").sample(range(identities), slow))
         self._schema = environment.learners.digest
         code = environment.learners.code
         self._mode = scenario.mode_settings("" if code is None else code.name)
@@ -388,21 +444,36 @@ class Swarm:
         self._lives = Counter[int]()  # number of incarnations so far
         self._disks = defaultdict[int, Disk](Disk)
         made = environment.checks.signatures
-        self._keys = [SimulatedIdentity(environment.world.secret("identity", index), made) for index in range(identities)]
-        self._contacts = [Contact(key.peer, (address_of(i, key.peer),)) for i, key in enumerate(self._keys)]
+        self._keys = [
+            SimulatedIdentity(environment.world.secret("identity", index), made)
+            for index in range(identities)
+        ]
+        self._contacts = [
+            Contact(key.peer, (address_of(i, key.peer),)) for i, key in enumerate(self._keys)
+        ]
         self._members = Invited(self._keys, environment.limits) if scenario.invited else None
         attackers = range(scenario.honest_nodes, scenario.nodes)
         self.byzantine = frozenset(attackers)
-        self.outcasts = self.byzantine.union(scenario.poisoning if scenario.names or scenario.ban_entries else ())
-        self._collusion = Collusion(Attack(scenario.attack), environment, attackers) if scenario.attack else None
+        self.outcasts = self.byzantine.union(
+            scenario.poisoning if scenario.names or scenario.ban_entries else ()
+        )
+        self._collusion = (
+            Collusion(Attack(scenario.attack), environment, attackers) if scenario.attack else None
+        )
         # when nodes pause measuring, before the end of the run
-        self.quiet_at = scenario.seconds - scenario.quiet_s if scenario.quiet_s and code is not None else math.inf
+        self.quiet_at = (
+            scenario.seconds - scenario.quiet_s
+            if scenario.quiet_s and code is not None
+            else math.inf
+        )
         self.ledgers: LedgerChecks | None = None
         if code is not None:
             byzantine = frozenset(self._keys[index].peer for index in self.outcasts)
-            self.ledgers = environment.checks.ledgers = LedgerChecks(environment.checks, environment.limits, code, byzantine)
+            self.ledgers = environment.checks.ledgers = LedgerChecks(
+                environment.checks, environment.limits, code, byzantine
+            )
 
-    # --- start -------------------------------------------------------------------------------------------------------
+    # --- start ------------------------------------------------------------------------------------
 
     def start(self, index: int) -> None:
         """Start a node, or restart it from its disk."""
@@ -417,7 +488,9 @@ class Swarm:
             if self.ledgers is not None and index not in self.byzantine:
                 self.ledgers.returned(index, disk.saved_ledger())
         drawn = environment.world.randomness("pace", index)
-        factor = (1 + scenario.speed_spread * drawn.uniform(-1, 1)) * (scenario.slow_factor if index in self.gray else 1)
+        factor = (1 + scenario.speed_spread * drawn.uniform(-1, 1)) * (
+            scenario.slow_factor if index in self.gray else 1
+        )
         steps = pace(scenario, scenario.step_s * factor, drawn)
         node = self.nodes[index] = Node(index, self._keys[index].peer, environment, steps, disk)
         if life == 1:
@@ -426,14 +499,28 @@ class Swarm:
         environment.network.attach(node)
         if self.ledgers is not None:
             probe_s = scenario.probe_s / (HASTE if index in scenario.poisoning else 1)
-            probes = steps if environment.learners.recipe is None else pace(scenario, probe_s * factor, drawn)
-            node.ledger_jobs = SimulatedLedgerJobs(node, environment.learners.ledger_model(index, node.peer, life), disk, probes)
+            probes = (
+                steps
+                if environment.learners.recipe is None
+                else pace(scenario, probe_s * factor, drawn)
+            )
+            node.ledger_jobs = SimulatedLedgerJobs(
+                node, environment.learners.ledger_model(index, node.peer, life), disk, probes
+            )
         core = self._core(node, life)
         node.start(core, self._lies(node, core))
         if self._world.now >= self.quiet_at:
             node.handle(Pause(True))
         if index >= len(self.graph):
-            node.handle(Join(tuple(self._contacts[one].addresses[0] for one in scenario.bootstrap_nodes if one != index)))
+            node.handle(
+                Join(
+                    tuple(
+                        self._contacts[one].addresses[0]
+                        for one in scenario.bootstrap_nodes
+                        if one != index
+                    )
+                )
+            )
         if scenario.checkpoint_every_s:
             self._world.after(scenario.checkpoint_every_s, node.checkpoint)
 
@@ -451,23 +538,43 @@ class Swarm:
             if self._scenario.repair:
                 known = known or neighbors
                 neighbors = None
-        modes = (self._mode, PresenceSettings(f"node {index}")) if self._scenario.share_status else (self._mode,)
+        modes = (
+            (self._mode, PresenceSettings(f"node {index}"))
+            if self._scenario.share_status
+            else (self._mode,)
+        )
         settings = CoreSettings(
-            SWARM, self._schema, environment.trainers.samples(index), environment.limits, modes, neighbors,
+            SWARM,
+            self._schema,
+            environment.trainers.samples(index),
+            environment.limits,
+            modes,
+            neighbors,
             model_bytes_max=environment.learners.model_bytes_max,
-        )  # fmt: skip
+        )
         model = ModelState(node.blob.digest, node.blob.size, saved.age, saved.steps, life << 32)
         memory = node.disk.saved_state(world.now, environment.limits)
         if self.ledgers is not None:
             memory = replace(memory, ledger=node.disk.saved_ledger())
         name = ("core", index) if life == 1 else ("core", index, life)
         return Core(
-            self._keys[index], settings, model, world.randomness(*name), world.now, self._contacts[index].addresses, known,
-            memory, environment.library.leaf_of, None if self._members is None else self._members.roster(node.disk.records),
-        )  # fmt: skip
+            self._keys[index],
+            settings,
+            model,
+            world.randomness(*name),
+            world.now,
+            self._contacts[index].addresses,
+            known,
+            memory,
+            environment.library.leaf_of,
+            None if self._members is None else self._members.roster(node.disk.records),
+        )
 
     def _lies(self, node: Node, core: Core) -> Handler | None:
-        """Wrap the core if the node is byzantine. With a ledger the last ones equivocate, and those before them send garbage."""
+        """Wrap the core if the node is byzantine.
+
+        With a ledger the last ones equivocate, and those before them send garbage.
+        """
         index = node.index
         environment = self._environment
         key = self._keys[node.index]
@@ -479,13 +586,20 @@ class Swarm:
         scope = environment.checks.scope
         recipe = environment.learners.recipe
         if index in scenario.poisoning:
-            made_up = [Identity(environment.world.secret("made up", index, number)) for number in range(scenario.names)]
+            made_up = [
+                Identity(environment.world.secret("made up", index, number))
+                for number in range(scenario.names)
+            ]
             tamper = under_other_names(made_up, scope)
         else:
             assert recipe is not None, "there is nothing to lie about but gradients"
             equivocates = index >= scenario.nodes - scenario.equivocators
             rubbish = environment.world.randomness("rubbish", index)
-            tamper = equivocation(key, scope, recipe) if equivocates else garbage(key, scope, recipe, rubbish)
+            tamper = (
+                equivocation(key, scope, recipe)
+                if equivocates
+                else garbage(key, scope, recipe, rubbish)
+            )
         return partial(handle_falsely, core, key.peer, environment.limits, tamper)
 
     def ban_poisoners(self) -> None:
@@ -495,10 +609,13 @@ class Swarm:
         assert mode is not None, "poisoners write into a ledger"
         for peer in [self._keys[index].peer for index in self._scenario.poisoning]:
             published = sum(mode.ledger.ends_of(peer).values())
-            if peer not in core.snapshot(self._world.now).banned and published >= self._scenario.ban_entries:
+            if (
+                peer not in core.snapshot(self._world.now).banned
+                and published >= self._scenario.ban_entries
+            ):
                 self.nodes[0].handle(BanPeers((peer,), b"the next key"))
 
-    # --- stop --------------------------------------------------------------------------------------------------------
+    # --- stop -------------------------------------------------------------------------------------
 
     def is_up(self, index: int) -> bool:
         """Return True if node `index` is up and isn't about to leave."""
@@ -517,7 +634,9 @@ class Swarm:
         return self._environment.network.links_of(self.nodes[index])
 
     def stop_node(self, index: int, back: float, *, silent: bool) -> None:
-        """Stop a node, with or without (`silent`) a goodbye, and restart it at `back`, which may be infinite."""
+        """Stop a node, with or without (`silent`) a goodbye, and restart it at `back`, which may be
+        infinite.
+        """
         self.leaving.add(index)
         node = self.nodes[index]
         if silent:
@@ -532,16 +651,20 @@ class Swarm:
         for _, node in sorted(self.nodes.items()):
             node.handle(Pause(True))
 
-    # --- inspection ---------------------------------------------------------------------------------------------------
+    # --- inspection -------------------------------------------------------------------------------
 
     @property
     def alive(self) -> list[Node]:
         """Honest nodes that are up and aren't about to leave."""
         others = self.leaving | self.outcasts
-        return [node for index, node in sorted(self.nodes.items()) if node.alive and index not in others]
+        return [
+            node for index, node in sorted(self.nodes.items()) if node.alive and index not in others
+        ]
 
     def living(self) -> Iterator[tuple[Node, Snapshot]]:
-        """Yield the nodes of `alive` with their snapshots, each made when it is asked for: all at once take 2 KB a node."""
+        """Yield the nodes of `alive` with their snapshots, each made when it is asked for: all at
+        once take 2 KB a node.
+        """
         return ((node, node.core.snapshot(self._world.now)) for node in self.alive)
 
 

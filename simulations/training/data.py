@@ -1,8 +1,10 @@
-"""The data and the networks of simulated nodes, where a scenario puts others in the place of its task's own.
+"""The data and the networks of simulated nodes, where a scenario puts others in the place of its
+task's own.
 
-Owns the form of the data: tensors where that changes nothing, else the task's Dataset itself. Keeps tensors in memory once,
-however many nodes train together. A Dataset is read once, which lets nodes train together; but a Dataset that augments, pads, or
-has unreadable samples stays as it is. Must never change the task's data.
+Owns the form of the data: tensors where that changes nothing, else the task's Dataset itself. Keeps
+tensors in memory once, however many nodes train together. A Dataset is read once, which lets nodes
+train together; but a Dataset that augments, pads, or has unreadable samples stays as it is. Must
+never change the task's data.
 """
 
 from __future__ import annotations
@@ -42,7 +44,10 @@ READ_TWICE = 64  # samples that show whether a Dataset gives the same each time
 
 
 def part_of(task: Task, field: str, choose: Callable[[int], Sequence[int]] = range) -> Data:
-    """Return samples of a task's `train_data` or `test_data`. `choose` returns their indices, given the number of all."""
+    """Return samples of a task's `train_data` or `test_data`.
+
+    `choose` returns their indices, given the number of all.
+    """
     data = getattr(task, field)
     samples = Samples.of(task, field, CPU)
     indices = choose(len(samples))
@@ -53,7 +58,9 @@ def part_of(task: Task, field: str, choose: Callable[[int], Sequence[int]] = ran
             found = samples.take(indices)
             step = max(1, len(indices) // READ_TWICE)
             again = samples.take(indices[::step])
-            if not samples.unreadable and _equal(each_tensor(found[:2], lambda value: value[::step]), again[:2]):
+            if not samples.unreadable and _equal(
+                each_tensor(found[:2], lambda value: value[::step]), again[:2]
+            ):
                 return found[0], found[1]
         except SampleError:
             pass  # the samples don't fit into one batch
@@ -66,14 +73,22 @@ def is_plain(data: Data) -> bool:
 
 
 def tensors_of(data: Data, what: str) -> Pairs:
-    """Return `data` as inputs and targets. `what`: the scenario's key that changes them. Raises ConfigError."""
+    """Return `data` as inputs and targets.
+
+    `what`: the scenario's key that changes them. Raises ConfigError.
+    """
     if not is_plain(data):
-        raise ConfigError(f"{what} wants data that are a tensor of inputs and one of targets; leave it out for this task.")
+        raise ConfigError(
+            f"{what} wants data that are a tensor of inputs and one of targets; leave it out for "
+            "this task."
+        )
     return cast("Pairs", data)
 
 
 def in_one_piece(shards: Mapping[int, Data], device: torch.device = CPU) -> dict[int, Data]:
-    """Return the shards; if all are tensors of one form, as parts of one pair of tensors on `device`."""
+    """Return the shards; if all are tensors of one form, as parts of one pair of tensors on
+    `device`.
+    """
     try:
         plain = [tensors_of(one, "") for one in shards.values()]
         inputs, targets, first = together(plain)
@@ -86,7 +101,10 @@ def in_one_piece(shards: Mapping[int, Data], device: torch.device = CPU) -> dict
 
 
 def together(data: Sequence[Pairs]) -> tuple[Tensor, Tensor, list[int]]:
-    """Join all rows' samples in one pair of tensors, each distinct shard once. Returns it with each row's start. Raises Apart."""
+    """Join all rows' samples in one pair of tensors, each distinct shard once.
+
+    Returns it with each row's start. Raises Apart.
+    """
     if len({(one.shape[1:], one.dtype, other.shape[1:], other.dtype) for one, other in data}) > 1:
         raise Apart("its nodes have samples of different forms")
     places: dict[tuple[object, ...], int] = {}
@@ -104,11 +122,17 @@ def together(data: Sequence[Pairs]) -> tuple[Tensor, Tensor, list[int]]:
 
 
 def joined(parts: Sequence[Tensor]) -> Tensor:
-    """Join tensors: as a view where they lie one after the other in memory, as slices of a data set do."""
+    """Join tensors: as a view where they lie one after the other in memory, as slices of a data set
+    do.
+    """
     whole = parts[0].untyped_storage().data_ptr()
     at = parts[0].data_ptr()
     for part in parts:
-        if part.untyped_storage().data_ptr() != whole or part.data_ptr() != at or not part.is_contiguous():
+        if (
+            part.untyped_storage().data_ptr() != whole
+            or part.data_ptr() != at
+            or not part.is_contiguous()
+        ):
             return torch.cat(list(parts))
         at += part.nbytes
     return parts[0].as_strided((sum(map(len, parts)), *parts[0].shape[1:]), parts[0].stride())
@@ -117,17 +141,20 @@ def joined(parts: Sequence[Tensor]) -> Tensor:
 def _equal(one: Any, other: Any) -> bool:
     """Return True if two batches have the same tensors."""
     pairs = zip(leaves(one), leaves(other), strict=True)
-    return all(isinstance(a, Tensor) and isinstance(b, Tensor) and torch.equal(a, b) for a, b in pairs)
+    return all(
+        isinstance(a, Tensor) and isinstance(b, Tensor) and torch.equal(a, b) for a, b in pairs
+    )
 
 
-# --- networks ----------------------------------------------------------------------------------------------------------
-# Networks and shifted images that a scenario may put in the place of its task's own, and memory for networks.
+# --- networks -------------------------------------------------------------------------------------
+# Networks and shifted images that a scenario may put in the place of its task's own, and memory for
+# networks.
 #
-# Owns their shapes and how their weights are drawn. Must never look at labels, nor draw from any generator but torch's own, which
-# the caller has seeded.
+# Owns their shapes and how their weights are drawn. Must never look at labels, nor draw from any
+# generator but torch's own, which the caller has seeded.
 #
-# A scenario that fine-tunes begins with a model that one machine trained on unshifted data (`pretrain`). It is kept in the user's
-# cache, named by a digest of all its inputs.
+# A scenario that fine-tunes begins with a model that one machine trained on unshifted data
+# (`pretrain`). It is kept in the user's cache, named by a digest of all its inputs.
 
 
 # of SGD
@@ -141,7 +168,9 @@ log = logging.getLogger(__name__)
 
 
 def pretrain(task: Task, model: nn.Module, steps: int, seed: int) -> None:
-    """Train `model` on the task's data by SGD, or load an earlier run's result for the same arguments."""
+    """Train `model` on the task's data by SGD, or load an earlier run's result for the same
+    arguments.
+    """
     samples = Samples(task.train_data, CPU)
     schema = tensors.schema_of(model)
     recipe = f"{steps} {RATE!r} {BATCH} {seed} {MOMENTUM} {torch.__version__} {len(samples)} "
@@ -183,7 +212,9 @@ def _keep(path: Path, state: dict[str, Tensor]) -> None:
     """Write a temporary file and rename it. A cache that can't be written costs only time."""
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        with tempfile.NamedTemporaryFile(dir=path.parent, prefix=".", suffix=".part", delete=False) as file:
+        with tempfile.NamedTemporaryFile(
+            dir=path.parent, prefix=".", suffix=".part", delete=False
+        ) as file:
             file.write(save({name: value.contiguous() for name, value in state.items()}))
         Path(file.name).replace(path)
     except OSError as error:
@@ -204,7 +235,10 @@ class Room:
         self._places = dict[str, Tensor]()
 
     def take_in(self, row: int, model: nn.Module) -> None:
-        """Move the trained parameters of this model to their place. A model of other shapes stays where it is."""
+        """Move the trained parameters of this model to their place.
+
+        A model of other shapes stays where it is.
+        """
         for name, value in model.named_parameters():
             if not value.requires_grad:
                 continue  # a parameter that several models share
@@ -217,7 +251,9 @@ class Room:
 
 
 def multilayer_perceptron(inputs: int, hidden: Sequence[int], outputs: int) -> nn.Sequential:
-    """Make linear layers with ReLU between, Xavier-uniform weights and zero biases, as in the variance paper's experiments."""
+    """Make linear layers with ReLU between, Xavier-uniform weights and zero biases, as in the
+    variance paper's experiments.
+    """
     widths = [inputs, *hidden, outputs]
     layers: list[nn.Module] = [nn.Flatten()]
     for fan_in, fan_out in pairwise(widths):
@@ -229,10 +265,11 @@ def multilayer_perceptron(inputs: int, hidden: Sequence[int], outputs: int) -> n
 
 
 def convolutional(inputs: int, outputs: int) -> nn.Sequential:
-    """Make two convolutions of stride 2 (8 channels of 5 x 5, 16 of 3 x 3) and a linear layer, for gray images.
+    """Make two convolutions of stride 2 (8 channels of 5 x 5, 16 of 3 x 3) and a linear layer, for
+    gray images.
 
-    `inputs`: pixels of an image. 9,226 parameters for 28 x 28 pixels and ten classes, 2,026 for 8 x 8. Raises ConfigError when
-    the images aren't square.
+    `inputs`: pixels of an image. 9,226 parameters for 28 x 28 pixels and ten classes, 2,026 for 8 x
+    8. Raises ConfigError when the images aren't square.
     """
     side = _side(inputs)
     grid = (side + 3) // 4  # two strides of 2, each rounded up
@@ -249,7 +286,11 @@ def convolutional(inputs: int, outputs: int) -> nn.Sequential:
 
 
 def shift_named(name: str, images: Tensor) -> Shift:
-    """Return the shift called `name` for images like these (samples, ...), which give the value range. Raises ConfigError."""
+    """Return the shift called `name` for images like these (samples, ...), which give the value
+    range.
+
+    Raises ConfigError.
+    """
     if name == "rotated":
         side = _side(images[0].numel())
         return lambda x: torch.rot90(x.reshape(len(x), side, side), 1, (1, 2)).reshape(x.shape)

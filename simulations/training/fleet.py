@@ -1,11 +1,16 @@
-"""Many models trained as one: the same layer of every node stacked in one tensor. And those that can't be stacked, one by one.
+"""Many models trained as one: the same layer of every node stacked in one tensor.
 
-Owns all models of a simulation, the state of their optimizers, and the order of each node's samples. A training is queued when it
-begins in virtual time. When the first queued training is due, all of them run in one batched call. That changes nothing but
-speed: a model's steps depend on its own state, samples and order alone (up to the rounding of batched sums; layers that draw
-random numbers draw others). Models that can't be stacked raise `Apart`; `OneByOne` trains them by the daemon's own local steps.
+And those that can't be stacked, one by one.
 
-It must never let one model see another's data. Idea: model ensembling with `torch.func` (vmap over parameters).
+Owns all models of a simulation, the state of their optimizers, and the order of each node's
+samples. A training is queued when it begins in virtual time. When the first queued training is due,
+all of them run in one batched call. That changes nothing but speed: a model's steps depend on its
+own state, samples and order alone (up to the rounding of batched sums; layers that draw random
+numbers draw others). Models that can't be stacked raise `Apart`; `OneByOne` trains them by the
+daemon's own local steps.
+
+It must never let one model see another's data. Idea: model ensembling with `torch.func` (vmap over
+parameters).
 """
 
 from __future__ import annotations
@@ -42,16 +47,28 @@ from p2pnode.training.watchdog import Heartbeat
 K = TypeVar("K")
 
 IGNORED = -100  # the target that torch's cross-entropy leaves out
-TRAINED_BYTES = 16 << 20  # of models, with a batch each, that are trained at a time: while a CPU's cache holds them
-SCATTERED_MAX = 32  # models at a time that don't lie side by side and are copied; a larger number is hardly faster (measured)
-OUTPUT_VALUES_MAX = 1 << 20  # activations of one evaluation call: 4 MiB in float32, and a few times that for losses
+# Of models, with a batch each, that are trained at a time: while a CPU's cache holds them.
+TRAINED_BYTES = 16 << 20
+# Models at a time that don't lie side by side and are copied; a larger number is hardly faster
+# (measured).
+SCATTERED_MAX = 32
+# Activations of one evaluation call: 4 MiB in float32, and a few times that for losses.
+OUTPUT_VALUES_MAX = 1 << 20
 
 
 class Fleet:
-    """Models of one architecture, stacked. `state[name]` has shape (rows, *shape); a row's views are its model."""
+    """Models of one architecture, stacked.
 
-    def __init__(self, tasks: Sequence[Task], data: Sequence[Pairs], orders: Sequence[np.random.Generator]) -> None:
-        """`tasks`, `data`: a task and its training data for each row. `orders[row]`: draws the order of samples. Raises Apart."""
+    `state[name]` has shape (rows, *shape); a row's views are its model.
+    """
+
+    def __init__(
+        self, tasks: Sequence[Task], data: Sequence[Pairs], orders: Sequence[np.random.Generator]
+    ) -> None:
+        """`tasks`, `data`: a task and its training data for each row.
+
+        `orders[row]`: draws the order of samples. Raises Apart.
+        """
         first = tasks[0]
         if first.precision is not None or first.accumulate > 1:
             raise Apart("it has a precision of its own, or accumulates batches")
@@ -67,23 +84,38 @@ class Fleet:
         self._rules = rules_of(first)
         self._clip_norm = first.clip_norm
         self._memory = {  # (parameter, slot) → the optimizer's state
-            (name, slot): _zeros(self.state[name], slot) for name, rule in self._rules.items() for slot in rule.slots
+            (name, slot): _zeros(self.state[name], slot)
+            for name, rule in self._rules.items()
+            for slot in rule.slots
         }
         self._inputs, self._targets, self._first = together(data)
         self._device = self._inputs.device
-        self._drawn = self._inputs.new_empty(0)  # the samples of one step: with new memory each time it takes twice as long
-        self._log_shares = _log_shares(tasks, self._inputs)  # (rows, classes), where a loss is balanced by each row's labels
+        # The samples of one step: with new memory each time it takes twice as long.
+        self._drawn = self._inputs.new_empty(0)
+        # (rows, classes), where a loss is balanced by each row's labels.
+        self._log_shares = _log_shares(tasks, self._inputs)
         if not math.isfinite(float(self._inputs.sum())):
             raise Apart("some of its samples aren't finite")
-        size = min(first.batch_size, max(len(pairs[0]) for pairs in data))  # a task may give any larger number for a single batch
-        self._orders: list[Iterator[Any]] = [batches(len(pairs[0]), size, rng) for pairs, rng in zip(data, orders, strict=True)]
+        # A task may give any larger number for a single batch.
+        size = min(first.batch_size, max(len(pairs[0]) for pairs in data))
+        self._orders: list[Iterator[Any]] = [
+            batches(len(pairs[0]), size, rng) for pairs, rng in zip(data, orders, strict=True)
+        ]
         self._schedules = [task.schedule for task in tasks]
         known = len(self.state) == len(first.model.state_dict())  # else some tensors have two names
-        known &= self._inputs.dim() == 2 or isinstance(next(iter(first.model.children()), None), nn.Flatten)
+        known &= self._inputs.dim() == 2 or isinstance(
+            next(iter(first.model.children()), None), nn.Flatten
+        )
         scheduled = any(self._schedules)
-        self._by_hand = perceptrons(first.model, self._rules, scheduled=scheduled) if known and not self._clip_norm else None
+        self._by_hand = (
+            perceptrons(first.model, self._rules, scheduled=scheduled)
+            if known and not self._clip_norm
+            else None
+        )
         batch_bytes = size * self._inputs[0].nbytes
-        self._together = TRAINED_BYTES // (batch_bytes + sum(value[0].nbytes for value in self.state.values()))
+        self._together = TRAINED_BYTES // (
+            batch_bytes + sum(value[0].nbytes for value in self.state.values())
+        )
         self._rows = [picked(self.state, row) for row in range(len(tasks))]
         self._waiting: dict[int, tuple[int, int]] = {}  # row → steps, and the model's age
         self._done: dict[int, float] = {}  # row → mean loss, NaN when it diverged
@@ -91,38 +123,53 @@ class Fleet:
         self._rehearse(*(part[[0, -1]] for part in data[0]))
 
     def _rehearse(self, inputs: Tensor, targets: Tensor) -> None:
-        """Train and test a copy of the first model on these samples. Raises Apart when torch can't do so with stacked models."""
+        """Train and test a copy of the first model on these samples.
+
+        Raises Apart when torch can't do so with stacked models.
+        """
         buffers = dict(self._twin.train().named_buffers())
         state = {name: value[:1].clone() for name, value in self.state.items()}
         trainable = {name: state.pop(name) for name in self._rules}
         try:
             devices = [self._device] if self._device.type == "cuda" else []
             with torch.random.fork_rng(devices), warnings.catch_warnings():
-                warnings.filterwarnings("error", ".*performance drop.*")  # torch then runs the models one after the other
+                # torch then runs the models one after the other.
+                warnings.filterwarnings("error", ".*performance drop.*")
                 self._twin(inputs)
                 self._gradients([0], trainable, state, inputs[None], targets[None])
             next(self.outputs([self.row(0)], inputs))
         except Exception as error:
             text = first_line(error)
-            raise Apart(f"torch can't run several of its models as one ({type(error).__name__}: {text[:100]})") from error
+            raise Apart(
+                f"torch can't run several of its models as one ({type(error).__name__}: "
+                f"{text[:100]})"
+            ) from error
         if any(value is not buffers.get(name) for name, value in self._twin.named_buffers()):
             raise Apart("its model puts new tensors in the place of its buffers")
 
-    # --- training -----------------------------------------------------------------------------------------------------
+    # --- training ---------------------------------------------------------------------------------
 
     def ask(self, row: int, steps: int, age: int = 0) -> None:
-        """Queue `steps` of training for `row`, whose state mustn't change before `trained`. `age`: the model's, for schedules."""
+        """Queue `steps` of training for `row`, whose state mustn't change before `trained`.
+
+        `age`: the model's, for schedules.
+        """
         assert row not in self._waiting, "one training at a time"
         self._waiting[row] = steps, age
 
     def trained(self, row: int) -> float:
-        """Finish the queued training of `row`, and return the mean loss of its steps; NaN when the model is no longer finite."""
+        """Finish the queued training of `row`, and return the mean loss of its steps; NaN when the
+        model is no longer finite.
+        """
         if row not in self._done:
             groups = defaultdict[int, list[int]](list)  # rows, by their number of steps
             for waiting, (steps, _) in sorted(self._waiting.items()):
                 groups[steps].append(waiting)
             for steps, rows in groups.items():
-                for part in at_a_time(rows, self._together if _are_in_line(rows) else min(self._together, SCATTERED_MAX)):
+                for part in at_a_time(
+                    rows,
+                    self._together if _are_in_line(rows) else min(self._together, SCATTERED_MAX),
+                ):
                     self._done.update(zip(part, self._train(list(part), steps), strict=True))
             self._waiting.clear()
         return self._done.pop(row)
@@ -141,16 +188,26 @@ class Fleet:
         memory = picked(self._memory, at)
         trainable = {name: state[name] for name in self._rules}
         rest = {name: value for name, value in state.items() if name not in trainable}
-        drawn = np.stack([np.stack([next(self._orders[row]) for _ in range(steps)]) + self._first[row] for row in rows], 1)
+        drawn = np.stack(
+            [
+                np.stack([next(self._orders[row]) for _ in range(steps)]) + self._first[row]
+                for row in rows
+            ],
+            1,
+        )
         total = torch.zeros(len(rows), device=self._device)
         for step, samples in enumerate(torch.from_numpy(drawn).to(self._device)):
             # `[samples]` takes longer
-            inputs = torch.index_select(self._inputs, 0, samples.flatten(), out=self._drawn.resize_(0))
+            inputs = torch.index_select(
+                self._inputs, 0, samples.flatten(), out=self._drawn.resize_(0)
+            )
             inputs = inputs.view(*samples.shape, *inputs.shape[1:])
             targets = self._targets[samples]
             factors = self._factors(rows, step)
             if self._by_hand is not None:
-                losses = self._by_hand.step(state, memory, inputs, partial(self._losses_of, rows, targets=targets), factors)
+                losses = self._by_hand.step(
+                    state, memory, inputs, partial(self._losses_of, rows, targets=targets), factors
+                )
             else:
                 gradients, losses = self._gradients(rows, trainable, rest, inputs, targets)
                 self._step(trainable, gradients, memory, factors)
@@ -162,13 +219,19 @@ class Fleet:
                 self._memory[key][at] = value
         return torch.where(finite_rows(trainable), total / steps, torch.nan).tolist()
 
-    def _gradients(self, rows: list[int], trainable: State, rest: State, inputs: Tensor, targets: Tensor) -> tuple[State, Tensor]:
-        """Return gradients (rows, *shape) and losses (rows,) of one batch a row. Buffers in `rest` change in place."""
+    def _gradients(
+        self, rows: list[int], trainable: State, rest: State, inputs: Tensor, targets: Tensor
+    ) -> tuple[State, Tensor]:
+        """Return gradients (rows, *shape) and losses (rows,) of one batch a row.
+
+        Buffers in `rest` change in place.
+        """
         parameters = {name: value.detach().requires_grad_() for name, value in trainable.items()}
         with _plain_attention():
             made = vmap(self._call, randomness="different")(parameters | rest, inputs)
         losses = self._losses_of(rows, made, targets)
-        # No model has a part in another's loss. `torch.func.grad` would do as well, but takes 5 s to import torch's compiler
+        # No model has a part in another's loss. `torch.func.grad` would do as well, but takes 5 s
+        # to import torch's compiler
         gradients = torch.autograd.grad(losses.sum(), list(parameters.values()))
         return dict(zip(parameters, gradients, strict=True)), losses.detach()
 
@@ -186,17 +249,38 @@ class Fleet:
                 if is_plain and self._losses[0] is cross_entropy
                 else vmap(self._losses[0])(outputs, targets)
             )
-        return torch.stack([self._losses[row](_at(outputs, at), targets[at]) for at, row in enumerate(rows)])
+        return torch.stack(
+            [self._losses[row](_at(outputs, at), targets[at]) for at, row in enumerate(rows)]
+        )
 
     def _factors(self, rows: list[int], step: int) -> Tensor | None:
-        """Return the schedules' factors of the learning rate, `step` steps into these rows' trainings (rows,)."""
-        factors = [1.0 if (schedule := self._schedules[row]) is None else schedule(self._waiting[row][1] + step) for row in rows]
-        return None if all(factor == 1 for factor in factors) else torch.tensor(factors, device=self._device)
+        """Return the schedules' factors of the learning rate, `step` steps into these rows'
+        trainings (rows,).
+        """
+        factors = [
+            1.0
+            if (schedule := self._schedules[row]) is None
+            else schedule(self._waiting[row][1] + step)
+            for row in rows
+        ]
+        return (
+            None
+            if all(factor == 1 for factor in factors)
+            else torch.tensor(factors, device=self._device)
+        )
 
-    def _step(self, parameters: State, gradients: State, memory: Memory, factors: Tensor | None) -> None:
-        """Make an optimizer step, in place, each row at `factors` times the learning rate. Overwrites `gradients`."""
-        if self._clip_norm is not None:  # each row's gradients together, as `torch.nn.utils.clip_grad_norm_`
-            norms = torch.stack([one.reshape(len(one), -1).norm(dim=1) for one in gradients.values()]).norm(dim=0)
+    def _step(
+        self, parameters: State, gradients: State, memory: Memory, factors: Tensor | None
+    ) -> None:
+        """Make an optimizer step, in place, each row at `factors` times the learning rate.
+
+        Overwrites `gradients`.
+        """
+        # Each row's gradients together, as `torch.nn.utils.clip_grad_norm_`.
+        if self._clip_norm is not None:
+            norms = torch.stack(
+                [one.reshape(len(one), -1).norm(dim=1) for one in gradients.values()]
+            ).norm(dim=0)
             scales = (self._clip_norm / (norms + 1e-6)).clamp(max=1.0)
             for gradient in gradients.values():
                 gradient.mul_(by_row(scales, gradient))
@@ -208,7 +292,7 @@ class Fleet:
                 direction = direction * by_row(factors, direction)
             parameter.add_(direction, alpha=-rule.lr)
 
-    # --- models -------------------------------------------------------------------------------------------------------
+    # --- models -----------------------------------------------------------------------------------
 
     def row(self, row: int) -> State:
         """Return views of one model's tensors."""
@@ -224,7 +308,7 @@ class Fleet:
         for value in self._memory.values():
             value[row] = 0
 
-    # --- evaluation ---------------------------------------------------------------------------------------------------
+    # --- evaluation -------------------------------------------------------------------------------
 
     def loss_of(self, row: int, state: Model, batch: Batch) -> float:
         """Return the loss on one batch of a model for `row`."""
@@ -233,22 +317,34 @@ class Fleet:
             if self._by_hand is None:
                 outputs = self._call(here, batch.inputs)
             else:  # `functional_call` takes several times as long
-                outputs = self._by_hand.outputs({name: value[None] for name, value in here.items()}, batch.inputs)[0]
+                outputs = self._by_hand.outputs(
+                    {name: value[None] for name, value in here.items()}, batch.inputs
+                )[0]
             return float(self._losses[row](outputs, batch.targets))
 
     def statistics(self, row: int, state: Model, batch: Batch) -> State:
-        """Measure the running statistics of a model for `row` again, as daemons do after a merge."""
+        """Measure the running statistics of a model for `row` again, as daemons do after a
+        merge.
+        """
         return measured(self._twin, state, batch)
 
     def outputs(self, states: Sequence[State], inputs: Tensor) -> Iterator[Any]:
-        """Yield the outputs of each of these models for the same inputs, in evaluation mode, some models at a time."""
+        """Yield the outputs of each of these models for the same inputs, in evaluation mode, some
+        models at a time.
+        """
         self._drawn = self._inputs.new_empty(0)  # frees memory for the test
-        widest = max((value.shape[1] for value in self.state.values() if value.dim() > 1), default=1)  # outputs of a layer
+        # Outputs of a layer.
+        widest = max(
+            (value.shape[1] for value in self.state.values() if value.dim() > 1), default=1
+        )
         several = OUTPUT_VALUES_MAX // max(1, len(inputs) * widest)
 
         with evaluating(self._model):
             for part in at_a_time(states, several):
-                stacked = {name: torch.stack([state[name] for state in part]).to(self._device) for name in self.state}
+                stacked = {
+                    name: torch.stack([state[name] for state in part]).to(self._device)
+                    for name in self.state
+                }
                 if self._by_hand is not None:
                     yield from self._by_hand.outputs(stacked, inputs)
                     continue
@@ -259,7 +355,9 @@ class Fleet:
 
 @contextmanager
 def _plain_attention() -> Iterator[None]:
-    """Replace torch's fast attention by plain operations while the block runs, since vmap has rules only for these."""
+    """Replace torch's fast attention by plain operations while the block runs, since vmap has rules
+    only for these.
+    """
     before = torch.backends.mha.get_fastpath_enabled()
     torch.backends.mha.set_fastpath_enabled(False)
     try:
@@ -281,7 +379,10 @@ def at_a_time(whole: Sequence[K], several: int) -> Iterator[Sequence[K]]:
 
 
 def _names(model: nn.Module) -> list[str]:
-    """Return the names of a model's tensors; a shared tensor has the first of its names. Raises Apart for others."""
+    """Return the names of a model's tensors; a shared tensor has the first of its names.
+
+    Raises Apart for others.
+    """
     found: dict[int, str] = {}
     for name, tensor in model.state_dict(keep_vars=True).items():
         found.setdefault(id(tensor), name)
@@ -291,7 +392,10 @@ def _names(model: nn.Module) -> list[str]:
 
 
 def _stacked(models: Sequence[nn.Module], names: Sequence[str]) -> State:
-    """Stack these tensors of all models, (rows, *shape) by name. The models' own tensors become views of them: in memory once."""
+    """Stack these tensors of all models, (rows, *shape) by name.
+
+    The models' own tensors become views of them: in memory once.
+    """
     tensors = [model.state_dict(keep_vars=True) for model in models]
     found: State = {}
     for name in names:
@@ -317,13 +421,18 @@ def picked(every: Mapping[K, Tensor], rows: int | slice | Tensor) -> dict[K, Ten
     """Return these rows of each tensor: views for a number or a slice, else copies."""
     if not isinstance(rows, Tensor):
         return {key: value[rows] for key, value in every.items()}
-    return {key: value.index_select(0, rows) for key, value in every.items()}  # `value[rows]` takes four times as long
+    # `value[rows]` takes four times as long.
+    return {key: value.index_select(0, rows) for key, value in every.items()}
 
 
 def finite_rows(models: State) -> Tensor:
-    """Tell for each model whether all of it is finite (rows,). `models` has (rows, *shape) by name."""
+    """Tell for each model whether all of it is finite (rows,).
+
+    `models` has (rows, *shape) by name.
+    """
     flat = [value.unsqueeze(1).flatten(1) for value in models.values()]
-    sums = torch.stack([rows.sum(1) for rows in flat]).isfinite().all(0)  # proves it ten times as fast, except for huge elements
+    # Proves it ten times as fast, except for huge elements.
+    sums = torch.stack([rows.sum(1) for rows in flat]).isfinite().all(0)
     return sums if sums.all() else torch.cat(flat, 1).isfinite().all(1)
 
 
@@ -333,8 +442,12 @@ def by_row(values: Tensor, like: Tensor) -> Tensor:
 
 
 def _cross_entropies(outputs: Tensor, targets: Tensor) -> Tensor:
-    """Return the mean of each row (rows,). vmap has no kernel for cross-entropy, and would load torch's compiler: 4 s."""
-    each = cross_entropy(outputs.flatten(0, 1), targets.flatten(), reduction="none").view(targets.shape)
+    """Return the mean of each row (rows,). vmap has no kernel for cross-entropy, and would load
+    torch's compiler: 4 s.
+    """
+    each = cross_entropy(outputs.flatten(0, 1), targets.flatten(), reduction="none").view(
+        targets.shape
+    )
     return each.sum(1) / (targets != IGNORED).sum(1)
 
 
@@ -344,15 +457,20 @@ def _log_shares(tasks: Sequence[Task], inputs: Tensor) -> Tensor | None:
         return None
     with torch.no_grad():
         classes = tasks[0].model.eval()(inputs[:1]).shape[1]
-    found = [task.loss.log_shares(classes) for task in tasks if isinstance(task.loss, BalancedCrossEntropy)]
+    found = [
+        task.loss.log_shares(classes)
+        for task in tasks
+        if isinstance(task.loss, BalancedCrossEntropy)
+    ]
     return torch.stack(found).to(inputs.device)
 
 
 def batches(count: int, size: int, rng: np.random.Generator) -> Iterator[Indices]:
-    """Yield indices of batches for ever, each of exactly `size`: epochs in fresh random order, as the daemon's.
+    """Yield indices of batches for ever, each of exactly `size`: epochs in fresh random order, as
+    the daemon's.
 
-    A shard smaller than a batch is repeated within the batch (the daemon's batches are smaller then), since only batches of one
-    size let models train together.
+    A shard smaller than a batch is repeated within the batch (the daemon's batches are smaller
+    then), since only batches of one size let models train together.
     """
     if count >= size:
         yield from Shuffled(count, size, rng)
@@ -360,18 +478,25 @@ def batches(count: int, size: int, rng: np.random.Generator) -> Iterator[Indices
         yield np.concatenate([rng.permutation(count) for _ in range(0, size, count)])[:size]
 
 
-# --- one node after the other ------------------------------------------------------------------------------------------
+# --- one node after the other ---------------------------------------------------------------------
 
 
 class OneByOne:
-    """Models of one task, one a row. `orders[row]` decides the order of samples. Raises ConfigError.
+    """Models of one task, one a row.
+
+    `orders[row]` decides the order of samples. Raises ConfigError.
 
     `is_measured`: whether they have running statistics.
     """
 
-    def __init__(self, tasks: Sequence[Task], data: Sequence[Samples], orders: Sequence[np.random.Generator]) -> None:
+    def __init__(
+        self, tasks: Sequence[Task], data: Sequence[Samples], orders: Sequence[np.random.Generator]
+    ) -> None:
         if len({id(task.model) for task in tasks}) < len(tasks):
-            raise ConfigError("the task gives several nodes one model; have its function make a new one at each call.")
+            raise ConfigError(
+                "the task gives several nodes one model; have its function make a new one at each "
+                "call."
+            )
         self.is_measured = bool(measured_layers(tasks[0].model))
         self._rows = [
             LocalSteps(task, task.model, samples, order, threading.Event(), Heartbeat())
@@ -417,16 +542,24 @@ class OneByOne:
         """See `Fleet.outputs`."""
         first = self._rows[0]
         for state in states:
-            with holding(first.model, state), evaluating(first.model), autocast(first.task, first.samples.device):
+            with (
+                holding(first.model, state),
+                evaluating(first.model),
+                autocast(first.task, first.samples.device),
+            ):
                 found = outputs_for(first.model, inputs)
             yield found
 
 
 def measured(model: nn.Module, state: Model, batch: Batch) -> State:
-    """Return the buffers that `model` would have with `state` in it, its running statistics measured again on a batch."""
+    """Return the buffers that `model` would have with `state` in it, its running statistics
+    measured again on a batch.
+    """
     if not measured_layers(model):
         return {}
     with holding(model, state):
         measure_statistics(model, [batch])
         parameters = parameters_of(model)
-        return {name: value.clone() for name, value in state_of(model).items() if name not in parameters}
+        return {
+            name: value.clone() for name, value in state_of(model).items() if name not in parameters
+        }

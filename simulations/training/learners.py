@@ -1,8 +1,9 @@
 """Learning of simulated nodes: their tasks, models, merges and test accuracy.
 
-Owns the fleet, and the return to an earlier model after a divergent training. Merges are judged and models evaluated by the code
-of the daemon's training process (`protocols/merging/merger.py`, `p2pnode/tasks/evaluation.py`). Must never act before its
-time: the caller says when a training or a merge is due.
+Owns the fleet, and the return to an earlier model after a divergent training. Merges are judged and
+models evaluated by the code of the daemon's training process (`protocols/merging/merger.py`,
+`p2pnode/tasks/evaluation.py`). Must never act before its time: the caller says when a training or a
+merge is due.
 """
 
 from __future__ import annotations
@@ -69,7 +70,13 @@ from p2pnode.simulations.training.zeroth_order import (
     test_data_like,
 )
 from p2pnode.tasks.balanced import BalancedCrossEntropy
-from p2pnode.tasks.evaluation import device_named, evaluate, metric_of, useless_samples, validation_indices
+from p2pnode.tasks.evaluation import (
+    device_named,
+    evaluate,
+    metric_of,
+    useless_samples,
+    validation_indices,
+)
 from p2pnode.tasks.loading import make
 from p2pnode.tasks.partition import SPLITS, partitions_shared
 from p2pnode.tasks.samples import Batch, Indices, Samples
@@ -85,14 +92,16 @@ log = logging.getLogger(__name__)
 
 SWARM = "simulation"
 TRIED = 100  # test samples that show whether a task has a metric
-EVALUATION_BATCH = 1000  # test samples at a time, if the task gives no number: the fleet bounds the memory
+# Test samples at a time, if the task gives no number: the fleet bounds the memory.
+EVALUATION_BATCH = 1000
 
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
     """Result of a merge; fields as in `p2pnode.protocols.api.events.Merged`.
 
-    `is_finite`: whether all of the model is. `model`: as the bytes that travel, for the node's driver.
+    `is_finite`: whether all of the model is. `model`: as the bytes that travel, for the node's
+    driver.
     """
 
     kept: bool
@@ -105,7 +114,10 @@ class Outcome:
 
 
 class RowModel:
-    """Model of one node, for its merger (`ModelHost`). `known`: as other nodes have it. Judged only if there is a tolerance."""
+    """Model of one node, for its merger (`ModelHost`).
+
+    `known`: as other nodes have it. Judged only if there is a tolerance.
+    """
 
     def __init__(self, learners: Learners, row: int) -> None:
         self._learners = learners
@@ -124,7 +136,8 @@ class RowModel:
     def handed_over(self) -> Kept:
         """See `ModelHost`."""
         known = self.known
-        return lambda: self._learners.decode(known)  # no partial: `rehearse` copies a merger with all that it keeps
+        # No partial: `rehearse` copies a merger with all that it keeps.
+        return lambda: self._learners.decode(known)
 
     def replace(self, merged: State) -> tuple[float, float]:
         """See `ModelHost`."""
@@ -132,7 +145,9 @@ class RowModel:
         row = self._row
         merged = learners.measured(row, merged)
         present = self._loss()
-        self._before = {name: value.clone() for name, value in learners.fleet.row(row).items() if name in merged}
+        self._before = {
+            name: value.clone() for name, value in learners.fleet.row(row).items() if name in merged
+        }
         learners.fleet.put(row, merged)
         return self._loss(), present
 
@@ -154,12 +169,17 @@ class RowModel:
 
 
 class Learners:
-    """Models of `rows` nodes, those that join later included. Raises ConfigError when the scenario's task is unsuitable.
+    """Models of `rows` nodes, those that join later included.
 
-    `first`: the number of the node in row 0, where other processes have those before it. `lr_factor`: of the learning rate.
+    Raises ConfigError when the scenario's task is unsuitable.
+
+    `first`: the number of the node in row 0, where other processes have those before it.
+    `lr_factor`: of the learning rate.
     """
 
-    def __init__(self, scenario: Scenario, world: World, rows: int, first: int = 0, *, lr_factor: float = 1.0) -> None:
+    def __init__(
+        self, scenario: Scenario, world: World, rows: int, first: int = 0, *, lr_factor: float = 1.0
+    ) -> None:
         self._scenario = scenario
         self._world = world
         self.device = device_named(scenario.device)
@@ -186,16 +206,26 @@ class Learners:
         for row, task in enumerate(tasks):
             task.train_data = shards[nodes[row] % scenario.nodes]
             is_new = row < scenario.nodes  # a node that joins later has the data of an earlier one
-            self._data.append(Samples(task.train_data, self.device, task.collate) if is_new else self._data[row - scenario.nodes])
-        test_data = part_of(tasks[0], "test_data", lambda count: range(min(scenario.test_samples, count)))
+            self._data.append(
+                Samples(task.train_data, self.device, task.collate)
+                if is_new
+                else self._data[row - scenario.nodes]
+            )
+        test_data = part_of(
+            tasks[0], "test_data", lambda count: range(min(scenario.test_samples, count))
+        )
         self._test = Samples(test_data, self.device, tasks[0].collate)
         self._own_tests = [
-            self._own_test(task, node) for node, task in zip(nodes, tasks, strict=True) if scenario.compare_members
+            self._own_test(task, node)
+            for node, task in zip(nodes, tasks, strict=True)
+            if scenario.compare_members
         ]
         mode = LEARNING_MODES[scenario.mode]
         learned = frozenset[str]()  # the buffers that training changes
         if mode.by_steps:  # trains and tests once, as daemons do at their start
-            learned = try_task(scenario.task, tasks[0], _shard(scenario, 0), self._data[0], self._test, Heartbeat()).learned
+            learned = try_task(
+                scenario.task, tasks[0], _shard(scenario, 0), self._data[0], self._test, Heartbeat()
+            ).learned
         orders = [np.random.default_rng(world.seed("order", node)) for node in nodes]
         self.fleet = self._fleet(tasks, orders)
         self.schema = shared_schema(tasks[0], learned)
@@ -205,21 +235,32 @@ class Learners:
         self.model_bytes_max = self._encoding.size_max(self.schema)  # of an encoded model
         self._validation: dict[int, Indices] = {}  # of rows whose merges were judged
         self.recipe = None if mode.by_steps else _recipe(scenario, tasks[0].scalars)
-        self.code: EntryCode | None = None if self.recipe is None else self.recipe.rule  # of the ledger, if there is one
+        # Of the ledger, if there is one.
+        self.code: EntryCode | None = None if self.recipe is None else self.recipe.rule
         if mode.by_steps and not mode.with_models:
             trained = sum(value.numel() for value in trainable(tasks[0].model).values())
-            self.code = SparseCode(trained, scenario.byzantine_max, adapter=is_adapter(tasks[0].model))
+            self.code = SparseCode(
+                trained, scenario.byzantine_max, adapter=is_adapter(tasks[0].model)
+            )
         self.parameters = sum(parameter.numel() for parameter in tasks[0].model.parameters())
         if self.code is None:
             few = self._judged_by(0).inputs
             whole = self.fleet.row(0)
             self._rule = fitted(
-                self._rule, self.schema, self.shared(0), lambda m: next(self.fleet.outputs([whole | dict(m)], few))
+                self._rule,
+                self.schema,
+                self.shared(0),
+                lambda m: next(self.fleet.outputs([whole | dict(m)], few)),
             )
         self.metric = self._metric_of(tasks[0])
         if scenario.target_accuracy and not self.metric.percent:
-            raise ConfigError(f"target_accuracy is for an accuracy, and the task has a {self.metric.name}; set it to 0.")
-        self._untrained = [self._untrained_loss(row) if self.is_judged else 0.0 for row in range(rows)]
+            raise ConfigError(
+                f"target_accuracy is for an accuracy, and the task has a {self.metric.name}; set "
+                "it to 0."
+            )
+        self._untrained = [
+            self._untrained_loss(row) if self.is_judged else 0.0 for row in range(rows)
+        ]
         self.hosts = [RowModel(self, row) for row in range(rows)]
         self.mergers = [self.new_merger(row) for row in range(rows)]
         if self.code is None:
@@ -227,7 +268,9 @@ class Learners:
         self.testing_s = 0.0  # seconds of all tests so far, to be left out of other measurements
 
     def _task(self, row: int, shards: dict[int, Data]) -> Task:
-        """Make the task of one node, with the model and optimizer of the scenario where it names any."""
+        """Make the task of one node, with the model and optimizer of the scenario where it names
+        any.
+        """
         scenario = self._scenario
         index = row % scenario.nodes  # a node that joins later has the data of an earlier one
         common = ["island", scenario.island(row)] if scenario.islands > 1 else []
@@ -236,10 +279,14 @@ class Learners:
         task = make(scenario.task, shard, init, is_known=bool(shards))
         if task.private:
             raise ConfigError(
-                f"task '{scenario.task}' is private, and simulations add no noise; leave that out, or run `p2pnode demo`."
+                f"task '{scenario.task}' is private, and simulations add no noise; leave that "
+                "out, or run `p2pnode demo`."
             )
         if scenario.split != SPLITS[0] and not shard.splits:
-            raise ConfigError(f"task '{scenario.task}' divides its data itself, without shard.split; leave split out.")
+            raise ConfigError(
+                f"task '{scenario.task}' divides its data itself, without shard.split; leave "
+                "split out."
+            )
         if is_new := index not in shards:
             shards[index] = part_of(task, "train_data", partial(self._some, index))
             if scenario.disjoint_classes:
@@ -250,7 +297,10 @@ class Learners:
         task.batch_size = scenario.batch_size or task.batch_size
         if scenario.lr:
             task.optimizer = partial(
-                torch.optim.SGD, lr=scenario.lr, momentum=scenario.momentum, weight_decay=scenario.weight_decay
+                torch.optim.SGD,
+                lr=scenario.lr,
+                momentum=scenario.momentum,
+                weight_decay=scenario.weight_decay,
             )
             task.schedule = None
         if self._lr_factor != 1:
@@ -259,7 +309,10 @@ class Learners:
         if scenario.hidden or scenario.convolutional:
             data = tensors_of(shards[index], "hidden")
             if data[1].is_floating_point():
-                raise ConfigError("hidden and convolutional make models that tell classes apart, and this task has none.")
+                raise ConfigError(
+                    "hidden and convolutional make models that tell classes apart, and this task "
+                    "has none."
+                )
             task.model = self._network(task, *data, init)
         if is_new and scenario.odd in ODD_DATA:
             shards[index] = self._odd(index, tensors_of(shards[index], "odd"))
@@ -274,12 +327,15 @@ class Learners:
                 shards[index] = (self._shift(images), labels)
         if scenario.pretrain_steps:
             self._pretrain(task.model)
-        if isinstance(task.loss, BalancedCrossEntropy) and is_plain(shards[index]):  # of the samples that the node has left
+        # Of the samples that the node has left.
+        if isinstance(task.loss, BalancedCrossEntropy) and is_plain(shards[index]):
             task.loss = BalancedCrossEntropy(tensors_of(shards[index], "task")[1])
         return task
 
     def _own_test(self, task: Task, node: int) -> Pairs:
-        """Return test data like the node's own, prepared as it prepares them; its task gets others of that kind."""
+        """Return test data like the node's own, prepared as it prepares them; its task gets others
+        of that kind.
+        """
         labels = tensors_of(task.train_data, "compare_members")[1]
         test = _test_tensors(task, "compare_members")
         rng = np.random.default_rng(self._world.seed("own test", node))
@@ -293,53 +349,79 @@ class Learners:
 
     def members(self, models: Mapping[int, LedgerModel]) -> list[Member]:
         """Compare these nodes' models with models trained alone."""
-        odd = frozenset(author_of(model.sum.log) for index, model in models.items() if self._scenario.is_odd(index))
+        odd = frozenset(
+            author_of(model.sum.log)
+            for index, model in models.items()
+            if self._scenario.is_odd(index)
+        )
         return [
             model.compared(index, self._own_tests[index], odd, self._scenario.seed)
             for index, model in models.items()
             if isinstance(model, SparseLedgerModel)
         ]
 
-    def _fleet(self, tasks: Sequence[Task], orders: Sequence[np.random.Generator]) -> Fleet | OneByOne:
+    def _fleet(
+        self, tasks: Sequence[Task], orders: Sequence[np.random.Generator]
+    ) -> Fleet | OneByOne:
         """Stack all models if possible; else train each by itself, and log a warning."""
         shapes = [[value.shape for value in task.model.state_dict().values()] for task in tasks]
         for index, its in enumerate(shapes):
             if its != shapes[0]:
                 raise ConfigError(
-                    f"node {index} has a model of other shapes than node 0, and can't learn with it; give all the same."
+                    f"node {index} has a model of other shapes than node 0, and can't learn with "
+                    "it; give all the same."
                 )
         if self._scenario.with_ledger:
-            return OneByOne(tasks, self._data, orders)  # a ledger has models of its own, which start from these
+            # A ledger has models of its own, which start from these.
+            return OneByOne(tasks, self._data, orders)
         try:
             plain = [tensors_of(task.train_data, "") for task in tasks if is_plain(task.train_data)]
             if len(plain) < len(tasks) or not is_plain(self._test.take([0])[:2]):
                 raise Apart("its data aren't the same tensors each time")
             return Fleet(tasks, plain, orders)
         except Apart as error:
-            log.warning("nodes train one after the other, which is slower: %s, and %s", self._scenario.task, error)
+            log.warning(
+                "nodes train one after the other, which is slower: %s, and %s",
+                self._scenario.task,
+                error,
+            )
             return OneByOne(tasks, self._data, orders)
 
     def _metric_of(self, task: Task) -> Metric:
-        """Return the metric that tells models apart: the task's metric; its loss, where there are neither metric nor classes."""
+        """Return the metric that tells models apart: the task's metric; its loss, where there are
+        neither metric nor classes.
+        """
         few = Samples(self._test.take(range(min(TRIED, len(self._test))))[:2], self.device)
         [(_, found)] = evaluate(task, partial(self.fleet.outputs, [self.fleet.row(0)]), few)
-        return Metric(task.loss, "test loss", lower_is_better=True) if found is None else metric_of(task)
+        return (
+            Metric(task.loss, "test loss", lower_is_better=True)
+            if found is None
+            else metric_of(task)
+        )
 
     def _attack_data(self, shards: dict[int, Data], task: Task) -> None:
-        """Change the training data of attackers, and make the test of a backdoor, where the task's samples can have one."""
+        """Change the training data of attackers, and make the test of a backdoor, where the task's
+        samples can have one.
+        """
         scenario = self._scenario
         if not scenario.attack:
             return
         attack = Attack(scenario.attack)
         inputs, labels = (whole[: scenario.test_samples] for whole in _test_tensors(task, "attack"))
         if labels.is_floating_point() and attack.data:
-            raise ConfigError("an attack by labels needs a task with classes; take another task or attack.")
+            raise ConfigError(
+                "an attack by labels needs a task with classes; take another task or attack."
+            )
         for attacker in range(scenario.honest_nodes, scenario.nodes):
             for change in attack.data:
-                shards[attacker] = change(*tensors_of(shards[attacker], "attack"), int(labels.max()) + 1)
+                shards[attacker] = change(
+                    *tensors_of(shards[attacker], "attack"), int(labels.max()) + 1
+                )
         if is_picture(inputs) and labels.dim() == 1 and not labels.is_floating_point():
             others = labels != TARGET
-            self._marked = Samples((with_trigger(inputs)[others], torch.full_like(labels[others], TARGET)), self.device)
+            self._marked = Samples(
+                (with_trigger(inputs)[others], torch.full_like(labels[others], TARGET)), self.device
+            )
 
     def _some(self, index: int, count: int) -> Sequence[int]:
         """Choose the samples that a node learns from."""
@@ -359,35 +441,50 @@ class Learners:
             return multilayer_perceptron(inputs[0].numel(), self._scenario.hidden, outputs)
 
     def _pretrain(self, model: nn.Module) -> None:
-        """Give `model` the parameters that all nodes begin with: trained by one machine on all data of the task, unshifted."""
+        """Give `model` the parameters that all nodes begin with: trained by one machine on all data
+        of the task, unshifted.
+        """
         scenario = self._scenario
         if self._start is None:
-            pretrain(make(scenario.task, Shard(0, 1, scenario.seed), 0), model, scenario.pretrain_steps, scenario.seed)
+            pretrain(
+                make(scenario.task, Shard(0, 1, scenario.seed), 0),
+                model,
+                scenario.pretrain_steps,
+                scenario.seed,
+            )
             self._start = cloned(tensors.state_of(model))
         put_into(model, self._start)
 
     @property
     def measure(self) -> dict[str, Any]:
         """Name and kind of the metric, as a `Result` has them."""
-        return {"metric": self.metric.name, "lower_is_better": self.metric.lower_is_better, "is_share": self.metric.percent}
+        return {
+            "metric": self.metric.name,
+            "lower_is_better": self.metric.lower_is_better,
+            "is_share": self.metric.percent,
+        }
 
     @property
     def digest(self) -> bytes:
-        """Digest that nodes must agree on at hello: schema and encoding, or in ledger mode schema, recipe and start."""
+        """Digest that nodes must agree on at hello: schema and encoding, or in ledger mode schema,
+        recipe and start.
+        """
         if self.code is None:
             return with_encoding(self.schema.digest, self._encoding.name)
         start = self.encode(tensors.state_of(self._tasks[0].model, self._names))
         recipe = self.code.name.encode() if self.recipe is None else self.recipe.digest
         return sha256(self.schema.digest + recipe + start).digest()[:SCHEMA_BYTES]
 
-    # --- requests of nodes --------------------------------------------------------------------------------------------
+    # --- requests of nodes ------------------------------------------------------------------------
 
     def samples(self, row: int) -> int:
         """Return the number of local training samples."""
         return len(self._data[row])
 
     def classes(self, row: int) -> dict[int, int]:
-        """Return the number of training samples of each class; empty where targets are no class numbers."""
+        """Return the number of training samples of each class; empty where targets are no class
+        numbers.
+        """
         samples = self._data[row]
         targets = samples.take(range(len(samples))).targets if samples.is_whole else None
         if not isinstance(targets, Tensor) or targets.dim() != 1 or targets.is_floating_point():
@@ -411,7 +508,11 @@ class Learners:
     def new_merger(self, row: int) -> Merger:
         """Make the merger of a node that has merged nothing yet."""
         scenario = self._scenario
-        momentum = scenario.merge_momentum if "merge_momentum" in LEARNING_MODES[scenario.mode].keys else 0.0
+        momentum = (
+            scenario.merge_momentum
+            if "merge_momentum" in LEARNING_MODES[scenario.mode].keys
+            else 0.0
+        )
         judging = self._untrained[row], scenario.merge_tolerance, momentum
         return Merger(self._rule, self.schema, *judging, tries_each=self.is_judged)
 
@@ -425,22 +526,35 @@ class Learners:
         if self.recipe is None:
             task = dataclasses.replace(task, model=model)
             fitting = int(scenario.cycle_s / scenario.step_s)
-            return SparseLedgerModel(task, log, self._data[row], rng, scenario.byzantine_max, fitting, self.lie_of(row))
+            return SparseLedgerModel(
+                task, log, self._data[row], rng, scenario.byzantine_max, fitting, self.lie_of(row)
+            )
         order = batches(len(self._data[row]), task.batch_size, rng)
         spsa = SpsaModel(model, self.recipe, swarm_digest(SWARM), log)
         return ZerothOrderModel(spsa, self._data[row], order, task, lies=row in scenario.poisoning)
 
     def lie_of(self, row: int) -> Callable[[Tensor], Tensor] | None:
-        """Return the function that changes an attacker's learned entries; None for an honest node."""
+        """Return the function that changes an attacker's learned entries; None for an honest
+        node.
+        """
         scenario = self._scenario
-        return LIES["poison"] if row in scenario.poisoning else LIES.get(scenario.odd) if scenario.is_odd(row) else None
+        return (
+            LIES["poison"]
+            if row in scenario.poisoning
+            else LIES.get(scenario.odd)
+            if scenario.is_odd(row)
+            else None
+        )
 
     def decode(self, data: bytes) -> State:
         """Decode a model from the bytes that travelled. Raises ModelError."""
         return dict(self._encoding.decode(self.schema, data))
 
     def trained(self, row: int, before: Callable[[], State]) -> float:
-        """Finish a training, and return its mean loss. A divergent one goes back to `before`, with a fresh optimizer and NaN."""
+        """Finish a training, and return its mean loss.
+
+        A divergent one goes back to `before`, with a fresh optimizer and NaN.
+        """
         loss = self.fleet.trained(row)
         if not (math.isfinite(loss) and is_sound(self.schema, self.shared(row))):
             self.give_up(row, before())
@@ -453,33 +567,60 @@ class Learners:
         self.fleet.reset_optimizer(row)
 
     def merge(
-        self, row: int, own_weight: float, inputs: Sequence[tuple[Digest, float, State]], *, judged: bool = True
+        self,
+        row: int,
+        own_weight: float,
+        inputs: Sequence[tuple[Digest, float, State]],
+        *,
+        judged: bool = True,
     ) -> Outcome:
-        """Merge the valid models of `inputs`; keep the result if the gate accepts it, or isn't asked (`judged`)."""
-        received = [(weight, {name: value.to(self.device) for name, value in state.items()}) for _, weight, state in inputs]
+        """Merge the valid models of `inputs`; keep the result if the gate accepts it, or isn't
+        asked (`judged`).
+        """
+        received = [
+            (weight, {name: value.to(self.device) for name, value in state.items()})
+            for _, weight, state in inputs
+        ]
         found = self.mergers[row].merge(self.hosts[row], own_weight, received, judged=judged)
-        used, harmful = (tuple(inputs[index][0] for index in some) for some in (found.used, found.harmful))
+        used, harmful = (
+            tuple(inputs[index][0] for index in some) for some in (found.used, found.harmful)
+        )
         faults = tuple((inputs[index][0], reason) for index, reason in found.faults.items())
-        return Outcome(found.kept, used, faults, found.loss, harmful, not found.kept or self.is_finite(row))
+        return Outcome(
+            found.kept, used, faults, found.loss, harmful, not found.kept or self.is_finite(row)
+        )
 
     def is_finite(self, row: int) -> bool:
-        """Return True if all of a row's model is finite. A finite sum proves it, and only one of huge values isn't."""
-        return all(math.isfinite(value.sum()) or value.isfinite().all() for value in self.fleet.row(row).values())
+        """Return True if all of a row's model is finite.
+
+        A finite sum proves it, and only one of huge values isn't.
+        """
+        return all(
+            math.isfinite(value.sum()) or value.isfinite().all()
+            for value in self.fleet.row(row).values()
+        )
 
     @property
     def merges_are_means(self) -> bool:
-        """True if a merge is the plain weighted mean of stacked models, always kept, and nothing is measured after it."""
+        """True if a merge is the plain weighted mean of stacked models, always kept, and nothing is
+        measured after it.
+        """
         plain = isinstance(self.fleet, Fleet) and not self.fleet.is_measured
         return plain and isinstance(self._rule, FedAvg) and not self.is_judged
 
     def measured(self, row: int, state: State) -> State:
-        """Return the row's next model, with running statistics measured on its own data if it has any."""
+        """Return the row's next model, with running statistics measured on its own data if it has
+        any.
+        """
         if not self.fleet.is_measured:
             return state
         return state | self.fleet.statistics(row, self.fleet.row(row) | state, self._judged_by(row))
 
     def _untrained_loss(self, row: int) -> float:
-        """Return the loss that the row's merges are compared with. From now on, leaves out samples without a finite loss."""
+        """Return the loss that the row's merges are compared with.
+
+        From now on, leaves out samples without a finite loss.
+        """
         loss = self.local_loss(row)
         if not math.isfinite(loss):
             task = self._tasks[row]
@@ -496,7 +637,9 @@ class Learners:
         return self._data[row].take(self._validation[row])
 
     def local_loss(self, row: int, state: State | None = None) -> float:
-        """Return the loss of the row's model on its own data, with the tensors of `state` in place of its own."""
+        """Return the loss of the row's model on its own data, with the tensors of `state` in place
+        of its own.
+        """
         return self.fleet.loss_of(row, self.fleet.row(row) | (state or {}), self._judged_by(row))
 
     def accuracies(self, states: Sequence[State]) -> list[float]:
@@ -506,27 +649,43 @@ class Learners:
         outputs = partial(self.fleet.outputs, states)
         by_loss = self.metric.function is task.loss
         scores = evaluate(task, outputs, self._test, with_losses=by_loss)
-        if not by_loss and any(metric is None for _, metric in scores):  # the metric failed for some batch
+        # The metric failed for some batch.
+        if not by_loss and any(metric is None for _, metric in scores):
             scores = evaluate(task, outputs, self._test)
         self.testing_s += time.perf_counter() - began
         return [loss if metric is None else metric for loss, metric in scores]
 
     def backdoored(self, states: Sequence[State]) -> list[float] | None:
-        """Return the share of marked test images that each model takes for the attackers' class; None without marked images."""
+        """Return the share of marked test images that each model takes for the attackers' class;
+        None without marked images.
+        """
         if self._marked is None:
             return None
-        return [metric or 0.0 for _, metric in evaluate(self._tasks[0], partial(self.fleet.outputs, states), self._marked)]
+        return [
+            metric or 0.0
+            for _, metric in evaluate(
+                self._tasks[0], partial(self.fleet.outputs, states), self._marked
+            )
+        ]
 
-    def rehearse(self, row: int, own: State, received: Sequence[State], judges: Sequence[int]) -> float:
-        """Return the loss of a node with the model `own` after a merge of `received`, mean over the data of the rows `judges`.
+    def rehearse(
+        self, row: int, own: State, received: Sequence[State], judges: Sequence[int]
+    ) -> float:
+        """Return the loss of a node with the model `own` after a merge of `received`, mean over the
+        data of the rows `judges`.
 
-        `row` carries out the merge as any other, with rule and gate; afterwards that row is as before.
+        `row` carries out the merge as any other, with rule and gate; afterwards that row is as
+        before.
         """
         before = cloned(self.shared(row))
         kept = self.mergers[row]
         self.mergers[row] = copy.deepcopy(kept)
         self.fleet.put(row, own)
-        self.merge(row, 1.0, [(Digest(bytes([index]) * 32), 1.0, state) for index, state in enumerate(received)])
+        self.merge(
+            row,
+            1.0,
+            [(Digest(bytes([index]) * 32), 1.0, state) for index, state in enumerate(received)],
+        )
         losses = [self.local_loss(one, self.fleet.row(row)) for one in judges]
         self.fleet.put(row, before)
         self.mergers[row] = kept
@@ -535,28 +694,55 @@ class Learners:
 
 def _shard(scenario: Scenario, row: int) -> Shard:
     """Return the part of the data that a node's task is asked for."""
-    return Shard(*scenario.part(row), scenario.seed, scenario.alpha or None, scenario.split, scenario.node_classes)
+    return Shard(
+        *scenario.part(row),
+        scenario.seed,
+        scenario.alpha or None,
+        scenario.split,
+        scenario.node_classes,
+    )
 
 
 def _recipe(scenario: Scenario, own: Recipe | None) -> Recipe:
-    """Return the task's recipe with the scenario's changes. Raises ConfigError when the result is incomplete or invalid."""
-    named: dict[str, Any] = {"code": scenario.code, "schedule": scenario.schedule, "horizon": scenario.horizon}
+    """Return the task's recipe with the scenario's changes.
+
+    Raises ConfigError when the result is incomplete or invalid.
+    """
+    named: dict[str, Any] = {
+        "code": scenario.code,
+        "schedule": scenario.schedule,
+        "horizon": scenario.horizon,
+    }
     named |= {"lr": scenario.scalar_lr, "epsilon": scenario.epsilon, "scale": scenario.scale}
     changes = {key: value for key, value in named.items() if value}
     if own is None and not {"lr", "epsilon", "scale"} <= set(changes):
-        raise ConfigError(f"task '{scenario.task}' has no recipe for ledger mode; set scalar_lr, epsilon and scale.")
+        raise ConfigError(
+            f"task '{scenario.task}' has no recipe for ledger mode; set scalar_lr, epsilon and "
+            "scale."
+        )
     try:
-        return (Recipe(**changes) if own is None else dataclasses.replace(own, **changes)).bounded(scenario.byzantine_max)
+        return (Recipe(**changes) if own is None else dataclasses.replace(own, **changes)).bounded(
+            scenario.byzantine_max
+        )
     except ValueError as error:
-        raise ConfigError(f"{str(error).removesuffix('.')} (scalar_lr, epsilon, scale, code, schedule and horizon).") from None
+        raise ConfigError(
+            f"{str(error).removesuffix('.')} (scalar_lr, epsilon, scale, code, schedule and "
+            "horizon)."
+        ) from None
 
 
 def _classes(pairs: Pairs, island: int, islands: int) -> Pairs:
-    """Return the samples of an island's own classes. Raises ConfigError when a node would have none."""
+    """Return the samples of an island's own classes.
+
+    Raises ConfigError when a node would have none.
+    """
     inputs, targets = pairs
     own = targets % islands == island
     if targets.is_floating_point() or not own.any():
-        raise ConfigError(f"a node of island {island} has no samples of its classes; lower islands, or raise alpha.")
+        raise ConfigError(
+            f"a node of island {island} has no samples of its classes; lower islands, or raise "
+            "alpha."
+        )
     return inputs[own], targets[own]
 
 

@@ -1,13 +1,15 @@
-"""Training steps of many models at once: the rules of torch's SGD, Adam, AdamW and RMSprop, and whole steps of perceptrons.
+"""Training steps of many models at once: the rules of torch's SGD, Adam, AdamW and RMSprop, and
+whole steps of perceptrons.
 
-Owns the arithmetic of one parameter of many models, in which each row may have made another number of steps. Must never take
-another optimizer for one of these: `rules_of` says why a task's optimizer isn't. A rule gives the direction of a step, and the
-caller multiplies it by the learning rate. `slots`: its state from earlier steps, one tensor of shape (rows, ...) each, all zeros
-at first.
+Owns the arithmetic of one parameter of many models, in which each row may have made another number
+of steps. Must never take another optimizer for one of these: `rules_of` says why a task's optimizer
+isn't. A rule gives the direction of a step, and the caller multiplies it by the learning rate.
+`slots`: its state from earlier steps, one tensor of shape (rows, ...) each, all zeros at first.
 
-`Perceptrons` trains linear layers with activations between them under SGD: batched matrix products that put each gradient where
-it is needed. Torch's `vmap` does the same for any module and optimizer, and takes several times as long for these. Must never
-take a layer whose output for one value depends on others, nor a module with an unknown `forward`. There samples are the last
+`Perceptrons` trains linear layers with activations between them under SGD: batched matrix products
+that put each gradient where it is needed. Torch's `vmap` does the same for any module and
+optimizer, and takes several times as long for these. Must never take a layer whose output for one
+value depends on others, nor a module with an unknown `forward`. There samples are the last
 dimension: weights times inputs take half as long as inputs times turned weights.
 """
 
@@ -46,7 +48,10 @@ class SGD:
         return ("momentum",) if self.momentum else ()
 
     def direction(self, parameter: Tensor, gradient: Tensor, slots: Mapping[str, Tensor]) -> Tensor:
-        """Return the direction of the step, times -1. May overwrite `gradient`; `slots` change in place."""
+        """Return the direction of the step, times -1.
+
+        May overwrite `gradient`; `slots` change in place.
+        """
         if self.weight_decay:
             gradient = gradient.add_(parameter, alpha=self.weight_decay)
         if not self.momentum:
@@ -82,7 +87,11 @@ class Adam:
         if self.amsgrad:
             square = torch.maximum(slots["largest"], square, out=slots["largest"])
         found = mean / (1 - first**steps) / (square / (1 - second**steps)).sqrt_().add_(self.eps)
-        return found.add_(parameter, alpha=self.weight_decay) if self.weight_decay and self.decoupled else found
+        return (
+            found.add_(parameter, alpha=self.weight_decay)
+            if self.weight_decay and self.decoupled
+            else found
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +108,11 @@ class RMSprop:
     @property
     def slots(self) -> tuple[str, ...]:
         """See `SGD`."""
-        return ("square", *(("mean",) if self.centered else ()), *(("momentum",) if self.momentum else ()))
+        return (
+            "square",
+            *(("mean",) if self.centered else ()),
+            *(("momentum",) if self.momentum else ()),
+        )
 
     def direction(self, parameter: Tensor, gradient: Tensor, slots: Mapping[str, Tensor]) -> Tensor:
         """See `SGD`."""
@@ -117,21 +130,37 @@ Rule = SGD | Adam | RMSprop  # for one parameter
 
 
 def rules_of(task: Task) -> dict[str, Rule]:
-    """Return the rule of each parameter, by name. Raises Apart when the task's optimizer is none of these, or does more."""
-    names = {parameter: name for name, parameter in task.model.named_parameters() if parameter.requires_grad}
+    """Return the rule of each parameter, by name.
+
+    Raises Apart when the task's optimizer is none of these, or does more.
+    """
+    names = {
+        parameter: name
+        for name, parameter in task.model.named_parameters()
+        if parameter.requires_grad
+    }
     optimizer = task.optimizer(list(names))
     hooks = (optimizer._optimizer_step_pre_hooks, optimizer._optimizer_step_post_hooks)
     if any(hooks) or "step" in vars(optimizer):  # a scheduler replaces `step`
         raise Apart("something hangs on its optimizer's steps")
     require_own(optimizer, task.model)
-    return {names[one]: _rule_of(type(optimizer), group) for group in optimizer.param_groups for one in group["params"]}
+    return {
+        names[one]: _rule_of(type(optimizer), group)
+        for group in optimizer.param_groups
+        for one in group["params"]
+    }
 
 
 def require_own(optimizer: torch.optim.Optimizer, model: nn.Module) -> None:
-    """Raise ConfigError when the optimizer trains another model, as it does if it ignores its parameters."""
-    if not set(model.parameters()).issuperset(one for group in optimizer.param_groups for one in group["params"]):
+    """Raise ConfigError when the optimizer trains another model, as it does if it ignores its
+    parameters.
+    """
+    if not set(model.parameters()).issuperset(
+        one for group in optimizer.param_groups for one in group["params"]
+    ):
         raise ConfigError(
-            "the task's optimizer holds parameters of another model; set lr, or leave out hidden, convolutional and protocol."
+            "the task's optimizer holds parameters of another model; set lr, or leave out hidden, "
+            "convolutional and protocol."
         )
 
 
@@ -148,7 +177,9 @@ def _rule_of(kind: type[torch.optim.Optimizer], group: Mapping[str, Any]) -> Rul
         decoupled = kind is torch.optim.AdamW or group.get("decoupled_weight_decay", False)
         return Adam(lr, (first, second), group["eps"], decay, decoupled, group["amsgrad"])
     if kind is torch.optim.RMSprop:
-        return RMSprop(lr, group["alpha"], group["eps"], decay, group["momentum"], group["centered"])
+        return RMSprop(
+            lr, group["alpha"], group["eps"], decay, group["momentum"], group["centered"]
+        )
     raise Apart(f"its optimizer is {kind.__name__}")
 
 
@@ -159,30 +190,56 @@ Linear = tuple[str, str]  # the names of its weight and bias
 Memory = Mapping[tuple[str, str], Tensor]  # of a parameter and slot
 
 # Each takes one value at a time, so it may be given those of all models
-ELEMENTWISE = (nn.ReLU, nn.LeakyReLU, nn.ELU, nn.GELU, nn.SiLU, nn.Tanh, nn.Sigmoid, nn.Softplus, nn.Identity, nn.Dropout)
+ELEMENTWISE = (
+    nn.ReLU,
+    nn.LeakyReLU,
+    nn.ELU,
+    nn.GELU,
+    nn.SiLU,
+    nn.Tanh,
+    nn.Sigmoid,
+    nn.Softplus,
+    nn.Identity,
+    nn.Dropout,
+)
 
 
 class Perceptrons:
-    """Takes training steps for many models of these `layers` at once. `rules`: how each trained parameter changes, by name."""
+    """Takes training steps for many models of these `layers` at once.
+
+    `rules`: how each trained parameter changes, by name.
+    """
 
     def __init__(self, layers: Sequence[nn.Module | Linear], rules: Mapping[str, SGD]) -> None:
         self._layers = layers
         self._rules = rules
-        self._lowest = next(at for at, layer in enumerate(layers) if isinstance(layer, tuple) and rules.keys() & set(layer))
+        self._lowest = next(
+            at
+            for at, layer in enumerate(layers)
+            if isinstance(layer, tuple) and rules.keys() & set(layer)
+        )
 
     def step(
-        self, state: State, memory: Memory, inputs: Tensor, loss: Callable[[Tensor], Tensor], factors: Tensor | None
+        self,
+        state: State,
+        memory: Memory,
+        inputs: Tensor,
+        loss: Callable[[Tensor], Tensor],
+        factors: Tensor | None,
     ) -> Tensor:
         """Make one step of each model, in place; return the losses (rows,).
 
-        `state`: tensors (rows, *shape) by name. `memory`: the state of `SGD`. `inputs`: (rows, samples, ...). `loss`: makes
-        losses (rows,) of outputs. `factors`: of each row's learning rate.
+        `state`: tensors (rows, *shape) by name. `memory`: the state of `SGD`. `inputs`: (rows,
+        samples, ...). `loss`: makes losses (rows,) of outputs. `factors`: of each row's learning
+        rate.
         """
         # the inputs and outputs of each layer
         x = inputs.flatten(2).transpose(1, 2)
         seen = list[tuple[Tensor, Tensor]]()
         for layer in self._layers:
-            made = _linear(layer, state, x) if isinstance(layer, tuple) else layer(x.requires_grad_())
+            made = (
+                _linear(layer, state, x) if isinstance(layer, tuple) else layer(x.requires_grad_())
+            )
             seen.append((x, made))
             x = made.detach()
         losses = loss(x.requires_grad_().transpose(1, 2).contiguous())
@@ -191,23 +248,42 @@ class Perceptrons:
             layer = self._layers[at]
             (x, made) = seen[at]
             if isinstance(layer, tuple):
-                below = torch.bmm(state[layer[0]].transpose(1, 2), gradient) if at > self._lowest else gradient
+                below = (
+                    torch.bmm(state[layer[0]].transpose(1, 2), gradient)
+                    if at > self._lowest
+                    else gradient
+                )
                 self._descend(layer, state, memory, x.detach(), gradient, factors)
                 gradient = below
             else:
-                # Not `grad(made, [x], gradient)`, which takes two seconds to import torch's compiler
+                # Not `grad(made, [x], gradient)`, which takes two seconds to import torch's
+                # compiler
                 [gradient] = torch.autograd.grad((made * gradient).sum(), [x])
         return losses.detach()
 
     def outputs(self, state: State, inputs: Tensor) -> Tensor:
-        """Return each model's outputs for the same samples: (rows, samples, outputs). Needs evaluation mode, without autograd."""
+        """Return each model's outputs for the same samples: (rows, samples, outputs).
+
+        Needs evaluation mode, without autograd.
+        """
         x = inputs.flatten(1).T
         for layer in self._layers:
             x = _linear(layer, state, x) if isinstance(layer, tuple) else layer(x)
         return x.transpose(1, 2).contiguous()  # a metric may want a `view`
 
-    def _descend(self, layer: Linear, state: State, memory: Memory, x: Tensor, gradient: Tensor, factors: Tensor | None) -> None:
-        """Make the step of a linear layer with the input `x`. Adds the weight's gradient in place, without a copy."""
+    def _descend(
+        self,
+        layer: Linear,
+        state: State,
+        memory: Memory,
+        x: Tensor,
+        gradient: Tensor,
+        factors: Tensor | None,
+    ) -> None:
+        """Make the step of a linear layer with the input `x`.
+
+        Adds the weight's gradient in place, without a copy.
+        """
         weight, bias = layer
         if (rule := self._rules.get(weight)) is not None:
             value = state[weight]
@@ -216,21 +292,32 @@ class Perceptrons:
                 buffer = memory[weight, "momentum"].baddbmm_(gradient, beside, beta=rule.momentum)
                 if rule.weight_decay:
                     buffer.add_(value, alpha=rule.weight_decay)
-                value.add_(buffer if factors is None else buffer * factors[:, None, None], alpha=-rule.lr)
+                value.add_(
+                    buffer if factors is None else buffer * factors[:, None, None], alpha=-rule.lr
+                )
             else:
                 scaled = gradient if factors is None else gradient * factors[:, None, None]
                 value.baddbmm_(scaled, beside, beta=1 - rule.lr * rule.weight_decay, alpha=-rule.lr)
         if (rule := self._rules.get(bias)) is not None:
-            # A matrix product would do as well, but its last bits depend on whether a row is trained alone or with others
+            # A matrix product would do as well, but its last bits depend on whether a row is
+            # trained alone or with others
             slots = {slot: memory[bias, slot] for slot in rule.slots}
             direction = rule.direction(state[bias], gradient.sum(2), slots)
-            state[bias].add_(direction if factors is None else direction * factors[:, None], alpha=-rule.lr)
+            state[bias].add_(
+                direction if factors is None else direction * factors[:, None], alpha=-rule.lr
+            )
 
 
-def perceptrons(model: nn.Module, rules: Mapping[str, Rule], *, scheduled: bool) -> Perceptrons | None:
-    """Return a trainer for models like this one; None where it has other layers, or another training."""
+def perceptrons(
+    model: nn.Module, rules: Mapping[str, Rule], *, scheduled: bool
+) -> Perceptrons | None:
+    """Return a trainer for models like this one; None where it has other layers, or another
+    training.
+    """
     layers = _layers(model, "")
-    plain = {name: rule for name, rule in rules.items() if isinstance(rule, SGD) and not rule.nesterov}
+    plain = {
+        name: rule for name, rule in rules.items() if isinstance(rule, SGD) and not rule.nesterov
+    }
     known = len(plain) == len(rules) and not (
         scheduled and any(rule.weight_decay and not rule.momentum for rule in plain.values())
     )
@@ -252,8 +339,14 @@ def _layers(module: nn.Module, prefix: str) -> list[nn.Module | Linear]:
 
 
 def _linear(layer: Linear, state: State, x: Tensor) -> Tensor:
-    """Return (rows, outputs, samples) of (rows, inputs, samples), or of (inputs, samples) where all models get the same."""
+    """Return (rows, outputs, samples) of (rows, inputs, samples), or of (inputs, samples) where all
+    models get the same.
+    """
     weight = state[layer[0]]
     bias = state.get(layer[1])
-    made = torch.bmm(weight, x) if x.dim() == 3 else (weight.flatten(0, 1) @ x).view(*weight.shape[:2], -1)
+    made = (
+        torch.bmm(weight, x)
+        if x.dim() == 3
+        else (weight.flatten(0, 1) @ x).view(*weight.shape[:2], -1)
+    )
     return made if bias is None else made.add_(bias[:, :, None])

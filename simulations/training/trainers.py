@@ -1,11 +1,13 @@
-"""The training processes of simulated nodes, as a node's driver sees them: nodes by number, models as bytes.
+"""The training processes of simulated nodes, as a node's driver sees them: nodes by number, models
+as bytes.
 
-Owns that boundary, so that a node's model may be in this process (`TrainersHere`) or in others (`TrainersInParts`). Must never
-act before its time: the driver says when a training or a merge begins, and when it is due.
+Owns that boundary, so that a node's model may be in this process (`TrainersHere`) or in others
+(`TrainersInParts`). Must never act before its time: the driver says when a training or a merge
+begins, and when it is due.
 
-Merges of many nodes are carried out as one: the batched mean does what `Learners.merge` does with FedAvg where every merge is
-kept, up to rounding. With another rule, or a gate, each node merges for itself. Must never change the models that are merged into
-others.
+Merges of many nodes are carried out as one: the batched mean does what `Learners.merge` does with
+FedAvg where every merge is kept, up to rounding. With another rule, or a gate, each node merges for
+itself. Must never change the models that are merged into others.
 """
 
 from __future__ import annotations
@@ -33,12 +35,15 @@ READ_BYTES = 1 << 20  # of received models, at a time: three times so much is in
 TESTED_BYTES = 2 << 20  # of models that are tested at a time: twice so much is in memory then
 
 Data = Callable[[], bytes]  # returns a model, which may lie on a disk until then
-Received = Callable[[], list[tuple[Digest, float, bytes]]]  # the models that go into a merge, each with its weight
-Score = tuple[float, float | None]  # by the task's metric; and with a backdoor, the share of images that it works on
+# The models that go into a merge, each with its weight.
+Received = Callable[[], list[tuple[Digest, float, bytes]]]
+# By the task's metric; and with a backdoor, the share of images that it works on.
+Score = tuple[float, float | None]
 
 
 class TrainersHere:
-    """One training process for each node, which does one thing at a time; but all are in this process.
+    """One training process for each node, which does one thing at a time; but all are in this
+    process.
 
     When the first queued training or merge is due, all are carried out together.
     """
@@ -69,11 +74,16 @@ class TrainersHere:
         self._learners.fleet.ask(node, steps, age)
 
     def trained(self, node: int, before: Data) -> tuple[float, bytes]:
-        """Finish the training; return its mean loss and the model. A divergent one goes back to `before`, with the loss NaN."""
+        """Finish the training; return its mean loss and the model.
+
+        A divergent one goes back to `before`, with the loss NaN.
+        """
         loss = self._learners.trained(node, lambda: self._learners.decode(before()))
         return loss, self._learners.blob(node)
 
-    def merge(self, node: int, own_weight: float, received: Received, *, judged: bool = True) -> None:
+    def merge(
+        self, node: int, own_weight: float, received: Received, *, judged: bool = True
+    ) -> None:
         """Begin a merge of these models into the node's own. `judged`: as of the effect `Merge`."""
         self._merging[node] = own_weight, received, judged
 
@@ -87,7 +97,9 @@ class TrainersHere:
         return replace(outcome, model=self._learners.blob(node)) if outcome.kept else outcome
 
     def _decoded(self, received: Received) -> list[tuple[Digest, float, State]]:
-        return [(digest, weight, self._learners.decode(data)) for digest, weight, data in received()]
+        return [
+            (digest, weight, self._learners.decode(data)) for digest, weight, data in received()
+        ]
 
     def _merge_all(self) -> None:
         """Carry out all queued merges, except those with an invalid model."""
@@ -119,7 +131,8 @@ class TrainersHere:
         """Score models for these nodes on the test data."""
         found: list[Score] = []
         for some in at_a_time(models, TESTED_BYTES // self._learners.model_bytes_max):
-            found += self._scores([self.whole(node, data()) for node, data in some])  # freed before the next are read
+            # Freed before the next are read.
+            found += self._scores([self.whole(node, data()) for node, data in some])
         return found
 
     def _scores(self, states: Sequence[State]) -> Iterator[Score]:
@@ -135,7 +148,9 @@ MERGED_BYTES = 4 << 20  # of models at a time, so that a CPU's cache holds them
 
 @dataclass(frozen=True, slots=True)
 class Wanted:
-    """Merge of `row`, whose model has weight `own`, with the models of `authors`, which have `weights`."""
+    """Merge of `row`, whose model has weight `own`, with the models of `authors`, which have
+    `weights`.
+    """
 
     row: int
     own: float
@@ -143,15 +158,22 @@ class Wanted:
     weights: list[float]
 
 
-Asked = tuple[int, float, list[tuple[Digest, float, State]]]  # row, weight of its own model, received models with their weights
+# Row, weight of its own model, received models with their weights.
+Asked = tuple[int, float, list[tuple[Digest, float, State]]]
 
 
 def merge_received(learners: Learners, asked: Sequence[Asked]) -> dict[int, Outcome]:
-    """Merge the received models into each row; return the outcomes. Leaves out rows that received an invalid model."""
+    """Merge the received models into each row; return the outcomes.
+
+    Leaves out rows that received an invalid model.
+    """
     models = [state for _, _, received in asked for _, _, state in received]
     if not models:
         return {}
-    offered = {name: torch.stack([model[name] for model in models]).to(learners.device) for name in models[0]}
+    offered = {
+        name: torch.stack([model[name] for model in models]).to(learners.device)
+        for name in models[0]
+    }
     finite = finite_rows(offered).tolist()
     wanted: list[Wanted] = []
     first = 0
@@ -160,32 +182,46 @@ def merge_received(learners: Learners, asked: Sequence[Asked]) -> dict[int, Outc
         first += len(received)
         if received and all(finite[author] for author in authors):
             wanted.append(Wanted(row, own_weight, authors, [weight for _, weight, _ in received]))
-    before = {one.row: learners.mergers[one.row].before_merge(learners.hosts[one.row]) for one in wanted}
+    before = {
+        one.row: learners.mergers[one.row].before_merge(learners.hosts[one.row]) for one in wanted
+    }
     merge_together(learners, offered, wanted)
     for row, model in before.items():
         learners.mergers[row].after_merge(model)
     used = {row: tuple(digest for digest, _, _ in received) for row, _, received in asked}
-    return {row: Outcome(True, used[row], (), 0.0, is_finite=learners.is_finite(row)) for row in before}
+    return {
+        row: Outcome(True, used[row], (), 0.0, is_finite=learners.is_finite(row)) for row in before
+    }
 
 
 def merge_together(learners: Learners, offered: State, merges: Sequence[Wanted]) -> list[bool]:
-    """Merge models of `offered`, (rows, *shape) by name, into those of the fleet; return which merges were kept."""
+    """Merge models of `offered`, (rows, *shape) by name, into those of the fleet; return which
+    merges were kept.
+    """
     if not learners.merges_are_means:
         return [_alone(learners, offered, one) for one in merges]
     size = sum(spec.size for spec in learners.schema.tensors)
-    for some in at_a_time(merges, MERGED_BYTES // (size * (1 + max((len(one.authors) for one in merges), default=0)))):
+    for some in at_a_time(
+        merges, MERGED_BYTES // (size * (1 + max((len(one.authors) for one in merges), default=0)))
+    ):
         _means(learners, offered, some)
     return [True] * len(merges)
 
 
 def _alone(learners: Learners, offered: State, one: Wanted) -> bool:
     shared = {spec.name: offered[spec.name] for spec in learners.schema.tensors}
-    inputs = [(Digest(b""), weight, picked(shared, author)) for author, weight in zip(one.authors, one.weights, strict=True)]
+    inputs = [
+        (Digest(b""), weight, picked(shared, author))
+        for author, weight in zip(one.authors, one.weights, strict=True)
+    ]
     return learners.merge(one.row, one.own, inputs).kept
 
 
 def _means(learners: Learners, offered: State, merges: Sequence[Wanted]) -> None:
-    """Replace each row by its weighted mean. A model that is farther from the node's own than usual counts for less."""
+    """Replace each row by its weighted mean.
+
+    A model that is farther from the node's own than usual counts for less.
+    """
     fleet = learners.fleet
     assert isinstance(fleet, Fleet), "where `merges_are_means`"
     most = max(len(one.authors) for one in merges)
@@ -193,16 +229,26 @@ def _means(learners: Learners, offered: State, merges: Sequence[Wanted]) -> None
     device = learners.device
     rows = torch.tensor([one.row for one in merges], device=device)
     # Rows with fewer authors than others repeat their first author, with weight 0
-    authors = torch.tensor([one.authors + one.authors[:1] * (most - len(one.authors)) for one in merges], device=device)
-    own = picked({spec.name: state[spec.name] for spec in averaged(learners)}, rows)  # (merges, *shape)
+    authors = torch.tensor(
+        [one.authors + one.authors[:1] * (most - len(one.authors)) for one in merges], device=device
+    )
+    # (merges, *shape).
+    own = picked({spec.name: state[spec.name] for spec in averaged(learners)}, rows)
     theirs = picked({name: offered[name] for name in own}, authors.flatten())
-    received = {name: value.view(*authors.shape, *value.shape[1:]) for name, value in theirs.items()}  # (merges, most, *shape)
+    # (merges, most, *shape).
+    received = {
+        name: value.view(*authors.shape, *value.shape[1:]) for name, value in theirs.items()
+    }
     squares = torch.zeros(authors.shape, dtype=torch.float64, device=device)
     matrices = 0
     for spec in averaged(learners):
         if spec.role is Role.WEIGHT and len(spec.shape) > 1:
             few = max(1, SAMPLE * spec.shape[0] // spec.numel)  # as `comparison.sample` takes them
-            some = (received[spec.name][:, :, :few] - own[spec.name][:, None, :few]).flatten(2)[:, :, :SAMPLE].double()
+            some = (
+                (received[spec.name][:, :, :few] - own[spec.name][:, None, :few])
+                .flatten(2)[:, :, :SAMPLE]
+                .double()
+            )
             squares += some.square_().sum(2) * (spec.numel / some.shape[2])
             matrices += 1
     shares: list[list[float]] = []
@@ -224,14 +270,19 @@ def _means(learners: Learners, offered: State, merges: Sequence[Wanted]) -> None
 
 def averaged(learners: Learners) -> Iterator[TensorSpec]:
     """Yield the tensors that a mean of models changes."""
-    return (spec for spec in learners.schema.tensors if spec.role not in KEPT and spec.dtype in FLOATS and spec.numel)
+    return (
+        spec
+        for spec in learners.schema.tensors
+        if spec.role not in KEPT and spec.dtype in FLOATS and spec.numel
+    )
 
 
-# --- in several processes ----------------------------------------------------------------------------------------------
-# Trains the nodes of one simulation in several processes, each with the models of some nodes (`Part`). In the process that runs
-# the cores a model is only bytes, and lies on the disk. Every node learns the same as in one process, from the same samples in
-# the same order; only layers that draw random numbers, such as dropout, draw others. Must never have more in memory than the
-# models of its nodes; Ray keeps those on their way, and puts them on its disks when they are many.
+# --- in several processes -------------------------------------------------------------------------
+# Trains the nodes of one simulation in several processes, each with the models of some nodes
+# (`Part`). In the process that runs the cores a model is only bytes, and lies on the disk. Every
+# node learns the same as in one process, from the same samples in the same order; only layers that
+# draw random numbers, such as dropout, draw others. Must never have more in memory than the models
+# of its nodes; Ray keeps those on their way, and puts them on its disks when they are many.
 
 
 SENT_BYTES = 16 << 20  # of models in one call, or its answer
@@ -253,25 +304,36 @@ class Part:
     _trainers: TrainersHere
 
     def begin(self, scenario: Scenario, first: int, count: int) -> list[int]:
-        """Load `count` nodes from `first` on; return the number of samples of each. Raises ConfigError."""
+        """Load `count` nodes from `first` on; return the number of samples of each.
+
+        Raises ConfigError.
+        """
         vars(self).clear()  # the models of an earlier simulation
         self._learners = Learners(scenario, World(scenario.seed), count, first)
         self._trainers = TrainersHere(self._learners)
         return [self._learners.samples(row) for row in range(count)]
 
     def train(self, asked: Sequence[tuple[int, int, int]]) -> list[tuple[float, bytes]]:
-        """Train rows for some steps, from an age. Returns mean losses and models; a model is useless where its loss is NaN."""
+        """Train rows for some steps, from an age.
+
+        Returns mean losses and models; a model is useless where its loss is NaN.
+        """
         for row, steps, age in asked:
             self._trainers.train(row, steps, age)
         losses = {row: self._learners.fleet.trained(row) for row, _, _ in asked}
-        return [(loss, self._learners.blob(row) if math.isfinite(loss) else b"") for row, loss in losses.items()]
+        return [
+            (loss, self._learners.blob(row) if math.isfinite(loss) else b"")
+            for row, loss in losses.items()
+        ]
 
     def give_up(self, row: int, before: bytes) -> bytes:
         """Go back to the model `before` a divergent training. Returns the row's model."""
         self._learners.give_up(row, self._learners.decode(before))
         return self._learners.blob(row)
 
-    def merge(self, row: int, own_weight: float, received: list[tuple[Digest, float, bytes]], judged: bool) -> Outcome:
+    def merge(
+        self, row: int, own_weight: float, received: list[tuple[Digest, float, bytes]], judged: bool
+    ) -> Outcome:
         """See `TrainersHere.merged`."""
         self._trainers.merge(row, own_weight, lambda: received, judged=judged)
         return self._trainers.merged(row)
@@ -288,10 +350,16 @@ class Part:
 class TrainersInParts:
     """See `TrainersHere`. Each process has about as many nodes as any other."""
 
-    def __init__(self, scenario: Scenario, count: int, learners: Learners, processes: Sequence[Process]) -> None:
-        """`count`: of nodes, at least one for each process. `learners`: those of node 0 are enough. Raises ConfigError."""
+    def __init__(
+        self, scenario: Scenario, count: int, learners: Learners, processes: Sequence[Process]
+    ) -> None:
+        """`count`: of nodes, at least one for each process.
+
+        `learners`: those of node 0 are enough. Raises ConfigError.
+        """
         self._several = SENT_BYTES // learners.model_bytes_max
-        self._places: list[tuple[Process, int]] = []  # by node: its process, and the process's first node
+        # By node: its process, and the process's first node.
+        self._places: list[tuple[Process, int]] = []
         begun: list[Answer] = []
         for at, process in enumerate(processes, 1):
             first = len(self._places)
@@ -299,8 +367,10 @@ class TrainersInParts:
             self._places += [(process, first)] * (end - first)
             begun.append(process.start("begin", scenario, first, end - first))
         self._samples: list[int] = [many for answer in begun for many in answer()]
-        self._waiting: dict[int, tuple[int, int]] = {}  # trainings that have begun: steps, and the model's age
-        self._training: dict[int, tuple[Answer, int]] = {}  # those that a process carries out, and the place in its answer
+        # Trainings that have begun: steps, and the model's age.
+        self._waiting: dict[int, tuple[int, int]] = {}
+        # Those that a process carries out, and the place in its answer.
+        self._training: dict[int, tuple[Answer, int]] = {}
         self._merging: dict[int, Answer] = {}
 
     def _start(self, method: str, node: int, *arguments: Any) -> Answer:
@@ -308,15 +378,22 @@ class TrainersInParts:
         process, first = self._places[node]
         return process.start(method, node - first, *arguments)
 
-    def _start_several(self, method: str, asked: Iterable[tuple[Any, ...]]) -> dict[int, tuple[Answer, int]]:
-        """Have all processes call a method for these nodes, several at a time. Returns each one's answer, and its place there."""
+    def _start_several(
+        self, method: str, asked: Iterable[tuple[Any, ...]]
+    ) -> dict[int, tuple[Answer, int]]:
+        """Have all processes call a method for these nodes, several at a time.
+
+        Returns each one's answer, and its place there.
+        """
         found: dict[int, tuple[Answer, int]] = {}
         parts = defaultdict[tuple[Process, int], list[tuple[Any, ...]]](list)
         for one in asked:
             parts[self._places[one[0]]].append(one)
         for (process, first), theirs in parts.items():
             for some in at_a_time(theirs, self._several):
-                answer = cache(process.start(method, [(node - first, *rest) for node, *rest in some]))
+                answer = cache(
+                    process.start(method, [(node - first, *rest) for node, *rest in some])
+                )
                 found |= {one[0]: (answer, place) for place, one in enumerate(some)}
         return found
 
@@ -338,16 +415,26 @@ class TrainersInParts:
         self._waiting[node] = steps, age
 
     def trained(self, node: int, before: Data) -> tuple[float, bytes]:
-        """See `TrainersHere`. When the first training is due, all queued ones begin, as `Fleet` does."""
+        """See `TrainersHere`.
+
+        When the first training is due, all queued ones begin, as `Fleet` does.
+        """
         if node in self._waiting:
-            self._training |= self._start_several("train", [(one, *asked) for one, asked in self._waiting.items()])
+            self._training |= self._start_several(
+                "train", [(one, *asked) for one, asked in self._waiting.items()]
+            )
             self._waiting.clear()
         answer, place = self._training.pop(node)
         loss, model = answer()[place]
         return loss, model if math.isfinite(loss) else self._start("give_up", node, before())()
 
-    def merge(self, node: int, own_weight: float, received: Received, *, judged: bool = True) -> None:
-        """See `TrainersHere`. Carried out at once: the models to merge are here, and nothing changes the node's own."""
+    def merge(
+        self, node: int, own_weight: float, received: Received, *, judged: bool = True
+    ) -> None:
+        """See `TrainersHere`.
+
+        Carried out at once: the models to merge are here, and nothing changes the node's own.
+        """
         self._merging[node] = self._start("merge", node, own_weight, received(), judged)
 
     def merged(self, node: int) -> Outcome:
@@ -376,6 +463,13 @@ Trainers = TrainersHere | TrainersInParts
 
 def check_divisible(scenario: Scenario) -> None:
     """Raise ConfigError for keys that need all models in one process."""
-    odd = {"fidelity": scenario.fidelity == "fast", "mode": scenario.with_ledger, "attack": bool(scenario.attack)}
+    odd = {
+        "fidelity": scenario.fidelity == "fast",
+        "mode": scenario.with_ledger,
+        "attack": bool(scenario.attack),
+    }
     if wrong := [name for name, needs in odd.items() if needs]:
-        raise ConfigError(f"models are all in one process with this {' and '.join(wrong)}; leave it out, or --ray.")
+        raise ConfigError(
+            f"models are all in one process with this {' and '.join(wrong)}; leave it out, or "
+            "--ray."
+        )

@@ -1,7 +1,9 @@
-"""The ledger models of simulated nodes: a model with a sum of entries, the data it learns from, and the jobs on both.
+"""The ledger models of simulated nodes: a model with a sum of entries, the data it learns from, and
+the jobs on both.
 
-Owns how entries are made, as the daemon's training process does: by measuring losses, or by local steps. Must never keep the
-core's state: after a restart, the core gets the disk's entries and has all of them applied again.
+Owns how entries are made, as the daemon's training process does: by measuring losses, or by local
+steps. Must never keep the core's state: after a restart, the core gets the disk's entries and has
+all of them applied again.
 """
 
 from __future__ import annotations
@@ -20,8 +22,23 @@ import torch
 from torch import Tensor
 from torch.nn.functional import cross_entropy
 
-from p2pnode.protocols.api.effects import Adopt, Apply, Compact, Fingerprint, Log, TrainLocally, Trim
-from p2pnode.protocols.api.events import Adopted, Applied, Compacted, Event, Fingerprinted, TrainedLocally
+from p2pnode.protocols.api.effects import (
+    Adopt,
+    Apply,
+    Compact,
+    Fingerprint,
+    Log,
+    TrainLocally,
+    Trim,
+)
+from p2pnode.protocols.api.events import (
+    Adopted,
+    Applied,
+    Compacted,
+    Event,
+    Fingerprinted,
+    TrainedLocally,
+)
 from p2pnode.protocols.encoding.tensors import State, state_of
 from p2pnode.protocols.ledger.log_table import join_counts
 from p2pnode.protocols.sparse.model import SparseModel
@@ -44,7 +61,8 @@ from p2pnode.training.local_steps import LocalSteps
 from p2pnode.training.personal import fit_to_own_data
 from p2pnode.training.watchdog import Heartbeat
 
-HASTE = 10  # peers take up to 50 times as many entries from one author as a node makes at 0.05 s each
+# Peers take up to 50 times as many entries from one author as a node makes at 0.05 s each.
+HASTE = 10
 
 
 class LedgerModel(ABC):
@@ -54,7 +72,10 @@ class LedgerModel(ABC):
 
     @abstractmethod
     def probe(self, effect: TrainLocally) -> tuple[bytes, float]:
-        """Make entries; return them with the mean loss. Each is in the sum before the next is made; fewer after divergence."""
+        """Make entries; return them with the mean loss.
+
+        Each is in the sum before the next is made; fewer after divergence.
+        """
 
     def steps(self, effect: TrainLocally) -> int:
         """Return the number of steps of training, or probes, that a call of `probe` takes."""
@@ -69,12 +90,19 @@ class LedgerModel(ABC):
         return cloned(state_of(self.sum.model))
 
     def change(self, add: Sequence[EntryRange], retract: Sequence[EntryRange]) -> None:
-        """Take entries out of the sum, and bring others in. Raises ValueError if that would leave steps out."""
+        """Take entries out of the sum, and bring others in.
+
+        Raises ValueError if that would leave steps out.
+        """
         self.sum.retract(*retract)
         self.sum.add(*add)
 
     def without(self, tail: Sequence[EntryRange]) -> tuple[dict[LogId, int], bytes]:
-        """Return the number of entries by log and the sum as bytes, both as they would be without `tail`. Changes nothing."""
+        """Return the number of entries by log and the sum as bytes, both as they would be without
+        `tail`.
+
+        Changes nothing.
+        """
         values = self.sum.sums.values.clone()
         counts = dict(self.sum.counts)
         self.sum.retract(*tail)
@@ -88,7 +116,9 @@ class LedgerModel(ABC):
         parameters = self.sum.sums.values.numel()
         dtype = {4 * parameters: torch.int32, 8 * parameters: torch.int64}.get(len(values))
         if dtype is None:
-            raise ValueError(f"a sum of {len(values)} bytes; this model has {parameters} parameters")
+            raise ValueError(
+                f"a sum of {len(values)} bytes; this model has {parameters} parameters"
+            )
         self.sum.sums.load(torch.frombuffer(bytearray(values), dtype=dtype))
         self.sum.counts = dict(counts)
         self.sum.materialise()
@@ -109,9 +139,12 @@ class SparseLedgerModel(LedgerModel):
         fitting: int,
         lie: Callable[[Tensor], Tensor] | None = None,
     ) -> None:
-        """`task`: with a model of its own. `rng`: for the order of `samples`. `byzantine_max`: of the code.
+        """`task`: with a model of its own.
 
-        `fitting`: as of `steps_of`. `lie`: changes the member's difference from the shared model before it is published.
+        `rng`: for the order of `samples`. `byzantine_max`: of the code.
+
+        `fitting`: as of `steps_of`. `lie`: changes the member's difference from the shared model
+        before it is published.
         """
         self._task = task
         self._lie = lie
@@ -166,7 +199,9 @@ class SparseLedgerModel(LedgerModel):
         with self.sum.shown():
             found = super().state()
         samples = self._local.samples
-        return found | measured(self.sum.model, found, samples.take(range(min(VALIDATION_SAMPLES_MAX, len(samples)))))
+        return found | measured(
+            self.sum.model, found, samples.take(range(min(VALIDATION_SAMPLES_MAX, len(samples))))
+        )
 
     def digest_of(self, spans: Sequence[EntryRange]) -> bytes:
         fresh = SparseModel(copy.deepcopy(self._fresh), self.sum.log, self.sum.code.byzantine_max)
@@ -174,7 +209,10 @@ class SparseLedgerModel(LedgerModel):
         return fresh.digest
 
     def compared(self, index: int, tested: Pairs, odd: frozenset[PeerId], seed: int) -> Member:
-        """Compare the model of member `index` with one trained alone, by the samples `tested`. `odd`: the odd members."""
+        """Compare the model of member `index` with one trained alone, by the samples `tested`.
+
+        `odd`: the odd members.
+        """
         task = self._task
         samples = self._local.samples
         steps = self._local.steps
@@ -183,9 +221,12 @@ class SparseLedgerModel(LedgerModel):
         def accuracy(task: Task) -> float:
             return evaluate_module(task, task.model, Samples(tested, samples.device))[1] or 0.0
 
-        loss = cross_entropy if isinstance(task.loss, BalancedCrossEntropy) else task.loss  # suits a node without a swarm
+        # Suits a node without a swarm.
+        loss = cross_entropy if isinstance(task.loss, BalancedCrossEntropy) else task.loss
         lonely = dataclasses.replace(task, model=copy.deepcopy(self._fresh), loss=loss)
-        LocalSteps(lonely, lonely.model, samples, rng, threading.Event(), Heartbeat()).learn(steps, 0)
+        LocalSteps(lonely, lonely.model, samples, rng, threading.Event(), Heartbeat()).learn(
+            steps, 0
+        )
         alone = accuracy(lonely)
         own = cloned(task.model.state_dict())
         with self.sum.shown():
@@ -195,21 +236,27 @@ class SparseLedgerModel(LedgerModel):
             mine = accuracy(task)
         if author_of(self.sum.log) in odd:
             return Member(index, True, alone, common, mine, 0, self._silent_at)
-        found_at = min((at for member, at in self._ignored_at.items() if member in odd), default=None)
-        return Member(index, False, alone, common, mine, len(self.sum.ignored.keys() - odd), found_at)
+        found_at = min(
+            (at for member, at in self._ignored_at.items() if member in odd), default=None
+        )
+        return Member(
+            index, False, alone, common, mine, len(self.sum.ignored.keys() - odd), found_at
+        )
 
 
 class ZerothOrderModel(LedgerModel):
     """Learns from measured gradients. Batches of `samples` come in `order`; `task` has their loss.
 
-    A member that `lies` publishes the opposite of each gradient: as large as possible, or in its own size where sizes are
-    checked. It makes entries `HASTE` times as fast as others: a node that knows one whole gradient knows how the loss changes in
-    any direction.
+    A member that `lies` publishes the opposite of each gradient: as large as possible, or in its
+    own size where sizes are checked. It makes entries `HASTE` times as fast as others: a node that
+    knows one whole gradient knows how the loss changes in any direction.
     """
 
     sum: SpsaModel
 
-    def __init__(self, spsa: SpsaModel, samples: Samples, order: Iterator[Indices], task: Task, *, lies: bool) -> None:
+    def __init__(
+        self, spsa: SpsaModel, samples: Samples, order: Iterator[Indices], task: Task, *, lies: bool
+    ) -> None:
         self.sum = spsa
         self._samples = samples
         self._order = order
@@ -217,7 +264,10 @@ class ZerothOrderModel(LedgerModel):
         self._lies = lies
 
     def probe(self, effect: TrainLocally) -> tuple[bytes, float]:
-        """Measure entries; return them with the mean loss. Each is in the sum before the next; fewer after divergence."""
+        """Measure entries; return them with the mean loss.
+
+        Each is in the sum before the next; fewer after divergence.
+        """
         codes = b""
         losses = list[float]()
         recipe = self.sum.recipe
@@ -228,11 +278,17 @@ class ZerothOrderModel(LedgerModel):
 
         for step in range(effect.first, effect.first + effect.count):
             inputs, targets, _ = self._samples.take(next(self._order))
-            gradient = self.sum.probe(step, loss, materialise=False, relative=bool(self._task.reward))
+            gradient = self.sum.probe(
+                step, loss, materialise=False, relative=bool(self._task.reward)
+            )
             if not math.isfinite(gradient):
                 break
             if self._lies:
-                gradient = -gradient if recipe.rule.byzantine_max else math.copysign(recipe.scale, -gradient)
+                gradient = (
+                    -gradient
+                    if recipe.rule.byzantine_max
+                    else math.copysign(recipe.scale, -gradient)
+                )
             code = recipe.encode(gradient)
             self.sum.add(EntryRange(self.sum.log, step, code))
             codes += code
@@ -251,7 +307,7 @@ class ZerothOrderModel(LedgerModel):
         return fresh.digest
 
 
-# --- jobs --------------------------------------------------------------------------------------------------------------
+# --- jobs -----------------------------------------------------------------------------------------
 
 
 APPLY_S = 0.01  # for adding entries to the sum, hashing it, and the like
@@ -267,12 +323,16 @@ class Host(Protocol):
 
 
 class SimulatedLedgerJobs:
-    """Jobs of a node's training process on its sum, and the writes of its ledger. The node carries out one at a time.
+    """Jobs of a node's training process on its sum, and the writes of its ledger.
+
+    The node carries out one at a time.
 
     `pace`: gives the seconds for some probes or local steps.
     """
 
-    def __init__(self, host: Host, model: LedgerModel, disk: Disk, pace: Callable[[int], float]) -> None:
+    def __init__(
+        self, host: Host, model: LedgerModel, disk: Disk, pace: Callable[[int], float]
+    ) -> None:
         self.model = model
         self._host = host
         self._disk = disk
@@ -284,7 +344,10 @@ class SimulatedLedgerJobs:
             self._load(disk.snapshot)
 
     def _load(self, snapshot: bytes) -> tuple[PrefixHash, ...]:
-        """Replace the sum by a snapshot's; return its cut. Raises ValueError when it isn't one of this model."""
+        """Replace the sum by a snapshot's; return its cut.
+
+        Raises ValueError when it isn't one of this model.
+        """
         cut, values = opened(snapshot)
         self.model.adopt({mark.log: mark.count for mark in cut}, values)
         return cut
@@ -335,15 +398,19 @@ class SimulatedLedgerJobs:
             case Trim(cut):
                 floor = {mark.log: mark.count for mark in cut}
                 disk.snapshot = self._made
-                disk.runs = {key: run for key, run in disk.runs.items() if run.first + run.count > floor.get(run.log, 0)}
+                disk.runs = {
+                    key: run
+                    for key, run in disk.runs.items()
+                    if run.first + run.count > floor.get(run.log, 0)
+                }
 
 
-# --- members -----------------------------------------------------------------------------------------------------------
+# --- members --------------------------------------------------------------------------------------
 # Members' gain from joining a swarm, and members that are unlike the others (`joining.toml`).
 #
-# Owns the kinds of odd members, each member's own test data, and the comparison at the end of a run. It compares a model trained
-# alone for as many steps, the shared model, and the model fitted to the member's own data. Must never let a member train on its
-# test data.
+# Owns the kinds of odd members, each member's own test data, and the comparison at the end of a
+# run. It compares a model trained alone for as many steps, the shared model, and the model fitted
+# to the member's own data. Must never let a member train on its test data.
 
 
 # samples of each member
@@ -352,12 +419,16 @@ TESTED = 500
 
 Change = Callable[[Tensor, Tensor, int], Pairs]
 
-# Data that isn't prepared as that of the others: from inputs, labels and the number of classes to the member's own form
+# Data that isn't prepared as that of the others: from inputs, labels and the number of classes to
+# the member's own form
 ODD_DATA: Mapping[str, Change] = {
     "shifted": lambda x, y, classes: (x, (y + 1) % classes),
     "inverted": lambda x, y, classes: (x.min() + x.max() - x, y),
     "unnormalised": lambda x, y, classes: (3 * x + 2, y),
-    "random": lambda x, y, classes: (x, torch.randint(classes, y.shape, generator=torch.Generator().manual_seed(0))),
+    "random": lambda x, y, classes: (
+        x,
+        torch.randint(classes, y.shape, generator=torch.Generator().manual_seed(0)),
+    ),
 }
 # Published in place of `learned`, a member's difference from the shared model
 LIES: Mapping[str, Callable[[Tensor], Tensor]] = {
@@ -365,7 +436,8 @@ LIES: Mapping[str, Callable[[Tensor], Tensor]] = {
     "opposite8": lambda learned: -8 * learned,
     "poison": lambda learned: -100 * learned,  # as large as counts (`poisoners`)
     "noise8": lambda learned: 8 * learned * torch.sign(torch.randn_like(learned)),
-    "sly": lambda learned: torch.where(torch.rand_like(learned) < 0.65, -8.0, 8.0) * learned,  # doesn't look like the opposite
+    # Doesn't look like the opposite.
+    "sly": lambda learned: torch.where(torch.rand_like(learned) < 0.65, -8.0, 8.0) * learned,
 }
 
 
@@ -373,9 +445,10 @@ LIES: Mapping[str, Callable[[Tensor], Tensor]] = {
 class Member:
     """Member at the end of a run. Accuracies are on data like its own.
 
-    `alone`: of a model trained alone for as many steps. `common`: of the shared model, as this member sees it. `mine`: of the
-    model fitted to its own data. `ignores`: honest members that it ignores. `odd_ignored_at`: the step at which it first ignored
-    an odd member; for an odd member, the step at which it fell silent.
+    `alone`: of a model trained alone for as many steps. `common`: of the shared model, as this
+    member sees it. `mine`: of the model fitted to its own data. `ignores`: honest members that it
+    ignores. `odd_ignored_at`: the step at which it first ignored an odd member; for an odd member,
+    the step at which it fell silent.
     """
 
     node: int
@@ -388,7 +461,9 @@ class Member:
 
 
 def test_data_like(labels: Tensor, test: Pairs, rng: np.random.Generator) -> tuple[Pairs, Pairs]:
-    """Draw samples of `test` with classes as frequent as in `labels`: some to choose models by, and others to test the choice."""
+    """Draw samples of `test` with classes as frequent as in `labels`: some to choose models by, and
+    others to test the choice.
+    """
     inputs, targets = test
     classes = int(max(labels.max(), targets.max())) + 1
     shares = torch.bincount(labels, minlength=classes).double() / len(labels)

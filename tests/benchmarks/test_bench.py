@@ -1,4 +1,6 @@
-"""`python -m benchmarks.performance` with small amounts and real processes: what the documents hold, and that a byte gone wrong is noticed."""
+"""`python -m benchmarks.performance` with small amounts and real processes: what the documents
+hold, and that a byte gone wrong is noticed.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +51,10 @@ def test_a_damaged_byte_is_noticed_where_no_node_looks() -> None:
     """Both other ways end in the same check."""
     done = command("bench", "transfer", "--mib", "1", "--repeat", "1", "--json", "--damage", "tls")
     assert done.returncode == ExitStatus.FAILED
-    assert json.loads(done.stdout)["error"] == "tls, 1 MiB: tls 2: what came isn't what was sent: the digests differ"
+    assert (
+        json.loads(done.stdout)["error"]
+        == "tls, 1 MiB: tls 2: what came isn't what was sent: the digests differ"
+    )
 
 
 def test_its_processes_end_with_it() -> None:
@@ -61,7 +66,9 @@ def test_its_processes_end_with_it() -> None:
 
 
 def test_hosts_of_one_process_find_each_other_and_rest() -> None:
-    done = command("bench", "hosts", "--count", "4", "--seconds", "60", "--idle-seconds", "3", "--json")
+    done = command(
+        "bench", "hosts", "--count", "4", "--seconds", "60", "--idle-seconds", "3", "--json"
+    )
     document = json.loads(done.stdout)
     assert document["connected_s"] <= document["all_heard_s"] < 60, "a shuffle or two"
     assert document["heard_least"] == 3
@@ -74,28 +81,42 @@ def test_hosts_of_one_process_find_each_other_and_rest() -> None:
 
 
 def test_daemons_find_each_other_and_rest() -> None:
-    done = command("bench", "daemons", "--count", "2", "--seconds", "30", "--idle-seconds", "2", "--json")
+    done = command(
+        "bench", "daemons", "--count", "2", "--seconds", "30", "--idle-seconds", "2", "--json"
+    )
     document = json.loads(done.stdout)
     assert document["connected_s"] <= document["all_known_s"] < 30
     assert 20 < document["mib_per_node"] < 300
-    assert document["mib_per_node"] + 50 < document["mib_per_node_with_trainer"], "torch is in the training process only"
+    assert document["mib_per_node"] + 50 < document["mib_per_node_with_trainer"], (
+        "torch is in the training process only"
+    )
     assert 0 <= document["idle_cpu_percent_per_node"] <= document["idle_cpu_percent_most"]
     assert document["ok"] is (document["idle_cpu_percent_per_node"] <= 1)
     assert done.returncode == (ExitStatus.OK if document["ok"] else ExitStatus.FAILED)
 
 
 def test_the_simulator_is_measured_at_all_its_work() -> None:
-    document = json.loads(command("bench", "simulate", "--rounds", "2", "--share", "0.04", "--json").stdout)
+    document = json.loads(
+        command("bench", "simulate", "--rounds", "2", "--share", "0.04", "--json").stdout
+    )
     assert document["ok"]
     assert {"mlp", "mlp_fast", "logreg", "logreg_fast"} <= document["runs"].keys()
-    assert all(one["updates_per_s"] > 0 and one["updates"] >= one["nodes"] for one in document["runs"].values())
+    assert all(
+        one["updates_per_s"] > 0 and one["updates"] >= one["nodes"]
+        for one in document["runs"].values()
+    )
 
 
 def test_scalars_are_added_beside_the_reference(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scalars, "CATCH_UP_ENTRIES", 5000)
-    done = command("bench", "scalars", "--params", "200000", "--entries", "64,512", "--repeat", "1", "--json")
+    done = command(
+        "bench", "scalars", "--params", "200000", "--entries", "64,512", "--repeat", "1", "--json"
+    )
     document = json.loads(done.stdout)
-    assert [(size["params"], size["entries"]) for size in document["sizes"]] == [(200_000, 64), (200_000, 512)]
+    assert [(size["params"], size["entries"]) for size in document["sizes"]] == [
+        (200_000, 64),
+        (200_000, 512),
+    ]
     assert {"bitslices", "reference", "library_keystream"} <= set(document["ways"])
     for size in document["sizes"]:
         assert set(size["ways"]) == set(document["ways"])
@@ -104,18 +125,26 @@ def test_scalars_are_added_beside_the_reference(monkeypatch: pytest.MonkeyPatch)
         assert 0 < size["ratio_to_bound"] < 1, "nothing is added before it is made"
         assert 0 < size["plain_ratio_to_bound"] < 1
         assert size["plain_ratio_to_reference"] > 0
-    assert document["ratio_to_reference"] == min(size["ratio_to_reference"] for size in document["sizes"])
+    assert document["ratio_to_reference"] == min(
+        size["ratio_to_reference"] for size in document["sizes"]
+    )
     assert document["ok"] is (document["ratio_to_reference"] >= 10)
     assert done.returncode == (ExitStatus.OK if document["ok"] else ExitStatus.FAILED)
     catching_up = document["catch_up"]
-    assert (catching_up["params"], catching_up["entries"], catching_up["extrapolated"]) == (200_000, 5000, False)
+    assert (catching_up["params"], catching_up["entries"], catching_up["extrapolated"]) == (
+        200_000,
+        5000,
+        False,
+    )
     assert 0 < catching_up["seconds"] < 90
 
 
 def test_scalars_too_slow_are_a_failure(monkeypatch: pytest.MonkeyPatch) -> None:
     """With one entry on a tiny model all is overhead, and the reference wins."""
     monkeypatch.setattr(scalars, "CATCH_UP_ENTRIES", 5000)
-    done = command("bench", "scalars", "--params", "64", "--entries", "1", "--repeat", "3", "--json")
+    done = command(
+        "bench", "scalars", "--params", "64", "--entries", "1", "--repeat", "3", "--json"
+    )
     document = json.loads(done.stdout)
     assert document["ratio_to_reference"] < 10
     assert document["ok"] is False
@@ -124,7 +153,13 @@ def test_scalars_too_slow_are_a_failure(monkeypatch: pytest.MonkeyPatch) -> None
 
 @pytest.mark.parametrize(
     ("option", "counts"),
-    [("--params", ""), ("--params", "1000,"), ("--params", "1e6"), ("--entries", "0"), ("--entries", "100001")],
+    [
+        ("--params", ""),
+        ("--params", "1000,"),
+        ("--params", "1e6"),
+        ("--entries", "0"),
+        ("--entries", "100001"),
+    ],
 )
 def test_counts_must_make_sense(option: str, counts: str) -> None:
     done = command("bench", "scalars", option, counts)

@@ -1,4 +1,6 @@
-"""What `--join` takes from the command line and from stdin: whole, as a shell or a phone left it."""
+"""What `--join` takes from the command line and from stdin: whole, as a shell or a phone left
+it.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +44,14 @@ ADDRESS = f"/ip4/192.0.2.7/tcp/4001/p2p/{peer_text(PEER)}"
         ["--join", "@mail.txt"],
         ["--set", f"join=Here it is, {TEXT[:70]} {TEXT[70:]}, until then"],
     ],
-    ids=["plain", "wrapped", "split by a shell", "dashes and quotes of a phone", "from a file", "among words with commas"],
+    ids=[
+        "plain",
+        "wrapped",
+        "split by a shell",
+        "dashes and quotes of a phone",
+        "from a file",
+        "among words with commas",
+    ],
 )
 def test_init_writes_the_invitation_as_it_was_printed(tmp_path: Path, words: list[str]) -> None:
     (tmp_path / "mail.txt").write_text(f"Hi Bob!\n\n{TEXT[:70]}\n{TEXT[70:]}\n\nAlice")
@@ -70,7 +79,10 @@ def test_stdin_is_read_no_further_than_needed(told: str, found: list[str]) -> No
 
 
 def test_a_damaged_invitation_on_stdin_doesn_t_wait_for_ever() -> None:
-    endless = io.BytesIO(f"{TEXT[:-1]}\n".encode() + b"and so on, as a long mail has it, line by line by line\n" * 10_000)
+    endless = io.BytesIO(
+        f"{TEXT[:-1]}\n".encode()
+        + b"and so on, as a long mail has it, line by line by line\n" * 10_000
+    )
     [text] = read_invitations(["-"], endless)
     assert text.startswith(TEXT[:-1])
     assert endless.tell() < 5_000

@@ -39,13 +39,17 @@ def test_what_a_task_prints_is_no_part_of_the_answer(tmp_path: Path) -> None:
     said = command("check", f"{tmp_path}/task.py:make_task", "--json")
     assert said.returncode == 0, said.stderr
     found = json.loads(said.stdout)
-    assert (found["travels"], found["at_home"]) == (["words.weight 9x4"], []), "the output layer is the embedding"
+    assert (found["travels"], found["at_home"]) == (["words.weight 9x4"], []), (
+        "the output layer is the embedding"
+    )
     assert "loading my data" in said.stderr
 
 
 @pytest.mark.long
 def test_a_thread_that_a_task_leaves_does_not_keep_the_command(tmp_path: Path) -> None:
-    waits = "import threading\nthreading.Thread(target=threading.Event().wait, name='reader').start()\n"
+    waits = (
+        "import threading\nthreading.Thread(target=threading.Event().wait, name='reader').start()\n"
+    )
     (tmp_path / "task.py").write_text(waits + TIED)
     said = p2pnode("check", f"{tmp_path}/task.py:make_task")
     assert said.returncode == 0, said.stderr

@@ -1,4 +1,6 @@
-"""The command line as a user meets it: exit statuses, what stands on which stream, and what real daemons answer."""
+"""The command line as a user meets it: exit statuses, what stands on which stream, and what real
+daemons answer.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +44,15 @@ from tests.support.waiting import wait_for
 LOOPBACK = ("--listen", "/ip4/127.0.0.1/tcp/0")
 EXPIRED = encode(
     Invitation(
-        "x", b"swarm-id", peer_from_text(SOMEBODY), (), 1_600_000_000, b"sixteen is a key", b"sixteen secrets!", 20, bytes(64)
+        "x",
+        b"swarm-id",
+        peer_from_text(SOMEBODY),
+        (),
+        1_600_000_000,
+        b"sixteen is a key",
+        b"sixteen secrets!",
+        20,
+        bytes(64),
     )
 )
 END_S = 60.0  # for a daemon to end: a clean stop takes 5 s at most, where nobody else needs the CPU
@@ -58,35 +68,56 @@ def started(process: subprocess.Popen[str]) -> dict[str, Any]:
     return document
 
 
-# --- frame --------------------------------------------------------------------------------------------------------------
+# --- frame ----------------------------------------------------------------------------------------
 
 
 def test_exit_statuses_are_documented() -> None:
     page = (ROOT / "docs/reference-cli.md").read_text("utf-8")
     rows = re.findall(r"^\| (\d+) \| `(\w+)` \| .+? \|$", page, flags=re.MULTILINE)
     expected = [(str(status.value), status.name) for status in ExitStatus]
-    assert rows == expected, "docs/reference-cli.md lists other exit statuses than cli/render.py; make the table equal"
+    assert rows == expected, (
+        "docs/reference-cli.md lists other exit statuses than cli/render.py; make the table equal"
+    )
 
 
 def test_every_verb_and_flag_is_documented() -> None:
     page = (ROOT / "docs/reference-cli.md").read_text("utf-8")
     group = typer.main.get_command(verbs.application())
     known = dict(group.commands)  # type: ignore[attr-defined]
-    known |= {f"{name} {sub}": verb for name, above in known.items() for sub, verb in getattr(above, "commands", {}).items()}
+    known |= {
+        f"{name} {sub}": verb
+        for name, above in known.items()
+        for sub, verb in getattr(above, "commands", {}).items()
+    }
     for name, verb in known.items():
-        assert re.search(rf"^### .*\b{name}\b", page, flags=re.MULTILINE), f"docs/reference-cli.md has no section on `{name}`"
+        assert re.search(rf"^### .*\b{name}\b", page, flags=re.MULTILINE), (
+            f"docs/reference-cli.md has no section on `{name}`"
+        )
         for parameter in verb.params:
             for flag in parameter.opts if not getattr(parameter, "hidden", False) else ():
-                assert not flag.startswith("--") or flag in page, f"docs/reference-cli.md doesn't mention `{name} {flag}`"
+                assert not flag.startswith("--") or flag in page, (
+                    f"docs/reference-cli.md doesn't mention `{name} {flag}`"
+                )
 
 
 def test_status_loads_no_other_command_and_no_part_of_a_node(tmp_path: Path) -> None:
-    words = [sys.executable, "-X", "importtime", "-m", "p2pnode", "status", "--data-dir", str(tmp_path)]
+    words = [
+        sys.executable,
+        "-X",
+        "importtime",
+        "-m",
+        "p2pnode",
+        "status",
+        "--data-dir",
+        str(tmp_path),
+    ]
     done = subprocess.run(words, cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == render.ExitStatus.NOT_RUNNING
     assert "p2pnode.cli.status_view" in done.stderr
     assert not re.findall(
-        r"\| +(p2pnode\.(?:network|node|cli\.dashboard)\S*|numpy|multiaddr|rich)$", done.stderr, re.M
+        r"\| +(p2pnode\.(?:network|node|cli\.dashboard)\S*|numpy|multiaddr|rich)$",
+        done.stderr,
+        re.M,
     )
 
 
@@ -98,7 +129,10 @@ def test_help_is_cheap() -> None:
     loaded = re.findall(r"^import time: .*\| +([\w.]+)$", done.stderr, flags=re.MULTILINE)
     assert "p2pnode.cli.verbs" in loaded
     heavy = {"torch", "libp2p", "trio", "sklearn", "numpy", "sqlite3"}.intersection(loaded)
-    assert not heavy, "import them inside the functions that need them (tests/project/test_house_rules.py::test_starts_fast)"
+    assert not heavy, (
+        "import them inside the functions that need them "
+        "(tests/project/test_house_rules.py::test_starts_fast)"
+    )
     assert len(loaded) < 400, "import less at start"
 
 
@@ -129,19 +163,32 @@ def test_version() -> None:
 
 def test_a_reader_that_leaves_is_no_error() -> None:
     shell = f"set -o pipefail; {' '.join(P2PNODE)} demo --help | true"
-    done = subprocess.run(["bash", "-c", shell], cwd=ROOT, env=environment(), capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        ["bash", "-c", shell],
+        cwd=ROOT,
+        env=environment(),
+        capture_output=True,
+        text=True,
+        check=False,
+    )
     assert done.stderr == ""
 
 
 def test_closed_streams_stay_nobodys() -> None:
-    """Else the first files of a daemon would get their numbers, and what is printed. The exit status is the next number."""
+    """Else the first files of a daemon would get their numbers, and what is printed.
+
+    The exit status is the next number.
+    """
     code = (
         "import os, sys; from p2pnode.cli import main\n"
         "try: main.main()\n"
-        "except SystemExit: sys.exit(os.open(os.devnull, os.O_RDONLY) if sys.stdout and not sys.stdout.isatty() else 1)"
+        "except SystemExit: sys.exit(os.open(os.devnull, os.O_RDONLY) if sys.stdout and not "
+        "sys.stdout.isatty() else 1)"
     )
     shell = 'exec "$0" -c "$1" --version <&- >&- 2>&-'
-    done = subprocess.run(["sh", "-c", shell, sys.executable, code], cwd=ROOT, env=environment(), check=False)
+    done = subprocess.run(
+        ["sh", "-c", shell, sys.executable, code], cwd=ROOT, env=environment(), check=False
+    )
     assert done.returncode == 3
 
 
@@ -184,11 +231,18 @@ def test_wrong_flag() -> None:
     ],
 )
 def test_bad_flags(tmp_path: Path, flags: list[str], words: list[str], plain_trainer: None) -> None:
-    bad_input(command("run", "--data-dir", tmp_path, *LOOPBACK, "--set", "trainer=plain", *flags), *words)
+    bad_input(
+        command("run", "--data-dir", tmp_path, *LOOPBACK, "--set", "trainer=plain", *flags), *words
+    )
 
 
 def test_a_task_that_is_not_there_creates_no_swarm(tmp_path: Path) -> None:
-    bad_input(command("run", "--data-dir", tmp_path / "node", *LOOPBACK, "--task", "nowhere.py:make_task"), "there is no file")
+    bad_input(
+        command(
+            "run", "--data-dir", tmp_path / "node", *LOOPBACK, "--task", "nowhere.py:make_task"
+        ),
+        "there is no file",
+    )
     assert not (tmp_path / "node").exists()
 
 
@@ -206,7 +260,15 @@ def test_a_port_in_use(tmp_path: Path, plain_trainer: None) -> None:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
         port = taken.getsockname()[1]
-        done = command("run", "--data-dir", tmp_path, "--listen", f"/ip4/127.0.0.1/tcp/{port}", "--set", "trainer=plain")
+        done = command(
+            "run",
+            "--data-dir",
+            tmp_path,
+            "--listen",
+            f"/ip4/127.0.0.1/tcp/{port}",
+            "--set",
+            "trainer=plain",
+        )
     bad_input(done, str(port))
 
 
@@ -231,7 +293,7 @@ def test_nobody_runs_here(tmp_path: Path, verb: list[str]) -> None:
     assert done.stdout == ""
 
 
-# --- init ---------------------------------------------------------------------------------------------------------------
+# --- init -----------------------------------------------------------------------------------------
 
 
 def test_an_empty_data_dir_is_the_usual_one_and_not_the_working_directory(tmp_path: Path) -> None:
@@ -251,12 +313,16 @@ def test_the_directory_of_the_environment_is_meant_by_who_names_none(tmp_path: P
     environ = {"P2PNODE_DATA_DIR": str(directory), "XDG_DATA_HOME": str(tmp_path)}
     bad_input(command("dashboard", **environ), f"{directory} is no data directory of a node")
     findings = json.loads(command("doctor", "--json", **environ).stdout)["findings"]
-    assert [str(directory) in one["text"] for one in findings if one["id"] in ("config", "directory")] == [True, True]
+    assert [
+        str(directory) in one["text"] for one in findings if one["id"] in ("config", "directory")
+    ] == [True, True]
 
 
 def test_init_makes_an_identity_and_a_config(tmp_path: Path) -> None:
     directory = tmp_path / "node"
-    done = command("init", "--data-dir", directory, "--swarm", "greenhouse", "--set", "local_steps=7", "--json")
+    done = command(
+        "init", "--data-dir", directory, "--swarm", "greenhouse", "--set", "local_steps=7", "--json"
+    )
     assert done.returncode == 0, done.stderr
     document = json.loads(done.stdout)
     assert document["peer_id"].startswith("12D3KooW")
@@ -267,14 +333,22 @@ def test_init_makes_an_identity_and_a_config(tmp_path: Path) -> None:
     assert load({"data_dir": directory}, environ={}) == config, "a second init changes nothing"
 
 
-# --- daemons ------------------------------------------------------------------------------------------------------------
+# --- daemons --------------------------------------------------------------------------------------
 
 
 @pytest.fixture(scope="module")
 def process(tmp_path_factory: pytest.TempPathFactory) -> Iterator[subprocess.Popen[str]]:
     """One daemon for all tests that only look."""
     directory = tmp_path_factory.mktemp("daemon") / "node"
-    flags = ("--data-dir", directory, *LOOPBACK, "--name", "alice", "--json", "--until-stdin-closes")
+    flags = (
+        "--data-dir",
+        directory,
+        *LOOPBACK,
+        "--name",
+        "alice",
+        "--json",
+        "--until-stdin-closes",
+    )
     with plain_daemon(*flags, told="") as process:
         yield process
 
@@ -286,7 +360,9 @@ def daemon(process: subprocess.Popen[str]) -> dict[str, Any]:
 
 
 def test_run_says_how_to_join(daemon: dict[str, Any]) -> None:
-    assert re.fullmatch(rf"/ip4/127\.0\.0\.1/tcp/\d+/p2p/{daemon['peer_id']}", daemon["addresses"][0])
+    assert re.fullmatch(
+        rf"/ip4/127\.0\.0\.1/tcp/\d+/p2p/{daemon['peer_id']}", daemon["addresses"][0]
+    )
     assert decode(daemon["join"]).join == tuple(daemon["addresses"])
     assert (Path(daemon["data_dir"]) / "control.sock").stat().st_mode & 0o777 == 0o600
 
@@ -313,11 +389,22 @@ def test_a_second_daemon_in_the_same_directory(daemon: dict[str, Any]) -> None:
 def test_export_while_running(daemon: dict[str, Any], tmp_path: Path) -> None:
     from safetensors.numpy import load_file
 
-    done = command("export", "model.safetensors", "--data-dir", daemon["data_dir"], "--json", cwd=tmp_path)
+    done = command(
+        "export", "model.safetensors", "--data-dir", daemon["data_dir"], "--json", cwd=tmp_path
+    )
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout)["path"] == str(tmp_path / "model.safetensors")
     assert load_file(tmp_path / "model.safetensors")
-    bad_input(command("export", "no/such/directory/m.safetensors", "--data-dir", daemon["data_dir"], cwd=tmp_path), "can't write")
+    bad_input(
+        command(
+            "export",
+            "no/such/directory/m.safetensors",
+            "--data-dir",
+            daemon["data_dir"],
+            cwd=tmp_path,
+        ),
+        "can't write",
+    )
 
 
 @pytest.mark.long
@@ -325,7 +412,9 @@ def test_a_life_join_stop_and_go_on(daemon: dict[str, Any], tmp_path: Path) -> N
     directory = tmp_path / "bob"
 
     def status() -> dict[str, Any]:
-        document: dict[str, Any] = json.loads(command("status", "--data-dir", directory, "--json").stdout or "{}")
+        document: dict[str, Any] = json.loads(
+            command("status", "--data-dir", directory, "--json").stdout or "{}"
+        )
         return document
 
     flags = ("--data-dir", directory, *LOOPBACK, "--json")
@@ -340,7 +429,9 @@ def test_a_life_join_stop_and_go_on(daemon: dict[str, Any], tmp_path: Path) -> N
         stopped = command("stop", "--data-dir", directory, "--json")
         assert json.loads(stopped.stdout)["stopped"] is True
         assert process.wait(END_S) == 0
-        assert not [pid for pid in family if alive(pid)], "the training process ends with the daemon"
+        assert not [pid for pid in family if alive(pid)], (
+            "the training process ends with the daemon"
+        )
     done = command("export", tmp_path / "saved.safetensors", "--data-dir", directory)
     assert done.returncode == 0, "a stopped node's saved model can be had"
     with plain_daemon(*flags) as process:
@@ -348,17 +439,24 @@ def test_a_life_join_stop_and_go_on(daemon: dict[str, Any], tmp_path: Path) -> N
         assert again["peer_id"] == first["peer_id"]
         after = status()
         assert after["age"] >= before["age"]
-        wait_for(lambda: status().get("sequence", 0) > before["sequence"], "a number that nobody has seen")
+        wait_for(
+            lambda: status().get("sequence", 0) > before["sequence"],
+            "a number that nobody has seen",
+        )
         process.send_signal(signal.SIGINT)
         assert process.wait(END_S) == 0
 
 
 @pytest.mark.long
 def test_the_line_of_an_open_swarm_works_when_pasted(tmp_path: Path) -> None:
-    with plain_daemon("--data-dir", tmp_path / "alice", *LOOPBACK, "--open", "--swarm", "my yard") as alice:
+    with plain_daemon(
+        "--data-dir", tmp_path / "alice", *LOOPBACK, "--open", "--swarm", "my yard"
+    ) as alice:
         assert alice.stdout is not None
         line = alice.stdout.readline()
-        assert line.startswith("p2pnode run --open --swarm 'my yard' --join /ip4/127.0.0.1/tcp/"), line
+        assert line.startswith("p2pnode run --open --swarm 'my yard' --join /ip4/127.0.0.1/tcp/"), (
+            line
+        )
         refused = command("invite", "--data-dir", tmp_path / "alice")
         assert refused.returncode == ExitStatus.FAILED
         assert "this swarm is open" in refused.stderr
@@ -366,13 +464,17 @@ def test_the_line_of_an_open_swarm_works_when_pasted(tmp_path: Path) -> None:
             assert bob.stdout is not None
             assert bob.stdout.readline()
             status = ("status", "--data-dir", tmp_path / "bob", "--json")
-            wait_for(lambda: json.loads(command(*status).stdout or "{}").get("peers") == 1, "a link")
+            wait_for(
+                lambda: json.loads(command(*status).stdout or "{}").get("peers") == 1, "a link"
+            )
             assert json.loads(command(*status).stdout)["access"] == "open"
             alice.terminate()
             assert "WARNING this swarm is OPEN" in alice.communicate()[1]
 
 
-def test_a_daemon_ends_when_its_stdin_closes(daemon: dict[str, Any], process: subprocess.Popen[str]) -> None:
+def test_a_daemon_ends_when_its_stdin_closes(
+    daemon: dict[str, Any], process: subprocess.Popen[str]
+) -> None:
     """The last of those that share it."""
     family = descendants(process.pid)
     assert family, "its training process"
@@ -382,7 +484,7 @@ def test_a_daemon_ends_when_its_stdin_closes(daemon: dict[str, Any], process: su
     assert not [pid for pid in family if alive(pid)]
 
 
-# --- how it looks -------------------------------------------------------------------------------------------------------
+# --- how it looks ---------------------------------------------------------------------------------
 
 
 class Terminal(io.StringIO):
@@ -422,7 +524,9 @@ def test_no_color_where_nobody_wants_it(monkeypatch: pytest.MonkeyPatch) -> None
 
 def test_json_is_json_whatever_the_figures() -> None:
     out = io.StringIO()
-    render.Screen(as_json=True, stdout=out).document({"loss": float("nan"), "list": [float("inf"), 1.5], "name": "ü"})
+    render.Screen(as_json=True, stdout=out).document(
+        {"loss": float("nan"), "list": [float("inf"), 1.5], "name": "ü"}
+    )
     assert json.loads(out.getvalue()) == {"loss": None, "list": [None, 1.5], "name": "ü"}
 
 

@@ -1,6 +1,8 @@
-"""The demo keeps its target with real daemons, says so when it can't, and leaves no process behind however it ends.
+"""The demo keeps its target with real daemons, says so when it can't, and leaves no process behind
+however it ends.
 
-That nodes learn from each other's models is seen by `.ci/run`, which runs the demo as everybody does.
+That nodes learn from each other's models is seen by `.ci/run`, which runs the demo as everybody
+does.
 """
 
 from __future__ import annotations
@@ -25,14 +27,32 @@ from p2pnode.cli.demo_nodes import DemoNode, SharedModelTarget
 from p2pnode.cli.render import ExitStatus
 from p2pnode.config.config import Config
 from tests.support.commands import command
-from tests.support.processes import ROOT, alive, descendants, environment, p2pnode, running, state_of
+from tests.support.processes import (
+    ROOT,
+    alive,
+    descendants,
+    environment,
+    p2pnode,
+    running,
+    state_of,
+)
 from tests.support.waiting import wait_for
 
 NODE_KEYS = {
-    *("name", "pid", "peer_id", "peers", "age", "merges", "bytes_sent", "bytes_received"),
-    *("test_loss", "test_accuracy", "alone_accuracy"),
+    "name",
+    "pid",
+    "peer_id",
+    "peers",
+    "age",
+    "merges",
+    "bytes_sent",
+    "bytes_received",
+    "test_loss",
+    "test_accuracy",
+    "alone_accuracy",
 }
-END_S = 60.0  # for what must end; the demo's own limits are far below, but hold where nobody else needs the CPU
+# For what must end; the demo's own limits are far below, but hold where nobody else needs the CPU.
+END_S = 60.0
 START_S_MAX = 60.0  # until daemons and their training processes are there
 REDRAWN = re.compile(rb"\x1b\[\d*A")
 
@@ -56,7 +76,9 @@ Played = Callable[..., AbstractContextManager[subprocess.Popen[str]]]
 
 @pytest.fixture
 def actor(tmp_path: Path) -> str:
-    """What the demo takes for Python: how it deals with its daemons doesn't depend on what they learn."""
+    """What the demo takes for Python: how it deals with its daemons doesn't depend on what they
+    learn.
+    """
     path = tmp_path / "actor"
     path.write_text(f'#!/bin/sh\nexec {sys.executable} -m {ACTOR} "$@"\n')
     path.chmod(0o755)
@@ -71,7 +93,10 @@ def played(tmp_path: Path, actor: str) -> Played:
     def start(stop_s: float = END_S, silent: str = "") -> Iterator[subprocess.Popen[str]]:
         env = {"TMPDIR": str(tmp_path), "ACTOR": actor, "STOP_S": str(stop_s), "SILENT": silent}
         with running(*ENDLESS, env=env, command=WITH_ACTORS) as process:
-            wait_for(lambda: [state_of(one) for one in tmp_path.glob("*/node?")] == ["running"] * 2, "two running nodes")
+            wait_for(
+                lambda: [state_of(one) for one in tmp_path.glob("*/node?")] == ["running"] * 2,
+                "two running nodes",
+            )
             yield process
 
     return start
@@ -79,13 +104,18 @@ def played(tmp_path: Path, actor: str) -> Played:
 
 def none_left(family: Iterable[int], directory: Path) -> None:
     """Neither a process nor a file."""
-    wait_for(lambda: not any(alive(pid) for pid in family), "the end of every daemon and training process")
+    wait_for(
+        lambda: not any(alive(pid) for pid in family),
+        "the end of every daemon and training process",
+    )
     assert not list(directory.glob("p2pnode-demo-*"))
 
 
 @pytest.mark.long
 def test_nodes_end_with_the_same_bits(tmp_path: Path) -> None:
-    done = p2pnode("demo", "--mode", "scalars", "--nodes", "2", "--seconds", "80", "--json", "--keep", tmp_path)
+    done = p2pnode(
+        "demo", "--mode", "scalars", "--nodes", "2", "--seconds", "80", "--json", "--keep", tmp_path
+    )
     assert done.returncode == ExitStatus.OK, done.stderr
     document = json.loads(done.stdout)
     assert document["ok"] is True
@@ -97,7 +127,9 @@ def test_nodes_end_with_the_same_bits(tmp_path: Path) -> None:
     for node in nodes:
         assert node.keys() >= NODE_KEYS
         assert node["ledger_entries"] >= 1000
-        assert 0.5 < node["bytes_per_gradient"] < 20, "at the start greetings cost more than gradients"
+        assert 0.5 < node["bytes_per_gradient"] < 20, (
+            "at the start greetings cost more than gradients"
+        )
         assert node["bytes_sent"] < 100_000, "no model went over the wire"
         assert not alive(node["pid"])
     assert "the same bits" in done.stderr
@@ -107,8 +139,17 @@ def test_nodes_end_with_the_same_bits(tmp_path: Path) -> None:
 
 def team(*statuses: dict[str, Any]) -> list[DemoNode]:
     rest = {"paused": True, "settled": True, "tested": True}
-    figures = {"state_digest": "ab", "ledger_digest": "cd", "start_loss": 2.0, "test_loss": 1.0, "ledger_entries": 9}
-    return [DemoNode(Config(name="n"), status={**figures, "ledger": rest, **status}) for status in statuses]
+    figures = {
+        "state_digest": "ab",
+        "ledger_digest": "cd",
+        "start_loss": 2.0,
+        "test_loss": 1.0,
+        "ledger_entries": 9,
+    }
+    return [
+        DemoNode(Config(name="n"), status={**figures, "ledger": rest, **status})
+        for status in statuses
+    ]
 
 
 @pytest.mark.parametrize(
@@ -118,11 +159,19 @@ def team(*statuses: dict[str, Any]) -> list[DemoNode]:
         (({}, {"test_loss": 1.9}), "and not down by 0.70"),
         (({}, {"state_digest": "ac"}), "did not come to the same state"),
         (({}, {"ledger_digest": "ce"}), "did not come to the same state"),
-        (({}, {"ledger": {"paused": True, "settled": False, "tested": True}}), "did not come to the same state"),
-        (({}, {"state_digest": None, "test_loss": None}), "the mean test loss went from 2.000 to -"),
+        (
+            ({}, {"ledger": {"paused": True, "settled": False, "tested": True}}),
+            "did not come to the same state",
+        ),
+        (
+            ({}, {"state_digest": None, "test_loss": None}),
+            "the mean test loss went from 2.000 to -",
+        ),
     ],
 )
-def test_the_same_bits_and_a_lower_loss_are_both_needed(statuses: tuple[dict[str, Any], ...], words: str) -> None:
+def test_the_same_bits_and_a_lower_loss_are_both_needed(
+    statuses: tuple[dict[str, Any], ...], words: str
+) -> None:
     target = SharedModelTarget("digits", 0.7, "scalars")
     nodes = team(*statuses)
     assert target.reached(nodes) == (words == "and the same bits")
@@ -140,14 +189,22 @@ def test_a_target_that_is_not_reached_is_a_failure(actor: str) -> None:
 
 
 def test_the_end_takes_no_longer_than_the_readme_says() -> None:
-    assert demo_nodes.STOP_S_MAX + 1.0 < 5.0, "what hasn't ended by then is killed, and a second is left for the rest"
+    assert demo_nodes.STOP_S_MAX + 1.0 < 5.0, (
+        "what hasn't ended by then is killed, and a second is left for the rest"
+    )
 
 
-@pytest.mark.parametrize("number", [pytest.param(signal.SIGINT, marks=pytest.mark.long), signal.SIGTERM])
-def test_a_signal_ends_the_nodes_in_order(played: Played, tmp_path: Path, number: signal.Signals) -> None:
+@pytest.mark.parametrize(
+    "number", [pytest.param(signal.SIGINT, marks=pytest.mark.long), signal.SIGTERM]
+)
+def test_a_signal_ends_the_nodes_in_order(
+    played: Played, tmp_path: Path, number: signal.Signals
+) -> None:
     """What daemons do then: tests/p2pnode/node/test_daemon.py."""
     with played() as demo:
-        assert list(tmp_path.glob("p2pnode-demo-*/node2/control.sock")), "the nodes live in the temporary directory"
+        assert list(tmp_path.glob("p2pnode-demo-*/node2/control.sock")), (
+            "the nodes live in the temporary directory"
+        )
         family = descendants(demo.pid)
         assert len(family) == 4, family
         demo.send_signal(number)
@@ -170,7 +227,9 @@ def test_ctrl_c_while_the_nodes_are_starting(played: Played, tmp_path: Path) -> 
 
 @pytest.mark.long
 @pytest.mark.parametrize("times", [1, 2], ids=["waits, then kills", "a second Ctrl-C kills"])
-def test_a_daemon_that_hangs_does_not_keep_the_demo(played: Played, tmp_path: Path, times: int) -> None:
+def test_a_daemon_that_hangs_does_not_keep_the_demo(
+    played: Played, tmp_path: Path, times: int
+) -> None:
     with played(0.5 if times == 1 else 10 * END_S) as demo:
         family = descendants(demo.pid)
         os.kill(next(pid for pid, line in family.items() if "node2" in line), signal.SIGSTOP)
@@ -191,7 +250,10 @@ def test_a_killed_demo_leaves_no_process_behind(played: Played) -> None:
     with played() as demo:
         family = descendants(demo.pid)
         demo.kill()
-        wait_for(lambda: not any(alive(pid) for pid in family), "the end of every daemon and training process")
+        wait_for(
+            lambda: not any(alive(pid) for pid in family),
+            "the end of every daemon and training process",
+        )
 
 
 @pytest.mark.long
@@ -230,8 +292,12 @@ def test_bad_input(flags: list[str], word: str, tmp_path: Path) -> None:
 def test_a_terminal_gets_a_live_table_without_color_if_so_wished(actor: str) -> None:
     ours, theirs = pty.openpty()
     words = [*WITH_ACTORS, "demo", "--nodes", "2", "--seconds", "60", "--target-accuracy", "1"]
-    env = environment(TERM="xterm-256color", COLUMNS="120", NO_COLOR="1", ACTOR=actor, STOP_S=str(END_S))
-    with subprocess.Popen(words, cwd=ROOT, env=env, stdin=subprocess.DEVNULL, stdout=theirs, stderr=subprocess.PIPE) as process:
+    env = environment(
+        TERM="xterm-256color", COLUMNS="120", NO_COLOR="1", ACTOR=actor, STOP_S=str(END_S)
+    )
+    with subprocess.Popen(
+        words, cwd=ROOT, env=env, stdin=subprocess.DEVNULL, stdout=theirs, stderr=subprocess.PIPE
+    ) as process:
         os.close(theirs)
         seen = b""
         enough = False
@@ -262,6 +328,17 @@ def _read_to_the_end(terminal: int) -> Iterator[bytes]:
 
 
 def test_cells_have_a_place_for_what_is_not_known() -> None:
-    status: dict[str, Any] = {"state": "running", "peers": 3, "age": 1200, "merges": 7, "bytes_sent": 1_500_000}
+    status: dict[str, Any] = {
+        "state": "running",
+        "peers": 3,
+        "age": 1200,
+        "merges": 7,
+        "bytes_sent": 1_500_000,
+    }
     row = dict(zip(demo_nodes.COLUMNS, demo_nodes.cells(demo_nodes.COLUMNS, status), strict=True))
-    assert (row["age"], row["sent"], row["received"], row["test accuracy"]) == ("1,200", "1.5 MB", "-", "-")
+    assert (row["age"], row["sent"], row["received"], row["test accuracy"]) == (
+        "1,200",
+        "1.5 MB",
+        "-",
+        "-",
+    )

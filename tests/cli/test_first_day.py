@@ -1,4 +1,6 @@
-"""What a newcomer does on the first day: typing errors, two nodes on one machine, files in the way, an early Ctrl-C."""
+"""What a newcomer does on the first day: typing errors, two nodes on one machine, files in the way,
+an early Ctrl-C.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +36,9 @@ def alice(tmp_path: Path) -> Path:
     with closing(Store(tmp_path / "alice")) as store:
         number, path = store.checkpoints.next()
         digest, size = write_tensors(path, [Entry("model.weight", "U8", (3,), lambda: b"abc")], {})
-        store.checkpoints.commit(Checkpoint(number, digest, size, sequence=1, age=9, steps=7, schema="ab", created=0.0))
+        store.checkpoints.commit(
+            Checkpoint(number, digest, size, sequence=1, age=9, steps=7, schema="ab", created=0.0)
+        )
     return tmp_path / "alice"
 
 
@@ -68,14 +72,19 @@ def ended_process() -> int:
     return process.pid
 
 
-# --- files in the way -----------------------------------------------------------------------------------------------------
+# --- files in the way -----------------------------------------------------------------------------
 
 
 def test_an_export_replaces_an_earlier_one_and_nothing_else(alice: Path, tmp_path: Path) -> None:
     thesis = tmp_path / "thesis.txt"
     out = tmp_path / "model.safetensors"
     thesis.write_text("years of work\n" * 100)
-    bad_input(command("export", "--data-dir", alice, thesis), str(thesis), "is no earlier export", "another path")
+    bad_input(
+        command("export", "--data-dir", alice, thesis),
+        str(thesis),
+        "is no earlier export",
+        "another path",
+    )
     assert thesis.read_text() == "years of work\n" * 100
     out.touch()  # as `mktemp` leaves it
     for _ in range(2):
@@ -85,12 +94,14 @@ def test_an_export_replaces_an_earlier_one_and_nothing_else(alice: Path, tmp_pat
         assert list(read_header(out).places) == ["weight"]
 
 
-# --- settings -------------------------------------------------------------------------------------------------------------
+# --- settings -------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("text", ['swrm = "greenhouse"\n', "models.fan_out = 0\n", "swarm = \n"])
 def test_a_typo_in_the_config_keeps_nobody_from_a_running_node(alice: Path, text: str) -> None:
-    """With a daemon's end of the socket alone: what is asked comes through, whatever the config says."""
+    """With a daemon's end of the socket alone: what is asked comes through, whatever the config
+    says.
+    """
     asked: list[str] = []
 
     async def answer(request: dict[str, Any]) -> dict[str, Any]:
@@ -104,7 +115,10 @@ def test_a_typo_in_the_config_keeps_nobody_from_a_running_node(alice: Path, text
 
     (alice / "config.toml").write_text(text)
     with answering(alice, answer):
-        ended = [command(*verb, "--data-dir", alice) for verb in (["status"], ["peers"], ["peers", "ban", SOMEBODY], ["stop"])]
+        ended = [
+            command(*verb, "--data-dir", alice)
+            for verb in (["status"], ["peers"], ["peers", "ban", SOMEBODY], ["stop"])
+        ]
     assert [done.returncode for done in ended] == [ExitStatus.OK] * 4, ended
     assert list(dict.fromkeys(asked)) == ["status", "peers", "came_with", "ban", "stop"]
 
@@ -123,13 +137,19 @@ def test_a_stop_that_could_not_save_is_no_success(alice: Path) -> None:
 
 def test_a_creator_at_rest_invites_so_many_and_bans(alice: Path) -> None:
     found_ahead(alice, "greenhouse", OF_MODELS)
-    bad_input(command("invite", "--data-dir", alice, "--uses", "0"), "admits from 1 to 1,000 nodes", "--uses")
+    bad_input(
+        command("invite", "--data-dir", alice, "--uses", "0"),
+        "admits from 1 to 1,000 nodes",
+        "--uses",
+    )
     made = command("invite", "--data-dir", alice, "--uses", "3", "--expires", "2h")
     assert "within 2 h, for 3 nodes; keep it secret" in made.stderr
     assert decode(made.stdout).uses == 3
     done = command("peers", "ban", SOMEBODY, "--data-dir", alice)
     assert f"banned: {SOMEBODY}; members hear of it when the daemon runs" in done.stderr, done
-    bad_input(command("peers", "ban", peer_id(alice), "--data-dir", alice), "that is this node itself")
+    bad_input(
+        command("peers", "ban", peer_id(alice), "--data-dir", alice), "that is this node itself"
+    )
 
 
 def test_what_is_no_peer_id_is_bad_input(alice: Path) -> None:
@@ -147,10 +167,11 @@ def test_a_dot_is_the_directory_one_is_in(alice: Path, tmp_path: Path) -> None:
     assert not (tmp_path / "p2pnode").exists(), "that is another node's"
 
 
-# --- second thoughts ------------------------------------------------------------------------------------------------------
+# --- second thoughts ------------------------------------------------------------------------------
 
 AS_MODULE = ("-m", "p2pnode")
-AS_SCRIPT = ("-c", "import sys; from p2pnode.cli.main import main; sys.exit(main())")  # what pip installs
+# What pip installs.
+AS_SCRIPT = ("-c", "import sys; from p2pnode.cli.main import main; sys.exit(main())")
 
 
 @pytest.mark.parametrize(
@@ -162,9 +183,13 @@ AS_SCRIPT = ("-c", "import sys; from p2pnode.cli.main import main; sys.exit(main
         (AS_MODULE, signal.SIGINT, "run", ExitStatus.OK),  # a daemon's normal end, however early
     ],
 )
-def test_a_command_can_be_stopped_while_it_is_loaded(start: tuple[str, str], number: int, verb: str, status: ExitStatus) -> None:
+def test_a_command_can_be_stopped_while_it_is_loaded(
+    start: tuple[str, str], number: int, verb: str, status: ExitStatus
+) -> None:
     env = environment(PYTHONPROFILEIMPORTTIME="1")  # says on stderr what has been imported
-    with subprocess.Popen([sys.executable, *start, verb], cwd=ROOT, env=env, stderr=subprocess.PIPE, text=True) as process:
+    with subprocess.Popen(
+        [sys.executable, *start, verb], cwd=ROOT, env=env, stderr=subprocess.PIPE, text=True
+    ) as process:
         assert process.stderr is not None
         assert any("click.core" in line for line in process.stderr)
         process.send_signal(number)
@@ -172,11 +197,16 @@ def test_a_command_can_be_stopped_while_it_is_loaded(start: tuple[str, str], num
     assert (process.returncode, said) == (status, ["p2pnode: stopped\n"])
 
 
-# --- two nodes on one machine ---------------------------------------------------------------------------------------------
+# --- two nodes on one machine ---------------------------------------------------------------------
 
 
 def test_the_id_of_a_peer_can_be_copied_from_an_ordinary_terminal(alice: Path) -> None:
-    peer = {"peer_id": SOMEBODY, "address": f"/ip4/192.0.2.1/tcp/4001/p2p/{SOMEBODY}", "via": "direct", "active": True}
+    peer = {
+        "peer_id": SOMEBODY,
+        "address": f"/ip4/192.0.2.1/tcp/4001/p2p/{SOMEBODY}",
+        "via": "direct",
+        "active": True,
+    }
 
     async def answer(_: dict[str, Any]) -> dict[str, Any]:
         return {"peers": [peer], "roster": [], "banned": []}
@@ -206,7 +236,10 @@ def test_each_hint_leads_to_the_node_that_it_is_about(tmp_path: Path) -> None:
         assert done.returncode == ExitStatus.NOT_RUNNING
         assert "start one with `p2pnode run --data-dir 'my alice'`" in done.stderr
     lock = Lock(tmp_path / "my alice")
-    bad_input(command("run", "--data-dir", "my alice", cwd=tmp_path), "stop it (`p2pnode stop --data-dir 'my alice'`)")
+    bad_input(
+        command("run", "--data-dir", "my alice", cwd=tmp_path),
+        "stop it (`p2pnode stop --data-dir 'my alice'`)",
+    )
     lock.release()
 
 

@@ -22,12 +22,33 @@ def learned(directory: Path, name: str, start: float = 0.0) -> None:
     """A node that was started twice, whose counts of bytes began again."""
     directory.mkdir(exist_ok=True)
     for life in range(2):
-        append(directory, [{"time": start + 600 * life, "event": "start", "name": name, "steps": 500 * life, "bytes_sent": 0}])
-        append(directory, (
-            {"time": start + 600 * life + 60 * number, "event": "test", "name": name, "steps": 500 * life + 100 * number,
-             "metrics": {"accuracy": 0.4 * life + 0.1 * number}, "test_loss": 1.0, "bytes_sent": 1e6 * number}
-            for number in range(1, 5)
-        ))  # fmt: skip
+        append(
+            directory,
+            [
+                {
+                    "time": start + 600 * life,
+                    "event": "start",
+                    "name": name,
+                    "steps": 500 * life,
+                    "bytes_sent": 0,
+                }
+            ],
+        )
+        append(
+            directory,
+            (
+                {
+                    "time": start + 600 * life + 60 * number,
+                    "event": "test",
+                    "name": name,
+                    "steps": 500 * life + 100 * number,
+                    "metrics": {"accuracy": 0.4 * life + 0.1 * number},
+                    "test_loss": 1.0,
+                    "bytes_sent": 1e6 * number,
+                }
+                for number in range(1, 5)
+            ),
+        )
 
 
 @pytest.fixture
@@ -44,12 +65,16 @@ def test_curves_go_on_after_a_restart_against_whatever_they_are_drawn(directory:
     assert (metric, alice.name, bob.name) == ("accuracy", "alice", "bob")
     assert alice.x == [100, 200, 300, 400, 600, 700, 800, 900]
     assert alice.y == pytest.approx([0.1, 0.2, 0.3, 0.4, 0.5, 0.6, 0.7, 0.8])
-    assert curves(found, None, "time")[1][1].x == [1, 2, 3, 4, 11, 12, 13, 14], "each from its own start"
+    assert curves(found, None, "time")[1][1].x == [1, 2, 3, 4, 11, 12, 13, 14], (
+        "each from its own start"
+    )
     assert curves(found, "test_loss", "bytes")[1][0].x == [1, 2, 3, 4, 5, 6, 7, 8]
 
 
 def test_what_cannot_be_drawn_is_said_in_a_sentence(directory: Path, tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="there is no figure 'acuracy'; take one of accuracy, test_loss"):
+    with pytest.raises(
+        ConfigError, match="there is no figure 'acuracy'; take one of accuracy, test_loss"
+    ):
         curves([directory / "a"], "acuracy", "steps")
     with pytest.raises(ConfigError, match="has no history"):
         with_history([tmp_path / "nowhere"])
@@ -62,7 +87,11 @@ def test_what_cannot_be_drawn_is_said_in_a_sentence(directory: Path, tmp_path: P
 @pytest.mark.parametrize("width", [20, 60, 200])
 def test_a_terminal_shows_every_curve_with_its_name_and_last_value(width: int) -> None:
     up = Curve("up", [0, 50, 100], [0.1, 0.5, 0.9])
-    many = [up, Curve("down", [0, 100], [0.9, 0.1]), Curve("a name that is much too long", [50], [0.5], alone=True)]
+    many = [
+        up,
+        Curve("down", [0, 100], [0.9, 0.1]),
+        Curve("a name that is much too long", [50], [0.5], alone=True),
+    ]
     console = Console(file=io.StringIO(), width=200, color_system=None)
     console.print(in_terminal(many, "accuracy", "local steps", width, share=True))
     lines = console.file.getvalue().splitlines()  # type: ignore[attr-defined]
@@ -71,7 +100,10 @@ def test_a_terminal_shows_every_curve_with_its_name_and_last_value(width: int) -
     assert shown[1].startswith("100.0 % ┤")
     assert shown[17].startswith("  0.0 % ┤")
     assert next(number for number, line in enumerate(shown) if line.endswith("up 90.0 %")) in (2, 3)
-    assert next(number for number, line in enumerate(shown) if line.endswith("down 10.0 %")) in (15, 16)
+    assert next(number for number, line in enumerate(shown) if line.endswith("down 10.0 %")) in (
+        15,
+        16,
+    )
     assert any("a name that is" in line and line.endswith("… 50.0 %") for line in shown)
     assert max(map(len, shown)) <= max(width, 62)
     assert shown[-1].strip() == "local steps"
@@ -80,13 +112,17 @@ def test_a_terminal_shows_every_curve_with_its_name_and_last_value(width: int) -
 def test_no_share_is_above_all() -> None:
     """Round numbers around 0.5 and 0.97 would end at 1.2."""
     console = Console(file=io.StringIO(), width=80, color_system=None)
-    console.print(in_terminal([Curve("a", [0, 1], [0.5, 0.97])], "accuracy", "steps", 80, share=True))
+    console.print(
+        in_terminal([Curve("a", [0, 1], [0.5, 0.97])], "accuracy", "steps", 80, share=True)
+    )
     assert "100.0 % ┤" in console.file.getvalue()  # type: ignore[attr-defined]
 
 
 @pytest.mark.parametrize("values", [[0.0, 0.0], [5.0, 5.0], [-3.0, 1e9], [1e-12, 2e-12]])
 def test_any_values_have_a_place(values: list[float]) -> None:
-    in_terminal([Curve("a", [0, 1], values), Curve("b", [0], values[:1])], "x", "y", 80, share=False)
+    in_terminal(
+        [Curve("a", [0, 1], values), Curve("b", [0], values[:1])], "x", "y", 80, share=False
+    )
 
 
 def test_a_picture_is_written(directory: Path) -> None:
@@ -96,27 +132,51 @@ def test_a_picture_is_written(directory: Path) -> None:
     shown = curves([directory / "a", directory / "b"], None, "steps")[1]
     to_file(shown, directory / "out.svg", "accuracy", "local steps", share=True)
     picture = (directory / "out.svg").read_text("utf-8")
-    assert all(f"{name} -->" in picture for name in (r"$5 \frac $6", "_bob")), "which says in comments what it draws"
+    assert all(f"{name} -->" in picture for name in (r"$5 \frac $6", "_bob")), (
+        "which says in comments what it draws"
+    )
 
 
-def test_a_picture_that_cannot_be_written_is_told_in_a_sentence(directory: Path, tmp_path: Path) -> None:
+def test_a_picture_that_cannot_be_written_is_told_in_a_sentence(
+    directory: Path, tmp_path: Path
+) -> None:
     pytest.importorskip("matplotlib")
-    bad_input(command("plot", directory, "-o", tmp_path / "nowhere" / "a.png"), "a.png can't be written")
+    bad_input(
+        command("plot", directory, "-o", tmp_path / "nowhere" / "a.png"), "a.png can't be written"
+    )
 
 
 def test_the_command_tells_programs_and_people(directory: Path) -> None:
-    document: dict[str, Any] = json.loads(command("plot", directory, "--against", "time", "--json").stdout)
+    document: dict[str, Any] = json.loads(
+        command("plot", directory, "--against", "time", "--json").stdout
+    )
     assert (document["metric"], document["against"]) == ("accuracy", "minutes")
     assert [one["name"] for one in document["curves"]] == ["alice", "bob"]
 
 
 def test_the_swarm_is_a_row_for_each_member() -> None:
     members = [
-        {"id": "12D3KooWthis0001", "name": "alice", "age": 1200, "metric": "accuracy", "value": 0.934, "version": "0.1.0",
-         "seconds_ago": 0.0, "links": ["b", "c"]},
-        {"id": "12D3KooWother002", "name": "bob", "age": 900, "metric": "perplexity", "value": None, "version": "",
-         "seconds_ago": 62.0, "links": []},
-    ]  # fmt: skip
+        {
+            "id": "12D3KooWthis0001",
+            "name": "alice",
+            "age": 1200,
+            "metric": "accuracy",
+            "value": 0.934,
+            "version": "0.1.0",
+            "seconds_ago": 0.0,
+            "links": ["b", "c"],
+        },
+        {
+            "id": "12D3KooWother002",
+            "name": "bob",
+            "age": 900,
+            "metric": "perplexity",
+            "value": None,
+            "version": "",
+            "seconds_ago": 62.0,
+            "links": [],
+        },
+    ]
     assert status_view.member_rows(members) == [
         ("alice", "…this0001", "1,200", "accuracy 93.4 %", "2", "0.1.0", "this node"),
         ("bob", "…other002", "900", "-", "0", "-", "1 min 2 s ago"),

@@ -1,4 +1,6 @@
-"""A swarm that is created again after damage: from the best model of one node, for all members but the banned one."""
+"""A swarm that is created again after damage: from the best model of one node, for all members but
+the banned one.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +37,8 @@ def test_members_go_on_without_the_banned_one_from_the_best_model(tmp_path: Path
         stack.callback(lambda: close_all(started))
         invitation = ana.wait_ready()
         started += [
-            Daemon(tmp_path / name, **settings, shard_index=at, join=[invitation]) for at, name in enumerate(("ben", "cem"), 1)
+            Daemon(tmp_path / name, **settings, shard_index=at, join=[invitation])
+            for at, name in enumerate(("ben", "cem"), 1)
         ]
         _, ben, cem = started
         for one in (ben, cem):
@@ -47,19 +50,32 @@ def test_members_go_on_without_the_banned_one_from_the_best_model(tmp_path: Path
         stack.enter_context(running("renew", tmp_path / "new", "--data-dir", ana.directory))
         until_running(tmp_path / "new")
         first = ask(tmp_path / "new", {"do": "status"})
-        wait_for(lambda: ask(ben.directory, {"do": "renewals"})["renewals"], "the invitation of the other members")
+        wait_for(
+            lambda: ask(ben.directory, {"do": "renewals"})["renewals"],
+            "the invitation of the other members",
+        )
         assert not ask(cem.directory, {"do": "renewals"})["renewals"]
-        stack.enter_context(running("renew", tmp_path / "new too", "--with", ids[ana], "--data-dir", ben.directory))
+        stack.enter_context(
+            running("renew", tmp_path / "new too", "--with", ids[ana], "--data-dir", ben.directory)
+        )
         until_running(tmp_path / "new too")
-        wait_for(lambda: len(ask(tmp_path / "new", {"do": "peers"})["roster"]) == 2, "the member that goes with it")
-        wait_for(lambda: (ask(tmp_path / "new too", {"do": "status"})["test_metric"] or 0) > LEARNED, "the model")
+        wait_for(
+            lambda: len(ask(tmp_path / "new", {"do": "peers"})["roster"]) == 2,
+            "the member that goes with it",
+        )
+        wait_for(
+            lambda: (ask(tmp_path / "new too", {"do": "status"})["test_metric"] or 0) > LEARNED,
+            "the model",
+        )
         assert first["swarm"] == "test"
         assert state_of(ben.directory) == "running", "the old swarm goes on"
 
 
 def test_without_a_model_or_into_a_directory_in_use_nothing_is_created(tmp_path: Path) -> None:
     (tmp_path / "old").mkdir()
-    bad_input(p2pnode("renew", tmp_path / "new", "--data-dir", tmp_path / "old"), "no model was saved")
+    bad_input(
+        p2pnode("renew", tmp_path / "new", "--data-dir", tmp_path / "old"), "no model was saved"
+    )
     (tmp_path / "full").mkdir()
     (tmp_path / "full" / "letter.txt").write_text("mine")
     bad_input(p2pnode("renew", tmp_path / "full", "--data-dir", tmp_path / "old"), "isn't empty")
@@ -68,7 +84,12 @@ def test_without_a_model_or_into_a_directory_in_use_nothing_is_created(tmp_path:
 
 @pytest.mark.parametrize(
     ("mode", "outgrown", "created"),
-    [("auto", False, "sparse"), ("auto", True, "modest"), ("sparse", True, "sparse"), ("models", False, "models")],
+    [
+        ("auto", False, "sparse"),
+        ("auto", True, "modest"),
+        ("sparse", True, "sparse"),
+        ("models", False, "models"),
+    ],
 )
 def test_auto_changes_to_modest_when_a_sparse_swarm_has_grown_too_large(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: str, outgrown: bool, created: str
@@ -77,7 +98,7 @@ def test_auto_changes_to_modest_when_a_sparse_swarm_has_grown_too_large(
     new = tmp_path / "new"
     with closing(Store(old)) as store:
         join_or_create(Config(data_dir=old), store)
-    (old / CONFIG_FILE).write_text(f'task = "digits"\nprotocol = "{mode}"\n')
+    (old / CONFIG_FILE).write_text(f'task = "digits"\nmode = "{mode}"\n')
     monkeypatch.setattr(run, "ask", lambda *_: {"ledger": {"outgrown": outgrown}})
     for module, name in ((run, "run"), (renewal, "_export"), (renewal, "_begin_with")):
         monkeypatch.setattr(module, name, lambda *_, **__: None)

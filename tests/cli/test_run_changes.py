@@ -21,7 +21,14 @@ QUIET = ("--listen", "/ip4/127.0.0.1/tcp/0")
 def test_what_is_left_out_is_told_as_lines_of_a_config_file(tmp_path: Path) -> None:
     plain = Config(data_dir=tmp_path)
     assert dropped_settings(plain) == []
-    told = replace(plain, shard_count=2, shard_index=1, budget="2 GB", listen=("/ip4/127.0.0.1/tcp/0",), name="bob")
+    told = replace(
+        plain,
+        shard_count=2,
+        shard_index=1,
+        budget="2 GB",
+        listen=("/ip4/127.0.0.1/tcp/0",),
+        name="bob",
+    )
     save_run_settings(told)
     assert dropped_settings(told) == []
     assert dropped_settings(replace(told, budget="3 GB")) == [], "another choice is one, too"

@@ -1,7 +1,8 @@
-"""Files for administrators: the unit that `p2pnode service` writes, and the command lines in deploy/.
+"""Files for administrators: the unit that `p2pnode service` writes, and the command lines in
+deploy/.
 
-Neither systemd nor containers run where these tests do. systemd's own checker reads the unit where it is installed, and a program
-in the place of `systemctl` records its arguments.
+Neither systemd nor containers run where these tests do. systemd's own checker reads the unit where
+it is installed, and a program in the place of `systemctl` records its arguments.
 
 After a change in deploy/, try both by hand. On Debian this boots systemd in a directory:
 
@@ -10,8 +11,9 @@ After a change in deploy/, try both by hand. On Debian this boots systemd in a d
     systemd-nspawn -D /tmp/box passwd -d root
     systemd-nspawn -D /tmp/box --boot --register=no --keep-unit       # log in as root; `poweroff` ends it
 
-Run the commands of docs/in-production.md in there. `buildah bud --isolation chroot -f deploy/Containerfile .` builds the image
-without a daemon, and `buildah run --isolation chroot` runs it.
+Run the commands of docs/in-production.md in there. `buildah bud --isolation chroot -f
+deploy/Containerfile .` builds the image without a daemon, and `buildah run --isolation chroot` runs
+it.
 """
 
 from __future__ import annotations
@@ -42,11 +44,18 @@ def home(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def systemctl(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A machine that systemd runs. The file has the words of each call; a call with `restart` fails while `fails` exists."""
+    """A machine that systemd runs.
+
+    The file has the words of each call; a call with `restart` fails while `fails` exists.
+    """
     calls = tmp_path / "calls"
     program = tmp_path / "bin" / "systemctl"
     program.parent.mkdir()
-    program.write_text(f'#!/bin/sh\necho "$@" >> {calls}\ncase "$*" in *restart*) test ! -e {tmp_path}/fails;; esac\n')
+    program.write_text(
+        "#!/bin/sh\n"
+        f'echo "$@" >> {calls}\n'
+        f'case "$*" in *restart*) test ! -e {tmp_path}/fails;; esac\n'
+    )
     program.chmod(0o755)
     monkeypatch.setenv("PATH", f"{program.parent}:/usr/bin:/bin")
     monkeypatch.setattr(service, "BOOTED", tmp_path)
@@ -55,9 +64,14 @@ def systemctl(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 def test_a_service_is_installed_started_and_removed(home: Path, systemctl: Path) -> None:
     directory = home / "my node"
-    done = command("service", "install", "--user", "--data-dir", directory, "--json", HOME=str(home))
+    done = command(
+        "service", "install", "--user", "--data-dir", directory, "--json", HOME=str(home)
+    )
     unit = home / ".config/systemd/user" / service.UNIT
-    assert (done.returncode, json.loads(done.stdout)) == (0, {"unit": str(unit), "data_dir": str(directory), "started": True})
+    assert (done.returncode, json.loads(done.stdout)) == (
+        0,
+        {"unit": str(unit), "data_dir": str(directory), "started": True},
+    )
     text = unit.read_text()
     assert f'ExecStart={sys.executable} -m p2pnode run --data-dir "{directory}"\n' in text
     assert "DynamicUser" not in text, "a user's service is that user's"
@@ -78,10 +92,15 @@ def test_a_service_is_installed_started_and_removed(home: Path, systemctl: Path)
 def test_a_service_that_doesn_t_start_is_a_failure(home: Path, systemctl: Path) -> None:
     (systemctl.parent / "fails").touch()
     done = command("service", "install", "--user", "--data-dir", home, HOME=str(home))
-    assert (done.returncode, "restart p2pnode.service` failed" in done.stderr) == (ExitStatus.FAILED, True)
+    assert (done.returncode, "restart p2pnode.service` failed" in done.stderr) == (
+        ExitStatus.FAILED,
+        True,
+    )
 
 
-def test_the_machine_s_service_needs_a_python_that_all_may_use(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_machine_s_service_needs_a_python_that_all_may_use(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(service, "SYSTEM_UNITS", tmp_path)
     (tmp_path / "closed" / "venv").mkdir(parents=True)
     (tmp_path / "closed").chmod(0o700)
@@ -98,17 +117,31 @@ def test_the_machine_s_service_needs_a_python_that_all_may_use(tmp_path: Path, m
 def test_systemd_finds_nothing_wrong_with_the_unit(tmp_path: Path, directory: str) -> None:
     path = tmp_path / service.UNIT
     path.write_text(service.unit_text(Path("/bin/sh"), Path(directory), user=False))
-    done = subprocess.run(["systemd-analyze", "verify", "--man=no", path], capture_output=True, text=True)
+    done = subprocess.run(
+        ["systemd-analyze", "verify", "--man=no", path], capture_output=True, text=True
+    )
     assert (done.returncode, done.stderr) == (0, "")
 
 
 def _command_lines() -> list[list[str]]:
     """What deploy/ has the command `p2pnode` do."""
-    unit = re.findall(r"^ExecStart=\S+ -m p2pnode (.*)", (ROOT / "deploy/p2pnode.service").read_text(), re.MULTILINE)
-    image = re.findall(r"^(?:HEALTHCHECK.*)?CMD (\[.*\])", (ROOT / "deploy/Containerfile").read_text(), re.MULTILINE)
-    swarm = re.findall(r"^ +command: (\[.*\])", (ROOT / "deploy/compose.yaml").read_text(), re.MULTILINE)
+    unit = re.findall(
+        r"^ExecStart=\S+ -m p2pnode (.*)",
+        (ROOT / "deploy/p2pnode.service").read_text(),
+        re.MULTILINE,
+    )
+    image = re.findall(
+        r"^(?:HEALTHCHECK.*)?CMD (\[.*\])",
+        (ROOT / "deploy/Containerfile").read_text(),
+        re.MULTILINE,
+    )
+    swarm = re.findall(
+        r"^ +command: (\[.*\])", (ROOT / "deploy/compose.yaml").read_text(), re.MULTILINE
+    )
     lists = [json.loads(one) for one in (*image, *swarm)]
-    return [line.split() for line in unit] + [words[1:] if words[0] == "p2pnode" else words for words in lists]
+    return [line.split() for line in unit] + [
+        words[1:] if words[0] == "p2pnode" else words for words in lists
+    ]
 
 
 def test_the_command_lines_of_deploy_are_ones_that_p2pnode_knows() -> None:

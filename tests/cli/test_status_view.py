@@ -11,30 +11,72 @@ import pytest
 from p2pnode.cli import status_view
 from p2pnode.config.invitation import OPEN
 
-NEVER_TRIED = {"source": "mdns", "found": 0, "error": None, "last_success_s": None, "next_try_s": None, "listens": True}
+NEVER_TRIED = {
+    "source": "mdns",
+    "found": 0,
+    "error": None,
+    "last_success_s": None,
+    "next_try_s": None,
+    "listens": True,
+}
 WORKS = {
-    "source": "dht", "found": 3, "error": None, "last_error": "OSError: nobody answers", "last_error_s": 600.0,
-    "last_success_s": 12.0, "next_try_s": 200.0,
-}  # fmt: skip
-FAILS = {"source": "join", "found": 0, "error": "OSError: gone", "last_error": "OSError: gone", "last_error_s": 4.0,
-         "last_success_s": 90.0, "next_try_s": 7.0}  # fmt: skip
+    "source": "dht",
+    "found": 3,
+    "error": None,
+    "last_error": "OSError: nobody answers",
+    "last_error_s": 600.0,
+    "last_success_s": 12.0,
+    "next_try_s": 200.0,
+}
+FAILS = {
+    "source": "join",
+    "found": 0,
+    "error": "OSError: gone",
+    "last_error": "OSError: gone",
+    "last_error_s": 4.0,
+    "last_success_s": 90.0,
+    "next_try_s": 7.0,
+}
 
 
 def peer(number: int, **more: Any) -> dict[str, Any]:
     return {
-        "peer_id": f"12D3KooW{number:044d}", "address": f"/ip4/192.0.2.{number % 250}/tcp/4001/p2p/12D3KooW{number:044d}",
-        "via": "direct", "active": True, "since_s": 3725.0, "round_trip_s": 0.0123, "offers": 5, "merges": 4,
-        "last_exchange_s": 3.2, "score": 1.5, "bytes_sent": 1_234_567, "bytes_received": 999, **more,
-    }  # fmt: skip
+        "peer_id": f"12D3KooW{number:044d}",
+        "address": f"/ip4/192.0.2.{number % 250}/tcp/4001/p2p/12D3KooW{number:044d}",
+        "via": "direct",
+        "active": True,
+        "since_s": 3725.0,
+        "round_trip_s": 0.0123,
+        "offers": 5,
+        "merges": 4,
+        "last_exchange_s": 3.2,
+        "score": 1.5,
+        "bytes_sent": 1_234_567,
+        "bytes_received": 999,
+        **more,
+    }
 
 
 def document(peers: int = 0, **more: Any) -> dict[str, Any]:
     return {
-        "name": "alice", "peer_id": "12D3KooWalice", "pid": 4711, "swarm": "garden", "task": "digits", "state": "running",
-        "uptime_s": 60.0, "join": "/ip4/192.0.2.1/tcp/4001/p2p/12D3KooWalice", "access": "invited", "peers": peers,
-        "peers_known": 12, "peer_list": [peer(number) for number in range(peers)], "discovery": [FAILS, WORKS, NEVER_TRIED],
-        "trainer": {"state": "working", "restarts": 0, "pid": 1}, "store": {"state": "ok"}, "faults": {}, **more,
-    }  # fmt: skip
+        "name": "alice",
+        "peer_id": "12D3KooWalice",
+        "pid": 4711,
+        "swarm": "garden",
+        "task": "digits",
+        "state": "running",
+        "uptime_s": 60.0,
+        "join": "/ip4/192.0.2.1/tcp/4001/p2p/12D3KooWalice",
+        "access": "invited",
+        "peers": peers,
+        "peers_known": 12,
+        "peer_list": [peer(number) for number in range(peers)],
+        "discovery": [FAILS, WORKS, NEVER_TRIED],
+        "trainer": {"state": "working", "restarts": 0, "pid": 1},
+        "store": {"state": "ok"},
+        "faults": {},
+        **more,
+    }
 
 
 def shown(document: dict[str, Any]) -> list[str]:
@@ -43,25 +85,56 @@ def shown(document: dict[str, Any]) -> list[str]:
 
 @pytest.mark.parametrize("peers", [0, 1, 5, 40])
 def test_status_stays_within_a_screen(peers: int) -> None:
-    nat = {"reachability": "private", "seen_as": ["192.0.2.7:1", "192.0.2.8:2"], "relays": ["a", "b"]}
+    nat = {
+        "reachability": "private",
+        "seen_as": ["192.0.2.7:1", "192.0.2.8:2"],
+        "relays": ["a", "b"],
+    }
     budget = {"used": 5_000_000, "limit": 20_000_000, "state": "free", "until": "2026-11-22"}
-    fetches = [{"chunks": 3, "chunks_total": 10, "sources": ["a"], "parked": False},
-               {"chunks": 1, "chunks_total": 10, "sources": [], "parked": True}]  # fmt: skip
+    fetches = [
+        {"chunks": 3, "chunks_total": 10, "sources": ["a"], "parked": False},
+        {"chunks": 1, "chunks_total": 10, "sources": [], "parked": True},
+    ]
     sources = [FAILS, WORKS, NEVER_TRIED, WORKS, WORKS]
-    last = {"number": 12, "age_s": 7.0, "bytes": 1_234_567, "seconds": 0.04, "share": 0.002, "steps": 900}
+    last = {
+        "number": 12,
+        "age_s": 7.0,
+        "bytes": 1_234_567,
+        "seconds": 0.04,
+        "share": 0.002,
+        "steps": 900,
+    }
     lines = shown(
-        document(peers, nat=nat, budget=budget, fetches=fetches, discovery=sources, checkpoint=last, outbox={"models": 3})
+        document(
+            peers,
+            nat=nat,
+            budget=budget,
+            fetches=fetches,
+            discovery=sources,
+            checkpoint=last,
+            outbox={"models": 3},
+        )
     )
     assert len(lines) <= status_view.SCREEN_LINES
     assert max(map(len, lines)) <= 130
     text = "\n".join(lines)
-    assert "others join by `p2pnode invite --data-dir alice`" in text, "not into another node's swarm"
-    assert text.count("  …") + int(found[1] if (found := re.search(r"and (\d+) more", text)) else 0) == peers, "all are counted"
+    assert "others join by `p2pnode invite --data-dir alice`" in text, (
+        "not into another node's swarm"
+    )
+    assert (
+        text.count("  …") + int(found[1] if (found := re.search(r"and (\d+) more", text)) else 0)
+        == peers
+    ), "all are counted"
     assert re.search(r"fetching +2 models, 4 of 20 pieces, from 1 peers, 1 waiting", text)
     assert "HARMFUL" not in text
-    assert "behind a router or firewall, seen as 192.0.2.7:1, 192.0.2.8:2, reached by 2 relays" in text
+    assert (
+        "behind a router or firewall, seen as 192.0.2.7:1, 192.0.2.8:2, reached by 2 relays" in text
+    )
     assert "budget 5 MB of 20 MB today" in text
-    said = "number 12, 7 s old, 1.23 MB; took 0.04 s, all of them 0.2 % of the time; 3 models carried for others"
+    said = (
+        "number 12, 7 s old, 1.23 MB; took 0.04 s, all of them 0.2 % of the time; 3 models "
+        "carried for others"
+    )
     assert re.search(rf"checkpoint +{re.escape(said)}", text), text
 
 
@@ -80,7 +153,12 @@ def test_a_node_that_starts_says_only_what_it_knows() -> None:
 
 
 def test_a_metered_line_says_what_it_is_held_to_and_when_it_goes_on() -> None:
-    budget = {"used": 9_600_000, "limit": 10_000_000, "state": "no models", "until": "2026-11-22T00:00:00Z"}
+    budget = {
+        "used": 9_600_000,
+        "limit": 10_000_000,
+        "state": "no models",
+        "until": "2026-11-22T00:00:00Z",
+    }
     text = "\n".join(shown(document(budget=budget, rates={"upload": 200_000, "download": None})))
     assert re.search(r"held to +upload 200 kB/s\n", text)
     assert "budget 9.6 MB of 10 MB today: no models until 2026-11-22T00:00:00Z" in text
@@ -95,29 +173,69 @@ def test_a_node_outside_of_its_hours_has_no_part_in_a_round() -> None:
     """Its core isn't told, and still waits for the training process."""
     part = {"activity": "training", "round": 47, "trained": 38, "aggregated": 1}
     for resting, word in ((True, "resting"), (False, "training")):
-        text = "\n".join(shown(document(participation=part, active={"hours": "a", "resting": resting, "until": "b"})))
+        text = "\n".join(
+            shown(
+                document(
+                    participation=part, active={"hours": "a", "resting": resting, "until": "b"}
+                )
+            )
+        )
         assert re.search(rf"round +47: {word};", text), text
 
 
 def test_hours_come_with_what_the_node_does_now() -> None:
     active = {"hours": "08:00-18:00", "resting": True, "until": "08:00"}
-    assert re.search(r"active +08:00-18:00; rests until 08:00\n", "\n".join(shown(document(active=active))))
-    assert "takes part until 18:00" in "\n".join(shown(document(active=active | {"resting": False, "until": "18:00"})))
+    assert re.search(
+        r"active +08:00-18:00; rests until 08:00\n", "\n".join(shown(document(active=active)))
+    )
+    assert "takes part until 18:00" in "\n".join(
+        shown(document(active=active | {"resting": False, "until": "18:00"}))
+    )
 
 
 def test_each_peer_says_how_it_is_reached_and_when_models_went_over_the_link() -> None:
     relayed = peer(7, via="relayed", last_exchange_s=None, round_trip_s=None)
     text = "\n".join(shown(document(2, peer_list=[peer(1), relayed])))
     first, second = (line.split() for line in text.splitlines() if line.startswith("  …"))
-    assert first == ["…00000001", "direct", "1", "h", "2", "min", "12", "ms", "3", "s", "ago", "1.5", "1.23", "MB", "999", "B",
-                     "/ip4/192.0.2.1/tcp/4001"]  # fmt: skip
+    assert first == [
+        "…00000001",
+        "direct",
+        "1",
+        "h",
+        "2",
+        "min",
+        "12",
+        "ms",
+        "3",
+        "s",
+        "ago",
+        "1.5",
+        "1.23",
+        "MB",
+        "999",
+        "B",
+        "/ip4/192.0.2.1/tcp/4001",
+    ]
     assert second[1] == "relayed"
     assert second[6:8] == ["-", "-"]
 
 
 def test_a_peer_fits_an_ordinary_terminal_and_its_id_can_be_copied() -> None:
-    far = {"address": "/ip4/203.113.250.250/tcp/65535/p2p/12D3KooWrelay/p2p-circuit", "since_s": 86_000.0, "round_trip_s": 9.999}
-    one = peer(7, via="relayed", active=False, offers=12_345, merges=12_345, last_exchange_s=3599.0, score=99.9, **far)
+    far = {
+        "address": "/ip4/203.113.250.250/tcp/65535/p2p/12D3KooWrelay/p2p-circuit",
+        "since_s": 86_000.0,
+        "round_trip_s": 9.999,
+    }
+    one = peer(
+        7,
+        via="relayed",
+        active=False,
+        offers=12_345,
+        merges=12_345,
+        last_exchange_s=3599.0,
+        score=99.9,
+        **far,
+    )
     lines = status_view.peer_lines(one)
     assert lines[0] == one["peer_id"], "alone in its line"
     assert max(map(len, lines)) <= 80
@@ -131,8 +249,14 @@ def test_a_peer_fits_an_ordinary_terminal_and_its_id_can_be_copied() -> None:
 
 def test_each_source_says_its_last_success_last_error_and_next_try() -> None:
     lines = {line.split("  ")[0]: line for line in shown(document())}
-    assert "found 0, 1 min 30 s ago; failed 4 s ago: OSError: gone; next try in 7 s" in lines["by join"]
-    assert "found 3, 12 s ago; failed 10 min ago: OSError: nobody answers; next try in 3 min 20 s" in lines["by dht"]
+    assert (
+        "found 0, 1 min 30 s ago; failed 4 s ago: OSError: gone; next try in 7 s"
+        in lines["by join"]
+    )
+    assert (
+        "found 3, 12 s ago; failed 10 min ago: OSError: nobody answers; next try in 3 min 20 s"
+        in lines["by dht"]
+    )
     assert "found no peer yet; listens" in lines["by mdns"]
     lines = shown(document(discovery=[{**NEVER_TRIED, "listens": False}]))
     assert "waits until peers are missing" in "\n".join(lines)
@@ -151,15 +275,40 @@ def test_a_document_of_another_version_is_shown_as_far_as_it_goes() -> None:
 
 
 def test_gradients_and_the_bits_they_come_to() -> None:
-    scalars = {"authors": 4, "own_steps": 500, "unsaid": 20, "cut": 1024, "missing": 0, "settled": True, "paused": False}
-    figures = {"mode": "scalars", "ledger_entries": 2048, "bytes_per_gradient": 1.618, "state_digest": "ab" * 16}
+    scalars = {
+        "authors": 4,
+        "own_steps": 500,
+        "unsaid": 20,
+        "cut": 1024,
+        "missing": 0,
+        "settled": True,
+        "paused": False,
+    }
+    figures = {
+        "mode": "scalars",
+        "ledger_entries": 2048,
+        "bytes_per_gradient": 1.618,
+        "state_digest": "ab" * 16,
+    }
     lines = shown(document(5, ledger=scalars, **figures))
     text = "\n".join(lines)
-    assert "2,048 of 4 nodes, 500 measured here, 20 of them not published yet, 1,024 compacted; 1.62 bytes each on a link" in text
-    assert re.search(r"bits +state abababababababab, ledger -; measuring, has all that peers have", text)
+    assert (
+        "2,048 of 4 nodes, 500 measured here, 20 of them not published yet, 1,024 compacted; "
+        "1.62 bytes each on a link"
+    ) in text
+    assert re.search(
+        r"bits +state abababababababab, ledger -; measuring, has all that peers have", text
+    )
     assert "merges  " not in text, "there are none"
     assert len(lines) <= status_view.SCREEN_LINES
-    alarms = {**scalars, "missing": 77, "paused": True, "held_back": "why", "diverged": 2, "forked": ["12D3KooWliar"]}
+    alarms = {
+        **scalars,
+        "missing": 77,
+        "paused": True,
+        "held_back": "why",
+        "diverged": 2,
+        "forked": ["12D3KooWliar"],
+    }
     text = "\n".join(shown(document(5, ledger=alarms, **figures)))
     assert "paused, lacks 77" in text
     assert "isn't published now: why" in text
@@ -174,11 +323,17 @@ def test_sparse_updates_are_learned_not_measured() -> None:
     assert re.search(r"bits .*; learning\n", text)
     assert "measur" not in text
     assert "renew" not in text
-    assert "p2pnode renew" in "\n".join(shown(document(2, mode="sparse", ledger={**scalars, "outgrown": True})))
+    assert "p2pnode renew" in "\n".join(
+        shown(document(2, mode="sparse", ledger={**scalars, "outgrown": True}))
+    )
 
 
 def test_a_node_that_no_helper_has_dialed_does_not_say_that_nobody_has() -> None:
-    (line,) = [line for line in shown(document(2, nat={"reachability": "unknown"})) if line.startswith("reach")]
+    (line,) = [
+        line
+        for line in shown(document(2, nat={"reachability": "unknown"}))
+        if line.startswith("reach")
+    ]
     assert line.endswith("unknown: no helper has tried to dial us")
 
 
@@ -186,20 +341,45 @@ def test_a_node_that_no_helper_has_dialed_does_not_say_that_nobody_has() -> None
     ("known", "says"),
     [
         (
-            {"metric": "accuracy", "test_metric": 0.934, "test_accuracy": 0.934, "alone_accuracy": 0.5},
+            {
+                "metric": "accuracy",
+                "test_metric": 0.934,
+                "test_accuracy": 0.934,
+                "alone_accuracy": 0.5,
+            },
             "accuracy +test 93.4 %, alone 50.0 %",
         ),
-        ({"metric": "mean error", "test_metric": 2.652, "alone_metric": 3.0}, "mean error +test 2.652, alone 3.000"),
-        ({"metric": "accuracy", "trouble": "sample 150 isn't used: it has a loss of nan"}, "DATA +sample 150 isn't used"),
+        (
+            {"metric": "mean error", "test_metric": 2.652, "alone_metric": 3.0},
+            "mean error +test 2.652, alone 3.000",
+        ),
+        (
+            {"metric": "accuracy", "trouble": "sample 150 isn't used: it has a loss of nan"},
+            "DATA +sample 150 isn't used",
+        ),
     ],
 )
-def test_a_metric_is_told_in_its_unit_and_bad_data_by_name(known: dict[str, Any], says: str) -> None:
+def test_a_metric_is_told_in_its_unit_and_bad_data_by_name(
+    known: dict[str, Any], says: str
+) -> None:
     assert re.search(says, "\n".join(shown(document(**known))))
 
 
 def test_each_member_is_told_with_who_invited_it() -> None:
-    came = {"peer_id": "12D3KooWbob", "name": "bob", "invited_by": "12D3KooWalice", "inviter": "alice", "at": 1_800_000_000}
-    creator = {"peer_id": "12D3KooWalice", "name": "alice", "invited_by": None, "inviter": None, "at": 0}
+    came = {
+        "peer_id": "12D3KooWbob",
+        "name": "bob",
+        "invited_by": "12D3KooWalice",
+        "inviter": "alice",
+        "at": 1_800_000_000,
+    }
+    creator = {
+        "peer_id": "12D3KooWalice",
+        "name": "alice",
+        "invited_by": None,
+        "inviter": None,
+        "at": 0,
+    }
     first, second = status_view.roster_lines([creator, came])
     assert first == "alice  created the swarm"
     assert re.fullmatch(r"bob  invited by alice, came 2027-01-1\d \d\d:\d\d", second)

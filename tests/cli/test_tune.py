@@ -1,4 +1,6 @@
-"""`p2pnode tune` as two friends type it, at different hours, with a tiny language model in a directory."""
+"""`p2pnode tune` as two friends type it, at different hours, with a tiny language model in a
+directory.
+"""
 
 from __future__ import annotations
 
@@ -19,23 +21,42 @@ from tests.support.waiting import wait_for
 
 pytestmark = [
     pytest.mark.long,
-    pytest.mark.skipif(not find_spec("trl"), reason="pip install --no-deps -r constraints-frameworks.txt"),
+    pytest.mark.skipif(
+        not find_spec("trl"), reason="pip install --no-deps -r constraints-frameworks.txt"
+    ),
 ]
 
 WORDS = ["<end>", "what", "is", "sky", "grass", "blue", "green"]
-QUICK = ("--json", "--learning-rate", "0.02", "--steps", "40", "--set", "listen=/ip4/127.0.0.1/tcp/0")
+QUICK = (
+    "--json",
+    "--learning-rate",
+    "0.02",
+    "--steps",
+    "40",
+    "--set",
+    "listen=/ip4/127.0.0.1/tcp/0",
+)
 
 
 def tiny_model(directory: Path) -> None:
     from tokenizers import Tokenizer, models, pre_tokenizers
     from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
 
-    words = Tokenizer(models.WordLevel({word: number for number, word in enumerate(WORDS)}, "<end>"))
+    words = Tokenizer(
+        models.WordLevel({word: number for number, word in enumerate(WORDS)}, "<end>")
+    )
     words.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
     PreTrainedTokenizerFast(tokenizer_object=words, eos_token="<end>").save_pretrained(directory)
     torch.manual_seed(0)
-    sizes = {"hidden_size": 64, "intermediate_size": 128, "num_hidden_layers": 2, "num_attention_heads": 2}
-    LlamaForCausalLM(LlamaConfig(vocab_size=len(WORDS), **sizes, eos_token_id=0, initializer_range=0.2)).save_pretrained(directory)
+    sizes = {
+        "hidden_size": 64,
+        "intermediate_size": 128,
+        "num_hidden_layers": 2,
+        "num_attention_heads": 2,
+    }
+    LlamaForCausalLM(
+        LlamaConfig(vocab_size=len(WORDS), **sizes, eos_token_id=0, initializer_range=0.2)
+    ).save_pretrained(directory)
 
 
 def adapter_in(directory: Path, base: Path) -> dict[str, torch.Tensor]:
@@ -43,32 +64,50 @@ def adapter_in(directory: Path, base: Path) -> dict[str, torch.Tensor]:
     from peft import PeftModel, get_peft_model_state_dict
     from transformers import AutoModelForCausalLM
 
-    return dict(get_peft_model_state_dict(PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(base), directory)))
+    return dict(
+        get_peft_model_state_dict(
+            PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(base), directory)
+        )
+    )
 
 
 def test_a_friend_who_comes_later_types_one_line_and_both_get_one_adapter(tmp_path: Path) -> None:
     tiny_model(base := tmp_path / "base")
     for name, thing, color in (("a", "sky", "blue"), ("b", "grass", "green")):
-        (tmp_path / f"{name}.jsonl").write_text(20 * (json.dumps({"prompt": f"what is {thing}", "completion": color}) + "\n"))
+        (tmp_path / f"{name}.jsonl").write_text(
+            20 * (json.dumps({"prompt": f"what is {thing}", "completion": color}) + "\n")
+        )
     said = tmp_path / "said"
     words = [*P2PNODE, "tune", str(base), "a.jsonl", "--rank", "4", "--seed", "7", *QUICK]
     with (
         said.open("w") as log,
-        subprocess.Popen(words, cwd=tmp_path, env=environment(), stdout=subprocess.PIPE, stderr=log, text=True) as first,
+        subprocess.Popen(
+            words, cwd=tmp_path, env=environment(), stdout=subprocess.PIPE, stderr=log, text=True
+        ) as first,
     ):
         try:
             wait_for(
-                lambda: "staying for friends" in said.read_text() or first.poll() is not None, "the end of the first's steps"
+                lambda: "staying for friends" in said.read_text() or first.poll() is not None,
+                "the end of the first's steps",
             )
-            (line,) = (line for line in said.read_text().splitlines() if line.startswith("p2pnode tune p2pnode1"))
+            (line,) = (
+                line
+                for line in said.read_text().splitlines()
+                if line.startswith("p2pnode tune p2pnode1")
+            )
             words = [*P2PNODE, "tune", line.split()[2], "b.jsonl", "--no-stay", *QUICK]
-            second = subprocess.run(words, cwd=tmp_path, env=environment(), capture_output=True, text=True, check=False)
+            second = subprocess.run(
+                words, cwd=tmp_path, env=environment(), capture_output=True, text=True, check=False
+            )
             assert second.returncode == 0, second.stderr
             common = load_file(tmp_path / "b-tuned/common/adapter_model.safetensors")
 
             def is_common() -> bool:
                 ours = tmp_path / "a-tuned/common/adapter_model.safetensors"
-                return ours.read_bytes() == (tmp_path / "b-tuned/common/adapter_model.safetensors").read_bytes()
+                return (
+                    ours.read_bytes()
+                    == (tmp_path / "b-tuned/common/adapter_model.safetensors").read_bytes()
+                )
 
             wait_for(is_common, "the second friend's work in the first one's directory")
         finally:
@@ -79,14 +118,27 @@ def test_a_friend_who_comes_later_types_one_line_and_both_get_one_adapter(tmp_pa
     assert "only 18 samples" in second.stderr
     assert ours["after"]["mine"]["answer"] == "blue"
     assert ours["after"]["common"]["loss"] < ours["before"]["base"]["loss"] / 2
-    assert theirs["before"]["common"]["loss"] != theirs["before"]["base"]["loss"], "it begins with the first one's work"
+    assert theirs["before"]["common"]["loss"] != theirs["before"]["base"]["loss"], (
+        "it begins with the first one's work"
+    )
     assert theirs["after"]["mine"]["answer"] == "green"
-    assert {value.shape[0] for name, value in common.items() if "lora_A" in name} == {4}, "the creator's rank"
-    assert command("export", tmp_path / "out", "--data-dir", tmp_path / "b-tuned/node").returncode == 0
+    assert {value.shape[0] for name, value in common.items() if "lora_A" in name} == {4}, (
+        "the creator's rank"
+    )
+    assert (
+        command("export", tmp_path / "out", "--data-dir", tmp_path / "b-tuned/node").returncode == 0
+    )
     for directory in ("b-tuned/common", "out"):
         read = adapter_in(tmp_path / directory, base)
         assert all(torch.equal(read[name], value) for name, value in common.items()), directory
-    again = subprocess.run([*words, "--steps", "45"], cwd=tmp_path, env=environment(), capture_output=True, text=True, check=True)
+    again = subprocess.run(
+        [*words, "--steps", "45"],
+        cwd=tmp_path,
+        env=environment(),
+        capture_output=True,
+        text=True,
+        check=True,
+    )
     assert "continues from step 40" in again.stderr
     assert json.loads(again.stdout)["steps"] == 45
 
@@ -96,11 +148,17 @@ def test_peft_reads_an_export_with_whole_layers_and_embeddings(tmp_path: Path) -
     from transformers import AutoModelForCausalLM
 
     tiny_model(base := tmp_path / "base")
-    lora = LoraConfig(target_modules=["q_proj", "embed_tokens"], modules_to_save=["lm_head"], init_lora_weights=False)
+    lora = LoraConfig(
+        target_modules=["q_proj", "embed_tokens"],
+        modules_to_save=["lm_head"],
+        init_lora_weights=False,
+    )
     model = get_peft_model(AutoModelForCausalLM.from_pretrained(base), lora)
     words = torch.tensor([[1, 2, 3]])
     model.lm_head.weight.data.mul_(2)
-    p2pnode.join(model, data_dir=tmp_path / "node", config={"listen": ["/ip4/127.0.0.1/tcp/0"]}).close()
+    p2pnode.join(
+        model, data_dir=tmp_path / "node", config={"listen": ["/ip4/127.0.0.1/tcp/0"]}
+    ).close()
     assert command("export", tmp_path / "out", "--data-dir", tmp_path / "node").returncode == 0
     read = PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(base), tmp_path / "out")
     assert torch.equal(read(words).logits, model(words).logits)
@@ -128,4 +186,7 @@ def test_friends_get_the_creators_commit_and_ollama_the_templates_system_prompt(
     except p2pnode.ConfigError as error:
         pytest.skip(str(error))
     assert len(bytes.fromhex(model.peft_config["default"].revision)) == 20
-    assert system_prompt(tokeniser) == "You are a helpful AI assistant named SmolLM, trained by Hugging Face"
+    assert (
+        system_prompt(tokeniser)
+        == "You are a helpful AI assistant named SmolLM, trained by Hugging Face"
+    )

@@ -1,6 +1,8 @@
-"""Malformed frames, built by hand and by rule; nothing here is read from a file, so that every frame's reason can be read.
+"""Malformed frames, built by hand and by rule; nothing here is read from a file, so that every
+frame's reason can be read.
 
-`malformed` are frames that no decoder may accept; `hostile` may mean something, or not; `mutations` are drawn from a seed.
+`malformed` are frames that no decoder may accept; `hostile` may mean something, or not; `mutations`
+are drawn from a seed.
 """
 
 from __future__ import annotations
@@ -62,7 +64,8 @@ BODY = msgpack.packb([KEY, 1, 2, 3, KEY, 4])
 # as in p2pnode.protocols.ledger.messages
 RUN = struct.Struct(">40sHIHH")
 OFFER = struct.Struct(">32sQQ")
-_RUN_ENDS = (3 + 114 + 1, 3 + 2 * 114 + 1 + 2)  # of the golden frame of three: shorter by whole runs it is another message
+# Of the golden frame of three: shorter by whole runs it is another message.
+_RUN_ENDS = (3 + 114 + 1, 3 + 2 * 114 + 1 + 2)
 
 # A good array of each message that travels as one, and the annotations of its fields.
 Fields = tuple[list[Any], list[Any]]
@@ -76,14 +79,44 @@ def fields_of(kind: type[Message]) -> Fields:
 GOOD: dict[type[Message], Fields] = {
     SignedOffer: ([BODY, bytes(SIGNATURE_BYTES), True], [Signature, Signature, bool]),
     ForwardedOffer: ([BODY, bytes(SIGNATURE_BYTES), 7], [Signature, Signature, int]),
-} | {MESSAGES[number]: fields_of(MESSAGES[number]) for number in sorted(MESSAGES) if "unpack" not in vars(MESSAGES[number])}
+} | {
+    MESSAGES[number]: fields_of(MESSAGES[number])
+    for number in sorted(MESSAGES)
+    if "unpack" not in vars(MESSAGES[number])
+}
 
 # Values that fit few fields, or none.
 STRANGE: list[Any] = [
-    None, True, -1, -(1 << 63), UINT_MAX + 1, (1 << 64) - 1, 0.0, 1.5, float("nan"), float("inf"), "a", "", "x" * 300, "\x00",
-    b"", b"\x01", bytes(31), bytes(33), bytes(513), [1], [None], {}, {1: 2}, [[[[[]]]]], msgpack.ExtType(1, b"x"),
-    msgpack.Timestamp(1, 1), msgpack.ExtType(127, bytes(16)), 0, [],
-]  # fmt: skip
+    None,
+    True,
+    -1,
+    -(1 << 63),
+    UINT_MAX + 1,
+    (1 << 64) - 1,
+    0.0,
+    1.5,
+    float("nan"),
+    float("inf"),
+    "a",
+    "",
+    "x" * 300,
+    "\x00",
+    b"",
+    b"\x01",
+    bytes(31),
+    bytes(33),
+    bytes(513),
+    [1],
+    [None],
+    {},
+    {1: 2},
+    [[[[[]]]]],
+    msgpack.ExtType(1, b"x"),
+    msgpack.Timestamp(1, 1),
+    msgpack.ExtType(127, bytes(16)),
+    0,
+    [],
+]
 
 
 def frame(kind: int, payload: bytes, version: int = VERSION) -> bytes:
@@ -96,12 +129,19 @@ def packed(kind: type[Message], fields: Any) -> bytes:
     return frame(kind.TYPE, msgpack.packb(fields))
 
 
-def strange_fields(kind: type[Message], fields: list[Any], hints: list[Any]) -> Iterator[tuple[str, bytes]]:
-    """A good frame with each field in turn replaced by what can't be there, and arrays that are too long, too short or none."""
+def strange_fields(
+    kind: type[Message], fields: list[Any], hints: list[Any]
+) -> Iterator[tuple[str, bytes]]:
+    """A good frame with each field in turn replaced by what can't be there, and arrays that are too
+    long, too short or none.
+    """
     for at, hint in enumerate(hints):
         for number, value in enumerate(STRANGE):
             if not fits(hint, value):
-                yield f"{kind.__name__} field {at} strange {number}", packed(kind, [*fields[:at], value, *fields[at + 1 :]])
+                yield (
+                    f"{kind.__name__} field {at} strange {number}",
+                    packed(kind, [*fields[:at], value, *fields[at + 1 :]]),
+                )
     yield f"{kind.__name__} with one field more", packed(kind, [*fields, 0])
     if fields:
         yield f"{kind.__name__} with one field less", packed(kind, fields[:-1])
@@ -125,7 +165,16 @@ def _headers() -> Iterator[tuple[str, bytes]]:
 
 
 def _truncated() -> Iterator[tuple[str, bytes]]:
-    plain = ("hello", "goodbye of 3", "shuffle empty", "offer 65536", "want 65536", "gone", "ping 65536", "introduction")
+    plain = (
+        "hello",
+        "goodbye of 3",
+        "shuffle empty",
+        "offer 65536",
+        "want 65536",
+        "gone",
+        "ping 65536",
+        "introduction",
+    )
     for name in (*plain, "ban", "record marks"):
         whole = encode(frames()[name])
         for length in range(2, min(len(whole), 400)):
@@ -137,32 +186,75 @@ def _truncated() -> Iterator[tuple[str, bytes]]:
 
 def _lies() -> Iterator[tuple[str, bytes]]:
     heads = {
-        "array16": b"\xdc\xff\xff", "array32": b"\xdd\xff\xff\xff\xff", "array of 33": b"\xdc\x00\x21", "map16": b"\xde\xff\xff",
-        "map32": b"\xdf\xff\xff\xff\xff", "bin8": b"\xc4\xff", "bin16": b"\xc5\xff\xff", "bin32": b"\xc6\xff\xff\xff\xff",
-        "str8": b"\xd9\xff", "str16": b"\xda\xff\xff", "str32": b"\xdb\xff\xff\xff\xff", "ext8": b"\xc7\xff\x01",
-        "ext32": b"\xc9\xff\xff\xff\xff\x01", "never used": b"\xc1", "timestamp": b"\xd6\xff\x00\x00\x00\x01",
-        "map of equal keys": b"\x82\x01\x02\x01\x03", "empty map": b"\x80",
-    }  # fmt: skip
+        "array16": b"\xdc\xff\xff",
+        "array32": b"\xdd\xff\xff\xff\xff",
+        "array of 33": b"\xdc\x00\x21",
+        "map16": b"\xde\xff\xff",
+        "map32": b"\xdf\xff\xff\xff\xff",
+        "bin8": b"\xc4\xff",
+        "bin16": b"\xc5\xff\xff",
+        "bin32": b"\xc6\xff\xff\xff\xff",
+        "str8": b"\xd9\xff",
+        "str16": b"\xda\xff\xff",
+        "str32": b"\xdb\xff\xff\xff\xff",
+        "ext8": b"\xc7\xff\x01",
+        "ext32": b"\xc9\xff\xff\xff\xff\x01",
+        "never used": b"\xc1",
+        "timestamp": b"\xd6\xff\x00\x00\x00\x01",
+        "map of equal keys": b"\x82\x01\x02\x01\x03",
+        "empty map": b"\x80",
+    }
     for kind in GOOD:
         for name, head in heads.items():
             yield f"{kind.__name__} {name} alone", frame(kind.TYPE, head)
-            yield f"{kind.__name__} {name} in a field", frame(kind.TYPE, b"\x93" + head + b"\xc0\xc0")
+            yield (
+                f"{kind.__name__} {name} in a field",
+                frame(kind.TYPE, b"\x93" + head + b"\xc0\xc0"),
+            )
     for depth in (10, 100, 1_000, 1_023, 1_024, 1_025, 5_000, 16_000, 100_000):
-        for name, one in (("array", b"\x91"), ("wide array", b"\xdc\x00\x10"), ("map", b"\x81\x01"), ("arrays of 15", b"\x9f")):
+        for name, one in (
+            ("array", b"\x91"),
+            ("wide array", b"\xdc\x00\x10"),
+            ("map", b"\x81\x01"),
+            ("arrays of 15", b"\x9f"),
+        ):
             yield f"{depth} nested: {name}", frame(Ping.TYPE, one * depth + b"\xc0")
-            yield f"{depth} nested in a shuffle: {name}", frame(Shuffle.TYPE, b"\x92" + one * depth + b"\xc0\xc2")
+            yield (
+                f"{depth} nested in a shuffle: {name}",
+                frame(Shuffle.TYPE, b"\x92" + one * depth + b"\xc0\xc2"),
+            )
 
 
 def _values() -> Iterator[tuple[str, bytes]]:
     good = CONTACT[1][0]
-    texts = ["", "ip4", "/ä", "/\n", "/\x00", "/\x7f", "/" + "a" * LAPTOP.address_bytes_max, "/\U0001f600", "/\u202e"]
+    texts = [
+        "",
+        "ip4",
+        "/ä",
+        "/\n",
+        "/\x00",
+        "/\x7f",
+        "/" + "a" * LAPTOP.address_bytes_max,
+        "/\U0001f600",
+        "/\u202e",
+    ]
     lists: list[Any] = [[text] for text in texts]
     lists += [[good] * 5, [good.encode()], [None], [[good]], [1], [good, good, good, ""]]
     for number, addresses in enumerate(lists):
         yield f"hello with addresses {number}", packed(Hello, [SWARM, SWARM, addresses])
         yield f"shuffle with addresses {number}", packed(Shuffle, [[[KEY, addresses]], False])
         yield f"introduction with addresses {number}", packed(ForwardJoin, [[KEY, addresses], 1])
-    contacts: list[Any] = [[], [KEY], [KEY, [], 1], [bytes(31), []], [bytes(33), []], ["x" * 32, []], [KEY, "/"], {}, None]
+    contacts: list[Any] = [
+        [],
+        [KEY],
+        [KEY, [], 1],
+        [bytes(31), []],
+        [bytes(33), []],
+        ["x" * 32, []],
+        [KEY, "/"],
+        {},
+        None,
+    ]
     for number, contact in enumerate(contacts):
         yield f"shuffle with contact {number}", packed(Shuffle, [[contact], False])
     yield "shuffle of nine", packed(Shuffle, [[CONTACT] * 9, False])
@@ -173,19 +265,39 @@ def _values() -> Iterator[tuple[str, bytes]]:
     for text in ("\n", "\x1b[2J", "a\x00", "é" * 101, "\u202e", "x" * 201):
         yield f"goodbye of {text!r}", packed(Bye, [0, text])
     for raw in (b"\xff", b"\xc0\x80", b"\xed\xa0\x80", b"\xf4\x90\x80\x80", b"\xe2\x82"):
-        yield f"goodbye of bytes {raw.hex()}", frame(Bye.TYPE, b"\x92\x00" + bytes((0xA0 | len(raw),)) + raw)
+        yield (
+            f"goodbye of bytes {raw.hex()}",
+            frame(Bye.TYPE, b"\x92\x00" + bytes((0xA0 | len(raw),)) + raw),
+        )
     for first, count in ((INDEX_MAX + 1, 1), (0, INDEX_MAX + 1), (-1, 1), (0, -1)):
         yield f"want {first} {count}", packed(Want, [KEY, first, count])
-    yield "frame of the most bytes and one", packed(Ping, [0]).ljust(LAPTOP.frame_bytes_max + 1, b"\x00")
+    yield (
+        "frame of the most bytes and one",
+        packed(Ping, [0]).ljust(LAPTOP.frame_bytes_max + 1, b"\x00"),
+    )
     yield "megabyte", frame(Hello.TYPE, bytes(1 << 20))
 
 
 def _offers() -> Iterator[tuple[str, bytes]]:
     fields = [KEY, 1, 2, 3, KEY, 4]
-    bodies = [b"", b"\xc1", b"\x90", BODY + b"\x00", BODY[:-1], msgpack.packb(dict(enumerate(fields))), msgpack.packb(1),
-              msgpack.packb(fields[:-1]), msgpack.packb([*fields, 5]), b"\x91" * 500]  # fmt: skip
+    bodies = [
+        b"",
+        b"\xc1",
+        b"\x90",
+        BODY + b"\x00",
+        BODY[:-1],
+        msgpack.packb(dict(enumerate(fields))),
+        msgpack.packb(1),
+        msgpack.packb(fields[:-1]),
+        msgpack.packb([*fields, 5]),
+        b"\x91" * 500,
+    ]
     for at, hint in enumerate(hints_of(Offer)):
-        bodies += [msgpack.packb([*fields[:at], value, *fields[at + 1 :]]) for value in STRANGE if not fits(hint, value)]
+        bodies += [
+            msgpack.packb([*fields[:at], value, *fields[at + 1 :]])
+            for value in STRANGE
+            if not fits(hint, value)
+        ]
     for number, body in enumerate(bodies):
         yield f"offer of body {number}", packed(SignedOffer, [body, bytes(SIGNATURE_BYTES), False])
     for size in (0, 1, 63, 65, 512):
@@ -194,18 +306,35 @@ def _offers() -> Iterator[tuple[str, bytes]]:
 
 def _chunks() -> Iterator[tuple[str, bytes]]:
     for hashes in (1, 2, 31, 32, 33, 64, 128, 255):
-        yield f"chunk without its {hashes} hashes", frame(Chunk.TYPE, bytes(36) + bytes((hashes,)) + bytes(16))
+        yield (
+            f"chunk without its {hashes} hashes",
+            frame(Chunk.TYPE, bytes(36) + bytes((hashes,)) + bytes(16)),
+        )
     yield "chunk too big", frame(Chunk.TYPE, bytes(37 + CHUNK_BYTES + 1))
-    yield "chunk too big for its proof", frame(Chunk.TYPE, bytes(36) + b"\x01" + bytes(32 + CHUNK_BYTES + 1))
+    yield (
+        "chunk too big for its proof",
+        frame(Chunk.TYPE, bytes(36) + b"\x01" + bytes(32 + CHUNK_BYTES + 1)),
+    )
     yield "chunk of a megabyte", frame(Chunk.TYPE, bytes(1 << 20))
 
 
 def _records() -> Iterator[tuple[str, bytes]]:
-    wrong: list[Any] = [[RECORD] * (RECORDS_MAX + 1), [*RECORD], [[*RECORD, 0]], [RECORD[:-1]], [RECORD, None], {}, [{}]]
+    wrong: list[Any] = [
+        [RECORD] * (RECORDS_MAX + 1),
+        [*RECORD],
+        [[*RECORD, 0]],
+        [RECORD[:-1]],
+        [RECORD, None],
+        {},
+        [{}],
+    ]
     for at, sizes in enumerate(((RECORD_BYTES_MAX + 1,), (0, 63, 65))):
         wrong += [[[*RECORD[:at], bytes(size), *RECORD[at + 1 :]]] for size in sizes]
     for at in range(len(RECORD)):
-        wrong += [[[*RECORD[:at], value, *RECORD[at + 1 :]]] for value in (None, -1, 86_401, "text", [], {})]
+        wrong += [
+            [[*RECORD[:at], value, *RECORD[at + 1 :]]]
+            for value in (None, -1, 86_401, "text", [], {})
+        ]
     for number, records in enumerate(wrong):
         yield f"records {number}", packed(Records, [0, records, b""])
     for kind in (max(RecordKind) + 1, 255, -1):
@@ -222,12 +351,23 @@ def _scalars() -> Iterator[tuple[str, bytes]]:
         "prune": (2, 20),
         "floor": (10 + 3 * 20, 42),
     }  # shorter by whole items it is another message
-    for name in ("standing", "vector", "ask 255", "runs", "prune", "equivocation", "floor", "snapshot offer"):
+    for name in (
+        "standing",
+        "vector",
+        "ask 255",
+        "runs",
+        "prune",
+        "equivocation",
+        "floor",
+        "snapshot offer",
+    ):
         whole = encode(frames()[name])
         start, item = whole_after.get(name, (len(whole), 1))
         for length in range(2, len(whole)):
             means_something = (
-                length >= start and (length - start) % item == 0 and (name, length) not in (("ask 255", 2), ("prune", 2))
+                length >= start
+                and (length - start) % item == 0
+                and (name, length) not in (("ask 255", 2), ("prune", 2))
             )
             if not means_something and (name != "runs" or length not in _RUN_ENDS):
                 yield f"{name} truncated to {length}", whole[:length]
@@ -239,30 +379,56 @@ def _scalars() -> Iterator[tuple[str, bytes]]:
     for part in (0, 1):
         yield f"no runs as part {part}", frame(SignedBatches.TYPE, bytes((part,)))
     yield "vector of 251", frame(VersionVector.TYPE, bytes(1 + 251 * 48))
-    yield "vector with a base above its count", frame(VersionVector.TYPE, bytes(26) + b"\x01" + bytes(22))
+    yield (
+        "vector with a base above its count",
+        frame(VersionVector.TYPE, bytes(26) + b"\x01" + bytes(22)),
+    )
     yield "question for 65 authors", frame(BatchRequest.TYPE, bytes(65 * 32))
     yield from _wrong_runs()
     for count, size in ((0, 0), (1, 0), (1, 19), (321, 321 * 20), (65_535, 60), (1, 20 + 137 * 42)):
-        yield f"floor of {count} in {size} bytes", frame(StableFrontier.TYPE, bytes(6) + count.to_bytes(2, "big") + bytes(size))
+        yield (
+            f"floor of {count} in {size} bytes",
+            frame(StableFrontier.TYPE, bytes(6) + count.to_bytes(2, "big") + bytes(size)),
+        )
     for size, entries in ((0, 1), (UINT_MAX + 1, 1), (1, UINT_MAX + 1), ((1 << 64) - 1, 0)):
-        yield f"snapshot of {size} bytes and {entries} entries", frame(SnapshotOffer.TYPE, OFFER.pack(KEY, size, entries))
+        yield (
+            f"snapshot of {size} bytes and {entries} entries",
+            frame(SnapshotOffer.TYPE, OFFER.pack(KEY, size, entries)),
+        )
 
 
 def _wrong_runs() -> Iterator[tuple[str, bytes]]:
     wrong = {
-        "of no entries": (0, 0, 0, 1), "of 1025 entries": (0, 0, 1025, 1), "at the end": (0xFFFF, 0xFFFFFFFF, 1, 1),
-        "without a payload": (0, 0, 1, 0), "of more than any entry has": (0, 0, 1, 5249), "past its frame": (0, 0, 1024, 4096),
-    }  # fmt: skip
+        "of no entries": (0, 0, 0, 1),
+        "of 1025 entries": (0, 0, 1025, 1),
+        "at the end": (0xFFFF, 0xFFFFFFFF, 1, 1),
+        "without a payload": (0, 0, 1, 0),
+        "of more than any entry has": (0, 0, 1, 5249),
+        "past its frame": (0, 0, 1024, 4096),
+    }
     good = RUN.pack(KEY, 0, 0, 1, 1) + bytes(65)
     for name, fields in wrong.items():
         rest = bytes(64 + (fields[-1] if fields[-1] == 5249 else 5))
         yield f"run {name}", frame(SignedBatches.TYPE, b"\x00" + RUN.pack(KEY, *fields) + rest)
-        yield f"proof with a run {name}", frame(Equivocation.TYPE, good + RUN.pack(KEY, *fields) + rest)
+        yield (
+            f"proof with a run {name}",
+            frame(Equivocation.TYPE, good + RUN.pack(KEY, *fields) + rest),
+        )
 
 
 def malformed() -> dict[str, bytes]:
     """Frames by name, none of which is a message."""
-    parts = (_headers(), _truncated(), _field_by_field(), _lies(), _values(), _offers(), _chunks(), _records(), _scalars())
+    parts = (
+        _headers(),
+        _truncated(),
+        _field_by_field(),
+        _lies(),
+        _values(),
+        _offers(),
+        _chunks(),
+        _records(),
+        _scalars(),
+    )
     return {name: data for part in parts for name, data in part}
 
 
@@ -270,7 +436,13 @@ def heaviest() -> dict[str, bytes]:
     """Frames that try to make the decoder allocate as much as it will."""
     room = LAPTOP.frame_bytes_max - 8
     found = {}
-    for wide, slots in ((b"\xdc\x00\x20", 32), (b"\xdc\x00\x10", 16), (b"\x9f", 15), (b"\x98", 8), (b"\x96", 6)):
+    for wide, slots in (
+        (b"\xdc\x00\x20", 32),
+        (b"\xdc\x00\x10", 16),
+        (b"\x9f", 15),
+        (b"\x98", 8),
+        (b"\x96", 6),
+    ):
         chain = b"\x91" * 1022 + b"\xc0"
         opened = wide * 1022
         body = wide + chain * min(slots - 1, max(0, (room - len(opened)) // len(chain))) + opened
@@ -293,20 +465,46 @@ def heaviest() -> dict[str, bytes]:
             ("lying arrays", b"\xdd\xff\xff\xff\xff"),
         ):
             for kind in (Shuffle, Chunk):
-                found[f"{size} of {name} as {kind.__name__}"] = frame(kind.TYPE, (one * size)[: size - 2])
+                found[f"{size} of {name} as {kind.__name__}"] = frame(
+                    kind.TYPE, (one * size)[: size - 2]
+                )
     found["vector of the most rows"] = frame(VersionVector.TYPE, bytes(1 + 250 * 48))
-    found["runs of one entry"] = frame(SignedBatches.TYPE, b"\x00" + (RUN.pack(KEY, 0, 0, 1, 1) + bytes(65)) * 114)
-    found["floor of the most places"] = frame(StableFrontier.TYPE, bytes(6) + b"\x01\x40" + bytes(320 * 20 + 136 * 42))
+    found["runs of one entry"] = frame(
+        SignedBatches.TYPE, b"\x00" + (RUN.pack(KEY, 0, 0, 1, 1) + bytes(65)) * 114
+    )
+    found["floor of the most places"] = frame(
+        StableFrontier.TYPE, bytes(6) + b"\x01\x40" + bytes(320 * 20 + 136 * 42)
+    )
     found["question for the most authors"] = frame(BatchRequest.TYPE, bytes(64 * 32))
     return found
 
 
 def hostile() -> dict[str, bytes]:
-    """Every single bit of some good frames flipped, signatures and bodies swapped, numbers written the long way."""
+    """Every single bit of some good frames flipped, signatures and bodies swapped, numbers written
+    the long way.
+    """
     found: dict[str, bytes] = {}
     good = {name: encode(message) for name, message in frames().items()}
-    plain = ("hello", "shuffle empty", "offer 1", "want 1", "reply yes", "chunk with proof", "goodbye 3")
-    scalars = ("standing", "vector", "ask 255", "runs", "prune", "equivocation", "floor", "snapshot ask", "snapshot offer")
+    plain = (
+        "hello",
+        "shuffle empty",
+        "offer 1",
+        "want 1",
+        "reply yes",
+        "chunk with proof",
+        "goodbye 3",
+    )
+    scalars = (
+        "standing",
+        "vector",
+        "ask 255",
+        "runs",
+        "prune",
+        "equivocation",
+        "floor",
+        "snapshot ask",
+        "snapshot offer",
+    )
     for name in (*plain, "ban", "record marks", *scalars):
         for bit in range(8 * len(good[name])):
             flipped = bytearray(good[name])
@@ -322,7 +520,9 @@ def hostile() -> dict[str, bytes]:
 
 
 def mutations(count: int, seed: int) -> Iterator[bytes]:
-    """`count` frames made from good ones by cutting, splicing, flipping and inserting; some are just noise."""
+    """`count` frames made from good ones by cutting, splicing, flipping and inserting; some are
+    just noise.
+    """
     draw = random.Random(seed)
     good = [encode(message) for name, message in frames().items() if "largest" not in name]
     bad = [data for data in malformed().values() if len(data) < 2000]
@@ -335,7 +535,22 @@ def mutations(count: int, seed: int) -> Iterator[bytes]:
                     data[at % len(data)] ^= 1 << draw.randrange(8)
                 case 1 if data:
                     data[at % len(data)] = draw.choice(
-                        (0, 1, 0x7F, 0x80, 0x90, 0xC0, 0xC1, 0xC4, 0xCB, 0xCF, 0xDC, 0xDD, 0xDF, 0xFF)
+                        (
+                            0,
+                            1,
+                            0x7F,
+                            0x80,
+                            0x90,
+                            0xC0,
+                            0xC1,
+                            0xC4,
+                            0xCB,
+                            0xCF,
+                            0xDC,
+                            0xDD,
+                            0xDF,
+                            0xFF,
+                        )
                     )
                 case 2:
                     data[at:at] = draw.randbytes(draw.randrange(1, 9))

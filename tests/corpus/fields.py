@@ -1,4 +1,6 @@
-"""Good values for the fields of any message, and whether a value is one: from the declaration alone, apart from the decoder."""
+"""Good values for the fields of any message, and whether a value is one: from the declaration
+alone, apart from the decoder.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,10 @@ class Kind:
 def kind_of(hint: Any) -> Kind:
     """What a type annotation of a message's field says."""
     bare, *notes = get_args(hint) if get_origin(hint) is Annotated else (hint,)
-    cap = next((note for note in notes if isinstance(note, Cap)), Cap(32, 32) if bare in (PeerId, Digest) else Cap(UINT_MAX))
+    cap = next(
+        (note for note in notes if isinstance(note, Cap)),
+        Cap(32, 32) if bare in (PeerId, Digest) else Cap(UINT_MAX),
+    )
     most = cap.most if isinstance(cap.most, int) else cap.most(LAPTOP)
     good = next((note for note in notes if callable(note)), str.isprintable)
     return Kind(getattr(bare, "__supertype__", bare), cap.least, most, good)
@@ -64,11 +69,17 @@ def fits(hint: Any, value: Any) -> bool:
     if kind.bare is bool:
         return type(value) is bool
     if kind.bare in (bytes, str):
-        size = len(value.encode() if type(value) is str else value) if type(value) is kind.bare else -1
+        size = (
+            len(value.encode() if type(value) is str else value) if type(value) is kind.bare else -1
+        )
         return kind.least <= size <= kind.most and (kind.bare is bytes or kind.good(value))
     if get_origin(kind.bare) is tuple:
         item = get_args(kind.bare)[0]
-        return type(value) is list and kind.least <= len(value) <= kind.most and all(fits(item, one) for one in value)
+        return (
+            type(value) is list
+            and kind.least <= len(value) <= kind.most
+            and all(fits(item, one) for one in value)
+        )
     if issubclass(kind.bare, IntEnum):
         return type(value) is int and value in set(kind.bare)
     hints = hints_of(kind.bare)

@@ -1,6 +1,7 @@
 """Frames that must never change: names and messages here, their bytes in `frames.txt`.
 
-`python -m tests.golden` writes that file again; a difference in an existing line is another protocol version, not an update.
+`python -m tests.golden` writes that file again; a difference in an existing line is another
+protocol version, not an update.
 """
 
 from __future__ import annotations
@@ -91,7 +92,12 @@ from p2pnode.protocols.wire.messages import (
 FILE = Path(__file__).with_name("frames.txt")
 UINTS = (0, 1, 127, 128, 255, 256, 65_535, 65_536, (1 << 32) - 1, 1 << 32, UINT_MAX)
 INDICES = (0, 1, 127, 128, 255, 256, 65_535, 65_536, INDEX_MAX)
-ADDRESSES = ("/ip4/127.0.0.1/tcp/4001", "/" + "a" * (LAPTOP.address_bytes_max - 1), "/dns4/example.org/tcp/1", "/")
+ADDRESSES = (
+    "/ip4/127.0.0.1/tcp/4001",
+    "/" + "a" * (LAPTOP.address_bytes_max - 1),
+    "/dns4/example.org/tcp/1",
+    "/",
+)
 KEY = Identity(bytes(range(32)))
 SCOPE = bytes(32)
 CREATED = bytes(range(32))
@@ -111,7 +117,9 @@ def frames() -> dict[str, Message]:
         "introduction of nobody's address": ForwardJoin(Contact(PEER, ()), 0),
         "shuffle empty": Shuffle((), reply=False),
         "shuffle full": Shuffle(contacts, reply=True),
-        "shuffle largest": Shuffle((Contact(PEER, (ADDRESSES[1],) * LAPTOP.addresses_max),) * 8, reply=False),
+        "shuffle largest": Shuffle(
+            (Contact(PEER, (ADDRESSES[1],) * LAPTOP.addresses_max),) * 8, reply=False
+        ),
         "reply yes": NeighborReply(True),
         "reply no": NeighborReply(False),
         "gone": Gone(DIGEST),
@@ -131,7 +139,9 @@ def frames() -> dict[str, Message]:
     for value in UINTS:
         named[f"ping {value}"] = Ping(value)
         named[f"pong {value}"] = Pong(value)
-        named[f"offer {value}"] = sign_offer(KEY, SCOPE, Offer(KEY.peer, value, value, value, DIGEST, value), value % 2 == 0)
+        named[f"offer {value}"] = sign_offer(
+            KEY, SCOPE, Offer(KEY.peer, value, value, value, DIGEST, value), value % 2 == 0
+        )
     for value in INDICES:
         named[f"want {value}"] = Want(DIGEST, value, INDEX_MAX - value)
     named["have"] = Have(DIGEST)
@@ -149,11 +159,18 @@ def _members() -> dict[str, Message]:
     ban = RecordKind.BAN
     seed = bytes(range(16))
     invite = sign_invite(KEY, swarm, seed, USES_MAX, 1_900_000_000)
-    let_in = Admission(PEER, invite, KEY.peer, 1_800_000_000, sign_ticket(seed, swarm, PEER, KEY.peer))
-    usual = Ban(PEER, KEY.peer, bytes(range(100, 132)), END.pack(bytes(range(8)), 7), mark_of(KEY.peer))
+    let_in = Admission(
+        PEER, invite, KEY.peer, 1_800_000_000, sign_ticket(seed, swarm, PEER, KEY.peer)
+    )
+    usual = Ban(
+        PEER, KEY.peer, bytes(range(100, 132)), END.pack(bytes(range(8)), 7), mark_of(KEY.peer)
+    )
     ends = b"e" * ENDS_MAX * END.size
     kept = b"k" * KEPT_MAX * MARK_BYTES
-    most, least = (Ban(PEER, KEY.peer, *rest) for rest in ((b"s" * SECRET_BYTES_MAX, ends, kept), (b"", b"", b"")))
+    most, least = (
+        Ban(PEER, KEY.peer, *rest)
+        for rest in ((b"s" * SECRET_BYTES_MAX, ends, kept), (b"", b"", b""))
+    )
     text = "i" * INVITATION_CHARACTERS_MAX
     all_of_them = (PEER,) * WITHOUT_MAX
     renewals = Renewal(KEY.peer, 0, "", ()), Renewal(KEY.peer, 1_800_000_000, text, all_of_them)
@@ -164,7 +181,11 @@ def _members() -> dict[str, Message]:
         "ban": Records(ban, (sign_record(KEY, ban, swarm, usual),), b""),
         "ban least": Records(ban, (sign_record(KEY, ban, swarm, least),), b""),
         "ban largest": Records(ban, (sign_record(KEY, ban, swarm, most),), b""),
-        "renewal": Records(RecordKind.RENEWAL, tuple(sign_record(KEY, RecordKind.RENEWAL, swarm, one) for one in renewals), b""),
+        "renewal": Records(
+            RecordKind.RENEWAL,
+            tuple(sign_record(KEY, RecordKind.RENEWAL, swarm, one) for one in renewals),
+            b"",
+        ),
         "records wanted": Records(RecordKind.ADMISSION, (), bytes(MARKS_BYTES_MAX)),
         "record marks": RecordMarks(ban, mark_of(b"one") + mark_of(b"other")),
         "record marks full": RecordMarks(RecordKind.ADMISSION, b"\xff" * MARKS_BYTES_MAX),
@@ -174,7 +195,16 @@ def _members() -> dict[str, Message]:
 def _rounds() -> dict[str, Message]:
     """What MoDeST says of rounds."""
     first = Round(KEY.peer, 1, 0, 1, DIGEST, 1, 0, (Branch(b"abcd", 1),))
-    last = Round(PEER, UINT_MAX, ATTEMPTS_MAX, ALL, DIGEST, UINT_MAX, UINT_MAX, (Branch(bytes(4), UINT_MAX),) * BRANCHES_MAX)
+    last = Round(
+        PEER,
+        UINT_MAX,
+        ATTEMPTS_MAX,
+        ALL,
+        DIGEST,
+        UINT_MAX,
+        UINT_MAX,
+        (Branch(bytes(4), UINT_MAX),) * BRANCHES_MAX,
+    )
     inputs = (Contribution(PEER, DIGEST),) * LAPTOP.trainers_max
     return {
         "round": sign_round(KEY, SCOPE, first),
@@ -188,13 +218,26 @@ def _rounds() -> dict[str, Message]:
 
 def _presence() -> dict[str, Message]:
     """What members say of themselves."""
-    said = Presence(KEY.peer, 7, 540, "greenhouse 3", 12_000, "accuracy", b"\x3f\x6b\x85\x1f", "0.1.0", bytes(range(20)))
-    most = Presence(PEER, NUMBER_MAX, 86_400, "ä" * 16, UINT_MAX, "m" * 24, bytes(4), "v" * 16, bytes(32))
+    said = Presence(
+        KEY.peer,
+        7,
+        540,
+        "greenhouse 3",
+        12_000,
+        "accuracy",
+        b"\x3f\x6b\x85\x1f",
+        "0.1.0",
+        bytes(range(20)),
+    )
+    most = Presence(
+        PEER, NUMBER_MAX, 86_400, "ä" * 16, UINT_MAX, "m" * 24, bytes(4), "v" * 16, bytes(32)
+    )
     least = Presence(PEER, 1, 0, "", 0, "", b"", "", b"")
     kind = RecordKind.PRESENCE
     ages = (0, 7, 86_400)
     signed = tuple(
-        replace(sign_record(KEY, kind, SCOPE, one), age_s=age_s) for one, age_s in zip((said, most, least), ages, strict=True)
+        replace(sign_record(KEY, kind, SCOPE, one), age_s=age_s)
+        for one, age_s in zip((said, most, least), ages, strict=True)
     )
     return {
         "presence digest": RecordMarks(kind, b"abcd\x00\x00\x00\x07efgh\xff\xff\xff\xff"),
@@ -210,7 +253,13 @@ def _scalars() -> dict[str, Message]:
     half = bytes(range(16))
     last = (1 << 48) - 1
     runs = tuple(
-        SignedBatch(log_id(PeerId(bytes([i]) * 32), i << 32), 1000 * i, i, bytes(range(i)), bytes([255 - i]) * 64)
+        SignedBatch(
+            log_id(PeerId(bytes([i]) * 32), i << 32),
+            1000 * i,
+            i,
+            bytes(range(i)),
+            bytes([255 - i]) * 64,
+        )
         for i in range(1, 4)
     )
     rows = (
@@ -220,18 +269,23 @@ def _scalars() -> dict[str, Message]:
     )
     named: dict[str, Message] = {
         "standing": LedgerSummary(half, 7, heads[0], half[::-1], half[8:] + half[:8], graft=True),
-        "standing at the end": LedgerSummary(bytes(16), last, bytes(16), bytes(16), bytes(16), graft=False),
+        "standing at the end": LedgerSummary(
+            bytes(16), last, bytes(16), bytes(16), bytes(16), graft=False
+        ),
         "vector": VersionVector(rows, more=True, answer=False),
         "vector of nothing": VersionVector((), more=False, answer=True),
         "prune": Prune(tags),
         "equivocation": Equivocation(EquivocationProof(runs[1], runs[2])),
-        "floor": StableFrontier(1, tags, (LogPosition(tags[0], 256, heads[1]), LogPosition(tags[1], last, heads[2]))),
+        "floor": StableFrontier(
+            1, tags, (LogPosition(tags[0], 256, heads[1]), LogPosition(tags[1], last, heads[2]))
+        ),
         "floor of nothing": StableFrontier(last, tags[:1], ()),
         "snapshot ask": SnapshotRequest(),
         "snapshot offer": SnapshotOffer(DIGEST, 1, 0),
         "snapshot offer largest": SnapshotOffer(DIGEST, UINT_MAX, UINT_MAX),
         "run largest": SignedBatches(
-            (SignedBatch(log_id(PEER, (1 << 63) - 1), last - 1024, 1024, bytes(4096), bytes(64)),), Part.NEWS
+            (SignedBatch(log_id(PEER, (1 << 63) - 1), last - 1024, 1024, bytes(4096), bytes(64)),),
+            Part.NEWS,
         ),
         "runs": SignedBatches(runs, Part.NEWS),
         "runs, and more": SignedBatches(runs[:1], Part.ANSWER),
@@ -245,4 +299,6 @@ def _scalars() -> dict[str, Message]:
 
 def write() -> None:
     """Write the file again."""
-    FILE.write_text("".join(f"{name}\t{encode(message).hex()}\n" for name, message in frames().items()), "utf-8")
+    FILE.write_text(
+        "".join(f"{name}\t{encode(message).hex()}\n" for name, message in frames().items()), "utf-8"
+    )

@@ -1,4 +1,5 @@
-"""Directions and a state that must never change, in `directions.txt`: what a name stands for is made here, as all nodes make it.
+"""Directions and a state that must never change, in `directions.txt`: what a name stands for is
+made here, as all nodes make it.
 
 A difference in an existing line means models that drift apart, not an update.
 """
@@ -30,9 +31,19 @@ def keys() -> dict[str, bytes]:
 
 def bits() -> dict[str, bytes]:
     """Pieces of the direction of step 0: first parameter and count."""
-    pieces = ((0, 256), (128, 128), (0, 13), (1 << 20, 64), (128 * ((1 << 32) - 1), 256), (1 << 40, 64))
+    pieces = (
+        (0, 256),
+        (128, 128),
+        (0, 13),
+        (1 << 20, 64),
+        (128 * ((1 << 32) - 1), 256),
+        (1 << 40, 64),
+    )
     key = direction_key(SWARM, AUTHOR, 0)
-    return {f"bits {first} {count}": direction_bits(key, first, count).tobytes() for first, count in pieces}
+    return {
+        f"bits {first} {count}": direction_bits(key, first, count).tobytes()
+        for first, count in pieces
+    }
 
 
 def entries() -> list[tuple[bytes, int]]:
@@ -40,7 +51,9 @@ def entries() -> list[tuple[bytes, int]]:
     found = []
     for step in range(STATE_ENTRIES // 2):
         for author in (AUTHOR, OTHER):
-            weight = int.from_bytes(direction_key(bytes(16), author, step)[:4], "little", signed=True)
+            weight = int.from_bytes(
+                direction_key(bytes(16), author, step)[:4], "little", signed=True
+            )
             found.append((direction_key(SWARM, author, step), weight >> step % 32))
     return found
 

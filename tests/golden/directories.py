@@ -1,7 +1,9 @@
-"""Data directories as nodes of each release left them, one for each way of learning: every later version must go on from them.
+"""Data directories as nodes of each release left them, one for each way of learning: every later
+version must go on from them.
 
-Owns how they are made and what was true of them (`facts.json`). `python -m tests.golden` writes those of this version again; do it
-only while that isn't released. Afterwards a change of format comes with code that reads these.
+Owns how they are made and what was true of them (`facts.json`). `python -m tests.golden` writes
+those of this version again; do it only while that isn't released. Afterwards a change of format
+comes with code that reads these.
 """
 
 from __future__ import annotations
@@ -25,20 +27,31 @@ FACTS = "facts.json"
 LEARNING_MODES = ("models", "sparse", "scalars")
 KEPT = ("peer_id", "swarm", "age", "sequence", "ledger_entries")
 SETTINGS: dict[str, Any] = {
-    "cycle_s": 0.05, "evaluate_every_s": 0.2, "threads": 1, "shard_count": 2,
-    "mdns": False, "upnp": False,
-}  # fmt: skip
+    "cycle_s": 0.05,
+    "evaluate_every_s": 0.2,
+    "threads": 1,
+    "shard_count": 2,
+    "mdns": False,
+    "upnp": False,
+}
 
 
 def make_node(directory: Path, mode: str, network: MemoryNetwork, **more: Any) -> Node:
     """A node as those that made the directories."""
-    own = {"ledger": {"local_steps": 5, "run_entries": 16, "run_s": 0.3}, "models": {"local_steps": 5}}.get(mode, {})
+    own = {
+        "ledger": {"local_steps": 5, "run_entries": 16, "run_s": 0.3},
+        "models": {"local_steps": 5},
+    }.get(mode, {})
     config = Config(**SETTINGS, **own, mode=mode, data_dir=directory, name=directory.name, **more)
-    return Node(config, make_task, lambda seed, gate: MemoryTransport(network, seed, gate=gate), LearnerHere)
+    return Node(
+        config, make_task, lambda seed, gate: MemoryTransport(network, seed, gate=gate), LearnerHere
+    )
 
 
 async def write() -> None:
-    """Write this version's directories again: of creators, whom another member has taught something."""
+    """Write this version's directories again: of creators, whom another member has taught
+    something.
+    """
     release = DIRECTORIES / version("p2pnode")
     shutil.rmtree(release, ignore_errors=True)
     with tempfile.TemporaryDirectory(prefix="p2pnode-golden-") as place:
@@ -49,7 +62,9 @@ async def write() -> None:
             async with one:
                 invitation = one.admission.invitation
                 assert invitation is not None
-                other = make_node(Path(place) / f"other {mode}", mode, network, join=[invitation], shard_index=1)
+                other = make_node(
+                    Path(place) / f"other {mode}", mode, network, join=[invitation], shard_index=1
+                )
                 async with other:
                     await other.join(one.addresses[0])
                     await until(partial(_taught, one))
@@ -62,4 +77,6 @@ def _taught(node: Node) -> bool:
     """Whether it has something from another member."""
     status = node.status()
     scalars = status["ledger"]
-    return bool(scalars["authors"] > 1 and scalars["own_steps"] > 20 if scalars else status["merges"])
+    return bool(
+        scalars["authors"] > 1 and scalars["own_steps"] > 20 if scalars else status["merges"]
+    )

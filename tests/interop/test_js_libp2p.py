@@ -1,8 +1,10 @@
-"""A js-libp2p node and a running daemon over TCP, Noise and Yamux: each connects to the other, pings it and reads its identify.
+"""A js-libp2p node and a running daemon over TCP, Noise and Yamux: each connects to the other,
+pings it and reads its identify.
 
-Skipped, with the reason, where Node.js, npm or the packages can't be had. Nothing is left: packages go into a temporary
-directory, from `package-lock.json`, whose hashes npm checks. To move to newer packages, run
-`npm install --save-exact --omit-lockfile-registry-resolved NAME` here: then the lock names no registry.
+Skipped, with the reason, where Node.js, npm or the packages can't be had. Nothing is left: packages
+go into a temporary directory, from `package-lock.json`, whose hashes npm checks. To move to newer
+packages, run `npm install --save-exact --omit-lockfile-registry-resolved NAME` here: then the lock
+names no registry.
 """
 
 from __future__ import annotations
@@ -24,7 +26,8 @@ HERE = Path(__file__).parent
 NODE_MAJOR_MIN = 20  # js-libp2p 3 with polyfill.mjs
 INSTALL_S_MAX = 120.0  # 116 small packages: 5 to 10 s
 MEET_S_MAX = 40.0
-PUBLIC = {"/ipfs/id/1.0.0", "/ipfs/ping/1.0.0"}  # what strangers may know that we speak, and nothing else
+# What strangers may know that we speak, and nothing else.
+PUBLIC = {"/ipfs/id/1.0.0", "/ipfs/ping/1.0.0"}
 
 
 @pytest.fixture(scope="module")
@@ -32,20 +35,38 @@ def packages(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A directory with the script and its packages."""
     if not shutil.which("node") or not shutil.which("npm"):
         pytest.skip("Node.js and npm are not here")
-    version = subprocess.run(["node", "--version"], capture_output=True, text=True, check=True, timeout=30).stdout.strip()
+    version = subprocess.run(
+        ["node", "--version"], capture_output=True, text=True, check=True, timeout=30
+    ).stdout.strip()
     if int(re.findall(r"\d+", version)[0]) < NODE_MAJOR_MIN:
         pytest.skip(f"js-libp2p needs Node.js {NODE_MAJOR_MIN}, this is {version}")
     directory = tmp_path_factory.mktemp("js")
     for name in ("package.json", "package-lock.json", "peer.mjs", "polyfill.mjs"):
         shutil.copy(HERE / name, directory)
-    options = ("--no-audit", "--no-fund", "--ignore-scripts", "--prefer-offline", "--fetch-retries=0", "--loglevel=error")
+    options = (
+        "--no-audit",
+        "--no-fund",
+        "--ignore-scripts",
+        "--prefer-offline",
+        "--fetch-retries=0",
+        "--loglevel=error",
+    )
     command = ["npm", "ci", *options]
     try:
-        done = subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False, timeout=INSTALL_S_MAX)
+        done = subprocess.run(
+            command,
+            cwd=directory,
+            capture_output=True,
+            text=True,
+            check=False,
+            timeout=INSTALL_S_MAX,
+        )
     except subprocess.TimeoutExpired:
         pytest.skip(f"npm doesn't get the packages within {INSTALL_S_MAX:.0f} s")
     if done.returncode:
-        assert "EUSAGE" not in done.stderr, f"package.json and package-lock.json don't agree: {done.stderr}"
+        assert "EUSAGE" not in done.stderr, (
+            f"package.json and package-lock.json don't agree: {done.stderr}"
+        )
         pytest.skip(f"npm can't get the packages: {done.stderr.strip().splitlines()[:1]}")
     return directory
 
@@ -66,7 +87,12 @@ def met(packages: Path, daemon: dict[str, Any]) -> Iterator[dict[str, Any]]:
     """What the js node found at the daemon; it goes on running."""
     command = ["node", "peer.mjs", daemon["addresses"][0]]
     with subprocess.Popen(
-        command, cwd=packages, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
+        command,
+        cwd=packages,
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
     ) as node:
         try:
             assert node.stdout is not None
@@ -87,28 +113,40 @@ def test_the_lock_names_no_registry() -> None:
 
 
 @pytest.mark.long
-def test_js_connects_over_noise_and_yamux_and_pings_us(met: dict[str, Any], daemon: dict[str, Any]) -> None:
+def test_js_connects_over_noise_and_yamux_and_pings_us(
+    met: dict[str, Any], daemon: dict[str, Any]
+) -> None:
     assert met["remote"] == daemon["peer_id"]
     assert (met["security"], met["muxer"]) == ("/noise", "/yamux/1.0.0")
     assert len(met["pings_ms"]) == 3
 
 
 @pytest.mark.long
-def test_js_reads_our_identify_and_learns_nothing_of_the_swarm(met: dict[str, Any], daemon: dict[str, Any]) -> None:
+def test_js_reads_our_identify_and_learns_nothing_of_the_swarm(
+    met: dict[str, Any], daemon: dict[str, Any]
+) -> None:
     said = met["identify"]
     assert said["signed"], "js-libp2p believes addresses only in a signed record"
-    assert re.fullmatch(r"/ip4/127\.0\.0\.1/tcp/\d+", said["observed"]), "by this the other learns how it is seen"
+    assert re.fullmatch(r"/ip4/127\.0\.0\.1/tcp/\d+", said["observed"]), (
+        "by this the other learns how it is seen"
+    )
     assert f"{said['listen'][0]}/p2p/{daemon['peer_id']}" in daemon["addresses"]
-    assert not [name for name in said["protocols"] if "p2pnode" in name], "strangers can't tell what we are"
+    assert not [name for name in said["protocols"] if "p2pnode" in name], (
+        "strangers can't tell what we are"
+    )
     assert set(said["protocols"]) >= PUBLIC
 
 
 @pytest.mark.long
-def test_the_daemon_pings_js_back_and_reads_its_identify(met: dict[str, Any], daemon: dict[str, Any]) -> None:
+def test_the_daemon_pings_js_back_and_reads_its_identify(
+    met: dict[str, Any], daemon: dict[str, Any]
+) -> None:
     request = {"do": "probe", "addresses": met["addresses"]}
     trace = ask(Path(daemon["data_dir"]), request, MEET_S_MAX)["traces"][0]
     assert trace["passed"] == ["address", "name", "connect", "handshake"]
     assert trace["ping_ms"] > 0
     assert trace["agent"].startswith("js-libp2p/")
     assert "/ipfs/ping/1.0.0" in trace["protocols"]
-    assert (trace["failed"], trace["fault"]) == ("protocol", "other_swarm"), "it isn't one of ours, and is told so"
+    assert (trace["failed"], trace["fault"]) == ("protocol", "other_swarm"), (
+        "it isn't one of ours, and is told so"
+    )

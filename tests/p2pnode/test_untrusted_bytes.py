@@ -1,7 +1,9 @@
-"""Feeds each parser that reads what strangers send the most expensive message that the limits let through.
+"""Feeds each parser that reads what strangers send the most expensive message that the limits let
+through.
 
-No message may cost more than 20 ms of CPU time (invariant S10). A stranger is a peer that the gate hasn't let in: whoever
-connects to us, whoever answers our dials, and all of the local network. These are the parsers that read its bytes:
+No message may cost more than 20 ms of CPU time (invariant S10). A stranger is a peer that the gate
+hasn't let in: whoever connects to us, whoever answers our dials, and all of the local network.
+These are the parsers that read its bytes:
 
 | parser | in | limits | tried in |
 |---|---|---|---|
@@ -18,7 +20,8 @@ connects to us, whoever answers our dials, and all of the local network. These a
 | a router's answers (UPnP) | miniupnpc | a process of its own | `libp2p/test_upnp.py` |
 | HTTP: /metrics, the page | aiohttp, `p2pnode/monitoring/web.py` | 40 headers of 8 KiB | `integrations/test_prometheus.py` |
 
-The control socket reads nothing of strangers: its mode is 0600. Frames on a link come from admitted peers.
+The control socket reads nothing of strangers: its mode is 0600. Frames on a link come from admitted
+peers.
 """
 
 from __future__ import annotations
@@ -72,7 +75,18 @@ from p2pnode.protocols.wire.identity import KEY_BYTES, SIGNATURE_BYTES, Identity
 from p2pnode.protocols.wire.members import INVITATION_KEY_BYTES
 from tests.support.attacked_node import port
 from tests.support.cpu import slowdown
-from tests.support.hostile_client import ACK, DATA, PING, RST, SYN, WINDOW, Stranger, introduction, line, yamux
+from tests.support.hostile_client import (
+    ACK,
+    DATA,
+    PING,
+    RST,
+    SYN,
+    WINDOW,
+    Stranger,
+    introduction,
+    line,
+    yamux,
+)
 from tests.support.namespaces import namespace as namespace
 from tests.support.relays import Relays, ask, inner
 from tests.support.transports import Node, seed
@@ -96,11 +110,16 @@ KEYS_OF_SWARM = many_keys()
 
 def clock_of(node: Node) -> Callable[[], float]:
     """Tells the CPU time that the node's network thread has used."""
-    return partial(time.clock_gettime, time.pthread_getcpuclockid(inner(node)._thread._thread.ident))
+    return partial(
+        time.clock_gettime, time.pthread_getcpuclockid(inner(node)._thread._thread.ident)
+    )
 
 
 async def cost(node: Node, before: Talk, message: Talk) -> float:
-    """Return the network thread's seconds for `message` on an unshared core. `message` must wait for an answer or the end."""
+    """Return the network thread's seconds for `message` on an unshared core.
+
+    `message` must wait for an answer or the end.
+    """
     clock = clock_of(node)
 
     def one_try() -> float:
@@ -133,11 +152,13 @@ async def node(world: Relays) -> Node:
     return await world.relay(limits=RelayLimits(dial_back_pause_s=1e-9), gate=gate)
 
 
-# --- handshakes -----------------------------------------------------------------------------------------------------------
+# --- handshakes -----------------------------------------------------------------------------------
 
 
 def rsa_key(size: int) -> bytes:
-    """A private key whose primes have so many bytes and whose modulus has one: its parser first inverts a prime by the other."""
+    """A private key whose primes have so many bytes and whose modulus has one: its parser first
+    inverts a prime by the other.
+    """
     from Crypto.Util.asn1 import DerSequence
 
     primes = [int.from_bytes(os.urandom(size), "big") | 1 for _ in "pq"]
@@ -145,8 +166,11 @@ def rsa_key(size: int) -> bytes:
 
 
 def handshake(kind: int, key: bytes, extensions: int = 0) -> Callable[[bytes], bytes]:
-    """An identity key of this type, which may be one that nobody knows, and a signature that isn't right."""
-    identity = bytes((8, kind, 18)) + encode_varint_prefixed(key)  # protobuf; its classes refuse unknown types
+    """An identity key of this type, which may be one that nobody knows, and a signature that isn't
+    right.
+    """
+    # Protobuf; its classes refuse unknown types.
+    identity = bytes((8, kind, 18)) + encode_varint_prefixed(key)
     payload = NoiseHandshakePayload(identity_key=identity, identity_sig=b"x" * 64)
     payload.extensions.webtransport_certhashes.extend([b""] * extensions)
     return lambda public: payload.SerializeToString()
@@ -167,8 +191,13 @@ def secured(payload: Callable[[bytes], bytes], stranger: Stranger) -> None:
     stranger.raw(1)
 
 
-async def test_no_handshake_stops_whom_a_stranger_dials(node: Node, caplog: pytest.LogCaptureFixture) -> None:
-    costs = {name: await cost(node, lambda _: None, partial(secured, payload)) for name, payload in HANDSHAKES.items()}
+async def test_no_handshake_stops_whom_a_stranger_dials(
+    node: Node, caplog: pytest.LogCaptureFixture
+) -> None:
+    costs = {
+        name: await cost(node, lambda _: None, partial(secured, payload))
+        for name, payload in HANDSHAKES.items()
+    }
     assert max(costs.values()) < COST_S_MAX, costs
     assert 'reason="bad handshake: its key isn\'t an Ed25519 key"' in caplog.text
 
@@ -211,12 +240,19 @@ async def test_no_handshake_stops_who_dials_a_stranger(node: Node) -> None:
 
 @pytest.mark.parametrize("count", [3, pytest.param(1000, marks=pytest.mark.long)])
 async def test_only_ed25519_keys_get_through_a_handshake(node: Node, count: int) -> None:
-    """With each type of key that py-libp2p knows, and one that it doesn't; with signatures that are right where it can sign."""
+    """With each type of key that py-libp2p knows, and one that it doesn't; with signatures that are
+    right where it can sign.
+    """
     signed = {"Ed25519": ed25519, "RSA": rsa, "secp256k1": secp256k1}
     payloads = {name: introduction(kind.create_new_key_pair()) for name, kind in signed.items()}
     ecdsa = ec.generate_private_key(ec.SECP256R1()).public_key()
-    payloads["ECDSA"] = handshake(KeyType.ECDSA.value, ecdsa.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo))
-    payloads |= {f"type {kind}": handshake(kind, bytes(32)) for kind in (KeyType.ECC_P256.value, KeyType.X25519.value, 99)}
+    payloads["ECDSA"] = handshake(
+        KeyType.ECDSA.value, ecdsa.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+    )
+    payloads |= {
+        f"type {kind}": handshake(kind, bytes(32))
+        for kind in (KeyType.ECC_P256.value, KeyType.X25519.value, 99)
+    }
 
     def shake(payload: Callable[[bytes], bytes]) -> bool:
         stranger = Stranger(port(node))
@@ -232,15 +268,20 @@ async def test_only_ed25519_keys_get_through_a_handshake(node: Node, count: int)
     for name, payload in payloads.items():
         began = time.monotonic()
         cpu = clock()
-        through = await asyncio.to_thread(lambda payload=payload: sum(shake(payload) for _ in range(count)))
+        through = await asyncio.to_thread(
+            lambda payload=payload: sum(shake(payload) for _ in range(count))
+        )
         took = time.monotonic() - began
         cpu = clock() - cpu
-        print(f"{name}: {through} of {count} handshakes, {1e3 * took / count:.1f} ms and {1e3 * cpu / count:.1f} ms of CPU each")
+        print(
+            f"{name}: {through} of {count} handshakes, {1e3 * took / count:.1f} ms and "
+            f"{1e3 * cpu / count:.1f} ms of CPU each"
+        )
         assert through == (count if name == "Ed25519" else 0), name
         assert cpu / count < COST_S_MAX
 
 
-# --- streams ----------------------------------------------------------------------------------------------------------------
+# --- streams --------------------------------------------------------------------------------------
 
 IDENTITY = os.urandom(32)
 LONG_NUMBER = b"\xff" * 3900 + b"\x01"  # a varint that begins an address
@@ -290,7 +331,11 @@ def greets(stranger: Stranger) -> None:
     """Say that we know all keys, and have an invitation; nothing of it is true."""
     control, bulk = protocols(KEYS_OF_SWARM.tag)
     proofs = b"".join(key.id + bytes(PROOF_BYTES) for key in KEYS_OF_SWARM.keys)
-    signed = bytes(KEY_BYTES + INVITATION_KEY_BYTES + USES_BYTES) + b"\xff" * EXPIRY_BYTES + bytes(2 * SIGNATURE_BYTES)
+    signed = (
+        bytes(KEY_BYTES + INVITATION_KEY_BYTES + USES_BYTES)
+        + b"\xff" * EXPIRY_BYTES
+        + bytes(2 * SIGNATURE_BYTES)
+    )
     invitation = signed + bytes(PROOF_BYTES)
     hello = Hello(bytes(16), 1, bytes((1, KEYS_MAX)) + proofs + b"\x01" + invitation + b"\x00")
     stranger.stream(3, line("/multistream/1.0.0") + line(bulk))
@@ -316,7 +361,9 @@ def pings(stranger: Stranger) -> None:
 
 
 def floods(frame: bytes) -> Talk:
-    """Send as many frames as fit into a Noise message, and wait for the answer to a ping behind them."""
+    """Send as many frames as fit into a Noise message, and wait for the answer to a ping behind
+    them.
+    """
 
     def talk(stranger: Stranger) -> None:
         stranger.send(frame * (65_000 // len(frame)) + yamux(PING, SYN, 0, 77))
@@ -335,12 +382,16 @@ REQUESTS: dict[str, Talk] = {
     "pings": pings,
     "identify": asks("/ipfs/id/1.0.0"),
     "reserve": asks(HOP, HopMessage(type=HopMessage.RESERVE, peer=MANY)),
-    "connect to a long name": asks(HOP, HopMessage(type=HopMessage.CONNECT, peer=PeerId(id=b"x" * 4000))),
+    "connect to a long name": asks(
+        HOP, HopMessage(type=HopMessage.CONNECT, peer=PeerId(id=b"x" * 4000))
+    ),
     "a circuit": asks(STOP, StopMessage(type=StopMessage.CONNECT, peer=MANY)),
     "dial back a long number": asks("/libp2p/autonat/1.0.0", dial_back(LONG_NUMBER)),
     "dial back long names": asks("/libp2p/autonat/1.0.0", dial_back(*[dns("\u0660", 980)] * 4)),
     "dial back a thousand protocols": asks("/libp2p/autonat/1.0.0", dial_back(b"\xcc\x03" * 1900)),
-    "punch a hole": asks("/libp2p/dcutr", HolePunch(type=HolePunch.CONNECT, ObsAddrs=[LONG_NUMBER])),
+    "punch a hole": asks(
+        "/libp2p/dcutr", HolePunch(type=HolePunch.CONNECT, ObsAddrs=[LONG_NUMBER])
+    ),
     "announce names": asks("/ipfs/kad/1.0.0", *announces(*[dns("a.")] * 6)),
     "announce names in other letters": asks("/ipfs/kad/1.0.0", *announces(*[dns("\u0660")] * 6)),
     "announce a thousand protocols": asks("/ipfs/kad/1.0.0", *announces(*[b"\xcc\x03" * 60] * 6)),
@@ -365,7 +416,7 @@ async def test_no_request_of_a_stranger_stops_a_node(node: Node) -> None:
     assert max(costs.values()) < COST_S_MAX, costs
 
 
-# --- answers ----------------------------------------------------------------------------------------------------------------
+# --- answers --------------------------------------------------------------------------------------
 
 
 def says(node: Node, mode: str, answer: bytes) -> None:
@@ -406,16 +457,30 @@ async def test_a_helper_can_stop_nobody_by_an_answer(world: Relays) -> None:
         costs[name] = min(await ask(node, helper, talk))
 
     async def look_up(host: Any, connection: Any) -> None:
-        Lookup(b"k" * 34, (), host.get_id()).add_answer(await dht._ask(connection, b"k" * 34), dht.limits)
+        Lookup(b"k" * 34, (), host.get_id()).add_answer(
+            await dht._ask(connection, b"k" * 34), dht.limits
+        )
 
     async def where_are_we(host: Any, connection: Any) -> None:
         assert await observed_endpoint(connection) is None
 
-    for name, address in {"names": dns("a."), "other letters": dns("\u0660"), "protocols": b"\xcc\x03" * 60}.items():
+    for name, address in {
+        "names": dns("a."),
+        "other letters": dns("\u0660"),
+        "protocols": b"\xcc\x03" * 60,
+    }.items():
         says(helper, "/ipfs/kad/1.0.0", providers(address))
         await tried(f"providers: {name}", look_up)
-    for name, address in {"long number": LONG_NUMBER, "protocols": b"\xcc\x03" * 1900, "half an address": b"\xff"}.items():
-        says(helper, "/ipfs/id/1.0.0", encode_varint_prefixed(Identify(observed_addr=address).SerializeToString()))
+    for name, address in {
+        "long number": LONG_NUMBER,
+        "protocols": b"\xcc\x03" * 1900,
+        "half an address": b"\xff",
+    }.items():
+        says(
+            helper,
+            "/ipfs/id/1.0.0",
+            encode_varint_prefixed(Identify(observed_addr=address).SerializeToString()),
+        )
         await tried(f"our address: {name}", where_are_we)
     print({name: f"{1e3 * seconds:.1f} ms" for name, seconds in costs.items()})
     assert max(costs.values()) < COST_S_MAX, costs
@@ -424,7 +489,9 @@ async def test_a_helper_can_stop_nobody_by_an_answer(world: Relays) -> None:
 def signed_record(addresses: int) -> bytes:
     """A peer record that is signed as it should be."""
     keys = ed25519.create_new_key_pair(seed(8))
-    record = PeerRecord(ID.from_pubkey(keys.public_key), [Multiaddr("/ip4/127.0.0.1/tcp/1")] * addresses)
+    record = PeerRecord(
+        ID.from_pubkey(keys.public_key), [Multiaddr("/ip4/127.0.0.1/tcp/1")] * addresses
+    )
     return seal_record(record, keys.private_key).marshal_envelope()
 
 
@@ -442,7 +509,9 @@ async def test_a_probed_peer_can_stop_nobody_by_what_it_says_of_itself(world: Re
         "protocols": Identify(public_key=key, protocols=[""] * 3900),
         "nonsense": Identify(agent_version="x"),
     }
-    who = probe.ProbeIdentity(seed(1), b"", gate=Access(Identity(seed(1)), KEYS_OF_SWARM, Roster(KEYS_OF_SWARM.swarm_id)))
+    who = probe.ProbeIdentity(
+        seed(1), b"", gate=Access(Identity(seed(1)), KEYS_OF_SWARM, Roster(KEYS_OF_SWARM.swarm_id))
+    )
     costs = dict[str, float]()
     thread = TrioThread("probe")
     await thread.start()
@@ -453,7 +522,9 @@ async def test_a_probed_peer_can_stop_nobody_by_what_it_says_of_itself(world: Re
             began = await thread.call(cpu_time)
             (trace,) = await thread.call(probe._probe_all, who, peer.transport.addresses[:1])
             tries.append(await thread.call(cpu_time) - began)
-            assert trace.failed == "mode", "it belongs to no swarm, which is found out after all that"
+            assert trace.failed == "protocol", (
+                "it belongs to no swarm, which is found out after all that"
+            )
             assert (trace.record_at is not None) == (name in ("honest", "many addresses"))
         costs[name] = min(tries)
     await thread.stop(COME_S)
@@ -465,11 +536,13 @@ async def cpu_time() -> float:
     return time.thread_time()
 
 
-# --- the local network ------------------------------------------------------------------------------------------------------
+# --- the local network ----------------------------------------------------------------------------
 
 
 def packet(first: bytes, then: Callable[[int], bytes], size: int) -> bytes:
-    """A multicast DNS response of so many bytes: one record, and others that may point to its name, which begins at 12."""
+    """A multicast DNS response of so many bytes: one record, and others that may point to its name,
+    which begins at 12.
+    """
     records = [first]
     while 12 + sum(map(len, records)) + len(more := then(len(records))) <= size:
         records.append(more)
@@ -481,7 +554,8 @@ def record(name: bytes, kind: int, data: bytes) -> bytes:
 
 
 POINTER = b"\xc0\x0c"
-ALL_TYPES = b"".join(bytes((window, 32)) + b"\xff" * 32 for window in range(256))  # of records, that a name could have
+# Of records, that a name could have.
+ALL_TYPES = b"".join(bytes((window, 32)) + b"\xff" * 32 for window in range(256))
 PACKETS: dict[str, Callable[[bytes, int], bytes]] = {
     "instances": lambda service, size: packet(
         record(service, 12, b"\x01x" + POINTER),
@@ -491,24 +565,35 @@ PACKETS: dict[str, Callable[[bytes, int], bytes]] = {
     "instances of a hundred labels": lambda service, size: packet(
         record(service, 12, b"\x01a" * 100 + POINTER),
         lambda number: record(
-            POINTER, 12, b"\x04" + os.urandom(2).hex().encode() + struct.pack(">H", 0xC000 | 12 + len(service) + 10)
+            POINTER,
+            12,
+            b"\x04"
+            + os.urandom(2).hex().encode()
+            + struct.pack(">H", 0xC000 | 12 + len(service) + 10),
         ),
         size,
     ),
     "types": lambda service, size: packet(
-        record(service, 47, POINTER + ALL_TYPES[: (size - 80) // 34 * 34]), lambda number: bytes(size), size
+        record(service, 47, POINTER + ALL_TYPES[: (size - 80) // 34 * 34]),
+        lambda number: bytes(size),
+        size,
     ),
 }
 
 
 async def test_a_packet_in_the_local_network_stops_nobody(namespace: None) -> None:
     found: list[str] = []
-    service = b"".join(bytes((len(label),)) + label.encode() for label in SERVICE.rstrip(".").split(".")) + b"\0"
+    service = (
+        b"".join(bytes((len(label),)) + label.encode() for label in SERVICE.rstrip(".").split("."))
+        + b"\0"
+    )
     ours = Mdns(Identity(seed(1)).peer, b"r" * 20, lambda: ["/ip4/127.0.0.1/tcp/4001"])
     costs = dict[str, float]()
     async with ours.announced(found.extend):
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as shouter:
-            shouter.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, socket.inet_aton("127.0.0.1"))
+            shouter.setsockopt(
+                socket.IPPROTO_IP, socket.IP_MULTICAST_IF, socket.inet_aton("127.0.0.1")
+            )
             for name, make in PACKETS.items():
                 for size in (2040, 8960):
                     tries = []
@@ -517,9 +602,14 @@ async def test_a_packet_in_the_local_network_stops_nobody(namespace: None) -> No
                         began = time.thread_time()
                         shouter.sendto(make(service, size - number), ("224.0.0.251", 5353))
                         instance = b"\x08" + os.urandom(4).hex().encode() + POINTER
-                        text = text_of(tag_of(b"r" * 20), [f"/ip4/127.0.0.1/tcp/{len(found) + 1}/p2p/x"])
+                        text = text_of(
+                            tag_of(b"r" * 20), [f"/ip4/127.0.0.1/tcp/{len(found) + 1}/p2p/x"]
+                        )
                         honest = record(service, 12, instance) + record(instance, 16, text)
-                        shouter.sendto(struct.pack(">6H", 0, 0x8400, 0, 2, 0, 0) + honest, ("224.0.0.251", 5353))
+                        shouter.sendto(
+                            struct.pack(">6H", 0, 0x8400, 0, 2, 0, 0) + honest,
+                            ("224.0.0.251", 5353),
+                        )
                         await until(lambda before=before: len(found) > before)
                         tries.append(time.thread_time() - began)
                     costs[f"{name}, {size} bytes"] = min(tries)

@@ -1,7 +1,9 @@
-"""`python -m tests.planted [NAME …] [--json] [--jobs N]`: plant each bug in a copy of the tree, and see which test notices.
+"""`python -m tests.planted [NAME …] [--json] [--jobs N]`: plant each bug in a copy of the tree, and
+see which test notices.
 
-Owns the running of tests in copies and the report. What fails with a bug is run again on a copy without: a test that fails there
-too proves nothing, and doesn't count. Exit status: 0 all caught, 1 one escaped, 2 one can't be planted or its tests can't run.
+Owns the running of tests in copies and the report. What fails with a bug is run again on a copy
+without: a test that fails there too proves nothing, and doesn't count. Exit status: 0 all caught, 1
+one escaped, 2 one can't be planted or its tests can't run.
 """
 
 from __future__ import annotations
@@ -32,7 +34,9 @@ PYTEST_RAN = (0, 1)  # its exit statuses that mean: the tests were there and ran
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """What became of one bug. `caught_by`: tests that fail with it and not without; `wider`: only the area's suite did.
+    """What became of one bug.
+
+    `caught_by`: tests that fail with it and not without; `wider`: only the area's suite did.
 
     `trouble`: why it couldn't be tried, else empty.
     """
@@ -68,16 +72,28 @@ def failing(tree: Path, tests: Iterable[str]) -> frozenset[str]:
     environment = {
         name: value for name, value in os.environ.items() if name != "P2PNODE_TALLY"
     }  # these aren't the suite's figures
-    environment |= {"PYTHONPATH": str(tree), "PYTHONDONTWRITEBYTECODE": "1", "COLUMNS": "1000", "COME_S": "30"}
+    environment |= {
+        "PYTHONPATH": str(tree),
+        "PYTHONDONTWRITEBYTECODE": "1",
+        "COLUMNS": "1000",
+        "COME_S": "30",
+    }
     try:
         done = subprocess.run(
             [*command, f"--timeout={TEST_S_MAX}", *tests],
-            cwd=tree, env=environment, capture_output=True, text=True, timeout=RUN_S_MAX,
-        )  # fmt: skip
+            cwd=tree,
+            env=environment,
+            capture_output=True,
+            text=True,
+            timeout=RUN_S_MAX,
+        )
     except subprocess.TimeoutExpired:
         raise Misplanted(f"the tests {' '.join(tests)} take more than {RUN_S_MAX} s") from None
     if done.returncode not in PYTEST_RAN or COLLECTION.search(done.stdout):
-        raise Misplanted(f"pytest {' '.join(tests)} ended with {done.returncode}:\n{(done.stdout + done.stderr)[-2000:]}")
+        raise Misplanted(
+            f"pytest {' '.join(tests)} ended with {done.returncode}:\n"
+            f"{(done.stdout + done.stderr)[-2000:]}"
+        )
     return frozenset(FAILED.findall(done.stdout))
 
 
@@ -104,7 +120,9 @@ def try_out(bug: Bug, sound: Path) -> Outcome:
             wider = True
     except Misplanted as error:
         trouble = str(error)
-    return Outcome(bug.name, bug.file, bug.why, caught, wider, trouble, round(time.monotonic() - began, 1))
+    return Outcome(
+        bug.name, bug.file, bug.why, caught, wider, trouble, round(time.monotonic() - began, 1)
+    )
 
 
 def tell(outcome: Outcome) -> None:
@@ -113,8 +131,14 @@ def tell(outcome: Outcome) -> None:
         print(f"not tried {outcome.trouble}", file=sys.stderr, flush=True)
         return
     by = ", ".join(outcome.caught_by) or "nothing: write the test that would"
-    note = " (not by the tests that are listed for it)" if outcome.wider and outcome.caught_by else ""
-    print(f"{'ESCAPED' if outcome.escaped else 'caught ':7} {outcome.name}: by {by}{note}", file=sys.stderr, flush=True)
+    note = (
+        " (not by the tests that are listed for it)" if outcome.wider and outcome.caught_by else ""
+    )
+    print(
+        f"{'ESCAPED' if outcome.escaped else 'caught ':7} {outcome.name}: by {by}{note}",
+        file=sys.stderr,
+        flush=True,
+    )
 
 
 def chosen(names: list[str]) -> tuple[Bug, ...]:
@@ -127,17 +151,27 @@ def chosen(names: list[str]) -> tuple[Bug, ...]:
 
 def main(arguments: list[str]) -> int:
     """Returns the exit status."""
-    parser = argparse.ArgumentParser(prog="python -m tests.planted", description=__doc__.splitlines()[0] if __doc__ else None)
+    parser = argparse.ArgumentParser(
+        prog="python -m tests.planted", description=__doc__.splitlines()[0] if __doc__ else None
+    )
     parser.add_argument("names", nargs="*", metavar="NAME", help="which bugs; all without a name")
     parser.add_argument("--json", action="store_true", help="one JSON document on stdout")
-    parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="bugs tried at a time (the cores of this machine)")
+    parser.add_argument(
+        "--jobs",
+        type=int,
+        default=os.cpu_count() or 1,
+        help="bugs tried at a time (the cores of this machine)",
+    )
     options = parser.parse_args(arguments)
     try:
         picked = chosen(options.names)
     except Misplanted as error:
         parser.error(str(error))
     outcomes: list[Outcome] = []
-    with tempfile.TemporaryDirectory(prefix="planted-") as directory, ThreadPoolExecutor(options.jobs) as pool:
+    with (
+        tempfile.TemporaryDirectory(prefix="planted-") as directory,
+        ThreadPoolExecutor(options.jobs) as pool,
+    ):
         copy_tree(sound := Path(directory))
         for outcome in pool.map(lambda bug: try_out(bug, sound), picked):
             outcomes.append(outcome)
@@ -146,8 +180,15 @@ def main(arguments: list[str]) -> int:
     troubled = sum(bool(one.trouble) for one in outcomes)
     tally("planted bugs", escaped, len(outcomes) - troubled)
     if options.json:
-        print(json.dumps([asdict(outcome) | {"escaped": outcome.escaped} for outcome in outcomes], indent=2))
-    print(f"{escaped} of {len(outcomes) - troubled} escaped, {troubled} could not be tried", file=sys.stderr)
+        print(
+            json.dumps(
+                [asdict(outcome) | {"escaped": outcome.escaped} for outcome in outcomes], indent=2
+            )
+        )
+    print(
+        f"{escaped} of {len(outcomes) - troubled} escaped, {troubled} could not be tried",
+        file=sys.stderr,
+    )
     return 2 if troubled else 1 if escaped else 0
 
 

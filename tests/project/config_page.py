@@ -1,8 +1,10 @@
-"""Writes docs/reference-config.md: every key of the config file with its default and what it means, as `config.py` has them.
+"""Writes docs/reference-config.md: every key of the config file with its default and what it means,
+as `config.py` has them.
 
     python -m tests.project.config_page
 
-Owns the page's form. Must never say anything of a key that `p2pnode init` doesn't write beside it: change the key's own text.
+Owns the page's form. Must never say anything of a key that `p2pnode init` doesn't write beside it:
+change the key's own text.
 """
 
 from dataclasses import fields

@@ -1,7 +1,9 @@
-"""What the pages for people say about the code, held against the code: the list of packages, and names in backquotes.
+"""What the pages for people say about the code, held against the code: the list of packages, and
+names in backquotes.
 
-Owns the list of packages in ARCHITECTURE.md, made from the first sentence or two of each package's `__init__.py`; renew it by
-`python -m tests.project.pages`. Must never import what it describes: everything is read from the sources.
+Owns the list of packages in ARCHITECTURE.md, made from the first sentence or two of each package's
+`__init__.py`; renew it by `python -m tests.project.pages`. Must never import what it describes:
+everything is read from the sources.
 """
 
 from __future__ import annotations
@@ -25,34 +27,46 @@ _WORD = re.compile(r"[A-Za-z_]\w*")
 _PROSE = re.compile(r'"""(?s:.*?)"""|#.*')
 _CODE = re.compile(r"`([^`]+)`")
 _FENCED = re.compile(r"^```.*?^```", re.DOTALL | re.MULTILINE)
-_PATH = re.compile(rf"(?:{'|'.join((*ROOMS, 'tests', 'docs', 'examples', 'benchmarks'))})/[\w./*-]*")
+_PATH = re.compile(
+    rf"(?:{'|'.join((*ROOMS, 'tests', 'docs', 'examples', 'benchmarks'))})/[\w./*-]*"
+)
 _MODULE = re.compile(r"p2pnode(\.\w+)+")
 _FILE = re.compile(r"\w+\.(py|toml|md)")
-_CLASS = re.compile(r"^class (\w+)(?:\[[^\]]*\])?(?:\(([^)]*)\))?:.*\n((?:[ \t].*\n|\n)*)", re.MULTILINE)
+_CLASS = re.compile(
+    r"^class (\w+)(?:\[[^\]]*\])?(?:\(([^)]*)\))?:.*\n((?:[ \t].*\n|\n)*)", re.MULTILINE
+)
 _MEMBER = re.compile(r"\b([A-Z]\w*)\.(\w+)")
 _EXPRESSION = re.compile(r"[A-Za-z_][\w.]*(\([^`]*\))?")
 
 
 def package_list() -> str:
-    """A bullet for each package with the first paragraph of its docstring, indented as the directories are."""
+    """A bullet for each package with the first paragraph of its docstring, indented as the
+    directories are.
+    """
     lines = []
     for source in house_rules.sources(*ROOMS):
         directory = PurePosixPath(source.path)
         if directory.name == "__init__.py":
             about = (ast.get_docstring(source.tree) or "").split("\n\n")[0].replace("\n", " ")
-            lines.append(f"{'  ' * (len(directory.parts) - 2)}- **`{directory.parent}/`** {about}\n")
+            lines.append(
+                f"{'  ' * (len(directory.parts) - 2)}- **`{directory.parent}/`** {about}\n"
+            )
     return "".join(lines)
 
 
 def renewed(page: str) -> str:
     """The text of ARCHITECTURE.md with the list as it has to be today."""
-    assert _BETWEEN.search(page), f"ARCHITECTURE.md has lost the two comments that enclose the packages: {_BEGIN}{_END}"
+    assert _BETWEEN.search(page), (
+        f"ARCHITECTURE.md has lost the two comments that enclose the packages: {_BEGIN}{_END}"
+    )
     return _BETWEEN.sub(lambda _: _BEGIN + "\n" + package_list() + "\n" + _END, page)
 
 
 @cache
 def _names() -> frozenset[str]:
-    """Every word in the sources outside docstrings and comments: identifiers, settings, environment variables, tasks."""
+    """Every word in the sources outside docstrings and comments: identifiers, settings, environment
+    variables, tasks.
+    """
     found = {PurePosixPath(path).stem for path in house_rules.tracked()}
     for source in house_rules.sources(*ROOMS, "tests", "examples", "benchmarks"):
         found.update(_WORD.findall(_PROSE.sub("", source.text)))
@@ -71,15 +85,21 @@ def _classes() -> dict[str, tuple[list[str], frozenset[str]]]:
 
 
 def _has(kind: str, member: str) -> bool:
-    """Whether a class, or one that it inherits from, has such a member; of a class that isn't ours, nobody knows."""
+    """Whether a class, or one that it inherits from, has such a member; of a class that isn't ours,
+    nobody knows.
+    """
     if kind not in _classes():
         return True
     bases, words = _classes()[kind]
-    return member in words or any(base in _classes() and base != kind and _has(base, member) for base in bases)
+    return member in words or any(
+        base in _classes() and base != kind and _has(base, member) for base in bases
+    )
 
 
 def unknown_names(page: str) -> Iterator[str]:
-    """What stands in backquotes and isn't in the tree: paths, modules, files, and names that can only be code's."""
+    """What stands in backquotes and isn't in the tree: paths, modules, files, and names that can
+    only be code's.
+    """
     for quoted in (" ".join(code.split()) for code in _CODE.findall(_FENCED.sub("", page))):
         for path in (found.rstrip("./") for found in _PATH.findall(quoted)):
             if not any(ROOT.glob(path)):
@@ -91,15 +111,23 @@ def unknown_names(page: str) -> Iterator[str]:
             if not ((ROOT / file).is_dir() or (ROOT / f"{file}.py").is_file()):
                 yield quoted
         elif _FILE.fullmatch(quoted):
-            if not any(path.endswith(f"/{quoted}") or path == quoted for path in house_rules.tracked()):
+            if not any(
+                path.endswith(f"/{quoted}") or path == quoted for path in house_rules.tracked()
+            ):
                 yield quoted
         elif _EXPRESSION.fullmatch(quoted):
             yield from (name for name in _names_in(quoted) if name not in _names())
-            yield from (f"{kind}.{member}" for kind, member in _MEMBER.findall(quoted) if not _has(kind, member))
+            yield from (
+                f"{kind}.{member}"
+                for kind, member in _MEMBER.findall(quoted)
+                if not _has(kind, member)
+            )
 
 
 def _names_in(expression: str) -> Iterator[str]:
-    """Identifiers that are no plain words: with a capital or an underscore, called, or behind a class."""
+    """Identifiers that are no plain words: with a capital or an underscore, called, or behind a
+    class.
+    """
     for name in _WORD.findall(expression):
         called = f"{name}(" in expression or re.search(rf"[A-Z]\w*\.{name}\b", expression)
         if called or "_" in name or name != name.lower():

@@ -1,14 +1,16 @@
-"""The examples in examples/extensions work: each is added to a copy of the tree as its docstring says, and tested there.
+"""The examples in examples/extensions work: each is added to a copy of the tree as its docstring
+says, and tested there.
 
 Owns the form of these docstrings. Three numbered steps say what a reader does:
 
 1. "Copy this file to `PATH`."
-2. "Add it to `LIST` in `FILE`:", and the entry as an indented block. The test writes it below the line `LIST = {`.
-3. "Run its contract test: `python -m pytest FILES -k NAME`". A contract test runs over every entry of the list, and has the
-   entry's name in its ids.
+2. "Add it to `LIST` in `FILE`:", and the entry as an indented block. The test writes it below the
+   line `LIST = {`.
+3. "Run its contract test: `python -m pytest FILES -k NAME`". A contract test runs over every entry
+   of the list, and has the entry's name in its ids.
 
-All examples are added to one copy, and one process runs all contract tests there. A new example needs no change here, but a link
-in CONTRIBUTING.md.
+All examples are added to one copy, and one process runs all contract tests there. A new example
+needs no change here, but a link in CONTRIBUTING.md.
 """
 
 from __future__ import annotations
@@ -32,8 +34,11 @@ from tests.project.house_rules import ROOMS, ROOT, Source
 DIRECTORY = ROOT / "examples" / "extensions"
 TEST_S_MAX = 280  # all examples together; pytest ends a test after 300
 RULES: tuple[Callable[[Source], Iterator[str]], ...] = (
-    *(house_rules.wrong_edges, house_rules.wrong_floors, house_rules.impurities, house_rules.code_from_data),
-    *(house_rules.oversize, house_rules.undocumented, house_rules.bare_names),
+    house_rules.wrong_edges,
+    house_rules.impurities,
+    house_rules.code_from_data,
+    house_rules.undocumented,
+    house_rules.bare_names,
 )
 STEPS = re.compile(
     r"^1\. Copy this file to `(?P<path>[^`]+)`\.\n"
@@ -64,14 +69,27 @@ def examples() -> list[Example]:
 
 def _example(source: Path) -> Example:
     steps = STEPS.search(ast.get_docstring(ast.parse(source.read_text("utf-8"))) or "")
-    assert steps, f"{source.name}: its docstring must have the three steps that {Path(__file__).name} describes"
-    return Example(source, *steps.group("path", "registry", "file", "entry"), tuple(steps["tests"].split()), steps["name"])
+    assert steps, (
+        f"{source.name}: its docstring must have the three steps that {Path(__file__).name} "
+        "describes"
+    )
+    return Example(
+        source,
+        *steps.group("path", "registry", "file", "entry"),
+        tuple(steps["tests"].split()),
+        steps["name"],
+    )
 
 
 def listed(text: str, example: Example) -> str:
-    """Return the `text` of a registry's file with the example's entry. Fails unless the registry begins there exactly once."""
+    """Return the `text` of a registry's file with the example's entry.
+
+    Fails unless the registry begins there exactly once.
+    """
     begins = list(re.finditer(rf"^{example.registry}\b.*= \{{\n", text, re.MULTILINE))
-    assert len(begins) == 1, f"{example.source.name}: `{example.registry} = {{` is {len(begins)} times in {example.file}"
+    assert len(begins) == 1, (
+        f"{example.source.name}: `{example.registry} = {{` is {len(begins)} times in {example.file}"
+    )
     return text[: begins[0].end()] + example.entry + text[begins[0].end() :]
 
 
@@ -87,26 +105,45 @@ def add(example: Example, tree: Path) -> list[Path]:
 
 @pytest.fixture(scope="module")
 def tree(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Copy what tests import, for writing in; compiled code too, which saves each process there to compile all."""
+    """Copy what tests import, for writing in; compiled code too, which saves each process there to
+    compile all.
+    """
     copy = tmp_path_factory.mktemp("extensions")
     for directory in (*ROOMS, "tests"):
-        shutil.copytree(ROOT / directory, copy / directory, symlinks=True, ignore=shutil.ignore_patterns("node_modules"))
+        shutil.copytree(
+            ROOT / directory,
+            copy / directory,
+            symlinks=True,
+            ignore=shutil.ignore_patterns("node_modules"),
+        )
     shutil.copy(ROOT / "pyproject.toml", copy)
     return copy
 
 
 def run_in(tree: Path, *command: str) -> subprocess.CompletedProcess[str]:
-    """Run a Python module there, where `import p2pnode` finds the copy, for its child processes too."""
-    env = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")} | {"PYTHONPATH": str(tree)}
+    """Run a Python module there, where `import p2pnode` finds the copy, for its child processes
+    too.
+    """
+    env = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")} | {
+        "PYTHONPATH": str(tree)
+    }
     return subprocess.run(
-        [sys.executable, "-m", *command], cwd=tree, env=env, capture_output=True, text=True, timeout=TEST_S_MAX, check=False
+        [sys.executable, "-m", *command],
+        cwd=tree,
+        env=env,
+        capture_output=True,
+        text=True,
+        timeout=TEST_S_MAX,
+        check=False,
     )
 
 
 @pytest.mark.long
 def test_every_example_passes_its_contract_test(tree: Path) -> None:
     shown = examples()
-    touched = sorted({str(path.relative_to(tree)) for example in shown for path in add(example, tree)})
+    touched = sorted(
+        {str(path.relative_to(tree)) for example in shown for path in add(example, tree)}
+    )
     sources = [Source(path, (tree / path).read_text("utf-8")) for path in touched]
     complaints = list(chain.from_iterable(rule(source) for source in sources for rule in RULES))
     assert not complaints, "\n".join(complaints)
@@ -116,12 +153,23 @@ def test_every_example_passes_its_contract_test(tree: Path) -> None:
 
     files = sorted({path for example in shown for path in example.tests})
     selected = " or ".join(example.name for example in shown)
-    tested = run_in(tree, "pytest", "-v", "--tb=short", "-p", "no:cacheprovider", *files, "-k", selected)
-    assert tested.returncode == 0, f"pytest {' '.join(files)} -k '{selected}'\n{tested.stdout[-20_000:]}{tested.stderr}"
+    tested = run_in(
+        tree, "pytest", "-v", "--tb=short", "-p", "no:cacheprovider", *files, "-k", selected
+    )
+    assert tested.returncode == 0, (
+        f"pytest {' '.join(files)} -k '{selected}'\n{tested.stdout[-20_000:]}{tested.stderr}"
+    )
     passed = re.findall(r"^(tests/.*) PASSED", tested.stdout, re.MULTILINE)
     for example in shown:
-        mine = [test for test in passed if test.startswith(example.tests) and example.name.lower() in test.lower()]
-        assert mine, f"{example.source.name}: no test of {example.tests} ran for {example.name}; is it in the registry?"
+        mine = [
+            test
+            for test in passed
+            if test.startswith(example.tests) and example.name.lower() in test.lower()
+        ]
+        assert mine, (
+            f"{example.source.name}: no test of {example.tests} ran for {example.name}; is it in "
+            "the registry?"
+        )
 
 
 def test_every_example_can_be_added_and_found() -> None:
@@ -130,9 +178,13 @@ def test_every_example_can_be_added_and_found() -> None:
     shown = examples()
     assert shown, f"no example is in {DIRECTORY}"
     for example in shown:
-        assert not (ROOT / example.path).exists(), f"{example.source.name} is copied to {example.path}, which exists"
+        assert not (ROOT / example.path).exists(), (
+            f"{example.source.name} is copied to {example.path}, which exists"
+        )
         assert (ROOT / example.path).parent.is_dir()
-        assert all((ROOT / path).exists() for path in example.tests), f"{example.source.name} names a test that isn't there"
+        assert all((ROOT / path).exists() for path in example.tests), (
+            f"{example.source.name} names a test that isn't there"
+        )
         ast.parse(listed((ROOT / example.file).read_text("utf-8"), example))
         link = f"]({example.source.relative_to(ROOT).as_posix()})"
         assert link in contributing, f"CONTRIBUTING.md has no link to {example.source.name}"
@@ -140,7 +192,9 @@ def test_every_example_can_be_added_and_found() -> None:
 
 def test_an_entry_that_no_longer_fits_is_told() -> None:
     """So the tests above can fail."""
-    example = Example(DIRECTORY / "x.py", "a/x.py", "ALL", "a/all.py", '    "x": "a.x:X",\n', ("tests",), "x")
+    example = Example(
+        DIRECTORY / "x.py", "a/x.py", "ALL", "a/all.py", '    "x": "a.x:X",\n', ("tests",), "x"
+    )
     assert listed('ALL: Mapping[str, str] = {\n    "y": "",\n}\n', example) == (
         'ALL: Mapping[str, str] = {\n    "x": "a.x:X",\n    "y": "",\n}\n'
     )

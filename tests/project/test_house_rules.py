@@ -1,7 +1,9 @@
-"""The house rules as a test: import directions, banned names, sizes, dead files, links, and the commands people paste.
+"""The house rules as a test: import directions, banned names, sizes, dead files, links, and the
+commands people paste.
 
-Owns which rule is held where; the rules themselves are functions in `house_rules.py`. Must never be loosened to let something
-through: change the code, or change the rule on purpose and say why in docs/decisions/.
+Owns which rule is held where; the rules themselves are functions in `house_rules.py`. Must never be
+loosened to let something through: change the code, or change the rule on purpose and say why in
+docs/decisions/.
 """
 
 from __future__ import annotations
@@ -57,15 +59,27 @@ def test_all_code_keeps_the_rule(rule: Callable[[Source], Iterator[str]]) -> Non
 @pytest.mark.parametrize(
     ("rule", "path", "text"),
     [
-        (house_rules.wrong_edges, "protocols/a.py", "def f():\n    from p2pnode.config.config import Config"),
+        (
+            house_rules.wrong_edges,
+            "protocols/a.py",
+            "def f():\n    from p2pnode.config.config import Config",
+        ),
         (house_rules.wrong_edges, "p2pnode/a.py", "import p2pnode.simulations.environment.world"),
         (house_rules.wrong_edges, "p2pnode/a.py", "from cli import main"),
         (house_rules.wrong_edges, "simulations/a.py", "from p2pnode import Node"),
         (house_rules.wrong_edges, "simulations/a.py", "from p2pnode.node.node import Node"),
-        (house_rules.wrong_edges, "cli/run.py", "from p2pnode.simulations.environment import world"),
+        (
+            house_rules.wrong_edges,
+            "cli/run.py",
+            "from p2pnode.simulations.environment import world",
+        ),
         (house_rules.wrong_edges, "p2pnode/node/node.py", "import trio"),
         (house_rules.wrong_edges, "protocols/core/core.py", "import torch"),
-        (house_rules.named_modes, "protocols/core/a.py", "from p2pnode.protocols.gossip.mode import GossipMode"),
+        (
+            house_rules.named_modes,
+            "protocols/core/a.py",
+            "from p2pnode.protocols.gossip.mode import GossipMode",
+        ),
         (house_rules.named_modes, "protocols/core/a.py", "def f(self):\n    return self._ledger"),
         (house_rules.impurities, "protocols/a.py", "from time import monotonic"),
         (house_rules.impurities, "protocols/a/b.py", "import os.path"),
@@ -98,17 +112,30 @@ def test_no_modules_import_each_other() -> None:
 )
 def test_circles_are_found(back: str) -> None:
     first = Source("p2pnode/node/a.py", "from p2pnode.node.b import B")
-    between = Source("p2pnode/node/b.py", "from p2pnode.node.c import C\nfrom p2pnode.node.d import D")
-    [found] = house_rules.import_circles([first, between, Source("p2pnode/node/c.py", back), Source("p2pnode/node/d.py", "")])
-    assert found.startswith("p2pnode.node.a imports p2pnode.node.b imports p2pnode.node.c imports p2pnode.node.a;")
+    between = Source(
+        "p2pnode/node/b.py", "from p2pnode.node.c import C\nfrom p2pnode.node.d import D"
+    )
+    [found] = house_rules.import_circles(
+        [first, between, Source("p2pnode/node/c.py", back), Source("p2pnode/node/d.py", "")]
+    )
+    assert found.startswith(
+        "p2pnode.node.a imports p2pnode.node.b imports p2pnode.node.c imports p2pnode.node.a;"
+    )
 
 
 def test_the_rules_allow_what_design_allows() -> None:
     fine = [
-        Source("simulations/a.py", "from p2pnode.tasks.task import Task\nfrom protocols.core.core import Core"),
+        Source(
+            "simulations/a.py",
+            "from p2pnode.tasks.task import Task\nfrom protocols.core.core import Core",
+        ),
         Source("cli/simulate.py", "from p2pnode.simulations.environment import world"),
-        Source("p2pnode/network/libp2p/host/trio_thread.py", "import trio\nfrom libp2p import new_host"),
-        Source("protocols/merging/mean.py", "import torch\nfrom protocols.errors import RemoteError"),
+        Source(
+            "p2pnode/network/libp2p/host/trio_thread.py", "import trio\nfrom libp2p import new_host"
+        ),
+        Source(
+            "protocols/merging/mean.py", "import torch\nfrom protocols.errors import RemoteError"
+        ),
         Source("p2pnode/a.py", "import time\nmodel.eval()\nre.compile('x')"),
     ]
     rules = (house_rules.wrong_edges, house_rules.impurities, house_rules.code_from_data)
@@ -116,18 +143,29 @@ def test_the_rules_allow_what_design_allows() -> None:
 
 
 def test_no_dead_files() -> None:
-    """Shipped code is used by shipped code or by an example (a test alone keeps nothing alive); helpers of tests by tests."""
+    """Shipped code is used by shipped code or by an example (a test alone keeps nothing alive);
+    helpers of tests by tests.
+    """
     with (ROOT / "pyproject.toml").open("rb") as file:
-        entry_points = {house_rules.by_directory(value.split(":")[0]) for value in tomllib.load(file)["project"]["scripts"].values()}
+        entry_points = {
+            house_rules.by_directory(value.split(":")[0])
+            for value in tomllib.load(file)["project"]["scripts"].values()
+        }
     by_shipped = entry_points.union(
-        *(_reached(source) - {source.module} for source in (*SHIPPED, *house_rules.sources("examples")))
+        *(
+            _reached(source) - {source.module}
+            for source in (*SHIPPED, *house_rules.sources("examples"))
+        )
     )
-    by_tests = set().union(*(_reached(source) - {source.module} for source in house_rules.sources("tests")))
+    by_tests = set().union(
+        *(_reached(source) - {source.module} for source in house_rules.sources("tests"))
+    )
     starts_itself = re.compile(r".*/(__init__|__main__|conftest)\.py|tests/(.*/)?test_\w+\.py")
     dead = [
         source.path
         for source in ALL
-        if not starts_itself.fullmatch(source.path) and source.module not in (by_tests if source.room == "tests" else by_shipped)
+        if not starts_itself.fullmatch(source.path)
+        and source.module not in (by_tests if source.room == "tests" else by_shipped)
     ]
     nothing_in(f"{path}: nothing imports it; wire it up or delete it" for path in dead)
 
@@ -144,22 +182,50 @@ def test_relative_links_lead_somewhere() -> None:
         text = re.sub(r"```.*?```", "", (ROOT / name).read_text("utf-8"), flags=re.DOTALL)
         for target in re.findall(r"\]\(<?([^)#\s>]+)", text):
             if not urlsplit(target).scheme and not (ROOT / name).parent.joinpath(target).exists():
-                broken.append(f"{name}: link to {target}, which isn't there; fix the link or write the page")
+                broken.append(
+                    f"{name}: link to {target}, which isn't there; fix the link or write the page"
+                )
     nothing_in(broken)
 
 
 def _machine_words() -> dict[str, str]:
-    """Texts that only this machine, or a package registry, would put into a file, and what to do about them."""
-    words = {rf"(?<![\w./-]){re.escape(str(ROOT))}\b": "a path of this machine; write it relative to the repository"}
+    """Texts that only this machine, or a package registry, would put into a file, and what to do
+    about them.
+    """
+    words = {
+        rf"(?<![\w./-]){re.escape(str(ROOT))}\b": "a path of this machine; write it relative to the repository"
+    }
     home = str(Path.home())
     if home != "/":
         words[rf"(?<![\w./-]){re.escape(home)}/"] = "a home directory; write ~ or a relative path"
-    if len(ROOT.parts) > 2 and ROOT.parts[1] not in {"home", "tmp", "opt", "srv", "usr", "var", "mnt"}:
-        words[rf"(?<![\w.-])/{re.escape(ROOT.parts[1])}/"] = "a path of this machine; write it relative to the repository"
-    hosts = {urlsplit(os.environ.get(name, "")).hostname for name in ("PIP_INDEX_URL", "PIP_EXTRA_INDEX_URL", "UV_INDEX_URL")}
-    registries = [r"pypi[.]org", r"files[.]pythonhosted[.]org", r"download[.]pytorch[.]org", *(re.escape(h) for h in hosts if h)]
-    words["|".join(registries)] = "a package registry's host; name the package, pip knows where it lives"
-    words[r"--(extra-)?index[-]url|--find[-]links"] = "a package registry; leave the choice to the user's pip configuration"
+    if len(ROOT.parts) > 2 and ROOT.parts[1] not in {
+        "home",
+        "tmp",
+        "opt",
+        "srv",
+        "usr",
+        "var",
+        "mnt",
+    }:
+        words[rf"(?<![\w.-])/{re.escape(ROOT.parts[1])}/"] = (
+            "a path of this machine; write it relative to the repository"
+        )
+    hosts = {
+        urlsplit(os.environ.get(name, "")).hostname
+        for name in ("PIP_INDEX_URL", "PIP_EXTRA_INDEX_URL", "UV_INDEX_URL")
+    }
+    registries = [
+        r"pypi[.]org",
+        r"files[.]pythonhosted[.]org",
+        r"download[.]pytorch[.]org",
+        *(re.escape(h) for h in hosts if h),
+    ]
+    words["|".join(registries)] = (
+        "a package registry's host; name the package, pip knows where it lives"
+    )
+    words[r"--(extra-)?index[-]url|--find[-]links"] = (
+        "a package registry; leave the choice to the user's pip configuration"
+    )
     return words
 
 
@@ -180,21 +246,41 @@ def test_no_path_or_registry_of_this_machine() -> None:
 
 def test_ci_runs_the_commands_of_the_readme() -> None:
     readme = (ROOT / "README.md").read_text("utf-8")
-    commands = re.findall(r"^```(?:sh|bash|console)?\n(.*?)^```", readme, flags=re.DOTALL | re.MULTILINE)
+    commands = re.findall(
+        r"^```(?:sh|bash|console)?\n(.*?)^```", readme, flags=re.DOTALL | re.MULTILINE
+    )
     assert len(commands) >= 2, "README.md opens with two fenced commands: try it, and test it"
     first, second = (command.strip() for command in commands[:2])
-    assert "p2pnode demo" in first, f"README's first command is the main job, so it ends in `p2pnode demo`, not {first!r}"
-    assert "pytest" in second, f"README's second command runs the tests, so it calls pytest; not {second!r}"
-    planned = subprocess.run(["bash", ".ci/run", "--list"], cwd=ROOT, capture_output=True, text=True, check=True).stdout
+    assert "p2pnode demo" in first, (
+        f"README's first command is the main job, so it ends in `p2pnode demo`, not {first!r}"
+    )
+    assert "pytest" in second, (
+        f"README's second command runs the tests, so it calls pytest; not {second!r}"
+    )
+    planned = subprocess.run(
+        ["bash", ".ci/run", "--list"], cwd=ROOT, capture_output=True, text=True, check=True
+    ).stdout
     assert second in planned, (
-        f"`.ci/run --list` must contain README's second command verbatim:\n{second}\nbut it plans:\n{planned}"
+        "`.ci/run --list` must contain README's second command verbatim:\n"
+        f"{second}\n"
+        "but it plans:\n"
+        f"{planned}"
     )
     assert "p2pnode demo" in planned, "`.ci/run` must run the main job, `p2pnode demo --json`"
 
 
 def test_starts_fast() -> None:
-    """Neither the daemon nor `p2pnode status` may load torch; libp2p comes with the transport that is really used."""
-    light = ("p2pnode", "p2pnode.config.config", "p2pnode.node.control", "p2pnode.node.node", "p2pnode.node.daemon", "p2pnode.cli.verbs")
+    """Neither the daemon nor `p2pnode status` may load torch; libp2p comes with the transport that
+    is really used.
+    """
+    light = (
+        "p2pnode",
+        "p2pnode.config.config",
+        "p2pnode.node.control",
+        "p2pnode.node.node",
+        "p2pnode.node.daemon",
+        "p2pnode.cli.verbs",
+    )
     code = (
         "import importlib, sys\n"
         f"for name in {light}:\n"
@@ -202,5 +288,7 @@ def test_starts_fast() -> None:
         "    for heavy in {'torch', 'libp2p', 'trio', 'sklearn'}.intersection(sys.modules):\n"
         "        print(f'`import {name}` loads {heavy}')"
     )
-    loaded = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=True).stdout.strip()
+    loaded = subprocess.run(
+        [sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=True
+    ).stdout.strip()
     assert not loaded, f"{loaded.splitlines()[0]}; import it inside the function that needs it"

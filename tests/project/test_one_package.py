@@ -1,4 +1,6 @@
-"""p2pnode is one import package: whatever a user calls `protocols`, `cli` or `simulations` never meets ours."""
+"""p2pnode is one import package: whatever a user calls `protocols`, `cli` or `simulations` never
+meets ours.
+"""
 
 from __future__ import annotations
 
@@ -40,8 +42,19 @@ def test_modules_of_a_user_may_be_called_as_ours_are(tmp_path: Path) -> None:
     for name, text in THEIRS.items():
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(text, "utf-8")
-    done = subprocess.run([sys.executable, "main.py"], cwd=tmp_path, capture_output=True, text=True, check=False, timeout=120)
-    assert done.stdout.split() == [str(tmp_path / "protocols.py"), str(tmp_path / "simulations/__init__.py"), "3"], done.stderr
+    done = subprocess.run(
+        [sys.executable, "main.py"],
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=120,
+    )
+    assert done.stdout.split() == [
+        str(tmp_path / "protocols.py"),
+        str(tmp_path / "simulations/__init__.py"),
+        "3",
+    ], done.stderr
 
 
 def test_an_install_brings_one_name() -> None:
@@ -49,4 +62,6 @@ def test_an_install_brings_one_name() -> None:
         wheel = tomllib.load(file)["tool"]["hatch"]["build"]["targets"]["wheel"]
     assert wheel["packages"] == ["p2pnode"]
     links = {name: os.readlink(house_rules.ROOT / "p2pnode" / name) for name in house_rules.LINKED}
-    assert links == {name: f"../{name}" for name in house_rules.LINKED}, "relative, so that a clone may lie anywhere"
+    assert links == {name: f"../{name}" for name in house_rules.LINKED}, (
+        "relative, so that a clone may lie anywhere"
+    )

@@ -1,4 +1,6 @@
-"""ARCHITECTURE.md lists the packages that there are, and the pages about the code name only what is in it."""
+"""ARCHITECTURE.md lists the packages that there are, and the pages about the code name only what is
+in it.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +18,22 @@ PAGES = [
     "ALGORITHM.md",
     "SECURITY.md",
     "README.md",
-    *(f"docs/{name}.md" for name in ("bad-links-and-power", "first-hour", "networks", "refusals", "simulating", "task")),
-    *sorted(f"docs/{page.parent.name}/{page.name}" for directory in (DECISIONS, FIGURES) for page in directory.glob("*.md")),
+    *(
+        f"docs/{name}.md"
+        for name in (
+            "bad-links-and-power",
+            "first-hour",
+            "networks",
+            "refusals",
+            "simulating",
+            "task",
+        )
+    ),
+    *sorted(
+        f"docs/{page.parent.name}/{page.name}"
+        for directory in (DECISIONS, FIGURES)
+        for page in directory.glob("*.md")
+    ),
 ]
 
 
@@ -29,11 +45,16 @@ def test_architecture_lists_the_packages_as_their_docstrings_describe_them() -> 
 @pytest.mark.parametrize("name", PAGES)
 def test_names_in_backquotes_exist(name: str) -> None:
     unknown = sorted(set(pages.unknown_names((ROOT / name).read_text("utf-8"))))
-    assert not unknown, f"{name} names what isn't in the tree (renamed, moved or deleted?): {', '.join(unknown)}"
+    assert not unknown, (
+        f"{name} names what isn't in the tree (renamed, moved or deleted?): {', '.join(unknown)}"
+    )
 
 
 def test_a_name_that_is_gone_is_noticed() -> None:
-    fine = "`Core.handle(event, now)` `protocols/core/` `p2pnode.storage` `rounds.py` `both` `--open` `pytest -s tests/project`"
+    fine = (
+        "`Core.handle(event, now)` `protocols/core/` `p2pnode.storage` `rounds.py` `both` "
+        "`--open` `pytest -s tests/project`"
+    )
     assert not list(pages.unknown_names(fine))
     gone = (
         "Cor" + "e2",
@@ -54,6 +75,14 @@ def test_every_decision_has_its_four_parts_and_is_listed() -> None:
         if page.name != "README.md":
             text = page.read_text("utf-8")
             title = text.partition("\n")[0].removeprefix("# ")
-            parts = re.findall(r"^\*\*(Decision|Why|What was rejected|What would change it)\.\*\*", text, re.MULTILINE)
-            assert parts == ["Decision", "Why", "What was rejected", "What would change it"], f"{page.name} has {parts}"
-            assert f"- [{title}]({page.name})\n" in index, f"list it in docs/decisions/README.md: - [{title}]({page.name})"
+            parts = re.findall(
+                r"^\*\*(Decision|Why|What was rejected|What would change it)\.\*\*",
+                text,
+                re.MULTILINE,
+            )
+            assert parts == ["Decision", "Why", "What was rejected", "What would change it"], (
+                f"{page.name} has {parts}"
+            )
+            assert f"- [{title}]({page.name})\n" in index, (
+                f"list it in docs/decisions/README.md: - [{title}]({page.name})"
+            )

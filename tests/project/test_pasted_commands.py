@@ -1,12 +1,15 @@
-"""What the documents offer for pasting works: the marked commands of each page, in their order, in one empty directory.
+"""What the documents offer for pasting works: the marked commands of each page, in their order, in
+one empty directory.
 
 Owns the marks. A comment in the line above a fenced block `sh` makes this test run it:
 
-- `<!-- runs -->`: its commands end, with status 0. `<!-- runs, long -->`: the same, but it takes long.
-- `<!-- keeps running -->`: its last command goes on while the next blocks run, as in a terminal of its own.
+- `<!-- runs -->`: its commands end, with status 0. `<!-- runs, long -->`: the same, but it takes
+  long.
+- `<!-- keeps running -->`: its last command goes on while the next blocks run, as in a terminal of
+  its own.
 
-A block `python` whose first line is `# NAME.py` is a file of that name. A block without a language below a marked one is what
-that one prints. Must never need the internet.
+A block `python` whose first line is `# NAME.py` is a file of that name. A block without a language
+below a marked one is what that one prints. Must never need the internet.
 """
 
 from __future__ import annotations
@@ -26,7 +29,10 @@ from tests.project.house_rules import ROOT
 from tests.support.processes import environment
 from tests.support.waiting import COME_S, wait_for
 
-BLOCK = re.compile(r"^(?:<!-- (?P<mark>[^\n]+) -->\n)?```(?P<kind>\w*)\n(?P<text>.*?)^```$", re.DOTALL | re.MULTILINE)
+BLOCK = re.compile(
+    r"^(?:<!-- (?P<mark>[^\n]+) -->\n)?```(?P<kind>\w*)\n(?P<text>.*?)^```$",
+    re.DOTALL | re.MULTILINE,
+)
 RUNS = "runs"
 LONG = "runs, long"
 KEEPS_RUNNING = "keeps running"
@@ -40,14 +46,20 @@ def pages() -> Iterator[object]:
     """Every page with a marked command; a daemon takes long, too."""
     for page in sorted(ROOT.glob("docs/*.md")):
         marks = {block["mark"] for block in blocks(page)} - {None}
-        assert marks <= {RUNS, LONG, KEEPS_RUNNING}, f"{page.name} has a mark that this test doesn't know: {marks}"
+        assert marks <= {RUNS, LONG, KEEPS_RUNNING}, (
+            f"{page.name} has a mark that this test doesn't know: {marks}"
+        )
         if marks:
-            yield pytest.param(page, marks=[] if marks == {RUNS} else pytest.mark.long, id=page.stem)
+            yield pytest.param(
+                page, marks=[] if marks == {RUNS} else pytest.mark.long, id=page.stem
+            )
 
 
 @contextlib.contextmanager
 def terminal(text: str, directory: Path, said: Path) -> Iterator[subprocess.Popen[bytes]]:
-    """A shell of a fresh user in that directory that runs these commands; at the end Ctrl-C, if they still run."""
+    """A shell of a fresh user in that directory that runs these commands; at the end Ctrl-C, if
+    they still run.
+    """
     env = environment(HOME=str(directory), PATH=f"{directory / 'bin'}:{os.environ['PATH']}")
     env.pop("XDG_DATA_HOME", None)
     with said.open("wb") as out:
@@ -70,8 +82,11 @@ def terminal(text: str, directory: Path, said: Path) -> Iterator[subprocess.Pope
 @pytest.mark.parametrize("page", list(pages()))
 def test_marked_commands_work_when_pasted(page: Path, tmp_path: Path) -> None:
     (tmp_path / "bin").mkdir()
-    for name, arguments in (("p2pnode", "-m p2pnode "), ("python", "")):  # as in an active environment
-        (tmp_path / "bin" / name).write_text(f'#!/bin/sh\nexec "{sys.executable}" {arguments}"$@"\n')
+    # As in an active environment.
+    for name, arguments in (("p2pnode", "-m p2pnode "), ("python", "")):
+        (tmp_path / "bin" / name).write_text(
+            f'#!/bin/sh\nexec "{sys.executable}" {arguments}"$@"\n'
+        )
         (tmp_path / "bin" / name).chmod(0o755)
     printed = ""
     with contextlib.ExitStack() as terminals:
@@ -82,11 +97,18 @@ def test_marked_commands_work_when_pasted(page: Path, tmp_path: Path) -> None:
                 (tmp_path / name[1]).write_text(text, "utf-8")
             elif mark == KEEPS_RUNNING:
                 shell = terminals.enter_context(terminal(text, tmp_path, said))
-                wait_for(lambda said=said, shell=shell: said.stat().st_size or shell.poll() is not None, f"a word from {text}")
-                assert shell.poll() is None, f"{page.name}: this ended with status {shell.returncode}:\n{text}"
+                wait_for(
+                    lambda said=said, shell=shell: said.stat().st_size or shell.poll() is not None,
+                    f"a word from {text}",
+                )
+                assert shell.poll() is None, (
+                    f"{page.name}: this ended with status {shell.returncode}:\n{text}"
+                )
             elif mark:
                 with terminal(text, tmp_path, said) as shell:
-                    assert shell.wait(COME_S) == 0, f"{page.name}: this ended with status {shell.returncode}:\n{text}"
+                    assert shell.wait(COME_S) == 0, (
+                        f"{page.name}: this ended with status {shell.returncode}:\n{text}"
+                    )
                 printed = said.read_text("utf-8")
             elif not kind and printed:
                 assert text in printed, f"{page.name} shows another output than that of its command"

@@ -1,4 +1,5 @@
-"""The planted bugs can still be planted: each exact text is where it was, once, and the tests that should notice are there.
+"""The planted bugs can still be planted: each exact text is where it was, once, and the tests that
+should notice are there.
 
 Whether they notice is what `python -m tests.planted` tries.
 """
@@ -24,7 +25,9 @@ def test_it_can_be_planted_and_somebody_should_notice(bug: Bug) -> None:
     assert bug.why
     assert bug.tests
     missing = [name for name in (*bug.tests, *bug.area) if not _exists(name)]
-    assert not missing, f"name other tests in tests/planted/bugs.toml: {missing} aren't there any more"
+    assert not missing, (
+        f"name other tests in tests/planted/bugs.toml: {missing} aren't there any more"
+    )
 
 
 def _exists(name: str) -> bool:
@@ -43,7 +46,9 @@ def test_there_are_enough_and_each_has_its_name() -> None:
     assert {bug.file for bug in BUGS} <= set(tracked()), "a bug is planted in a file that git keeps"
 
 
-@pytest.mark.parametrize(("text", "sentence"), [("a", "2 times"), ("x", "0 times"), ("no file", "there is no")])
+@pytest.mark.parametrize(
+    ("text", "sentence"), [("a", "2 times"), ("x", "0 times"), ("no file", "there is no")]
+)
 def test_a_bug_whose_place_is_gone_says_so(text: str, sentence: str, tmp_path: Path) -> None:
     bug = Bug("one", "some.py", "because", text, "c", ("tests/project/test_planted.py",))
     if text != "no file":
@@ -62,4 +67,6 @@ def test_a_copy_of_the_tree_is_whole(tmp_path: Path) -> None:
     """Where a bug is planted, there is what tests import."""
     copy_tree(tmp_path)
     (tmp_path / "protocols" / "errors.py").write_text("planted = True\n", "utf-8")
-    assert (tmp_path / "p2pnode" / "protocols" / "errors.py").read_text("utf-8") == "planted = True\n"
+    assert (tmp_path / "p2pnode" / "protocols" / "errors.py").read_text(
+        "utf-8"
+    ) == "planted = True\n"

@@ -1,4 +1,6 @@
-"""docs/reliability.md is what its script renders from the kept counts, and the script adds, bounds and keeps them rightly."""
+"""docs/reliability.md is what its script renders from the kept counts, and the script adds, bounds
+and keeps them rightly.
+"""
 
 from __future__ import annotations
 
@@ -25,12 +27,20 @@ def script() -> ModuleType:
 
 
 def entry(failed: int, of: int, **more: object) -> dict[str, Any]:
-    about = {"command": "python -m x", "commit": "abc", "date": "2026-01-02", "machine": "2 cores", "seconds": 30}
+    about = {
+        "command": "python -m x",
+        "commit": "abc",
+        "date": "2026-01-02",
+        "machine": "2 cores",
+        "seconds": 30,
+    }
     return {"failed": failed, "of": of, "figures": {}, **about, **more}
 
 
 def test_the_page_is_what_the_script_makes_of_the_kept_counts(script: ModuleType) -> None:
-    assert script.PAGE.read_text("utf-8") == script.render(script.read()), "run `python benchmarks/reliability.py`, don't edit the page"
+    assert script.PAGE.read_text("utf-8") == script.render(script.read()), (
+        "run `python benchmarks/reliability.py`, don't edit the page"
+    )
     places = {script.place(run, row.key) for run in script.RUNS for row in run.rows}
     assert set(script.read()) <= places, "a count is kept that the page has no row for"
 
@@ -44,9 +54,20 @@ def test_the_bound_is_the_exact_rule_of_three(script: ModuleType) -> None:
 def test_rows_say_what_was_counted_and_what_was_not(script: ModuleType) -> None:
     run = next(run for run in script.RUNS if run.name == "kills")
     states, numbers = (script.place(run, key) for key in ("sigkill states", "sequence numbers"))
-    page = script.render({states: entry(0, 200, figures={"worst_s": [1.25], "span_s": [10, 300]}), numbers: entry(3, 5_000)})
-    lines = {key: next(line for line in page.splitlines() if row.promise in line) for key, row in ((r.key, r) for r in run.rows)}
-    assert "(worst_s 1.25, span_s 10 to 300) | **0 of 200** | 1.49 % | abc | 2026-01-02 |" in lines["sigkill states"]
+    page = script.render(
+        {
+            states: entry(0, 200, figures={"worst_s": [1.25], "span_s": [10, 300]}),
+            numbers: entry(3, 5_000),
+        }
+    )
+    lines = {
+        key: next(line for line in page.splitlines() if row.promise in line)
+        for key, row in ((r.key, r) for r in run.rows)
+    }
+    assert (
+        "(worst_s 1.25, span_s 10 to 300) | **0 of 200** | 1.49 % | abc | 2026-01-02 |"
+        in lines["sigkill states"]
+    )
     assert "**3 of 5,000** | see the run |" in lines["sequence numbers"]
     assert "| not run |" in lines["identities"]
     assert "1: 2 cores" in page
@@ -63,7 +84,9 @@ def test_a_run_replaces_its_own_rows_and_leaves_the_others(
     ]
     said = {"LINES": "".join(json.dumps(line) + "\n" for line in lines)}
     command = f"python -c {json.dumps(code)}"
-    run = script.Run("one", command, (script.Row("a", "A"),), said, short="python -c 'raise SystemExit(3)'")
+    run = script.Run(
+        "one", command, (script.Row("a", "A"),), said, short="python -c 'raise SystemExit(3)'"
+    )
     monkeypatch.setattr(script, "RUNS", (run, script.Run("two", "python", (script.Row("a", "A"),))))
     monkeypatch.setattr(script, "KEPT", tmp_path / "kept.json")
     monkeypatch.setattr(script, "PAGE", tmp_path / "page.md")
@@ -71,7 +94,11 @@ def test_a_run_replaces_its_own_rows_and_leaves_the_others(
     assert script.main(["one"]) == 1, "something failed"
     after = json.loads(script.KEPT.read_text("utf-8"))
     assert after["two: a"] == entry(0, 7)
-    assert (after["one: a"]["failed"], after["one: a"]["of"], after["one: a"]["figures"]) == (1, 5, {"seeds": ["0-1"], "z": [1]})
+    assert (after["one: a"]["failed"], after["one: a"]["of"], after["one: a"]["figures"]) == (
+        1,
+        5,
+        {"seeds": ["0-1"], "z": [1]},
+    )
     assert set(after) == {"one: a", "two: a"}
     assert re.fullmatch(r"\d+ cores, \d+ GiB, \S+ \S+, Python [\d.]+", after["one: a"]["machine"])
     assert script.main(["one", "--short"]) == 1, "a command that fails and counts nothing"
@@ -89,8 +116,14 @@ def test_everything_that_is_counted_has_a_row(script: ModuleType) -> None:
         if isinstance(node, ast.Call) and getattr(node.func, "id", "") == tally.__name__
     )
     mine = Path(__file__).name
-    counted = {(path, key.value) for path, key in calls if isinstance(key, ast.Constant) and not path.endswith(mine)}
-    assert not [(path, key) for path, key in sorted(counted) if key not in rows], "add a row to benchmarks/reliability.py"
+    counted = {
+        (path, key.value)
+        for path, key in calls
+        if isinstance(key, ast.Constant) and not path.endswith(mine)
+    }
+    assert not [(path, key) for path, key in sorted(counted) if key not in rows], (
+        "add a row to benchmarks/reliability.py"
+    )
 
 
 def test_a_tally_goes_where_it_is_told_to(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -100,6 +133,9 @@ def test_a_tally_goes_where_it_is_told_to(tmp_path: Path, monkeypatch: pytest.Mo
     tally("x", 1, 4, seeds="0-3")
     tally("x", 0, 2)
     lines = [json.loads(line) for line in (tmp_path / "lines").read_text("utf-8").splitlines()]
-    assert lines == [{"key": "x", "failed": 1, "of": 4, "seeds": "0-3"}, {"key": "x", "failed": 0, "of": 2}]
+    assert lines == [
+        {"key": "x", "failed": 1, "of": 4, "seeds": "0-3"},
+        {"key": "x", "failed": 0, "of": 2},
+    ]
     with pytest.raises(AssertionError, match="3 of 2"):
         tally("x", 3, 2)

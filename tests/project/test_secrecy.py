@@ -1,4 +1,7 @@
-"""An invitation's secret and a swarm's keys: seen where they were asked for, and nowhere else. Real processes."""
+"""An invitation's secret and a swarm's keys: seen where they were asked for, and nowhere else.
+
+Real processes.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,15 @@ from p2pnode.protocols.wire.identity import Identity
 from p2pnode.storage.directory import prepare_directory
 from p2pnode.training import PROGRAMS
 from tests.support.commands import command
-from tests.support.processes import P2PNODE, P2PNODE_PLAIN, PLAIN, descendants, environment, plain_daemon, running
+from tests.support.processes import (
+    P2PNODE,
+    P2PNODE_PLAIN,
+    PLAIN,
+    descendants,
+    environment,
+    plain_daemon,
+    running,
+)
 from tests.support.waiting import wait_for
 
 MAKER = Identity(b"a" * 32)
@@ -56,27 +67,40 @@ def nothing_of(invitation: str, directory: Path, text: str, where: str) -> None:
     """Fail when `text` gives away the invitation or a key of the swarm."""
     ring = load(directory)
     assert ring is not None
-    given = [invitation[start : start + 24] for start in range(8, len(invitation) - 24, 8)]  # any good part of it
+    # Any good part of it.
+    given = [invitation[start : start + 24] for start in range(8, len(invitation) - 24, 8)]
     for secret in (decode(invitation).secret, *(key.value for key in ring.keys)):
         given += forms(secret)
     assert not [part for part in given if part in text], f"{where} gives it away"
 
 
 def of_process(pid: int, file: str) -> str:
-    return (Path("/proc") / str(pid) / file).read_bytes().replace(b"\0", b" ").decode(errors="replace")
+    return (
+        (Path("/proc") / str(pid) / file).read_bytes().replace(b"\0", b" ").decode(errors="replace")
+    )
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("way", ["flag", "environment"])
-def test_who_is_invited_never_shows_the_secret(alice: dict[str, Any], tmp_path: Path, way: str) -> None:
+def test_who_is_invited_never_shows_the_secret(
+    alice: dict[str, Any], tmp_path: Path, way: str
+) -> None:
     invitation = alice["join"]
     directory = tmp_path / "bob"
-    flags, env = (["--join", invitation], {}) if way == "flag" else ([], {"P2PNODE_JOIN": invitation})
+    flags, env = (
+        (["--join", invitation], {}) if way == "flag" else ([], {"P2PNODE_JOIN": invitation})
+    )
     with plain_daemon("--data-dir", directory, *FLAGS, *flags, env=env) as process:
         mine = started(process)
         wait_for(lambda: bool(status(directory).get("peers")), "a link to the one who invited")
-        shown = {"status": json.dumps(status(directory)), "text": command("status", "--data-dir", directory).stdout}
-        for pid, line in {process.pid: of_process(process.pid, "cmdline"), **descendants(process.pid)}.items():
+        shown = {
+            "status": json.dumps(status(directory)),
+            "text": command("status", "--data-dir", directory).stdout,
+        }
+        for pid, line in {
+            process.pid: of_process(process.pid, "cmdline"),
+            **descendants(process.pid),
+        }.items():
             shown[f"the command line of {pid}"] = line
             if pid != process.pid:
                 shown[f"the environment of {pid}"] = of_process(pid, "environ")
@@ -90,7 +114,9 @@ def test_who_is_invited_never_shows_the_secret(alice: dict[str, Any], tmp_path: 
 
 
 @pytest.mark.long
-def test_a_terminal_gets_an_invitation_and_a_log_doesn_t(alice: dict[str, Any], tmp_path: Path) -> None:
+def test_a_terminal_gets_an_invitation_and_a_log_doesn_t(
+    alice: dict[str, Any], tmp_path: Path
+) -> None:
     """Containers and services keep what a daemon prints, where many may read it."""
     mail = tmp_path / "mail.txt"
     directory = tmp_path / "bob"
@@ -99,14 +125,18 @@ def test_a_terminal_gets_an_invitation_and_a_log_doesn_t(alice: dict[str, Any], 
     with plain_daemon(*flags) as process:
         assert process.stdout is not None
         line = process.stdout.readline()
-        assert re.fullmatch(r"`p2pnode invite --data-dir \S+/bob` prints an invitation for others\n", line), line
+        assert re.fullmatch(
+            r"`p2pnode invite --data-dir \S+/bob` prints an invitation for others\n", line
+        ), line
         process.terminate()
         nothing_of(alice["join"], directory, "".join(process.communicate(timeout=60)), "the log")
     ours, theirs = pty.openpty()
     words = [*P2PNODE_PLAIN, "run", "--set", "trainer=plain", *flags]
     with (
         open(ours, "rb") as screen,
-        subprocess.Popen(words, env=environment(), stdout=theirs, stderr=subprocess.DEVNULL) as process,
+        subprocess.Popen(
+            words, env=environment(), stdout=theirs, stderr=subprocess.DEVNULL
+        ) as process,
     ):
         os.close(theirs)
         line = screen.readline().decode()
@@ -116,7 +146,9 @@ def test_a_terminal_gets_an_invitation_and_a_log_doesn_t(alice: dict[str, Any], 
 
 
 def status(directory: Path) -> dict[str, Any]:
-    document: dict[str, Any] = json.loads(command("status", "--data-dir", directory, "--json").stdout or "{}")
+    document: dict[str, Any] = json.loads(
+        command("status", "--data-dir", directory, "--json").stdout or "{}"
+    )
     return document
 
 
@@ -150,7 +182,11 @@ def status(directory: Path) -> dict[str, Any]:
 )
 @pytest.mark.parametrize("debug", ["", "1"])
 def test_no_mistake_quotes_an_invitation(
-    tmp_path: Path, flags: list[str], debug: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    tmp_path: Path,
+    flags: list[str],
+    debug: str,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
 ) -> None:
     prepare_directory(tmp_path / "alice")
     ring = found(MAKER, "greenhouse")
@@ -162,7 +198,10 @@ def test_no_mistake_quotes_an_invitation(
     monkeypatch.setitem(PROGRAMS, "plain", PLAIN)  # type: ignore[arg-type]
     monkeypatch.setenv("P2PNODE_TRAINER", "plain")
     forms = {"{}": text, "{cut}": text[:-1], "{lines}": "\n> ".join(textwrap.wrap(text, 20))}
-    words = [next((word.replace(form, value) for form, value in forms.items() if form in word), word) for word in flags]
+    words = [
+        next((word.replace(form, value) for form, value in forms.items() if form in word), word)
+        for word in flags
+    ]
     monkeypatch.setattr(sys, "argv", ["p2pnode", *words])
     with pytest.raises(SystemExit) as ended:
         main.main()
@@ -175,7 +214,10 @@ def test_no_mistake_quotes_an_invitation(
 def test_a_config_file_with_an_invitation_is_private(tmp_path: Path) -> None:
     told = encode(found(MAKER, "x").invite(MAKER, (), int(time.time()) + 3600))
     config = tmp_path / "bob" / "config.toml"
-    with running("init", "--data-dir", config.parent, "--join", "-", told=f"\ufeff{told}\r\n") as process:  # as Windows saves it
+    # As Windows saves it.
+    with running(
+        "init", "--data-dir", config.parent, "--join", "-", told=f"\ufeff{told}\r\n"
+    ) as process:
         assert process.wait(30) == 0
     assert told in config.read_text()
     assert config.stat().st_mode & 0o777 == 0o600
@@ -188,7 +230,10 @@ def test_the_command_line_is_hidden_before_anything_is_done(tmp_path: Path) -> N
     began = time.monotonic()
     with subprocess.Popen(words, stdin=subprocess.PIPE, stderr=subprocess.DEVNULL) as process:
         try:
-            wait_for(lambda: "--join p2pnode1**" in of_process(process.pid, "cmdline"), "an overwritten command line")
+            wait_for(
+                lambda: "--join p2pnode1**" in of_process(process.pid, "cmdline"),
+                "an overwritten command line",
+            )
             print(f"hidden after {time.monotonic() - began:.2f} s")
             assert invitation[8:] not in of_process(process.pid, "cmdline")
             assert str(tmp_path) in of_process(process.pid, "cmdline"), "the rest is still there"

@@ -16,4 +16,6 @@ def test_every_field_is_there() -> None:
     task, _, metric = PAGE.read_text("utf-8").partition("## `Metric`")
     for text, kind in ((task, Task), (metric, Metric)):
         first_cells = re.findall(r"^\| (`[^|]*) \|", text, re.MULTILINE)
-        assert re.findall(r"`(\w+)`", " ".join(first_cells)) == [field.name for field in fields(kind)]
+        assert re.findall(r"`(\w+)`", " ".join(first_cells)) == [
+            field.name for field in fields(kind)
+        ]

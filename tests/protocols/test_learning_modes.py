@@ -1,7 +1,9 @@
-"""What every learning mode promises the core that it lives in (`p2pnode.protocols.learning_mode`), for each in the registry.
+"""What every learning mode promises the core that it lives in (`p2pnode.protocols.learning_mode`),
+for each in the registry.
 
-The nodes are whole cores with this one mode; `LedgerSwarm` trains, merges, probes and stores for them, with random bytes for
-models. On the way it holds what a driver may rely on: a deadline lies ahead, tables keep to their limits, one job at a time.
+The nodes are whole cores with this one mode; `LedgerSwarm` trains, merges, probes and stores for
+them, with random bytes for models. On the way it holds what a driver may rely on: a deadline lies
+ahead, tables keep to their limits, one job at a time.
 """
 
 from __future__ import annotations
@@ -28,14 +30,20 @@ from tests.support.core import Bench, identity, make_core, roster_of
 from tests.support.ledger_swarm import LedgerSwarm
 
 JOBS = (fx.Train, fx.Merge, fx.TrainLocally, fx.Apply, fx.Fingerprint, fx.Compact, fx.Adopt)
-# Sparse updates are a mode that is here already, with entries of another size: `tests/simulations/test_ledger_runs.py` has them.
+# Sparse updates are a mode that is here already, with entries of another size:
+# `tests/simulations/test_ledger_runs.py` has them.
 each_mode = pytest.mark.parametrize("mode", [name for name in MODES if name != "sparse"])
 
 
 def swarm_in(mode: str, invited: bool = False) -> LedgerSwarm:
-    """Four nodes that learn in this mode alone, and know each other. `invited`: others don't count."""
+    """Four nodes that learn in this mode alone, and know each other.
+
+    `invited`: others don't count.
+    """
     cores = {
-        number: make_core(number, modes=(settings_of(mode, {}),), roster=roster_of(1, 2, 3) if invited else None)
+        number: make_core(
+            number, modes=(settings_of(mode, {}),), roster=roster_of(1, 2, 3) if invited else None
+        )
         for number in range(4)
     }
     swarm = LedgerSwarm(cores, train=True)
@@ -83,7 +91,9 @@ def test_no_message_of_any_peer_raises(mode: str) -> None:
             bench.down(1)
             bench.befriend(1)
         bench.say(1, message, after=0.1)
-        assert bench.core.deadline > bench.now, f"{type(message).__name__} leaves a deadline that has passed"
+        assert bench.core.deadline > bench.now, (
+            f"{type(message).__name__} leaves a deadline that has passed"
+        )
 
 
 @each_mode
@@ -98,7 +108,11 @@ def test_who_is_banned_hears_no_more(mode: str) -> None:
     assert swarm.trace is not None
     swarm.trace.clear()
     swarm.run(8)
-    said = [effect for _, number, effect in swarm.trace if number != 1 and isinstance(effect, fx.Send | fx.SendBlob)]
+    said = [
+        effect
+        for _, number, effect in swarm.trace
+        if number != 1 and isinstance(effect, fx.Send | fx.SendBlob)
+    ]
     assert said, "the others go on"
     assert not [effect for effect in said if effect.peer == out]
 
@@ -119,7 +133,9 @@ def test_it_goes_on_after_a_restart(mode: str) -> None:
     swarm = swarm_in(mode)
     swarm.run(5)
     saved = swarm.cores[0].memory(swarm.now)
-    merged = any(number == 0 and isinstance(effect, fx.Merge) for _, number, effect in swarm.trace or ())
+    merged = any(
+        number == 0 and isinstance(effect, fx.Merge) for _, number, effect in swarm.trace or ()
+    )
     assert bool(saved.merged) == merged, "the authors of what was merged"
     assert packed(unpacked(packed(saved), LAPTOP)) == packed(saved)
     again = make_core(0, modes=(settings_of(mode, {}),), memory=saved, now=swarm.now, sequence=1000)
@@ -132,11 +148,18 @@ def test_it_goes_on_after_a_restart(mode: str) -> None:
 @pytest.mark.long
 @each_mode
 def test_the_same_seed_has_the_same_effects_whatever_the_hash_seed(mode: str) -> None:
-    call = f"from tests.protocols.test_learning_modes import trace_of_a_run; print(trace_of_a_run({mode!r}))"
+    call = (
+        "from tests.protocols.test_learning_modes import trace_of_a_run; "
+        f"print(trace_of_a_run({mode!r}))"
+    )
     done = subprocess.run(
-        [sys.executable, "-c", call], cwd=ROOT, env={**os.environ, "PYTHONHASHSEED": "4242"}, capture_output=True, text=True,
+        [sys.executable, "-c", call],
+        cwd=ROOT,
+        env={**os.environ, "PYTHONHASHSEED": "4242"},
+        capture_output=True,
+        text=True,
         check=True,
-    )  # fmt: skip
+    )
     assert done.stdout.strip() == trace_of_a_run(mode)
 
 
@@ -145,7 +168,9 @@ def test_modes_have_names_of_their_own_and_only_their_settings_make_them() -> No
     keys = {field.name for field in fields(Config)}
     for name, mode in LEARNING_MODES.items():
         own = {field.name for field in fields(type(settings_of(name, {})))} & keys - {"cycle_s"}  # type: ignore[arg-type]
-        assert own <= mode.keys <= keys, f"{name}: the keys that its settings have, and those of its trainer"
+        assert own <= mode.keys <= keys, (
+            f"{name}: the keys that its settings have, and those of its trainer"
+        )
     for wrong in ((settings_of("models", {}),) * 2, ("models",)):
         with pytest.raises(ValueError, match="settings of one mode each"):
             make_core(0, modes=wrong)

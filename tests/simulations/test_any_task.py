@@ -1,4 +1,6 @@
-"""Any task runs in the simulator as it is: its models are trained as one where they can be, else one after the other."""
+"""Any task runs in the simulator as it is: its models are trained as one where they can be, else
+one after the other.
+"""
 
 from __future__ import annotations
 
@@ -30,10 +32,24 @@ ONE_BY_ONE = "nodes train one after the other, which is slower: "
 
 def normalised(shard: Shard) -> Task:
     """BatchNorm, dropout, AdamW, a schedule and clipped gradients."""
-    model = nn.Sequential(nn.Linear(8, 16, bias=False), nn.BatchNorm1d(16), nn.ReLU(), nn.Dropout(0.2), nn.Linear(16, 3))
+    model = nn.Sequential(
+        nn.Linear(8, 16, bias=False),
+        nn.BatchNorm1d(16),
+        nn.ReLU(),
+        nn.Dropout(0.2),
+        nn.Linear(16, 3),
+    )
     data = (INPUTS + shard.index, LABELS)
     adamw = lambda parameters: torch.optim.AdamW(parameters, 0.02)  # noqa: E731
-    return Task(model, data, data, cross_entropy, adamw, clip_norm=1.0, schedule=lambda age: 1 / (1 + age / 50))
+    return Task(
+        model,
+        data,
+        data,
+        cross_entropy,
+        adamw,
+        clip_norm=1.0,
+        schedule=lambda age: 1 / (1 + age / 50),
+    )
 
 
 class Writer(nn.Module):
@@ -59,7 +75,14 @@ def language(shard: Shard) -> Task:
     text = (torch.arange(7) * 5 + torch.arange(200)[:, None]) % WORDS
     data = (text[:, :-1], text[:, 1:])
     metric = Metric(text_loss, "perplexity", lower_is_better=True, of_mean=math.exp)
-    return Task(Writer(), data, data, text_loss, lambda parameters: torch.optim.Adam(parameters, 0.01), metric=metric)
+    return Task(
+        Writer(),
+        data,
+        data,
+        text_loss,
+        lambda parameters: torch.optim.Adam(parameters, 0.01),
+        metric=metric,
+    )
 
 
 class Noisy(Dataset[tuple[dict[str, Tensor], Tensor]]):
@@ -80,7 +103,13 @@ def whole(shard: Shard) -> Task:
 
 
 def augmented(shard: Shard) -> Task:
-    return Task(nn.Linear(8, 3), Noisy(), Noisy(), cross_entropy, lambda parameters: torch.optim.SGD(parameters, 0.1))
+    return Task(
+        nn.Linear(8, 3),
+        Noisy(),
+        Noisy(),
+        cross_entropy,
+        lambda parameters: torch.optim.SGD(parameters, 0.1),
+    )
 
 
 def recurrent(shard: Shard) -> Task:
@@ -96,7 +125,9 @@ def recurrent(shard: Shard) -> Task:
             return self.head(self.lstm(inputs.unsqueeze(2))[0][:, -1])  # type: ignore[no-any-return]
 
     data = (INPUTS, (INPUTS[:, -1] > 0).long())
-    return Task(Last(), data, data, cross_entropy, lambda parameters: torch.optim.Adam(parameters, 0.1))
+    return Task(
+        Last(), data, data, cross_entropy, lambda parameters: torch.optim.Adam(parameters, 0.1)
+    )
 
 
 def missing(shard: Shard) -> Task:
@@ -104,7 +135,11 @@ def missing(shard: Shard) -> Task:
     inputs = INPUTS.clone()
     inputs[150, 3] = math.nan
     return Task(
-        nn.Linear(8, 3), (inputs, LABELS), (INPUTS, LABELS), cross_entropy, lambda parameters: torch.optim.SGD(parameters, 0.1)
+        nn.Linear(8, 3),
+        (inputs, LABELS),
+        (INPUTS, LABELS),
+        cross_entropy,
+        lambda parameters: torch.optim.SGD(parameters, 0.1),
     )
 
 
@@ -115,12 +150,24 @@ def shared(shard: Shard) -> Task:
     def loss(outputs: tuple[Tensor, object], targets: Tensor) -> Tensor:
         return cross_entropy(outputs[0], targets)
 
-    return Task(MODEL, (INPUTS, LABELS), (INPUTS, LABELS), loss, lambda parameters: torch.optim.SGD(parameters, 0.1))
+    return Task(
+        MODEL,
+        (INPUTS, LABELS),
+        (INPUTS, LABELS),
+        loss,
+        lambda parameters: torch.optim.SGD(parameters, 0.1),
+    )
 
 
 def unequal(shard: Shard) -> Task:
     model = nn.Linear(8, 3 + shard.index)
-    return Task(model, (INPUTS, LABELS), (INPUTS, LABELS), cross_entropy, lambda parameters: torch.optim.SGD(parameters, 0.1))
+    return Task(
+        model,
+        (INPUTS, LABELS),
+        (INPUTS, LABELS),
+        cross_entropy,
+        lambda parameters: torch.optim.SGD(parameters, 0.1),
+    )
 
 
 def learners(task: Callable[[Shard], Task]) -> Learners:
@@ -142,10 +189,14 @@ def copied(learners: Learners, row: int) -> State:
         (missing, "some of its samples aren't finite"),
     ],
 )
-def test_it_learns_and_merges(task: Callable[[Shard], Task], said: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_it_learns_and_merges(
+    task: Callable[[Shard], Task], said: str, caplog: pytest.LogCaptureFixture
+) -> None:
     torch.manual_seed(0)
     swarm = learners(task)
-    assert [ONE_BY_ONE in text and said in text for text in caplog.messages] == ([True] if said else [])
+    assert [ONE_BY_ONE in text and said in text for text in caplog.messages] == (
+        [True] if said else []
+    )
     [before] = swarm.accuracies([swarm.fleet.row(0)])
     for age in range(0, 60, 20):
         for row in (0, 1):
@@ -169,7 +220,9 @@ def test_running_statistics_are_measured_again_after_a_merge() -> None:
     torch.testing.assert_close(found, (INPUTS @ weight.T).mean(0), atol=0.1, rtol=0.1)
 
 
-@pytest.mark.parametrize(("task", "sentence"), [(shared, "make a new one at each call"), (unequal, "give all the same")])
+@pytest.mark.parametrize(
+    ("task", "sentence"), [(shared, "make a new one at each call"), (unequal, "give all the same")]
+)
 def test_what_cannot_be_is_told(task: Callable[[Shard], Task], sentence: str) -> None:
     with pytest.raises(ConfigError, match=sentence):
         learners(task)
@@ -178,12 +231,18 @@ def test_what_cannot_be_is_told(task: Callable[[Shard], Task], sentence: str) ->
 @pytest.mark.parametrize("changes", [{"hidden": [8]}, {"convolutional": True}])
 def test_a_model_of_the_scenario_is_for_classes(changes: dict[str, object]) -> None:
     with pytest.raises(ConfigError, match="this task has none"):
-        Learners(build({"task": "tests.simulations.test_other_metrics:error", "nodes": 2, **changes}), World(1), 2)
+        Learners(
+            build({"task": "tests.simulations.test_other_metrics:error", "nodes": 2, **changes}),
+            World(1),
+            2,
+        )
 
 
 def test_a_split_that_the_task_does_not_ask_for_is_told() -> None:
     with pytest.raises(ConfigError, match="divides its data itself"):
-        Learners(build({"task": f"{__name__}:normalised", "nodes": 2, "split": "sizes"}), World(1), 2)
+        Learners(
+            build({"task": f"{__name__}:normalised", "nodes": 2, "split": "sizes"}), World(1), 2
+        )
 
 
 @pytest.mark.long

@@ -1,4 +1,6 @@
-"""Attacks do what they say, on the bytes that honest nodes receive; results are of honest nodes alone."""
+"""Attacks do what they say, on the bytes that honest nodes receive; results are of honest nodes
+alone.
+"""
 
 from __future__ import annotations
 
@@ -65,7 +67,11 @@ class Received:
 
     def _before(self, who: int, event: Event) -> None:
         self._note(who, event)
-        if isinstance(event, Frame) and event.data[1] in (SignedOffer.TYPE, ForwardedOffer.TYPE, Chunk.TYPE):
+        if isinstance(event, Frame) and event.data[1] in (
+            SignedOffer.TYPE,
+            ForwardedOffer.TYPE,
+            Chunk.TYPE,
+        ):
             match decode(event.data, LAPTOP):
                 case Chunk(digest, _, _, data):
                     self._models[digest] = bytes(data)
@@ -80,7 +86,10 @@ class Received:
 
     @property
     def first(self) -> State:
-        """The attacker's first model. Nobody has met anybody by then: but for the lie it is that of a run without."""
+        """The attacker's first model.
+
+        Nobody has met anybody by then: but for the lie it is that of a run without.
+        """
         return self.model(self.offers[0].digest)
 
     @property
@@ -104,7 +113,13 @@ def flat(state: State) -> Tensor:
 
 @pytest.mark.parametrize(
     ("attack", "factor"),
-    [("flip10", -10), *(pytest.param(*one, marks=pytest.mark.long) for one in (("flip", -1), ("zeros", 0), ("scale3", 3)))],
+    [
+        ("flip10", -10),
+        *(
+            pytest.param(*one, marks=pytest.mark.long)
+            for one in (("flip", -1), ("zeros", 0), ("scale3", 3))
+        ),
+    ],
 )
 def test_a_model_times_a_number(attack: str, factor: int) -> None:
     lie = received(attack)
@@ -112,7 +127,9 @@ def test_a_model_times_a_number(attack: str, factor: int) -> None:
     assert torch.equal(flat(lie.first), factor * flat(honest.first))
     assert lie.result.ok, lie.result.violations
     assert lie.result.merges > 0
-    assert len({offer.digest for offer in lie.offers}) > 1, "else its peers would ask for the same bytes too often"
+    assert len({offer.digest for offer in lie.offers}) > 1, (
+        "else its peers would ask for the same bytes too often"
+    )
 
 
 @pytest.mark.long
@@ -129,7 +146,16 @@ def test_noise_has_the_spread_of_the_model_and_nothing_else_of_it() -> None:
     honest = received("none").initial
     weights = "0.weight"
     assert float(lie[weights].std()) == pytest.approx(float(honest[weights].std()), rel=0.05)
-    assert abs(float(torch.corrcoef(torch.stack([lie[weights].flatten(), honest[weights].flatten()]))[0, 1])) < 0.1
+    assert (
+        abs(
+            float(
+                torch.corrcoef(torch.stack([lie[weights].flatten(), honest[weights].flatten()]))[
+                    0, 1
+                ]
+            )
+        )
+        < 0.1
+    )
 
 
 @pytest.mark.long
@@ -145,7 +171,9 @@ def test_all_attackers_copy_an_honest_node() -> None:
 def test_claims_of_an_age_or_samples(attack: str, field: str) -> None:
     lie = received(attack)
     assert {getattr(offer, field) for offer in lie.offers} == {CLAIMED}
-    assert bool(flat(lie.first).any()) == attack.startswith("none"), "zeros, unless joined with a model"
+    assert bool(flat(lie.first).any()) == attack.startswith("none"), (
+        "zeros, unless joined with a model"
+    )
 
 
 @pytest.mark.long
@@ -160,7 +188,11 @@ def test_an_attacker_has_eight_names_more() -> None:
 @pytest.mark.long
 def test_a_run_with_the_same_seed_is_the_same() -> None:
     again = Received("noise")
-    assert again.result.trace_hash == received("noise").result.trace_hash != received("none").result.trace_hash
+    assert (
+        again.result.trace_hash
+        == received("noise").result.trace_hash
+        != received("none").result.trace_hash
+    )
     assert again.result.series == received("noise").result.series
 
 
@@ -172,21 +204,29 @@ def test_results_are_of_honest_nodes_alone() -> None:
         simulation.rules.add(lambda packet: DROP)
         result = simulation.run()
         assert (result.nodes, result.merges) == (4, 0)
-        found.append((result.series, simulation.learners.accuracies([simulation.nodes[ATTACKER].model()])))
+        found.append(
+            (result.series, simulation.learners.accuracies([simulation.nodes[ATTACKER].model()]))
+        )
     (honest, as_learned), (attacked, flipped) = found
     assert honest == attacked
     assert as_learned[0] > flipped[0]
 
 
 @pytest.mark.long  # 10 s
-def test_who_has_four_attackers_among_five_neighbors_hears_the_honest_one_whatever_age_they_claim() -> None:
-    """It ended at 0.62, as alone: an honest model counted for nothing beside one of a billion steps."""
+def test_who_has_four_attackers_among_five_neighbors_hears_the_honest_one_whatever_age_they_claim() -> (
+    None
+):
+    """It ended at 0.62, as alone: an honest model counted for nothing beside one of a billion
+    steps.
+    """
     result = Simulation(load("attacks", ["attack=zeros+ages", "attackers=0.25"], 4)).run()
     assert result.series[-1].accuracy_min > 0.8
 
 
 @pytest.mark.long
-def test_a_grid_shows_means_over_seeds(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_grid_shows_means_over_seeds(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     sets = [word for change in (*SMALL, "seconds=0.5") for word in ("--set", change)]
     grid = ("--compare", "attack=none,zeros", "--compare", "seed=1,2")
     monkeypatch.setattr(sys, "argv", ["p2pnode", "simulate", "attacks", *sets, *grid])
@@ -202,11 +242,13 @@ def test_a_grid_shows_means_over_seeds(capsys: pytest.CaptureFixture[str], monke
     ]
 
 
-# --- the functions ----------------------------------------------------------------------------------------------------
+# --- the functions --------------------------------------------------------------------------------
 
 
 def known(honest: Sequence[State], target: float = 0.0) -> Known:
-    """Attackers that learned 1 and had 0 before; a model does the more damage the nearer it is to `target`."""
+    """Attackers that learned 1 and had 0 before; a model does the more damage the nearer it is to
+    `target`.
+    """
     one = {"w": torch.ones(2)}
     nothing = {"w": torch.zeros(2)}
 
@@ -221,7 +263,9 @@ HONEST = [{"w": torch.tensor([2.0, 1.0])}, {"w": torch.tensor([3.0, 1.0])}]
 
 def test_a_little_is_enough() -> None:
     spread = torch.tensor([1.0, 2.0, 3.0]).std(correction=0)
-    torch.testing.assert_close(alie(known(HONEST))["w"], torch.stack([2 - 1.5 * spread, torch.tensor(1.0)]))
+    torch.testing.assert_close(
+        alie(known(HONEST))["w"], torch.stack([2 - 1.5 * spread, torch.tensor(1.0)])
+    )
     torch.testing.assert_close(mimic(known(HONEST))["w"], HONEST[0]["w"])
 
 
@@ -259,7 +303,9 @@ def test_attacks_are_named_and_joined() -> None:
     assert len({*ATTACKS}) == 15
     joined = Attack("backdoor+flip+sybil")
     assert [len(kind) for kind in (joined.data, joined.models, joined.claims)] == [1, 1, 1]
-    with pytest.raises(ConfigError, match=r"there is no attack 'ailie'; take one of alie, .*joined by \+") as caught:
+    with pytest.raises(
+        ConfigError, match=r"there is no attack 'ailie'; take one of alie, .*joined by \+"
+    ) as caught:
         load("attacks", ["attack=flip+ailie"])
     assert "\n" not in str(caught.value)
     with pytest.raises(ConfigError, match="set mode to models or modest"):

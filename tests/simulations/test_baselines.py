@@ -1,4 +1,6 @@
-"""What a swarm is compared with: a server beats being alone, and the command puts all of them into one table."""
+"""What a swarm is compared with: a server beats being alone, and the command puts all of them into
+one table.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +34,9 @@ def test_a_server_knows_what_nobody_learns_alone() -> None:
     assert server[-1].accuracy_min == server[-1].accuracy_max > 0.85 > alone[-1].accuracy_mean + 0.1
     assert pooled[-1].accuracy_mean > 0.8
     model = (64 * 64 + 64 + 64 * 10 + 10) * 4
-    assert (alone[-1].bytes, server[-1].bytes, pooled[-1].bytes) == (0, 13 * 5 * 2 * model, 0), "13 rounds there and back"
+    assert (alone[-1].bytes, server[-1].bytes, pooled[-1].bytes) == (0, 13 * 5 * 2 * model, 0), (
+        "13 rounds there and back"
+    )
 
 
 def test_each_has_the_learning_rate_that_suits_it() -> None:
@@ -40,11 +44,16 @@ def test_each_has_the_learning_rate_that_suits_it() -> None:
     assert {name: factor for name, factor, _ in baselines(build(fast), 62)}[POOLED] == 0.25
     slow = {**SMALL, "lr": 0.01}
     assert [factor for _, factor, _ in baselines(build(slow), 62)] == [1, 1, 1]
-    assert [factor for _, factor, _ in baselines(build(slow), 62, lower_is_better=True)] == [0.25] * 3
+    assert [factor for _, factor, _ in baselines(build(slow), 62, lower_is_better=True)] == [
+        0.25
+    ] * 3
 
 
 def test_between_two_tests_lies_a_line() -> None:
-    series = [Point(0.0, 0, steps, mean, mean / 2, mean) for steps, mean in ((0.0, 0.1), (30.0, 0.7), (60.0, 0.9))]
+    series = [
+        Point(0.0, 0, steps, mean, mean / 2, mean)
+        for steps, mean in ((0.0, 0.1), (30.0, 0.7), (60.0, 0.9))
+    ]
     between = at_steps(series, 45)
     assert between is not None
     assert (between.accuracy_mean, between.accuracy_min) == (pytest.approx(0.8), pytest.approx(0.4))
@@ -54,11 +63,25 @@ def test_between_two_tests_lies_a_line() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("as_json", [False, True])
-def test_the_command_prints_all_four(as_json: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    changes = [f"--set={key}={json.dumps(value)}" for key, value in {**SMALL, "seconds": 4.0}.items()]
+def test_the_command_prints_all_four(
+    as_json: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    changes = [
+        f"--set={key}={json.dumps(value)}" for key, value in {**SMALL, "seconds": 4.0}.items()
+    ]
     flags = ["--json"] if as_json else []
     monkeypatch.setattr(
-        sys, "argv", ["p2pnode", "simulate", "quickstart", *changes, "--set=target_accuracy=0", "--baselines", *flags]
+        sys,
+        "argv",
+        [
+            "p2pnode",
+            "simulate",
+            "quickstart",
+            *changes,
+            "--set=target_accuracy=0",
+            "--baselines",
+            *flags,
+        ],
     )
     with pytest.raises(SystemExit) as ended:
         main.main()

@@ -11,7 +11,9 @@ from p2pnode.simulations.environment import disk
 from p2pnode.simulations.environment.disk import Library
 
 
-def test_older_models_leave_memory_and_come_back_as_they_were(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_older_models_leave_memory_and_come_back_as_they_were(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(disk, "MEMORY_BYTES", 3000)
     library = Library()
     contents = [bytes([index]) * 1000 for index in range(10)]
@@ -23,13 +25,16 @@ def test_older_models_leave_memory_and_come_back_as_they_were(monkeypatch: pytes
     assert library.add(contents[0], Tree.of(contents[0])) is kept[0]
     del kept[2]
     gc.collect()
-    more = library.add(b"more" * 250, Tree.of(b"more" * 250))  # puts another aside, in the place that is free now
+    # Puts another aside, in the place that is free now.
+    more = library.add(b"more" * 250, Tree.of(b"more" * 250))
     assert library._spool is not None
     assert library._spool._end == 7000
     assert [one.data for one in (*kept, more)] == [*contents[:2], *contents[3:], b"more" * 250]
 
 
-def test_a_chunk_of_a_known_model_is_not_hashed_again_and_any_other_is(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_chunk_of_a_known_model_is_not_hashed_again_and_any_other_is(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     library = Library()
     data = bytes(range(256)) * 2000
     kept = library.add(data, Tree.of(data))
@@ -37,5 +42,10 @@ def test_a_chunk_of_a_known_model_is_not_hashed_again_and_any_other_is(monkeypat
     second = data[CHUNK_BYTES:]
     monkeypatch.setattr(disk, "leaf", lambda chunk: b"hashed")
     assert library.leaf_of(digest, 1, memoryview(second)) == kept.tree.levels[0][1]
-    others = [(digest, 0, second), (digest, 1, second[:-1]), (digest, 1, second[:-1] + b"x"), (Tree.of(b"").digest, 1, second)]
+    others = [
+        (digest, 0, second),
+        (digest, 1, second[:-1]),
+        (digest, 1, second[:-1] + b"x"),
+        (Tree.of(b"").digest, 1, second),
+    ]
     assert all(library.leaf_of(*other) == b"hashed" for other in others)  # type: ignore[arg-type]

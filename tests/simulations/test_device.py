@@ -28,14 +28,27 @@ def learned(device: str, **changes: object) -> list[object]:
         trainers.train(node, 4, 0)
     losses = [trainers.trained(node, lambda: models[0]) for node in range(3)]
     for node in range(3):
-        trainers.merge(node, 1.0, lambda: [(Digest(bytes(32)), 1.0, losses[1][1]), (Digest(b"1" * 32), 1.0, losses[2][1])])
+        trainers.merge(
+            node,
+            1.0,
+            lambda: [
+                (Digest(bytes(32)), 1.0, losses[1][1]),
+                (Digest(b"1" * 32), 1.0, losses[2][1]),
+            ],
+        )
     merged = [trainers.merged(node) for node in range(3)]
     assert all(one.kept and one.is_finite for one in merged)
     trainers.restore(0, models[0])
-    return [losses, merged, trainers.test([(node, lambda node=node: models[node]) for node in range(3)])]  # type: ignore[misc]
+    return [
+        losses,
+        merged,
+        trainers.test([(node, lambda node=node: models[node]) for node in range(3)]),
+    ]  # type: ignore[misc]
 
 
-@pytest.mark.parametrize("changes", [{}, pytest.param({"convolutional": True, **MEANS}, marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    "changes", [{}, pytest.param({"convolutional": True, **MEANS}, marks=pytest.mark.long)]
+)
 def test_all_tensors_are_in_one_place(changes: dict[str, object]) -> None:
     """On a device that is only pretended, so it shows nothing of a real one's arithmetic."""
     with pretended_cuda() as device:
@@ -47,7 +60,9 @@ def test_all_tensors_are_in_one_place(changes: dict[str, object]) -> None:
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="there is no CUDA device")
 @pytest.mark.parametrize("changes", [{}, MEANS])
 def test_a_real_device_learns_as_the_cpu_does(changes: dict[str, object]) -> None:
-    there, here = ([loss for loss, _ in learned(device, **changes)[0]] for device in ("cuda", "cpu"))  # type: ignore[attr-defined]
+    there, here = (
+        [loss for loss, _ in learned(device, **changes)[0]] for device in ("cuda", "cpu")
+    )  # type: ignore[attr-defined]
     assert there == pytest.approx(here, rel=1e-3)
     result = run(build({"nodes": 4, "seconds": 5.0, "device": "cuda", **changes}))
     assert result.ok

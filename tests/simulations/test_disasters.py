@@ -1,7 +1,9 @@
-"""Half of a swarm vanishes, the half with the most links: whoever is left finds the others, and goes on learning.
+"""Half of a swarm vanishes, the half with the most links: whoever is left finds the others, and
+goes on learning.
 
-What a node starts with is its neighbors in a Barabási–Albert graph, nothing else. `P2PNODE_DISASTER_SEEDS` and
-`P2PNODE_DISASTER_NODES` run more; the learning curves of the whole setting are `benchmarks/figures/disaster.py`'s.
+What a node starts with is its neighbors in a Barabási–Albert graph, nothing else.
+`P2PNODE_DISASTER_SEEDS` and `P2PNODE_DISASTER_NODES` run more; the learning curves of the whole
+setting are `benchmarks/figures/disaster.py`'s.
 """
 
 from __future__ import annotations
@@ -23,7 +25,9 @@ TOGETHER_S = 60.0  # within which no survivor may be alone
 
 
 def disaster(seed: int, disaster_s: float) -> tuple[float, float]:
-    """How long until no survivor was alone, and until the overlay was one; infinite when it took longer than two minutes."""
+    """How long until no survivor was alone, and until the overlay was one; infinite when it took
+    longer than two minutes.
+    """
     graph = neighbors("barabasi_albert", NODES, 2, seed)
     assert graph is not None
     overlay = Overlay(NODES, seed, bootstraps=0, start_s=1.0, contacts=lambda index: graph[index])
@@ -48,7 +52,11 @@ def test_no_survivor_is_alone_for_a_minute() -> None:
     late = [one for one in took if one[1] > TOGETHER_S]
     social = sorted(one[0] for one in took)
     whole = sorted(one[1] for one in took)
-    facts = {"alone_s_worst": social[-1], "whole_s_p50": whole[len(whole) // 2], "whole_s_worst": whole[-1]}
+    facts = {
+        "alone_s_worst": social[-1],
+        "whole_s_p50": whole[len(whole) // 2],
+        "whole_s_worst": whole[-1],
+    }
     tally("disaster", len(late), len(took), seeds=SEEDS, nodes=NODES, **facts)
     assert not late
 
@@ -63,7 +71,15 @@ def test_who_knew_two_others_that_die_soon_after_has_heard_of_more_by_then() -> 
 @pytest.mark.long  # test_faults.py has it smaller
 @pytest.mark.parametrize("repair", [True, False])
 def test_the_scenario_small(repair: bool) -> None:
-    small = ["task=digits", "nodes=16", "hidden=[8]", "local_steps=1", "seconds=60", "node_samples=20", "evaluate_s=60"]
+    small = [
+        "task=digits",
+        "nodes=16",
+        "hidden=[8]",
+        "local_steps=1",
+        "seconds=60",
+        "node_samples=20",
+        "evaluate_s=60",
+    ]
     result = run(load("disaster", [*small, f"repair={'true' if repair else 'false'}"]))
     assert result.nodes == 8
     if repair:
@@ -77,7 +93,9 @@ def test_the_scenario_small(repair: bool) -> None:
 
 @pytest.mark.long
 def test_nights_at_random_leave_nobody_alone_who_is_on() -> None:
-    result = run(load("night", ["nodes=12", "seconds=70", "hidden=[8]", "local_steps=1", "evaluate_s=70"]))
+    result = run(
+        load("night", ["nodes=12", "seconds=70", "hidden=[8]", "local_steps=1", "evaluate_s=70"])
+    )
     assert result.ok, result.violations
     assert result.isolated == []
     assert result.nodes < 9, "most are off"

@@ -72,7 +72,13 @@ class Bench:
     def __init__(self, machines: int = 2) -> None:
         self.world = World(7)
         self.rules = Rules()
-        self.network = Network(self.world, self.rules, (LATENCY_S, LATENCY_S), BYTES_PER_S * 8 / 1e6, dial_timeout_s=5.0)
+        self.network = Network(
+            self.world,
+            self.rules,
+            (LATENCY_S, LATENCY_S),
+            BYTES_PER_S * 8 / 1e6,
+            dial_timeout_s=5.0,
+        )
         self.machines = [Recorder(index, self.world) for index in range(machines)]
         for machine in self.machines:
             self.network.attach(machine)
@@ -98,7 +104,7 @@ class Bench:
         return self
 
 
-# --- time and randomness ----------------------------------------------------------------------------------------------
+# --- time and randomness --------------------------------------------------------------------------
 
 
 def test_things_due_at_once_happen_in_the_order_asked_for() -> None:
@@ -142,7 +148,9 @@ def test_a_new_consumer_of_randomness_shifts_nobody() -> None:
     one = World(5)
     other = World(5)
     other.randomness("newcomer").random()
-    assert [one.randomness("core", i).random() for i in range(3)] == [other.randomness("core", i).random() for i in range(3)]
+    assert [one.randomness("core", i).random() for i in range(3)] == [
+        other.randomness("core", i).random() for i in range(3)
+    ]
     assert one.randomness("core", 1).random() != one.randomness("core", 11).random()
     assert World(5).seed("core", 1) != World(6).seed("core", 1)
     assert World(5).seed("a", "bc") != World(5).seed("ab", "c")
@@ -155,7 +163,13 @@ def test_the_trace_tells_time_node_and_content_apart() -> None:
         world.record(node, Frame(PeerId(b"p" * 32), data))
         return world.trace_hash
 
-    hashes = [trace(1.0, 1, b"a"), trace(1.5, 1, b"a"), trace(1.0, 2, b"a"), trace(1.0, 1, b"b"), trace(1.0, 1, b"a")]
+    hashes = [
+        trace(1.0, 1, b"a"),
+        trace(1.5, 1, b"a"),
+        trace(1.0, 2, b"a"),
+        trace(1.0, 1, b"b"),
+        trace(1.0, 1, b"a"),
+    ]
     assert len(set(hashes)) == 4
     assert hashes[0] == hashes[-1]
 
@@ -166,7 +180,7 @@ def test_every_event_has_a_tag_of_its_own_in_the_trace() -> None:
     assert len(set(map(tag_of, kinds))) == len(kinds)
 
 
-# --- rules ------------------------------------------------------------------------------------------------------------
+# --- rules ----------------------------------------------------------------------------------------
 
 
 @contextmanager
@@ -190,7 +204,9 @@ def test_a_drop_is_a_drop_and_delays_add_up() -> None:
         active(rules, lambda packet: Verdict(delay_s=0.25, overtaken=True)),
         active(rules, lambda packet: Verdict(duplicate_after_s=2.0)),
     ):
-        assert rules.apply(_packet()) == Verdict(delay_s=0.75, overtaken=True, duplicate_after_s=2.0)
+        assert rules.apply(_packet()) == Verdict(
+            delay_s=0.75, overtaken=True, duplicate_after_s=2.0
+        )
         with active(rules, lambda packet: DROP):
             assert rules.apply(_packet()) == Verdict(dropped=True)
     assert rules.apply(_packet()) == Verdict(delay_s=0.5)
@@ -205,15 +221,19 @@ def test_loss_takes_its_share_of_frames_and_nothing_else() -> None:
     assert all(rule(_packet(kind)) == PASS for kind in (Kind.DIAL, Kind.CLOSE) for _ in range(100))
 
 
-# --- wires ------------------------------------------------------------------------------------------------------------
+# --- wires ----------------------------------------------------------------------------------------
 
 
 def test_a_link_opens_at_both_ends_after_the_handshake() -> None:
     bench = Bench().connected()
     near, far = bench.machines
     address = address_of(1, far.peer)
-    assert far.heard == [(round(HANDSHAKE_LATENCIES * LATENCY_S, 6), PeerUp(near.peer, "/sim/0/in", dialed=False))]
-    assert near.heard == [(round((HANDSHAKE_LATENCIES + 1) * LATENCY_S, 6), PeerUp(far.peer, address, dialed=True))]
+    assert far.heard == [
+        (round(HANDSHAKE_LATENCIES * LATENCY_S, 6), PeerUp(near.peer, "/sim/0/in", dialed=False))
+    ]
+    assert near.heard == [
+        (round((HANDSHAKE_LATENCIES + 1) * LATENCY_S, 6), PeerUp(far.peer, address, dialed=True))
+    ]
 
 
 def test_frames_take_latency_and_their_turn_on_the_uplink() -> None:
@@ -223,7 +243,11 @@ def test_frames_take_latency_and_their_turn_on_the_uplink() -> None:
     bench.send(0, 1, b"c")  # control, behind a megabyte of chunks
     bench.send(1, 0, b"z")
     bench.world.run(5.0)
-    assert [(at, data[:1]) for at, data in bench.machines[1].frames()] == [(1.100001, b"c"), (1.6, b"x"), (2.1, b"y")]
+    assert [(at, data[:1]) for at, data in bench.machines[1].frames()] == [
+        (1.100001, b"c"),
+        (1.6, b"x"),
+        (2.1, b"y"),
+    ]
     assert bench.machines[0].frames() == [(1.100001, b"z")]
     assert (bench.network.messages, bench.network.bytes) == (4, 1_000_002)
 
@@ -285,7 +309,9 @@ def test_a_link_that_is_cut_loses_what_is_under_way_and_both_are_told() -> None:
     bench.network.cut(0, 1)
     assert bench.network.up == []
     bench.world.run(2.0)
-    assert [bench.machines[n].last() for n in (0, 1)] == [(1.0, PeerDown(bench.machines[1 - n].peer, "link cut")) for n in (0, 1)]
+    assert [bench.machines[n].last() for n in (0, 1)] == [
+        (1.0, PeerDown(bench.machines[1 - n].peer, "link cut")) for n in (0, 1)
+    ]
     bench.dial(1, 0)
     bench.world.run(3.0)
     assert bench.network.up == [(0, 1)]
@@ -298,7 +324,10 @@ def test_two_who_dial_each_other_get_one_link() -> None:
     bench.world.run(0.05)
     bench.dial(1, 0)
     bench.world.run(3.0)
-    assert [[type(event) for _, event in machine.heard] for machine in bench.machines] == [[PeerUp], [PeerUp]]
+    assert [[type(event) for _, event in machine.heard] for machine in bench.machines] == [
+        [PeerUp],
+        [PeerUp],
+    ]
 
 
 def test_dialing_nobody_nowhere_and_the_dead() -> None:
@@ -364,7 +393,9 @@ ACTS = st.one_of(
 
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.tuples(st.floats(0, 0.5), ACTS), max_size=40))
-def test_links_keep_their_contract_whatever_is_done_to_them(faults: list[tuple[float, tuple[str, int, int]]]) -> None:
+def test_links_keep_their_contract_whatever_is_done_to_them(
+    faults: list[tuple[float, tuple[str, int, int]]],
+) -> None:
     bench = Bench(3)
     sent = 0
     for wait, (act, one, other) in faults:
@@ -382,15 +413,20 @@ def test_links_keep_their_contract_whatever_is_done_to_them(faults: list[tuple[f
         elif bench.machines[other].peer not in machine.up:
             bench.dial(one, other)
     bench.world.run(bench.world.now + 60)
-    for machine in bench.machines:  # what Recorder asserts on the way, and: order, and links known at both ends
+    # What Recorder asserts on the way, and: order, and links known at both ends.
+    for machine in bench.machines:
         for sender in bench.machines:
-            numbers = [int.from_bytes(e.data, "big") for _, e in machine.heard if isinstance(e, Frame) and e.peer == sender.peer]
+            numbers = [
+                int.from_bytes(e.data, "big")
+                for _, e in machine.heard
+                if isinstance(e, Frame) and e.peer == sender.peer
+            ]
             assert numbers == sorted(numbers)
             if machine.alive and sender.alive:
                 assert (sender.peer in machine.up) == (machine.peer in sender.up)
 
 
-# --- topologies -------------------------------------------------------------------------------------------------------
+# --- topologies -----------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("kind", [kind for kind in TOPOLOGIES if kind != "overlay"])
@@ -398,7 +434,11 @@ def test_topologies_are_connected_symmetric_and_the_same_for_a_seed(kind: str) -
     graph = neighbors(kind, 20, 4, seed=3)
     assert graph == neighbors(kind, 20, 4, seed=3)
     assert graph is not None
-    assert all(node in graph[other] and other != node for node, others in enumerate(graph) for other in others)
+    assert all(
+        node in graph[other] and other != node
+        for node, others in enumerate(graph)
+        for other in others
+    )
     links = [(node, other) for node, others in enumerate(graph) for other in others]
     assert components(range(20), links, range(20)) == 1
     degrees = {len(others) for others in graph}
@@ -415,7 +455,7 @@ def test_impossible_topologies_are_named() -> None:
     assert components([1, 2, 3, 4], [(1, 2)], [1, 2, 3]) == 2
 
 
-# --- signatures -------------------------------------------------------------------------------------------------------
+# --- signatures -----------------------------------------------------------------------------------
 
 
 def test_a_simulated_signature_holds_for_its_key_purpose_and_text_alone() -> None:
@@ -428,4 +468,6 @@ def test_a_simulated_signature_holds_for_its_key_purpose_and_text_alone() -> Non
     assert not other.verify(one.peer, b"not ", b"this", signature)
     assert not one.verify(other.peer, b"for ", b"this", signature)
     stranger = Identity(bytes([3]) * 32)
-    assert one.verify(stranger.peer, b"for ", b"this", stranger.sign(b"for ", b"this")), "its key isn't of this run"
+    assert one.verify(stranger.peer, b"for ", b"this", stranger.sign(b"for ", b"this")), (
+        "its key isn't of this run"
+    )

@@ -20,7 +20,15 @@ from p2pnode.simulations.training.learners import Learners
 from p2pnode.simulations.training.trainers import TrainersHere, Wanted, merge_together
 
 SWARM = build(
-    {"nodes": 16, "seconds": 10.0, "alpha": 0.5, "evaluate_s": 2.5, "cycle_s": 1.0, "local_steps": 10, "fidelity": "fast"}
+    {
+        "nodes": 16,
+        "seconds": 10.0,
+        "alpha": 0.5,
+        "evaluate_s": 2.5,
+        "cycle_s": 1.0,
+        "local_steps": 10,
+        "fidelity": "fast",
+    }
 )
 SEEDS = (1, 2, 3)
 
@@ -35,10 +43,16 @@ def test_a_fast_run_ends_where_a_faithful_one_ends() -> None:
     fast = runs()
     faithful = runs(fidelity="faithful")
     assert all(result.ok for result in faithful)
-    ours, theirs = (mean(one.series[-1].accuracy_mean for one in several) for several in (fast, faithful))
+    ours, theirs = (
+        mean(one.series[-1].accuracy_mean for one in several) for several in (fast, faithful)
+    )
     assert ours == pytest.approx(theirs, abs=0.02)
-    assert mean(one.merges for one in fast) == pytest.approx(mean(one.merges for one in faithful), rel=0.15)
-    assert mean(one.bytes for one in fast) == pytest.approx(mean(one.bytes for one in faithful), rel=0.35)
+    assert mean(one.merges for one in fast) == pytest.approx(
+        mean(one.merges for one in faithful), rel=0.15
+    )
+    assert mean(one.bytes for one in fast) == pytest.approx(
+        mean(one.bytes for one in faithful), rel=0.35
+    )
 
 
 def test_the_same_seed_is_the_same_run() -> None:
@@ -52,12 +66,17 @@ def test_the_same_seed_is_the_same_run() -> None:
 
 def test_merges_together_are_merges_alone() -> None:
     scenario = replace(SWARM, nodes=6, merge="FedAvg", merge_tolerance=0.0)
-    wanted = [Wanted(0, 2.0, [1, 2], [1.0, 0.5]), Wanted(1, 1.0, [5], [1.0]), Wanted(4, 1.0, [0, 2, 3], [0.2, 0.3, 1.0])]
+    wanted = [
+        Wanted(0, 2.0, [1, 2], [1.0, 0.5]),
+        Wanted(1, 1.0, [5], [1.0]),
+        Wanted(4, 1.0, [0, 2, 3], [0.2, 0.3, 1.0]),
+    ]
     found = []
     for together in (True, False):
         learners = Learners(scenario, World(1), 6)
         offered = {name: value.clone() for name, value in learners.fleet.state.items()}
-        learners.fleet.put(2, {name: 9 * value for name, value in learners.fleet.row(2).items()})  # not what it offered
+        # Not what it offered.
+        learners.fleet.put(2, {name: 9 * value for name, value in learners.fleet.row(2).items()})
         offered["0.weight"][3] *= 50  # far off, so that it counts for less
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(Learners, "merges_are_means", together)
@@ -72,16 +91,25 @@ def test_merges_that_wait_are_carried_out_when_the_first_is_due() -> None:
     found = []
     for together in (True, False):
         learners = Learners(scenario, World(1), 6)
-        rows = [{name: value.clone() for name, value in learners.fleet.row(row).items()} for row in range(6)]
+        rows = [
+            {name: value.clone() for name, value in learners.fleet.row(row).items()}
+            for row in range(6)
+        ]
         rows[5] = {name: value * math.nan for name, value in rows[5].items()}
         trainers = TrainersHere(learners)
         for row, author in ((0, 1), (1, 5), (2, 0), (3, 4)):
-            trainers.merge(row, 1.0, partial(list, [(Digest(bytes([author]) * 32), 0.5, learners.encode(rows[author]))]))
+            trainers.merge(
+                row,
+                1.0,
+                partial(list, [(Digest(bytes([author]) * 32), 0.5, learners.encode(rows[author]))]),
+            )
         trainers.cancel(3)
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(Learners, "merges_are_means", together)
             assert trainers.merged(2).kept
-            assert torch.equal(learners.fleet.row(0)["0.weight"], rows[0]["0.weight"]) != together, "it was done beside"
+            assert (
+                torch.equal(learners.fleet.row(0)["0.weight"], rows[0]["0.weight"]) != together
+            ), "it was done beside"
             assert trainers.merged(0).used == (bytes([1]) * 32,)
             refused = trainers.merged(1)
         assert not refused.kept
@@ -93,12 +121,17 @@ def test_merges_that_wait_are_carried_out_when_the_first_is_due() -> None:
 
 def test_local_steps_begin_beyond_a_merge_that_followed_a_merge() -> None:
     """In a faithful run, whose peers get the merged model itself, and in a fast one."""
-    learners = Learners(replace(SWARM, nodes=2, merge="FedAvg", merge_tolerance=0.0, merge_momentum=0.5), World(1), 2)
+    learners = Learners(
+        replace(SWARM, nodes=2, merge="FedAvg", merge_tolerance=0.0, merge_momentum=0.5),
+        World(1),
+        2,
+    )
     trainers = TrainersHere(learners)
     begun = learners.blob(0)
     other = learners.encode({name: 1.5 * value for name, value in learners.decode(begun).items()})
     learners.mergers[0].after_merge(None)
-    learners.mergers[0].begin_steps(learners.hosts[0], 0)  # its own model is that of the merge before
+    # Its own model is that of the merge before.
+    learners.mergers[0].begin_steps(learners.hosts[0], 0)
     trainers.merge(0, 1.0, lambda: [(Digest(bytes(32)), 1.0, other)])
     told = trainers.merged(0).model
     assert told is not None
@@ -108,8 +141,12 @@ def test_local_steps_begin_beyond_a_merge_that_followed_a_merge() -> None:
     assert rested == told
     trainers.train(0, 10, 0)
     for name, value in learners.fleet.row(0).items():
-        torch.testing.assert_close(value, merged[name] + 0.25 * (merged[name] - last[name]), msg=name)
-    calm, quick = (run(replace(SWARM, seconds=3.0, merge_momentum=momentum)) for momentum in (0.0, 0.5))
+        torch.testing.assert_close(
+            value, merged[name] + 0.25 * (merged[name] - last[name]), msg=name
+        )
+    calm, quick = (
+        run(replace(SWARM, seconds=3.0, merge_momentum=momentum)) for momentum in (0.0, 0.5)
+    )
     assert calm.trace_hash == quick.trace_hash, "the same merges"
     assert calm.series[0] == quick.series[0]
     assert calm.series[-1] != quick.series[-1]
@@ -124,5 +161,5 @@ def test_models_that_came_are_merged_whichever_node_takes_them() -> None:
 
 
 def test_what_needs_a_network_is_refused() -> None:
-    with pytest.raises(ConfigError, match="leave loss, protocol out, or fidelity"):
+    with pytest.raises(ConfigError, match="leave loss, mode out, or fidelity"):
         run(replace(SWARM, loss=0.1, mode="sparse", same_init=True))

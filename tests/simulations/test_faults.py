@@ -1,4 +1,6 @@
-"""Misfortunes one by one: what each does to the network, to a node and to its disk, and what is left afterwards."""
+"""Misfortunes one by one: what each does to the network, to a node and to its disk, and what is
+left afterwards.
+"""
 
 from __future__ import annotations
 
@@ -47,9 +49,20 @@ from p2pnode.simulations.swarm.checks import Checks
 from tests.support.simulations import Watched
 
 SMALL = {
-    "name": "small", "nodes": 6, "seconds": 20.0, "evaluate_s": 20.0, "grace_s": 8.0, "hidden": [8], "lr": 0.1, "local_steps": 2,
-    "cycle_s": 2.0, "same_init": True, "start_s": 1.0, "test_samples": 200, "checkpoint_every_s": 3.0,
-}  # fmt: skip
+    "name": "small",
+    "nodes": 6,
+    "seconds": 20.0,
+    "evaluate_s": 20.0,
+    "grace_s": 8.0,
+    "hidden": [8],
+    "lr": 0.1,
+    "local_steps": 2,
+    "cycle_s": 2.0,
+    "same_init": True,
+    "start_s": 1.0,
+    "test_samples": 200,
+    "checkpoint_every_s": 3.0,
+}
 
 
 def small(**changes: Any) -> Scenario:
@@ -62,18 +75,23 @@ def reached(rule: Rule, kind: Kind, nodes: int = 6) -> set[tuple[int, int]]:
     return {(a, b) for a, b in pairs if rule(Packet(kind, a, b, 0.0)) != DROP}
 
 
-OTHER_SHAPES = ("lopsided", "one", "bridge", "one_way", "flapping")  # other parts, on the same way through the simulator
+# Other parts, on the same way through the simulator.
+OTHER_SHAPES = ("lopsided", "one", "bridge", "one_way", "flapping")
 
-# --- parts ------------------------------------------------------------------------------------------------------------
+# --- parts ----------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("shape", "size"), [("halves", 10), ("flapping", 10), ("lopsided", 2), ("one", 1)])
+@pytest.mark.parametrize(
+    ("shape", "size"), [("halves", 10), ("flapping", 10), ("lopsided", 2), ("one", 1)]
+)
 def test_parts_have_their_shape(shape: str, size: int) -> None:
     order = list(range(20))
     Random(1).shuffle(order)
     heard = reached(partition_of_shape(shape, order), Kind.FRAME, 20)
     part = set(order[:size])
-    assert heard == {(a, b) for a in range(20) for b in range(20) if a != b and (a in part) == (b in part)}
+    assert heard == {
+        (a, b) for a in range(20) for b in range(20) if a != b and (a in part) == (b in part)
+    }
 
 
 def test_one_way_is_one_way_and_opens_no_link() -> None:
@@ -90,9 +108,13 @@ def test_a_bridge_is_heard_by_both_sides() -> None:
     assert not {(0, 3), (3, 0), (1, 4)} & heard
 
 
-@pytest.mark.parametrize("shape", ["halves", *(pytest.param(s, marks=pytest.mark.long) for s in OTHER_SHAPES)])
+@pytest.mark.parametrize(
+    "shape", ["halves", *(pytest.param(s, marks=pytest.mark.long) for s in OTHER_SHAPES)]
+)
 def test_a_partition_ends(shape: str) -> None:
-    cut = small(partition_shape=shape, partition_s=4.0, partition_for_s=8.0, flap_s=3.0, seconds=20.0)
+    cut = small(
+        partition_shape=shape, partition_s=4.0, partition_for_s=8.0, flap_s=3.0, seconds=20.0
+    )
     simulation = Simulation(cut)
     simulation.world.run(12.5)
     lost = simulation.network.lost
@@ -123,27 +145,41 @@ def test_islands_learn_apart_and_then_meet() -> None:
     simulation.world.run(7.9)
     for index, node in nodes.items():
         active = {peer.peer for peer in node.core.snapshot(7.9).peers if peer.active}
-        assert active == {nodes[other].peer for other in range(6) if other != index and other // 3 == index // 3}
+        assert active == {
+            nodes[other].peer for other in range(6) if other != index and other // 3 == index // 3
+        }
     result = simulation.run()
     assert result.ok, result.violations
     assert result.series[1].accuracy_mean < 0.5 < result.series[-1].accuracy_mean
     assert result.components == 1
 
 
-# --- contacts ---------------------------------------------------------------------------------------------------------
+# --- contacts -------------------------------------------------------------------------------------
 
 
 def test_contacts_are_read_and_nothing_else_passes(tmp_path: Path) -> None:
     trace = tmp_path / "trace.txt"
-    trace.write_text("\ufeff20 1 2 10.5  # later\n\n2 0 1 10\n5 1 0 1\n", "utf-8")  # Windows writes a byte order mark
+    # Windows writes a byte order mark.
+    trace.write_text("\ufeff20 1 2 10.5  # later\n\n2 0 1 10\n5 1 0 1\n", "utf-8")
     contacts = read_contacts(trace, 3)
     assert [(one.start, one.one, one.other, one.duration) for one in contacts] == [
-        (2, 0, 1, 10), (5, 1, 0, 1), (20, 1, 2, 10.5),
-    ]  # fmt: skip
+        (2, 0, 1, 10),
+        (5, 1, 0, 1),
+        (20, 1, 2, 10.5),
+    ]
     rule = only_contacts(contacts)
     passing = [(at, a, b) for at in (1, 2, 7, 11.9, 12, 25, 31) for a in range(3) for b in range(3)]
     heard = [one for one in passing if rule(Packet(Kind.FRAME, one[1], one[2], one[0])) == PASS]
-    assert heard == [(2, 0, 1), (2, 1, 0), (7, 0, 1), (7, 1, 0), (11.9, 0, 1), (11.9, 1, 0), (25, 1, 2), (25, 2, 1)]
+    assert heard == [
+        (2, 0, 1),
+        (2, 1, 0),
+        (7, 0, 1),
+        (7, 1, 0),
+        (11.9, 0, 1),
+        (11.9, 1, 0),
+        (25, 1, 2),
+        (25, 2, 1),
+    ]
 
 
 @pytest.mark.parametrize(
@@ -171,17 +207,22 @@ def test_a_bad_line_is_one_sentence(tmp_path: Path, line: str, sentence: str) ->
 
 def test_a_trace_lies_beside_its_scenario(tmp_path: Path) -> None:
     (tmp_path / "trace.txt").write_text("1 0 1 5\n")
-    (tmp_path / "mine.toml").write_text('nodes = 3\nhidden = [4]\ncontacts = "trace.txt"\nseconds = 8.0\n')
+    (tmp_path / "mine.toml").write_text(
+        'nodes = 3\nhidden = [4]\ncontacts = "trace.txt"\nseconds = 8.0\n'
+    )
     scenario = load(str(tmp_path / "mine.toml"))
     assert scenario.contacts == str(tmp_path / "trace.txt")
     simulation = Simulation(scenario)
     simulation.world.run(3.0)
     active = {index: simulation.nodes[index].core.snapshot(3.0).active_count for index in range(3)}
     assert active == {0: 1, 1: 1, 2: 0}
-    assert load(str(tmp_path / "mine.toml"), [f"contacts={tmp_path}/other.txt"]).contacts == f"{tmp_path}/other.txt"
+    assert (
+        load(str(tmp_path / "mine.toml"), [f"contacts={tmp_path}/other.txt"]).contacts
+        == f"{tmp_path}/other.txt"
+    )
 
 
-# --- wires ------------------------------------------------------------------------------------------------------------
+# --- wires ----------------------------------------------------------------------------------------
 
 
 def test_repeated_late_and_held_frames() -> None:
@@ -214,10 +255,14 @@ def test_moments_are_as_many_as_was_said() -> None:
 WIRES: dict[str, dict[str, Any]] = {
     "unordered": {"duplicate": 0.3, "reorder": 0.2, "reorder_s": 2.0},
     "slow": {
-        "spike_per_minute": 10.0, "clog_per_minute": 10.0, "clog_s": 3.0, "bandwidth_low": 0.01,
-        "slow_share": 0.3, "slow_ms": 200.0,
+        "spike_per_minute": 10.0,
+        "clog_per_minute": 10.0,
+        "clog_s": 3.0,
+        "bandwidth_low": 0.01,
+        "slow_share": 0.3,
+        "slow_ms": 200.0,
     },
-}  # fmt: skip
+}
 
 
 @pytest.mark.parametrize("kind", ["unordered", pytest.param("slow", marks=pytest.mark.long)])
@@ -229,7 +274,7 @@ def test_bad_wires_break_no_promise_and_get_well(kind: str) -> None:
     assert (kind == "unordered") == bool(result.faults)
 
 
-# --- machines ---------------------------------------------------------------------------------------------------------
+# --- machines -------------------------------------------------------------------------------------
 
 
 def test_nights_are_as_long_as_was_said() -> None:
@@ -256,8 +301,21 @@ def test_a_node_that_is_frozen_is_told_everything_afterwards() -> None:
     assert node.core.snapshot(20.0).steps > before.steps
 
 
-CRASHES = {"crash_per_minute": 6.0, "crash_s": 2.0, "torn_share": 0.5, "disk_full_per_minute": 3.0, "pause_per_minute": 3.0}
-NIGHTS = {"on_share": 0.6, "on_s": 6.0, "battery_steps": 10, "charge_s": 5.0, "flash_crowd": 4, "flash_s": 5.0}
+CRASHES = {
+    "crash_per_minute": 6.0,
+    "crash_s": 2.0,
+    "torn_share": 0.5,
+    "disk_full_per_minute": 3.0,
+    "pause_per_minute": 3.0,
+}
+NIGHTS = {
+    "on_share": 0.6,
+    "on_s": 6.0,
+    "battery_steps": 10,
+    "charge_s": 5.0,
+    "flash_crowd": 4,
+    "flash_s": 5.0,
+}
 
 
 @pytest.mark.parametrize(
@@ -270,7 +328,14 @@ NIGHTS = {"on_share": 0.6, "on_s": 6.0, "battery_steps": 10, "charge_s": 5.0, "f
     ],
 )
 def test_machines_that_fail_break_no_promise_and_get_well(mode: str, bad: dict[str, Any]) -> None:
-    scalars = {"scalar_lr": 1e-3, "epsilon": 1e-3, "scale": 4.0, "run_entries": 8, "run_s": 2.0, "quiet_s": 12.0}
+    scalars = {
+        "scalar_lr": 1e-3,
+        "epsilon": 1e-3,
+        "scale": 4.0,
+        "run_entries": 8,
+        "run_s": 2.0,
+        "quiet_s": 12.0,
+    }
     result = run(small(**bad, **scalars, mode=mode, seconds=36.0, heal_s=20.0))
     assert result.ok, result.violations
     assert sum(result.happened.values()) > 8
@@ -280,7 +345,14 @@ def test_machines_that_fail_break_no_promise_and_get_well(mode: str, bad: dict[s
 
 @pytest.mark.long
 def test_a_disaster_takes_the_most_linked_and_repair_finds_new_neighbors() -> None:
-    many = {"nodes": 14, "topology": "barabasi_albert", "degree": 2, "cycle_s": 10.0, "seconds": 45.0, "evaluate_s": 45.0}
+    many = {
+        "nodes": 14,
+        "topology": "barabasi_albert",
+        "degree": 2,
+        "cycle_s": 10.0,
+        "seconds": 45.0,
+        "evaluate_s": 45.0,
+    }
     for repair in (True, False):
         simulation = Simulation(small(**many, disaster_s=8.0, loss_fraction=0.5, repair=repair))
         result = simulation.run()
@@ -289,7 +361,9 @@ def test_a_disaster_takes_the_most_linked_and_repair_finds_new_neighbors() -> No
         graph = simulation.graph
         assert graph is not None
         gone = [len(graph[index]) for index, node in simulation.nodes.items() if not node.alive]
-        assert min(gone) >= max(len(graph[index]) for index, node in simulation.nodes.items() if node.alive)
+        assert min(gone) >= max(
+            len(graph[index]) for index, node in simulation.nodes.items() if node.alive
+        )
         assert (result.components == 1) == repair
         assert (result.rejoined_s is not None) == repair
 
@@ -297,7 +371,10 @@ def test_a_disaster_takes_the_most_linked_and_repair_finds_new_neighbors() -> No
 @pytest.mark.parametrize(
     ("changes", "sentence"),
     [
-        ({"partition_shape": "quarters"}, "no partition_shape 'quarters'; take one of halves, lopsided"),
+        (
+            {"partition_shape": "quarters"},
+            "no partition_shape 'quarters'; take one of halves, lopsided",
+        ),
         ({"loss_fraction": 0.5}, "set disaster_s"),
         ({"repair": True}, "the overlay repairs itself"),
         ({"disjoint_classes": True}, "set islands=2"),
@@ -312,7 +389,7 @@ def test_a_wrong_scenario_is_told_in_a_sentence(changes: dict[str, Any], sentenc
         small(**changes)
 
 
-# --- disks ------------------------------------------------------------------------------------------------------------
+# --- disks ----------------------------------------------------------------------------------------
 
 
 def test_what_is_synced_lasts_and_of_the_rest_any_part_at_the_front() -> None:
@@ -373,7 +450,7 @@ def test_who_comes_back_goes_on_from_its_checkpoint() -> None:
     assert simulation.nodes[4].core.snapshot(20.0).steps > seen.steps
 
 
-# --- checks over restarts -----------------------------------------------------------------------------------------------
+# --- checks over restarts -------------------------------------------------------------------------
 
 
 def _merge(checks: Checks, digest: bytes) -> list[str]:

@@ -13,7 +13,13 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
-from p2pnode.simulations.training.data import Pairs, in_one_piece, multilayer_perceptron, tensors_of, together
+from p2pnode.simulations.training.data import (
+    Pairs,
+    in_one_piece,
+    multilayer_perceptron,
+    tensors_of,
+    together,
+)
 from p2pnode.simulations.training.fleet import Fleet, batches
 from p2pnode.simulations.training.optimizers import Apart
 from p2pnode.tasks.balanced import BalancedCrossEntropy
@@ -55,7 +61,12 @@ def rmsprop(parameters: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
 
 def groups(parameters: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
     first, *rest = parameters
-    return torch.optim.SGD([{"params": [first], "lr": 0.01, "momentum": 0.5}, {"params": rest, "lr": 0.1, "weight_decay": 0.1}])
+    return torch.optim.SGD(
+        [
+            {"params": [first], "lr": 0.01, "momentum": 0.5},
+            {"params": rest, "lr": 0.1, "weight_decay": 0.1},
+        ]
+    )
 
 
 def perceptron() -> nn.Module:
@@ -101,7 +112,9 @@ class World:
         **more: Any,
     ) -> None:
         torch.manual_seed(3)
-        self.data: list[Pairs] = [(torch.randn(size, 6), torch.randint(CLASSES, (size,))) for size in SIZES]
+        self.data: list[Pairs] = [
+            (torch.randn(size, 6), torch.randint(CLASSES, (size,))) for size in SIZES
+        ]
         self.models = [make() for _ in SIZES]
         self.losses = [loss_for(labels) for _, labels in self.data]
         tasks = [
@@ -110,8 +123,12 @@ class World:
         ]
         self.fleet = Fleet(tasks, self.data, [self._rng(row) for row in range(ROWS)])
         self.clip_norm = more.get("clip_norm")
-        self.optimizers = [optimizer([p for p in model.parameters() if p.requires_grad]) for model in self.models]
-        self.orders = [batches(len(pairs[0]), BATCH, self._rng(row)) for row, pairs in enumerate(self.data)]
+        self.optimizers = [
+            optimizer([p for p in model.parameters() if p.requires_grad]) for model in self.models
+        ]
+        self.orders = [
+            batches(len(pairs[0]), BATCH, self._rng(row)) for row, pairs in enumerate(self.data)
+        ]
 
     def _rng(self, row: int) -> np.random.Generator:
         return np.random.default_rng([row, 9])
@@ -137,17 +154,28 @@ class World:
         for row, model in enumerate(self.models):
             state = model.state_dict()
             for name, value in self.fleet.row(row).items():
-                torch.testing.assert_close(value, state[name], rtol=2e-4, atol=2e-5, msg=f"row {row}, {name}")
+                torch.testing.assert_close(
+                    value, state[name], rtol=2e-4, atol=2e-5, msg=f"row {row}, {name}"
+                )
 
 
 @pytest.mark.parametrize(
     ("make", "optimizer"),
     [
-        *((perceptron, optimizer) for optimizer in (plain, momentum, nesterov, groups, adam, adamw, rmsprop)),
-        *((make, optimizer) for make in (convolutions, frozen_start, Tied) for optimizer in (groups, adam)),
+        *(
+            (perceptron, optimizer)
+            for optimizer in (plain, momentum, nesterov, groups, adam, adamw, rmsprop)
+        ),
+        *(
+            (make, optimizer)
+            for make in (convolutions, frozen_start, Tied)
+            for optimizer in (groups, adam)
+        ),
     ],
 )
-def test_models_trained_together_are_models_trained_alone(make: Callable[[], nn.Module], optimizer: Optimizer) -> None:
+def test_models_trained_together_are_models_trained_alone(
+    make: Callable[[], nn.Module], optimizer: Optimizer
+) -> None:
     world = World(make, optimizer)
     for _ in range(3):
         for row in range(ROWS):
@@ -174,7 +202,9 @@ def test_each_has_the_loss_of_its_own_labels(loss_for: Callable[[Tensor], Loss])
 
 @pytest.mark.parametrize("optimizer", [momentum, adam])
 def test_who_trains_with_whom_changes_nothing(optimizer: Optimizer) -> None:
-    """Though each has made another number of steps when they train together; and gradients are clipped for each alone."""
+    """Though each has made another number of steps when they train together; and gradients are
+    clipped for each alone.
+    """
     world = World(optimizer=optimizer, clip_norm=0.3)
     ask = world.fleet.ask
     trained = world.fleet.trained
@@ -255,7 +285,9 @@ def test_a_schedule_is_that_of_each_model_s_age() -> None:
     for group in world.optimizers[0].param_groups:
         group["lr"] *= 0.5
     world.train_alone(0, 2)
-    assert all(torch.equal(world.fleet.row(1)[name], value) for name, value in before.items()), "it stands still"
+    assert all(torch.equal(world.fleet.row(1)[name], value) for name, value in before.items()), (
+        "it stands still"
+    )
     for name, value in world.models[0].state_dict().items():
         torch.testing.assert_close(world.fleet.row(0)[name], value, rtol=2e-4, atol=2e-5)
 
@@ -264,9 +296,15 @@ def test_a_schedule_is_that_of_each_model_s_age() -> None:
     ("optimizer", "text"),
     [
         (lambda parameters: torch.optim.Adagrad(parameters), "its optimizer is Adagrad"),
-        (lambda parameters: torch.optim.SGD(parameters, lr=0.1, momentum=0.9, dampening=0.5), "dampening"),
+        (
+            lambda parameters: torch.optim.SGD(parameters, lr=0.1, momentum=0.9, dampening=0.5),
+            "dampening",
+        ),
         (lambda parameters: torch.optim.SGD(parameters, lr=0.1, maximize=True), "maximize"),
-        (lambda parameters: scheduled(torch.optim.SGD(parameters, lr=0.1)), "hangs on its optimizer"),
+        (
+            lambda parameters: scheduled(torch.optim.SGD(parameters, lr=0.1)),
+            "hangs on its optimizer",
+        ),
     ],
 )
 def test_optimizers_it_cannot_follow_are_left_to_others(optimizer: Optimizer, text: str) -> None:
@@ -287,7 +325,10 @@ def test_samples_are_in_memory_once() -> None:
 
     copies = {node: (one.clone(), other.clone()) for node, (one, other) in enumerate(slices)}
     pieces = in_one_piece(copies)
-    assert all(torch.equal(pieces[node][0], one) and torch.equal(pieces[node][1], other) for node, (one, other) in copies.items())
+    assert all(
+        torch.equal(pieces[node][0], one) and torch.equal(pieces[node][1], other)
+        for node, (one, other) in copies.items()
+    )
     joined, _, first = together([tensors_of(pieces[node], "") for node in (0, 1, 2, 1)])
     assert joined.data_ptr() == together([tensors_of(pieces[0], "")])[0].data_ptr()
     assert first == [0, 4, 8, 4]

@@ -1,4 +1,6 @@
-"""Ledger mode in the simulator: scenario keys, common starts and shifts, byzantine nodes, disks, checks that can fail."""
+"""Ledger mode in the simulator: scenario keys, common starts and shifts, byzantine nodes, disks,
+checks that can fail.
+"""
 
 from __future__ import annotations
 
@@ -13,8 +15,25 @@ import torch
 from torch import Tensor
 
 from p2pnode.errors import ConfigError
-from p2pnode.protocols.api.effects import Adopt, Apply, Compact, Effect, Fingerprint, Log, Send, TrainLocally, Trim
-from p2pnode.protocols.api.events import Adopted, Applied, Compacted, Event, Fingerprinted, TrainedLocally
+from p2pnode.protocols.api.effects import (
+    Adopt,
+    Apply,
+    Compact,
+    Effect,
+    Fingerprint,
+    Log,
+    Send,
+    TrainLocally,
+    Trim,
+)
+from p2pnode.protocols.api.events import (
+    Adopted,
+    Applied,
+    Compacted,
+    Event,
+    Fingerprinted,
+    TrainedLocally,
+)
 from p2pnode.protocols.api.settings import swarm_digest
 from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.ledger.equivocation import sign_batch
@@ -40,9 +59,15 @@ from p2pnode.simulations.training.zeroth_order import SimulatedLedgerJobs
 
 SCOPE = swarm_digest("test") + bytes(16)
 SMALL = {
-    "nodes": 4, "seconds": 60.0, "hidden": [4], "same_init": True,
-    "mode": "scalars", "scalar_lr": 1e-3, "epsilon": 1e-3, "scale": 4.0,
-}  # fmt: skip
+    "nodes": 4,
+    "seconds": 60.0,
+    "hidden": [4],
+    "same_init": True,
+    "mode": "scalars",
+    "scalar_lr": 1e-3,
+    "epsilon": 1e-3,
+    "scale": 4.0,
+}
 RECIPE = Recipe(lr=1e-3, epsilon=1e-3, scale=4.0)
 
 
@@ -57,13 +82,13 @@ def small(**changes: Any) -> Scenario:
     return build({**SMALL, **changes})
 
 
-# --- scenarios --------------------------------------------------------------------------------------------------------
+# --- scenarios ------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
     ("changes", "sentence"),
     [
-        ({"mode": "scalar"}, "no protocol 'scalar' .did you mean 'scalars'"),
+        ({"mode": "scalar"}, "no mode 'scalar' .did you mean 'scalars'"),
         ({"same_init": False}, "set same_init=true or pretrain_steps"),
         ({"shift": "mirrored"}, "no shift 'mirrored'"),
         ({"convolutional": True}, "leave one out"),
@@ -77,7 +102,11 @@ def test_a_wrong_scenario_is_told_in_a_sentence(changes: dict[str, Any], sentenc
 
 @pytest.mark.parametrize(
     ("changes", "sentence"),
-    [({"code": "logg"}, "no code 'logg'"), ({"scalar_lr": 1e-12}, "scalar_lr"), ({"schedule": "cosine"}, "needs a horizon")],
+    [
+        ({"code": "logg"}, "no code 'logg'"),
+        ({"scalar_lr": 1e-12}, "scalar_lr"),
+        ({"schedule": "cosine"}, "needs a horizon"),
+    ],
 )
 def test_a_wrong_recipe_is_told_in_a_sentence(changes: dict[str, Any], sentence: str) -> None:
     with pytest.raises(ConfigError, match=sentence) as caught:
@@ -86,9 +115,17 @@ def test_a_wrong_recipe_is_told_in_a_sentence(changes: dict[str, Any], sentence:
 
 
 def test_a_recipe_is_the_tasks_with_the_scenarios_changes() -> None:
-    learners = Learners(small(code="sign", scalar_lr=0.5, epsilon=0.25, scale=2.0, schedule="linear", horizon=10), World(1), 4)
+    learners = Learners(
+        small(code="sign", scalar_lr=0.5, epsilon=0.25, scale=2.0, schedule="linear", horizon=10),
+        World(1),
+        4,
+    )
     assert learners.recipe == Recipe(0.5, 0.25, 2.0, "sign", "linear", 10)
-    other = Learners(small(code="sign", scalar_lr=0.4, epsilon=0.25, scale=2.0, schedule="linear", horizon=10), World(1), 4)
+    other = Learners(
+        small(code="sign", scalar_lr=0.4, epsilon=0.25, scale=2.0, schedule="linear", horizon=10),
+        World(1),
+        4,
+    )
     assert learners.digest != other.digest, "nodes of two recipes refuse each other"
     assert learners.schema.digest == other.schema.digest
 
@@ -97,14 +134,20 @@ def test_halves_hear_nothing_of_each_other() -> None:
     rule = partition({1, 2})
     for kind in Kind:
         verdicts = {(a, b): rule(Packet(kind, a, b, 0.0)) for a in range(4) for b in range(4)}
-        assert {pair for pair, verdict in verdicts.items() if verdict == DROP} == {(a, b) for a in (0, 3) for b in (1, 2)} | {
-            (b, a) for a in (0, 3) for b in (1, 2)
-        }
+        assert {pair for pair, verdict in verdicts.items() if verdict == DROP} == {
+            (a, b) for a in (0, 3) for b in (1, 2)
+        } | {(b, a) for a in (0, 3) for b in (1, 2)}
         assert set(verdicts.values()) == {DROP, PASS}
 
 
 def test_who_vanishes_comes_back_while_there_are_faults() -> None:
-    churn = {"nodes": 100, "seconds": 600.0, "leave_per_minute": 0.1, "crash_share": 0.5, "heal_s": 100.0}
+    churn = {
+        "nodes": 100,
+        "seconds": 600.0,
+        "leave_per_minute": 0.1,
+        "crash_share": 0.5,
+        "heal_s": 100.0,
+    }
     forever, faults = (schedule(small(**churn, return_s=back), Random(1)) for back in (0.0, 200.0))
     assert all(one.returns_at == math.inf for one in forever)
     gone = [one for one in faults if one.kind is FaultKind.VANISH]
@@ -114,12 +157,16 @@ def test_who_vanishes_comes_back_while_there_are_faults() -> None:
     assert all(one.returns_at == math.inf for one in faults if one.kind is FaultKind.LEAVE)
 
 
-# --- starts and shifts ------------------------------------------------------------------------------------------------
+# --- starts and shifts ----------------------------------------------------------------------------
 
 
 def test_a_pretrained_start_is_made_once_and_is_everybodys(cache: Path) -> None:
     def starts(**changes: Any) -> list[dict[str, Tensor]]:
-        learners = Learners(small(**{"hidden": [8], "pretrain_steps": 30, "same_init": False, **changes}), World(1), 4)
+        learners = Learners(
+            small(**{"hidden": [8], "pretrain_steps": 30, "same_init": False, **changes}),
+            World(1),
+            4,
+        )
         return [learners.fleet.row(row) for row in range(4)]
 
     first = starts()
@@ -127,7 +174,9 @@ def test_a_pretrained_start_is_made_once_and_is_everybodys(cache: Path) -> None:
     assert [path.suffix for path in files] == [".safetensors"]
     before = files[0].stat().st_mtime_ns
     again = starts(shift="inverted")
-    assert [path.stat().st_mtime_ns for path in cache.iterdir()] == [before], "the shift is nothing that one pretrains on"
+    assert [path.stat().st_mtime_ns for path in cache.iterdir()] == [before], (
+        "the shift is nothing that one pretrains on"
+    )
     for name, value in first[0].items():
         assert all(torch.equal(value, row[name]) for row in (*first, *again))
     files[0].write_bytes(b"torn")
@@ -138,7 +187,11 @@ def test_a_pretrained_start_is_made_once_and_is_everybodys(cache: Path) -> None:
 
 def test_what_is_shifted_is_unlearned_and_can_be_learned() -> None:
     def accuracy(**changes: Any) -> float:
-        learners = Learners(small(**{"hidden": [], "convolutional": True, "pretrain_steps": 200, **changes}), World(1), 4)
+        learners = Learners(
+            small(**{"hidden": [], "convolutional": True, "pretrain_steps": 200, **changes}),
+            World(1),
+            4,
+        )
         return learners.accuracies([learners.fleet.row(0)])[0]
 
     assert accuracy() > 0.9
@@ -156,7 +209,7 @@ def test_shifts_keep_form_and_range() -> None:
         convolutional(10, 2)
 
 
-# --- byzantine ------------------------------------------------------------------------------------------------------------
+# --- byzantine ------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("code", sorted(CODES))
@@ -167,7 +220,12 @@ def test_an_equivocator_signs_two_things_of_each_step(code: str) -> None:
     run = sign_batch(attacker, SCOPE, 0, 3, recipe.rule.pack(codes))
     tamper = equivocation(attacker, SCOPE, recipe)
     ledger = Ledger(Identity(b"o" * 32).peer, SCOPE, recipe.rule, LAPTOP)
-    heard = [one for key in (b"a" * 32, b"b" * 32) for frame in tamper(PeerId(key), run, Part.NEWS) for one in _runs(frame)]
+    heard = [
+        one
+        for key in (b"a" * 32, b"b" * 32)
+        for frame in tamper(PeerId(key), run, Part.NEWS)
+        for one in _runs(frame)
+    ]
     assert len(heard) == 2
     changes = [ledger.add(one, 0.0) for one in heard]
     assert changes[0].add
@@ -199,7 +257,7 @@ def _runs(frame: bytes) -> tuple[SignedBatch, ...]:
     return message.runs
 
 
-# --- a node's training process and disk ---------------------------------------------------------------------------------
+# --- a node's training process and disk -----------------------------------------------------------
 
 
 class Machine:
@@ -250,7 +308,11 @@ def test_probes_take_their_time_and_are_in_the_sum() -> None:
     assert machine.ledger_jobs.model.sum.counts == {machine.log: 20}
     other = Machine(Disk())
     other.does(Apply((EntryRange(machine.log, 0, probed.codes),)))
-    assert other.does(Fingerprint()) == machine.does(Fingerprint()) == Fingerprinted(machine.ledger_jobs.model.sum.digest)
+    assert (
+        other.does(Fingerprint())
+        == machine.does(Fingerprint())
+        == Fingerprinted(machine.ledger_jobs.model.sum.digest)
+    )
 
 
 def test_a_snapshot_is_the_sum_without_its_tail_and_adopting_it_gives_the_sum() -> None:
@@ -287,7 +349,9 @@ def test_a_crash_keeps_what_was_durable_and_nothing_else() -> None:
     key = Identity(b"a" * 32)
     codes = bytes(range(1, 128)) * 3
     machine = Machine(disk)
-    low, high = (sign_batch(key, SCOPE, first, 256, (codes * 2)[first : first + 256]) for first in (0, 256))
+    low, high = (
+        sign_batch(key, SCOPE, first, 256, (codes * 2)[first : first + 256]) for first in (0, 256)
+    )
     machine.does(Log((low,)))
     machine.writes(Log((high,)))
     disk.forget_pending()  # as a node does when it stops
@@ -307,7 +371,7 @@ def test_a_crash_keeps_what_was_durable_and_nothing_else() -> None:
     assert again.held(restored.snapshot[0]) == disk.snapshot
 
 
-# --- checks -----------------------------------------------------------------------------------------------------------
+# --- checks ---------------------------------------------------------------------------------------
 
 
 class Watched:
@@ -339,10 +403,14 @@ def test_nobody_says_two_things_of_one_step() -> None:
     assert watched.says(0, watched.run(0, 0, b"\x01\x02")) == []
     assert "two entries are known of step 1" in watched.says(0, watched.run(0, 0, b"\x01\x03"))[0]
     assert "a gap before step 9" in watched.logs(1, watched.run(0, 9, b"\x01"))[0]
-    assert watched.says(1, watched.run(0, 0, b"\x07")) == [], "what one forwards of others is theirs"
+    assert watched.says(1, watched.run(0, 0, b"\x07")) == [], (
+        "what one forwards of others is theirs"
+    )
     assert all(text.startswith("S3") for text in watched.checks.violations)
     clean = Watched()
-    assert clean.logs(0, clean.run(2, 0, b"\x01")) == clean.logs(1, clean.run(2, 0, b"\x02")) == [], "an attacker may"
+    assert (
+        clean.logs(0, clean.run(2, 0, b"\x01")) == clean.logs(1, clean.run(2, 0, b"\x02")) == []
+    ), "an attacker may"
 
 
 def test_lost_entries_and_wrong_sums_are_seen() -> None:
@@ -356,8 +424,9 @@ def test_lost_entries_and_wrong_sums_are_seen() -> None:
     assert watched.record.lost(models) == (3, 2)
     watched.record.promise(watched.record.end(models, [], None))
     assert [text.partition(": ")[2] for text in watched.checks.violations] == [
-        "2 of 3 entries are missing on some node", "ends with 0 ledgers and 2 sums",
-    ]  # fmt: skip
+        "2 of 3 entries are missing on some node",
+        "ends with 0 ledgers and 2 sums",
+    ]
     models[1].change([EntryRange(me, 0, b"\x01\x02\x03\x04")], [])
     watched.record.add_up(1, models[1])
     assert "that no node has" in watched.checks.violations[2]

@@ -1,6 +1,7 @@
 """Swarms in ledger mode: they learn, they heal, they end with the same bits and nothing lost.
 
-`P2PNODE_SWARM_SEEDS=50` runs the great healing over so many seeds (less than a minute each); without it a small one, over one.
+`P2PNODE_SWARM_SEEDS=50` runs the great healing over so many seeds (less than a minute each);
+without it a small one, over one.
 """
 
 from __future__ import annotations
@@ -18,13 +19,32 @@ from p2pnode.simulations.simulation import Simulation, run
 
 ROOT = Path(__file__).resolve().parents[2]
 SEEDS = range(1, 1 + int(os.environ.get("P2PNODE_SWARM_SEEDS", "1")))
-SMALL_HEALING = ("nodes=12", "seconds=260", "partition_for_s=120", "cycle_s=20", "leave_per_minute=0.15", "join_per_minute=0.1")
+SMALL_HEALING = (
+    "nodes=12",
+    "seconds=260",
+    "partition_for_s=120",
+    "cycle_s=20",
+    "leave_per_minute=0.15",
+    "join_per_minute=0.1",
+)
 SMALLER = () if "P2PNODE_SWARM_SEEDS" in os.environ else SMALL_HEALING
-CODES = ("log", "float32", "sign", "linear")  # of seed 1 the second: NaN can only be said in float32
+# Of seed 1 the second: NaN can only be said in float32.
+CODES = ("log", "float32", "sign", "linear")
 SMALL = {
-    "name": "small", "nodes": 6, "seconds": 30.0, "evaluate_s": 10.0, "grace_s": 10.0, "hidden": [16], "same_init": True,
-    "mode": "scalars", "local_steps": 10, "probe_s": 0.02, "run_entries": 64, "run_s": 2.0, "quiet_s": 8.0,
-}  # fmt: skip
+    "name": "small",
+    "nodes": 6,
+    "seconds": 30.0,
+    "evaluate_s": 10.0,
+    "grace_s": 10.0,
+    "hidden": [16],
+    "same_init": True,
+    "mode": "scalars",
+    "local_steps": 10,
+    "probe_s": 0.02,
+    "run_entries": 64,
+    "run_s": 2.0,
+    "quiet_s": 8.0,
+}
 
 
 def small(**changes: Any) -> Scenario:
@@ -58,7 +78,13 @@ def test_a_swarm_learns_from_bytes_and_ends_with_the_same_bits() -> None:
 @pytest.mark.parametrize(("mbit", "quiet_s"), [(0.064, 12.0), (0.008, 20.0)])
 def test_entries_are_made_no_faster_than_lines_carry_them(mbit: float, quiet_s: float) -> None:
     """At full pace lines would fill, and ledgers differ in the end."""
-    thin = {"latency_ms_min": 200.0, "latency_ms_max": 200.0, "bandwidth_mbit": mbit, "hidden": [256], "quiet_s": quiet_s}
+    thin = {
+        "latency_ms_min": 200.0,
+        "latency_ms_max": 200.0,
+        "bandwidth_mbit": mbit,
+        "hidden": [256],
+        "quiet_s": quiet_s,
+    }
     seconds = {"seconds": 8.0 + quiet_s, "evaluate_s": 8.0 + quiet_s}
     result = run(small(mode="sparse", nodes=5, step_s=0.02, lr=0.05, **seconds, **thin))
     agreed(result)
@@ -67,10 +93,30 @@ def test_entries_are_made_no_faster_than_lines_carry_them(mbit: float, quiet_s: 
 
 @pytest.mark.long
 def test_a_swarm_learns_by_sparse_updates_whatever_is_lost_on_the_way() -> None:
-    """A frame in five is lost, two halves learn apart for a fifth of the time, nodes crash, and others join."""
-    faults = {"loss": 0.2, "partition_s": 10.0, "partition_for_s": 12.0, "crash_per_minute": 1.0, "heal_s": 35.0, "quiet_s": 15.0,
-              "join_per_minute": 1.0}  # fmt: skip
-    result = run(small(mode="sparse", nodes=4, seconds=60.0, evaluate_s=60.0, step_s=0.04, lr=0.05, momentum=0.9, **faults))
+    """A frame in five is lost, two halves learn apart for a fifth of the time, nodes crash, and
+    others join.
+    """
+    faults = {
+        "loss": 0.2,
+        "partition_s": 10.0,
+        "partition_for_s": 12.0,
+        "crash_per_minute": 1.0,
+        "heal_s": 35.0,
+        "quiet_s": 15.0,
+        "join_per_minute": 1.0,
+    }
+    result = run(
+        small(
+            mode="sparse",
+            nodes=4,
+            seconds=60.0,
+            evaluate_s=60.0,
+            step_s=0.04,
+            lr=0.05,
+            momentum=0.9,
+            **faults,
+        )
+    )
     agreed(result)
     first = result.series[0]
     last = result.series[-1]
@@ -81,18 +127,43 @@ def test_a_swarm_learns_by_sparse_updates_whatever_is_lost_on_the_way() -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("byzantine_max", [2, 0])
 def test_a_member_that_publishes_the_opposite_does_not_ruin_the_model(byzantine_max: int) -> None:
-    """Each entry is bounded, so the others learn on even where nobody doubts; all have the same model."""
-    changes = small(mode="sparse", nodes=6, seconds=40.0, evaluate_s=40.0, step_s=0.04, lr=0.05, momentum=0.9, quiet_s=12.0,
-                    heal_s=12.0, byzantine_max=byzantine_max, poisoners=1)  # fmt: skip
+    """Each entry is bounded, so the others learn on even where nobody doubts; all have the same
+    model.
+    """
+    changes = small(
+        mode="sparse",
+        nodes=6,
+        seconds=40.0,
+        evaluate_s=40.0,
+        step_s=0.04,
+        lr=0.05,
+        momentum=0.9,
+        quiet_s=12.0,
+        heal_s=12.0,
+        byzantine_max=byzantine_max,
+        poisoners=1,
+    )
     result = run(changes)
     agreed(result)
     assert result.series[-1].accuracy_min > result.series[0].accuracy_mean + 0.4
 
 
 @pytest.mark.long
-def test_a_member_that_publishes_opposite_gradients_ten_times_as_fast_is_borne_where_members_doubt() -> None:
+def test_a_member_that_publishes_opposite_gradients_ten_times_as_fast_is_borne_where_members_doubt() -> (
+    None
+):
     """All have the same model, though each hears of entries at other times."""
-    result = run(small(nodes=6, seconds=26.0, evaluate_s=26.0, probe_s=0.05, quiet_s=6.0, byzantine_max=2, poisoners=1))
+    result = run(
+        small(
+            nodes=6,
+            seconds=26.0,
+            evaluate_s=26.0,
+            probe_s=0.05,
+            quiet_s=6.0,
+            byzantine_max=2,
+            poisoners=1,
+        )
+    )
     agreed(result)
     assert result.series[-1].accuracy_min > result.series[0].accuracy_mean + 0.2
 
@@ -104,26 +175,43 @@ def test_halves_that_both_learned_become_one_with_nothing_lost(seed: int) -> Non
     result = simulation.run()
     agreed(result)
     assert result.ledger is not None
-    assert 1 <= result.ledger.void <= 2, "the equivocator was caught; rubbish may contradict itself too"
+    assert 1 <= result.ledger.void <= 2, (
+        "the equivocator was caught; rubbish may contradict itself too"
+    )
     assert result.ledger.entries > (700 if SMALLER else 5000)
     assert result.left + result.joined >= 5
     print(f"seed {seed}: {result.ledger}, {result.events} events, {result.wall_seconds} s")
 
 
-# --- growth -----------------------------------------------------------------------------------------------------------
+# --- growth ---------------------------------------------------------------------------------------
 
 
 @pytest.mark.long
 def test_a_newcomer_returns_by_snapshot_and_nothing_is_lost() -> None:
-    """Ledgers are cut again and again; who joins late, or was off for long, gets what is below the cut as a blob."""
+    """Ledgers are cut again and again; who joins late, or was off for long, gets what is below the
+    cut as a blob.
+    """
     limits = {"cut_entries_min": 256, "cut_s_min": 10.0, "frontier_s": 1.0, "snapshot_wait_s": 1.0}
-    churn = {"flash_crowd": 1, "flash_s": 28.0, "leave_per_minute": 0.4, "crash_share": 1.0, "return_s": 10.0, "heal_s": 30.0}
+    churn = {
+        "flash_crowd": 1,
+        "flash_s": 28.0,
+        "leave_per_minute": 0.4,
+        "crash_share": 1.0,
+        "return_s": 10.0,
+        "heal_s": 30.0,
+    }
     slow = {"hidden": [4], "local_steps": 8, "cycle_s": 0.4, "run_entries": 32}
-    simulation = Simulation(small(nodes=4, seconds=60.0, quiet_s=12.0, limits=limits, **slow, **churn))
+    simulation = Simulation(
+        small(nodes=4, seconds=60.0, quiet_s=12.0, limits=limits, **slow, **churn)
+    )
     result = simulation.run()
     agreed(result)
     assert result.joined > 0
-    cuts = [node.core.snapshot(60.0).of(LedgerStatus) for node in simulation.nodes.values() if node.alive]
+    cuts = [
+        node.core.snapshot(60.0).of(LedgerStatus)
+        for node in simulation.nodes.values()
+        if node.alive
+    ]
     assert all(one is not None and one.cut_entries > 1000 for one in cuts)
     late = [node.ledger_jobs for node in simulation.nodes.values() if node.index >= 4]
     assert any(jobs is not None and jobs.adopted for jobs in late)
@@ -131,7 +219,17 @@ def test_a_newcomer_returns_by_snapshot_and_nothing_is_lost() -> None:
 
 @pytest.mark.long
 def test_a_scenario_of_models_knows_no_pause() -> None:
-    result = run(small(mode="models", seconds=3.0, quiet_s=1.0, grace_s=3.0, same_init=False, local_steps=1, cycle_s=1.0))
+    result = run(
+        small(
+            mode="models",
+            seconds=3.0,
+            quiet_s=1.0,
+            grace_s=3.0,
+            same_init=False,
+            local_steps=1,
+            cycle_s=1.0,
+        )
+    )
     assert result.ok, result.violations
     assert result.ledger is None
     assert "ledger" not in result.document()
@@ -140,9 +238,21 @@ def test_a_scenario_of_models_knows_no_pause() -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("entries", [1, 10])
 def test_a_banned_attacker_spoils_nothing_more(entries: int) -> None:
-    """Five nodes and an attacker: all others end with one sum, though each heard of the ban at another time."""
-    changes = {"nodes": 6, "seconds": 24.0, "evaluate_s": 24.0, "step_s": 0.04, "lr": 0.05, "momentum": 0.9, "quiet_s": 6.0}
-    result = run(small(mode="sparse", **changes, heal_s=6.0, invited=True, poisoners=1, ban_entries=entries))
+    """Five nodes and an attacker: all others end with one sum, though each heard of the ban at
+    another time.
+    """
+    changes = {
+        "nodes": 6,
+        "seconds": 24.0,
+        "evaluate_s": 24.0,
+        "step_s": 0.04,
+        "lr": 0.05,
+        "momentum": 0.9,
+        "quiet_s": 6.0,
+    }
+    result = run(
+        small(mode="sparse", **changes, heal_s=6.0, invited=True, poisoners=1, ban_entries=entries)
+    )
     assert not result.violations
     assert result.ledger is not None
     assert (result.ledger.lost, result.ledger.ledgers, result.ledger.states) == (0, 1, 1)
@@ -151,8 +261,19 @@ def test_a_banned_attacker_spoils_nothing_more(entries: int) -> None:
 
 @pytest.mark.long
 def test_what_an_attacker_says_under_made_up_names_counts_only_in_an_open_swarm() -> None:
-    changes = {"nodes": 5, "seconds": 16.0, "evaluate_s": 16.0, "step_s": 0.04, "lr": 0.05, "momentum": 0.9, "quiet_s": 4.0}
-    found = [run(small(mode="sparse", **changes, invited=invited, poisoners=1, names=30)) for invited in (True, False)]
+    changes = {
+        "nodes": 5,
+        "seconds": 16.0,
+        "evaluate_s": 16.0,
+        "step_s": 0.04,
+        "lr": 0.05,
+        "momentum": 0.9,
+        "quiet_s": 4.0,
+    }
+    found = [
+        run(small(mode="sparse", **changes, invited=invited, poisoners=1, names=30))
+        for invited in (True, False)
+    ]
     invited, opened = (result.series[-1] for result in found)
     assert invited.accuracy_mean > opened.accuracy_mean + 0.05
     assert invited.steps > opened.steps

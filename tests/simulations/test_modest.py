@@ -1,4 +1,6 @@
-"""MoDeST in whole simulated swarms: what it learns, who rests, and what a swarm loses when most of it goes."""
+"""MoDeST in whole simulated swarms: what it learns, who rests, and what a swarm loses when most of
+it goes.
+"""
 
 from __future__ import annotations
 
@@ -27,12 +29,29 @@ def parts(simulation: Simulation) -> list[Participation]:
 
 def of(seed: int = 1, **changes: Any) -> Result:
     """The shipped scenario with changes."""
-    return run(load("modest", [f"{key}={value}" for key, value in {"target_accuracy": 0.8, **changes}.items()], seed))
+    return run(
+        load(
+            "modest",
+            [f"{key}={value}" for key, value in {"target_accuracy": 0.8, **changes}.items()],
+            seed,
+        )
+    )
 
 
 @pytest.mark.long
 def test_a_swarm_learns_while_most_of_it_rests() -> None:
-    scenario = load("modest", ["nodes=16", "trainers=4", "seconds=20", "evaluate_s=20", "cycle_s=0", "target_accuracy=0.8"], 1)
+    scenario = load(
+        "modest",
+        [
+            "nodes=16",
+            "trainers=4",
+            "seconds=20",
+            "evaluate_s=20",
+            "cycle_s=0",
+            "target_accuracy=0.8",
+        ],
+        1,
+    )
     simulation = Simulation(scenario)
     result = simulation.run()
     assert not result.violations
@@ -45,21 +64,43 @@ def test_a_swarm_learns_while_most_of_it_rests() -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("seed", [3, 4, 7, 8, 9])
 def test_nodes_that_know_one_class_each_do_not_stay_apart(seed: int) -> None:
-    """What others learn looks like harm on their data. Two train in a round; alone each is right about half of the points."""
-    task = {"task": "tests.support.tasks:make_task", "alpha": 0, "local_steps": 5, "step_s": 0.02, "cycle_s": 0.5}
-    changes = {"nodes": 4, "trainers": 2, "seconds": 60, "evaluate_s": 5, "target_accuracy": 0, **task}
-    simulation = Simulation(load("modest", [f"{key}={value}" for key, value in changes.items()], seed))
+    """What others learn looks like harm on their data.
+
+    Two train in a round; alone each is right about half of the points.
+    """
+    task = {
+        "task": "tests.support.tasks:make_task",
+        "alpha": 0,
+        "local_steps": 5,
+        "step_s": 0.02,
+        "cycle_s": 0.5,
+    }
+    changes = {
+        "nodes": 4,
+        "trainers": 2,
+        "seconds": 60,
+        "evaluate_s": 5,
+        "target_accuracy": 0,
+        **task,
+    }
+    simulation = Simulation(
+        load("modest", [f"{key}={value}" for key, value in changes.items()], seed)
+    )
     series = simulation.run().series
     rounds = [one.round for one in parts(simulation)]
     assert max(rounds) - min(rounds) <= BEHIND, "nobody goes on alone"
     late = [point.accuracy_mean for point in series[len(series) // 2 :]]
-    assert sum(late) / len(late) > 0.8, "it goes up and down, since one class may train for some rounds"
+    assert sum(late) / len(late) > 0.8, (
+        "it goes up and down, since one class may train for some rounds"
+    )
 
 
 PHASES: dict[str, Callable[[ModestMode, RoundState], bool]] = {
     "drawn": lambda mode, here: here.trains and mode._own.base != here.round.base,
     "training": lambda mode, here: mode._own.job is Phase.TRAINING,
-    "sending": lambda mode, here: here.trains and not here.mine and mode._own.trained and here.model is None,
+    "sending": lambda mode, here: (
+        here.trains and not here.mine and mode._own.trained and here.model is None
+    ),
     "aggregating": lambda mode, here: here.mine and mode._own.trained and here.model is None,
     "handing on": lambda mode, here: here.mine and here.model is not None,
 }
@@ -68,8 +109,19 @@ PHASES: dict[str, Callable[[ModestMode, RoundState], bool]] = {
 @pytest.mark.long
 @pytest.mark.parametrize("phase", PHASES)
 def test_who_loses_power_in_any_phase_of_a_round_starts_again_from_its_disk(phase: str) -> None:
-    """One after the other, while each is in that phase, as soon as rounds go on. All are in the same one at the end."""
-    changes = ["nodes=8", "trainers=3", "seconds=40", "evaluate_s=40", "cycle_s=0.5", "target_accuracy=0", "checkpoint_every_s=4"]
+    """One after the other, while each is in that phase, as soon as rounds go on.
+
+    All are in the same one at the end.
+    """
+    changes = [
+        "nodes=8",
+        "trainers=3",
+        "seconds=40",
+        "evaluate_s=40",
+        "cycle_s=0.5",
+        "target_accuracy=0",
+        "checkpoint_every_s=4",
+    ]
     # in which round
     simulation = Simulation(load("modest", changes, 1))
     killed = dict[int, int]()
@@ -85,7 +137,12 @@ def test_who_loses_power_in_any_phase_of_a_round_starts_again_from_its_disk(phas
             return
         for node, _ in simulation.swarm.living():
             mode = node.core.mode(ModestMode)
-            if mode is not None and mode._round is not None and node.index not in killed and PHASES[phase](mode, mode._round):
+            if (
+                mode is not None
+                and mode._round is not None
+                and node.index not in killed
+                and PHASES[phase](mode, mode._round)
+            ):
                 killed[node.index] = present
                 node.disk.crash(randomness, torn=False)
                 simulation.swarm.stop_node(node.index, now + 1.5, silent=True)
@@ -102,7 +159,9 @@ def test_who_loses_power_in_any_phase_of_a_round_starts_again_from_its_disk(phas
 
 @pytest.mark.long
 def test_when_most_nodes_are_gone_the_others_know_as_much() -> None:
-    """The crash scenario in a short form: from second 30 on ten vanish a minute, until 24 of 40 are gone."""
+    """The crash scenario in a short form: from second 30 on ten vanish a minute, until 24 of 40 are
+    gone.
+    """
     changes = {"nodes": 40, "seconds": 200, "evaluate_s": 100, "cycle_s": 4}
     quiet = of(**changes)
     crashed = of(**changes, gone=0.6, gone_s=30, gone_per_minute=10)
@@ -116,5 +175,14 @@ def test_when_most_nodes_are_gone_the_others_know_as_much() -> None:
 @pytest.mark.parametrize("attack", ["zeros", "flip"])
 def test_attackers_among_trainers_and_aggregators_are_borne(attack: str) -> None:
     """They hand over a lie in either part. Two of twenty."""
-    result = of(nodes=20, trainers=6, seconds=30, evaluate_s=30, alpha=0.3, cycle_s=0, attack=attack, attackers=0.1)
+    result = of(
+        nodes=20,
+        trainers=6,
+        seconds=30,
+        evaluate_s=30,
+        alpha=0.3,
+        cycle_s=0,
+        attack=attack,
+        attackers=0.1,
+    )
     assert not result.violations, "0.8 is reached; without them 0.93"

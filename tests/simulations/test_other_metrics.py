@@ -1,4 +1,6 @@
-"""A task whose metric is no accuracy: `p2pnode simulate` gives its name and plain numbers, and knows which node is the worst."""
+"""A task whose metric is no accuracy: `p2pnode simulate` gives its name and plain numbers, and
+knows which node is the worst.
+"""
 
 from __future__ import annotations
 
@@ -24,9 +26,19 @@ def error(shard: Shard) -> Task:
     """Each node has a range of its own, so that one is the worst."""
     inputs = torch.linspace(-3, 3, 300)[:, None]
     mine = inputs[shard.index * 100 : shard.index * 100 + 100]
-    metric = Metric(lambda outputs, targets: (outputs - targets).abs().mean(), "mean error", lower_is_better=True)
+    metric = Metric(
+        lambda outputs, targets: (outputs - targets).abs().mean(),
+        "mean error",
+        lower_is_better=True,
+    )
     data = (mine, mine * 30), (inputs, inputs * 30)
-    return Task(nn.Linear(1, 1), *data, mse_loss, lambda parameters: torch.optim.SGD(parameters, 0.001), metric=metric)
+    return Task(
+        nn.Linear(1, 1),
+        *data,
+        mse_loss,
+        lambda parameters: torch.optim.SGD(parameters, 0.001),
+        metric=metric,
+    )
 
 
 def score(shard: Shard) -> Task:
@@ -57,7 +69,9 @@ def test_baselines_of_any_split(changes: tuple[str, ...]) -> None:
 
 
 def test_attacks() -> None:
-    head, line, *_ = simulate("--set", f"task={ERROR}", "--set", "attack=flip", "--set", "attackers=0.34").splitlines()
+    head, line, *_ = simulate(
+        "--set", f"task={ERROR}", "--set", "attack=flip", "--set", "attackers=0.34"
+    ).splitlines()
     assert "mean error" in head
     assert "%" not in line.split()[2]
 
@@ -72,5 +86,7 @@ def test_runs_with_several_metrics(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("fidelity", ["faithful", "fast"])
 def test_a_score_below_zero_breaks_no_promise(fidelity: str) -> None:
-    told: dict[str, Any] = json.loads(simulate("--set", f"task={SCORE}", "--set", f"fidelity={fidelity}", "--json"))
+    told: dict[str, Any] = json.loads(
+        simulate("--set", f"task={SCORE}", "--set", f"fidelity={fidelity}", "--json")
+    )
     assert (told["metric"], told["is_share"], told["violations"]) == ("score", False, [])

@@ -21,11 +21,23 @@ from p2pnode.simulations.training.trainers import Answer, Part, TrainersInParts
 from tests.support.processes import called
 from tests.support.waiting import wait_for
 
-SWARM = build({"nodes": 7, "seconds": 4.0, "alpha": 0.5, "evaluate_s": 2.0, "cycle_s": 1.0, "local_steps": 5, "step_s": 0.1})
+SWARM = build(
+    {
+        "nodes": 7,
+        "seconds": 4.0,
+        "alpha": 0.5,
+        "evaluate_s": 2.0,
+        "cycle_s": 1.0,
+        "local_steps": 5,
+        "step_s": 0.1,
+    }
+)
 
 
 class Here:
-    """A part in this process, which does what it is asked as late as it may: when somebody waits for it, in the order asked."""
+    """A part in this process, which does what it is asked as late as it may: when somebody waits
+    for it, in the order asked.
+    """
 
     def __init__(self) -> None:
         self._part = Part()
@@ -62,14 +74,21 @@ def same(one: Result, other: Result) -> None:
         pytest.param({}, marks=pytest.mark.long),
         {"merge": "FedAvg", "merge_tolerance": 0.0, "hidden": (9,), "lr": 0.05, "momentum": 0.9},
         pytest.param(
-            {"crash_share": 0.5, "leave_per_minute": 60.0, "join_per_minute": 60.0, "checkpoint_every_s": 1.0, "seconds": 6.0},
+            {
+                "crash_share": 0.5,
+                "leave_per_minute": 60.0,
+                "join_per_minute": 60.0,
+                "checkpoint_every_s": 1.0,
+                "seconds": 6.0,
+            },
             marks=pytest.mark.long,
         ),
     ],
 )
 def test_it_is_the_same_run(changes: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
     scenario = replace(SWARM, **changes)
-    monkeypatch.setattr(parts_module, "SENT_BYTES", 1)  # as with models so large that each goes alone
+    # As with models so large that each goes alone.
+    monkeypatch.setattr(parts_module, "SENT_BYTES", 1)
     whole = run(scenario)
     divided = run(scenario, elsewhere=in_parts(3))
     same(whole, divided)
@@ -82,7 +101,7 @@ def test_what_needs_all_models_in_one_process_is_refused() -> None:
         run(replace(SWARM, attack="flip", fidelity="fast"), elsewhere=in_parts(2))
 
 
-# --- on a real cluster, of this machine alone ---------------------------------------------------------------------------
+# --- on a real cluster, of this machine alone -----------------------------------------------------
 
 
 @pytest.mark.long

@@ -1,4 +1,6 @@
-"""Pictures of a run: what they show of a partition and of a disaster, and that a run isn't changed by being watched."""
+"""Pictures of a run: what they show of a partition and of a disaster, and that a run isn't changed
+by being watched.
+"""
 
 from __future__ import annotations
 
@@ -10,8 +12,22 @@ import pytest
 from p2pnode.simulations.scenarios.scenario import build
 from p2pnode.simulations.simulation import SLICES, about, picture, run
 
-LITTLE = {"name": "watched", "nodes": 8, "seconds": 16.0, "hidden": [8], "local_steps": 1, "cycle_s": 2.0, "evaluate_s": 8.0}
-WRONG = {"partition_s": 4.0, "partition_for_s": 6.0, "loss_fraction": 0.25, "disaster_s": 13.0, "grace_s": 20.0}
+LITTLE = {
+    "name": "watched",
+    "nodes": 8,
+    "seconds": 16.0,
+    "hidden": [8],
+    "local_steps": 1,
+    "cycle_s": 2.0,
+    "evaluate_s": 8.0,
+}
+WRONG = {
+    "partition_s": 4.0,
+    "partition_for_s": 6.0,
+    "loss_fraction": 0.25,
+    "disaster_s": 13.0,
+    "grace_s": 20.0,
+}
 
 
 @pytest.mark.long
@@ -30,7 +46,10 @@ def test_a_watched_run_is_the_same_run_and_its_pictures_show_what_went_wrong() -
     sides = {node["id"]: node["side"] for node in split[0]["nodes"]}
     assert sorted(sides.values()) == [0] * 4 + [1] * 4
     for scene in split:
-        assert all(link.get("cut", False) == (sides[link["ends"][0]] != sides[link["ends"][1]]) for link in scene["links"])
+        assert all(
+            link.get("cut", False) == (sides[link["ends"][0]] != sides[link["ends"][1]])
+            for link in scene["links"]
+        )
     assert any(link.get("cut") for link in split[0]["links"]), "nobody has noticed yet"
 
     last = scenes[-1]

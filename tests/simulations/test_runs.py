@@ -27,9 +27,17 @@ from tests.support.simulations import Watched
 
 ROOT = Path(__file__).resolve().parents[2]
 SMALL = {
-    "name": "small", "nodes": 6, "seconds": 12.0, "evaluate_s": 4.0, "grace_s": 5.0, "hidden": [16], "lr": 0.1, "local_steps": 5,
-}  # fmt: skip
-CALM = {"hidden": [8], "local_steps": 1, "cycle_s": 2.0, "seconds": 8.0, "evaluate_s": 8.0}  # where nobody asks what was learned
+    "name": "small",
+    "nodes": 6,
+    "seconds": 12.0,
+    "evaluate_s": 4.0,
+    "grace_s": 5.0,
+    "hidden": [16],
+    "lr": 0.1,
+    "local_steps": 5,
+}
+# Where nobody asks what was learned.
+CALM = {"hidden": [8], "local_steps": 1, "cycle_s": 2.0, "seconds": 8.0, "evaluate_s": 8.0}
 SKEWED = {"alpha": 0.2, "local_steps": 10, "cycle_s": 1.0, "evaluate_s": 12.0}
 
 
@@ -37,18 +45,22 @@ def small(**changes: Any) -> Scenario:
     return build({**SMALL, **changes})
 
 
-# --- runs -------------------------------------------------------------------------------------------------------------
+# --- runs -----------------------------------------------------------------------------------------
 
 
 @pytest.fixture(scope="module")
 def together() -> tuple[Result, list[float]]:
-    """Six nodes with shards of their own, told of one address, and how far the run said that it was."""
+    """Six nodes with shards of their own, told of one address, and how far the run said that it
+    was.
+    """
     seen: list[float] = []
     return run(small(**SKEWED), seen.append), seen
 
 
 @pytest.mark.long
-def test_nodes_that_know_one_address_find_each_other_and_learn(together: tuple[Result, list[float]]) -> None:
+def test_nodes_that_know_one_address_find_each_other_and_learn(
+    together: tuple[Result, list[float]],
+) -> None:
     result, seen = together
     assert result.ok, result.violations
     assert (result.nodes, result.isolated, result.components, result.faults) == (6, [], 1, {})
@@ -65,15 +77,24 @@ def test_nodes_that_know_one_address_find_each_other_and_learn(together: tuple[R
 
 def test_models_are_tested_as_last_merged() -> None:
     """As the daemon's are: local steps on skewed data take them away from that again."""
-    simulation = Simulation(small(**CALM | {"cycle_s": 1.0, "seconds": 6.5}, topology="fully_connected"))
+    simulation = Simulation(
+        small(**CALM | {"cycle_s": 1.0, "seconds": 6.5}, topology="fully_connected")
+    )
     learners = simulation.learners
     nodes = simulation.nodes
     merge = learners.merge
     merged = dict[int, bytes]()
     shown = list[bool]()
 
-    def noting(row: int, own_weight: float, inputs: Sequence[tuple[Digest, float, State]], *, judged: bool = True) -> Outcome:
-        shown.append(learners.encode(nodes[row].model()) == merged.get(row))  # a local step was just made
+    def noting(
+        row: int,
+        own_weight: float,
+        inputs: Sequence[tuple[Digest, float, State]],
+        *,
+        judged: bool = True,
+    ) -> Outcome:
+        # A local step was just made.
+        shown.append(learners.encode(nodes[row].model()) == merged.get(row))
         outcome = merge(row, own_weight, inputs, judged=judged)
         merged[row] = learners.blob(row)
         return outcome
@@ -85,7 +106,11 @@ def test_models_are_tested_as_last_merged() -> None:
 
 
 @pytest.mark.parametrize(
-    "kind", ["ring", *(pytest.param(kind, marks=pytest.mark.long) for kind in ("k_regular", "fully_connected"))]
+    "kind",
+    [
+        "ring",
+        *(pytest.param(kind, marks=pytest.mark.long) for kind in ("k_regular", "fully_connected")),
+    ],
 )
 def test_a_given_topology_is_the_active_view(kind: str) -> None:
     simulation = Simulation(small(**CALM, topology=kind, degree=3))
@@ -99,7 +124,9 @@ def test_a_given_topology_is_the_active_view(kind: str) -> None:
 
 
 @pytest.mark.long
-def test_exchanging_beats_being_alone_on_skewed_shards(together: tuple[Result, list[float]]) -> None:
+def test_exchanging_beats_being_alone_on_skewed_shards(
+    together: tuple[Result, list[float]],
+) -> None:
     simulation = Simulation(small(**SKEWED))
     simulation.rules.add(lambda packet: DROP)
     alone = simulation.run()
@@ -111,9 +138,23 @@ def test_exchanging_beats_being_alone_on_skewed_shards(together: tuple[Result, l
 
 @pytest.mark.long
 def test_variance_correction_brings_learning_back() -> None:
-    """The seed paper's gap, small: unrelated starts on a regular graph, merged every step with the neighbors' mean."""
-    deep = ["nodes=8", "degree=5", "fan_out=5", "seconds=30", "task=digits", "hidden=[64,64,48,32]", "lr=0.03", "evaluate_s=10"]
-    plain, corrected = (run(load("vanishing_variance", [*deep, f"merge={rule}"])) for rule in ("FedAvg", "VarianceCorrected"))
+    """The seed paper's gap, small: unrelated starts on a regular graph, merged every step with the
+    neighbors' mean.
+    """
+    deep = [
+        "nodes=8",
+        "degree=5",
+        "fan_out=5",
+        "seconds=30",
+        "task=digits",
+        "hidden=[64,64,48,32]",
+        "lr=0.03",
+        "evaluate_s=10",
+    ]
+    plain, corrected = (
+        run(load("vanishing_variance", [*deep, f"merge={rule}"]))
+        for rule in ("FedAvg", "VarianceCorrected")
+    )
     assert plain.ok, plain.violations
     assert corrected.ok, corrected.violations
     assert plain.merges == corrected.merges > 8 * 20
@@ -139,14 +180,33 @@ def test_a_crowd_that_joins_at_once_through_one_address_becomes_one_overlay() ->
     """More than one node has links for."""
     nodes = 40
     assert nodes > LAPTOP.links_max
-    result = run(small(nodes=nodes, start_s=2.0, seconds=0.6 * nodes, local_steps=1, cycle_s=60.0, evaluate_s=60.0, hidden=[8]))
+    result = run(
+        small(
+            nodes=nodes,
+            start_s=2.0,
+            seconds=0.6 * nodes,
+            local_steps=1,
+            cycle_s=60.0,
+            evaluate_s=60.0,
+            hidden=[8],
+        )
+    )
     assert result.ok, result.violations
     assert (result.nodes, result.isolated, result.components) == (nodes, [], 1)
 
 
 @pytest.mark.long
 def test_models_of_several_chunks_travel_too() -> None:
-    result = run(small(nodes=3, hidden=[1500, 64], local_steps=2, cycle_s=0.5, seconds=4.0, bandwidth_mbit=200.0))
+    result = run(
+        small(
+            nodes=3,
+            hidden=[1500, 64],
+            local_steps=2,
+            cycle_s=0.5,
+            seconds=4.0,
+            bandwidth_mbit=200.0,
+        )
+    )
     assert result.parameters * 4 > 2 * 256 * 1024
     assert result.ok, result.violations
     assert result.merges > 3
@@ -154,7 +214,9 @@ def test_models_of_several_chunks_travel_too() -> None:
 
 @pytest.mark.long
 def test_a_blob_nobody_holds_any_more_is_put_together_from_its_pieces() -> None:
-    """As when an author is gone before its receiver has its model: the shared copy is only a saving."""
+    """As when an author is gone before its receiver has its model: the shared copy is only a
+    saving.
+    """
     calm = small(cycle_s=1.0)
     simulation = Simulation(calm)
     simulation.environment.library.get = lambda digest: None  # type: ignore[method-assign, assignment, misc]
@@ -168,7 +230,7 @@ def test_a_promise_that_is_not_kept_is_a_violation() -> None:
     assert [text.split(" at ")[0] for text in result.violations] == ["promise"]
 
 
-# --- checks -----------------------------------------------------------------------------------------------------------
+# --- checks ---------------------------------------------------------------------------------------
 
 
 def test_what_is_merged_must_have_been_offered_signed_sized_and_fresh() -> None:
@@ -179,7 +241,9 @@ def test_what_is_merged_must_have_been_offered_signed_sized_and_fresh() -> None:
     watched.hears(replace(watched.offer(2, b"f"), signature=bytes(64)))
     assert "wrong signature" in watched.merges(b"f")[0]
     watched.hears(watched.offer(5, b"n", author=watched.me))
-    assert "which no peer has offered" in watched.merges(b"n")[0], "somebody else's model as one's own"
+    assert "which no peer has offered" in watched.merges(b"n")[0], (
+        "somebody else's model as one's own"
+    )
     watched.hears(watched.offer(3, b"s", size=999))
     assert "999 bytes" in watched.merges(b"s")[0]
     watched.hears(watched.offer(4, b"o"))
@@ -224,17 +288,26 @@ def test_a_core_that_raises_is_caught_and_its_node_is_lost(monkeypatch: pytest.M
     assert result.isolated == []
 
 
-# --- misfortune -------------------------------------------------------------------------------------------------------
+# --- misfortune -----------------------------------------------------------------------------------
 
 
 def test_the_schedule_of_misfortune() -> None:
-    scenario = small(nodes=100, seconds=300.0, leave_per_minute=0.1, join_per_minute=0.05, crash_share=0.5, cuts_per_minute=0.2)
+    scenario = small(
+        nodes=100,
+        seconds=300.0,
+        leave_per_minute=0.1,
+        join_per_minute=0.05,
+        crash_share=0.5,
+        cuts_per_minute=0.2,
+    )
     faults = schedule(scenario, Random(1))
     assert faults == schedule(scenario, Random(1)) != schedule(scenario, Random(2))
     assert [one.at for one in faults] == sorted(one.at for one in faults)
     counts = {act: sum(one.kind is act for one in faults) for act in FaultKind}
     assert (counts[FaultKind.JOIN], counts[FaultKind.CUT]) == (25, 100)
-    assert [one for one in faults if one.kind is not FaultKind.CUT] == schedule(replace(scenario, cuts_per_minute=0.0), Random(1))
+    assert [one for one in faults if one.kind is not FaultKind.CUT] == schedule(
+        replace(scenario, cuts_per_minute=0.0), Random(1)
+    )
     assert counts[FaultKind.LEAVE] + counts[FaultKind.VANISH] == 50
     assert min(counts[FaultKind.LEAVE], counts[FaultKind.VANISH]) >= 15
     assert all(one.at < 240 for one in schedule(replace(scenario, heal_s=60.0), Random(1)))

@@ -25,12 +25,23 @@ from p2pnode.simulations.simulation import Simulation, run
 
 ROOT = Path(__file__).resolve().parents[2]
 KEYS = {
-    "scenario", "seed", "trace_hash", "virtual_seconds", "wall_seconds", "nodes", "events", "messages", "bytes", "merges",
-    "isolated", "violations", "series",
-}  # fmt: skip
+    "scenario",
+    "seed",
+    "trace_hash",
+    "virtual_seconds",
+    "wall_seconds",
+    "nodes",
+    "events",
+    "messages",
+    "bytes",
+    "merges",
+    "isolated",
+    "violations",
+    "series",
+}
 POINT_KEYS = {"t", "bytes", "steps", "accuracy_mean", "accuracy_min", "accuracy_max", "trigger"}
 
-# --- scenarios --------------------------------------------------------------------------------------------------------
+# --- scenarios ------------------------------------------------------------------------------------
 
 
 def test_another_protocol_needs_no_word_about_the_encoding_of_models() -> None:
@@ -50,14 +61,26 @@ def test_shipped_scenarios_load() -> None:
 def test_every_shipped_scenario_is_in_the_manual() -> None:
     manual = (ROOT / "docs" / "simulating.md").read_text("utf-8")
     missing = [name for name in shipped() if f"`{name}`" not in manual]
-    assert not missing, f"docs/simulating.md lacks {', '.join(missing)}; say under Scenarios what they show"
+    assert not missing, (
+        f"docs/simulating.md lacks {', '.join(missing)}; say under Scenarios what they show"
+    )
 
 
 def test_a_file_its_changes_and_its_seed(tmp_path: Path) -> None:
     path = tmp_path / "mine.toml"
-    path.write_text("\ufeffnodes = 9\nhidden = [8, 4]\n[limits]\nshuffle_s = 5\n", "utf-8")  # as Windows saves it
-    scenario = load(str(path), ["merge=FedAvg", "nodes=12", "alpha=0.3", "same_init=true", "limits.offers_max=7"], seed=4)
-    assert (scenario.name, scenario.nodes, scenario.hidden, scenario.merge) == ("mine", 12, (8, 4), "FedAvg")
+    # As Windows saves it.
+    path.write_text("\ufeffnodes = 9\nhidden = [8, 4]\n[limits]\nshuffle_s = 5\n", "utf-8")
+    scenario = load(
+        str(path),
+        ["merge=FedAvg", "nodes=12", "alpha=0.3", "same_init=true", "limits.offers_max=7"],
+        seed=4,
+    )
+    assert (scenario.name, scenario.nodes, scenario.hidden, scenario.merge) == (
+        "mine",
+        12,
+        (8, 4),
+        "FedAvg",
+    )
     assert (scenario.alpha, scenario.same_init, scenario.seed) == (0.3, True, 4)
     limits = scenario.core_limits()
     assert (limits.shuffle_s, limits.offers_max) == (5.0, 7)
@@ -100,7 +123,9 @@ def test_a_wrong_scenario_is_told_in_a_sentence(changes: list[str], sentence: st
         ({"topology": "k_regular", "degree": 7, "nodes": 5}, "change degree or nodes"),
     ],
 )
-def test_what_only_shows_when_it_is_put_together_is_told_too(changes: dict[str, Any], sentence: str) -> None:
+def test_what_only_shows_when_it_is_put_together_is_told_too(
+    changes: dict[str, Any], sentence: str
+) -> None:
     with pytest.raises(ConfigError, match=sentence):
         Simulation(build(changes))
 
@@ -117,12 +142,17 @@ def test_no_such_scenario(tmp_path: Path) -> None:
         load(str(broken))
 
 
-# --- the command ------------------------------------------------------------------------------------------------------
+# --- the command ----------------------------------------------------------------------------------
 
 
 @pytest.fixture
-def here(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Callable[..., tuple[object, str, str]]:
-    """The same in this process: another takes seconds to import torch. Its exit status, stdout and stderr."""
+def here(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> Callable[..., tuple[object, str, str]]:
+    """The same in this process: another takes seconds to import torch.
+
+    Its exit status, stdout and stderr.
+    """
 
     def run(*arguments: str) -> tuple[object, str, str]:
         monkeypatch.setattr(sys, "argv", ["p2pnode", "simulate", *arguments])
@@ -137,17 +167,31 @@ def here(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) ->
 def scenario_file(tmp_path_factory: pytest.TempPathFactory) -> str:
     path = tmp_path_factory.mktemp("scenarios") / "small.toml"
     path.write_text(
-        "nodes = 4\nseconds = 6.0\nhidden = [8]\nlr = 0.1\nlocal_steps = 1\ncycle_s = 1.0\ngrace_s = 4.0\nevaluate_s = 2.0\n"
+        "nodes = 4\n"
+        "seconds = 6.0\n"
+        "hidden = [8]\n"
+        "lr = 0.1\n"
+        "local_steps = 1\n"
+        "cycle_s = 1.0\n"
+        "grace_s = 4.0\n"
+        "evaluate_s = 2.0\n"
     )
     return str(path)
 
 
-def test_the_command_prints_one_document(scenario_file: str, here: Callable[..., tuple[object, str, str]]) -> None:
+def test_the_command_prints_one_document(
+    scenario_file: str, here: Callable[..., tuple[object, str, str]]
+) -> None:
     status, answer, rest = here(scenario_file, "--seed", "5", "--set", "nodes=5", "--json")
     assert (status, rest) == (0, "")
     document = json.loads(answer)
     assert set(document) >= KEYS
-    assert (document["scenario"], document["seed"], document["nodes"], document["isolated"]) == ("small", 5, 5, 0)
+    assert (document["scenario"], document["seed"], document["nodes"], document["isolated"]) == (
+        "small",
+        5,
+        5,
+        0,
+    )
     assert document["violations"] == []
     assert [set(point) for point in document["series"]] == [POINT_KEYS] * 4
     assert len(document["trace_hash"]) == 64
@@ -174,7 +218,11 @@ def test_a_sweep_is_lists_of_values(tmp_path: Path) -> None:
     path = tmp_path / "mine.toml"
     path.write_text("nodes = 3\n" + SWEEP)
     assert load(str(path)).nodes == 3
-    assert sweep_of(str(path)) == {"merge": ["FedAvg", "DecDiff"], "alpha": ["0.0", "0.5"], "seed": ["1", "2"]}
+    assert sweep_of(str(path)) == {
+        "merge": ["FedAvg", "DecDiff"],
+        "alpha": ["0.0", "0.5"],
+        "seed": ["1", "2"],
+    }
     path.write_text("[sweep]\nseed = 3\n")
     with pytest.raises(ConfigError, match="give a list"):
         sweep_of(str(path))
@@ -193,7 +241,9 @@ def test_a_sweep_runs_every_combination_over_the_cores(
     assert (status, rest) == (0, "")
     assert not drawn or plot.read_bytes().startswith(b"\x89PNG")
     rows = answer.splitlines()[1:5]
-    assert [row.split()[:2] for row in rows] == [[f"merge={m}", f"alpha={a}"] for m in ("FedAvg", "DecDiff") for a in (0.0, 0.5)]
+    assert [row.split()[:2] for row in rows] == [
+        [f"merge={m}", f"alpha={a}"] for m in ("FedAvg", "DecDiff") for a in (0.0, 0.5)
+    ]
     assert all("±" in row for row in rows)
     with table.open() as file:
         series = list(csv.DictReader(file))
@@ -202,14 +252,34 @@ def test_a_sweep_runs_every_combination_over_the_cores(
         product(("FedAvg", "DecDiff"), ("0.0", "0.5"), "12")
     )
     alone = run(load(scenario_file, ["nodes=3", "merge=DecDiff", "alpha=0.5"], 2))
-    told = json.loads(here(str(path), "--set", "nodes=3", "--compare", "merge=DecDiff", "--compare", "alpha=0.5", "--json")[1])
-    assert [one["trace_hash"] for one in told["runs"]][1] == alone.trace_hash, "a worker runs what one runs here"
+    told = json.loads(
+        here(
+            str(path),
+            "--set",
+            "nodes=3",
+            "--compare",
+            "merge=DecDiff",
+            "--compare",
+            "alpha=0.5",
+            "--json",
+        )[1]
+    )
+    assert [one["trace_hash"] for one in told["runs"]][1] == alone.trace_hash, (
+        "a worker runs what one runs here"
+    )
 
 
 @pytest.mark.long
-def test_values_to_compare_may_be_lists(scenario_file: str, here: Callable[..., tuple[object, str, str]]) -> None:
-    found = json.loads(here(scenario_file, "--set", "nodes=3", "--compare", "hidden=[8],[8, 4]", "--json")[1])
-    assert [run["parameters"] for run in found["runs"]] == [64 * 8 + 8 + 8 * 10 + 10, 64 * 8 + 8 + 8 * 4 + 4 + 4 * 10 + 10]
+def test_values_to_compare_may_be_lists(
+    scenario_file: str, here: Callable[..., tuple[object, str, str]]
+) -> None:
+    found = json.loads(
+        here(scenario_file, "--set", "nodes=3", "--compare", "hidden=[8],[8, 4]", "--json")[1]
+    )
+    assert [run["parameters"] for run in found["runs"]] == [
+        64 * 8 + 8 + 8 * 10 + 10,
+        64 * 8 + 8 + 8 * 4 + 4 + 4 * 10 + 10,
+    ]
 
 
 @pytest.mark.long
@@ -218,7 +288,14 @@ def test_the_command_compares_draws_and_says_what_failed(
 ) -> None:
     pytest.importorskip("matplotlib")
     plot = tmp_path / "curves.png"
-    values = ("--compare", "merge=FedAvg,VarianceCorrected", "--set", "target_accuracy=1.0", "--plot", str(plot))
+    values = (
+        "--compare",
+        "merge=FedAvg,VarianceCorrected",
+        "--set",
+        "target_accuracy=1.0",
+        "--plot",
+        str(plot),
+    )
     status, answer, rest = here(scenario_file, *values)
     assert status == 1
     assert answer.splitlines()[0].split()[:2] == ["run", "steps"]
@@ -226,13 +303,17 @@ def test_the_command_compares_draws_and_says_what_failed(
     assert plot.read_bytes().startswith(b"\x89PNG")
 
 
-def test_a_plot_without_matplotlib_says_how_to_get_it(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_a_plot_without_matplotlib_says_how_to_get_it(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     monkeypatch.setattr("importlib.util.find_spec", lambda name: None)
     with pytest.raises(ConfigError, match=r"pip install matplotlib"):
         check_file(tmp_path / "curves.png")
 
 
-def test_a_long_run_says_now_and_then_how_far_it_is(scenario_file: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_long_run_says_now_and_then_how_far_it_is(
+    scenario_file: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(render, "PROGRESS_S", 0.0)
     done = CliRunner().invoke(verbs.application(), ["simulate", scenario_file, "--json"])
     assert done.exit_code == 0, done.output
@@ -240,7 +321,9 @@ def test_a_long_run_says_now_and_then_how_far_it_is(scenario_file: str, monkeypa
     assert "small: 3 of 6 virtual s\n" in done.stderr
 
 
-def test_progress_is_told_only_when_there_is_some(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_progress_is_told_only_when_there_is_some(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     monkeypatch.setattr(render, "PROGRESS_S", 0.0)
     tell = render.progress_lines(render.Screen(as_json=False), lambda done: f"{done:.0f} of 3 runs")
     for done in (0, 0, 1, 1, 3):
@@ -249,12 +332,20 @@ def test_progress_is_told_only_when_there_is_some(monkeypatch: pytest.MonkeyPatc
 
 
 def test_one_is_one() -> None:
-    assert [render.counted(value, "violation") for value in (0, 1, 1200)] == ["0 violations", "1 violation", "1,200 violations"]
+    assert [render.counted(value, "violation") for value in (0, 1, 1200)] == [
+        "0 violations",
+        "1 violation",
+        "1,200 violations",
+    ]
 
 
 @pytest.mark.parametrize(("flag", "name"), [("--plot", "a.png"), ("--out", "a.csv")])
 def test_a_file_that_cannot_be_written_is_told_before_the_run(
-    flag: str, name: str, scenario_file: str, here: Callable[..., tuple[object, str, str]], tmp_path: Path
+    flag: str,
+    name: str,
+    scenario_file: str,
+    here: Callable[..., tuple[object, str, str]],
+    tmp_path: Path,
 ) -> None:
     pytest.importorskip("matplotlib")
     (tmp_path / name).mkdir()
@@ -274,11 +365,15 @@ def test_a_plot_that_cannot_be_written_costs_no_result(
     status, answer, rest = here(scenario_file, "--plot", str(full))
     assert status == 1
     assert "No space left" in rest
-    assert answer.splitlines()[0].split()[:2] == ["run", "steps"], "the answer is there all the same"
+    assert answer.splitlines()[0].split()[:2] == ["run", "steps"], (
+        "the answer is there all the same"
+    )
 
 
 def test_a_run_whose_models_are_lost_ends_with_one_and_a_sentence(
-    scenario_file: str, here: Callable[..., tuple[object, str, str]], monkeypatch: pytest.MonkeyPatch
+    scenario_file: str,
+    here: Callable[..., tuple[object, str, str]],
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A real process of a real cluster is lost in test_parts.py."""
 
@@ -304,17 +399,28 @@ def test_a_run_whose_models_are_lost_ends_with_one_and_a_sentence(
         (("quickstart", "--plot", "curves.txt"), "a picture"),
         (("swarm", "--seeds", "2", "--set", "lose=1"), "did you mean 'loss'"),
         (("quickstart", "--seed", "2", "--compare", "seed=1,2"), "leave --seed out"),
-        (("quickstart", "--ray", "--baselines"), "--baselines is for one run on this machine; leave --ray out"),
+        (
+            ("quickstart", "--ray", "--baselines"),
+            "--baselines is for one run on this machine; leave --ray out",
+        ),
         (("quickstart", "--out", "series.txt"), "a table is a .csv or .parquet"),
-        (("quickstart", "--show-split", "--compare", "alpha=0,1"), "for one run on this machine; leave --compare out"),
+        (
+            ("quickstart", "--show-split", "--compare", "alpha=0,1"),
+            "for one run on this machine; leave --compare out",
+        ),
         (("quickstart", "--show-split", "--set", "split=class"), "did you mean 'classes'"),
         (("quickstart", "--show-split", "--set", "split=owners"), "owners="),
         (("swarm", "--set", "heal_s=0"), "set heal_s"),
         (("modest", "--set", "gone=0.5", "--set", "nodes=4", "--set", "seconds=2"), "lower gone_s"),
-        (("quickstart", "--baselines", "--seeds", "2"), "for one run on this machine; leave --seeds out"),
+        (
+            ("quickstart", "--baselines", "--seeds", "2"),
+            "for one run on this machine; leave --seeds out",
+        ),
     ],
 )
-def test_bad_input_ends_with_two(arguments: tuple[str, ...], sentence: str, here: Callable[..., tuple[object, str, str]]) -> None:
+def test_bad_input_ends_with_two(
+    arguments: tuple[str, ...], sentence: str, here: Callable[..., tuple[object, str, str]]
+) -> None:
     status, answer, rest = here(*arguments)
     assert (status, answer) == (2, "")
     assert sentence in rest

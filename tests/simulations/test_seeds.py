@@ -1,4 +1,6 @@
-"""Seeds that draw their own faults: a handful of them, those that failed once, and the command that runs many."""
+"""Seeds that draw their own faults: a handful of them, those that failed once, and the command that
+runs many.
+"""
 
 from __future__ import annotations
 
@@ -24,17 +26,22 @@ from tests.support.commands import command
 from tests.support.processes import called
 from tests.support.waiting import wait_for
 
-SEEDS = max(4, int(os.environ.get("P2PNODE_SWARM_SEEDS", "4")))  # 200 for a submission, 2,000 for a release
+# 200 for a submission, 2,000 for a release.
+SEEDS = max(4, int(os.environ.get("P2PNODE_SWARM_SEEDS", "4")))
 PART = 100  # seeds to a test, so that one that is interrupted has counted those before
 FAILED = tomllib.loads(REGRESSIONS.read_text("utf-8"))["failed"]
 
 
 @cache
 def runs_from(first: int) -> list[dict[str, Any]]:
-    """The seeds of one part: a handful, by one process, which imports torch; or as many as there is time for."""
+    """The seeds of one part: a handful, by one process, which imports torch; or as many as there is
+    time for.
+    """
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONHASHSEED", "4242")
-        return run_seeds("swarm", [], range(first, min(first + PART, SEEDS + 1)), workers=1 if SEEDS == 4 else 0)
+        return run_seeds(
+            "swarm", [], range(first, min(first + PART, SEEDS + 1)), workers=1 if SEEDS == 4 else 0
+        )
 
 
 def run_here(scenario: str, changes: Sequence[str], seed: int) -> dict[str, Any]:
@@ -59,22 +66,43 @@ def test_no_seed_breaks_a_promise(first: int) -> None:
 @pytest.mark.parametrize("changes", sorted({tuple(one["changes"]) for one in FAILED}))
 def test_what_failed_once_never_does_again(changes: tuple[str, ...]) -> None:
     for scenario in sorted({one["scenario"] for one in FAILED}):
-        again = [one["seed"] for one in FAILED if tuple(one["changes"]) == changes and one["scenario"] == scenario]
-        assert {seed: run_here(scenario, changes, seed)["violations"] for seed in again} == {seed: [] for seed in again}
+        again = [
+            one["seed"]
+            for one in FAILED
+            if tuple(one["changes"]) == changes and one["scenario"] == scenario
+        ]
+        assert {seed: run_here(scenario, changes, seed)["violations"] for seed in again} == {
+            seed: [] for seed in again
+        }
 
 
 @pytest.mark.long
 def test_a_seed_is_a_run_whatever_the_hash_seed_and_the_worker() -> None:
-    """One of models with nodes that come, go and crash, one of scalars with a partition; this process has another hash seed."""
+    """One of models with nodes that come, go and crash, one of scalars with a partition; this
+    process has another hash seed.
+    """
     for one in runs_from(1)[1:3]:
-        assert {**one, "wall_seconds": 0} == json.loads(json.dumps({**run_here("swarm", [], one["seed"]), "wall_seconds": 0}))
+        assert {**one, "wall_seconds": 0} == json.loads(
+            json.dumps({**run_here("swarm", [], one["seed"]), "wall_seconds": 0})
+        )
     assert len({one["trace_hash"] for one in runs_from(1)}) == len(runs_from(1))
 
 
 @pytest.mark.long
-def test_the_command_tells_of_all_seeds_and_how_to_repeat_one_that_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_command_tells_of_all_seeds_and_how_to_repeat_one_that_fails(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: {0})  # one worker, which imports torch
-    quick = ("--set", "seconds=3", "--set", "heal_s=1", "--set", "quiet_s=0", "--set", "target_accuracy=1.0")
+    quick = (
+        "--set",
+        "seconds=3",
+        "--set",
+        "heal_s=1",
+        "--set",
+        "quiet_s=0",
+        "--set",
+        "target_accuracy=1.0",
+    )
     done = command("simulate", "swarm", "--seeds", "2", "--seed", "8", *quick, "--json")
     assert done.returncode == 1
     document = json.loads(done.stdout)
@@ -82,7 +110,10 @@ def test_the_command_tells_of_all_seeds_and_how_to_repeat_one_that_fails(monkeyp
     assert document["violations"] == sum(len(one["violations"]) for one in document["runs"])
     assert [one["seed"] for one in document["runs"]] == [8, 9]
     assert all(0 < one["end"]["accuracy_mean"] < 1 for one in document["runs"])
-    again = "p2pnode simulate swarm --seed 9 --set seconds=3 --set heal_s=1 --set quiet_s=0 --set target_accuracy=1.0"
+    again = (
+        "p2pnode simulate swarm --seed 9 --set seconds=3 --set heal_s=1 --set quiet_s=0 --set "
+        "target_accuracy=1.0"
+    )
     assert document["runs"][1]["repeat"] == again
     assert again in done.stderr
 
@@ -90,8 +121,12 @@ def test_the_command_tells_of_all_seeds_and_how_to_repeat_one_that_fails(monkeyp
 def test_a_run_that_never_ends_is_one_failed_seed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(seeds_module, "SEED_S_MAX", 0.1)
     told: list[int] = []
-    runs = run_seeds("swarm", ["seconds=100000", "heal_s=1"], [4, 5], workers=1, progress=told.append)
-    assert {one["seed"]: one["violations"] for one in runs} == {key: ["end: the run died, or never ended"] for key in (4, 5)}
+    runs = run_seeds(
+        "swarm", ["seconds=100000", "heal_s=1"], [4, 5], workers=1, progress=told.append
+    )
+    assert {one["seed"]: one["violations"] for one in runs} == {
+        key: ["end: the run died, or never ended"] for key in (4, 5)
+    }
     assert told[-1] == 2
 
 
@@ -109,11 +144,13 @@ def test_a_cluster_runs_the_same_though_it_loses_a_worker() -> None:
     thread.start()
     found = run_all(scenarios, ray="local")
     thread.join()
-    assert [one and one.trace_hash for one in found] == [compare_with_faultless(one).trace_hash for one in scenarios]
+    assert [one and one.trace_hash for one in found] == [
+        compare_with_faultless(one).trace_hash for one in scenarios
+    ]
     wait_for(lambda: not called("ray::_answer"), "the end of all that it started")
 
 
-# --- what is drawn ----------------------------------------------------------------------------------------------------
+# --- what is drawn --------------------------------------------------------------------------------
 
 
 def test_every_seed_draws_a_scenario_of_its_own_and_every_fault_is_drawn() -> None:
@@ -121,14 +158,38 @@ def test_every_seed_draws_a_scenario_of_its_own_and_every_fault_is_drawn() -> No
     usual = Faults()
     apart: set[str] = set()
     for scenario in scenarios:
-        apart |= {key for key in Faults.__dataclass_fields__ if getattr(scenario, key) != getattr(usual, key)}
-    never = {"contacts", "day_s", "disaster_s", "loss_fraction", "disaster_victims", "repair", "disjoint_classes", "poisoners"}
-    never |= {"attack", "attackers", "gone", "gone_s", "gone_per_minute", "odd", "odd_members", "compare_members"}
+        apart |= {
+            key
+            for key in Faults.__dataclass_fields__
+            if getattr(scenario, key) != getattr(usual, key)
+        }
+    never = {
+        "contacts",
+        "day_s",
+        "disaster_s",
+        "loss_fraction",
+        "disaster_victims",
+        "repair",
+        "disjoint_classes",
+        "poisoners",
+    }
+    never |= {
+        "attack",
+        "attackers",
+        "gone",
+        "gone_s",
+        "gone_per_minute",
+        "odd",
+        "odd_members",
+        "compare_members",
+    }
     never |= {"names", "ban_entries", "invited"}
     fixed = {"crash_share", "grace_s", "heal_s"}
     assert set(Faults.__dataclass_fields__) - apart <= never | fixed
     assert len({scenario.loss for scenario in scenarios}) > 100
-    assert all(scenario.mode == ("scalars" if scenario.seed % 2 else "models") for scenario in scenarios)
+    assert all(
+        scenario.mode == ("scalars" if scenario.seed % 2 else "models") for scenario in scenarios
+    )
 
 
 def test_what_is_set_holds_against_what_is_drawn() -> None:
@@ -154,8 +215,17 @@ def test_islands_have_longer_to_heal_unless_told_otherwise() -> None:
 def test_a_control_run_is_the_same_without_faults() -> None:
     wild = load("swarm", seed=6)
     control: Any = wild.control
-    assert (control.nodes, control.seconds, control.heal_s, control.local_steps) == (wild.nodes, wild.seconds, wild.heal_s, 1)
-    off = {key: getattr(control, key) for key in Faults.__dataclass_fields__ if key not in ("heal_s", "grace_s")}
+    assert (control.nodes, control.seconds, control.heal_s, control.local_steps) == (
+        wild.nodes,
+        wild.seconds,
+        wild.heal_s,
+        1,
+    )
+    off = {
+        key: getattr(control, key)
+        for key in Faults.__dataclass_fields__
+        if key not in ("heal_s", "grace_s")
+    }
     assert off == {key: getattr(Faults(), key) for key in off}
     assert control.draw == ""
 
@@ -168,7 +238,14 @@ def test_who_draws_must_heal() -> None:
 @pytest.mark.long
 def test_a_task_may_print_in_a_worker(tmp_path: Path) -> None:
     """It doesn't disturb the worker's answers."""
-    task = "from p2pnode.tasks.digits import digits\nprint('loading')\ndef make_task(shard): return digits(shard)\n"
+    task = (
+        "from p2pnode.tasks.digits import digits\n"
+        "print('loading')\n"
+        "def make_task(shard): return digits(shard)\n"
+    )
     (tmp_path / "task.py").write_text(task)
-    [found] = run_all([load("quickstart", [f"task={tmp_path}/task.py:make_task", "nodes=2", "seconds=1"], 1)], workers=1)
+    [found] = run_all(
+        [load("quickstart", [f"task={tmp_path}/task.py:make_task", "nodes=2", "seconds=1"], 1)],
+        workers=1,
+    )
     assert found is not None, "the run died"

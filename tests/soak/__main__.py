@@ -1,6 +1,8 @@
-"""`python -m tests.soak [NAME …] [--kills N] [--terms N] [--minutes M] [--json]`: the long form, and its report.
+"""`python -m tests.soak [NAME …] [--kills N] [--terms N] [--minutes M] [--json]`: the long form,
+and its report.
 
-Owns the command line and nothing else. Exit status 1 when anything failed, 2 for a name that isn't there.
+Owns the command line and nothing else. Exit status 1 when anything failed, 2 for a name that isn't
+there.
 """
 
 from __future__ import annotations
@@ -114,16 +116,35 @@ RUNS: dict[str, Run] = {
 
 
 def _options(argv: list[str]) -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="python -m tests.soak", description="Real daemons under what really happens to them.")
-    parser.add_argument("names", nargs="*", metavar="NAME", help=f"what to do: {', '.join(RUNS)} (default: all)")
+    parser = argparse.ArgumentParser(
+        prog="python -m tests.soak", description="Real daemons under what really happens to them."
+    )
+    parser.add_argument(
+        "names", nargs="*", metavar="NAME", help=f"what to do: {', '.join(RUNS)} (default: all)"
+    )
     parser.add_argument("--kills", type=int, default=200, help="SIGKILLs of daemons (200)")
     parser.add_argument("--terms", type=int, default=500, help="SIGTERMs (500)")
-    parser.add_argument("--deaths", type=int, default=100, help="SIGKILLs of training processes (100)")
-    parser.add_argument("--hangs", type=int, default=8, help="training processes that are stopped for good (8)")
-    parser.add_argument("--fills", type=int, default=20, help="times that the disk is filled and freed (20)")
-    parser.add_argument("--partitions", type=int, default=3, help="partitions between namespaces (3)")
-    parser.add_argument("--minutes", type=float, default=5.0, help="of faulty proxies, of a shared model, and of the soak (5)")
-    parser.add_argument("--task", default=TASK, help="what a shared model learns (two classes of points)")
+    parser.add_argument(
+        "--deaths", type=int, default=100, help="SIGKILLs of training processes (100)"
+    )
+    parser.add_argument(
+        "--hangs", type=int, default=8, help="training processes that are stopped for good (8)"
+    )
+    parser.add_argument(
+        "--fills", type=int, default=20, help="times that the disk is filled and freed (20)"
+    )
+    parser.add_argument(
+        "--partitions", type=int, default=3, help="partitions between namespaces (3)"
+    )
+    parser.add_argument(
+        "--minutes",
+        type=float,
+        default=5.0,
+        help="of faulty proxies, of a shared model, and of the soak (5)",
+    )
+    parser.add_argument(
+        "--task", default=TASK, help="what a shared model learns (two classes of points)"
+    )
     parser.add_argument("--seed", type=int, default=0, help="of instants and faults (0)")
     parser.add_argument("--json", action="store_true", help="one JSON document a name on stdout")
     parser.add_argument("--keep", metavar="DIR", help="leave data directories and logs there")
@@ -152,7 +173,9 @@ def _show(outcome: Outcome) -> None:
     if outcome.skipped:
         print(f"{outcome.name:<11} skipped: {outcome.skipped}")
     for key, value in outcome.figures.items():
-        for line in value if isinstance(value, list) and value and isinstance(value[0], dict) else [value]:
+        for line in (
+            value if isinstance(value, list) and value and isinstance(value[0], dict) else [value]
+        ):
             print(f"{'':<11} {key:<36} {line}")
     for complaint in outcome.complaints:
         print(f"{'':<11} ! {complaint}")

@@ -1,8 +1,10 @@
-"""Four daemons in four network namespaces that are cut into halves and joined again: one swarm by itself, models merged across.
+"""Four daemons in four network namespaces that are cut into halves and joined again: one swarm by
+itself, models merged across.
 
-Owns the village: a namespace for each daemon, and one with two bridges and the trunk between them, which is what breaks. All of
-it lives as long as processes that hold it, as in `tests.support.nat_lab`, whose rights it needs. A trunk that is down says
-nothing to anybody: no reset, no unreachable, as when a radio link fails. Idea: catalogue M (partitions), Jepsen.
+Owns the village: a namespace for each daemon, and one with two bridges and the trunk between them,
+which is what breaks. All of it lives as long as processes that hold it, as in
+`tests.support.nat_lab`, whose rights it needs. A trunk that is down says nothing to anybody: no
+reset, no unreachable, as when a radio link fails. Idea: catalogue M (partitions), Jepsen.
 """
 
 from __future__ import annotations
@@ -23,7 +25,8 @@ from tests.support.nat_lab import namespace
 
 PARTITION = "namespace partition"
 SIDES = ("left", "left", "right", "right")
-APART_S_MAX = 90.0  # until links that say nothing count as dead; a probe and its retries take twenty seconds
+# Until links that say nothing count as dead; a probe and its retries take twenty seconds.
+APART_S_MAX = 90.0
 TOGETHER_S_MAX = 150.0  # back offs reach a minute
 PORT = 4001
 
@@ -59,7 +62,19 @@ def village() -> Iterator[Village]:
         for number, side in enumerate(SIDES, 1):
             home = stack.enter_context(namespace(f"home {number}", f"10.77.0.{number}"))
             near = f"home{number}"
-            hub.run("ip", "link", "add", near, "type", "veth", "peer", "name", "out", "netns", str(home.pid))
+            hub.run(
+                "ip",
+                "link",
+                "add",
+                near,
+                "type",
+                "veth",
+                "peer",
+                "name",
+                "out",
+                "netns",
+                str(home.pid),
+            )
             hub.run("ip", "link", "set", near, "master", side, "up")
             home.run("ip", "address", "add", f"{home.address}/24", "dev", "out")
             home.run("ip", "link", "set", "out", "up")
@@ -96,7 +111,9 @@ class Villagers:
 def villagers(directory: Path, **settings: Any) -> Iterator[Villagers]:
     """Daemons that are all linked; the first has created the swarm."""
     with village() as made, ExitStack() as stack:
-        daemons = [_daemon(directory, home, number, settings) for number, home in enumerate(made.homes)]
+        daemons = [
+            _daemon(directory, home, number, settings) for number, home in enumerate(made.homes)
+        ]
         for one in daemons:
             stack.callback(one.close)
         daemons[0].start()
@@ -119,7 +136,11 @@ def apart(directory: Path, outcome: Outcome, times: int = 1, **settings: Any) ->
         for _ in range(times):
             try:
                 _partition(made, apart_s, together_s)
-                wrong = [f"{one.name}: {trouble}" for one in made.daemons for trouble in troubles(one.said())]
+                wrong = [
+                    f"{one.name}: {trouble}"
+                    for one in made.daemons
+                    for trouble in troubles(one.said())
+                ]
                 outcome.tried(PARTITION, "; ".join(wrong))
             except SoakError as error:
                 made.village.fix()
@@ -135,7 +156,12 @@ def apart(directory: Path, outcome: Outcome, times: int = 1, **settings: Any) ->
 def _daemon(directory: Path, home: Namespace, number: int, settings: dict[str, Any]) -> Daemon:
     where = {"listen": f"/ip4/{home.address}/tcp/{PORT}", "shard_index": number}
     name = f"{SIDES[number]}{number}"
-    return Daemon(directory / name, {**SETTINGS, **settings, **where}, directory / f"{name}.log", soak.Place(tuple(home.inside(()))))
+    return Daemon(
+        directory / name,
+        {**SETTINGS, **settings, **where},
+        directory / f"{name}.log",
+        soak.Place(tuple(home.inside(()))),
+    )
 
 
 def _partition(made: Villagers, apart_s: list[float], together_s: list[float]) -> None:
@@ -161,7 +187,11 @@ def _linked_only_to(one: Daemon, mine: set[str]) -> None:
 
 
 def _linked_to(one: Daemon, others: set[str]) -> None:
-    one.until(lambda status: others <= linked(status), f"links to all {len(others)} others", TOGETHER_S_MAX)
+    one.until(
+        lambda status: others <= linked(status),
+        f"links to all {len(others)} others",
+        TOGETHER_S_MAX,
+    )
 
 
 def _merges_from(one: Daemon, theirs: set[str], since: float) -> None:

@@ -1,6 +1,7 @@
 """Counting tries: how many of how many failed, and the first reasons.
 
-Owns the words of a result, for people, for programs and for `tests.project.tally`. Several threads may count at once.
+Owns the words of a result, for people, for programs and for `tests.project.tally`. Several threads
+may count at once.
 """
 
 from __future__ import annotations
@@ -17,7 +18,10 @@ COMPLAINTS_MAX = 20  # kept in words; the others are only counted
 
 @dataclass(slots=True)
 class Outcome:
-    """What one name of the soak has found. `figures`: what was measured besides; `skipped`: why nothing was tried."""
+    """What one name of the soak has found.
+
+    `figures`: what was measured besides; `skipped`: why nothing was tried.
+    """
 
     name: str
     skipped: str = ""
@@ -60,9 +64,12 @@ class Outcome:
         """For `--json`."""
         counts = {key: {"failed": failed, "of": of} for key, (failed, of) in self.counts.items()}
         return {
-            "name": self.name, "skipped": self.skipped or None, "counts": counts, "figures": self.figures,
+            "name": self.name,
+            "skipped": self.skipped or None,
+            "counts": counts,
+            "figures": self.figures,
             "complaints": self.complaints,
-        }  # fmt: skip
+        }
 
 
 def quantile(values: Sequence[float], share: float) -> float | None:

@@ -1,7 +1,9 @@
-"""A daemon as a person starts it, which can be ended in every way and started again in its directory.
+"""A daemon as a person starts it, which can be ended in every way and started again in its
+directory.
 
-Owns the process it started, by its id, and reads of it what anybody may: the control socket, the log, /proc. Never waits without
-a deadline, and says at the end of one what it has waited for, with the end of the log.
+Owns the process it started, by its id, and reads of it what anybody may: the control socket, the
+log, /proc. Never waits without a deadline, and says at the end of one what it has waited for, with
+the end of the log.
 """
 
 from __future__ import annotations
@@ -26,9 +28,13 @@ from tests.support.processes import P2PNODE_PLAIN, ROOT, alive, environment
 
 READY_S_MAX = 240.0  # a start on a machine that does much else; else 4
 UNTIL_S_MAX = 120.0  # likewise; else 1
-SEARCH_S = 0.05  # between two looks at a daemon's status: the control API answers questions and tells nothing by itself
+# Between two looks at a daemon's status: the control API answers questions and tells nothing by
+# itself.
+SEARCH_S = 0.05
 TASK = "tests.soak.task:make_task"
-CHECKPOINT_EVERY = "checkpoint_every_s" if "checkpoint_every_s" in Config.__dataclass_fields__ else "save_every_s"
+CHECKPOINT_EVERY = (
+    "checkpoint_every_s" if "checkpoint_every_s" in Config.__dataclass_fields__ else "save_every_s"
+)
 
 Status = dict[str, Any]
 
@@ -39,7 +45,10 @@ class SoakError(AssertionError):
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """Where a daemon runs. `prefix`: the command that puts another there; `root`: its file system, as it is seen from here."""
+    """Where a daemon runs.
+
+    `prefix`: the command that puts another there; `root`: its file system, as it is seen from here.
+    """
 
     prefix: tuple[str, ...] = ()
     root: Path = Path("/")
@@ -54,7 +63,10 @@ HERE = Place()
 
 @dataclass(frozen=True, slots=True)
 class Usage:
-    """What one process holds. `memory`: bytes of its own, in RAM or swapped out; pages of files come and go."""
+    """What one process holds.
+
+    `memory`: bytes of its own, in RAM or swapped out; pages of files come and go.
+    """
 
     files: int
     threads: int
@@ -62,7 +74,10 @@ class Usage:
 
 
 class Daemon:
-    """One node; `settings` are keys of the config file. `log` is added to by each of its processes."""
+    """One node; `settings` are keys of the config file.
+
+    `log` is added to by each of its processes.
+    """
 
     def __init__(
         self,
@@ -78,21 +93,43 @@ class Daemon:
         self.process: subprocess.Popen[str] | None = None
         self.began = 0.0  # when the present process was started
         users = {key: users_of(key) for key in settings}
-        self.settings = {key: value for key, value in settings.items() if settings["mode"] in (users[key] or LEARNING_MODES)}
+        self.settings = {
+            key: value
+            for key, value in settings.items()
+            if settings["mode"] in (users[key] or LEARNING_MODES)
+        }
         self._place = place
         self._program = tuple(program)
         self._inner = directory
 
-    # --- its life -------------------------------------------------------------------------------------------------------
+    # --- its life ---------------------------------------------------------------------------------
 
     def start(self) -> None:
         """Start a process, and wait for nothing."""
         self.close()
-        settings = [part for key, value in self.settings.items() for part in ("--set", f"{key_of(key)}={_text(value)}")]
-        command = [*self._place.prefix, *self._program, "run", "--json", "--data-dir", str(self._inner), *settings]
+        settings = [
+            part
+            for key, value in self.settings.items()
+            for part in ("--set", f"{key_of(key)}={_text(value)}")
+        ]
+        command = [
+            *self._place.prefix,
+            *self._program,
+            "run",
+            "--json",
+            "--data-dir",
+            str(self._inner),
+            *settings,
+        ]
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(
-                command, cwd=ROOT, env=environment(), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=log, text=True
+                command,
+                cwd=ROOT,
+                env=environment(),
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=log,
+                text=True,
             )
         self.began = time.monotonic()
 
@@ -128,10 +165,13 @@ class Daemon:
         try:
             return self.process.wait(seconds)
         except subprocess.TimeoutExpired:
-            raise SoakError(f"{self.name} has not ended within {seconds:.0f} s of {what}:\n{self.tail()}") from None
+            raise SoakError(
+                f"{self.name} has not ended within {seconds:.0f} s of {what}:\n{self.tail()}"
+            ) from None
 
     def ended(self, seconds: float, below: Iterable[int] = ()) -> tuple[int, float]:
-        """Its exit status, within `seconds`, and how long it took; time in which others had the CPUs is not counted.
+        """Its exit status, within `seconds`, and how long it took; time in which others had the
+        CPUs is not counted.
 
         `below`: the processes that it has to end itself.
         """
@@ -161,13 +201,15 @@ class Daemon:
             self.process.stdout.close()
         self.process = None
 
-    # --- what it says ---------------------------------------------------------------------------------------------------
+    # --- what it says -----------------------------------------------------------------------------
 
     def status(self) -> Status:
         """Raises NotRunning, TimeoutError."""
         return ask(self.directory, {"do": "status"})
 
-    def until(self, fits: Callable[[Status], Any], what: str, seconds: float = UNTIL_S_MAX) -> Status:
+    def until(
+        self, fits: Callable[[Status], Any], what: str, seconds: float = UNTIL_S_MAX
+    ) -> Status:
         """The first status that fits; `what` says in a few words what is waited for."""
         end = time.monotonic() + seconds
         status: Status = {}
@@ -176,17 +218,24 @@ class Daemon:
                 status = self.status()
             except (NotRunning, TimeoutError, ControlError):
                 if not self.running:
-                    raise SoakError(f"{self.name} ended while it should come to {what}:\n{self.tail()}") from None
+                    raise SoakError(
+                        f"{self.name} ended while it should come to {what}:\n{self.tail()}"
+                    ) from None
             else:
                 if fits(status):
                     return status
             if time.monotonic() > end:
-                raise SoakError(f"{self.name} has not come to {what} within {seconds:.0f} s: {brief(status)}\n{self.tail()}")
+                raise SoakError(
+                    f"{self.name} has not come to {what} within {seconds:.0f} s: {brief(status)}\n"
+                    f"{self.tail()}"
+                )
             time.sleep(SEARCH_S)
 
     def learns_on(self, beyond: int, seconds: float = UNTIL_S_MAX) -> Status:
         """The first status with more than `beyond` steps."""
-        return self.until(lambda status: status["steps"] > beyond, f"more than {beyond} steps", seconds)
+        return self.until(
+            lambda status: status["steps"] > beyond, f"more than {beyond} steps", seconds
+        )
 
     def said(self, since: int = 0) -> str:
         """Its log, from byte `since`."""
@@ -205,7 +254,9 @@ class Daemon:
 
 
 def _starved_s(pids: Iterable[int]) -> float:
-    """How long threads of processes were ready to run and had no CPU, all together; what is gone counts nothing."""
+    """How long threads of processes were ready to run and had no CPU, all together; what is gone
+    counts nothing.
+    """
     waited = 0
     for pid in pids:
         for thread in (Path("/proc") / str(pid) / "task").glob("*/schedstat"):
@@ -218,13 +269,17 @@ def usage(pid: int) -> Usage:
     """What a process holds. Raises OSError when there is none."""
     directory = Path("/proc") / str(pid)
     said = dict(line.split(":\t", 1) for line in (directory / "status").read_text().splitlines())
-    own = sum(int(said[key].split()[0]) for key in ("RssAnon", "VmSwap") if key in said) * 1024  # files' pages are the kernel's
+    # Files' pages are the kernel's.
+    own = sum(int(said[key].split()[0]) for key in ("RssAnon", "VmSwap") if key in said) * 1024
     return Usage(len(os.listdir(directory / "fd")), len(os.listdir(directory / "task")), own)
 
 
 @contextlib.contextmanager
 def at_once() -> Iterator[None]:
-    """This thread runs before all others: for blows that must fall in time, and judged times. Without rights, as usual."""
+    """This thread runs before all others: for blows that must fall in time, and judged times.
+
+    Without rights, as usual.
+    """
     usual = os.sched_getscheduler(0)
     try:
         os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))
@@ -246,7 +301,9 @@ def gone(pid: int, seconds: float, what: str) -> None:
         return
     try:
         while alive(pid):
-            if not select.select([ended], [], [], max(0.0, end - time.monotonic()))[0] and alive(pid):
+            if not select.select([ended], [], [], max(0.0, end - time.monotonic()))[0] and alive(
+                pid
+            ):
                 raise SoakError(f"{what} (process {pid}) is still there after {seconds:.0f} s")
     finally:
         os.close(ended)
@@ -254,7 +311,20 @@ def gone(pid: int, seconds: float, what: str) -> None:
 
 def brief(status: Status) -> dict[str, Any]:
     """What a person wants to see of a status when something is wrong."""
-    keys = ("state", "phase", "peers", "age", "steps", "sequence", "merges", "errors", "faults", "trainer", "store", "scalars")
+    keys = (
+        "state",
+        "phase",
+        "peers",
+        "age",
+        "steps",
+        "sequence",
+        "merges",
+        "errors",
+        "faults",
+        "trainer",
+        "store",
+        "scalars",
+    )
     return {key: status.get(key) for key in keys}
 
 

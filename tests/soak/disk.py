@@ -1,6 +1,8 @@
-"""What lies in the data directory of a daemon that doesn't run: the newest checkpoint, and whether it is whole.
+"""What lies in the data directory of a daemon that doesn't run: the newest checkpoint, and whether
+it is whole.
 
-Owns reading from outside, by the directory's documented form and not by the daemon's code. Changes nothing there.
+Owns reading from outside, by the directory's documented form and not by the daemon's code. Changes
+nothing there.
 """
 
 from __future__ import annotations
@@ -23,7 +25,10 @@ class Kept:
 
 
 def kept(directory: Path) -> Kept:
-    """The last good state. Raises ValueError with the reason when the newest that counts is damaged."""
+    """The last good state.
+
+    Raises ValueError with the reason when the newest that counts is damaged.
+    """
     notes = sorted((directory / CHECKPOINTS).glob("*.note"))
     if not notes:
         return Kept()
@@ -32,7 +37,9 @@ def kept(directory: Path) -> Kept:
     try:
         data = path.read_bytes()
     except OSError as error:
-        raise ValueError(f"checkpoint {path.name} has a note and can't be read ({error.strerror})") from None
+        raise ValueError(
+            f"checkpoint {path.name} has a note and can't be read ({error.strerror})"
+        ) from None
     if len(data) != note["size"] or sha256(data).hexdigest() != note["sha256"]:
         raise ValueError(f"checkpoint {path.name} isn't what its note says")
     return Kept(note["steps"], note["age"], note["number"])
@@ -46,4 +53,8 @@ def put_aside(directory: Path) -> list[str]:
 def left_over(directory: Path) -> list[str]:
     """What a clean end must not leave: half-written files, sockets, room kept for models."""
     ends = (".tmp", ".sock", ".spare")
-    return sorted(str(path.relative_to(directory)) for path in directory.rglob("*") if path.name.endswith(ends))
+    return sorted(
+        str(path.relative_to(directory))
+        for path in directory.rglob("*")
+        if path.name.endswith(ends)
+    )

@@ -1,7 +1,8 @@
-"""Daemons behind proxies that cut, reset, delay, stall, throttle and refuse: afterwards all is as before.
+"""Daemons behind proxies that cut, reset, delay, stall, throttle and refuse: afterwards all is as
+before.
 
-Owns the plan's course. Each daemon is announced at its proxy's address, so every link goes through the proxy of the one that was
-dialed. Idea: catalogue D8 (a churning proxy), M (faults of links).
+Owns the plan's course. Each daemon is announced at its proxy's address, so every link goes through
+the proxy of the one that was dialed. Idea: catalogue D8 (a churning proxy), M (faults of links).
 """
 
 from __future__ import annotations
@@ -20,14 +21,21 @@ from tests.support.proxy import Fault, Proxy, plan
 
 FAULTS = "proxy faults"
 HEALED_S_MAX = 150.0  # back offs reach a minute, and the machine may be loaded
-BACK_S_MAX = 60.0  # for descriptors and threads: closed links linger for some deadlines of ten seconds
-FILES_MORE_MAX = 4  # descriptors above the baseline: a link that is being renewed, a question at the control socket
-MEMORY_MORE_MAX = 48 << 20  # bytes above the baseline (guess: caches of code that only faults run, and of the allocator)
+# For descriptors and threads: closed links linger for some deadlines of ten seconds.
+BACK_S_MAX = 60.0
+# Descriptors above the baseline: a link that is being renewed, a question at the control socket.
+FILES_MORE_MAX = 4
+# Bytes above the baseline (guess: caches of code that only faults run, and of the allocator).
+MEMORY_MORE_MAX = 48 << 20
 
 
 @contextmanager
-def behind_proxies(directory: Path, victims: int, **settings: Any) -> Iterator[tuple[Swarm, list[Proxy]]]:
-    """A swarm in which each daemon is reached through a proxy of its own, in the order of `Swarm.all`."""
+def behind_proxies(
+    directory: Path, victims: int, **settings: Any
+) -> Iterator[tuple[Swarm, list[Proxy]]]:
+    """A swarm in which each daemon is reached through a proxy of its own, in the order of
+    `Swarm.all`.
+    """
     names = [*(f"victim{i}" for i in range(victims)), "observer"]
     with ExitStack() as stack:
         proxies = [Proxy() for _ in names]
@@ -40,7 +48,10 @@ def behind_proxies(directory: Path, victims: int, **settings: Any) -> Iterator[t
 def _addresses(proxy: Proxy) -> dict[str, str]:
     """Where a daemon listens, and what it tells others instead."""
     proxy.target = _free_port()
-    return {"listen": f"/ip4/127.0.0.1/tcp/{proxy.target}", "announce": f"/ip4/127.0.0.1/tcp/{proxy.port}"}
+    return {
+        "listen": f"/ip4/127.0.0.1/tcp/{proxy.target}",
+        "announce": f"/ip4/127.0.0.1/tcp/{proxy.port}",
+    }
 
 
 def _free_port() -> int:
@@ -51,7 +62,9 @@ def _free_port() -> int:
         return int(one.getsockname()[1])
 
 
-def faulty(made: Swarm, proxies: list[Proxy], seconds: float, outcome: Outcome, seed: int = 0) -> Outcome:
+def faulty(
+    made: Swarm, proxies: list[Proxy], seconds: float, outcome: Outcome, seed: int = 0
+) -> Outcome:
     """Faults for `seconds`, then the judgment."""
     made.learning(60.0)
     before = {one.name: one.usage() for one in made.all}
@@ -109,8 +122,15 @@ def _back(one: Daemon, before: Usage) -> str:
         now = one.usage()
         files = now.files - before.files
         memory = now.memory - before.memory
-        if files <= FILES_MORE_MAX and now.threads <= before.threads + 1 and memory <= MEMORY_MORE_MAX:
+        if (
+            files <= FILES_MORE_MAX
+            and now.threads <= before.threads + 1
+            and memory <= MEMORY_MORE_MAX
+        ):
             return ""
         if time.monotonic() > end:
-            return f"{one.name} holds {files} descriptors, {now.threads - before.threads} threads, {memory >> 20} MiB more"
+            return (
+                f"{one.name} holds {files} descriptors, {now.threads - before.threads} threads, "
+                f"{memory >> 20} MiB more"
+            )
         threading.Event().wait(0.5)

@@ -1,7 +1,9 @@
-"""A data directory on a small tmpfs that fills up: the daemon stays, says so, keeps what it has, and goes on when there is room.
+"""A data directory on a small tmpfs that fills up: the daemon stays, says so, keeps what it has,
+and goes on when there is room.
 
-Owns a mount namespace, which ends with the process that holds it, and the tmpfs in it; nothing of it touches the machine's own
-mounts. Needs the rights to make one: `why_not` says what is missing. Idea: catalogue D3.
+Owns a mount namespace, which ends with the process that holds it, and the tmpfs in it; nothing of
+it touches the machine's own mounts. Needs the rights to make one: `why_not` says what is missing.
+Idea: catalogue D3.
 """
 
 from __future__ import annotations
@@ -27,15 +29,26 @@ FILLER = "filler"
 WAITS = "waiting for room"  # in the log of a start on a full disk
 NOTICED_S_MAX = 60.0  # half a second, on a quiet machine
 RETRY_S_MAX = 90.0  # what was full is tried again after half a minute at most
-MOUNT = 'mkdir -p "$1" && mount -t tmpfs -o size="$2",mode=700 tmpfs "$1" && echo ready && exec sleep 7200'
+MOUNT = (
+    'mkdir -p "$1" && mount -t tmpfs -o size="$2",mode=700 tmpfs "$1" && echo ready && exec sleep '
+    "7200"
+)
 
 
 def why_not() -> str:
     """What is missing for a full disk here, or ''."""
     tried = subprocess.run(
-        ["unshare", "--mount", "sh", "-c", "mount -t tmpfs tmpfs /mnt"], capture_output=True, text=True, timeout=10, check=False
+        ["unshare", "--mount", "sh", "-c", "mount -t tmpfs tmpfs /mnt"],
+        capture_output=True,
+        text=True,
+        timeout=10,
+        check=False,
     )
-    return "" if tried.returncode == 0 else f"no rights to mount a tmpfs ({tried.stderr.strip()[:100]})"
+    return (
+        ""
+        if tried.returncode == 0
+        else f"no rights to mount a tmpfs ({tried.stderr.strip()[:100]})"
+    )
 
 
 @contextmanager
@@ -46,7 +59,10 @@ def small_disk(directory: Path) -> Iterator[Place]:
     try:
         assert holder.stdout is not None
         assert holder.stdout.readline().strip() == "ready", "no tmpfs"
-        yield Place(("nsenter", "--target", str(holder.pid), "--mount", "--"), Path(f"/proc/{holder.pid}/root"))
+        yield Place(
+            ("nsenter", "--target", str(holder.pid), "--mount", "--"),
+            Path(f"/proc/{holder.pid}/root"),
+        )
     finally:
         holder.kill()
         holder.wait()
@@ -74,7 +90,9 @@ def free(directory: Path) -> None:
 
 
 def complains(status: Status) -> bool:
-    """Whether the status says that something can't be kept: a state, a checkpoint, a model for others."""
+    """Whether the status says that something can't be kept: a state, a checkpoint, a model for
+    others.
+    """
     said = [*_values(status["store"]), status["trainer"]["state"]]
     return any(isinstance(value, str) and "failing" in value for value in said)
 
@@ -93,7 +111,10 @@ def _values(store: dict[str, object]) -> list[object]:
 
 
 def full_disk(directory: Path, times: int, outcome: Outcome, **more: Any) -> Outcome:
-    """Fill and free the disk of one daemon so often, then start it on a full one. It is alone: others need nothing of it here."""
+    """Fill and free the disk of one daemon so often, then start it on a full one.
+
+    It is alone: others need nothing of it here.
+    """
     back: list[float] = []
     with small_disk(directory / "small") as place:
         settings = {**SETTINGS, CHECKPOINT_EVERY: 0.2, **more}
@@ -107,7 +128,11 @@ def full_disk(directory: Path, times: int, outcome: Outcome, **more: Any) -> Out
             outcome.tried(FULL, _start_on_a_full_one(daemon))
         finally:
             daemon.close()
-    outcome.figures |= {"fills": times, "kept_again_s_p50": quantile(back, 0.5), "kept_again_s_max": quantile(back, 1.0)}
+    outcome.figures |= {
+        "fills": times,
+        "kept_again_s_p50": quantile(back, 0.5),
+        "kept_again_s_max": quantile(back, 1.0),
+    }
     return outcome
 
 
@@ -125,7 +150,9 @@ def _fill_and_free(daemon: Daemon, back: list[float]) -> str:
         freed = time.monotonic()
         daemon.until(content, "saying that all is kept again", RETRY_S_MAX)
         back.append(time.monotonic() - freed)
-        after = daemon.until(lambda now: now["sequence"] > status["sequence"] + 2, "new sequence numbers")
+        after = daemon.until(
+            lambda now: now["sequence"] > status["sequence"] + 2, "new sequence numbers"
+        )
         daemon.learns_on(after["steps"])
         disk.kept(daemon.directory)
     except (SoakError, ValueError) as error:
@@ -134,7 +161,10 @@ def _fill_and_free(daemon: Daemon, back: list[float]) -> str:
 
 
 def _start_on_a_full_one(daemon: Daemon) -> str:
-    """Stop, fill, start: it waits for room, and then is the same node with its model. What went wrong, or ''."""
+    """Stop, fill, start: it waits for room, and then is the same node with its model.
+
+    What went wrong, or ''.
+    """
     before = daemon.status()
     daemon.signal(signal.SIGTERM)
     room = daemon.directory.parent
@@ -165,5 +195,7 @@ def _waits(daemon: Daemon, log_at: int) -> None:
         end = time.monotonic() + NOTICED_S_MAX
         while WAITS not in daemon.said(log_at):
             if not daemon.running or time.monotonic() > end:
-                raise SoakError(f"on a full disk {daemon.name} doesn't wait for room:\n{daemon.tail()}")
+                raise SoakError(
+                    f"on a full disk {daemon.name} doesn't wait for room:\n{daemon.tail()}"
+                )
             watch.until(lambda change: change.name == daemon.log.name, 1.0)

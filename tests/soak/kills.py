@@ -1,7 +1,9 @@
-"""SIGKILL at random instants, half of them aimed at what is being written: nothing durable is lost, and every start learns on.
+"""SIGKILL at random instants, half of them aimed at what is being written: nothing durable is lost,
+and every start learns on.
 
-Owns the aim. A watched directory tells when a checkpoint or the database is written, so the blow falls in the middle; some blows hit
-the training process first, some the daemon, some both, some a daemon that is just starting. Idea: catalogue D1.
+Owns the aim. A watched directory tells when a checkpoint or the database is written, so the blow
+falls in the middle; some blows hit the training process first, some the daemon, some both, some a
+daemon that is just starting. Idea: catalogue D1.
 """
 
 from __future__ import annotations
@@ -59,10 +61,15 @@ class Findings:
 def kills(swarm: Swarm, count: int, outcome: Outcome, seed: int = 0) -> Outcome:
     """`count` kills, shared by the victims; as many of them at once as there are CPUs."""
     found = Findings()
-    shares = [count // len(swarm.victims) + (i < count % len(swarm.victims)) for i in range(len(swarm.victims))]
+    shares = [
+        count // len(swarm.victims) + (i < count % len(swarm.victims))
+        for i in range(len(swarm.victims))
+    ]
     with ThreadPoolExecutor(max(1, min(cpu_count() or 1, len(swarm.victims)))) as pool:
         work = [
-            pool.submit(_Victim(swarm, one, outcome, found, random.Random(f"{seed} {one.name}")).die, share)
+            pool.submit(
+                _Victim(swarm, one, outcome, found, random.Random(f"{seed} {one.name}")).die, share
+            )
             for one, share in zip(swarm.victims, shares, strict=True)
         ]
         for each in work:
@@ -96,13 +103,18 @@ def _judge_numbers(swarm: Swarm, outcome: Outcome) -> None:
     reused = journal.reused
     outcome.tried(NUMBERS, count=len(journal.told) - len(reused))
     for author, number in reused:
-        outcome.tried(NUMBERS, f"{author} said {len(journal.told[author, number])} things under number {number}")
+        outcome.tried(
+            NUMBERS,
+            f"{author} said {len(journal.told[author, number])} things under number {number}",
+        )
 
 
 class _Victim:
     """One daemon that is killed again and again."""
 
-    def __init__(self, swarm: Swarm, daemon: Daemon, outcome: Outcome, found: Findings, rng: random.Random) -> None:
+    def __init__(
+        self, swarm: Swarm, daemon: Daemon, outcome: Outcome, found: Findings, rng: random.Random
+    ) -> None:
         self._swarm = swarm
         self._daemon = daemon
         self._outcome = outcome
@@ -131,7 +143,8 @@ class _Victim:
     def _aim(self) -> Aim:
         kind, part = self._rng.choice(
             (
-                *[(kind, ".tmp") for kind in ("create", "modify", "close")],  # while a checkpoint is written
+                # While a checkpoint is written.
+                *[(kind, ".tmp") for kind in ("create", "modify", "close")],
                 ("moved", ".safetensors"),  # written, and not yet in the index
                 ("modify", "-wal"),  # while the database is written
                 ("delete", ".safetensors"),  # an older one makes room
@@ -193,12 +206,21 @@ class _Victim:
         daemon.start()
         daemon.ready()
         status = daemon.status()
-        lost = [line for line in daemon.said(log_at).splitlines() if any(word in line for word in UNREADABLE)]
+        lost = [
+            line
+            for line in daemon.said(log_at).splitlines()
+            if any(word in line for word in UNREADABLE)
+        ]
         lost += disk.put_aside(daemon.directory)
         outcome.tried(STATES, complaint or "; ".join(lost))
-        outcome.tried(IDENTITIES, "" if status["peer_id"] == self._peer else f"{daemon.name} came back as another")
+        outcome.tried(
+            IDENTITIES,
+            "" if status["peer_id"] == self._peer else f"{daemon.name} came back as another",
+        )
         if status["sequence"] < told:
-            outcome.tried(NUMBERS, f"{daemon.name} goes on at {status['sequence']}, and others heard {told}")
+            outcome.tried(
+                NUMBERS, f"{daemon.name} goes on at {status['sequence']}, and others heard {told}"
+            )
         outcome.tried(LEARNS_ON, self._learns_on(status, kept))
         return daemon.status()
 
@@ -206,7 +228,10 @@ class _Victim:
         """What is wrong with how it goes on, or ''."""
         if status["steps"] < kept.steps or status["age"] < kept.age:
             was = f"{kept.steps} steps and age {kept.age} were on its disk"
-            return f"{self._daemon.name} goes on at {status['steps']} steps, age {status['age']}; {was}"
+            return (
+                f"{self._daemon.name} goes on at {status['steps']} steps, age {status['age']}; "
+                f"{was}"
+            )
         try:
             self._daemon.learns_on(status["steps"])
         except SoakError as error:

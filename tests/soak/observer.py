@@ -1,7 +1,9 @@
-"""A daemon like the others that writes down what it hears and merges: `python -m tests.soak.observer JOURNAL run …`.
+"""A daemon like the others that writes down what it hears and merges:
+`python -m tests.soak.observer JOURNAL run …`.
 
-Owns the wire tap, on the way into the core and out of it, and the journal: a JSON line for each offer that came in and for each
-merge. Changes nothing of what it looks at. `LedgerWriter` is the reader's side.
+Owns the wire tap, on the way into the core and out of it, and the journal: a JSON line for each
+offer that came in and for each merge. Changes nothing of what it looks at. `LedgerWriter` is the
+reader's side.
 """
 
 from __future__ import annotations
@@ -50,7 +52,13 @@ def _note_offer(journal: IO[str], data: bytes) -> None:
         return
     if isinstance(message, SignedOffer):
         offer = message.offer
-        _line(journal, author=peer_text(offer.author), sequence=offer.sequence, age=offer.age, digest=offer.digest.hex())
+        _line(
+            journal,
+            author=peer_text(offer.author),
+            sequence=offer.sequence,
+            age=offer.age,
+            digest=offer.digest.hex(),
+        )
 
 
 def _line(journal: IO[str], **what: Any) -> None:
@@ -73,10 +81,14 @@ class Journal:
     """What was written down so far. `read` goes on where it stopped."""
 
     path: Path
-    told: dict[tuple[str, int], set[str]] = field(default_factory=lambda: defaultdict(set))  # digests by author and sequence
-    latest: dict[str, int] = field(default_factory=dict)  # the highest sequence number of each author
-    heard: dict[str, list[Heard]] = field(default_factory=lambda: defaultdict(list))  # by digest; the first of each number
-    merges: list[tuple[float, str]] = field(default_factory=list)  # when, and the digest of an input
+    # Digests by author and sequence.
+    told: dict[tuple[str, int], set[str]] = field(default_factory=lambda: defaultdict(set))
+    # The highest sequence number of each author.
+    latest: dict[str, int] = field(default_factory=dict)
+    # By digest; the first of each number.
+    heard: dict[str, list[Heard]] = field(default_factory=lambda: defaultdict(list))
+    # When, and the digest of an input.
+    merges: list[tuple[float, str]] = field(default_factory=list)
     _at: int = 0
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
@@ -115,7 +127,9 @@ class Journal:
         return [key for key, digests in self.told.items() if len(digests) > 1]
 
     def wrong_merges(self, age_s_max: float) -> list[str]:
-        """Models that were merged though they were too old, unheard of, or not newer than what was merged of the author."""
+        """Models that were merged though they were too old, unheard of, or not newer than what was
+        merged of the author.
+        """
         found = []
         newest = dict[str, int]()
         for at, digest in self.merges:
@@ -125,8 +139,17 @@ class Journal:
             if newer:
                 newest[newer[-1].author] = newer[-1].sequence
                 continue
-            what = "was too old" if offers and not fresh else "is no news" if offers else "was never offered"
-            found.append(f"{digest[:12]} {what}: {[(one.author[-8:], one.sequence, round(at - one.at)) for one in offers]}")
+            what = (
+                "was too old"
+                if offers and not fresh
+                else "is no news"
+                if offers
+                else "was never offered"
+            )
+            found.append(
+                f"{digest[:12]} {what}: "
+                f"{[(one.author[-8:], one.sequence, round(at - one.at)) for one in offers]}"
+            )
         return found
 
 

@@ -1,7 +1,9 @@
-"""SIGSTOP of a daemon, and of its training process: the others don't wait, it rejoins, and nothing stale is said or merged.
+"""SIGSTOP of a daemon, and of its training process: the others don't wait, it rejoins, and nothing
+stale is said or merged.
 
-Owns the length of the pauses. The observer is paused like the others, and its journal tells what it merged. A training process
-that is stopped counts as hung: the daemon must replace it. Idea: catalogue D7, D5 (hang).
+Owns the length of the pauses. The observer is paused like the others, and its journal tells what it
+merged. A training process that is stopped counts as hung: the daemon must replace it. Idea:
+catalogue D7, D5 (hang).
 """
 
 from __future__ import annotations
@@ -31,10 +33,15 @@ def pauses(swarm: Swarm, lengths: list[float], outcome: Outcome) -> Outcome:
         try:
             back.append(_pause(swarm, one, seconds))
             stale = swarm.journal.read().wrong_merges(LAPTOP.offer_age_s_max)
-            outcome.tried(PAUSES, f"merged by {swarm.observer.name}: {'; '.join(stale)}" if stale else "")
+            outcome.tried(
+                PAUSES, f"merged by {swarm.observer.name}: {'; '.join(stale)}" if stale else ""
+            )
         except SoakError as error:
             outcome.tried(PAUSES, f"{one.name}, {seconds:.0f} s: {error}")
-    outcome.figures |= {"pauses_s": [min(lengths), max(lengths)], "back_after_pause_s_max": quantile(back, 1.0)}
+    outcome.figures |= {
+        "pauses_s": [min(lengths), max(lengths)],
+        "back_after_pause_s_max": quantile(back, 1.0),
+    }
     return outcome
 
 
@@ -67,24 +74,36 @@ def _rejoined(swarm: Swarm, one: Daemon) -> None:
     """Wait until it is linked to all others, seen from both sides."""
     swarm.linked_to_all(one, BACK_S_MAX)
     for other in swarm.others(one):
-        other.until(lambda status: swarm.peers[one.name] in linked(status), f"a link to {one.name}", BACK_S_MAX)
+        other.until(
+            lambda status: swarm.peers[one.name] in linked(status),
+            f"a link to {one.name}",
+            BACK_S_MAX,
+        )
 
 
 def _nothing_stale(swarm: Swarm, one: Daemon, told: int, resumed: float) -> None:
     """What it said since is newer than what it had said before."""
     peer = swarm.peers[one.name]
     heard = (one for offers in swarm.journal.read().heard.values() for one in offers)
-    late = [offer.sequence for offer in heard if offer.author == peer and offer.at > resumed and offer.sequence <= told]
+    late = [
+        offer.sequence
+        for offer in heard
+        if offer.author == peer and offer.at > resumed and offer.sequence <= told
+    ]
     if late:
         raise SoakError(f"{one.name} offered for the first time numbers {late} after {told}")
 
 
 def _other_trainer(one: Daemon, pid: int) -> Status:
-    return one.until(lambda now: now["trainer"]["pid"] not in (None, pid), "another training process", HANG_S_MAX)
+    return one.until(
+        lambda now: now["trainer"]["pid"] not in (None, pid), "another training process", HANG_S_MAX
+    )
 
 
 def hangs(swarm: Swarm, count: int, outcome: Outcome) -> Outcome:
-    """Stop `count` training processes for good: each daemon notices, ends it and trains with another."""
+    """Stop `count` training processes for good: each daemon notices, ends it and trains with
+    another.
+    """
     took: list[float] = []
     for number in range(count):
         one = swarm.victims[number % len(swarm.victims)]
@@ -95,7 +114,9 @@ def hangs(swarm: Swarm, count: int, outcome: Outcome) -> Outcome:
         try:
             again = _other_trainer(one, pid)
             one.learns_on(again["steps"], HANG_S_MAX)
-            outcome.tried(HANGS, "" if again["pid"] == before["pid"] else f"{one.name} is another process")
+            outcome.tried(
+                HANGS, "" if again["pid"] == before["pid"] else f"{one.name} is another process"
+            )
         except SoakError as error:
             outcome.tried(HANGS, str(error))
             with suppress(ProcessLookupError):

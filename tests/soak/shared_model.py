@@ -1,7 +1,9 @@
-"""What a shared model costs real daemons, while some are killed and the line between the halves of the swarm breaks.
+"""What a shared model costs real daemons, while some are killed and the line between the halves of
+the swarm breaks.
 
-Owns the order of these events, and the count: all bytes that cross a home's network device, headers of TCP and IP included, by
-whichever process of a daemon that was killed. The daemons are those of `tests.soak.apart`, and learn by sparse updates.
+Owns the order of these events, and the count: all bytes that cross a home's network device, headers
+of TCP and IP included, by whichever process of a daemon that was killed. The daemons are those of
+`tests.soak.apart`, and learn by sparse updates.
 """
 
 from __future__ import annotations
@@ -31,27 +33,43 @@ LEARNING: dict[str, Any] = {
 
 
 def shared_model(directory: Path, outcome: Outcome, task: str, seconds: float) -> None:
-    """Learn `task` for so long. After each quarter something happens: kills, a partition, its end."""
+    """Learn `task` for so long.
+
+    After each quarter something happens: kills, a partition, its end.
+    """
     with villagers(directory, **LEARNING, task=task) as made:
         began = time.monotonic()
-        for number, event in enumerate((partial(_kill, made), made.village.cut, made.village.fix), 1):
+        for number, event in enumerate(
+            (partial(_kill, made), made.village.cut, made.village.fix), 1
+        ):
             _wait_until(began + number * seconds / 4)
             event()
         _wait_until(began + seconds)
         try:
             ending = one_end(made, tested=True)
-            wrong = [f"{one.name}: {trouble}" for one in made.daemons for trouble in troubles(one.said())]
+            wrong = [
+                f"{one.name}: {trouble}" for one in made.daemons for trouble in troubles(one.said())
+            ]
             outcome.tried(ONE_END, "; ".join(wrong))
         except SoakError as error:
             ending = made.daemons[0].status()
             outcome.tried(ONE_END, str(error))
-        outcome.figures |= {key: ending[key] for key in ("ledger_entries", "test_loss", "test_accuracy", "state_digest")}
-        outcome.figures["own_entries"] = [one.status()["ledger"]["own_steps"] for one in made.daemons]
-        outcome.figures["mb_sent_and_received"] = [_moved_mb(made, number) for number in range(len(SIDES))]
+        outcome.figures |= {
+            key: ending[key]
+            for key in ("ledger_entries", "test_loss", "test_accuracy", "state_digest")
+        }
+        outcome.figures["own_entries"] = [
+            one.status()["ledger"]["own_steps"] for one in made.daemons
+        ]
+        outcome.figures["mb_sent_and_received"] = [
+            _moved_mb(made, number) for number in range(len(SIDES))
+        ]
 
 
 def one_end(made: Villagers, *, tested: bool = False) -> Status:
-    """Pause all, and wait until all say the same of the ledger and of the model. Its status at the last. Raises SoakError.
+    """Pause all, and wait until all say the same of the ledger and of the model.
+
+    Its status at the last. Raises SoakError.
 
     `tested`: wait until that model was tested, too.
     """
@@ -61,7 +79,11 @@ def one_end(made: Villagers, *, tested: bool = False) -> Status:
 
     def agrees(status: Status) -> bool:
         ours = first.status()
-        ready = all(each["ledger"][key] for each in (status, ours) for key in ("settled", *(["tested"] if tested else [])))
+        ready = all(
+            each["ledger"][key]
+            for each in (status, ours)
+            for key in ("settled", *(["tested"] if tested else []))
+        )
         return ready and all(status[key] == ours[key] for key in ("ledger_digest", "state_digest"))
 
     return [one.until(agrees, "the ledger and the model of the first") for one in others][-1]
@@ -86,5 +108,9 @@ def _wait_until(at: float) -> None:
 def _moved_mb(made: Villagers, number: int) -> tuple[float, float]:
     """What a home's network device has sent and received."""
     directory = Path("/proc") / str(made.village.homes[number].pid) / "net" / "dev"
-    (row,) = (line.split() for line in directory.read_text().splitlines() if line.lstrip().startswith("out:"))
+    (row,) = (
+        line.split()
+        for line in directory.read_text().splitlines()
+        if line.lstrip().startswith("out:")
+    )
     return round(int(row[9]) / 1e6, 2), round(int(row[1]) / 1e6, 2)

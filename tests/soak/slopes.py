@@ -1,6 +1,8 @@
-"""A soak of some minutes: whether memory, descriptors, threads or tasks of daemons and training processes grow.
+"""A soak of some minutes: whether memory, descriptors, threads or tasks of daemons and training
+processes grow.
 
-Owns the sampling and the fitted line. What the first third of the time shows is warming up and isn't judged. Idea: catalogue D8.
+Owns the sampling and the fitted line. What the first third of the time shows is warming up and
+isn't judged. Idea: catalogue D8.
 """
 
 from __future__ import annotations
@@ -28,7 +30,9 @@ FILES_MORE_MAX = 4
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """What a process held, judged time only: first and last medians, and the slope of its memory."""
+    """What a process held, judged time only: first and last medians, and the slope of its
+    memory.
+    """
 
     process: str
     files: tuple[int, int]
@@ -51,7 +55,11 @@ def soak(swarm: Swarm, minutes: float, outcome: Outcome) -> Outcome:
     for row in rows:
         outcome.tried(SLOPES, _complaint(row, judged_s))
     restarts = sum(one.status()["trainer"]["restarts"] for one in swarm.all)
-    outcome.figures |= {"minutes": minutes, "trainer_restarts": restarts, "slopes": [_printed(row) for row in rows]}
+    outcome.figures |= {
+        "minutes": minutes,
+        "trainer_restarts": restarts,
+        "slopes": [_printed(row) for row in rows],
+    }
     return outcome
 
 
@@ -70,7 +78,12 @@ def _row(name: str, taken: Sequence[tuple[float, Usage]]) -> Row:
     first, last = ([use for _, use in part] for part in (taken[:third], taken[-third:]))
     slope = 0.0
     if len(taken) >= SAMPLES_MIN:
-        slope = linear_regression([at for at, _ in taken], [use.memory / (1 << 20) for _, use in taken]).slope * HOUR_S
+        slope = (
+            linear_regression(
+                [at for at, _ in taken], [use.memory / (1 << 20) for _, use in taken]
+            ).slope
+            * HOUR_S
+        )
     return Row(
         name,
         (min(use.files for use in first), min(use.files for use in last)),
@@ -100,6 +113,9 @@ def _complaint(row: Row, judged_s: float) -> str:
 
 def _printed(row: Row) -> dict[str, Any]:
     return {
-        "process": row.process, "files": row.files, "threads": row.threads, "memory_mib": row.memory_mib,
+        "process": row.process,
+        "files": row.files,
+        "threads": row.threads,
+        "memory_mib": row.memory_mib,
         "slope_mib_per_h": row.slope_mib_per_h,
-    }  # fmt: skip
+    }

@@ -1,6 +1,8 @@
-"""A swarm of real daemons on loopback: one creates it, the others come in by its invitation, and one takes notes.
+"""A swarm of real daemons on loopback: one creates it, the others come in by its invitation, and
+one takes notes.
 
-Owns every process of it, from the start to the end of the block. Who takes notes is called `observer`, and is never killed.
+Owns every process of it, from the start to the end of the block. Who takes notes is called
+`observer`, and is never killed.
 """
 
 from __future__ import annotations
@@ -31,7 +33,9 @@ SETTINGS: dict[str, Any] = {
     "evaluate_every_s": 5,
     "shard_count": 16,
 }
-_WRONG = re.compile(r"Traceback|never awaited|Task exception|\bCRITICAL\b|the core failed|a part of the node failed")
+_WRONG = re.compile(
+    r"Traceback|never awaited|Task exception|\bCRITICAL\b|the core failed|a part of the node failed"
+)
 
 
 @dataclass
@@ -59,7 +63,9 @@ class Swarm:
     def linked_to_all(self, one: Daemon, seconds: float) -> Status:
         """Wait until it is linked to all others."""
         ids = {self.peers[other.name] for other in self.others(one)}
-        return one.until(lambda status: ids <= linked(status), f"links to all {len(ids)} others", seconds)
+        return one.until(
+            lambda status: ids <= linked(status), f"links to all {len(ids)} others", seconds
+        )
 
     def learning(self, seconds: float) -> None:
         """Wait until each has learned and merged more."""
@@ -72,7 +78,11 @@ class Swarm:
 
     def errors(self) -> list[str]:
         """Who counts exceptions that should not have been."""
-        return [f"{one.name} counts {n} errors" for one in self.all if one.running and (n := one.status()["errors"])]
+        return [
+            f"{one.name} counts {n} errors"
+            for one in self.all
+            if one.running and (n := one.status()["errors"])
+        ]
 
 
 def troubles(log: str) -> list[str]:
@@ -81,7 +91,9 @@ def troubles(log: str) -> list[str]:
     found = []
     for number, line in enumerate(lines):
         if line.startswith("Traceback"):
-            found.append(next((last for last in lines[number + 1 :] if not last.startswith(" ")), line))
+            found.append(
+                next((last for last in lines[number + 1 :] if not last.startswith(" ")), line)
+            )
         elif _WRONG.search(line):
             found.append(line)
     return found
@@ -103,8 +115,16 @@ def linked(status: Status) -> set[str]:
 
 
 @contextmanager
-def swarm(directory: Path, victims: int, more: Mapping[str, Mapping[str, Any]] | None = None, **settings: Any) -> Iterator[Swarm]:
-    """`victims` daemons and the observer, all started and connected. `more`: settings of single ones, by name."""
+def swarm(
+    directory: Path,
+    victims: int,
+    more: Mapping[str, Mapping[str, Any]] | None = None,
+    **settings: Any,
+) -> Iterator[Swarm]:
+    """`victims` daemons and the observer, all started and connected.
+
+    `more`: settings of single ones, by name.
+    """
     names = [f"victim{i}" for i in range(victims)]
     common = {**SETTINGS, **settings}
 
@@ -114,7 +134,9 @@ def swarm(directory: Path, victims: int, more: Mapping[str, Mapping[str, Any]] |
 
     journal = directory / "journal.jsonl"
     observer = make("observer", 0, (sys.executable, "-m", "tests.soak.observer", str(journal)))
-    made = Swarm(directory, [make(name, i + 1) for i, name in enumerate(names)], observer, Journal(journal))
+    made = Swarm(
+        directory, [make(name, i + 1) for i, name in enumerate(names)], observer, Journal(journal)
+    )
     try:
         observer.start()
         invitation = observer.ready()["join"]

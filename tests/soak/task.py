@@ -1,7 +1,9 @@
-"""What soaking daemons learn: on which side of a line a point is. Each has points of its own, so no two models are the same.
+"""What soaking daemons learn: on which side of a line a point is.
 
-The optimizer is its own: to make one of torch's for the first time takes 1.2 s of a CPU (it imports torch's compiler), a
-third of a start, and there are hundreds of starts here.
+Each has points of its own, so no two models are the same.
+
+The optimizer is its own: to make one of torch's for the first time takes 1.2 s of a CPU (it imports
+torch's compiler), a third of a start, and there are hundreds of starts here.
 """
 
 from __future__ import annotations
@@ -22,7 +24,9 @@ MOMENTUM = 0.9
 
 
 class Momentum(Optimizer):
-    """Gradient descent with momentum; a velocity for each parameter is its state, which a checkpoint has to keep."""
+    """Gradient descent with momentum; a velocity for each parameter is its state, which a
+    checkpoint has to keep.
+    """
 
     def __init__(self, parameters: Iterable[nn.Parameter]) -> None:
         self.defaults: dict[str, Any] = {}
@@ -44,12 +48,16 @@ class Momentum(Optimizer):
         return loss
 
     def state_dict(self) -> dict[str, Any]:
-        velocities = {i: dict(self.state[one]) for i, one in enumerate(self.param_groups[0]["params"])}
+        velocities = {
+            i: dict(self.state[one]) for i, one in enumerate(self.param_groups[0]["params"])
+        }
         return {"state": velocities, "param_groups": [{"lr": RATE, "params": list(velocities)}]}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         for i, one in enumerate(self.param_groups[0]["params"]):
-            self.state[one] = {key: value.clone() for key, value in state_dict["state"].get(i, {}).items()}
+            self.state[one] = {
+                key: value.clone() for key, value in state_dict["state"].get(i, {}).items()
+            }
 
 
 def make_task(shard: Shard) -> Task:

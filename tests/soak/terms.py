@@ -1,7 +1,9 @@
-"""SIGTERM at any instant, also during start, join, transfer and checkpoint: exit 0 within 5 s, and nothing is left.
+"""SIGTERM at any instant, also during start, join, transfer and checkpoint: exit 0 within 5 s, and
+nothing is left.
 
-Owns the instants: files that appear in the data directory tell what the daemon is doing. Before its first file a process has nothing
-to end cleanly and no handler yet, so a signal may simply kill it; that is counted apart. Idea: catalogue D6.
+Owns the instants: files that appear in the data directory tell what the daemon is doing. Before its
+first file a process has nothing to end cleanly and no handler yet, so a signal may simply kill it;
+that is counted apart. Idea: catalogue D6.
 """
 
 from __future__ import annotations
@@ -34,24 +36,38 @@ _LOST = re.compile(r"no last checkpoint|can't be saved|can't hand over")
 
 
 def terms(swarm: Swarm, count: int, outcome: Outcome, seed: int = 0) -> Outcome:
-    """`count` signals, shared by the victims; as many at once as there are CPUs. All are learning again at the end."""
+    """`count` signals, shared by the victims; as many at once as there are CPUs.
+
+    All are learning again at the end.
+    """
     took: list[float] = []
-    shares = [count // len(swarm.victims) + (i < count % len(swarm.victims)) for i in range(len(swarm.victims))]
+    shares = [
+        count // len(swarm.victims) + (i < count % len(swarm.victims))
+        for i in range(len(swarm.victims))
+    ]
     with ThreadPoolExecutor(max(1, min(cpu_count() or 1, len(swarm.victims)))) as pool:
         work = [
-            pool.submit(_Ended(one, outcome, took, random.Random(f"{seed} {one.name}")).often, share)
+            pool.submit(
+                _Ended(one, outcome, took, random.Random(f"{seed} {one.name}")).often, share
+            )
             for one, share in zip(swarm.victims, shares, strict=True)
         ]
         for each in work:
             each.result()
-    outcome.figures |= {"sigterms": count, "stop_s_p50": quantile(took, 0.5), "stop_s_max": quantile(took, 1.0)}
+    outcome.figures |= {
+        "sigterms": count,
+        "stop_s_p50": quantile(took, 0.5),
+        "stop_s_max": quantile(took, 1.0),
+    }
     return outcome
 
 
 class _Ended:
     """One daemon that is told to stop again and again."""
 
-    def __init__(self, daemon: Daemon, outcome: Outcome, took: list[float], rng: random.Random) -> None:
+    def __init__(
+        self, daemon: Daemon, outcome: Outcome, took: list[float], rng: random.Random
+    ) -> None:
         self._daemon = daemon
         self._outcome = outcome
         self._took = took
@@ -77,7 +93,7 @@ class _Ended:
         self._daemon.ready()
         self._daemon.learns_on(self._daemon.status()["steps"])
 
-    # --- moments --------------------------------------------------------------------------------------------------------
+    # --- moments ----------------------------------------------------------------------------------
 
     def _watch(self) -> Watch:
         directory = self._daemon.directory
@@ -85,14 +101,19 @@ class _Ended:
 
     def _come_to(self, moment: Callable[[Watch], None], watch: Watch) -> None:
         if watch.until(lambda change: change.name == INITIAL_WEIGHTS_FILE, START_S_MAX) is None:
-            raise SoakError(f"{self._daemon.name} has not begun within {START_S_MAX:.0f} s:\n{self._daemon.tail()}")
+            raise SoakError(
+                f"{self._daemon.name} has not begun within {START_S_MAX:.0f} s:\n"
+                f"{self._daemon.tail()}"
+            )
         moment(watch)
 
     def _start(self, _: Watch) -> None:
         self._after(self._rng.uniform(0, 3.0))
 
     def _join(self, watch: Watch) -> None:
-        """The training process has written its first model: now the transport begins to listen, and the core to dial."""
+        """The training process has written its first model: now the transport begins to listen, and
+        the core to dial.
+        """
         watch.until(lambda change: len(change.name) == 2 * DIGEST_BYTES, START_S_MAX)
         self._after(self._rng.uniform(0, 0.5))
 
@@ -115,7 +136,7 @@ class _Ended:
         with suppress(SoakError):
             self._daemon.wait(seconds, "a random time")
 
-    # --- the end --------------------------------------------------------------------------------------------------------
+    # --- the end ----------------------------------------------------------------------------------
 
     def _end(self, moment: str) -> None:
         daemon = self._daemon
@@ -142,8 +163,13 @@ class _Ended:
 
 
 def _orphans(pid: int, below: dict[int, str]) -> list[str]:
-    """Processes that outlived the daemon `pid`: those it had, and training processes that say they are its."""
-    theirs = {**below, **{one: line for one, line in _trainers() if line.split()[-2:-1] == [str(pid)]}}
+    """Processes that outlived the daemon `pid`: those it had, and training processes that say they
+    are its.
+    """
+    theirs = {
+        **below,
+        **{one: line for one, line in _trainers() if line.split()[-2:-1] == [str(pid)]},
+    }
     found = []
     for one, line in theirs.items():
         try:
@@ -159,8 +185,18 @@ def _trainers() -> list[tuple[int, str]]:
     for directory in Path("/proc").iterdir():
         if directory.name.isdigit():
             with suppress(OSError):
-                line = (directory / "cmdline").read_bytes().replace(b"\0", b" ").decode("utf-8", "replace").strip()
-                found += [(int(directory.name), line)] if any(program in line for program in (*PROGRAMS.values(), PLAIN)) else []
+                line = (
+                    (directory / "cmdline")
+                    .read_bytes()
+                    .replace(b"\0", b" ")
+                    .decode("utf-8", "replace")
+                    .strip()
+                )
+                found += (
+                    [(int(directory.name), line)]
+                    if any(program in line for program in (*PROGRAMS.values(), PLAIN))
+                    else []
+                )
     return found
 
 

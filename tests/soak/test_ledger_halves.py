@@ -1,6 +1,8 @@
-"""Two halves of a swarm of real daemons learn apart by sparse updates, and have one ledger and one model once they meet again.
+"""Two halves of a swarm of real daemons learn apart by sparse updates, and have one ledger and one
+model once they meet again.
 
-Four daemons live in four network namespaces, and the line between the halves breaks (`tests.soak.apart`).
+Four daemons live in four network namespaces, and the line between the halves breaks
+(`tests.soak.apart`).
 """
 
 from __future__ import annotations
@@ -20,7 +22,11 @@ WHY_NO_NAMESPACES = nat_lab.why_not()
 SPARSE: dict[str, Any] = {"mode": "sparse", "cycle_s": 0.25}
 NEW = 3  # entries that each makes meanwhile
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600), pytest.mark.skipif(bool(WHY_NO_NAMESPACES), reason=WHY_NO_NAMESPACES)]
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.timeout(600),
+    pytest.mark.skipif(bool(WHY_NO_NAMESPACES), reason=WHY_NO_NAMESPACES),
+]
 
 
 def own_entries(made: Villagers) -> list[int]:
@@ -44,11 +50,19 @@ def test_halves_that_learned_apart_by_sparse_updates_end_with_one_model(tmp_path
         made.cut()
         before = sum(own_entries(made))
         all_publish(made)
-        halves = {SIDES[number]: one.status()["ledger_entries"] for number, one in enumerate(made.daemons)}
-        assert max(halves.values()) < sum(own_entries(made)), "nobody has heard of all entries: the halves are apart"
+        halves = {
+            SIDES[number]: one.status()["ledger_entries"] for number, one in enumerate(made.daemons)
+        }
+        assert max(halves.values()) < sum(own_entries(made)), (
+            "nobody has heard of all entries: the halves are apart"
+        )
         made.fix()
         ending = one_end(made)
-        assert ending["ledger_entries"] == sum(own_entries(made)) >= before + NEW * len(SIDES), "nothing was lost"
+        assert ending["ledger_entries"] == sum(own_entries(made)) >= before + NEW * len(SIDES), (
+            "nothing was lost"
+        )
         assert ending["ledger"]["authors"] == len(SIDES)
         assert ending["ledger"]["forked"] == []
-        assert not [f"{one.name}: {trouble}" for one in made.daemons for trouble in troubles(one.said())]
+        assert not [
+            f"{one.name}: {trouble}" for one in made.daemons for trouble in troubles(one.said())
+        ]

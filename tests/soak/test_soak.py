@@ -1,7 +1,8 @@
-"""The short form of the soak: three real daemons behind faulty proxies, paused, killed and told to stop; one on a full disk; four
-in a divided village. `python -m tests.soak` is the long form.
+"""The short form of the soak: three real daemons behind faulty proxies, paused, killed and told to
+stop; one on a full disk; four in a divided village. `python -m tests.soak` is the long form.
 
-One swarm serves all, in the order of this file: each leaves it learning. The village needs nothing but time, so it runs beside.
+One swarm serves all, in the order of this file: each leaves it learning. The village needs nothing
+but time, so it runs beside.
 """
 
 from __future__ import annotations
@@ -29,12 +30,14 @@ VICTIMS = 2  # and the observer
 KILLS = 6
 TERMS = 3
 FAULTY_S = 5.0
-CHEAP = {"trainer": "plain", "cycle_s": 0.25}  # what trains isn't asked here: see tests/p2pnode/training/test_crashes.py
+# What trains isn't asked here: see tests/p2pnode/training/test_crashes.py.
+CHEAP = {"trainer": "plain", "cycle_s": 0.25}
 PAUSES_S = [2.0, 2.0]
 
 WHY_NO_NAMESPACES = nat_lab.why_not()
 WHY_NO_TMPFS = full_disk.why_not()
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]  # on a machine that does much else; else 40 s in all
+# On a machine that does much else; else 40 s in all.
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 
 @pytest.fixture(scope="module")
@@ -63,7 +66,9 @@ def test_the_village_is_divided(divided: Future[Outcome]) -> None:
     assert not divided.cancelled()
 
 
-def test_links_that_are_cut_delayed_stalled_and_throttled_leave_nothing(behind: tuple[Swarm, list[Proxy]]) -> None:
+def test_links_that_are_cut_delayed_stalled_and_throttled_leave_nothing(
+    behind: tuple[Swarm, list[Proxy]],
+) -> None:
     faulty(*behind, FAULTY_S, Outcome("proxy")).judge()
 
 
@@ -75,7 +80,9 @@ def test_a_training_process_that_is_killed_is_replaced_and_the_node_stays(swarm:
     trainer_deaths(swarm, 1, Outcome("trainer")).judge()
 
 
-@pytest.mark.skipif("P2PNODE_HANGS" not in os.environ, reason="takes half a minute; P2PNODE_HANGS=1 has it done")
+@pytest.mark.skipif(
+    "P2PNODE_HANGS" not in os.environ, reason="takes half a minute; P2PNODE_HANGS=1 has it done"
+)
 def test_a_training_process_that_hangs_is_replaced(swarm: Swarm) -> None:
     hangs(swarm, int(os.environ["P2PNODE_HANGS"]), Outcome("hangs")).judge()
 
@@ -94,5 +101,7 @@ def test_a_full_disk_is_a_state_and_ends_when_there_is_room(tmp_path: Path) -> N
 
 
 @pytest.mark.skipif(bool(WHY_NO_NAMESPACES), reason=WHY_NO_NAMESPACES)
-def test_a_divided_village_is_one_again_by_itself_and_merges_across(divided: Future[Outcome]) -> None:
+def test_a_divided_village_is_one_again_by_itself_and_merges_across(
+    divided: Future[Outcome],
+) -> None:
     divided.result().judge()

@@ -1,4 +1,7 @@
-"""SIGKILL of the training process: the node stays in the swarm, and training goes on within 30 s. Idea: catalogue D5."""
+"""SIGKILL of the training process: the node stays in the swarm, and training goes on within 30 s.
+
+Idea: catalogue D5.
+"""
 
 from __future__ import annotations
 
@@ -15,15 +18,21 @@ from tests.soak.swarm import Swarm, linked
 
 DEATHS = "trainer deaths"
 RESUME_S_MAX = 30.0  # issue 5
-LOADED_S_MAX = 90.0  # after that we stop waiting; anything beyond RESUME_S_MAX is a failure all the same
+# After that we stop waiting; anything beyond RESUME_S_MAX is a failure all the same.
+LOADED_S_MAX = 90.0
 
 
 def trainer_deaths(swarm: Swarm, count: int, outcome: Outcome, seed: int = 0) -> Outcome:
-    """`count` deaths of training processes, of all daemons in turn; as many at once as there are CPUs."""
+    """`count` deaths of training processes, of all daemons in turn; as many at once as there are
+    CPUs.
+    """
     took: list[float] = []
     rng = random.Random(f"trainer {seed}")
     with ThreadPoolExecutor(max(1, min(cpu_count() or 1, len(swarm.victims)))) as pool:
-        shares = [count // len(swarm.victims) + (i < count % len(swarm.victims)) for i in range(len(swarm.victims))]
+        shares = [
+            count // len(swarm.victims) + (i < count % len(swarm.victims))
+            for i in range(len(swarm.victims))
+        ]
         work = [
             pool.submit(_deaths, one, share, outcome, took, random.Random(rng.random()))
             for one, share in zip(swarm.victims, shares, strict=True)
@@ -38,7 +47,9 @@ def trainer_deaths(swarm: Swarm, count: int, outcome: Outcome, seed: int = 0) ->
     return outcome
 
 
-def _deaths(daemon: Daemon, count: int, outcome: Outcome, took: list[float], rng: random.Random) -> None:
+def _deaths(
+    daemon: Daemon, count: int, outcome: Outcome, took: list[float], rng: random.Random
+) -> None:
     for _ in range(count):
         before = daemon.learns_on(0)
         if not before["trainer"]["pid"]:
@@ -57,7 +68,11 @@ def _after(daemon: Daemon, before: dict[str, object], began: float) -> str:
     trainer = before["trainer"]
     assert isinstance(trainer, dict)
     try:
-        again = daemon.until(lambda now: now["trainer"]["restarts"] > trainer["restarts"], "another process", LOADED_S_MAX)
+        again = daemon.until(
+            lambda now: now["trainer"]["restarts"] > trainer["restarts"],
+            "another process",
+            LOADED_S_MAX,
+        )
         status = daemon.learns_on(again["steps"], LOADED_S_MAX)
     except SoakError as error:
         return str(error)

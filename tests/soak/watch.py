@@ -1,6 +1,7 @@
 """Being told at once when a file of a directory changes: Linux's inotify.
 
-Owns one descriptor for each `Watch`. Linux only, as everything in this directory. Source: inotify(7).
+Owns one descriptor for each `Watch`. Linux only, as everything in this directory. Source:
+inotify(7).
 """
 
 from __future__ import annotations
@@ -19,7 +20,13 @@ CLOSE_WRITE = 0x8
 MOVED_TO = 0x80
 CREATE = 0x100
 DELETE = 0x200
-NAMES = {MODIFY: "modify", CLOSE_WRITE: "close", MOVED_TO: "moved", CREATE: "create", DELETE: "delete"}
+NAMES = {
+    MODIFY: "modify",
+    CLOSE_WRITE: "close",
+    MOVED_TO: "moved",
+    CREATE: "create",
+    DELETE: "delete",
+}
 _HEADER = struct.Struct("iIII")
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -33,7 +40,10 @@ class Change:
 
 
 class Watch:
-    """Changes in `directories` (those that aren't there are left out) since it was made. Close it, or use it as a context."""
+    """Changes in `directories` (those that aren't there are left out) since it was made.
+
+    Close it, or use it as a context.
+    """
 
     def __init__(self, directories: Iterable[Path]) -> None:
         self._fd = _libc.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC)

@@ -1,7 +1,9 @@
-"""Plays a daemon for `p2pnode demo`: what the demo starts, asks and ends, there in a tenth of a second.
+"""Plays a daemon for `p2pnode demo`: what the demo starts, asks and ends, there in a tenth of a
+second.
 
-Owns a process with a child of its own, as a daemon has, and its end of the conversation: a line of JSON, and a control socket.
-`SILENT` in its environment names nodes that never say that they have started. Its arguments are those of `python -m p2pnode run`.
+Owns a process with a child of its own, as a daemon has, and its end of the conversation: a line of
+JSON, and a control socket. `SILENT` in its environment names nodes that never say that they have
+started. Its arguments are those of `python -m p2pnode run`.
 """
 
 from __future__ import annotations
@@ -22,7 +24,8 @@ async def main() -> None:
     told = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, told.set)
-    asyncio.get_running_loop().add_reader(0, lambda: os.read(0, 4096) or told.set())  # nor does it outlive a test
+    # Nor does it outlive a test.
+    asyncio.get_running_loop().add_reader(0, lambda: os.read(0, 4096) or told.set())
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readline()
@@ -30,7 +33,9 @@ async def main() -> None:
         await writer.drain()
         writer.close()
 
-    child = await asyncio.create_subprocess_exec("sleep", "600", stdin=asyncio.subprocess.DEVNULL, stdout=2)
+    child = await asyncio.create_subprocess_exec(
+        "sleep", "600", stdin=asyncio.subprocess.DEVNULL, stdout=2
+    )
     os.chdir(directory)  # the whole path may be too long for a socket
     async with await asyncio.start_unix_server(answer, "control.sock"):
         if directory.name not in os.environ.get("SILENT", ""):

@@ -1,4 +1,6 @@
-"""What the tests of a node under attack share: strangers in their own process, an honest peer's exchange, what a node holds."""
+"""What the tests of a node under attack share: strangers in their own process, an honest peer's
+exchange, what a node holds.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,8 @@ import trio
 from p2pnode.protocols.api.events import DialFailed, Frame, PeerDown, PeerUp
 from tests.support.transports import Node
 
-SCALE = int(os.environ.get("HOSTILE_SCALE", "1"))  # 10: the counts of docs/figures/hostile-connections.md
+# 10: the counts of docs/figures/hostile-connections.md.
+SCALE = int(os.environ.get("HOSTILE_SCALE", "1"))
 
 
 def port(node: Node) -> int:
@@ -52,7 +55,15 @@ class Attack:
 @asynccontextmanager
 async def strangers(phase: str, node: Node, count: int, sources: int) -> AsyncIterator[Attack]:
     pipe = asyncio.subprocess.PIPE
-    command = (sys.executable, "-m", "tests.support.hostile_client", phase, str(port(node)), str(count), str(sources))
+    command = (
+        sys.executable,
+        "-m",
+        "tests.support.hostile_client",
+        phase,
+        str(port(node)),
+        str(count),
+        str(sources),
+    )
     process = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe)
     assert process.stdout is not None
     try:
@@ -74,7 +85,9 @@ async def exchange(honest: Node, node: Node) -> float:
     theirs = len(node.all(Frame))
     for failed in itertools.count(len(honest.all(DialFailed)) + 1):
         honest.transport.dial(node.peer, node.transport.addresses)
-        await honest.until(lambda: len(honest.all(PeerUp)) > ups or len(honest.all(DialFailed)) >= failed)  # noqa: B023
+        await honest.until(
+            lambda: len(honest.all(PeerUp)) > ups or len(honest.all(DialFailed)) >= failed  # noqa: B023
+        )
         if len(honest.all(PeerUp)) > ups:
             break
         await asyncio.sleep(0.1)
@@ -143,7 +156,9 @@ def alive(*kinds: type) -> int:
 
 
 async def forgotten(*kinds: type, but: int, seconds: float = 10) -> bool:
-    """Whether all instances of these but so many are gone soon: a loop that waits may still hold the last one it saw."""
+    """Whether all instances of these but so many are gone soon: a loop that waits may still hold
+    the last one it saw.
+    """
     until = time.monotonic() + seconds
     while alive(*kinds) > but and time.monotonic() < until:  # noqa: ASYNC110  (the collector has no event)
         await asyncio.sleep(0.2)

@@ -1,7 +1,7 @@
 """A real browser for tests: chromium without a window, told what to do over its DevTools protocol.
 
-Owns the browser's process and its directory; both are gone at the end. A page keeps what its console said went wrong, so that a
-test can hold that nothing did.
+Owns the browser's process and its directory; both are gone at the end. A page keeps what its
+console said went wrong, so that a test can hold that nothing did.
 """
 
 from __future__ import annotations
@@ -19,9 +19,19 @@ import aiohttp
 
 from tests.support.waiting import COME_S
 
-CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
-FLAGS = ("--headless=new", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage", "--no-first-run", "--hide-scrollbars",
-         "--disable-background-networking", "--remote-debugging-port=0")  # fmt: skip
+CHROMIUM = (
+    shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
+)
+FLAGS = (
+    "--headless=new",
+    "--no-sandbox",
+    "--disable-gpu",
+    "--disable-dev-shm-usage",
+    "--no-first-run",
+    "--hide-scrollbars",
+    "--disable-background-networking",
+    "--remote-debugging-port=0",
+)
 MESSAGE_BYTES_MAX = 64 << 20  # a screenshot
 
 
@@ -43,17 +53,29 @@ class Page:
                 waiting.set_result(said)
             match said:
                 case {"method": "Runtime.exceptionThrown", "params": {"exceptionDetails": details}}:
-                    self.errors.append(str(details.get("exception", {}).get("description", details["text"])))
-                case {"method": "Runtime.consoleAPICalled", "params": {"type": "error" | "warning", "args": args}}:
-                    self.errors.append(" ".join(str(one.get("value", one.get("description"))) for one in args))
-                case {"method": "Log.entryAdded", "params": {"entry": {"level": "error" | "warning"} as entry}}:
+                    self.errors.append(
+                        str(details.get("exception", {}).get("description", details["text"]))
+                    )
+                case {
+                    "method": "Runtime.consoleAPICalled",
+                    "params": {"type": "error" | "warning", "args": args},
+                }:
+                    self.errors.append(
+                        " ".join(str(one.get("value", one.get("description"))) for one in args)
+                    )
+                case {
+                    "method": "Log.entryAdded",
+                    "params": {"entry": {"level": "error" | "warning"} as entry},
+                }:
                     self.errors.append(f"{entry['text']} {entry.get('url', '')}")
 
     async def do(self, method: str, **params: Any) -> Any:
         """One command of the protocol, and its result."""
         number = next(self._numbers)
         answer = self._answers[number] = asyncio.get_running_loop().create_future()
-        await self._socket.send_json({"id": number, "sessionId": self._session, "method": method, "params": params})
+        await self._socket.send_json(
+            {"id": number, "sessionId": self._session, "method": method, "params": params}
+        )
         async with asyncio.timeout(COME_S):
             said = await answer
         assert "result" in said, f"{method}: {said}"
@@ -61,7 +83,13 @@ class Page:
 
     async def look(self, width: int, height: int, *, dark: bool) -> None:
         """Have a screen of this size, and this color scheme."""
-        await self.do("Emulation.setDeviceMetricsOverride", width=width, height=height, deviceScaleFactor=1, mobile=width < 600)
+        await self.do(
+            "Emulation.setDeviceMetricsOverride",
+            width=width,
+            height=height,
+            deviceScaleFactor=1,
+            mobile=width < 600,
+        )
         scheme = {"name": "prefers-color-scheme", "value": "dark" if dark else "light"}
         await self.do("Emulation.setEmulatedMedia", features=[scheme])
 
@@ -71,7 +99,9 @@ class Page:
 
     async def run(self, script: str) -> Any:
         """The value of a JavaScript expression, awaited. Fails when it throws."""
-        said = await self.do("Runtime.evaluate", expression=script, awaitPromise=True, returnByValue=True)
+        said = await self.do(
+            "Runtime.evaluate", expression=script, awaitPromise=True, returnByValue=True
+        )
         assert "exceptionDetails" not in said, said["exceptionDetails"]
         return said["result"].get("value")
 
@@ -93,7 +123,8 @@ async def browser() -> AsyncIterator[Page]:
     assert CHROMIUM is not None, "tests that need it are skipped without"
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as directory:
         process = await asyncio.create_subprocess_exec(
-            *(CHROMIUM, *FLAGS, f"--user-data-dir={directory}", "about:blank"), stderr=asyncio.subprocess.PIPE
+            *(CHROMIUM, *FLAGS, f"--user-data-dir={directory}", "about:blank"),
+            stderr=asyncio.subprocess.PIPE,
         )
         assert process.stderr is not None
         try:
@@ -101,11 +132,18 @@ async def browser() -> AsyncIterator[Page]:
                 while b"DevTools listening on " not in (line := await process.stderr.readline()):
                     assert line, "chromium ended before it could be asked for anything"
             address = line.decode().partition("listening on ")[2].strip()
-            async with aiohttp.ClientSession() as client, client.ws_connect(address, max_msg_size=MESSAGE_BYTES_MAX) as socket:
-                await socket.send_json({"id": 1, "method": "Target.createTarget", "params": {"url": "about:blank"}})
+            async with (
+                aiohttp.ClientSession() as client,
+                client.ws_connect(address, max_msg_size=MESSAGE_BYTES_MAX) as socket,
+            ):
+                await socket.send_json(
+                    {"id": 1, "method": "Target.createTarget", "params": {"url": "about:blank"}}
+                )
                 target = (await _answer(socket, 1))["targetId"]
                 params = {"targetId": target, "flatten": True}
-                await socket.send_json({"id": 2, "method": "Target.attachToTarget", "params": params})
+                await socket.send_json(
+                    {"id": 2, "method": "Target.attachToTarget", "params": params}
+                )
                 page = Page(socket, (await _answer(socket, 2))["sessionId"])
                 listening = asyncio.create_task(page.listen())
                 for domain in ("Page", "Runtime", "Log"):

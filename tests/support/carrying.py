@@ -1,4 +1,6 @@
-"""What the tests of carrying share: one core that has carried something, and a swarm whose nodes meet when the test says so."""
+"""What the tests of carrying share: one core that has carried something, and a swarm whose nodes
+meet when the test says so.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,9 @@ def together(*friends: int, **options: object) -> Bench:
     return bench
 
 
-def brought(bench: Bench, number: int, effects: list[fx.Effect] | None = None) -> list[ForwardedOffer]:
+def brought(
+    bench: Bench, number: int, effects: list[fx.Effect] | None = None
+) -> list[ForwardedOffer]:
     return [m for m in bench.said(number, effects) if isinstance(m, ForwardedOffer)]
 
 
@@ -33,11 +37,19 @@ def fetch(bench: Bench, messenger: int, author: int, sequence: int = 1, age_s: i
 
 
 class Meetings(Swarm):
-    """Nodes that know each other and meet only when the test says so. Each goes on learning alone meanwhile."""
+    """Nodes that know each other and meet only when the test says so.
+
+    Each goes on learning alone meanwhile.
+    """
 
     def __init__(self, nodes: int) -> None:
         gossip = GossipSettings(cycle_s=10.0)
-        super().__init__({i: make_core(i, gossip=gossip, contacts=[j for j in range(nodes) if j != i]) for i in range(nodes)})
+        super().__init__(
+            {
+                i: make_core(i, gossip=gossip, contacts=[j for j in range(nodes) if j != i])
+                for i in range(nodes)
+            }
+        )
         self.trace = []
         self.apart = True
         self.pair: frozenset[int] = frozenset()
@@ -47,7 +59,11 @@ class Meetings(Swarm):
         if frozenset((number, other)) == self.pair:
             super()._dial(number, identity(other).peer, addresses)
         else:
-            self.at(self.now + 0.01, number, ev.DialFailed(identity(other).peer, addresses, "out of reach"))
+            self.at(
+                self.now + 0.01,
+                number,
+                ev.DialFailed(identity(other).peer, addresses, "out of reach"),
+            )
 
     def meet(self, one: int, other: int, for_s: float = 40.0) -> None:
         """The two are in each other's reach for so long, then nobody is in anybody's."""
@@ -61,7 +77,12 @@ class Meetings(Swarm):
 
     def merged(self, number: int) -> set[Digest]:
         """All that went into merges of this node."""
-        return {i.digest for _, who, e in self.trace or () if who == number and isinstance(e, fx.Merge) for i in e.inputs}
+        return {
+            i.digest
+            for _, who, e in self.trace or ()
+            if who == number and isinstance(e, fx.Merge)
+            for i in e.inputs
+        }
 
     def made(self, number: int) -> set[Digest]:
         """All models that this node has published."""
@@ -69,5 +90,9 @@ class Meetings(Swarm):
 
     def brought(self, number: int | None = None) -> int:
         """Offers of carried models that were sent, in all or by one node."""
-        sent = [e.data for _, who, e in self.trace or () if isinstance(e, fx.Send) and number in (None, who)]
+        sent = [
+            e.data
+            for _, who, e in self.trace or ()
+            if isinstance(e, fx.Send) and number in (None, who)
+        ]
         return sum(data[1] == ForwardedOffer.TYPE for data in sent)

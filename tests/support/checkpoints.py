@@ -1,4 +1,6 @@
-"""What the tests of checkpoints share: the place where one is written and counted, and models that belong to it."""
+"""What the tests of checkpoints share: the place where one is written and counted, and models that
+belong to it.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +33,9 @@ class Desk:
         self.blobs.clear()
         self.memory = NOTHING
         self.seen: Any = Bench().core.snapshot(0.0)
-        self.keeper = CheckpointWriter(records, self.blobs, "ab" * 32, lambda: self.seen, lambda: self.memory)
+        self.keeper = CheckpointWriter(
+            records, self.blobs, "ab" * 32, lambda: self.seen, lambda: self.memory
+        )
 
     def carry(self, *sizes: int) -> list[Tree]:
         """Have models of these sizes, and carry them."""
@@ -39,9 +43,13 @@ class Desk:
         for size in sizes:
             data, tree = model(size, seed=size)
             for index, leaf in enumerate(tree.levels[0]):
-                self.blobs.write(tree.digest, size, index << 18, data[index << 18 : (index + 1) << 18], leaf)
+                self.blobs.write(
+                    tree.digest, size, index << 18, data[index << 18 : (index + 1) << 18], leaf
+                )
             trees.append(tree)
-        self.memory = SavedState(carried=tuple(Carried(offer_of(t, s), 1.0) for t, s in zip(trees, sizes, strict=True)))
+        self.memory = SavedState(
+            carried=tuple(Carried(offer_of(t, s), 1.0) for t, s in zip(trees, sizes, strict=True))
+        )
         return trees
 
     async def checkpoint(self, content: bytes = b"content") -> None:
@@ -69,4 +77,6 @@ def model(size: int, seed: int = 1) -> tuple[bytes, Tree]:
 
 
 def offer_of(tree: Tree, size: int, sequence: int = 1) -> SignedOffer:
-    return sign_offer(OTHER, b"scope", Offer(OTHER.peer, sequence, 10, 5, tree.digest, size), pull=False)
+    return sign_offer(
+        OTHER, b"scope", Offer(OTHER.peer, sequence, 10, 5, tree.digest, size), pull=False
+    )

@@ -1,7 +1,9 @@
-"""Commands without a process: `main` as the entry point calls it, with arguments, environment and directory of its own.
+"""Commands without a process: `main` as the entry point calls it, with arguments, environment and
+directory of its own.
 
-Owns what it changes, and puts it back. For what a command says and how it ends: a process spends a second of a slow core on the
-same imports. What needs one (signals, a terminal, a daemon) starts it with `processes.py`.
+Owns what it changes, and puts it back. For what a command says and how it ends: a process spends a
+second of a slow core on the same imports. What needs one (signals, a terminal, a daemon) starts it
+with `processes.py`.
 """
 
 from __future__ import annotations
@@ -24,11 +26,15 @@ from tests.support.processes import ROOT, environment
 
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 verbs.application = cache(verbs.application)
-typer.main.get_command = cache(typer.main.get_command)  # else each call makes all verbs again, which takes longer than most do
+# Else each call makes all verbs again, which takes longer than most do.
+typer.main.get_command = cache(typer.main.get_command)
 
 
 def command(*args: str | Path, cwd: Path = ROOT, **env: str) -> subprocess.CompletedProcess[str]:
-    """Run one command to its end, as `processes.p2pnode` does. Only from the main thread, and where no event loop runs."""
+    """Run one command to its end, as `processes.p2pnode` does.
+
+    Only from the main thread, and where no event loop runs.
+    """
     words = [str(arg) for arg in args]
     variables = environment(**env)
     stdout = io.StringIO()

@@ -1,7 +1,9 @@
-"""Cores under a microscope: one core fed by hand (`Bench`), and several pumped in virtual time (`Swarm`).
+"""Cores under a microscope: one core fed by hand (`Bench`), and several pumped in virtual time
+(`Swarm`).
 
-Owns only what the protocol tests share: events in, effects out, real frames, a model that is random bytes. It must not grow into
-a simulator: latency is one constant, nothing is lost, and `simulations/` is where wires, rules and misfortune live.
+Owns only what the protocol tests share: events in, effects out, real frames, a model that is random
+bytes. It must not grow into a simulator: latency is one constant, nothing is lost, and
+`simulations/` is where wires, rules and misfortune live.
 """
 
 from __future__ import annotations
@@ -19,7 +21,14 @@ from typing import Any
 
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
-from p2pnode.protocols.api.saved_state import NOTHING, ModelState, SavedState, aged, packed, unpacked
+from p2pnode.protocols.api.saved_state import (
+    NOTHING,
+    ModelState,
+    SavedState,
+    aged,
+    packed,
+    unpacked,
+)
 from p2pnode.protocols.api.settings import CoreSettings, swarm_digest
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.gossip.mode import GossipMode, GossipStatus
@@ -42,7 +51,16 @@ from p2pnode.protocols.wire.members import (
     sign_ticket,
     swarm_id_of,
 )
-from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Buffer, Digest, Tree, chunk_count, chunk_size, leaf, verify_leaf
+from p2pnode.protocols.wire.merkle import (
+    CHUNK_BYTES,
+    Buffer,
+    Digest,
+    Tree,
+    chunk_count,
+    chunk_size,
+    leaf,
+    verify_leaf,
+)
 from p2pnode.protocols.wire.messages import (
     Contact,
     ForwardedOffer,
@@ -62,7 +80,9 @@ SCOPE = swarm_digest(SWARM) + SCHEMA
 SIZE = 1000  # bytes of a model: one chunk
 LATENCY_S = 0.01
 TRAIN_S = 0.5
-LOOK_EVERY = 7  # events between two looks into a core's tables, which cost as much as an event: what is too full stays so
+# Events between two looks into a core's tables, which cost as much as an event: what is too full
+# stays so.
+LOOK_EVERY = 7
 
 
 @cache
@@ -99,9 +119,19 @@ def digest_of(name: object, size: int = SIZE) -> Digest:
     return Tree.of(blob(name, size)).digest
 
 
-def offer_of(author: int, sequence: int, name: object = None, *, age: int = 10, size: int = SIZE, pull: bool = False,
-             samples: int = 100) -> SignedOffer:  # fmt: skip
-    """A good offer of node `author`; its model is `blob(name)`, by default one of its own for each sequence number."""
+def offer_of(
+    author: int,
+    sequence: int,
+    name: object = None,
+    *,
+    age: int = 10,
+    size: int = SIZE,
+    pull: bool = False,
+    samples: int = 100,
+) -> SignedOffer:
+    """A good offer of node `author`; its model is `blob(name)`, by default one of its own for each
+    sequence number.
+    """
     key = identity(author)
     digest = digest_of((author, sequence) if name is None else name, size)
     return sign_offer(key, SCOPE, Offer(key.peer, sequence, age, samples, digest, size), pull)
@@ -116,21 +146,32 @@ SWARM_ID = swarm_id_of(identity(0).peer, bytes(INVITATION_KEY_BYTES))
 
 
 def admission(member: int, at: int = 1, by: int = 0) -> SignedRecord:
-    """The record that node `by` has let `member` into the swarm of this id, which node 0 has created."""
+    """The record that node `by` has let `member` into the swarm of this id, which node 0 has
+    created.
+    """
     key = identity(by)
     peer = identity(member).peer
     seed = at.to_bytes(4, "big")
     invite = sign_invite(key, SWARM_ID, seed, USES_MAX, EXPIRY_MAX)
     ticket = sign_ticket(seed, SWARM_ID, peer, key.peer)
-    return sign_record(key, RecordKind.ADMISSION, SWARM_ID, Admission(peer, invite, key.peer, at, ticket))
+    return sign_record(
+        key, RecordKind.ADMISSION, SWARM_ID, Admission(peer, invite, key.peer, at, ticket)
+    )
 
 
 def arrival(member: int, by: int, at: int | None = None) -> ev.Admit:
-    """The event that `member` has proved an invitation by node `by`, at node `at` (default: the same)."""
+    """The event that `member` has proved an invitation by node `by`, at node `at` (default: the
+    same).
+    """
     peer = identity(member).peer
     host = identity(by if at is None else at).peer
     seed = b"seed"
-    return ev.Admit(peer, sign_invite(identity(by), SWARM_ID, seed, 5, EXPIRY_MAX), sign_ticket(seed, SWARM_ID, peer, host), 1e9)
+    return ev.Admit(
+        peer,
+        sign_invite(identity(by), SWARM_ID, seed, 5, EXPIRY_MAX),
+        sign_ticket(seed, SWARM_ID, peer, host),
+        1e9,
+    )
 
 
 def ban(member: int, by: int = 0, secret: bytes = b"") -> SignedRecord:
@@ -141,26 +182,57 @@ def ban(member: int, by: int = 0, secret: bytes = b"") -> SignedRecord:
 
 def roster_of(*members: int, limits: Limits = LAPTOP) -> Roster:
     """What a node of that swarm knows of its members: node 0, and these."""
-    records = [creating(identity(0), bytes(INVITATION_KEY_BYTES)), *(admission(one, at) for at, one in enumerate(members, 1))]
+    records = [
+        creating(identity(0), bytes(INVITATION_KEY_BYTES)),
+        *(admission(one, at) for at, one in enumerate(members, 1)),
+    ]
     return Roster(SWARM_ID, [(RecordKind.ADMISSION, record) for record in records], limits)
 
 
-def make_core(number: int, *, limits: Limits = LAPTOP, gossip: GossipSettings | None = None, now: float = 0.0, size: int = SIZE,
-              contacts: Iterable[int] = (), neighbors: Iterable[int] | None = None, swarm: str = SWARM,
-              schema: bytes = SCHEMA, scalars: ScalarsSettings | None = None, memory: SavedState = NOTHING,
-              sequence: int = 0, models: bool = True, modes: tuple[object, ...] | None = None,
-              classes: tuple[str, ...] = (), roster: Roster | None = None) -> Core:  # fmt: skip
-    """A core for node `number`: newborn, or with what another remembered. `modes`: their settings, for any other mix of them.
+def make_core(
+    number: int,
+    *,
+    limits: Limits = LAPTOP,
+    gossip: GossipSettings | None = None,
+    now: float = 0.0,
+    size: int = SIZE,
+    contacts: Iterable[int] = (),
+    neighbors: Iterable[int] | None = None,
+    swarm: str = SWARM,
+    schema: bytes = SCHEMA,
+    scalars: ScalarsSettings | None = None,
+    memory: SavedState = NOTHING,
+    sequence: int = 0,
+    models: bool = True,
+    modes: tuple[object, ...] | None = None,
+    classes: tuple[str, ...] = (),
+    roster: Roster | None = None,
+) -> Core:
+    """A core for node `number`: newborn, or with what another remembered.
+
+    `modes`: their settings, for any other mix of them.
 
     `roster`: of an invited swarm (`roster_of`); in an open one everybody is a member.
     """
     fixed = None if neighbors is None else tuple(map(contact, neighbors))
     if modes is None:
         modes = tuple(filter(None, (gossip or GossipSettings() if models else None, scalars)))
-    settings = CoreSettings(swarm, schema, 100, limits, modes, fixed, classes=classes, model_bytes_max=size)
+    settings = CoreSettings(
+        swarm, schema, 100, limits, modes, fixed, classes=classes, model_bytes_max=size
+    )
     model = ModelState(digest_of("initial", size), size, sequence=sequence)
     known = tuple(map(contact, contacts))
-    return Core(identity(number), settings, model, random.Random(number), now, (address(number),), known, memory, roster=roster)
+    return Core(
+        identity(number),
+        settings,
+        model,
+        random.Random(number),
+        now,
+        (address(number),),
+        known,
+        memory,
+        roster=roster,
+    )
 
 
 def gossip_mode(core: Core) -> GossipMode:
@@ -178,7 +250,10 @@ def ledger_mode(core: Core) -> LedgerMode:
 
 
 class Bench:
-    """One core (node 0) and whoever the test plays. Every call returns the effects of that one event."""
+    """One core (node 0) and whoever the test plays.
+
+    Every call returns the effects of that one event.
+    """
 
     def __init__(self, **options: Any) -> None:
         self.now = 0.0
@@ -208,11 +283,16 @@ class Bench:
         return seen + self.tick(end - self.now)
 
     def restart(self, after: float = 0.0, **options: Any) -> None:
-        """The process ends and another begins, `after` seconds later, with what this one remembers. Its model is new."""
+        """The process ends and another begins, `after` seconds later, with what this one remembers.
+
+        Its model is new.
+        """
         memory = aged(unpacked(packed(self.core.memory(self.now)), self.limits), after)
         self.now += after
         sequence = self.core.snapshot(self.now).sequence + 1
-        self.core = make_core(0, memory=memory, now=self.now, sequence=sequence, **(self._options | options))
+        self.core = make_core(
+            0, memory=memory, now=self.now, sequence=sequence, **(self._options | options)
+        )
 
     def up(self, number: int, *, dialed: bool = False) -> list[fx.Effect]:
         return self.do(ev.PeerUp(identity(number).peer, address(number), dialed))
@@ -228,7 +308,11 @@ class Bench:
 
     def offer(self, messenger: int, signed: SignedOffer, after: float = 0.0) -> list[fx.Effect]:
         """Node `messenger` offers a model, of its own or of somebody whom it carries it for."""
-        return self.say(messenger, signed if signed.offer.author == identity(messenger).peer else carried(signed), after)
+        return self.say(
+            messenger,
+            signed if signed.offer.author == identity(messenger).peer else carried(signed),
+            after,
+        )
 
     def hello(self, number: int, swarm: str = SWARM, schema: bytes = SCHEMA) -> list[fx.Effect]:
         return self.say(number, Hello(swarm_digest(swarm), schema, (address(number),)))
@@ -264,7 +348,14 @@ class Bench:
         """One whole round: train, and merge what is there (always kept)."""
         seen = list(self.train(name, size))
         for merge in self.of(fx.Merge, seen):
-            seen += self.do(ev.Merged(digest_of(("merged", name), size), size, True, tuple(i.digest for i in merge.inputs)))
+            seen += self.do(
+                ev.Merged(
+                    digest_of(("merged", name), size),
+                    size,
+                    True,
+                    tuple(i.digest for i in merge.inputs),
+                )
+            )
         return seen
 
     @staticmethod
@@ -298,7 +389,10 @@ class Bench:
 
 @dataclass
 class Swarm:
-    """Several cores in virtual time. `frozen` nodes neither hear nor speak while their links stay up."""
+    """Several cores in virtual time.
+
+    `frozen` nodes neither hear nor speak while their links stay up.
+    """
 
     cores: dict[int, Core]
     size: int = SIZE
@@ -307,7 +401,8 @@ class Swarm:
     frozen: set[int] = field(default_factory=set)
     counts: Counter[str] = field(default_factory=Counter)
     trace: list[tuple[float, int, fx.Effect]] | None = None
-    learned: defaultdict[int, set[Digest]] = field(default_factory=lambda: defaultdict(set))  # models, each offered at once
+    # Models, each offered at once.
+    learned: defaultdict[int, set[Digest]] = field(default_factory=lambda: defaultdict(set))
 
     def __post_init__(self) -> None:
         self._heap: list[tuple[float, int, int, ev.Event, int]] = []
@@ -316,15 +411,20 @@ class Swarm:
         self._links: dict[frozenset[int], int] = {}
         self._closing: set[int] = set()
         self._number = {identity(i).peer: i for i in self.cores}
-        self.blobs: dict[int, dict[Digest, bytes]] = {i: {digest_of("initial", self.size): blob("initial", self.size)}
-                                                      for i in self.cores}  # fmt: skip
+        self.blobs: dict[int, dict[Digest, bytes]] = {
+            i: {digest_of("initial", self.size): blob("initial", self.size)} for i in self.cores
+        }
         self._parts: dict[tuple[int, Digest], dict[int, bytes]] = {}
-        self._trees: dict[Digest, Tree] = {digest_of("initial", self.size): Tree.of(blob("initial", self.size))}
+        self._trees: dict[Digest, Tree] = {
+            digest_of("initial", self.size): Tree.of(blob("initial", self.size))
+        }
         for number in self.cores:
             self.at(self.now, number, ev.Tick())
 
     def at(self, time: float, number: int, event: ev.Event, link: int = 0) -> None:
-        """Node `number` is told of `event` at `time`, unless the link of that number is gone by then."""
+        """Node `number` is told of `event` at `time`, unless the link of that number is gone by
+        then.
+        """
         heapq.heappush(self._heap, (time, next(self._order), number, event, link))
 
     def cut(self, one: int, other: int, after: float = 0.0) -> None:
@@ -363,11 +463,16 @@ class Swarm:
     def trace_hash(self) -> str:
         """A hash over every effect so far; `trace` must be on."""
         assert self.trace is not None, "set `trace` to a list first"
-        plain = [(t, i, replace(e, data=bytes(e.data)) if isinstance(e, fx.WriteChunk) else e) for t, i, e in self.trace]
+        plain = [
+            (t, i, replace(e, data=bytes(e.data)) if isinstance(e, fx.WriteChunk) else e)
+            for t, i, e in self.trace
+        ]
         return sha256("\n".join(map(repr, plain)).encode()).hexdigest()
 
     def heard(self, number: int, event: ev.Event, link: int) -> None:
-        """Node `number` is about to be told of `event`, which came over the link of that number (0: none)."""
+        """Node `number` is about to be told of `event`, which came over the link of that number (0:
+        none).
+        """
 
     def _carry_out(self, number: int, effect: fx.Effect) -> None:
         self.counts[type(effect).__name__] += 1
@@ -397,9 +502,15 @@ class Swarm:
                 self.learned[number].add(digest)
                 self.at(self.now + TRAIN_S, number, ev.Trained(digest, self.size, steps, 1.0))
             case fx.Merge(_, inputs):
-                assert all(Tree.of(mine[one.digest]).digest == one.digest for one in inputs), "merging what isn't there"
+                assert all(Tree.of(mine[one.digest]).digest == one.digest for one in inputs), (
+                    "merging what isn't there"
+                )
                 digest = self._new_model(number, ("merged", self.now))
-                self.at(self.now + 0.1, number, ev.Merged(digest, self.size, True, tuple(i.digest for i in inputs)))
+                self.at(
+                    self.now + 0.1,
+                    number,
+                    ev.Merged(digest, self.size, True, tuple(i.digest for i in inputs)),
+                )
             case fx.Report(kind, _, text):
                 self.counts[f"{kind.name}: {text}"] += 1
 
@@ -413,12 +524,24 @@ class Swarm:
     def _dial(self, number: int, peer: PeerId | None, addresses: tuple[str, ...]) -> None:
         other = int(addresses[0].split("/")[2])
         pair = frozenset((number, other))
-        if other not in self.cores or other in self.frozen or pair in self._links or other == number:
+        if (
+            other not in self.cores
+            or other in self.frozen
+            or pair in self._links
+            or other == number
+        ):
             self.at(self.now + LATENCY_S, number, ev.DialFailed(peer, addresses, "nobody there"))
             return
         self._links[pair] = link = next(self._order)
-        self.at(self.now + LATENCY_S, number, ev.PeerUp(identity(other).peer, addresses[0], True), link)
-        self.at(self.now + LATENCY_S, other, ev.PeerUp(identity(number).peer, f"/sim/{number}/in", False), link)
+        self.at(
+            self.now + LATENCY_S, number, ev.PeerUp(identity(other).peer, addresses[0], True), link
+        )
+        self.at(
+            self.now + LATENCY_S,
+            other,
+            ev.PeerUp(identity(number).peer, f"/sim/{number}/in", False),
+            link,
+        )
 
     def _hang_up(self, number: int, peer: PeerId, reason: str) -> None:
         other = self._number[peer]

@@ -19,7 +19,13 @@ def tables(core: Core) -> dict[str, tuple[int, int]]:
     dialer = members.dialer
     fetches = list(transfers.fetching.values())
     parked = list(transfers.parked.values())
-    held = limits.fetches_max + limits.parked_fetches_max + 2 * limits.models_ready_max + limits.serve_models_max + 2
+    held = (
+        limits.fetches_max
+        + limits.parked_fetches_max
+        + 2 * limits.models_ready_max
+        + limits.serve_models_max
+        + 2
+    )
     held += limits.carry_models_max
     per_link = limits.links_max + limits.fetches_max
     return {
@@ -32,7 +38,10 @@ def tables(core: Core) -> dict[str, tuple[int, int]]:
         "met": (len(members.address_book._met), limits.contacts_known_max),
         "pressing": (len(members._forced_dials), limits.dials_max),
         "round trips": (len(members.failure_detector.round_trips), limits.contacts_known_max),
-        "pings": (max((len(link.pings) for link in core._links.values()), default=0), limits.probe_retries_max + 1),
+        "pings": (
+            max((len(link.pings) for link in core._links.values()), default=0),
+            limits.probe_retries_max + 1,
+        ),
         "in flight": (len(dialer.in_flight), limits.dials_max),
         "waits": (len(dialer._waits), limits.contacts_known_max),
         "scores": (len(core._scores._points), limits.scores_max),
@@ -45,21 +54,39 @@ def tables(core: Core) -> dict[str, tuple[int, int]]:
             len(core._server._shared),
             max(2 * limits.models_ready_max + limits.carry_models_max, limits.passing_models_max),
         ),
-        "offered at a meeting": (max((len(link.forwarded) for link in core._links.values()), default=0), limits.carry_offers_max),
+        "offered at a meeting": (
+            max((len(link.forwarded) for link in core._links.values()), default=0),
+            limits.carry_offers_max,
+        ),
         "lines": (len(transfers._lines), limits.links_max),
         "doubts": (len(transfers._doubts), limits.late_fetches_max),
-        "haves": (max((len(link.haves) for link in core._links.values()), default=0), limits.haves_max),
+        "haves": (
+            max((len(link.haves) for link in core._links.values()), default=0),
+            limits.haves_max,
+        ),
         "readers": (
-            max((len(i.asked) for i in (*core._server._items.values(), *core._server._shared.values())), default=0),
+            max(
+                (
+                    len(i.asked)
+                    for i in (*core._server._items.values(), *core._server._shared.values())
+                ),
+                default=0,
+            ),
             limits.serve_readers_max,
         ),
         "being read": (len(core._server._reading), limits.serve_readers_max),
         "holdings": (len(core._refs), held),
         "fetch bytes": (sum(one.size for one in (*fetches, *parked)), limits.fetch_bytes_max),
-        "window": (max((len(s.asked) for one in fetches for s in one.sources.values()), default=0), limits.window_chunks),
+        "window": (
+            max((len(s.asked) for one in fetches for s in one.sources.values()), default=0),
+            limits.window_chunks,
+        ),
         "owed by the parked": (sum(len(one.sources) for one in parked), 0),
         "sources": (max((len(one.sources) for one in fetches), default=0), per_link),
-        "former sources": (max((len(one.former) for one in (*fetches, *parked)), default=0), limits.links_max),
+        "former sources": (
+            max((len(one.former) for one in (*fetches, *parked)), default=0),
+            limits.links_max,
+        ),
         "admissions": (len(roster.roster._admissions), 2 * limits.roster_max),
         "bans": (len(roster.roster._bans), limits.bans_max),
         "renewals": (len(roster.roster._renewals), limits.roster_max),
@@ -77,7 +104,9 @@ def gossip_tables(core: Core) -> dict[str, tuple[int, int]]:
         return {}
     fetcher = gossip._fetcher
     carried = list(gossip._store_and_forward._models.values())
-    fetch_bytes = sum(one.size for one in (*core._transfers.fetching.values(), *core._transfers.parked.values()))
+    fetch_bytes = sum(
+        one.size for one in (*core._transfers.fetching.values(), *core._transfers.parked.values())
+    )
     sources = [len(one.sources) for one in fetcher.candidates.values()]
     return {
         "candidates": (len(fetcher.candidates), limits.offers_max),
@@ -89,7 +118,10 @@ def gossip_tables(core: Core) -> dict[str, tuple[int, int]]:
         "harm": (len(gossip._rounds.own.harm), limits.scores_max),
         "carried": (len(carried), limits.carry_models_max),
         "carried bytes": (sum(one.offer.size for one in carried), limits.carry_bytes_max),
-        "known to have what is carried": (max((len(one.has) for one in carried), default=0), limits.serve_readers_max),
+        "known to have what is carried": (
+            max((len(one.has) for one in carried), default=0),
+            limits.serve_readers_max,
+        ),
     }
 
 
@@ -158,11 +190,20 @@ def presence_tables(core: Core) -> dict[str, tuple[int, int]]:
     limits = core._limits
     if presence is None:
         return {}
-    return {"members": (len(presence._records) + 1, limits.members_max), "presence of": (len(presence._sides), limits.links_max)}
+    return {
+        "members": (len(presence._records) + 1, limits.members_max),
+        "presence of": (len(presence._sides), limits.links_max),
+    }
 
 
 def check_tables(core: Core) -> None:
     """S4: every table within its limit."""
-    every = tables(core) | gossip_tables(core) | ledger_tables(core) | modest_tables(core) | presence_tables(core)
+    every = (
+        tables(core)
+        | gossip_tables(core)
+        | ledger_tables(core)
+        | modest_tables(core)
+        | presence_tables(core)
+    )
     over = {name: fill for name, fill in every.items() if fill[0] > fill[1]}
     assert not over, f"over their limits: {over}"

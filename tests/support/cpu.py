@@ -1,10 +1,15 @@
-"""CPU time as a core of its own would need it. The same work takes twice as long while a neighbor uses the core too."""
+"""CPU time as a core of its own would need it.
+
+The same work takes twice as long while a neighbor uses the core too.
+"""
 
 from __future__ import annotations
 
 import time
 
-ALONE_S = 0.0042  # the work in `slowdown` on a server's core without a neighbor, Python 3.11 (measured; with one 0.0077)
+# The work in `slowdown` on a server's core without a neighbor, Python 3.11 (measured; with one
+# 0.0077).
+ALONE_S = 0.0042
 
 
 def slowdown() -> float:

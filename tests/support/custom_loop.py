@@ -1,4 +1,6 @@
-"""A training loop that a node has started: it trains all the time, and `LoopTrainer` answers beside it."""
+"""A training loop that a node has started: it trains all the time, and `LoopTrainer` answers beside
+it.
+"""
 
 from __future__ import annotations
 

@@ -63,13 +63,27 @@ class Daemon:
         self.directory = directory
         self.log = directory.with_suffix(".log")
         config = {
-            "swarm": "test", "task": TASK, "data_dir": str(directory), "listen": ["/ip4/127.0.0.1/tcp/0"], "threads": 1,
-            "shard_count": 2, "evaluate_every_s": 0.5, "checkpoint_every_s": 0.5, "cycle_s": 0.02,
-            "mdns": False, "upnp": False, "mode": "models", **settings,
-        }  # fmt: skip
+            "swarm": "test",
+            "task": TASK,
+            "data_dir": str(directory),
+            "listen": ["/ip4/127.0.0.1/tcp/0"],
+            "threads": 1,
+            "shard_count": 2,
+            "evaluate_every_s": 0.5,
+            "checkpoint_every_s": 0.5,
+            "cycle_s": 0.02,
+            "mdns": False,
+            "upnp": False,
+            "mode": "models",
+            **settings,
+        }
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(
-                [sys.executable, "-c", RUNNER, json.dumps(config)], stdout=subprocess.PIPE, stderr=log, text=True, cwd=ROOT
+                [sys.executable, "-c", RUNNER, json.dumps(config)],
+                stdout=subprocess.PIPE,
+                stderr=log,
+                text=True,
+                cwd=ROOT,
             )
         self.began = time.monotonic()
 
@@ -85,7 +99,9 @@ class Daemon:
     def status(self) -> dict[str, Any]:
         return ask(self.directory, {"do": "status"})
 
-    def until(self, condition: Callable[[dict[str, Any]], Any], seconds: float = COME_S) -> dict[str, Any]:
+    def until(
+        self, condition: Callable[[dict[str, Any]], Any], seconds: float = COME_S
+    ) -> dict[str, Any]:
         end = time.monotonic() + seconds
         while not condition(status := self.status()):
             assert time.monotonic() < end, f"{status}\n{self.log.read_text()}"
@@ -109,7 +125,9 @@ class Daemon:
 
 
 def close_all(started: Iterable[SupportsClose]) -> None:
-    """Close each of them, also when one says that something was wrong: what stays runs for ever, and slows every other test."""
+    """Close each of them, also when one says that something was wrong: what stays runs for ever,
+    and slows every other test.
+    """
     with ExitStack() as stack:
         for one in started:
             stack.callback(one.close)

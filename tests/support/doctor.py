@@ -1,4 +1,6 @@
-"""What the doctor's tests share: a stopped node's data directory, peers and servers to walk to, how a finding is judged."""
+"""What the doctor's tests share: a stopped node's data directory, peers and servers to walk to, how
+a finding is judged.
+"""
 
 from __future__ import annotations
 
@@ -48,13 +50,23 @@ def directory_of(tmp_path: Path, schema: bytes = SCHEMA) -> Path:
     store = Store(directory)
     number, path = store.checkpoints.next()
     path.write_bytes(b"model")
-    store.checkpoints.commit(Checkpoint(number, sha256(b"model").digest(), 5, 1, 1, 1, schema.hex(), time.time()))
+    store.checkpoints.commit(
+        Checkpoint(number, sha256(b"model").digest(), 5, 1, 1, 1, schema.hex(), time.time())
+    )
     store.close()
     return directory
 
 
 def config_of(directory: Path, **more: Any) -> Config:
-    return Config(**{"data_dir": directory, "swarm": SWARM, "listen": ("/ip4/127.0.0.1/tcp/0",), "mdns": False, **more})
+    return Config(
+        **{
+            "data_dir": directory,
+            "swarm": SWARM,
+            "listen": ("/ip4/127.0.0.1/tcp/0",),
+            "mdns": False,
+            **more,
+        }
+    )
 
 
 def named(findings: list[Finding], id: str, about: str | None = None) -> Finding:
@@ -81,7 +93,10 @@ async def member(
     listen: str = "/ip4/127.0.0.1/tcp/0",
     **reachability: Any,
 ) -> AsyncIterator[str]:
-    """A libp2p node with our protocols that greets with this frame; its best address. `heard`: the frames that it got."""
+    """A libp2p node with our protocols that greets with this frame; its best address.
+
+    `heard`: the frames that it got.
+    """
     seed = seed or os.urandom(32)
 
     def on_event(event: TransportEvent) -> None:
@@ -91,10 +106,15 @@ async def member(
             heard.append(event.data)
             transport.hangup(event.peer, "said enough")
 
-    transport = Libp2pTransport(seed, [listen], reachability=Reachability(**reachability), gate=gate(Identity(seed)))
+    transport = Libp2pTransport(
+        seed, [listen], reachability=Reachability(**reachability), gate=gate(Identity(seed))
+    )
     await transport.start(on_event)
     try:
-        yield next((address for address in transport.addresses if CIRCUIT in address), transport.addresses[0])
+        yield next(
+            (address for address in transport.addresses if CIRCUIT in address),
+            transport.addresses[0],
+        )
     finally:
         await transport.stop()
 

@@ -1,8 +1,11 @@
-"""A stranger with raw sockets: as far into the handshake as wanted, and no further. Run it, so that it has its own CPU.
+"""A stranger with raw sockets: as far into the handshake as wanted, and no further.
 
-`python -m tests.support.hostile_client PHASE[,PHASE…] PORT COUNT SOURCES` opens COUNT connections to 127.0.0.1:PORT for each
-PHASE, brings them there and holds them. SOURCES is how many addresses of 127.0.0.0/8 they come from, 4 to a /24. It prints one
-JSON line when all have been opened, and one when the other side has closed them all, or at the end of its standard input.
+Run it, so that it has its own CPU.
+
+`python -m tests.support.hostile_client PHASE[,PHASE…] PORT COUNT SOURCES` opens COUNT connections
+to 127.0.0.1:PORT for each PHASE, brings them there and holds them. SOURCES is how many addresses of
+127.0.0.0/8 they come from, 4 to a /24. It prints one JSON line when all have been opened, and one
+when the other side has closed them all, or at the end of its standard input.
 """
 
 from __future__ import annotations
@@ -59,10 +62,17 @@ def introduction(keys: KeyPair) -> Callable[[bytes], bytes]:
 
 
 class Stranger:
-    """One connection. Everything blocks, for `COME_S` at most; OSError or EOFError when the other side has had enough."""
+    """One connection.
 
-    def __init__(self, port: int, source: str = "127.0.0.1", accepted: socket.socket | None = None) -> None:
-        """`accepted`: a connection of somebody who dialed this stranger; then the other two don't matter."""
+    Everything blocks, for `COME_S` at most; OSError or EOFError when the other side has had enough.
+    """
+
+    def __init__(
+        self, port: int, source: str = "127.0.0.1", accepted: socket.socket | None = None
+    ) -> None:
+        """`accepted`: a connection of somebody who dialed this stranger; then the other two don't
+        matter.
+        """
         self.socket = accepted or socket.socket()
         self.socket.settimeout(COME_S)
         if accepted is None:
@@ -113,8 +123,13 @@ class Stranger:
         assert (self.read_line(), self.read_line()) == ("/multistream/1.0.0", protocol)
         self.send(line(protocol))
 
-    def secure(self, seed: bytes, payload: Callable[[bytes], bytes] | None = None, *, dialed: bool = True) -> None:
-        """Noise XX as the identity of `seed`; or with the payload that is made of our X25519 key. `dialed`: by this stranger."""
+    def secure(
+        self, seed: bytes, payload: Callable[[bytes], bytes] | None = None, *, dialed: bool = True
+    ) -> None:
+        """Noise XX as the identity of `seed`; or with the payload that is made of our X25519 key.
+
+        `dialed`: by this stranger.
+        """
         static = X25519PrivateKey.generate()
         public = static.public_key().public_bytes_raw()
         said = (payload or introduction(create_new_key_pair(seed)))(public)
@@ -144,15 +159,22 @@ class Stranger:
         """Open stream `number` (odd) and say `data` on it."""
         self.send(yamux(WINDOW, SYN, number, 0) + yamux(DATA, 0, number, len(data), data))
 
-    def greet(self, seed: bytes, then: bytes = b"", cut: int = 0, names: tuple[str, str] = (CONTROL, BULK)) -> None:
-        """All of a dial, and `then` on the control stream; the last `cut` bytes of it aren't said."""
+    def greet(
+        self, seed: bytes, then: bytes = b"", cut: int = 0, names: tuple[str, str] = (CONTROL, BULK)
+    ) -> None:
+        """All of a dial, and `then` on the control stream; the last `cut` bytes of it aren't
+        said.
+        """
         self.mux(seed)
         hello = Hello(os.urandom(INSTANCE_BYTES), 1).encode() + then
         self.stream(1, line("/multistream/1.0.0") + line(names[0]) + hello[: len(hello) - cut])
         self.stream(3, line("/multistream/1.0.0") + line(names[1]))
 
     def heard(self, seconds: float) -> dict[int, bytes]:
-        """All that is said on each stream until the other side closes, or for so long. Closing is told by stream -1."""
+        """All that is said on each stream until the other side closes, or for so long.
+
+        Closing is told by stream -1.
+        """
         said: dict[int, bytes] = {}
         until = time.monotonic() + seconds
         try:
@@ -201,17 +223,25 @@ HALF_FRAME = (1000).to_bytes(4, "big") + bytes(500)
 PHASES: dict[str, Callable[[Stranger, bytes], None]] = {
     "silent": lambda stranger, seed: None,
     "half a line": lambda stranger, seed: stranger.send(line("/multistream/1.0.0")[:7]),
-    "half a Noise message": lambda stranger, seed: (stranger.choose("/noise"), stranger.send(b"\x00\x20" + bytes(16)))[0],
+    "half a Noise message": lambda stranger, seed: (
+        stranger.choose("/noise"),
+        stranger.send(b"\x00\x20" + bytes(16)),
+    )[0],
     "no Yamux": lambda stranger, seed: stranger.secure(seed),
     "no stream": lambda stranger, seed: stranger.mux(seed),
-    "no protocol": lambda stranger, seed: (stranger.mux(seed), stranger.stream(1, line("/multistream/1.0.0")[:7]))[0],
+    "no protocol": lambda stranger, seed: (
+        stranger.mux(seed),
+        stranger.stream(1, line("/multistream/1.0.0")[:7]),
+    )[0],
     "half a hello": lambda stranger, seed: stranger.greet(seed, cut=5),
     "half a frame": lambda stranger, seed: stranger.greet(seed, HALF_FRAME),
 }
 FLOODS: dict[str, Callable[[Stranger, bytes], None]] = {
     "come and go": lambda stranger, seed: stranger.leave(),
     "garbage": lambda stranger, seed: stranger.send(os.urandom(1000)),
-    "an endless line": lambda stranger, seed: stranger.send(b"\xff\xff\xff\xff\xff\x20" + bytes(100_000)),
+    "an endless line": lambda stranger, seed: stranger.send(
+        b"\xff\xff\xff\xff\xff\x20" + bytes(100_000)
+    ),
     "an endless line on a stream": lambda stranger, seed: (stranger.mux(seed), stranger.boast())[0],
     "a handshake and gone": lambda stranger, seed: (stranger.mux(seed), stranger.leave())[0],
     "streams that stay": lambda stranger, seed: (stranger.mux(seed), stranger.open_streams(0))[0],

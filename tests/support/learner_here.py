@@ -1,8 +1,9 @@
 """A node's trainer without a process: our own learner, in a thread beside the event loop.
 
-Owns the order of requests, as a process would have it: one after the other, each carried out to its end. For tests of the node
-around the learning. A process imports torch again, which takes longer than all that such a test does; what a process promises
-(it dies, hangs, is replaced) is asked of processes, in `tests/p2pnode/training/` and wherever a test says `process=True`.
+Owns the order of requests, as a process would have it: one after the other, each carried out to its
+end. For tests of the node around the learning. A process imports torch again, which takes longer
+than all that such a test does; what a process promises (it dies, hangs, is replaced) is asked of
+processes, in `tests/p2pnode/training/` and wherever a test says `process=True`.
 """
 
 from __future__ import annotations
@@ -58,7 +59,9 @@ class LearnerHere:
         return await self.ask(Start(self._settings, self._blobs))
 
     def _load(self) -> Learner:
-        """One at a time: a task draws its initial weights from torch's generator, of which a process has one."""
+        """One at a time: a task draws its initial weights from torch's generator, of which a
+        process has one.
+        """
         with _LOADING:
             return Learner(self._settings, self._blobs, None, self._interrupt)
 
@@ -70,7 +73,9 @@ class LearnerHere:
     async def restore(self, history: History) -> RestoreResult:
         (snapshot, spans) = history()
         ready = await self.ask(Start(self._settings, self._blobs))
-        result = await self.ask(RestoreSum(snapshot, tuple(ends(spans, entry_code(ready.code).entry_bytes).items())))
+        result = await self.ask(
+            RestoreSum(snapshot, tuple(ends(spans, entry_code(ready.code).entry_bytes).items()))
+        )
         await self.ask(Apply(spans))
         return result
 

@@ -1,9 +1,10 @@
-"""Prints by how many times the size of its model the memory of a process of its own rises while it learns from scalars.
+"""Prints by how many times the size of its model the memory of a process of its own rises while it
+learns from scalars.
 
     python -m tests.support.ledger_memory WAY...
 
-WAY is `sums`, or `floats`: the control, which makes each direction in float, as others do. What is mapped from a file
-does not count. Each way has a fork of its own, and a line.
+WAY is `sums`, or `floats`: the control, which makes each direction in float, as others do. What is
+mapped from a file does not count. Each way has a fork of its own, and a line.
 Linux only (/proc), since torch's memory is not Python's.
 """
 
@@ -49,8 +50,12 @@ def own_memory() -> int:
 def learn(model: nn.Module, base: Path, directory: Path) -> None:
     """All that a training process does with a sum."""
     data = (torch.randn(8, WIDTH), torch.randn(8, WIDTH))
-    task = Task(model, data, data, nn.functional.mse_loss, lambda parameters: torch.optim.SGD(parameters))
-    driver = SpsaModel(model, Recipe(lr=1e-4, epsilon=1e-3, scale=10.0), bytes(16), ME, trainable(model))
+    task = Task(
+        model, data, data, nn.functional.mse_loss, lambda parameters: torch.optim.SGD(parameters)
+    )
+    driver = SpsaModel(
+        model, Recipe(lr=1e-4, epsilon=1e-3, scale=10.0), bytes(16), ME, trainable(model)
+    )
     (blobs := directory / "blobs").mkdir()
     one = ZerothOrderLearner(task, driver, Samples(data, torch.device("cpu")), bytes(16), blobs)
     driver.rebase(Plain().decode(tensors.schema_of(model), map_blob(base)))
@@ -58,7 +63,10 @@ def learn(model: nn.Module, base: Path, directory: Path) -> None:
     one.probe(TrainLocally(0, 3), np.random.default_rng(0), threading.Event())
     one.checkpoint()
     save_model(model, directory / "model.safetensors", {})
-    made = one.compact([PrefixHash(OTHER, 256, bytes(32))], [EntryRange(OTHER, 256, b"\x40" * 44), EntryRange(ME, 0, bytes(3))])
+    made = one.compact(
+        [PrefixHash(OTHER, 256, bytes(32))],
+        [EntryRange(OTHER, 256, b"\x40" * 44), EntryRange(ME, 0, bytes(3))],
+    )
     one.restore(made.digest, {OTHER: 300})
     one.adopt(made.digest, blobs / made.digest.hex())
 
@@ -77,7 +85,9 @@ def main(way: str) -> float:
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
         model = nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(LAYERS)))
-        (directory / "base").write_bytes(plain_bytes(tensors.schema_of(model), tensors.state_of(model)))
+        (directory / "base").write_bytes(
+            plain_bytes(tensors.schema_of(model), tensors.state_of(model))
+        )
         size = sum(parameter.nbytes for parameter in model.parameters())
         seen = [own_memory()]
         done = threading.Event()

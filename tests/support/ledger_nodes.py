@@ -20,7 +20,8 @@ SWARM = bytes(range(16))
 AUTHORS = [log_id(PeerId(bytes([i]) * 32), 0) for i in range(1, 5)]
 ME = AUTHORS[0]
 LEDGER = tuple(
-    EntryRange(author, 0, bytes((5 * i + n) % 127 + 1 for i in range(300 + 100 * n))) for n, author in enumerate(AUTHORS)
+    EntryRange(author, 0, bytes((5 * i + n) % 127 + 1 for i in range(300 + 100 * n)))
+    for n, author in enumerate(AUTHORS)
 )
 CUT = (PrefixHash(AUTHORS[1], 256, b"c" * 32), PrefixHash(AUTHORS[3], 512, b"d" * 32))
 TAIL = (
@@ -29,11 +30,17 @@ TAIL = (
     LEDGER[2],
     EntryRange(AUTHORS[3], 512, LEDGER[3].codes[512:]),
 )
-BELOW = (EntryRange(AUTHORS[1], 0, LEDGER[1].codes[:256]), EntryRange(AUTHORS[3], 0, LEDGER[3].codes[:512]))
+BELOW = (
+    EntryRange(AUTHORS[1], 0, LEDGER[1].codes[:256]),
+    EntryRange(AUTHORS[3], 0, LEDGER[3].codes[:512]),
+)
 
 
 def learner(
-    directory: Path, task: str = "tests.support.tasks:make_task", interrupt: threading.Event | None = None, **more: object
+    directory: Path,
+    task: str = "tests.support.tasks:make_task",
+    interrupt: threading.Event | None = None,
+    **more: object,
 ) -> Learner:
     (directory / "blobs").mkdir(parents=True, exist_ok=True)
     chosen = {"init_seed": 7, "mode": "scalars", "swarm": SWARM, "author": ME, **more}
@@ -48,7 +55,8 @@ def of(node: Learner) -> ZerothOrderLearner:
 
 def state(node: Learner) -> dict[str, bytes]:
     return {
-        name: bytes(value.reshape(-1).view(torch.uint8).numpy().data) for name, value in node.local.model.state_dict().items()
+        name: bytes(value.reshape(-1).view(torch.uint8).numpy().data)
+        for name, value in node.local.model.state_dict().items()
     }
 
 
@@ -78,5 +86,7 @@ def with_bad_moments(shard: Shard) -> Task:
     losses = iter(range(1 << 30))
     loss = task.loss
     task.eval_batch_size = 1000
-    task.loss = lambda outputs, targets: loss(outputs, targets) * (float("nan") if next(losses) % 10 == 9 else 1.0)
+    task.loss = lambda outputs, targets: (
+        loss(outputs, targets) * (float("nan") if next(losses) % 10 == 9 else 1.0)
+    )
     return task

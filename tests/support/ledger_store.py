@@ -19,7 +19,9 @@ def directory(tmp_path: Path) -> Path:
     return tmp_path / "node"
 
 
-def run_of(log: LogId, first: int, count: int, signature: bytes = b"x" * 64, fill: int = 7) -> SignedBatch:
+def run_of(
+    log: LogId, first: int, count: int, signature: bytes = b"x" * 64, fill: int = 7
+) -> SignedBatch:
     return SignedBatch(log, first, count, bytes([fill]) * count, signature)
 
 

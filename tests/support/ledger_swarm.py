@@ -1,8 +1,9 @@
-"""A swarm that learns from shared scalars; its driver is next to nothing: entries are random bytes, a sum is a dictionary.
+"""A swarm that learns from shared scalars; its driver is next to nothing: entries are random bytes,
+a sum is a dictionary.
 
-Owns what stands for the training process, the disk and a lossy wire in the tests of the ledger mode. What it checks on the
-way is what a driver may rely on: one job at a time, nothing said before it is logged, never two entries for a step that was
-said, and a sum that has each entry once.
+Owns what stands for the training process, the disk and a lossy wire in the tests of the ledger
+mode. What it checks on the way is what a driver may rely on: one job at a time, nothing said before
+it is logged, never two entries for a step that was said, and a sum that has each entry once.
 """
 
 from __future__ import annotations
@@ -26,7 +27,13 @@ from p2pnode.protocols.ledger.settings import ScalarsSettings
 from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.spsa.codes import code_named
 from p2pnode.protocols.wire.codec import decode
-from p2pnode.protocols.wire.entries import EntryRange, EquivocationProof, PrefixHash, SavedLedger, SignedBatch
+from p2pnode.protocols.wire.entries import (
+    EntryRange,
+    EquivocationProof,
+    PrefixHash,
+    SavedLedger,
+    SignedBatch,
+)
 from p2pnode.protocols.wire.identity import LogId, PeerId, author_of, is_past
 from p2pnode.protocols.wire.limits import LAPTOP, Limits
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Digest, Tree
@@ -47,19 +54,36 @@ _JOBS = (fx.Apply, fx.TrainLocally, fx.Fingerprint, fx.Log, fx.Compact, fx.Trim,
 Key = tuple[LogId, int]
 
 
-def ledger_core(number: int, *, limits: Limits = LAPTOP, neighbors: Iterable[int] | None = None, now: float = 0.0,
-                restored: SavedLedger | None = None, models: bool = False, start: int = 0, **scalars: Any) -> Core:  # fmt: skip
+def ledger_core(
+    number: int,
+    *,
+    limits: Limits = LAPTOP,
+    neighbors: Iterable[int] | None = None,
+    now: float = 0.0,
+    restored: SavedLedger | None = None,
+    models: bool = False,
+    start: int = 0,
+    **scalars: Any,
+) -> Core:
     """A core that learns from scalars; `scalars`: what `ScalarsSettings` shall be otherwise."""
     saved = SavedState(ledger=restored or SavedLedger())
     return make_core(
-        number, limits=limits, neighbors=neighbors, now=now, memory=saved, models=models,
-        scalars=ScalarsSettings(CODE, **scalars), sequence=start,
-    )  # fmt: skip
+        number,
+        limits=limits,
+        neighbors=neighbors,
+        now=now,
+        memory=saved,
+        models=models,
+        scalars=ScalarsSettings(CODE, **scalars),
+        sequence=start,
+    )
 
 
 def signed(author: int, first: int, codes: bytes, start: int = 0) -> SignedBatch:
     """A run as node `author` would sign it."""
-    return sign_batch(identity(author), SCOPE, first, len(codes), code_named(CODE).pack(codes), start)
+    return sign_batch(
+        identity(author), SCOPE, first, len(codes), code_named(CODE).pack(codes), start
+    )
 
 
 @cache
@@ -96,7 +120,10 @@ def counts_of(entries: dict[Key, int]) -> dict[LogId, int]:
 
 def codes_by_log(entries: dict[Key, int]) -> list[tuple[LogId, bytes]]:
     """The same for the same entries, and short."""
-    return [(log, bytes([entries[log, step] for step in range(count)])) for log, count in sorted(counts_of(entries).items())]
+    return [
+        (log, bytes([entries[log, step] for step in range(count)]))
+        for log, count in sorted(counts_of(entries).items())
+    ]
 
 
 @dataclass
@@ -117,9 +144,13 @@ class Trainer:
 
     def retract(self, span: EntryRange) -> None:
         count = self.counts.get(span.log, 0)
-        assert span.first + len(span.codes) >= min(count, span.first + 1), "later entries would be left behind"
+        assert span.first + len(span.codes) >= min(count, span.first + 1), (
+            "later entries would be left behind"
+        )
         for step in range(span.first, count):
-            assert self.sum.pop((span.log, step)) == span.codes[step - span.first], "what is rolled back was never added"
+            assert self.sum.pop((span.log, step)) == span.codes[step - span.first], (
+                "what is rolled back was never added"
+            )
         self.counts[span.log] = min(count, span.first)
 
     @property
@@ -130,23 +161,34 @@ class Trainer:
 class LedgerSwarm(Swarm):
     """Cores that learn from scalars. `loss`: the share of frames that vanish."""
 
-    def __init__(self, cores: dict[int, Core], *, loss: float = 0.0, seed: int = 1, disks: dict[int, Disk] | None = None,
-                 train: bool = False) -> None:  # fmt: skip
+    def __init__(
+        self,
+        cores: dict[int, Core],
+        *,
+        loss: float = 0.0,
+        seed: int = 1,
+        disks: dict[int, Disk] | None = None,
+        train: bool = False,
+    ) -> None:
         self.loss = loss
         self.draw = random.Random(seed)
         self.disks = disks or {i: Disk() for i in cores}
-        self.trainers = {i: Trainer(dict(self.disks[i].base), counts_of(self.disks[i].base)) for i in cores}
-        self.sent: dict[tuple[int, int], int] = {}  # bytes by sender and receiver, with 40 for each frame
+        self.trainers = {
+            i: Trainer(dict(self.disks[i].base), counts_of(self.disks[i].base)) for i in cores
+        }
+        # Bytes by sender and receiver, with 40 for each frame.
+        self.sent: dict[tuple[int, int], int] = {}
         self.said: dict[Key, int] = {}  # every entry that was ever said, by author and step
         self.attackers: set[int] = set()
         self._passed_on: set[bytes] = set()  # signatures of runs that were looked at
-        self._stood: dict[tuple[LogId, int], tuple[object, ...]] = {}  # how a ledger stood after so many changes
+        # How a ledger stood after so many changes.
+        self._stood: dict[tuple[LogId, int], tuple[object, ...]] = {}
         self.apart: dict[int, int] = {}  # which side of a partition a node is on
         self.stopped: set[int] = set()
         self.starts: dict[int, int] = {}
         super().__init__(cores, train=train)
 
-    # --- what tests do ----------------------------------------------------------------------------------------------------
+    # --- what tests do ----------------------------------------------------------------------------
 
     def join(self) -> None:
         """Everybody knows node 0."""
@@ -162,16 +204,26 @@ class LedgerSwarm(Swarm):
         return ledger_mode(self.cores[number]).status()
 
     def statuses(self, numbers: Iterable[int] | None = None) -> list[LedgerStatus]:
-        return [self.status(i) for i in (self.cores if numbers is None else numbers) if i not in self.stopped]
+        return [
+            self.status(i)
+            for i in (self.cores if numbers is None else numbers)
+            if i not in self.stopped
+        ]
 
     def settle(self, seconds: float, numbers: Iterable[int] | None = None) -> float:
-        """Wait until all have the same and are settled. Returns how long that took; fails when it takes longer."""
+        """Wait until all have the same and are settled.
+
+        Returns how long that took; fails when it takes longer.
+        """
         chosen = tuple(self.cores if numbers is None else numbers)
         began = self.now
         while self.now < began + seconds:
             self.run(0.5)
             found = self.statuses(chosen)
-            if all(one.settled for one in found) and len({(one.ledger, one.state_digest) for one in found}) == 1:
+            if (
+                all(one.settled for one in found)
+                and len({(one.ledger, one.state_digest) for one in found}) == 1
+            ):
                 self.check(chosen)
                 return self.now - began
         found = self.statuses(chosen)
@@ -184,7 +236,9 @@ class LedgerSwarm(Swarm):
         for number in numbers:
             if number not in self.stopped:
                 ledger = ledger_mode(self.cores[number]).ledger
-                counts = {log: count for log, count in self.trainers[number].counts.items() if count}
+                counts = {
+                    log: count for log, count in self.trainers[number].counts.items() if count
+                }
                 assert ledger.counts() == join_counts(counts, ledger.logs)
                 assert len(self.trainers[number].sum) == ledger.entries
 
@@ -207,7 +261,11 @@ class LedgerSwarm(Swarm):
         self.starts[number] = options.setdefault("start", self.starts.get(number, 0) + 1)
         self.cores[number] = ledger_core(number, restored=disk.restored(), now=self.now, **options)
         self.at(self.now, number, ev.Tick())
-        self.at(self.now + 0.01, number, ev.Join(tuple(address(other) for other in self.cores if other != number)))
+        self.at(
+            self.now + 0.01,
+            number,
+            ev.Join(tuple(address(other) for other in self.cores if other != number)),
+        )
 
     def part(self, *halves: Iterable[int]) -> None:
         """From now on frames cross within each only, and links between them break."""
@@ -220,7 +278,7 @@ class LedgerSwarm(Swarm):
     def heal(self) -> None:
         self.apart = {}
 
-    # --- what the driver does ---------------------------------------------------------------------------------------------
+    # --- what the driver does ---------------------------------------------------------------------
 
     def _dial(self, number: int, peer: PeerId | None, addresses: tuple[str, ...]) -> None:
         other = int(addresses[0].split("/")[2])
@@ -231,7 +289,9 @@ class LedgerSwarm(Swarm):
 
     def _deliver(self, number: int, peer: PeerId, data: bytes) -> None:
         other = self._number[peer]
-        self.sent[number, other] = self.sent.get((number, other), 0) + len(data) + FRAME_OVERHEAD_BYTES
+        self.sent[number, other] = (
+            self.sent.get((number, other), 0) + len(data) + FRAME_OVERHEAD_BYTES
+        )
         if data[1] == SignedBatches.TYPE and number not in self.attackers:
             self._listen(number, data)
         if self.apart.get(number) == self.apart.get(other) and self.draw.random() >= self.loss:
@@ -248,7 +308,9 @@ class LedgerSwarm(Swarm):
             codes = code_named(CODE).unpack(run.payload, run.count)
             for step, code in enumerate(codes, run.first):
                 if self._number.get(author_of(run.log)) not in self.attackers:
-                    assert self.said.setdefault((run.log, step), code) == code, "two bytes for one step"
+                    assert self.said.setdefault((run.log, step), code) == code, (
+                        "two bytes for one step"
+                    )
 
     def _job(self, number: int, after: float, event: ev.Event) -> None:
         assert not self.trainers[number].busy, "one job at a time"
@@ -256,11 +318,15 @@ class LedgerSwarm(Swarm):
         self.trainers[number].jobs += 1
         ledger = ledger_mode(self.cores[number]).ledger
         stands = ledger.digest, ledger.entries, ledger.proofs_digest
-        assert self._stood.setdefault((ledger.own_log, ledger.changes), stands) == stands, "a change that wasn't counted"
+        assert self._stood.setdefault((ledger.own_log, ledger.changes), stands) == stands, (
+            "a change that wasn't counted"
+        )
         self.at(self.now + after, number, event)
 
     def heard(self, number: int, event: ev.Event, link: int) -> None:
-        if isinstance(event, ev.Applied | ev.TrainedLocally | ev.Fingerprinted | ev.Compacted | ev.Adopted):
+        if isinstance(
+            event, ev.Applied | ev.TrainedLocally | ev.Fingerprinted | ev.Compacted | ev.Adopted
+        ):
             self.trainers[number].busy = False
 
     def _carry_out(self, number: int, effect: fx.Effect) -> None:
@@ -295,14 +361,17 @@ class LedgerSwarm(Swarm):
                 disk.runs = [
                     run
                     for run in disk.runs
-                    if run.first + run.count > at.get(run.log, 0) and run.log > pasts.get(author_of(run.log), b"")
+                    if run.first + run.count > at.get(run.log, 0)
+                    and run.log > pasts.get(author_of(run.log), b"")
                 ]
             case fx.Adopt(digest):
                 self._adopt(number, digest)
             case _:
                 super()._carry_out(number, effect)
 
-    def _compact(self, number: int, cut: tuple[PrefixHash, ...], tail: tuple[EntryRange, ...]) -> None:
+    def _compact(
+        self, number: int, cut: tuple[PrefixHash, ...], tail: tuple[EntryRange, ...]
+    ) -> None:
         trainer = self.trainers[number]
         disk = self.disks[number]
         below = dict(trainer.sum)
@@ -310,8 +379,11 @@ class LedgerSwarm(Swarm):
             for step in range(span.first, span.first + len(span.codes)):
                 assert below.pop((span.log, step)) == span.codes[step - span.first]
         marks = {mark.log: mark.count for mark in cut}
-        assert join_counts(counts_of(below), marks) == marks, "a snapshot holds all below its cut, and nothing else"
-        data = repr((cut, codes_by_log(below))).encode().ljust(CHUNK_BYTES + 1)  # it takes two chunks
+        assert join_counts(counts_of(below), marks) == marks, (
+            "a snapshot holds all below its cut, and nothing else"
+        )
+        # It takes two chunks.
+        data = repr((cut, codes_by_log(below))).encode().ljust(CHUNK_BYTES + 1)
         tree = Tree.of(data)
         self.blobs[number][tree.digest] = data
         self._trees[tree.digest] = tree
@@ -336,4 +408,6 @@ class LedgerSwarm(Swarm):
 
 def small(limits: Limits = LAPTOP, **changes: Any) -> Limits:
     """Limits with which cuts come soon."""
-    return replace(limits, **{"cut_entries_min": 2048, "cut_s_min": 5.0, "frontier_s": 1.0, **changes})
+    return replace(
+        limits, **{"cut_entries_min": 2048, "cut_s_min": 5.0, "frontier_s": 1.0, **changes}
+    )

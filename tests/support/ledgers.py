@@ -1,7 +1,9 @@
-"""Ledgers with the sum beside them, as a node has the two, and what nodes say to each other about entries, without a network.
+"""Ledgers with the sum beside them, as a node has the two, and what nodes say to each other about
+entries, without a network.
 
-A `Replica` applies what its ledger says to a real `Sums`, as a training process does (a count per author of what is in it, so
-that nothing is ever added twice), keeps a disk from which it can be restored, and makes and adopts snapshots.
+A `Replica` applies what its ledger says to a real `Sums`, as a training process does (a count per
+author of what is in it, so that nothing is ever added twice), keeps a disk from which it can be
+restored, and makes and adopts snapshots.
 """
 
 from __future__ import annotations
@@ -48,12 +50,21 @@ def log_of(number: int) -> LogId:
 
 def codes_of(number: int, first: int, last: int, seed: int = 0) -> bytes:
     """Valid entries, different for each author and seed."""
-    return bytes((17 * step + 31 * number + 101 * seed + step // 7) % 128 for step in range(first, last))
+    return bytes(
+        (17 * step + 31 * number + 101 * seed + step // 7) % 128 for step in range(first, last)
+    )
 
 
 def run_of(number: int, first: int, codes: bytes, start: int = 0) -> SignedBatch:
     """A signed run of author `number`."""
-    return sign_batch(identity(number), SCOPE, first, len(codes) // RECIPE.rule.entry_bytes, RECIPE.rule.pack(codes), start)
+    return sign_batch(
+        identity(number),
+        SCOPE,
+        first,
+        len(codes) // RECIPE.rule.entry_bytes,
+        RECIPE.rule.pack(codes),
+        start,
+    )
 
 
 @dataclass
@@ -85,7 +96,7 @@ class Replica:
         self.disk = Disk()
         self.snapshot: Snapshot | None = None
 
-    # --- the sum ------------------------------------------------------------------------------------------------------------
+    # --- the sum ----------------------------------------------------------------------------------
 
     def take(self, change: Change) -> None:
         """Log and apply what has changed, as a training process does."""
@@ -94,7 +105,11 @@ class Replica:
             count = self.counts.get(span.log, 0)
             assert count <= last, "what is above would be left without what is below"
             if count > span.first:
-                self._put(self.sums, EntryRange(span.log, span.first, span.codes[: count - span.first]), -1)
+                self._put(
+                    self.sums,
+                    EntryRange(span.log, span.first, span.codes[: count - span.first]),
+                    -1,
+                )
                 self.counts[span.log] = span.first
         for span in change.add:
             count = self.counts.get(span.log, 0)
@@ -107,7 +122,10 @@ class Replica:
     @staticmethod
     def _put(sums: Sums, span: EntryRange, sign: int) -> None:
         weights = RECIPE.weights(span.first, span.codes) if span.codes else ()
-        sums.add((direction_key(SWARM, span.log, span.first + i), sign * int(w)) for i, w in enumerate(weights))
+        sums.add(
+            (direction_key(SWARM, span.log, span.first + i), sign * int(w))
+            for i, w in enumerate(weights)
+        )
 
     def check(self) -> None:
         """The sum holds what the ledger says, no more and no less."""
@@ -116,9 +134,11 @@ class Replica:
         bases = {mark.log: mark.count for mark in self.ledger.cut}
         assert in_sum == bases | above
         assert self.ledger.entries == sum(self.ledger.counts().values())
-        assert self.ledger.unpublished == self.ledger.next_step - self.ledger.counts().get(self.ledger.own_log, 0)
+        assert self.ledger.unpublished == self.ledger.next_step - self.ledger.counts().get(
+            self.ledger.own_log, 0
+        )
 
-    # --- what it does -------------------------------------------------------------------------------------------------------
+    # --- what it does -----------------------------------------------------------------------------
 
     def hear(self, *runs: SignedBatch) -> None:
         for run in runs:
@@ -159,15 +179,21 @@ class Replica:
         below = {mark.log: mark.count for mark in snapshot.cut}
         self.snapshot = snapshot
         self.disk.cut = snapshot.cut
-        self.disk.runs = [run for run in self.disk.runs if run.first + run.count > below.get(run.log, 0)]
+        self.disk.runs = [
+            run for run in self.disk.runs if run.first + run.count > below.get(run.log, 0)
+        ]
 
     def restart(self) -> None:
-        """All but the disk is lost: a new log begins, and nothing is missing but what was never said."""
+        """All but the disk is lost: a new log begins, and nothing is missing but what was never
+        said.
+        """
         self.starts += 1
         saved = self.disk.cut, self.disk.runs, self.disk.proofs
         restored = Ledger(self.peer, SCOPE, RECIPE.rule, self.limits, *saved, start=self.starts)
         assert (restored.digest, restored.proofs_digest, restored.entries) == (
-            *(self.ledger.digest, self.ledger.proofs_digest, self.ledger.entries),
+            self.ledger.digest,
+            self.ledger.proofs_digest,
+            self.ledger.entries,
         )
         assert restored.unpublished == restored.next_step == 0
         self.ledger = restored
@@ -192,7 +218,12 @@ class Replica:
 
     @property
     def state(self) -> tuple[object, ...]:
-        return self.ledger.digest, self.ledger.proofs_digest, self.ledger.cut, self.ledger.unpublished
+        return (
+            self.ledger.digest,
+            self.ledger.proofs_digest,
+            self.ledger.cut,
+            self.ledger.unpublished,
+        )
 
     def agrees(self, other: Replica) -> bool:
         """Whether rows and proofs say that there is nothing to ask."""
@@ -221,7 +252,9 @@ ME = identity(1).peer
 ALICE, BOB, EVE = (log_id(identity(number).peer, 0) for number in range(2, 5))
 
 
-def ledger_of(*runs: SignedBatch, limits: Limits = LAPTOP, code: str = "linear", author: int = 1) -> Ledger:
+def ledger_of(
+    *runs: SignedBatch, limits: Limits = LAPTOP, code: str = "linear", author: int = 1
+) -> Ledger:
     ledger = Ledger(identity(author).peer, SCOPE, code_named(code), limits)
     for run in runs:
         ledger.add(run, now=0.0)

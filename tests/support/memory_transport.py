@@ -1,7 +1,9 @@
-"""The in-memory transport behaves as the libp2p one does, without a socket: for tests, and for swarms in one process.
+"""The in-memory transport behaves as the libp2p one does, without a socket: for tests, and for
+swarms in one process.
 
-Owns the queues between transports of one asyncio loop; its wire bytes are the frames' content and nothing else. Must never be
-more forgiving than libp2p: one contract suite (`tests/p2pnode/network/`) holds both to the same behavior.
+Owns the queues between transports of one asyncio loop; its wire bytes are the frames' content and
+nothing else. Must never be more forgiving than libp2p: one contract suite
+(`tests/p2pnode/network/`) holds both to the same behavior.
 
 Idea: the mock network that httpcore ships.
 """
@@ -40,7 +42,9 @@ from p2pnode.network.transport import (
 from p2pnode.protocols.api.events import DialFailed, Frame, PeerDown, PeerUp
 from p2pnode.protocols.wire.identity import Identity, PeerId, peer_text
 
-BULK_RECENT_S = 10.0  # a transfer whose last bytes crossed so recently may still go on: a peer answers a want within seconds
+# A transfer whose last bytes crossed so recently may still go on: a peer answers a want within
+# seconds.
+BULK_RECENT_S = 10.0
 
 
 @dataclass(slots=True, eq=False)
@@ -62,9 +66,11 @@ class _LinkEnd:
 
 
 class MemoryNetwork:
-    """Connects memory transports in one asyncio loop: no sockets, no clock but for deadlines, and the same order in every run.
+    """Connects memory transports in one asyncio loop: no sockets, no clock but for deadlines, and
+    the same order in every run.
 
-    `freeze` and `kill` imitate two faults of real peers: a stopped process (SIGSTOP) and a killed one (SIGKILL).
+    `freeze` and `kill` imitate two faults of real peers: a stopped process (SIGSTOP) and a killed
+    one (SIGKILL).
     """
 
     def __init__(self) -> None:
@@ -76,14 +82,19 @@ class MemoryNetwork:
             host.frozen |= host.peer == peer
 
     def kill(self, peer: PeerId) -> None:
-        """Make `peer` disappear without a goodbye: others see broken links, and its own driver gets no event."""
+        """Make `peer` disappear without a goodbye: others see broken links, and its own driver gets
+        no event.
+        """
         for host in self.hosts.values():
             if host.peer == peer:
                 host.vanish("connection lost")
 
 
 class MemoryTransport(Transport):
-    """Links to the other transports of a `MemoryNetwork`. `identity_seed`: 32 bytes, as for libp2p."""
+    """Links to the other transports of a `MemoryNetwork`.
+
+    `identity_seed`: 32 bytes, as for libp2p.
+    """
 
     def __init__(
         self,
@@ -123,7 +134,9 @@ class MemoryTransport(Transport):
         if reason or target.peer is None:
             self._loop.call_soon(self._emit, DialFailed(target.peer, addresses, reason))
             return
-        timer = self._loop.call_later(self._limits.dial_s_max, self._dial_failed, target.peer, NO_ANSWER)
+        timer = self._loop.call_later(
+            self._limits.dial_s_max, self._dial_failed, target.peer, NO_ANSWER
+        )
         self._dials[target.peer] = (addresses, timer)
         self._loop.call_soon(self._connect, target.peer, target.addresses)
 
@@ -136,11 +149,15 @@ class MemoryTransport(Transport):
         if not self.listening or peer not in self._dials:
             return
         found = [
-            host for address in addresses if (host := self._network.hosts.get(address)) and host.listening and not host.closed
+            host
+            for address in addresses
+            if (host := self._network.hosts.get(address)) and host.listening and not host.closed
         ]
         remote = next((host for host in found if host.peer == peer), None)
         if remote is None:
-            self._dial_failed(peer, "another peer answers there" if found else "nobody listens there")
+            self._dial_failed(
+                peer, "another peer answers there" if found else "nobody listens there"
+            )
         elif remote.frozen:
             return  # no answer: the dial ends at its deadline
         elif reason := self._why_not_admitted(remote):
@@ -201,7 +218,10 @@ class MemoryTransport(Transport):
         return peer in self._links and bool(self._links[peer].bulk)
 
     def _pump(self, end: _LinkEnd) -> None:
-        """Deliver one control frame, and begin to move the next piece of bulk. Called for every queued frame, and by `hangup`."""
+        """Deliver one control frame, and begin to move the next piece of bulk.
+
+        Called for every queued frame, and by `hangup`.
+        """
         if self._stands_still(end):
             return
         if end.control:
@@ -211,7 +231,9 @@ class MemoryTransport(Transport):
         ours = self._counter
         theirs = end.other.owner._counter
         if end.up and end.bulk and end.next_piece is None and ours.flow is theirs.flow is Flow.ALL:
-            size = piece_bytes(min(ours.up.rate, theirs.down.rate), len(end.bulk[0]) - end.bulk_bytes_moved)
+            size = piece_bytes(
+                min(ours.up.rate, theirs.down.rate), len(end.bulk[0]) - end.bulk_bytes_moved
+            )
             loop = asyncio.get_running_loop()
             wait = max(pacer.book(size, loop.time()) for pacer in (ours.up, theirs.down))
             end.next_piece = loop.call_later(wait, self._move_piece, end, size)

@@ -1,9 +1,11 @@
-"""Prints by how many MiB the resident memory of a process of its own rises while one merge runs, a line for each rule.
+"""Prints by how many MiB the resident memory of a process of its own rises while one merge runs, a
+line for each rule.
 
     python -m tests.support.merge_memory RULE...
 
-RULE is a rule's name, or `Stacked`: the control, which loads everything before it averages. Received models are made up tensor by
-tensor, as if they came from a disk. Linux only (/proc), since torch's memory is not Python's. Each rule has a fork of its own.
+RULE is a rule's name, or `Stacked`: the control, which loads everything before it averages.
+Received models are made up tensor by tensor, as if they came from a disk. Linux only (/proc), since
+torch's memory is not Python's. Each rule has a fork of its own.
 """
 
 from __future__ import annotations
@@ -58,7 +60,8 @@ def merge(rule: str, own: Mapping[str, Tensor], numel: int) -> Mapping[str, Tens
 
 
 def risen(rule: str) -> float:
-    merge(rule, dict(Lazy(1 << 15)), 1 << 15)  # torch's code is read from disk when it first runs, and is memory then
+    # torch's code is read from disk when it first runs, and is memory then.
+    merge(rule, dict(Lazy(1 << 15)), 1 << 15)
     large = TENSOR_MIB << 18
     own = dict(Lazy(large))
     before = resident("VmRSS")

@@ -25,7 +25,9 @@ def values(hint: Any) -> st.SearchStrategy[Any]:
     if kind.bare is str:
         return st.text(st.sampled_from(PRINTABLE), max_size=kind.most - 1).map("/".__add__)
     if get_origin(kind.bare) is tuple:
-        return st.lists(values(get_args(kind.bare)[0]), min_size=kind.least, max_size=kind.most).map(tuple)
+        return st.lists(
+            values(get_args(kind.bare)[0]), min_size=kind.least, max_size=kind.most
+        ).map(tuple)
     if kind.bare is bool or issubclass(kind.bare, IntEnum):
         return st.sampled_from([False, True] if kind.bare is bool else list(kind.bare))
     return st.builds(kind.bare, *map(values, hints_of(kind.bare)))

@@ -14,7 +14,9 @@ CLONE_NEWNET = 0x40000000
 
 @pytest.fixture
 def namespace() -> Iterator[None]:
-    """A network of this thread's own with nothing but loopback: nobody else's multicast, and nobody hears ours."""
+    """A network of this thread's own with nothing but loopback: nobody else's multicast, and nobody
+    hears ours.
+    """
     libc = ctypes.CDLL(None, use_errno=True)
     before = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
     try:

@@ -1,14 +1,18 @@
-"""A small internet on one machine: a public place and homes behind routers, each a network namespace of its own.
+"""A small internet on one machine: a public place and homes behind routers, each a network
+namespace of its own.
 
-Owns the namespaces, which live as long as a process that holds them open, and the routers: network address translation in user
-space between two TUN devices, so that no packet filter needs to be installed and the kind of translation can be chosen. Nothing
-of it touches the machine's own network. Needs the rights to make namespaces and TUN devices: `why_not` says what is missing.
+Owns the namespaces, which live as long as a process that holds them open, and the routers: network
+address translation in user space between two TUN devices, so that no packet filter needs to be
+installed and the kind of translation can be chosen. Nothing of it touches the machine's own
+network. Needs the rights to make namespaces and TUN devices: `why_not` says what is missing.
 
-Words of RFC 4787: *mapping* is endpoint-independent when an inner address and port has one outer port whoever it talks to
-("cone"), and endpoint-dependent when it has another one for each ("symmetric"). *Filtering* is the strict kind of home routers in
-both: only who was written to from that port may answer, everybody else is dropped without a word.
+Words of RFC 4787: *mapping* is endpoint-independent when an inner address and port has one outer
+port whoever it talks to ("cone"), and endpoint-dependent when it has another one for each
+("symmetric"). *Filtering* is the strict kind of home routers in both: only who was written to from
+that port may answer, everybody else is dropped without a word.
 
-Run as a program it is the router: `python -m tests.support.nat_lab INNER_PID CONE|SYMMETRIC OUTER_IP INNER_DEVICE OUTER_DEVICE`.
+Run as a program it is the router: `python -m tests.support.nat_lab INNER_PID CONE|SYMMETRIC
+OUTER_IP INNER_DEVICE OUTER_DEVICE`.
 """
 
 from __future__ import annotations
@@ -55,9 +59,19 @@ def why_not() -> str:
             subprocess.run(command, check=True, capture_output=True, timeout=10)
         except (OSError, subprocess.SubprocessError):
             return f"the command {command[0]} is not there"
-    probe = ["unshare", "--net", "sh", "-c", "ip tuntap add dev probe mode tun && ip link set lo up"]
+    probe = [
+        "unshare",
+        "--net",
+        "sh",
+        "-c",
+        "ip tuntap add dev probe mode tun && ip link set lo up",
+    ]
     tried = subprocess.run(probe, capture_output=True, text=True, timeout=10)
-    return "" if tried.returncode == 0 else f"no rights to make network namespaces ({tried.stderr.strip()[:100]})"
+    return (
+        ""
+        if tried.returncode == 0
+        else f"no rights to make network namespaces ({tried.stderr.strip()[:100]})"
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +88,9 @@ class Place:
 
     def run(self, *command: str) -> str:
         """Run a short command in this place; what it printed. Raises CalledProcessError."""
-        return subprocess.run(self.inside(command), check=True, capture_output=True, text=True, timeout=10).stdout
+        return subprocess.run(
+            self.inside(command), check=True, capture_output=True, text=True, timeout=10
+        ).stdout
 
 
 @dataclass(slots=True)
@@ -92,8 +108,19 @@ class Lab:
         inner = f"lan{number}"
         outer = f"wan{number}"
         address = f"45.0.{number}.1"
-        command = [sys.executable, "-m", "tests.support.nat_lab", str(place.pid), kind, address, inner, outer]
-        process = subprocess.Popen(self.public.inside(command), cwd=ROOT, stdout=subprocess.PIPE, text=True)
+        command = [
+            sys.executable,
+            "-m",
+            "tests.support.nat_lab",
+            str(place.pid),
+            kind,
+            address,
+            inner,
+            outer,
+        ]
+        process = subprocess.Popen(
+            self.public.inside(command), cwd=ROOT, stdout=subprocess.PIPE, text=True
+        )
         self._stack.callback(_end, process)
         assert process.stdout is not None
         ready, _, _ = select.select([process.stdout], [], [], READY_S_MAX)
@@ -116,7 +143,9 @@ def lab() -> Iterator[Lab]:
 def namespace(name: str, address: str) -> Iterator[Place]:
     """A namespace of its own with nothing in it but loopback; it ends with the block."""
     holder = subprocess.Popen(
-        ["unshare", "--net", "sh", "-c", "ip link set lo up && echo ready && exec sleep 600"], stdout=subprocess.PIPE, text=True
+        ["unshare", "--net", "sh", "-c", "ip link set lo up && echo ready && exec sleep 600"],
+        stdout=subprocess.PIPE,
+        text=True,
     )
     try:
         assert holder.stdout is not None
@@ -133,7 +162,7 @@ def _end(process: subprocess.Popen[str]) -> None:
         process.stdout.close()
 
 
-# --- the router -----------------------------------------------------------------------------------------------------------
+# --- the router -----------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,7 +175,10 @@ class Flow:
 
 
 class Router:
-    """The translation alone: packets in, packets out. Never forgets a mapping: a lab lives for a minute."""
+    """The translation alone: packets in, packets out.
+
+    Never forgets a mapping: a lab lives for a minute.
+    """
 
     def __init__(self, kind: str, outer: str) -> None:
         self._symmetric = kind == SYMMETRIC
@@ -160,7 +192,11 @@ class Router:
         """Translate a packet from inside; False: drop it."""
         if (flow := _flow(packet)) is None:
             return False
-        key = (flow.protocol, flow.inner, flow.remote) if self._symmetric else (flow.protocol, flow.inner)
+        key = (
+            (flow.protocol, flow.inner, flow.remote)
+            if self._symmetric
+            else (flow.protocol, flow.inner)
+        )
         port = self._mapped.get(key)
         if port is None:
             port = self._mapped[key] = next(self._ports)
@@ -170,7 +206,9 @@ class Router:
         return True
 
     def inward(self, packet: bytearray) -> bool:
-        """Translate a packet from outside; False: drop it, nobody inside has written to where it comes from."""
+        """Translate a packet from outside; False: drop it, nobody inside has written to where it
+        comes from.
+        """
         if (flow := _flow(packet)) is None:
             return False
         port = flow.remote[1]
@@ -217,7 +255,9 @@ def _fix(packet: bytearray, where: int, old: bytes, new: bytes) -> None:
 def _tun(name: str) -> int:
     """A new TUN device; a read or write of its descriptor is one packet."""
     device = os.open("/dev/net/tun", os.O_RDWR)
-    fcntl.ioctl(device, TUN_SET_INTERFACE, struct.pack("16sH22x", name.encode(), TUN | NO_PACKET_INFO))
+    fcntl.ioctl(
+        device, TUN_SET_INTERFACE, struct.pack("16sH22x", name.encode(), TUN | NO_PACKET_INFO)
+    )
     return device
 
 

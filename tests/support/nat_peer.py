@@ -1,6 +1,8 @@
-"""One transport as a program, for the namespaces of `tests/support/nat_lab.py`: commands come as lines, events go as JSON lines.
+"""One transport as a program, for the namespaces of `tests/support/nat_lab.py`: commands come as
+lines, events go as JSON lines.
 
-`python -m tests.support.nat_peer NUMBER LISTEN [relay] [VIA...]`; commands: `dial ADDRESS`, `send PEER COUNT` (chunks), `status`.
+`python -m tests.support.nat_peer NUMBER LISTEN [relay] [VIA...]`; commands: `dial ADDRESS`, `send
+PEER COUNT` (chunks), `status`.
 """
 
 from __future__ import annotations
@@ -27,13 +29,21 @@ def say(**what: object) -> None:
 
 async def main(number: int, listen: str, *more: str) -> None:
     via = [one for one in more if one != "relay"]
-    transport = Libp2pTransport(seed(number), (listen,), Reachability(relay="relay" in more, via=via))
+    transport = Libp2pTransport(
+        seed(number), (listen,), Reachability(relay="relay" in more, via=via)
+    )
     frames: Counter[str] = Counter()
 
     def on_event(event: TransportEvent) -> None:
         match event:
             case PeerUp(peer, address, dialed):
-                say(event="up", peer=peer_text(peer), address=address, dialed=dialed, relayed=CIRCUIT in address)
+                say(
+                    event="up",
+                    peer=peer_text(peer),
+                    address=address,
+                    dialed=dialed,
+                    relayed=CIRCUIT in address,
+                )
             case PeerDown(peer, reason):
                 say(event="down", peer=peer_text(peer), reason=reason)
             case DialFailed(_, _, reason):
@@ -46,7 +56,9 @@ async def main(number: int, listen: str, *more: str) -> None:
     await transport.start(on_event)
     say(event="ready", addresses=transport.addresses)
     reader = asyncio.StreamReader()
-    await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)
+    await asyncio.get_running_loop().connect_read_pipe(
+        lambda: asyncio.StreamReaderProtocol(reader), sys.stdin
+    )
     while line := await reader.readline():
         match line.decode().split():
             case ["dial", address]:

@@ -34,9 +34,19 @@ def mlp(*widths: int) -> nn.Sequential:
 
 def convolutions() -> nn.Sequential:
     return nn.Sequential(
-        nn.Conv2d(1, 5, 3), nn.BatchNorm2d(5), nn.ReLU(), nn.Conv2d(5, 7, 3, bias=False), nn.PReLU(7), nn.PReLU(), nn.Flatten(),
-        nn.BatchNorm1d(28), nn.Linear(28, 9), nn.LayerNorm(9), nn.Tanh(), nn.Linear(9, 4),
-    )  # fmt: skip
+        nn.Conv2d(1, 5, 3),
+        nn.BatchNorm2d(5),
+        nn.ReLU(),
+        nn.Conv2d(5, 7, 3, bias=False),
+        nn.PReLU(7),
+        nn.PReLU(),
+        nn.Flatten(),
+        nn.BatchNorm1d(28),
+        nn.Linear(28, 9),
+        nn.LayerNorm(9),
+        nn.Tanh(),
+        nn.Linear(9, 4),
+    )
 
 
 def made(module: nn.Module, seed: int, dtype: torch.dtype = torch.float64) -> nn.Module:
@@ -53,7 +63,9 @@ def network(kind: int, seed: int) -> tuple[nn.Module, Tensor]:
     """One of some architectures with its weights drawn from `seed`, and inputs for it."""
     rng = torch.Generator().manual_seed(seed)
     if kind == 0:
-        return made(convolutions(), seed), torch.randn(3, 1, 6, 6, generator=rng, dtype=torch.float64)
+        return made(convolutions(), seed), torch.randn(
+            3, 1, 6, 6, generator=rng, dtype=torch.float64
+        )
     widths = [(5, 8, 3), (4, 9, 6, 2), (3, 1, 5, 2), (7, 2)][kind - 1]
     return made(mlp(*widths), seed), torch.randn(3, widths[0], generator=rng, dtype=torch.float64)
 

@@ -1,6 +1,7 @@
 """Nodes in one process over the in-memory transport, and waiting for what they should come to.
 
-They learn in this process too, unless a test asks for a process of their own: that imports torch first.
+They learn in this process too, unless a test asks for a process of their own: that imports torch
+first.
 """
 
 from __future__ import annotations
@@ -17,10 +18,16 @@ from tests.support.memory_transport import MemoryNetwork, MemoryTransport
 from tests.support.tasks import make_task
 
 QUICK: dict[str, Any] = {
-    "evaluate_every_s": 0.2, "checkpoint_every_s": 0.3, "cycle_s": 0.05, "threads": 1, "shard_count": 2,
-    "mdns": False, "upnp": False, "mode": "models",
+    "evaluate_every_s": 0.2,
+    "checkpoint_every_s": 0.3,
+    "cycle_s": 0.05,
+    "threads": 1,
+    "shard_count": 2,
+    "mdns": False,
+    "upnp": False,
+    "mode": "models",
     "open": True,  # who may come in: see test_joining.py and test_gate_on_transports.py
-}  # fmt: skip
+}
 
 
 @pytest.fixture
@@ -31,8 +38,12 @@ def network() -> MemoryNetwork:
 @pytest.fixture
 def make(tmp_path: Path, network: MemoryNetwork) -> Callable[..., Node]:
     def make_node(name: str, task: Any = make_task, process: bool = False, **settings: Any) -> Node:
-        config = Config(**{**QUICK, "name": name, "swarm": "test", "data_dir": tmp_path / name, **settings})
+        config = Config(
+            **{**QUICK, "name": name, "swarm": "test", "data_dir": tmp_path / name, **settings}
+        )
         trainer = None if process else LearnerHere
-        return Node(config, task, lambda seed, gate: MemoryTransport(network, seed, gate=gate), trainer)
+        return Node(
+            config, task, lambda seed, gate: MemoryTransport(network, seed, gate=gate), trainer
+        )
 
     return make_node

@@ -1,8 +1,9 @@
-"""An overlay without learning: real cores that only keep each other's company, over the simulator's wires and rules.
+"""An overlay without learning: real cores that only keep each other's company, over the simulator's
+wires and rules.
 
-Owns what the tests of probing and healing share: nodes that vanish, come back, move, pause or are slow, and a look from
-outside at who has whom. Nothing is trained, so that hours of virtual time take seconds. It must never decide what a core
-decides.
+Owns what the tests of probing and healing share: nodes that vanish, come back, move, pause or are
+slow, and a look from outside at who has whom. Nothing is trained, so that hours of virtual time
+take seconds. It must never decide what a core decides.
 """
 
 from __future__ import annotations
@@ -21,7 +22,14 @@ from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import LAPTOP, Limits
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import Contact
-from p2pnode.simulations.environment.network import Kind, Network, Packet, Rules, address_of, components
+from p2pnode.simulations.environment.network import (
+    Kind,
+    Network,
+    Packet,
+    Rules,
+    address_of,
+    components,
+)
 from p2pnode.simulations.environment.world import World
 from tests.support.core import identity
 from tests.support.core_tables import check_tables
@@ -35,7 +43,8 @@ SILENCE = "no sign of life"  # why a peer is dropped that is taken for dead
 class Death:
     """A peer was given up for dead. `really`: what it was, dead, paused or healthy.
 
-    `others_reach`: another active peer of ours would have had an answer from it, so that an indirect probe would have kept it.
+    `others_reach`: another active peer of ours would have had an answer from it, so that an
+    indirect probe would have kept it.
     """
 
     at: float
@@ -46,7 +55,10 @@ class Death:
 
 
 class Machine:
-    """One node: a core on the network. While it is paused what comes in waits; `service_s`: what each event takes."""
+    """One node: a core on the network.
+
+    While it is paused what comes in waits; `service_s`: what each event takes.
+    """
 
     def __init__(self, overlay: Overlay, index: int, who: int, core: Core) -> None:
         self.index = index
@@ -80,7 +92,8 @@ class Machine:
             return
         self._wakes_at = float("inf")
         if self.core.deadline <= self._world.now:
-            self._waiting.appendleft(ev.Tick())  # the worst case: the timer is looked at before what has come meanwhile
+            # The worst case: the timer is looked at before what has come meanwhile.
+            self._waiting.appendleft(ev.Tick())
             self._work()
         else:
             self.wake()
@@ -131,7 +144,9 @@ class Machine:
 
 
 class Overlay:
-    """Nodes 0 … count - 1 that are told of `bootstraps` only, all up within `start_s`, on one world with its rules."""
+    """Nodes 0 … count - 1 that are told of `bootstraps` only, all up within `start_s`, on one world
+    with its rules.
+    """
 
     def __init__(
         self,
@@ -162,8 +177,13 @@ class Overlay:
             at = starts.uniform(0, start_s)
             self.world.at(0.0 if index < bootstraps else at, partial(self.start, index))
 
-    def start(self, index: int, known: tuple[Contact, ...] | None = None, who: int | None = None) -> None:
-        """A node comes up, or up again with what it remembers. `who`: with the key of another number, which has moved here."""
+    def start(
+        self, index: int, known: tuple[Contact, ...] | None = None, who: int | None = None
+    ) -> None:
+        """A node comes up, or up again with what it remembers.
+
+        `who`: with the key of another number, which has moved here.
+        """
         self._lives[index] += 1
         who = index if who is None else who
         key = identity(who)
@@ -171,12 +191,26 @@ class Overlay:
         here = Contact(key.peer, (address_of(index, key.peer),))
         settings = CoreSettings(SWARM, SCHEMA, 100, self.limits, model_bytes_max=1)
         drawn = self.world.randomness("core", index, self._lives[index])
-        first = tuple(self.contact(other) for other in self._contacts(index)) if known is None else known
-        core = Core(key, settings, ModelState(Digest(bytes(32)), 1), drawn, self.world.now, here.addresses, first)
+        first = (
+            tuple(self.contact(other) for other in self._contacts(index))
+            if known is None
+            else known
+        )
+        core = Core(
+            key,
+            settings,
+            ModelState(Digest(bytes(32)), 1),
+            drawn,
+            self.world.now,
+            here.addresses,
+            first,
+        )
         node = self.nodes[index] = Machine(self, index, who, core)
         self.network.attach(node)
         node.wake()
-        told = tuple(self.contact(one).addresses[0] for one in range(self.bootstraps) if one != index)
+        told = tuple(
+            self.contact(one).addresses[0] for one in range(self.bootstraps) if one != index
+        )
         if told:
             node.handle(ev.Join(told))
 
@@ -207,11 +241,13 @@ class Overlay:
         now = self.world.now
         node = self.nodes[peer]
         paused = now < node.paused_until
-        helped = any(self.talk(by, one) and self.talk(one, peer) for one in self.active(by) - {peer})
+        helped = any(
+            self.talk(by, one) and self.talk(one, peer) for one in self.active(by) - {peer}
+        )
         really = "dead" if not node.alive else "paused" if paused else "healthy"
         return Death(now, by, peer, really, node.alive and not paused and helped)
 
-    # --- looking in ---------------------------------------------------------------------------------------------------
+    # --- looking in -------------------------------------------------------------------------------
 
     @property
     def living(self) -> list[int]:
@@ -226,7 +262,12 @@ class Overlay:
     def edges(self) -> list[tuple[int, int]]:
         """Pairs of live nodes that have each other as active peers."""
         views = {index: self.active(index) for index in self.living}
-        return [(one, other) for one, view in views.items() for other in view if one < other and one in views[other]]
+        return [
+            (one, other)
+            for one, view in views.items()
+            for other in view
+            if one < other and one in views[other]
+        ]
 
     def parts(self) -> int:
         """How many parts the overlay of the living has."""

@@ -1,8 +1,10 @@
-"""A training process that needs no torch and learns nothing: for tests of everything around such a process.
+"""A training process that needs no torch and learns nothing: for tests of everything around such a
+process.
 
-Owns a model of one tensor that differs after each step and merge. A node starts it as it starts our own, and the conversation is
-the same code (`p2pnode.training.service`), but it is there in a tenth of the time. `TrainerSettings.task` may name a file with
-functions `begin()` and `step()`, called when it starts and at each step, and the model's `SCHEMA`; any other is never loaded.
+Owns a model of one tensor that differs after each step and merge. A node starts it as it starts our
+own, and the conversation is the same code (`p2pnode.training.service`), but it is there in a tenth
+of the time. `TrainerSettings.task` may name a file with functions `begin()` and `step()`, called
+when it starts and at each step, and the model's `SCHEMA`; any other is never loaded.
 """
 
 from __future__ import annotations
@@ -93,7 +95,9 @@ def begin(start: Start, connection: Connection) -> Answer:
 
     def write(path: Path, metadata: dict[str, str], prefix: str = "") -> tuple[bytes, int]:
         entry = Entry(f"{prefix}weight", "U8", (SIZE,), lambda: model)
-        return write_tensors(path, [entry], {**metadata, "steps": str(steps), "schema": schema.hex()})
+        return write_tensors(
+            path, [entry], {**metadata, "steps": str(steps), "schema": schema.hex()}
+        )
 
     def answer(request: Request[Any]) -> Any:
         nonlocal steps
@@ -103,28 +107,47 @@ def begin(start: Start, connection: Connection) -> Answer:
                 return Ready(schema, size, size, SIZE, 1, 1, "none", digest, leaves, steps)
             case Train(count):
                 done = _steps(step, count, connection)
-                (digest, size, leaves), problem = change_to(sha256(model + os.urandom(8)).digest() * 2)
+                (digest, size, leaves), problem = change_to(
+                    sha256(model + os.urandom(8)).digest() * 2
+                )
                 done = 0 if problem else done
                 steps += done
-                return Trained(digest, size, done, 1.0, leaves=leaves, seconds=0.001 * done, write_error=problem)
+                return Trained(
+                    digest,
+                    size,
+                    done,
+                    1.0,
+                    leaves=leaves,
+                    seconds=0.001 * done,
+                    write_error=problem,
+                )
             case Merge(inputs=inputs):
                 received = b"".join((start.blobs / one.digest.hex()).read_bytes() for one in inputs)
                 (digest, size, leaves), problem = change_to(sha256(model + received).digest() * 2)
                 used = tuple(one.digest for one in inputs)
-                return Merged(digest, size, not problem, used, loss=1.0, leaves=leaves, write_error=problem)
+                return Merged(
+                    digest, size, not problem, used, loss=1.0, leaves=leaves, write_error=problem
+                )
             case EvaluateModel():
                 return Evaluation(1.0 + model[0] / 256, 0.5, None, 1, 0.0)
             case WriteCheckpoint(path, metadata):
                 began = time.perf_counter()
                 try:
-                    return CheckpointResult(*write(path, metadata, "model."), steps, time.perf_counter() - began)
+                    return CheckpointResult(
+                        *write(path, metadata, "model."), steps, time.perf_counter() - began
+                    )
                 except OSError as error:
-                    raise DiskError(f"the checkpoint can't be written to {path.parent}: {error}; make room there.") from None
+                    raise DiskError(
+                        f"the checkpoint can't be written to {path.parent}: {error}; make room "
+                        "there."
+                    ) from None
             case SaveModel(path, metadata):
                 try:
                     write(path, metadata)
                 except OSError as error:
-                    raise ConfigError(f"{path} can't be written ({error}); give a path that can be written") from None
+                    raise ConfigError(
+                        f"{path} can't be written ({error}); give a path that can be written"
+                    ) from None
                 return None
         raise AssertionError(f"{type(request).__name__} is of another mode")
 

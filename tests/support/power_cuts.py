@@ -1,9 +1,11 @@
-"""A disk that can lose power after every step: what was written is logged, and the directory rebuilt as it might be found.
+"""A disk that can lose power after every step: what was written is logged, and the directory
+rebuilt as it might be found.
 
-Owns the log and the model of a disk. Steps come from `p2pnode.storage.durable` and from SQLite itself (`sqlite_steps`): its
-writes, syncs, truncations and deletions are logged and passed on. The model is harsher than most disks: a name lasts only after
-its directory was synced (until then a prefix of the directory's changes may be there), and of data that weren't synced every sector of
-512 bytes is there or not on its own.
+Owns the log and the model of a disk. Steps come from `p2pnode.storage.durable` and from SQLite
+itself (`sqlite_steps`): its writes, syncs, truncations and deletions are logged and passed on. The
+model is harsher than most disks: a name lasts only after its directory was synced (until then a
+prefix of the directory's changes may be there), and of data that weren't synced every sector of 512
+bytes is there or not on its own.
 
 Source: ALICE (Pillai et al., OSDI 2014) and TigerBeetle's storage faults for the model.
 """
@@ -35,7 +37,18 @@ FATES: tuple[Fate, ...] = ("dropped", "torn", "kept")
 class Step:
     """Something that changed the disk, or, as `ack`, was told to be durable."""
 
-    kind: Literal["create", "write", "truncate", "sync", "sync directory", "rename", "link", "unlink", "directory", "ack"]
+    kind: Literal[
+        "create",
+        "write",
+        "truncate",
+        "sync",
+        "sync directory",
+        "rename",
+        "link",
+        "unlink",
+        "directory",
+        "ack",
+    ]
     path: str
     other: str = ""
     offset: int = 0
@@ -43,7 +56,7 @@ class Step:
     told: Any = None
 
 
-# --- the disk -----------------------------------------------------------------------------------------------------------
+# --- the disk -------------------------------------------------------------------------------------
 
 
 @dataclass(eq=False)
@@ -74,9 +87,11 @@ class Disk:
 
     def __init__(self, base: str, begin: dict[str, bytes | None]) -> None:
         self.base = base
-        self.names = {path: None if data is None else Inode(data) for path, data in begin.items()}  # None: a directory
+        # None: a directory.
+        self.names = {path: None if data is None else Inode(data) for path, data in begin.items()}
         self.lasting: dict[str, Inode | None] = dict(self.names)
-        self.pending: dict[str, list[Step]] = {}  # of each directory, changes of names that weren't synced
+        # Of each directory, changes of names that weren't synced.
+        self.pending: dict[str, list[Step]] = {}
         self._made: dict[int, Inode | None] = {}  # what a pending step has put under a name
 
     def take(self, step: Step) -> None:
@@ -137,7 +152,9 @@ class Disk:
             if inode is not None and id(inode) not in found:
                 found[id(inode)] = inode.found(fate, rng)
         return {
-            path: None if inode is None else found[id(inode)] for path, inode in names.items() if os.path.dirname(path) in directories
+            path: None if inode is None else found[id(inode)]
+            for path, inode in names.items()
+            if os.path.dirname(path) in directories
         }
 
 
@@ -155,7 +172,7 @@ def laid_out(found: dict[str, bytes | None], base: str, target: Path) -> None:
             os.close(fd)
 
 
-# --- the log ------------------------------------------------------------------------------------------------------------
+# --- the log --------------------------------------------------------------------------------------
 
 
 class Log:
@@ -174,7 +191,14 @@ class Log:
         self.tried += 1
         return self.tried - 1 in self._failing
 
-    def add(self, kind: Any, path: Path | str, other: Path | str = "", offset: int = 0, data: bytes = b"") -> None:
+    def add(
+        self,
+        kind: Any,
+        path: Path | str,
+        other: Path | str = "",
+        offset: int = 0,
+        data: bytes = b"",
+    ) -> None:
         """Note a step, if it is ours."""
         if str(path).startswith(self.base):
             self.steps.append(Step(kind, str(path), str(other), offset, data))
@@ -186,7 +210,9 @@ class Log:
 
 @contextlib.contextmanager
 def logged(base: Path, failing: range = range(0)) -> Iterator[Log]:
-    """Log what `p2pnode.storage.durable` and SQLite do below `base`. Skips the test where SQLite can't be reached.
+    """Log what `p2pnode.storage.durable` and SQLite do below `base`.
+
+    Skips the test where SQLite can't be reached.
 
     `failing`: numbers of the steps that the disk refuses.
     """
@@ -197,7 +223,10 @@ def logged(base: Path, failing: range = range(0)) -> Iterator[Log]:
 
 
 def _log_durable(log: Log, patch: pytest.MonkeyPatch) -> None:
-    original = {name: getattr(durable, name) for name in ("open_file", "put", "sync", "rename", "link", "unlink", "make_directory")}
+    original = {
+        name: getattr(durable, name)
+        for name in ("open_file", "put", "sync", "rename", "link", "unlink", "make_directory")
+    }
 
     def allow(path: Path | str, code: int = errno.ENOSPC) -> None:
         if log.refuses(path):
@@ -246,15 +275,23 @@ def _log_durable(log: Log, patch: pytest.MonkeyPatch) -> None:
         log.add("directory", directory)
 
     for name, one in (
-        ("open_file", open_file), ("put", put), ("sync", sync), ("rename", rename), ("link", link), ("unlink", unlink),
+        ("open_file", open_file),
+        ("put", put),
+        ("sync", sync),
+        ("rename", rename),
+        ("link", link),
+        ("unlink", unlink),
         ("make_directory", make_directory),
-    ):  # fmt: skip
+    ):
         patch.setattr(durable, name, one)
 
 
 def reaches_sqlite(directory: Path) -> int:
     """How many steps of SQLite's a small database takes: none, and the wrapper doesn't work."""
-    with logged(directory) as log, contextlib.closing(sqlite3.connect(directory / "small.db")) as db:
+    with (
+        logged(directory) as log,
+        contextlib.closing(sqlite3.connect(directory / "small.db")) as db,
+    ):
         db.execute("PRAGMA journal_mode = WAL")
         db.execute("CREATE TABLE t (x)")
         db.commit()

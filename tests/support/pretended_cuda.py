@@ -1,7 +1,8 @@
-"""A CUDA device where there is none: real tensors on the CPU, of which some count as being on the device.
+"""A CUDA device where there is none: real tensors on the CPU, of which some count as being on the
+device.
 
-Operations that mix both fail as they would there. It shows whether code puts its tensors in the right place; nothing of what a
-GPU computes, nor how fast.
+Operations that mix both fail as they would there. It shows whether code puts its tensors in the
+right place; nothing of what a GPU computes, nor how fast.
 """
 
 from __future__ import annotations
@@ -20,19 +21,33 @@ CUDA = torch.device("cuda")
 CPU = torch.device("cpu")
 MOVES = frozenset({"to", "cpu", "cuda"})
 CROSSES = frozenset(  # these take tensors of two devices; `__set__` is that of `data`
-    {"copy_", "__setitem__", "__getitem__", "index_put_", "__set__", "_has_compatible_shallow_copy_type"}
+    {
+        "copy_",
+        "__setitem__",
+        "__getitem__",
+        "index_put_",
+        "__set__",
+        "_has_compatible_shallow_copy_type",
+    }
 )
 
 
 class PretendedCuda(TorchFunctionMode):
-    """In here `device="cuda"` works. A tensor's place is kept with its storage, which its views share."""
+    """In here `device="cuda"` works.
+
+    A tensor's place is kept with its storage, which its views share.
+    """
 
     def __init__(self) -> None:
         super().__init__()
         self.moved = 0  # tensors that were put on the device
 
     def __torch_function__(
-        self, function: Callable[..., Any], types: Any, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None
+        self,
+        function: Callable[..., Any],
+        types: Any,
+        args: tuple[Any, ...] = (),
+        kwargs: dict[str, Any] | None = None,
     ) -> Any:
         named = getattr(function, "__name__", "")
         if function == Tensor.device.__get__:  # type: ignore[attr-defined]
@@ -41,14 +56,20 @@ class PretendedCuda(TorchFunctionMode):
             return function(*args, **(kwargs or {}))
         given = [*tree_flatten((args, kwargs or {}))[0]]
         wanted = next(
-            (torch.device(one) for one in given if isinstance(one, torch.device) or (named == "to" and isinstance(one, str))),
+            (
+                torch.device(one)
+                for one in given
+                if isinstance(one, torch.device) or (named == "to" and isinstance(one, str))
+            ),
             None,
         )
         tensors = [one for one in given if isinstance(one, Tensor)]
         places = {_place(one) for one in tensors if one.dim()} - {None}
         args, kwargs = tree_map_only(torch.device, lambda _: CPU, (args, kwargs or {}))
         if named == "numpy" and CUDA in places:
-            raise TypeError("can't convert a tensor on the device to numpy; copy it to the CPU first")
+            raise TypeError(
+                "can't convert a tensor on the device to numpy; copy it to the CPU first"
+            )
         if len(places) > 1 and named not in CROSSES:
             raise RuntimeError(f"{named}: expected all tensors to be on the same device")
         found = function(*args, **kwargs)
@@ -57,7 +78,13 @@ class PretendedCuda(TorchFunctionMode):
             if wanted is not None and wanted != (_place(args[0]) or CPU):
                 found = found.clone()
                 self.moved = self.moved + (wanted == CUDA)
-        place = wanted or (CPU if not tensors else _place(args[0]) if named in CROSSES else next(iter(places), None))
+        place = wanted or (
+            CPU
+            if not tensors
+            else _place(args[0])
+            if named in CROSSES
+            else next(iter(places), None)
+        )
         for one in tree_flatten(found)[0]:
             if isinstance(one, Tensor) and place is not None:
                 _put(one, place)

@@ -1,7 +1,8 @@
-"""Real processes in tests: start the command as a user does, see what it started, and leave nothing behind.
+"""Real processes in tests: start the command as a user does, see what it started, and leave nothing
+behind.
 
-Owns what a process test may do: signals go only to processes that the test started, by id. Linux only, as the daemon's tests
-are: descendants are read from /proc.
+Owns what a process test may do: signals go only to processes that the test started, by id. Linux
+only, as the daemon's tests are: descendants are read from /proc.
 """
 
 from __future__ import annotations
@@ -19,18 +20,33 @@ from p2pnode.monitoring.client import ask
 
 ROOT = Path(__file__).resolve().parents[2]
 P2PNODE = (sys.executable, "-m", "p2pnode")
-PLAIN = "tests.support.plain_trainer"  # a training process without torch, for daemons that needn't learn
+# A training process without torch, for daemons that needn't learn.
+PLAIN = "tests.support.plain_trainer"
 P2PNODE_PLAIN = (  # the same command, where `--set trainer=plain` is known
     *(sys.executable, "-c"),
-    f"from p2pnode import training; training.PROGRAMS['plain'] = '{PLAIN}'; from p2pnode.cli.main import main; main()",
+    f"from p2pnode import training; training.PROGRAMS['plain'] = '{PLAIN}'; from p2pnode.cli.main "
+    "import main; main()",
 )
 COMMAND_S_MAX = 90.0  # for a whole command on a loaded machine with two cores
 
 
 def environment(**more: str) -> dict[str, str]:
-    """The environment of a fresh user: no settings of whoever runs the tests, a cheap torch, no word to the local network."""
-    kept = {name: value for name, value in os.environ.items() if not name.startswith("P2PNODE_") or name == "P2PNODE_DATA"}
-    return {**kept, "PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1", "P2PNODE_MDNS": "false", "P2PNODE_UPNP": "false", **more}
+    """The environment of a fresh user: no settings of whoever runs the tests, a cheap torch, no
+    word to the local network.
+    """
+    kept = {
+        name: value
+        for name, value in os.environ.items()
+        if not name.startswith("P2PNODE_") or name == "P2PNODE_DATA"
+    }
+    return {
+        **kept,
+        "PYTHONPATH": str(ROOT),
+        "OMP_NUM_THREADS": "1",
+        "P2PNODE_MDNS": "false",
+        "P2PNODE_UPNP": "false",
+        **more,
+    }
 
 
 def p2pnode(*args: str | Path, cwd: Path = ROOT, **env: str) -> subprocess.CompletedProcess[str]:
@@ -62,7 +78,10 @@ def running(
     told: str | None = None,
     command: Sequence[str] = P2PNODE,
 ) -> Iterator[subprocess.Popen[str]]:
-    """A command that goes on; killed at the end if it is still there. `told`: what it finds on its stdin, which stays open."""
+    """A command that goes on; killed at the end if it is still there.
+
+    `told`: what it finds on its stdin, which stays open.
+    """
     process = subprocess.Popen(
         [*command, *map(str, args)],
         cwd=cwd,
@@ -90,14 +109,19 @@ def plain_daemon(
     *flags: str | Path, env: Mapping[str, str] | None = None, told: str | None = None
 ) -> Iterator[subprocess.Popen[str]]:
     """`p2pnode run` whose trainer needs no torch: for all that isn't about learning."""
-    with running("run", "--set", "trainer=plain", *flags, env=env, told=told, command=P2PNODE_PLAIN) as process:
+    with running(
+        "run", "--set", "trainer=plain", *flags, env=env, told=told, command=P2PNODE_PLAIN
+    ) as process:
         yield process
 
 
 def alive(pid: int) -> bool:
     """Whether `pid` runs (a zombie doesn't)."""
     with contextlib.suppress(OSError):
-        return Path(f"/proc/{pid}/stat").read_text("ascii", "replace").rpartition(")")[2].split()[0] != "Z"
+        return (
+            Path(f"/proc/{pid}/stat").read_text("ascii", "replace").rpartition(")")[2].split()[0]
+            != "Z"
+        )
     return False
 
 
@@ -106,7 +130,9 @@ def called(name: str) -> list[int]:
     found = []
     for directory in Path("/proc").iterdir():
         with contextlib.suppress(OSError):  # it has ended
-            if directory.name.isdecimal() and (directory / "cmdline").read_bytes().startswith(name.encode()):
+            if directory.name.isdecimal() and (directory / "cmdline").read_bytes().startswith(
+                name.encode()
+            ):
                 found.append(int(directory.name))
     return found
 
@@ -117,20 +143,27 @@ def descendants(pid: int) -> dict[int, str]:
     for directory in Path("/proc").iterdir():
         if directory.name.isdigit():
             with contextlib.suppress(OSError):
-                parents[int(directory.name)] = int((directory / "stat").read_text("ascii", "replace").rpartition(")")[2].split()[1])
+                parents[int(directory.name)] = int(
+                    (directory / "stat").read_text("ascii", "replace").rpartition(")")[2].split()[1]
+                )
     found: dict[int, str] = {}
     wave = {pid}
     while wave := {child for child, parent in parents.items() if parent in wave}:
         for child in wave:
             with contextlib.suppress(OSError):
-                found[child] = (Path("/proc") / str(child) / "cmdline").read_bytes().replace(b"\0", b" ").decode()
+                found[child] = (
+                    (Path("/proc") / str(child) / "cmdline")
+                    .read_bytes()
+                    .replace(b"\0", b" ")
+                    .decode()
+                )
     return found
 
 
 SOMEBODY = "12D3KooWPjceQrSwdWXPyLLeABRXmuqt69Rg3sBYbU1Nft9HyQ6X"
 
 
-# --- bad input ----------------------------------------------------------------------------------------------------------
+# --- bad input ------------------------------------------------------------------------------------
 
 
 def bad_input(done: subprocess.CompletedProcess[str], *words: str) -> None:

@@ -1,7 +1,9 @@
-"""A TCP proxy on loopback that misbehaves as it is told: cuts, resets, delays, stalls, throttles, refuses.
+"""A TCP proxy on loopback that misbehaves as it is told: cuts, resets, delays, stalls, throttles,
+refuses.
 
-Owns its sockets and the thread of its event loop; both end with `close`. Reads nothing of what it carries (libp2p's links are
-encrypted), so the faults are those of a network and never of a peer. `plan` draws faults from a seed. Idea: Shopify's toxiproxy.
+Owns its sockets and the thread of its event loop; both end with `close`. Reads nothing of what it
+carries (libp2p's links are encrypted), so the faults are those of a network and never of a peer.
+`plan` draws faults from a seed. Idea: Shopify's toxiproxy.
 """
 
 from __future__ import annotations
@@ -57,7 +59,9 @@ def plan(seed: int, seconds: float, proxies: int) -> Iterator[tuple[float, int, 
 
 
 class Proxy:
-    """Listens on a port of 127.0.0.1 and carries to `target`, a port that may be known later, until it is closed."""
+    """Listens on a port of 127.0.0.1 and carries to `target`, a port that may be known later, until
+    it is closed.
+    """
 
     def __init__(self, target: int = 0) -> None:
         self.target = target
@@ -74,7 +78,9 @@ class Proxy:
         self.port: int = self._server.sockets[0].getsockname()[1]
 
     def apply(self, fault: Fault) -> None:
-        """From now on do this, until something else is said; cuts and resets fall on all links there are."""
+        """From now on do this, until something else is said; cuts and resets fall on all links
+        there are.
+        """
         self._call(self._apply(fault))
 
     def close(self) -> None:
@@ -84,7 +90,7 @@ class Proxy:
         self._thread.join(CALL_S_MAX)
         self._loop.close()
 
-    # --- in the thread --------------------------------------------------------------------------------------------------
+    # --- in the thread ----------------------------------------------------------------------------
 
     def _call(self, work: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result(CALL_S_MAX)
@@ -131,9 +137,13 @@ class Proxy:
         self.connections += 1
         pair = (writer, there[1])
         self._links.add(pair)
-        pumps = [asyncio.create_task(self._pump(*way)) for way in ((reader, there[1]), (there[0], writer))]
+        pumps = [
+            asyncio.create_task(self._pump(*way))
+            for way in ((reader, there[1]), (there[0], writer))
+        ]
         try:
-            await asyncio.wait(pumps, return_when=asyncio.FIRST_COMPLETED)  # no half-open links: libp2p has none
+            # No half-open links: libp2p has none.
+            await asyncio.wait(pumps, return_when=asyncio.FIRST_COMPLETED)
         finally:
             self._links.discard(pair)
             for pump in pumps:

@@ -18,7 +18,8 @@ from p2pnode.protocols.wire.identity import Identity
 from tests.support.transports import Node, seed
 from tests.support.waiting import COME_S
 
-NOWHERE = ("/ip4/127.0.0.1/tcp/1",)  # announced by nodes that play to be unreachable: nobody listens there
+# Announced by nodes that play to be unreachable: nobody listens there.
+NOWHERE = ("/ip4/127.0.0.1/tcp/1",)
 LOOPBACK = ("/ip4/127.0.0.1/tcp/0",)
 
 
@@ -28,7 +29,13 @@ class Relays:
     def __init__(self) -> None:
         self.nodes: list[Node] = []
 
-    async def relay(self, number: int = 9, listen: str = LOOPBACK[0], limits: RelayLimits | None = None, **options: Any) -> Node:
+    async def relay(
+        self,
+        number: int = 9,
+        listen: str = LOOPBACK[0],
+        limits: RelayLimits | None = None,
+        **options: Any,
+    ) -> Node:
         node = await self.add(number, listen=(listen,), relay=True, **options)
         if limits is not None:
             inner(node)._relay.limits = limits
@@ -36,12 +43,17 @@ class Relays:
 
     async def hidden(self, number: int, *relays: Node) -> Node:
         """A node that can be reached through the relays only."""
-        return await self.add(number, announce=NOWHERE, via=[relay.transport.addresses[0] for relay in relays])
+        return await self.add(
+            number, announce=NOWHERE, via=[relay.transport.addresses[0] for relay in relays]
+        )
 
     async def add(self, number: int, listen: Sequence[str] = LOOPBACK, **options: Any) -> Node:
         """Start a node. Options are those of `Reachability`, and the transport's own."""
         own = {name: options.pop(name) for name in ("limits", "rates", "gate") if name in options}
-        node = Node(Libp2pTransport(seed(number), listen, Reachability(**options), **own), Identity(seed(number)).peer)
+        node = Node(
+            Libp2pTransport(seed(number), listen, Reachability(**options), **own),
+            Identity(seed(number)).peer,
+        )
         self.nodes.append(node)
         await node.transport.start(node)
         return node

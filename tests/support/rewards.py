@@ -1,4 +1,6 @@
-"""Tasks that learn from a reward, for tests and measurements: `p2pnode simulate` takes them as `tests.support.rewards:NAME`."""
+"""Tasks that learn from a reward, for tests and measurements: `p2pnode simulate` takes them as
+`tests.support.rewards:NAME`.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +18,18 @@ def right(outputs: Tensor, targets: Tensor) -> float:
     return float((outputs.numpy().argmax(1) == targets.numpy()).mean())
 
 
-def _task(shard: Shard, model: nn.Module, reward: Callable[[Tensor, Tensor], float], metric: bool = True) -> Task:
+def _task(
+    shard: Shard, model: nn.Module, reward: Callable[[Tensor, Tensor], float], metric: bool = True
+) -> Task:
     data = digits(shard)
-    return Task(model, data.train_data, data.test_data, reward=reward, metric=right if metric else None, batch_size=128)
+    return Task(
+        model,
+        data.train_data,
+        data.test_data,
+        reward=reward,
+        metric=right if metric else None,
+        batch_size=128,
+    )
 
 
 def linear(shard: Shard) -> Task:
@@ -35,4 +46,8 @@ def plus_50(shard: Shard) -> Task:
 
 def two_layers(shard: Shard) -> Task:
     """Another model, and a reward without ties: minus the distance from the right answer."""
-    return _task(shard, digits(shard).model, lambda out, targets: -float((out.softmax(1) - one_hot(targets, 10)).abs().mean()))
+    return _task(
+        shard,
+        digits(shard).model,
+        lambda out, targets: -float((out.softmax(1) - one_hot(targets, 10)).abs().mean()),
+    )

@@ -18,7 +18,12 @@ def schemas(draw: st.DrawFn) -> Schema:
     """Up to eight tensors: 0-dim, empty, odd sizes, any dtype that travels."""
     names = draw(st.lists(st.text(letters.ANY, max_size=8), min_size=1, max_size=8, unique=True))
     shape = st.lists(st.integers(0, 5), max_size=3).map(tuple)
-    return Schema(tuple(TensorSpec(name, draw(shape), draw(st.sampled_from(DTYPES)), Role.WEIGHT) for name in names))
+    return Schema(
+        tuple(
+            TensorSpec(name, draw(shape), draw(st.sampled_from(DTYPES)), Role.WEIGHT)
+            for name in names
+        )
+    )
 
 
 @st.composite
@@ -31,11 +36,20 @@ def models(draw: st.DrawFn) -> tuple[Schema, dict[str, Tensor]]:
         if spec.dtype in FLOATS:
             scale = draw(st.sampled_from([0.0, 1e-3, 0.1, 100.0]))
             offset = draw(st.sampled_from([0.0, 1.0, -30.0]))
-            model[spec.name] = (torch.randn(spec.shape, generator=rng, dtype=torch.float64) * scale + offset).to(spec.dtype)
-        else:
-            raw = torch.randint(2 if spec.dtype == torch.bool else 256, (spec.size,), dtype=torch.uint8, generator=rng)
             model[spec.name] = (
-                raw.view(spec.dtype).reshape(spec.shape) if spec.size else torch.empty(spec.shape, dtype=spec.dtype)
+                torch.randn(spec.shape, generator=rng, dtype=torch.float64) * scale + offset
+            ).to(spec.dtype)
+        else:
+            raw = torch.randint(
+                2 if spec.dtype == torch.bool else 256,
+                (spec.size,),
+                dtype=torch.uint8,
+                generator=rng,
+            )
+            model[spec.name] = (
+                raw.view(spec.dtype).reshape(spec.shape)
+                if spec.size
+                else torch.empty(spec.shape, dtype=spec.dtype)
             )
     return schema, model
 
@@ -53,5 +67,6 @@ def bits(value: Tensor) -> bytes:
 def same(left: dict[str, Tensor], right: dict[str, Tensor]) -> bool:
     """Whether two models are the same, bit for bit."""
     return list(left) == list(right) and all(
-        (a.shape, a.dtype, bits(a)) == (b.shape, b.dtype, bits(b)) for a, b in zip(left.values(), right.values(), strict=True)
+        (a.shape, a.dtype, bits(a)) == (b.shape, b.dtype, bits(b))
+        for a, b in zip(left.values(), right.values(), strict=True)
     )

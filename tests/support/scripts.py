@@ -1,8 +1,8 @@
 """Scripts that train with torch, each in a fork of one process that has imported what all need.
 
-By itself a script spends 7 seconds of a CPU on imports, and with a framework 15. Owns that one process, which is
-multiprocessing's fork server and ends with the tests'. A script runs as it stands, as `__main__`, with arguments and an
-environment of its own.
+By itself a script spends 7 seconds of a CPU on imports, and with a framework 15. Owns that one
+process, which is multiprocessing's fork server and ends with the tests'. A script runs as it
+stands, as `__main__`, with arguments and an environment of its own.
 """
 
 from __future__ import annotations
@@ -18,9 +18,20 @@ from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any
 
-# what a first optimizer imports, and what the examples of the documents ask of their frameworks, where these are installed
-IMPORTS = ("torch._dynamo", "transformers.trainer", "transformers.models.vit.modeling_vit", "lightning")
-ALONE = {"P2PNODE_LISTEN": "/ip4/127.0.0.1/tcp/0", "P2PNODE_MDNS": "false", "P2PNODE_UPNP": "false", "OMP_NUM_THREADS": "1"}
+# what a first optimizer imports, and what the examples of the documents ask of their frameworks,
+# where these are installed
+IMPORTS = (
+    "torch._dynamo",
+    "transformers.trainer",
+    "transformers.models.vit.modeling_vit",
+    "lightning",
+)
+ALONE = {
+    "P2PNODE_LISTEN": "/ip4/127.0.0.1/tcp/0",
+    "P2PNODE_MDNS": "false",
+    "P2PNODE_UPNP": "false",
+    "OMP_NUM_THREADS": "1",
+}
 
 _forks = get_context("forkserver")
 _forks.set_forkserver_preload(list(IMPORTS))
@@ -36,15 +47,23 @@ def run_script(path: Path, *arguments: str | Path) -> None:
 def forked(
     work: Callable[..., None], *arguments: Any, said: Path, count: int = 1, **environment: object
 ) -> Iterator[list[BaseProcess]]:
-    """A process that does `work`, on this machine alone, and is killed at the end; what it prints goes into the file `said`.
+    """A process that does `work`, on this machine alone, and is killed at the end; what it prints
+    goes into the file `said`.
 
-    `count`: of processes that do it together, as `torchrun` starts them. The first one's words are kept.
+    `count`: of processes that do it together, as `torchrun` starts them. The first one's words are
+    kept.
     """
-    job = {} if count == 1 else {"WORLD_SIZE": count, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": _free_port()}
+    job = (
+        {}
+        if count == 1
+        else {"WORLD_SIZE": count, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": _free_port()}
+    )
     processes = []
     for rank in range(count):
         place = {"RANK": rank, "LOCAL_RANK": rank} if job else {}
-        variables = {name: str(value) for name, value in {**ALONE, **environment, **job, **place}.items()}
+        variables = {
+            name: str(value) for name, value in {**ALONE, **environment, **job, **place}.items()
+        }
         its = (work, arguments, Path(os.devnull) if rank else said, variables)
         processes.append(_forks.Process(target=_work, args=its, daemon=True))
     try:
@@ -57,7 +76,12 @@ def forked(
             process.join()
 
 
-def _work(work: Callable[..., None], arguments: tuple[Any, ...], said: Path, environment: Mapping[str, str]) -> None:
+def _work(
+    work: Callable[..., None],
+    arguments: tuple[Any, ...],
+    said: Path,
+    environment: Mapping[str, str],
+) -> None:
     with said.open("w") as file:
         os.dup2(file.fileno(), 1)
     os.environ.update(environment)

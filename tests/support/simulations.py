@@ -13,7 +13,7 @@ from p2pnode.protocols.wire.messages import ForwardedOffer, Offer, SignedOffer
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.swarm.checks import Checks
 
-# --- checks -----------------------------------------------------------------------------------------------------------
+# --- checks ---------------------------------------------------------------------------------------
 
 
 class Watched:
@@ -26,9 +26,13 @@ class Watched:
         self.me = Identity(b"m" * 32)
         self.author = Identity(b"a" * 32)
 
-    def offer(self, sequence: int, digest: bytes, *, author: Identity | None = None, size: int = 100) -> SignedOffer:
+    def offer(
+        self, sequence: int, digest: bytes, *, author: Identity | None = None, size: int = 100
+    ) -> SignedOffer:
         who = author or self.author
-        return sign_offer(who, self.scope, Offer(who.peer, sequence, 1, 1, Digest(digest * 32), size), pull=False)
+        return sign_offer(
+            who, self.scope, Offer(who.peer, sequence, 1, 1, Digest(digest * 32), size), pull=False
+        )
 
     def hears(self, signed: SignedOffer | ForwardedOffer, now: float = 0.0) -> None:
         self.world.now = now
@@ -44,4 +48,6 @@ class Watched:
         return self.checks.violations[before:]
 
     def says(self, sequence: int, digest: bytes) -> list[str]:
-        return self.does(Send(self.author.peer, encode(self.offer(sequence, digest, author=self.me))))
+        return self.does(
+            Send(self.author.peer, encode(self.offer(sequence, digest, author=self.me)))
+        )

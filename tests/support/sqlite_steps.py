@@ -1,7 +1,7 @@
 """SQLite's steps on the disk: its default VFS wrapped, so that each is told of, or refused.
 
-Owns the wrapper, and puts back what it found. Python's own module is dynamically linked to the library on most systems; where it
-isn't, tests that need this are skipped.
+Owns the wrapper, and puts back what it found. Python's own module is dynamically linked to the
+library on most systems; where it isn't, tests that need this are skipped.
 
 Source: SQLite's VFS interface (sqlite3.h), and what unixOpen and unixSync do.
 """
@@ -21,7 +21,9 @@ import pytest
 class Steps(Protocol):
     """Who is told of steps, and may have them refused."""
 
-    def add(self, kind: Any, path: str, other: str = "", offset: int = 0, data: bytes = b"") -> None:
+    def add(
+        self, kind: Any, path: str, other: str = "", offset: int = 0, data: bytes = b""
+    ) -> None:
         """A step that was done."""
 
     def refuses(self, path: str) -> bool:
@@ -37,14 +39,20 @@ _DELETE = c.CFUNCTYPE(c.c_int, c.c_void_p, c.c_char_p, c.c_int)
 _WRITE = c.CFUNCTYPE(c.c_int, c.c_void_p, c.c_void_p, c.c_int, c.c_int64)
 _TRUNCATE = c.CFUNCTYPE(c.c_int, c.c_void_p, c.c_int64)
 _SYNC = c.CFUNCTYPE(c.c_int, c.c_void_p, c.c_int)
-_OPEN_SYNCS_DIRECTORY = 0x00000800 | 0x00004000 | 0x00080000  # main journal, super journal, log: see unixOpen
+# Main journal, super journal, log: see unixOpen.
+_OPEN_SYNCS_DIRECTORY = 0x00000800 | 0x00004000 | 0x00080000
 
 
 class _Methods(c.Structure):
     _fields_ = [
-        ("version", c.c_int), ("close", c.c_void_p), ("read", c.c_void_p), ("write", c.c_void_p), ("truncate", c.c_void_p),
-        ("sync", c.c_void_p), ("rest", c.c_void_p * 13),
-    ]  # fmt: skip
+        ("version", c.c_int),
+        ("close", c.c_void_p),
+        ("read", c.c_void_p),
+        ("write", c.c_void_p),
+        ("truncate", c.c_void_p),
+        ("sync", c.c_void_p),
+        ("rest", c.c_void_p * 13),
+    ]
 
 
 class _File(c.Structure):
@@ -53,9 +61,15 @@ class _File(c.Structure):
 
 class _Vfs(c.Structure):
     _fields_ = [
-        ("version", c.c_int), ("file_size", c.c_int), ("path_max", c.c_int), ("next", c.c_void_p), ("name", c.c_char_p),
-        ("data", c.c_void_p), ("open", c.c_void_p), ("delete", c.c_void_p),
-    ]  # fmt: skip
+        ("version", c.c_int),
+        ("file_size", c.c_int),
+        ("path_max", c.c_int),
+        ("next", c.c_void_p),
+        ("name", c.c_char_p),
+        ("data", c.c_void_p),
+        ("open", c.c_void_p),
+        ("delete", c.c_void_p),
+    ]
 
 
 def _default_vfs() -> Any:
@@ -75,7 +89,10 @@ def _default_vfs() -> Any:
 
 @contextlib.contextmanager
 def sqlite_logged(log: Steps) -> Iterator[None]:
-    """Wrap the default VFS. All connections that are opened meanwhile must be closed before the end."""
+    """Wrap the default VFS.
+
+    All connections that are opened meanwhile must be closed before the end.
+    """
     vfs = _default_vfs()
     wrapper = _Wrapper(log, vfs)
     before = vfs.contents.open, vfs.contents.delete

@@ -1,7 +1,9 @@
-"""The life of a data directory, from its first day on, and what must be true of it whenever it is opened again.
+"""The life of a data directory, from its first day on, and what must be true of it whenever it is
+opened again.
 
-Owns the story that crash points and flipped bits are tried on: checkpoints with what belongs to them, the ledger, peers, bans,
-keys, a clean stop, another start. What the store has confirmed is told through `ack`.
+Owns the story that crash points and flipped bits are tried on: checkpoints with what belongs to
+them, the ledger, peers, bans, keys, a clean stop, another start. What the store has confirmed is
+told through `ack`.
 """
 
 from __future__ import annotations
@@ -42,7 +44,9 @@ Ack = Callable[[str, Any], None]
 
 
 def run_of(author: PeerId, first: int, count: int) -> SignedBatch:
-    return SignedBatch(log_id(author, 0), first, count, random.Random(first).randbytes(count), b"x" * 64)
+    return SignedBatch(
+        log_id(author, 0), first, count, random.Random(first).randbytes(count), b"x" * 64
+    )
 
 
 def put_file(path: Path, data: bytes) -> None:
@@ -55,7 +59,9 @@ def put_file(path: Path, data: bytes) -> None:
 def checkpoint(store: Store, carried: Iterable[bytes], ack: Ack) -> None:
     """What the training process and `CheckpointWriter` do, one after the other."""
     number, path = store.checkpoints.next()
-    content = b"".join(number.to_bytes(4, "big") + random.Random(n).randbytes(700) for n in range(3))
+    content = b"".join(
+        number.to_bytes(4, "big") + random.Random(n).randbytes(700) for n in range(3)
+    )
     durable.write_whole(path, (content[:1000], content[1000:]))
     kept = []
     for data in carried:
@@ -69,9 +75,16 @@ def checkpoint(store: Store, carried: Iterable[bytes], ack: Ack) -> None:
             durable.link(blob, place)
             store.checkpoints.keep([tree.digest])
     row = Checkpoint(
-        number, sha256(content).digest(), len(content), number, 10 * number, 5 * number, "ab" * 32, time.time(),
+        number,
+        sha256(content).digest(),
+        len(content),
+        number,
+        10 * number,
+        5 * number,
+        "ab" * 32,
+        time.time(),
         packed(SavedState(carried=tuple(kept))),
-    )  # fmt: skip
+    )
     store.checkpoints.commit(row)
     ack("checkpoint", (number, [one.signed.offer.digest for one in kept]))
 
@@ -84,14 +97,24 @@ def log_runs(ledger: LedgerStore, runs: tuple[SignedBatch, ...], ack: Ack) -> No
 
 def record_of(kind: RecordKind, record: SignedRecord) -> Change:
     """What the core has the store keep when somebody came or was banned."""
-    return Change(record=Recorded(kind, record, LAYOUTS[kind].unpack(record.body, LAPTOP), by_us=True))
+    return Change(
+        record=Recorded(kind, record, LAYOUTS[kind].unpack(record.body, LAPTOP), by_us=True)
+    )
 
 
 def admission(us: Identity, ring: keyring.Keyring, member: PeerId) -> Change:
     """The creator has let `member` in."""
     one = ring.invite(us, (), int(time.time()) + 3600)
-    said = Admission(member, one.invite, us.peer, int(time.time()), sign_ticket(one.seed, ring.swarm_id, member, us.peer))
-    return record_of(RecordKind.ADMISSION, sign_record(us, RecordKind.ADMISSION, ring.swarm_id, said))
+    said = Admission(
+        member,
+        one.invite,
+        us.peer,
+        int(time.time()),
+        sign_ticket(one.seed, ring.swarm_id, member, us.peer),
+    )
+    return record_of(
+        RecordKind.ADMISSION, sign_record(us, RecordKind.ADMISSION, ring.swarm_id, said)
+    )
 
 
 def plainly(work: Callable[[], Any]) -> Any:
@@ -105,7 +128,8 @@ Insist = Callable[[Callable[[], Any]], Any]
 def first_day(directory: Path, ack: Ack, insist: Insist = plainly) -> None:
     """From nothing to a clean stop."""
     store: Store = insist(lambda: Store(directory))
-    store._db.execute("PRAGMA wal_autocheckpoint = 6")  # so that a short life sees the log flow back, and begin again
+    # So that a short life sees the log flow back, and begin again.
+    store._db.execute("PRAGMA wal_autocheckpoint = 6")
     us = Identity(store.seed)
     me = us.peer
     ack("seed", store.seed)
@@ -115,7 +139,11 @@ def first_day(directory: Path, ack: Ack, insist: Insist = plainly) -> None:
     insist(lambda: store.ledger.load(SCOPE))
     insist(lambda: log_runs(store.ledger, (run_of(me, 0, 20), run_of(OTHER.peer, 0, 256)), ack))
     insist(lambda: checkpoint(store, [b"first" * 300], ack))
-    insist(lambda: store.remember([Contact(OTHER.peer, ("/ip4/192.0.2.1/tcp/1",))], {OTHER.peer: "/ip4/192.0.2.1/tcp/1"}))
+    insist(
+        lambda: store.remember(
+            [Contact(OTHER.peer, ("/ip4/192.0.2.1/tcp/1",))], {OTHER.peer: "/ip4/192.0.2.1/tcp/1"}
+        )
+    )
     came = admission(us, ring, OTHER.peer)
     insist(lambda: store.keep(came))
     [ban] = roster_of(store, ring).ban(us, [BANNED], b"")
@@ -123,12 +151,19 @@ def first_day(directory: Path, ack: Ack, insist: Insist = plainly) -> None:
     ack("banned", BANNED)
     insist(lambda: checkpoint(store, [b"first" * 300, b"second" * 300], ack))
     insist(lambda: log_runs(store.ledger, (run_of(me, 20, 236),), ack))
-    cut = (PrefixHash(log_id(me, 0), 256, b"c" * 32), PrefixHash(log_id(OTHER.peer, 0), 256, b"d" * 32))
+    cut = (
+        PrefixHash(log_id(me, 0), 256, b"c" * 32),
+        PrefixHash(log_id(OTHER.peer, 0), 256, b"d" * 32),
+    )
     insist(lambda: store.ledger.trim(cut, (Digest(b"n" * 32), 1000)))
     ack("cut", cut)
     insist(lambda: store.put_note("listen port", "4001"))
     insist(lambda: checkpoint(store, [b"second" * 300], ack))
-    insist(lambda: store.checkpoints.prune([Tree.of(b"first" * 300).digest, Tree.of(b"second" * 300).digest]))
+    insist(
+        lambda: store.checkpoints.prune(
+            [Tree.of(b"first" * 300).digest, Tree.of(b"second" * 300).digest]
+        )
+    )
     store.close()
 
 
@@ -146,7 +181,7 @@ def second_day(directory: Path, ack: Ack, insist: Insist = plainly) -> Store:
     return store
 
 
-# --- what must be true --------------------------------------------------------------------------------------------------
+# --- what must be true ----------------------------------------------------------------------------
 
 
 class Told:
@@ -163,13 +198,20 @@ class Told:
             self.last[what] = told
 
     def faults(self, directory: Path) -> list[str]:
-        """What isn't as it must be, in a directory that is opened after a mishap. [] is what is wanted."""
+        """What isn't as it must be, in a directory that is opened after a mishap. [] is what is
+        wanted.
+        """
         try:
             store = Store(directory)
         except ConfigError as error:
             return [f"it can't be opened: {error}"]
         try:
-            return [*self._of_store(store), *self._of_ledger(store), *self._of_models(store), *self._of_use(store)]
+            return [
+                *self._of_store(store),
+                *self._of_ledger(store),
+                *self._of_models(store),
+                *self._of_use(store),
+            ]
         finally:
             store.close()
 
@@ -191,7 +233,8 @@ class Told:
         for run in self.runs:
             end = run.first + run.count
             if end > below.get(run.log, 0) and not any(
-                one.log == run.log and one.first <= run.first and end <= one.first + one.count for one in restored.runs
+                one.log == run.log and one.first <= run.first and end <= one.first + one.count
+                for one in restored.runs
             ):
                 yield f"steps {run.first} to {end} are lost"
 

@@ -1,4 +1,7 @@
-"""A task that is learned in milliseconds: on which side of a line a point is. For tests of everything around the learning."""
+"""A task that is learned in milliseconds: on which side of a line a point is.
+
+For tests of everything around the learning.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,9 @@ from p2pnode.tasks.task import Shard, Task
 
 
 def make_task(shard: Shard) -> Task:
-    """Even-numbered nodes have only points of one class, odd ones only of the other: alone, all say the same to everything."""
+    """Even-numbered nodes have only points of one class, odd ones only of the other: alone, all say
+    the same to everything.
+    """
     return _task(shard, width=8)
 
 
@@ -26,7 +31,9 @@ def make_wide_task(shard: Shard) -> Task:
 
 
 def make_failing_task(shard: Shard) -> Task:
-    """The same, but it passes every check at the start, and no training cycle of 20 steps ever comes to its end."""
+    """The same, but it passes every check at the start, and no training cycle of 20 steps ever
+    comes to its end.
+    """
     left = iter(range(10))
 
     def loss(outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
@@ -77,14 +84,18 @@ def _data(shard: Shard) -> tuple[torch.Tensor, torch.Tensor]:
 
 
 def _stateful_task(shard: Shard, optimizer: object, **more: object) -> Task:
-    model = nn.Sequential(nn.Linear(6, 8), nn.BatchNorm1d(8), nn.Dropout(0.3), nn.Tanh(), nn.Linear(8, 3))
+    model = nn.Sequential(
+        nn.Linear(6, 8), nn.BatchNorm1d(8), nn.Dropout(0.3), nn.Tanh(), nn.Linear(8, 3)
+    )
     data = _data(shard)
     return Task(model, data, data, cross_entropy, optimizer, batch_size=8, **more)  # type: ignore[arg-type]
 
 
 def sgd(shard: Shard) -> Task:
     recipe = Recipe(lr=0.05, epsilon=1e-3, scale=4.0)
-    return _stateful_task(shard, lambda p: torch.optim.SGD(p, 0.1, momentum=0.9, nesterov=True), scalars=recipe)
+    return _stateful_task(
+        shard, lambda p: torch.optim.SGD(p, 0.1, momentum=0.9, nesterov=True), scalars=recipe
+    )
 
 
 def slower_sgd(shard: Shard) -> Task:
@@ -96,13 +107,17 @@ def adam(shard: Shard) -> Task:
 
 
 def adam_with_other_betas(shard: Shard) -> Task:
-    return _stateful_task(shard, lambda p: torch.optim.Adam(p, 0.01, betas=(0.5, 0.9), amsgrad=True))
+    return _stateful_task(
+        shard, lambda p: torch.optim.Adam(p, 0.01, betas=(0.5, 0.9), amsgrad=True)
+    )
 
 
 def adamw(shard: Shard) -> Task:
     def grouped(parameters: object) -> torch.optim.Optimizer:
         first, *rest = list(parameters)  # type: ignore[call-overload]
-        return torch.optim.AdamW([{"params": [first], "lr": 0.05}, {"params": rest}], 0.01, betas=(0.8, 0.99))
+        return torch.optim.AdamW(
+            [{"params": [first], "lr": 0.05}, {"params": rest}], 0.01, betas=(0.8, 0.99)
+        )
 
     return _stateful_task(shard, grouped)
 
@@ -132,14 +147,23 @@ class _Noisy(Dataset[tuple[torch.Tensor, torch.Tensor]]):
         return len(self._inputs)
 
     def __getitem__(self, index: int) -> tuple[torch.Tensor, torch.Tensor]:
-        noise = self._rng.normal() + np.random.normal() + random.gauss(0, 1) + float(torch.randn(()))
+        noise = (
+            self._rng.normal() + np.random.normal() + random.gauss(0, 1) + float(torch.randn(()))
+        )
         return self._inputs[index], self._inputs[index].sum()[None] + 0.1 * noise
 
 
 def augmented(shard: Shard) -> Task:
     inputs, _ = _data(shard)
     test = (inputs, inputs.sum(1)[:, None])
-    return Task(nn.Linear(6, 1), _Noisy(shard), test, mse_loss, lambda p: torch.optim.SGD(p, 0.05, momentum=0.5), batch_size=16)
+    return Task(
+        nn.Linear(6, 1),
+        _Noisy(shard),
+        test,
+        mse_loss,
+        lambda p: torch.optim.SGD(p, 0.05, momentum=0.5),
+        batch_size=16,
+    )
 
 
 class _Secretive(torch.optim.SGD):

@@ -20,7 +20,9 @@ TREE = Tree.of(DATA)
 
 
 def fetching(*sources: int, window: int = 4, **limits: float) -> Bench:
-    """A core of big models that fetches `blob("big")` of node 1, and knows that the others have it too."""
+    """A core of big models that fetches `blob("big")` of node 1, and knows that the others have it
+    too.
+    """
     bench = Bench(size=BIG, limits=replace(LAPTOP, window_chunks=window, **limits))  # type: ignore[arg-type]
     bench.tick()
     bench.befriend(*sources)

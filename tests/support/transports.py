@@ -1,8 +1,10 @@
-"""What the transport tests share: a recorder of events that checks their grammar, and a world for each implementation.
+"""What the transport tests share: a recorder of events that checks their grammar, and a world for
+each implementation.
 
-A world makes transports, and shows the faults of a real peer: it stops reading, or is gone without a word. For libp2p such a peer
-is a process of its own, so that SIGSTOP and SIGKILL are the real ones. All are forked from one (run this file) that has imported
-libp2p, which takes two seconds of a core.
+A world makes transports, and shows the faults of a real peer: it stops reading, or is gone without
+a word. For libp2p such a peer is a process of its own, so that SIGSTOP and SIGKILL are the real
+ones. All are forked from one (run this file) that has imported libp2p, which takes two seconds of a
+core.
 """
 
 from __future__ import annotations
@@ -35,8 +37,8 @@ Event = TransportEvent
 def seed(number: int) -> bytes:
     """The identity seed of test peer `number`: of these tests alone, whose processes know `OWN`.
 
-    A port that one worker's test has left may be another's a moment later. Were the peers there called the same, each would be
-    taken for the other's.
+    A port that one worker's test has left may be another's a moment later. Were the peers there
+    called the same, each would be taken for the other's.
     """
     return sha256(f"{OWN} {number}".encode()).digest()
 
@@ -52,7 +54,9 @@ class Node:
     _up: set[PeerId] = field(default_factory=set)
 
     def __call__(self, event: Event) -> None:
-        """Record `event`; it must be allowed by the grammar: PeerUp, frames, PeerDown, and again."""
+        """Record `event`; it must be allowed by the grammar: PeerUp, frames, PeerDown, and
+        again.
+        """
         match event:
             case PeerUp(peer):
                 assert peer not in self._up, "PeerUp twice"
@@ -89,7 +93,11 @@ class World(ABC):
         self.nodes: list[Node] = []
 
     async def node(
-        self, number: int, limits: TransportLimits | None = None, gate: Gate | None = None, rates: Rates | None = None
+        self,
+        number: int,
+        limits: TransportLimits | None = None,
+        gate: Gate | None = None,
+        rates: Rates | None = None,
     ) -> Node:
         """A started transport with the identity of `seed(number)`."""
         node = Node(self.make(seed(number), limits, gate, rates), Identity(seed(number)).peer)
@@ -97,7 +105,9 @@ class World(ABC):
         await node.transport.start(node)
         return node
 
-    async def pair(self, limits: TransportLimits | None = None, other: TransportLimits | None = None) -> tuple[Node, Node]:
+    async def pair(
+        self, limits: TransportLimits | None = None, other: TransportLimits | None = None
+    ) -> tuple[Node, Node]:
         """Two nodes with a link, dialed by the first."""
         one = await self.node(1, limits)
         two = await self.node(2, other or limits)
@@ -118,7 +128,11 @@ class World(ABC):
 
     @abstractmethod
     def make(
-        self, identity: bytes, limits: TransportLimits | None, gate: Gate | None = None, rates: Rates | None = None
+        self,
+        identity: bytes,
+        limits: TransportLimits | None,
+        gate: Gate | None = None,
+        rates: Rates | None = None,
     ) -> Transport: ...
 
     @abstractmethod
@@ -144,7 +158,11 @@ class MemoryWorld(World):
         self.network = MemoryNetwork()
 
     def make(
-        self, identity: bytes, limits: TransportLimits | None, gate: Gate | None = None, rates: Rates | None = None
+        self,
+        identity: bytes,
+        limits: TransportLimits | None,
+        gate: Gate | None = None,
+        rates: Rates | None = None,
     ) -> Transport:
         return MemoryTransport(self.network, identity, limits, gate, rates)
 
@@ -163,7 +181,10 @@ class MemoryWorld(World):
 
 
 class Remotes:
-    """The process that peers are forked from, started when the first is wanted. It ends with this one, and they with it."""
+    """The process that peers are forked from, started when the first is wanted.
+
+    It ends with this one, and they with it.
+    """
 
     def __init__(self) -> None:
         self._origin: subprocess.Popen[str] | None = None
@@ -172,7 +193,9 @@ class Remotes:
         """Its process id and its address."""
         if self._origin is None:
             command = [sys.executable, "-m", "tests.support.transports"]
-            self._origin = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+            self._origin = subprocess.Popen(
+                command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+            )
             atexit.register(self.close)
         assert self._origin.stdin is not None
         assert self._origin.stdout is not None
@@ -197,7 +220,11 @@ class Libp2pWorld(World):
         self.processes: dict[PeerId, int] = {}
 
     def make(
-        self, identity: bytes, limits: TransportLimits | None, gate: Gate | None = None, rates: Rates | None = None
+        self,
+        identity: bytes,
+        limits: TransportLimits | None,
+        gate: Gate | None = None,
+        rates: Rates | None = None,
     ) -> Transport:
         from p2pnode.network.libp2p.transport import Libp2pTransport
 

@@ -1,6 +1,8 @@
-"""A small Internet Gateway Device on loopback: enough of UPnP for miniupnpc to find it, ask it and be refused by it.
+"""A small Internet Gateway Device on loopback: enough of UPnP for miniupnpc to find it, ask it and
+be refused by it.
 
-Source: UPnP Device Architecture 1.1 §1.3 (search), §2.3 (description), §3.2 (control); WANIPConnection:1 §2.4.
+Source: UPnP Device Architecture 1.1 §1.3 (search), §2.3 (description), §3.2 (control);
+WANIPConnection:1 §2.4.
 """
 
 from __future__ import annotations
@@ -25,9 +27,14 @@ DESCRIPTION = f"""<?xml version="1.0"?><root xmlns="urn:schemas-upnp-org:device-
 
 
 class FakeRouter:
-    """Answers from `start` to `stop`. `mappings`: outer port → (inner address, inner port, lease)."""
+    """Answers from `start` to `stop`.
 
-    def __init__(self, outer: str = "45.0.1.1", *, permanent_only: bool = False, taken: tuple[int, ...] = ()) -> None:
+    `mappings`: outer port → (inner address, inner port, lease).
+    """
+
+    def __init__(
+        self, outer: str = "45.0.1.1", *, permanent_only: bool = False, taken: tuple[int, ...] = ()
+    ) -> None:
         self.outer = outer
         self.permanent_only = permanent_only
         self.taken = taken
@@ -57,11 +64,16 @@ class FakeRouter:
         self._http = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
         self._http.daemon_threads = True
         self.url = f"http://127.0.0.1:{self._http.server_port}/desc.xml"
-        self._threads = [threading.Thread(target=self._http.serve_forever, args=(0.05,), daemon=True)]
+        self._threads = [
+            threading.Thread(target=self._http.serve_forever, args=(0.05,), daemon=True)
+        ]
         self._search: socket.socket | None = None
 
     def start(self, *, search: bool = False) -> None:
-        """`search`: answer multicast searches on loopback too. Raises OSError when that isn't possible here."""
+        """`search`: answer multicast searches on loopback too.
+
+        Raises OSError when that isn't possible here.
+        """
         if search:
             self._search = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
             self._search.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -69,7 +81,9 @@ class FakeRouter:
             member = struct.pack("4s4s", socket.inet_aton(GROUP), socket.inet_aton("127.0.0.1"))
             self._search.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, member)
             self._search.settimeout(0.1)
-            self._threads.append(threading.Thread(target=self._found, args=(self._search,), daemon=True))
+            self._threads.append(
+                threading.Thread(target=self._found, args=(self._search,), daemon=True)
+            )
         for thread in self._threads:
             thread.start()
 
@@ -82,7 +96,13 @@ class FakeRouter:
             except OSError:
                 return
             if b"M-SEARCH" in asked and DEVICE.encode() in asked:
-                said = f"HTTP/1.1 200 OK\r\nST: {DEVICE}\r\nUSN: uuid:fake::{DEVICE}\r\nLOCATION: {self.url}\r\n\r\n"
+                said = (
+                    "HTTP/1.1 200 OK\r\n"
+                    f"ST: {DEVICE}\r\n"
+                    f"USN: uuid:fake::{DEVICE}\r\n"
+                    f"LOCATION: {self.url}\r\n"
+                    "\r\n"
+                )
                 search.sendto(said.encode(), where)
 
     def stop(self) -> None:
@@ -102,16 +122,26 @@ class FakeRouter:
         lease = int(given.get("NewLeaseDuration", 0))
         match action:
             case "GetExternalIPAddress":
-                return self._said(action, f"<NewExternalIPAddress>{self.outer}</NewExternalIPAddress>")
+                return self._said(
+                    action, f"<NewExternalIPAddress>{self.outer}</NewExternalIPAddress>"
+                )
             case "GetStatusInfo":
-                status = "<NewConnectionStatus>Connected</NewConnectionStatus><NewUptime>1</NewUptime>"
-                return self._said(action, status + "<NewLastConnectionError>ERROR_NONE</NewLastConnectionError>")
+                status = (
+                    "<NewConnectionStatus>Connected</NewConnectionStatus><NewUptime>1</NewUptime>"
+                )
+                return self._said(
+                    action, status + "<NewLastConnectionError>ERROR_NONE</NewLastConnectionError>"
+                )
             case "AddPortMapping" if self.permanent_only and lease:
                 return self._refused(725, "OnlyPermanentLeasesSupported")
             case "AddPortMapping" if port in self.taken:
                 return self._refused(718, "ConflictInMappingEntry")
             case "AddPortMapping":
-                self.mappings[port] = (given["NewInternalClient"], int(given["NewInternalPort"]), lease)
+                self.mappings[port] = (
+                    given["NewInternalClient"],
+                    int(given["NewInternalPort"]),
+                    lease,
+                )
                 self.added += 1
                 return self._said(action)
             case "DeletePortMapping" if port in self.mappings:
@@ -120,14 +150,20 @@ class FakeRouter:
         return self._refused(401, "Invalid Action")
 
     def _said(self, action: str, inner: str = "") -> tuple[int, str]:
-        return 200, _envelope(f'<u:{action}Response xmlns:u="{SERVICE}">{inner}</u:{action}Response>')
+        return 200, _envelope(
+            f'<u:{action}Response xmlns:u="{SERVICE}">{inner}</u:{action}Response>'
+        )
 
     def _refused(self, code: int, why: str) -> tuple[int, str]:
         error = '<UPnPError xmlns="urn:schemas-upnp-org:control-1-0">'
         detail = f"{error}<errorCode>{code}</errorCode><errorDescription>{why}</errorDescription></UPnPError>"
-        return 500, _envelope(f"<s:Fault><faultcode>s:Client</faultcode><detail>{detail}</detail></s:Fault>")
+        return 500, _envelope(
+            f"<s:Fault><faultcode>s:Client</faultcode><detail>{detail}</detail></s:Fault>"
+        )
 
 
 def _envelope(body: str) -> str:
     space = "http://schemas.xmlsoap.org/soap/envelope/"
-    return f'<?xml version="1.0"?><s:Envelope xmlns:s="{space}"><s:Body>{body}</s:Body></s:Envelope>'
+    return (
+        f'<?xml version="1.0"?><s:Envelope xmlns:s="{space}"><s:Body>{body}</s:Body></s:Envelope>'
+    )

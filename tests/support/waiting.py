@@ -1,4 +1,7 @@
-"""How a test waits for what must come: long, since a slow machine is no fault. Only what never comes fails here."""
+"""How a test waits for what must come: long, since a slow machine is no fault.
+
+Only what never comes fails here.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,8 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-COME_S = float(os.environ.get("COME_S", "120"))  # `tests.planted` waits less: there, much never comes
+# `tests.planted` waits less: there, much never comes.
+COME_S = float(os.environ.get("COME_S", "120"))
 
 
 async def until(true: Callable[[], Any], what: str = "what this test waits for") -> None:

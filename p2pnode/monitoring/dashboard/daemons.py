@@ -1,8 +1,8 @@
 """Reads running nodes for the page: their status over the control sockets, and their histories.
 
-Owns the choice of data directories, and the requests that the page may make to a node. Works through the control socket alone, as
-`p2pnode status` does: a user who may not open the socket sees nothing here. A node that doesn't answer keeps its last picture for
-a while.
+Owns the choice of data directories, and the requests that the page may make to a node. Works
+through the control socket alone, as `p2pnode status` does: a user who may not open the socket sees
+nothing here. A node that doesn't answer keeps its last picture for a while.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ from p2pnode.monitoring.doctor.running import Status, check_running
 from p2pnode.monitoring.history import Reader, Row, directories_with, moved
 from p2pnode.storage.directory import KEY_FILE, SOCKET_FILE
 
-# --- scene -------------------------------------------------------------------------------------------------------------
+# --- scene ----------------------------------------------------------------------------------------
 # Makes one picture from the statuses of nodes: members, links and findings.
 #
-# Owns the shape of the picture, which `page/` draws: `nodes` (by `id`: `name`, `value` and `alone` of the metric, `age`, `down`
-# if it doesn't run, …), `links` (both `ends`, `via`, `ms`, `bytes`) and `findings`. `simulations/simulation.py` makes the same of
-# a simulation.
+# Owns the shape of the picture, which `page/` draws: `nodes` (by `id`: `name`, `value` and `alone`
+# of the metric, `age`, `down` if it doesn't run, …), `links` (both `ends`, `via`, `ms`, `bytes`)
+# and `findings`. `simulations/simulation.py` makes the same of a simulation.
 #
-# A node's own status counts more than other nodes' reports of it. Pure functions of status documents; never ask a node, never
-# guess: unknown figures are left out.
+# A node's own status counts more than other nodes' reports of it. Pure functions of status
+# documents; never ask a node, never guess: unknown figures are left out.
 
 
 Nodes = dict[str, dict[str, Any]]  # by peer id
@@ -44,15 +44,32 @@ BITS = 8  # hex digits of a digest: enough to tell two apart
 
 # shown for each node, by the key of its status
 FIGURES = (
-    *("state", "swarm", "task", "age", "steps", "merges", "merges_refused", "peers", "bytes_sent", "bytes_received", "mode"),
-    *("train_loss", "test_loss", "metric", "samples_per_second", "budget", "rates", "ledger_entries"),
+    "state",
+    "swarm",
+    "task",
+    "age",
+    "steps",
+    "merges",
+    "merges_refused",
+    "peers",
+    "bytes_sent",
+    "bytes_received",
+    "mode",
+    "train_loss",
+    "test_loss",
+    "metric",
+    "samples_per_second",
+    "budget",
+    "rates",
+    "ledger_entries",
 )
 
 
 def scene(said: Mapping[Path, Status | None]) -> dict[str, Any]:
     """Return the picture of the nodes in these data directories, and of all members that they know.
 
-    `said`: the status of each node. A stopped node's status has the state `STOPPED`; it is None if the directory has no history.
+    `said`: the status of each node. A stopped node's status has the state `STOPPED`; it is None if
+    the directory has no history.
     """
     statuses = [status for status in said.values() if status and status.get("peer_id")]
     nodes: Nodes = {status["peer_id"]: _own(status) for status in statuses}
@@ -84,7 +101,9 @@ def _own(status: Status) -> dict[str, Any]:
         "alone": status.get("alone_metric"),
         "privacy": (status.get("privacy") or {}).get("text"),
         "mine": status.get("own_metric"),
-        "share": None if status.get("test_metric") is None else status.get("test_accuracy") is not None,
+        "share": None
+        if status.get("test_metric") is None
+        else status.get("test_accuracy") is not None,
         "down": STOPPED if status.get("state") == STOPPED else None,
         "paused": status.get("paused") or (status.get("ledger") or {}).get("paused") or False,
         "ledger": str(status.get("ledger_digest") or "")[:BITS] or None,
@@ -99,11 +118,16 @@ def _hear_of(member: Status, nodes: Nodes) -> None:
     if before.get("own"):
         before["version"] = member.get("version")
     elif before.get("ago", math.inf) > ago and (before or len(nodes) < NODES_MAX):
-        nodes[member["id"]] = _picked(member, ("id", "name", "age", "metric", "value", "version")) | {"ago": round(ago)}
+        nodes[member["id"]] = _picked(
+            member, ("id", "name", "age", "metric", "value", "version")
+        ) | {"ago": round(ago)}
 
 
 def _add_links(status: Status, nodes: Nodes, links: Links) -> None:
-    """Add the active links of a node. Both ends may report a link; each counts the bytes that it has sent."""
+    """Add the active links of a node.
+
+    Both ends may report a link; each counts the bytes that it has sent.
+    """
     for peer in status.get("peer_list") or ():
         if not peer.get("active"):
             continue
@@ -128,23 +152,53 @@ def _pair(*ends: str) -> tuple[str, ...]:
 
 
 def findings(said: Mapping[Path, Status | None]) -> list[dict[str, str]]:
-    """Return what `p2pnode doctor` warns of in these statuses: failures first, a few for each node."""
+    """Return what `p2pnode doctor` warns of in these statuses: failures first, a few for each
+    node.
+    """
     found = []
     for directory, status in said.items():
         if status is None or status.get("state") == STOPPED:
             text = "no node runs in this directory" + ("; its history is shown" if status else "")
-            found.append({"level": Level.FAIL, "node": directory.name, "text": text, "next": f"start it: {command('run', directory)}"})
+            found.append(
+                {
+                    "level": Level.FAIL,
+                    "node": directory.name,
+                    "text": text,
+                    "next": f"start it: {command('run', directory)}",
+                }
+            )
         elif "peers" in status:
             wrong = (one for one in check_running(status) if one.level in (Level.FAIL, Level.WARN))
-            for one in sorted(wrong, key=lambda one: (one.level is not Level.FAIL, one.id != "members"))[:FINDINGS_MAX]:
-                found.append({"level": one.level, "node": str(status.get("name")), "text": one.text, "next": one.next})
+            for one in sorted(
+                wrong, key=lambda one: (one.level is not Level.FAIL, one.id != "members")
+            )[:FINDINGS_MAX]:
+                found.append(
+                    {
+                        "level": one.level,
+                        "node": str(status.get("name")),
+                        "text": one.text,
+                        "next": one.next,
+                    }
+                )
     return sorted(found, key=lambda one: one["level"] != Level.FAIL)
 
 
 ANSWER_S_MAX = 2.0  # for a status: a node that is busy for longer is asked again at the next look
 DIRECTORIES_MAX = 256  # nodes of one machine
 EVENTS_MAX = 50  # merges sent to a new page; the curves have all tests
-SHOWN = ("time", "event", "id", "age", "steps", "metrics", "alone", "train_loss", "test_loss", "from", "reason")
+SHOWN = (
+    "time",
+    "event",
+    "id",
+    "age",
+    "steps",
+    "metrics",
+    "alone",
+    "train_loss",
+    "test_loss",
+    "from",
+    "reason",
+)
 SILENT_MAX = 5  # looks without an answer, after which the node counts as gone
 
 
@@ -156,7 +210,8 @@ class Daemons:
         self._histories = {directory: Reader(directory) for directory in directories}
         self._statuses: dict[Path, Status | None] = {}
         self._silent = dict.fromkeys(directories, 0)
-        self._before: dict[Path, Status] = {}  # the last status in each node's history, for when the node doesn't run
+        # The last status in each node's history, for when the node doesn't run.
+        self._before: dict[Path, Status] = {}
         self._first = True
 
     async def look(self) -> None:
@@ -178,30 +233,48 @@ class Daemons:
                 self._statuses[directory] = self._before.get(directory)
 
     def _new_rows(self) -> list[Row]:
-        """Return the new rows of all histories, sorted by time; at first all tests, and the last of the other events."""
+        """Return the new rows of all histories, sorted by time; at first all tests, and the last of
+        the other events.
+        """
         found: list[Row] = []
         for directory, history in self._histories.items():
             rows = history.new()
             if tests := [row for row in rows if row["event"] == "test"]:
                 self._before[directory] = _last_status(tests[-1])
-            found += tests + [row for row in rows if row["event"] != "test"][-EVENTS_MAX:] if self._first else rows
+            found += (
+                tests + [row for row in rows if row["event"] != "test"][-EVENTS_MAX:]
+                if self._first
+                else rows
+            )
         self._first = False
         found.sort(key=lambda row: row["time"])
-        return [_picked(row, SHOWN) | {"bytes": moved(row) or None} for row in found if row["event"] != "exchange"]
+        return [
+            _picked(row, SHOWN) | {"bytes": moved(row) or None}
+            for row in found
+            if row["event"] != "exchange"
+        ]
 
     async def act(self, request: Document) -> dict[str, Any]:
-        """Send a request to one node; pause and resume go to all nodes where none is named. Raises ConfigError."""
+        """Send a request to one node; pause and resume go to all nodes where none is named.
+
+        Raises ConfigError.
+        """
         directories = [
             directory
             for directory, status in self._statuses.items()
-            if status and status.get("state") != STOPPED and request.get("node") in (None, status.get("peer_id"))
+            if status
+            and status.get("state") != STOPPED
+            and request.get("node") in (None, status.get("peer_id"))
         ]
         if not directories:
             raise ConfigError("that node doesn't run on this machine")
         if request["do"] == "invite":
             del directories[1:]
         try:
-            answers = [await ask_async(directory, {"do": request["do"]}, ANSWER_S_MAX) for directory in directories]
+            answers = [
+                await ask_async(directory, {"do": request["do"]}, ANSWER_S_MAX)
+                for directory in directories
+            ]
         except (ControlError, NotRunning) as error:
             raise ConfigError(str(error)) from None
         return answers[0]
@@ -220,6 +293,15 @@ def _last_status(row: Row) -> Status:
 
 
 def find_directories(given: Iterable[Path]) -> list[Path]:
-    """Return the data directories among `given` and inside them, such as the nodes of `p2pnode demo --keep`. Raises ConfigError."""
-    refusal = "is no data directory of a node, nor has any; name one that `p2pnode run` or `init` has made"
-    return list(dict.fromkeys(directories_with((KEY_FILE, SOCKET_FILE), given, refusal)))[:DIRECTORIES_MAX]
+    """Return the data directories among `given` and inside them, such as the nodes of
+    `p2pnode demo --keep`.
+
+    Raises ConfigError.
+    """
+    refusal = (
+        "is no data directory of a node, nor has any; name one that `p2pnode run` or `init` has "
+        "made"
+    )
+    return list(dict.fromkeys(directories_with((KEY_FILE, SOCKET_FILE), given, refusal)))[
+        :DIRECTORIES_MAX
+    ]

@@ -1,10 +1,12 @@
 """Serves the page: its files, the stream of news, and a person's requests to nodes.
 
-Owns the readers and their bounds; `p2pnode/monitoring/web.py` has those of connections. No request can slow a node down: the page runs in a
-process of its own, and asks the nodes about once a second, whatever the number of readers, and only while there are any. A slow
-reader misses pictures, and is disconnected when it reads nothing at all.
+Owns the readers and their bounds; `p2pnode/monitoring/web.py` has those of connections. No request
+can slow a node down: the page runs in a process of its own, and asks the nodes about once a second,
+whatever the number of readers, and only while there are any. A slow reader misses pictures, and is
+disconnected when it reads nothing at all.
 
-The news are server-sent events (WHATWG HTML, 9.2), read by `fetch`, because `EventSource` can't carry a token.
+The news are server-sent events (WHATWG HTML, 9.2), read by `fetch`, because `EventSource` can't
+carry a token.
 """
 
 from __future__ import annotations
@@ -42,11 +44,13 @@ REQUEST_BYTES_MAX = 4096
 TYPES = {"html": "text/html", "css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
 
 
-# --- feed --------------------------------------------------------------------------------------------------------------
-# Keeps the news for pages: the newest pictures, and a history of bounded length. Every reader has a place in it.
+# --- feed -----------------------------------------------------------------------------------------
+# Keeps the news for pages: the newest pictures, and a history of bounded length. Every reader has a
+# place in it.
 #
-# Owns the bounds. A slow page delays nothing here: it gets the newest picture when it comes back, and misses those in between.
-# Safe between threads, since a simulation fills the feed from its own thread.
+# Owns the bounds. A slow page delays nothing here: it gets the newest picture when it comes back,
+# and misses those in between. Safe between threads, since a simulation fills the feed from its own
+# thread.
 
 
 ROWS_MAX = 6000  # of history, about 1 MB; above it the older half is thinned
@@ -54,7 +58,10 @@ Document = Mapping[str, Any]
 
 
 class Feed:
-    """Pictures and history for all pages. `about`: what never changes; `scenes_max`: pictures kept, at 1 only the present one."""
+    """Pictures and history for all pages.
+
+    `about`: what never changes; `scenes_max`: pictures kept, at 1 only the present one.
+    """
 
     def __init__(self, about: Document, scenes_max: int = 1) -> None:
         self._about = _text(about)
@@ -82,11 +89,16 @@ class Feed:
                     del self._rows[1 : ROWS_MAX // 2 : 2]
 
     def since(self, place: int) -> tuple[int, str]:
-        """Return the news since a reader's `place` (0: a new reader) as JSON, and its new place; an empty text without news."""
+        """Return the news since a reader's `place` (0: a new reader) as JSON, and its new place; an
+        empty text without news.
+        """
         with self._lock:
             if place == self._number:
                 return place, ""
-            scenes, rows = (",".join(text for number, text in kept if number > place) for kept in (self._scenes, self._rows))
+            scenes, rows = (
+                ",".join(text for number, text in kept if number > place)
+                for kept in (self._scenes, self._rows)
+            )
             about = "" if place else f'"about":{self._about},'
             return self._number, f'{{{about}"scenes":[{scenes}],"rows":[{rows}]}}'
 
@@ -109,20 +121,27 @@ class Source(Protocol):
         """Bring the feed up to date. Called every `LOOK_S` while the page has readers."""
 
     async def act(self, request: Document) -> dict[str, Any]:
-        """Carry out a request: `do` is pause, resume or invite, `node` a peer id. Raises ConfigError when that is impossible."""
+        """Carry out a request: `do` is pause, resume or invite, `node` a peer id.
+
+        Raises ConfigError when that is impossible.
+        """
 
 
-# --- film --------------------------------------------------------------------------------------------------------------
+# --- film -----------------------------------------------------------------------------------------
 # Pictures of a whole simulated run, which the page shows in any order.
 #
-# Owns the number of pictures kept. The run may still go on: it adds its pictures from its own thread.
+# Owns the number of pictures kept. The run may still go on: it adds its pictures from its own
+# thread.
 
 
 SCENES_MAX = 256  # a run has 200 (`simulations.simulation.SLICES`)
 
 
 class Film:
-    """Pictures of a run, as a `Source`. `about`: its name, its length in virtual seconds, and its faults."""
+    """Pictures of a run, as a `Source`.
+
+    `about`: its name, its length in virtual seconds, and its faults.
+    """
 
     def __init__(self, about: Document) -> None:
         self.feed = Feed(about, SCENES_MAX)
@@ -135,16 +154,17 @@ class Film:
         raise ConfigError("simulated nodes take no orders")
 
 
-# --- guard ----------------------------------------------------------------------------------------------------------------
+# --- guard ----------------------------------------------------------------------------------------
 # Decides which requests may read the page or act by it, and what a browser may do with the page.
 #
-# Owns the address that the page is served at, the token in it, and the headers of each answer. On loopback every local user may
-# look; elsewhere the token is needed. To act (pause, resume, invite) always takes the token. It stands behind a `#` in the
-# address, so browsers send it to no other site, and a foreign page can't know it.
+# Owns the address that the page is served at, the token in it, and the headers of each answer. On
+# loopback every local user may look; elsewhere the token is needed. To act (pause, resume, invite)
+# always takes the token. It stands behind a `#` in the address, so browsers send it to no other
+# site, and a foreign page can't know it.
 #
-# A foreign page can make a browser send requests to this page, under the foreign page's own name (cross-site requests) or under a
-# name that it has pointed to this machine (DNS rebinding). So requests for data must come from this very page, and to a name of
-# this machine.
+# A foreign page can make a browser send requests to this page, under the foreign page's own name
+# (cross-site requests) or under a name that it has pointed to this machine (DNS rebinding). So
+# requests for data must come from this very page, and to a name of this machine.
 
 
 # the page's usual address; IANA has given the port to no service
@@ -152,8 +172,10 @@ HOST = "127.0.0.1"
 PORT = 8642
 
 HEADERS: Mapping[str, str] = {
-    "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
-    "base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
+    "Content-Security-Policy": (
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src "
+        "'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+    ),
     "X-Frame-Options": "DENY",
     "X-Content-Type-Options": "nosniff",
     "Referrer-Policy": "no-referrer",
@@ -166,7 +188,10 @@ HEADERS: Mapping[str, str] = {
 
 @dataclass(frozen=True, slots=True)
 class Address:
-    """Address that the page is served at. `port`: 0 is any free port; None is the usual port, or a free one if that is taken."""
+    """Address that the page is served at.
+
+    `port`: 0 is any free port; None is the usual port, or a free one if that is taken.
+    """
 
     host: str = HOST
     port: int | None = None
@@ -184,7 +209,10 @@ class Address:
         except ValueError:
             host = None
         if not host:
-            raise ConfigError(f"'{text}' is no address for a page; write 127.0.0.1:{PORT}, or 0.0.0.0:{PORT} for other machines")
+            raise ConfigError(
+                f"'{text}' is no address for a page; write 127.0.0.1:{PORT}, or 0.0.0.0:{PORT} "
+                "for other machines"
+            )
         return cls(host, port)
 
 
@@ -206,20 +234,25 @@ def refusal(path: str, headers: Mapping[str, str], host: str, token: str) -> str
     return ""
 
 
-# --- page --------------------------------------------------------------------------------------------------------------
+# --- page -----------------------------------------------------------------------------------------
 
 
 def files() -> dict[str, tuple[str, bytes]]:
     """Return the page's files: type and content by path."""
     directory = resources.files("p2pnode.monitoring.dashboard").joinpath("page")
     found = {
-        f"/{one.name}": (kind, one.read_bytes()) for one in directory.iterdir() if (kind := TYPES.get(one.name.rpartition(".")[2]))
+        f"/{one.name}": (kind, one.read_bytes())
+        for one in directory.iterdir()
+        if (kind := TYPES.get(one.name.rpartition(".")[2]))
     }
     return {**found, "/": found["/index.html"]}
 
 
 class Dashboard:
-    """Serves the page of `source` at `address` while its block runs. `url`: the page's address, with the secret token."""
+    """Serves the page of `source` at `address` while its block runs.
+
+    `url`: the page's address, with the secret token.
+    """
 
     def __init__(self, source: Source, address: Address, token: str = "") -> None:
         self._source = source
@@ -230,13 +263,19 @@ class Dashboard:
         self._looking: asyncio.Task[None] | None = None
         self._ended = False
         app = web.Application(middlewares=[self._guarded], client_max_size=REQUEST_BYTES_MAX)
-        app.add_routes([web.get("/news", self._news), web.post("/do", self._do), web.get("/{name:.*}", self._file)])
+        app.add_routes(
+            [
+                web.get("/news", self._news),
+                web.post("/do", self._do),
+                web.get("/{name:.*}", self._file),
+            ]
+        )
         ports = (PORT, 0) if address.port is None else (address.port,)
         self._readers: set[web.RequestHandler] = set()
         self._server = serving(app, address.host, ports, takes_bodies=True, lasting=self._readers)
         self.url = ""
 
-    # --- life -----------------------------------------------------------------------------------------------------------
+    # --- life -------------------------------------------------------------------------------------
 
     async def __aenter__(self) -> Self:
         """Start to serve. Raises ConfigError when the address can't be used."""
@@ -245,7 +284,8 @@ class Dashboard:
         except OSError as error:
             where = f"{self._address.host}:{self._address.port or PORT}"
             raise ConfigError(
-                f"nothing can be served at {where} ({error.strerror or error}); choose another address for the page"
+                f"nothing can be served at {where} ({error.strerror or error}); choose another "
+                "address for the page"
             ) from None
         host = outward(self._address.host)
         self.url = f"http://{f'[{host}]' if ':' in host else host}:{port}/#{self._token}"
@@ -259,7 +299,7 @@ class Dashboard:
             await asyncio.wait((self._looking,))
         await self._server.__aexit__(None, None, None)
 
-    # --- requests -------------------------------------------------------------------------------------------------------
+    # --- requests ---------------------------------------------------------------------------------
 
     @web.middleware
     async def _guarded(self, request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -278,8 +318,13 @@ class Dashboard:
             return _sentence(404, "there is only one page here: /")
         kind, data = self._files[request.path]
         response = web.Response(body=data, content_type=kind, charset="utf-8")
-        if re.search(r"\bgzip\b(?!\s*;\s*q=0(?![.\d]*[1-9]))", request.headers.get("Accept-Encoding", ""), re.IGNORECASE):
-            response.enable_compression(web.ContentCoding.gzip)  # aiohttp's own choice overlooks "gzip;q=0"
+        if re.search(
+            r"\bgzip\b(?!\s*;\s*q=0(?![.\d]*[1-9]))",
+            request.headers.get("Accept-Encoding", ""),
+            re.IGNORECASE,
+        ):
+            # Aiohttp's own choice overlooks "gzip;q=0".
+            response.enable_compression(web.ContentCoding.gzip)
         return response
 
     async def _do(self, request: web.Request) -> web.StreamResponse:
@@ -301,7 +346,7 @@ class Dashboard:
         """Stream the news to one page until it disconnects."""
         if len(self._readers) >= READERS_MAX:
             return _sentence(503, f"{READERS_MAX} pages are open already; close one")
-        self._readers.add(request.mode)
+        self._readers.add(request.protocol)
         if self._looking is None or self._looking.done():
             self._looking = asyncio.create_task(self._look_while_watched())
         response = web.StreamResponse(headers={**HEADERS, "Content-Type": "text/event-stream"})
@@ -310,7 +355,7 @@ class Dashboard:
             with suppress(TimeoutError, ConnectionError):
                 await self._tell(response)
         finally:
-            self._readers.discard(request.mode)
+            self._readers.discard(request.protocol)
         return response
 
     async def _tell(self, response: web.StreamResponse) -> None:

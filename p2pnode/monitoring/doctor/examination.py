@@ -1,7 +1,8 @@
 """Runs all checks: their order, their targets and their deadlines.
 
-Owns the order of the findings and the deadlines. A running daemon is asked for its status, and probes the peers itself; without a
-daemon we probe them with its key. Ends within `EXAMINATION_S_MAX`, whatever hangs.
+Owns the order of the findings and the deadlines. A running daemon is asked for its status, and
+probes the peers itself; without a daemon we probe them with its key. Ends within
+`EXAMINATION_S_MAX`, whatever hangs.
 """
 
 from __future__ import annotations
@@ -44,7 +45,10 @@ log = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class Case:
-    """Node under examination. `status`: of the running daemon, or None; `given`: a person's addresses and invitations."""
+    """Node under examination.
+
+    `status`: of the running daemon, or None; `given`: a person's addresses and invitations.
+    """
 
     directory: Path
     config: Config
@@ -56,11 +60,18 @@ class Case:
     keyring: Keyring | None = None
 
 
-async def examine(directory: Path, config: Config | ConfigError, given: Sequence[str] = ()) -> list[Finding]:
-    """Return all findings about the node of `directory`. `config`: its config, or the error in it."""
+async def examine(
+    directory: Path, config: Config | ConfigError, given: Sequence[str] = ()
+) -> list[Finding]:
+    """Return all findings about the node of `directory`.
+
+    `config`: its config, or the error in it.
+    """
     findings = [ok("config", "the configuration can be read")]
     if isinstance(config, ConfigError):
-        findings = [fail("config", str(config), "fix the file; the checks below go by the defaults")]
+        findings = [
+            fail("config", str(config), "fix the file; the checks below go by the defaults")
+        ]
         config = Config(data_dir=directory)
     if len(given) > ADDRESSES_MAX:
         text = f"only the first {ADDRESSES_MAX} of {len(given)} addresses are looked at"
@@ -87,8 +98,11 @@ async def _examine(case: Case) -> None:
     try:
         case.keyring = keyring.load(directory)
     except (ConfigError, OSError) as error:
-        if isinstance(error, ConfigError) and "others can read" not in str(error):  # the check of the directory reports the rest
-            findings.append(fail("keys", str(error), "a member's invitation brings this node back in"))
+        # The check of the directory reports the rest.
+        if isinstance(error, ConfigError) and "others can read" not in str(error):
+            findings.append(
+                fail("keys", str(error), "a member's invitation brings this node back in")
+            )
     targets, about = read_targets(case.given or config.join, case.keyring)
     findings += about
     if not (case.given or targets.addresses or status):
@@ -98,50 +112,78 @@ async def _examine(case: Case) -> None:
         findings.append(warn("swarm", text, "run without --open, and send invitations"))
     listen, parts, walks, helpers = await asyncio.gather(
         _run("listen", machine.check_listen(config, case.status, mute=case.mute)),
-        _run("daemon", running.check_running(status)) if status else _run("mdns", machine.check_mdns(config)),
+        _run("daemon", running.check_running(status))
+        if status
+        else _run("mdns", machine.check_mdns(config)),
         _run("peer", _walk(case, targets), WALK_S_MAX),
         _run("helper", _walk_to_helpers(case), WALK_S_MAX),
     )
-    findings += listen + await _run("reach", machine.check_reach(config, status, targets.addresses)) + parts
+    findings += (
+        listen + await _run("reach", machine.check_reach(config, status, targets.addresses)) + parts
+    )
     if not (status or case.mute or targets.addresses or config.mdns or config.via):
-        text = "this node can't find peers: it has no address to join and no helper, and mdns is false"
-        advice = "join with an invitation or an address (--join); the first node of a swarm needs none"
+        text = (
+            "this node can't find peers: it has no address to join and no helper, and mdns is false"
+        )
+        advice = (
+            "join with an invitation or an address (--join); the first node of a swarm needs none"
+        )
         findings.append(warn("sources", text, advice))
     findings += helpers + walks
     findings += _untested(case)
 
 
 def _untested(case: Case) -> Iterator[Finding]:
-    """List what wasn't tested, if no check has failed although the node has no peer or has merged nothing."""
+    """List what wasn't tested, if no check has failed although the node has no peer or has merged
+    nothing.
+    """
     status = case.status or {}
-    if any(one.level is Level.FAIL for one in case.findings) or (status.get("peers") and status.get("merges")):
+    if any(one.level is Level.FAIL for one in case.findings) or (
+        status.get("peers") and status.get("merges")
+    ):
         return
     tested = {
         "the way to a peer, with full-sized packets": case.echoed,
-        "whether other machines can dial this node": (status.get("nat") or {}).get("reachability") == "public",
+        "whether other machines can dial this node": (status.get("nat") or {}).get("reachability")
+        == "public",
         "whether the task trains": status.get("steps"),
         "the state, settings and data of the other nodes": False,
     }
     text = "; ".join(what for what, was in tested.items() if not was)
-    advice = "run `p2pnode doctor INVITATION` on another member's machine with this node's invitation, and the reverse"
+    advice = (
+        "run `p2pnode doctor INVITATION` on another member's machine with this node's invitation, "
+        "and the reverse"
+    )
     yield unknown("untested", f"not tested: {text}", advice)
 
 
-async def _run(id: str, check: Awaitable[list[Finding]] | Iterator[Finding], seconds: float = SMALL_S_MAX) -> list[Finding]:
-    """Return the check's findings; if it hangs or raises, a finding that says so, so that the other findings are still shown."""
+async def _run(
+    id: str, check: Awaitable[list[Finding]] | Iterator[Finding], seconds: float = SMALL_S_MAX
+) -> list[Finding]:
+    """Return the check's findings; if it hangs or raises, a finding that says so, so that the other
+    findings are still shown.
+    """
     try:
         async with asyncio.timeout(seconds):
             return list(check) if isinstance(check, Iterator) else await check
     except TimeoutError:
-        return [unknown(id, f"this check took longer than {seconds:.0f} s", "this machine is overloaded; try again")]
+        return [
+            unknown(
+                id,
+                f"this check took longer than {seconds:.0f} s",
+                "this machine is overloaded; try again",
+            )
+        ]
     except ControlError as error:  # the daemon's own answer, such as that it is starting
         return [unknown(id, str(error))]
     except Exception as error:  # a bug of ours in one check must not hide the other findings
         log.debug("a check failed", exc_info=error)
-        return [unknown(id, f"this check failed ({type(error).__name__}: {error})", "please report it")]
+        return [
+            unknown(id, f"this check failed ({type(error).__name__}: {error})", "please report it")
+        ]
 
 
-# --- the daemon -------------------------------------------------------------------------------------------------------
+# --- the daemon -----------------------------------------------------------------------------------
 
 
 async def _ask_daemon(case: Case) -> Finding:
@@ -152,28 +194,46 @@ async def _ask_daemon(case: Case) -> Finding:
     except NotRunning:
         if not holder:
             return ok("daemon", "no daemon runs on this directory; looking without one")
-        advice = f"it is starting, hangs, or has lost its control socket: wait a minute, then end it with `kill {holder}`"
-        return fail("daemon", f"process {holder} holds {case.directory}, but answers no questions", advice)
+        advice = (
+            "it is starting, hangs, or has lost its control socket: wait a minute, then end it "
+            f"with `kill {holder}`"
+        )
+        return fail(
+            "daemon", f"process {holder} holds {case.directory}, but answers no questions", advice
+        )
     except TimeoutError:
-        text = f"the daemon on this directory (process {holder}) doesn't answer within {STATUS_S_MAX:.0f} s"
+        text = (
+            f"the daemon on this directory (process {holder}) doesn't answer within "
+            f"{STATUS_S_MAX:.0f} s"
+        )
         return fail("daemon", text, "look at its log; if it goes on, kill it and start it again")
     except (ControlError, ConfigError) as error:
         return fail("daemon", f"the daemon can't say how it is: {error}", "look at its log")
     case.mute = False
-    return ok("daemon", f"the daemon runs (process {case.status.get('pid')}, {case.status.get('state')})")
+    return ok(
+        "daemon", f"the daemon runs (process {case.status.get('pid')}, {case.status.get('state')})"
+    )
 
 
-# --- probes -----------------------------------------------------------------------------------------------------------
+# --- probes ---------------------------------------------------------------------------------------
 
 
 async def _walk(case: Case, targets: Targets) -> list[Finding]:
     if not targets.addresses and (case.given or not case.status):
         return []
     if case.mute:  # its peers would take the probe for that daemon dialing again
-        return [unknown("peer", "no peer was dialed, because the daemon of this directory doesn't answer")]
+        return [
+            unknown(
+                "peer", "no peer was dialed, because the daemon of this directory doesn't answer"
+            )
+        ]
     traces, swarm = await _traces(case, targets)
     case.echoed = any(Step.ECHO in trace.passed for trace in traces)
-    return [finding for trace in traces for finding in (peers.of_peer(trace, swarm), *peers.of_clocks(trace, time.time()))]
+    return [
+        finding
+        for trace in traces
+        for finding in (peers.of_peer(trace, swarm), *peers.of_clocks(trace, time.time()))
+    ]
 
 
 async def _walk_to_helpers(case: Case) -> list[Finding]:
@@ -184,22 +244,29 @@ async def _walk_to_helpers(case: Case) -> list[Finding]:
 
 
 async def _traces(case: Case, targets: Targets) -> tuple[list[DialTrace], str]:
-    """Return the trace to each target, and our swarm's name. Without targets, a running daemon probes those that it knows."""
+    """Return the trace to each target, and our swarm's name.
+
+    Without targets, a running daemon probes those that it knows.
+    """
     addresses = targets.addresses[:ADDRESSES_MAX]
     if case.status:
-        answer = await ask_async(case.directory, {"do": "probe", "addresses": addresses}, WALK_S_MAX)
+        answer = await ask_async(
+            case.directory, {"do": "probe", "addresses": addresses}, WALK_S_MAX
+        )
         return list(map(DialTrace.read, answer["traces"])), str(case.status.get("swarm"))
-    from p2pnode.network.libp2p.probe import ProbeIdentity, probe  # heavy: only when there is a peer to probe
+    # Heavy: only when there is a peer to probe.
+    from p2pnode.network.libp2p.probe import ProbeIdentity, probe
     from p2pnode.protocols.api.settings import swarm_digest
 
     seed, gate, swarm = credentials(case.directory, case.config, case.keyring, targets)
     saved = noted_in(case.directory / DIRECTORY, [])
-    schema = bytes.fromhex(saved[0].schema) if saved else None  # of the model that this node saved last
+    # Of the model that this node saved last.
+    schema = bytes.fromhex(saved[0].schema) if saved else None
     identity = ProbeIdentity(seed, swarm_digest(swarm), schema, gate, bounds=case.config.bounds)
     return await probe(identity, addresses), swarm
 
 
-# --- invitations -------------------------------------------------------------------------------------------------------
+# --- invitations ----------------------------------------------------------------------------------
 # Checks that an invitation is complete, valid, and for our swarm.
 #
 # Owns those checks. Never shows an invitation: findings name its swarm and its end.
@@ -222,7 +289,8 @@ def read_targets(texts: Sequence[str], ring: Keyring | None) -> tuple[Targets, l
     invitation: Invitation | None = None
     findings: list[Finding] = []
     for text in texts:
-        if text.startswith("/"):  # any other text may be a part of an invitation, and is never quoted
+        # Any other text may be a part of an invitation, and is never quoted.
+        if text.startswith("/"):
             addresses.append(text)
             continue
         try:
@@ -242,7 +310,11 @@ def _check(invitation: Invitation, ring: Keyring | None) -> Finding:
     now = time.time()
     if ring and ring.swarm_id != invitation.swarm_id and not ring.created:
         text = f"{name} is to another swarm than the one this node belongs to, '{ring.swarm}'"
-        return fail("invitation", text, "one data directory belongs to one swarm: use another --data-dir for this one")
+        return fail(
+            "invitation",
+            text,
+            "one data directory belongs to one swarm: use another --data-dir for this one",
+        )
     if ring and ring.swarm_id == invitation.swarm_id and ring.keys:
         return ok("invitation", f"{name} isn't needed: this node is a member already")
     try:
@@ -251,16 +323,20 @@ def _check(invitation: Invitation, ring: Keyring | None) -> Finding:
         text = f"{name} expired on {date(invitation.expires)}, and the clock here says {date(now)}"
         return fail("invitation", text, f"if the clock is right, {_NEW}; else set the clock")
     if not invitation.addresses:
-        return fail("invitation", f"{name} names no address of its maker", f"let its maker listen, and {_NEW}")
+        return fail(
+            "invitation",
+            f"{name} names no address of its maker",
+            f"let its maker listen, and {_NEW}",
+        )
     until = f", until {date(invitation.expires)}" if invitation.secret else ""
     return ok("invitation", f"{name} is whole and good{until}")
 
 
-# --- stopped nodes --------------------------------------------------------------------------------------------------------
+# --- stopped nodes --------------------------------------------------------------------------------
 # Reads what a stopped node left in its directory: its key and its last peers.
 #
-# Owns this reading, so that the doctor can dial peers as this node would. Changes nothing, not even a database's journal: the
-# files are opened read-only.
+# Owns this reading, so that the doctor can dial peers as this node would. Changes nothing, not even
+# a database's journal: the files are opened read-only.
 
 
 REMEMBERED_MAX = 4  # peers of earlier runs that are probed when no address was given
@@ -271,8 +347,12 @@ def remembered(directory: Path) -> tuple[str, ...]:
     path = directory / "state.db"
     found = []
     try:
-        with contextlib.closing(sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro&immutable=1", uri=True)) as db:
-            latest = "SELECT peer, addresses FROM peers ORDER BY reached DESC, seen DESC, peer LIMIT ?"
+        with contextlib.closing(
+            sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro&immutable=1", uri=True)
+        ) as db:
+            latest = (
+                "SELECT peer, addresses FROM peers ORDER BY reached DESC, seen DESC, peer LIMIT ?"
+            )
             rows = db.execute(latest, (REMEMBERED_MAX,)).fetchall()
         for peer, addresses in rows:
             name = f"/p2p/{peer_text(PeerId(peer))}"
@@ -282,19 +362,30 @@ def remembered(directory: Path) -> tuple[str, ...]:
     return tuple(found)
 
 
-def credentials(directory: Path, config: Config, ring: Keyring | None, targets: Targets) -> tuple[bytes, Gate, str]:
-    """Return key, gate and swarm name to dial with when no daemon runs. Uses a temporary key if the directory has none."""
+def credentials(
+    directory: Path, config: Config, ring: Keyring | None, targets: Targets
+) -> tuple[bytes, Gate, str]:
+    """Return key, gate and swarm name to dial with when no daemon runs.
+
+    Uses a temporary key if the directory has none.
+    """
     try:
         seed = seed_in((directory / KEY_FILE).read_bytes())
     except (OSError, ValueError):
         seed = secrets.token_bytes(KEY_BYTES)
     invitation = targets.invitation
     if ring is None and invitation:
-        ring = Keyring(invitation.swarm, invitation.swarm_id, (), invitation, exchange=invitation.exchange)
+        ring = Keyring(
+            invitation.swarm, invitation.swarm_id, (), invitation, exchange=invitation.exchange
+        )
     if ring is None or config.open:
         return seed, OpenGate(), config.swarm
     named = []
     for address in targets.addresses:
         with contextlib.suppress(ValueError):  # it names no peer, as its probe will say
             named.append(peer_from_text(address.rpartition("/p2p/")[2]))
-    return seed, Access(Identity(seed), ring, Roster(ring.swarm_id), invitation=invitation, named=named), ring.swarm
+    return (
+        seed,
+        Access(Identity(seed), ring, Roster(ring.swarm_id), invitation=invitation, named=named),
+        ring.swarm,
+    )

@@ -1,6 +1,7 @@
 """One finding: the check, its result, one sentence, and what to do next.
 
-Owns the shape and the document made of findings, nothing else. Ids are frozen: scripts and tests depend on them.
+Owns the shape and the document made of findings, nothing else. Ids are frozen: scripts and tests
+depend on them.
 """
 
 from __future__ import annotations
@@ -15,7 +16,11 @@ from p2pnode.errors import redact
 
 
 class Level(StrEnum):
-    """Result of a check. Only FAIL keeps nodes from meeting, or this one from running, and changes `doctor`'s exit status."""
+    """Result of a check.
+
+    Only FAIL keeps nodes from meeting, or this one from running, and changes `doctor`'s exit
+    status.
+    """
 
     OK = "ok"
     WARN = "warn"
@@ -25,7 +30,8 @@ class Level(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """`id`: the check; `text`: one sentence; `next`: what to do, '' when nothing; `about`: the address or file concerned.
+    """`id`: the check; `text`: one sentence; `next`: what to do, '' when nothing; `about`: the
+    address or file concerned.
 
     No field ever contains a part of an invitation.
     """
@@ -49,4 +55,7 @@ unknown = partial(Finding, Level.UNKNOWN)  # it can't be checked here
 
 def document(findings: Sequence[Finding]) -> dict[str, Any]:
     """Return the document that `p2pnode doctor --json` prints."""
-    return {"ok": all(one.level is not Level.FAIL for one in findings), "findings": list(map(asdict, findings))}
+    return {
+        "ok": all(one.level is not Level.FAIL for one in findings),
+        "findings": list(map(asdict, findings)),
+    }

@@ -1,7 +1,7 @@
 """Explains the probe of a peer in sentences.
 
-Owns the words for each way a probe can end (`p2pnode.network.dial_trace`), and the advice. Must tell a port that refuses from a
-port that doesn't answer.
+Owns the words for each way a probe can end (`p2pnode.network.dial_trace`), and the advice. Must
+tell a port that refuses from a port that doesn't answer.
 """
 
 from __future__ import annotations
@@ -20,12 +20,24 @@ SHORT = 8  # last characters of a peer id, which `p2pnode status` shows as a nam
 def of_peer(trace: DialTrace, swarm: str) -> Finding:
     """Return the finding about a member's address."""
     packets = "; full-sized packets come back" if Step.ECHO in trace.passed else ""
-    if trace.connected and trace.fault != Fault.LARGE_PACKETS:  # it may have dialed us, from behind a router
-        return ok("peer", f"our daemon is connected to {_short(trace)} ({trace.address}){packets}", about=trace.address)
+    # It may have dialed us, from behind a router.
+    if trace.connected and trace.fault != Fault.LARGE_PACKETS:
+        return ok(
+            "peer",
+            f"our daemon is connected to {_short(trace)} ({trace.address}){packets}",
+            about=trace.address,
+        )
     if trace.ok:
-        schema = "same schema" if trace.schema_compared else "schema not compared: this node has no saved model yet"
+        schema = (
+            "same schema"
+            if trace.schema_compared
+            else "schema not compared: this node has no saved model yet"
+        )
         ping = "" if trace.ping_ms is None else f", {trace.ping_ms:.0f} ms away"
-        text = f"{_short(trace)} answers at {_at(trace)}{ping}: same swarm, same protocol, {schema}{packets}"
+        text = (
+            f"{_short(trace)} answers at {_at(trace)}{ping}: same swarm, same protocol, "
+            f"{schema}{packets}"
+        )
         return ok("peer", text, about=trace.address)
     return _of_failure("peer", trace, swarm)
 
@@ -33,29 +45,55 @@ def of_peer(trace: DialTrace, swarm: str) -> Finding:
 def of_clocks(trace: DialTrace, now: float) -> Iterator[Finding]:
     """Compare the peer's clock with ours, `now` (Unix seconds), if its record tells its time.
 
-    The peer signed its record some time ago. A time ahead of ours proves that the clocks differ; a time just behind ours proves
-    that they agree.
+    The peer signed its record some time ago. A time ahead of ours proves that the clocks differ; a
+    time just behind ours proves that they agree.
     """
     if trace.record_at is None:
         return
     ahead = trace.record_at - now
     if ahead > SKEW_S_MAX:
-        text = f"the clock of {_short(trace)} is at least {ahead / 60:.0f} minutes ahead of the one here"
-        yield warn("clock", text, "set the one that is wrong: invitations expire by the clock (`timedatectl`)", trace.address)
+        text = (
+            f"the clock of {_short(trace)} is at least {ahead / 60:.0f} minutes ahead of the one "
+            "here"
+        )
+        yield warn(
+            "clock",
+            text,
+            "set the one that is wrong: invitations expire by the clock (`timedatectl`)",
+            trace.address,
+        )
     elif ahead > -SKEW_S_MAX:
-        yield ok("clock", f"the clock of {_short(trace)} agrees with the one here", about=trace.address)
+        yield ok(
+            "clock", f"the clock of {_short(trace)} agrees with the one here", about=trace.address
+        )
 
 
 def of_helper(trace: DialTrace) -> Finding:
-    """Return the finding about a helper node that `via` names: it needn't belong to our swarm, but it must serve."""
+    """Return the finding about a helper node that `via` names: it needn't belong to our swarm, but
+    it must serve.
+    """
     if Step.HANDSHAKE not in trace.passed:
         return _of_failure("helper", trace, "")
     if HOP in trace.protocols:
-        return ok("helper", f"the helper node at {_at(trace)} answers and serves as a relay", about=trace.address)
+        return ok(
+            "helper",
+            f"the helper node at {_at(trace)} answers and serves as a relay",
+            about=trace.address,
+        )
     if not trace.protocols:
-        return warn("helper", f"the helper node at {_at(trace)} doesn't say what it serves", "look at its log", trace.address)
+        return warn(
+            "helper",
+            f"the helper node at {_at(trace)} doesn't say what it serves",
+            "look at its log",
+            trace.address,
+        )
     text = f"the node at {_at(trace)} answers, but doesn't serve as a relay"
-    return fail("helper", text, "start it with `p2pnode run --relay`, or name another with --via", trace.address)
+    return fail(
+        "helper",
+        text,
+        "start it with `p2pnode run --relay`, or name another with --via",
+        trace.address,
+    )
 
 
 _PORT = "check the port; the other node's `p2pnode status` prints its address"
@@ -76,8 +114,10 @@ WORDS: dict[str, tuple[str, str]] = {
         "is the other daemon running? Its `p2pnode status` prints the address that is right now",
     ),
     Fault.SILENT: (
-        "nothing comes back from {host} port {port}: it is off, or a firewall on the way drops what we send",
-        "on that machine, allow TCP port {port} in the firewall and forward it on the router; or name a helper with --via",
+        "nothing comes back from {host} port {port}: it is off, or a firewall on the way drops "
+        "what we send",
+        "on that machine, allow TCP port {port} in the firewall and forward it on the router; or "
+        "name a helper with --via",
     ),
     Fault.NO_ROUTE: (
         "this machine has no way to {host} ({detail})",
@@ -87,7 +127,10 @@ WORDS: dict[str, tuple[str, str]] = {
         "this machine's own rules forbid connecting to {host} port {port} ({detail})",
         "allow outgoing TCP to port {port} in its firewall",
     ),
-    Fault.NO_SOCKET: ("connecting to {host} port {port} fails ({detail})", "look at this machine's network"),
+    Fault.NO_SOCKET: (
+        "connecting to {host} port {port} fails ({detail})",
+        "look at this machine's network",
+    ),
     Fault.NO_ADDRESS: (
         "{address} is no address that can be dialed ({detail})",
         "paste the whole line that the other node's `p2pnode run` printed",
@@ -99,11 +142,13 @@ WORDS: dict[str, tuple[str, str]] = {
     ),
     Fault.CLOSED: (
         "{at} accepts the connection and closes it at once",
-        "read its log (PEER_FAULT: too many connections, or banned); without such a line it isn't p2pnode",
+        "read its log (PEER_FAULT: too many connections, or banned); without such a line it isn't "
+        "p2pnode",
     ),
     Fault.NO_LIBP2P: ("{at} is {detail}, not a p2pnode daemon", _PORT),
     Fault.NO_NOISE: (
-        "{at} is a libp2p node that offers no Noise, and p2pnode speaks nothing less", f"turn Noise on at that node; {_PORT}"
+        "{at} is a libp2p node that offers no Noise, and p2pnode speaks nothing less",
+        f"turn Noise on at that node; {_PORT}",
     ),
     Fault.OTHER_PEER: (
         "another peer answers at {at}: {detail} instead of {peer}",
@@ -111,25 +156,35 @@ WORDS: dict[str, tuple[str, str]] = {
     ),
     Fault.OWN_ADDRESS: (
         "{at} is this machine's own address, and {peer} doesn't answer here",
-        "if that node runs on another machine with the same address, as containers do, set `announce` there to an address "
-        "that this machine reaches, and ask for a new invitation; else start it",
+        "if that node runs on another machine with the same address, as containers do, set "
+        "`announce` there to an address that this machine reaches, and ask for a new invitation; "
+        "else start it",
     ),
     Fault.LARGE_PACKETS: (
         "small packets reach {who}, but large packets vanish on the way, so no model crosses",
-        "a tunnel or router on the way has a small MTU: lower this machine's (`ip link set dev DEVICE mtu 576`), or run "
-        "`sysctl net.ipv4.tcp_mtu_probing=1` on both machines",
+        "a tunnel or router on the way has a small MTU: lower this machine's (`ip link set dev "
+        "DEVICE mtu 576`), or run `sysctl net.ipv4.tcp_mtu_probing=1` on both machines",
     ),
-    Fault.NO_YAMUX: ("{at} is a libp2p node that offers no Yamux", f"turn Yamux on at that node; {_PORT}"),
-    Fault.NO_RELAY: ("the relay at {at} answers, but opens no circuit ({detail})", "is the peer behind it running?"),
+    Fault.NO_YAMUX: (
+        "{at} is a libp2p node that offers no Yamux",
+        f"turn Yamux on at that node; {_PORT}",
+    ),
+    Fault.NO_RELAY: (
+        "the relay at {at} answers, but opens no circuit ({detail})",
+        "is the peer behind it running?",
+    ),
     # the right peer, but we don't fit together
     Fault.OTHER_SWARM: (
-        "{who} belongs to another swarm than '{swarm}'", "run both with the same --swarm; `p2pnode status` shows its name"
+        "{who} belongs to another swarm than '{swarm}'",
+        "run both with the same --swarm; `p2pnode status` shows its name",
     ),
     Fault.OPEN_SWARM: (
-        "{who} belongs to an open swarm, and ours is invited", "run both with --open, or both with an invitation"
+        "{who} belongs to an open swarm, and ours is invited",
+        "run both with --open, or both with an invitation",
     ),
     Fault.NOT_LET_IN: (
-        "{who} belongs to our swarm, but refuses this node: its invitation has expired or was revoked, or it is banned",
+        "{who} belongs to our swarm, but refuses this node: its invitation has expired or was "
+        "revoked, or it is banned",
         "ask a member to run `p2pnode invite`, or `p2pnode peers allow` with this node's id",
     ),
     Fault.UNTRUSTED: (
@@ -137,30 +192,40 @@ WORDS: dict[str, tuple[str, str]] = {
         "ask a member for a new invitation; until then don't trust that node",
     ),
     Fault.LINK_REFUSED: (
-        "{who} refuses a link now: it is stopping, or it is dialing this node", "try again in a few seconds"
+        "{who} refuses a link now: it is stopping, or it is dialing this node",
+        "try again in a few seconds",
     ),
     Fault.OTHER_SCHEMA: (
-        "{who} has a model with another schema: {detail}", "run the same task, with the same layers and sizes, on both sides"
+        "{who} has a model with another schema: {detail}",
+        "run the same task, with the same layers and sizes, on both sides",
     ),
     Fault.OTHER_ENCODING: (
-        "{who} encodes models in another way: {detail}", "set the same `encoding` in config.toml on both sides"
+        "{who} encodes models in another way: {detail}",
+        "set the same `encoding` in config.toml on both sides",
     ),
     Fault.OTHER_VERSION: (
-        "{who} speaks another version of the protocol: {detail}", "install the same version of p2pnode on both sides"
+        "{who} speaks another version of the protocol: {detail}",
+        "install the same version of p2pnode on both sides",
     ),
-    Fault.DISMISSED: ("{who} answers, but says goodbye: {detail!r}", "it may have room later; try others too"),
+    Fault.DISMISSED: (
+        "{who} answers, but says goodbye: {detail!r}",
+        "it may have room later; try others too",
+    ),
     Fault.NO_HELLO: (
         "{who} opens our protocol and then doesn't say hello ({detail})",
         "the daemon there hangs or is overloaded: look at its log",
     ),
-}  # fmt: skip
+}
 # steps that break for another reason, or for one that only a newer daemon knows
 BROKEN: dict[str, tuple[str, str]] = {
     **dict.fromkeys((Step.ADDRESS, Step.NAME, Step.CONNECT), WORDS[Fault.NO_SOCKET]),
-    **dict.fromkeys((Step.HANDSHAKE, Step.RELAY), ("the handshake with {at} fails ({detail})", _LOG)),
+    **dict.fromkeys(
+        (Step.HANDSHAKE, Step.RELAY), ("the handshake with {at} fails ({detail})", _LOG)
+    ),
 }
 NO_MEMBER = (  # it speaks libp2p, and none of our swarm's protocols
-    "{who} is a libp2p node{agent}, but doesn't speak our swarm '{swarm}': it belongs to another or to none",
+    "{who} is a libp2p node{agent}, but doesn't speak our swarm '{swarm}': it belongs to another "
+    "or to none",
     "compare `p2pnode status` on both sides; to join its swarm, ask for an invitation",
 )
 PASSING = (Fault.OURSELVES, Fault.LINK_REFUSED, Fault.DISMISSED)  # the way to the peer works
@@ -171,17 +236,27 @@ def _of_failure(id: str, trace: DialTrace, swarm: str) -> Finding:
     fault = trace.fault
     if fault == Fault.REFUSED and is_own_network_address(trace.address):
         fault = Fault.OWN_ADDRESS
-    text, advice = WORDS.get(fault) or BROKEN.get(trace.failed, ("the connection to {who} fails ({detail})", _LOG))
+    text, advice = WORDS.get(fault) or BROKEN.get(
+        trace.failed, ("the connection to {who} fails ({detail})", _LOG)
+    )
     if fault == Fault.OTHER_SWARM and trace.failed == Step.PROTOCOL:
         text, advice = NO_MEMBER
     place = parse_dial_target(trace.address)
     at = _at(trace)
     facts = {
-        "address": trace.address, "host": place.host if place else "", "port": place.port if place else 0, "peer": trace.peer,
-        "at": at, "who": f"{_short(trace)} at {at}", "agent": f" ({trace.agent})" if trace.agent else "", "swarm": swarm,
+        "address": trace.address,
+        "host": place.host if place else "",
+        "port": place.port if place else 0,
+        "peer": trace.peer,
+        "at": at,
+        "who": f"{_short(trace)} at {at}",
+        "agent": f" ({trace.agent})" if trace.agent else "",
+        "swarm": swarm,
         "detail": trace.detail or "no answer in time",
-    }  # fmt: skip
-    return (warn if fault in PASSING else fail)(id, text.format(**facts), advice.format(**facts), trace.address)
+    }
+    return (warn if fault in PASSING else fail)(
+        id, text.format(**facts), advice.format(**facts), trace.address
+    )
 
 
 def _short(trace: DialTrace) -> str:

@@ -1,7 +1,8 @@
 """Metric sinks by name: files, monitors and trackers that get a node's measurements.
 
-Owns the interface of a sink and the list of sinks. A new sink is a class in a file of its own and a line in `SINKS`, as in
-examples/extensions/statsd.py. Must never import a sink that isn't in the config: it may need a package that p2pnode doesn't.
+Owns the interface of a sink and the list of sinks. A new sink is a class in a file of its own and a
+line in `SINKS`, as in examples/extensions/statsd.py. Must never import a sink that isn't in the
+config: it may need a package that p2pnode doesn't.
 
 Idea: the loggers of Lightning and the callbacks of Keras; a thread for each sink is ours.
 """
@@ -29,7 +30,10 @@ Measurements = Mapping[str, float]
 
 @dataclass(frozen=True, slots=True)
 class NodeInfo:
-    """Node that the measurements are from. `data_dir`: its own directory, where a sink may keep a file."""
+    """Node that the measurements are from.
+
+    `data_dir`: its own directory, where a sink may keep a file.
+    """
 
     name: str
     peer_id: str
@@ -38,16 +42,25 @@ class NodeInfo:
 
 
 class MetricSink(Protocol):
-    """Destination of measurements. Each sink has a thread of its own, so it may wait for a disk or a network."""
+    """Destination of measurements.
+
+    Each sink has a thread of its own, so it may wait for a disk or a network.
+    """
 
     def __init__(self, node: NodeInfo, target: str) -> None:
-        """`target`: the text after the colon of `NAME:TARGET` in the config, or "". Raises ConfigError when it is invalid.
+        """`target`: the text after the colon of `NAME:TARGET` in the config, or "".
 
-        Any other exception, here and below, is shown in the log and the status, and the sink is used again the next time.
+        Raises ConfigError when it is invalid.
+
+        Any other exception, here and below, is shown in the log and the status, and the sink is
+        used again the next time.
         """
 
     def record(self, measurements: Measurements) -> None:
-        """Keep or send the measurements. Called after each test of the model, and every `PAUSE_S_MAX` without a test."""
+        """Keep or send the measurements.
+
+        Called after each test of the model, and every `PAUSE_S_MAX` without a test.
+        """
 
     def close(self) -> None:
         """Finish when the node stops: send everything within `CLOSE_S_MAX`."""
@@ -64,40 +77,53 @@ SINKS: Mapping[str, str] = {
 
 
 def step_of(measurements: Measurements) -> int:
-    """Return the step on a tracker's axis: the local steps, or, with scalars, the gradients of all nodes."""
+    """Return the step on a tracker's axis: the local steps, or, with scalars, the gradients of all
+    nodes.
+    """
     return int(measurements.get("steps") or measurements.get("ledger_entries") or 0)
 
 
 def open_sink(name: str, node: NodeInfo, target: str) -> MetricSink:
-    """Open the sink called `name`. Raises ConfigError when its package is missing, and any exception of the sink."""
+    """Open the sink called `name`.
+
+    Raises ConfigError when its package is missing, and any exception of the sink.
+    """
     try:
         made: type[MetricSink] = registry.find("metric sink", SINKS, name)
     except ModuleNotFoundError as error:
         package = (error.name or name).partition(".")[0]
         raise ConfigError(
-            f"metrics: '{name}' needs the package {package}; run pip install {package}, or leave '{name}' out"
+            f"metrics: '{name}' needs the package {package}; run pip install {package}, or leave "
+            f"'{name}' out"
         ) from None
     return made(node, target)
 
 
-# --- recorder ----------------------------------------------------------------------------------------------------------
+# --- recorder -------------------------------------------------------------------------------------
 # Hands a node's measurements to metric sinks, each in a thread of its own.
 #
-# Owns the threads, their queues, and the sinks' part of the status. A sink that fails or hangs must never slow the node, and
-# never fails in silence: the log and the status say so, and it still gets the next measurements.
+# Owns the threads, their queues, and the sinks' part of the status. A sink that fails or hangs must
+# never slow the node, and never fails in silence: the log and the status say so, and it still gets
+# the next measurements.
 
 
 log = logging.getLogger(__name__)
 
-PAUSE_S_MAX = 15.0  # between two measurements, where no model is tested: Prometheus asks about as often
-WAITING_MAX = 64  # measurements for a sink that is busy; the oldest make room: ten minutes at the usual pace
+# Between two measurements, where no model is tested: Prometheus asks about as often.
+PAUSE_S_MAX = 15.0
+# Measurements for a sink that is busy; the oldest make room: ten minutes at the usual pace.
+WAITING_MAX = 64
 BUSY_S_MAX = 30.0  # of one call; then the status says that the sink hangs
 OPEN_S_MAX = 5.0  # for a start to wait until a sink has accepted its target
-CLOSE_S_MAX = 1.0  # for a sink to end: an HTTP server takes half a second, and a clean stop of the node 5 s at most
+# For a sink to end: an HTTP server takes half a second, and a clean stop of the node 5 s at most.
+CLOSE_S_MAX = 1.0
 
 
 class SinkThread:
-    """One sink and the thread that calls it. `setting`: an item of the config's `metrics`, `NAME` or `NAME:TARGET`."""
+    """One sink and the thread that calls it.
+
+    `setting`: an item of the config's `metrics`, `NAME` or `NAME:TARGET`.
+    """
 
     def __init__(self, setting: str, node: NodeInfo) -> None:
         self._name, _, target = setting.partition(":")
@@ -108,7 +134,9 @@ class SinkThread:
         self.opened: Future[None] = Future()
         self.opened.set_running_or_notify_cancel()  # a start that stops waiting must not cancel it
         # a daemon thread: a sink that hangs ends with the process
-        self._thread = threading.Thread(target=self._run, args=(node, target), name=f"metrics {self._name}", daemon=True)
+        self._thread = threading.Thread(
+            target=self._run, args=(node, target), name=f"metrics {self._name}", daemon=True
+        )
         self._thread.start()
 
     def put(self, measurements: Measurements | None) -> None:
@@ -125,11 +153,18 @@ class SinkThread:
         """Wait for the end of the thread, `seconds` at most."""
         self._thread.join(seconds)
         if self._thread.is_alive():
-            log.warning("metrics: '%s' doesn't end in time; its last measurements may be lost", self._name)
+            log.warning(
+                "metrics: '%s' doesn't end in time; its last measurements may be lost", self._name
+            )
 
     def status(self) -> dict[str, Any]:
         """Return the state of the sink, as JSON types."""
-        return {"sink": self._name, "recorded": self._recorded, "dropped": self._dropped, "error": self._error}
+        return {
+            "sink": self._name,
+            "recorded": self._recorded,
+            "dropped": self._dropped,
+            "error": self._error,
+        }
 
     def _run(self, node: NodeInfo, target: str) -> None:
         sink = None
@@ -164,7 +199,11 @@ class SinkThread:
 
     def _failed(self, why: str) -> None:
         if self._error != why:
-            log.warning("metrics: '%s' fails (%s); it is tried again with the next measurements", self._name, why)
+            log.warning(
+                "metrics: '%s' fails (%s); it is tried again with the next measurements",
+                self._name,
+                why,
+            )
         self._error = why
 
 
@@ -181,7 +220,10 @@ class MetricsRecorder:
         self._tested = asyncio.Event()
 
     async def start(self) -> None:
-        """Wait until every sink is open, `OPEN_S_MAX` at most. Raises ConfigError for an invalid target."""
+        """Wait until every sink is open, `OPEN_S_MAX` at most.
+
+        Raises ConfigError for an invalid target.
+        """
         with suppress(TimeoutError):
             async with asyncio.timeout(OPEN_S_MAX):
                 await asyncio.gather(*(asyncio.wrap_future(sink.opened) for sink in self._sinks))

@@ -1,7 +1,8 @@
-"""Writes a node's measurements for TensorBoard: `tensorboard --logdir DIRECTORY` shows all nodes that write there.
+"""Writes a node's measurements for TensorBoard: `tensorboard --logdir DIRECTORY` shows all nodes
+that write there.
 
-Owns one directory for each node, with an event file for each start. Uses TensorBoard's own writer, so that the node's process needs
-neither TensorFlow nor torch.
+Owns one directory for each node, with an event file for each start. Uses TensorBoard's own writer,
+so that the node's process needs neither TensorFlow nor torch.
 """
 
 from __future__ import annotations
@@ -17,7 +18,11 @@ from p2pnode.monitoring.sinks.recorder import Measurements, NodeInfo, step_of
 
 
 class TensorBoard:
-    """Sink for TensorBoard. `target`: the directory, in place of `tensorboard` in the data directory; a relative path begins there."""
+    """Sink for TensorBoard.
+
+    `target`: the directory, in place of `tensorboard` in the data directory; a relative path begins
+    there.
+    """
 
     def __init__(self, node: NodeInfo, target: str) -> None:
         directory = node.data_dir / Path(target or "tensorboard").expanduser()
@@ -25,8 +30,12 @@ class TensorBoard:
 
     def record(self, measurements: Measurements) -> None:
         """See `MetricSink.record`."""
-        values = [Summary.Value(tag=name, simple_value=value) for name, value in measurements.items()]
-        self._writer.add_event(Event(wall_time=time.time(), step=step_of(measurements), summary=Summary(value=values)))
+        values = [
+            Summary.Value(tag=name, simple_value=value) for name, value in measurements.items()
+        ]
+        self._writer.add_event(
+            Event(wall_time=time.time(), step=step_of(measurements), summary=Summary(value=values))
+        )
         self._writer.flush()  # people watch
 
     def close(self) -> None:

@@ -1,7 +1,8 @@
-"""Logs a node's measurements to Trackio, which keeps them on this machine or in a Hugging Face Space.
+"""Logs a node's measurements to Trackio, which keeps them on this machine or in a Hugging Face
+Space.
 
-Owns one run in Trackio's global state: nodes of one process would share it, daemons have a process each. Must never let Trackio
-print: stdout is for a command's answer.
+Owns one run in Trackio's global state: nodes of one process would share it, daemons have a process
+each. Must never let Trackio print: stdout is for a command's answer.
 """
 
 from __future__ import annotations
@@ -22,7 +23,8 @@ def _log_instead(*words: object, **_: object) -> None:
 
 for name, module in list(sys.modules.items()):
     if name.partition(".")[0] == "trackio":
-        module.__dict__["print"] = _log_instead  # replaces Python's `print` for the module's functions
+        # Replaces Python's `print` for the module's functions.
+        module.__dict__["print"] = _log_instead
 
 
 class Trackio:
@@ -30,9 +32,13 @@ class Trackio:
 
     def __init__(self, node: NodeInfo, target: str) -> None:
         self._run = trackio.init(
-            project=target or node.swarm, name=node.name, resume="allow", config={"peer_id": node.peer_id},
-            auto_log_cpu=False, auto_log_gpu=False,
-        )  # fmt: skip
+            project=target or node.swarm,
+            name=node.name,
+            resume="allow",
+            config={"peer_id": node.peer_id},
+            auto_log_cpu=False,
+            auto_log_gpu=False,
+        )
 
     def record(self, measurements: Measurements) -> None:
         """See `MetricSink.record`."""

@@ -1,4 +1,5 @@
-"""Logs a node's measurements to Weights & Biases: a run for each node, which goes on after a restart, grouped by swarm.
+"""Logs a node's measurements to Weights & Biases: a run for each node, which goes on after a
+restart, grouped by swarm.
 
 Owns that run. Must never ask for a key: nobody could answer a daemon.
 """
@@ -23,11 +24,19 @@ class WeightsAndBiases:
 
     def __init__(self, node: NodeInfo, target: str) -> None:
         if not os.environ.get("WANDB_MODE") and not wandb.login(prompt=False, verify=False):
-            raise ConfigError("metrics: wandb has no key; run `wandb login` first, or set WANDB_MODE=offline")
+            raise ConfigError(
+                "metrics: wandb has no key; run `wandb login` first, or set WANDB_MODE=offline"
+            )
         self._run = wandb.init(
-            project=target or PROJECT, name=node.name, group=node.swarm, id=f"{node.swarm}-{node.peer_id[-16:]}", resume="allow",
-            dir=str(node.data_dir), config={"peer_id": node.peer_id}, settings=wandb.Settings(silent=True, console="off"),
-        )  # fmt: skip
+            project=target or PROJECT,
+            name=node.name,
+            group=node.swarm,
+            id=f"{node.swarm}-{node.peer_id[-16:]}",
+            resume="allow",
+            dir=str(node.data_dir),
+            config={"peer_id": node.peer_id},
+            settings=wandb.Settings(silent=True, console="off"),
+        )
         self._run.define_metric("*", step_metric="steps")
 
     def record(self, measurements: Measurements) -> None:

@@ -1,17 +1,20 @@
 """Admission to an invited swarm: its gate, with all the state that it decides by.
 
-Owns the decision, and its state while the node runs: keys, and the peers that a person allowed here. The roster has members and
-bans. The gate's methods must never wait, raise, log or touch a file: transports call them in threads of their own. Each part of
-the state is swapped whole; `changed` is called with each change, in the thread where it happened, so that it can be saved.
+Owns the decision, and its state while the node runs: keys, and the peers that a person allowed
+here. The roster has members and bans. The gate's methods must never wait, raise, log or touch a
+file: transports call them in threads of their own. Each part of the state is swapped whole;
+`changed` is called with each change, in the thread where it happened, so that it can be saved.
 
 A banned peer is refused, unless a person allowed it here by peer id. Another peer is let in if it
 - proves **all** the keys we have: a banned peer lacks one, under any peer id;
 - is a member, as Noise has proved its peer id: it may lack keys that were made while it was away;
-- has an invitation that a member signed and that was made with our keys, which hasn't expired and has uses left;
+- has an invitation that a member signed and that was made with our keys, which hasn't expired and
+  has uses left;
 - was allowed here by peer id.
 
-In the last three cases the peer gets the keys, unless it is banned. The dialer checks the listener by the same rules. A node
-without keys trusts a peer that proves the secret of its invitation, or the very peer that its join string named.
+In the last three cases the peer gets the keys, unless it is banned. The dialer checks the listener
+by the same rules. A node without keys trusts a peer that proves the secret of its invitation, or
+the very peer that its join string named.
 """
 
 from __future__ import annotations
@@ -23,7 +26,16 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from itertools import chain
 
-from p2pnode.config.invitation import EXPIRY_BYTES, OF_MODELS, OPEN, SEED_BYTES, SKEW_S_MAX, USES_BYTES, Exchange, Invitation
+from p2pnode.config.invitation import (
+    EXPIRY_BYTES,
+    OF_MODELS,
+    OPEN,
+    SEED_BYTES,
+    SKEW_S_MAX,
+    USES_BYTES,
+    Exchange,
+    Invitation,
+)
 from p2pnode.network.access.keyring import (
     DIALER,
     EPOCH_BYTES,
@@ -76,7 +88,9 @@ class OpenAccess(OpenGate):
     status = OPEN
     allowed: tuple[PeerId, ...] = ()
 
-    def __init__(self, swarm: str, join: tuple[str, ...] = (), exchange: Exchange = OF_MODELS) -> None:
+    def __init__(
+        self, swarm: str, join: tuple[str, ...] = (), exchange: Exchange = OF_MODELS
+    ) -> None:
         self.swarm = swarm
         self.join = join
         self.exchange = exchange
@@ -91,9 +105,9 @@ class OpenAccess(OpenGate):
 class Access:
     """Gate of an invited swarm (`p2pnode.network.transport.Gate`).
 
-    `allowed`: peers that a person let in by peer id. `join`: addresses to dial first; `named`: the peers that a person named,
-    trusted while we have no keys. `clock`: Unix seconds. `admitted`: called with a peer that has proved an invitation, and the
-    invitation.
+    `allowed`: peers that a person let in by peer id. `join`: addresses to dial first; `named`: the
+    peers that a person named, trusted while we have no keys. `clock`: Unix seconds. `admitted`:
+    called with a peer that has proved an invitation, and the invitation.
     """
 
     def __init__(
@@ -122,7 +136,7 @@ class Access:
         self._allowed = allowed
         self._invitation = invitation if invitation is not None and invitation.secret else None
 
-    # --- properties -----------------------------------------------------------------------------------------------------
+    # --- properties -------------------------------------------------------------------------------
 
     @property
     def swarm(self) -> str:
@@ -169,17 +183,21 @@ class Access:
         """Peers that a person let in by peer id, in order."""
         return tuple(sorted(self._allowed))
 
-    # --- the gate -------------------------------------------------------------------------------------------------------
+    # --- the gate ---------------------------------------------------------------------------------
 
     def allows(self, peer: PeerId) -> bool:
         """Return False for a banned peer, unless a person allowed it here."""
-        return peer not in self.roster.banned or peer in self._allowed or self.roster.may_appeal(peer)
+        return (
+            peer not in self.roster.banned or peer in self._allowed or self.roster.may_appeal(peer)
+        )
 
     def credentials(self, peer: PeerId) -> bytes:
         """Return a proof under each key, and one under our invitation."""
         ours = None
         if (one := self._invitation) is not None:
-            ours = _Invited(one.invite, one.secret, sign_ticket(one.seed, one.swarm_id, self.peer, peer))
+            ours = _Invited(
+                one.invite, one.secret, sign_ticket(one.seed, one.swarm_id, self.peer, peer)
+            )
         return self._message(self.keyring, DIALER, peer, ours, ())
 
     def verify(self, peer: PeerId, credentials: bytes) -> bytes | None:
@@ -195,17 +213,29 @@ class Access:
         if not (has_all or is_member or invited or peer in self._allowed or appeals):
             return None
         if not (is_member or peer in self.roster.banned) and (invited or peer in self._allowed):
-            self.admitted(peer, *((invited.invite, invited.ticket) if invited else self._own_invite(peer)))
-        return self._message(keyring, LISTENER, peer, invited, () if has_all or peer in self.roster.banned else keyring.keys)
+            self.admitted(
+                peer, *((invited.invite, invited.ticket) if invited else self._own_invite(peer))
+            )
+        return self._message(
+            keyring,
+            LISTENER,
+            peer,
+            invited,
+            () if has_all or peer in self.roster.banned else keyring.keys,
+        )
 
     def _own_invite(self, peer: PeerId) -> tuple[Invite, bytes]:
         """Sign an invitation, and its ticket, for a peer that a person allowed here."""
         seed = secrets.token_bytes(SEED_BYTES)
         swarm_id = self.keyring.swarm_id
-        return sign_invite(self.identity, swarm_id, seed, 1, int(self._clock())), sign_ticket(seed, swarm_id, peer, self.peer)
+        return sign_invite(self.identity, swarm_id, seed, 1, int(self._clock())), sign_ticket(
+            seed, swarm_id, peer, self.peer
+        )
 
     def verify_reply(self, peer: PeerId, reply: bytes) -> str:
-        """Return '' when `peer` proved to be a member, after taking the keys it gave us; else the reason to refuse it."""
+        """Return '' when `peer` proved to be a member, after taking the keys it gave us; else the
+        reason to refuse it.
+        """
         keyring = self.keyring
         said = _parse(reply)
         if said is None:
@@ -214,7 +244,8 @@ class Access:
             return "that peer is shut out"
         keys = keyring.keys
         if keys and self._proves_all(keyring, said, LISTENER, peer):
-            good = said.keys if len({*keys, *said.keys}) <= KEYS_MAX else ()  # no peer can push out a key of ours
+            # No peer can push out a key of ours.
+            good = said.keys if len({*keys, *said.keys}) <= KEYS_MAX else ()
         elif self._made_our_invitation(keyring, said, peer) or (not keys and peer in self._named):
             good = said.keys
         elif peer in self.roster.members:
@@ -226,16 +257,30 @@ class Access:
         self._learn(good)
         return ""
 
-    def _message(self, keyring: Keyring, role: bytes, peer: PeerId, ours: _Invited | None, keys: tuple[Key, ...]) -> bytes:
-        """Return our message: proofs under our keys, a proof under an invitation's secret, and keys to give away."""
-        proofs = [key.id + keyring.prove(key.value, role, self.peer, peer) for key in reversed(keyring.keys)]
+    def _message(
+        self,
+        keyring: Keyring,
+        role: bytes,
+        peer: PeerId,
+        ours: _Invited | None,
+        keys: tuple[Key, ...],
+    ) -> bytes:
+        """Return our message: proofs under our keys, a proof under an invitation's secret, and keys
+        to give away.
+        """
+        proofs = [
+            key.id + keyring.prove(key.value, role, self.peer, peer)
+            for key in reversed(keyring.keys)
+        ]
         invited = b"\x00"
         if ours is not None:
             one = ours.invite
             proof = keyring.prove(ours.secret, role, self.peer, peer)
             uses = one.uses.to_bytes(USES_BYTES, "big")
             expires = one.expires.to_bytes(EXPIRY_BYTES, "big")
-            invited = b"\x01" + one.by + one.key + uses + expires + one.signature + ours.ticket + proof
+            invited = (
+                b"\x01" + one.by + one.key + uses + expires + one.signature + ours.ticket + proof
+            )
         head = bytes([VERSION, len(proofs)]) + b"".join(proofs)
         words = head + invited + bytes([len(keys)]) + b"".join(key.encode() for key in keys)
         assert len(words) <= GATE_BYTES_MAX, "KEYS_MAX keys fit"
@@ -243,10 +288,17 @@ class Access:
 
     def _proves_all(self, keyring: Keyring, said: _GateMessage, role: bytes, peer: PeerId) -> bool:
         """Return True if `peer` has proved to know each of our keys."""
-        return all(keyring.proves(key.value, role, peer, self.peer, said.proofs.get(key.id, b"")) for key in keyring.keys)
+        return all(
+            keyring.proves(key.value, role, peer, self.peer, said.proofs.get(key.id, b""))
+            for key in keyring.keys
+        )
 
-    def _invitation_behind(self, keyring: Keyring, said: _GateMessage, peer: PeerId) -> _Invited | None:
-        """Return the invitation that `peer` proved to have, if a member made it with our keys and it is still valid."""
+    def _invitation_behind(
+        self, keyring: Keyring, said: _GateMessage, peer: PeerId
+    ) -> _Invited | None:
+        """Return the invitation that `peer` proved to have, if a member made it with our keys and
+        it is still valid.
+        """
         if said.invited is None or said.invited.invite.expires + SKEW_S_MAX < self._clock():
             return None
         one = said.invited.invite
@@ -265,14 +317,15 @@ class Access:
     def _made_our_invitation(self, keyring: Keyring, said: _GateMessage, peer: PeerId) -> bool:
         """Return True if `peer` knows the secret of the invitation that we have.
 
-        Once we have keys, only its maker is trusted: members that were banned since may know the secret of an old invitation.
+        Once we have keys, only its maker is trusted: members that were banned since may know the
+        secret of an old invitation.
         """
         ours = self._invitation
         if ours is None or said.invited is None or (keyring.keys and peer not in self._named):
             return False
         return keyring.proves(ours.secret, LISTENER, peer, self.peer, said.invited.proof)
 
-    # --- changes --------------------------------------------------------------------------------------------------------
+    # --- changes ----------------------------------------------------------------------------------
 
     def add_key(self, secret: bytes) -> None:
         """Add a key that came with a ban. An invalid key is left out."""
@@ -301,9 +354,14 @@ class Access:
     def recorded(self, record: Recorded) -> None:
         """Save a new record of the members. A ban brings the swarm's next key."""
         self.changed(Change(record=record))
-        for ban in chain.from_iterable(self.roster.banned.values()):  # those that don't count bring no key
+        # Those that don't count bring no key.
+        for ban in chain.from_iterable(self.roster.banned.values()):
             self.add_key(ban.secret)
-        if isinstance(record.said, Admission) and record.said.member == self.peer and self.keyring.invitation is not None:
+        if (
+            isinstance(record.said, Admission)
+            and record.said.member == self.peer
+            and self.keyring.invitation is not None
+        ):
             with self._lock:  # the invitation is used, with a secret or without
                 self.keyring = replace(self.keyring, invitation=None)
                 self._invitation = None
@@ -318,7 +376,7 @@ class Access:
         self.changed(Change(keyring=keyring))
 
 
-# --- messages at the gate -------------------------------------------------------------------------------------------------
+# --- messages at the gate -------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
@@ -339,7 +397,9 @@ class _InvitationProof:
 
 @dataclass(frozen=True, slots=True)
 class _GateMessage:
-    """Message of the other side: proofs by key id, a proof under an invitation's secret, keys for us."""
+    """Message of the other side: proofs by key id, a proof under an invitation's secret, keys for
+    us.
+    """
 
     proofs: dict[bytes, bytes]
     invited: _InvitationProof | None

@@ -1,7 +1,7 @@
 """Access of a node at its start, from the content of its directory and the settings.
 
-Owns that decision, creating, and the strings to give away. Never lets a node into an open swarm unless the user said so, and
-never leaves a swarm that has members.
+Owns that decision, creating, and the strings to give away. Never lets a node into an open swarm
+unless the user said so, and never leaves a swarm that has members.
 """
 
 from __future__ import annotations
@@ -52,14 +52,21 @@ log = logging.getLogger(__name__)
 
 
 def join_or_create(config: Config, store: Store, creates: str = CREATED) -> Access | OpenAccess:
-    """Return the access of the node that `config` describes. `creates`: see `Config.exchange`. Raises ConfigError."""
+    """Return the access of the node that `config` describes.
+
+    `creates`: see `Config.exchange`. Raises ConfigError.
+    """
     invitations = [decode(text) for text in config.join if is_invitation(text)]
     plain = [text for text in config.join if not is_invitation(text)]
     if config.open:
         if invitations:
-            raise ConfigError("open and an invitation don't go together: leave --open out, or join by a multiaddr")
-        log.warning("this swarm is OPEN: whoever knows its name and trains the same model comes in, under any names, and nobody "
-                    "can be banned")  # fmt: skip
+            raise ConfigError(
+                "open and an invitation don't go together: leave --open out, or join by a multiaddr"
+            )
+        log.warning(
+            "this swarm is OPEN: whoever knows its name and trains the same model comes in, under "
+            "any names, and nobody can be banned"
+        )
         return OpenAccess(config.swarm, tuple(plain), config.exchange(creates))
     invitation = _best(invitations)
     try:
@@ -75,8 +82,10 @@ def join_or_create(config: Config, store: Store, creates: str = CREATED) -> Acce
     elif ring.invitation is not None and not ring.keys:
         check_time(ring.invitation, time.time())
     if config.swarm not in (DEFAULT_SWARM, ring.swarm):
-        raise ConfigError(f"{store.directory} belongs to swarm '{ring.swarm}', not '{config.swarm}'; leave --swarm out or choose "
-                          "another --data-dir")  # fmt: skip
+        raise ConfigError(
+            f"{store.directory} belongs to swarm '{ring.swarm}', not '{config.swarm}'; leave "
+            "--swarm out or choose another --data-dir"
+        )
     known = Exchange(ring.exchange.mode, config.byzantine_max or ring.exchange.byzantine_max)
     if (
         exchange := known if config.mode == AUTO else config.exchange()
@@ -84,68 +93,117 @@ def join_or_create(config: Config, store: Store, creates: str = CREATED) -> Acce
         ring = replace(ring, exchange=exchange)
         _save(store, ring)
     every = [*invitations, *([ring.invitation] if ring.invitation else [])]
-    named = {one.peer for one in every} | {peer_from_text(text.rpartition("/p2p/")[2]) for text in plain}
+    named = {one.peer for one in every} | {
+        peer_from_text(text.rpartition("/p2p/")[2]) for text in plain
+    }
     join = dict.fromkeys([*plain, *(address for one in every for address in one.join)])
     identity = Identity(store.seed)
     allowed = store.allowed()
-    return Access(identity, ring, roster_of(store, ring), allowed, invitation=invitation, named=named, join=tuple(join))
+    return Access(
+        identity,
+        ring,
+        roster_of(store, ring),
+        allowed,
+        invitation=invitation,
+        named=named,
+        join=tuple(join),
+    )
 
 
 def roster_of(store: Store, ring: Keyring) -> Roster:
     """Return the saved members of a swarm. The creator's own record needn't be saved."""
-    records = [(RecordKind.ADMISSION, creating(Identity(store.seed), ring.created))] if ring.created else []
+    records = (
+        [(RecordKind.ADMISSION, creating(Identity(store.seed), ring.created))]
+        if ring.created
+        else []
+    )
     return Roster(ring.swarm_id, [*records, *store.records()])
 
 
 def addresses_of(text: str, access: Access | OpenAccess | None) -> tuple[str, ...]:
-    """Return the addresses in a join string, for a running node. Raises ConfigError for a damaged string or another swarm's."""
+    """Return the addresses in a join string, for a running node.
+
+    Raises ConfigError for a damaged string or another swarm's.
+    """
     if not is_invitation(text):
         check_join(text)
         return (text,)
     invitation = decode(text)
     if not isinstance(access, Access) or access.keyring.swarm_id != invitation.swarm_id:
-        raise ConfigError("this node isn't in the swarm of the invitation; start another one with it: `p2pnode run --data-dir … "
-                          "--join …`")  # fmt: skip
+        raise ConfigError(
+            "this node isn't in the swarm of the invitation; start another one with it: `p2pnode "
+            "run --data-dir … --join …`"
+        )
     return invitation.join
 
 
 def _best(invitations: Sequence[Invitation]) -> Invitation | None:
-    """Return the invitation that is valid for longest. Raises ConfigError when they lead to several swarms."""
+    """Return the invitation that is valid for longest.
+
+    Raises ConfigError when they lead to several swarms.
+    """
     if len({one.swarm_id for one in invitations}) > 1:
-        raise ConfigError("the invitations lead to different swarms; a node is in one: join with those of one swarm")
+        raise ConfigError(
+            "the invitations lead to different swarms; a node is in one: join with those of one "
+            "swarm"
+        )
     return max(invitations, key=lambda one: (bool(one.secret), one.expires), default=None)
 
 
 def _invited(config: Config, ring: Keyring | None, invitation: Invitation, store: Store) -> Keyring:
-    """Return the keyring of a node with an invitation: the saved one, if it is of that swarm. Raises ConfigError."""
+    """Return the keyring of a node with an invitation: the saved one, if it is of that swarm.
+
+    Raises ConfigError.
+    """
     if config.swarm not in (DEFAULT_SWARM, invitation.swarm):
-        raise ConfigError(f"the invitation leads into swarm '{invitation.swarm}', not '{config.swarm}'; leave --swarm out")
+        raise ConfigError(
+            f"the invitation leads into swarm '{invitation.swarm}', not '{config.swarm}'; leave "
+            "--swarm out"
+        )
     if ring is not None and ring.keys:
         if ring.swarm_id == invitation.swarm_id:
             return ring  # a member already, even if the invitation has expired
         if not ring.created or len(roster_of(store, ring).members) > 1:
-            raise ConfigError(f"{store.directory} belongs to another swarm, '{ring.swarm}'; choose another --data-dir, or remove "
-                              f"{keyring.FILE} there to leave that swarm")  # fmt: skip
-        log.info("nobody ever came into the swarm '%s' that this node created; it is given up", ring.swarm)
+            raise ConfigError(
+                f"{store.directory} belongs to another swarm, '{ring.swarm}'; choose another "
+                f"--data-dir, or remove {keyring.FILE} there to leave that swarm"
+            )
+        log.info(
+            "nobody ever came into the swarm '%s' that this node created; it is given up",
+            ring.swarm,
+        )
     check_time(invitation, time.time())
     if config.mode not in (AUTO, invitation.exchange.mode):
-        raise ConfigError(f"the members of swarm '{invitation.swarm}' exchange {invitation.exchange.mode}, not "
-                          f"{config.mode}; leave mode out")  # fmt: skip
+        raise ConfigError(
+            f"the members of swarm '{invitation.swarm}' exchange {invitation.exchange.mode}, not "
+            f"{config.mode}; leave mode out"
+        )
     config.check_joins(invitation.swarm, invitation.exchange.mode)
-    ring = Keyring(invitation.swarm, invitation.swarm_id, (), invitation, exchange=invitation.exchange)
+    ring = Keyring(
+        invitation.swarm, invitation.swarm_id, (), invitation, exchange=invitation.exchange
+    )
     _save(store, ring)
     return ring
 
 
 def _created(config: Config, plain: Sequence[str], store: Store, creates: str) -> Keyring:
     if plain:
-        raise ConfigError("a multiaddr alone lets nobody in: ask a member for an invitation (`p2pnode invite`) and join with "
-                          "that, or, when that swarm is open, say --open")  # fmt: skip
+        raise ConfigError(
+            "a multiaddr alone lets nobody in: ask a member for an invitation (`p2pnode invite`) "
+            "and join with that, or, when that swarm is open, say --open"
+        )
     if len(config.swarm.encode()) > NAME_BYTES_MAX:
-        raise ConfigError(f"swarm has {len(config.swarm.encode())} bytes; an invited swarm's name has at most {NAME_BYTES_MAX}")
+        raise ConfigError(
+            f"swarm has {len(config.swarm.encode())} bytes; an invited swarm's name has at most "
+            f"{NAME_BYTES_MAX}"
+        )
     ring = keyring.found(Identity(store.seed), config.swarm, config.exchange(creates))
     _save(store, ring)
-    log.info("created swarm '%s'; others come in by invitation (%s)", ring.swarm, command("invite", store.directory))
+    log.info(
+        "created swarm '%s'; others come in by invitation (%s)",
+        ring.swarm,
+        command("invite", store.directory),
+    )
     return ring
 
 
@@ -153,7 +211,9 @@ def _save(store: Store, ring: Keyring) -> None:
     try:
         keyring.save(store.directory, ring)
     except OSError as error:
-        raise ConfigError(f"{store.directory / keyring.FILE} can't be written ({error.strerror}); fix that") from None
+        raise ConfigError(
+            f"{store.directory / keyring.FILE} can't be written ({error.strerror}); fix that"
+        ) from None
 
 
 def settle(store: Store, access: Access | OpenAccess, exchange: Exchange) -> None:
@@ -185,22 +245,35 @@ def save_change(store: Store, access: Access, change: Change) -> None:
         store.prune_records(lambda: access.roster.signatures)
 
 
-# --- strings to give away -------------------------------------------------------------------------------------------------
+# --- strings to give away -------------------------------------------------------------------------
 
 
-def invite(access: Access, addresses: Sequence[str], seconds: float = LIFE_S, uses: int = USES) -> str:
+def invite(
+    access: Access, addresses: Sequence[str], seconds: float = LIFE_S, uses: int = USES
+) -> str:
     """Return a fresh invitation by a member. `addresses`: ours, from the transport.
 
-    Raises ConfigError for an invalid lifetime or number of uses, and if this node may invite no more nodes.
+    Raises ConfigError for an invalid lifetime or number of uses, and if this node may invite no
+    more nodes.
     """
     if not 1 <= seconds <= LIFE_S_MAX:
-        raise ConfigError(f"an invitation lasts from a second to {LIFE_S_MAX // 86_400} days; choose another --expires")
+        raise ConfigError(
+            f"an invitation lasts from a second to {LIFE_S_MAX // 86_400} days; choose another "
+            "--expires"
+        )
     if not 1 <= uses <= USES_MAX:
-        raise ConfigError(f"an invitation admits from 1 to {USES_MAX:,} nodes; choose another --uses")
-    one = access.keyring.invite(access.identity, _given(addresses), int(time.time() + seconds), uses)
+        raise ConfigError(
+            f"an invitation admits from 1 to {USES_MAX:,} nodes; choose another --uses"
+        )
+    one = access.keyring.invite(
+        access.identity, _given(addresses), int(time.time() + seconds), uses
+    )
     if access.peer in access.roster.members and not access.roster.has_room(one.invite):
-        raise ConfigError("the invitation by which this node came has admitted as many as it may, with those whom they invited; "
-                          "let the member who made it invite the newcomer (`p2pnode invite --uses`)")  # fmt: skip
+        raise ConfigError(
+            "the invitation by which this node came has admitted as many as it may, with those "
+            "whom they invited; let the member who made it invite the newcomer (`p2pnode invite "
+            "--uses`)"
+        )
     return encode(one)
 
 
@@ -208,18 +281,28 @@ def invitation_document(text: str) -> dict[str, Any]:
     """Return an invitation as `p2pnode invite --json` prints it."""
     one = decode(text)
     return {
-        "invitation": text, "swarm": one.swarm, "expires": one.expires, "uses": one.uses, "addresses": list(one.addresses)
-    }  # fmt: skip
+        "invitation": text,
+        "swarm": one.swarm,
+        "expires": one.expires,
+        "uses": one.uses,
+        "addresses": list(one.addresses),
+    }
 
 
 def address_string(access: Access, addresses: Sequence[str]) -> str:
     """Return the string without a secret, for a peer that was allowed by peer id."""
     ring = access.keyring
-    return encode(Invitation(ring.swarm, ring.swarm_id, access.peer, _given(addresses), 0, exchange=ring.exchange))
+    return encode(
+        Invitation(
+            ring.swarm, ring.swarm_id, access.peer, _given(addresses), 0, exchange=ring.exchange
+        )
+    )
 
 
 def _given(addresses: Sequence[str]) -> tuple[str, ...]:
-    """Return our addresses without their /p2p/ end: those hard to reach come last, loopback only if there is no other."""
+    """Return our addresses without their /p2p/ end: those hard to reach come last, loopback only if
+    there is no other.
+    """
     bare = [address.rpartition("/p2p/")[0] for address in addresses]
     home = ("/ip4/10.", "/ip4/192.168.", "/ip4/172.", "/ip4/169.254.", "/ip6/fe80:", "/ip6/fd")
     far = [address for address in bare if not address.startswith(LOOPBACK)]
@@ -233,10 +316,15 @@ def note_addresses(store: Store, addresses: Sequence[str]) -> None:
 
 @contextlib.contextmanager
 def offline_access(config: Config) -> Iterator[tuple[Access, tuple[str, ...]]]:
-    """Yield the access of a node that isn't running, and its last addresses. Raises NotRunning when there is none."""
+    """Yield the access of a node that isn't running, and its last addresses.
+
+    Raises NotRunning when there is none.
+    """
     if config.open or not (config.data_dir / keyring.FILE).exists():
-        raise NotRunning(f"no daemon runs in {config.data_dir}, and none has created or joined a swarm there; start one with "
-                         f"{command('run', config.data_dir)}")  # fmt: skip
+        raise NotRunning(
+            f"no daemon runs in {config.data_dir}, and none has created or joined a swarm there; "
+            f"start one with {command('run', config.data_dir)}"
+        )
     with contextlib.closing(Store(config.data_dir)) as store:
         ring = keyring.load(config.data_dir)
         assert ring is not None
@@ -251,29 +339,44 @@ def peer_named(text: str, ourselves: PeerId) -> PeerId:
     try:
         peer = peer_from_text(text)
     except ValueError as error:
-        raise ConfigError(f"'{text}' is no member's name and no peer id ({error}); `p2pnode peers` lists the members") from None
+        raise ConfigError(
+            f"'{text}' is no member's name and no peer id ({error}); `p2pnode peers` lists the "
+            "members"
+        ) from None
     if peer == ourselves:
         raise ConfigError("that is this node itself; give another peer's id")
     return peer
 
 
-# --- admission ---------------------------------------------------------------------------------------------------------
+# --- admission ------------------------------------------------------------------------------------
 # Requests of a person to a running node: invite, allow, ban.
 #
-# Owns their order: the gate first, then the core, which tells the members. Never shows a secret except as a requested invitation.
+# Owns their order: the gate first, then the core, which tells the members. Never shows a secret
+# except as a requested invitation.
 
 
 class Admission:
-    """Interface for admitting and banning peers through this node. `addresses`: its own. `post_event`: tells its core."""
+    """Interface for admitting and banning peers through this node.
 
-    def __init__(self, access: Access | OpenAccess, addresses: tuple[str, ...], post_event: Callable[[Event], None]) -> None:
+    `addresses`: its own. `post_event`: tells its core.
+    """
+
+    def __init__(
+        self,
+        access: Access | OpenAccess,
+        addresses: tuple[str, ...],
+        post_event: Callable[[Event], None],
+    ) -> None:
         self._access = access
         self._addresses = addresses
         self._post_event = post_event
 
     @property
     def invitation(self) -> str | None:
-        """Invitation for others: a member's fresh one, before that the one this node was given. None if there is none."""
+        """Invitation for others: a member's fresh one, before that the one this node was given.
+
+        None if there is none.
+        """
         if isinstance(self._access, OpenAccess):
             return None
         if not self._access.keyring.keys:
@@ -284,14 +387,18 @@ class Admission:
             return None
 
     def invite(self, seconds: float = LIFE_S, uses: int = USES) -> str:
-        """Return an invitation for so many nodes and seconds, for their `join`. It admits every node that has it: keep it secret.
+        """Return an invitation for so many nodes and seconds, for their `join`.
+
+        It admits every node that has it: keep it secret.
 
         Raises ConfigError in an open swarm, and while this node isn't let in itself.
         """
         return invite(self._gate, self._addresses, seconds, uses)
 
     def allow(self, peer_id: str) -> str:
-        """Let a peer in here without an invitation, even if it is banned. Return the string for its `join`, which is no secret.
+        """Let a peer in here without an invitation, even if it is banned.
+
+        Return the string for its `join`, which is no secret.
 
         Raises ConfigError as `invite`, or for an invalid peer id.
         """
@@ -304,14 +411,15 @@ class Admission:
     def ban(self, peer_id: str, *, all_invited: bool = False) -> list[str]:
         """Ban a peer from the swarm, for all members, under any id. Ends all present invitations.
 
-        `all_invited`: also ban all peers that came by the same invitation. Returns the ids of the banned peers. Raises
-        ConfigError as `allow`.
+        `all_invited`: also ban all peers that came by the same invitation. Returns the ids of the
+        banned peers. Raises ConfigError as `allow`.
         """
         gate = self._gate
         peers = [peer_named(peer_id, gate.peer), *(self._came_with(peer_id) if all_invited else ())]
         if next(iter(gate.roster.members), None) in peers:
             raise ConfigError(
-                "nobody can ban the creator of a swarm; found a new one without it: `p2pnode renew NEW_DIR --without ID`"
+                "nobody can ban the creator of a swarm; found a new one without it: `p2pnode "
+                "renew NEW_DIR --without ID`"
             )
         for peer in set(peers) & set(gate.allowed):
             gate.disallow(peer)
@@ -319,9 +427,15 @@ class Admission:
         return [peer_text(peer) for peer in peers]
 
     def _came_with(self, peer_id: str) -> list[PeerId]:
-        """Return the peers that came by the same invitation, or by one of their invitations, except this node."""
+        """Return the peers that came by the same invitation, or by one of their invitations, except
+        this node.
+        """
         gate = self._gate
-        return [peer for peer in gate.roster.came_with(peer_named(peer_id, gate.peer)) if peer != gate.peer]
+        return [
+            peer
+            for peer in gate.roster.came_with(peer_named(peer_id, gate.peer))
+            if peer != gate.peer
+        ]
 
     def restore(self) -> None:
         """Tell the core, after a restart, which peers were allowed here."""
@@ -331,9 +445,14 @@ class Admission:
     @property
     def _gate(self) -> Access:
         if isinstance(self._access, OpenAccess):
-            raise ConfigError("this swarm is open: anybody comes in, under any name; start it without --open to decide who")
+            raise ConfigError(
+                "this swarm is open: anybody comes in, under any name; start it without --open to "
+                "decide who"
+            )
         if not self._access.keyring.keys:
-            raise ConfigError("this node isn't let in itself yet; try again when it has met a member")
+            raise ConfigError(
+                "this node isn't let in itself yet; try again when it has met a member"
+            )
         return self._access
 
     def do(self, request: dict[str, Any]) -> dict[str, Any]:
@@ -351,10 +470,17 @@ class Admission:
             case {"do": "renew", "invitation": str(invitation), "without": list(without)}:
                 left_out = tuple(peer_from_text(peer) for peer in without)
                 self._post_event(Renew(invitation, left_out, time.time()))
-                return {"invited": len(self._gate.roster.members.keys() - {*left_out, self._gate.peer})}
+                return {
+                    "invited": len(self._gate.roster.members.keys() - {*left_out, self._gate.peer})
+                }
             case {"do": "renewals"}:
                 told = self._gate.roster.renewals
-                return {"renewals": [{"by": peer_text(one.by), "invitation": one.invitation, "at": one.at} for one in told]}
+                return {
+                    "renewals": [
+                        {"by": peer_text(one.by), "invitation": one.invitation, "at": one.at}
+                        for one in told
+                    ]
+                }
             case {"do": "came_with", "peer": str(peer)}:
                 return {"came_with": [peer_text(other) for other in self._came_with(peer)]}
         raise ConfigError(f"'{request['do']}' lacks its peer")
@@ -365,14 +491,27 @@ def refusal_hint(access: Access | OpenAccess) -> str:
     if isinstance(access, Access) and access.status == WAITING:
         return f"it must run `p2pnode peers allow {peer_text(access.peer)}`"
     if access.status == JOINING:
-        return "the invitation has expired, is used up, or a ban has ended it; ask for a new one (`p2pnode invite`)"
-    return "it may not know this node, or has banned it; if nobody lets it in, ask for an invitation (`p2pnode invite`)"
+        return (
+            "the invitation has expired, is used up, or a ban has ended it; ask for a new one "
+            "(`p2pnode invite`)"
+        )
+    return (
+        "it may not know this node, or has banned it; if nobody lets it in, ask for an invitation "
+        "(`p2pnode invite`)"
+    )
 
 
 def do_offline(config: Config, request: dict[str, Any]) -> dict[str, Any]:
-    """Carry out a request in the directory of a node that doesn't run; its core gets it at the next start. Raises ConfigError."""
+    """Carry out a request in the directory of a node that doesn't run; its core gets it at the next
+    start.
+
+    Raises ConfigError.
+    """
     with offline_access(config) as (access, addresses):
-        return {**Admission(access, addresses, partial(_tell_roster, access)).do(request), "at_rest": True}
+        return {
+            **Admission(access, addresses, partial(_tell_roster, access)).do(request),
+            "at_rest": True,
+        }
 
 
 def _tell_roster(access: Access, event: Event) -> None:

@@ -1,13 +1,15 @@
 """Keyring of a swarm: its keys, proofs made with them, and the file that has them.
 
-Owns `swarm.key` (mode 0600) and every use of a key. Must never show a key: not in a repr, a log line or an error message.
-`gate.py` decides which peers a proof lets in.
+Owns `swarm.key` (mode 0600) and every use of a key. Must never show a key: not in a repr, a log
+line or an error message. `gate.py` decides which peers a proof lets in.
 
-A swarm has one key when it is created, and one more for each ban, so that a banned peer lacks it. Keys are a set that only grows
-(up to `KEYS_MAX`, then the oldest go). So after bans at the same time all members have the same keys, whatever order they hear of
-them in. An invitation's secret is made from a hash of all keys, the **invitation key**. So a ban ends all present invitations,
-and a peer that lacks a key can't make one. A **proof** is `HMAC(key, role | swarm | prover | verifier)`. It needs no nonce: Noise
-has proved both peer ids before, and the proof is of no use to any other pair.
+A swarm has one key when it is created, and one more for each ban, so that a banned peer lacks it.
+Keys are a set that only grows (up to `KEYS_MAX`, then the oldest go). So after bans at the same
+time all members have the same keys, whatever order they hear of them in. An invitation's secret is
+made from a hash of all keys, the **invitation key**. So a ban ends all present invitations, and a
+peer that lacks a key can't make one. A **proof** is `HMAC(key, role | swarm | prover | verifier)`.
+It needs no nonce: Noise has proved both peer ids before, and the proof is of no use to any other
+pair.
 
 Source: RFC 2104 and 5869 (HMAC, and keys for one purpose from another key).
 """
@@ -26,10 +28,23 @@ from pathlib import Path
 from typing import Any
 
 from p2pnode.config import invitation as invitations
-from p2pnode.config.invitation import EXPIRY_BYTES, OF_MODELS, SECRET_BYTES, SEED_BYTES, USES, Exchange, Invitation
+from p2pnode.config.invitation import (
+    EXPIRY_BYTES,
+    OF_MODELS,
+    SECRET_BYTES,
+    SEED_BYTES,
+    USES,
+    Exchange,
+    Invitation,
+)
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.wire.identity import Identity, PeerId
-from p2pnode.protocols.wire.members import INVITATION_KEY_BYTES, SWARM_ID_BYTES, sign_invite, swarm_id_of
+from p2pnode.protocols.wire.members import (
+    INVITATION_KEY_BYTES,
+    SWARM_ID_BYTES,
+    sign_invite,
+    swarm_id_of,
+)
 from p2pnode.storage.directory import load_seed, prepare_directory
 from p2pnode.storage.durable import add_checksum, remove_checksum, write_whole
 
@@ -38,7 +53,8 @@ FORMAT = 2
 KEY_BYTES = 16
 EPOCH_BYTES = 4
 KEYS_MAX = 8  # a member that was away for more bans needs a new invitation
-EPOCH_JUMP_MAX = 1024  # a key further beyond our newest isn't valid: so no peer can use the numbers up
+# A key further beyond our newest isn't valid: so no peer can use the numbers up.
+EPOCH_JUMP_MAX = 1024
 KEY_ID_BYTES = 4
 PROOF_BYTES = 16
 RENDEZVOUS_BYTES = 20
@@ -77,9 +93,12 @@ class Key:
 
 @dataclass(frozen=True, slots=True)
 class Keyring:
-    """Keyring of one node. Without keys the node isn't let in yet, and `invitation` has the addresses to try.
+    """Keyring of one node.
 
-    `created`: on the creator, the number that the swarm's id is made with. `exchange`: what the members exchange.
+    Without keys the node isn't let in yet, and `invitation` has the addresses to try.
+
+    `created`: on the creator, the number that the swarm's id is made with. `exchange`: what the
+    members exchange.
     """
 
     swarm: str
@@ -100,7 +119,9 @@ class Keyring:
     @property
     def invitation_key(self) -> bytes:
         """Hash of all keys, so only a peer that has all of them knows it."""
-        return hashlib.sha256(b"p2pnode invitation key" + self.swarm_id + b"".join(key.encode() for key in self.keys)).digest()
+        return hashlib.sha256(
+            b"p2pnode invitation key" + self.swarm_id + b"".join(key.encode() for key in self.keys)
+        ).digest()
 
     @property
     def tag(self) -> str:
@@ -113,26 +134,46 @@ class Keyring:
         return rendezvous(self.swarm, self.swarm_id)
 
     def secret(self, number: bytes, expires: int) -> bytes:
-        """Return the secret of the invitation with this number and expiry; a changed expiry makes another secret."""
+        """Return the secret of the invitation with this number and expiry; a changed expiry makes
+        another secret.
+        """
         said = b"p2pnode invitation" + number + expires.to_bytes(EXPIRY_BYTES, "big")
         return hmac.digest(self.invitation_key, said, "sha256")[:SECRET_BYTES]
 
-    def invite(self, identity: Identity, addresses: tuple[str, ...], expires: int, uses: int = USES) -> Invitation:
-        """Return a fresh invitation by `identity`, which listens at `addresses`, for so many others. Needs a key."""
+    def invite(
+        self, identity: Identity, addresses: tuple[str, ...], expires: int, uses: int = USES
+    ) -> Invitation:
+        """Return a fresh invitation by `identity`, which listens at `addresses`, for so many
+        others.
+
+        Needs a key.
+        """
         assert self.keys, "whoever isn't let in invites nobody"
         seed = secrets.token_bytes(SEED_BYTES)
         one = sign_invite(identity, self.swarm_id, seed, uses, expires)
         return Invitation(
-            self.swarm, self.swarm_id, identity.peer, addresses, expires, seed, self.secret(one.id, expires), uses,
-            one.signature, self.exchange,
-        )  # fmt: skip
+            self.swarm,
+            self.swarm_id,
+            identity.peer,
+            addresses,
+            expires,
+            seed,
+            self.secret(one.id, expires),
+            uses,
+            one.signature,
+            self.exchange,
+        )
 
     def prove(self, key: bytes, role: bytes, prover: PeerId, verifier: PeerId) -> bytes:
-        """Return the proof for `verifier` alone that `prover` knows `key`: one of the swarm's, or an invitation's secret."""
+        """Return the proof for `verifier` alone that `prover` knows `key`: one of the swarm's, or
+        an invitation's secret.
+        """
         said = b"p2pnode " + role + self.swarm_id + prover + verifier
         return hmac.digest(key, said, "sha256")[:PROOF_BYTES]
 
-    def proves(self, key: bytes, role: bytes, prover: PeerId, verifier: PeerId, proof: bytes) -> bool:
+    def proves(
+        self, key: bytes, role: bytes, prover: PeerId, verifier: PeerId, proof: bytes
+    ) -> bool:
         """Return True if `proof` shows that `prover` knows `key`, in constant time."""
         return hmac.compare_digest(self.prove(key, role, prover, verifier), proof)
 
@@ -141,11 +182,15 @@ def found(identity: Identity, swarm: str, exchange: Exchange = OF_MODELS) -> Key
     """Found a swarm, with its first key."""
     key = Key(1, secrets.token_bytes(KEY_BYTES))
     number = secrets.token_bytes(INVITATION_KEY_BYTES)
-    return Keyring(swarm, swarm_id_of(identity.peer, number), (key,), created=number, exchange=exchange)
+    return Keyring(
+        swarm, swarm_id_of(identity.peer, number), (key,), created=number, exchange=exchange
+    )
 
 
 def rendezvous(swarm: str, swarm_id: bytes = b"") -> bytes:
-    """Return the key under which members look for each other in public directories; an open swarm has no id."""
+    """Return the key under which members look for each other in public directories; an open swarm
+    has no id.
+    """
     return _hash(b"p2pnode rendezvous", swarm, swarm_id)[:RENDEZVOUS_BYTES]
 
 
@@ -154,7 +199,7 @@ def _hash(purpose: bytes, swarm: str, swarm_id: bytes) -> bytes:
     return hashlib.sha256(purpose + len(name).to_bytes(2, "big") + name + swarm_id).digest()
 
 
-# --- the file -----------------------------------------------------------------------------------------------------------
+# --- the file -------------------------------------------------------------------------------------
 
 
 def save(directory: Path, ring: Keyring) -> None:
@@ -172,7 +217,10 @@ def save(directory: Path, ring: Keyring) -> None:
 
 
 def load(directory: Path) -> Keyring | None:
-    """Return the keyring in `swarm.key`; None without that file. Raises ConfigError when others can read it, or it is damaged."""
+    """Return the keyring in `swarm.key`; None without that file.
+
+    Raises ConfigError when others can read it, or it is damaged.
+    """
     path = directory / FILE
     try:
         mode = path.stat().st_mode
@@ -180,16 +228,22 @@ def load(directory: Path) -> Keyring | None:
     except FileNotFoundError:
         return None
     except OSError as error:
-        raise ConfigError(f"{path} can't be read ({error.strerror}); fix that, or choose another --data-dir") from None
+        raise ConfigError(
+            f"{path} can't be read ({error.strerror}); fix that, or choose another --data-dir"
+        ) from None
     if mode & (stat.S_IRWXG | stat.S_IRWXO):
         raise ConfigError(f"others can read the swarm's keys in {path}; run `chmod 600 {path}`")
     try:
         return _parse(json.loads(remove_checksum(FILE, text)))
     except OldSwarm:
-        raise OldSwarm(f"{path} is of a swarm of an older p2pnode, which kept no record of who invited whom; join a new swarm "
-                       "with an invitation, or remove the file to found one") from None  # fmt: skip
+        raise OldSwarm(
+            f"{path} is of a swarm of an older p2pnode, which kept no record of who invited whom; "
+            "join a new swarm with an invitation, or remove the file to found one"
+        ) from None
     except (ValueError, KeyError, TypeError, AttributeError, ConfigError):
-        raise ConfigError(f"{path} is damaged; restore it, or remove it and ask a member for an invitation") from None
+        raise ConfigError(
+            f"{path} is damaged; restore it, or remove it and ask a member for an invitation"
+        ) from None
 
 
 def _parse(document: dict[str, Any]) -> Keyring:
@@ -201,14 +255,20 @@ def _parse(document: dict[str, Any]) -> Keyring:
     invitation = invitations.decode(document["invitation"]) if document["invitation"] else None
     swarm = document["swarm"]
     swarm_id = bytes.fromhex(document["swarm_id"])
-    if not isinstance(swarm, str) or len(swarm_id) != SWARM_ID_BYTES or len(keys) > KEYS_MAX or not (keys or invitation):
+    if (
+        not isinstance(swarm, str)
+        or len(swarm_id) != SWARM_ID_BYTES
+        or len(keys) > KEYS_MAX
+        or not (keys or invitation)
+    ):
         raise ValueError("out of bounds")
     exchange, created = (bytes.fromhex(document[key]) for key in ("exchange", "created"))
     return Keyring(swarm, swarm_id, tuple(keys), invitation, created, Exchange.decode(exchange))
 
 
 def found_ahead(directory: Path, swarm: str, exchange: Exchange) -> str:
-    """Found the swarm of a node before it runs, unless it has one, so that other nodes needn't wait for it.
+    """Found the swarm of a node before it runs, unless it has one, so that other nodes needn't wait
+    for it.
 
     Returns an invitation without addresses. Raises ConfigError when the directory can't be used.
     """

@@ -1,12 +1,14 @@
 """Finds the first peers: asks all sources at once, for ever; no failure is fatal.
 
-Owns when each source is asked, and its part of the status. Never dials and never chooses peers: addresses go to the core as
-`Join`, and the core remembers when it tried which. A source may fail, hang, end, or answer with junk or with too much. It is
-called again, later each time, with jitter, so that nodes that start together don't ask together. A success resets the delay;
-other sources aren't affected.
+Owns when each source is asked, and its part of the status. Never dials and never chooses peers:
+addresses go to the core as `Join`, and the core remembers when it tried which. A source may fail,
+hang, end, or answer with junk or with too much. It is called again, later each time, with jitter,
+so that nodes that start together don't ask together. A success resets the delay; other sources
+aren't affected.
 
-A `PollSource` is asked while peers are missing; if it also announces us, it is asked now and then besides. A `PushSource` reports
-addresses by itself; these are kept, and offered to the core again when peers are missing.
+A `PollSource` is asked while peers are missing; if it also announces us, it is asked now and then
+besides. A `PushSource` reports addresses by itself; these are kept, and offered to the core again
+when peers are missing.
 
 Idea: "discovery by fallback, not by doctrine".
 """
@@ -31,11 +33,11 @@ from p2pnode.protocols.registry import find
 from p2pnode.protocols.wire.identity import PeerId, peer_from_text, peer_text
 from p2pnode.protocols.wire.messages import Contact
 
-# --- source ------------------------------------------------------------------------------------------------------------
+# --- source ---------------------------------------------------------------------------------------
 # Interfaces of a source: an object that finds addresses where members of our swarm may be.
 #
-# Owns `PollSource`, `PushSource`, and what a source may know of its node. A source must never dial, nor judge an address: it only
-# reports addresses.
+# Owns `PollSource`, `PushSource`, and what a source may know of its node. A source must never dial,
+# nor judge an address: it only reports addresses.
 
 
 Found = Callable[[Sequence[str]], None]  # takes multiaddrs that end with /p2p/ID
@@ -45,10 +47,14 @@ Found = Callable[[Sequence[str]], None]  # takes multiaddrs that end with /p2p/I
 class PollSource(Protocol):
     """Source that is asked for addresses."""
 
-    announces: bool  # asking also announces us, so it is asked now and then even when no peers are missing
+    # Asking also announces us, so it is asked now and then even when no peers are missing.
+    announces: bool
 
     async def find(self) -> Sequence[str]:
-        """Return addresses of possible members: multiaddrs that end with /p2p/ID. The status shows an exception; we ask again."""
+        """Return addresses of possible members: multiaddrs that end with /p2p/ID.
+
+        The status shows an exception; we ask again.
+        """
 
 
 @runtime_checkable
@@ -56,7 +62,9 @@ class PushSource(Protocol):
     """Source that reports addresses by itself."""
 
     async def listen(self, found: Found) -> None:
-        """Call `found` with each new address, until cancelled; without any, once a minute, to show that the source works."""
+        """Call `found` with each new address, until cancelled; without any, once a minute, to show
+        that the source works.
+        """
 
 
 class SourceType(Protocol):
@@ -71,7 +79,10 @@ class SourceType(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class NodeContext:
-    """Facts that a source may know of its node. `rendezvous`: 20 bytes for its swarm; `known_peers`: those it has met."""
+    """Facts that a source may know of its node.
+
+    `rendezvous`: 20 bytes for its swarm; `known_peers`: those it has met.
+    """
 
     config: Config
     peer: PeerId
@@ -80,9 +91,10 @@ class NodeContext:
     known_peers: Callable[[], Awaitable[Sequence[Contact]]]
 
 
-# --- sources without a network of their own ------------------------------------------------------------------------------
-# Addresses that a person gave, peers that the node has met, and members that announce themselves in the DHT of public helpers
-# (`via`; the DHT itself is the transport's). A given address isn't forgotten when no peer answers there.
+# --- sources without a network of their own -------------------------------------------------------
+# Addresses that a person gave, peers that the node has met, and members that announce themselves in
+# the DHT of public helpers (`via`; the DHT itself is the transport's). A given address isn't
+# forgotten when no peer answers there.
 
 
 class Dht:
@@ -146,11 +158,12 @@ class KnownPeers:
         return found
 
 
-# --- sources -----------------------------------------------------------------------------------------------------------
+# --- sources --------------------------------------------------------------------------------------
 # Sources of first peers, by name.
 #
 # Owns the list. A new source is a class in a file of its own and a line in `SOURCES`, as in
-# examples/extensions/address_file.py. A node must never need any of them: without a source it waits for others to find it.
+# examples/extensions/address_file.py. A node must never need any of them: without a source it waits
+# for others to find it.
 
 
 # Each as `module:class`. `p2pnode status` shows the name.
@@ -163,16 +176,20 @@ SOURCES: Mapping[str, str] = {
 
 def sources_of(node: NodeContext) -> dict[str, PollSource | PushSource]:
     """Return the sources that the node's config switches on, by name."""
-    classes: dict[str, SourceType] = {name: find("discovery source", SOURCES, name) for name in SOURCES}
+    classes: dict[str, SourceType] = {
+        name: find("discovery source", SOURCES, name) for name in SOURCES
+    }
     return {name: made(node) for name, made in classes.items() if made.enabled(node.config)}
 
 
 log = logging.getLogger(__name__)
 
-RETRY_S_MIN = 5.0  # the core redials a seed after seconds anyway; a source is asked for new addresses
+# The core redials a seed after seconds anyway; a source is asked for new addresses.
+RETRY_S_MIN = 5.0
 RETRY_S_MAX = 300.0  # for a source that fails, or repeats its answer
 ANSWER_S_MAX = 45.0  # for an answer: a walk through a DHT takes 30 s at most
-SILENCE_S_MAX = 120.0  # since the last call of `found`, after which a push source has hung: eight of `mdns.CHECK_S`
+# Since the last call of `found`, after which a push source has hung: eight of `mdns.CHECK_S`.
+SILENCE_S_MAX = 120.0
 CLOSE_S_MAX = 1.0  # for a source to end once cancelled; a clean stop takes 5 s at most
 CHECK_S = 1.0  # between two checks for missing peers
 JITTER = 0.3  # of a pause, to both sides
@@ -180,7 +197,8 @@ ADDRESSES_MAX = 64  # taken from one answer
 ITEMS_MAX = 256  # of an answer that are read, in search of usable ones
 ADDRESS_CHARACTERS_MAX = 256  # as peers accept
 PUSHED_MAX = 64  # addresses kept of one push source; the oldest make room
-PUSHED_PER_S_MAX = 1.0  # new addresses of one push source passed on at once, after a burst of `PUSHED_MAX`; more wait
+# New addresses of one push source passed on at once, after a burst of `PUSHED_MAX`; more wait.
+PUSHED_PER_S_MAX = 1.0
 
 
 @dataclass(slots=True)
@@ -232,7 +250,9 @@ class Discovery:
         self._states = [SourceState(name, source) for name, source in sources.items()]
 
     def status(self, now: float) -> list[dict[str, object]]:
-        """Return the state of each source, as JSON types; times in seconds from `now` (monotonic clock)."""
+        """Return the state of each source, as JSON types; times in seconds from `now` (monotonic
+        clock).
+        """
         return [
             {
                 "source": state.name,
@@ -240,9 +260,15 @@ class Discovery:
                 "found": state.found,
                 "error": state.error,
                 "last_error": state.last_error,
-                "last_error_s": None if state.last_failure is None else round(now - state.last_failure, 3),
-                "last_success_s": None if state.last_success is None else round(now - state.last_success, 3),
-                "next_try_s": None if state.next_try is None else round(max(0.0, state.next_try - now), 3),
+                "last_error_s": None
+                if state.last_failure is None
+                else round(now - state.last_failure, 3),
+                "last_success_s": None
+                if state.last_success is None
+                else round(now - state.last_success, 3),
+                "next_try_s": None
+                if state.next_try is None
+                else round(max(0.0, state.next_try - now), 3),
             }
             for state in self._states
         ]
@@ -258,7 +284,7 @@ class Discovery:
                     group.create_task(self._listen(state.source, state))
                     group.create_task(self._repeat_pushed(state))
 
-    # --- time -----------------------------------------------------------------------------------------------------------
+    # --- time -------------------------------------------------------------------------------------
 
     async def _watch_need(self) -> None:
         """Notice when peers go missing."""
@@ -266,7 +292,8 @@ class Discovery:
             before = self._needs_peers
             try:
                 self._needs_peers = self._ask_need()
-            except Exception:  # a bug of ours, which shows elsewhere; then we look for peers in any case
+            except Exception:
+                # A bug of ours, which shows elsewhere; then we look for peers in any case.
                 log.debug("the core can't say whether peers are missing", exc_info=True)
                 self._needs_peers = True
             if self._needs_peers and not before:
@@ -276,7 +303,9 @@ class Discovery:
 
     def _pause_s(self, count: int) -> float:
         """Return the seconds until the next try, after `count` useless tries in a row."""
-        return min(RETRY_S_MIN * 2.0 ** min(count, 16), RETRY_S_MAX) * self._rng.uniform(1 - JITTER, 1 + JITTER)
+        return min(RETRY_S_MIN * 2.0 ** min(count, 16), RETRY_S_MAX) * self._rng.uniform(
+            1 - JITTER, 1 + JITTER
+        )
 
     async def _retry_later(self, state: SourceState, failures: int) -> None:
         pause_s = self._pause_s(failures)
@@ -290,7 +319,7 @@ class Discovery:
                 return await self._need_arose.wait()
         return False
 
-    # --- poll sources ---------------------------------------------------------------------------------------------------
+    # --- poll sources -----------------------------------------------------------------------------
 
     async def _poll(self, source: PollSource, state: SourceState) -> None:
         failures = repeats = 0
@@ -336,7 +365,7 @@ class Discovery:
             raise SourceError("answered with no address that can be used")
         return addresses
 
-    # --- push sources ---------------------------------------------------------------------------------------------------
+    # --- push sources -----------------------------------------------------------------------------
 
     async def _listen(self, source: PushSource, state: SourceState) -> None:
         failures = 0
@@ -388,7 +417,9 @@ class Discovery:
 
 @asynccontextmanager
 async def _running(work: Callable[[], Awaitable[object]]) -> AsyncIterator[asyncio.Task[Any]]:
-    """Run a source's method as a task; after the block cancel it, and wait for its end, `CLOSE_S_MAX` at most."""
+    """Run a source's method as a task; after the block cancel it, and wait for its end,
+    `CLOSE_S_MAX` at most.
+    """
 
     async def call() -> object:  # the call itself may raise
         return await work()
@@ -402,7 +433,9 @@ async def _running(work: Callable[[], Awaitable[object]]) -> AsyncIterator[async
 
 
 async def _why_it_ends(task: asyncio.Task[Any], state: SourceState) -> str:
-    """Wait until a listening task has ended, or hasn't called `found` for `SILENCE_S_MAX`; return the reason."""
+    """Wait until a listening task has ended, or hasn't called `found` for `SILENCE_S_MAX`; return
+    the reason.
+    """
     began = time.monotonic()
     while not task.done():
         if (left := max(began, state.last_success or 0.0) + SILENCE_S_MAX - time.monotonic()) <= 0:
@@ -422,7 +455,11 @@ def _failure(task: asyncio.Task[Any]) -> str:
 
 
 def usable(answer: object) -> tuple[str, ...]:
-    """Return the usable addresses of an answer: short, printable, naming a peer; each once, a few in all. Never raises."""
+    """Return the usable addresses of an answer: short, printable, naming a peer; each once, a few
+    in all.
+
+    Never raises.
+    """
     if isinstance(answer, str | bytes) or not isinstance(answer, Iterable):
         return ()
     good: dict[str, None] = {}
@@ -436,7 +473,11 @@ def usable(answer: object) -> tuple[str, ...]:
 
 
 def _is_address(text: str) -> bool:
-    if len(text) > ADDRESS_CHARACTERS_MAX or not (text.isascii() and text.isprintable()) or " " in text:
+    if (
+        len(text) > ADDRESS_CHARACTERS_MAX
+        or not (text.isascii() and text.isprintable())
+        or " " in text
+    ):
         return False
     where, _, peer = text.rpartition("/p2p/")
     try:

@@ -1,8 +1,10 @@
-"""Gives a newcomer the weights that its swarm began with, before it has a link: a link needs equal initial weights.
+"""Gives a newcomer the weights that its swarm began with, before it has a link: a link needs equal
+initial weights.
 
-Owns both ends of that protocol. The newcomer sends a hello with its invitation's proof and the digest of its own initial weights.
-A member answers with its proof, the size and digest of its file, and the file if the digests differ. Must never give the file to
-a peer that the gate refuses, or keep a file that isn't whole. The trainer checks its content, as that of any peer's model.
+Owns both ends of that protocol. The newcomer sends a hello with its invitation's proof and the
+digest of its own initial weights. A member answers with its proof, the size and digest of its file,
+and the file if the digests differ. Must never give the file to a peer that the gate refuses, or
+keep a file that isn't whole. The trainer checks its content, as that of any peer's model.
 """
 
 from __future__ import annotations
@@ -21,7 +23,14 @@ from libp2p.network.connection.swarm_connection import SwarmConn
 from libp2p.network.stream.net_stream import NetStream
 
 from p2pnode.network.libp2p.host.host import ANSWER_S_MAX, open_stream
-from p2pnode.network.libp2p.links.dialer import ACCEPTED, INSTANCE_BYTES, Hello, read_hello, request_link, side_protocol
+from p2pnode.network.libp2p.links.dialer import (
+    ACCEPTED,
+    INSTANCE_BYTES,
+    Hello,
+    read_hello,
+    request_link,
+    side_protocol,
+)
 from p2pnode.network.libp2p.links.engine import Engine
 from p2pnode.network.libp2p.links.link import FrameReader
 from p2pnode.network.libp2p.probe import ProbeIdentity, probe
@@ -43,7 +52,8 @@ def _describe(path: Path) -> tuple[bytes, int]:
 
 async def serve_initial_weights(engine: Engine, gate: Gate, directory: Path) -> None:
     """Serve the initial weights in the data directory to newcomers: a service of `engine`."""
-    turns = WeakValueDictionary[bytes, trio.Lock]()  # by peer, so that a slow reader delays only itself
+    # By peer, so that a slow reader delays only itself.
+    turns = WeakValueDictionary[bytes, trio.Lock]()
     meter = engine.meter
 
     async def answer(stream: NetStream, connection: SwarmConn) -> None:
@@ -54,7 +64,11 @@ async def serve_initial_weights(engine: Engine, gate: Gate, directory: Path) -> 
             return
         with engine.connections.hold(connection):
             async with turns.setdefault(peer, trio.Lock()):
-                path = directory / (SWARM_WEIGHTS_FILE if (directory / SWARM_WEIGHTS_FILE).exists() else INITIAL_WEIGHTS_FILE)
+                path = directory / (
+                    SWARM_WEIGHTS_FILE
+                    if (directory / SWARM_WEIGHTS_FILE).exists()
+                    else INITIAL_WEIGHTS_FILE
+                )
                 digest, size = await trio.to_thread.run_sync(_describe, path)
                 await stream.write(ACCEPTED + Hello(digest, size, reply).encode())
                 if size and digest != hello.instance:
@@ -68,17 +82,30 @@ async def serve_initial_weights(engine: Engine, gate: Gate, directory: Path) -> 
     engine.host.serve(side_protocol(gate.tag, "first"), answer)
 
 
-async def fetch_initial_weights(identity: ProbeIdentity, addresses: Sequence[str], directory: Path) -> bool:
+async def fetch_initial_weights(
+    identity: ProbeIdentity, addresses: Sequence[str], directory: Path
+) -> bool:
     """Put the swarm's initial weights into the data directory, if a member at `addresses` answers.
 
     Return True if they were fetched, since they differ from this node's own.
     """
     fetched: list[bool] = []
-    await probe(replace(identity, instead_of_link=partial(_fetch, identity, directory, trio.Lock(), fetched)), addresses)
+    await probe(
+        replace(
+            identity, instead_of_link=partial(_fetch, identity, directory, trio.Lock(), fetched)
+        ),
+        addresses,
+    )
     return any(fetched)
 
 
-async def _fetch(identity: ProbeIdentity, directory: Path, turn: trio.Lock, fetched: list[bool], connection: SwarmConn) -> bool:
+async def _fetch(
+    identity: ProbeIdentity,
+    directory: Path,
+    turn: trio.Lock,
+    fetched: list[bool],
+    connection: SwarmConn,
+) -> bool:
     peer = peer_from_text(str(connection.muxed_conn.peer_id))
     gate = identity.gate
     async with turn:  # several addresses may answer
@@ -86,20 +113,27 @@ async def _fetch(identity: ProbeIdentity, directory: Path, turn: trio.Lock, fetc
             own, _ = await trio.to_thread.run_sync(_describe, directory / INITIAL_WEIGHTS_FILE)
             stream = await open_stream(connection, side_protocol(gate.tag, "first"), ANSWER_S_MAX)
             reader = FrameReader(stream)
-            theirs = await request_link(stream, reader, Hello(own, 0, gate.credentials(peer)), gate, peer)
+            theirs = await request_link(
+                stream, reader, Hello(own, 0, gate.credentials(peer)), gate, peer
+            )
         if not 0 < theirs.number <= identity.bounds.model_bytes_max:
             return True
         if theirs.instance == own:
             with suppress(OSError):  # a file system without links: the next start asks again
                 os.link(directory / INITIAL_WEIGHTS_FILE, directory / SWARM_WEIGHTS_FILE)
             return True
-        await trio.to_thread.run_sync(durable.write_whole, directory / SWARM_WEIGHTS_FILE, _pieces(reader, theirs))
+        await trio.to_thread.run_sync(
+            durable.write_whole, directory / SWARM_WEIGHTS_FILE, _pieces(reader, theirs)
+        )
         fetched.append(True)
         return True
 
 
 def _pieces(reader: FrameReader, announced: Hello) -> Iterator[bytes]:
-    """Yield the announced file, in the thread that writes it. Raises ValueError at the end if it is another file."""
+    """Yield the announced file, in the thread that writes it.
+
+    Raises ValueError at the end if it is another file.
+    """
 
     async def read(size: int) -> bytes:
         with trio.fail_after(PIECE_S_MAX):

@@ -1,9 +1,11 @@
-"""Probes one peer, step by step, and says where and why it fails: name, TCP, Noise, large packets, protocol, gate, hello.
+"""Probes one peer, step by step, and says where and why it fails: name, TCP, Noise, large packets,
+protocol, gate, hello.
 
-Owns the connections it opens, and closes every one. Each step and the whole probe have deadlines, so it never hangs. Never keeps
-a link. Must never ask a peer for a link if our daemon has one: the peer would take the probe for our node dialing again, and
-drop that link. The peer learns no more than from an ordinary dial. If swarm, schema or version differ, it also gets our hello, so
-that its log names the mismatch too.
+Owns the connections it opens, and closes every one. Each step and the whole probe have deadlines,
+so it never hangs. Never keeps a link. Must never ask a peer for a link if our daemon has one: the
+peer would take the probe for our node dialing again, and drop that link. The peer learns no more
+than from an ordinary dial. If swarm, schema or version differ, it also gets our hello, so that its
+log names the mismatch too.
 
 Idea: iroh-doctor; the steps are those of `libp2p/links/engine.py`, one at a time.
 """
@@ -72,7 +74,14 @@ from p2pnode.network.libp2p.links.dialer import (
 )
 from p2pnode.network.libp2p.links.link import LENGTH_BYTES, FrameReader
 from p2pnode.network.libp2p.services.relay import RelayUnavailable, open_circuit
-from p2pnode.network.transport import IDENTITY_IN_USE, LINK_REFUSED, NOT_LET_IN, Gate, OpenGate, TransportLimits
+from p2pnode.network.transport import (
+    IDENTITY_IN_USE,
+    LINK_REFUSED,
+    NOT_LET_IN,
+    Gate,
+    OpenGate,
+    TransportLimits,
+)
 from p2pnode.protocols.encoding import different_encodings
 from p2pnode.protocols.errors import OtherVersion, RemoteError
 from p2pnode.protocols.wire.codec import VERSION, decode, encode
@@ -89,7 +98,9 @@ _HEADER = b"\x13/multistream/1.0.0\n"
 SOCKET_FAULTS: dict[int | None, Fault] = {  # by errno
     errno.ECONNREFUSED: Fault.REFUSED,
     errno.ETIMEDOUT: Fault.SILENT,
-    **dict.fromkeys((errno.ENETUNREACH, errno.EHOSTUNREACH, errno.ENETDOWN, errno.EHOSTDOWN), Fault.NO_ROUTE),
+    **dict.fromkeys(
+        (errno.ENETUNREACH, errno.EHOSTUNREACH, errno.ENETDOWN, errno.EHOSTDOWN), Fault.NO_ROUTE
+    ),
     **dict.fromkeys((errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT), Fault.NO_ROUTE),
     **dict.fromkeys((errno.EACCES, errno.EPERM), Fault.FORBIDDEN),
 }
@@ -109,12 +120,15 @@ def socket_fault(error: BaseException) -> ProbeFailed:
     while isinstance(reason, BaseExceptionGroup):  # of all addresses of a name
         reason = reason.exceptions[0]
     return ProbeFailed(
-        SOCKET_FAULTS.get(getattr(reason, "errno", None), Fault.NO_SOCKET), getattr(reason, "strerror", "") or str(reason)
+        SOCKET_FAULTS.get(getattr(reason, "errno", None), Fault.NO_SOCKET),
+        getattr(reason, "strerror", "") or str(reason),
     )
 
 
 async def identify_server(target: DialTarget, error: BaseException) -> ProbeFailed:
-    """Find out why a handshake failed with `error`: connect again, and read what the server answers."""
+    """Find out why a handshake failed with `error`: connect again, and read what the server
+    answers.
+    """
     answer = b""
     with trio.move_on_after(IDENTIFY_S_MAX) as timeout, suppress(OSError, trio.BrokenResourceError):
         async with await trio.open_tcp_stream(target.host, target.port) as stream:
@@ -124,7 +138,11 @@ async def identify_server(target: DialTarget, error: BaseException) -> ProbeFail
                 await stream.send_all(b"\x07/noise\n")
                 answer += await stream.receive_some(IDENTIFY_BYTES)
     if answer.startswith(_HEADER):
-        return ProbeFailed(Fault.BROKEN, reason_of(error)) if b"/noise" in answer else ProbeFailed(Fault.NO_NOISE)
+        return (
+            ProbeFailed(Fault.BROKEN, reason_of(error))
+            if b"/noise" in answer
+            else ProbeFailed(Fault.NO_NOISE)
+        )
     if not answer:
         return ProbeFailed(Fault.NO_REPLY if timeout.cancelled_caught else Fault.CLOSED)
     kinds = (kind for begin, kind in SERVERS.items() if re.match(begin, answer.lstrip().lower()))
@@ -149,7 +167,11 @@ STOP_S_MAX = 5.0  # for the trio thread to end
 
 MISMATCHES = (Fault.OTHER_SWARM, Fault.OTHER_SCHEMA, Fault.OTHER_ENCODING, Fault.OTHER_VERSION)
 
-REFUSALS = {NOT_LET_IN: Fault.NOT_LET_IN, LINK_REFUSED: Fault.LINK_REFUSED, IDENTITY_IN_USE: Fault.LINK_REFUSED}
+REFUSALS = {
+    NOT_LET_IN: Fault.NOT_LET_IN,
+    LINK_REFUSED: Fault.LINK_REFUSED,
+    IDENTITY_IN_USE: Fault.LINK_REFUSED,
+}
 
 _TIMEOUT_FAULTS = {  # the fault when a step takes too long; BROKEN for the others
     Step.NAME: Fault.NO_NAME,
@@ -170,8 +192,9 @@ log = logging.getLogger(__name__)
 class ProbeIdentity:
     """Our key, and what a member must send. `schema` None: ours isn't known, so it isn't compared.
 
-    `is_linked`: our daemon has a link to the peer. Then `seed` is a temporary key, and the probe asks for no link.
-    `instead_of_link`: the only use of a connection, with deadlines of its own; when it returns True, all probes end.
+    `is_linked`: our daemon has a link to the peer. Then `seed` is a temporary key, and the probe
+    asks for no link. `instead_of_link`: the only use of a connection, with deadlines of its own;
+    when it returns True, all probes end.
     """
 
     seed: bytes
@@ -184,7 +207,10 @@ class ProbeIdentity:
 
 
 async def probe(identity: ProbeIdentity, addresses: Sequence[str]) -> list[DialTrace]:
-    """Probe all addresses at once, within `PROBE_S_MAX`. Call it in asyncio; it runs in a trio thread of its own."""
+    """Probe all addresses at once, within `PROBE_S_MAX`.
+
+    Call it in asyncio; it runs in a trio thread of its own.
+    """
     thread = TrioThread("libp2p-probe")
     await thread.start()
     try:
@@ -243,7 +269,10 @@ class _AddressProbe:
 
     @contextmanager
     def _step_of(self, step: Step, seconds: float = STEP_S_MAX) -> Iterator[None]:
-        """Run a block as `step`, with a deadline. The step has passed when the block ends without an exception."""
+        """Run a block as `step`, with a deadline.
+
+        The step has passed when the block ends without an exception.
+        """
         self.step = step
         with trio.fail_after(seconds):
             yield
@@ -256,7 +285,9 @@ class _AddressProbe:
             try:
                 await trio.socket.getaddrinfo(target.host, target.port)
             except (OSError, UnicodeError) as error:
-                raise ProbeFailed(Fault.NO_NAME, getattr(error, "strerror", "") or str(error)) from None
+                raise ProbeFailed(
+                    Fault.NO_NAME, getattr(error, "strerror", "") or str(error)
+                ) from None
         with self._step_of(Step.CONNECT):
             try:
                 raw = await self.tcp.dial(Multiaddr(self.trace.address.partition("/p2p/")[0]))
@@ -288,7 +319,13 @@ class _AddressProbe:
         reader = FrameReader(control)
         try:
             with self._step_of(Step.ADMISSION):
-                await request_link(control, reader, Hello(os.urandom(INSTANCE_BYTES), 1, gate.credentials(peer)), gate, peer)
+                await request_link(
+                    control,
+                    reader,
+                    Hello(os.urandom(INSTANCE_BYTES), 1, gate.credentials(peer)),
+                    gate,
+                    peer,
+                )
             with self._step_of(Step.HELLO):
                 await _compare_hello(identity, reader)
                 self.trace.schema_compared = identity.schema is not None
@@ -296,9 +333,14 @@ class _AddressProbe:
         except LinkRefused as error:
             raise ProbeFailed(REFUSALS.get(str(error), Fault.UNTRUSTED), str(error)) from error
         except ProbeFailed as end:
-            if end.fault in MISMATCHES:  # send our hello and wait for its refusal, so that the peer's log names the mismatch too
+            # Send our hello and wait for its refusal, so that the peer's log names the mismatch
+            # too.
+            if end.fault in MISMATCHES:
                 with suppress(*FAULTS), trio.move_on_after(REFUSAL_S_MAX):
-                    await _send(control, CoreHello(identity.swarm, identity.schema or bytes(SCHEMA_BYTES), ()))
+                    await _send(
+                        control,
+                        CoreHello(identity.swarm, identity.schema or bytes(SCHEMA_BYTES), ()),
+                    )
                     await reader.frame(LIMITS.control_frame_bytes_max, REFUSAL_S_MAX)
             raise
 
@@ -306,7 +348,10 @@ class _AddressProbe:
         target = parse_dial_target(self.trace.address)
         if target is None:
             raise ProbeFailed(
-                Fault.NO_ADDRESS, "p2pnode dials TCP" if "/udp/" in self.trace.address else "it lacks its /p2p/ part, or more"
+                Fault.NO_ADDRESS,
+                "p2pnode dials TCP"
+                if "/udp/" in self.trace.address
+                else "it lacks its /p2p/ part, or more",
             )
         try:
             packed(self.trace.address)
@@ -319,17 +364,28 @@ class _AddressProbe:
         return target
 
     async def _secure(self, raw: IRawConnection, peer: str, server: DialTarget | None) -> SwarmConn:
-        """Agree on Noise and Yamux. `server`: where to connect again to find out why this failed; None through a relay."""
+        """Agree on Noise and Yamux.
+
+        `server`: where to connect again to find out why this failed; None through a relay.
+        """
         try:
             with self._step_of(Step.HANDSHAKE, 2 * STEP_S_MAX):
-                connection = await self.host.swarm.upgrade_outbound_raw_conn(raw, ID.from_base58(peer))
+                connection = await self.host.swarm.upgrade_outbound_raw_conn(
+                    raw, ID.from_base58(peer)
+                )
         except FAULTS as error:
             if isinstance(error.__cause__, MuxerUpgradeFailure):
                 raise ProbeFailed(Fault.NO_YAMUX, reason_of(error)) from error
             if other := other_peer(error):
                 is_ours = other == self.host.get_id().to_base58()
-                raise ProbeFailed(Fault.OWN_ADDRESS if is_ours else Fault.OTHER_PEER, other) from error
-            raise (await identify_server(server, error) if server else ProbeFailed(Fault.BROKEN, reason_of(error))) from error
+                raise ProbeFailed(
+                    Fault.OWN_ADDRESS if is_ours else Fault.OTHER_PEER, other
+                ) from error
+            raise (
+                await identify_server(server, error)
+                if server
+                else ProbeFailed(Fault.BROKEN, reason_of(error))
+            ) from error
         self.connections.append(connection)
         return connection
 
@@ -337,7 +393,9 @@ class _AddressProbe:
         """Send full-sized packets and wait for their echo, if the peer is a node of our swarm."""
         self.step = Step.PROTOCOL
         try:
-            stream = await open_stream(connection, side_protocol(self.identity.gate.tag, "echo"), STEP_S_MAX)
+            stream = await open_stream(
+                connection, side_protocol(self.identity.gate.tag, "echo"), STEP_S_MAX
+            )
         except MultiselectClientError:
             return
         with self._step_of(Step.ECHO):
@@ -394,21 +452,29 @@ async def _compare_hello(identity: ProbeIdentity, reader: FrameReader) -> None:
         case CoreHello(_, schema):
             if identity.schema is not None and schema != identity.schema:
                 if encodings := different_encodings(identity.schema, schema):
-                    raise ProbeFailed(Fault.OTHER_ENCODING, f"'{encodings[1]}' (ours is '{encodings[0]}')")
-                raise ProbeFailed(Fault.OTHER_SCHEMA, f"{schema.hex()[:8]} (ours is {identity.schema.hex()[:8]})")
+                    raise ProbeFailed(
+                        Fault.OTHER_ENCODING, f"'{encodings[1]}' (ours is '{encodings[0]}')"
+                    )
+                raise ProbeFailed(
+                    Fault.OTHER_SCHEMA, f"{schema.hex()[:8]} (ours is {identity.schema.hex()[:8]})"
+                )
         case _:
             raise ProbeFailed(Fault.NO_HELLO, "it sends another message first")
 
 
 def _signed_at(envelope: bytes, connection: SwarmConn) -> float | None:
-    """Return when the peer signed its record, by its own clock (Unix seconds); None when the record doesn't say.
+    """Return when the peer signed its record, by its own clock (Unix seconds); None when the record
+    doesn't say.
 
-    A record's sequence number is a time by convention only: nanoseconds in go and py, milliseconds in js.
+    A record's sequence number is a time by convention only: nanoseconds in go and py, milliseconds
+    in js.
     """
-    own_key = connection.muxed_conn.peer_id.to_bytes()[2:]  # an Ed25519 peer's id is its key, behind two bytes
+    # An Ed25519 peer's id is its key, behind two bytes.
+    own_key = connection.muxed_conn.peer_id.to_bytes()[2:]
     try:
         if Envelope.FromString(envelope).public_key.SerializeToString() != own_key:
-            return None  # before the key is parsed: others may take minutes (`host/host.py`, point 14)
+            # Before the key is parsed: others may take minutes (`host/host.py`, point 14).
+            return None
         record = consume_envelope(envelope, RECORD_DOMAIN)[1]
     except Exception:  # protobuf, keys and signatures raise a dozen kinds
         return None

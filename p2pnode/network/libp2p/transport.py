@@ -1,8 +1,9 @@
 """The transport over libp2p: TCP, Noise and Yamux, in a trio thread of its own.
 
-Owns the asyncio side: it checks addresses, queues frames and emits events. Must never touch trio except through `TrioThread`,
-never print, and never interpret a frame. The trio side is in `libp2p/links/engine.py` (which peers get a link),
-`libp2p/links/link.py` (frames over streams) and `libp2p/host/host.py` (the package's defects).
+Owns the asyncio side: it checks addresses, queues frames and emits events. Must never touch trio
+except through `TrioThread`, never print, and never interpret a frame. The trio side is in
+`libp2p/links/engine.py` (which peers get a link), `libp2p/links/link.py` (frames over streams) and
+`libp2p/host/host.py` (the package's defects).
 """
 
 from __future__ import annotations
@@ -49,8 +50,10 @@ from p2pnode.network.transport import (
 from p2pnode.protocols.api.events import Frame, PeerDown, PeerUp, Reachable
 from p2pnode.protocols.wire.identity import Identity, PeerId, peer_from_text, peer_text
 
-START_S_MAX = 30.0  # until a listener is bound: milliseconds on an idle machine, above 10 s seen once on a busy one
-FIRST_RELAY_S_MAX = 10.0  # for a first reservation at a relay, so that the address printed at the start can be dialed
+# Until a listener is bound: milliseconds on an idle machine, above 10 s seen once on a busy one.
+START_S_MAX = 30.0
+# For a first reservation at a relay, so that the address printed at the start can be dialed.
+FIRST_RELAY_S_MAX = 10.0
 STOP_S_MAX = 4.5  # send queued frames (2 s), close connections and host (1 s each), end the thread
 
 WILDCARDS = ("/ip4/0.0.0.0/", "/ip6/::/")
@@ -64,8 +67,9 @@ log = logging.getLogger(__name__)
 class Reachability:
     """Ways for peers outside the local network to reach this node.
 
-    `announce`: multiaddrs to tell others instead of those we listen on, for example behind NAT. `via`: public helpers, multiaddrs
-    with /p2p/. `relay`: be such a helper, for any peer. `upnp`: ask the router to map a port.
+    `announce`: multiaddrs to tell others instead of those we listen on, for example behind NAT.
+    `via`: public helpers, multiaddrs with /p2p/. `relay`: be such a helper, for any peer. `upnp`:
+    ask the router to map a port.
     """
 
     announce: Sequence[str] = ()
@@ -75,10 +79,12 @@ class Reachability:
 
 
 class Libp2pTransport(Transport):
-    """Links over libp2p. `identity_seed`: the 32 bytes of the Ed25519 key; `gate` None: every peer may have a link.
+    """Links over libp2p.
 
-    `listen`: /ip4/…/tcp/… or /ip6/…/tcp/…, port 0 for any free one. `directory`: the data directory, with the initial weights for
-    newcomers.
+    `identity_seed`: the 32 bytes of the Ed25519 key; `gate` None: every peer may have a link.
+
+    `listen`: /ip4/…/tcp/… or /ip6/…/tcp/…, port 0 for any free one. `directory`: the data
+    directory, with the initial weights for newcomers.
     """
 
     def __init__(
@@ -104,10 +110,19 @@ class Libp2pTransport(Transport):
         self._events = Mailbox(self._wake_asyncio)
         self._calls = Mailbox(self._thread.post)
         emit = lambda item: self._events.post(self._on_trio_event, item)  # noqa: E731
-        self._engine = Engine(identity_seed, self._limits, gate or OpenGate(), ByteMeter(rates), emit, self._calls.post)
+        self._engine = Engine(
+            identity_seed,
+            self._limits,
+            gate or OpenGate(),
+            ByteMeter(rates),
+            emit,
+            self._calls.post,
+        )
         self._add_services(reachability, rates)
         if directory is not None and gate is not None and gate.tag:
-            self._engine.services.append(partial(serve_initial_weights, self._engine, gate, directory))
+            self._engine.services.append(
+                partial(serve_initial_weights, self._engine, gate, directory)
+            )
         self._mapping: PortMapping | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._engine_task: asyncio.Task[None] | None = None
@@ -131,14 +146,20 @@ class Libp2pTransport(Transport):
         self._engine_task = asyncio.create_task(self._thread.call(self._engine.serve, self._listen))
         listening = asyncio.create_task(self._thread.call(self._engine.listening.wait))
         try:
-            await asyncio.wait((listening, self._engine_task), timeout=START_S_MAX, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(
+                (listening, self._engine_task),
+                timeout=START_S_MAX,
+                return_when=asyncio.FIRST_COMPLETED,
+            )
         finally:
             listening.cancel()
         if not self._engine.listening.is_set():
             failure = self._engine_task.exception() if self._engine_task.done() else None
             if isinstance(failure, ConfigError):
                 raise failure
-            raise ConfigError("libp2p did not start: run again with LIBP2P_DEBUG=DEBUG to see why") from failure
+            raise ConfigError(
+                "libp2p did not start: run again with LIBP2P_DEBUG=DEBUG to see why"
+            ) from failure
         self._addresses = self._addresses or self._with_peer_id(self._direct_addresses())
         self._map_port()
         if self._via:
@@ -147,7 +168,9 @@ class Libp2pTransport(Transport):
                     await self._thread.call(self._nat.helpers_tried.wait)
 
     def _add_services(self, reachability: Reachability, rates: Rates) -> None:
-        """Add the services that run beside the links: relay client and server, AutoNAT, hole punching, DHT."""
+        """Add the services that run beside the links: relay client and server, AutoNAT, hole
+        punching, DHT.
+        """
         engine = self._engine
         serves = reachability.relay
         self._via = tuple(map(_helper_address, reachability.via))
@@ -162,7 +185,9 @@ class Libp2pTransport(Transport):
             engine.services.append(self._relay.run)
 
     def _map_port(self) -> None:
-        """Have the router map our port, unless we listen on this machine only, or the user announces an address."""
+        """Have the router map our port, unless we listen on this machine only, or the user
+        announces an address.
+        """
         bound = [
             parts
             for address in self._engine.listen_addresses
@@ -188,17 +213,25 @@ class Libp2pTransport(Transport):
         return tuple(self._announce) or self._own_addresses()
 
     def _own_addresses(self) -> tuple[str, ...]:
-        """Return the addresses we listen on; for 0.0.0.0 and :: those of this machine, or loopback where it has no other."""
+        """Return the addresses we listen on; for 0.0.0.0 and :: those of this machine, or loopback
+        where it has no other.
+        """
         every = [str(address) for address in self._engine.listen_addresses]
         found = [address for one in every for address in _expanded(one)]
-        loopback = [address.replace("/0.0.0.0/", "/127.0.0.1/").replace("/::/", "/::1/") for address in every]
+        loopback = [
+            address.replace("/0.0.0.0/", "/127.0.0.1/").replace("/::/", "/::1/")
+            for address in every
+        ]
         return tuple(dict.fromkeys(found or loopback))
 
     def _with_peer_id(self, addresses: Iterable[str]) -> tuple[str, ...]:
         return tuple(f"{address}/p2p/{peer_text(self.peer)}" for address in addresses)
 
     async def meet(self, rendezvous: bytes) -> tuple[str, ...]:
-        """Announce us at the public helpers, and return the others' addresses. Raises OSError when no helper answers."""
+        """Announce us at the public helpers, and return the others' addresses.
+
+        Raises OSError when no helper answers.
+        """
         return await self._thread.call(self._dht.meet, rendezvous)
 
     def _wake_asyncio(self, drain: Callable[[], None]) -> None:
@@ -262,7 +295,10 @@ class Libp2pTransport(Transport):
         await self._thread.stop(START_S_MAX)
         if self._engine_task is not None:
             await asyncio.wait((self._engine_task,))
-            if not self._engine_task.cancelled() and (failure := self._engine_task.exception()) is not None:
+            if (
+                not self._engine_task.cancelled()
+                and (failure := self._engine_task.exception()) is not None
+            ):
                 log.debug("libp2p ended with %r", failure)
 
     @property
@@ -272,7 +308,10 @@ class Libp2pTransport(Transport):
     def nat_status(self) -> dict[str, object]:
         if self._loop is None:
             return {}
-        upgrades = {"direct_upgrades": self._hole_puncher.upgraded, "direct_upgrades_failed": self._hole_puncher.failed}
+        upgrades = {
+            "direct_upgrades": self._hole_puncher.upgraded,
+            "direct_upgrades_failed": self._hole_puncher.failed,
+        }
         serves = None if self._relay is None else self._relay.status()
         upnp = None if self._mapping is None else self._mapping.status()
         return self._nat.status | upgrades | {"serves": serves, "upnp": upnp}
@@ -281,7 +320,9 @@ class Libp2pTransport(Transport):
         return {peer: link.traffic() for peer, link in self._links.items()}
 
     def round_trips(self) -> dict[PeerId, float]:
-        found = ((peer, yamux_of(link.connection).round_trip_s()) for peer, link in self._links.items())
+        found = (
+            (peer, yamux_of(link.connection).round_trip_s()) for peer, link in self._links.items()
+        )
         return {peer: seconds for peer, seconds in found if seconds is not None}
 
     @property
@@ -291,13 +332,19 @@ class Libp2pTransport(Transport):
     def set_quota(self, quota: ByteQuota, changed: Callable[[Flow], None]) -> None:
         if self._loop is None:
             return
-        self._calls.post(self._engine.set_quota, quota, lambda flow: self._events.post(changed, flow))
+        self._calls.post(
+            self._engine.set_quota, quota, lambda flow: self._events.post(changed, flow)
+        )
 
 
 def _expanded(address: str) -> list[str]:
     """Return `address`, or for a wildcard the same with each network address of this machine."""
     _, family, _, rest = address.split("/", 3)
-    return [f"/{family}/{ip}/{rest}" for ip in network_ips(int(family[-1]))] if address.startswith(WILDCARDS) else [address]
+    return (
+        [f"/{family}/{ip}/{rest}" for ip in network_ips(int(family[-1]))]
+        if address.startswith(WILDCARDS)
+        else [address]
+    )
 
 
 def _listen_address(text: str) -> Multiaddr:
@@ -307,7 +354,9 @@ def _listen_address(text: str) -> Multiaddr:
     except (MultiaddrError, ValueError) as error:
         raise ConfigError(f"'{text}' is not a multiaddr ({error}): give {EXAMPLE}") from None
     if names not in (["ip4", "tcp"], ["ip6", "tcp"]):
-        raise ConfigError(f"'{text}' can't be listened on, only TCP over an IP address can: give {EXAMPLE}")
+        raise ConfigError(
+            f"'{text}' can't be listened on, only TCP over an IP address can: give {EXAMPLE}"
+        )
     return address
 
 
@@ -315,10 +364,15 @@ def _announce_address(text: str, ourselves: PeerId) -> str:
     where, mark, named = text.rpartition("/p2p/")
     try:
         if mark and peer_from_text(named) != ourselves:
-            raise ConfigError(f"'{text}' names another peer than this node, {peer_text(ourselves)}: leave its /p2p/ part out")
+            raise ConfigError(
+                f"'{text}' names another peer than this node, {peer_text(ourselves)}: leave its "
+                "/p2p/ part out"
+            )
         return str(Multiaddr(where if mark else text))
     except (MultiaddrError, ValueError) as error:
-        raise ConfigError(f"'{text}' is not a multiaddr to announce ({error}): give {EXAMPLE}") from None
+        raise ConfigError(
+            f"'{text}' is not a multiaddr to announce ({error}): give {EXAMPLE}"
+        ) from None
 
 
 def _helper_address(text: str) -> str:
@@ -327,4 +381,7 @@ def _helper_address(text: str) -> str:
         peer_from_text(named)
         return f"{Multiaddr(where)}{mark}{named}"
     except (MultiaddrError, ValueError) as error:
-        raise ConfigError(f"via has '{text}', which is no address of a helper ({error}): paste the one that it prints") from None
+        raise ConfigError(
+            f"via has '{text}', which is no address of a helper ({error}): paste the one that it "
+            "prints"
+        ) from None

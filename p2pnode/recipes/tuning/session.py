@@ -1,7 +1,8 @@
 """One run of `p2pnode tune`: the swarm's base model and adapter, training, and the two results.
 
-Owns the directories `common/` and `mine/`. The creator's choice of model, revision and rank arrives with the swarm's initial weights.
-Must never run code or read a pickle of that model: a peer has named it.
+Owns the directories `common/` and `mine/`. The creator's choice of model, revision and rank arrives
+with the swarm's initial weights. Must never run code or read a pickle of that model: a peer has
+named it.
 """
 
 from __future__ import annotations
@@ -21,7 +22,14 @@ import torch
 from huggingface_hub import try_to_load_from_cache
 from peft import LoraConfig, get_peft_model, set_peft_model_state_dict
 from safetensors.torch import load_file
-from transformers import AutoModelForCausalLM, AutoTokenizer, PrinterCallback, ProgressCallback, TrainerCallback, set_seed
+from transformers import (
+    AutoModelForCausalLM,
+    AutoTokenizer,
+    PrinterCallback,
+    ProgressCallback,
+    TrainerCallback,
+    set_seed,
+)
 from transformers.utils import logging
 from trl import SFTConfig, SFTTrainer
 
@@ -34,7 +42,12 @@ from p2pnode.monitoring.client import ask
 from p2pnode.monitoring.doctor.examination import credentials, read_targets
 from p2pnode.network.access import keyring
 from p2pnode.recipes.tuning.examples import Example
-from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, SWARM_WEIGHTS_FILE, load_seed, prepare_directory
+from p2pnode.storage.directory import (
+    INITIAL_WEIGHTS_FILE,
+    SWARM_WEIGHTS_FILE,
+    load_seed,
+    prepare_directory,
+)
 from p2pnode.storage.safetensors import read_header
 
 RANK_MAX = 256
@@ -44,12 +57,19 @@ LOOK_S = 1.0
 LOOKS_MAX = 20
 ANSWER_TOKENS = 40
 QUESTION_WORDS = 8
-PLAIN_CHAT = "{% for m in messages %}{{ m.content }}{{ eos_token if m.role == 'assistant' else '\n' }}{% endfor %}"
+PLAIN_CHAT = (
+    "{% for m in messages %}{{ m.content }}{{ eos_token if m.role == 'assistant' else '\n"
+    "' }}{% endfor %}"
+)
 
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """Choice of the creator. `model`: a name on the hub, or a directory. `layers`: names of the adapted ones; None: all linear."""
+    """Choice of the creator.
+
+    `model`: a name on the hub, or a directory. `layers`: names of the adapted ones; None: all
+    linear.
+    """
 
     model: str
     revision: str | None = None
@@ -58,8 +78,18 @@ class Choice:
 
 
 def choice_in(directory: Path) -> Choice | None:
-    """Return the choice that a node's initial weights hold; None if it has none yet. Raises ConfigError."""
-    path = next((directory / name for name in (SWARM_WEIGHTS_FILE, INITIAL_WEIGHTS_FILE) if (directory / name).exists()), None)
+    """Return the choice that a node's initial weights hold; None if it has none yet.
+
+    Raises ConfigError.
+    """
+    path = next(
+        (
+            directory / name
+            for name in (SWARM_WEIGHTS_FILE, INITIAL_WEIGHTS_FILE)
+            if (directory / name).exists()
+        ),
+        None,
+    )
     if path is None:
         return None
     try:
@@ -74,11 +104,17 @@ def choice_in(directory: Path) -> Choice | None:
                     return Choice(model, at, rank, [*map(str, names)])
     except (ValueError, RecursionError):
         pass
-    raise ConfigError("this swarm doesn't tune a language model; join it as its members do, with `p2pnode run` or a script")
+    raise ConfigError(
+        "this swarm doesn't tune a language model; join it as its members do, with `p2pnode run` "
+        "or a script"
+    )
 
 
 def fetch_choice(invitation: str, directory: Path) -> Choice:
-    """Return the creator's choice; wait for it until the inviting friend answers. Raises ConfigError."""
+    """Return the creator's choice; wait for it until the inviting friend answers.
+
+    Raises ConfigError.
+    """
     from p2pnode.network.libp2p.initial_weights import fetch_initial_weights
     from p2pnode.network.libp2p.probe import ProbeIdentity
 
@@ -94,50 +130,72 @@ def fetch_choice(invitation: str, directory: Path) -> Choice:
     seed, gate, _ = credentials(directory, Config(data_dir=directory), None, targets)
     (directory / SWARM_WEIGHTS_FILE).unlink(missing_ok=True)  # of another swarm
     while True:
-        asyncio.run(fetch_initial_weights(ProbeIdentity(seed, b"", gate=gate), targets.addresses, directory))
+        asyncio.run(
+            fetch_initial_weights(ProbeIdentity(seed, b"", gate=gate), targets.addresses, directory)
+        )
         if (directory / SWARM_WEIGHTS_FILE).exists():
             break
         say("the friend who invited you doesn't answer yet; `p2pnode doctor INVITATION` says why")
         time.sleep(ASK_AGAIN_S)
-    (directory / SWARM_WEIGHTS_FILE).replace(directory / INITIAL_WEIGHTS_FILE)  # so the node needn't fetch them again
+    # So the node needn't fetch them again.
+    (directory / SWARM_WEIGHTS_FILE).replace(directory / INITIAL_WEIGHTS_FILE)
     choice = choice_in(directory)
     assert choice is not None, "the file has just come"
     return choice
 
 
 def load(choice: Choice, seed: int) -> tuple[Any, Any]:
-    """Return the model with a new adapter, in the best precision of this machine, and its tokeniser. Raises ConfigError."""
-    half = torch.cuda.is_available() and (torch.bfloat16 if torch.cuda.is_bf16_supported(False) else torch.float16)
+    """Return the model with a new adapter, in the best precision of this machine, and its
+    tokeniser.
+
+    Raises ConfigError.
+    """
+    half = torch.cuda.is_available() and (
+        torch.bfloat16 if torch.cuda.is_bf16_supported(False) else torch.float16
+    )
     warnings.filterwarnings("ignore", "fan_in_fan_out")  # PEFT corrects it by itself
     logging.disable_progress_bar()
     say(f"loads {choice.model}")
     safe = {"revision": choice.revision, "trust_remote_code": False}
     try:
-        base = AutoModelForCausalLM.from_pretrained(choice.model, dtype=half or torch.float32, use_safetensors=True, **safe)
+        base = AutoModelForCausalLM.from_pretrained(
+            choice.model, dtype=half or torch.float32, use_safetensors=True, **safe
+        )
         tokeniser = AutoTokenizer.from_pretrained(choice.model, **safe)
         set_seed(seed)
         lora = LoraConfig(
-            task_type="CAUSAL_LM", r=choice.rank, lora_alpha=2 * choice.rank, target_modules=choice.layers or "all-linear"
+            task_type="CAUSAL_LM",
+            r=choice.rank,
+            lora_alpha=2 * choice.rank,
+            target_modules=choice.layers or "all-linear",
         )
         model = get_peft_model(base, lora, revision=choice.revision or _commit_of(choice.model))
     except (OSError, ValueError) as error:
         why = str(error).strip().partition("\n")[0]
-        raise ConfigError(f"'{choice.model}' can't be tuned ({why}); it must be a language model with safetensors") from None
+        raise ConfigError(
+            f"'{choice.model}' can't be tuned ({why}); it must be a language model with safetensors"
+        ) from None
     tokeniser.chat_template = tokeniser.chat_template or PLAIN_CHAT
     return model, tokeniser
 
 
 def _commit_of(model: str) -> str | None:
-    """Return the commit of a model that was just loaded, so that later friends get the same; None for a directory."""
+    """Return the commit of a model that was just loaded, so that later friends get the same; None
+    for a directory.
+    """
     found = None if Path(model).is_dir() else try_to_load_from_cache(model, "config.json")
     return Path(found).parent.name if isinstance(found, str) else None
 
 
 def system_prompt(tokeniser: Any) -> str:
-    """Return the system prompt that the chat template adds by itself, which Ollama doesn't know; empty if there is none."""
+    """Return the system prompt that the chat template adds by itself, which Ollama doesn't know;
+    empty if there is none.
+    """
     with suppress(Exception):  # some templates take no system prompt
         plain, marked = (
-            tokeniser.apply_chat_template([*first, {"role": "user", "content": "?"}], tokenize=False)
+            tokeniser.apply_chat_template(
+                [*first, {"role": "user", "content": "?"}], tokenize=False
+            )
             for first in ([], [{"role": "system", "content": "\0"}])
         )
         before, after = marked.split("\0")
@@ -151,7 +209,10 @@ class Friend(Swarm):
 
     def _say_start(self, saved_at: float | None, *, resume: bool, has_changed: bool) -> None:
         if self.steps:
-            say(f"continues from step {self.steps:,} in {self.directory.parent}; another --out starts again")
+            say(
+                f"continues from step {self.steps:,} in {self.directory.parent}; another --out "
+                "starts again"
+            )
 
 
 class _Steps(TrainerCallback):  # type: ignore[misc]
@@ -165,10 +226,18 @@ class _Steps(TrainerCallback):  # type: ignore[misc]
 
 
 class Session:
-    """Member of a swarm with its model and examples. `out`: the directory of the results. `options`: for trl's `SFTConfig`."""
+    """Member of a swarm with its model and examples.
+
+    `out`: the directory of the results. `options`: for trl's `SFTConfig`.
+    """
 
     def __init__(
-        self, swarm: Swarm, tokeniser: Any, examples: tuple[list[Example], list[Example]], out: Path, **options: Any
+        self,
+        swarm: Swarm,
+        tokeniser: Any,
+        examples: tuple[list[Example], list[Example]],
+        out: Path,
+        **options: Any,
     ) -> None:
         self.swarm = swarm
         self.tokeniser = tokeniser
@@ -177,25 +246,40 @@ class Session:
         self._asked = examples[1][0]
         dtype = next(swarm.model.parameters()).dtype
         self._arguments = SFTConfig(
-            str(out), bf16=dtype == torch.bfloat16, fp16=dtype == torch.float16, lr_scheduler_type="constant", report_to=[],
-            save_strategy="no", logging_strategy="no", prediction_loss_only=True, seed=swarm.steps, dataloader_pin_memory=False,
+            str(out),
+            bf16=dtype == torch.bfloat16,
+            fp16=dtype == torch.float16,
+            lr_scheduler_type="constant",
+            report_to=[],
+            save_strategy="no",
+            logging_strategy="no",
+            prediction_loss_only=True,
+            seed=swarm.steps,
+            dataloader_pin_memory=False,
             **options,
-        )  # fmt: skip
+        )
         datasets.disable_progress_bars()
         train, held_out = map(datasets.Dataset.from_list, examples)
-        self._trainer = SFTTrainer(swarm.model, self._arguments, None, train, held_out, processing_class=tokeniser)
-        kept = self._trainer.train_dataset, self._trainer.eval_dataset  # trl drops examples whose answer is cut off
+        self._trainer = SFTTrainer(
+            swarm.model, self._arguments, None, train, held_out, processing_class=tokeniser
+        )
+        # Trl drops examples whose answer is cut off.
+        kept = self._trainer.train_dataset, self._trainer.eval_dataset
         whole = sum(len(ids) < options["max_length"] for part in kept for ids in part["input_ids"])
         if cut := len(train) + len(held_out) - whole:
             sentence = f"{cut} examples are cut short or left out; raise --max-length"
             if not all(kept):
                 raise ConfigError(sentence)
             say(sentence)
-        for printer in (PrinterCallback, ProgressCallback):  # they write to stdout, which has the results
+        # They write to stdout, which has the results.
+        for printer in (PrinterCallback, ProgressCallback):
             self._trainer.remove_callback(printer)
 
     def train(self, steps: int, on_step: Callable[[], None]) -> None:
-        """Train until this member has made `steps` steps in all runs. Save both directories, also after Ctrl-C."""
+        """Train until this member has made `steps` steps in all runs.
+
+        Save both directories, also after Ctrl-C.
+        """
         mine = self._out / "mine"
         if steps > self.swarm.steps:
             self._arguments.max_steps = steps - self.swarm.steps
@@ -214,7 +298,11 @@ class Session:
         say(f"looks for friends, for up to {LOOKS_MAX * LOOK_S:.0f} s")
         for _ in range(LOOKS_MAX):
             self.swarm.idle(LOOK_S)
-            if (now := self.swarm.status())["peers"] and now["ledger"] and not now["ledger"]["missing"]:
+            if (
+                (now := self.swarm.status())["peers"]
+                and now["ledger"]
+                and not now["ledger"]["missing"]
+            ):
                 self.swarm.idle(LOOK_S)
                 break
         ask(self.swarm.directory, {"do": "resume"})
@@ -227,7 +315,11 @@ class Session:
         while rounds < LAST_ROUNDS and looks < LOOKS_MAX:  # no entry comes once all is published
             self.swarm.idle(LOOK_S / 2)
             entries = self.swarm.status()["ledger"]["own_steps"]
-            last, rounds, looks = entries, rounds + (entries != last), (looks + 1) * (entries == last)
+            last, rounds, looks = (
+                entries,
+                rounds + (entries != last),
+                (looks + 1) * (entries == last),
+            )
         ask(self.swarm.directory, {"do": "pause"})
 
     def save_common(self) -> None:
@@ -236,10 +328,18 @@ class Session:
             self._model.save_pretrained(self._out / "common")
 
     def results(self) -> dict[str, Any]:
-        """Return one held-out question, and for base, own and shared model the held-out loss (nats a token) and the answer."""
+        """Return one held-out question, and for base, own and shared model the held-out loss (nats
+        a token) and the answer.
+        """
         words = self._asked.get("text", "").split()
-        found: dict[str, Any] = {"question": " ".join(words[:QUESTION_WORDS]) or self._asked["prompt"][-1]["content"]}
-        for name, shown in (("base", self._model.disable_adapter), ("mine", self._mine), ("common", self.swarm.merged)):
+        found: dict[str, Any] = {
+            "question": " ".join(words[:QUESTION_WORDS]) or self._asked["prompt"][-1]["content"]
+        }
+        for name, shown in (
+            ("base", self._model.disable_adapter),
+            ("mine", self._mine),
+            ("common", self.swarm.merged),
+        ):
             with shown() as report:
                 loss = self._trainer.predict(self._trainer.eval_dataset).metrics["test_loss"]
                 found[name] = {"loss": round(loss, 4), "answer": self._answer(found["question"])}
@@ -262,8 +362,22 @@ class Session:
 
     def _answer(self, question: str) -> str:
         if chat := self._asked.get("prompt"):
-            question = self.tokeniser.apply_chat_template(chat, add_generation_prompt=True, tokenize=False)
-        inputs = self.tokeniser(question, add_special_tokens=not chat, return_tensors="pt").to(self._model.device)
+            question = self.tokeniser.apply_chat_template(
+                chat, add_generation_prompt=True, tokenize=False
+            )
+        inputs = self.tokeniser(question, add_special_tokens=not chat, return_tensors="pt").to(
+            self._model.device
+        )
         end = self.tokeniser.eos_token_id
-        tokens = self._model.generate(**inputs, max_new_tokens=ANSWER_TOKENS, do_sample=False, use_cache=True, pad_token_id=end)
-        return " ".join(self.tokeniser.decode(tokens[0, inputs["input_ids"].shape[1] :], skip_special_tokens=True).split())
+        tokens = self._model.generate(
+            **inputs,
+            max_new_tokens=ANSWER_TOKENS,
+            do_sample=False,
+            use_cache=True,
+            pad_token_id=end,
+        )
+        return " ".join(
+            self.tokeniser.decode(
+                tokens[0, inputs["input_ids"].shape[1] :], skip_special_tokens=True
+            ).split()
+        )

@@ -28,7 +28,9 @@ TEXTS = st.text(letters.VISIBLE, min_size=1, max_size=40)
 SETTINGS: dict[str, st.SearchStrategy[Any]] = {
     "swarm": TEXTS,
     "name": TEXTS,
-    "listen": st.lists(st.sampled_from(["/ip4/0.0.0.0/tcp/0", "/ip6/::/tcp/4001"]), min_size=1, max_size=3).map(tuple),
+    "listen": st.lists(
+        st.sampled_from(["/ip4/0.0.0.0/tcp/0", "/ip6/::/tcp/4001"]), min_size=1, max_size=3
+    ).map(tuple),
     "join": st.lists(st.just(ADDRESS), max_size=3).map(tuple),
     "local_steps": st.integers(1, 1_000_000),
     "cycle_s": st.floats(0, 86_400),
@@ -58,9 +60,16 @@ def test_the_written_file_says_the_same(values: dict[str, Any]) -> None:
         assert replace(load({}, {}, Path(file.name)), data_dir=config.data_dir) == config
 
 
-@given(st.fixed_dictionaries({}, optional={k: v for k, v in SETTINGS.items() if k not in ("swarm", "name")}))
+@given(
+    st.fixed_dictionaries(
+        {}, optional={k: v for k, v in SETTINGS.items() if k not in ("swarm", "name")}
+    )
+)
 def test_the_environment_says_the_same(values: dict[str, Any]) -> None:
-    environ = {f"P2PNODE_{key_of(key).replace('.', '_').upper()}": text_of(value) for key, value in values.items()}
+    environ = {
+        f"P2PNODE_{key_of(key).replace('.', '_').upper()}": text_of(value)
+        for key, value in values.items()
+    }
     config = load(environ={**environ, "XDG_DATA_HOME": "/nonexistent"})
     assert config == Config(**values, data_dir=Path("/nonexistent/p2pnode"))
 
@@ -75,26 +84,55 @@ def test_every_key_is_in_the_written_file_with_its_meaning() -> None:
     assert tomllib.loads(text.replace("# swarm =", "swarm =")) == {"swarm": "default"}
 
 
-def test_flags_stand_above_the_environment_above_the_file(tmp_path: Path, home: dict[str, str]) -> None:
+def test_flags_stand_above_the_environment_above_the_file(
+    tmp_path: Path, home: dict[str, str]
+) -> None:
     directory = tmp_path / "p2pnode"
     directory.mkdir()
-    (directory / CONFIG_FILE).write_text('swarm = "file"\nmodels.fan_out = 3\nlocal_steps = 7\ntask = "mine.py:make"\n')
-    config = load({"swarm": "flag", "name": None}, {**home, "P2PNODE_SWARM": "environment", "P2PNODE_MODELS_FAN_OUT": "5"})
+    (directory / CONFIG_FILE).write_text(
+        'swarm = "file"\nmodels.fan_out = 3\nlocal_steps = 7\ntask = "mine.py:make"\n'
+    )
+    config = load(
+        {"swarm": "flag", "name": None},
+        {**home, "P2PNODE_SWARM": "environment", "P2PNODE_MODELS_FAN_OUT": "5"},
+    )
     assert (config.swarm, config.fan_out, config.local_steps) == ("flag", 5, 7)
-    assert config.task == str(directory / "mine.py:make"), "a path in a file is relative to the file"
+    assert config.task == str(directory / "mine.py:make"), (
+        "a path in a file is relative to the file"
+    )
     assert config.data_dir == directory
 
 
-def test_an_invitation_comes_from_a_file_the_environment_or_several_lines(tmp_path: Path, home: dict[str, str]) -> None:
+def test_an_invitation_comes_from_a_file_the_environment_or_several_lines(
+    tmp_path: Path, home: dict[str, str]
+) -> None:
     text = encode(
-        Invitation("garden", b"swarm-id", bytes(32), (), 2**31, b"sixteen is a key", b"sixteen secrets!", 20, bytes(64))
+        Invitation(
+            "garden",
+            b"swarm-id",
+            bytes(32),
+            (),
+            2**31,
+            b"sixteen is a key",
+            b"sixteen secrets!",
+            20,
+            bytes(64),
+        )
     )
     (tmp_path / "mail.txt").write_text(f"Here it is: {text}")
     (file := tmp_path / "p2pnode.toml").touch()
-    for said in ('"@mail.txt"', f'["{ADDRESS}", "@mail.txt"]', f"['''\n{text[:60]}\n{text[60:]}\n''']"):
+    for said in (
+        '"@mail.txt"',
+        f'["{ADDRESS}", "@mail.txt"]',
+        f"['''\n{text[:60]}\n{text[60:]}\n''']",
+    ):
         file.write_text(f"join = {said}")
         assert load(environ=home, file=file).join[-1] == text
-    for said in (f"@{tmp_path}/mail.txt", f"“{text}”", f"Hi, here it is, {text[:60]}\n{text[60:]}, until then"):
+    for said in (
+        f"@{tmp_path}/mail.txt",
+        f"“{text}”",
+        f"Hi, here it is, {text[:60]}\n{text[60:]}, until then",
+    ):
         assert load(environ={**home, "P2PNODE_JOIN": said}).join == (text,)
     assert load(environ={**home, "P2PNODE_JOIN": f"{text},{ADDRESS}"}).join == (text, ADDRESS)
     file.write_text('join = "@no.txt"')
@@ -111,7 +149,11 @@ def test_a_task_that_was_typed_is_relative_to_the_working_directory(
     deep = tmp_path / ("d" * 200) / ("e" * 100)
     deep.mkdir(parents=True)
     monkeypatch.chdir(deep)
-    flags, environ = ({"task": "mine.py:make"}, home) if where == "flags" else ({}, {**home, "P2PNODE_TASK": "mine.py:make"})
+    flags, environ = (
+        ({"task": "mine.py:make"}, home)
+        if where == "flags"
+        else ({}, {**home, "P2PNODE_TASK": "mine.py:make"})
+    )
     config = load(flags, environ)
     assert config.task == f"{deep}/mine.py:make"
     (tmp_path / CONFIG_FILE).write_text(commented_toml(config))
@@ -121,44 +163,72 @@ def test_a_task_that_was_typed_is_relative_to_the_working_directory(
 def test_the_data_directory_is_found(tmp_path: Path) -> None:
     assert default_data_dir({"HOME": "/home/a"}) == Path("/home/a/.local/share/p2pnode")
     assert default_data_dir({"HOME": "/home/a", "XDG_DATA_HOME": "/x"}) == Path("/x/p2pnode")
-    assert default_data_dir({"HOME": "/home/a", "XDG_DATA_HOME": "not/absolute"}) == Path("/home/a/.local/share/p2pnode")
-    assert load(environ={"P2PNODE_DATA_DIR": str(tmp_path), "P2PNODE_DATA": "/images"}).data_dir == tmp_path
-    assert load({"data_dir": tmp_path / "flag"}, {"P2PNODE_DATA_DIR": str(tmp_path)}).data_dir == tmp_path / "flag"
+    assert default_data_dir({"HOME": "/home/a", "XDG_DATA_HOME": "not/absolute"}) == Path(
+        "/home/a/.local/share/p2pnode"
+    )
+    assert (
+        load(environ={"P2PNODE_DATA_DIR": str(tmp_path), "P2PNODE_DATA": "/images"}).data_dir
+        == tmp_path
+    )
+    assert (
+        load({"data_dir": tmp_path / "flag"}, {"P2PNODE_DATA_DIR": str(tmp_path)}).data_dir
+        == tmp_path / "flag"
+    )
 
 
 @pytest.mark.parametrize(
     ("text", "sentence"),
     [
         ('\nswam = "x"', "line 2: unknown key 'swam'; did you mean 'swarm'?"),
-        ('[gossip]\nfan_out = 2', "line 2: unknown key 'gossip.fan_out'; did you mean 'models.fan_out'?"),
-        ('[xyz]', "line 1: unknown key 'xyz'; the keys are swarm, name, "),
-        ('fan_out = 2', "did you mean 'models.fan_out'?"),
+        (
+            "[gossip]\nfan_out = 2",
+            "line 2: unknown key 'gossip.fan_out'; did you mean 'models.fan_out'?",
+        ),
+        ("[xyz]", "line 1: unknown key 'xyz'; the keys are swarm, name, "),
+        ("fan_out = 2", "did you mean 'models.fan_out'?"),
         ("models.fan_out = 0", "models.fan_out is 0; it must be from 1 to 32"),
         ("[models]\nfan_out = true", "models.fan_out must be a whole number, not True"),
         ("models.fan_out = 2.0", "models.fan_out must be a whole number, not 2.0"),
         ('models.fan_out = "2"', "models.fan_out must be a whole number, not '2'"),
-        ('mode = "sparse"\nmodels.fan_out = 3', "models.fan_out does nothing with protocol 'sparse'; leave it out, or set"),
-        ('mode = "modest"\nbyzantine_max = 2', "byzantine_max does nothing with protocol 'modest'; leave it out, or set"),
+        (
+            'mode = "sparse"\nmodels.fan_out = 3',
+            "models.fan_out does nothing with mode 'sparse'; leave it out, or set",
+        ),
+        (
+            'mode = "modest"\nbyzantine_max = 2',
+            "byzantine_max does nothing with mode 'modest'; leave it out, or set",
+        ),
         ("cycle_s = nan", "cycle_s is nan; it must be from 0 to 86,400"),
         ("swarm = 5", "swarm must be a text, not 5"),
         ('swarm = ""', "swarm is empty"),
         ('swarm = "a\\nb"', "swarm must be printable"),
-        ('join = "one"', "join has a text that is neither an invitation, which begins with p2pnode1, nor"),
+        (
+            'join = "one"',
+            "join has a text that is neither an invitation, which begins with p2pnode1, nor",
+        ),
         ('join = ["/ip4/192.0.2.7/tcp/4001"]', "names no peer; paste the whole line"),
         (f'join = ["{ADDRESS[:-1]}"]', "is damaged"),
-        ('listen = ["localhost:80"]', "which is no multiaddr; one looks like /ip4/192.0.2.7/tcp/4001"),
+        (
+            'listen = ["localhost:80"]',
+            "which is no multiaddr; one looks like /ip4/192.0.2.7/tcp/4001",
+        ),
         ('join = [""]', "join has an empty text in it; leave it out"),
-        ('listen = []', "listen is empty"),
-        ('mode = "bytes"', "protocol is 'bytes'; choose from auto, models, sparse, scalars, modest"),
-        ('scalars.run_entries = 0', "scalars.run_entries is 0; it must be from 1 to 1,024"),
-        ('scalars.run_s = -1.0', "scalars.run_s is -1.0; it must be from 0 to 3,600"),
+        ("listen = []", "listen is empty"),
+        (
+            'mode = "bytes"',
+            "mode is 'bytes'; choose from auto, models, sparse, scalars, modest",
+        ),
+        ("scalars.run_entries = 0", "scalars.run_entries is 0; it must be from 1 to 1,024"),
+        ("scalars.run_s = -1.0", "scalars.run_s is -1.0; it must be from 0 to 3,600"),
         ('limits = "huge"', "limits is 'huge'; choose from laptop, edge"),
         ("shard_index = 4\nshard_count = 4", "the last part is 3; count parts from 0"),
         ("swarm = ", "is no TOML"),
         ('data_dir = "/elsewhere"', "data_dir names another directory"),
     ],
-)  # fmt: skip
-def test_a_wrong_file_gives_one_sentence(tmp_path: Path, home: dict[str, str], text: str, sentence: str) -> None:
+)
+def test_a_wrong_file_gives_one_sentence(
+    tmp_path: Path, home: dict[str, str], text: str, sentence: str
+) -> None:
     directory = tmp_path / "p2pnode"
     directory.mkdir()
     (directory / CONFIG_FILE).write_text(text)
@@ -172,14 +242,28 @@ def test_a_wrong_file_gives_one_sentence(tmp_path: Path, home: dict[str, str], t
 @pytest.mark.parametrize(
     ("environ", "sentence"),
     [
-        ({"P2PNODE_SWRM": "x"}, "environment variable P2PNODE_SWRM: unknown key 'swrm'; did you mean 'swarm'?"),
-        ({"P2PNODE_MODELS_FAN_OUT": "two"}, "environment variable P2PNODE_MODELS_FAN_OUT is 'two', which is no whole number"),
-        ({"P2PNODE_MEASURE_ALONE": "maybe"}, "P2PNODE_MEASURE_ALONE is 'maybe', which is neither true nor false"),
+        (
+            {"P2PNODE_SWRM": "x"},
+            "environment variable P2PNODE_SWRM: unknown key 'swrm'; did you mean 'swarm'?",
+        ),
+        (
+            {"P2PNODE_MODELS_FAN_OUT": "two"},
+            "environment variable P2PNODE_MODELS_FAN_OUT is 'two', which is no whole number",
+        ),
+        (
+            {"P2PNODE_MEASURE_ALONE": "maybe"},
+            "P2PNODE_MEASURE_ALONE is 'maybe', which is neither true nor false",
+        ),
         ({"P2PNODE_CYCLE_S": "inf"}, "cycle_s is inf; it must be from 0 to 86,400"),
-        ({"P2PNODE_CONFIG": "/nonexistent/c.toml"}, "config file /nonexistent/c.toml can't be read (No such file or directory)"),
+        (
+            {"P2PNODE_CONFIG": "/nonexistent/c.toml"},
+            "config file /nonexistent/c.toml can't be read (No such file or directory)",
+        ),
     ],
 )
-def test_a_wrong_environment_gives_one_sentence(home: dict[str, str], environ: dict[str, str], sentence: str) -> None:
+def test_a_wrong_environment_gives_one_sentence(
+    home: dict[str, str], environ: dict[str, str], sentence: str
+) -> None:
     with pytest.raises(ConfigError) as caught:
         load(environ={**home, **environ})
     assert sentence in str(caught.value)
@@ -191,17 +275,26 @@ def test_a_creator_exchanges_what_uses_all_that_is_set() -> None:
     assert Config(merge="FedAvg").exchange().mode == "models"
     assert Config(merge="FedAvg", trainers=4).exchange().mode == "modest"
     assert Config(run_s=1.0).exchange().mode == "scalars"
-    with pytest.raises(ConfigError, match=r"no protocol uses all of modest\.trainers, models\.fan_out; leave some out"):
+    with pytest.raises(
+        ConfigError,
+        match=r"no mode uses all of modest\.trainers, models\.fan_out; leave some out",
+    ):
         Config(trainers=4, fan_out=3)
 
 
 def test_variables_that_kubernetes_sets_are_nobodys_typing_error(home: dict[str, str]) -> None:
-    service = {"P2PNODE_PORT": "tcp://10.0.0.1:80", "P2PNODE_PORT_80_TCP_ADDR": "10.0.0.1", "P2PNODE_SERVICE_HOST": "10.0.0.1"}
+    service = {
+        "P2PNODE_PORT": "tcp://10.0.0.1:80",
+        "P2PNODE_PORT_80_TCP_ADDR": "10.0.0.1",
+        "P2PNODE_SERVICE_HOST": "10.0.0.1",
+    }
     assert load(environ={**home, **service}) == load(environ=home)
 
 
 @given(st.binary(max_size=200))
-def test_whatever_the_file_holds_only_a_config_error_comes_out(tmp_path_factory: pytest.TempPathFactory, data: bytes) -> None:
+def test_whatever_the_file_holds_only_a_config_error_comes_out(
+    tmp_path_factory: pytest.TempPathFactory, data: bytes
+) -> None:
     path = tmp_path_factory.mktemp("c") / "any.toml"
     path.write_bytes(data)
     said = ""
@@ -214,8 +307,15 @@ def test_whatever_the_file_holds_only_a_config_error_comes_out(tmp_path_factory:
 
 def test_importing_the_package_loads_neither_torch_nor_libp2p() -> None:
     code = (
-        "import sys, p2pnode, p2pnode.config.config; from p2pnode import Config; Config();"
-        "heavy = {'torch', 'libp2p', 'trio', 'numpy', 'asyncio'} & set(sys.modules); assert not heavy, heavy"
+        "import sys, p2pnode, p2pnode.config.config; from p2pnode import Config; Config();heavy = "
+        "{'torch', 'libp2p', 'trio', 'numpy', 'asyncio'} & set(sys.modules); assert not heavy, "
+        "heavy"
     )
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, env={**os.environ}, check=False)
+    done = subprocess.run(
+        [sys.executable, "-c", code],
+        capture_output=True,
+        text=True,
+        env={**os.environ},
+        check=False,
+    )
     assert done.returncode == 0, done.stderr

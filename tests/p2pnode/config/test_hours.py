@@ -29,7 +29,17 @@ def test_hours_may_go_over_midnight_and_their_end_is_no_part_of_them(
 
 
 @pytest.mark.parametrize(
-    "text", ["8-18", "08:00", "08:00-18:60", "24:00-08:00", "25:00-26:00", "08:00-08:00", "00:00-24:00", "by day"]
+    "text",
+    [
+        "8-18",
+        "08:00",
+        "08:00-18:60",
+        "24:00-08:00",
+        "25:00-26:00",
+        "08:00-08:00",
+        "00:00-24:00",
+        "by day",
+    ],
 )
 def test_what_are_no_hours_is_refused_with_a_sentence(text: str) -> None:
     with pytest.raises(ConfigError, match=r"^active is '.*(write the hours like|leave it empty)"):

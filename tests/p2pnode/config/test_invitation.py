@@ -1,4 +1,6 @@
-"""The string that lets somebody in: it says what was said, notices every damage, and never shows its secret."""
+"""The string that lets somebody in: it says what was said, notices every damage, and never shows
+its secret.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +38,13 @@ from tests.support import letters
 
 PEER = Identity(b"p" * 32).peer
 RELAY = "/ip4/198.51.100.9/tcp/4001/p2p/12D3KooWPjceQrSwdWXPyLLeABRXmuqt69Rg3sBYbU1Nft9HyQ6X/p2p-circuit"
-ADDRESSES = ["/ip4/192.0.2.7/tcp/4001", "/ip6/2001:db8::1/tcp/4001", "/dns4/node.example.org/tcp/443", RELAY, "/memory/3"]
+ADDRESSES = [
+    "/ip4/192.0.2.7/tcp/4001",
+    "/ip6/2001:db8::1/tcp/4001",
+    "/dns4/node.example.org/tcp/443",
+    RELAY,
+    "/memory/3",
+]
 SIGNED = random.Random(1).randbytes(64)
 ONE = Invitation(
     "greenhouse",
@@ -109,7 +117,11 @@ AROUND = [
         "p2pnode run --name bob --join {} --json",
         "https://example.org/#{}",
     ),
-    *('join=["{}"]', "p2pnode 1.2 says: {}", "@{}", "/{}/", "{} (it lasts for 7 days)"),
+    'join=["{}"]',
+    "p2pnode 1.2 says: {}",
+    "@{}",
+    "/{}/",
+    "{} (it lasts for 7 days)",
 ]
 
 
@@ -120,7 +132,9 @@ def broken(text: str, width: int, separator: str) -> str:
 
 changes = st.one_of(
     st.builds(
-        lambda width, separator: lambda text: broken(text, width, separator), st.integers(1, 100), st.sampled_from(SEPARATORS)
+        lambda width, separator: lambda text: broken(text, width, separator),
+        st.integers(1, 100),
+        st.sampled_from(SEPARATORS),
     ),
     st.sampled_from(AROUND).map(lambda around: lambda text: around.replace("{}", text)),
     st.just(str.capitalize).map(lambda _: lambda text: text[0].upper() + text[1:]),
@@ -143,7 +157,9 @@ def test_it_says_what_was_said(one: Invitation) -> None:
 
 
 @given(invitations, st.lists(changes, max_size=4))
-def test_it_is_found_however_it_was_pasted(one: Invitation, done: list[Callable[[str], str]]) -> None:
+def test_it_is_found_however_it_was_pasted(
+    one: Invitation, done: list[Callable[[str], str]]
+) -> None:
     text = pasted = encode(one)
     for change in done:
         pasted = change(pasted)
@@ -184,7 +200,9 @@ def test_a_pdf_joins_two_letters_into_one() -> None:
 def test_all_invitations_of_a_text_are_found() -> None:
     first = encode(ONE)
     second = encode(replace(ONE, seed=b"another one key!"))
-    assert read_join(f"New: {broken(second, 60, chr(10))}\n> Old: {first}\n> damaged: {first[:-1]}") == (second, first)
+    assert read_join(
+        f"New: {broken(second, 60, chr(10))}\n> Old: {first}\n> damaged: {first[:-1]}"
+    ) == (second, first)
 
 
 @given(invitations, st.data())
@@ -199,10 +217,14 @@ def test_any_lost_or_changed_character_is_noticed(one: Invitation, data: st.Data
         text[: at + 1] if text[at + 1 :] else text[:at],
     ):
         pasted = change(damaged)
-        with pytest.raises(ConfigError, match="p2pnode1" if pasted[0] in "/@" else "paste it again, from p2pnode1") as caught:
+        with pytest.raises(
+            ConfigError, match="p2pnode1" if pasted[0] in "/@" else "paste it again, from p2pnode1"
+        ) as caught:
             Config(join=(pasted,))
         shown = str(caught.value).replace(PREFIX, "")
-        assert not [start for start in range(len(PREFIX), len(text) - 6) if text[start : start + 6] in shown]
+        assert not [
+            start for start in range(len(PREFIX), len(text) - 6) if text[start : start + 6] in shown
+        ]
 
 
 @pytest.mark.parametrize("part", [slice(1, None), slice(60, None), slice(9, 70)])
@@ -249,7 +271,10 @@ def test_the_usual_one_is_short() -> None:
     assert 200 < len(encode(ONE)) <= 245
     assert set(encode(ONE).removeprefix(PREFIX)) <= set(ALPHABET)
     assert len(encode(replace(ONE, **NO_SECRET))) < len(encode(ONE)) - 110
-    assert len(encode(Invitation("x", bytes(8), bytes(32), (), 0)).removeprefix(PREFIX)) >= CHARACTERS_MIN
+    assert (
+        len(encode(Invitation("x", bytes(8), bytes(32), (), 0)).removeprefix(PREFIX))
+        >= CHARACTERS_MIN
+    )
 
 
 def test_what_doesnt_fit_is_left_out() -> None:
@@ -267,7 +292,11 @@ def test_what_doesnt_fit_is_left_out() -> None:
         ("/ip4/192.0.2.7/tcp/4001", "not an invitation"),
         ("p2pnode2" + encode(ONE)[8:], "made by a newer p2pnode"),
         ("p2pnode1", "damaged"),
-        (encode(ONE)[:-1], "damaged: its end is missing, or a character is wrong; paste it again, from p2pnode1 to its last"),
+        (
+            encode(ONE)[:-1],
+            "damaged: its end is missing, or a character is wrong; paste it again, from p2pnode1 "
+            "to its last",
+        ),
         (encode(ONE).upper(), "damaged"),
         (PREFIX + "z" * CHARACTERS_MAX, "damaged"),
         (forged(b"\x02whatever is new".ljust(60)), "made by a newer p2pnode; install that version"),
@@ -315,7 +344,14 @@ def test_the_secret_is_never_shown() -> None:
     assert redact("p2pnode1 is a prefix; p2pnode runs") == "p2pnode1 is a prefix; p2pnode runs"
     for width in (12, 20, 70):
         assert redact(f"name is '{broken(text, width, chr(10))}'") == "name is 'p2pnode1…"
-    for prefix in ("p2pnode 1", "P2P node 1", "p2p-node1", "p2pnode-1"):  # as a phone or a document changes it
-        assert redact(f"no command '{prefix}{text.removeprefix(PREFIX)}'.") == f"no command '{prefix}…'."
-    for harmless in (f"p2pnode 1.2 of {peer_text(PEER)}", f"/srv/p2pnode-1/{peer_text(PEER)}: Permission denied"):
+    # As a phone or a document changes it.
+    for prefix in ("p2pnode 1", "P2P node 1", "p2p-node1", "p2pnode-1"):
+        assert (
+            redact(f"no command '{prefix}{text.removeprefix(PREFIX)}'.")
+            == f"no command '{prefix}…'."
+        )
+    for harmless in (
+        f"p2pnode 1.2 of {peer_text(PEER)}",
+        f"/srv/p2pnode-1/{peer_text(PEER)}: Permission denied",
+    ):
         assert redact(harmless) == harmless

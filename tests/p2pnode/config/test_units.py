@@ -29,7 +29,21 @@ def test_sizes_people_write(text: str, size: int) -> None:
     assert parse_rate(f"{text.strip()}/s") == size
 
 
-WRONG = ("", "much", "-1 kB", "1e3", "1,5 MB", "2 XB", "5 iB", "0", "0.1 B", "1..5 MB", "٣ kB", "1 kB/min", "9" * 40)
+WRONG = (
+    "",
+    "much",
+    "-1 kB",
+    "1e3",
+    "1,5 MB",
+    "2 XB",
+    "5 iB",
+    "0",
+    "0.1 B",
+    "1..5 MB",
+    "٣ kB",
+    "1 kB/min",
+    "9" * 40,
+)
 
 
 @pytest.mark.parametrize("text", WRONG)
@@ -46,7 +60,14 @@ def test_bits_are_named(text: str) -> None:
 
 @pytest.mark.parametrize(
     ("size", "text"),
-    [(0, "0 B"), (999, "999 B"), (1000, "1 kB"), (1_500_000, "1.5 MB"), (999_999, "1 MB"), (2 << 30, "2.15 GB")],
+    [
+        (0, "0 B"),
+        (999, "999 B"),
+        (1000, "1 kB"),
+        (1_500_000, "1.5 MB"),
+        (999_999, "1 MB"),
+        (2 << 30, "2.15 GB"),
+    ],
 )
 def test_sizes_to_read(size: int, text: str) -> None:
     assert format_size(size) == text

@@ -18,7 +18,9 @@ ALONE = {"listen": ["/ip4/127.0.0.1/tcp/0"], "mdns": False, "upnp": False}
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("is_own", [True, False], ids=["by hand", "SWA"])
 def test_lightnings_averaged_weights_are_the_result(is_own: bool, tmp_path: Path) -> None:
-    lightning = pytest.importorskip("lightning.pytorch", reason="pip install --no-deps -r constraints-frameworks.txt")
+    lightning = pytest.importorskip(
+        "lightning.pytorch", reason="pip install --no-deps -r constraints-frameworks.txt"
+    )
     from p2pnode.integrations.lightning import SwarmCallback
 
     class Net(lightning.LightningModule):  # type: ignore[misc, name-defined]
@@ -40,8 +42,12 @@ def test_lightnings_averaged_weights_are_the_result(is_own: bool, tmp_path: Path
     def fitted(*callbacks: Any) -> Tensor:
         torch.manual_seed(0)
         net = Net()
-        quiet = dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"), False)
-        lightning.Trainer(max_epochs=4, accelerator="cpu", callbacks=list(callbacks), **quiet).fit(net, data)
+        quiet = dict.fromkeys(
+            ("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"), False
+        )
+        lightning.Trainer(max_epochs=4, accelerator="cpu", callbacks=list(callbacks), **quiet).fit(
+            net, data
+        )
         return net.layer.weight.detach().clone()
 
     class Halves(lightning.Callback):  # type: ignore[misc, name-defined]
@@ -51,7 +57,11 @@ def test_lightnings_averaged_weights_are_the_result(is_own: bool, tmp_path: Path
         on_train_epoch_end = on_train_end
 
     def averaging() -> Any:
-        return Halves() if is_own else lightning.callbacks.StochasticWeightAveraging(swa_lrs=0.1, swa_epoch_start=2)
+        return (
+            Halves()
+            if is_own
+            else lightning.callbacks.StochasticWeightAveraging(swa_lrs=0.1, swa_epoch_start=2)
+        )
 
     averaged = fitted(averaging())
     ours = SwarmCallback("averaged", data_dir=tmp_path / "node", config=ALONE)
@@ -63,7 +73,9 @@ def test_lightnings_averaged_weights_are_the_result(is_own: bool, tmp_path: Path
 @pytest.mark.long
 @pytest.mark.filterwarnings("ignore")
 def test_a_model_that_hugging_faces_trainer_trains_can_be_copied(tmp_path: Path) -> None:
-    transformers = pytest.importorskip("transformers", reason="pip install --no-deps -r constraints-frameworks.txt")
+    transformers = pytest.importorskip(
+        "transformers", reason="pip install --no-deps -r constraints-frameworks.txt"
+    )
     from p2pnode.integrations.transformers import SwarmCallback
 
     class Net(nn.Module):
@@ -78,12 +90,19 @@ def test_a_model_that_hugging_faces_trainer_trains_can_be_copied(tmp_path: Path)
     copies = []
 
     class Copies(transformers.TrainerCallback):  # type: ignore[misc, name-defined]
-        def on_step_end(self, args: Any, state: Any, control: Any, *, model: nn.Module, **others: Any) -> None:
+        def on_step_end(
+            self, args: Any, state: Any, control: Any, *, model: nn.Module, **others: Any
+        ) -> None:
             copies.append(copy.deepcopy(model))
 
     data = [{"inputs": torch.randn(8), "labels": torch.tensor(number % 3)} for number in range(32)]
     settings = transformers.TrainingArguments(
-        str(tmp_path / "out"), max_steps=3, report_to=[], save_strategy="no", use_cpu=True, disable_tqdm=True
+        str(tmp_path / "out"),
+        max_steps=3,
+        report_to=[],
+        save_strategy="no",
+        use_cpu=True,
+        disable_tqdm=True,
     )
     ours = SwarmCallback("copies", data_dir=tmp_path / "node", config=ALONE)
     trainer = transformers.Trainer(Net(), settings, train_dataset=data, callbacks=[ours, Copies()])

@@ -1,4 +1,6 @@
-"""Loops as people run them: folds in one script, notebook cells that are run again or interrupted, and `kill -9`."""
+"""Loops as people run them: folds in one script, notebook cells that are run again or interrupted,
+and `kill -9`.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +53,11 @@ def ctrl_c_at_call(number: int) -> Iterator[None]:
     calls = count(1)
 
     def look(frame: FrameType, event: str, argument: object) -> None:
-        if event == "c_call" and frame.f_globals["__name__"].startswith("p2pnode.loop") and next(calls) == number:
+        if (
+            event == "c_call"
+            and frame.f_globals["__name__"].startswith("p2pnode.loop")
+            and next(calls) == number
+        ):
             signal.raise_signal(signal.SIGINT)
 
     sys.setprofile(look)
@@ -63,10 +69,15 @@ def ctrl_c_at_call(number: int) -> Iterator[None]:
 
 @pytest.mark.parametrize("level", [None, logging.INFO, logging.ERROR])
 def test_a_line_is_on_stderr_once_however_logging_is_set(
-    level: int | None, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    level: int | None,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(level or logging.WARNING, "p2pnode")
-    monkeypatch.setattr(logging.root, "handlers", [] if level is None else [logging.StreamHandler()])
+    monkeypatch.setattr(
+        logging.root, "handlers", [] if level is None else [logging.StreamHandler()]
+    )
     say("something changed")
     assert capsys.readouterr().err == "p2pnode: something changed\n"
 
@@ -92,7 +103,9 @@ def test_ctrl_c_waits_for_the_end_of_a_change() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("mode", ["models", "sparse"])
-def test_a_cell_that_is_interrupted_and_run_again(mode: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_cell_that_is_interrupted_and_run_again(
+    mode: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     config = {**ALONE, "mode": mode}
     model = network()
     first = p2pnode.join(model, data_dir=tmp_path / "n", config=config)
@@ -101,26 +114,36 @@ def test_a_cell_that_is_interrupted_and_run_again(mode: str, tmp_path: Path, cap
         with pytest.raises(KeyboardInterrupt), ctrl_c_at_call(calls):
             trained(model, first, 1000)
     steps = first.steps
-    wait_for(lambda: trained(model, first, 20) or first.status()["steps"] > steps, "a round after the interrupts")  # type: ignore[func-returns-value]
+    wait_for(
+        lambda: trained(model, first, 20) or first.status()["steps"] > steps,
+        "a round after the interrupts",
+    )  # type: ignore[func-returns-value]
     again = network()
     with p2pnode.join(again, data_dir=tmp_path / "n", config=config) as second:
         assert second.steps == first.steps
-        assert all(torch.equal(one, other) for one, other in zip(again.parameters(), model.parameters(), strict=True))
-    line = (
-        rf"p2pnode: continues from step {first.steps:,} of \d\d:\d\d in \S+ \(resume=False starts again; a new fold needs a swarm"
-    )
+        assert all(
+            torch.equal(one, other)
+            for one, other in zip(again.parameters(), model.parameters(), strict=True)
+        )
+    line = rf"p2pnode: continues from step {first.steps:,} of \d\d:\d\d in \S+ \(resume=False starts again; a new fold needs a swarm"
     assert re.fullmatch(line + ".*\n", capsys.readouterr().err)
     assert "ERROR" not in (tmp_path / "n" / "node.log").read_text()
     p2pnode.join(network(), data_dir=tmp_path / "n", config=config, resume=False).close()
-    assert capsys.readouterr().err.startswith("p2pnode: starts from your weights, but peers may bring back")
+    assert capsys.readouterr().err.startswith(
+        "p2pnode: starts from your weights, but peers may bring back"
+    )
 
 
 @pytest.mark.long
-def test_a_merge_that_is_rolled_back_names_the_peer(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_merge_that_is_rolled_back_names_the_peer(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     ours = network()
     theirs = network()
     with (
-        p2pnode.join(theirs, data_dir=tmp_path / "bob", config={**ALONE, "name": "bob", "mode": "models"}) as bob,
+        p2pnode.join(
+            theirs, data_dir=tmp_path / "bob", config={**ALONE, "name": "bob", "mode": "models"}
+        ) as bob,
         p2pnode.join(ours, invitation=bob.invite(), data_dir=tmp_path / "us", config=ALONE) as us,
     ):
         said = ""
@@ -129,9 +152,12 @@ def test_a_merge_that_is_rolled_back_names_the_peer(tmp_path: Path, capsys: pyte
             nonlocal said
             trained(theirs, bob, 20)
             for _ in range(20):  # this loop dislikes every change
-                us.step(0.001 + 1e3 * float((ours[0].weight - network()[0].weight).detach().abs().sum()))  # type: ignore[index]
+                us.step(
+                    0.001 + 1e3 * float((ours[0].weight - network()[0].weight).detach().abs().sum())
+                )  # type: ignore[index]
             said += capsys.readouterr().err
-            return "p2pnode: rolled back a merge with bob: the loss rose" in said  # the name comes seconds after the first models
+            # The name comes seconds after the first models.
+            return "p2pnode: rolled back a merge with bob: the loss rose" in said
 
         wait_for(is_said, "the line")
 
@@ -141,7 +167,10 @@ def test_a_merge_that_is_rolled_back_names_the_peer(tmp_path: Path, capsys: pyte
 def test_a_fast_loop_gets_the_merged_model_or_is_told_that_it_doesnt(
     mode: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A small model is many rounds ahead within milliseconds. `merged` then gave the loop's own model, in silence."""
+    """A small model is many rounds ahead within milliseconds.
+
+    `merged` then gave the loop's own model, in silence.
+    """
     ours = network()
     theirs = network()
     with (
@@ -168,7 +197,9 @@ def test_a_fast_loop_gets_the_merged_model_or_is_told_that_it_doesnt(
         assert "behind" not in capsys.readouterr().err
         monkeypatch.setattr("p2pnode.loop.swarm.FRESH_S", 0.0)
         assert [is_own(), is_own()] == [True, True]
-        assert capsys.readouterr().err.count("p2pnode: the merged model is far behind your loop") == 1
+        assert (
+            capsys.readouterr().err.count("p2pnode: the merged model is far behind your loop") == 1
+        )
         monkeypatch.setattr("p2pnode.loop.swarm.FRESH_S", COME_S)
         us.close(keep=True)
         assert is_own(), "after the end nothing would bring the loop's own model back"
@@ -176,7 +207,12 @@ def test_a_fast_loop_gets_the_merged_model_or_is_told_that_it_doesnt(
 
 @pytest.mark.long
 def test_a_killed_loop_is_no_error_of_its_node(tmp_path: Path) -> None:
-    assert subprocess.run([sys.executable, "-c", KILLED, tmp_path / "n"], env=environment(), check=False).returncode == -9
+    assert (
+        subprocess.run(
+            [sys.executable, "-c", KILLED, tmp_path / "n"], env=environment(), check=False
+        ).returncode
+        == -9
+    )
     wait_for(lambda: not holder_of(tmp_path / "n"), "the node's end")
     log = (tmp_path / "n" / "node.log").read_text()
     assert "the training loop has ended" in log
@@ -188,7 +224,11 @@ class SavesCopies(nn.Linear):
         return {"weight": self.weight.detach().clone()}
 
 
-@pytest.mark.parametrize("layer", [SavesCopies(2, 2), checkpoint_wrapper(nn.Linear(2, 2))], ids=["copies", "checkpointing"])
+@pytest.mark.parametrize(
+    "layer",
+    [SavesCopies(2, 2), checkpoint_wrapper(nn.Linear(2, 2))],
+    ids=["copies", "checkpointing"],
+)
 def test_merges_reach_all_parameters_whatever_state_dict_returns(layer: nn.Module) -> None:
     for model in (layer, nn.Sequential(layer)):
         loop = LoopModel(model, frozenset(parameters_of(model)))

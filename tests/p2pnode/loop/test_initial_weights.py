@@ -48,7 +48,9 @@ def test_a_newcomer_with_another_seed_and_precision_learns_from_the_creator(
     inputs = torch.randn(32, 64)
     with (
         p2pnode.join(ours, data_dir=tmp_path / "a", config={**config, "mode": mode}) as creator,
-        p2pnode.join(theirs, invitation=creator.invite(), data_dir=tmp_path / "b", config=config) as newcomer,
+        p2pnode.join(
+            theirs, invitation=creator.invite(), data_dir=tmp_path / "b", config=config
+        ) as newcomer,
     ):
         assert torch.equal(theirs[1].weight, ours[1].weight.bfloat16())
         assert "begins with the swarm's weights" in capsys.readouterr().err
@@ -66,15 +68,33 @@ def test_a_newcomer_with_another_seed_and_precision_learns_from_the_creator(
         wait_for(has_learned, "the creator's work in the newcomer's model")
 
 
-def test_a_daemon_takes_over_a_loops_initial_weights_and_a_stranger_gets_none(tmp_path: Path) -> None:
-    model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))  # that of the task `digits`
+def test_a_daemon_takes_over_a_loops_initial_weights_and_a_stranger_gets_none(
+    tmp_path: Path,
+) -> None:
+    # That of the task `digits`.
+    model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
     with p2pnode.join(model, data_dir=tmp_path / "a", config=ALONE) as creator:
         forged = replace(decode(creator.invite()), secret=bytes(16))
         seed = os.urandom(32)
-        gate = Access(Identity(seed), Keyring(forged.swarm, forged.swarm_id, (), forged), Roster(forged.swarm_id))
-        assert not asyncio.run(fetch_initial_weights(ProbeIdentity(seed, b"", gate=gate), forged.join, tmp_path))
+        gate = Access(
+            Identity(seed),
+            Keyring(forged.swarm, forged.swarm_id, (), forged),
+            Roster(forged.swarm_id),
+        )
+        assert not asyncio.run(
+            fetch_initial_weights(ProbeIdentity(seed, b"", gate=gate), forged.join, tmp_path)
+        )
         assert not (tmp_path / SWARM_WEIGHTS_FILE).exists()
-        words = [*P2PNODE, "run", "--data-dir", str(tmp_path / "b"), "--listen", ALONE["listen"][0], "--join", creator.invite()]
+        words = [
+            *P2PNODE,
+            "run",
+            "--data-dir",
+            str(tmp_path / "b"),
+            "--listen",
+            ALONE["listen"][0],
+            "--join",
+            creator.invite(),
+        ]
         with subprocess.Popen(words, env=environment(), stdout=subprocess.PIPE) as daemon:
             try:
                 assert daemon.stdout is not None
@@ -82,7 +102,9 @@ def test_a_daemon_takes_over_a_loops_initial_weights_and_a_stranger_gets_none(tm
                 wait_for(lambda: ask(tmp_path / "b", {"do": "status"})["peers"], "a link")
             finally:
                 daemon.terminate()
-    assert (tmp_path / "b" / INITIAL_WEIGHTS_FILE).read_bytes() == (tmp_path / "a" / INITIAL_WEIGHTS_FILE).read_bytes()
+    assert (tmp_path / "b" / INITIAL_WEIGHTS_FILE).read_bytes() == (
+        tmp_path / "a" / INITIAL_WEIGHTS_FILE
+    ).read_bytes()
 
 
 def test_a_newcomer_whose_inviter_was_off_takes_the_weights_over_at_its_next_start(
@@ -92,11 +114,15 @@ def test_a_newcomer_whose_inviter_was_off_takes_the_weights_over_at_its_next_sta
     theirs = adapted(2, torch.float32)
     with p2pnode.join(ours, data_dir=tmp_path / "a", config=ALONE) as creator:
         invitation = creator.invite()
-    with p2pnode.join(theirs, invitation=invitation, data_dir=tmp_path / "b", config=ALONE) as newcomer:
+    with p2pnode.join(
+        theirs, invitation=invitation, data_dir=tmp_path / "b", config=ALONE
+    ) as newcomer:
         wait_for(lambda: newcomer.step() or newcomer.status()["steps"], "a round alone")  # type: ignore[func-returns-value]
     with (
         p2pnode.join(ours, data_dir=tmp_path / "a", config=ALONE),
-        p2pnode.join(theirs, invitation=invitation, data_dir=tmp_path / "b", config=ALONE) as newcomer,
+        p2pnode.join(
+            theirs, invitation=invitation, data_dir=tmp_path / "b", config=ALONE
+        ) as newcomer,
     ):
         assert torch.equal(theirs[1].weight, ours[1].weight)
         assert "begins with the swarm's weights" in capsys.readouterr().err

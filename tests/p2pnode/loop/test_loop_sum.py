@@ -1,4 +1,6 @@
-"""Sparse updates beside a training loop: what it learned goes out, what others learned comes in, and all share one model."""
+"""Sparse updates beside a training loop: what it learned goes out, what others learned comes in,
+and all share one model.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +43,9 @@ WEIGHTS = 400
 
 
 class Loop:
-    """A training loop that learns to have `wish` for all its weights, and what answers beside it."""
+    """A training loop that learns to have `wish` for all its weights, and what answers beside
+    it.
+    """
 
     def __init__(
         self,
@@ -65,8 +69,12 @@ class Loop:
         stack.enter_context(node)
         self.loop = LoopModel(self.model, frozenset({"weight"}))
         schema = tensors.schema_of(self.model)
-        self.trainer = LoopTrainer(Connection(ours, lambda: None), self.loop, schema, 1, self.loop.copy(), resume=resume)
-        settings = TrainerSettings("custom-loop", mode="sparse", swarm=bytes(16), author=author_of(self.log), resume=saved)
+        self.trainer = LoopTrainer(
+            Connection(ours, lambda: None), self.loop, schema, 1, self.loop.copy(), resume=resume
+        )
+        settings = TrainerSettings(
+            "custom-loop", mode="sparse", swarm=bytes(16), author=author_of(self.log), resume=saved
+        )
         (directory / str(author) / "blobs").mkdir(parents=True, exist_ok=True)
         self.ready = self.trainer.answer(Start(settings, directory / str(author) / "blobs"))
 
@@ -144,7 +152,9 @@ def test_a_loop_without_steps_publishes_the_rest_and_then_nothing(two: tuple[Loo
     assert one.ask(TrainLocally(sent, 1, authors=2)).codes
 
 
-def test_a_loop_that_diverges_gets_the_shared_model_and_publishes_nothing(two: tuple[Loop, Loop]) -> None:
+def test_a_loop_that_diverges_gets_the_shared_model_and_publishes_nothing(
+    two: tuple[Loop, Loop],
+) -> None:
     one, _ = two
     assert one.ask(TrainLocally(0, 1)).codes
     with torch.no_grad():
@@ -159,28 +169,43 @@ class Elements(TorchDispatchMode):
 
     count = 0
 
-    def __torch_dispatch__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+    def __torch_dispatch__(
+        self, function: Any, types: Any, args: Any = (), kwargs: Any = None
+    ) -> Any:
         result = function(*args, **(kwargs or {}))
-        if isinstance(result, torch.Tensor) and not function.is_view and function is not torch.ops.aten.index_add_.default:
+        if (
+            isinstance(result, torch.Tensor)
+            and not function.is_view
+            and function is not torch.ops.aten.index_add_.default
+        ):
             self.count += result.numel()
         return result
 
 
-def test_a_round_of_a_large_model_takes_a_few_looks_at_it_however_many_its_entries(tmp_path: Path) -> None:
+def test_a_round_of_a_large_model_takes_a_few_looks_at_it_however_many_its_entries(
+    tmp_path: Path,
+) -> None:
     """With one for each entry T5-small, which has 231 in a round, published nothing for minutes."""
     entries = 20
     with ExitStack() as stack:
         one = Loop(1, 1.0, tmp_path, stack, weights=entries * SLICE).restore()
         done = threading.Event()
         stack.callback(done.set)
-        threading.Thread(target=lambda: all(one.step() is None for _ in iter(done.is_set, True)), daemon=True).start()
+        threading.Thread(
+            target=lambda: all(one.step() is None for _ in iter(done.is_set, True)), daemon=True
+        ).start()
         with Elements() as computed:
-            assert len(one.trainer.answer(TrainLocally(0, entries)).codes) == entries * one.entry_bytes
+            assert (
+                len(one.trainer.answer(TrainLocally(0, entries)).codes) == entries * one.entry_bytes
+            )
     assert computed.count < 25 * entries * SLICE
 
 
 def test_with_adam_what_the_loss_feels_is_published(two: tuple[Loop, Loop]) -> None:
-    """All weights move alike. Only of the first twenty-five, which have gradients to speak of, anything is said."""
+    """All weights move alike.
+
+    Only of the first twenty-five, which have gradients to speak of, anything is said.
+    """
     one, _ = two
     optimizer = torch.optim.Adam(one.model.parameters(), 0.01)
     sizes = torch.full((1, WEIGHTS), 1e-6)
@@ -196,7 +221,9 @@ def test_with_adam_what_the_loss_feels_is_published(two: tuple[Loop, Loop]) -> N
     assert one.common.count_nonzero() == one.common[:, :25].count_nonzero() == 25
 
 
-def test_who_is_alone_keeps_what_its_loop_has_and_the_next_start_goes_on_from_it(two: tuple[Loop, Loop], tmp_path: Path) -> None:
+def test_who_is_alone_keeps_what_its_loop_has_and_the_next_start_goes_on_from_it(
+    two: tuple[Loop, Loop], tmp_path: Path
+) -> None:
     one, _ = two
     codes = one.ask(TrainLocally(0, 1)).codes
     assert one.trainer.newest() is None, "the shared model has a small part of it"
@@ -205,13 +232,17 @@ def test_who_is_alone_keeps_what_its_loop_has_and_the_next_start_goes_on_from_it
     learned = tensors_in(tmp_path / "model.safetensors")["weight"]
     assert learned.min() > 0.2
     with ExitStack() as stack:  # its weights are drawn again, and there was no seed
-        again = Loop(1, 1.0, tmp_path, stack, begins=0.3, saved=tmp_path / "checkpoint").restore(EntryRange(one.log, 0, codes))
+        again = Loop(1, 1.0, tmp_path, stack, begins=0.3, saved=tmp_path / "checkpoint").restore(
+            EntryRange(one.log, 0, codes)
+        )
         assert again.ready.schema_digest == one.ready.schema_digest
         assert torch.equal(again.common, one.common)
         assert torch.equal(again.model.weight, learned)
 
 
-def test_a_loop_that_ends_with_a_broken_model_leaves_the_last_good_one(two: tuple[Loop, Loop], tmp_path: Path) -> None:
+def test_a_loop_that_ends_with_a_broken_model_leaves_the_last_good_one(
+    two: tuple[Loop, Loop], tmp_path: Path
+) -> None:
     one, _ = two
     one.ask(TrainLocally(0, 1))
     one.trainer.finish({"weight": torch.full((1, WEIGHTS), torch.nan)})
@@ -219,7 +250,9 @@ def test_a_loop_that_ends_with_a_broken_model_leaves_the_last_good_one(two: tupl
     assert tensors_in(tmp_path / "model.safetensors")["weight"].min() > 0.2
 
 
-def test_with_others_the_shared_model_is_what_is_saved_and_gone_on_from(two: tuple[Loop, Loop], tmp_path: Path) -> None:
+def test_with_others_the_shared_model_is_what_is_saved_and_gone_on_from(
+    two: tuple[Loop, Loop], tmp_path: Path
+) -> None:
     one, other = two
     theirs = EntryRange(other.log, 0, other.ask(TrainLocally(0, 1)).codes)
     mine = EntryRange(one.log, 0, one.ask(TrainLocally(0, 1)).codes)
@@ -234,10 +267,14 @@ def test_with_others_the_shared_model_is_what_is_saved_and_gone_on_from(two: tup
         again = Loop(1, 1.0, tmp_path, stack, begins=0.3).restore(mine, theirs)
         assert torch.equal(again.model.weight, one.common)
         older = Loop(1, 1.0, tmp_path, stack, begins=0.3, resume=False).restore(mine, theirs)
-        assert torch.equal(older.model.weight, one.common), "an older checkpoint would undo what others have learned since"
+        assert torch.equal(older.model.weight, one.common), (
+            "an older checkpoint would undo what others have learned since"
+        )
 
 
-def test_a_checkpoint_of_ones_own_is_gone_on_from_while_nobody_else_is_in_it(two: tuple[Loop, Loop], tmp_path: Path) -> None:
+def test_a_checkpoint_of_ones_own_is_gone_on_from_while_nobody_else_is_in_it(
+    two: tuple[Loop, Loop], tmp_path: Path
+) -> None:
     one, _ = two
     mine = EntryRange(one.log, 0, one.ask(TrainLocally(0, 1)).codes)
     with ExitStack() as stack:
@@ -262,5 +299,10 @@ def tensors_in(path: Path) -> dict[str, torch.Tensor]:
 
 
 def test_what_cannot_be_is_said_in_a_sentence(tmp_path: Path) -> None:
-    with ExitStack() as stack, pytest.raises(ConfigError, match=r"can't learn by sparse updates: 'weight' is torch.bfloat16"):
+    with (
+        ExitStack() as stack,
+        pytest.raises(
+            ConfigError, match=r"can't learn by sparse updates: 'weight' is torch.bfloat16"
+        ),
+    ):
         Loop(1, 1.0, tmp_path, stack, torch.bfloat16)

@@ -1,4 +1,6 @@
-"""What comes into a loop's model, and what goes out: differences between two steps, in one process or in a job of several."""
+"""What comes into a loop's model, and what goes out: differences between two steps, in one process
+or in a job of several.
+"""
 
 from __future__ import annotations
 
@@ -39,12 +41,16 @@ PLAIN = encoding_named("plain")
 
 @pytest.fixture
 def loop(tmp_path: Path) -> Iterator[tuple[LoopModel, LoopTrainer, nn.Linear]]:
-    """A model of two weights, 1 and 1, whose loss is their distance from 3; and what answers beside it."""
+    """A model of two weights, 1 and 1, whose loss is their distance from 3; and what answers beside
+    it.
+    """
     model = nn.Linear(2, 1, bias=False)
     nn.init.ones_(model.weight)
     ours, node = socket.socketpair()
     one = LoopModel(model, frozenset({"weight"}))
-    trainer = LoopTrainer(Connection(ours, lambda: None), one, tensors.schema_of(model), 1, one.copy())
+    trainer = LoopTrainer(
+        Connection(ours, lambda: None), one, tensors.schema_of(model), 1, one.copy()
+    )
     trainer.answer(Start(TrainerSettings("custom-loop", merge="FedAvg"), tmp_path))
     with ours, node:
         yield one, trainer, model
@@ -66,12 +72,16 @@ def merge_of(directory: Path, model: nn.Module, weight: float) -> Merge:
     return Merge(1.0, (Input(digest, 1.0),))
 
 
-def test_what_was_learned_meanwhile_stays(loop: tuple[LoopModel, LoopTrainer, nn.Linear], tmp_path: Path) -> None:
+def test_what_was_learned_meanwhile_stays(
+    loop: tuple[LoopModel, LoopTrainer, nn.Linear], tmp_path: Path
+) -> None:
     one, trainer, model = loop
     answered(one, lambda: trainer.answer(Train(10)), lambda: 2.0)
     with torch.no_grad():
         model.weight += torch.tensor([0.5, 0.0])  # learned since peers got it
-    result: Merged = answered(one, lambda: trainer.answer(merge_of(tmp_path, model, 3.0)), lambda: 2.0)
+    result: Merged = answered(
+        one, lambda: trainer.answer(merge_of(tmp_path, model, 3.0)), lambda: 2.0
+    )
     assert (result.kept, len(result.used)) == (True, 1)
     assert model.weight.tolist() == [[2.5, 2.0]]
     assert trainer.known["weight"].tolist() == [[2.0, 2.0]], "peers get what was merged"
@@ -90,7 +100,9 @@ def test_a_merge_that_makes_the_loss_much_worse_is_rolled_back(
         (3.0, 1.1),
         (99.0, None),
     ):  # the second isn't even tried: that would spoil an optimizer
-        result = answered(one, partial(trainer.answer, merge_of(tmp_path, model, weight)), lambda: 0.1 + loss())
+        result = answered(
+            one, partial(trainer.answer, merge_of(tmp_path, model, weight)), lambda: 0.1 + loss()
+        )
         assert not result.kept
         assert math.isnan(result.loss) if judged is None else result.loss == pytest.approx(judged)
         assert model.weight.tolist() == [[1.0, 1.0]]
@@ -117,7 +129,12 @@ def test_what_is_unfrozen_later_is_told(loop: tuple[LoopModel, LoopTrainer, nn.L
 @pytest.mark.parametrize(
     ("measured", "loss", "accuracy"),
     [
-        ({"train_loss": 0.1, "val_loss": 0.3, "train_accuracy": 0.9, "val_accuracy": 0.7}, 0.3, 0.7),  # Lightning tells of both
+        # Lightning tells of both.
+        (
+            {"train_loss": 0.1, "val_loss": 0.3, "train_accuracy": 0.9, "val_accuracy": 0.7},
+            0.3,
+            0.7,
+        ),
         ({"train/loss": 0.1, "val/loss": 0.3, "val/accuracy": 0.7}, 0.3, 0.7),
         ({"eval_loss": 0.3, "eval_top5_accuracy": 0.9, "eval_accuracy": 0.7}, 0.3, 0.7),
         ({"top5_accuracy": 0.9, "accuracy": 0.7}, math.nan, 0.7),
@@ -125,15 +142,23 @@ def test_what_is_unfrozen_later_is_told(loop: tuple[LoopModel, LoopTrainer, nn.L
     ],
 )
 def test_a_loops_own_test_is_what_the_node_shows(
-    loop: tuple[LoopModel, LoopTrainer, nn.Linear], measured: dict[str, float], loss: float, accuracy: float
+    loop: tuple[LoopModel, LoopTrainer, nn.Linear],
+    measured: dict[str, float],
+    loss: float,
+    accuracy: float,
 ) -> None:
     _, trainer, _ = loop
     trainer.test = measured
     found = trainer.answer(EvaluateModel())
-    assert (found.test_loss, found.test_metric) == (pytest.approx(loss, nan_ok=True), pytest.approx(accuracy, nan_ok=True))
+    assert (found.test_loss, found.test_metric) == (
+        pytest.approx(loss, nan_ok=True),
+        pytest.approx(accuracy, nan_ok=True),
+    )
 
 
-def test_losses_of_batches_that_the_loop_leaves_out_do_not_count(loop: tuple[LoopModel, LoopTrainer, nn.Linear]) -> None:
+def test_losses_of_batches_that_the_loop_leaves_out_do_not_count(
+    loop: tuple[LoopModel, LoopTrainer, nn.Linear],
+) -> None:
     one = loop[0]
     one._losses.extend([1.0, float("inf"), torch.tensor(3.0), float("nan")])
     assert one.mean_loss() == 2.0
@@ -162,9 +187,13 @@ def test_layers_that_are_replaced_are_named_once_and_nothing_is_written_to_them(
     assert one.end() == {}
 
 
-def test_a_process_of_a_job_is_told_to_make_its_group_first(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_process_of_a_job_is_told_to_make_its_group_first(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     assert Ranks.of(nn.Linear(1, 1)) is None
     monkeypatch.setenv("RANK", "1")
     monkeypatch.setenv("WORLD_SIZE", "2")
-    with pytest.raises(ConfigError, match=r"call torch.distributed.init_process_group before p2pnode.join"):
+    with pytest.raises(
+        ConfigError, match=r"call torch.distributed.init_process_group before p2pnode.join"
+    ):
         Ranks.of(nn.Linear(1, 1))

@@ -1,4 +1,6 @@
-"""Changes to a model last, wherever its optimizer keeps copies of the weights; and nothing else in the optimizer changes."""
+"""Changes to a model last, wherever its optimizer keeps copies of the weights; and nothing else in
+the optimizer changes.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +39,9 @@ def separate(model: nn.Module) -> Step:
     optimizer = SGD([nn.Parameter(value.detach().float()) for value in model.parameters()], 0.0)
 
     def step() -> None:
-        for value, master in zip(model.parameters(), optimizer.param_groups[0]["params"], strict=True):
+        for value, master in zip(
+            model.parameters(), optimizer.param_groups[0]["params"], strict=True
+        ):
             value.data.copy_(master.detach())
 
     return step
@@ -48,7 +52,9 @@ def flat(model: nn.Module) -> Step:
     optimizer = SGD([nn.utils.parameters_to_vector(model.parameters()).detach().float()], 0.0)
 
     def step() -> None:
-        parts = optimizer.param_groups[0]["params"][0].split([value.numel() for value in model.parameters()])
+        parts = optimizer.param_groups[0]["params"][0].split(
+            [value.numel() for value in model.parameters()]
+        )
         for value, master in zip(model.parameters(), parts, strict=True):
             value.data.copy_(master.view(value.shape))
 
@@ -57,12 +63,16 @@ def flat(model: nn.Module) -> Step:
 
 def looped(dtype: torch.dtype) -> tuple[nn.Module, LoopModel]:
     gc.collect()  # the optimizers of other tests
-    model = nn.Sequential(nn.Linear(6, 5), nn.LayerNorm(5), nn.LayerNorm(5)).to(dtype)  # equal tensors of ones and of zeros
+    # Equal tensors of ones and of zeros.
+    model = nn.Sequential(nn.Linear(6, 5), nn.LayerNorm(5), nn.LayerNorm(5)).to(dtype)
     return model, LoopModel(model, frozenset(tensors.parameters_of(model)))
 
 
 def changes(loop: LoopModel) -> dict[str, Tensor]:
-    return {name: torch.full_like(value, 1.0 + number) for number, (name, value) in enumerate(loop.copy().items())}
+    return {
+        name: torch.full_like(value, 1.0 + number)
+        for number, (name, value) in enumerate(loop.copy().items())
+    }
 
 
 def same(one: dict[str, Tensor], other: dict[str, Tensor]) -> bool:
@@ -71,11 +81,17 @@ def same(one: dict[str, Tensor], other: dict[str, Tensor]) -> bool:
 
 @pytest.mark.parametrize(
     ("optimizer", "dtype"),
-    [(lambda model: InState(model).step, torch.float16), (lambda model: InState(model).step, torch.float32),
-     (separate, torch.bfloat16), (flat, torch.float16)],
+    [
+        (lambda model: InState(model).step, torch.float16),
+        (lambda model: InState(model).step, torch.float32),
+        (separate, torch.bfloat16),
+        (flat, torch.float16),
+    ],
     ids=["state", "float32", "separate", "flat"],
-)  # fmt: skip
-def test_a_resumed_model_a_merge_and_its_undoing_last(optimizer: Callable[[nn.Module], Step], dtype: torch.dtype) -> None:
+)
+def test_a_resumed_model_a_merge_and_its_undoing_last(
+    optimizer: Callable[[nn.Module], Step], dtype: torch.dtype
+) -> None:
     model, loop = looped(dtype)
     step = optimizer(model)
     resumed = {name: torch.randn_like(value) for name, value in loop.copy().items()}

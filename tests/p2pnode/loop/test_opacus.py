@@ -28,7 +28,10 @@ from tests.p2pnode.loop.test_swarm import ALONE
 from tests.support.daemons import Daemon
 from tests.support.waiting import wait_for
 
-pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore:Secure RNG", "ignore:Full backward hook")]
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.filterwarnings("ignore:Secure RNG", "ignore:Full backward hook"),
+]
 
 
 def private_loop(**options: Any) -> tuple[Any, ...]:
@@ -37,10 +40,19 @@ def private_loop(**options: Any) -> tuple[Any, ...]:
     torch.manual_seed(0)
     model = nn.Linear(8, 2)
     engine = PrivacyEngine(accountant="rdp")
-    loader = DataLoader(TensorDataset(torch.randn(640, 8), torch.arange(640) % 2), 32, generator=torch.Generator().manual_seed(0))
+    loader = DataLoader(
+        TensorDataset(torch.randn(640, 8), torch.arange(640) % 2),
+        32,
+        generator=torch.Generator().manual_seed(0),
+    )
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     return engine, *engine.make_private(
-        module=model, optimizer=optimizer, data_loader=loader, noise_multiplier=1.5, max_grad_norm=1, **options
+        module=model,
+        optimizer=optimizer,
+        data_loader=loader,
+        noise_multiplier=1.5,
+        max_grad_norm=1,
+        **options,
     )
 
 
@@ -54,7 +66,9 @@ def test_peers_get_the_steps_within_the_budget_and_no_later_one(
     private = {**config, "private": {"epsilon": 3}}
     with (
         p2pnode.join(theirs, data_dir=tmp_path / "lab", config={**config, "mode": mode}) as lab,
-        p2pnode.join(model, invitation=lab.invite(), data_dir=tmp_path / "clinic", config=private) as clinic,
+        p2pnode.join(
+            model, invitation=lab.invite(), data_dir=tmp_path / "clinic", config=private
+        ) as clinic,
     ):
         assert 0 not in (torch.initial_seed(), loader.batch_sampler.generator.initial_seed())
 
@@ -71,16 +85,25 @@ def test_peers_get_the_steps_within_the_budget_and_no_later_one(
 
         first = theirs.weight.detach().clone()
         wait_for(lambda: clinic.status()["privacy"]["state"] == "learning", "the lab's answer")
-        wait_for(lambda: epoch() or clinic.status()["privacy"]["state"] == "spent", "the end of the budget")
+        wait_for(
+            lambda: epoch() or clinic.status()["privacy"]["state"] == "spent",
+            "the end of the budget",
+        )
         theirs.weight.data += 0.01
         merges = clinic.status()["merges"]
         wait_for(lambda: epoch() or clinic.status()["merges"] > merges + 3, "the lab's work")
-        assert not torch.allclose(theirs.weight, first + 0.01, atol=0.01), "the lab has learned from the clinic"
+        assert not torch.allclose(theirs.weight, first + 0.01, atol=0.01), (
+            "the lab has learned from the clinic"
+        )
         assert theirs.bias.abs().max() < 2
     assert "the privacy budget of epsilon 3 is spent" in capsys.readouterr().err
     later = private_loop()
-    with p2pnode.join(later[1], data_dir=tmp_path / "clinic", config={**ALONE, "private": {"epsilon": 900}}) as again:
-        assert again.status()["privacy"]["epsilon"] == pytest.approx(engine.get_epsilon(1e-5), rel=0.01), "all steps are kept"
+    with p2pnode.join(
+        later[1], data_dir=tmp_path / "clinic", config={**ALONE, "private": {"epsilon": 900}}
+    ) as again:
+        assert again.status()["privacy"]["epsilon"] == pytest.approx(
+            engine.get_epsilon(1e-5), rel=0.01
+        ), "all steps are kept"
         later[2].original_optimizer.step()
         wait_for(lambda: again.status()["privacy"]["epsilon"] == 1000, "the end of all promises")
     assert "without Opacus" in capsys.readouterr().err
@@ -90,13 +113,17 @@ def test_peers_get_the_steps_within_the_budget_and_no_later_one(
 
 def test_a_loop_whose_steps_cannot_be_counted_is_refused(tmp_path: Path) -> None:
     with pytest.raises(p2pnode.ConfigError, match="make_private before join"):
-        p2pnode.join(nn.Linear(8, 2), data_dir=tmp_path, config={**ALONE, "private": {"epsilon": 3}})
+        p2pnode.join(
+            nn.Linear(8, 2), data_dir=tmp_path, config={**ALONE, "private": {"epsilon": 3}}
+        )
     loop = private_loop(poisson_sampling=False)
     with pytest.raises(p2pnode.ConfigError, match="poisson_sampling"):
         p2pnode.join(loop[1], data_dir=tmp_path, config=ALONE)
 
 
-def make_steps(loop: tuple[Any, ...], count: int, after: Callable[[], object] = lambda: None) -> None:
+def make_steps(
+    loop: tuple[Any, ...], count: int, after: Callable[[], object] = lambda: None
+) -> None:
     _, model, optimizer, loader = loop
     for inputs, labels in islice(chain.from_iterable(repeat(loader)), count):
         optimizer.zero_grad()
@@ -108,18 +135,27 @@ def make_steps(loop: tuple[Any, ...], count: int, after: Callable[[], object] = 
 def test_a_daemon_sends_no_model_of_a_later_loop_that_is_beyond_the_budget(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The round that found the budget spent had no steps, but published the model that the loop had come with."""
+    """The round that found the budget spent had no steps, but published the model that the loop had
+    come with.
+    """
     theirs = nn.Linear(8, 2)
     config = {**ALONE, "mode": "models", "cycle_s": 0.05}
     with (
         p2pnode.join(theirs, "test", data_dir=tmp_path / "lab", config=config) as lab,
-        closing(Daemon(tmp_path / "clinic", task="custom-loop", join=[lab.invite()], private={"epsilon": 2})) as daemon,
+        closing(
+            Daemon(
+                tmp_path / "clinic", task="custom-loop", join=[lab.invite()], private={"epsilon": 2}
+            )
+        ) as daemon,
     ):
         wait_for((daemon.directory / LOOP_SOCKET).exists, "the daemon")
         first = private_loop()
         with p2pnode.join(first[1], "test", data_dir=daemon.directory) as clinic:
             make_steps(first, 2, clinic.step)
-            wait_for(lambda: lab.step() or clinic.idle(0.01) or lab.status()["merges"], "the clinic's first model")
+            wait_for(
+                lambda: lab.step() or clinic.idle(0.01) or lab.status()["merges"],
+                "the clinic's first model",
+            )
         del first
         second = private_loop()
         make_steps(second, 250)
@@ -139,9 +175,14 @@ def test_a_daemon_sends_no_model_of_a_later_loop_that_is_beyond_the_budget(
                 make_steps(second, 1, clinic.step)
                 lab.step()
 
-            wait_for(lambda: step() or clinic.status()["privacy"]["state"] == "spent", "the end of the budget")
+            wait_for(
+                lambda: step() or clinic.status()["privacy"]["state"] == "spent",
+                "the end of the budget",
+            )
             merges = clinic.status()["merges"]
-            wait_for(lambda: step() or clinic.status()["merges"] > merges + 5, "some rounds of the lab")
+            wait_for(
+                lambda: step() or clinic.status()["merges"] > merges + 5, "some rounds of the lab"
+            )
         assert max(biases) < 2
 
 
@@ -161,31 +202,41 @@ def test_a_daemon_refuses_a_private_loop_after_a_plain_one_at_once(tmp_path: Pat
 def spent_by(loop: tuple[Any, ...], directory: Path, work: Callable[[], None]) -> Spent:
     """The budget in `directory`, after a loop has done `work` with it."""
     settings = TrainerSettings("custom-loop", private=p2pnode.Private(100))
-    with closing(LoopBudget(counter_of(loop[1]), LoopModel(loop[1], frozenset()), settings, directory)) as budget:
+    with closing(
+        LoopBudget(counter_of(loop[1]), LoopModel(loop[1], frozenset()), settings, directory)
+    ) as budget:
         work()
         spent = budget.spent()
     assert spent is not None
     return spent
 
 
-def test_noise_that_changes_with_each_step_costs_a_little_more_than_it_should(tmp_path: Path) -> None:
+def test_noise_that_changes_with_each_step_costs_a_little_more_than_it_should(
+    tmp_path: Path,
+) -> None:
     """After 256 different noises the epsilon was 1,000 for ever."""
     from opacus.schedulers import ExponentialNoise
 
     loop = private_loop()
-    spent = spent_by(loop, tmp_path, lambda: make_steps(loop, 400, ExponentialNoise(loop[2], gamma=0.999).step))
+    spent = spent_by(
+        loop, tmp_path, lambda: make_steps(loop, 400, ExponentialNoise(loop[2], gamma=0.999).step)
+    )
     assert steps_in(spent.history) == 400
     assert 1 < spent.epsilon / loop[0].get_epsilon(1e-5) < 1.05
 
 
-def test_steps_count_after_the_clock_went_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_steps_count_after_the_clock_went_back(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for run, second in enumerate((*range(1000, 1002 + STARTS_KEPT), 5, 6), 1):
         monkeypatch.setattr(time, "time_ns", lambda second=second: second * 10**9)
         loop = private_loop()
         assert steps_in(spent_by(loop, tmp_path, partial(make_steps, loop, 2)).history) == 2 * run
 
 
-def test_steps_that_may_count_twice_are_named(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_steps_that_may_count_twice_are_named(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     first = private_loop()
     second = private_loop()
     make_steps(first, 5)

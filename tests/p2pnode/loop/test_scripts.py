@@ -1,4 +1,6 @@
-"""Scripts with loops of their own: the documents' examples learn from each other; a job of several processes is one node."""
+"""Scripts with loops of their own: the documents' examples learn from each other; a job of several
+processes is one node.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,8 @@ from tests.support.waiting import COME_S, wait_for
 pytestmark = pytest.mark.long
 EXAMPLES = Path(__file__).parents[3] / "examples"
 ENDLESS = {"TRAIN_STEPS": 10**6, "TRAIN_SECONDS": 10**6}
-OFTEN = {"P2PNODE_CYCLE_S": 0.05, "P2PNODE_LOCAL_STEPS": 5}  # so that they learn from each other within seconds
+# So that they learn from each other within seconds.
+OFTEN = {"P2PNODE_CYCLE_S": 0.05, "P2PNODE_LOCAL_STEPS": 5}
 
 
 @pytest.mark.parametrize(
@@ -42,24 +45,42 @@ OFTEN = {"P2PNODE_CYCLE_S": 0.05, "P2PNODE_LOCAL_STEPS": 5}  # so that they lear
 def test_loops_that_each_know_half_of_the_classes_learn_all(
     name: str, other: str, amount: dict[str, int], package: str, tmp_path: Path
 ) -> None:
-    """Examples of the documents, as they stand: a plain loop, a job of two processes, and stock scripts."""
+    """Examples of the documents, as they stand: a plain loop, a job of two processes, and stock
+    scripts.
+    """
     if find_spec(package) is None:  # to import it takes seconds
         pytest.skip("pip install --no-deps -r constraints-frameworks.txt")
     one = tmp_path / "a"
     said = tmp_path / "said"
-    with forked(run_script, EXAMPLES / f"{name}.py", "0", one, said=tmp_path / "first", **ENDLESS, **OFTEN) as first:
+    with forked(
+        run_script, EXAMPLES / f"{name}.py", "0", one, said=tmp_path / "first", **ENDLESS, **OFTEN
+    ) as first:
         arguments = ("1", tmp_path / "b", invitation_of(one, first))
         count = 2 if other == "several_gpus" else 1
-        for times in (1, 2, 4, 8, 16):  # on a slow machine the loop may end before its node has met the other
+        # On a slow machine the loop may end before its node has met the other.
+        for times in (1, 2, 4, 8, 16):
             longer = {name: times * value for name, value in amount.items()}
-            with forked(run_script, EXAMPLES / f"{other}.py", *arguments, said=said, count=count, **longer, **OFTEN) as learner:
+            with forked(
+                run_script,
+                EXAMPLES / f"{other}.py",
+                *arguments,
+                said=said,
+                count=count,
+                **longer,
+                **OFTEN,
+            ) as learner:
                 end_well(learner)
-            # Transformers' model needs 1,200 steps to learn that, and its callback does what Lightning's does.
-            if ask(one, {"do": "status"})["merges"] and (package == "transformers" or float(said.read_text().split()[-1]) > 0.55):
+            # Transformers' model needs 1,200 steps to learn that, and its callback does what
+            # Lightning's does.
+            if ask(one, {"do": "status"})["merges"] and (
+                package == "transformers" or float(said.read_text().split()[-1]) > 0.55
+            ):
                 break
         else:
             pytest.fail("alone it would be at most half, and it never was more")
-        wait_for(lambda: accuracy_at(one) is not None, "what the script measures, in the node's status")
+        wait_for(
+            lambda: accuracy_at(one) is not None, "what the script measures, in the node's status"
+        )
 
 
 def test_loops_learn_from_each_other_by_sparse_updates(tmp_path: Path) -> None:
@@ -68,10 +89,21 @@ def test_loops_learn_from_each_other_by_sparse_updates(tmp_path: Path) -> None:
     one = tmp_path / "a"
     two = tmp_path / "b"
     settings = {**ENDLESS, **often, "P2PNODE_MODE": "sparse"}
-    with forked(run_script, EXAMPLES / "custom_loop.py", "0", one, said=tmp_path / "first", **settings) as first:
+    with forked(
+        run_script, EXAMPLES / "custom_loop.py", "0", one, said=tmp_path / "first", **settings
+    ) as first:
         arguments = ("1", two, invitation_of(one, first))
-        with forked(run_script, EXAMPLES / "custom_loop.py", *arguments, said=tmp_path / "second", **settings):
-            wait_for(lambda: min(accuracy_at(one) or 0, accuracy_at(two) or 0) > 0.8, "what alone would be at most half")
+        with forked(
+            run_script,
+            EXAMPLES / "custom_loop.py",
+            *arguments,
+            said=tmp_path / "second",
+            **settings,
+        ):
+            wait_for(
+                lambda: min(accuracy_at(one) or 0, accuracy_at(two) or 0) > 0.8,
+                "what alone would be at most half",
+            )
             assert ask(one, {"do": "status"})["ledger"]["authors"] == 2
 
 
@@ -102,7 +134,7 @@ def accuracy_at(directory: Path) -> float | None:
     return found
 
 
-# --- a job of several processes -------------------------------------------------------------------------------------------
+# --- a job of several processes -------------------------------------------------------------------
 
 
 def take_part(kind: str, directory: Path) -> None:
@@ -135,7 +167,9 @@ def take_part(kind: str, directory: Path) -> None:
             trainer = LoopTrainer(Connection(ours, lambda: None), loop, schema, 1, first)
             trainer.answer(Start(TrainerSettings("custom-loop", merge="FedAvg"), directory))
             other = {name: value + 0.2 for name, value in start.items()}
-            digest = Digest(write_blob(directory, encoding_named("plain").encode(schema, other)).digest)
+            digest = Digest(
+                write_blob(directory, encoding_named("plain").encode(schema, other)).digest
+            )
             assert trainer.answer(Train(10)).steps >= 10
             assert trainer.answer(Merge(1.0, (Input(digest, 1.0),))).kept
             with ours, node:
@@ -146,9 +180,15 @@ def take_part(kind: str, directory: Path) -> None:
         for _ in range(10):
             loop.step(1.0)
     now = {name: tensors.whole(value) for name, value in tensors.state_of(model, names).items()}
-    assert all(torch.allclose(now[name], value + 0.1) for name, value in start.items()), "half of the difference"
-    assert loop.put({name: torch.zeros_like(value) for name, value in start.items()} if ranks.leads else None)
-    assert not any(value.any() for value in map(tensors.whole, tensors.state_of(model, names).values()))
+    assert all(torch.allclose(now[name], value + 0.1) for name, value in start.items()), (
+        "half of the difference"
+    )
+    assert loop.put(
+        {name: torch.zeros_like(value) for name, value in start.items()} if ranks.leads else None
+    )
+    assert not any(
+        value.any() for value in map(tensors.whole, tensors.state_of(model, names).values())
+    )
 
 
 def in_a_job(kind: str, directory: Path) -> None:

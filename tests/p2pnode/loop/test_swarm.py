@@ -62,7 +62,9 @@ async def in_a_notebook(work: Callable[[], dict[str, Any]]) -> dict[str, Any]:
 
 
 @pytest.fixture(scope="module")
-def after_one_run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, dict[str, torch.Tensor]]]:
+def after_one_run(
+    tmp_path_factory: pytest.TempPathFactory,
+) -> Iterator[tuple[Path, dict[str, torch.Tensor]]]:
     """The data directory of a loop that made 200 steps, and its model."""
     directory = tmp_path_factory.mktemp("loop") / "node"
     model = network()
@@ -70,13 +72,23 @@ def after_one_run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Pa
         assert swarm.invite().startswith("p2pnode1")
         trained(model, swarm, 200)
         status = asyncio.run(in_a_notebook(swarm.status))
-        assert (status["swarm"], status["samples"], status["task"]) == ("greenhouse", 200, "custom-loop")
+        assert (status["swarm"], status["samples"], status["task"]) == (
+            "greenhouse",
+            200,
+            "custom-loop",
+        )
         began = time.process_time()
         for _ in range(10_000):
             swarm.step()
-        assert time.process_time() - began < 1.0, "a step that has nothing to do takes under 0.1 ms of a slow CPU"
-        assert multiprocessing.get_context("fork").Process(target=int).start() is None, "a DataLoader's worker, say"
-        assert swarm.status()["swarm"] == "greenhouse", "the node is the loop's, whatever a forked process does"
+        assert time.process_time() - began < 1.0, (
+            "a step that has nothing to do takes under 0.1 ms of a slow CPU"
+        )
+        assert multiprocessing.get_context("fork").Process(target=int).start() is None, (
+            "a DataLoader's worker, say"
+        )
+        assert swarm.status()["swarm"] == "greenhouse", (
+            "the node is the loop's, whatever a forked process does"
+        )
     return directory, {name: value.clone() for name, value in model.state_dict().items()}
 
 
@@ -91,33 +103,54 @@ def test_the_next_start_goes_on(after_one_run: tuple[Path, dict[str, torch.Tenso
 
 
 @pytest.mark.long
-def test_another_model_is_refused_in_one_sentence(after_one_run: tuple[Path, dict[str, torch.Tensor]]) -> None:
-    with pytest.raises(ConfigError, match="holds has other layers than yours; name another data_dir"):
+def test_another_model_is_refused_in_one_sentence(
+    after_one_run: tuple[Path, dict[str, torch.Tensor]],
+) -> None:
+    with pytest.raises(
+        ConfigError, match="holds has other layers than yours; name another data_dir"
+    ):
         p2pnode.join(network(3), data_dir=after_one_run[0], config=ALONE)
 
 
 @pytest.mark.parametrize(
     ("said", "told"),
     [
-        ("p2pnode: the directory is in use\n2026-12-21 INFO of the node that has it\n", "the directory is in use"),
+        (
+            "p2pnode: the directory is in use\n2026-12-21 INFO of the node that has it\n",
+            "the directory is in use",
+        ),
         ("", "no reason given"),
     ],
 )
-def test_a_node_that_cannot_start_says_why(said: str, told: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also where another one writes to the same log, and after a failure that was told another day."""
+def test_a_node_that_cannot_start_says_why(
+    said: str, told: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Also where another one writes to the same log, and after a failure that was told another
+    day.
+    """
     directory = tmp_path / "node"
     directory.mkdir(mode=0o700)
     (directory / node_process.LOG_FILE).write_text("p2pnode: what was wrong yesterday\n")
-    monkeypatch.setattr(node_process, "_command", lambda *_: [sys.executable, "-c", f"import sys; sys.stderr.write({said!r})"])
+    monkeypatch.setattr(
+        node_process,
+        "_command",
+        lambda *_: [sys.executable, "-c", f"import sys; sys.stderr.write({said!r})"],
+    )
     node = node_process.NodeProcess(directory, "greenhouse", None, {})
     with node.socket, pytest.raises(ConfigError, match=f"^{told}$"):
         node.wait_until_ready(Future(), "greenhouse")
 
 
-def test_a_program_without_standard_streams_has_a_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The socket to the node mustn't get the number of one: in the node's process that is a pipe."""
+def test_a_program_without_standard_streams_has_a_node(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The socket to the node mustn't get the number of one: in the node's process that is a
+    pipe.
+    """
     answer = "import socket, sys; socket.socket(fileno=int(sys.argv[1])).send(b'here'); print('{}')"
-    monkeypatch.setattr(node_process, "_command", lambda _, fd, *rest: [sys.executable, "-c", answer, str(fd)])
+    monkeypatch.setattr(
+        node_process, "_command", lambda _, fd, *rest: [sys.executable, "-c", answer, str(fd)]
+    )
     stdin = os.dup(0)
     os.close(0)
     try:
@@ -134,13 +167,23 @@ def test_a_program_without_standard_streams_has_a_node(tmp_path: Path, monkeypat
 @pytest.mark.parametrize(
     ("given", "others", "told"),
     [
-        (["greenhouse"], {}, "join takes the model that your loop trains, a torch.nn.Module, not str"),
-        ([nn.Linear(1, 1), torch.optim.SGD], {}, "the second argument of join is the swarm's name, not type; leave it out"),
+        (
+            ["greenhouse"],
+            {},
+            "join takes the model that your loop trains, a torch.nn.Module, not str",
+        ),
+        (
+            [nn.Linear(1, 1), torch.optim.SGD],
+            {},
+            "the second argument of join is the swarm's name, not type; leave it out",
+        ),
         ([nn.Linear(1, 1)], {"samples": "ten"}, "a whole number for samples"),
         ([nn.Linear(1, 1)], {"config": "node.toml"}, "for config a dictionary"),
     ],
 )
-def test_what_join_cannot_take_is_refused_in_one_sentence(given: list[Any], others: dict[str, Any], told: str) -> None:
+def test_what_join_cannot_take_is_refused_in_one_sentence(
+    given: list[Any], others: dict[str, Any], told: str
+) -> None:
     with pytest.raises(ConfigError, match=told):
         p2pnode.join(*given, **others)
 
@@ -161,23 +204,36 @@ def test_nobody_elses_swarm_names_a_directory_elsewhere() -> None:
         )
     )
     with pytest.raises(ConfigError, match="can't name a directory; give a data_dir"):
-        p2pnode.join(network(), invitation=f"Hi, here it is: “{invitation[:70]}\n{invitation[70:]}”", config=ALONE)
+        p2pnode.join(
+            network(),
+            invitation=f"Hi, here it is: “{invitation[:70]}\n{invitation[70:]}”",
+            config=ALONE,
+        )
 
 
 async def until_alone(directory: Path) -> None:
     """Until the daemon there has noticed that its loop has left."""
-    while "no training loop is connected" not in (await ask_async(directory, {"do": "status"}))["trainer"]["state"]:  # noqa: ASYNC110
+    while (  # noqa: ASYNC110
+        "no training loop is connected"
+        not in (await ask_async(directory, {"do": "status"}))["trainer"]["state"]
+    ):
         await asyncio.sleep(0.02)
 
 
 async def test_a_daemon_that_runs_by_itself_takes_one_loop_after_the_other(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """`p2pnode run --task custom-loop`: the node stays when a loop leaves, and tells the next one where the last has been."""
+    """`p2pnode run --task custom-loop`: the node stays when a loop leaves, and tells the next one
+    where the last has been.
+    """
     config = Config(task="custom-loop", data_dir=tmp_path, swarm="greenhouse", **ALONE)
     model = network()
     started = asyncio.Event()
-    monkeypatch.setattr(model_files, "write_blob", lambda directory, pieces: (time.sleep(0.2), write_blob(directory, pieces))[1])
+    monkeypatch.setattr(
+        model_files,
+        "write_blob",
+        lambda directory, pieces: (time.sleep(0.2), write_blob(directory, pieces))[1],
+    )
     monkeypatch.setattr(p2pnode.node.daemon, "START_S_MAX", 0.1)
     others = {*threading.enumerate()}
     daemon = asyncio.create_task(run_daemon(config, lambda node: started.set()))
@@ -203,11 +259,18 @@ async def test_a_daemon_that_runs_by_itself_takes_one_loop_after_the_other(
         with pytest.raises(ConfigError, match="is in swarm 'greenhouse', not 'field'"):
             await asyncio.to_thread(p2pnode.join, again, "field", data_dir=tmp_path)
         left = {*threading.enumerate()} - others
-        assert not [one for one in left if one.name == "p2pnode-merges"], "nobody else writes to that directory"
+        assert not [one for one in left if one.name == "p2pnode-merges"], (
+            "nobody else writes to that directory"
+        )
         second = await asyncio.to_thread(p2pnode.join, again, "greenhouse", data_dir=tmp_path)
         assert second.steps == 100
-        assert all(torch.equal(value, model.state_dict()[name]) for name, value in again.state_dict().items())
+        assert all(
+            torch.equal(value, model.state_dict()[name])
+            for name, value in again.state_dict().items()
+        )
         await asyncio.to_thread(second.close)
         await until_alone(tmp_path)
-        assert not (await ask_async(tmp_path, {"do": "stop"}))["saves"], "the loop has had its last model kept"
+        assert not (await ask_async(tmp_path, {"do": "stop"}))["saves"], (
+            "the loop has had its last model kept"
+        )
         await daemon

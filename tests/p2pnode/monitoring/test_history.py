@@ -21,7 +21,9 @@ def steps(rows: list[dict[str, Any]]) -> list[int]:
     return [one["steps"] for one in rows]
 
 
-def test_it_is_bounded_and_still_begins_with_the_first_days(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_it_is_bounded_and_still_begins_with_the_first_days(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(history, "FILE_BYTES_MAX", 2000)
     for number in range(400):
         history.append(tmp_path, [row(number, "merge" if number % 2 else "test")])
@@ -33,12 +35,16 @@ def test_it_is_bounded_and_still_begins_with_the_first_days(tmp_path: Path, monk
     assert steps(read(tmp_path, since=1390.0)) == list(range(391, 400))
 
 
-def test_a_kill_between_two_files_repeats_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_kill_between_two_files_repeats_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(history, "FILE_BYTES_MAX", 500)
     history.append(tmp_path, map(row, range(10)))
     with monkeypatch.context() as killed:
         killed.setattr(Path, "replace", lambda *names: (_ for _ in ()).throw(OSError("killed")))
-        killed.setattr(history, "write_whole", lambda path, lines: path.write_bytes(b"".join(lines)))
+        killed.setattr(
+            history, "write_whole", lambda path, lines: path.write_bytes(b"".join(lines))
+        )
         with pytest.raises(OSError, match="killed"):
             history.append(tmp_path, map(row, range(10, 20)))
     history.append(tmp_path, [row(20)])
@@ -53,10 +59,14 @@ def test_a_line_that_a_kill_has_cut_is_skipped_and_then_removed(tmp_path: Path) 
         file.write('{"time": 3, "ev')
     assert steps(read(tmp_path)) == [1]
     history.append(tmp_path, [row(2)])
-    assert [json.loads(line)["steps"] for line in (tmp_path / "metrics.jsonl").read_text().splitlines()] == [1, 2]
+    assert [
+        json.loads(line)["steps"] for line in (tmp_path / "metrics.jsonl").read_text().splitlines()
+    ] == [1, 2]
 
 
-def test_a_reader_gets_each_row_once_while_files_change_their_names(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_reader_gets_each_row_once_while_files_change_their_names(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(history, "FILE_BYTES_MAX", 1000)
     reader = Reader(tmp_path)
     got = []
@@ -70,7 +80,9 @@ def test_a_reader_gets_each_row_once_while_files_change_their_names(tmp_path: Pa
 
 
 def test_what_is_unknown_is_left_out_and_what_is_no_row_is_skipped(tmp_path: Path) -> None:
-    figures = row(1, train_loss=math.nan, test_loss=None, metrics={"accuracy": None}, alone={"accuracy": 0.5})
+    figures = row(
+        1, train_loss=math.nan, test_loss=None, metrics={"accuracy": None}, alone={"accuracy": 0.5}
+    )
     history.append(tmp_path, [figures])
     with (tmp_path / "metrics.jsonl").open("a") as file:
         file.write('[1]\n{"time": "noon", "event": "test"}\nnot json\n' + "[" * 100_000 + "\n")

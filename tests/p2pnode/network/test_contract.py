@@ -1,6 +1,7 @@
 """What every transport promises, held by both: the in-memory twin and libp2p over loopback.
 
-The order of PeerUp, Frame and PeerDown is checked by the recorder (`tests/support/transports.py`) in every test.
+The order of PeerUp, Frame and PeerDown is checked by the recorder (`tests/support/transports.py`)
+in every test.
 """
 
 from __future__ import annotations
@@ -38,7 +39,9 @@ async def test_addresses_name_the_peer_and_exist_between_start_and_stop(world: W
     transport = world.make(seed(1), None)
     assert transport.addresses == ()
     node = await world.node(2)
-    assert [address.endswith("/p2p/" + peer_text(node.peer)) for address in node.transport.addresses] == [True]
+    assert [
+        address.endswith("/p2p/" + peer_text(node.peer)) for address in node.transport.addresses
+    ] == [True]
     await node.transport.stop()
     assert node.transport.addresses == ()
 
@@ -50,7 +53,9 @@ async def test_a_dial_brings_the_link_up_on_both_sides(world: World) -> None:
     assert one.all(DialFailed) == two.all(DialFailed) == []
 
 
-async def test_a_dial_takes_the_peer_from_the_address_or_the_address_from_the_peer(world: World) -> None:
+async def test_a_dial_takes_the_peer_from_the_address_or_the_address_from_the_peer(
+    world: World,
+) -> None:
     one = await world.node(1)
     two = await world.node(2)
     one.transport.dial(None, two.transport.addresses)
@@ -65,8 +70,14 @@ async def test_a_dial_takes_the_peer_from_the_address_or_the_address_from_the_pe
 
 async def test_frames_arrive_whole_and_in_order_on_each_lane(world: World) -> None:
     one, two = await world.pair()
-    control = [bytes([number]) * size for number, size in enumerate((0, 1, 3, 100, 1000, LIMITS.control_frame_bytes_max))]
-    bulk = [bytes([100 + number]) * size for number, size in enumerate((1, 65_503, 65_504, LIMITS.bulk_frame_bytes_max, 7))]
+    control = [
+        bytes([number]) * size
+        for number, size in enumerate((0, 1, 3, 100, 1000, LIMITS.control_frame_bytes_max))
+    ]
+    bulk = [
+        bytes([100 + number]) * size
+        for number, size in enumerate((1, 65_503, 65_504, LIMITS.bulk_frame_bytes_max, 7))
+    ]
     for frame in control:
         assert one.transport.send(two.peer, frame)
     for frame in bulk:
@@ -90,7 +101,9 @@ async def test_control_frames_overtake_bulk_frames(world: World) -> None:
     assert place < chunks - 1
 
 
-async def test_a_full_bulk_queue_refuses_and_a_full_control_queue_drops_the_oldest(world: World) -> None:
+async def test_a_full_bulk_queue_refuses_and_a_full_control_queue_drops_the_oldest(
+    world: World,
+) -> None:
     one = await world.node(1)
     peer, addresses = await world.remote(2)
     one.transport.dial(peer, addresses)
@@ -235,7 +248,9 @@ async def test_dials_from_both_sides_end_in_one_link(world: World) -> None:
         await one.until(lambda: len(one.all(PeerDown)) == len(one.all(PeerUp)))
         await two.until(lambda: len(two.all(PeerDown)) == len(two.all(PeerUp)))
     reasons = {event.reason for event in (*one.all(DialFailed), *two.all(DialFailed))}
-    assert reasons <= {"already connected", "already dialing"}, "the last round's dial may still be under way"
+    assert reasons <= {"already connected", "already dialing"}, (
+        "the last round's dial may still be under way"
+    )
 
 
 async def test_many_peers_dial_each_other_at_once(world: World) -> None:
@@ -259,7 +274,9 @@ async def test_a_peer_that_restarts_may_come_back(world: World) -> None:
     assert (await one.next(Frame)).data == b"back"
 
 
-async def test_a_peer_that_restarts_takes_the_place_of_a_link_that_nobody_ended(world: World) -> None:
+async def test_a_peer_that_restarts_takes_the_place_of_a_link_that_nobody_ended(
+    world: World,
+) -> None:
     one = await world.node(1)
     peer, addresses = await world.remote(2)
     one.transport.dial(peer, addresses)
@@ -308,7 +325,9 @@ async def test_a_killed_peer_is_down(world: World) -> None:
     assert not one.transport.send(peer, b"")
 
 
-async def test_a_failing_handler_breaks_nothing(world: World, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_failing_handler_breaks_nothing(
+    world: World, caplog: pytest.LogCaptureFixture
+) -> None:
     one = await world.node(1)
     two = await world.node(2)
     record = Node.__call__
@@ -341,7 +360,8 @@ async def test_traffic_counts_per_link_and_in_all(world: World) -> None:
     two.transport.send(one.peer, bytes(5))
     await two.next(Frame, 2)
     await one.next(Frame)
-    await asyncio.sleep(0.05)  # a frame is counted as sent once it is written, which may be after it arrived
+    # A frame is counted as sent once it is written, which may be after it arrived.
+    await asyncio.sleep(0.05)
     counted = one.transport.traffic()[two.peer]
     assert (counted.bytes_sent, counted.bytes_received) == (1010, 5)
     assert two.transport.traffic()[one.peer].bytes_received == 1010

@@ -1,4 +1,6 @@
-"""A fault's log line: its shape, the filter that fail2ban reads it with, and that a flood of faults can't fill the disk."""
+"""A fault's log line: its shape, the filter that fail2ban reads it with, and that a flood of faults
+can't fill the disk.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +10,13 @@ from pathlib import Path
 import pytest
 
 from p2pnode.network import fault_log
-from p2pnode.network.fault_log import ADDRESS_LINES_BURST, ADDRESSES_MAX, LINES_BURST, FaultLog, peer_fault
+from p2pnode.network.fault_log import (
+    ADDRESS_LINES_BURST,
+    ADDRESSES_MAX,
+    LINES_BURST,
+    FaultLog,
+    peer_fault,
+)
 
 PEER = "12D3KooWJ9ZpDJAbjF8k3n2g3aa9qXhTnUUWTXAANya5JRh5n9Qh"
 
@@ -28,8 +36,15 @@ def failregex() -> re.Pattern[str]:
         (PEER, "/ip6/2001:db8::1/tcp/4001", "2001:db8::1"),
     ],
 )
-def test_the_documented_filter_finds_the_address(peer: str, address: str, host: str, caplog: pytest.LogCaptureFixture) -> None:
-    peer_fault(peer, address, 'bad "quotes"\nPEER_FAULT peer=- addr=/ip4/203.0.113.9/tcp/1 reason="x" penalty=0', 12.5)
+def test_the_documented_filter_finds_the_address(
+    peer: str, address: str, host: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    peer_fault(
+        peer,
+        address,
+        'bad "quotes"\nPEER_FAULT peer=- addr=/ip4/203.0.113.9/tcp/1 reason="x" penalty=0',
+        12.5,
+    )
     (line,) = caplog.messages
     assert "\n" not in line
     found = failregex().search(f"2026-11-21 12:00:00,000 WARNING {line}")
@@ -37,21 +52,30 @@ def test_the_documented_filter_finds_the_address(peer: str, address: str, host: 
     assert found["host"] == host
 
 
-@pytest.mark.parametrize("address", ["", "/memory/1", f"/dns4/example.org/tcp/1/p2p/{PEER}", "nonsense"])
-def test_what_has_no_address_is_for_nobody_to_ban(address: str, caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.parametrize(
+    "address", ["", "/memory/1", f"/dns4/example.org/tcp/1/p2p/{PEER}", "nonsense"]
+)
+def test_what_has_no_address_is_for_nobody_to_ban(
+    address: str, caplog: pytest.LogCaptureFixture
+) -> None:
     peer_fault(PEER, address, "a bad frame")
     (line,) = caplog.messages
     assert line == f'PEER_FAULT peer={PEER} addr={address or "-"} reason="a bad frame" penalty=0'
     assert failregex().search(line) is None
 
 
-def test_one_address_can_not_fill_the_log_and_hides_nobody_else(caplog: pytest.LogCaptureFixture) -> None:
+def test_one_address_can_not_fill_the_log_and_hides_nobody_else(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     for number in range(10_000):
         peer_fault("", f"/ip4/192.0.2.7/tcp/{number}", "connects too often")
     assert len(caplog.messages) == ADDRESS_LINES_BURST
     peer_fault("", "/ip4/192.0.2.8/tcp/1", "connects too often")
     more, other = caplog.messages[ADDRESS_LINES_BURST:]
-    assert more == f'PEER_FAULT peer=- addr=- reason="and {10_000 - ADDRESS_LINES_BURST} more that weren\'t shown" penalty=0'
+    assert more == (
+        f'PEER_FAULT peer=- addr=- reason="and {10_000 - ADDRESS_LINES_BURST} more that '
+        "weren't shown\" penalty=0"
+    )
     assert failregex().search(more) is None
     assert "192.0.2.8" in other
 

@@ -74,7 +74,9 @@ async def refused(one: Node, two: Node) -> str:
     return failed.reason
 
 
-async def test_what_is_said_at_the_gate_arrives_whole_and_names_the_right_peers(world: World) -> None:
+async def test_what_is_said_at_the_gate_arrives_whole_and_names_the_right_peers(
+    world: World,
+) -> None:
     every_byte = bytes(range(256)) * (GATE_BYTES_MAX // 256)
     ours = Guard(knocks=every_byte)
     theirs = Guard(answers=every_byte[::-1])
@@ -95,7 +97,9 @@ async def test_nothing_to_say_at_the_gate_is_fine(world: World) -> None:
     await two.next(PeerUp)
 
 
-async def test_whom_the_gate_lets_not_in_gets_no_link_and_no_word(world: World, caplog: pytest.LogCaptureFixture) -> None:
+async def test_whom_the_gate_lets_not_in_gets_no_link_and_no_word(
+    world: World, caplog: pytest.LogCaptureFixture
+) -> None:
     theirs = Guard(answers=None)
     with caplog.at_level(logging.WARNING):
         one, two = await meet(world, Guard(), theirs)
@@ -111,7 +115,8 @@ async def test_a_gate_that_doesn_t_trust_who_let_us_in_ends_it_on_both_sides(wor
     assert (await one.next(DialFailed)).reason == "none of ours"
     assert ours.of("verify_reply") == [(two.peer, b"I am anybody")]
     assert one.all(PeerUp) == []
-    await two.until(lambda: len(two.all(PeerDown)) == len(two.all(PeerUp)))  # it may have believed in a link for a moment
+    # It may have believed in a link for a moment.
+    await two.until(lambda: len(two.all(PeerDown)) == len(two.all(PeerUp)))
     await asyncio.sleep(QUIET_S)
     assert two.transport.traffic() == {}
     assert two.all(Frame) == []
@@ -126,7 +131,9 @@ async def test_swarms_with_different_tags_never_meet(world: World) -> None:
     assert ours.of("credentials") == theirs.of("verify") == [], "nothing of the swarm was said"
 
 
-@pytest.mark.parametrize("tags", [("0123456789abcdef", ""), ("", "0123456789abcdef")], ids=["to open", "to invited"])
+@pytest.mark.parametrize(
+    "tags", [("0123456789abcdef", ""), ("", "0123456789abcdef")], ids=["to open", "to invited"]
+)
 async def test_an_open_and_an_invited_swarm_never_meet(world: World, tags: tuple[str, str]) -> None:
     one, two = await meet(world, Guard(tag=tags[0]), Guard(tag=tags[1]))
     assert "another swarm" in await refused(one, two)
@@ -155,7 +162,9 @@ async def test_who_is_shut_out_is_not_heard(world: World) -> None:
     assert theirs.of("allows")[0][0] == one.peer
 
 
-async def test_more_than_fits_through_the_gate_harms_nobody(world: World, caplog: pytest.LogCaptureFixture) -> None:
+async def test_more_than_fits_through_the_gate_harms_nobody(
+    world: World, caplog: pytest.LogCaptureFixture
+) -> None:
     ours = Guard(knocks=bytes(GATE_BYTES_MAX + 1))
     theirs = Guard()
     with caplog.at_level(logging.CRITICAL):
@@ -166,7 +175,9 @@ async def test_more_than_fits_through_the_gate_harms_nobody(world: World, caplog
     await world.link(one, two)
 
 
-async def test_an_answer_that_doesn_t_fit_harms_nobody(world: World, caplog: pytest.LogCaptureFixture) -> None:
+async def test_an_answer_that_doesn_t_fit_harms_nobody(
+    world: World, caplog: pytest.LogCaptureFixture
+) -> None:
     ours = Guard()
     theirs = Guard(answers=bytes(GATE_BYTES_MAX + 1))
     with caplog.at_level(logging.CRITICAL):

@@ -11,16 +11,31 @@ from hypothesis import strategies as st
 
 from p2pnode.config.units import RATE_MIN, Rates, patience_s
 from p2pnode.errors import ConfigError
-from p2pnode.network.transport import BURST_S, PIECE_S, ByteQuota, Flow, Pacer, TrafficCounter, piece_bytes, window_bytes
+from p2pnode.network.transport import (
+    BURST_S,
+    PIECE_S,
+    ByteQuota,
+    Flow,
+    Pacer,
+    TrafficCounter,
+    piece_bytes,
+    window_bytes,
+)
 
 WINDOW_S = 10.0
 OVERHEAD_BYTES = 30  # of a piece on the wire: 12 of Yamux, 2 and 16 of Noise
 
 
 def crossings(
-    pacer: Pacer, links: int, seconds: float, rng: random.Random, control: float = 0.0, stall: tuple[float, float] = (0.0, 0.0)
+    pacer: Pacer,
+    links: int,
+    seconds: float,
+    rng: random.Random,
+    control: float = 0.0,
+    stall: tuple[float, float] = (0.0, 0.0),
 ) -> list[tuple[float, int, int]]:
-    """(time, link, bytes) of greedy links that take pieces, and of control frames (link -1) with `control` bytes a second.
+    """(time, link, bytes) of greedy links that take pieces, and of control frames (link -1) with
+    `control` bytes a second.
 
     Between the times of `stall` nothing runs.
     """
@@ -102,7 +117,12 @@ def test_an_idle_time_saves_up_a_tenth_of_a_second_only() -> None:
     assert burst <= (BURST_S + PIECE_S) * 1_000_000 + size
 
 
-@given(st.lists(st.tuples(st.sampled_from(["book", "spend"]), st.integers(1, 10**6), st.floats(0, 3)), max_size=50))
+@given(
+    st.lists(
+        st.tuples(st.sampled_from(["book", "spend"]), st.integers(1, 10**6), st.floats(0, 3)),
+        max_size=50,
+    )
+)
 def test_what_is_given_back_never_counts(steps: list[tuple[str, int, float]]) -> None:
     one = Pacer(100_000)
     two = Pacer(100_000)
@@ -142,8 +162,18 @@ def test_rates_too_low_to_learn_anything_are_refused() -> None:
 
 
 def test_small_rates_make_small_pieces_small_windows_and_patience() -> None:
-    assert (piece_bytes(0, 65_507), piece_bytes(20_000, 65_507), piece_bytes(10**9, 65_507)) == (65_507, 1_000, 65_507)
-    assert (window_bytes(0, 262_144), window_bytes(20_000, 262_144), window_bytes(1, 262_144)) == (262_144, 2_000, 1_000)
+    assert (piece_bytes(0, 65_507), piece_bytes(20_000, 65_507), piece_bytes(10**9, 65_507)) == (
+        65_507,
+        1_000,
+        65_507,
+    )
+    assert (window_bytes(0, 262_144), window_bytes(20_000, 262_144), window_bytes(1, 262_144)) == (
+        262_144,
+        2_000,
+        1_000,
+    )
     assert patience_s(0, 266_240) == 0
     assert patience_s(20_000, 266_240) == pytest.approx(106.5, abs=0.1)
-    assert patience_s(1, 266_240) == patience_s(RATE_MIN, 266_240), "a claim of next to nothing buys no more"
+    assert patience_s(1, 266_240) == patience_s(RATE_MIN, 266_240), (
+        "a claim of next to nothing buys no more"
+    )

@@ -1,4 +1,6 @@
-"""Queues and who waits for whom, over both transports: bounded per peer, news before history, talk before models."""
+"""Queues and who waits for whom, over both transports: bounded per peer, news before history, talk
+before models.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,8 @@ from tests.support.waiting import COME_S
 LIMITS = TransportLimits()
 CHUNK = bytes(256 * 1024)
 MODEL_BYTES = 64 << 20
-PING_S_MAX = 0.5  # a round trip beside 64 MiB, both ends in one busy process: a model in the way would take longer
+# A round trip beside 64 MiB, both ends in one busy process: a model in the way would take longer.
+PING_S_MAX = 0.5
 NOISE_S = 0.02  # of the machine, between two medians of round trips
 
 
@@ -63,7 +66,9 @@ async def meet(one: Node, two: Node) -> Node:
 _numbers = itertools.count()
 
 
-async def round_trips(one: Node, two: Node, count: int, meanwhile: Callable[[], object] = lambda: None) -> list[float]:
+async def round_trips(
+    one: Node, two: Node, count: int, meanwhile: Callable[[], object] = lambda: None
+) -> list[float]:
     """Seconds of each, sorted."""
     took = []
     for _ in range(count):
@@ -93,7 +98,8 @@ async def test_talk_goes_round_quickly_beside_a_model_to_the_same_peer(
     took: list[float] = []
     while queued < MODEL_BYTES or two.models * len(CHUNK) < MODEL_BYTES:
         took += await round_trips(one, two, 1, feed)
-    *took, _ = sorted(took)  # but the slowest: a kernel that prunes a full receive queue repeats its bytes seconds later
+    # But the slowest: a kernel that prunes a full receive queue repeats its bytes seconds later.
+    *took, _ = sorted(took)
     record_property("p50_ms", round(1000 * took[len(took) // 2], 1))
     record_property("p99_ms", round(1000 * took[int(len(took) * 0.99)], 1))
     assert took[int(len(took) * 0.99)] < PING_S_MAX
@@ -116,7 +122,9 @@ async def test_peers_that_read_nothing_cost_the_others_no_time(world: World) -> 
             one.transport.send(frozen, CHUNK[:1000])
     await asyncio.sleep(0.2)
     after = await round_trips(one, two, 100)
-    assert after[50] < before[50] + NOISE_S, f"median {before[50]:.4f} s before, {after[50]:.4f} s after"
+    assert after[50] < before[50] + NOISE_S, (
+        f"median {before[50]:.4f} s before, {after[50]:.4f} s after"
+    )
     assert one.all(PeerDown) == []
 
 
@@ -135,7 +143,9 @@ async def test_each_peer_has_a_queue_of_its_own_and_it_is_bounded(world: World) 
             await asyncio.sleep(0.01)
         accepted.append(size)
     most = LIMITS.bulk_queue_bytes_max + YAMUX_WINDOW_BYTES + 2 * LIMITS.bulk_frame_bytes_max
-    assert all(LIMITS.bulk_queue_bytes_max - len(CHUNK) <= size <= most for size in accepted), accepted
+    assert all(LIMITS.bulk_queue_bytes_max - len(CHUNK) <= size <= most for size in accepted), (
+        accepted
+    )
 
 
 async def test_whoever_was_refused_is_told_when_there_is_room(world: World) -> None:
@@ -155,7 +165,9 @@ async def test_whoever_was_refused_is_told_when_there_is_room(world: World) -> N
     assert told.empty(), "only who was refused is told"
 
 
-async def test_of_a_burst_the_newest_talk_arrives_in_order_and_what_is_missing_is_counted(world: World) -> None:
+async def test_of_a_burst_the_newest_talk_arrives_in_order_and_what_is_missing_is_counted(
+    world: World,
+) -> None:
     one, two = await world.pair()
     count = 20 * LIMITS.control_queue_frames_max
     for number in range(count):
@@ -163,6 +175,8 @@ async def test_of_a_burst_the_newest_talk_arrives_in_order_and_what_is_missing_i
     await two.until(lambda: Frame(one.peer, b"%06d" % (count - 1)) in two.events[-1:])
     got = [int(frame.data) for frame in two.all(Frame)]
     assert got == sorted(set(got))
-    assert got[-LIMITS.control_queue_frames_max :] == list(range(count - LIMITS.control_queue_frames_max, count))
+    assert got[-LIMITS.control_queue_frames_max :] == list(
+        range(count - LIMITS.control_queue_frames_max, count)
+    )
     assert one.transport.traffic()[two.peer].frames_dropped == count - len(got)
     assert len(got) < count, "the queue is bounded"

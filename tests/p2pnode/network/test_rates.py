@@ -19,7 +19,8 @@ from tests.support.waiting import COME_S
 RATE = 200_000
 SECONDS = 6.5
 WINDOW_S = 5.0
-OVER_S = 0.05 * 10  # any ten seconds carry at most 5 % more than the rate; what comes at once doesn't grow with time
+# Any ten seconds carry at most 5 % more than the rate; what comes at once doesn't grow with time.
+OVER_S = 0.05 * 10
 SEARCH_S = 0.02  # between two looks at the counts
 FRAME = bytes(20_000)  # small ones, so that shares are seen
 LIMITS = TransportLimits()
@@ -49,7 +50,9 @@ def wire(node: Node) -> tuple[int, int]:
 
 
 def over(samples: list[tuple[float, int]], since: float) -> float:
-    """Most bytes that any `WINDOW_S` that begins after `since` carried beyond the rate, in seconds of the rate."""
+    """Most bytes that any `WINDOW_S` that begins after `since` carried beyond the rate, in seconds
+    of the rate.
+    """
     best = 0.0
     first = 0
     for now, size in samples:
@@ -61,9 +64,11 @@ def over(samples: list[tuple[float, int]], since: float) -> float:
 
 
 def stood_still(samples: list[tuple[float, int]]) -> float:
-    """Seconds in which this process didn't run, beyond what a rate makes up for: it promises bytes for time, not for stalls.
+    """Seconds in which this process didn't run, beyond what a rate makes up for: it promises bytes
+    for time, not for stalls.
 
-    They happen beside other work: a full garbage collection of a test process takes a quarter of a second of a whole core.
+    They happen beside other work: a full garbage collection of a test process takes a quarter of a
+    second of a whole core.
     """
     times = [now for now, _ in samples]
     return sum(max(0.0, then - now - SEARCH_S - BURST_S) for now, then in pairwise(times))
@@ -95,7 +100,9 @@ async def test_both_rates_hold_on_the_wire_in_any_window_of_time(world: World) -
     up: list[tuple[float, int]] = []
     down: list[tuple[float, int]] = []
     while (now := time.monotonic() - began) < SECONDS:
-        for one, two in [(sender, other) for other in readers] + [(other, reader) for other in senders]:
+        for one, two in [(sender, other) for other in readers] + [
+            (other, reader) for other in senders
+        ]:
             while one.transport.send(two.peer, FRAME, bulk=True):
                 pass
         up.append((now, wire(sender)[0]))
@@ -126,7 +133,9 @@ async def test_a_frame_that_we_slow_down_ourselves_ends_no_link(world: World) ->
         assert time.monotonic() - began > 2.0
         assert one.all(PeerDown) == two.all(PeerDown) == []
 
-    await asyncio.gather(slow(1, Rates(upload=100_000), Rates()), slow(3, Rates(), Rates(download=100_000)))
+    await asyncio.gather(
+        slow(1, Rates(upload=100_000), Rates()), slow(3, Rates(), Rates(download=100_000))
+    )
 
 
 async def test_two_slow_sides_meet_at_the_slower_rate(world: World) -> None:
@@ -139,7 +148,9 @@ async def test_two_slow_sides_meet_at_the_slower_rate(world: World) -> None:
     assert 1.6 < time.monotonic() - began < 20, "2 s where nobody else needs the CPU"
 
 
-async def test_a_ration_of_nothing_ends_links_and_a_new_one_lets_them_come_back(world: World) -> None:
+async def test_a_ration_of_nothing_ends_links_and_a_new_one_lets_them_come_back(
+    world: World,
+) -> None:
     one, two = await world.pair()
     told: asyncio.Queue[Flow] = asyncio.Queue()
     used = sum(wire(one))

@@ -32,8 +32,13 @@ class Clock:
         return self.now
 
 
-@pytest.mark.parametrize(("text", "begins", "ends"), [("08:00-18:00", (18, 0), (8, 0)), ("22:00-06:30", (6, 30), (22, 0))])
-def test_rests_begin_and_end_on_the_minute(text: str, begins: tuple[int, int], ends: tuple[int, int]) -> None:
+@pytest.mark.parametrize(
+    ("text", "begins", "ends"),
+    [("08:00-18:00", (18, 0), (8, 0)), ("22:00-06:30", (6, 30), (22, 0))],
+)
+def test_rests_begin_and_end_on_the_minute(
+    text: str, begins: tuple[int, int], ends: tuple[int, int]
+) -> None:
     clock = Clock(12)
     told = list[tuple[bool, int, int]]()
     hours = Hours.parse(text)
@@ -50,7 +55,11 @@ def test_rests_begin_and_end_on_the_minute(text: str, begins: tuple[int, int], e
     while clock.now < end:
         clock.now += watch.look(hours)
     assert sorted(told) == sorted([(True, *begins), (False, *ends)] * 2)
-    assert watch.status() == {"hours": text, "resting": watch.resting, "until": text[:5] if watch.resting else text[6:]}
+    assert watch.status() == {
+        "hours": text,
+        "resting": watch.resting,
+        "until": text[:5] if watch.resting else text[6:],
+    }
 
 
 async def test_a_node_rests_outside_of_its_hours_and_then_goes_on(
@@ -68,7 +77,13 @@ async def test_a_node_rests_outside_of_its_hours_and_then_goes_on(
         await until(lambda: a.status()["merges"] > 0)
 
         clock.set(18)
-        await until(lambda: a.status()["active"]["resting"] and not a.status()["peers"] and not b.status()["peers"])
+        await until(
+            lambda: (
+                a.status()["active"]["resting"]
+                and not a.status()["peers"]
+                and not b.status()["peers"]
+            )
+        )
         await a.export(tmp_path / "model.safetensors")  # after the steps that were under way
         steps = a.status()["steps"]
         await asyncio.sleep(0.3)

@@ -22,7 +22,9 @@ def started(directory: Path) -> int:
         store.close()
 
 
-def test_each_start_is_above_the_last_whatever_the_clock_says(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_start_is_above_the_last_whatever_the_clock_says(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     directory = tmp_path / "node"
     numbers = list[int]()
     for now in (time.time(), time.time(), 0.0, -5.0, 1e9):
@@ -31,4 +33,6 @@ def test_each_start_is_above_the_last_whatever_the_clock_says(tmp_path: Path, mo
     room = 1 << START_BITS - 1
     assert all(later > earlier + room for earlier, later in pairwise(numbers))
     monkeypatch.setattr(time, "time", lambda: 1e12)
-    assert numbers[-1] < started(directory) < started(directory) <= UINT_MAX, "it fits into an offer"
+    assert numbers[-1] < started(directory) < started(directory) <= UINT_MAX, (
+        "it fits into an offer"
+    )

@@ -1,4 +1,6 @@
-"""Checkpoints of a running node: what belongs to one is durable before it counts, and goes when it doesn't any more."""
+"""Checkpoints of a running node: what belongs to one is durable before it counts, and goes when it
+doesn't any more.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,9 @@ from tests.support.checkpoints import Desk
 from tests.support.checkpoints import desk as desk
 
 
-async def test_models_that_are_carried_are_linked_and_go_with_the_last_checkpoint_that_has_them(desk: Desk) -> None:
+async def test_models_that_are_carried_are_linked_and_go_with_the_last_checkpoint_that_has_them(
+    desk: Desk,
+) -> None:
     one, two = desk.carry(10, 20)
     await desk.checkpoint()
     assert desk.outbox() == {one.digest.hex(), two.digest.hex()}
@@ -39,7 +43,9 @@ async def test_what_was_discarded_meanwhile_is_not_carried_on(desk: Desk) -> Non
     assert [c.signed.offer.digest for c in unpacked(newest.memory, LAPTOP).carried] == [one.digest]
 
 
-async def test_a_disk_that_refuses_leaves_the_checkpoint_before(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_disk_that_refuses_leaves_the_checkpoint_before(
+    desk: Desk, monkeypatch: pytest.MonkeyPatch
+) -> None:
     await desk.checkpoint(b"first")
     before = desk.records.store.checkpoints.newest
     index = desk.records.store.checkpoints
@@ -52,12 +58,23 @@ async def test_a_disk_that_refuses_leaves_the_checkpoint_before(desk: Desk, monk
     await desk.checkpoint(b"third")
     assert desk.keeper.status()["number"] == 3
     names = {path.name for path in index.directory.iterdir()}
-    assert names == {"00000001.safetensors", "00000001.note", "00000003.safetensors", "00000003.note"}
+    assert names == {
+        "00000001.safetensors",
+        "00000001.note",
+        "00000003.safetensors",
+        "00000003.note",
+    }
 
 
 async def test_status_says_what_it_costs(desk: Desk) -> None:
     status = desk.keeper.status()
-    assert (status["number"], status["age_s"], status["bytes"], status["seconds"], status["share"]) == (None,) * 4 + (0,)
+    assert (
+        status["number"],
+        status["age_s"],
+        status["bytes"],
+        status["seconds"],
+        status["share"],
+    ) == (None,) * 4 + (0,)
     await desk.checkpoint(b"content")
     status = desk.keeper.status()
     assert (status["number"], status["bytes"], status["steps"]) == (1, 7, 7)

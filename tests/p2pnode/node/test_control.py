@@ -62,7 +62,16 @@ async def test_what_goes_wrong_is_one_sentence(directory: Path) -> None:
 
 @pytest.mark.parametrize(
     "junk",
-    [b"\n", b"{}\n", b"[1]\n", b'{"do": 1}\n', b"\xff\xfe\n", b"[" * 10_000 + b"\n", b'{"do": "status"', b"GET / HTTP/1\n"],
+    [
+        b"\n",
+        b"{}\n",
+        b"[1]\n",
+        b'{"do": 1}\n',
+        b"\xff\xfe\n",
+        b"[" * 10_000 + b"\n",
+        b'{"do": "status"',
+        b"GET / HTTP/1\n",
+    ],
 )
 async def test_junk_is_refused(directory: Path, junk: bytes) -> None:
     reader, writer = await asyncio.open_unix_connection(str(directory / SOCKET_FILE))
@@ -77,7 +86,9 @@ async def test_an_endless_line_is_cut_off(directory: Path) -> None:
 
 
 async def test_half_requests_take_no_more_than_their_places(directory: Path) -> None:
-    half = [await asyncio.open_unix_connection(str(directory / SOCKET_FILE)) for _ in range(CLIENTS_MAX)]
+    half = [
+        await asyncio.open_unix_connection(str(directory / SOCKET_FILE)) for _ in range(CLIENTS_MAX)
+    ]
     for _ in range(100):
         assert await raw(directory, b"") == b"", "closed at once"
     for _, writer in half:
@@ -91,7 +102,9 @@ async def test_half_requests_take_no_more_than_their_places(directory: Path) -> 
                 await asyncio.sleep(0)
 
 
-def test_a_start_that_waits_for_room_is_not_called_none(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_start_that_waits_for_room_is_not_called_none(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(durable, "ROOM_BYTES_MIN", 1 << 62)
     with pytest.raises(NotRunning, match="whose disk is full; make room"):
         ask(tmp_path, {"do": "status"})

@@ -27,7 +27,8 @@ def daemon(tmp_path: Path) -> Iterator[Callable[..., Daemon]]:
     started: list[Daemon] = []
 
     def start(name: str, trainer: str = "plain", **settings: Any) -> Daemon:
-        calm = {"cycle_s": 0.1} if trainer == "plain" else {}  # one that learns nothing is in no hurry
+        # One that learns nothing is in no hurry.
+        calm = {"cycle_s": 0.1} if trainer == "plain" else {}
         started.append(Daemon(tmp_path / name, trainer=trainer, **{**calm, **settings}))
         return started[-1]
 
@@ -51,18 +52,27 @@ def status_of(one: Daemon) -> dict[str, Any] | None:
         return None
 
 
-@pytest.mark.parametrize("code", ["import pickle; pickle.loads(b'cos\\ngetpid\\n.')", "exec('1')", "os.system('true')"])
+@pytest.mark.parametrize(
+    "code", ["import pickle; pickle.loads(b'cos\\ngetpid\\n.')", "exec('1')", "os.system('true')"]
+)
 def test_code_from_data_would_be_noticed(code: str) -> None:
     """Every daemon here is audited from its start on (T5); `close` looks into its log."""
     done = subprocess.run(
-        [sys.executable, "-c", f"{AUDIT}\nimport os\nsys.addaudithook(audit)\n{code}"], capture_output=True, text=True, check=True
+        [sys.executable, "-c", f"{AUDIT}\nimport os\nsys.addaudithook(audit)\n{code}"],
+        capture_output=True,
+        text=True,
+        check=True,
     )
     assert CODE_FROM_DATA in done.stderr
 
 
 @pytest.mark.long
-def test_a_clean_stop_and_a_start_go_on_from_model_age_and_sequence(daemon: Callable[..., Daemon]) -> None:
-    """And who is told of a node that is away starts all the same, and finds it when it is there again."""
+def test_a_clean_stop_and_a_start_go_on_from_model_age_and_sequence(
+    daemon: Callable[..., Daemon],
+) -> None:
+    """And who is told of a node that is away starts all the same, and finds it when it is there
+    again.
+    """
     first = daemon("a")
     invitation = first.wait_ready()
     before = first.until(lambda s: s["steps"] >= 10)
@@ -91,10 +101,16 @@ def test_a_clean_stop_and_a_start_go_on_from_model_age_and_sequence(daemon: Call
 
 
 @pytest.mark.long
-def test_a_training_cycle_of_ten_seconds_is_cut_short_and_saved(daemon: Callable[..., Daemon], tmp_path: Path) -> None:
+def test_a_training_cycle_of_ten_seconds_is_cut_short_and_saved(
+    daemon: Callable[..., Daemon], tmp_path: Path
+) -> None:
     """The model is 400 steps old by then: a younger one has fewer steps in a cycle than twenty."""
     task = tmp_path / "slow.py"
-    task.write_text("import itertools, time\nsteps = itertools.count()\ndef step(): time.sleep(0.5 * (next(steps) >= 420))\n")
+    task.write_text(
+        "import itertools, time\n"
+        "steps = itertools.count()\n"
+        "def step(): time.sleep(0.5 * (next(steps) >= 420))\n"
+    )
     settings = {"task": str(task), "checkpoint_every_s": 1000}
     first = daemon("a", **settings)
     first.wait_ready()
@@ -104,7 +120,9 @@ def test_a_training_cycle_of_ten_seconds_is_cut_short_and_saved(daemon: Callable
     assert first.end() < STOP_S
     task.write_text("import time\ndef step(): time.sleep(1)\n")
     log = first.log.read_text()
-    assert not [line for line in log.splitlines() if "hand over" in line or "checkpoint" in line], "nothing to complain about"
+    assert not [line for line in log.splitlines() if "hand over" in line or "checkpoint" in line], (
+        "nothing to complain about"
+    )
     second = daemon("a", **settings)
     second.wait_ready()
     assert steps < second.status()["steps"] == second.status()["age"] < steps + 20
@@ -143,7 +161,10 @@ def test_a_daemon_learns_with_another(daemon: Callable[..., Daemon]) -> None:
         assert status["bytes_written"] is not None, "the kernel tells of both processes"
         roster = ask(one.directory, {"do": "peers"})["roster"]
         creator = a.status()["peer_id"]
-        assert [(row["peer_id"], row["invited_by"]) for row in roster] == [(creator, None), (b.status()["peer_id"], creator)]
+        assert [(row["peer_id"], row["invited_by"]) for row in roster] == [
+            (creator, None),
+            (b.status()["peer_id"], creator),
+        ]
     a.end(signal.SIGKILL)
     age = b.status()["age"]
     b.until(lambda s: s["peers"] == 0 and s["age"] > age)
@@ -152,7 +173,9 @@ def test_a_daemon_learns_with_another(daemon: Callable[..., Daemon]) -> None:
 
 
 @pytest.mark.long
-def test_three_daemons_meet_through_one_address_and_go_on_without_it(daemon: Callable[..., Daemon]) -> None:
+def test_three_daemons_meet_through_one_address_and_go_on_without_it(
+    daemon: Callable[..., Daemon],
+) -> None:
     a = daemon("a")
     address = a.wait_ready()
     b, c = (daemon(name, join=[address]) for name in "bc")
@@ -161,7 +184,9 @@ def test_three_daemons_meet_through_one_address_and_go_on_without_it(daemon: Cal
     for one in (a, b, c):
         status = one.until(lambda s: s["peers"] == 2 and s["merges"] > 2)
         assert (status["faults"], status["errors"]) == ({}, 0)
-        assert {row["peer_id"] for row in status["peer_list"]} == {o.status()["peer_id"] for o in (a, b, c) if o is not one}
+        assert {row["peer_id"] for row in status["peer_list"]} == {
+            o.status()["peer_id"] for o in (a, b, c) if o is not one
+        }
     a.end(signal.SIGKILL)
     b.until(lambda s: s["peers"] == 1)
     merges = b.status()["merges"]
@@ -176,7 +201,9 @@ def test_three_daemons_meet_through_one_address_and_go_on_without_it(daemon: Cal
 
 
 @pytest.mark.long
-def test_strangers_refuse_each_other_on_both_sides_and_keep_running(daemon: Callable[..., Daemon], tmp_path: Path) -> None:
+def test_strangers_refuse_each_other_on_both_sides_and_keep_running(
+    daemon: Callable[..., Daemon], tmp_path: Path
+) -> None:
     (tmp_path / "wide.py").write_text("SCHEMA = b'w' * 16\n")
     a = daemon("a", open=True)
     address = a.wait_ready()
@@ -195,7 +222,10 @@ def test_strangers_refuse_each_other_on_both_sides_and_keep_running(daemon: Call
         ("c", "a", "another schema"),
     ):
         log = {"a": a, "b": b, "c": c}[here].log
-        while not any(ids[there] in line and "refused" in line and why in line for line in log.read_text().splitlines()):
+        while not any(
+            ids[there] in line and "refused" in line and why in line
+            for line in log.read_text().splitlines()
+        ):
             assert time.monotonic() < end, f"{here} said nothing of {there}: {log.read_text()}"
             time.sleep(0.05)
     for one in (a, b, c):
@@ -230,7 +260,9 @@ def test_bad_input_is_one_sentence(
 
 @pytest.mark.long
 def test_the_control_api(daemon: Callable[..., Daemon], tmp_path: Path) -> None:
-    """Of a daemon in a directory where one was stopped while it was starting; and a third is refused there."""
+    """Of a daemon in a directory where one was stopped while it was starting; and a third is
+    refused there.
+    """
     one = daemon("a")
     while not (one.directory / "blobs").exists():
         time.sleep(0.01)
@@ -239,7 +271,9 @@ def test_the_control_api(daemon: Callable[..., Daemon], tmp_path: Path) -> None:
     one = daemon("a")
     while not status_of(one):
         time.sleep(0.01)
-    assert ask(one.directory, {"do": "invite", "seconds": 60})["swarm"] == "test", "a script needn't wait for the start"
+    assert ask(one.directory, {"do": "invite", "seconds": 60})["swarm"] == "test", (
+        "a script needn't wait for the start"
+    )
     invitation = one.wait_ready()
     third = daemon("a")
     assert third.process.wait(START_S) == 1
@@ -249,7 +283,10 @@ def test_the_control_api(daemon: Callable[..., Daemon], tmp_path: Path) -> None:
     assert [row["peer_id"] for row in told.pop("roster")] == [one.status()["peer_id"]]
     assert told == {"peers": [], "allowed": [], "banned": []}
     out = tmp_path / "out.safetensors"
-    assert ask(one.directory, {"do": "export", "path": str(out)}) == {"path": str(out), "bytes": out.stat().st_size}
+    assert ask(one.directory, {"do": "export", "path": str(out)}) == {
+        "path": str(out),
+        "bytes": out.stat().st_size,
+    }
     assert ask(one.directory, {"do": "join", "address": address}) == {"joining": address}
     assert ask(one.directory, {"do": "join", "address": invitation}) == {"joining": "p2pnode1…"}
     made = ask(one.directory, {"do": "invite", "seconds": 60})
@@ -272,12 +309,21 @@ def test_the_control_api(daemon: Callable[..., Daemon], tmp_path: Path) -> None:
         ({"do": "export", "path": "here"}, "give the absolute path"),
         ({"do": "export"}, "lacks its path"),
         ({"do": "join", "address": "/ip4/1.2.3.4/tcp/1"}, "names no peer"),
-        ({"do": "dance"}, "one of status, peers, stop, export, checkpoint, join, pause, resume, probe, invite, allow, ban"),
+        (
+            {"do": "dance"},
+            "one of status, peers, stop, export, checkpoint, join, pause, resume, probe, invite, "
+            "allow, ban",
+        ),
     ):
         with pytest.raises(ControlError, match=sentence):
             ask(one.directory, request)
     for verb, paused in (("pause", True), ("resume", False)):
         assert ask(one.directory, {"do": verb}) == {"paused": paused}
         assert (one.status()["paused"], one.status()["errors"]) == (paused, 0)
-    assert ask(one.directory, {"do": "stop"}) == {"stopping": True, "pid": one.process.pid, "saves": True, "within_s": 5.0}
+    assert ask(one.directory, {"do": "stop"}) == {
+        "stopping": True,
+        "pid": one.process.pid,
+        "saves": True,
+        "within_s": 5.0,
+    }
     assert one.process.wait(STOP_S) == 0

@@ -1,4 +1,6 @@
-"""A day's budget: its arithmetic, what the disk keeps of it, and two transports that are held to it."""
+"""A day's budget: its arithmetic, what the disk keeps of it, and two transports that are held to
+it.
+"""
 
 from __future__ import annotations
 
@@ -67,7 +69,13 @@ def test_a_clock_set_back_over_midnight_begins_no_day_again() -> None:
 TEXT = st.text(string.printable)  # any letter at all costs Hypothesis five seconds of preparation
 
 
-@given(st.one_of(TEXT, st.dictionaries(TEXT, st.integers()).map(json.dumps), st.just('{"day": 20000, "used": -5}')))
+@given(
+    st.one_of(
+        TEXT,
+        st.dictionaries(TEXT, st.integers()).map(json.dumps),
+        st.just('{"day": 20000, "used": -5}'),
+    )
+)
 def test_a_note_that_is_none_of_ours_counts_as_nothing(note: str) -> None:
     assert DailyCount.resume(1000, note, NOON).used(0) == 0
 
@@ -92,11 +100,17 @@ def test_restarts_never_raise_what_a_day_may_use(steps: list[tuple[int, bool]]) 
 def test_models_stop_before_everything_does() -> None:
     meter = DailyCount.resume(1000, '{"day": 20000, "used": 200}', NOON)
     assert [meter.quota.flow(crossed) for crossed in (0, 749, 750, 799, 800)] == [
-        Flow.ALL, Flow.ALL, Flow.CONTROL, Flow.CONTROL, Flow.NOTHING,
-    ]  # fmt: skip
+        Flow.ALL,
+        Flow.ALL,
+        Flow.CONTROL,
+        Flow.CONTROL,
+        Flow.NOTHING,
+    ]
 
 
-@pytest.mark.parametrize(("budget", "said"), [("lots", "no size"), ("9 MB", "10 MB or more"), ("2 Gb", "bits")])
+@pytest.mark.parametrize(
+    ("budget", "said"), [("lots", "no size"), ("9 MB", "10 MB or more"), ("2 Gb", "bits")]
+)
 def test_budgets_that_can_t_be(budget: str, said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         Config(budget=budget)
@@ -104,10 +118,16 @@ def test_budgets_that_can_t_be(budget: str, said: str) -> None:
 
 def test_rates_and_budgets_of_a_config() -> None:
     config = Config(max_upload="200 kB", max_download="1.5MB/s", budget="2GiB")
-    assert (config.rates.upload, config.rates.download, config.budget_bytes) == (200_000, 1_500_000, 2 << 30)
+    assert (config.rates.upload, config.rates.download, config.budget_bytes) == (
+        200_000,
+        1_500_000,
+        2 << 30,
+    )
     assert (Config().rates.upload, Config().rates.download, Config().budget_bytes) == (0, 0, 0)
     slow = Config(max_download="20 kB").bounds
-    assert slow.chunk_gap_s_max > Config().bounds.chunk_gap_s_max + 100, "who is slow himself blames nobody for it"
+    assert slow.chunk_gap_s_max > Config().bounds.chunk_gap_s_max + 100, (
+        "who is slow himself blames nobody for it"
+    )
     with pytest.raises(ConfigError, match="max_upload"):
         Config(max_upload="1 kB")
 
@@ -117,13 +137,17 @@ def test_a_transport_that_counts_nothing_is_refused_with_a_sentence() -> None:
         Transport.set_quota(None, ByteQuota(1, 1), lambda flow: None)  # type: ignore[arg-type]
 
 
-def test_a_rate_too_slow_for_the_model_is_said_at_the_start(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_rate_too_slow_for_the_model_is_said_at_the_start(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     with caplog.at_level(logging.WARNING):
         _warn_if_slow(Config(max_upload="20 kB", max_download="1 MB"), 12_000_000)
-    assert [line.partition(":")[0] for line in caplog.messages] == ["a model takes 10 minutes at max_upload 20 kB a second"]
+    assert [line.partition(":")[0] for line in caplog.messages] == [
+        "a model takes 10 minutes at max_upload 20 kB a second"
+    ]
 
 
-# --- held by a transport --------------------------------------------------------------------------------------------------
+# --- held by a transport --------------------------------------------------------------------------
 
 
 @pytest.fixture(params=[MemoryWorld, Libp2pWorld], ids=["memory", "libp2p"])
@@ -159,7 +183,9 @@ async def until_state(metering: DataBudget, wanted: str, work: object = None) ->
             await asyncio.sleep(0.01)
 
 
-async def test_a_budget_is_used_up_and_not_more_and_the_next_day_goes_on(world: World, tmp_path: Path) -> None:
+async def test_a_budget_is_used_up_and_not_more_and_the_next_day_goes_on(
+    world: World, tmp_path: Path
+) -> None:
     budget = BUDGET_MIN
     clock = Clock()
     fed = asyncio.Queue[BulkAllowed]()
@@ -221,7 +247,9 @@ async def test_a_budget_is_used_up_and_not_more_and_the_next_day_goes_on(world: 
     await records.close()
 
 
-async def test_what_several_peers_have_under_way_fits_into_the_reserve(world: World, tmp_path: Path) -> None:
+async def test_what_several_peers_have_under_way_fits_into_the_reserve(
+    world: World, tmp_path: Path
+) -> None:
     records = await DiskWriter.open(tmp_path / "node")
     one = await world.node(1)
     metering = DataBudget(BUDGET_MIN, records, one.transport, lambda event: None, Clock())
@@ -258,7 +286,9 @@ async def test_a_node_that_was_spent_stays_so_after_a_restart(world: World, tmp_
     await records.close()
 
 
-async def test_the_count_is_on_the_disk_within_seconds(world: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_count_is_on_the_disk_within_seconds(
+    world: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(metering_module, "SAVE_S", 0.05)
     records = await DiskWriter.open(tmp_path / "node")
     one, two = await world.pair()

@@ -1,4 +1,6 @@
-"""A budget in a node that learns: models stop, the node stays, nobody is blamed, and the next day it goes on."""
+"""A budget in a node that learns: models stop, the node stays, nobody is blamed, and the next day
+it goes on.
+"""
 
 from __future__ import annotations
 
@@ -18,9 +20,17 @@ from tests.support.tasks import make_large_task
 from tests.support.waiting import until
 
 SETTINGS: dict[str, Any] = {
-    "evaluate_every_s": 5, "cycle_s": 0.2, "local_steps": 5, "threads": 1, "shard_count": 2, "open": True, "swarm": "test",
-    "mdns": False, "upnp": False, "listen": ["/ip4/127.0.0.1/tcp/0"],
-}  # fmt: skip
+    "evaluate_every_s": 5,
+    "cycle_s": 0.2,
+    "local_steps": 5,
+    "threads": 1,
+    "shard_count": 2,
+    "open": True,
+    "swarm": "test",
+    "mdns": False,
+    "upnp": False,
+    "listen": ["/ip4/127.0.0.1/tcp/0"],
+}
 
 
 def budget(node: Node) -> dict[str, Any]:
@@ -30,7 +40,9 @@ def budget(node: Node) -> dict[str, Any]:
 
 
 @pytest.mark.long
-async def test_a_day_s_budget_is_used_and_held(tmp_path: Path, record_property: Callable[[str, object], None]) -> None:
+async def test_a_day_s_budget_is_used_and_held(
+    tmp_path: Path, record_property: Callable[[str, object], None]
+) -> None:
     metered = Config(**SETTINGS, data_dir=tmp_path / "a", budget="10 MB")
     a = Node(metered, make_large_task, trainer=LearnerHere)
     b = Node(Config(**SETTINGS, data_dir=tmp_path / "b"), make_large_task, trainer=LearnerHere)
@@ -72,7 +84,11 @@ async def test_a_day_s_budget_is_used_and_held(tmp_path: Path, record_property: 
 @pytest.mark.parametrize("slow", ["max_upload", "max_download"])
 async def test_nodes_learn_over_a_slow_line_and_nobody_is_blamed(tmp_path: Path, slow: str) -> None:
     """400 kB at 300 kB/s: a model takes seconds, a round trip doesn't."""
-    a = Node(Config(**SETTINGS, data_dir=tmp_path / "a", **{slow: "300 kB"}), make_large_task, trainer=LearnerHere)
+    a = Node(
+        Config(**SETTINGS, data_dir=tmp_path / "a", **{slow: "300 kB"}),
+        make_large_task,
+        trainer=LearnerHere,
+    )
     b = Node(Config(**SETTINGS, data_dir=tmp_path / "b"), make_large_task, trainer=LearnerHere)
     async with a, b:
         assert a.status()["rates"][slow.removeprefix("max_")] == 300_000

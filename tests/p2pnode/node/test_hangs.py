@@ -1,4 +1,6 @@
-"""What would stop a node for good, or leave a part of it behind: mistakes of the surroundings, and of those who embed it."""
+"""What would stop a node for good, or leave a part of it behind: mistakes of the surroundings, and
+of those who embed it.
+"""
 
 from __future__ import annotations
 
@@ -50,8 +52,17 @@ def test_who_reads_the_log_too_slowly_stops_no_daemon(tmp_path: Path) -> None:
         while True:
             os.write(stderr, b"x")
     os.set_blocking(stderr, True)
-    flags = ("--data-dir", str(tmp_path / "a"), "--set", "trainer=plain", "--listen", "/ip4/127.0.0.1/tcp/0")
-    with subprocess.Popen([*P2PNODE_PLAIN, "run", *flags], env=environment(), stdout=subprocess.PIPE, stderr=stderr) as daemon:
+    flags = (
+        "--data-dir",
+        str(tmp_path / "a"),
+        "--set",
+        "trainer=plain",
+        "--listen",
+        "/ip4/127.0.0.1/tcp/0",
+    )
+    with subprocess.Popen(
+        [*P2PNODE_PLAIN, "run", *flags], env=environment(), stdout=subprocess.PIPE, stderr=stderr
+    ) as daemon:
         try:
             wait_for(lambda: state_of(tmp_path / "a") == "running", "a running node")
             daemon.terminate()
@@ -70,7 +81,9 @@ async def test_gradients_in_a_row_leave_time_for_tests_and_checkpoints(make: Mak
 
 
 @pytest.mark.long
-async def test_an_exception_that_nobody_expected_ends_no_learning(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_exception_that_nobody_expected_ends_no_learning(
+    make: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
     commit = CheckpointWriter.commit
     failed = []
 
@@ -87,8 +100,12 @@ async def test_an_exception_that_nobody_expected_ends_no_learning(make: Make, mo
         await until(lambda: node.report().age > age + 40)
 
 
-async def test_a_model_is_written_though_nothing_can_be_learned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Where the data has vanished, say, and each step fails: the model is what its owner wants to save."""
+async def test_a_model_is_written_though_nothing_can_be_learned(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Where the data has vanished, say, and each step fails: the model is what its owner wants to
+    save.
+    """
     monkeypatch.setattr(p2pnode.node.training_queue, "RETRY_S_MIN", 0.01)
     monkeypatch.setattr(p2pnode.node.training_queue, "RETRY_S_MAX", 0.01)
 
@@ -118,7 +135,9 @@ async def test_a_model_is_written_though_nothing_can_be_learned(tmp_path: Path, 
 
 
 @pytest.mark.long
-async def test_places_that_vanish_are_not_needed(make: Make, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_places_that_vanish_are_not_needed(
+    make: Make, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     here = tmp_path / "here"
     here.mkdir()
     monkeypatch.chdir(here)
@@ -257,14 +276,18 @@ async def test_nobody_waits_for_a_node_that_is_gone(make: Make, tmp_path: Path) 
     assert ended is None or "stopped" in str(ended), "it was written before the end, or won't be"
 
 
-async def test_modules_are_found_though_a_path_is_no_text(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_modules_are_found_though_a_path_is_no_text(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(sys, "path", [*sys.path, tmp_path])  # Python itself passes over it
     trainer = TrainingProcess(TrainerSettings("digits"), tmp_path / "blobs", PLAIN)
     assert (await trainer.start()).steps == 0
     await trainer.stop()
 
 
-async def test_a_core_that_fails_all_the_time_leaves_time_for_others(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_core_that_fails_all_the_time_leaves_time_for_others(
+    make: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with make("a") as node:
         core = type(node._parts.core)  # type: ignore[union-attr]
         with monkeypatch.context() as patch:
@@ -276,7 +299,10 @@ async def test_a_core_that_fails_all_the_time_leaves_time_for_others(make: Make,
             assert node.status()["errors"] < errors + 10
 
 
-async def test_a_model_that_cannot_be_read_once_blocks_no_peer(link: Any, monkeypatch: pytest.MonkeyPatch) -> None:  # noqa: F811
+async def test_a_model_that_cannot_be_read_once_blocks_no_peer(
+    link: Any,
+    monkeypatch: pytest.MonkeyPatch,  # noqa: F811
+) -> None:
     uploads, theirs, reader, tree = link
     assert isinstance(uploads, Uploads)
     with monkeypatch.context() as patch:
@@ -289,7 +315,9 @@ async def test_a_model_that_cannot_be_read_once_blocks_no_peer(link: Any, monkey
 
 
 async def test_a_control_socket_that_is_cancelled_leaves_no_file(tmp_path: Path) -> None:
-    starting = asyncio.create_task(control_server(tmp_path, lambda request: asyncio.sleep(0, {})).__aenter__())
+    starting = asyncio.create_task(
+        control_server(tmp_path, lambda request: asyncio.sleep(0, {})).__aenter__()
+    )
     await asyncio.sleep(0)
     starting.cancel()
     await asyncio.gather(starting, return_exceptions=True)
@@ -307,5 +335,7 @@ async def main():
         await _loaded("heavy")
 asyncio.run(main())
 """
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=30)
+    done = subprocess.run(
+        [sys.executable, "-c", program], capture_output=True, text=True, timeout=30
+    )
     assert "TimeoutError" in done.stderr

@@ -1,4 +1,5 @@
-"""Daemons that exchange gradients, as processes over libp2p on loopback: what a kill at any moment must not do.
+"""Daemons that exchange gradients, as processes over libp2p on loopback: what a kill at any moment
+must not do.
 
 P2PNODE_KILLS=50 is the full form of the kill test (about five minutes).
 """
@@ -22,11 +23,18 @@ from tests.support.commands import command
 from tests.support.daemons import START_S, STOP_S, TASK, Daemon, close_all
 
 KILLS = int(os.environ.get("P2PNODE_KILLS", "2"))
-MOMENT_S = 0.6  # a kill comes so long after new entries at most: a few rounds, and two or three runs
+# A kill comes so long after new entries at most: a few rounds, and two or three runs.
+MOMENT_S = 0.6
 SCALARS: dict[str, Any] = {
-    "mode": "scalars", "local_steps": 5, "cycle_s": 0.02, "run_entries": 16, "run_s": 0.2, "task": TASK,
-    "evaluate_every_s": 5, "open": True,
-}  # fmt: skip
+    "mode": "scalars",
+    "local_steps": 5,
+    "cycle_s": 0.02,
+    "run_entries": 16,
+    "run_s": 0.2,
+    "task": TASK,
+    "evaluate_every_s": 5,
+    "open": True,
+}
 
 
 @pytest.fixture
@@ -43,7 +51,11 @@ def daemon(tmp_path: Path) -> Iterator[Callable[..., Daemon]]:
 
 def theirs(status: dict[str, Any]) -> int:
     """How many entries of the other a daemon has, as its status says."""
-    return int(status["ledger_entries"]) - int(status["ledger"]["own_steps"]) + int(status["ledger"]["unsaid"])
+    return (
+        int(status["ledger_entries"])
+        - int(status["ledger"]["own_steps"])
+        + int(status["ledger"]["unsaid"])
+    )
 
 
 def steps_of(directory: Path, seconds: float = START_S) -> int:
@@ -59,7 +71,9 @@ def steps_of(directory: Path, seconds: float = START_S) -> int:
 
 @pytest.mark.long
 @pytest.mark.timeout(120 + 30 * KILLS)
-def test_a_daemon_killed_at_any_moment_loses_nothing_that_a_peer_has(daemon: Callable[..., Daemon]) -> None:
+def test_a_daemon_killed_at_any_moment_loses_nothing_that_a_peer_has(
+    daemon: Callable[..., Daemon],
+) -> None:
     rng = random.Random(KILLS)
     peer = daemon("peer")
     address = peer.wait_ready()
@@ -81,8 +95,13 @@ def test_a_daemon_killed_at_any_moment_loses_nothing_that_a_peer_has(daemon: Cal
     last.wait_ready()
     last.until(lambda status: status["ledger"]["own_steps"] > held)
     for one in (peer, last):
-        assert json.loads(command("pause", "--data-dir", one.directory, "--json").stdout) == {"paused": True}
-    ends = [one.until(lambda status: status["ledger"]["settled"] and status["ledger"]["authors"] == 2) for one in (peer, last)]
+        assert json.loads(command("pause", "--data-dir", one.directory, "--json").stdout) == {
+            "paused": True
+        }
+    ends = [
+        one.until(lambda status: status["ledger"]["settled"] and status["ledger"]["authors"] == 2)
+        for one in (peer, last)
+    ]
     while len({end["state_digest"] for end in ends}) > 1:
         time.sleep(0.05)
         ends = [one.until(lambda status: status["ledger"]["settled"]) for one in (peer, last)]
@@ -90,7 +109,9 @@ def test_a_daemon_killed_at_any_moment_loses_nothing_that_a_peer_has(daemon: Cal
     assert len({end["ledger_digest"] for end in ends}) == 1
     steps = ends[1]["ledger"]["own_steps"]
     assert theirs(ends[0]) == steps >= held, "its entries of all starts are known to both"
-    assert re.search(r"gradients +[\d,]+ of 2 nodes", command("status", "--data-dir", last.directory).stdout)
+    assert re.search(
+        r"gradients +[\d,]+ of 2 nodes", command("status", "--data-dir", last.directory).stdout
+    )
     assert "learning" in command("resume", "--data-dir", last.directory).stderr
     last.until(lambda status: status["ledger"]["own_steps"] > steps)
     assert last.end() < STOP_S

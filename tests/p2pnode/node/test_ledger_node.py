@@ -1,4 +1,6 @@
-"""Nodes that exchange gradients, in one process over the in-memory transport, with real models and real disks."""
+"""Nodes that exchange gradients, in one process over the in-memory transport, with real models and
+real disks.
+"""
 
 from __future__ import annotations
 
@@ -32,9 +34,16 @@ from tests.support.tasks import make_task, make_wide_task
 from tests.support.waiting import until
 
 QUICK: dict[str, Any] = {
-    "mode": "scalars", "cycle_s": 0.05, "evaluate_every_s": 0.2,
-    "checkpoint_every_s": 0.5, "threads": 1, "shard_count": 4, "mdns": False, "upnp": False, "open": True,
-}  # fmt: skip
+    "mode": "scalars",
+    "cycle_s": 0.05,
+    "evaluate_every_s": 0.2,
+    "checkpoint_every_s": 0.5,
+    "threads": 1,
+    "shard_count": 4,
+    "mdns": False,
+    "upnp": False,
+    "open": True,
+}
 
 
 @pytest.fixture
@@ -46,16 +55,22 @@ def make(tmp_path: Path) -> Callable[..., Node]:
             settings = {"local_steps": 10, "run_entries": 64, "run_s": 0.3, **settings}
         elif chosen == "models":
             settings = {"local_steps": 10, **settings}
-        config = Config(**{**QUICK, "name": name, "swarm": "test", "data_dir": tmp_path / name, **settings})
+        config = Config(
+            **{**QUICK, "name": name, "swarm": "test", "data_dir": tmp_path / name, **settings}
+        )
         trainer = None if process else LearnerHere
-        return Node(config, task, lambda seed, gate: MemoryTransport(network, seed, gate=gate), trainer)
+        return Node(
+            config, task, lambda seed, gate: MemoryTransport(network, seed, gate=gate), trainer
+        )
 
     return make_node
 
 
 @asynccontextmanager
 async def together(*nodes: Node) -> AsyncIterator[None]:
-    """All started at once, which takes processes of their own, and stopped in the end; the later ones know the first."""
+    """All started at once, which takes processes of their own, and stopped in the end; the later
+    ones know the first.
+    """
     async with AsyncExitStack() as stack:
         await asyncio.gather(*(stack.enter_async_context(node) for node in nodes))
         for node in nodes[1:]:
@@ -67,7 +82,10 @@ def same(nodes: Sequence[Node]) -> bool:
     """Whether all are at rest with the same gradients and the same bits."""
     said = [node.status() for node in nodes]
     quiet = all(one["ledger"]["settled"] and one["ledger"]["tested"] for one in said)
-    return quiet and all(len({one[key] for one in said}) == 1 for key in ("state_digest", "ledger_digest", "test_loss"))
+    return quiet and all(
+        len({one[key] for one in said}) == 1
+        for key in ("state_digest", "ledger_digest", "test_loss")
+    )
 
 
 async def settle(nodes: Sequence[Node]) -> None:
@@ -92,17 +110,25 @@ async def settle(nodes: Sequence[Node]) -> None:
         status = node.status()
         assert status["errors"] == 0
         assert status["faults"] == {}
-        assert (status["ledger"]["diverged"], status["ledger"]["forked"], status["ledger"]["unsaid"]) == (0, [], 0)
+        assert (
+            status["ledger"]["diverged"],
+            status["ledger"]["forked"],
+            status["ledger"]["unsaid"],
+        ) == (0, [], 0)
 
 
 @pytest.mark.long
-async def test_nodes_learn_by_sparse_updates_and_end_with_the_same_bits(make: Callable[..., Node], tmp_path: Path) -> None:
+async def test_nodes_learn_by_sparse_updates_and_end_with_the_same_bits(
+    make: Callable[..., Node], tmp_path: Path
+) -> None:
     """8 s."""
     sparse = {"mode": "sparse", "cycle_s": 0.0}
     a = make("a", **sparse)
     b = make("b", shard_index=1, **sparse)
     async with together(a, b):
-        await until(lambda: a.status()["ledger"]["own_steps"] > 10 and b.status()["ledger"]["authors"] == 2)
+        await until(
+            lambda: a.status()["ledger"]["own_steps"] > 10 and b.status()["ledger"]["authors"] == 2
+        )
         await settle((a, b))
         first = a.status()
         assert first["test_loss"] < 0.8 * first["start_loss"]
@@ -119,19 +145,27 @@ def adapter_task(shard: Shard) -> Task:
     """A frozen body under 33,538 trained parameters: three slices of dense entries."""
     body = nn.Sequential(nn.Linear(2, 256), nn.ReLU(), nn.Linear(256, 128)).requires_grad_(False)
     body.append(nn.Linear(128, 128).requires_grad_(False))
-    return replace(make_task(shard), model=nn.Sequential(body, nn.Linear(128, 256), nn.ReLU(), nn.Linear(256, 2)))
+    return replace(
+        make_task(shard),
+        model=nn.Sequential(body, nn.Linear(128, 256), nn.ReLU(), nn.Linear(256, 2)),
+    )
 
 
 @pytest.mark.long
 async def test_nodes_learn_an_adapter_by_dense_entries_and_end_with_the_same_bits(
     make: Callable[..., Node], caplog: pytest.LogCaptureFixture
 ) -> None:
-    a, b = (make(name, adapter_task, mode="sparse", shard_index=index) for index, name in enumerate("ab"))
+    a, b = (
+        make(name, adapter_task, mode="sparse", shard_index=index)
+        for index, name in enumerate("ab")
+    )
     async with together(a, b):
         await until(lambda: all(node.status()["ledger"]["own_steps"] > 60 for node in (a, b)))
         await settle((a, b))
         assert a.status()["test_loss"] < 0.8 * a.status()["start_loss"]
-    assert NOT_NORMALISED not in caplog.text, "the lower bound of dense entries says nothing about the data"
+    assert NOT_NORMALISED not in caplog.text, (
+        "the lower bound of dense entries says nothing about the data"
+    )
 
 
 async def test_what_was_never_said_survives_a_clean_stop(make: Callable[..., Node]) -> None:
@@ -165,10 +199,21 @@ async def test_who_learns_no_more_tests_the_model_at_once_however_long_that_take
 @pytest.mark.long
 @pytest.mark.parametrize(("mode", "process"), [("scalars", True), ("sparse", False)])
 async def test_a_snapshot_serves_newcomers_restarts_and_new_training_processes(
-    make: Callable[..., Node], monkeypatch: pytest.MonkeyPatch, tmp_path: Path, mode: str, process: bool
+    make: Callable[..., Node],
+    monkeypatch: pytest.MonkeyPatch,
+    tmp_path: Path,
+    mode: str,
+    process: bool,
 ) -> None:
     """`process`: whether one of them has a training process, which is killed."""
-    small = replace(LAPTOP, cut_entries_min=512, cut_s_min=0.5, frontier_s=0.2, summary_s=1.0, snapshot_wait_s=0.3)
+    small = replace(
+        LAPTOP,
+        cut_entries_min=512,
+        cut_s_min=0.5,
+        frontier_s=0.2,
+        summary_s=1.0,
+        snapshot_wait_s=0.3,
+    )
     monkeypatch.setitem(PRESETS, "laptop", small)
     quick = {"cycle_s": 0.0, "mode": mode} | ({} if mode == "sparse" else {"local_steps": 40})
     b = make("b", shard_index=1, **quick)
@@ -182,12 +227,16 @@ async def test_a_snapshot_serves_newcomers_restarts_and_new_training_processes(
                 await until(lambda: a.status()["trainer"]["restarts"] == 1)
             async with make("late", shard_index=2, **quick) as late:
                 await late.join(a.addresses[0])
-                await until(lambda: late.status()["ledger"]["cut"] and late.status()["ledger"]["own_steps"])
+                await until(
+                    lambda: late.status()["ledger"]["cut"] and late.status()["ledger"]["own_steps"]
+                )
                 await settle((a, b, late))
                 said = [node.status() for node in (a, b, late)]
                 assert {one["ledger"]["authors"] for one in said} == {3}
                 entries = sum(one["ledger"]["own_steps"] for one in said)
-                assert {one["ledger_entries"] for one in said} == {entries}, "nothing that anybody measured is lost"
+                assert {one["ledger_entries"] for one in said} == {entries}, (
+                    "nothing that anybody measured is lost"
+                )
                 assert all(one["bytes_per_gradient"] is not None for one in said)
             rows = a.status()["ledger"]
         async with make("a", **quick) as a:
@@ -198,7 +247,9 @@ async def test_a_snapshot_serves_newcomers_restarts_and_new_training_processes(
             assert a._parts is not None
             snapshot = a._parts.jobs.ledger_jobs.snapshot
             assert snapshot is not None
-            assert a._parts.blobs.size(snapshot[0]) == snapshot[1] > 0, "a restarted node serves it too"
+            assert a._parts.blobs.size(snapshot[0]) == snapshot[1] > 0, (
+                "a restarted node serves it too"
+            )
     files = [path.name for path in (tmp_path / "a").iterdir() if path.name.startswith("snapshot-")]
     assert 1 <= len(files) <= 2, "old ones are not kept for ever"
     db = sqlite3.connect(tmp_path / "a" / STATE_FILE)
@@ -241,11 +292,17 @@ async def test_a_disk_that_refuses_is_a_state_and_what_it_alters_is_left_out(
     a = make("a")
     b = make("b", shard_index=1)
     async with together(b, a):
-        await until(lambda: a.status()["ledger"]["own_steps"] > 50 and b.status()["ledger"]["authors"] == 2)
+        await until(
+            lambda: a.status()["ledger"]["own_steps"] > 50 and b.status()["ledger"]["authors"] == 2
+        )
         assert a._parts is not None
         db = a._parts.records.store._db
         db.execute("PRAGMA query_only = ON")
-        await until(lambda: a.status()["store"]["state"].startswith("failing: attempt to write a readonly database"))
+        await until(
+            lambda: a.status()["store"]["state"].startswith(
+                "failing: attempt to write a readonly database"
+            )
+        )
         b.pause(True)
         held = b.status()["ledger_entries"]
         await until(lambda: b.status()["ledger_entries"] > held + 50)  # nothing waits for the disk
@@ -254,7 +311,8 @@ async def test_a_disk_that_refuses_is_a_state_and_what_it_alters_is_left_out(
         await settle((a, b))
     with sqlite3.connect(a.config.data_dir / STATE_FILE) as db:
         db.execute(
-            "UPDATE runs SET signature = zeroblob(64) WHERE substr(author, 1, 32) != ?", (peer_from_text(a.status()["peer_id"]),)
+            "UPDATE runs SET signature = zeroblob(64) WHERE substr(author, 1, 32) != ?",
+            (peer_from_text(a.status()["peer_id"]),),
         )
     db.close()
     async with make("a") as again:  # what isn't what was written is left out; peers will tell it
@@ -279,13 +337,19 @@ def task_with_a_layer_at_home(shard: Shard) -> Task:
 
 
 def task_with_batch_norm(shard: Shard) -> Task:
-    """After 200 steps each two nodes have 0.96 by models, 0.87 by sparse updates (a residual net)."""
+    """After 200 steps each two nodes have 0.96 by models, 0.87 by sparse updates (a residual
+    net).
+    """
     task = make_task(shard)
     task.model = nn.Sequential(nn.BatchNorm1d(2), task.model)
     return task
 
 
-TASKS = [(make_task, "sparse"), (task_with_a_layer_at_home, "models"), (task_with_batch_norm, "models")]
+TASKS = [
+    (make_task, "sparse"),
+    (task_with_a_layer_at_home, "models"),
+    (task_with_batch_norm, "models"),
+]
 
 
 @pytest.mark.parametrize(("task", "mode"), TASKS)

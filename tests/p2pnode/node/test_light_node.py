@@ -1,4 +1,6 @@
-"""A node with default settings is light: it learns without waiting, then rests, and all that within 512 MiB."""
+"""A node with default settings is light: it learns without waiting, then rests, and all that within
+512 MiB.
+"""
 
 from __future__ import annotations
 
@@ -24,22 +26,31 @@ BOARD_BYTES = 512 << 20
 @pytest.fixture
 def board() -> Iterator[Path]:
     """A control group below this process's own, with the memory of a small board and no swap."""
-    lines = Path("/proc/self/cgroup").read_text().splitlines() if Path("/proc/self/cgroup").exists() else []
+    lines = (
+        Path("/proc/self/cgroup").read_text().splitlines()
+        if Path("/proc/self/cgroup").exists()
+        else []
+    )
     ours = {kinds: place for _, kinds, place in (line.split(":", 2) for line in lines)}
     is_v1 = "memory" in ours
     group = Path(
-        f"/sys/fs/cgroup/memory{ours['memory']}" if is_v1 else f"/sys/fs/cgroup{ours.get('', '')}", f"board{os.getpid()}"
+        f"/sys/fs/cgroup/memory{ours['memory']}" if is_v1 else f"/sys/fs/cgroup{ours.get('', '')}",
+        f"board{os.getpid()}",
     )
     try:
         try:
             group.mkdir()
-            (group / ("memory.limit_in_bytes" if is_v1 else "memory.max")).write_text(str(BOARD_BYTES))
+            (group / ("memory.limit_in_bytes" if is_v1 else "memory.max")).write_text(
+                str(BOARD_BYTES)
+            )
         except OSError as error:
             pytest.skip(f"no control group with a memory limit can be made here ({error})")
         with suppress(OSError):  # a kernel without swap
             (group / ("memory.swappiness" if is_v1 else "memory.swap.max")).write_text("0")
         yield group
-        wait_for(lambda: not (group / "cgroup.procs").read_text(), "the end of the training process")
+        wait_for(
+            lambda: not (group / "cgroup.procs").read_text(), "the end of the training process"
+        )
     finally:
         with suppress(OSError):
             group.rmdir()
@@ -48,9 +59,24 @@ def board() -> Iterator[Path]:
 @pytest.fixture
 def node(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Path]:
     """The directory of a daemon that learns digits; on the `board`, if the test has one."""
-    enter = f"echo $$ > {request.getfixturevalue('board')}/cgroup.procs && " if "board" in request.fixturenames else ""
-    words = [*P2PNODE, "run", "--data-dir", str(tmp_path / "n"), "--listen", "/ip4/127.0.0.1/tcp/0", "--set", "threads=1"]
-    with subprocess.Popen(["sh", "-c", f'{enter}exec "$@"', "sh", *words], env=environment(), stdout=subprocess.PIPE) as daemon:
+    enter = (
+        f"echo $$ > {request.getfixturevalue('board')}/cgroup.procs && "
+        if "board" in request.fixturenames
+        else ""
+    )
+    words = [
+        *P2PNODE,
+        "run",
+        "--data-dir",
+        str(tmp_path / "n"),
+        "--listen",
+        "/ip4/127.0.0.1/tcp/0",
+        "--set",
+        "threads=1",
+    ]
+    with subprocess.Popen(
+        ["sh", "-c", f'{enter}exec "$@"', "sh", *words], env=environment(), stdout=subprocess.PIPE
+    ) as daemon:
         try:
             assert daemon.stdout is not None
             assert daemon.stdout.readline()
@@ -69,7 +95,9 @@ def test_a_small_model_is_learned_and_saved_within_512_mib(board: Path, node: Pa
     ask(node, {"do": "checkpoint"})
     seen = status(node)
     assert seen["trainer"]["restarts"] == 0
-    assert {str(seen["pid"]), str(seen["trainer"]["pid"])} <= set((board / "cgroup.procs").read_text().split())
+    assert {str(seen["pid"]), str(seen["trainer"]["pid"])} <= set(
+        (board / "cgroup.procs").read_text().split()
+    )
 
 
 @pytest.mark.long
@@ -80,7 +108,12 @@ def test_rounds_wait_only_once_the_model_no_longer_improves(node: Path) -> None:
     def has_rested() -> bool:
         nonlocal last
         if (now := status(node))["uptime_s"] > last["uptime_s"] + 4 * CYCLE_S:
-            paces.append((now["steps"] - last["steps"]) / STEPS / (now["uptime_s"] - last["uptime_s"]) * CYCLE_S)
+            paces.append(
+                (now["steps"] - last["steps"])
+                / STEPS
+                / (now["uptime_s"] - last["uptime_s"])
+                * CYCLE_S
+            )
             last = now
         return len(paces) > 1 and paces[-1] <= 1.3
 

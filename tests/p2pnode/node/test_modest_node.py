@@ -29,11 +29,19 @@ async def test_nodes_take_turns_and_all_learn(make: Callable[..., Node]) -> None
             every = [node.status() for node in nodes]
             parts = [one["participation"] for one in every]
             doing.update(part["activity"] for part in parts)
-            took_part = all(part["trained"] and one["merges"] for part, one in zip(parts, every, strict=True))
-            return took_part and all((one["test_accuracy"] or 0) > 0.9 for one in every) and "resting" in doing
+            took_part = all(
+                part["trained"] and one["merges"] for part, one in zip(parts, every, strict=True)
+            )
+            return (
+                took_part
+                and all((one["test_accuracy"] or 0) > 0.9 for one in every)
+                and "resting" in doing
+            )
 
         await until(good)
-        assert len({node.status()["participation"]["round"] for node in nodes}) <= 2, "all are in one round, or the next"
+        assert len({node.status()["participation"]["round"] for node in nodes}) <= 2, (
+            "all are in one round, or the next"
+        )
     assert all(node.status()["errors"] == 0 and not node.status()["faults"] for node in nodes)
 
 

@@ -1,4 +1,5 @@
-"""Real daemons in networks as people have them: small MTUs, IPv6 only, local names, equal addresses, a machine that sleeps.
+"""Real daemons in networks as people have them: small MTUs, IPv6 only, local names, equal
+addresses, a machine that sleeps.
 
 Each network is a namespace of the test's own. Nothing leaves this machine.
 """
@@ -29,9 +30,22 @@ in_namespace = pytest.mark.usefixtures("namespace")
 
 @contextmanager
 def daemon(directory: Path, *flags: str) -> Iterator[str]:
-    """Run a daemon with stdout in a file, as `p2pnode run > join.txt` does. Yield the line by which others join."""
+    """Run a daemon with stdout in a file, as `p2pnode run > join.txt` does.
+
+    Yield the line by which others join.
+    """
     out = directory.with_suffix(".out")
-    words = [*P2PNODE_PLAIN, "run", "--data-dir", str(directory), "--set", "trainer=plain", "--mode", "models", *flags]
+    words = [
+        *P2PNODE_PLAIN,
+        "run",
+        "--data-dir",
+        str(directory),
+        "--set",
+        "trainer=plain",
+        "--mode",
+        "models",
+        *flags,
+    ]
     with out.open("w") as stdout, directory.with_suffix(".log").open("w") as log:
         process = subprocess.Popen(words, env=environment(), stdout=stdout, stderr=log)
     try:
@@ -47,21 +61,32 @@ def status(directory: Path) -> dict[str, Any]:
 
 
 def wire(address: str) -> None:
-    assert shell("ip link add home type veth peer name router && ip link set router up && ip link set home up")
+    assert shell(
+        "ip link add home type veth peer name router && ip link set router up && ip link set home "
+        "up"
+    )
     assert shell(f"ip address add {address} dev home {'nodad' if ':' in address else ''}")
 
 
 def drop_packets_above(size: int) -> None:
     """Make loopback an Ethernet whose larger packets vanish without a word."""
-    rule = f"table ip hole {{ chain in {{ type filter hook input priority 0; meta length > {size} drop; }}; }}"
+    rule = (
+        f"table ip hole {{ chain in {{ type filter hook input priority 0; meta length > {size} "
+        "drop; }; }"
+    )
     if not shell(f"ip link set lo mtu 1500 gso_max_segs 1 && echo '{rule}' | nft -f -"):
         pytest.skip("no packet filter (nft) can be set up here")
 
 
 @pytest.mark.long
 @in_namespace
-@pytest.mark.parametrize(("mtu", "level", "words"), [(1280, Level.OK, "packets come back"), (700, Level.FAIL, "large packets")])
-async def test_doctor_sends_full_sized_packets(mtu: int, level: Level, words: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("mtu", "level", "words"),
+    [(1280, Level.OK, "packets come back"), (700, Level.FAIL, "large packets")],
+)
+async def test_doctor_sends_full_sized_packets(
+    mtu: int, level: Level, words: str, tmp_path: Path
+) -> None:
     wire("10.7.0.1/24")
     drop_packets_above(mtu)
     directory = directory_of(tmp_path)
@@ -90,12 +115,31 @@ def test_nodes_with_ipv6_only_meet_also_after_a_restart(tmp_path: Path) -> None:
 @in_namespace
 def test_a_local_name_is_resolved_and_what_cannot_be_dialed_is_named(tmp_path: Path) -> None:
     wire("172.17.0.2/16")
-    others = [f"/dns4/nobody.invalid/tcp/4001/p2p/{NOBODY}", f"/ip4/172.17.0.2/tcp/4002/p2p/{SOMEBODY}"]
+    others = [
+        f"/dns4/nobody.invalid/tcp/4001/p2p/{NOBODY}",
+        f"/ip4/172.17.0.2/tcp/4002/p2p/{SOMEBODY}",
+    ]
     with (
-        daemon(tmp_path / "a", "--listen", "/ip4/0.0.0.0/tcp/4001", "--set", "announce=/dns/localhost/tcp/4001") as line,
-        daemon(tmp_path / "b", "--listen", "/ip4/0.0.0.0/tcp/4002", "--join", line, *(f"--join={one}" for one in others)),
+        daemon(
+            tmp_path / "a",
+            "--listen",
+            "/ip4/0.0.0.0/tcp/4001",
+            "--set",
+            "announce=/dns/localhost/tcp/4001",
+        ) as line,
+        daemon(
+            tmp_path / "b",
+            "--listen",
+            "/ip4/0.0.0.0/tcp/4002",
+            "--join",
+            line,
+            *(f"--join={one}" for one in others),
+        ),
     ):
-        wait_for(lambda: len((seen := status(tmp_path / "b"))["refusals"]) == 2 and seen["peers"], "a link and two reasons")
+        wait_for(
+            lambda: len((seen := status(tmp_path / "b"))["refusals"]) == 2 and seen["peers"],
+            "a link and two reasons",
+        )
         findings = asyncio.run(examine(tmp_path / "b", config_of(tmp_path / "b")))
         of_creator = asyncio.run(examine(tmp_path / "a", config_of(tmp_path / "a")))
     log = (tmp_path / "b.log").read_text()
@@ -108,10 +152,17 @@ def test_a_local_name_is_resolved_and_what_cannot_be_dialed_is_named(tmp_path: P
 
 async def test_doctor_lists_what_it_has_not_tested(tmp_path: Path) -> None:
     directory = directory_of(tmp_path)
-    says(named(await examine(directory, config_of(directory)), "untested"), Level.UNKNOWN, "full-sized packets", "whether the task")
+    says(
+        named(await examine(directory, config_of(directory)), "untested"),
+        Level.UNKNOWN,
+        "full-sized packets",
+        "whether the task",
+    )
 
 
-async def test_a_machine_that_has_slept_blames_no_peer(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_machine_that_has_slept_blames_no_peer(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     slept = [0.0]
     clock = fault_log._clock
     monkeypatch.setattr(fault_log, "_clock", lambda: clock() + slept[0])

@@ -1,4 +1,6 @@
-"""Nodes in one process over the in-memory transport, with real models; with training processes where these matter."""
+"""Nodes in one process over the in-memory transport, with real models; with training processes
+where these matter.
+"""
 
 from __future__ import annotations
 
@@ -55,8 +57,12 @@ async def test_two_nodes_in_one_process_learn_from_each_other(
     make: Callable[..., Node], capfd: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     handlers = [signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)]
-    few = {"local_steps": 5}  # each knows one class only: after twenty on a busy machine a merge hardly brings the other back
-    a, b = (make(name, shard_index=index, measure_alone=True, **few) for index, name in enumerate("ab"))
+    # Each knows one class only: after twenty on a busy machine a merge hardly brings the other
+    # back.
+    few = {"local_steps": 5}
+    a, b = (
+        make(name, shard_index=index, measure_alone=True, **few) for index, name in enumerate("ab")
+    )
     async with a, b:
         assert len(a.addresses) == 1
         await b.join(a.addresses[0])
@@ -70,7 +76,13 @@ async def test_two_nodes_in_one_process_learn_from_each_other(
         assert status["state"] == "stopped"
         assert status["errors"] == 0
         assert status["faults"] == {}
-        assert status["store"] == {"state": "ok", "model": "ok", "blobs": "ok", "history": "ok", "best": "ok"}
+        assert status["store"] == {
+            "state": "ok",
+            "model": "ok",
+            "blobs": "ok",
+            "history": "ok",
+            "best": "ok",
+        }
     left = {path.suffix for path in (tmp_path / "a" / "blobs").iterdir()}
     assert left <= {".part", ".leaves"}, "only halves of models outlive a node"
     assert capfd.readouterr() == ("", ""), "a library prints nothing"
@@ -111,7 +123,11 @@ async def test_a_remembered_peer_is_recreate_without_being_told(make: Callable[.
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("other", "why"),
-    [({"swarm": "other"}, "another swarm"), ({"task": make_wide_task}, "another schema"), ({"encoding": "bf16"}, "`encoding`")],
+    [
+        ({"swarm": "other"}, "another swarm"),
+        ({"task": make_wide_task}, "another schema"),
+        ({"encoding": "bf16"}, "`encoding`"),
+    ],
     ids=["swarm", "schema", "encoding"],
 )
 async def test_strangers_refuse_each_other_with_a_sentence_and_keep_running(
@@ -124,9 +140,18 @@ async def test_strangers_refuse_each_other_with_a_sentence_and_keep_running(
         await b.join(a.addresses[0])
 
         def refusals() -> list[str]:
-            return [r.getMessage() for r in caplog.records if r.name == "p2pnode.peers" and "refused" in r.getMessage()]
+            return [
+                r.getMessage()
+                for r in caplog.records
+                if r.name == "p2pnode.peers" and "refused" in r.getMessage()
+            ]
 
-        await until(lambda: any(b.peer_id in line for line in refusals()) and any(a.peer_id in line for line in refusals()))
+        await until(
+            lambda: (
+                any(b.peer_id in line for line in refusals())
+                and any(a.peer_id in line for line in refusals())
+            )
+        )
         assert all(why in line for line in refusals())
         ages = a.report().age, b.report().age
         await until(lambda: a.report().age > ages[0] and b.report().age > ages[1])
@@ -162,13 +187,22 @@ async def test_a_peer_that_talks_nonsense_is_named_and_shut_out(
 
 
 @pytest.mark.long
-async def test_two_nodes_in_one_process_over_libp2p(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+async def test_two_nodes_in_one_process_over_libp2p(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     """With training processes, which end with them."""
-    settings: dict[str, Any] = {**QUICK, "swarm": "test", "listen": ["/ip4/127.0.0.1/tcp/0"], "local_steps": 5}
+    settings: dict[str, Any] = {
+        **QUICK,
+        "swarm": "test",
+        "listen": ["/ip4/127.0.0.1/tcp/0"],
+        "local_steps": 5,
+    }
     a, b = (Node(Config(**settings, data_dir=tmp_path / name), make_task) for name in "ab")
     async with a, b:
         await b.join(a.addresses[0])
-        for report in await both(report_that(a, lambda r: r.merges > 2), report_that(b, lambda r: r.merges > 2)):
+        for report in await both(
+            report_that(a, lambda r: r.merges > 2), report_that(b, lambda r: r.merges > 2)
+        ):
             assert report.peers == 1
         pids = [node.status()["trainer"]["pid"] for node in (a, b)]
     assert a.status()["errors"] == b.status()["errors"] == 0
@@ -178,7 +212,9 @@ async def test_two_nodes_in_one_process_over_libp2p(tmp_path: Path, capfd: pytes
     assert capfd.readouterr() == ("", ""), "a library prints nothing"
 
 
-async def test_a_task_that_always_fails_is_a_state_and_the_node_stays_in_the_swarm(make: Callable[..., Node]) -> None:
+async def test_a_task_that_always_fails_is_a_state_and_the_node_stays_in_the_swarm(
+    make: Callable[..., Node],
+) -> None:
     a = make("a", make_failing_task)
     b = make("b")
     async with a, b:
@@ -202,9 +238,13 @@ async def test_a_model_is_exported(make: Callable[..., Node], tmp_path: Path) ->
         assert {"age", "sequence", "steps", "schema"} <= set(file.metadata())
 
 
-async def test_a_start_that_fails_leaves_nothing_behind(make: Callable[..., Node], tmp_path: Path) -> None:
+async def test_a_start_that_fails_leaves_nothing_behind(
+    make: Callable[..., Node], tmp_path: Path
+) -> None:
     with pytest.raises(ConfigError, match="no_such_task"):
-        async with make("a", task=f"{Path(__file__).parents[3] / 'tests' / 'support' / 'tasks.py'}:no_such_task"):
+        async with make(
+            "a", task=f"{Path(__file__).parents[3] / 'tests' / 'support' / 'tasks.py'}:no_such_task"
+        ):
             raise AssertionError("it started")
     async with make("a") as node:  # the directory is free again
         with pytest.raises(ConfigError, match="in use by process"):
@@ -214,7 +254,9 @@ async def test_a_start_that_fails_leaves_nothing_behind(make: Callable[..., Node
         await node.join("/ip4/192.0.2.1/tcp/1")
 
 
-async def test_a_reader_that_is_slow_misses_the_oldest_and_ends_with_the_node(make: Callable[..., Node]) -> None:
+async def test_a_reader_that_is_slow_misses_the_oldest_and_ends_with_the_node(
+    make: Callable[..., Node],
+) -> None:
     node = make("a", evaluate_every_s=0.1)
     async with node:
         reports = node.reports()
@@ -240,7 +282,9 @@ async def test_a_model_above_the_limits_is_refused_at_the_start(
 async def test_an_address_with_our_own_identity_elsewhere_may_be_a_copy_of_us(
     make: Callable[..., Node], caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Somebody copied a directory and starts the copy with the first one's invitation: it never met anybody, and nobody said why."""
+    """Somebody copied a directory and starts the copy with the first one's invitation: it never met
+    anybody, and nobody said why.
+    """
     async with make("a") as node:
         await node.join(node.addresses[0])
         assert "data directory was copied" not in caplog.text
@@ -259,11 +303,17 @@ async def test_tests_and_merges_are_in_the_history_and_the_log(
         reader = Reader(a.config.data_dir)
         rows = list[dict[str, Any]]()
         ids = (a.peer_id, b.peer_id)
-        await until(lambda: rows.extend(reader.new()) or {"start", "merge"} <= {row["event"] for row in rows})
+        await until(
+            lambda: (
+                rows.extend(reader.new()) or {"start", "merge"} <= {row["event"] for row in rows}
+            )
+        )
         await until(lambda: rows.extend(reader.new()) or "alone" in rows[-1])
     assert {(row["id"], row["name"]) for row in rows} == {(ids[0], "a")}
     assert next(row["from"] for row in rows if row["event"] == "merge") == [ids[1]]
-    said = [record.message for record in caplog.records if record.name == "p2pnode.node.history_writer"]
+    said = [
+        record.message for record in caplog.records if record.name == "p2pnode.node.history_writer"
+    ]
     assert f"first merge since the start: the model now has what was learned by {ids[1]}" in said
     assert re.fullmatch(
         r"learning: accuracy \S+ % on test data \(the best so far\); train loss \S+ after \S+ steps here; \d+ merges, \d peers",
@@ -275,12 +325,27 @@ async def test_tests_and_merges_are_in_the_history_and_the_log(
     assert 0 < tested["learning"] <= 1
     assert 0 < tested["exchanging"] <= 1 - tested["learning"]
     assert set(tested["metrics"]) == set(tested["alone"]) == {"accuracy"}
-    assert {"age", "steps", "train_loss", "test_loss", "merges_refused", "bytes_sent", "bytes_received"} <= tested.keys()
+    assert {
+        "age",
+        "steps",
+        "train_loss",
+        "test_loss",
+        "merges_refused",
+        "bytes_sent",
+        "bytes_received",
+    } <= tested.keys()
 
 
-async def test_any_member_can_describe_the_swarm(make: Callable[..., Node], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(PRESETS, "laptop", replace(PRESETS["laptop"], presence_s_min=0.5, presence_s=0.1))
-    a, b, c = (make(name, shard_index=index % 2, share_status=name != "c") for index, name in enumerate("abc"))
+async def test_any_member_can_describe_the_swarm(
+    make: Callable[..., Node], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(
+        PRESETS, "laptop", replace(PRESETS["laptop"], presence_s_min=0.5, presence_s=0.1)
+    )
+    a, b, c = (
+        make(name, shard_index=index % 2, share_status=name != "c")
+        for index, name in enumerate("abc")
+    )
     async with a, b, c:
         for node in (b, c):
             await node.join(a.addresses[0])
@@ -291,10 +356,14 @@ async def test_any_member_can_describe_the_swarm(make: Callable[..., Node], monk
         assert a.peer_id in this["links"]
         assert other["metric"] == "accuracy"
         assert 0 <= other["value"] <= 1
-        assert [one["name"] for one in c.status()["members"]] == ["c"], "who tells nothing hears nothing"
+        assert [one["name"] for one in c.status()["members"]] == ["c"], (
+            "who tells nothing hears nothing"
+        )
 
 
-async def test_the_best_model_is_kept_beside_the_newest(make: Callable[..., Node], tmp_path: Path) -> None:
+async def test_the_best_model_is_kept_beside_the_newest(
+    make: Callable[..., Node], tmp_path: Path
+) -> None:
     node = make("a")
     place = tmp_path / "a" / "best.safetensors"
     place.mkdir(parents=True, mode=0o700)

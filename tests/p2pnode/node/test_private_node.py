@@ -1,4 +1,6 @@
-"""Private nodes: the end of the budget in each protocol, and the budget after a kill and a restored backup."""
+"""Private nodes: the end of the budget in each protocol, and the budget after a kill and a restored
+backup.
+"""
 
 from __future__ import annotations
 
@@ -50,9 +52,14 @@ def steps_in(status: dict[str, Any]) -> int:
     return sum(one["steps"] for one in status["privacy"]["history"])
 
 
-@pytest.mark.parametrize("mode", ["sparse", *(pytest.param(one, marks=pytest.mark.long) for one in ("models", "modest"))])
+@pytest.mark.parametrize(
+    "mode", ["sparse", *(pytest.param(one, marks=pytest.mark.long) for one in ("models", "modest"))]
+)
 async def test_a_node_spends_its_budget_then_sends_nothing_and_still_receives(
-    mode: str, make: Callable[..., Node], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    mode: str,
+    make: Callable[..., Node],
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     ours = make("clinic", private_digits, mode=mode)
     theirs = make("lab", named_digits, mode=mode, shard_index=1)
@@ -75,18 +82,35 @@ async def test_a_node_spends_its_budget_then_sends_nothing_and_still_receives(
         for more in (0, 3, 3):  # the last round may end with an aggregate
             merges = ours.status()["merges"] + more
             before = updates()
-            await until(lambda at=merges: ours.status()["privacy"]["state"] == "spent" and ours.status()["merges"] >= at)
+            await until(
+                lambda at=merges: (
+                    ours.status()["privacy"]["state"] == "spent" and ours.status()["merges"] >= at
+                )
+            )
         assert updates() == before > 0
-        await until(lambda: ours.status()["test_accuracy"] > 0.9 and len(theirs.status()["members"]) == 2)
+        await until(
+            lambda: ours.status()["test_accuracy"] > 0.9 and len(theirs.status()["members"]) == 2
+        )
         status = ours.status()
         [_, told] = theirs.status()["members"]
     assert status["steps"] == steps_in(status) == 60
-    assert (status["errors"], status["faults"], theirs.status()["faults"], status["trainer"]["state"]) == (0, {}, {}, "working")
+    assert (
+        status["errors"],
+        status["faults"],
+        theirs.status()["faults"],
+        status["trainer"]["state"],
+    ) == (0, {}, {}, "working")
     text = "epsilon 8 of 8 for each sample, delta 0.00001"
-    assert any(f"{text}; 60 of 60 steps; the privacy budget is spent" in line for line in screen(status, Path()))
+    assert any(
+        f"{text}; 60 of 60 steps; the privacy budget is spent" in line
+        for line in screen(status, Path())
+    )
     assert scene({Path(): status | {"state": "running"}})["nodes"][0]["privacy"] == text
     assert sum("the privacy budget is spent" in line for line in caplog.messages) == 1
-    assert (told["epsilon"], told["value"]) == (pytest.approx(status["privacy"]["epsilon"], abs=0.001), None)
+    assert (told["epsilon"], told["value"]) == (
+        pytest.approx(status["privacy"]["epsilon"], abs=0.001),
+        None,
+    )
     assert not (Path(status["data_dir"]) / "best.safetensors").exists()
     assert {one.classes for one in said if isinstance(one, Hello)} == {b""}
     assert {one.offer.samples for one in said if isinstance(one, SignedOffer)} <= {512}
@@ -98,17 +122,26 @@ def test_the_budget_survives_a_kill_and_a_restored_backup(tmp_path: Path) -> Non
     with ExitStack() as stack:
 
         def start(name: str, **settings: Any) -> Daemon:
-            daemon = stack.enter_context(closing(Daemon(tmp_path / name, task="digits", mode="sparse", **settings)))
+            daemon = stack.enter_context(
+                closing(Daemon(tmp_path / name, task="digits", mode="sparse", **settings))
+            )
             daemon.invitation = daemon.wait_ready()
             return daemon
 
         def clinic_until(steps: int, end: int) -> dict[str, Any]:
-            clinic = start("clinic", join=[lab.invitation], private={"epsilon": 3, "steps": 600}, cycle_s=0.3)
+            clinic = start(
+                "clinic", join=[lab.invitation], private={"epsilon": 3, "steps": 600}, cycle_s=0.3
+            )
             status = clinic.until(lambda status: steps_in(status) >= steps)
             clinic.end(end)
-            history = [(one["rate"], one["noise"], one["steps"]) for one in status["privacy"]["history"]]
+            history = [
+                (one["rate"], one["noise"], one["steps"]) for one in status["privacy"]["history"]
+            ]
             assert status["privacy"]["epsilon"] == pytest.approx(by_dp_accounting(*history))
-            print(f"{status['steps']} steps in the model, {history}: epsilon {status['privacy']['epsilon']:.4f}")
+            print(
+                f"{status['steps']} steps in the model, {history}: epsilon "
+                f"{status['privacy']['epsilon']:.4f}"
+            )
             return status
 
         lab = start("lab", shard_index=1, cycle_s=0.3)
@@ -130,38 +163,51 @@ def test_the_budget_survives_a_kill_and_a_restored_backup(tmp_path: Path) -> Non
 @pytest.mark.long
 @pytest.mark.parametrize("mode", ["sparse", "models"])
 def test_after_renew_only_the_new_node_spends_the_budget(mode: str, tmp_path: Path) -> None:
-    """The old node was only paused, so `resume`, its active hours or a restart made it spend the rest a second time."""
+    """The old node was only paused, so `resume`, its active hours or a restart made it spend the
+    rest a second time.
+    """
     old = tmp_path / "old"
     new = tmp_path / "new"
     private = {"epsilon": 3, "steps": 100_000}
     with ExitStack() as stack:
 
         def start(name: str, **settings: Any) -> Daemon:
-            daemon = stack.enter_context(closing(Daemon(tmp_path / name, task="digits", mode=mode, **settings)))
+            daemon = stack.enter_context(
+                closing(Daemon(tmp_path / name, task="digits", mode=mode, **settings))
+            )
             daemon.invitation = daemon.wait_ready()
             return daemon
 
         def steps_when_spent(daemon: Daemon) -> int:
-            status = daemon.until(lambda status: status["privacy"]["state"] == "spent" or steps_in(status) > handed)
+            status = daemon.until(
+                lambda status: status["privacy"]["state"] == "spent" or steps_in(status) > handed
+            )
             assert (status["errors"], status["trainer"]["state"]) == (0, "working")
             return steps_in(status)
 
         lab = start("lab", shard_index=1, cycle_s=0.3)
         clinic = start("old", join=[lab.invitation], private=private, cycle_s=0.3)
         clinic.until(lambda status: steps_in(status) >= 20)
-        (old / CONFIG_FILE).write_text(commented_toml(Config(task="missing.py:task", private=private, **ALONE)))
+        (old / CONFIG_FILE).write_text(
+            commented_toml(Config(task="missing.py:task", private=private, **ALONE))
+        )
         bad_input(p2pnode("renew", tmp_path / "failed", "--data-dir", old), "missing.py")
         assert not (tmp_path / "failed" / BUDGET_FILE).exists()
         before = steps_in(clinic.status())
         clinic.until(lambda status: steps_in(status) > before)
-        (old / CONFIG_FILE).write_text(commented_toml(Config(task="digits", private=private, **ALONE)))
+        (old / CONFIG_FILE).write_text(
+            commented_toml(Config(task="digits", private=private, **ALONE))
+        )
         stack.enter_context(running("renew", new, "--data-dir", old))
         wait_for(lambda: state_of(new) == "running", "the new node")
         handed = steps_in(ask(new, {"do": "status"}))
         assert handed == steps_in(clinic.status()) >= 20
         assert steps_when_spent(clinic) == handed
         assert "`renew` has handed" in clinic.status()["privacy"]["why"]
-        bad_input(p2pnode("renew", tmp_path / "third", "--data-dir", old), f"has handed its privacy budget on to {new}")
+        bad_input(
+            p2pnode("renew", tmp_path / "third", "--data-dir", old),
+            f"has handed its privacy budget on to {new}",
+        )
         clinic.end()
         assert steps_when_spent(start("old", private=private, cycle_s=0.3)) == handed
 
@@ -180,7 +226,10 @@ def test_file_variable_and_flags_give_the_same_budget(tmp_path: Path) -> None:
     sets = assignments(["private.epsilon=8", "private.steps=20000", "private.delta=1e-6"])
     assert load(here | sets, {}).private == wanted
     assert load(here, {"P2PNODE_PRIVATE": "epsilon=8, steps=20000, delta=1e-6"}).private == wanted
-    for text in ("private = {epsilon = 8, steps = 20000, delta = 1e-6}", commented_toml(Config(private=wanted))):
+    for text in (
+        "private = {epsilon = 8, steps = 20000, delta = 1e-6}",
+        commented_toml(Config(private=wanted)),
+    ):
         (tmp_path / "config.toml").write_text(text)
         assert load(here, {}).private == wanted
 

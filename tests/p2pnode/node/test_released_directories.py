@@ -1,4 +1,6 @@
-"""An upgrade: a node of this version goes on from the data directory that one of an earlier release has left."""
+"""An upgrade: a node of this version goes on from the data directory that one of an earlier release
+has left.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,15 @@ from tests.support.waiting import until
 
 @pytest.mark.parametrize("release", sorted(path.name for path in directories.DIRECTORIES.iterdir()))
 @pytest.mark.parametrize(
-    "mode", ["models", *(pytest.param(name, marks=pytest.mark.long) for name in directories.LEARNING_MODES if name != "models")]
+    "mode",
+    [
+        "models",
+        *(
+            pytest.param(name, marks=pytest.mark.long)
+            for name in directories.LEARNING_MODES
+            if name != "models"
+        ),
+    ],
 )
 async def test_a_node_goes_on_from_a_released_directory(
     tmp_path: Path, release: str, mode: str, caplog: pytest.LogCaptureFixture

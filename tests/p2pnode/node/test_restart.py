@@ -1,4 +1,6 @@
-"""A node that keeps what it has learned: checkpoints by work, a training process that hangs, a disk without room."""
+"""A node that keeps what it has learned: checkpoints by work, a training process that hangs, a disk
+without room.
+"""
 
 from __future__ import annotations
 
@@ -47,9 +49,13 @@ def make(tmp_path: Path) -> Callable[..., Node]:
             "shard_count": 2,
             "open": True,
         }
-        config = Config(swarm="test", mdns=False, upnp=False, data_dir=tmp_path / name, **{**quick, **settings})
+        config = Config(
+            swarm="test", mdns=False, upnp=False, data_dir=tmp_path / name, **{**quick, **settings}
+        )
         trainer = None if process else LearnerHere
-        return Node(config, task, lambda seed, gate: MemoryTransport(network, seed, gate=gate), trainer)
+        return Node(
+            config, task, lambda seed, gate: MemoryTransport(network, seed, gate=gate), trainer
+        )
 
     return made
 
@@ -57,10 +63,14 @@ def make(tmp_path: Path) -> Callable[..., Node]:
 def room(node: Node, size: int) -> None:
     """From now on the disk of a node's training process takes `size` bytes of a file."""
     pid = node.status()["trainer"]["pid"]
-    resource.prlimit(pid, resource.RLIMIT_FSIZE, (size, resource.prlimit(pid, resource.RLIMIT_FSIZE)[1]))
+    resource.prlimit(
+        pid, resource.RLIMIT_FSIZE, (size, resource.prlimit(pid, resource.RLIMIT_FSIZE)[1])
+    )
 
 
-async def test_checkpoints_are_made_by_work_and_what_they_cost_is_told(make: Callable[..., Node], tmp_path: Path) -> None:
+async def test_checkpoints_are_made_by_work_and_what_they_cost_is_told(
+    make: Callable[..., Node], tmp_path: Path
+) -> None:
     settings = {"checkpoint_every_s": 86_400, "checkpoint_every_steps": 40}
     directory = tmp_path / "a" / "checkpoints"
     seen = {}
@@ -86,14 +96,21 @@ async def test_checkpoints_are_made_by_work_and_what_they_cost_is_told(make: Cal
     assert (directory / files[-1]).stat().st_size == final["bytes"]
     assert final["steps"] == node.status()["steps"], "a clean stop makes one too"
     async with make("a", **settings) as again:
-        assert (again.status()["steps"], again.status()["checkpoint"]["number"]) == (final["steps"], final["number"])
+        assert (again.status()["steps"], again.status()["checkpoint"]["number"]) == (
+            final["steps"],
+            final["number"],
+        )
 
 
 def test_checkpoints_take_no_more_than_a_tenth_of_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("p2pnode.node.training_queue.time.monotonic", lambda: 107.0)
-    assert TrainingQueue._due_again(100.0, 30.0, UPKEEP_SHARE_MAX) == 170.0, "seven seconds are a tenth of seventy"
+    assert TrainingQueue._due_again(100.0, 30.0, UPKEEP_SHARE_MAX) == 170.0, (
+        "seven seconds are a tenth of seventy"
+    )
     assert TrainingQueue._due_again(106.0, 30.0, UPKEEP_SHARE_MAX) == 136.0
-    assert TrainingQueue._due_again(100.0, 30.0, UPKEEP_SHARE_MAX, 0.1) == 130.0, "a process that died meanwhile isn't the test's"
+    assert TrainingQueue._due_again(100.0, 30.0, UPKEEP_SHARE_MAX, 0.1) == 130.0, (
+        "a process that died meanwhile isn't the test's"
+    )
 
 
 @pytest.mark.long
@@ -119,19 +136,33 @@ async def test_a_training_process_that_hangs_costs_seconds_and_no_peer(
 
         await until(going_on)
         assert set(peers) == {1}
-        assert a.status()["trainer"] == {"state": "working", "restarts": 1, "pid": a.status()["trainer"]["pid"]}
+        assert a.status()["trainer"] == {
+            "state": "working",
+            "restarts": 1,
+            "pid": a.status()["trainer"]["pid"],
+        }
         assert a.status()["errors"] == 0
 
 
 @pytest.mark.long
-async def test_a_disk_without_room_for_models_is_a_state_and_learning_goes_on(make: Callable[..., Node]) -> None:
+async def test_a_disk_without_room_for_models_is_a_state_and_learning_goes_on(
+    make: Callable[..., Node],
+) -> None:
     async with make("a", make_large_task, process=True, evaluate_every_s=0.1) as node:
         await until(lambda: node.status()["checkpoint"]["number"])
         pid = node.status()["trainer"]["pid"]
         loss = node.status()["test_loss"]
         room(node, 100_000)
-        await until(lambda: node.status()["trainer"]["state"].startswith("failing: the model can't be written to"))
-        await until(lambda: node.status()["store"]["model"].startswith("failing: the checkpoint can't be written to"))
+        await until(
+            lambda: node.status()["trainer"]["state"].startswith(
+                "failing: the model can't be written to"
+            )
+        )
+        await until(
+            lambda: node.status()["store"]["model"].startswith(
+                "failing: the checkpoint can't be written to"
+            )
+        )
         kept = node.status()["checkpoint"]["number"]
         age = node.status()["age"]
         await until(lambda: node.status()["test_loss"] != loss)
@@ -140,5 +171,8 @@ async def test_a_disk_without_room_for_models_is_a_state_and_learning_goes_on(ma
         await until(lambda: node.status()["age"] > age + 40)
         await until(lambda: node.status()["checkpoint"]["number"] > kept)
         status = node.status()
-        assert (status["trainer"], status["store"]["model"]) == ({"state": "working", "restarts": 0, "pid": pid}, "ok")
+        assert (status["trainer"], status["store"]["model"]) == (
+            {"state": "working", "restarts": 0, "pid": pid},
+            "ok",
+        )
         assert status["errors"] == 0

@@ -1,4 +1,6 @@
-"""How long rounds are: where handing models over and merging them take seconds, they are to be a small part of the time."""
+"""How long rounds are: where handing models over and merging them take seconds, they are to be a
+small part of the time.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,13 @@ from p2pnode.protocols.api.events import Event
 from p2pnode.protocols.gossip.settings import GossipSettings
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.protocols.wire.merkle import Digest
-from p2pnode.training.messages import Request, Trained, TrainedLocally, TrainerError, TrainerSettings
+from p2pnode.training.messages import (
+    Request,
+    Trained,
+    TrainedLocally,
+    TrainerError,
+    TrainerSettings,
+)
 
 LOG = log_id(PeerId(bytes(32)), 0)
 # as measured with 25 million parameters on two busy cores
@@ -43,14 +51,19 @@ class LargeModelTrainer(RandomModelTrainer):
             steps = request.steps
             self.rounds.append(steps)
             self.now += steps * STEP_S + HANDING_S
-            return Trained(Digest(b"own"), LARGE_BYTES, steps, 1.0, seconds=1.0, learning_s=steps * STEP_S)
+            return Trained(
+                Digest(b"own"), LARGE_BYTES, steps, 1.0, seconds=1.0, learning_s=steps * STEP_S
+            )
         if isinstance(request, Merge):
             self.now += MERGE_S
         return await super().ask(request)
 
 
 async def queue_of(
-    trainer: RandomModelTrainer, directory: Path, limits: str = "laptop", checkpoint_every_s: float = 86_400
+    trainer: RandomModelTrainer,
+    directory: Path,
+    limits: str = "laptop",
+    checkpoint_every_s: float = 86_400,
 ) -> tuple[TrainingQueue, asyncio.Queue[Event]]:
     """The queue before a trainer, and what a core would hear of it."""
     events: asyncio.Queue[Event] = asyncio.Queue()
@@ -59,8 +72,20 @@ async def queue_of(
     unused: Any = None
     ledger_jobs = LedgerJobs(trainer, blobs, events.put_nowait, None, tuple)
     best: Any = SimpleNamespace(score_of=lambda metric, loss: None)
-    config = Config(mode="models", evaluate_every_s=86_400, limits=limits, checkpoint_every_s=checkpoint_every_s)
-    jobs = TrainingQueue(config, trainer, await trainer.start(), blobs, unused, events.put_nowait, snapshot, ledger_jobs, best)
+    config = Config(
+        mode="models", evaluate_every_s=86_400, limits=limits, checkpoint_every_s=checkpoint_every_s
+    )
+    jobs = TrainingQueue(
+        config,
+        trainer,
+        await trainer.start(),
+        blobs,
+        unused,
+        events.put_nowait,
+        snapshot,
+        ledger_jobs,
+        best,
+    )
     return jobs, events
 
 
@@ -73,7 +98,9 @@ class FailingTrainer(RandomModelTrainer):
         return await super().ask(request)
 
 
-async def test_a_model_is_written_at_once_while_learning_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_model_is_written_at_once_while_learning_fails(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Between two attempts there is up to a minute, and `p2pnode export` waited for that long."""
     monkeypatch.setattr(training_queue, "RETRY_S_MIN", 86_400.0)
     jobs, _ = await queue_of(FailingTrainer(TrainerSettings("digits"), tmp_path, 8), tmp_path)
@@ -110,7 +137,9 @@ async def test_a_large_model_that_was_never_handed_over_gets_the_time_for_it_at_
 
 
 class SlowSteps(RandomModelTrainer):
-    """Hands in entries; on its CPU a step of its model takes long, and one that has begun is ended."""
+    """Hands in entries; on its CPU a step of its model takes long, and one that has begun is
+    ended.
+    """
 
     async def ask(self, request: Request[Any]) -> Any:
         if not isinstance(request, TrainLocally):
@@ -149,14 +178,18 @@ async def test_rounds_of_a_large_model_are_long_enough_from_the_second_on(
     running.cancel()
     beside = HANDING_S + MERGE_S
     first, *later = trainer.rounds
-    assert first == GossipSettings().local_steps, "however short the rounds of a young model are that costs little"
-    assert [beside / (beside + steps * STEP_S) <= EXCHANGE_SHARE_MAX + 0.005 for steps in later] == [True, True], (
-        "but for whole steps"
+    assert first == GossipSettings().local_steps, (
+        "however short the rounds of a young model are that costs little"
     )
+    assert [
+        beside / (beside + steps * STEP_S) <= EXCHANGE_SHARE_MAX + 0.005 for steps in later
+    ] == [True, True], "but for whole steps"
 
 
 @pytest.mark.parametrize(("loss_after_merges", "steps"), [(0.49, 80), (0.6, 20)])
-def test_rounds_of_a_small_model_are_long_only_while_merges_take_nothing_back(loss_after_merges: float, steps: int) -> None:
+def test_rounds_of_a_small_model_are_long_only_while_merges_take_nothing_back(
+    loss_after_merges: float, steps: int
+) -> None:
     length = RoundLength()
     length.trained(20, learning_s=0.02, handing_s=0.002, loss=2.3)
     for _ in range(10):
@@ -171,7 +204,9 @@ def test_rounds_of_a_small_model_are_long_only_while_merges_take_nothing_back(lo
 async def test_checkpoints_spare_the_disk_and_a_power_cut_costs_an_hour_at_most(
     tmp_path: Path, limits: str, hourly: float
 ) -> None:
-    jobs, _ = await queue_of(RandomModelTrainer(TrainerSettings("digits"), tmp_path, 8), tmp_path, limits, 0)
+    jobs, _ = await queue_of(
+        RandomModelTrainer(TrainerSettings("digits"), tmp_path, 8), tmp_path, limits, 0
+    )
     assert jobs._checkpoint_every_s(53_000) == 60, "digits"
     for size in (1_000_000, 100_000_000, 2_000_000_000):
         every_s = jobs._checkpoint_every_s(size)

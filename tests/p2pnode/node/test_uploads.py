@@ -1,4 +1,6 @@
-"""The driver's small parts: uploads that wait, discovery that never gives up, ports that come back."""
+"""The driver's small parts: uploads that wait, discovery that never gives up, ports that come
+back.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,9 @@ from tests.support.uploads import CHUNKS, Reader, settle
 from tests.support.uploads import link as link
 
 
-async def test_what_a_full_queue_refuses_is_sent_later_in_order(link: tuple[Uploads, MemoryTransport, Reader, Tree]) -> None:
+async def test_what_a_full_queue_refuses_is_sent_later_in_order(
+    link: tuple[Uploads, MemoryTransport, Reader, Tree],
+) -> None:
     uploads, theirs, reader, tree = link
     uploads.add(SendBlob(theirs.peer, tree.digest, 0, 8))
     uploads.add(SendBlob(theirs.peer, tree.digest, 8, 4))
@@ -37,7 +41,9 @@ async def test_what_a_full_queue_refuses_is_sent_later_in_order(link: tuple[Uplo
     assert uploads.dropped == 0
 
 
-async def test_wants_that_wait_are_bounded_and_die_with_the_link(link: tuple[Uploads, MemoryTransport, Reader, Tree]) -> None:
+async def test_wants_that_wait_are_bounded_and_die_with_the_link(
+    link: tuple[Uploads, MemoryTransport, Reader, Tree],
+) -> None:
     uploads, theirs, _, tree = link
     for _ in range(WAITING_MAX + 5):
         uploads.add(SendBlob(theirs.peer, tree.digest, 0, CHUNKS))
@@ -46,7 +52,9 @@ async def test_wants_that_wait_are_bounded_and_die_with_the_link(link: tuple[Upl
     assert not uploads._waiting
 
 
-async def test_where_uploads_are_slow_few_are_served_at_a_time(link: tuple[Uploads, MemoryTransport, Reader, Tree]) -> None:
+async def test_where_uploads_are_slow_few_are_served_at_a_time(
+    link: tuple[Uploads, MemoryTransport, Reader, Tree],
+) -> None:
     uploads, theirs, reader, tree = link
     now = 0.0
     slow = Uploads(uploads._blobs, uploads._transport, 20_000, lambda: now)  # two chunks in 30 s
@@ -69,8 +77,12 @@ async def test_where_uploads_are_slow_few_are_served_at_a_time(link: tuple[Uploa
     assert isinstance(reader.messages[-1], Chunk)
 
 
-async def test_who_waits_for_chunks_on_a_slow_line_keeps_its_seat(link: tuple[Uploads, MemoryTransport, Reader, Tree]) -> None:
-    """All that it asked for is queued at once and takes minutes: were all served beside it, no chunk would come in time."""
+async def test_who_waits_for_chunks_on_a_slow_line_keeps_its_seat(
+    link: tuple[Uploads, MemoryTransport, Reader, Tree],
+) -> None:
+    """All that it asked for is queued at once and takes minutes: were all served beside it, no
+    chunk would come in time.
+    """
     uploads, theirs, _, tree = link
     network = theirs._network
     late = Reader()
@@ -89,7 +101,9 @@ async def test_who_waits_for_chunks_on_a_slow_line_keeps_its_seat(link: tuple[Up
     assert late.messages == [Gone(tree.digest)] * 3
 
 
-async def test_the_port_of_last_time_comes_back_unless_it_is_taken(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_the_port_of_last_time_comes_back_unless_it_is_taken(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     config = Config(data_dir=tmp_path / "node", listen=("/ip4/127.0.0.1/tcp/0",))
     store = Store(config.data_dir)
     caplog.set_level("INFO")
@@ -119,6 +133,9 @@ async def test_the_port_of_last_time_comes_back_unless_it_is_taken(tmp_path: Pat
 
 
 def test_the_address_to_paste_is_not_this_machine_s_own() -> None:
-    assert best_address(("/ip4/127.0.0.1/tcp/1/p2p/x", "/ip4/192.0.2.1/tcp/1/p2p/x")) == "/ip4/192.0.2.1/tcp/1/p2p/x"
+    assert (
+        best_address(("/ip4/127.0.0.1/tcp/1/p2p/x", "/ip4/192.0.2.1/tcp/1/p2p/x"))
+        == "/ip4/192.0.2.1/tcp/1/p2p/x"
+    )
     assert best_address(("/ip6/::1/tcp/1", "/ip4/127.0.0.1/tcp/1")) == "/ip6/::1/tcp/1"
     assert best_address(()) is None

@@ -1,7 +1,9 @@
-"""D4: one bit is flipped in a stored file; no wrong key or model is ever loaded, and what has an effect is noticed and said.
+"""D4: one bit is flipped in a stored file; no wrong key or model is ever loaded, and what has an
+effect is noticed and said.
 
-But for `state.db`: SQLite notices damage to its own structure, not to what a row says. Such a row may be `forgotten`, or
-`altered`: an address, a date. Nobody comes in for that who lacks the keys, which are in a file of their own.
+But for `state.db`: SQLite notices damage to its own structure, not to what a row says. Such a row
+may be `forgotten`, or `altered`: an address, a date. Nobody comes in for that who lacks the keys,
+which are in a file of their own.
 
 Short by default: some flips in each file. `P2PNODE_BIT_FLIPS=1000` tries so many in each.
 """
@@ -35,7 +37,16 @@ from p2pnode.protocols.wire.messages import Contact, Offer
 from p2pnode.storage.blobs import Blobs
 from p2pnode.storage.store import STATE_FILE, Store
 from tests.project.tally import tally
-from tests.support.store_scenario import OTHER, SCOPE, admission, checkpoint, first_day, log_runs, run_of, second_day
+from tests.support.store_scenario import (
+    OTHER,
+    SCOPE,
+    admission,
+    checkpoint,
+    first_day,
+    log_runs,
+    run_of,
+    second_day,
+)
 
 FLIPS = int(os.environ.get("P2PNODE_BIT_FLIPS", "0"))
 FEW = 3  # in each file, in the short form
@@ -73,7 +84,8 @@ def with_half(store: Store) -> None:
         peer = PeerId(random.Random(n).randbytes(32))
         store.keep(admission(us, ring, peer))
         store.remember(
-            [Contact(peer, (f"/ip4/192.0.2.{n}/tcp/4001", f"/ip6/2001:db8::{n}/tcp/4001"))], {peer: "/ip4/192.0.2.1/tcp/1"}
+            [Contact(peer, (f"/ip4/192.0.2.{n}/tcp/4001", f"/ip6/2001:db8::{n}/tcp/4001"))],
+            {peer: "/ip4/192.0.2.1/tcp/1"},
         )
         log_runs(store.ledger, (run_of(OTHER.peer, 256 + 100 * n, 100),), lambda *_: None)
     memory = replace(unpacked(newest.memory, LAPTOP), partials=(partial,))
@@ -113,7 +125,9 @@ def view(directory: Path) -> tuple[View, list[str]]:
             "seed": {store.seed},
             "keys": set(ring.keys) if ring else set(),
             "peers": set(store.peers()),
-            "reached": set(store._db.execute("SELECT peer, address, via FROM peers WHERE reached > 0")),
+            "reached": set(
+                store._db.execute("SELECT peer, address, via FROM peers WHERE reached > 0")
+            ),
             "notes": {store.note("listen port")},
             "banned": set(roster.banned),
             "members": set(roster.members),
@@ -121,8 +135,13 @@ def view(directory: Path) -> tuple[View, list[str]]:
             "cut": set(restored.cut),
             "snapshot": {restored.snapshot},
             "checkpoint": newest.number if newest else 0,
-            "model": sha256(store.checkpoints.path(newest.number).read_bytes()).digest() if newest else b"",
-            "carried": {sha256(blobs.path(one.signed.offer.digest).read_bytes()).digest() for one in memory.carried},
+            "model": sha256(store.checkpoints.path(newest.number).read_bytes()).digest()
+            if newest
+            else b"",
+            "carried": {
+                sha256(blobs.path(one.signed.offer.digest).read_bytes()).digest()
+                for one in memory.carried
+            },
             "halves": {(one.signed, one.chunks) for one in memory.partials},
         }
         return found, store.warnings
@@ -130,7 +149,9 @@ def view(directory: Path) -> tuple[View, list[str]]:
         store.close()
 
 
-def fate(whole: View, models: dict[int, bytes], directory: Path, quiet: list[str], *, may_forget: bool) -> str:
+def fate(
+    whole: View, models: dict[int, bytes], directory: Path, quiet: list[str], *, may_forget: bool
+) -> str:
     """`refused`, `noticed`, `no effect`, `forgotten`, or what was loaded that is wrong."""
     try:
         found, warnings = view(directory)
@@ -140,7 +161,11 @@ def fate(whole: View, models: dict[int, bytes], directory: Path, quiet: list[str
         return "WRONG: a model that isn't what was written"
     sets = [name for name, value in whole.items() if isinstance(value, set)]
     if wrong := [name for name in sets if not found[name] - {None} <= whole[name]]:
-        return f"WRONG: {wrong}" if not may_forget or {"seed", "keys", "carried", "halves"} & set(wrong) else "altered"
+        return (
+            f"WRONG: {wrong}"
+            if not may_forget or {"seed", "keys", "carried", "halves"} & set(wrong)
+            else "altered"
+        )
     same = all(found[name] == whole[name] for name in (*sets, "checkpoint"))
     if [one for one in warnings if one not in quiet]:
         return "noticed"
@@ -164,10 +189,15 @@ def test_a_flipped_bit_is_noticed_or_has_no_effect(tmp_path: Path, quick: Path, 
     shutil.copytree(origin, place)
     whole, quiet = view(place)
     shutil.rmtree(place)
-    models = {int(path.stem): sha256(path.read_bytes()).digest() for path in (origin / "checkpoints").glob("*.safetensors")}
+    models = {
+        int(path.stem): sha256(path.read_bytes()).digest()
+        for path in (origin / "checkpoints").glob("*.safetensors")
+    }
     rng = random.Random(5)
     fates: dict[str, Counter[str]] = {}
-    for path in sorted(path for path in origin.rglob("*") if path.is_file() and path.name not in FOR_PEOPLE):
+    for path in sorted(
+        path for path in origin.rglob("*") if path.is_file() and path.name not in FOR_PEOPLE
+    ):
         name = str(path.relative_to(origin))
         fates[name] = Counter()
         for _ in range(FLIPS or FEW):
@@ -178,16 +208,27 @@ def test_a_flipped_bit_is_noticed_or_has_no_effect(tmp_path: Path, quick: Path, 
             data = bytearray(path.read_bytes())
             data[bit // 8] ^= 1 << bit % 8
             (place / name).write_bytes(data)
-            fates[name][fate(whole, models, place, quiet, may_forget=name.startswith(STATE_FILE))] += 1
+            fates[name][
+                fate(whole, models, place, quiet, may_forget=name.startswith(STATE_FILE))
+            ] += 1
             shutil.rmtree(place)
     total = sum((one for one in fates.values()), Counter[str]())
-    wrong = {name: one for name, one in fates.items() if any(fate.startswith("WRONG") for fate in one)}
+    wrong = {
+        name: one for name, one in fates.items() if any(fate.startswith("WRONG") for fate in one)
+    }
     bad = sum(count for fate, count in total.items() if fate.startswith("WRONG"))
     tally(
-        "bit rot", bad, total.total(), left=left.__name__, noticed=total["noticed"], refused=total["refused"],
-        no_effect=total["no effect"], forgotten=total["forgotten"], altered=total["altered"],
+        "bit rot",
+        bad,
+        total.total(),
+        left=left.__name__,
+        noticed=total["noticed"],
+        refused=total["refused"],
+        no_effect=total["no effect"],
+        forgotten=total["forgotten"],
+        altered=total["altered"],
         files={name: dict(one) for name, one in fates.items()},
-    )  # fmt: skip
+    )
     print({name: dict(one) for name, one in fates.items()})
     assert not wrong, wrong
     assert total["noticed"] > total["no effect"] / 2

@@ -1,6 +1,7 @@
 """D2: the power is cut after every step of a node's life; what was confirmed is there.
 
-Short by default: some hundred points, drawn by a fixed seed. `P2PNODE_CRASH_SEEDS=100` tries every step with 100 seeds.
+Short by default: some hundred points, drawn by a fixed seed. `P2PNODE_CRASH_SEEDS=100` tries every
+step with 100 seeds.
 """
 
 from __future__ import annotations
@@ -28,7 +29,9 @@ MEMORY = Path("/dev/shm")
 
 @pytest.fixture
 def quick() -> Iterator[Path]:
-    """A directory in memory, where there is such a thing: each point is opened by a store that syncs."""
+    """A directory in memory, where there is such a thing: each point is opened by a store that
+    syncs.
+    """
     directory = Path(tempfile.mkdtemp(dir=MEMORY if os.access(MEMORY, os.W_OK) else None))
     yield directory
     shutil.rmtree(directory)
@@ -44,7 +47,9 @@ def both_days(directory: Path, ack: Ack) -> Store:
 
 
 def fixed(directory: Path, ack: Ack) -> Store:
-    """Another database takes a damaged one's place; the ledger, which peers tell again, is all that may be lost."""
+    """Another database takes a damaged one's place; the ledger, which peers tell again, is all that
+    may be lost.
+    """
     for what, told in _FIRST_DAY:
         if what not in ("run", "cut"):
             ack(what, told)
@@ -64,7 +69,10 @@ def damaged(directory: Path) -> None:
 
 
 def content(directory: Path) -> dict[str, bytes | None]:
-    return {str(path): path.read_bytes() if path.is_file() else None for path in sorted(directory.rglob("*"))}
+    return {
+        str(path): path.read_bytes() if path.is_file() else None
+        for path in sorted(directory.rglob("*"))
+    }
 
 
 def points(count: int) -> Iterator[tuple[int, int]]:
@@ -73,7 +81,10 @@ def points(count: int) -> Iterator[tuple[int, int]]:
         yield from ((step, seed) for step in range(count + 1) for seed in range(SEEDS))
     else:
         rng = random.Random(count)
-        yield from ((step, rng.randrange(10_000)) for step in sorted(rng.choices(range(count + 1), k=POINTS)))
+        yield from (
+            (step, rng.randrange(10_000))
+            for step in sorted(rng.choices(range(count + 1), k=POINTS))
+        )
 
 
 def test_sqlite_is_logged_too(tmp_path: Path) -> None:
@@ -101,9 +112,18 @@ def test_the_last_good_state_opens_wherever_the_power_is_cut(
         for one in steps[done:step]:
             told.take(one.path, one.told) if one.kind == "ack" else disk.take(one)
         done = step
-        found += [f"step {step}, seed {seed}: {fault}" for fault in faults(disk, told, log, quick / "node", seed)]
+        found += [
+            f"step {step}, seed {seed}: {fault}"
+            for fault in faults(disk, told, log, quick / "node", seed)
+        ]
         tried += 1
-    tally("crash points", len({fault.partition(":")[0] for fault in found}), tried, seeds=SEEDS or 1, life=life.__name__)
+    tally(
+        "crash points",
+        len({fault.partition(":")[0] for fault in found}),
+        tried,
+        seeds=SEEDS or 1,
+        life=life.__name__,
+    )
     assert found == []
     assert tried >= POINTS
 

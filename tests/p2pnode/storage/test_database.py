@@ -31,7 +31,9 @@ def filled(directory: Path) -> Path:
 
 def content(directory: Path) -> dict[str, list[tuple[object, ...]]]:
     with closing(open_state(directory, [])) as db:
-        return {table: sorted(rows(db, table), key=repr) for table in ("peers", "runs", *TAKEN_OVER)}
+        return {
+            table: sorted(rows(db, table), key=repr) for table in ("peers", "runs", *TAKEN_OVER)
+        }
 
 
 def test_who_may_come_in_survives_damage_elsewhere(tmp_path: Path) -> None:
@@ -46,7 +48,9 @@ def test_who_may_come_in_survives_damage_elsewhere(tmp_path: Path) -> None:
     open_state(path.parent, warnings).close()
     [said] = warnings
     assert said.startswith(f"{STATE_FILE} was damaged (")
-    assert said.endswith(f"put aside as {STATE_FILE}.unreadable-1; the ledger and addresses come back from peers")
+    assert said.endswith(
+        f"put aside as {STATE_FILE}.unreadable-1; the ledger and addresses come back from peers"
+    )
     assert content(path.parent) == before | {"peers": [], "runs": []}
     assert (path.parent / f"{STATE_FILE}.unreadable-1").read_bytes() == data
 
@@ -56,7 +60,9 @@ def test_what_cannot_be_read_is_named(tmp_path: Path) -> None:
     path.write_bytes(b"x" * PAGE_BYTES + path.read_bytes()[PAGE_BYTES:])
     warnings: list[str] = []
     open_state(path.parent, warnings).close()
-    assert warnings[0].endswith("lost in part: records, allowed, notes (bans still hold, and members tell them again)")
+    assert warnings[0].endswith(
+        "lost in part: records, allowed, notes (bans still hold, and members tell them again)"
+    )
     assert not any(content(path.parent).values())
 
 
@@ -80,7 +86,9 @@ def test_the_log_of_a_damaged_database_never_meets_the_new_one(tmp_path: Path) -
     copy = tmp_path / "copy"
     copy.mkdir()
     for suffix in ("", "-wal"):  # as a power cut would leave them
-        (copy / f"{STATE_FILE}{suffix}").write_bytes((directory / f"{STATE_FILE}{suffix}").read_bytes())
+        (copy / f"{STATE_FILE}{suffix}").write_bytes(
+            (directory / f"{STATE_FILE}{suffix}").read_bytes()
+        )
     db.close()
     (copy / STATE_FILE).write_bytes(b"x" * PAGE_BYTES)
     warnings: list[str] = []
@@ -92,5 +100,8 @@ def test_the_log_of_a_damaged_database_never_meets_the_new_one(tmp_path: Path) -
 
 def test_a_disk_that_is_read_only_is_one_sentence(tmp_path: Path) -> None:
     (tmp_path / STATE_FILE).mkdir()
-    with pytest.raises(ConfigError, match=r"state.db can't be opened \(.*\); free the disk or choose another --data-dir"):
+    with pytest.raises(
+        ConfigError,
+        match=r"state.db can't be opened \(.*\); free the disk or choose another --data-dir",
+    ):
         open_state(tmp_path, [])

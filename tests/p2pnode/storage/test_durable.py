@@ -31,9 +31,12 @@ def steps(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return done
 
 
-def test_a_whole_file_is_synced_before_its_name_and_the_name_after(tmp_path: Path, steps: list[str]) -> None:
+def test_a_whole_file_is_synced_before_its_name_and_the_name_after(
+    tmp_path: Path, steps: list[str]
+) -> None:
     durable.write_whole(
-        tmp_path / "file", (make(b) for make, b in ((bytes, b"one"), (bytearray, b"two"), (memoryview, b"three")))
+        tmp_path / "file",
+        (make(b) for make, b in ((bytes, b"one"), (bytearray, b"two"), (memoryview, b"three"))),
     )
     assert (tmp_path / "file").read_bytes() == b"onetwothree"
     assert steps == ["unlink", "open_file", "put", "put", "put", "sync", "rename", "sync directory"]

@@ -52,7 +52,7 @@ def with_a_flipped_bit(directory: Path) -> None:
     (directory / STATE_FILE).write_bytes(data)
 
 
-# --- models of peers ------------------------------------------------------------------------------------------------------
+# --- models of peers ------------------------------------------------------------------------------
 
 
 def test_a_chunk_that_was_written_in_part_is_not_there(tmp_path: Path) -> None:
@@ -73,17 +73,22 @@ def test_a_chunk_that_was_written_in_part_is_not_there(tmp_path: Path) -> None:
 
 
 def test_a_full_disk_is_not_well_because_something_was_discarded() -> None:
-    parts: Any = SimpleNamespace(blobs=SimpleNamespace(write=full_disk, discard=lambda digest: None))
+    parts: Any = SimpleNamespace(
+        blobs=SimpleNamespace(write=full_disk, discard=lambda digest: None)
+    )
     driver = CoreDriver()
     driver.carry_out(parts, fx.WriteChunk(ONE, 1, 0, b"x", b"l" * 32))
     driver.carry_out(parts, fx.Discard(ONE))
     assert driver.blobs_state.startswith("failing")
 
 
-# --- checkpoints ----------------------------------------------------------------------------------------------------------
+# --- checkpoints ----------------------------------------------------------------------------------
 
 
-async def test_a_checkpoint_that_does_not_count_leaves_no_file(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:  # noqa: F811
+async def test_a_checkpoint_that_does_not_count_leaves_no_file(
+    desk: Desk,
+    monkeypatch: pytest.MonkeyPatch,  # noqa: F811
+) -> None:
     await desk.checkpoint()
     names = set(os.listdir(desk.records.store.checkpoints.directory))
     monkeypatch.setattr(durable, "write_whole", full_disk)
@@ -93,7 +98,10 @@ async def test_a_checkpoint_that_does_not_count_leaves_no_file(desk: Desk, monke
     assert set(os.listdir(desk.records.store.checkpoints.directory)) == names
 
 
-async def test_without_links_there_are_checkpoints(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:  # noqa: F811
+async def test_without_links_there_are_checkpoints(
+    desk: Desk,
+    monkeypatch: pytest.MonkeyPatch,  # noqa: F811
+) -> None:
     """FAT and exFAT have none; a full btrfs has no room for one."""
     desk.carry(10)
     monkeypatch.setattr(durable, "link", full_disk)
@@ -101,7 +109,7 @@ async def test_without_links_there_are_checkpoints(desk: Desk, monkeypatch: pyte
     assert (desk.keeper.status()["number"], desk.keeper.carried) == (1, 0)
 
 
-# --- the state ------------------------------------------------------------------------------------------------------------
+# --- the state ------------------------------------------------------------------------------------
 
 
 async def test_one_success_does_not_hide_what_still_fails(tmp_path: Path) -> None:
@@ -116,7 +124,9 @@ async def test_one_success_does_not_hide_what_still_fails(tmp_path: Path) -> Non
     assert state.startswith("failing")
 
 
-async def test_who_was_banned_last_is_not_let_in_after_a_restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_who_was_banned_last_is_not_let_in_after_a_restart(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(disk_writer, "RETRY_S_MIN", 0.05)
     opened = await DiskWriter.open(tmp_path / "node")
     stranger = Identity(b"x" * 32).peer
@@ -135,7 +145,9 @@ async def test_who_was_banned_last_is_not_let_in_after_a_restart(tmp_path: Path,
     assert stranger not in allowed
 
 
-async def test_a_start_that_was_given_up_lets_go_of_the_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_start_that_was_given_up_lets_go_of_the_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     read = store_module.load_seed
 
     def slow(directory: Path) -> bytes:
@@ -154,14 +166,18 @@ async def test_a_start_that_was_given_up_lets_go_of_the_directory(tmp_path: Path
             await asyncio.sleep(0.1)
 
 
-def test_a_damaged_database_is_put_aside_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_damaged_database_is_put_aside_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """However often there is no room for another."""
     with_a_flipped_bit(tmp_path / "node")
     monkeypatch.setattr(durable, "rename", full_disk)
     for _ in range(3):
         with pytest.raises(ConfigError, match="No space"):
             Store(tmp_path / "node")
-    assert [path.name for path in (tmp_path / "node").glob("*unreadable*")] == [f"{STATE_FILE}.unreadable-1"]
+    assert [path.name for path in (tmp_path / "node").glob("*unreadable*")] == [
+        f"{STATE_FILE}.unreadable-1"
+    ]
 
 
 def with_a_bug(shard: Any) -> Any:
@@ -169,15 +185,19 @@ def with_a_bug(shard: Any) -> Any:
 
 
 @pytest.mark.long
-async def test_what_was_fixed_is_said_though_the_node_does_not_start(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_what_was_fixed_is_said_though_the_node_does_not_start(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     with_a_flipped_bit(tmp_path / "node")
-    config = Config(mdns=False, upnp=False, data_dir=tmp_path / "node", listen=("/ip4/127.0.0.1/tcp/0",))
+    config = Config(
+        mdns=False, upnp=False, data_dir=tmp_path / "node", listen=("/ip4/127.0.0.1/tcp/0",)
+    )
     with pytest.raises(ConfigError):
         await Node(config, with_a_bug).start()
     assert f"{STATE_FILE} was damaged" in caplog.text
 
 
-# --- the ledger -----------------------------------------------------------------------------------------------------------
+# --- the ledger -----------------------------------------------------------------------------------
 
 
 def test_after_a_restart_the_earliest_lie_is_told(tmp_path: Path) -> None:
@@ -223,10 +243,12 @@ def test_the_snapshot_that_the_database_names_stays(tmp_path: Path) -> None:
     store.ledger.trim(last, (made[2].digest, made[2].size))
     store.ledger.load(SCOPE)
     store.close()
-    assert list((tmp_path / "node").glob("snapshot*")) == [snapshot_path(tmp_path / "node", made[2].digest)]
+    assert list((tmp_path / "node").glob("snapshot*")) == [
+        snapshot_path(tmp_path / "node", made[2].digest)
+    ]
 
 
-# --- learning -------------------------------------------------------------------------------------------------------------
+# --- learning -------------------------------------------------------------------------------------
 
 
 async def test_a_test_that_finds_no_process_does_not_end_learning() -> None:
@@ -242,7 +264,9 @@ async def test_a_test_that_finds_no_process_does_not_end_learning() -> None:
     unused: Any = SimpleNamespace(own=lambda *_: None)
     snapshot: Any = lambda: SimpleNamespace(age=0)  # noqa: E731
     ready: Any = SimpleNamespace(batch_size=1, digest=ONE, size=1, steps=0, spent=None)
-    jobs = TrainingQueue(Config(mode="models"), trainer, ready, unused, unused, fed.append, snapshot, unused, unused)
+    jobs = TrainingQueue(
+        Config(mode="models"), trainer, ready, unused, unused, fed.append, snapshot, unused, unused
+    )
     running = asyncio.create_task(jobs.run())
     for _ in range(2):
         jobs.put(fx.Train(1, 0))

@@ -1,6 +1,8 @@
-"""D3: the disk is full, or fails, at any step of a node's life, for a while; nothing is lost, and it goes on when there is room.
+"""D3: the disk is full, or fails, at any step of a node's life, for a while; nothing is lost, and
+it goes on when there is room.
 
-Short by default: some dozen places. `P2PNODE_DISK_SEEDS=20` tries every step with 20 lengths of the failure.
+Short by default: some dozen places. `P2PNODE_DISK_SEEDS=20` tries every step with 20 lengths of the
+failure.
 """
 
 from __future__ import annotations
@@ -54,7 +56,9 @@ class Room:
 
 
 def lived(directory: Path, failing: range) -> tuple[list[str], int, int]:
-    """What is wrong after a life on a disk that refuses these steps; errors that were met, and steps asked for."""
+    """What is wrong after a life on a disk that refuses these steps; errors that were met, and
+    steps asked for.
+    """
     directory.mkdir(mode=0o700)
     room = Room()
     told = Told()
@@ -62,7 +66,11 @@ def lived(directory: Path, failing: range) -> tuple[list[str], int, int]:
         first_day(directory, told.take, room)
         store = second_day(directory, told.take, room)
         store.close()
-    wrong = [f"not one sentence: {error}" for error in room.seen if isinstance(error, ConfigError) and "\n" in str(error)]
+    wrong = [
+        f"not one sentence: {error}"
+        for error in room.seen
+        if isinstance(error, ConfigError) and "\n" in str(error)
+    ]
     return wrong + told.faults(directory), len(room.seen), log.tried
 
 
@@ -81,12 +89,18 @@ def test_a_disk_that_fails_for_a_while_costs_nothing(quick: Path) -> None:
         shutil.rmtree(quick / "node")
         errors += met
         found += [f"{lasts} steps from {step} on: {one}" for one in wrong]
-    tally("disk full", len({one.partition(":")[0] for one in found}), len(places), seeds=SEEDS or 1, errors=errors)
+    tally(
+        "disk full",
+        len({one.partition(":")[0] for one in found}),
+        len(places),
+        seeds=SEEDS or 1,
+        errors=errors,
+    )
     assert found == []
     assert errors > len(places) / 2, "most failures are met"
 
 
-# --- a real full disk ---------------------------------------------------------------------------------------------------
+# --- a real full disk -----------------------------------------------------------------------------
 
 
 @pytest.fixture
@@ -133,7 +147,10 @@ def test_a_store_on_a_full_disk_keeps_what_it_has_and_goes_on(small: Path) -> No
         until_full()
     store.close()  # its log flows back, and leaves some room
     fill(small, "other")
-    with pytest.raises(ConfigError, match=r"^[^\n]* can't be opened \([^\n]*\); free the disk or choose another --data-dir$"):
+    with pytest.raises(
+        ConfigError,
+        match=r"^[^\n]* can't be opened \([^\n]*\); free the disk or choose another --data-dir$",
+    ):
         Store(directory)
     for name in ("one", "other"):
         (small / name).unlink()

@@ -1,4 +1,6 @@
-"""The ledger on disk: what was written is there again, in few writes, and what a crash loses peers give back."""
+"""The ledger on disk: what was written is there again, in few writes, and what a crash loses peers
+give back.
+"""
 
 from __future__ import annotations
 
@@ -35,41 +37,68 @@ def test_runs_and_proofs_come_back_as_they_were(directory: Path) -> None:
     wrote(directory, *runs, proofs=(proof, proof))
     wrote(directory, *runs, proofs=(proof,))
     restored = reopened(directory)
-    assert (sorted(restored.runs, key=lambda run: run.first + run.count), restored.proofs) == (runs, (proof,))
+    assert (sorted(restored.runs, key=lambda run: run.first + run.count), restored.proofs) == (
+        runs,
+        (proof,),
+    )
 
 
 def test_a_trim_leaves_the_tail_and_says_what_stands_for_the_rest(directory: Path) -> None:
     store = Store(directory)
     store.ledger.load(SCOPE)
-    store.ledger.log([Log((run_of(LATER, 0, 256), run_of(LATER, 256, 20), run_of(OTHER, 0, 200), run_of(OTHER, 200, 100)))])
+    store.ledger.log(
+        [
+            Log(
+                (
+                    run_of(LATER, 0, 256),
+                    run_of(LATER, 256, 20),
+                    run_of(OTHER, 0, 200),
+                    run_of(OTHER, 200, 100),
+                )
+            )
+        ]
+    )
     cut = (PrefixHash(OTHER, 256, b"d" * 32), PrefixHash(LATER, 256, b"c" * 32))
     store.ledger.trim((PrefixHash(OTHER, 1, b"b" * 32),), (Digest(b"0" * 32), 5))
     store.ledger.trim(cut, SNAPSHOT)
     store.close()
     restored = reopened(directory)
     assert set(restored.cut) == set(cut)
-    assert set(restored.runs) == {run_of(LATER, 256, 20), run_of(OTHER, 200, 100)}, "a run across the cut stays whole"
+    assert set(restored.runs) == {run_of(LATER, 256, 20), run_of(OTHER, 200, 100)}, (
+        "a run across the cut stays whole"
+    )
     assert restored.snapshot == SNAPSHOT
 
 
 def test_a_trim_forgets_the_runs_of_joined_logs(directory: Path) -> None:
-    wrote(directory, run_of(OTHER, 0, 9), run_of(LATER, 0, 9), run_of(log_id(Identity(b"a" * 32).peer, 1), 0, 9))
+    wrote(
+        directory,
+        run_of(OTHER, 0, 9),
+        run_of(LATER, 0, 9),
+        run_of(log_id(Identity(b"a" * 32).peer, 1), 0, 9),
+    )
     store = Store(directory)
     store.ledger.load(SCOPE)
     store.ledger.trim((PrefixHash(past_id(OTHER), 9, b"d" * 32),), SNAPSHOT)
     store.close()
-    assert {run.log for run in reopened(directory).runs} == {LATER, log_id(Identity(b"a" * 32).peer, 1)}
+    assert {run.log for run in reopened(directory).runs} == {
+        LATER,
+        log_id(Identity(b"a" * 32).peer, 1),
+    }
 
 
 def test_a_directory_keeps_one_ledger(directory: Path) -> None:
     wrote(directory, run_of(OTHER, 0, 1))
     store = Store(directory)
-    with pytest.raises(ConfigError, match="of another swarm, task or recipe; go back to that one or choose another --data-dir"):
+    with pytest.raises(
+        ConfigError,
+        match="of another swarm, task or recipe; go back to that one or choose another --data-dir",
+    ):
         store.ledger.load(b"t" * 32)
     store.close()
 
 
-# --- the writer ---------------------------------------------------------------------------------------------------------
+# --- the writer -----------------------------------------------------------------------------------
 
 
 class Slow(LedgerStore):
@@ -86,7 +115,9 @@ class Slow(LedgerStore):
         self.written.append("trim")
 
 
-async def test_what_comes_within_a_minute_is_written_together(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_what_comes_within_a_minute_is_written_together(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     records = await DiskWriter.open(directory)
     store = Slow(records.store._db, records.store.directory)
     store.written = []

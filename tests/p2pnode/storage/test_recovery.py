@@ -1,4 +1,6 @@
-"""Checkpoints, models that are carried, halves of models: what the next process goes on from, also where something is damaged."""
+"""Checkpoints, models that are carried, halves of models: what the next process goes on from, also
+where something is damaged.
+"""
 
 from __future__ import annotations
 
@@ -31,14 +33,23 @@ def directory(tmp_path: Path) -> Path:
     return tmp_path / "node"
 
 
-def checkpoint(store: Store, content: bytes, memory: SavedState | None = None, **more: float) -> Checkpoint:
+def checkpoint(
+    store: Store, content: bytes, memory: SavedState | None = None, **more: float
+) -> Checkpoint:
     """Written as the training process and the keeper do."""
     number, path = store.checkpoints.next()
     path.write_bytes(content)
     one = Checkpoint(
-        number, sha256(content).digest(), len(content), 10 * number, 100 * number, 50 * number, "ab" * 32, time.time(),
+        number,
+        sha256(content).digest(),
+        len(content),
+        10 * number,
+        100 * number,
+        50 * number,
+        "ab" * 32,
+        time.time(),
         packed(memory or SavedState()),
-    )  # fmt: skip
+    )
     one = replace(one, **more)  # type: ignore[arg-type]
     store.checkpoints.commit(one)
     return one
@@ -66,11 +77,18 @@ def test_the_newest_two_are_kept_and_the_newest_counts(directory: Path) -> None:
     assert store.checkpoints.newest_path.read_bytes() == b"content 4"
     assert (last.sequence, last.age, last.steps) == (50, 500, 250)
     names = sorted(path.name for path in store.checkpoints.directory.iterdir())
-    assert names == ["00000004.note", "00000004.safetensors", "00000005.note", "00000005.safetensors"]
+    assert names == [
+        "00000004.note",
+        "00000004.safetensors",
+        "00000005.note",
+        "00000005.safetensors",
+    ]
 
 
 def test_who_moves_the_directory_of_checkpoints_away_starts_again(directory: Path) -> None:
-    """As the learner advises after a change of layers; one file alone would uncover the one before."""
+    """As the learner advises after a change of layers; one file alone would uncover the one
+    before.
+    """
     store = Store(directory)
     checkpoint(store, b"content 1")
     checkpoint(store, b"content 2")
@@ -89,8 +107,13 @@ def cut(path: Path) -> None:
     os.truncate(path, 3)
 
 
-@pytest.mark.parametrize(("damage", "why"), [(flip, "SHA-256"), (cut, "3 bytes instead of 9"), (Path.unlink, "No such file")])
-def test_an_unreadable_checkpoint_gives_way_to_the_one_before(directory: Path, damage: Callable[[Path], None], why: str) -> None:
+@pytest.mark.parametrize(
+    ("damage", "why"),
+    [(flip, "SHA-256"), (cut, "3 bytes instead of 9"), (Path.unlink, "No such file")],
+)
+def test_an_unreadable_checkpoint_gives_way_to_the_one_before(
+    directory: Path, damage: Callable[[Path], None], why: str
+) -> None:
     store = Store(directory)
     before = checkpoint(store, b"content 1")
     newest = checkpoint(store, b"content 2")
@@ -135,7 +158,9 @@ def test_without_the_database_learning_goes_on(directory: Path) -> None:
     (directory / STATE_FILE).unlink()
     store = opened(directory)
     assert store.checkpoints.newest == newest
-    assert store.warnings == [f"{STATE_FILE} is lost, and with it remembered peers, bans and the ledger"]
+    assert store.warnings == [
+        f"{STATE_FILE} is lost, and with it remembered peers, bans and the ledger"
+    ]
     flip(store.checkpoints.directory / "00000002.note")
     store = opened(directory)
     assert store.checkpoints.newest == before
@@ -143,26 +168,36 @@ def test_without_the_database_learning_goes_on(directory: Path) -> None:
     assert store.checkpoints.path(2).exists(), "a person may still want it"
 
 
-def test_the_model_of_a_stopped_node_is_exported_from_the_newest_that_is_sound(directory: Path) -> None:
+def test_the_model_of_a_stopped_node_is_exported_from_the_newest_that_is_sound(
+    directory: Path,
+) -> None:
     store = Store(directory)
     out = directory / "out.safetensors"
     with pytest.raises(FileNotFoundError):
         export(directory, out)
     for weight in (1.0, 2.0):
-        parts: dict[str, np.ndarray[Any, Any]] = {"model.w": np.full(3, weight, np.float32), "rng.torch": np.zeros(9, np.uint8)}
+        parts: dict[str, np.ndarray[Any, Any]] = {
+            "model.w": np.full(3, weight, np.float32),
+            "rng.torch": np.zeros(9, np.uint8),
+        }
         checkpoint(store, saved_as_bytes(parts))
     store.close()
     assert export(directory, out) == out.stat().st_size
     assert load_file(out)["w"].tolist() == [2.0] * 3
     assert list(load_file(out)) == ["w"]
     with safe_open(out, framework="numpy") as file:
-        assert file.metadata() == {"sequence": "20", "age": "200", "steps": "100", "schema": "ab" * 32}
+        assert file.metadata() == {
+            "sequence": "20",
+            "age": "200",
+            "steps": "100",
+            "schema": "ab" * 32,
+        }
     flip(store.checkpoints.path(2))
     export(directory, out)
     assert load_file(out)["w"].tolist() == [1.0] * 3
 
 
-# --- what is carried, and halves ----------------------------------------------------------------------------------------
+# --- what is carried, and halves ------------------------------------------------------------------
 
 
 def test_a_carried_model_is_there_again_and_as_old_as_it_is(directory: Path) -> None:
@@ -188,16 +223,25 @@ def test_a_carried_model_is_there_again_and_as_old_as_it_is(directory: Path) -> 
         assert len(list(frames)) == 3
     blobs.discard(tree.digest)
     assert (store.checkpoints.outbox / tree.digest.hex()).read_bytes() == data
-    assert list(blobs.directory.iterdir()) == [], "a file with another name isn't kept to be written over"
+    assert list(blobs.directory.iterdir()) == [], (
+        "a file with another name isn't kept to be written over"
+    )
 
 
 def test_a_clock_that_went_back_makes_nothing_younger(directory: Path) -> None:
     data, tree = model(10)
     store = Store(directory)
     (store.checkpoints.outbox / tree.digest.hex()).write_bytes(data)
-    checkpoint(store, b"content", SavedState(carried=(Carried(offer_of(tree, 10), 40.0),)), created=time.time() + 3600)
+    checkpoint(
+        store,
+        b"content",
+        SavedState(carried=(Carried(offer_of(tree, 10), 40.0),)),
+        created=time.time() + 3600,
+    )
     store.close()
-    assert recovered(opened(directory), Blobs(directory / "blobs", 1 << 30)).carried[0].age_s == 40.0
+    assert (
+        recovered(opened(directory), Blobs(directory / "blobs", 1 << 30)).carried[0].age_s == 40.0
+    )
 
 
 def test_of_half_a_model_the_chunks_that_are_whole_come_back(directory: Path) -> None:
@@ -212,7 +256,9 @@ def test_of_half_a_model_the_chunks_that_are_whole_come_back(directory: Path) ->
 
     for index in (4, 1, 2):
         blobs.write(tree.digest, size, index * CHUNK_BYTES, piece(index), tree.levels[0][index])
-    checkpoint(store, b"content", SavedState(partials=(Partial(offer_of(tree, size), 5.0, (1, 2)),)))
+    checkpoint(
+        store, b"content", SavedState(partials=(Partial(offer_of(tree, size), 5.0, (1, 2)),))
+    )
     store.close()
     (blobs.directory / "rubbish").write_bytes(b"of a process that was killed")
     with (blobs.directory / f"{tree.digest.hex()}.part").open("r+b") as file:

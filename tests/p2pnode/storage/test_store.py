@@ -49,7 +49,9 @@ def test_modes_are_tight_and_the_identity_stays(directory: Path) -> None:
 def test_a_key_that_others_can_read_is_refused(directory: Path) -> None:
     Store(directory).close()
     (directory / KEY_FILE).chmod(0o640)
-    with pytest.raises(ConfigError, match=r"others can read the private key .*identity\.key; run `chmod 600"):
+    with pytest.raises(
+        ConfigError, match=r"others can read the private key .*identity\.key; run `chmod 600"
+    ):
         Store(directory)
     (directory / KEY_FILE).chmod(0o600)
     Store(directory).close()  # the refusal let go of the lock
@@ -67,7 +69,10 @@ def test_a_damaged_key_and_a_directory_others_may_write_in_are_refused(directory
 
 def test_a_directory_that_cannot_be_made_is_one_sentence(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
-    with pytest.raises(ConfigError, match=r"data directory .* can't be used \(Not a directory\); choose another with --data-dir"):
+    with pytest.raises(
+        ConfigError,
+        match=r"data directory .* can't be used \(Not a directory\); choose another with --data-dir",
+    ):
         Store(tmp_path / "file" / "below")
 
 
@@ -75,7 +80,10 @@ def test_two_nodes_never_share_a_directory(directory: Path) -> None:
     store = Store(directory)
     with pytest.raises(ConfigError, match=rf"in use by process {os.getpid()}; stop it"):
         Store(directory)
-    code = f"from pathlib import Path; from p2pnode.storage.store import Store; Store(Path({str(directory)!r}))"
+    code = (
+        "from pathlib import Path; from p2pnode.storage.store import Store; "
+        f"Store(Path({str(directory)!r}))"
+    )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
     assert "in use by process" in done.stderr
     store.close()
@@ -85,7 +93,10 @@ def test_two_nodes_never_share_a_directory(directory: Path) -> None:
 
 def test_remembered_peers_are_bounded_and_the_latest_come_first(directory: Path) -> None:
     store = Store(directory)
-    everybody = [Contact(PeerId(n.to_bytes(32, "big")), (f"/ip4/192.0.2.1/tcp/{n}",)) for n in range(1, PEERS_MAX + 50)]
+    everybody = [
+        Contact(PeerId(n.to_bytes(32, "big")), (f"/ip4/192.0.2.1/tcp/{n}",))
+        for n in range(1, PEERS_MAX + 50)
+    ]
     for contact in everybody:
         store.remember([contact])
     store.remember([Contact(PeerId(bytes(32)), ())])  # nowhere to be found
@@ -97,7 +108,9 @@ def test_remembered_peers_are_bounded_and_the_latest_come_first(directory: Path)
 
 def test_when_and_how_a_peer_was_last_reached_outlives_its_silence(directory: Path) -> None:
     near, far, never = (PeerId(bytes([n]) * 32) for n in (1, 2, 3))
-    everybody = [Contact(peer, (f"/ip4/192.0.2.{n}/tcp/1",)) for n, peer in enumerate((never, near, far))]
+    everybody = [
+        Contact(peer, (f"/ip4/192.0.2.{n}/tcp/1",)) for n, peer in enumerate((never, near, far))
+    ]
     relay = "/ip4/192.0.2.9/tcp/1/p2p/12D3KooWx/p2p-circuit"
     store = Store(directory)
     store.remember(everybody, {near: "/ip4/192.0.2.1/tcp/1"})
@@ -105,15 +118,21 @@ def test_when_and_how_a_peer_was_last_reached_outlives_its_silence(directory: Pa
     store.remember(everybody)
     store.close()
     store = Store(directory)
-    assert store._db.execute("SELECT peer, address, via FROM peers WHERE reached > 0 ORDER BY reached DESC").fetchall() == [
+    assert store._db.execute(
+        "SELECT peer, address, via FROM peers WHERE reached > 0 ORDER BY reached DESC"
+    ).fetchall() == [
         (far, relay, "relayed"),
         (near, "/ip4/192.0.2.1/tcp/1", "direct"),
     ]
-    assert [contact.peer for contact in store.peers()] == [far, near, never], "who was reached last is dialed first"
+    assert [contact.peer for contact in store.peers()] == [far, near, never], (
+        "who was reached last is dialed first"
+    )
     store.close()
 
 
-def test_records_of_members_are_bounded_and_none_that_counts_is_forgotten(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_records_of_members_are_bounded_and_none_that_counts_is_forgotten(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("p2pnode.storage.store.RECORDS_MAX", 5)
     us = Identity(bytes(32))
     store = Store(directory)
@@ -155,7 +174,7 @@ def test_a_state_of_a_newer_version_is_refused(directory: Path) -> None:
         Store(directory)
 
 
-# --- blobs --------------------------------------------------------------------------------------------------------------
+# --- blobs ----------------------------------------------------------------------------------------
 
 
 def test_a_blob_goes_from_one_node_to_another_in_any_order(tmp_path: Path) -> None:
@@ -177,7 +196,8 @@ def test_a_blob_goes_from_one_node_to_another_in_any_order(tmp_path: Path) -> No
         assert isinstance(chunk, Chunk)
         assert verify_chunk(tree.digest, len(data), chunk.index, chunk.data, chunk.proof)
         receiver.write(tree.digest, len(data), chunk.index * CHUNK_BYTES, chunk.data)
-        receiver.write(tree.digest, len(data), chunk.index * CHUNK_BYTES, chunk.data)  # twice is once
+        # Twice is once.
+        receiver.write(tree.digest, len(data), chunk.index * CHUNK_BYTES, chunk.data)
     assert receiver.path(tree.digest).read_bytes() == data
     receiver.discard(tree.digest)
     assert not receiver.has(tree.digest)
@@ -254,8 +274,14 @@ def test_a_file_system_without_locks_is_used_with_a_warning(
 
     monkeypatch.setattr("fcntl.flock", flock)
     Store(directory).close()
-    assert "has no locks (Function not implemented); run one node only in this directory" in caplog.text
-    with socket.socket(socket.AF_UNIX) as running, socket_address(directory, SOCKET_FILE) as address:
+    assert (
+        "has no locks (Function not implemented); run one node only in this directory"
+        in caplog.text
+    )
+    with (
+        socket.socket(socket.AF_UNIX) as running,
+        socket_address(directory, SOCKET_FILE) as address,
+    ):
         running.bind(address)
         running.listen()
         with pytest.raises(ConfigError, match="in use by process"):
@@ -267,14 +293,20 @@ def test_a_node_without_its_control_socket_is_named(directory: Path) -> None:
     with pytest.raises(NotRunning, match="no daemon runs"):
         ask(directory, {"do": "status"})
     store = Store(directory)
-    with pytest.raises(NotRunning, match=rf"process {os.getpid()} runs in .*; run `kill {os.getpid()}`"):
+    with pytest.raises(
+        NotRunning, match=rf"process {os.getpid()} runs in .*; run `kill {os.getpid()}`"
+    ):
         ask(directory, {"do": "status"})
     store.close()
 
 
-def test_a_file_system_without_access_rights_is_named(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_file_system_without_access_rights_is_named(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     directory.mkdir(mode=0o777)
     directory.chmod(0o777)
     monkeypatch.setattr("os.chmod", lambda *_, **__: None)
-    with pytest.raises(ConfigError, match=r"keeps no access rights, .*; choose a --data-dir on another disk"):
+    with pytest.raises(
+        ConfigError, match=r"keeps no access rights, .*; choose a --data-dir on another disk"
+    ):
         Store(directory)

@@ -1,4 +1,6 @@
-"""The balanced loss: cross-entropy to everybody who judges a model, and to training what is said of it."""
+"""The balanced loss: cross-entropy to everybody who judges a model, and to training what is said of
+it.
+"""
 
 from __future__ import annotations
 
@@ -17,9 +19,12 @@ TARGETS = torch.tensor([0, 2])
 
 
 def test_training_adds_the_log_of_each_share() -> None:
-    loss = BalancedCrossEntropy([0, 0, 0, 1, 1, -100])  # the last one is left out, as by cross-entropy
+    # The last one is left out, as by cross-entropy.
+    loss = BalancedCrossEntropy([0, 0, 0, 1, 1, -100])
     shares = torch.tensor([4 / 8, 3 / 8, 1 / 8])  # one more of each
-    torch.testing.assert_close(loss(OUTPUTS, TARGETS), cross_entropy(OUTPUTS + shares.log(), TARGETS))
+    torch.testing.assert_close(
+        loss(OUTPUTS, TARGETS), cross_entropy(OUTPUTS + shares.log(), TARGETS)
+    )
 
 
 def test_who_judges_sees_plain_cross_entropy() -> None:
@@ -28,8 +33,18 @@ def test_who_judges_sees_plain_cross_entropy() -> None:
     inputs = torch.randn(30, 4)
     labels = torch.arange(30) % 3 // 2
     model = torch.nn.Linear(4, 3)
-    task = Task(model, (inputs, labels), (inputs, labels), BalancedCrossEntropy(labels), lambda p: torch.optim.SGD(p, 0.1))
-    tested, _ = evaluate_module(validate("mine", task, first_order=True), model, Samples((inputs, labels), torch.device("cpu")))
+    task = Task(
+        model,
+        (inputs, labels),
+        (inputs, labels),
+        BalancedCrossEntropy(labels),
+        lambda p: torch.optim.SGD(p, 0.1),
+    )
+    tested, _ = evaluate_module(
+        validate("mine", task, first_order=True),
+        model,
+        Samples((inputs, labels), torch.device("cpu")),
+    )
     assert tested == pytest.approx(float(cross_entropy(model(inputs), labels).detach()), rel=1e-5)
 
 
@@ -56,7 +71,13 @@ def test_what_cant_be_labels_is_told() -> None:
         BalancedCrossEntropy(torch.randn(3))
     labels = torch.tensor([0, 1, 5])
     data = torch.randn(3, 4), labels.clamp(max=2)
-    task = Task(torch.nn.Linear(4, 3), data, data, BalancedCrossEntropy(labels), lambda p: torch.optim.SGD(p, 0.1))
+    task = Task(
+        torch.nn.Linear(4, 3),
+        data,
+        data,
+        BalancedCrossEntropy(labels),
+        lambda p: torch.optim.SGD(p, 0.1),
+    )
     with pytest.raises(ConfigError, match="labels go up to 5"):
         validate("mine", task, first_order=True)
 
@@ -65,4 +86,6 @@ def test_shipped_tasks_are_balanced_by_their_own_shard() -> None:
     from p2pnode.tasks.digits import digits
 
     one, other = (digits(Shard(index, 4, 3, 0.3)).loss for index in (0, 1))
-    assert one(torch.zeros(1, 10), torch.tensor([3])) != other(torch.zeros(1, 10), torch.tensor([3]))
+    assert one(torch.zeros(1, 10), torch.tensor([3])) != other(
+        torch.zeros(1, 10), torch.tensor([3])
+    )

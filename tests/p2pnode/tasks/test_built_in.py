@@ -42,7 +42,9 @@ def test_shards_of_digits_are_disjoint_and_complete() -> None:
 
 @pytest.fixture
 def mirror(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """A real web server on loopback that holds the directory returned, in place of the real source; an empty cache."""
+    """A real web server on loopback that holds the directory returned, in place of the real source;
+    an empty cache.
+    """
     directory = tmp_path / "mirror"
     directory.mkdir()
 
@@ -64,7 +66,9 @@ def mirror(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
         thread.join()
 
 
-def test_a_download_is_checked_and_kept(mirror: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_download_is_checked_and_kept(
+    mirror: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     content = bytes([0, 0, 8, 1, 0, 0, 0, 2, 5, 7])
     (mirror / Path(LABELS).name).write_bytes(gzip.compress(content))
     monkeypatch.setitem(images._CONTENT_SHA256, LABELS, hashlib.sha256(content).hexdigest())
@@ -77,12 +81,17 @@ def test_a_download_is_checked_and_kept(mirror: Path, tmp_path: Path, monkeypatc
 @pytest.mark.parametrize(
     ("content", "says"),
     [
-        (gzip.compress(b"other labels", mtime=0), "its content has SHA-256 [0-9a-f]{16}… instead of ff7bcfd416de3373…"),
+        (
+            gzip.compress(b"other labels", mtime=0),
+            "its content has SHA-256 [0-9a-f]{16}… instead of ff7bcfd416de3373…",
+        ),
         (gzip.compress(b"half a file", mtime=0)[:-9], "it is damaged"),
         (b"not gzip at all", "[Nn]ot a gzipped file"),
     ],
 )
-def test_other_files_of_the_user_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, content: bytes, says: str) -> None:
+def test_other_files_of_the_user_are_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, content: bytes, says: str
+) -> None:
     """Nodes with other files would divide their data differently."""
     path = tmp_path / LABELS
     path.parent.mkdir()
@@ -94,11 +103,15 @@ def test_other_files_of_the_user_are_refused(tmp_path: Path, monkeypatch: pytest
     assert "\n" not in str(error.value)
 
 
-@pytest.mark.parametrize("served", [gzip.compress(b"something else", mtime=0), b"<html>not found</html>", None])
+@pytest.mark.parametrize(
+    "served", [gzip.compress(b"something else", mtime=0), b"<html>not found</html>", None]
+)
 def test_a_wrong_download_is_not_kept(mirror: Path, tmp_path: Path, served: bytes | None) -> None:
     if served is not None:
         (mirror / Path(LABELS).name).write_bytes(served)
-    with pytest.raises(ConfigError, match="name a directory that holds it in P2PNODE_DATA, or connect") as error:
+    with pytest.raises(
+        ConfigError, match="name a directory that holds it in P2PNODE_DATA, or connect"
+    ) as error:
         read_idx(LABELS, 1)
     assert "\n" not in str(error.value)
     assert [path.name for path in (tmp_path / "cache" / "p2pnode" / "mnist").iterdir()] == [".lock"]

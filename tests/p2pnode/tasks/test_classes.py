@@ -27,7 +27,14 @@ class Directory(Dataset[Any]):
 
 
 def task(data: Any, model: nn.Module | None = None, **more: Any) -> Task:
-    return Task(model or nn.Linear(2, 2), data, data, cross_entropy, lambda p: torch.optim.SGD(p, 0.1), **more)
+    return Task(
+        model or nn.Linear(2, 2),
+        data,
+        data,
+        cross_entropy,
+        lambda p: torch.optim.SGD(p, 0.1),
+        **more,
+    )
 
 
 def labeled(*names: str) -> nn.Module:

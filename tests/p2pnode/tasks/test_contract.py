@@ -1,4 +1,7 @@
-"""What every built-in task must do. Runs for each name in `BUILT_IN`; one whose data or packages aren't here is skipped."""
+"""What every built-in task must do.
+
+Runs for each name in `BUILT_IN`; one whose data or packages aren't here is skipped.
+"""
 
 from __future__ import annotations
 

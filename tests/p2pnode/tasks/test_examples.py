@@ -47,7 +47,8 @@ def write(directory: Path, numbers: range) -> None:
 
 def test_every_example_is_tried_here() -> None:
     tasks = {"resnet", "forecaster", "gpt", "growing_directory", "lora", "shakespeare"}
-    programs = {"custom_loop", "several_gpus", "hf_trainer", "lightning_module"}  # see tests/p2pnode/loop/test_scripts.py
+    # See tests/p2pnode/loop/test_scripts.py.
+    programs = {"custom_loop", "several_gpus", "hf_trainer", "lightning_module"}
     assert {path.stem for path in EXAMPLES.glob("*.py")} == tasks | programs
 
 
@@ -72,12 +73,19 @@ def test_a_resnet_keeps_its_statistics_at_home() -> None:
 
 
 def test_errors_are_told_in_their_unit() -> None:
-    assert (found("forecaster").metric_name, found("gpt").metric_name) == ("mean error in degrees", "perplexity")
-    assert found("gpt").metric == pytest.approx(128, rel=0.3), "an untrained model takes each character for as likely"
+    assert (found("forecaster").metric_name, found("gpt").metric_name) == (
+        "mean error in degrees",
+        "perplexity",
+    )
+    assert found("gpt").metric == pytest.approx(128, rel=0.3), (
+        "an untrained model takes each character for as likely"
+    )
 
 
 @pytest.mark.long
-def test_of_lora_the_adapters_travel_and_learn(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_of_lora_the_adapters_travel_and_learn(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A real model from the hub; the sentences are few, and made here."""
     pytest.importorskip("peft")
     try:
@@ -88,9 +96,16 @@ def test_of_lora_the_adapters_travel_and_learn(tmp_path: Path, monkeypatch: pyte
         0: ("a dull film .", "awful and far too long .", "i was bored ."),
         1: ("a warm film .", "wise and very funny .", "i loved it ."),
     }
-    sentences = [(f"{text} {index}", side) for index in range(100) for side, texts in sides.items() for text in texts]
+    sentences = [
+        (f"{text} {index}", side)
+        for index in range(100)
+        for side, texts in sides.items()
+        for text in texts
+    ]
     monkeypatch.setattr(
-        sentiment, "reviews", lambda: ([text for text, _ in sentences], torch.tensor([side for _, side in sentences]))
+        sentiment,
+        "reviews",
+        lambda: ([text for text, _ in sentences], torch.tensor([side for _, side in sentences])),
     )
     seen = found("lora")
     assert seen.size < 200_000
@@ -100,7 +115,9 @@ def test_of_lora_the_adapters_travel_and_learn(tmp_path: Path, monkeypatch: pyte
     assert (node.evaluate().test_metric or 0) > 0.9
 
 
-def test_a_speaker_is_on_one_node_and_all_are_tested(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_speaker_is_on_one_node_and_all_are_tested(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Four speakers, each with a word of their own. A fifth says too little."""
     words = {"Ann": "abcd", "Bob": "efgh", "Cat": "ijkl", "Dan": "mnop"}
     speeches = [f"{name}:\n{word * 500}" for name, word in words.items()] * 2
@@ -122,7 +139,9 @@ def test_a_speaker_is_on_one_node_and_all_are_tested(tmp_path: Path, monkeypatch
     assert accuracy > 0.9
 
 
-def test_new_files_are_learned_and_a_broken_one_is_named(measurements: Path, tmp_path: Path) -> None:
+def test_new_files_are_learned_and_a_broken_one_is_named(
+    measurements: Path, tmp_path: Path
+) -> None:
     node = Learner(TrainerSettings(spec("growing_directory"), 0, 1, init_seed=7), tmp_path, None)
     first = node.train(5).samples
     write(measurements, range(40, 80))

@@ -39,13 +39,22 @@ class Weighted(nn.Module):
 @pytest.mark.parametrize(
     ("data", "says"),
     [
-        ((X.double(), Y), r"inputs are float64, and the model's parameters float32: give inputs.to\(torch.float32\)"),
+        (
+            (X.double(), Y),
+            r"inputs are float64, and the model's parameters float32: give inputs.to\(torch.float32\)",
+        ),
         ((X.byte(), Y), "give inputs / 255"),
-        (ConcatDataset([TensorDataset(X.half(), Y)]), r"inputs are float16, .* give inputs.to\(torch.float32\)"),
+        (
+            ConcatDataset([TensorDataset(X.half(), Y)]),
+            r"inputs are float16, .* give inputs.to\(torch.float32\)",
+        ),
         ((X, Y.int()), r"targets are int32 of shape \(\d,\): give targets.long\(\)"),
         ((X, Y.float()), r"give targets.long\(\)"),
         ((X, Y[:, None]), r"give targets.squeeze\(1\).long\(\)"),
-        ((X, Y - 1), "labels go from -1 to 1, but the model's 3 outputs stand for the classes 0 to 2"),
+        (
+            (X, Y - 1),
+            "labels go from -1 to 1, but the model's 3 outputs stand for the classes 0 to 2",
+        ),
         ([(value, "a") for value in X], "targets are text: give numbers"),
         ((X.numpy(), Y), "ndarray where tensors belong; torch.as_tensor makes one"),
         ((list(X), list(Y)), "torch.stack makes one of a list"),
@@ -63,7 +72,9 @@ def test_data_that_do_not_fit_are_told_what_to_become(data: Any, says: str) -> N
 
 
 def test_one_output_wants_targets_of_its_shape_and_type() -> None:
-    given = a_task(model=nn.Linear(4, 1), train_data=(X, Y % 2), loss=binary_cross_entropy_with_logits)
+    given = a_task(
+        model=nn.Linear(4, 1), train_data=(X, Y % 2), loss=binary_cross_entropy_with_logits
+    )
     with pytest.raises(ConfigError, match=r"give targets.unsqueeze\(-1\).to\(torch.float32\)"):
         make(lambda shard: given, Shard(), 0)
 
@@ -76,9 +87,14 @@ class Answering(nn.Linear):
 
 
 def test_outputs_and_targets_of_several_tensors_are_told() -> None:
-    with pytest.raises(ConfigError, match=r"returns a dict of logits, hidden: have the loss take .* as outputs\['logits'\]"):
+    with pytest.raises(
+        ConfigError,
+        match=r"returns a dict of logits, hidden: have the loss take .* as outputs\['logits'\]",
+    ):
         make(lambda shard: a_task(model=Answering(4, 3)), Shard(), 0)
-    with pytest.raises(ConfigError, match="targets are a list of tensors: have each sample's target be one array"):
+    with pytest.raises(
+        ConfigError, match="targets are a list of tensors: have each sample's target be one array"
+    ):
         make(lambda shard: a_task(train_data=[(row, [1.0, 2.0]) for row in X]), Shard(), 0)
 
 
@@ -88,8 +104,12 @@ def test_what_a_loss_ignores_is_no_wrong_answer() -> None:
 
 
 def test_the_answers_of_hugging_face_s_classifiers_are_counted() -> None:
-    assert accuracy({"logits": torch.eye(3), "hidden_states": X}, torch.tensor([0, 1, 1])) == pytest.approx(2 / 3)
-    assert accuracy({"logits": torch.eye(3)[None]}, torch.tensor([[0, 1, 2]])) is None, "a language model's words may be shifted"
+    assert accuracy(
+        {"logits": torch.eye(3), "hidden_states": X}, torch.tensor([0, 1, 1])
+    ) == pytest.approx(2 / 3)
+    assert accuracy({"logits": torch.eye(3)[None]}, torch.tensor([[0, 1, 2]])) is None, (
+        "a language model's words may be shifted"
+    )
 
 
 def test_tokens_beyond_the_embedding_are_told() -> None:
@@ -103,20 +123,30 @@ def test_tokens_beyond_the_embedding_are_told() -> None:
     ("changes", "says"),
     [
         ({"model": nn.Linear}, r"model is a class; make one of it: Linear\(…\)"),
-        ({"model": nn.Linear(4, 3, device="meta")}, "'weight' is on the meta device, without values"),
-        ({"model": torch.inference_mode()(lambda: nn.Linear(4, 3))()}, "make the model outside of torch.inference_mode"),
+        (
+            {"model": nn.Linear(4, 3, device="meta")},
+            "'weight' is on the meta device, without values",
+        ),
+        (
+            {"model": torch.inference_mode()(lambda: nn.Linear(4, 3))()},
+            "make the model outside of torch.inference_mode",
+        ),
         ({"loss": nn.CrossEntropyLoss}, r"loss is a class; make one of it: CrossEntropyLoss\(…\)"),
         ({"loss": Weighted()}, "the loss has its own 'share', which isn't trained"),
     ],
 )
-def test_what_is_given_in_place_of_something_else_is_told(changes: dict[str, Any], says: str) -> None:
+def test_what_is_given_in_place_of_something_else_is_told(
+    changes: dict[str, Any], says: str
+) -> None:
     with pytest.raises(ConfigError, match=says):
         make(lambda shard: a_task(**changes), Shard(), 0)
 
 
 def test_an_optimizer_and_a_schedule_are_made_by_functions() -> None:
     sgd = torch.optim.SGD([X.clone()], 0.1)
-    with pytest.raises(ConfigError, match="optimizer is SGD; give a function, as lambda parameters"):
+    with pytest.raises(
+        ConfigError, match="optimizer is SGD; give a function, as lambda parameters"
+    ):
         make(lambda shard: a_task(optimizer=sgd), Shard(), 0)
     with pytest.raises(ConfigError, match="make it in the optimizer's function"):
         make(lambda shard: a_task(schedule=torch.optim.lr_scheduler.StepLR(sgd, 5)), Shard(), 0)
@@ -127,7 +157,9 @@ def test_a_scheduler_is_not_returned_beside_its_optimizer() -> None:
         sgd = torch.optim.SGD(parameters, 0.1)
         return [sgd], [torch.optim.lr_scheduler.StepLR(sgd, 5)]
 
-    with pytest.raises(ConfigError, match=r"return a torch.optim.Optimizer alone, whose hooks step its schedulers"):
+    with pytest.raises(
+        ConfigError, match=r"return a torch.optim.Optimizer alone, whose hooks step its schedulers"
+    ):
         make(lambda shard: a_task(optimizer=pair), Shard(), 0)
 
 
@@ -146,9 +178,16 @@ def test_weights_of_classes_go_where_the_model_goes() -> None:
 
 @pytest.mark.filterwarnings("ignore:Using a target size")
 def test_targets_of_another_shape_are_not_compared_with_all_outputs() -> None:
-    """Outputs (n, 1) and targets (n,): torch makes (n, n) of them, and the model learns the mean."""
-    given = a_task(model=nn.Linear(4, 1), train_data=(X, X.sum(1)), test_data=(X, X.sum(1)), loss=mse_loss)
-    with pytest.raises(ConfigError, match=r"every output is compared with every target.* give targets.unsqueeze\(-1\)"):
+    """Outputs (n, 1) and targets (n,): torch makes (n, n) of them, and the model learns the
+    mean.
+    """
+    given = a_task(
+        model=nn.Linear(4, 1), train_data=(X, X.sum(1)), test_data=(X, X.sum(1)), loss=mse_loss
+    )
+    with pytest.raises(
+        ConfigError,
+        match=r"every output is compared with every target.* give targets.unsqueeze\(-1\)",
+    ):
         make(lambda shard: given, Shard(), 0)
     given.loss = lambda outputs, targets: ((outputs - targets) ** 2).mean()
     with pytest.raises(ConfigError, match="every output is compared with every target"):

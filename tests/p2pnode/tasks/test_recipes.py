@@ -1,4 +1,6 @@
-"""Recipes of the built-in tasks: by them several nodes learn together, and end bit for bit the same."""
+"""Recipes of the built-in tasks: by them several nodes learn together, and end bit for bit the
+same.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,9 @@ RECIPES = {
 @pytest.fixture(scope="module")
 def measure() -> ModuleType:
     """The script by which recipes were chosen."""
-    spec = importlib.util.spec_from_file_location("measure_codes", Path(__file__).parents[3] / "benchmarks" / "measure_codes.py")
+    spec = importlib.util.spec_from_file_location(
+        "measure_codes", Path(__file__).parents[3] / "benchmarks" / "measure_codes.py"
+    )
     assert spec is not None
     assert spec.loader is not None
     module = importlib.util.module_from_spec(spec)
@@ -46,7 +50,9 @@ def test_tasks_bring_them() -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.long)])
 def test_four_nodes_learn_digits_from_each_others_bytes(measure: ModuleType, seed: int) -> None:
-    """500 entries each, Dirichlet 0.3, each 20 to 40 entries behind the others: from guessing, 2.3, more than a fifth is gone."""
+    """500 entries each, Dirichlet 0.3, each 20 to 40 entries behind the others: from guessing, 2.3,
+    more than a fifth is gone.
+    """
     points, nodes = measure.learn("digits", steps=500, seed=seed)
     assert points[0].loss - points[-1].loss > 0.5
     assert points[-1].accuracy > points[0].accuracy + 0.3

@@ -22,11 +22,16 @@ def test_they_are_measured_again_and_nothing_else_changes() -> None:
     model = nn.Sequential(nn.BatchNorm1d(3), nn.Dropout(0.9), Frozen(3))
     inputs = torch.randn(64, 3) * 5 + 2
     before = {name: value.clone() for name, value in model.state_dict().items()}
-    measure_statistics(model, [Batch(inputs[:32], None, 32), Batch(inputs[32:], None, 32), Batch(inputs[:1], None, 1)])
+    measure_statistics(
+        model,
+        [Batch(inputs[:32], None, 32), Batch(inputs[32:], None, 32), Batch(inputs[:1], None, 1)],
+    )
     after = model.state_dict()
     torch.testing.assert_close(after["0.running_mean"], inputs.mean(0))
     assert [name for name in after if not torch.equal(after[name], before[name])] == [
-        *("0.running_mean", "0.running_var", "0.num_batches_tracked"),
+        "0.running_mean",
+        "0.running_var",
+        "0.num_batches_tracked",
     ]
     assert model[0].momentum == 0.1
 

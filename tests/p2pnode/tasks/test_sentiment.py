@@ -1,4 +1,6 @@
-"""The sentiment task: what is missing is said in a sentence, the language model computes what BERT does, the top learns."""
+"""The sentiment task: what is missing is said in a sentence, the language model computes what BERT
+does, the top learns.
+"""
 
 from __future__ import annotations
 
@@ -54,8 +56,12 @@ def fresh() -> None:
         remembers.cache_clear()
 
 
-@pytest.mark.parametrize(("missing", "act"), [("huggingface_hub", Top), ("tokenizers", lambda: tokenise(["a"]))])
-def test_what_to_install_is_said_in_a_sentence(missing: str, act: Callable[[], object], monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    ("missing", "act"), [("huggingface_hub", Top), ("tokenizers", lambda: tokenise(["a"]))]
+)
+def test_what_to_install_is_said_in_a_sentence(
+    missing: str, act: Callable[[], object], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setitem(sys.modules, missing, None)  # as if it weren't installed
     with pytest.raises(ConfigError, match=r"run: pip install huggingface_hub 'tokenizers<1'$"):
         act()
@@ -63,7 +69,9 @@ def test_what_to_install_is_said_in_a_sentence(missing: str, act: Callable[[], o
 
 @with_model
 def test_tokens_are_those_of_bert() -> None:
-    """Ids as in the vocabulary that BERT was published with; what is too long is cut, its end mark kept."""
+    """Ids as in the vocabulary that BERT was published with; what is too long is cut, its end mark
+    kept.
+    """
     tokens = tokenise(["A great movie .", "word " * 100])
     assert tokens.shape == (2, TOKENS_MAX)
     assert tokens[0].tolist() == [101, 1037, 2307, 3185, 1012, 102] + [PADDING] * (TOKENS_MAX - 6)
@@ -72,19 +80,34 @@ def test_tokens_are_those_of_bert() -> None:
 
 @with_model
 def test_the_model_computes_what_bert_does() -> None:
-    """In a batch with other lengths, against transformers; and the similarities of its published example."""
-    bert = pytest.importorskip("transformers").BertModel.from_pretrained(minilm.REPOSITORY, revision=minilm.REVISION).eval()
+    """In a batch with other lengths, against transformers; and the similarities of its published
+    example.
+    """
+    bert = (
+        pytest.importorskip("transformers")
+        .BertModel.from_pretrained(minilm.REPOSITORY, revision=minilm.REVISION)
+        .eval()
+    )
     tokens = tokenise([PRAISE, BLAME, "mixed .", PRAISE + " " + BLAME])
     with torch.no_grad():
         for row, found in zip(tokens, mean(pretrained()(tokens)), strict=True):
-            assert torch.allclose(found, bert(row[row != PADDING][None]).last_hidden_state[0].mean(0), atol=2e-5)
-        texts = ["That is a happy person", "That is a happy dog", "That is a very happy person", "Today is a sunny day"]
+            assert torch.allclose(
+                found, bert(row[row != PADDING][None]).last_hidden_state[0].mean(0), atol=2e-5
+            )
+        texts = [
+            "That is a happy person",
+            "That is a happy dog",
+            "That is a very happy person",
+            "Today is a sunny day",
+        ]
         vectors = normalize(mean(pretrained()(tokenise(texts))))
     assert (vectors[1:] @ vectors[0]).tolist() == pytest.approx([0.695, 0.943, 0.257], abs=1e-3)
 
 
 @with_model
-def test_a_damaged_file_is_downloaded_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_damaged_file_is_downloaded_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path))
     minilm._file.cache_clear()
     path = minilm._file("tokenizer.json")
@@ -94,19 +117,28 @@ def test_a_damaged_file_is_downloaded_again(tmp_path: Path, monkeypatch: pytest.
     assert minilm._file("tokenizer.json").stat().st_size > 100_000
 
 
-def test_without_a_network_one_sentence_says_what_to_do(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_a_network_one_sentence_says_what_to_do(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     pytest.importorskip("huggingface_hub")
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path))
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
-    with pytest.raises(ConfigError, match=r"can't be downloaded .*; connect to the internet once, or copy the directory"):
+    with pytest.raises(
+        ConfigError,
+        match=r"can't be downloaded .*; connect to the internet once, or copy the directory",
+    ):
         pretrained()
 
 
 def made_head() -> torch.Tensor:
-    """The first head, as in `sentiment.safetensors`: the difference between praise and blame, (384,) int8 of HEAD_UNIT."""
+    """The first head, as in `sentiment.safetensors`: the difference between praise and blame,
+    (384,) int8 of HEAD_UNIT.
+    """
     scale = 4.0  # of its logits, where the untrained loss is lowest; measured at 2, 4, 6, 10
     with torch.no_grad():
-        praise, blame = torch.nn.functional.normalize(mean(pretrained()(tokenise(["a great movie .", "a terrible movie ."]))))
+        praise, blame = torch.nn.functional.normalize(
+            mean(pretrained()(tokenise(["a great movie .", "a terrible movie ."])))
+        )
     return torch.round((praise - blame) * (scale / 2 / sentiment.HEAD_UNIT)).to(torch.int8)
 
 
@@ -125,7 +157,8 @@ def test_the_top_on_the_frozen_blocks_is_the_whole_model() -> None:
     with torch.no_grad():
         scores = Top().eval()(Samples(data, torch.device("cpu")).take([0, 1])[0])
         praise = mean(whole(tokenise([PRAISE, BLAME]))) @ Top().head.weight[1] * sentiment.HEAD_GAIN
-    assert torch.allclose(scores[:, 1], praise, atol=5e-3)  # what the frozen blocks make is kept in half precision
+    # What the frozen blocks make is kept in half precision.
+    assert torch.allclose(scores[:, 1], praise, atol=5e-3)
     assert torch.equal(scores[:, 0], -scores[:, 1])
     assert scores.argmax(1).tolist() == [1, 0]  # knows before it has learned
 
@@ -146,17 +179,24 @@ def test_shards_of_sentences_are_whole(monkeypatch: pytest.MonkeyPatch) -> None:
     assert sum(len(task.train_data) for task in tasks) == 2 * 5331 - 32
     assert len(tasks[0].test_data) == 32
     state = tasks[0].model.state_dict()
-    assert all(torch.equal(state[name], value) for name, value in tasks[1].model.state_dict().items())
+    assert all(
+        torch.equal(state[name], value) for name, value in tasks[1].model.state_dict().items()
+    )
     assert sum(value.numel() for value in state.values()) == 1_775_234  # and nothing frozen travels
 
 
 @with_model
 def test_it_learns_by_gradients_and_by_scalars(monkeypatch: pytest.MonkeyPatch) -> None:
-    """First-order on a batch of its shard, where one knows it must; then entries, of which two nodes make the same bits."""
+    """First-order on a batch of its shard, where one knows it must; then entries, of which two
+    nodes make the same bits.
+    """
     task, other = (the_task(monkeypatch, Shard(0, 40, 0, None)) for _ in range(2))
     inputs, targets, _ = Samples(task.train_data, torch.device("cpu")).take(range(32))
     assert task.scalars is not None
-    nodes = [SpsaModel(of.model, task.scalars, bytes(16), log_id(PeerId(bytes(32)), 0)) for of in (task, other)]
+    nodes = [
+        SpsaModel(of.model, task.scalars, bytes(16), log_id(PeerId(bytes(32)), 0))
+        for of in (task, other)
+    ]
     at_start = nodes[0].digest
     for step in range(2):
         gradient = nodes[0].probe(step, lambda: task.loss(task.model(inputs), targets))

@@ -49,7 +49,10 @@ def test_a_task_keeps_more_at_home(share: object) -> None:
 @pytest.mark.parametrize(
     ("share", "says"),
     [
-        (["2.wait"], "share names '2.wait', which isn't trained; name parameters such as '2.weight'"),
+        (
+            ["2.wait"],
+            "share names '2.wait', which isn't trained; name parameters such as '2.weight'",
+        ),
         ("0.weight", "'0.weight', which isn't trained"),
         (lambda name: False, "leaves nothing to exchange"),
     ],
@@ -68,8 +71,13 @@ def test_a_choice_that_can_t_be_is_told(share: object, says: str) -> None:
     ],
 )
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
-def test_what_a_model_is_wrapped_in_makes_no_other_schema(wrap: Callable[[nn.Module], nn.Module]) -> None:
+def test_what_a_model_is_wrapped_in_makes_no_other_schema(
+    wrap: Callable[[nn.Module], nn.Module],
+) -> None:
     """One node compiles, another doesn't: they learn together."""
     assert shared_schema(task(wrap(network()))).digest == shared_schema(task(network())).digest
     inner = nn.Sequential(wrap(network()), nn.Linear(3, 3))
-    assert shared_schema(task(inner)).digest == shared_schema(task(nn.Sequential(network(), nn.Linear(3, 3)))).digest
+    assert (
+        shared_schema(task(inner)).digest
+        == shared_schema(task(nn.Sequential(network(), nn.Linear(3, 3)))).digest
+    )

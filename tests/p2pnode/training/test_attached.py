@@ -12,12 +12,16 @@ from p2pnode.training.attached import AttachedLoop
 from p2pnode.training.messages import TrainerSettings
 
 
-def test_a_loop_that_ends_while_nobody_waits_for_its_answer_leaves_no_traceback(tmp_path: Path) -> None:
+def test_a_loop_that_ends_while_nobody_waits_for_its_answer_leaves_no_traceback(
+    tmp_path: Path,
+) -> None:
     """As when a node stops while the loop's answer would take long."""
     complaints: list[Any] = []
 
     async def ended() -> None:
-        asyncio.get_running_loop().set_exception_handler(lambda _, context: complaints.append(context["message"]))
+        asyncio.get_running_loop().set_exception_handler(
+            lambda _, context: complaints.append(context["message"])
+        )
         node, theirs = socket.socketpair()
         reader, writer = await asyncio.open_connection(sock=theirs)
         attached = AttachedLoop(TrainerSettings("custom-loop"), tmp_path / "blobs", node)

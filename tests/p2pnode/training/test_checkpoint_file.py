@@ -1,4 +1,6 @@
-"""Whole checkpoints: who goes on from one does what he would have done anyway, to the bit; a bad one loads nothing."""
+"""Whole checkpoints: who goes on from one does what he would have done anyway, to the bit; a bad
+one loads nothing.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,13 @@ from p2pnode.training.model_files import UnwritableError, packed, unpacked
 from tests.project.tally import tally
 from tests.support.schemas import plain_bytes
 
-TASKS = ("digits", *(f"tests.support.tasks:{name}" for name in ("sgd", "adam", "adamw", "lbfgs", "bfloat", "augmented")))
+TASKS = (
+    "digits",
+    *(
+        f"tests.support.tasks:{name}"
+        for name in ("sgd", "adam", "adamw", "lbfgs", "bfloat", "augmented")
+    ),
+)
 CUTS = int(os.environ.get("P2PNODE_CHECKPOINT_CUTS", "12"))
 ME, OTHER = (log_id(PeerId(letter * 32), 0) for letter in (b"m", b"o"))
 
@@ -87,10 +95,17 @@ numbers = count()
 
 
 @pytest.mark.long
-@settings(max_examples=CUTS, deadline=None, database=None, derandomize=True, phases=(Phase.generate,))  # failures are small
+# Failures are small.
+@settings(
+    max_examples=CUTS, deadline=None, database=None, derandomize=True, phases=(Phase.generate,)
+)
 @given(task=st.sampled_from(TASKS), before=plans, after=plans, alone=st.booleans())
 def test_going_on_from_a_checkpoint_is_not_having_stopped(
-    tmp_path_factory: pytest.TempPathFactory, task: str, before: list[int], after: list[int], alone: bool
+    tmp_path_factory: pytest.TempPathFactory,
+    task: str,
+    before: list[int],
+    after: list[int],
+    alone: bool,
 ) -> None:
     directory = tmp_path_factory.mktemp("cut")
     peer = directory / "peer"
@@ -140,7 +155,9 @@ def test_so_it_is_with_scalars(tmp_path: Path) -> None:
     second_half(straight)
     expected = everything(straight)
     scramble(1)
-    again = learner(tmp_path / "again", "tests.support.tasks:sgd", tmp_path / "c.safetensors", mode="scalars")
+    again = learner(
+        tmp_path / "again", "tests.support.tasks:sgd", tmp_path / "c.safetensors", mode="scalars"
+    )
     assert again.ledger is not None
     again.ledger.restore(None, {})
     again.ledger.apply([EntryRange(ME, 0, codes)], [])
@@ -156,7 +173,12 @@ def test_what_is_in_the_file_and_what_it_says_of_itself(tmp_path: Path) -> None:
     path = tmp_path / "00000001.safetensors"
     result = node.checkpoint(path, {"sequence": "5", "age": "9"})
     data = path.read_bytes()
-    assert (result.sha256, result.size, result.steps, result.warnings) == (sha256(data).digest(), len(data), 7, ())
+    assert (result.sha256, result.size, result.steps, result.warnings) == (
+        sha256(data).digest(),
+        len(data),
+        7,
+        (),
+    )
     assert result.seconds > 0
     with safe_open(path, framework="pt") as file:
         metadata = file.metadata()
@@ -165,10 +187,14 @@ def test_what_is_in_the_file_and_what_it_says_of_itself(tmp_path: Path) -> None:
     assert metadata["schema"] == node.schema.digest.hex()
     assert {f"model.{spec.name}" for spec in node.schema.tensors} <= names
     assert {"rng.torch", "rng.numpy", "rng.python"} <= names
-    assert len([name for name in names if name.startswith("optimizer.")]) == 4 * 6  # step and three moments of six parameters
+    # Step and three moments of six parameters.
+    assert len([name for name in names if name.startswith("optimizer.")]) == 4 * 6
     assert sorted(path.name for path in tmp_path.iterdir()) == ["00000001.safetensors", "blobs"]
     stored = load_file(path)
-    assert all(torch.equal(stored[f"model.{name}"], value) for name, value in tensors.state_of(node.local.model).items())
+    assert all(
+        torch.equal(stored[f"model.{name}"], value)
+        for name, value in tensors.state_of(node.local.model).items()
+    )
 
 
 def test_a_model_is_taken_out_of_a_checkpoint(tmp_path: Path) -> None:
@@ -200,7 +226,9 @@ def test_a_bad_checkpoint_is_one_sentence(tmp_path: Path) -> None:
         header["__metadata__"]["state"] = json.dumps({**state, **change})
         text = json.dumps(header).encode()
         text += b" " * (-len(text) % 8)
-        return len(text).to_bytes(8, "little") + text + good[8 + int.from_bytes(good[:8], "little") :]
+        return (
+            len(text).to_bytes(8, "little") + text + good[8 + int.from_bytes(good[:8], "little") :]
+        )
 
     for damaged in (
         b"",
@@ -211,12 +239,16 @@ def test_a_bad_checkpoint_is_one_sentence(tmp_path: Path) -> None:
         good[: len(good) // 2],
         with_state({"model": None}),
         with_state({"model": {**state["model"], "steps": "many"}}),
-        with_state({"model": {**state["model"], "order": {"count": 45, "size": 8, "rng": {}, "at": 8}}}),
+        with_state(
+            {"model": {**state["model"], "order": {"count": 45, "size": 8, "rng": {}, "at": 8}}}
+        ),
         with_state({"generators": {}}),
         with_state({"generators": {**state["generators"], "numpy": ["PCG", 0, 0, 0.0]}}),
     ):
         path.write_bytes(damaged)
-        with pytest.raises(ConfigError, match=r"c\.safetensors can't be read: .*; move it away") as caught:
+        with pytest.raises(
+            ConfigError, match=r"c\.safetensors can't be read: .*; move it away"
+        ) as caught:
             learner(tmp_path / "again", "tests.support.tasks:adam", path)
         assert "\n" not in str(caught.value)
     path.write_bytes(good)
@@ -229,7 +261,9 @@ def test_an_optimizer_that_can_t_be_written_begins_again_and_says_so(tmp_path: P
     node = learner(tmp_path, "tests.support.tasks:secretive")
     node.train(3)
     result = node.checkpoint(tmp_path / "c.safetensors", {})
-    assert result.warnings == ("the optimizer's state can't be kept (it holds a object): after a restart it begins again",)
+    assert result.warnings == (
+        "the optimizer's state can't be kept (it holds a object): after a restart it begins again",
+    )
     again = learner(tmp_path / "again", "tests.support.tasks:secretive", tmp_path / "c.safetensors")
     assert again.local.steps == 3
     assert again.tree.digest == node.tree.digest
@@ -237,7 +271,9 @@ def test_an_optimizer_that_can_t_be_written_begins_again_and_says_so(tmp_path: P
 
 
 def test_a_changed_task_counts_for_more_than_the_checkpoint(tmp_path: Path) -> None:
-    """A learning rate that a person has edited is used; an optimizer of another kind begins again."""
+    """A learning rate that a person has edited is used; an optimizer of another kind begins
+    again.
+    """
     node = learner(tmp_path, "tests.support.tasks:sgd")
     node.train(3)
     node.local.optimizer.param_groups[0]["momentum"] = 0.7  # as a schedule does while it runs
@@ -249,11 +285,15 @@ def test_a_changed_task_counts_for_more_than_the_checkpoint(tmp_path: Path) -> N
     adam.train(2)
     adam.local.optimizer.param_groups[0]["lr"] = 0.5
     adam.checkpoint(tmp_path / "e.safetensors", {})
-    changed = learner(tmp_path / "f", "tests.support.tasks:adam_with_other_betas", tmp_path / "e.safetensors")
+    changed = learner(
+        tmp_path / "f", "tests.support.tasks:adam_with_other_betas", tmp_path / "e.safetensors"
+    )
     group = changed.local.optimizer.param_groups[0]
     assert (group["betas"], group["lr"], changed.warnings) == ((0.5, 0.9), 0.5, [])
     other = learner(tmp_path / "b", "tests.support.tasks:adam", tmp_path / "c.safetensors")
-    assert other.warnings == ["the task has another optimizer than before (torch.optim.sgd.SGD): it begins again"]
+    assert other.warnings == [
+        "the task has another optimizer than before (torch.optim.sgd.SGD): it begins again"
+    ]
     assert (other.local.steps, len(other.local.optimizer.state)) == (3, 0)
 
 
@@ -285,23 +325,33 @@ def test_an_order_of_samples_goes_on_where_it_was(size: int, total: int, taken: 
     other = Shuffled(total, size, np.random.default_rng(99))
     assert other.go_to(position)
     assert [next(one).tolist() for _ in range(9)] == [next(other).tolist() for _ in range(9)]
-    assert total == 1 or not Shuffled(total - 1, size, np.random.default_rng(4)).go_to(position), "some of it is gone"
+    assert total == 1 or not Shuffled(total - 1, size, np.random.default_rng(4)).go_to(position), (
+        "some of it is gone"
+    )
     more = Shuffled(total + size, size, np.random.default_rng(4))
     assert more.go_to(position), "there are more samples now: the epoch goes on as it began"
 
 
-def test_a_restarted_process_takes_the_newest_model_and_the_checkpoint_s_optimizer(tmp_path: Path) -> None:
+def test_a_restarted_process_takes_the_newest_model_and_the_checkpoint_s_optimizer(
+    tmp_path: Path,
+) -> None:
     node = learner(tmp_path, "tests.support.tasks:adam")
     node.train(5)
     path = tmp_path / "c.safetensors"
     node.checkpoint(path, {})
-    moments = {key: raw(value["exp_avg"]) for key, value in node.local.optimizer.state_dict()["state"].items()}
+    moments = {
+        key: raw(value["exp_avg"])
+        for key, value in node.local.optimizer.state_dict()["state"].items()
+    }
     node.train(4)
     blob = node.blobs / node.tree.digest.hex()
     asked = TrainerSettings("tests.support.tasks:adam", init_seed=7, resume=path)
     again = Learner(asked, node.blobs, (blob, 9), threading.Event())
     assert (again.local.steps, again.tree.digest, again.warnings) == (9, node.tree.digest, [])
-    assert {key: raw(value["exp_avg"]) for key, value in again.local.optimizer.state_dict()["state"].items()} == moments
+    assert {
+        key: raw(value["exp_avg"])
+        for key, value in again.local.optimizer.state_dict()["state"].items()
+    } == moments
     assert again.local.feed.position() == node.local.feed.position(), "no sample comes twice"
     good = path.read_bytes()
     state = good.replace(b'\\"steps\\":5', b'\\"stepz\\":5')
@@ -322,7 +372,15 @@ def test_a_checkpoint_of_before_there_were_schedulers_in_it_is_read(tmp_path: Pa
     with safe_open(tmp_path / "c.safetensors", framework="pt") as file:
         metadata = file.metadata()
     state = json.loads(metadata["state"])
-    del state["model"]["left_out"], state["model"]["optimizer"]["schedulers"], state["model"]["optimizer"]["scale"]
-    save_file(load_file(tmp_path / "c.safetensors"), tmp_path / "old.safetensors", metadata | {"state": json.dumps(state)})
+    del (
+        state["model"]["left_out"],
+        state["model"]["optimizer"]["schedulers"],
+        state["model"]["optimizer"]["scale"],
+    )
+    save_file(
+        load_file(tmp_path / "c.safetensors"),
+        tmp_path / "old.safetensors",
+        metadata | {"state": json.dumps(state)},
+    )
     again = learner(tmp_path / "again", "tests.support.tasks:adam", tmp_path / "old.safetensors")
     assert (again.local.steps, again.warnings) == (3, [])

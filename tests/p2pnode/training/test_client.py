@@ -1,4 +1,6 @@
-"""The training process as its parent sees it: real processes that are killed, crash, hang and talk too much."""
+"""The training process as its parent sees it: real processes that are killed, crash, hang and talk
+too much.
+"""
 
 from __future__ import annotations
 
@@ -83,7 +85,11 @@ async def new_trainer(tmp_path: Path) -> AsyncIterator[NewTrainer]:
     trainers: list[TrainingProcess] = []
 
     def make(task: str) -> TrainingProcess:
-        trainers.append(TrainingProcess(TrainerSettings(str(written(tmp_path, task))), tmp_path / "blobs", PLAIN))
+        trainers.append(
+            TrainingProcess(
+                TrainerSettings(str(written(tmp_path, task))), tmp_path / "blobs", PLAIN
+            )
+        )
         return trainers[-1]
 
     yield make
@@ -137,7 +143,9 @@ async def test_a_saved_model_is_a_file_for_any_tool(tmp_path: Path) -> None:
     assert [name for name in os.listdir(tmp_path) if "model" in name] == ["model.safetensors"]
 
 
-async def test_a_killed_child_is_replaced_and_nothing_is_lost(new_trainer: NewTrainer, tmp_path: Path) -> None:
+async def test_a_killed_child_is_replaced_and_nothing_is_lost(
+    new_trainer: NewTrainer, tmp_path: Path
+) -> None:
     trainer = new_trainer("slow")
     await trainer.start()
     training = asyncio.create_task(trainer.ask(Train(20)))
@@ -159,7 +167,9 @@ async def test_a_killed_child_is_replaced_and_nothing_is_lost(new_trainer: NewTr
 
 
 async def test_a_task_may_print_though_nobody_reads_it(new_trainer: NewTrainer) -> None:
-    """As after `p2pnode run 2>&1 | head`, in a terminal that was closed, or into a log on a full disk."""
+    """As after `p2pnode run 2>&1 | head`, in a terminal that was closed, or into a log on a full
+    disk.
+    """
     stderr = os.dup(2)
     (reader, writer) = os.pipe()
     os.close(reader)
@@ -218,10 +228,14 @@ async def test_crashes_between_successes_are_told_too(
 
 @pytest.mark.long
 async def test_a_bad_task_is_one_sentence(tmp_path: Path) -> None:
-    """Of our own trainer, which loads it; which sentence is for what: tests/p2pnode/tasks/test_loading.py."""
+    """Of our own trainer, which loads it; which sentence is for what:
+    tests/p2pnode/tasks/test_loading.py.
+    """
     (tmp_path / "user_task.py").write_text("def bad(shard):\n    return undefined_name\n")
     trainer = TrainingProcess(TrainerSettings(f"{tmp_path}/user_task.py:bad"), tmp_path / "blobs")
-    with pytest.raises(ConfigError, match=r"user_task.py, line 2: NameError: name 'undefined_name'") as error:
+    with pytest.raises(
+        ConfigError, match=r"user_task.py, line 2: NameError: name 'undefined_name'"
+    ) as error:
         await trainer.start()
     assert "\n" not in str(error.value)
     assert trainer.pid is None
@@ -237,7 +251,9 @@ async def test_ctrl_c_is_the_parents_business(new_trainer: NewTrainer) -> None:
     assert os.getsid(pid) != os.getsid(0)  # the terminal's Ctrl-C doesn't reach it either
 
 
-async def test_a_cancelled_caller_leaves_the_trainer_usable(new_trainer: NewTrainer, tmp_path: Path) -> None:
+async def test_a_cancelled_caller_leaves_the_trainer_usable(
+    new_trainer: NewTrainer, tmp_path: Path
+) -> None:
     trainer = new_trainer("slow")
     await trainer.start()
     training = asyncio.create_task(trainer.ask(Train(20)))
@@ -277,7 +293,9 @@ async def test_stop_while_starting(new_trainer: NewTrainer) -> None:
     assert trainer.pid is None
 
 
-async def test_the_end_of_the_socket_ends_the_child_in_a_long_step(new_trainer: NewTrainer, tmp_path: Path) -> None:
+async def test_the_end_of_the_socket_ends_the_child_in_a_long_step(
+    new_trainer: NewTrainer, tmp_path: Path
+) -> None:
     """What tells the child where the system has no death signal of the parent."""
     trainer = new_trainer("endless")
     await trainer.start()
@@ -311,9 +329,16 @@ async def main():
 def test_the_child_dies_with_its_parent(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "fifo")
     (tmp_path / "program.py").write_text(PROGRAM + "asyncio.run(main())\n")
-    command = [sys.executable, tmp_path / "program.py", written(tmp_path, "endless"), tmp_path / "blobs"]
+    command = [
+        sys.executable,
+        tmp_path / "program.py",
+        written(tmp_path, "endless"),
+        tmp_path / "blobs",
+    ]
     environment = {**os.environ, "PYTHONPATH": "."}
-    with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True) as parent:
+    with subprocess.Popen(
+        command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True
+    ) as parent:
         assert parent.stdout is not None
         pid = int(parent.stdout.readline())  # nothing else was printed there
         (tmp_path / "fifo").read_bytes()
@@ -330,15 +355,22 @@ def test_a_program_that_starts_itself_again_is_told(tmp_path: Path) -> None:
     file = tmp_path / "program.py"
     file.write_text(PROGRAM + "asyncio.run(main())\n")
     command = [sys.executable, file, file, tmp_path / "blobs"]
-    done = subprocess.run(command, env={**os.environ, "PYTHONPATH": "."}, capture_output=True, text=True, timeout=60)
+    done = subprocess.run(
+        command, env={**os.environ, "PYTHONPATH": "."}, capture_output=True, text=True, timeout=60
+    )
     assert done.returncode == 1
     assert "put that part under if __name__ == '__main__'" in done.stderr
 
 
 @pytest.mark.parametrize("program", ["/opt/app/measure", "/usr/bin/uwsgi", ""])
-def test_a_program_that_contains_python_is_not_started_as_its_own_child(program: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_program_that_contains_python_is_not_started_as_its_own_child(
+    program: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(sys, "executable", program)
-    with pytest.raises(ConfigError, match=r"contains its own Python, so it can't start the node; set sys.executable"):
+    with pytest.raises(
+        ConfigError,
+        match=r"contains its own Python, so it can't start the node; set sys.executable",
+    ):
         interpreter()
     monkeypatch.setattr(sys, "executable", "/opt/app/bin/python3.12")
     assert interpreter() == "/opt/app/bin/python3.12"

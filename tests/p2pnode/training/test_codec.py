@@ -13,7 +13,14 @@ from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.training import messages as m
-from p2pnode.training.codec import LENGTH_BYTES, frame, request_frame, request_in, result_in, words_in
+from p2pnode.training.codec import (
+    LENGTH_BYTES,
+    frame,
+    request_frame,
+    request_in,
+    result_in,
+    words_in,
+)
 
 ONE = Digest(b"1" * 32)
 ME = log_id(PeerId(b"m" * 32), 0)
@@ -23,12 +30,23 @@ COMPACTED = m.Compacted(ONE, 4, leaves=(b"l" * 32,))
 
 EXCHANGES: list[tuple[m.Request[Any], Any]] = [
     (
-        m.Start(m.TrainerSettings("digits", alpha=1, resume=Path("/r"), swarm=b"s"), Path("/b"), ("/x",), (Path("/b/1"), 7)),
+        m.Start(
+            m.TrainerSettings("digits", alpha=1, resume=Path("/r"), swarm=b"s"),
+            Path("/b"),
+            ("/x",),
+            (Path("/b/1"), 7),
+        ),
         m.Ready(b"s", 4, 4, 1, 10, 2, "cpu", ONE, (b"l" * 32,), 0, "log", ("a", "b")),
     ),
-    (m.Start(m.TrainerSettings("digits"), Path("/b")), m.Ready(b"s", 4, 4, 1, 10, 2, "cpu", ONE, (), 0)),
+    (
+        m.Start(m.TrainerSettings("digits"), Path("/b")),
+        m.Ready(b"s", 4, 4, 1, 10, 2, "cpu", ONE, (), 0),
+    ),
     (m.Interrupt(), None),
-    (m.Start(m.TrainerSettings("digits", private=Private(8, 5)), Path("/b")), m.Ready(b"s", 4, 4, 1, 10, 2, "cpu", ONE, (), 0)),
+    (
+        m.Start(m.TrainerSettings("digits", private=Private(8, 5)), Path("/b")),
+        m.Ready(b"s", 4, 4, 1, 10, 2, "cpu", ONE, (), 0),
+    ),
     (m.Account((NoisySteps(1, 2, 3),)), m.Spent((NoisySteps(1, 2, 3),), 0.5, 8, 1e-5, False)),
     (m.Train(20), m.Trained(ONE, 4, 20, float("inf"), seconds=0.5, write_error="full")),
     (m.Merge(1.0, (m.Input(ONE, 2.0),)), m.Merged(ONE, 4, True, (ONE,), ((ONE, "why"),), 1.0)),
@@ -56,7 +74,9 @@ def test_every_request_is_among_them() -> None:
     assert {type(request) for request, _ in EXCHANGES} == set(m.REQUESTS)
 
 
-@pytest.mark.parametrize("words", [["Trane", 3], ["Train"], ["Train", "3"], ["Train", 3, 4, 5], ["SaveModel", 3, {}]])
+@pytest.mark.parametrize(
+    "words", [["Trane", 3], ["Train"], ["Train", "3"], ["Train", 3, 4, 5], ["SaveModel", 3, {}]]
+)
 def test_another_request_is_refused(words: list[Any]) -> None:
     with pytest.raises(ValueError, match=r"unknown request|in the place of"):
         request_in(frame(words)[LENGTH_BYTES:])

@@ -1,4 +1,6 @@
-"""Training processes that hang, are killed, or find the disk full: none is lost, and none takes anything along."""
+"""Training processes that hang, are killed, or find the disk full: none is lost, and none takes
+anything along.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +39,14 @@ from p2pnode.training.messages import (
     WriteCheckpoint,
 )
 from p2pnode.training.supervisor import TrainingProcess
-from p2pnode.training.watchdog import FIRST_S, PATIENCE_FACTOR, PATIENCE_S_MIN, START_S_MIN, HangDetector, Heartbeat
+from p2pnode.training.watchdog import (
+    FIRST_S,
+    PATIENCE_FACTOR,
+    PATIENCE_S_MIN,
+    START_S_MIN,
+    HangDetector,
+    Heartbeat,
+)
 from tests.project.tally import tally
 from tests.support.waiting import COME_S
 
@@ -89,7 +98,9 @@ async def make(tmp_path: Path) -> AsyncIterator[Make]:
     def made(task: str, directory: str = "one", **settings: object) -> TrainingProcess:
         spec = task if ":" in task or task == "digits" else f"{tmp_path}/user_task.py:{task}"
         chosen = {"init_seed": 7, "swarm": bytes(16), "author": ME, **settings}
-        trainers.append(TrainingProcess(TrainerSettings(spec, **chosen), tmp_path / directory / "blobs"))  # type: ignore[arg-type]
+        trainers.append(
+            TrainingProcess(TrainerSettings(spec, **chosen), tmp_path / directory / "blobs")
+        )  # type: ignore[arg-type]
         return trainers[-1]
 
     yield made
@@ -113,7 +124,9 @@ def kill(trainer: TrainingProcess) -> None:
 
 
 def room(trainer: TrainingProcess, size: int) -> None:
-    """From now on the child's disk takes `size` bytes of a file, and then says that there is no more."""
+    """From now on the child's disk takes `size` bytes of a file, and then says that there is no
+    more.
+    """
     _, hard = resource.prlimit(pid_of(trainer), resource.RLIMIT_FSIZE)
     resource.prlimit(pid_of(trainer), resource.RLIMIT_FSIZE, (size, hard))
 
@@ -122,14 +135,16 @@ def names_in(directory: Path) -> set[str]:
     return set(os.listdir(directory))
 
 
-# --- hanging ------------------------------------------------------------------------------------------------------------
+# --- hanging --------------------------------------------------------------------------------------
 
 
 @pytest.mark.long
 async def test_whatever_becomes_of_a_step_training_goes_on_and_the_log_says_where_it_was(
     make: Make, impatient: None, caplog: pytest.LogCaptureFixture, tmp_path: Path
 ) -> None:
-    """It crashes in native code, takes long, which is nobody's fault, and hangs in native code; and its optimizer has secrets."""
+    """It crashes in native code, takes long, which is nobody's fault, and hangs in native code; and
+    its optimizer has secrets.
+    """
     trainer = make("troubled")
     path = tmp_path / "c.safetensors"
     assert (await trainer.ask(Train(20))).steps == 20
@@ -138,16 +153,22 @@ async def test_whatever_becomes_of_a_step_training_goes_on_and_the_log_says_wher
     assert "user_task.py" in caplog.text
     for _ in range(3):
         await trainer.ask(WriteCheckpoint(path, {}))
-    assert caplog.text.count("the optimizer's state can't be kept (it holds a object)") == 1, "said once"
+    assert caplog.text.count("the optimizer's state can't be kept (it holds a object)") == 1, (
+        "said once"
+    )
     caplog.clear()
     assert (await trainer.ask(Train(20))).steps == 20
     assert trainer.restarts == 2
-    [line] = [record.getMessage() for record in caplog.records if "did nothing for" in record.getMessage()]
+    [line] = [
+        record.getMessage() for record in caplog.records if "did nothing for" in record.getMessage()
+    ]
     assert 'user_task.py", line' in line
     assert "in told" in line
 
 
-async def test_a_child_that_reads_nothing_is_ended_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_child_that_reads_nothing_is_ended_too(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """It was frozen, say, and the request is larger than what a socket holds."""
     monkeypatch.setattr(p2pnode.training.watchdog, "FIRST_S", 0.1)
     ours, theirs = socket.socketpair()
@@ -172,8 +193,12 @@ def test_patience_follows_what_was_measured() -> None:
     assert detector.seconds(Train, first=True) == FIRST_S
     detector.note(Train, 3.0, first=True)
     detector.note(Train, 0.5, first=False)
-    assert detector.seconds(Train, first=False) == PATIENCE_S_MIN, "the first step's slowness says nothing of the others"
-    assert detector.seconds(Train, first=True) == 3 * PATIENCE_FACTOR, "but of the next process's first"
+    assert detector.seconds(Train, first=False) == PATIENCE_S_MIN, (
+        "the first step's slowness says nothing of the others"
+    )
+    assert detector.seconds(Train, first=True) == 3 * PATIENCE_FACTOR, (
+        "but of the next process's first"
+    )
     detector.note(Train, 4.0, first=False)
     detector.note(Train, 1.0, first=False)
     assert detector.seconds(Train, first=False) == 4 * PATIENCE_FACTOR
@@ -200,11 +225,13 @@ def test_words_are_few_and_tell_of_work_that_was_done(monkeypatch: pytest.Monkey
     assert heartbeat.silent_s == pytest.approx(3.0, abs=0.5)
 
 
-# --- killed -------------------------------------------------------------------------------------------------------------
+# --- killed ---------------------------------------------------------------------------------------
 
 
 @pytest.mark.long
-async def test_killed_anywhere_and_resumed_anywhere_digits_come_out_the_same(make: Make, tmp_path: Path) -> None:
+async def test_killed_anywhere_and_resumed_anywhere_digits_come_out_the_same(
+    make: Make, tmp_path: Path
+) -> None:
     straight = learner(tmp_path / "straight", "digits", measure_alone=True)
     killed = make("digits", measure_alone=True)
     expected = [straight.train(15) for _ in range(3)]
@@ -227,7 +254,7 @@ async def test_killed_anywhere_and_resumed_anywhere_digits_come_out_the_same(mak
     assert (await other.ask(EvaluateModel())).alone_metric == straight.evaluate().alone_metric
 
 
-# --- no room --------------------------------------------------------------------------------------------------------------
+# --- no room --------------------------------------------------------------------------------------
 
 
 @pytest.mark.long
@@ -254,14 +281,21 @@ async def test_a_full_disk_ends_no_process_and_loses_no_step(
         assert result.loss > 0
         assert "can't be written to" in result.write_error
     merged = await trainer.ask(Merge(1.0, (given,)))
-    assert (merged.kept, merged.digest, merged.used, merged.faults) == (False, before.digest, (theirs.digest,), ())
+    assert (merged.kept, merged.digest, merged.used, merged.faults) == (
+        False,
+        before.digest,
+        (theirs.digest,),
+        (),
+    )
     assert "can't be written to" in merged.write_error
     with pytest.raises(DiskError, match=r"checkpoint can't be written to .* make room there"):
         await trainer.ask(WriteCheckpoint(path, {}))
     with pytest.raises(ConfigError, match="give a path that can be written"):
         await trainer.ask(SaveModel(tmp_path / "out.safetensors", {}))
     assert path.read_bytes() == good
-    assert names_in(blobs) == {ready.digest.hex(), before.digest.hex(), theirs.digest.hex()}, "and nothing lies about"
+    assert names_in(blobs) == {ready.digest.hex(), before.digest.hex(), theirs.digest.hex()}, (
+        "and nothing lies about"
+    )
     assert names_in(tmp_path) == {"one", "peer", "c.safetensors", "user_task.py"}
     room(trainer, 1 << 30)
     after = await trainer.ask(Train(5))
@@ -277,7 +311,9 @@ async def test_a_full_disk_ends_no_process_and_loses_no_step(
     await trainer.stop()
     with pytest.raises(TrainerError, match="stopped"):
         await asked
-    assert names_in(tmp_path) == {"one", "peer", "c.safetensors", "user_task.py"}, "it was killed while it wrote"
+    assert names_in(tmp_path) == {"one", "peer", "c.safetensors", "user_task.py"}, (
+        "it was killed while it wrote"
+    )
 
 
 @pytest.mark.long
@@ -313,7 +349,12 @@ async def test_a_sum_that_finds_no_room_changes_nothing(make: Make, tmp_path: Pa
 
 
 def test_a_start_without_room_is_one_sentence(tmp_path: Path) -> None:
-    with little_room(10), pytest.raises(DiskError, match=r"the model can't be written to .*; make room there\.") as caught:
+    with (
+        little_room(10),
+        pytest.raises(
+            DiskError, match=r"the model can't be written to .*; make room there\."
+        ) as caught,
+    ):
         learner(tmp_path, "tests.support.tasks:make_task")
     assert "\n" not in str(caught.value)
 

@@ -1,4 +1,6 @@
-"""Training processes that agreed on an encoding: peers get its bytes, and nobody's own model changes by being sent."""
+"""Training processes that agreed on an encoding: peers get its bytes, and nobody's own model
+changes by being sent.
+"""
 
 from __future__ import annotations
 
@@ -14,15 +16,23 @@ from p2pnode.training.learner import Learner
 from p2pnode.training.messages import TrainerSettings
 
 
-@pytest.mark.parametrize(("mode", "name"), [("models", "int8"), ("both", PLAIN), ("sparse", PLAIN), ("scalars", PLAIN)])
-def test_models_alone_travel_in_fewer_bytes_unless_somebody_wants_them_whole(mode: str, name: str) -> None:
+@pytest.mark.parametrize(
+    ("mode", "name"), [("models", "int8"), ("both", PLAIN), ("sparse", PLAIN), ("scalars", PLAIN)]
+)
+def test_models_alone_travel_in_fewer_bytes_unless_somebody_wants_them_whole(
+    mode: str, name: str
+) -> None:
     assert settled(AUTO, mode) == name
     assert settled(PLAIN, mode) == PLAIN
 
 
-def learner(directory: Path, encoding: str, shard_index: int = 0, at: tuple[Path, int] | None = None) -> Learner:
+def learner(
+    directory: Path, encoding: str, shard_index: int = 0, at: tuple[Path, int] | None = None
+) -> Learner:
     directory.mkdir(exist_ok=True)
-    return Learner(TrainerSettings("digits", shard_index, 2, init_seed=7, encoding=encoding), directory, at)
+    return Learner(
+        TrainerSettings("digits", shard_index, 2, init_seed=7, encoding=encoding), directory, at
+    )
 
 
 @pytest.mark.parametrize("encoding", [name for name in ENCODINGS if name != PLAIN])
@@ -36,15 +46,24 @@ def test_two_merge_what_travelled_in_another_encoding(tmp_path: Path, encoding: 
         assert blob.stat().st_size == trained.size <= node.ready().size_max
     own = state_of(one.local.model)
     exact = state_of(plain.local.model)
-    assert all(torch.equal(own[name], exact[name]) for name in exact), "sending a model doesn't change it"
+    assert all(torch.equal(own[name], exact[name]) for name in exact), (
+        "sending a model doesn't change it"
+    )
 
-    sent = encoding_named(encoding).decode(other.schema, (other.blobs / other.tree.digest.hex()).read_bytes())
+    sent = encoding_named(encoding).decode(
+        other.schema, (other.blobs / other.tree.digest.hex()).read_bytes()
+    )
     expected = {name: (value + sent[name]) / 2 for name, value in own.items()}
     one.merger.rule = FedAvg()
     merged = one.merge(1.0, [(other.tree.digest, other.blobs / other.tree.digest.hex(), 1.0)])
     assert merged.kept, merged
     assert merged.faults == ()
-    assert all(torch.allclose(value, expected[name], atol=1e-6) for name, value in state_of(one.local.model).items())
+    assert all(
+        torch.allclose(value, expected[name], atol=1e-6)
+        for name, value in state_of(one.local.model).items()
+    )
 
     again = learner(tmp_path / "0", encoding, at=(one.blobs / one.tree.digest.hex(), 20))
-    assert again.tree.digest == one.tree.digest, "a process that takes over goes on from the bytes that peers know"
+    assert again.tree.digest == one.tree.digest, (
+        "a process that takes over goes on from the bytes that peers know"
+    )

@@ -1,4 +1,6 @@
-"""Comparing the shared model with a node's own, and choosing the best for a node, whatever its loss and metric are."""
+"""Comparing the shared model with a node's own, and choosing the best for a node, whatever its loss
+and metric are.
+"""
 
 from __future__ import annotations
 
@@ -76,8 +78,12 @@ def test_a_loss_of_ones_own_is_called_as_in_tests(loss: Any) -> None:
     loss(task.model(inputs), targets).backward()
 
 
-@pytest.mark.parametrize("metric", [None, Metric(wrong, "errors", lower_is_better=True, percent=True)])
-def test_a_model_that_undoes_everything_is_noticed_whatever_the_metric(metric: Metric | None) -> None:
+@pytest.mark.parametrize(
+    "metric", [None, Metric(wrong, "errors", lower_is_better=True, percent=True)]
+)
+def test_a_model_that_undoes_everything_is_noticed_whatever_the_metric(
+    metric: Metric | None,
+) -> None:
     task, test = trained(**({} if metric is None else {"metric": metric}))
     held_out = HeldOut(task, task.model, test, np.random.default_rng(0))
     optimizer = torch.optim.SGD(task.model.parameters(), 0.5)
@@ -90,7 +96,9 @@ def test_a_model_that_undoes_everything_is_noticed_whatever_the_metric(metric: M
 
 
 def test_the_model_for_a_node_is_the_one_that_is_right_most_often() -> None:
-    """The own model is right, but so sure of itself that its few errors cost more than all those of a careful one."""
+    """The own model is right, but so sure of itself that its few errors cost more than all those of
+    a careful one.
+    """
     task, test = trained()
     with torch.no_grad():
         for parameter in task.model.parameters():
@@ -102,9 +110,14 @@ def test_the_model_for_a_node_is_the_one_that_is_right_most_often() -> None:
         optimizer.zero_grad()
         cross_entropy(model(inputs), targets).backward()
         optimizer.step()
-    own = {name: value.clone() * (30.0 if value.dim() > 1 else 1.0) for name, value in state_of(model).items()}
+    own = {
+        name: value.clone() * (30.0 if value.dim() > 1 else 1.0)
+        for name, value in state_of(model).items()
+    }
     samples = Samples.of(task, "train_data", torch.device("cpu"))
-    chosen, _, accuracy = fit_to_own_data(task, task.model, own, samples, test, np.random.default_rng(0), 0, Heartbeat())
+    chosen, _, accuracy = fit_to_own_data(
+        task, task.model, own, samples, test, np.random.default_rng(0), 0, Heartbeat()
+    )
     assert chosen == OWN
     assert accuracy is not None
     assert accuracy > 0.9

@@ -1,4 +1,6 @@
-"""Learning without the process around it: exchange beats staying alone, and no bad model gets in."""
+"""Learning without the process around it: exchange beats staying alone, and no bad model gets
+in.
+"""
 
 from __future__ import annotations
 
@@ -29,26 +31,49 @@ def with_buffers(shard: Shard) -> Task:
     model[3].weight = model[0].weight
     inputs = torch.from_numpy(shard.rng.normal(size=(33, 4))).float()
     data = (inputs, inputs.flip(1))
-    return Task(model, data, data, mse_loss, lambda parameters: torch.optim.Adam(parameters, 0.01), batch_size=16)
+    return Task(
+        model,
+        data,
+        data,
+        mse_loss,
+        lambda parameters: torch.optim.Adam(parameters, 0.01),
+        batch_size=16,
+    )
 
 
 def explosive(shard: Shard) -> Task:
     inputs = torch.randn(20, 3)
     data = (inputs, torch.arange(20) % 3)
-    return Task(nn.Linear(3, 3), data, data, cross_entropy, lambda parameters: torch.optim.SGD(parameters, 1e38, momentum=0.9))
+    return Task(
+        nn.Linear(3, 3),
+        data,
+        data,
+        cross_entropy,
+        lambda parameters: torch.optim.SGD(parameters, 1e38, momentum=0.9),
+    )
 
 
 def with_lbfgs(shard: Shard) -> Task:
     inputs = torch.randn(20, 3)
     data = (inputs, inputs @ torch.tensor([[1.0], [2.0], [3.0]]))
-    return Task(nn.Linear(3, 1), data, data, mse_loss, torch.optim.LBFGS, batch_size=20, metric=lambda o, t: (o - t).abs().max())
+    return Task(
+        nn.Linear(3, 1),
+        data,
+        data,
+        mse_loss,
+        torch.optim.LBFGS,
+        batch_size=20,
+        metric=lambda o, t: (o - t).abs().max(),
+    )
 
 
 def with_chances(shard: Shard) -> Task:
     inputs = torch.from_numpy(shard.rng.normal(size=(64, 4))).float()
     data = (inputs, (inputs.sum(1, keepdim=True) > 0).float())
     model = nn.Sequential(nn.Linear(4, 8), nn.Linear(8, 8), nn.Linear(8, 1), nn.Sigmoid())
-    return Task(model, data, data, nn.BCELoss(), lambda parameters: torch.optim.Adam(parameters, 0.01))
+    return Task(
+        model, data, data, nn.BCELoss(), lambda parameters: torch.optim.Adam(parameters, 0.01)
+    )
 
 
 class Spectral(nn.Module):
@@ -66,10 +91,14 @@ class Spectral(nn.Module):
 def spectral(shard: Shard) -> Task:
     inputs = torch.from_numpy(shard.rng.normal(size=(64, 4))).float()
     data = (inputs, inputs.flip(1))
-    return Task(Spectral(), data, data, mse_loss, lambda parameters: torch.optim.Adam(parameters, 0.01))
+    return Task(
+        Spectral(), data, data, mse_loss, lambda parameters: torch.optim.Adam(parameters, 0.01)
+    )
 
 
-def learner(directory: Path, task: str = "digits", at: tuple[Path, int] | None = None, **settings: object) -> Learner:
+def learner(
+    directory: Path, task: str = "digits", at: tuple[Path, int] | None = None, **settings: object
+) -> Learner:
     directory.mkdir(exist_ok=True)
     return Learner(TrainerSettings(task, **{"init_seed": 7, **settings}), directory, at)  # type: ignore[arg-type]
 
@@ -91,8 +120,13 @@ def stranger(directory: Path, content: bytes) -> tuple[Digest, Path]:
 
 def altered(node: Learner, change: object) -> bytes:
     """The node's model with `change` applied to a copy of every floating-point tensor."""
-    state = {name: value.clone() for name, value in tensors.state_of(node.local.model, node.names).items()}
-    return plain_bytes(node.schema, {n: change(v) if v.is_floating_point() else v for n, v in state.items()})  # type: ignore[operator]
+    state = {
+        name: value.clone()
+        for name, value in tensors.state_of(node.local.model, node.names).items()
+    }
+    return plain_bytes(
+        node.schema, {n: change(v) if v.is_floating_point() else v for n, v in state.items()}
+    )  # type: ignore[operator]
 
 
 def state(node: Learner) -> dict[str, torch.Tensor]:
@@ -106,7 +140,13 @@ def same(a: dict[str, torch.Tensor], b: dict[str, torch.Tensor]) -> bool:
 @pytest.mark.long
 def test_four_nodes_learn_together_what_none_learns_alone(tmp_path: Path) -> None:
     """The demo's promise, without a network: pairwise merges every 20 steps."""
-    shards = {"shard_count": 4, "shard_seed": 3, "alpha": 0.3, "merge": "FedAvg", "measure_alone": True}
+    shards = {
+        "shard_count": 4,
+        "shard_seed": 3,
+        "alpha": 0.3,
+        "merge": "FedAvg",
+        "measure_alone": True,
+    }
     nodes = [learner(tmp_path / str(index), shard_index=index, **shards) for index in range(4)]
     rng = np.random.default_rng(0)
     weights = [node.ready().samples for node in nodes]
@@ -129,7 +169,9 @@ def test_four_nodes_learn_together_what_none_learns_alone(tmp_path: Path) -> Non
 
 
 def test_a_merge_is_the_weighted_mean(tmp_path: Path) -> None:
-    one, two = (learner(tmp_path / str(i), shard_index=i, shard_count=2, merge="FedAvg") for i in range(2))
+    one, two = (
+        learner(tmp_path / str(i), shard_index=i, shard_count=2, merge="FedAvg") for i in range(2)
+    )
     one.train(10), two.train(10)
     before = state(one)
     other = state(two)
@@ -141,7 +183,9 @@ def test_a_merge_is_the_weighted_mean(tmp_path: Path) -> None:
 
 
 def test_a_merge_gives_signs_of_life(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Else matching the units of strangers is taken for a hang, and ends the process at each merge."""
+    """Else matching the units of strangers is taken for a hang, and ends the process at each
+    merge.
+    """
     one, two = (learner(tmp_path / str(i), init_seed=i, merge="Adaptive") for i in range(2))
     beats: list[int] = []
     monkeypatch.setattr(one.heartbeat, "beat", lambda: beats.append(1))
@@ -150,7 +194,9 @@ def test_a_merge_gives_signs_of_life(tmp_path: Path, monkeypatch: pytest.MonkeyP
 
 
 def test_faulty_models_are_named_and_the_others_merged(tmp_path: Path) -> None:
-    one, two = (learner(tmp_path / str(i), shard_index=i, shard_count=2, merge="FedAvg") for i in range(2))
+    one, two = (
+        learner(tmp_path / str(i), shard_index=i, shard_count=2, merge="FedAvg") for i in range(2)
+    )
     one.train(5), two.train(5)
     before = state(one)
     other = state(two)
@@ -190,11 +236,22 @@ def test_a_merge_worse_than_knowing_nothing_changes_no_bit(tmp_path: Path) -> No
 
 
 def test_a_model_whose_loss_is_an_error_is_refused_like_any_that_does_harm(tmp_path: Path) -> None:
-    """Finite numbers, but outputs that aren't. The training process crashed five times, and no honest model was merged."""
-    one, two = (learner(tmp_path / str(i), here(with_chances), shard_index=i, shard_count=2, merge="FedAvg") for i in range(2))
+    """Finite numbers, but outputs that aren't.
+
+    The training process crashed five times, and no honest model was merged.
+    """
+    one, two = (
+        learner(tmp_path / str(i), here(with_chances), shard_index=i, shard_count=2, merge="FedAvg")
+        for i in range(2)
+    )
     one.train(50), two.train(50)
     before = state(one)
-    poison = stranger(tmp_path, altered(one, lambda v: torch.where(torch.arange(v.numel()).view(v.shape) % 2 == 0, 1e30, -1e30)))
+    poison = stranger(
+        tmp_path,
+        altered(
+            one, lambda v: torch.where(torch.arange(v.numel()).view(v.shape) % 2 == 0, 1e30, -1e30)
+        ),
+    )
     assert not one.merge(1.0, [(*poison, 1.0)]).kept
     assert same(state(one), before)
     result = one.merge(1.0, [(*blob(two), 1.0), (*poison, 1.0)])
@@ -204,21 +261,33 @@ def test_a_model_whose_loss_is_an_error_is_refused_like_any_that_does_harm(tmp_p
 
 
 def test_who_learned_the_opposite_hardly_moves_a_model(tmp_path: Path) -> None:
-    """Models with their outputs the other way round are no farther away than honest ones, and a merge with them would be kept."""
-    one, two, three = (learner(tmp_path / str(i), shard_index=i, shard_count=3, merge="FedAvg") for i in range(3))
+    """Models with their outputs the other way round are no farther away than honest ones, and a
+    merge with them would be kept.
+    """
+    one, two, three = (
+        learner(tmp_path / str(i), shard_index=i, shard_count=3, merge="FedAvg") for i in range(3)
+    )
     for node in (one, two, three):
         node.train(60)
     honest = (state(one)["2.weight"] + state(two)["2.weight"]) / 2
-    turned = [stranger(tmp_path, altered(node, lambda v: v.flip(0) if len(v) == 10 else v)) for node in (two, three)]
+    turned = [
+        stranger(tmp_path, altered(node, lambda v: v.flip(0) if len(v) == 10 else v))
+        for node in (two, three)
+    ]
     result = one.merge(1.0, [(*blob(two), 1.0), *((*attacker, 1.0) for attacker in turned)])
     assert result.kept
     assert result.used[0] == two.tree.digest
     away = (state(two)["2.weight"].flip(0) + state(three)["2.weight"].flip(0)) / 2 - honest
-    assert (state(one)["2.weight"] - honest).norm() < 0.1 * away.norm(), "half of the way, if they counted like the others"
+    assert (state(one)["2.weight"] - honest).norm() < 0.1 * away.norm(), (
+        "half of the way, if they counted like the others"
+    )
 
 
 def test_buffers_and_tied_weights_survive_everything(tmp_path: Path) -> None:
-    one, two = (learner(tmp_path / str(i), here(with_buffers), shard_index=i, shard_count=2) for i in range(2))
+    one, two = (
+        learner(tmp_path / str(i), here(with_buffers), shard_index=i, shard_count=2)
+        for i in range(2)
+    )
     assert one.evaluate().test_metric is None
     one.train(30), two.train(10)
     before = state(one)
@@ -229,16 +298,23 @@ def test_buffers_and_tied_weights_survive_everything(tmp_path: Path) -> None:
     assert one.local.model[3].weight is one.local.model[0].weight  # type: ignore[index]
     assert not same(state(one), before)
     one.checkpoint(tmp_path / "saved.safetensors", {})
-    again = learner(tmp_path / "again", here(with_buffers), resume=tmp_path / "saved.safetensors", init_seed=99)
+    again = learner(
+        tmp_path / "again", here(with_buffers), resume=tmp_path / "saved.safetensors", init_seed=99
+    )
     assert same(state(again), state(one))
     assert again.tree.digest == one.tree.digest
 
 
-def test_people_get_the_model_as_last_merged_not_what_the_next_steps_make_of_it(tmp_path: Path) -> None:
+def test_people_get_the_model_as_last_merged_not_what_the_next_steps_make_of_it(
+    tmp_path: Path,
+) -> None:
     """On skewed data a round of local steps costs points that the next merge brings back."""
     out = tmp_path / "out.safetensors"
     kept = tmp_path / "kept.safetensors"
-    one, two = (learner(tmp_path / str(i), here(with_buffers), shard_index=i, shard_count=2) for i in range(2))
+    one, two = (
+        learner(tmp_path / str(i), here(with_buffers), shard_index=i, shard_count=2)
+        for i in range(2)
+    )
     one.train(5), two.train(5)
     assert one.merge(1.0, [(*blob(two), 1.0)]).kept
     merged = state(one)
@@ -263,10 +339,15 @@ def test_people_get_the_model_as_last_merged_not_what_the_next_steps_make_of_it(
 
 def test_a_merged_model_has_statistics_of_its_own(tmp_path: Path) -> None:
     """Those of before the merge belong to other weights."""
-    one, two = (learner(tmp_path / str(i), here(with_buffers), shard_index=i, shard_count=2) for i in range(2))
+    one, two = (
+        learner(tmp_path / str(i), here(with_buffers), shard_index=i, shard_count=2)
+        for i in range(2)
+    )
     one.train(30), two.train(10)
     assert one.merge(1.0, [(*blob(two), 1.0)]).kept
-    seen = torch.stack([one.local.model[0](batch.inputs).mean(0) for batch in one.validation if batch.size > 1])  # type: ignore[index]
+    seen = torch.stack(
+        [one.local.model[0](batch.inputs).mean(0) for batch in one.validation if batch.size > 1]
+    )  # type: ignore[index]
     torch.testing.assert_close(state(one)["1.running_mean"], seen.mean(0).detach())
 
 
@@ -281,7 +362,9 @@ def test_training_that_diverges_leaves_the_model_as_it_was(tmp_path: Path) -> No
     assert math.isfinite(node.evaluate().test_loss)
 
 
-def test_an_optimizer_may_ask_for_the_loss_again_and_a_metric_may_be_anything(tmp_path: Path) -> None:
+def test_an_optimizer_may_ask_for_the_loss_again_and_a_metric_may_be_anything(
+    tmp_path: Path,
+) -> None:
     node = learner(tmp_path, here(with_lbfgs))
     node.train(5)
     accuracy = node.evaluate().test_metric
@@ -298,7 +381,15 @@ def with_recall(shard: Shard) -> Task:
         return ((outputs.argmax(1) == 1) & (targets == 1)).sum() / (targets == 1).sum()
 
     test = inputs, 1 - targets
-    return Task(nn.Linear(3, 2), (inputs, targets), test, cross_entropy, torch.optim.Adam, batch_size=32, metric=recall)
+    return Task(
+        nn.Linear(3, 2),
+        (inputs, targets),
+        test,
+        cross_entropy,
+        torch.optim.Adam,
+        batch_size=32,
+        metric=recall,
+    )
 
 
 def test_a_metric_that_a_batch_does_not_have_is_no_figure_and_is_named(tmp_path: Path) -> None:
@@ -311,7 +402,9 @@ def test_a_restarted_process_goes_on_and_the_lonely_copy_catches_up(tmp_path: Pa
     first = learner(tmp_path, measure_alone=True, shard_count=4, alpha=0.3)
     first.train(60)
     alone = first.evaluate().alone_metric
-    second = learner(tmp_path, at=(blob(first)[1], 60), measure_alone=True, shard_count=4, alpha=0.3)
+    second = learner(
+        tmp_path, at=(blob(first)[1], 60), measure_alone=True, shard_count=4, alpha=0.3
+    )
     assert second.tree.digest == first.tree.digest
     assert second.ready().steps == 60
     assert second.evaluate().alone_metric == alone
@@ -331,7 +424,9 @@ def test_a_restarted_process_goes_on_and_the_lonely_copy_catches_up(tmp_path: Pa
         ({"shard_index": 4, "shard_count": 4}, "shard 4 of 4 doesn't exist"),
     ],
 )
-def test_bad_settings_get_one_sentence(tmp_path: Path, settings: dict[str, object], says: str) -> None:
+def test_bad_settings_get_one_sentence(
+    tmp_path: Path, settings: dict[str, object], says: str
+) -> None:
     with pytest.raises(ConfigError, match=says) as error:
         learner(tmp_path, **settings)
     assert "\n" not in str(error.value)
@@ -340,7 +435,10 @@ def test_bad_settings_get_one_sentence(tmp_path: Path, settings: dict[str, objec
 def test_a_saved_model_of_another_task_is_refused(tmp_path: Path) -> None:
     saved = tmp_path / "model.safetensors"
     learner(tmp_path, here(with_buffers)).checkpoint(saved, {"age": "3"})
-    with pytest.raises(ConfigError, match=rf"task 'digits' has other layers than .*, or move the directory {tmp_path} away"):
+    with pytest.raises(
+        ConfigError,
+        match=rf"task 'digits' has other layers than .*, or move the directory {tmp_path} away",
+    ):
         learner(tmp_path, resume=saved)
     saved.write_bytes(b"junk")
     with pytest.raises(ConfigError, match="can't be read"):
@@ -379,11 +477,16 @@ def with_teacher(shard: Shard) -> Task:
 
 
 def test_a_teacher_that_follows_the_model_makes_no_other_schema_and_is_kept(tmp_path: Path) -> None:
-    one, two = (learner(tmp_path / str(i), here(with_teacher), shard_index=i, shard_count=2) for i in range(2))
+    one, two = (
+        learner(tmp_path / str(i), here(with_teacher), shard_index=i, shard_count=2)
+        for i in range(2)
+    )
     assert one.schema.digest == two.schema.digest
     one.train(30)
     one.checkpoint(tmp_path / "c.safetensors", {})
-    again = learner(tmp_path / "again", here(with_teacher), resume=tmp_path / "c.safetensors", shard_count=2)
+    again = learner(
+        tmp_path / "again", here(with_teacher), resume=tmp_path / "c.safetensors", shard_count=2
+    )
     assert same(state(again), state(one))
 
 
@@ -412,7 +515,10 @@ def test_bad_samples_end_neither_a_start_nor_a_test(tmp_path: Path) -> None:
 
 
 def test_complex_parameters_are_learned_merged_kept_and_exported(tmp_path: Path) -> None:
-    one, other = (learner(tmp_path / str(index), here(spectral), shard_index=index, shard_count=2) for index in range(2))
+    one, other = (
+        learner(tmp_path / str(index), here(spectral), shard_index=index, shard_count=2)
+        for index in range(2)
+    )
     before = one.evaluate().test_loss
     one.train(30)
     other.train(30)
@@ -431,14 +537,24 @@ def test_complex_parameters_are_learned_merged_kept_and_exported(tmp_path: Path)
         Spectral().load_state_dict(load_file(tmp_path / "model.safetensors"))
 
 
-def test_local_steps_begin_beyond_a_merge_that_followed_a_merge(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """And a little towards the node's own model. People get, and peers hear of, the merged model itself."""
-    one, two = (learner(tmp_path / str(i), shard_index=i, shard_count=2, merge="FedAvg", merge_momentum=0.5) for i in range(2))
+def test_local_steps_begin_beyond_a_merge_that_followed_a_merge(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """And a little towards the node's own model.
+
+    People get, and peers hear of, the merged model itself.
+    """
+    one, two = (
+        learner(tmp_path / str(i), shard_index=i, shard_count=2, merge="FedAvg", merge_momentum=0.5)
+        for i in range(2)
+    )
     begun = list[dict[str, Tensor]]()
     merged = list[dict[str, Tensor]]()
     own = list[dict[str, Tensor]]()
     learn = one.local.learn
-    monkeypatch.setattr(one.local, "learn", lambda *given: begun.append(state(one)) or learn(*given))
+    monkeypatch.setattr(
+        one.local, "learn", lambda *given: begun.append(state(one)) or learn(*given)
+    )
     for _ in range(3):
         one.train(3), two.train(3)
         own.append(state(one))
@@ -448,6 +564,9 @@ def test_local_steps_begin_beyond_a_merge_that_followed_a_merge(tmp_path: Path, 
     assert same(begun[1], merged[0])
     for start, last, this, before in zip(begun[2:], merged, merged[1:], own[1:], strict=False):
         for name, value in start.items():
-            torch.testing.assert_close(value, this[name] + 0.5 * (this[name] - last[name]) + 0.25 * (before[name] - last[name]))
+            torch.testing.assert_close(
+                value,
+                this[name] + 0.5 * (this[name] - last[name]) + 0.25 * (before[name] - last[name]),
+            )
     one.save(tmp_path / "shown", {})
     assert same(load_file(tmp_path / "shown"), merged[-1])

@@ -42,7 +42,9 @@ def task(**changes: Any) -> Task:
 
 def steps_of(given: Task) -> LocalSteps:
     samples = Samples.of(given, "train_data", CPU)
-    return LocalSteps(given, given.model, samples, np.random.default_rng(1), threading.Event(), Heartbeat())
+    return LocalSteps(
+        given, given.model, samples, np.random.default_rng(1), threading.Event(), Heartbeat()
+    )
 
 
 def copied(model: nn.Module) -> list[Tensor]:
@@ -51,10 +53,15 @@ def copied(model: nn.Module) -> list[Tensor]:
 
 def moved_by(model: nn.Module, before: list[Tensor]) -> float:
     """How far the parameters are from where they were."""
-    return math.sqrt(sum(float(((now.detach() - then) ** 2).sum()) for now, then in zip(model.parameters(), before, strict=True)))
+    return math.sqrt(
+        sum(
+            float(((now.detach() - then) ** 2).sum())
+            for now, then in zip(model.parameters(), before, strict=True)
+        )
+    )
 
 
-# --- what belongs between gradient and step -----------------------------------------------------------------------------------
+# --- what belongs between gradient and step -------------------------------------------------------
 
 
 def test_gradients_are_clipped_before_the_step() -> None:
@@ -70,7 +77,9 @@ def test_hooks_of_the_optimizer_see_the_gradients() -> None:
     def hooked(parameters: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
         kept = list(parameters)
         made = torch.optim.SGD(kept, 0.1)
-        made.register_step_pre_hook(lambda *_: norms.append(float(nn.utils.clip_grad_norm_(kept, 0.001))))
+        made.register_step_pre_hook(
+            lambda *_: norms.append(float(nn.utils.clip_grad_norm_(kept, 0.001)))
+        )
         return made
 
     local = steps_of(task(optimizer=hooked))
@@ -98,7 +107,7 @@ def test_half_precision_learns(precision: str) -> None:
     assert all(value.dtype == torch.float32 for value in local.model.parameters())
 
 
-# --- schedules ----------------------------------------------------------------------------------------------------------------
+# --- schedules ------------------------------------------------------------------------------------
 
 
 def test_a_schedule_goes_by_the_model_s_age() -> None:
@@ -123,7 +132,9 @@ def test_a_scheduler_goes_on_after_a_restart(tmp_path: Path) -> None:
     tensors = dict[str, Tensor]()
     local.learn(9, 0)
     state = local.state_dict("model", tensors, warnings := [])
-    write_checkpoint(tmp_path / "kept", tensors, json.loads(json.dumps({"model": state})), {}, lambda: None)
+    write_checkpoint(
+        tmp_path / "kept", tensors, json.loads(json.dumps({"model": state})), {}, lambda: None
+    )
     again = steps_of(task(optimizer=scheduled))
     file = CheckpointFile(tmp_path / "kept")
     again.load_state_dict(file, file.state["model"], warnings)
@@ -141,7 +152,7 @@ def test_a_scheduler_goes_on_after_training_diverged() -> None:
     assert local.optimizer.param_groups[0]["lr"] == pytest.approx(0.1 / 11)
 
 
-# --- what is rare in the data -------------------------------------------------------------------------------------------------
+# --- what is rare in the data ---------------------------------------------------------------------
 
 
 def with_a_nan() -> tuple[Tensor, Tensor]:
@@ -166,7 +177,14 @@ def test_values_that_are_missing_everywhere_cost_no_rounds() -> None:
     """One row of seven has none, so hardly a batch is without."""
     wanted = inputs().sum(1, keepdim=True)
     wanted[::7] = math.nan
-    local = steps_of(task(train_data=(inputs(), wanted), model=nn.Linear(8, 1), loss=mse_loss, optimizer=lambda p: sgd(p, 0.01)))
+    local = steps_of(
+        task(
+            train_data=(inputs(), wanted),
+            model=nn.Linear(8, 1),
+            loss=mse_loss,
+            optimizer=lambda p: sgd(p, 0.01),
+        )
+    )
     assert math.isfinite(local.learn(20, 0))
     assert local.steps == 20
 
@@ -206,7 +224,9 @@ def test_an_optimizer_gets_the_closure_that_it_asks_for_only_when_called() -> No
 class Rows(Dataset[tuple[Tensor, int]]):
     """Rows of a table; `broken` ones raise."""
 
-    def __init__(self, broken: Callable[[int], bool] = lambda index: False, length: int = 300) -> None:
+    def __init__(
+        self, broken: Callable[[int], bool] = lambda index: False, length: int = 300
+    ) -> None:
         self.broken = broken
         self.length = length
         self.data = inputs(600)
@@ -273,7 +293,7 @@ def test_a_data_set_that_grows_is_noticed_at_the_next_epoch() -> None:
     assert seen == set(range(600))
 
 
-# --- structures ---------------------------------------------------------------------------------------------------------------
+# --- structures -----------------------------------------------------------------------------------
 
 
 class TwoInputs(nn.Module):
@@ -292,7 +312,9 @@ def test_a_model_may_take_several_inputs_and_return_anything(form: type) -> None
     right = inputs()[:, 4:]
     given = (left, right) if form is tuple else {"right": right, "left": left}
     data = given, inputs().sum(1, keepdim=True)
-    local = steps_of(task(model=TwoInputs(), train_data=data, loss=lambda out, y: mse_loss(out["sum"], y)))
+    local = steps_of(
+        task(model=TwoInputs(), train_data=data, loss=lambda out, y: mse_loss(out["sum"], y))
+    )
     first = local.learn(5, 0)
     later = [local.learn(50, 0) for _ in range(2)][-1]
     assert later < 0.1 * first
@@ -325,14 +347,22 @@ def test_without_one_the_sentence_says_what_to_do() -> None:
     assert "which fit no batch; pad them to one length" in local.trouble
 
 
-# --- what people write ----------------------------------------------------------------------------------------------------------
+# --- what people write ----------------------------------------------------------------------------
 
 
 def test_an_optimizer_of_some_parameters_is_clipped_by_theirs() -> None:
-    """Nobody zeroes the gradients of the others: they grow for ever, and would leave nothing of these."""
+    """Nobody zeroes the gradients of the others: they grow for ever, and would leave nothing of
+    these.
+    """
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 3))
-    local = steps_of(task(model=model, optimizer=lambda _: torch.optim.SGD(model[2].parameters(), 0.5), clip_norm=1.0))
+    local = steps_of(
+        task(
+            model=model,
+            optimizer=lambda _: torch.optim.SGD(model[2].parameters(), 0.5),
+            clip_norm=1.0,
+        )
+    )
     first = local.learn(5, 0)
     assert [local.learn(50, 0) for _ in range(3)][-1] < 0.8 * first
 
@@ -347,7 +377,12 @@ def test_sparse_gradients_are_looked_at_too() -> None:
 
 def test_a_schedule_may_move_a_rate_that_is_a_tensor_and_groups_that_come_later() -> None:
     rate = torch.tensor(0.1)
-    local = steps_of(task(optimizer=lambda p: torch.optim.Adam(p, lr=rate, foreach=False), schedule=lambda age: 0.5))
+    local = steps_of(
+        task(
+            optimizer=lambda p: torch.optim.Adam(p, lr=rate, foreach=False),
+            schedule=lambda age: 0.5,
+        )
+    )
     local.learn(2, 0)
     assert float(local.optimizer.param_groups[0]["lr"]) == pytest.approx(0.05)
     local.optimizer.add_param_group({"params": [nn.Parameter(torch.zeros(1))], "lr": 0.2})

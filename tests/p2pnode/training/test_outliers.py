@@ -1,4 +1,6 @@
-"""Members who learn something else than the others: they are told, ignored, and come back once that is fixed."""
+"""Members who learn something else than the others: they are told, ignored, and come back once that
+is fixed.
+"""
 
 from __future__ import annotations
 
@@ -32,11 +34,19 @@ def task_of(index: int, members: int, shift: int = 0, alpha: float | None = None
     (x, y) = task.train_data  # type: ignore[misc]
     (tested, right) = task.test_data  # type: ignore[misc]
     labels = (y + shift) % 10
-    return replace(task, train_data=(x, labels), test_data=(tested, (right + shift) % 10), loss=BalancedCrossEntropy(labels))
+    return replace(
+        task,
+        train_data=(x, labels),
+        test_data=(tested, (right + shift) % 10),
+        loss=BalancedCrossEntropy(labels),
+    )
 
 
 class Member:
-    """One node's trained model with what decides whom it hears. `lies`: it sends the opposite of what it learned."""
+    """One node's trained model with what decides whom it hears.
+
+    `lies`: it sends the opposite of what it learned.
+    """
 
     def __init__(self, index: int, task: Task, *, lies: bool = False) -> None:
         torch.manual_seed(0)
@@ -58,7 +68,14 @@ class Member:
             held_out = HeldOut(task, task.model, Samples.of(task, "test_data", CPU), rng)
         self.compare = lambda values: held_out.compare(self.sparse.shown(values))
         steps = getattr(self, "local", None)
-        self.local = LocalSteps(task, task.model, Samples.of(task, "train_data", CPU), rng, threading.Event(), Heartbeat())
+        self.local = LocalSteps(
+            task,
+            task.model,
+            Samples.of(task, "train_data", CPU),
+            rng,
+            threading.Event(),
+            Heartbeat(),
+        )
         self.local.steps = steps.steps if steps else 0
 
     def round(self, members: int) -> EntryRange | None:
@@ -96,12 +113,16 @@ def learn(members: Sequence[Member], rounds: int) -> None:
             for other in members if entry else ():
                 if author_of(entry.log) != author_of(other.sparse.log):  # type: ignore[union-attr]
                     other.sparse.add(entry)  # type: ignore[arg-type]
-    assert len({one.sparse.digest for one in members}) == 1, "the sum doesn't depend on who ignores whom"
+    assert len({one.sparse.digest for one in members}) == 1, (
+        "the sum doesn't depend on who ignores whom"
+    )
 
 
 def test_who_numbers_classes_differently_learns_alone_until_that_is_fixed() -> None:
     """Alone, the others have about 0.92, and today's shared model without this rule 0.89. 4 s."""
-    odd, *others = members = [Member(index, task_of(index, 3, shift=not index)) for index in range(3)]
+    odd, *others = members = [
+        Member(index, task_of(index, 3, shift=not index)) for index in range(3)
+    ]
     learn(members, 30)
     assert odd.outliers.is_silent
     assert odd.ignores == {1, 2}

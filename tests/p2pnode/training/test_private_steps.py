@@ -1,4 +1,6 @@
-"""Private local steps: what one sample can change, the noise that is really added, and the budget by dp-accounting."""
+"""Private local steps: what one sample can change, the noise that is really added, and the budget
+by dp-accounting.
+"""
 
 from __future__ import annotations
 
@@ -81,14 +83,35 @@ def made_once() -> torch.optim.Optimizer:
 
 
 def task_of(model: nn.Module, count: int = 16, **changes: Any) -> Task:
-    data = torch.randn(count, 4, generator=torch.Generator().manual_seed(1)), torch.arange(count) % 3
-    return replace(Task(model, data, data, nn.functional.cross_entropy, lambda mine: torch.optim.SGD(mine, 1.0), 16), **changes)
+    data = (
+        torch.randn(count, 4, generator=torch.Generator().manual_seed(1)),
+        torch.arange(count) % 3,
+    )
+    return replace(
+        Task(
+            model,
+            data,
+            data,
+            nn.functional.cross_entropy,
+            lambda mine: torch.optim.SGD(mine, 1.0),
+            16,
+        ),
+        **changes,
+    )
 
 
 def steps_of(task: Task, budget: Budget | None = None, **private: Any) -> PrivateSteps:
     check_private(task)
-    budget = budget or Budget(Private(**{"epsilon": 8, "steps": 10, "clip": CLIP, "lr_factor": 1, **private}))
-    return PrivateSteps(task, Samples.of(task, "train_data", torch.device("cpu")), budget, threading.Event(), Heartbeat())
+    budget = budget or Budget(
+        Private(**{"epsilon": 8, "steps": 10, "clip": CLIP, "lr_factor": 1, **private})
+    )
+    return PrivateSteps(
+        task,
+        Samples.of(task, "train_data", torch.device("cpu")),
+        budget,
+        threading.Event(),
+        Heartbeat(),
+    )
 
 
 def moved_by(local: PrivateSteps, steps: int = 1) -> torch.Tensor:
@@ -106,25 +129,55 @@ def by_dp_accounting(*history: tuple[float, float, int], tight: bool = False) ->
     return float(made.get_epsilon(1e-5))
 
 
-TASKS: dict[str, tuple[Callable[[], nn.Module], Callable[[torch.Tensor], Any], bool]] = {  # model, loss by labels, in batches
-    "plain": (lambda: mlp(nn.Tanh(), nn.LayerNorm(8)), lambda labels: nn.functional.cross_entropy, True),
+# Model, loss by labels, in batches.
+TASKS: dict[str, tuple[Callable[[], nn.Module], Callable[[torch.Tensor], Any], bool]] = {
+    "plain": (
+        lambda: mlp(nn.Tanh(), nn.LayerNorm(8)),
+        lambda labels: nn.functional.cross_entropy,
+        True,
+    ),
     "shares of classes": (mlp, BalancedCrossEntropy, True),
-    "weights of classes": (mlp, lambda labels: nn.CrossEntropyLoss(torch.tensor([1.0, 1.0, 500.0])), True),
-    "a loss that mixes": (mlp, lambda labels: lambda out, targets: out.mean(0).square().sum() + 0 * targets.sum(), True),
-    "a model that mixes": (lambda: mlp(Centred(), nn.Tanh()), lambda labels: nn.functional.cross_entropy, False),
+    "weights of classes": (
+        mlp,
+        lambda labels: nn.CrossEntropyLoss(torch.tensor([1.0, 1.0, 500.0])),
+        True,
+    ),
+    "a loss that mixes": (
+        mlp,
+        lambda labels: lambda out, targets: out.mean(0).square().sum() + 0 * targets.sum(),
+        True,
+    ),
+    "a model that mixes": (
+        lambda: mlp(Centred(), nn.Tanh()),
+        lambda labels: nn.functional.cross_entropy,
+        False,
+    ),
     "a hidden mix": (lambda: Gated(True), lambda labels: nn.functional.cross_entropy, False),
-    "a hidden second use": (lambda: Gated(False), lambda labels: nn.functional.cross_entropy, False),
-    "in place": (lambda: mlp(nn.ReLU(inplace=True)), lambda labels: nn.functional.cross_entropy, False),
+    "a hidden second use": (
+        lambda: Gated(False),
+        lambda labels: nn.functional.cross_entropy,
+        False,
+    ),
+    "in place": (
+        lambda: mlp(nn.ReLU(inplace=True)),
+        lambda labels: nn.functional.cross_entropy,
+        False,
+    ),
     "time first": (Recurrent, lambda labels: nn.functional.cross_entropy, False),
 }
 
 
-@pytest.mark.parametrize("odd", [(1e4, 2), (math.nan, 0), (1.0, 77)], ids=["huge", "nan", "no such class"])
+@pytest.mark.parametrize(
+    "odd", [(1e4, 2), (math.nan, 0), (1.0, 77)], ids=["huge", "nan", "no such class"]
+)
 @pytest.mark.parametrize("kind", TASKS)
 def test_one_sample_moves_a_step_by_the_clipping_norm_at_most(
     kind: str, odd: tuple[float, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(private_steps, "uniform", lambda count: torch.full((count,), 0.5, dtype=torch.float64))  # no noise
+    # No noise.
+    monkeypatch.setattr(
+        private_steps, "uniform", lambda count: torch.full((count,), 0.5, dtype=torch.float64)
+    )
     model, loss, in_batches = TASKS[kind]
     moves = []
     for count in (15, 16):
@@ -137,17 +190,23 @@ def test_one_sample_moves_a_step_by_the_clipping_norm_at_most(
         moves.append(16 * moved_by(local))
     assert moves[0].norm() > CLIP / 2, "the others count"
     assert (moves[0] - moves[1]).norm() <= CLIP * 1.001
-    assert bool(local.trouble) == (math.isnan(odd[0]) or (odd[1] == 77 and kind != "a loss that mixes"))
+    assert bool(local.trouble) == (
+        math.isnan(odd[0]) or (odd[1] == 77 and kind != "a loss that mixes")
+    )
 
 
 def test_the_noise_is_as_large_as_the_budget_says_and_follows_no_seed() -> None:
     moves = []
     for _ in range(2):
         torch.manual_seed(0)
-        local = steps_of(task_of(nn.Linear(4, 4000), loss=lambda out, targets: 0 * out.sum()), steps=4)
+        local = steps_of(
+            task_of(nn.Linear(4, 4000), loss=lambda out, targets: 0 * out.sum()), steps=4
+        )
         moves.append(moved_by(local, 4))
     [made] = local.spent().history
-    assert float(moves[0].std()) == pytest.approx(made.noise / NOISE_UNIT * CLIP / 16 * math.sqrt(4), rel=0.03)
+    assert float(moves[0].std()) == pytest.approx(
+        made.noise / NOISE_UNIT * CLIP / 16 * math.sqrt(4), rel=0.03
+    )
     assert torch.initial_seed() != 0, "nor does dropout"
     assert abs(float(torch.cosine_similarity(*moves, 0))) < 0.05
 
@@ -159,7 +218,10 @@ def test_each_sample_is_drawn_independently_at_the_rate_that_is_counted() -> Non
     local.learn(300, 0)
     drawn = torch.tensor(sizes + [0] * (300 - len(sizes))).float()
     assert local.spent().history[0].rate == RATE_UNIT // 8
-    assert (float(drawn.mean()), float(drawn.var())) == (pytest.approx(8, abs=0.8), pytest.approx(7, abs=3))
+    assert (float(drawn.mean()), float(drawn.var())) == (
+        pytest.approx(8, abs=0.8),
+        pytest.approx(7, abs=3),
+    )
 
 
 def test_the_budget_holds_over_restarts_and_growing_data(tmp_path: Path) -> None:
@@ -174,7 +236,9 @@ def test_the_budget_holds_over_restarts_and_growing_data(tmp_path: Path) -> None
     assert 2.9 < spent.epsilon <= 3
     assert spent.epsilon == pytest.approx(by_dp_accounting(*history))
     assert by_dp_accounting(*history, tight=True) < spent.epsilon
-    assert not steps_of(task_of(mlp()), Budget(Private(4, 70), tmp_path / "budget")).spent().is_over, "it may be raised"
+    assert (
+        not steps_of(task_of(mlp()), Budget(Private(4, 70), tmp_path / "budget")).spent().is_over
+    ), "it may be raised"
 
 
 def test_missed_steps_count_once_also_in_a_new_training_process(tmp_path: Path) -> None:
@@ -186,7 +250,9 @@ def test_missed_steps_count_once_also_in_a_new_training_process(tmp_path: Path) 
         Budget(Private(8), tmp_path / "budget")
 
 
-def test_a_full_disk_hands_nothing_over_and_spends_no_more(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_full_disk_hands_nothing_over_and_spends_no_more(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def full(*_: object) -> None:
         raise OSError("no space left")
 
@@ -201,11 +267,17 @@ def test_a_full_disk_hands_nothing_over_and_spends_no_more(tmp_path: Path, monke
 @pytest.mark.parametrize(
     ("task", "said"),
     [
-        (lambda: task_of(mlp(nn.BatchNorm1d(8, affine=False))), r"'1' \(BatchNorm1d\) can't be private.* GroupNorm"),
+        (
+            lambda: task_of(mlp(nn.BatchNorm1d(8, affine=False))),
+            r"'1' \(BatchNorm1d\) can't be private.* GroupNorm",
+        ),
         (lambda: task_of(Remembering()), "'last' can't be private"),
         (lambda: task_of(mlp(), optimizer=torch.optim.LBFGS), "LBFGS can't be private"),
         (lambda: task_of(mlp(), optimizer=lambda _: made_once()), "a new optimizer"),
-        (lambda: task_of(mlp(), loss=lambda out, targets: out[1].sum()), "loss of each sample alone"),
+        (
+            lambda: task_of(mlp(), loss=lambda out, targets: out[1].sum()),
+            "loss of each sample alone",
+        ),
     ],
 )
 def test_what_cannot_be_private_is_named(task: Callable[[], Task], said: str) -> None:
@@ -217,7 +289,9 @@ def test_a_directory_is_private_for_ever_or_never(tmp_path: Path) -> None:
     def start(directory: str, private: Private | None, mode: str = "models") -> Learner:
         saved = tmp_path / directory / "checkpoint"
         (tmp_path / directory / "blobs").mkdir(parents=True, exist_ok=True)
-        settings = TrainerSettings("digits", mode=mode, private=private, resume=saved if saved.exists() else None)
+        settings = TrainerSettings(
+            "digits", mode=mode, private=private, resume=saved if saved.exists() else None
+        )
         learner = Learner(settings, tmp_path / directory / "blobs", None)
         learner.train(2)
         learner.checkpoint(saved, {})
@@ -232,7 +306,9 @@ def test_a_directory_is_private_for_ever_or_never(tmp_path: Path) -> None:
     (tmp_path / "private/privacy.txt").unlink()
     with pytest.raises(ConfigError, match="was private, and now isn't"):
         start("private", None)
-    assert steps_in(start("private", Private(8)).budget.history) == 4, "the checkpoint has the steps too"
+    assert steps_in(start("private", Private(8)).budget.history) == 4, (
+        "the checkpoint has the steps too"
+    )
     with pytest.raises(ConfigError, match="scalars can't be private"):
         start("scalars", Private(8), "scalars")
 
@@ -246,4 +322,12 @@ def test_check_shows_that_digits_are_learned_with_the_defaults() -> None:
 
 
 def test_numbers_of_samples_are_powers_of_two() -> None:
-    assert [coarse(count) for count in (1, 2, 3, 90, 91, 1437, 60_000)] == [1, 2, 4, 64, 128, 1024, 65_536]
+    assert [coarse(count) for count in (1, 2, 3, 90, 91, 1437, 60_000)] == [
+        1,
+        2,
+        4,
+        64,
+        128,
+        1024,
+        65_536,
+    ]

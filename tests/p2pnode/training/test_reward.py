@@ -61,10 +61,19 @@ def test_check_takes_a_reward() -> None:
     ("fields", "sentence"),
     [
         ({"loss": cross_entropy}, "a reward needs no loss and no optimizer; leave them out"),
-        ({"optimizer": torch.optim.Adam}, "a reward needs no loss and no optimizer; leave them out"),
-        ({"model": huge()}, "the initial weights are too large or too small for a recipe; give one"),
+        (
+            {"optimizer": torch.optim.Adam},
+            "a reward needs no loss and no optimizer; leave them out",
+        ),
+        (
+            {"model": huge()},
+            "the initial weights are too large or too small for a recipe; give one",
+        ),
         ({"reward": None}, "loss is NoneType; give a function, as loss.*, or give a reward"),
-        ({"reward": lambda *_: 1 / 0}, r"reward failed in .*test_reward.py, line \d+: ZeroDivisionError.*; return one finite"),
+        (
+            {"reward": lambda *_: 1 / 0},
+            r"reward failed in .*test_reward.py, line \d+: ZeroDivisionError.*; return one finite",
+        ),
         ({"reward": lambda *_: None}, "reward failed .*NoneType.*; return one finite number"),
         ({"reward": lambda outputs, _: outputs}, "reward failed .*; return one finite number"),
         ({"reward": lambda *_: math.nan}, "reward is nan; return one finite number"),
@@ -85,11 +94,16 @@ def test_protocols_with_optimizer_steps_are_refused() -> None:
 def test_the_unit_of_a_reward_changes_nothing(tmp_path: Path) -> None:
     tasks = [make(function, Shard(), 0) for function in (linear, times_1000, plus_50)]
     assert len({learn(task, 1000, tmp_path).codes for task in tasks}) == 1
-    assert (evaluate_module(tasks[0], tasks[0].model, Samples.of(tasks[0], "test_data", CPU))[1] or 0) > 0.3
+    assert (
+        evaluate_module(tasks[0], tasks[0].model, Samples.of(tasks[0], "test_data", CPU))[1] or 0
+    ) > 0.3
 
 
 def test_members_with_other_data_have_one_recipe() -> None:
-    assert make(linear, Shard(0, 2, alpha=0.1), 0).scalars == make(times_1000, Shard(1, 2, alpha=0.1), 0).scalars
+    assert (
+        make(linear, Shard(0, 2, alpha=0.1), 0).scalars
+        == make(times_1000, Shard(1, 2, alpha=0.1), 0).scalars
+    )
 
 
 def test_a_given_recipe_is_kept() -> None:
@@ -117,7 +131,12 @@ def test_export_for_me_gives_the_shared_model() -> None:
     task = changed()
     samples = Samples.of(task, "test_data", CPU)
     rng = np.random.default_rng(0)
-    assert fit_to_own_data(task, task.model, task.model.state_dict(), samples, samples, rng, 0, Heartbeat())[0] == COMMON
+    assert (
+        fit_to_own_data(
+            task, task.model, task.model.state_dict(), samples, samples, rng, 0, Heartbeat()
+        )[0]
+        == COMMON
+    )
 
 
 @pytest.mark.long
@@ -126,10 +145,14 @@ def test_two_daemons_with_different_data_learn_from_a_reward(tmp_path: Path) -> 
     settings: dict[str, Any] = {"task": LINEAR, "mode": "auto", "alpha": 1.0}
     both = [Daemon(tmp_path / "creator", **settings)]
     try:
-        both.append(Daemon(tmp_path / "friend", join=[both[0].wait_ready()], shard_index=1, **settings))
+        both.append(
+            Daemon(tmp_path / "friend", join=[both[0].wait_ready()], shard_index=1, **settings)
+        )
         both[1].wait_ready()
         for one in both:
-            status = one.until(lambda now: now["ledger"]["authors"] == 2 and (now["test_metric"] or 0) > 0.5, 90)
+            status = one.until(
+                lambda now: now["ledger"]["authors"] == 2 and (now["test_metric"] or 0) > 0.5, 90
+            )
             assert (status["mode"], status["metric"]) == ("scalars", "reward")
     finally:
         close_all(both)

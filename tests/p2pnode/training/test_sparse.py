@@ -1,4 +1,6 @@
-"""A training process that learns by local steps and publishes sparse updates: what it shows, keeps and goes on from."""
+"""A training process that learns by local steps and publishes sparse updates: what it shows, keeps
+and goes on from.
+"""
 
 from __future__ import annotations
 
@@ -23,23 +25,42 @@ from p2pnode.training.sparse import EXCESS_ROUND
 from p2pnode.training.sum_learner import CHECKPOINT_FILE
 from tests.support.tasks import make_task
 
-ADAM, NORMALISED = (f"tests.p2pnode.training.test_sparse:{name}_task" for name in ("adam", "normalised"))
+ADAM, NORMALISED = (
+    f"tests.p2pnode.training.test_sparse:{name}_task" for name in ("adam", "normalised")
+)
 
 
 def adam_task(shard: Shard) -> Task:
     """With an optimizer that moves all parameters about equally."""
-    return dataclasses.replace(make_task(shard), optimizer=lambda parameters: torch.optim.Adam(parameters, 0.01))
+    return dataclasses.replace(
+        make_task(shard), optimizer=lambda parameters: torch.optim.Adam(parameters, 0.01)
+    )
 
 
 def normalised_task(shard: Shard) -> Task:
     """Digits by a net with BatchNorm."""
-    layers = nn.Linear(64, 96), nn.BatchNorm1d(96), nn.ReLU(), nn.Linear(96, 96), nn.BatchNorm1d(96), nn.ReLU(), nn.Linear(96, 10)
+    layers = (
+        nn.Linear(64, 96),
+        nn.BatchNorm1d(96),
+        nn.ReLU(),
+        nn.Linear(96, 96),
+        nn.BatchNorm1d(96),
+        nn.ReLU(),
+        nn.Linear(96, 10),
+    )
     return dataclasses.replace(
-        digits(shard), model=nn.Sequential(*layers), optimizer=lambda parameters: torch.optim.SGD(parameters, 0.1, 0.9)
+        digits(shard),
+        model=nn.Sequential(*layers),
+        optimizer=lambda parameters: torch.optim.SGD(parameters, 0.1, 0.9),
     )
 
 
-def learner(directory: Path, name: str, task: str = "tests.support.tasks:make_task", resume: Path | None = None) -> Learner:
+def learner(
+    directory: Path,
+    name: str,
+    task: str = "tests.support.tasks:make_task",
+    resume: Path | None = None,
+) -> Learner:
     (directory / name / "blobs").mkdir(parents=True, exist_ok=True)
     settings = TrainerSettings(
         task,
@@ -55,7 +76,9 @@ def learner(directory: Path, name: str, task: str = "tests.support.tasks:make_ta
 
 
 def made(one: Learner, first: int, count: int) -> EntryRange:
-    return EntryRange(log_id(PeerId(one.settings.author), 0), first, one.probe(TrainLocally(first, count)).codes)
+    return EntryRange(
+        log_id(PeerId(one.settings.author), 0), first, one.probe(TrainLocally(first, count)).codes
+    )
 
 
 def take(nodes: Sequence[Learner], entries: Sequence[EntryRange]) -> None:
@@ -79,8 +102,12 @@ def test_two_learn_and_show_the_same_model(tmp_path: Path, task: str) -> None:
     assert a.evaluate().test_loss == b.evaluate().test_loss < 0.8 * before
     a.save(tmp_path / "a.safetensors", {})
     b.save(tmp_path / "b.safetensors", {})
-    assert (tmp_path / "a.safetensors").read_bytes()[-100:] == (tmp_path / "b.safetensors").read_bytes()[-100:]
-    assert not torch.equal(a.sparse.model.local, b.sparse.model.local), "each learns on from its own"  # type: ignore[union-attr]
+    assert (tmp_path / "a.safetensors").read_bytes()[-100:] == (
+        tmp_path / "b.safetensors"
+    ).read_bytes()[-100:]
+    assert not torch.equal(a.sparse.model.local, b.sparse.model.local), (
+        "each learns on from its own"
+    )  # type: ignore[union-attr]
 
 
 @pytest.mark.long
@@ -89,7 +116,9 @@ def test_with_batch_norm_the_shared_model_knows_as_much_as_a_node_alone(tmp_path
     a = learner(tmp_path, "a", NORMALISED)
     b = learner(tmp_path, "b", NORMALISED)
     (tmp_path / "alone").mkdir()
-    alone = Learner(TrainerSettings(NORMALISED, shard_count=2, init_seed=7), tmp_path / "alone", None)
+    alone = Learner(
+        TrainerSettings(NORMALISED, shard_count=2, init_seed=7), tmp_path / "alone", None
+    )
     entry = 0
     for steps in (60, 150):
         while a.local.steps < steps:
@@ -99,7 +128,9 @@ def test_with_batch_norm_the_shared_model_knows_as_much_as_a_node_alone(tmp_path
         assert a.evaluate().test_metric > alone.evaluate().test_metric - 0.01
 
 
-def test_a_restart_goes_on_with_what_wasnt_published_unless_it_is_of_another_sum(tmp_path: Path) -> None:
+def test_a_restart_goes_on_with_what_wasnt_published_unless_it_is_of_another_sum(
+    tmp_path: Path,
+) -> None:
     a = learner(tmp_path, "a")
     assert a.sparse is not None
     entries = made(a, 0, 4)
@@ -110,7 +141,9 @@ def test_a_restart_goes_on_with_what_wasnt_published_unless_it_is_of_another_sum
     assert again.sparse is not None
     again.sparse.restore(None, {entries.log: 4})
     assert torch.equal(again.sparse.model.local, local)
-    assert again.local.steps == a.local.steps == 4 * steps_of(a.sparse.model.code, 1, 0), "a round has one pace"
+    assert again.local.steps == a.local.steps == 4 * steps_of(a.sparse.model.code, 1, 0), (
+        "a round has one pace"
+    )
     assert made(again, 4, 1).codes
 
     (tmp_path / "a" / CHECKPOINT_FILE).unlink()
@@ -119,7 +152,9 @@ def test_a_restart_goes_on_with_what_wasnt_published_unless_it_is_of_another_sum
     lost.sparse.restore(None, {entries.log: 4})
     take((lost,), (entries,))
     assert lost.sparse.digest == a.sparse.digest
-    assert torch.equal(lost.sparse.model.local, lost.sparse.model.common()), "it would publish the others' work, turned round"
+    assert torch.equal(lost.sparse.model.local, lost.sparse.model.common()), (
+        "it would publish the others' work, turned round"
+    )
 
 
 def test_what_was_published_since_the_checkpoint_isnt_published_again(tmp_path: Path) -> None:
@@ -154,17 +189,25 @@ def test_a_model_that_diverges_goes_back_to_the_common_one(tmp_path: Path) -> No
 
 
 def largest(one: Learner, author: bytes, count: int) -> EntryRange:
-    """The first `count` entries of an author who moves the same parameters each time, as far as an entry may."""
+    """The first `count` entries of an author who moves the same parameters each time, as far as an
+    entry may.
+    """
     assert one.sparse is not None
     code = one.sparse.model.code
     places = np.tile(np.arange(code.kept), (code.blocks, 1))
     levels = np.full(code.blocks, code.levels - 1)
     nothing = np.zeros_like(places)
-    return EntryRange(log_id(PeerId(author * 32), 0), 0, count * code.entry(places, levels, levels, nothing, nothing))
+    return EntryRange(
+        log_id(PeerId(author * 32), 0),
+        0,
+        count * code.entry(places, levels, levels, nothing, nothing),
+    )
 
 
 def test_nothing_that_others_publish_ends_training(tmp_path: Path) -> None:
-    """A parameter at 614 once stopped each node for good, and told it to lower its learning rate."""
+    """A parameter at 614 once stopped each node for good, and told it to lower its learning
+    rate.
+    """
     a = learner(tmp_path, "a")
     take((a,), (largest(a, b"x", 2000),))
     assert a.sparse is not None
@@ -179,7 +222,9 @@ def test_who_learns_more_than_entries_carry_is_told_to_normalise(tmp_path: Path)
     assert a.sparse is not None
     for step in range(EXCESS_ROUND + 2):
         a.sparse.model.local[0] += 20.0
-        assert ("normalise inputs and targets" in a.probe(TrainLocally(step, 1)).trouble) == (step == EXCESS_ROUND)
+        assert ("normalise inputs and targets" in a.probe(TrainLocally(step, 1)).trouble) == (
+            step == EXCESS_ROUND
+        )
 
 
 def test_a_model_that_cannot_is_refused_in_a_sentence(tmp_path: Path) -> None:
@@ -190,5 +235,8 @@ def test_a_model_that_cannot_is_refused_in_a_sentence(tmp_path: Path) -> None:
 def double_task(shard: Shard) -> Task:
     """Of float64."""
     task = make_task(shard)
-    data = {name: (getattr(task, name)[0].double(), getattr(task, name)[1]) for name in ("train_data", "test_data")}
+    data = {
+        name: (getattr(task, name)[0].double(), getattr(task, name)[1])
+        for name in ("train_data", "test_data")
+    }
     return dataclasses.replace(task, model=task.model.double(), **data)

@@ -1,4 +1,6 @@
-"""The sum as a file: what peers hand each other as a snapshot is checked to the last byte that can be."""
+"""The sum as a file: what peers hand each other as a snapshot is checked to the last byte that can
+be.
+"""
 
 from __future__ import annotations
 
@@ -23,9 +25,15 @@ def test_a_snapshot_is_safetensors(tmp_path: Path) -> None:
     made = of(node).compact(CUT, [])
     with safe_open(snapshot_path(tmp_path, made.digest), framework="pt") as file:
         found = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118 - not a mapping
-    assert sorted(found) == ["cut", "scope", *(f"sum.{name}" for name in ("0.bias", "0.weight", "2.bias", "2.weight"))]
+    assert sorted(found) == [
+        "cut",
+        "scope",
+        *(f"sum.{name}" for name in ("0.bias", "0.weight", "2.bias", "2.weight")),
+    ]
     assert found["sum.0.weight"].shape == (8, 2)
-    assert torch.cat([found[f"sum.{name}"].reshape(-1) for name in of(node).model.live]).equal(of(node).model.sums.values)
+    assert torch.cat([found[f"sum.{name}"].reshape(-1) for name in of(node).model.live]).equal(
+        of(node).model.sums.values
+    )
     assert found["cut"].shape == (2, MARK_BYTES)
 
 
@@ -40,15 +48,25 @@ def adopting(tmp_path_factory: pytest.TempPathFactory) -> tuple[Learner, bytes, 
     directory = tmp_path_factory.mktemp("adopting")
     giver = full(directory / "giver")
     made = of(giver).compact(CUT, TAIL)
-    return full(directory / "taker"), (directory / "giver" / "blobs" / made.digest.hex()).read_bytes(), directory / "blob"
+    return (
+        full(directory / "taker"),
+        (directory / "giver" / "blobs" / made.digest.hex()).read_bytes(),
+        directory / "blob",
+    )
 
 
-@given(st.floats(0, 0.999), st.binary(min_size=1, max_size=80), st.integers(-200, 200), st.booleans())
-@settings(max_examples=40, suppress_health_check=[HealthCheck.function_scoped_fixture], deadline=None)
+@given(
+    st.floats(0, 0.999), st.binary(min_size=1, max_size=80), st.integers(-200, 200), st.booleans()
+)
+@settings(
+    max_examples=40, suppress_health_check=[HealthCheck.function_scoped_fixture], deadline=None
+)
 def test_no_malformed_snapshot_gets_in(
     adopting: tuple[Learner, bytes, Path], at: float, new: bytes, longer: int, to_the_front: bool
 ) -> None:
-    """Bytes changed, cut off or added: refused with a reason and nothing changed, unless what differs are numbers."""
+    """Bytes changed, cut off or added: refused with a reason and nothing changed, unless what
+    differs are numbers.
+    """
     node, good, path = adopting
     data = change(good, at / 8 if to_the_front else at, new)
     data = data + bytes(longer) if longer > 0 else data[: len(data) + longer]
@@ -73,7 +91,9 @@ def test_no_malformed_snapshot_gets_in(
 
 
 @given(st.binary(max_size=300))
-@settings(max_examples=40, suppress_health_check=[HealthCheck.function_scoped_fixture], deadline=None)
+@settings(
+    max_examples=40, suppress_health_check=[HealthCheck.function_scoped_fixture], deadline=None
+)
 def test_noise_is_no_snapshot(adopting: tuple[Learner, bytes, Path], data: bytes) -> None:
     node, good, path = adopting
     for some in (data, good[:8] + data, len(data).to_bytes(8, "little") + data, b"\xff" * 8 + data):
@@ -93,7 +113,9 @@ def test_what_is_not_of_our_ledger_is_refused(tmp_path: Path) -> None:
     ):
         result = of(learner(tmp_path / name, **more)).adopt(made.digest, blob)  # type: ignore[arg-type]
         assert result.reason == "it is of another swarm, model or recipe"
-    wide = of(learner(tmp_path / "wide", "tests.support.tasks:make_wide_task")).adopt(made.digest, blob)
+    wide = of(learner(tmp_path / "wide", "tests.support.tasks:make_wide_task")).adopt(
+        made.digest, blob
+    )
     assert "of this model" in wide.reason
     assert of(learner(tmp_path / "gone")).adopt(made.digest, tmp_path / "nothing").reason
 

@@ -1,6 +1,8 @@
-"""What a node counts on, whoever trains: the contract of `messages.py`, over every program that is a trainer.
+"""What a node counts on, whoever trains: the contract of `messages.py`, over every program that is
+a trainer.
 
-Each is started as a node starts it. `custom_loop` shows that a loop which trains on by itself can be the other end too.
+Each is started as a node starts it. `custom_loop` shows that a loop which trains on by itself can
+be the other end too.
 """
 
 from __future__ import annotations
@@ -46,7 +48,9 @@ async def new_trainer(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIt
     made: list[TrainingProcess] = []
 
     def make(name: str, resume: Path | None = None) -> TrainingProcess:
-        settings = TrainerSettings("tests.support.tasks:make_task", init_seed=7, merge="FedAvg", resume=resume)
+        settings = TrainerSettings(
+            "tests.support.tasks:make_task", init_seed=7, merge="FedAvg", resume=resume
+        )
         made.append(TrainingProcess(settings, tmp_path / name / "blobs", ALL[request.param]))
         return made[-1]
 
@@ -64,11 +68,17 @@ def blob(directory: Path, model: Ready | Trained | Merged) -> Path:
 
 
 @pytest.mark.long
-async def test_nodes_start_alike_learn_merge_and_can_be_interrupted(new_trainer: Start, tmp_path: Path) -> None:
+async def test_nodes_start_alike_learn_merge_and_can_be_interrupted(
+    new_trainer: Start, tmp_path: Path
+) -> None:
     one = new_trainer("one")
     two = new_trainer("two")
     first, other = await asyncio.gather(one.start(), two.start())
-    assert (first.schema_digest, first.digest, first.steps) == (other.schema_digest, other.digest, 0)
+    assert (first.schema_digest, first.digest, first.steps) == (
+        other.schema_digest,
+        other.digest,
+        0,
+    )
     assert min(first.samples, first.batch_size, first.parameters) > 0
     assert blob(tmp_path / "one", first).stat().st_size <= first.size_max
     before = await one.ask(EvaluateModel())
@@ -79,18 +89,26 @@ async def test_nodes_start_alike_learn_merge_and_can_be_interrupted(new_trainer:
     assert (await one.ask(EvaluateModel())).test_loss < before.test_loss
 
     here = tmp_path / "two" / "blobs"
-    for _ in range(10):  # a loop of somebody's own goes on meanwhile: on a busy machine a model may be too old to be merged
+    # A loop of somebody's own goes on meanwhile: on a busy machine a model may be too old to be
+    # merged.
+    for _ in range(10):
         path = blob(tmp_path / "one", trained)
         (here / trained.digest.hex()).write_bytes(path.read_bytes())
         (here / (b"s" * 32).hex()).write_bytes(path.read_bytes()[:-8])
-        inputs = (Input(Digest(b"s" * 32), 1.0), Input(Digest(b"m" * 32), 1.0), Input(trained.digest, 3.0))
+        inputs = (
+            Input(Digest(b"s" * 32), 1.0),
+            Input(Digest(b"m" * 32), 1.0),
+            Input(trained.digest, 3.0),
+        )
         await two.ask(Train(50))
         merged = await two.ask(Merge(1.0, inputs))
         if merged.kept:
             break
         trained = await one.ask(Train(50))
     assert (merged.kept, merged.used) == (True, (trained.digest,))
-    assert [digest for digest, reason in merged.faults if reason] == [b"s" * 32], "what is missing is nobody's fault"
+    assert [digest for digest, reason in merged.faults if reason] == [b"s" * 32], (
+        "what is missing is nobody's fault"
+    )
     blob(tmp_path / "two", merged)
     assert (await two.ask(EvaluateModel())).test_loss < before.test_loss
 
@@ -112,7 +130,11 @@ async def test_what_was_learned_outlives_the_process(new_trainer: Start, tmp_pat
 
     checkpoint = await trainer.ask(WriteCheckpoint(tmp_path / "checkpoint", {"age": "30"}))
     data = (tmp_path / "checkpoint").read_bytes()
-    assert (checkpoint.sha256, checkpoint.size, checkpoint.steps) == (sha256(data).digest(), len(data), trained.steps)
+    assert (checkpoint.sha256, checkpoint.size, checkpoint.steps) == (
+        sha256(data).digest(),
+        len(data),
+        trained.steps,
+    )
     await trainer.ask(SaveModel(saved, {"age": "30"}))
     with safe_open(saved, framework="np") as file:
         assert file.metadata()["age"] == "30"

@@ -26,7 +26,9 @@ CPU = torch.device("cpu")
 
 
 class Odd(nn.Module):
-    """A classifier with dropout, a norm, and buffers that change: one learned, one as large as the batch."""
+    """A classifier with dropout, a norm, and buffers that change: one learned, one as large as the
+    batch.
+    """
 
     codebook: Tensor
     last: Tensor
@@ -54,7 +56,9 @@ def task(**changes: Any) -> Task:
     torch.manual_seed(0)
     inputs = torch.randn(100, 8)
     data = inputs, inputs[:, :3].argmax(1)
-    return replace(Task(Odd(), data, data, cross_entropy, lambda p: torch.optim.SGD(p, 0.1)), **changes)
+    return replace(
+        Task(Odd(), data, data, cross_entropy, lambda p: torch.optim.SGD(p, 0.1)), **changes
+    )
 
 
 def tried(given: Task) -> Trial:
@@ -64,7 +68,10 @@ def tried(given: Task) -> Trial:
 
 def test_it_leaves_no_trace() -> None:
     given = task()
-    before = {name: (value, value.clone()) for name, value in given.model.state_dict(keep_vars=True).items()}
+    before = {
+        name: (value, value.clone())
+        for name, value in given.model.state_dict(keep_vars=True).items()
+    }
     drawn = torch.get_rng_state(), random.getstate(), np.random.get_state()[1].copy()  # type: ignore[union-attr, index]
     tried(given)
     for name, value in given.model.state_dict(keep_vars=True).items():
@@ -84,7 +91,11 @@ def test_buffers_that_training_changes_are_learned() -> None:
 
 def test_the_perplexity_of_a_model_that_diverged_is_infinite() -> None:
     """`math.exp` of such a loss raises an OverflowError."""
-    one = task(metric=Metric(lambda outputs, targets: 1000.0, "perplexity", lower_is_better=True, of_mean=math.exp))
+    one = task(
+        metric=Metric(
+            lambda outputs, targets: 1000.0, "perplexity", lower_is_better=True, of_mean=math.exp
+        )
+    )
     assert tried(one).metric == math.inf
     assert evaluate_module(one, one.model, Samples.of(one, "test_data", CPU))[1] == math.inf
 
@@ -135,9 +146,18 @@ def one_cycle(parameters: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
             {"optimizer": broken},
             r"'mine' can't be trained: its first step failed in .*test_trial.py, line \d+: RuntimeError: my own bug",
         ),
-        ({"metric": metric}, r"'mine' can't be tested: its metric failed in .*test_trial.py, line \d+: RuntimeError: my own bug"),
-        ({"metric": lambda outputs, targets: targets}, r"metric returns a tensor of shape \(32,\); return one number"),
-        ({"metric": lambda outputs, targets: {"f1": 0.5}}, "metric returns dict; return one number"),
+        (
+            {"metric": metric},
+            r"'mine' can't be tested: its metric failed in .*test_trial.py, line \d+: RuntimeError: my own bug",
+        ),
+        (
+            {"metric": lambda outputs, targets: targets},
+            r"metric returns a tensor of shape \(32,\); return one number",
+        ),
+        (
+            {"metric": lambda outputs, targets: {"f1": 0.5}},
+            "metric returns dict; return one number",
+        ),
         ({"model": Force()}, "say torch.enable_grad"),
         (
             {"optimizer": forgotten},
@@ -148,9 +168,18 @@ def one_cycle(parameters: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
             {"train_data": (torch.full((9, 8), torch.nan), torch.ones(9, dtype=torch.int64))},
             "inputs have values that aren't finite",
         ),
-        ({"train_data": (torch.ones(9, 8), torch.full((9,), -100))}, "no sample of the batch has a label"),
-        ({"train_data": (torch.ones(1, 8), torch.ones(1, dtype=torch.int64))}, "one sample, and normalisation layers want two"),
-        ({"model": nn.Linear(8, 2)}, "labels go from 0 to 2, but the model's 2 outputs stand for the classes 0 to 1"),
+        (
+            {"train_data": (torch.ones(9, 8), torch.full((9,), -100))},
+            "no sample of the batch has a label",
+        ),
+        (
+            {"train_data": (torch.ones(1, 8), torch.ones(1, dtype=torch.int64))},
+            "one sample, and normalisation layers want two",
+        ),
+        (
+            {"model": nn.Linear(8, 2)},
+            "labels go from 0 to 2, but the model's 2 outputs stand for the classes 0 to 1",
+        ),
     ],
 )
 def test_what_fails_is_told_with_the_user_s_line(changes: dict[str, Any], says: str) -> None:

@@ -1,4 +1,6 @@
-"""How long a parent waits for a sign of life: what was measured decides, and computing that stands still is a hang."""
+"""How long a parent waits for a sign of life: what was measured decides, and computing that stands
+still is a hang.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,9 @@ from p2pnode.training.watchdog import FIRST_S, PATIENCE_FACTOR, PATIENCE_S_MIN, 
 
 
 @pytest.mark.parametrize("kind", [Train, EvaluateModel, Merge, Apply])
-def test_computing_that_is_known_is_waited_for_as_long_as_it_ever_took_times_a_factor(kind: type[Request[Any]]) -> None:
+def test_computing_that_is_known_is_waited_for_as_long_as_it_ever_took_times_a_factor(
+    kind: type[Request[Any]],
+) -> None:
     detector = HangDetector()
     assert detector.seconds(kind, first=True) == FIRST_S
     detector.note(kind, 0.1, first=True)

@@ -1,4 +1,6 @@
-"""Ledger mode inside the training process: the same entries, the same bits, whatever happened on the way."""
+"""Ledger mode inside the training process: the same entries, the same bits, whatever happened on
+the way.
+"""
 
 from __future__ import annotations
 
@@ -28,9 +30,14 @@ from tests.support.ledger_nodes import AUTHORS, CUT, LEDGER, ME, TAIL, full, lea
 FLIPS = int(os.environ.get("P2PNODE_BIT_FLIPS", "20"))
 
 
-def test_two_nodes_that_heard_the_same_in_other_orders_are_the_same_to_the_bit(tmp_path: Path) -> None:
+def test_two_nodes_that_heard_the_same_in_other_orders_are_the_same_to_the_bit(
+    tmp_path: Path,
+) -> None:
     """Each probes while it hears the other's entries late and in pieces."""
-    nodes = [learner(tmp_path / str(i), author=AUTHORS[i][:32], shard_index=i, shard_count=2) for i in range(2)]
+    nodes = [
+        learner(tmp_path / str(i), author=AUTHORS[i][:32], shard_index=i, shard_count=2)
+        for i in range(2)
+    ]
     assert nodes[0].ready().schema_digest == nodes[1].ready().schema_digest
     said: list[bytes] = [b"", b""]
     for turn in range(6):
@@ -51,10 +58,16 @@ def test_two_nodes_that_heard_the_same_in_other_orders_are_the_same_to_the_bit(t
 @pytest.mark.long
 def test_four_nodes_learn_together_what_none_knows_alone(tmp_path: Path) -> None:
     """Every shard has one class only, and still all get it right, by a byte a gradient."""
-    nodes = [learner(tmp_path / str(i), author=AUTHORS[i][:32], shard_index=i, shard_count=4) for i in range(4)]
+    nodes = [
+        learner(tmp_path / str(i), author=AUTHORS[i][:32], shard_index=i, shard_count=4)
+        for i in range(4)
+    ]
     before = nodes[0].evaluate()
     for step in range(0, 200, 5):
-        new = [EntryRange(AUTHORS[i], step, node.probe(TrainLocally(step, 5)).codes) for i, node in enumerate(nodes)]
+        new = [
+            EntryRange(AUTHORS[i], step, node.probe(TrainLocally(step, 5)).codes)
+            for i, node in enumerate(nodes)
+        ]
         for node in nodes:
             of(node).apply(new, [])
     results = [node.evaluate() for node in nodes]
@@ -67,25 +80,39 @@ def test_four_nodes_learn_together_what_none_knows_alone(tmp_path: Path) -> None
 def test_nodes_that_would_drift_apart_tell_each_other_at_hello(tmp_path: Path) -> None:
     plain = learner(tmp_path / "a").ready()
     digests = [plain.schema_digest]
-    digests.append(learner(tmp_path / "b", "tests.support.ledger_nodes:with_another_recipe").ready().schema_digest)
+    digests.append(
+        learner(tmp_path / "b", "tests.support.ledger_nodes:with_another_recipe")
+        .ready()
+        .schema_digest
+    )
     digests.append(learner(tmp_path / "c", init_seed=8).ready().schema_digest)
     digests.append(learner(tmp_path / "models", init_seed=7, mode="models").ready().schema_digest)
     doubting = learner(tmp_path / "f", byzantine_max=2).ready()
     assert len({*digests, doubting.schema_digest}) == 5
     assert (plain.code, doubting.code) == ("log", "log-2")
-    assert learner(tmp_path / "e", shard_index=1, shard_count=2, author=AUTHORS[1][:32]).ready().schema_digest == digests[0]
+    assert (
+        learner(tmp_path / "e", shard_index=1, shard_count=2, author=AUTHORS[1][:32])
+        .ready()
+        .schema_digest
+        == digests[0]
+    )
 
 
 def test_a_task_without_a_recipe_is_told_what_to_write(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="has no recipe for ledger mode; give it one, such as Task") as caught:
+    with pytest.raises(
+        ConfigError, match="has no recipe for ledger mode; give it one, such as Task"
+    ) as caught:
         learner(tmp_path, "tests.support.ledger_nodes:without_recipe")
     assert "\n" not in str(caught.value)
-    assert learner(tmp_path, "tests.support.ledger_nodes:without_recipe", mode="models").ledger is None
+    assert (
+        learner(tmp_path, "tests.support.ledger_nodes:without_recipe", mode="models").ledger is None
+    )
 
 
 def test_a_batch_ends_at_a_gradient_that_is_not_finite(tmp_path: Path) -> None:
     node = learner(tmp_path, "tests.support.ledger_nodes:with_bad_moments")
-    assert len(node.probe(TrainLocally(0, 20)).codes) == 4 - 1  # three losses went into the checks of the task
+    # Three losses went into the checks of the task.
+    assert len(node.probe(TrainLocally(0, 20)).codes) == 4 - 1
     began = of(node).model.digest
     result = node.probe(TrainLocally(3, 20))
     assert len(result.codes) == 5 - 1
@@ -105,11 +132,17 @@ def test_a_hurry_ends_a_batch_of_probes(tmp_path: Path) -> None:
     assert len(node.probe(TrainLocally(4, 1000)).codes) == 1
 
 
-def test_a_night_of_entries_gives_signs_of_life(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """With a large model they take minutes, and a process that is silent for longer than a few entries took is ended."""
+def test_a_night_of_entries_gives_signs_of_life(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With a large model they take minutes, and a process that is silent for longer than a few
+    entries took is ended.
+    """
     monkeypatch.setattr(p2pnode.training.watchdog, "BEAT_S", 0.0)
     words: list[float] = []
-    node = Learner(learner(tmp_path).settings, tmp_path / "blobs", None, heartbeat=Heartbeat(words.append))
+    node = Learner(
+        learner(tmp_path).settings, tmp_path / "blobs", None, heartbeat=Heartbeat(words.append)
+    )
     of(node).apply([EntryRange(AUTHORS[1], 0, b"\x40" * 3 * GROUP)], ())
     assert len(words) >= 3
 
@@ -135,7 +168,8 @@ def test_a_snapshot_and_its_tail_are_all_entries(tmp_path: Path) -> None:
     assert of(again).restore(made.digest, {}).snapshot == made
     of(again).apply(TAIL, [])
     assert state(again) == before
-    other = full(tmp_path / "other", author=AUTHORS[3][:32])  # the same cut by somebody else: the same bytes
+    # The same cut by somebody else: the same bytes.
+    other = full(tmp_path / "other", author=AUTHORS[3][:32])
     assert of(other).compact(CUT[::-1], TAIL[::-1]) == made
 
 
@@ -148,9 +182,13 @@ def test_a_snapshot_joins_the_old_logs_of_an_author(tmp_path: Path) -> None:
     cut = (PrefixHash(past_id(logs[2]), 15, b"p" * 32), PrefixHash(logs[3], 2, b"c" * 32))
     made = of(one).compact(cut, tail)
     of(one).apply([EntryRange(logs[3], 5, b"\x40")], ())
-    assert of(one).compact(cut, [EntryRange(logs[3], 2, b"\x40" * 4)]) == made, "and they stay joined"
+    assert of(one).compact(cut, [EntryRange(logs[3], 2, b"\x40" * 4)]) == made, (
+        "and they stay joined"
+    )
     newcomer = learner(tmp_path / "new", author=AUTHORS[2][:32])
-    assert of(newcomer).adopt(made.digest, tmp_path / "one" / "blobs" / made.digest.hex()).cut == cut
+    assert (
+        of(newcomer).adopt(made.digest, tmp_path / "one" / "blobs" / made.digest.hex()).cut == cut
+    )
     of(newcomer).apply(tail, ())
     assert state(newcomer) == before
 
@@ -161,7 +199,9 @@ def test_a_damaged_snapshot_of_our_own_is_said(tmp_path: Path) -> None:
     data = bytearray(path.read_bytes())
     data[-200] ^= 1  # one number of the sum
     path.write_bytes(data)
-    with pytest.raises(ConfigError, match=r"can't be used \(it is damaged\); put a copy of it back"):
+    with pytest.raises(
+        ConfigError, match=r"can't be used \(it is damaged\); put a copy of it back"
+    ):
         of(learner(tmp_path)).restore(made.digest, {})
     path.unlink()
     with pytest.raises(ConfigError, match="can't be used"):
@@ -176,13 +216,16 @@ def test_a_flipped_bit_in_a_checkpoint_is_noticed_or_has_no_effect(tmp_path: Pat
     again = learner(tmp_path)
     rng = random.Random(3)
     noticed = 0
-    for bit in [*(rng.randrange(8 * len(good)) for _ in range(FLIPS)), 8 * (len(good) - 33)]:  # the last: of a count
+    # The last: of a count.
+    for bit in [*(rng.randrange(8 * len(good)) for _ in range(FLIPS)), 8 * (len(good) - 33)]:
         data = bytearray(good)
         data[bit // 8] ^= 1 << bit % 8
         (tmp_path / CHECKPOINT_FILE).write_bytes(data)
         found = of(again).restore(None, dict.fromkeys(ends, 1 << 20))
         noticed += bool(found.warnings)
-        assert found.warnings or (of(again).model.counts == ends and state(again) == state(node)), bit
+        assert found.warnings or (of(again).model.counts == ends and state(again) == state(node)), (
+            bit
+        )
     tally("bit rot", 0, FLIPS + 1, left="sum", noticed=noticed, no_effect=FLIPS + 1 - noticed)
 
 
@@ -199,14 +242,19 @@ def test_a_checkpoint_spares_work_and_decides_nothing(tmp_path: Path, snapshot: 
     assert state(again) == state(node)
     path = tmp_path / CHECKPOINT_FILE
     good = path.read_bytes()
-    for damaged in (good[:-1], b"", good[: len(good) // 2] + b"\x55\xaa" + good[len(good) // 2 + 2 :]):
+    for damaged in (
+        good[:-1],
+        b"",
+        good[: len(good) // 2] + b"\x55\xaa" + good[len(good) // 2 + 2 :],
+    ):
         path.write_bytes(damaged)
         [warning] = of(again).restore(made, ends).warnings
         assert "again" in warning
         of(again).apply(spans, [])
         assert state(again) == state(node)
     path.write_bytes(good)
-    [warning] = of(again).restore(made, {**ends, AUTHORS[2]: 499}).warnings  # an entry that was lost, or void since
+    # An entry that was lost, or void since.
+    [warning] = of(again).restore(made, {**ends, AUTHORS[2]: 499}).warnings
     assert "no longer knows" in warning
     assert of(again).model.counts == ({mark.log: mark.count for mark in CUT} if snapshot else {})
     assert not path.exists(), "once others stand at those steps, it would look like ours"
@@ -229,7 +277,10 @@ def test_adopting_leaves_no_checkpoint_behind(tmp_path: Path) -> None:
 @pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_learning_takes_a_sum_of_memory_and_no_more() -> None:
-    """In sizes of the model, beyond the model: one for the sum (1.17 measured). Directions in float, the control, take two."""
+    """In sizes of the model, beyond the model: one for the sum (1.17 measured).
+
+    Directions in float, the control, take two.
+    """
     command = [sys.executable, "-m", "tests.support.ledger_memory", "sums", "floats"]
     result = subprocess.run(command, capture_output=True, text=True, timeout=120, check=True)
     sums, floats = map(float, result.stdout.split())

@@ -1,4 +1,6 @@
-"""Ledger mode in a real training process: killed in the middle of a probe, it goes on with the same sum."""
+"""Ledger mode in a real training process: killed in the middle of a probe, it goes on with the same
+sum.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +63,9 @@ def make_task(shard):
 
 
 def entries(author: PeerId, first: int, count: int) -> EntryRange:
-    return EntryRange(author, first, bytes((3 * i + author[0]) % 127 + 1 for i in range(first, first + count)))
+    return EntryRange(
+        author, first, bytes((3 * i + author[0]) % 127 + 1 for i in range(first, first + count))
+    )
 
 
 @dataclass
@@ -96,13 +100,17 @@ def kill(trainer: TrainingProcess) -> None:
 def expected(directory: Path, *spans: EntryRange) -> Fingerprinted:
     """The fingerprint of a process that was given exactly these."""
     (directory / "direct" / "blobs").mkdir(parents=True, exist_ok=True)
-    node = Learner(settings_of("tests.support.tasks:make_task"), directory / "direct" / "blobs", None)
+    node = Learner(
+        settings_of("tests.support.tasks:make_task"), directory / "direct" / "blobs", None
+    )
     assert node.ledger is not None
     node.ledger.apply(spans, [])
     return Fingerprinted(node.ledger.model.digest)
 
 
-async def test_entries_of_others_are_answered_with_the_event_that_the_core_waits_for(tmp_path: Path) -> None:
+async def test_entries_of_others_are_answered_with_the_event_that_the_core_waits_for(
+    tmp_path: Path,
+) -> None:
     """2 s."""
     trainer = TrainingProcess(settings_of("tests.support.tasks:make_task"), tmp_path / "blobs")
     try:
@@ -115,7 +123,9 @@ async def test_entries_of_others_are_answered_with_the_event_that_the_core_waits
 
 
 @pytest.mark.long
-async def test_killed_in_the_middle_of_a_probe_it_goes_on_with_the_same_sum(trainer: TrainingProcess, tmp_path: Path) -> None:
+async def test_killed_in_the_middle_of_a_probe_it_goes_on_with_the_same_sum(
+    trainer: TrainingProcess, tmp_path: Path
+) -> None:
     ledger = Ledger()
     ready = await trainer.start()
     assert (ready.code, len(ready.schema_digest)) == ("log", 16)
@@ -140,8 +150,12 @@ async def test_killed_in_the_middle_of_a_probe_it_goes_on_with_the_same_sum(trai
 
 
 @pytest.mark.long
-async def test_a_killed_process_still_makes_the_snapshot_it_was_asked_for(trainer: TrainingProcess, tmp_path: Path) -> None:
-    """By then the parent knows of entries that the snapshot mustn't hold; and one that it must was lost with the process."""
+async def test_a_killed_process_still_makes_the_snapshot_it_was_asked_for(
+    trainer: TrainingProcess, tmp_path: Path
+) -> None:
+    """By then the parent knows of entries that the snapshot mustn't hold; and one that it must was
+    lost with the process.
+    """
     cut = (PrefixHash(OTHER, 512, b"c" * 32),)
     tail = (entries(ME, 0, 3), entries(OTHER, 512, 188))
     ledger = Ledger(None, [entries(ME, 0, 3), entries(OTHER, 0, 700)])
@@ -149,7 +163,11 @@ async def test_a_killed_process_still_makes_the_snapshot_it_was_asked_for(traine
     await trainer.restore(ledger.history)
     made = await trainer.ask(Compact(cut, tail))
     before = await trainer.ask(Fingerprint())
-    ledger.spans = [entries(ME, 0, 2), entries(OTHER, 0, 1000), entries(log_id(PeerId(b"n" * 32), 0), 0, 5)]
+    ledger.spans = [
+        entries(ME, 0, 2),
+        entries(OTHER, 0, 1000),
+        entries(log_id(PeerId(b"n" * 32), 0), 0, 5),
+    ]
     for idle in (False, True):
         kill(trainer)
         if idle:  # it died before that, and a new one was made for something else
@@ -157,7 +175,9 @@ async def test_a_killed_process_still_makes_the_snapshot_it_was_asked_for(traine
         assert await trainer.ask(Compact(cut, tail)) == made
         assert await trainer.ask(Fingerprint()) == before
     assert trainer.restarts == 2
-    assert (tmp_path / "blobs" / made.digest.hex()).read_bytes() == snapshot_path(tmp_path, made.digest).read_bytes()
+    assert (tmp_path / "blobs" / made.digest.hex()).read_bytes() == snapshot_path(
+        tmp_path, made.digest
+    ).read_bytes()
 
 
 @pytest.mark.long
@@ -168,7 +188,9 @@ async def test_a_snapshot_is_adopted_or_refused(trainer: TrainingProcess, tmp_pa
     made = await trainer.ask(Compact((PrefixHash(OTHER, 256, b"c" * 32),), ()))
     await trainer.ask(Apply((entries(ME, 0, 9),)))
     await trainer.ask(Apply((), (entries(ME, 5, 4),)))
-    assert await trainer.ask(Fingerprint()) == expected(tmp_path, entries(ME, 0, 5), entries(OTHER, 0, 256))
+    assert await trainer.ask(Fingerprint()) == expected(
+        tmp_path, entries(ME, 0, 5), entries(OTHER, 0, 256)
+    )
     adopted = await trainer.ask(Adopt(made.digest))
     assert (adopted.cut, adopted.reason) == ((PrefixHash(OTHER, 256, b"c" * 32),), "")
     assert await trainer.ask(Fingerprint()) == expected(tmp_path, entries(OTHER, 0, 256))
@@ -184,15 +206,21 @@ async def test_a_snapshot_is_adopted_or_refused(trainer: TrainingProcess, tmp_pa
     # fixed
     ledger.snapshot = made.digest
     ledger.spans = [entries(OTHER, 256, 10)]
-    assert await trainer.ask(Fingerprint()) == expected(tmp_path, entries(OTHER, 0, 256)), "as before: more comes when asked for"
+    assert await trainer.ask(Fingerprint()) == expected(tmp_path, entries(OTHER, 0, 256)), (
+        "as before: more comes when asked for"
+    )
     await trainer.ask(Apply((entries(OTHER, 256, 10),)))
     assert await trainer.ask(Fingerprint()) == expected(tmp_path, entries(OTHER, 0, 266))
     assert (await trainer.restore(ledger.history)).snapshot == made
 
 
 @pytest.mark.long
-async def test_what_was_not_said_yet_gives_way_to_what_peers_know(trainer: TrainingProcess, tmp_path: Path) -> None:
-    """An old copy of a disk is put back: peers know steps of ours that were measured again meanwhile."""
+async def test_what_was_not_said_yet_gives_way_to_what_peers_know(
+    trainer: TrainingProcess, tmp_path: Path
+) -> None:
+    """An old copy of a disk is put back: peers know steps of ours that were measured again
+    meanwhile.
+    """
     ledger = Ledger(None, [entries(ME, 0, 10)])
     theirs = entries(ME, 10, 40)
     await trainer.start()
@@ -204,9 +232,11 @@ async def test_what_was_not_said_yet_gives_way_to_what_peers_know(trainer: Train
             await trainer.ask(EvaluateModel())
         await trainer.ask(Apply((theirs,), (EntryRange(ME, 10, again.codes),)))
         assert await trainer.ask(Fingerprint()) == expected(tmp_path, entries(ME, 0, 50))
-        kill(trainer)  # one that was born since then knows what the ledger says, and is asked for the same
+        # One that was born since then knows what the ledger says, and is asked for the same.
+        kill(trainer)
     assert trainer.restarts == 2
-    # a long absence is caught up with in many requests, each small, so that neither a frame nor a crash costs much
+    # a long absence is caught up with in many requests, each small, so that neither a frame nor a
+    # crash costs much
     ledger.spans = []
     await trainer.restore(ledger.history)
     await trainer.ask(Apply((entries(OTHER, 0, CATCH_UP),)))

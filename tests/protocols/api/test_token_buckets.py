@@ -9,7 +9,9 @@ def test_a_burst_and_then_the_rate() -> None:
     bucket = TokenBucket(per_s=2.0, burst=3)
     assert [bucket.take(100.0) for _ in range(4)] == [True, True, True, False]
     assert [bucket.take(now) for now in (100.4, 100.5, 100.6, 101.0)] == [False, True, False, True]
-    assert [bucket.take(1000.0) for _ in range(4)] == [True, True, True, False], "a long quiet time is worth one burst"
+    assert [bucket.take(1000.0) for _ in range(4)] == [True, True, True, False], (
+        "a long quiet time is worth one burst"
+    )
 
 
 def test_several_tokens_are_taken_at_once_or_not_at_all() -> None:

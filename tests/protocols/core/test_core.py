@@ -1,4 +1,6 @@
-"""The composed core: determinism, deadlines that never spin, a driver's promises, and a swarm that learns."""
+"""The composed core: determinism, deadlines that never spin, a driver's promises, and a swarm that
+learns.
+"""
 
 from __future__ import annotations
 
@@ -83,7 +85,12 @@ def test_same_seed_same_effects_whatever_the_hash_seed() -> None:
     def run(hash_seed: str) -> str:
         environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
         done = subprocess.run(
-            [sys.executable, "-c", TRACE], cwd=ROOT, env=environment, capture_output=True, text=True, check=True
+            [sys.executable, "-c", TRACE],
+            cwd=ROOT,
+            env=environment,
+            capture_output=True,
+            text=True,
+            check=True,
         )
         return done.stdout.strip()
 
@@ -154,22 +161,40 @@ def test_addresses_of_ours_that_peers_would_refuse_are_not_said() -> None:
     contacts = (Contact(identity(5).peer, (*wrong, address(5))), Contact(identity(6).peer, wrong))
     settings = CoreSettings(SWARM, SCHEMA, 1, model_bytes_max=SIZE)
     core = Core(identity(0), settings, model, random.Random(1), 0.0, (*wrong, address(0)), contacts)
-    hello = [decode(e.data, LAPTOP) for e in core.handle(ev.PeerUp(identity(1).peer, "/x", False), 0.0) if isinstance(e, fx.Send)]
+    hello = [
+        decode(e.data, LAPTOP)
+        for e in core.handle(ev.PeerUp(identity(1).peer, "/x", False), 0.0)
+        if isinstance(e, fx.Send)
+    ]
     assert [m.addresses for m in hello if isinstance(m, Hello)] == [(address(0),)]
     assert core.snapshot(0.0).known == (contact(5),)
 
 
-# --- any sequence of events ------------------------------------------------------------------------------------------------
+# --- any sequence of events -----------------------------------------------------------------------
 
 PEERS = st.integers(1, 9)
 TIMES = st.sampled_from((0.0, 1e-9, 0.01, 1.0, 4.999, 5.0, 10.0, 61.0, 700.0))
 MESSAGES = st.sampled_from(
-    [Hello(swarm_digest(SWARM), b"schema of tests!", (address(3),)), Hello(bytes(16), bytes(16), ()), Bye(Goodbye.IDLE, ""),
-     Bye(Goodbye.OTHER_SWARM, "x"), Bye(Goodbye.LEAVING, "x"), Neighbor(True, True), Neighbor(False, False),
-     NeighborReply(True), NeighborReply(False), Ping(1), Pong(1), RecordMarks(RecordKind.BAN, bytes(8)),
-     *(Records(RecordKind.BAN, (ban(victim, by),), b"") for by, victim in ((1, 2), (2, 1), (3, 4), (4, 9), (5, 0))),
-     *(Records(RecordKind.ADMISSION, (admission(member),), bytes(8)) for member in (7, 8))]
-)  # fmt: skip
+    [
+        Hello(swarm_digest(SWARM), b"schema of tests!", (address(3),)),
+        Hello(bytes(16), bytes(16), ()),
+        Bye(Goodbye.IDLE, ""),
+        Bye(Goodbye.OTHER_SWARM, "x"),
+        Bye(Goodbye.LEAVING, "x"),
+        Neighbor(True, True),
+        Neighbor(False, False),
+        NeighborReply(True),
+        NeighborReply(False),
+        Ping(1),
+        Pong(1),
+        RecordMarks(RecordKind.BAN, bytes(8)),
+        *(
+            Records(RecordKind.BAN, (ban(victim, by),), b"")
+            for by, victim in ((1, 2), (2, 1), (3, 4), (4, 9), (5, 0))
+        ),
+        *(Records(RecordKind.ADMISSION, (admission(member),), bytes(8)) for member in (7, 8)),
+    ]
+)
 
 
 class Anything(RuleBasedStateMachine):
@@ -194,12 +219,21 @@ class Anything(RuleBasedStateMachine):
                     name = len(self.bench.all)
                     self.jobs.append(ev.Trained(digest_of(name), SIZE, steps, 0.5))
                 case fx.Merge(_, inputs):
-                    self.jobs.append(ev.Merged(digest_of(len(self.bench.all)), SIZE, True, tuple(i.digest for i in inputs)))
+                    self.jobs.append(
+                        ev.Merged(
+                            digest_of(len(self.bench.all)),
+                            SIZE,
+                            True,
+                            tuple(i.digest for i in inputs),
+                        )
+                    )
         for number in self.up:
             for message in self.bench.said(number, effects):
                 if isinstance(message, SignedOffer) and message.offer.author == identity(0).peer:
                     offer = message.offer
-                    assert self.offered.setdefault(offer.sequence, offer.digest) == offer.digest, "S3"
+                    assert self.offered.setdefault(offer.sequence, offer.digest) == offer.digest, (
+                        "S3"
+                    )
 
     @rule(number=PEERS, dialed=st.booleans())
     def peer_up(self, number: int, dialed: bool) -> None:
@@ -268,15 +302,21 @@ class Anything(RuleBasedStateMachine):
         core = self.bench.core
         assert core.deadline > self.bench.now
         check_tables(core)
-        assert len(core._membership.dialer.in_flight) <= len(self.dials), "every dial slot belongs to a dial"
+        assert len(core._membership.dialer.in_flight) <= len(self.dials), (
+            "every dial slot belongs to a dial"
+        )
         for link in core._membership.active.values():
             assert core._links[link.peer] is link
             assert link.state is State.OPEN
         assert all(peer not in core._membership.active for peer in core._membership.passive)
         assert identity(0).peer not in core._membership.passive
         barred = core._roster.barred
-        assert not any(peer in core._membership.active or peer in core._membership.passive for peer in barred)
-        assert all(core._links[peer].state is State.CLOSING for peer in barred if peer in core._links)
+        assert not any(
+            peer in core._membership.active or peer in core._membership.passive for peer in barred
+        )
+        assert all(
+            core._links[peer].state is State.CLOSING for peer in barred if peer in core._links
+        )
         assert core._server.bulk or not core._transfers.fetching
 
 

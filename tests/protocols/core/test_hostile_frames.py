@@ -1,4 +1,6 @@
-"""Bad input against a whole core: every malformed frame in every state of a link, and a flood that knows the protocol."""
+"""Bad input against a whole core: every malformed frame in every state of a link, and a flood that
+knows the protocol.
+"""
 
 from __future__ import annotations
 
@@ -44,12 +46,40 @@ from p2pnode.protocols.wire.messages import (
 )
 from tests import corpus
 from tests.corpus.generated import GENERATED, GENERATED_SEED
-from tests.support.core import SCHEMA, SIZE, Bench, admission, ban, contact, digest_of, identity, offer_of, roster_of
+from tests.support.core import (
+    SCHEMA,
+    SIZE,
+    Bench,
+    admission,
+    ban,
+    contact,
+    digest_of,
+    identity,
+    offer_of,
+    roster_of,
+)
 from tests.support.core_tables import check_tables
 
 GREETING, OPEN, ACTIVE, CLOSING, UNKNOWN = range(1, 6)
-KINDS = (fx.Dial, fx.Hangup, fx.Send, fx.SendBlob, fx.WriteChunk, fx.Discard, fx.Train, fx.Merge, fx.Report, fx.Recorded,
-         fx.Apply, fx.TrainLocally, fx.Fingerprint, fx.Log, fx.Compact, fx.Trim, fx.Adopt)  # fmt: skip
+KINDS = (
+    fx.Dial,
+    fx.Hangup,
+    fx.Send,
+    fx.SendBlob,
+    fx.WriteChunk,
+    fx.Discard,
+    fx.Train,
+    fx.Merge,
+    fx.Report,
+    fx.Recorded,
+    fx.Apply,
+    fx.TrainLocally,
+    fx.Fingerprint,
+    fx.Log,
+    fx.Compact,
+    fx.Trim,
+    fx.Adopt,
+)
 
 
 def state(core: Core, number: int) -> State | None:
@@ -90,11 +120,18 @@ def feed(frames: Iterable[bytes], *, refused: bool, **options: Any) -> int:
             effects = bench.raw(number, data)
             assert all(isinstance(effect, KINDS) for effect in effects)
             said = {effect.kind for effect in effects if isinstance(effect, fx.Report)}
-            fault = bench.score(number) > before or fx.Kind.REFUSED in said  # a hello of another version is refused
+            # A hello of another version is refused.
+            fault = bench.score(number) > before or fx.Kind.REFUSED in said
             blamed += fault
             assert fault or not refused, data[:40].hex()
             if refused:
-                assert {type(effect) for effect in effects} <= {fx.Report, fx.Send, fx.Hangup, fx.Dial, fx.TrainLocally}
+                assert {type(effect) for effect in effects} <= {
+                    fx.Report,
+                    fx.Send,
+                    fx.Hangup,
+                    fx.Dial,
+                    fx.TrainLocally,
+                }
         bench.all.clear()
     check_tables(bench.core)
     return blamed
@@ -102,19 +139,27 @@ def feed(frames: Iterable[bytes], *, refused: bool, **options: Any) -> int:
 
 @pytest.mark.parametrize("every", [5, pytest.param(1, marks=pytest.mark.long)], ids=["few", "all"])
 @pytest.mark.parametrize("scalars", [None, ScalarsSettings("log")], ids=["models", "scalars"])
-def test_hand_made_frames_are_blamed_in_every_state(scalars: ScalarsSettings | None, every: int) -> None:
+def test_hand_made_frames_are_blamed_in_every_state(
+    scalars: ScalarsSettings | None, every: int
+) -> None:
     frames = [*corpus.malformed().values()][::every]
     assert feed(frames, refused=True, scalars=scalars) == 3 * len(frames)
 
 
-@pytest.mark.parametrize("every", [37, pytest.param(8, marks=pytest.mark.long)], ids=["few", "many"])
+@pytest.mark.parametrize(
+    "every", [37, pytest.param(8, marks=pytest.mark.long)], ids=["few", "many"]
+)
 @pytest.mark.parametrize("scalars", [None, ScalarsSettings("log")], ids=["models", "scalars"])
-def test_generated_frames_bring_nothing_but_effects(scalars: ScalarsSettings | None, every: int) -> None:
-    frames = [*corpus.hostile().values(), *corpus.mutations(GENERATED // 2, GENERATED_SEED)][::every]
+def test_generated_frames_bring_nothing_but_effects(
+    scalars: ScalarsSettings | None, every: int
+) -> None:
+    frames = [*corpus.hostile().values(), *corpus.mutations(GENERATED // 2, GENERATED_SEED)][
+        ::every
+    ]
     assert feed(frames, refused=False, scalars=scalars) > len(frames)
 
 
-# --- a flood that knows the protocol ---------------------------------------------------------------------------------------
+# --- a flood that knows the protocol --------------------------------------------------------------
 
 
 class Flood:
@@ -128,12 +173,16 @@ class Flood:
 
     def stranger(self) -> Contact:
         peer = identity(10_000 + self.draw.randrange(300)).peer
-        return Contact(peer, (f"/ip4/1.2.3.4/tcp/{self.draw.randrange(65536)}",) * self.draw.randrange(4))
+        return Contact(
+            peer, (f"/ip4/1.2.3.4/tcp/{self.draw.randrange(65536)}",) * self.draw.randrange(4)
+        )
 
     def offer(self, number: int) -> SignedOffer:
         match self.draw.randrange(8):
             case 0:
-                return offer_of(20_000 + self.draw.randrange(self.names + 3), self.draw.randrange(5), "same")
+                return offer_of(
+                    20_000 + self.draw.randrange(self.names + 3), self.draw.randrange(5), "same"
+                )
             case 1:
                 return offer_of(number, 0, size=SIZE + 1)
             case 2:
@@ -142,13 +191,19 @@ class Flood:
             case 3 | 4:
                 return self.draw.choice(self.offers)
             case _:
-                made = offer_of(number, self.draw.randrange(50), age=self.draw.randrange(1 << 48), pull=True)
+                made = offer_of(
+                    number, self.draw.randrange(50), age=self.draw.randrange(1 << 48), pull=True
+                )
                 self.offers[self.draw.randrange(len(self.offers))] = made
                 return made
 
     def message(self, number: int) -> Message:
         draw = self.draw
-        digest = draw.choice(self.offers).offer.digest if draw.random() < 0.8 else Digest(draw.randbytes(32))
+        digest = (
+            draw.choice(self.offers).offer.digest
+            if draw.random() < 0.8
+            else Digest(draw.randbytes(32))
+        )
         match draw.randrange(16):
             case 0 if draw.random() < 0.2:
                 return Hello(bytes(16), SCHEMA, ())
@@ -161,22 +216,39 @@ class Flood:
             case 4:
                 return NeighborReply(draw.random() < 0.5)
             case 5:
-                return Shuffle(tuple(self.stranger() for _ in range(draw.randrange(9))), draw.random() < 0.5)
+                return Shuffle(
+                    tuple(self.stranger() for _ in range(draw.randrange(9))), draw.random() < 0.5
+                )
             case 6:
                 return draw.choice((Ping, Pong))(draw.getrandbits(32))
             case 7 | 8:
-                return Want(draw.choice((digest, digest_of("own"))), draw.randrange(3), draw.randrange(3))
+                return Want(
+                    draw.choice((digest, digest_of("own"))), draw.randrange(3), draw.randrange(3)
+                )
             case 9:
                 return draw.choice((Gone, Have))(digest)
             case 14 if draw.random() < 0.3:
-                return RecordMarks(draw.choice(list(RecordKind)), draw.randbytes(8 * draw.randrange(9)))
+                return RecordMarks(
+                    draw.choice(list(RecordKind)), draw.randbytes(8 * draw.randrange(9))
+                )
             case 15 if draw.random() < 0.5:
-                return Records(RecordKind.BAN, (ban(30_000 + draw.randrange(500), number, b"flood"),), draw.randbytes(16))
+                return Records(
+                    RecordKind.BAN,
+                    (ban(30_000 + draw.randrange(500), number, b"flood"),),
+                    draw.randbytes(16),
+                )
             case 15:
                 self.names += 1
-                return Records(RecordKind.ADMISSION, (admission(20_000 + self.names, at=1000, by=number),), b"")
+                return Records(
+                    RecordKind.ADMISSION, (admission(20_000 + self.names, at=1000, by=number),), b""
+                )
             case 10:
-                return Chunk(digest, draw.randrange(3), bytes(32 * draw.randrange(3)), draw.randbytes(draw.choice((0, 5, SIZE))))
+                return Chunk(
+                    digest,
+                    draw.randrange(3),
+                    bytes(32 * draw.randrange(3)),
+                    draw.randbytes(draw.choice((0, 5, SIZE))),
+                )
             case _:
                 return self.offer(number)
 
@@ -186,7 +258,9 @@ class Flood:
 
 
 def answer(bench: Bench, effects: list[fx.Effect], draw: random.Random) -> None:
-    """What a driver does, with delays left out: the disk and the trainer answer, links that are hung up go down."""
+    """What a driver does, with delays left out: the disk and the trainer answer, links that are
+    hung up go down.
+    """
     for effect in list(effects):
         match effect:
             case fx.Dial(peer, addresses):
@@ -196,18 +270,30 @@ def answer(bench: Bench, effects: list[fx.Effect], draw: random.Random) -> None:
             case fx.Send(peer, data) if data[1] == Want.TYPE and draw.random() < 0.5:
                 want = decode(data, bench.limits)
                 number = next(n for n in range(1, 41) if identity(n).peer == peer)
-                names = [name for name in (*((number, s) for s in range(50)), "same") if digest_of(name) == want.digest]
+                names = [
+                    name
+                    for name in (*((number, s) for s in range(50)), "same")
+                    if digest_of(name) == want.digest
+                ]
                 for name in names:
                     answer(bench, bench.chunk(number, name), draw)
             case fx.Merge(_, inputs):
                 faults = tuple((one.digest, "not finite") for one in inputs if draw.random() < 0.2)
                 used = tuple(one.digest for one in inputs)
-                answer(bench, bench.do(ev.Merged(digest_of("own"), SIZE, draw.random() < 0.5, used, faults)), draw)
+                answer(
+                    bench,
+                    bench.do(ev.Merged(digest_of("own"), SIZE, draw.random() < 0.5, used, faults)),
+                    draw,
+                )
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("limits", "peers", "invited"), [(LAPTOP, 40, False), (LAPTOP, 40, True), (EDGE, 8, True)])
-def test_every_table_stays_within_its_limit_under_a_flood(limits: Limits, peers: int, invited: bool) -> None:
+@pytest.mark.parametrize(
+    ("limits", "peers", "invited"), [(LAPTOP, 40, False), (LAPTOP, 40, True), (EDGE, 8, True)]
+)
+def test_every_table_stays_within_its_limit_under_a_flood(
+    limits: Limits, peers: int, invited: bool
+) -> None:
     limits = replace(limits, penalty_half_life_s=2.0, roster_max=100, bans_max=20)
     roster = roster_of(*range(1, peers + 1), limits=limits) if invited else None
     bench = Bench(limits=limits, roster=roster)
@@ -241,14 +327,18 @@ def test_every_table_stays_within_its_limit_under_a_flood(limits: Limits, peers:
     assert faults > 250
     del merged[digest_of("same")]  # of many authors
     assert len(merged) > 10
-    assert set(merged.values()) == {1}, "S2: every other model is of one author and one sequence number"
+    assert set(merged.values()) == {1}, (
+        "S2: every other model is of one author and one sequence number"
+    )
 
 
 def test_contacts_of_hello_are_as_bounded_as_any() -> None:
     bench = Bench()
     bench.up(1)
     bench.say(1, Hello(bytes(16), SCHEMA, tuple(contact(n).addresses[0] for n in range(5))))
-    assert bench.core.snapshot(0).faults == {"Hello that is no msgpack array within limits (ValueError)": 1}
+    assert bench.core.snapshot(0).faults == {
+        "Hello that is no msgpack array within limits (ValueError)": 1
+    }
 
 
 def test_who_makes_us_a_neighbor_but_never_answers_keeps_nobody_else_out() -> None:

@@ -1,4 +1,6 @@
-"""What a core hands to the next: as bytes and back, damaged, too long for today's limits; and what it is good for."""
+"""What a core hands to the next: as bytes and back, damaged, too long for today's limits; and what
+it is good for.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +13,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from p2pnode.protocols.api import effects as fx
-from p2pnode.protocols.api.saved_state import MEMORY_BYTES_MAX, Carried, Partial, SavedState, packed, unpacked
+from p2pnode.protocols.api.saved_state import (
+    MEMORY_BYTES_MAX,
+    Carried,
+    Partial,
+    SavedState,
+    packed,
+    unpacked,
+)
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Digest
@@ -50,7 +59,8 @@ def test_the_largest_one_fits() -> None:
         (signed,) * LAPTOP.authors_max,
         ((peer, 1e300),) * LAPTOP.scores_max,
         (Carried(signed, 1e300),) * LAPTOP.carry_models_max,
-        (Partial(signed, 1e300, tuple(range(LAPTOP.model_bytes_max // CHUNK_BYTES))),) * LAPTOP.parked_fetches_max,
+        (Partial(signed, 1e300, tuple(range(LAPTOP.model_bytes_max // CHUNK_BYTES))),)
+        * LAPTOP.parked_fetches_max,
     )
     assert len(packed(full)) <= MEMORY_BYTES_MAX
 
@@ -58,14 +68,18 @@ def test_the_largest_one_fits() -> None:
 def test_of_a_table_that_is_too_long_the_newest_rows_stay() -> None:
     heard = tuple(offer_of(number, number) for number in range(9))
     carried = tuple(Carried(OFFER, float(number)) for number in range(9))
-    seen = unpacked(packed(SavedState(heard, (), carried)), replace(LAPTOP, authors_max=3, carry_models_max=2))
+    seen = unpacked(
+        packed(SavedState(heard, (), carried)), replace(LAPTOP, authors_max=3, carry_models_max=2)
+    )
     assert [one.offer.sequence for one in seen.merged] == [6, 7, 8]
     assert [one.age_s for one in seen.carried] == [7.0, 8.0]
 
 
 @given(memories, st.data())
 @settings(deadline=None)
-def test_damaged_bytes_are_a_value_error_or_another_memory(memory: SavedState, data: st.DataObject) -> None:
+def test_damaged_bytes_are_a_value_error_or_another_memory(
+    memory: SavedState, data: st.DataObject
+) -> None:
     good = bytearray(packed(memory))
     for _ in range(data.draw(st.integers(1, 3))):
         good[data.draw(st.integers(0, len(good) - 1))] ^= data.draw(st.integers(1, 255))
@@ -116,7 +130,7 @@ def test_more_bytes_than_any_has() -> None:
         unpacked(bytes(MEMORY_BYTES_MAX + 1), LAPTOP)
 
 
-# --- what it is good for ---------------------------------------------------------------------------------------------------
+# --- what it is good for --------------------------------------------------------------------------
 
 
 def merged(bench: Bench, name: object) -> list[Digest]:

@@ -25,7 +25,9 @@ from p2pnode.protocols.encoding.tensors import (
 )
 from tests.support.schemas import models, same
 
-each_encoding = pytest.mark.parametrize("encoding", [encoding_named(name) for name in ENCODINGS], ids=list(ENCODINGS))
+each_encoding = pytest.mark.parametrize(
+    "encoding", [encoding_named(name) for name in ENCODINGS], ids=list(ENCODINGS)
+)
 examples = settings(deadline=None, max_examples=12)
 LINEAR = schema_of(nn.Linear(3, 2)), state_of(nn.Linear(3, 2))
 
@@ -35,7 +37,10 @@ def sent(encoding: Encoding, schema: Schema, model: Model) -> bytes:
 
 
 def received(encoding: Encoding, schema: Schema, data: bytes) -> dict[str, Tensor] | None:
-    """What comes of `data`: a model in the schema's form, or None where it is refused. Any other exception is a failure."""
+    """What comes of `data`: a model in the schema's form, or None where it is refused.
+
+    Any other exception is a failure.
+    """
     try:
         model = dict(encoding.decode(schema, data))
     except ModelError:
@@ -49,7 +54,9 @@ def received(encoding: Encoding, schema: Schema, data: bytes) -> dict[str, Tenso
 @each_encoding
 @examples
 @given(models())
-def test_a_model_arrives_within_the_declared_error(encoding: Encoding, drawn: tuple[Schema, dict[str, Tensor]]) -> None:
+def test_a_model_arrives_within_the_declared_error(
+    encoding: Encoding, drawn: tuple[Schema, dict[str, Tensor]]
+) -> None:
     schema, model = drawn
     there = received(encoding, schema, sent(encoding, schema, model))
     assert there is not None
@@ -60,9 +67,13 @@ def test_a_model_arrives_within_the_declared_error(encoding: Encoding, drawn: tu
         mine = model[spec.name]
         theirs = there[spec.name]
         if spec.dtype not in FLOATS:
-            assert torch.equal(mine, theirs), "integers are counters and indices: these arrive exactly"
+            assert torch.equal(mine, theirs), (
+                "integers are counters and indices: these arrive exactly"
+            )
         elif spec.numel:
-            assert float((theirs.double() - mine.double()).abs().max()) <= encoding.error * float(mine.double().abs().max())
+            assert float((theirs.double() - mine.double()).abs().max()) <= encoding.error * float(
+                mine.double().abs().max()
+            )
 
 
 @each_encoding
@@ -74,13 +85,17 @@ def test_the_same_model_gives_the_same_bytes_and_no_more_than_promised(
     schema, model = drawn
     data = sent(encoding, schema, model)
     assert len(data) <= encoding.size_max(schema)
-    assert data == sent(encoding, schema, {name: value.clone() for name, value in reversed(model.items())})
+    assert data == sent(
+        encoding, schema, {name: value.clone() for name, value in reversed(model.items())}
+    )
 
 
 @each_encoding
 @examples
 @given(models())
-def test_nothing_given_is_written_to(encoding: Encoding, drawn: tuple[Schema, dict[str, Tensor]]) -> None:
+def test_nothing_given_is_written_to(
+    encoding: Encoding, drawn: tuple[Schema, dict[str, Tensor]]
+) -> None:
     schema, model = drawn
     before = {name: value.clone() for name, value in model.items()}
     data = sent(encoding, schema, model)
@@ -131,7 +146,9 @@ def test_bytes_of_a_stranger_are_refused_or_a_model(encoding: Encoding, data: by
 @each_encoding
 @pytest.mark.parametrize("value", [math.nan, math.inf, -math.inf])
 def test_what_is_not_finite_is_caught(encoding: Encoding, value: float) -> None:
-    """By the encoding, or by the check that every model passes before it is merged; never made into a number."""
+    """By the encoding, or by the check that every model passes before it is merged; never made into
+    a number.
+    """
     schema, model = LINEAR
     poisoned = {**model, "bias": torch.tensor([1.0, value])}
     with pytest.raises(ModelError):
@@ -141,7 +158,12 @@ def test_what_is_not_finite_is_caught(encoding: Encoding, value: float) -> None:
 @each_encoding
 def test_a_model_of_another_schema_is_refused(encoding: Encoding) -> None:
     schema, model = LINEAR
-    for wrong in ({}, {**model, "x": model["bias"]}, {**model, "bias": model["weight"]}, {**model, "bias": model["bias"].half()}):
+    for wrong in (
+        {},
+        {**model, "x": model["bias"]},
+        {**model, "bias": model["weight"]},
+        {**model, "bias": model["bias"].half()},
+    ):
         with pytest.raises(ModelError):
             sent(encoding, schema, wrong)
 
@@ -149,9 +171,15 @@ def test_a_model_of_another_schema_is_refused(encoding: Encoding) -> None:
 @each_encoding
 def test_any_memory_layout_is_encoded_alike(encoding: Encoding) -> None:
     module = nn.Conv2d(3, 4, 5)
-    strange = {name: nn.Parameter(value).to(memory_format=torch.channels_last) if value.ndim == 4 else value
-               for name, value in state_of(module).items()}  # fmt: skip
-    assert sent(encoding, schema_of(module), strange) == sent(encoding, schema_of(module), state_of(module))
+    strange = {
+        name: nn.Parameter(value).to(memory_format=torch.channels_last)
+        if value.ndim == 4
+        else value
+        for name, value in state_of(module).items()
+    }
+    assert sent(encoding, schema_of(module), strange) == sent(
+        encoding, schema_of(module), state_of(module)
+    )
 
 
 @pytest.mark.parametrize("name", ["bf16", "int8", "int4"])

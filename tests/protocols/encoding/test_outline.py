@@ -26,7 +26,9 @@ def outline(*sizes: int, frozen: int | None = None) -> tuple[str, ...]:
     torch.manual_seed(frozen)
     model = nn.Sequential(*layers, nn.Linear(3, 3).requires_grad_(False))
     return schema_of(
-        model, [name for name, value in model.named_parameters() if value.requires_grad], frozen_digest(model)
+        model,
+        [name for name, value in model.named_parameters() if value.requires_grad],
+        frozen_digest(model),
     ).outline
 
 
@@ -64,11 +66,23 @@ def adapted(rank: int, name: str = "distilbert") -> tuple[str, ...]:
             "its frozen parameters are others than ours; start both from the same",
         ),
         (outline(9, *[8] * 40), outline(7, *[8] * 40), "'0.weight' is 8x7 there and 8x9 here"),
-        (outline(9, *range(8, 48)), outline(7, *range(8, 48)), "they differ in one of the first layers"),
-        (adapted(rank=8), adapted(rank=4), f"'{PREFIX}5.attention.q_lin.lora_A.default.weight' is 4x768 there and 8x768 here"),
+        (
+            outline(9, *range(8, 48)),
+            outline(7, *range(8, 48)),
+            "they differ in one of the first layers",
+        ),
+        (
+            adapted(rank=8),
+            adapted(rank=4),
+            f"'{PREFIX}5.attention.q_lin.lora_A.default.weight' is 4x768 there and 8x768 here",
+        ),
         (adapted(rank=8), adapted(rank=8, name="bert"), "it has other layers than ours"),
         ((), outline(8, 3), ""),
-        (outline(8, 3), outline(8, 3), "all its tensors are like ours, but it began with other weights"),
+        (
+            outline(8, 3),
+            outline(8, 3),
+            "all its tensors are like ours, but it began with other weights",
+        ),
         (
             (*outline(8, 3), "entries sparse-27"),
             (*outline(8, 3), "entries sparse-27-3"),
@@ -84,12 +98,18 @@ def adapted(rank: int, name: str = "distilbert") -> tuple[str, ...]:
             (*adapted(rank=4), "entries sparse-2400000-1in4"),
             f"'{PREFIX}5.attention",
         ),
-        ((*outline(8, 3), "entries sparse-27-1in4"), (*outline(8, 3), "entries sparse-27-3"), "it exchanges sparse-27-3, we"),
+        (
+            (*outline(8, 3), "entries sparse-27-1in4"),
+            (*outline(8, 3), "entries sparse-27-3"),
+            "it exchanges sparse-27-3, we",
+        ),
         (outline(8, 3), (*outline(8, 3), "entries log"), "it exchanges log, we models; set mode"),
         ((*outline(8, 3), "entries log"), outline(8, 3), "it exchanges models, we log; set mode"),
     ],
 )
-def test_the_first_difference_is_named(ours: tuple[str, ...], theirs: tuple[str, ...], says: str) -> None:
+def test_the_first_difference_is_named(
+    ours: tuple[str, ...], theirs: tuple[str, ...], says: str
+) -> None:
     told = difference(ours, outline_text(theirs, LAPTOP.text_bytes_max))
     assert told.startswith(says)
     assert bool(told) == bool(says)
@@ -103,4 +123,7 @@ def test_whatever_a_stranger_says_is_quoted_or_compared(text: str) -> None:
 
 
 def test_an_outline_fits_into_a_goodbye() -> None:
-    assert len(outline_text(outline(*[8] * 90), LAPTOP.text_bytes_max).encode()) <= LAPTOP.text_bytes_max
+    assert (
+        len(outline_text(outline(*[8] * 90), LAPTOP.text_bytes_max).encode())
+        <= LAPTOP.text_bytes_max
+    )

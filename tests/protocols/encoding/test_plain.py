@@ -1,4 +1,7 @@
-"""The plain encoding: its layout, and whose memory a decoded model is in. What all encodings promise is in `test_contract.py`."""
+"""The plain encoding: its layout, and whose memory a decoded model is in.
+
+What all encodings promise is in `test_contract.py`.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +66,9 @@ def test_layout_is_the_protocol() -> None:
         "c": torch.empty(0, 4, dtype=torch.float64),
         "d": torch.tensor([True, False]),
     }
-    assert plain_bytes(schema, state) == bytes.fromhex("0100feff03020000 0000c0bf00000000 0100000000000000")
+    assert plain_bytes(schema, state) == bytes.fromhex(
+        "0100feff03020000 0000c0bf00000000 0100000000000000"
+    )
     assert schema.digest.hex() == "9bcfd5446b7673edb8961453bcf75ffa"
 
 
@@ -94,10 +99,19 @@ def test_tensors_outlive_the_name_of_their_buffer() -> None:
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float16, torch.bfloat16], ids=str)
 def test_large_tensors_travel_exactly(dtype: torch.dtype) -> None:
-    """hivemind's `test_compression.py` bounds the error of its 16 bit codec on this tensor; ours has none."""
+    """hivemind's `test_compression.py` bounds the error of its 16 bit codec on this tensor; ours
+    has none.
+    """
     tensor = torch.randn(128, 128, 64, generator=torch.Generator().manual_seed(0)).to(dtype)
-    schema = Schema((TensorSpec("t", (128, 128, 64), dtype, Role.WEIGHT), TensorSpec("none", (0, 0), dtype, Role.WEIGHT)))
-    back = PLAIN.decode(schema, plain_bytes(schema, {"t": tensor, "none": torch.empty(0, 0, dtype=dtype)}))
+    schema = Schema(
+        (
+            TensorSpec("t", (128, 128, 64), dtype, Role.WEIGHT),
+            TensorSpec("none", (0, 0), dtype, Role.WEIGHT),
+        )
+    )
+    back = PLAIN.decode(
+        schema, plain_bytes(schema, {"t": tensor, "none": torch.empty(0, 0, dtype=dtype)})
+    )
     assert torch.equal(back["t"], tensor)
     assert back["none"].shape == (0, 0)
     assert not back["t"].requires_grad

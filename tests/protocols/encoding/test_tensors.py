@@ -57,9 +57,13 @@ def test_roles() -> None:
     tracking = ("batch", "sync", "instance", "plain")
     assert roles[Role.WEIGHT] == {"conv.weight", "conv.bias", "table"}
     assert roles[Role.NORM] == {"rms.weight"} | {
-        f"{layer}.{part}" for layer in ("batch", "sync", "instance", "group", "layer") for part in ("weight", "bias")
+        f"{layer}.{part}"
+        for layer in ("batch", "sync", "instance", "group", "layer")
+        for part in ("weight", "bias")
     }
-    assert roles[Role.STATISTIC] == {f"{layer}.running_{part}" for layer in tracking for part in ("mean", "var")}
+    assert roles[Role.STATISTIC] == {
+        f"{layer}.running_{part}" for layer in tracking for part in ("mean", "var")
+    }
     assert roles[Role.INTEGER] == {"mask"} | {f"{layer}.num_batches_tracked" for layer in tracking}
 
 
@@ -68,7 +72,10 @@ def test_schema_follows_the_state_dict() -> None:
     stored = module.state_dict()
     state = state_of(module)
     assert [spec.name for spec in schema_of(module).tensors] == list(state) == list(stored)
-    assert all(state[name].data_ptr() == stored[name].data_ptr() and not state[name].requires_grad for name in stored)
+    assert all(
+        state[name].data_ptr() == stored[name].data_ptr() and not state[name].requires_grad
+        for name in stored
+    )
 
 
 def test_a_script_may_replace_the_state_dict_of_its_model() -> None:
@@ -89,12 +96,15 @@ def test_tied_tensors_count_once() -> None:
     twice = nn.ModuleList([block := nn.Linear(2, 2), block])
     assert [spec.name for spec in schema_of(tied).tensors] == ["0.weight"]
     assert [spec.name for spec in schema_of(twice).tensors] == ["0.weight", "0.bias"]
-    empty = nn.ParameterList([torch.empty(0, 2), torch.empty(0, 2)])  # these share an address, and are two all the same
+    # These share an address, and are two all the same.
+    empty = nn.ParameterList([torch.empty(0, 2), torch.empty(0, 2)])
     assert len(schema_of(empty).tensors) == 2
 
 
 def test_parametrised_and_recurrent_layers() -> None:
-    module = nn.ModuleList([parametrizations.weight_norm(nn.Linear(3, 2)), nn.LSTM(2, 3, num_layers=2)])
+    module = nn.ModuleList(
+        [parametrizations.weight_norm(nn.Linear(3, 2)), nn.LSTM(2, 3, num_layers=2)]
+    )
     assert len(schema_of(module).tensors) == 3 + 8
     check(schema_of(module), state_of(module))
 
@@ -139,7 +149,8 @@ def sparse() -> Tensor:
 )
 def test_what_cannot_be_exchanged(make: Callable[[], nn.Module], sentence: str) -> None:
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", UserWarning)  # torch: lazy modules are new, sparse tensors a beta
+        # torch: lazy modules are new, sparse tensors a beta.
+        warnings.simplefilter("ignore", UserWarning)
         module = make()
     with pytest.raises(ModelError, match=sentence):
         schema_of(module)
@@ -157,9 +168,16 @@ def test_digest_tells_schemas_apart(schema: Schema, data: st.DataObject) -> None
         TensorSpec(first.name, (*first.shape, 1), first.dtype, first.role),
         TensorSpec(first.name, first.shape, DTYPES[DTYPES.index(first.dtype) - 1], first.role),
     ]
-    digests = {schema.digest, *(Schema((spec, *rest)).digest for spec in changed), Schema((*rest, first, first)).digest}
+    digests = {
+        schema.digest,
+        *(Schema((spec, *rest)).digest for spec in changed),
+        Schema((*rest, first, first)).digest,
+    }
     assert len(digests) == 5
-    assert Schema((TensorSpec(first.name, first.shape, first.dtype, Role.NORM), *rest)).digest == schema.digest
+    assert (
+        Schema((TensorSpec(first.name, first.shape, first.dtype, Role.NORM), *rest)).digest
+        == schema.digest
+    )
     assert len(schema.digest) == 16
 
 
@@ -172,7 +190,9 @@ def test_one_element_of_a_matrix_is_bytes_too() -> None:
 
 @pytest.mark.long
 def test_a_head_that_is_trained_again_makes_no_other_base() -> None:
-    """PEFT keeps, frozen, what the head was before it is trained: drawn at random, where a pretrained model has none."""
+    """PEFT keeps, frozen, what the head was before it is trained: drawn at random, where a
+    pretrained model has none.
+    """
     peft = pytest.importorskip("peft", reason="pip install --no-deps -r constraints-frameworks.txt")
 
     def adapted(base: int, seed: int) -> bytes:
@@ -180,7 +200,9 @@ def test_a_head_that_is_trained_again_makes_no_other_base() -> None:
         body = nn.Linear(8, 8)
         torch.manual_seed(seed)
         layers = nn.Sequential(OrderedDict(body=body, head=nn.Linear(8, 2)))
-        model = peft.get_peft_model(layers, peft.LoraConfig(r=2, target_modules=["body"], modules_to_save=["head"]))
+        model = peft.get_peft_model(
+            layers, peft.LoraConfig(r=2, target_modules=["body"], modules_to_save=["head"])
+        )
         trained = [name for name, value in model.named_parameters() if value.requires_grad]
         return schema_of(model, trained, frozen_digest(model)).digest
 
@@ -192,10 +214,14 @@ def test_a_base_is_the_same_in_any_float_precision_and_another_after_any_trainin
     torch.manual_seed(0)
     base = nn.Sequential(nn.Linear(300, 300), nn.LayerNorm(300)).requires_grad_(False)
     digests = {
-        frozen_digest(copy.deepcopy(base).to(dtype)) for dtype in (torch.float64, torch.float32, torch.float16, torch.bfloat16)
+        frozen_digest(copy.deepcopy(base).to(dtype))
+        for dtype in (torch.float64, torch.float32, torch.float16, torch.bfloat16)
     }
     assert len(digests) == 1
-    for change in (lambda value: value + 1e-4 * torch.randn_like(value), lambda value: value * 1.05):
+    for change in (
+        lambda value: value + 1e-4 * torch.randn_like(value),
+        lambda value: value * 1.05,
+    ):
         other = copy.deepcopy(base)
         other.load_state_dict({name: change(value) for name, value in base.state_dict().items()})
         assert frozen_digest(other) not in digests

@@ -1,4 +1,6 @@
-"""Whose models count: each member's as its own, whoever brings them; and who spoils merges again and again."""
+"""Whose models count: each member's as its own, whoever brings them; and who spoils merges again
+and again.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,16 @@ from p2pnode.protocols.gossip.offers import PENALTY_BAD_OFFER
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import RecordKind, Records, Want
 from tests.support.carrying import fetch, together
-from tests.support.core import SIZE, Bench, admission, carried, digest_of, identity, offer_of, roster_of
+from tests.support.core import (
+    SIZE,
+    Bench,
+    admission,
+    carried,
+    digest_of,
+    identity,
+    offer_of,
+    roster_of,
+)
 
 ATTACKER = 1
 HONEST = 2
@@ -30,11 +41,15 @@ def test_each_member_counts_as_itself_whoever_brings_its_model() -> None:
 def test_of_who_is_no_member_nothing_is_taken() -> None:
     bench = together(ATTACKER, HONEST, roster=roster_of(ATTACKER, HONEST))
     bench.say(ATTACKER, carried(offer_of(50, 1)))
-    assert (bench.gossip.offers_known, bench.score(ATTACKER)) == (0, 0), "it may know of somebody whom we don't know yet"
+    assert (bench.gossip.offers_known, bench.score(ATTACKER)) == (0, 0), (
+        "it may know of somebody whom we don't know yet"
+    )
     assert not [one for one in bench.said(ATTACKER) if isinstance(one, Want)]
     bench.say(HONEST, Records(RecordKind.ADMISSION, (admission(50, at=9),), b""))
     bench.say(ATTACKER, carried(offer_of(50, 1)))
-    assert [one.digest for one in bench.said(ATTACKER) if isinstance(one, Want)] == [digest_of((50, 1))]
+    assert [one.digest for one in bench.said(ATTACKER) if isinstance(one, Want)] == [
+        digest_of((50, 1))
+    ]
 
 
 def test_who_offers_somebody_elses_model_as_its_own_is_at_fault() -> None:
@@ -56,7 +71,9 @@ def test_who_spoils_merges_again_and_again_is_named(messenger: int) -> None:
         bad = digest_of((ATTACKER, number))
         bench.do(ev.Merged(digest_of(-number), SIZE, True, (good,), harmful=(bad,)))
     assert bench.gossip.harmful == (identity(ATTACKER).peer,)
-    assert [one.peer for one in Bench.of(fx.Report, bench.all) if one.kind is fx.Kind.HARMFUL] == [identity(ATTACKER).peer], "once"
+    assert [one.peer for one in Bench.of(fx.Report, bench.all) if one.kind is fx.Kind.HARMFUL] == [
+        identity(ATTACKER).peer
+    ], "once"
     bench.do(ev.BanPeers((identity(ATTACKER).peer,), b""))
     assert not bench.gossip.harmful
 
@@ -68,5 +85,7 @@ def test_who_spoils_a_merge_now_and_then_is_not() -> None:
         bench.train(number)
         digests = (digest_of((HONEST, number)),)
         bad = number % 2 == 0
-        bench.do(ev.Merged(digest_of(-number), SIZE, not bad, digests, harmful=digests if bad else ()))
+        bench.do(
+            ev.Merged(digest_of(-number), SIZE, not bad, digests, harmful=digests if bad else ())
+        )
         assert not bench.gossip.harmful

@@ -1,4 +1,6 @@
-"""Whoever signs two models under one number is found out; a node whose clock went back gives its models higher numbers."""
+"""Whoever signs two models under one number is found out; a node whose clock went back gives its
+models higher numbers.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +31,8 @@ def test_two_models_under_one_number_are_noticed_as_long_as_the_first_is_remembe
     for _ in range(3000):
         author = draw.randrange(5)
         sequence = draw.choice([0, 1, 255, 256, 2**63])
-        digest = Digest(bytes([draw.randrange(2)]) + bytes(23) + (256).to_bytes(8, "big"))  # looks like a number within
+        # Looks like a number within.
+        digest = Digest(bytes([draw.randrange(2)]) + bytes(23) + (256).to_bytes(8, "big"))
         offer = Offer(identity(author).peer, sequence, 1, 1, digest, 1)
         who = author, sequence
         assert versions.equivocates(offer) == (who in said and said[who] != digest)
@@ -49,21 +52,31 @@ def test_who_was_heard_longest_ago_is_forgotten_first() -> None:
         for sequence in range(NUMBERS // 2 + 10 * author):
             versions.signed(Offer(identity(author).peer, sequence, 1, 1, first, 1))
     assert versions.numbers_signed == NUMBERS
-    found = [versions.equivocates(Offer(identity(0).peer, sequence, 1, 1, second, 1)) for sequence in range(NUMBERS // 2)]
+    found = [
+        versions.equivocates(Offer(identity(0).peer, sequence, 1, 1, second, 1))
+        for sequence in range(NUMBERS // 2)
+    ]
     assert found == [False] * 10 + [True] * 10
-    assert all(versions.equivocates(Offer(identity(1).peer, sequence, 1, 1, second, 1)) for sequence in range(30))
+    assert all(
+        versions.equivocates(Offer(identity(1).peer, sequence, 1, 1, second, 1))
+        for sequence in range(30)
+    )
 
 
-# --- a clock that went back -------------------------------------------------------------------------------------------------
+# --- a clock that went back -----------------------------------------------------------------------
 
 # numbers of two starts
 NEW = 2000 << 21
 OLD = 1000 << 21
 
 
-@pytest.mark.parametrize("mode", [GossipSettings(cycle_s=0.5), ModestSettings(trainers=3)], ids=["models", "modest"])
+@pytest.mark.parametrize(
+    "mode", [GossipSettings(cycle_s=0.5), ModestSettings(trainers=3)], ids=["models", "modest"]
+)
 def test_others_learn_again_from_a_node_whose_clock_went_back(mode: object) -> None:
-    swarm = LedgerSwarm({number: make_core(number, modes=(mode,), sequence=NEW) for number in range(3)}, train=True)
+    swarm = LedgerSwarm(
+        {number: make_core(number, modes=(mode,), sequence=NEW) for number in range(3)}, train=True
+    )
     swarm.trace = []
     swarm.join()
     swarm.run(20)
@@ -77,7 +90,12 @@ def test_others_learn_again_from_a_node_whose_clock_went_back(mode: object) -> N
     swarm.at(swarm.now, 1, ev.Tick())
     swarm.at(swarm.now + 0.01, 1, ev.Join((address(0),)))
     swarm.run(30)
-    merged = {one.digest for _, who, e in swarm.trace if who != 1 and isinstance(e, fx.Merge) for one in e.inputs}
+    merged = {
+        one.digest
+        for _, who, e in swarm.trace
+        if who != 1 and isinstance(e, fx.Merge)
+        for one in e.inputs
+    }
     assert merged & swarm.learned[1]
     assert swarm.cores[1].snapshot(swarm.now).sequence > NEW
 
@@ -106,8 +124,13 @@ def test_only_an_own_offer_that_is_newer_moves_the_numbers_and_copies_do_not_rac
     for _ in range(RAISES_MAX):
         before = bench.core.snapshot(0).sequence
         [report] = Bench.of(fx.Report, bench.say(1, offer_of(0, before + 5)))
-        assert (report.kind, bench.core.snapshot(0).sequence) == (fx.Kind.OUTDATED, before + 5 + START_ROOM)
+        assert (report.kind, bench.core.snapshot(0).sequence) == (
+            fx.Kind.OUTDATED,
+            before + 5 + START_ROOM,
+        )
     last = bench.core.snapshot(0).sequence
     [report] = Bench.of(fx.Report, bench.say(1, offer_of(0, last + 5)))
-    assert (report.kind, bench.core.snapshot(0).sequence) == (fx.Kind.COPIED, last), "somebody else uses this identity"
+    assert (report.kind, bench.core.snapshot(0).sequence) == (fx.Kind.COPIED, last), (
+        "somebody else uses this identity"
+    )
     assert bench.score(1) == 0

@@ -8,19 +8,33 @@ import pytest
 
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
-from p2pnode.protocols.gossip.offers import PENALTY_BAD_MODEL, PENALTY_BAD_OFFER, PENALTY_EQUIVOCATED
+from p2pnode.protocols.gossip.offers import (
+    PENALTY_BAD_MODEL,
+    PENALTY_BAD_OFFER,
+    PENALTY_EQUIVOCATED,
+)
 from p2pnode.protocols.wire.codec import PENALTY_SIGNATURE
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES
 from p2pnode.protocols.wire.messages import Gone, Have, RecordKind, Records, Want, WasIsolated
 from tests.support.carrying import APART_S, brought, fetch, together
-from tests.support.core import Bench, ban, carried, digest_of, gossip_mode, identity, make_core, offer_of, roster_of
+from tests.support.core import (
+    Bench,
+    ban,
+    carried,
+    digest_of,
+    gossip_mode,
+    identity,
+    make_core,
+    offer_of,
+    roster_of,
+)
 from tests.support.core_tables import check_tables
 
 HOUR_S = 3600.0
 
 
-# --- who is trusted with what ----------------------------------------------------------------------------------------------
+# --- who is trusted with what ---------------------------------------------------------------------
 
 
 def test_a_forged_one_is_the_messengers_fault_a_bad_one_the_authors() -> None:
@@ -34,7 +48,9 @@ def test_a_forged_one_is_the_messengers_fault_a_bad_one_the_authors() -> None:
     bench.train("mine")
     bench.do(ev.Merged(digest_of("mine"), 1000, False, (), ((digest_of((9, 1)), "not finite"),)))
     assert bench.score(9) == PENALTY_BAD_MODEL
-    assert bench.score(2) == pytest.approx(PENALTY_BAD_OFFER, rel=1e-3), "the carrier didn't make it"
+    assert bench.score(2) == pytest.approx(PENALTY_BAD_OFFER, rel=1e-3), (
+        "the carrier didn't make it"
+    )
     assert bench.gossip.carried == 0, "and we carry it no further"
     bench.say(2, Want(digest_of((9, 1)), 0, 1))
     assert bench.said(2) == [Gone(digest_of((9, 1)))]
@@ -102,12 +118,16 @@ def test_two_models_under_one_number_at_any_stage(stage: str) -> None:
         bench.do(ev.Merged(digest_of("m"), 1000, True, (digest_of("one"),)))
     seen = bench.core.snapshot(bench.now)
     assert bench.gossip.models_ready == seen.parked == 0
-    assert digest_of("two") not in {i.digest for m in Bench.of(fx.Merge, bench.round("more")) for i in m.inputs}
+    assert digest_of("two") not in {
+        i.digest for m in Bench.of(fx.Merge, bench.round("more")) for i in m.inputs
+    }
     if stage in ("known", "fetching", "parked"):
-        assert digest_of("one") not in {i.digest for m in Bench.of(fx.Merge, bench.all) for i in m.inputs}
+        assert digest_of("one") not in {
+            i.digest for m in Bench.of(fx.Merge, bench.all) for i in m.inputs
+        }
 
 
-# --- over restarts ---------------------------------------------------------------------------------------------------------
+# --- over restarts --------------------------------------------------------------------------------
 
 
 def test_the_outbox_outlives_a_restart_and_what_was_not_merged_is() -> None:
@@ -121,7 +141,9 @@ def test_the_outbox_outlives_a_restart_and_what_was_not_merged_is() -> None:
     assert bench.core.snapshot(bench.now).apart_s >= APART_S
     bench.restart(HOUR_S)
     assert bench.gossip.carried == 2
-    assert [i.digest for m in Bench.of(fx.Merge, bench.tick()) for i in m.inputs] == [digest_of((2, 1))]
+    assert [i.digest for m in Bench.of(fx.Merge, bench.tick()) for i in m.inputs] == [
+        digest_of((2, 1))
+    ]
     bench.befriend(7)
     ages = {one.signed.offer.author: one.age_s for one in brought(bench, 7, bench.all)}
     assert set(ages) == {identity(1).peer, identity(2).peer}
@@ -142,7 +164,9 @@ def test_what_a_core_does_not_roll_back_is_discarded() -> None:
     bench.do(ev.Leave())
     memory = bench.core.memory(bench.now)
     assert len(memory.carried) == 2, "all of it when we stop"
-    forged = replace(memory.carried[0], signed=replace(memory.carried[0].signed, signature=bytes(64)))
+    forged = replace(
+        memory.carried[0], signed=replace(memory.carried[0].signed, signature=bytes(64))
+    )
     core = make_core(0, memory=replace(memory, carried=(forged, memory.carried[1])))
     assert fx.Discard(forged.signed.offer.digest) in core.handle(ev.Tick(), 0.0)
     assert gossip_mode(core).status().carried == 1
@@ -167,7 +191,9 @@ def test_a_transfer_goes_on_after_a_restart_with_whoever_has_it() -> None:
     assert [(w.first, w.count) for w in wants] == [(1, 1), (4, 2)]
     for index in (1, 4, 5):
         bench.chunk(4, "big", index, BIG)
-    assert [i.digest for m in Bench.of(fx.Merge, bench.round("mine", BIG)) for i in m.inputs] == [digest_of("big", BIG)]
+    assert [i.digest for m in Bench.of(fx.Merge, bench.round("mine", BIG)) for i in m.inputs] == [
+        digest_of("big", BIG)
+    ]
 
 
 @pytest.mark.parametrize("who", ["author", "have", "newer"])
@@ -183,7 +209,9 @@ def test_after_a_restart_its_author_is_asked_first(who: str) -> None:
         assert {m.digest for m in bench.said(3) if isinstance(m, Want)} == {digest_of("big", BIG)}
         return
     bench.befriend(1)
-    assert {m.digest for m in bench.said(1, bench.all[-20:]) if isinstance(m, Want)} == {digest_of("big", BIG)}
+    assert {m.digest for m in bench.said(1, bench.all[-20:]) if isinstance(m, Want)} == {
+        digest_of("big", BIG)
+    }
     if who == "newer":
         bench.say(1, Gone(digest_of("big", BIG)))
         bench.say(1, offer_of(1, 2, "newer", size=BIG))

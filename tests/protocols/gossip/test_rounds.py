@@ -15,7 +15,18 @@ from p2pnode.protocols.gossip.settings import GossipSettings
 from p2pnode.protocols.wire.codec import PENALTY_SIGNATURE, sign_offer
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.messages import Neighbor, Offer, Ping, SignedOffer, Want
-from tests.support.core import SCHEMA, SCOPE, SIZE, Bench, Swarm, digest_of, gossip_mode, identity, make_core, offer_of
+from tests.support.core import (
+    SCHEMA,
+    SCOPE,
+    SIZE,
+    Bench,
+    Swarm,
+    digest_of,
+    gossip_mode,
+    identity,
+    make_core,
+    offer_of,
+)
 
 
 def merges(effects: list[fx.Effect]) -> list[fx.Merge]:
@@ -48,7 +59,7 @@ def receive(bench: Bench, author: int, sequence: int, name: object = None, **mor
 NO_CARRYING = replace(LAPTOP, carry_bytes_max=1)  # a model that was merged is kept for nobody
 
 
-# --- S2: never the same (author, sequence) twice ---------------------------------------------------------------------------
+# --- S2: never the same (author, sequence) twice --------------------------------------------------
 
 
 def test_an_offer_repeated_in_every_phase_is_merged_once() -> None:
@@ -77,7 +88,15 @@ def test_how_far_a_peers_model_was_is_known_once_it_was_merged() -> None:
         bench.chunk(number, (number, 5))
     (merge,) = merges(bench.train("a"))
     far = digest_of((1, 5))
-    bench.do(ev.Merged(digest_of("b"), SIZE, True, tuple(i.digest for i in merge.inputs), distances=((far, 0.25),)))
+    bench.do(
+        ev.Merged(
+            digest_of("b"),
+            SIZE,
+            True,
+            tuple(i.digest for i in merge.inputs),
+            distances=((far, 0.25),),
+        )
+    )
     found = {peer.peer: peer.distance for peer in bench.core.snapshot(bench.now).peers}
     assert found == {identity(1).peer: 0.25, identity(2).peer: None}
 
@@ -135,14 +154,16 @@ def test_two_authors_of_one_model() -> None:
     assert digest_of("same") in {d.digest for d in Bench.of(fx.Discard, bench.all)}
 
 
-# --- a pause ---------------------------------------------------------------------------------------------------------------
+# --- a pause --------------------------------------------------------------------------------------
 
 
 def test_a_paused_node_neither_learns_nor_fetches_and_goes_on_where_it_was() -> None:
     bench = bench_with(1, 2)
     bench.do(ev.PauseModels(True))
     bench.train("a")  # it was in the middle of it
-    assert offers(bench, 1, bench.all) or offers(bench, 2, bench.all), "what it has learned is for the others"
+    assert offers(bench, 1, bench.all) or offers(bench, 2, bench.all), (
+        "what it has learned is for the others"
+    )
     assert bench.gossip.paused
     assert not Bench.of(fx.Train, bench.wait(5.0))
     bench.say(1, offer_of(1, 1))
@@ -153,10 +174,12 @@ def test_a_paused_node_neither_learns_nor_fetches_and_goes_on_where_it_was() -> 
     assert not bench.gossip.paused
 
 
-# --- bad offers ------------------------------------------------------------------------------------------------------------
+# --- bad offers -----------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("change", [{"size": SIZE + 1}, {"size": 0}, {"age": (1 << 48) + 1}, {"samples": 1 << 50}])
+@pytest.mark.parametrize(
+    "change", [{"size": SIZE + 1}, {"size": 0}, {"age": (1 << 48) + 1}, {"samples": 1 << 50}]
+)
 def test_impossible_offers_are_penalised(change: dict[str, int]) -> None:
     bench = bench_with(1)
     offer = replace(offer_of(1, 1).offer, **change)
@@ -211,7 +234,7 @@ def test_a_bad_model_is_blamed_on_its_author() -> None:
     assert len(merge.inputs) == 2
 
 
-# --- the round -------------------------------------------------------------------------------------------------------------
+# --- the round ------------------------------------------------------------------------------------
 
 
 def test_each_model_is_offered_at_once_under_a_number_of_its_own() -> None:
@@ -220,7 +243,9 @@ def test_each_model_is_offered_at_once_under_a_number_of_its_own() -> None:
         bench.say(1, offer_of(1, sequence, pull=True))
         effects = bench.train(sequence)
         fresh = [o for n in range(130) for o in offers(bench, n, effects)]
-        assert len(fresh) in (GossipSettings().fan_out, GossipSettings().fan_out + 1), "and to whoever asked"
+        assert len(fresh) in (GossipSettings().fan_out, GossipSettings().fan_out + 1), (
+            "and to whoever asked"
+        )
         assert {(o.sequence, o.digest) for o in fresh} == {(sequence, digest_of(sequence))}
         bench.open(100 + sequence)
         bench.say(100 + sequence, Neighbor(True, True))
@@ -235,7 +260,9 @@ def test_what_was_learned_is_offered_not_the_merge_that_thins_it_out() -> None:
     (merge,) = merges(bench.train("learned"))
     bench.do(ev.Merged(digest_of("merged"), SIZE, True, tuple(i.digest for i in merge.inputs)))
     bench.befriend(3)
-    assert all([o.digest for o in offers(bench, n, bench.all)] == [digest_of("learned")] for n in (1, 2, 3))
+    assert all(
+        [o.digest for o in offers(bench, n, bench.all)] == [digest_of("learned")] for n in (1, 2, 3)
+    )
     assert Bench.of(fx.SendBlob, bench.say(3, Want(digest_of("learned"), 0, 1)))
     assert bench.core.snapshot(0).digest == digest_of("merged")
 
@@ -273,7 +300,9 @@ def test_weights_go_by_age_and_are_no_more_than_ours() -> None:
     assert merge.own_weight == 1
     assert weights == {digest_of((1, 1)): 1, digest_of((2, 1)): 1, digest_of((3, 1)): 0.25}
     bench.do(ev.Merged(digest_of("b"), SIZE, True, (digest_of((1, 1)),)))
-    assert bench.core.snapshot(0).age == 40, "as old as the oldest model used, which isn't more than twice as old as ours"
+    assert bench.core.snapshot(0).age == 40, (
+        "as old as the oldest model used, which isn't more than twice as old as ours"
+    )
 
 
 @pytest.mark.parametrize("share", [0.1, 0.5, 0.9])
@@ -302,7 +331,12 @@ def test_a_merge_that_is_not_kept_changes_nothing() -> None:
     assert merges(bench.train("a"))
     effects = bench.do(ev.Merged(digest_of("a"), SIZE, False, ()))
     seen = bench.core.snapshot(0)
-    assert (seen.digest, seen.age, bench.gossip.merges, bench.gossip.merges_refused) == (digest_of("a"), 20, 0, 1)
+    assert (seen.digest, seen.age, bench.gossip.merges, bench.gossip.merges_refused) == (
+        digest_of("a"),
+        20,
+        0,
+        1,
+    )
     assert [d.digest for d in Bench.of(fx.Discard, effects)] == [digest_of((1, 1))]
     assert Bench.of(fx.Train, effects), "and it learns on"
 
@@ -354,16 +388,26 @@ def test_cycles_keep_their_distance_and_settings_are_checked() -> None:
     assert not Bench.of(fx.Train, bench.round("b"))
     assert not Bench.of(fx.Train, bench.tick(began + 2.9 - bench.now))
     assert Bench.of(fx.Train, bench.tick(0.11))
-    for wrong in ({"local_steps": 0}, {"fan_out": 0}, {"merge_inputs_max": 0}, {"cycle_s": -1}, {"self_weight": 1.0}):
+    for wrong in (
+        {"local_steps": 0},
+        {"fan_out": 0},
+        {"merge_inputs_max": 0},
+        {"cycle_s": -1},
+        {"self_weight": 1.0},
+    ):
         with pytest.raises(ValueError, match="must be"):
             GossipSettings(**wrong)  # type: ignore[arg-type]
     for wrong in ({"schema": b"short"}, {"samples": -1}, {"samples": (1 << 48) + 1}):
         with pytest.raises(ValueError, match=r"digest|samples"):
-            CoreSettings(**{"swarm": "x", "schema": SCHEMA, "samples": 1, "model_bytes_max": SIZE, **wrong})  # type: ignore[arg-type]
+            CoreSettings(
+                **{"swarm": "x", "schema": SCHEMA, "samples": 1, "model_bytes_max": SIZE, **wrong}
+            )  # type: ignore[arg-type]
 
 
 def steps_asked_for(step_s: float, settings: GossipSettings, age: int) -> list[int]:
-    """The local steps of each round until the model has that age, where one takes so many seconds."""
+    """The local steps of each round until the model has that age, where one takes so many
+    seconds.
+    """
     bench = Bench(gossip=settings)
     asked = list[int]()
     [train] = Bench.of(fx.Train, bench.tick())
@@ -394,7 +438,9 @@ def test_one_peer_can_not_push_everybody_else_out_of_the_table() -> None:
     for attacker in range(1000, 1200):
         bench.offer(1, offer_of(attacker, 1), after=0.1)
     assert bench.gossip.offers_known <= LAPTOP.offers_max
-    assert identity(50).peer in gossip_mode(bench.core)._fetcher.candidates, "the one with most offers makes room"
+    assert identity(50).peer in gossip_mode(bench.core)._fetcher.candidates, (
+        "the one with most offers makes room"
+    )
 
 
 def test_sources_come_and_go() -> None:
@@ -437,7 +483,9 @@ def test_a_node_that_rests_merges_after_its_rest() -> None:
     receive(bench, 1, 1)
     assert not merges(bench.wait(9.0))
     (merge,) = merges(bench.wait(1.0))
-    assert Bench.of(fx.Train, bench.do(ev.Merged(digest_of("m"), SIZE, True, (merge.inputs[0].digest,))))
+    assert Bench.of(
+        fx.Train, bench.do(ev.Merged(digest_of("m"), SIZE, True, (merge.inputs[0].digest,)))
+    )
 
 
 def test_a_loop_that_never_rests_merges_at_once() -> None:
@@ -459,10 +507,12 @@ def test_what_was_offered_before_the_last_merge_waits_for_something_fresher() ->
     bench.do(ev.Merged(digest_of("m"), SIZE, True, (merge.inputs[0].digest,)))
     for after_s, fetches in ((6.0, 0), (2.0, 1)):
         bench.wait(after_s)
-        assert bench.core.snapshot(bench.now).fetches == fetches, "the next merge is near, and nobody else has spoken"
+        assert bench.core.snapshot(bench.now).fetches == fetches, (
+            "the next merge is near, and nobody else has spoken"
+        )
 
 
-# --- blobs are held as long as they are needed -----------------------------------------------------------------------------
+# --- blobs are held as long as they are needed ----------------------------------------------------
 
 
 @pytest.mark.long
@@ -473,7 +523,11 @@ def test_hundreds_of_rounds_of_one_core() -> None:
     for sequence in range(1, 301):
         for author in (1, 2):
             receive(bench, author, sequence)
-        held |= {digest_of(sequence), digest_of(("merged", sequence)), *(digest_of((a, sequence)) for a in (1, 2))}
+        held |= {
+            digest_of(sequence),
+            digest_of(("merged", sequence)),
+            *(digest_of((a, sequence)) for a in (1, 2)),
+        }
         effects = bench.round(sequence)
         (merge,) = merges(effects)
         assert {i.digest for i in merge.inputs} == {digest_of((a, sequence)) for a in (1, 2)}
@@ -504,7 +558,9 @@ def test_hundreds_of_rounds_leak_nothing_and_discard_nothing_twice() -> None:
         assert gossip_mode(core).status().merges >= 125
         assert seen.blobs_held <= bound
         assert held[number] <= bound + 1, "the one that is being made is not the core's yet"
-        discards = [e.digest for _, i, e in swarm.trace if i == number and isinstance(e, fx.Discard)]
+        discards = [
+            e.digest for _, i, e in swarm.trace if i == number and isinstance(e, fx.Discard)
+        ]
         assert len(set(discards)) == len(discards), "every model is random, so each goes once"
     assert set(merged.values()) == {1}
     assert not any("PEER_FAULT" in key for key in swarm.counts), swarm.counts

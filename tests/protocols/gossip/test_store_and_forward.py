@@ -1,4 +1,6 @@
-"""Models carried for those who are away: chains of carriers, swarms that hold together, bounds, age, restarts, attackers."""
+"""Models carried for those who are away: chains of carriers, swarms that hold together, bounds,
+age, restarts, attackers.
+"""
 
 from __future__ import annotations
 
@@ -16,11 +18,21 @@ from p2pnode.protocols.wire.identity import log_id
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.messages import ForwardedOffer, Have, Neighbor, Want, WasIsolated
 from tests.support.carrying import APART_S, Meetings, brought, fetch, together
-from tests.support.core import Bench, Swarm, carried, digest_of, gossip_mode, identity, make_core, offer_of, roster_of
+from tests.support.core import (
+    Bench,
+    Swarm,
+    carried,
+    digest_of,
+    gossip_mode,
+    identity,
+    make_core,
+    offer_of,
+    roster_of,
+)
 from tests.support.core_tables import check_tables
 from tests.support.ledger_swarm import LedgerSwarm, ledger_core
 
-# --- what a separation is --------------------------------------------------------------------------------------------------
+# --- what a separation is -------------------------------------------------------------------------
 
 
 def test_a_separation_is_a_stretch_of_some_length() -> None:
@@ -43,11 +55,13 @@ def test_a_separation_is_a_stretch_of_some_length() -> None:
     assert not apart.after(3000.0, 9000.0), "what came when it was over"
 
 
-# --- chains of carriers ----------------------------------------------------------------------------------------------------
+# --- chains of carriers ---------------------------------------------------------------------------
 
 
 def test_a_model_reaches_a_node_with_no_path_at_any_single_moment() -> None:
-    """A meets M1, M1 meets M2, M2 meets B, minutes apart; A and its power are gone long before the end."""
+    """A meets M1, M1 meets M2, M2 meets B, minutes apart; A and its power are gone long before the
+    end.
+    """
     swarm = Meetings(4)
     a, first, second, b = range(4)
     swarm.run(20)
@@ -75,7 +89,10 @@ def test_who_meets_the_same_people_again_brings_nothing_twice() -> None:
         swarm.run(30)
     for number in range(3):
         merges = Counter(
-            i.digest for _, who, e in swarm.trace or () if who == number and isinstance(e, fx.Merge) for i in e.inputs
+            i.digest
+            for _, who, e in swarm.trace or ()
+            if who == number and isinstance(e, fx.Merge)
+            for i in e.inputs
         )
         assert set(merges.values()) == {1}, "S2"
     assert swarm.made(0) & swarm.merged(2)
@@ -85,11 +102,19 @@ def test_who_meets_the_same_people_again_brings_nothing_twice() -> None:
 
 
 @pytest.mark.long
-@given(st.lists(st.tuples(st.integers(0, 4), st.integers(0, 4)).filter(lambda pair: pair[0] != pair[1]), min_size=3, max_size=9))
+@given(
+    st.lists(
+        st.tuples(st.integers(0, 4), st.integers(0, 4)).filter(lambda pair: pair[0] != pair[1]),
+        min_size=3,
+        max_size=9,
+    )
+)
 @example([(1, 3), (0, 4), (1, 3), (0, 2), (1, 0)])
 @settings(max_examples=4, deadline=None)
 def test_whoever_can_be_reached_over_time_is(meetings: list[tuple[int, int]]) -> None:
-    """Any sequence of meetings: what a node had made before its first one goes wherever carriers could have taken it."""
+    """Any sequence of meetings: what a node had made before its first one goes wherever carriers
+    could have taken it.
+    """
     swarm = Meetings(5)
     swarm.run(20)
     reached = {number: {number} for number in range(5)}  # whose models could be here
@@ -103,18 +128,27 @@ def test_whoever_can_be_reached_over_time_is(meetings: list[tuple[int, int]]) ->
         assert got | {number} == reached[number]
 
 
-# --- where nothing is apart ------------------------------------------------------------------------------------------------
+# --- where nothing is apart -----------------------------------------------------------------------
 
 
 @pytest.mark.long
 def test_in_a_swarm_that_holds_together_not_a_byte_is_said_of_it() -> None:
-    swarm = Swarm({i: make_core(i, gossip=GossipSettings(cycle_s=2.0), contacts=[0, (i + 1) % 8]) for i in range(8)})
+    swarm = Swarm(
+        {
+            i: make_core(i, gossip=GossipSettings(cycle_s=2.0), contacts=[0, (i + 1) % 8])
+            for i in range(8)
+        }
+    )
     swarm.trace = []
     swarm.run(60)
     kinds = Counter(e.data[1] for _, _, e in swarm.trace if isinstance(e, fx.Send))
     assert kinds[ForwardedOffer.TYPE] == kinds[WasIsolated.TYPE] == 0, "neither brought nor away"
-    assert all(gossip_mode(core).status().carried for core in swarm.cores.values()), "though everybody carries something"
-    assert not any(core.memory(swarm.now).carried for core in swarm.cores.values()), "and nothing of it costs the disk's work"
+    assert all(gossip_mode(core).status().carried for core in swarm.cores.values()), (
+        "though everybody carries something"
+    )
+    assert not any(core.memory(swarm.now).carried for core in swarm.cores.values()), (
+        "and nothing of it costs the disk's work"
+    )
 
 
 def test_a_meeting_after_a_separation() -> None:
@@ -132,18 +166,27 @@ def test_a_meeting_after_a_separation() -> None:
     told = bench.said(5)
     (away,) = [m for m in told if isinstance(m, WasIsolated)]
     assert away.seconds >= int(APART_S)
-    assert [one.signed.offer.author for one in brought(bench, 5)] == [identity(n).peer for n in (3, 2, 1)], "the newest first"
-    assert brought(bench, 5)[0].age_s >= 100 + APART_S, "on its way for as long as we were told, and as we had it"
+    assert [one.signed.offer.author for one in brought(bench, 5)] == [
+        identity(n).peer for n in (3, 2, 1)
+    ], "the newest first"
+    assert brought(bench, 5)[0].age_s >= 100 + APART_S, (
+        "on its way for as long as we were told, and as we had it"
+    )
     assert brought(bench, 5)[2].age_s < 100
     bench.say(5, Want(digest_of((3, 1)), 0, 1))
     assert Bench.of(fx.SendBlob, bench.last)
     bench.open(3)
     bench.say(3, Neighbor(urgent=False, newcomer=False))
-    assert {one.signed.offer.author for one in brought(bench, 3)} == {identity(1).peer, identity(2).peer}, "not to its author"
+    assert {one.signed.offer.author for one in brought(bench, 3)} == {
+        identity(1).peer,
+        identity(2).peer,
+    }, "not to its author"
     bench.down(5)
     bench.open(5)
     bench.say(5, Neighbor(urgent=False, newcomer=False))
-    assert identity(3).peer not in {one.signed.offer.author for one in brought(bench, 5)}, "it has fetched that one"
+    assert identity(3).peer not in {one.signed.offer.author for one in brought(bench, 5)}, (
+        "it has fetched that one"
+    )
 
 
 def test_who_was_away_is_told_what_came_meanwhile() -> None:
@@ -158,9 +201,15 @@ def test_who_was_away_is_told_what_came_meanwhile() -> None:
     bench.say(5, WasIsolated(100))
     assert [one.signed.offer.author for one in brought(bench, 5)] == [identity(3).peer]
     bench.say(5, WasIsolated(10_000))
-    assert [one.signed.offer.author for one in brought(bench, 5)] == [identity(2).peer, identity(1).peer], "no offer twice"
+    assert [one.signed.offer.author for one in brought(bench, 5)] == [
+        identity(2).peer,
+        identity(1).peer,
+    ], "no offer twice"
     bench.say(1, WasIsolated(10_000))
-    assert {one.signed.offer.author for one in brought(bench, 1)} == {identity(2).peer, identity(3).peer}
+    assert {one.signed.offer.author for one in brought(bench, 1)} == {
+        identity(2).peer,
+        identity(3).peer,
+    }
     bench.open(6)
     bench.say(6, WasIsolated(10_000))
     assert not bench.said(6) or len(brought(bench, 6)) <= LAPTOP.carry_offers_max
@@ -181,7 +230,7 @@ def test_among_those_who_reach_each_other_a_few_copies_will_do() -> None:
     assert offered == [10, 11, 12, 13], "the first three while we were still short of peers"
 
 
-# --- bounds ----------------------------------------------------------------------------------------------------------------
+# --- bounds ---------------------------------------------------------------------------------------
 
 
 def test_made_up_names_push_nothing_out_that_members_gave() -> None:
@@ -192,7 +241,10 @@ def test_made_up_names_push_nothing_out_that_members_gave() -> None:
         bench.say(1, carried(offer_of(name, 1), 0), after=0.05)
         assert not [m for m in bench.said(1) if isinstance(m, Want)]
     bench.round("mine")
-    assert {one.author for one in gossip_mode(bench.core)._store_and_forward.offers} == {identity(2).peer, identity(50).peer}
+    assert {one.author for one in gossip_mode(bench.core)._store_and_forward.offers} == {
+        identity(2).peer,
+        identity(50).peer,
+    }
     check_tables(bench.core)
 
 
@@ -203,7 +255,16 @@ def test_bytes_are_bounded_too_and_large_models_are_not_carried_at_all() -> None
     for name in range(4):
         bench.round(name)
     assert bench.gossip.carried == 2
-    assert len([d for d in Bench.of(fx.Discard, bench.all) if d.digest in {digest_of((n, 1)) for n in (1, 2)}]) == 2
+    assert (
+        len(
+            [
+                d
+                for d in Bench.of(fx.Discard, bench.all)
+                if d.digest in {digest_of((n, 1)) for n in (1, 2)}
+            ]
+        )
+        == 2
+    )
     small = together(1, limits=replace(LAPTOP, carry_bytes_max=999))
     fetch(small, 1, 1)
     assert small.gossip.carried == 0
@@ -219,7 +280,7 @@ def test_the_newest_of_each_author_is_carried() -> None:
     assert held <= {d.digest for d in Bench.of(fx.Discard, bench.all)}
 
 
-# --- age -------------------------------------------------------------------------------------------------------------------
+# --- age ------------------------------------------------------------------------------------------
 
 
 def test_what_was_on_its_way_for_too_long_is_dropped_and_refused() -> None:
@@ -263,11 +324,13 @@ def test_what_waits_to_be_merged_grows_old_as_well() -> None:
     assert not Bench.of(fx.Merge, bench.train("mine"))
 
 
-# --- the ledger mode --------------------------------------------------------------------------------------------------
+# --- the ledger mode ------------------------------------------------------------------------------
 
 
 def test_a_ledger_entry_reaches_a_node_with_no_path_at_any_single_moment() -> None:
-    """The ledger carries itself: two who meet compare theirs, and whoever lacks entries asks, whosoever they are."""
+    """The ledger carries itself: two who meet compare theirs, and whoever lacks entries asks,
+    whosoever they are.
+    """
     swarm = LedgerSwarm({i: ledger_core(i, cycle_s=2.0) for i in range(4)}, seed=1)
     swarm.join()
     swarm.run(5)

@@ -1,4 +1,6 @@
-"""What each model counts in a merge, and how old it makes ours: by age, and by no single voice's claim of it."""
+"""What each model counts in a merge, and how old it makes ours: by age, and by no single voice's
+claim of it.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +10,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pnode.protocols.gossip.weights import CATCH_UP, NEWCOMER_AGE, OLDER, PEERS_HEARD, HeardAges, merge_weights
+from p2pnode.protocols.gossip.weights import (
+    CATCH_UP,
+    NEWCOMER_AGE,
+    OLDER,
+    PEERS_HEARD,
+    HeardAges,
+    merge_weights,
+)
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import LAPTOP
 
@@ -18,10 +27,16 @@ ages = st.integers(0, 1 << 48)
 LIE = 1 << 48
 
 
-def share(own: int, *received: int, usual: int | None = None, self_weight: float | None = None) -> float:
-    """The share in a merge of an own model of this age, where peers say of theirs what `usual` is, or those received."""
+def share(
+    own: int, *received: int, usual: int | None = None, self_weight: float | None = None
+) -> float:
+    """The share in a merge of an own model of this age, where peers say of theirs what `usual` is,
+    or those received.
+    """
     said = heard(*received).usual(own) if usual is None else usual
-    mine, weights = merge_weights(own, received, said, own, ratio_max=RATIO, own_share_min=SHARE, self_weight=self_weight)
+    mine, weights = merge_weights(
+        own, received, said, own, ratio_max=RATIO, own_share_min=SHARE, self_weight=self_weight
+    )
     return mine / (mine + math.fsum(weights))
 
 
@@ -34,7 +49,9 @@ def heard(*ages: int) -> HeardAges:
 
 
 def test_a_model_counts_by_its_age_and_no_more_than_ours() -> None:
-    found = merge_weights(1000, [1500, 500, 10, LIE], 1000, 1000, ratio_max=RATIO, own_share_min=SHARE)
+    found = merge_weights(
+        1000, [1500, 500, 10, LIE], 1000, 1000, ratio_max=RATIO, own_share_min=SHARE
+    )
     assert found == (1, [1, 0.5, 0.01, 1])
     assert share(0, 0) == 0.5  # nobody has seen anything
 
@@ -52,17 +69,25 @@ def test_a_newcomer_takes_over_what_most_others_know_and_never_what_one_claims()
     assert share(newcomer, *[old] * 4) == pytest.approx(1 / (1 + 4 * RATIO))
     assert share(newcomer, old) == share(newcomer, LIE) == 0.5
     assert share(newcomer, LIE, usual=old) == 0.5, "alone in a merge"
-    _, weights = merge_weights(newcomer, [LIE, old, old], old, newcomer, ratio_max=RATIO, own_share_min=SHARE)
+    _, weights = merge_weights(
+        newcomer, [LIE, old, old], old, newcomer, ratio_max=RATIO, own_share_min=SHARE
+    )
     assert weights[0] == weights[1], "an attacker among them counts as one of them"
-    assert share(newcomer, LIE, LIE, usual=heard(LIE, LIE, 99, 99, 99).usual(99)) == pytest.approx(1 / 3)
+    assert share(newcomer, LIE, LIE, usual=heard(LIE, LIE, 99, 99, 99).usual(99)) == pytest.approx(
+        1 / 3
+    )
 
 
 def test_who_has_believed_a_lie_about_ages_still_hears_honest_models() -> None:
-    """Four of five neighbors lie, so our own age is what they say; but no honest model is staler for that."""
+    """Four of five neighbors lie, so our own age is what they say; but no honest model is staler
+    for that.
+    """
     found = merge_weights(LIE, [300, LIE, 30], LIE, 300, ratio_max=RATIO, own_share_min=SHARE)
     assert found == (1, [1, 1, 0.1])
     _, [newcomer] = merge_weights(100_000, [10], 100_000, 20, ratio_max=RATIO, own_share_min=SHARE)
-    assert newcomer == 10 / NEWCOMER_AGE, "and who has just taken over an old model isn't spoiled by a fresh one"
+    assert newcomer == 10 / NEWCOMER_AGE, (
+        "and who has just taken over an old model isn't spoiled by a fresh one"
+    )
 
 
 def test_a_fixed_share_is_kept_whatever_ages_are() -> None:
@@ -79,7 +104,9 @@ def test_a_merged_model_is_as_old_as_most_peers_say() -> None:
 
 
 def test_two_attackers_among_five_peers_make_nobody_old() -> None:
-    """They can only double the pace, and what goes by age, as learning rates do, comes twice as soon at most."""
+    """They can only double the pace, and what goes by age, as learning rates do, comes twice as
+    soon at most.
+    """
     ages = heard(LIE, LIE, 100, 100, 100)
     own = 100
     for _ in range(10):
@@ -108,8 +135,12 @@ def test_only_the_latest_word_of_the_latest_peers_counts() -> None:
 
 
 @given(ages, st.lists(ages, min_size=1, max_size=8), ages, ages, st.none() | st.floats(0.01, 0.99))
-def test_weights_are_usable_and_bounded(own: int, received: list[int], usual: int, done: int, fixed: float | None) -> None:
-    mine, weights = merge_weights(own, received, usual, done, ratio_max=RATIO, own_share_min=SHARE, self_weight=fixed)
+def test_weights_are_usable_and_bounded(
+    own: int, received: list[int], usual: int, done: int, fixed: float | None
+) -> None:
+    mine, weights = merge_weights(
+        own, received, usual, done, ratio_max=RATIO, own_share_min=SHARE, self_weight=fixed
+    )
     assert all(math.isfinite(weight) and weight > 0 for weight in (mine, *weights))
     assert max(weights) <= (RATIO if usual > own < NEWCOMER_AGE else 1)
     if fixed is None:

@@ -1,4 +1,6 @@
-"""One author's log: what covers what, hashes of prefixes, and what is left after cuts and convictions."""
+"""One author's log: what covers what, hashes of prefixes, and what is left after cuts and
+convictions.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +11,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pnode.protocols.ledger.author_log import HEAD_BYTES, LOG_CONTEXT, SIZE_BYTES, AuthorLog, first_difference, size_before
+from p2pnode.protocols.ledger.author_log import (
+    HEAD_BYTES,
+    LOG_CONTEXT,
+    SIZE_BYTES,
+    AuthorLog,
+    first_difference,
+    size_before,
+)
 from p2pnode.protocols.spsa.codes import LOG_BLOCK as BLOCK
 from p2pnode.protocols.wire.entries import PrefixHash
 from tests.support.ledgers import SCOPE, codes_of, identity
@@ -27,12 +36,16 @@ def linked(link: bytes, codes: bytes) -> bytes:
     """The link of a chain after these entries."""
     for code in codes:
         total = size_before(link) + code
-        link = sha256(link + bytes([code])).digest()[:-SIZE_BYTES] + total.to_bytes(SIZE_BYTES, "big")
+        link = sha256(link + bytes([code])).digest()[:-SIZE_BYTES] + total.to_bytes(
+            SIZE_BYTES, "big"
+        )
     return link
 
 
 def log_of(*runs: tuple[int, int], width: int = 1) -> AuthorLog:
-    """A log of CODES (each repeated `width` times) in these runs, each from `first` to before `last`."""
+    """A log of CODES (each repeated `width` times) in these runs, each from `first` to before
+    `last`.
+    """
     log = AuthorLog(SCOPE, ME, width, BLOCK, sizes)
     for first, last in runs:
         log.extend(first, wide(first, last, width), b"%064d" % last)
@@ -47,7 +60,7 @@ def ranges(log: AuthorLog, first: int = 0) -> list[tuple[int, int]]:
     return [(run.first, run.last) for run in log.batches_from(first)]
 
 
-# --- hashes ----------------------------------------------------------------------------------------------------------------
+# --- hashes ---------------------------------------------------------------------------------------
 
 
 def test_chain_and_head_are_what_is_written_down() -> None:
@@ -84,18 +97,24 @@ def test_heads_above_a_cut_stay_what_they_were() -> None:
             log.chain_at(count)
 
 
-@given(st.binary(min_size=1, max_size=40).flatmap(lambda one: st.tuples(st.just(one), st.lists(st.integers(0, len(one) - 1)))))
+@given(
+    st.binary(min_size=1, max_size=40).flatmap(
+        lambda one: st.tuples(st.just(one), st.lists(st.integers(0, len(one) - 1)))
+    )
+)
 def test_the_first_difference_is_the_first(example: tuple[bytes, list[int]]) -> None:
     one, places = example
     other = bytearray(one)
     for place in set(places):
         other[place] ^= 1
     assert first_difference(one, bytes(other), 7, 1) == (7 + min(places) if places else None)
-    wide_one, wide_other = (b"".join(b"\0\0\0" + bytes([b]) for b in codes) for codes in (one, other))
+    wide_one, wide_other = (
+        b"".join(b"\0\0\0" + bytes([b]) for b in codes) for codes in (one, other)
+    )
     assert first_difference(wide_one, wide_other, 7, 4) == (7 + min(places) if places else None)
 
 
-# --- runs ------------------------------------------------------------------------------------------------------------------
+# --- runs -----------------------------------------------------------------------------------------
 
 
 def test_only_as_many_runs_are_kept_as_cover_the_entries() -> None:
@@ -112,7 +131,11 @@ def test_only_as_many_runs_are_kept_as_cover_the_entries() -> None:
 def test_a_run_that_holds_others_takes_their_place() -> None:
     assert ranges(log_of((0, 10), (10, 20), (20, 30), (0, 40))) == [(0, 40)]
     assert ranges(log_of((0, 10), (10, 20), (20, 30), (15, 40))) == [(0, 10), (10, 20), (15, 40)]
-    assert ranges(log_of((0, 10), (10, 20), (20, 30), (30, 40)), 19) == [(10, 20), (20, 30), (30, 40)]
+    assert ranges(log_of((0, 10), (10, 20), (20, 30), (30, 40)), 19) == [
+        (10, 20),
+        (20, 30),
+        (30, 40),
+    ]
     assert ranges(log_of((0, 10)), 10) == []
 
 
@@ -138,7 +161,7 @@ def test_differences_are_found_wherever_both_have_something() -> None:
         assert log.difference(50, bytes(codes)) == step
 
 
-# --- endings ---------------------------------------------------------------------------------------------------------------
+# --- endings --------------------------------------------------------------------------------------
 
 
 def test_a_conviction_ends_the_log_at_a_block() -> None:

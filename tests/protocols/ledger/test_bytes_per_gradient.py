@@ -14,8 +14,11 @@ from tests.support.ledger_swarm import LedgerSwarm, ledger_core
 
 @pytest.mark.long
 @pytest.mark.parametrize(("nodes", "size", "seconds"), [(8, 256, 30), (8, 16, 10)])
-def test_bytes_of_a_gradient(nodes: int, size: int, seconds: int, record_property: Callable[[str, object], None]) -> None:
-    """All control frames and 40 bytes for each, by new entries and active links, once trees have been found.
+def test_bytes_of_a_gradient(
+    nodes: int, size: int, seconds: int, record_property: Callable[[str, object], None]
+) -> None:
+    """All control frames and 40 bytes for each, by new entries and active links, once trees have
+    been found.
 
     `python -m pytest -s tests/protocols/ledger/test_bytes_per_gradient.py` prints the figures.
     """
@@ -43,7 +46,10 @@ def test_bytes_of_a_gradient(nodes: int, size: int, seconds: int, record_propert
     }
     for name, value in figures.items():
         record_property(name, round(value, 4))
-    print(f"{nodes} nodes, runs of {size}:", *(f"{name} {value:.3f}" for name, value in figures.items()))
+    print(
+        f"{nodes} nodes, runs of {size}:",
+        *(f"{name} {value:.3f}" for name, value in figures.items()),
+    )
     assert figures["both_ways_a_link"] < (2 if size == 256 else 8)
     assert figures["busiest_link"] < (2 if size == 256 else 12)
     assert figures["copies"] < 0.1
@@ -63,10 +69,14 @@ def test_models_and_scalars_side_by_side() -> None:
 
 
 def test_without_models_nobody_trains_offers_or_wants() -> None:
-    swarm = LedgerSwarm({0: ledger_core(0), 1: ledger_core(1), 2: ledger_core(2, models=True)}, train=True)
+    swarm = LedgerSwarm(
+        {0: ledger_core(0), 1: ledger_core(1), 2: ledger_core(2, models=True)}, train=True
+    )
     swarm.join()
     swarm.run(10)
     seen: list[Any] = [core.snapshot(swarm.now) for core in swarm.cores.values()]
     assert [one.sequence > 0 for one in seen] == [False, False, True]
     assert seen[0].of(GossipStatus) is None
-    assert not any(one.faults or one.fetches for one in seen), "an offer of a model is nobody's fault"
+    assert not any(one.faults or one.fetches for one in seen), (
+        "an offer of a model is nobody's fault"
+    )

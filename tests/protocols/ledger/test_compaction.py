@@ -1,4 +1,6 @@
-"""Cuts and snapshots: what everybody has is forgotten, who was away comes back, and no attacker can take anything from anybody."""
+"""Cuts and snapshots: what everybody has is forgotten, who was away comes back, and no attacker can
+take anything from anybody.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,12 @@ import pytest
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.api.turn import Turn
-from p2pnode.protocols.ledger.messages import LogPosition, SnapshotOffer, StableFrontier, VersionVector
+from p2pnode.protocols.ledger.messages import (
+    LogPosition,
+    SnapshotOffer,
+    StableFrontier,
+    VersionVector,
+)
 from p2pnode.protocols.ledger.settings import ScalarsSettings
 from p2pnode.protocols.transfer.transfers import blob_frames
 from p2pnode.protocols.wire.codec import encode
@@ -24,7 +31,10 @@ LIMITS = small()
 
 
 def swarm_of(count: int, *, limits: Any = LIMITS, **options: Any) -> LedgerSwarm:
-    swarm = LedgerSwarm({i: ledger_core(i, limits=limits, run_entries=32, run_s=1.0) for i in range(count)}, **options)
+    swarm = LedgerSwarm(
+        {i: ledger_core(i, limits=limits, run_entries=32, run_s=1.0) for i in range(count)},
+        **options,
+    )
     swarm.join()
     return swarm
 
@@ -56,7 +66,9 @@ def test_what_everybody_has_is_cut_and_nobody_who_contributed_needs_a_snapshot()
 @pytest.mark.long
 def test_who_was_away_for_too_long_returns_by_snapshot_and_brings_what_he_made_alone() -> None:
     limits = replace(LIMITS, away_s_max=20.0)
-    swarm = LedgerSwarm({i: ledger_core(i, limits=limits, run_entries=32, run_s=1.0) for i in range(4)})
+    swarm = LedgerSwarm(
+        {i: ledger_core(i, limits=limits, run_entries=32, run_s=1.0) for i in range(4)}
+    )
     swarm.join()
     swarm.run(10)
     swarm.part((0, 1, 2), (3,))
@@ -171,8 +183,14 @@ def test_a_swarm_that_is_full_cuts_without_those_who_are_away() -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("full", [False, True])
 def test_halves_that_are_apart_for_long_lose_nothing(full: bool) -> None:
-    limits = replace(LIMITS, away_s_max=20.0, **({"ledger_bytes_max": 60_000, "cut_entries_min": 1 << 30} if full else {}))
-    swarm = LedgerSwarm({i: ledger_core(i, limits=limits, run_entries=32, run_s=1.0) for i in range(4)})
+    limits = replace(
+        LIMITS,
+        away_s_max=20.0,
+        **({"ledger_bytes_max": 60_000, "cut_entries_min": 1 << 30} if full else {}),
+    )
+    swarm = LedgerSwarm(
+        {i: ledger_core(i, limits=limits, run_entries=32, run_s=1.0) for i in range(4)}
+    )
     swarm.join()
     swarm.run(10)
     before = [one.cut_entries for one in swarm.statuses()]
@@ -184,7 +202,9 @@ def test_halves_that_are_apart_for_long_lose_nothing(full: bool) -> None:
     swarm.pause()
     swarm.settle(60)
     assert len({one.ledger for one in swarm.statuses()}) == 1
-    assert swarm.status(0).entries == len(swarm.said), "what either half has learned is in the sum of all"
+    assert swarm.status(0).entries == len(swarm.said), (
+        "what either half has learned is in the sum of all"
+    )
     assert all(one.cut_entries > 0 for one in swarm.statuses()), "and together they cut again"
 
 
@@ -194,7 +214,9 @@ def test_a_snapshot_that_cannot_be_used_is_not_asked_for_again() -> None:
     swarm.crash(3)
     swarm.run(40)
     swarm.restart(3, limits=LIMITS, run_entries=32, run_s=1.0)
-    swarm._adopt = lambda number, digest: swarm._job(number, 0.1, ev.Adopted((), "it isn't of our schema"))  # type: ignore[method-assign]
+    swarm._adopt = lambda number, digest: swarm._job(
+        number, 0.1, ev.Adopted((), "it isn't of our schema")
+    )  # type: ignore[method-assign]
     swarm.run(40)
     digests = [effect.digest for _, _, effect in swarm.trace or () if isinstance(effect, fx.Adopt)]
     assert len(digests) == len(set(digests))
@@ -205,9 +227,13 @@ def test_a_snapshot_that_cannot_be_used_is_not_asked_for_again() -> None:
 
 @pytest.mark.long
 def test_a_disk_without_room_for_snapshots_keeps_nobody_from_learning() -> None:
-    """Neither one's own, nor one that is to be adopted: both are asked for again, now and then, until there is room."""
+    """Neither one's own, nor one that is to be adopted: both are asked for again, now and then,
+    until there is room.
+    """
     limits = replace(LIMITS, away_s_max=20.0, snapshot_again_s=15.0)
-    swarm = LedgerSwarm({i: ledger_core(i, limits=limits, run_entries=32, run_s=1.0) for i in range(4)})
+    swarm = LedgerSwarm(
+        {i: ledger_core(i, limits=limits, run_entries=32, run_s=1.0) for i in range(4)}
+    )
     swarm.join()
     compact = swarm._compact
     adopt = swarm._adopt
@@ -255,7 +281,9 @@ def test_a_disk_without_room_for_snapshots_keeps_nobody_from_learning() -> None:
     swarm.pause()
     swarm.settle(60)
     assert swarm.status(0).entries == len(swarm.said), "nothing was lost"
-    assert not any("TRANSFER_FAILED" in key for key in swarm.counts), "no snapshot was blamed for our disk"
+    assert not any("TRANSFER_FAILED" in key for key in swarm.counts), (
+        "no snapshot was blamed for our disk"
+    )
 
 
 def test_a_snapshot_that_nobody_has_any_more_gives_way_to_a_newer_one() -> None:
@@ -267,7 +295,12 @@ def test_a_snapshot_that_nobody_has_any_more_gives_way_to_a_newer_one() -> None:
 
     def offered(name: str) -> None:
         for number in (1, 2):
-            bench.say(number, VersionVector((AuthorSummary(bytes(range(20)), 256, 512, bytes(16)),), more=False, answer=True))
+            bench.say(
+                number,
+                VersionVector(
+                    (AuthorSummary(bytes(range(20)), 256, 512, bytes(16)),), more=False, answer=True
+                ),
+            )
         for number in (1, 2):
             bench.say(number, SnapshotOffer(digest_of(name, size), size, 256))
 
@@ -280,7 +313,11 @@ def test_a_snapshot_that_nobody_has_any_more_gives_way_to_a_newer_one() -> None:
             bench.say(number, Ping(1))
         bench.wait(4.0)
         offered("new")
-    assert any(want.digest == digest_of("new", size) for want in bench.said(1, bench.all) if isinstance(want, Want))
+    assert any(
+        want.digest == digest_of("new", size)
+        for want in bench.said(1, bench.all)
+        if isinstance(want, Want)
+    )
 
 
 def test_a_peer_comes_back_in_the_middle_of_a_snapshot_where_models_are_exchanged_too() -> None:
@@ -289,13 +326,20 @@ def test_a_peer_comes_back_in_the_middle_of_a_snapshot_where_models_are_exchange
     bench = Bench(scalars=ScalarsSettings("log"), models=True)
     bench.tick()
     bench.befriend(1)
-    bench.say(1, VersionVector((AuthorSummary(bytes(range(20)), 256, 512, bytes(16)),), more=False, answer=True))
+    bench.say(
+        1,
+        VersionVector(
+            (AuthorSummary(bytes(range(20)), 256, 512, bytes(16)),), more=False, answer=True
+        ),
+    )
     bench.say(1, SnapshotOffer(digest_of("cut", size), size, 256))
     bench.chunk(1, "cut", 0, size)
     bench.down(1)
     before = len(bench.all)
     bench.befriend(1)
-    assert any(isinstance(one, Want) for one in bench.said(1, bench.all[before:])), "it goes on with what is missing"
+    assert any(isinstance(one, Want) for one in bench.said(1, bench.all[before:])), (
+        "it goes on with what is missing"
+    )
     bench.chunk(1, "cut", 1, size)
     bench.chunk(1, "cut", 2, size)
     assert bench.ledger.snapshots.wanted == digest_of("cut", size)
@@ -303,13 +347,20 @@ def test_a_peer_comes_back_in_the_middle_of_a_snapshot_where_models_are_exchange
 
 def offer_a_snapshot(bench: Bench, name: str, size: int) -> None:
     """Peer 1 has compacted what the node lacks, and both peers have this snapshot."""
-    bench.say(1, VersionVector((AuthorSummary(bytes(range(20)), 256, 512, bytes(16)),), more=False, answer=True))
+    bench.say(
+        1,
+        VersionVector(
+            (AuthorSummary(bytes(range(20)), 256, 512, bytes(16)),), more=False, answer=True
+        ),
+    )
     for number in (1, 2):
         bench.say(number, SnapshotOffer(digest_of(name, size), size, 256))
 
 
 def test_half_a_snapshot_is_no_model() -> None:
-    """Whoever offers a snapshot as a model, while it is on its way here, must not have us merge what isn't whole."""
+    """Whoever offers a snapshot as a model, while it is on its way here, must not have us merge
+    what isn't whole.
+    """
     size = 3 * CHUNK_BYTES
     bench = Bench(scalars=ScalarsSettings("log"), size=size)
     bench.tick()
@@ -334,7 +385,9 @@ def test_half_a_model_is_no_snapshot() -> None:
 
 @pytest.mark.long
 def test_a_disk_of_before_the_last_cut_forks_nobody() -> None:
-    """Peers hold what the node has signed since, the first of it in a snapshot; until it has that, it signs nothing."""
+    """Peers hold what the node has signed since, the first of it in a snapshot; until it has that,
+    it signs nothing.
+    """
     options = {"limits": LIMITS, "run_entries": 32, "run_s": 1.0}
     swarm = swarm_of(4)
     swarm.run(20)
@@ -357,13 +410,20 @@ def test_a_disk_of_before_the_last_cut_forks_nobody() -> None:
 
 @pytest.mark.long
 def test_a_snapshot_may_take_as_long_as_a_model() -> None:
-    """Over 64 kbit/s 32 MB take more than an hour; what was begun again after that would never be here."""
+    """Over 64 kbit/s 32 MB take more than an hour; what was begun again after that would never be
+    here.
+    """
     data = bytes(130 * CHUNK_BYTES)
     tree = Tree.of(data)
     bench = Bench(scalars=ScalarsSettings("log"), models=False)
     bench.tick()
     bench.befriend(1)
-    bench.say(1, VersionVector((AuthorSummary(bytes(range(20)), 256, 512, bytes(16)),), more=False, answer=True))
+    bench.say(
+        1,
+        VersionVector(
+            (AuthorSummary(bytes(range(20)), 256, 512, bytes(16)),), more=False, answer=True
+        ),
+    )
     bench.say(1, SnapshotOffer(tree.digest, len(data), 256))
     for frame in blob_frames(tree.digest, data, tree, 0, 130):
         for _ in range(8):

@@ -1,4 +1,5 @@
-"""The promise of the ledger mode: the same entries give the same ledger and the same bits, whatever happened on the way.
+"""The promise of the ledger mode: the same entries give the same ledger and the same bits, whatever
+happened on the way.
 
 Examples are short programs of bytes, which Hypothesis makes and shrinks. The full form:
 `LEDGER_EXAMPLES=10000 pytest --timeout 0`.
@@ -16,7 +17,15 @@ from hypothesis import strategies as st
 from p2pnode.protocols.ledger.ledger import Change
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash, SignedBatch
 from p2pnode.protocols.wire.identity import LogId, PeerId
-from tests.support.ledgers import RECIPE, Replica, check_equal, codes_of, log_of, meet_until_quiet, run_of
+from tests.support.ledgers import (
+    RECIPE,
+    Replica,
+    check_equal,
+    codes_of,
+    log_of,
+    meet_until_quiet,
+    run_of,
+)
 
 EXAMPLES = int(os.environ.get("LEDGER_EXAMPLES", "12"))
 FULLY = settings(max_examples=EXAMPLES, deadline=None, suppress_health_check=list(HealthCheck))
@@ -63,13 +72,18 @@ def common_cut(replicas: list[Replica]) -> dict[LogId, int]:
 
 
 def in_line(cut: tuple[PrefixHash, ...], cuts: list[tuple[PrefixHash, ...]]) -> bool:
-    """Whether of this cut and any other one is ahead, and both are of the same logs: what a swarm has to hold."""
+    """Whether of this cut and any other one is ahead, and both are of the same logs: what a swarm
+    has to hold.
+    """
     here = {mark.log: mark for mark in cut}
     for other in cuts:
         there = {mark.log: mark for mark in other}
         signs = {_count(here, author) - _count(there, author) for author in here | there}
         shared = here.keys() & there.keys()
-        clash = any(here[author].count == there[author].count and here[author] != there[author] for author in shared)
+        clash = any(
+            here[author].count == there[author].count and here[author] != there[author]
+            for author in shared
+        )
         if clash or (min(signs, default=0) < 0 < max(signs, default=0)):
             return False
     return True
@@ -83,8 +97,16 @@ def _count(marks: dict[PeerId, PrefixHash], author: PeerId) -> int:
 @given(st.binary(min_size=40, max_size=240))
 def test_any_order_any_split_any_repetition_gives_the_same_bits(data: bytes) -> None:
     program = Program(data)
-    lengths = {number: LENGTHS[program.choose(len(LENGTHS))] + program.choose(2) * 240 for number in AUTHORS}
-    runs = [run for number in AUTHORS for _ in range(2) for run in splits(number, lengths[number], program)]
+    lengths = {
+        number: LENGTHS[program.choose(len(LENGTHS))] + program.choose(2) * 240
+        for number in AUTHORS
+    }
+    runs = [
+        run
+        for number in AUTHORS
+        for _ in range(2)
+        for run in splits(number, lengths[number], program)
+    ]
     replicas = [Replica(number) for number in REPLICAS]
     while not program.over:
         replica = replicas[program.choose(len(replicas))]
@@ -95,7 +117,11 @@ def test_any_order_any_split_any_repetition_gives_the_same_bits(data: bytes) -> 
                 replica.compact(replica.ledger.cut_at(common_cut(replicas)))
             case 2 | 3:
                 snapshot = replicas[program.choose(len(replicas))].snapshot
-                assert snapshot is None or replica.adopt(snapshot) or replica.ledger.refusal(snapshot.cut) == "behind ours"
+                assert (
+                    snapshot is None
+                    or replica.adopt(snapshot)
+                    or replica.ledger.refusal(snapshot.cut) == "behind ours"
+                )
             case 4 | 5 | 6:
                 number = AUTHORS[program.choose(len(AUTHORS))]
                 replica.hear(*(run for run in runs if run.log == log_of(number)))
@@ -107,12 +133,21 @@ def test_any_order_any_split_any_repetition_gives_the_same_bits(data: bytes) -> 
         assert replica.ledger.entries == sum(lengths.values())
     check_equal(replicas)
     whole = Replica(9)
-    whole.take(Change(tuple(EntryRange(log_of(number), 0, codes_of(number, 0, lengths[number])) for number in AUTHORS)))
+    whole.take(
+        Change(
+            tuple(
+                EntryRange(log_of(number), 0, codes_of(number, 0, lengths[number]))
+                for number in AUTHORS
+            )
+        )
+    )
     assert whole.sums.digest() == replicas[0].sums.digest()
 
 
 def lie(replica: Replica, number: int, program: Program) -> SignedBatch:
-    """A run of an attacker that goes on where a replica has ended, or goes back; one of a few versions from some step on."""
+    """A run of an attacker that goes on where a replica has ended, or goes back; one of a few
+    versions from some step on.
+    """
     length = LENGTHS[program.choose(len(LENGTHS))]
     version = max(0, program.choose(12) - 8)
     end = replica.ledger.counts().get(log_of(number), 0)
@@ -126,7 +161,9 @@ def lie(replica: Replica, number: int, program: Program) -> SignedBatch:
 
 @FULLY
 @given(st.binary(min_size=40, max_size=240))
-def test_whatever_attackers_sign_all_end_with_the_same_and_no_honest_entry_is_lost(data: bytes) -> None:
+def test_whatever_attackers_sign_all_end_with_the_same_and_no_honest_entry_is_lost(
+    data: bytes,
+) -> None:
     program = Program(data)
     replicas = [Replica(number) for number in REPLICAS]
     said: dict[PeerId, list[SignedBatch]] = {replica.peer: [] for replica in replicas}
@@ -153,7 +190,9 @@ def test_whatever_attackers_sign_all_end_with_the_same_and_no_honest_entry_is_lo
             case 2:
                 replica.ask(replicas[program.choose(len(replicas))])
             case 3:
-                replica.probe(codes_of(9, 0, LENGTHS[program.choose(len(LENGTHS))], program.choose(8)))
+                replica.probe(
+                    codes_of(9, 0, LENGTHS[program.choose(len(LENGTHS))], program.choose(8))
+                )
             case 4:
                 say(replica, replica.ledger.next_step - program.choose(3), 1 + program.choose(300))
             case 5:
@@ -169,5 +208,7 @@ def test_whatever_attackers_sign_all_end_with_the_same_and_no_honest_entry_is_lo
         assert replicas[0].ledger.counts().get(log, 0) == len(codes)
         for replica in replicas:
             base = {mark.log: mark.count for mark in replica.ledger.cut}.get(log, 0)
-            held = b"".join(span.codes for span in replica.ledger.ranges_after({}) if span.log == log)
+            held = b"".join(
+                span.codes for span in replica.ledger.ranges_after({}) if span.log == log
+            )
             assert held == codes[base:]

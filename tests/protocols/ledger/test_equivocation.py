@@ -1,4 +1,6 @@
-"""Authors who say two things of one step: what is proof, what it voids, and that all come to the same."""
+"""Authors who say two things of one step: what is proof, what it voids, and that all come to the
+same.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,7 @@ from p2pnode.protocols.wire.codec import PENALTY_SIGNATURE
 from p2pnode.protocols.wire.entries import EntryRange, EquivocationProof, SignedBatch
 from tests.support.ledgers import ALICE, BOB, FULL, codes_of, fault, forged, ledger_of, other, run
 
-# --- forks -----------------------------------------------------------------------------------------------------------------
+# --- forks ----------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -25,7 +27,9 @@ from tests.support.ledgers import ALICE, BOB, FULL, codes_of, fault, forged, led
         (other(200, 300, 255), 0),
     ],
 )
-def test_two_things_of_one_step_void_what_follows_from_the_block_on(lie: SignedBatch, count: int) -> None:
+def test_two_things_of_one_step_void_what_follows_from_the_block_on(
+    lie: SignedBatch, count: int
+) -> None:
     ledger = ledger_of(run(2, 0, 300), run(2, 300, 600), run(3, 0, 50))
     change = ledger.add(lie, 0.0)
     assert ledger.counts() == ({ALICE: count, BOB: 50} if count else {BOB: 50})
@@ -45,7 +49,11 @@ def test_two_things_of_one_step_void_what_follows_from_the_block_on(lie: SignedB
 def test_what_is_void_stays_void_and_is_not_passed_on() -> None:
     ledger = ledger_of(run(2, 0, 300), run(2, 300, 600))
     ledger.add(other(0, 600, 580), 0.0)
-    assert [(one.first, one.count) for one in ledger.batches_from(ALICE, 0, FULL)] == [(0, 300), (300, 300)]  # signed as a whole
+    # Signed as a whole.
+    assert [(one.first, one.count) for one in ledger.batches_from(ALICE, 0, FULL)] == [
+        (0, 300),
+        (300, 300),
+    ]
     ledger.add(other(0, 600, 290), 0.0)
     assert [(one.first, one.count) for one in ledger.batches_from(ALICE, 0, FULL)] == [(0, 300)]
     assert ledger.batches_from(ALICE, 256, FULL) == ()
@@ -104,7 +112,9 @@ def test_what_is_in_a_snapshot_stays_whoever_signed_it() -> None:
     early = ledger_of(run(2, 0, 1000))
     late.compact((late.prefix_at(ALICE, 512),))
     early.add(other(0, 1000, 3), 0.0)
-    assert late.convict(early.proofs[0]).retract == (EntryRange(ALICE, 512, codes_of(2, 512, 1000)),)
+    assert late.convict(early.proofs[0]).retract == (
+        EntryRange(ALICE, 512, codes_of(2, 512, 1000)),
+    )
     assert (early.counts(), late.counts()) == ({}, {ALICE: 512})
     row = late.row(ALICE)
     assert row is not None

@@ -1,4 +1,6 @@
-"""What counts where members may lie: the same everywhere, whatever the order, and no more than others have made."""
+"""What counts where members may lie: the same everywhere, whatever the order, and no more than
+others have made.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,8 @@ from tests.support.ledgers import RECIPE, SCOPE, SWARM
 
 CODE = SparseCode(2000, byzantine_max=2)
 LIMITS = limits_for(CODE, LAPTOP)
-FIRST = int(np.searchsorted(LEVELS, CODE.size_min // CODE.values))  # one entry of a lower level counts whatever others do
+# One entry of a lower level counts whatever others do.
+FIRST = int(np.searchsorted(LEVELS, CODE.size_min // CODE.values))
 HIGHEST = CODE.levels - 1
 SMALL = FIRST - 1 - 8 * 6  # 64 of this level move the model as far as one of level FIRST - 1
 LATER = 1e9  # seconds: nothing comes too fast
@@ -40,7 +43,10 @@ def entry(level: int) -> bytes:
 
 def runs(author: int, levels: Sequence[int]) -> list[SignedBatch]:
     """A log of entries of these levels."""
-    return [sign_batch(identity(author), SCOPE, step, 1, CODE.pack(entry(level))) for step, level in enumerate(levels)]
+    return [
+        sign_batch(identity(author), SCOPE, step, 1, CODE.pack(entry(level)))
+        for step, level in enumerate(levels)
+    ]
 
 
 def ledger(*batches: SignedBatch) -> Ledger:
@@ -85,14 +91,21 @@ def test_who_makes_more_entries_than_others_waits_for_them(monkeypatch: pytest.M
     assert endless.entries == 8 + 100, "no more is kept of it"
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (1, 2, 3))])
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (1, 2, 3))]
+)
 def test_neither_order_nor_cuts_nor_attackers_leave_a_trace(seed: int) -> None:
     """1 s each: six authors, of whom two try everything, one of them with two logs."""
     draw = random.Random(seed)
     honest = [
-        runs(author, [min(HIGHEST, FIRST - 2 + step // 3) for step in range(draw.randrange(20, 40))]) for author in (1, 2, 3, 4)
+        runs(
+            author, [min(HIGHEST, FIRST - 2 + step // 3) for step in range(draw.randrange(20, 40))]
+        )
+        for author in (1, 2, 3, 4)
     ]
-    attackers = [runs(author, [draw.choice([0, FIRST, HIGHEST]) for _ in range(60)]) for author in (5, 6)]
+    attackers = [
+        runs(author, [draw.choice([0, FIRST, HIGHEST]) for _ in range(60)]) for author in (5, 6)
+    ]
     other = sign_batch(identity(6), SCOPE, 17, 1, CODE.pack(entry(draw.randrange(1, 200))))
     proof = EquivocationProof(attackers[1][17], other)
 
@@ -117,7 +130,9 @@ def test_neither_order_nor_cuts_nor_attackers_leave_a_trace(seed: int) -> None:
     again = Ledger(PeerId(bytes(32)), SCOPE, CODE, LIMITS, ledgers[0].cut)
     fill(again, said())
     again.convict(proof)
-    assert counted(ledgers[0]) == counted(again) == found[0], "a cut tells how large entries below it were"
+    assert counted(ledgers[0]) == counted(again) == found[0], (
+        "a cut tells how large entries below it were"
+    )
 
 
 def test_a_proof_lowers_no_limit_and_leaves_one_place_less_for_attackers() -> None:
@@ -135,11 +150,18 @@ def test_a_proof_lowers_no_limit_and_leaves_one_place_less_for_attackers() -> No
 def test_a_newcomer_gets_all_of_logs_that_need_each_other(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each author's later entries are larger than its first, and there are more than may wait."""
     monkeypatch.setattr(log_table, "WAITING_BYTES_MAX", 50 * (CODE.entry_bytes + SIZE_BYTES))
-    logs = [runs(author, [min(HIGHEST, FIRST + step // 20) for step in range(300)]) for author in (1, 2, 3)]
+    logs = [
+        runs(author, [min(HIGHEST, FIRST + step // 20) for step in range(300)])
+        for author in (1, 2, 3)
+    ]
     made = Ledger(PeerId(bytes(32)), SCOPE, CODE, LIMITS)
     while True:
         at = [made.counts().get(log_of(author), 0) for author in (1, 2, 3)]
-        wanted = [author for author in (1, 2, 3) if at[author - 1] < 300 and made.takes(log_of(author), at[author - 1])]
+        wanted = [
+            author
+            for author in (1, 2, 3)
+            if at[author - 1] < 300 and made.takes(log_of(author), at[author - 1])
+        ]
         if not wanted:
             break
         fill(made, logs[wanted[0] - 1][at[wanted[0] - 1] : at[wanted[0] - 1] + 30])
@@ -160,7 +182,9 @@ def test_our_own_entries_pass_the_same_gate() -> None:
 
 
 def test_who_has_moved_the_model_as_far_as_counts_waits_for_others() -> None:
-    """An attacker could else take the largest entry of a young model for ever, while those of others become small."""
+    """An attacker could else take the largest entry of a young model for ever, while those of
+    others become small.
+    """
     honest = [runs(author, [FIRST - 1, *[SMALL] * 16]) for author in (1, 2, 3)]
     attacker = runs(4, [FIRST - 1] * 17)
     assert counted(ledger(*honest[0], *honest[1], *honest[2], *attacker)) == [17, 17, 17, 2, 0, 0]
@@ -169,23 +193,33 @@ def test_who_has_moved_the_model_as_far_as_counts_waits_for_others() -> None:
     assert made.allowance()[0] == 0, "what there is room for would say nearly nothing"
 
 
-@pytest.mark.parametrize(("gone", "refused"), [(GONE_MAX, False), (GONE_MAX + 1, True), ((1 << 64) - 1, True)])
-def test_no_snapshot_says_that_an_author_has_gone_so_far_that_its_next_entry_is_too_much(gone: int, refused: bool) -> None:
-    """Nobody can check that number. Entries that came later raised an error, after each restart again."""
+@pytest.mark.parametrize(
+    ("gone", "refused"), [(GONE_MAX, False), (GONE_MAX + 1, True), ((1 << 64) - 1, True)]
+)
+def test_no_snapshot_says_that_an_author_has_gone_so_far_that_its_next_entry_is_too_much(
+    gone: int, refused: bool
+) -> None:
+    """Nobody can check that number.
+
+    Entries that came later raised an error, after each restart again.
+    """
     made = ledger()
     (author, *others) = (log_of(number) for number in range(1, 5))
     cut = tuple(
-        PrefixHash(one, CODE.log_block, bytes(24) + gone.to_bytes(SIZE_BYTES, "big")) for one in sorted((author, *others))
+        PrefixHash(one, CODE.log_block, bytes(24) + gone.to_bytes(SIZE_BYTES, "big"))
+        for one in sorted((author, *others))
     )
     assert bool(made.refusal(cut)) == refused
     if not refused:
         made.adopt(cut)
         levels = [HIGHEST] * (2 * CODE.log_block)
-        fill(made, [run for number in range(1, 5) for run in runs(number, levels)[CODE.log_block :]])
+        fill(
+            made, [run for number in range(1, 5) for run in runs(number, levels)[CODE.log_block :]]
+        )
         assert made.counted()[author] == CODE.log_block
 
 
-# --- scalars: what an author's entries are together is looked at ------------------------------------------------------------
+# --- scalars: what an author's entries are together is looked at ----------------------------------
 
 SCALARS = RECIPE.bounded(2)
 FEW = 50 * SCALARS.rule.size_max  # type: ignore[attr-defined]
@@ -204,10 +238,14 @@ def said(author: int, gradients: Sequence[float], draw: random.Random) -> list[S
 
 
 class Node:
-    """A ledger of scalars with the model that follows it, run by run, as a training process does."""
+    """A ledger of scalars with the model that follows it, run by run, as a training process
+    does.
+    """
 
     def __init__(self, *runs: SignedBatch, proofs: Sequence[EquivocationProof] = ()) -> None:
-        self.ledger = Ledger(PeerId(bytes(32)), SCOPE, SCALARS.rule, LAPTOP, runs=runs, proofs=proofs)
+        self.ledger = Ledger(
+            PeerId(bytes(32)), SCOPE, SCALARS.rule, LAPTOP, runs=runs, proofs=proofs
+        )
         self.model = SpsaModel(nn.Linear(9, 5), SCALARS, SWARM, log_id(PeerId(bytes(32)), 0))
         self.take(Change())
 
@@ -219,11 +257,15 @@ class Node:
     def hear(self, batches: Iterable[SignedBatch]) -> None:
         """Again and again until nothing is new."""
         left = list(batches)
-        while len(rest := [run for run in left if not self.take(self.ledger.add(run, 0.0))]) < len(left):
+        while len(rest := [run for run in left if not self.take(self.ledger.add(run, 0.0))]) < len(
+            left
+        ):
             left = rest
 
 
-def test_who_has_gone_further_than_others_by_many_or_large_scalars_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_who_has_gone_further_than_others_by_many_or_large_scalars_waits(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(SCALARS.rule, "size_min", FEW)
     draw = random.Random(0)
     attacker = log_of(4)
@@ -232,22 +274,40 @@ def test_who_has_gone_further_than_others_by_many_or_large_scalars_waits(monkeyp
     assert node.model.counts == {attacker: 50}
     for author in (1, 2):
         node.hear(said(author, [0.25] * 1000, draw))
-    assert node.model.counts[attacker] == 50 + 5 * (1000 * 33) // 4 // 129, "as far as the third of them has gone, and a quarter more"
+    assert node.model.counts[attacker] == 50 + 5 * (1000 * 33) // 4 // 129, (
+        "as far as the third of them has gone, and a quarter more"
+    )
     node.hear(said(3, [0.25, -0.25] * 600, draw))
     assert [node.model.counts[log_of(author)] for author in (1, 2, 3)] == [1000, 1000, 1200]
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (1, 2))])
-def test_sums_of_scalars_are_equal_whatever_order_runs_and_restarts(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (1, 2))]
+)
+def test_sums_of_scalars_are_equal_whatever_order_runs_and_restarts(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """1 s each: four honest authors and two attackers, of whom one forks its log."""
     monkeypatch.setattr(SCALARS.rule, "size_min", FEW)
     draw = random.Random(seed)
-    honest = [said(author, [draw.gauss(0, 0.5) for _ in range(draw.randrange(260, 500))], draw) for author in (1, 2, 3, 4)]
-    attackers = [said(author, [draw.choice([0.0, 1.0, -1.0]) for _ in range(1500)], draw) for author in (5, 6)]
+    honest = [
+        said(author, [draw.gauss(0, 0.5) for _ in range(draw.randrange(260, 500))], draw)
+        for author in (1, 2, 3, 4)
+    ]
+    attackers = [
+        said(author, [draw.choice([0.0, 1.0, -1.0]) for _ in range(1500)], draw)
+        for author in (5, 6)
+    ]
     forked = draw.choice(attackers[1][3:])
     proof = EquivocationProof(
         forked,
-        sign_batch(identity(6), SCOPE, forked.first, 1, bytes([1 + SCALARS.rule.unpack(forked.payload, forked.count)[0] % 9])),
+        sign_batch(
+            identity(6),
+            SCOPE,
+            forked.first,
+            1,
+            bytes([1 + SCALARS.rule.unpack(forked.payload, forked.count)[0] % 9]),
+        ),
     )
     batches = [run for log in (*honest, *attackers) for run in log]
     nodes = [Node() for _ in range(3)]
@@ -257,12 +317,20 @@ def test_sums_of_scalars_are_equal_whatever_order_runs_and_restarts(seed: int, m
         node.take(node.ledger.convict(proof))
         node.hear(batches)
     first = nodes[0]
-    logged = [run for author in first.ledger.logs for run in first.ledger.batches_from(author, 0, 1 << 40)]
+    logged = [
+        run for author in first.ledger.logs for run in first.ledger.batches_from(author, 0, 1 << 40)
+    ]
     nodes.append(Node(*logged, proofs=first.ledger.proofs))
-    assert len({node.ledger.digest for node in nodes}) == len({node.model.digest for node in nodes}) == 1
+    assert (
+        len({node.ledger.digest for node in nodes})
+        == len({node.model.digest for node in nodes})
+        == 1
+    )
     assert all(first.model.counts[log[0].log] == log[-1].first + log[-1].count for log in honest)
     assert first.model.counts[attackers[0][0].log] < 1000
     blocks = {author: count // 256 * 256 for author, count in first.ledger.counted().items()}
     first.ledger.compact(first.ledger.cut_at(blocks))
     first.take(Change())
-    assert first.ledger.counted() == nodes[1].ledger.counted(), "a cut tells how far authors had gone below it"
+    assert first.ledger.counted() == nodes[1].ledger.counted(), (
+        "a cut tells how far authors had gone below it"
+    )

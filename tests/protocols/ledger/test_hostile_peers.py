@@ -1,5 +1,5 @@
-"""Attackers who know the ledger mode: whatever is well formed, in any order, from many links, and every table stays in its
-bounds.
+"""Attackers who know the ledger mode: whatever is well formed, in any order, from many links, and
+every table stays in its bounds.
 """
 
 from __future__ import annotations
@@ -65,7 +65,11 @@ class Attackers:
         scalars = self.bench.ledger
         assert scalars is not None
         known = self.draw.random() < 0.7
-        return scalars.ledger.tag(log_of(100 + self.draw.randrange(AUTHORS))) if known else self.draw.randbytes(20)
+        return (
+            scalars.ledger.tag(log_of(100 + self.draw.randrange(AUTHORS)))
+            if known
+            else self.draw.randbytes(20)
+        )
 
     def number(self) -> int:
         return self.draw.choice((0, 1, 16, 255, 256, 512, 1 << 20, (1 << 48) - 2000))
@@ -73,7 +77,11 @@ class Attackers:
     def run(self) -> SignedBatch:
         draw = self.draw
         author = 100 + self.draw.randrange(AUTHORS)
-        first = self.counts[author] if draw.random() < 0.8 else draw.choice((0, *[300, 4000, 1 << 40] * 7))
+        first = (
+            self.counts[author]
+            if draw.random() < 0.8
+            else draw.choice((0, *[300, 4000, 1 << 40] * 7))
+        )
         codes = some_codes(draw.choice((1, 16, 40)), draw.random())
         run = signed(author, first, codes)
         if first == self.counts[author]:
@@ -90,29 +98,56 @@ class Attackers:
         match draw.randrange(10):
             case 0:
                 some = [draw.randbytes(20) for _ in range(4)]
-                return LedgerSummary(some[0], self.number(), some[1], some[2], some[3], draw.random() < 0.3)
+                return LedgerSummary(
+                    some[0], self.number(), some[1], some[2], some[3], draw.random() < 0.3
+                )
             case 1:
                 rows = []
                 for _ in range(draw.randrange(40)):
                     base, count = sorted((self.number(), self.number()))
-                    rows.append(AuthorSummary(self.tag(), base if draw.random() < 0.2 else 0, count, draw.randbytes(16)))
+                    rows.append(
+                        AuthorSummary(
+                            self.tag(),
+                            base if draw.random() < 0.2 else 0,
+                            count,
+                            draw.randbytes(16),
+                        )
+                    )
                 rows = [row for _, row in sorted({row.tag: row for row in rows}.items())]
                 return VersionVector(tuple(rows), draw.random() < 0.3, draw.random() < 0.5)
             case 2:
-                return BatchRequest(tuple((self.tag(), self.number(), self.number()) for _ in range(1 + draw.randrange(8))))
+                return BatchRequest(
+                    tuple(
+                        (self.tag(), self.number(), self.number())
+                        for _ in range(1 + draw.randrange(8))
+                    )
+                )
             case 3:
                 return Prune(tuple(self.tag() for _ in range(1 + draw.randrange(5))))
             case 4:
-                one, other = (signed(100 + draw.randrange(5), 0, some_codes(16, draw.random())) for _ in range(2))
+                one, other = (
+                    signed(100 + draw.randrange(5), 0, some_codes(16, draw.random()))
+                    for _ in range(2)
+                )
                 return Equivocation(EquivocationProof(one, other))
             case 5:
-                places = tuple(LogPosition(self.tag(), self.number(), draw.randbytes(16)) for _ in range(draw.randrange(20)))
-                return StableFrontier(self.number(), tuple(self.tag() for _ in range(1 + draw.randrange(30))), places)
+                places = tuple(
+                    LogPosition(self.tag(), self.number(), draw.randbytes(16))
+                    for _ in range(draw.randrange(20))
+                )
+                return StableFrontier(
+                    self.number(), tuple(self.tag() for _ in range(1 + draw.randrange(30))), places
+                )
             case 6:
                 return draw.choice(
-                    (SnapshotRequest(), SnapshotOffer(Digest(draw.randbytes(32)), 1 + self.number(), self.number()))
+                    (
+                        SnapshotRequest(),
+                        SnapshotOffer(Digest(draw.randbytes(32)), 1 + self.number(), self.number()),
+                    )
                 )
-        return SignedBatches(tuple(self.run() for _ in range(1 + draw.randrange(4))), draw.choice(list(Part)))
+        return SignedBatches(
+            tuple(self.run() for _ in range(1 + draw.randrange(4))), draw.choice(list(Part))
+        )
 
 
 def answer(bench: Bench, effects: list[fx.Effect], draw: random.Random) -> None:
@@ -126,7 +161,13 @@ def answer(bench: Bench, effects: list[fx.Effect], draw: random.Random) -> None:
             case fx.Apply():
                 answer(bench, bench.do(ev.Applied()), draw)
             case fx.TrainLocally(first, count):
-                answer(bench, bench.do(ev.TrainedLocally(first, some_codes(min(count, 3), draw.random()), 1.0), 0.1), draw)
+                answer(
+                    bench,
+                    bench.do(
+                        ev.TrainedLocally(first, some_codes(min(count, 3), draw.random()), 1.0), 0.1
+                    ),
+                    draw,
+                )
             case fx.Fingerprint():
                 answer(bench, bench.do(ev.Fingerprinted(bytes(16))), draw)
             case fx.Compact():
@@ -135,9 +176,17 @@ def answer(bench: Bench, effects: list[fx.Effect], draw: random.Random) -> None:
                 answer(bench, bench.do(ev.Adopted((), "no")), draw)
 
 
-@pytest.mark.parametrize("limits", [LAPTOP, pytest.param(EDGE, marks=pytest.mark.long)], ids=["laptop", "edge"])
+@pytest.mark.parametrize(
+    "limits", [LAPTOP, pytest.param(EDGE, marks=pytest.mark.long)], ids=["laptop", "edge"]
+)
 def test_every_table_stays_within_its_limit_whatever_attackers_say(limits: Limits) -> None:
-    tight = small(limits, penalty_half_life_s=0.1, ledger_authors_max=40, ledger_bytes_max=200_000, cut_entries_min=512)
+    tight = small(
+        limits,
+        penalty_half_life_s=0.1,
+        ledger_authors_max=40,
+        ledger_bytes_max=200_000,
+        cut_entries_min=512,
+    )
     bench = bench_of(tight)
     attackers = Attackers(bench, 1)
     draw = random.Random(2)
@@ -151,7 +200,11 @@ def test_every_table_stays_within_its_limit_whatever_attackers_say(limits: Limit
             bench.say(number, Neighbor(urgent=True, newcomer=False))
             continue
         said += 1
-        answer(bench, bench.raw(number, encode(attackers.message()), after=draw.choice((0.0, 0.01, 0.2))), draw)
+        answer(
+            bench,
+            bench.raw(number, encode(attackers.message()), after=draw.choice((0.0, 0.01, 0.2))),
+            draw,
+        )
         if draw.random() < 0.05:
             answer(bench, bench.tick(max(0.0, bench.core.deadline - bench.now)), draw)
             assert bench.core.deadline > bench.now
@@ -168,7 +221,12 @@ def test_every_table_stays_within_its_limit_whatever_attackers_say(limits: Limit
 def test_who_forges_a_signature_or_a_proof_is_blamed_and_who_relays_a_fork_is_not() -> None:
     bench = bench_of()
     bench.befriend(1, 2, 3)
-    bench.say(1, SignedBatches((replace(signed(9, 0, some_codes(16, "a")), signature=bytes(64)),), Part.NEWS))
+    bench.say(
+        1,
+        SignedBatches(
+            (replace(signed(9, 0, some_codes(16, "a")), signature=bytes(64)),), Part.NEWS
+        ),
+    )
     assert bench.score(1) == PENALTY_SIGNATURE
     same = signed(9, 0, some_codes(16, "a"))
     bench.say(2, Equivocation(EquivocationProof(same, same)))
@@ -185,10 +243,22 @@ def test_proofs_beyond_the_rate_limit_are_sent_after_the_next_summaries() -> Non
     bench = bench_of(replace(LAPTOP, pushes_per_s_max=0.1, pushes_burst_max=1))
     bench.befriend(2)
     for author in range(100, 103):
-        bench.say(2, Equivocation(EquivocationProof(signed(author, 0, some_codes(16, 0)), signed(author, 0, some_codes(16, 1)))))
+        bench.say(
+            2,
+            Equivocation(
+                EquivocationProof(
+                    signed(author, 0, some_codes(16, 0)), signed(author, 0, some_codes(16, 1))
+                )
+            ),
+        )
     bench.befriend(3)
     nothing = LedgerSummary(bytes(16), 0, bytes(16), bytes(16), bytes(16), graft=False)
-    told = [one for _ in range(5) for one in bench.said(3, bench.say(3, nothing, after=10.0)) if isinstance(one, Equivocation)]
+    told = [
+        one
+        for _ in range(5)
+        for one in bench.said(3, bench.say(3, nothing, after=10.0))
+        if isinstance(one, Equivocation)
+    ]
     assert len({one.proof.one.log for one in told}) == len(told) == 3
 
 
@@ -197,7 +267,9 @@ def test_a_gap_is_asked_for_and_what_came_behind_it_is_kept() -> None:
     bench.befriend(1, 2)
     runs = [signed(9, 16 * i, some_codes(16, i)) for i in range(4)]
     bench.say(1, SignedBatches((runs[0],), Part.NEWS))
-    assert [type(one) for one in bench.said(2)] == [VersionVector], "it is told of a new author, and may ask"
+    assert [type(one) for one in bench.said(2)] == [VersionVector], (
+        "it is told of a new author, and may ask"
+    )
     bench.say(2, SignedBatches((runs[0],), Part.NEWS))
     assert [type(one) for one in bench.said(2)] == [Prune]
     bench.say(1, SignedBatches((runs[1],), Part.NEWS))
@@ -219,7 +291,9 @@ def test_what_a_third_has_sooner_is_asked_for_only_if_it_does_not_come_by_itself
     bench.say(1, SignedBatches((signed(9, 0, some_codes(16, 0)),), Part.NEWS))
     row = AuthorSummary(bench.ledger.ledger.tag(log_of(9)), 0, 32, bytes(16))
     bench.say(2, VersionVector((row,), more=False, answer=True))
-    assert not [one for one in bench.said(2) if isinstance(one, BatchRequest)], "peer 1 may be pushing it"
+    assert not [one for one in bench.said(2) if isinstance(one, BatchRequest)], (
+        "peer 1 may be pushing it"
+    )
     bench.wait(UNDER_WAY_S + 2 * MET_S_MAX)
     ask = next(one for one in bench.said(2, bench.all) if isinstance(one, BatchRequest))
     assert ask.wants == ((row.tag, 16, COUNT_MAX),)
@@ -235,7 +309,9 @@ def test_a_question_is_answered_in_pieces_that_the_line_carries_and_un_prunes() 
                 bench.say(2, Pong(one.token), after=after)
 
     for i in range(400):
-        bench.say(1, SignedBatches((signed(9, 1024 * i, some_codes(1024, i)),), Part.NEWS), after=0.02)
+        bench.say(
+            1, SignedBatches((signed(9, 1024 * i, some_codes(1024, i)),), Part.NEWS), after=0.02
+        )
         pong()
     scalars = bench.ledger
     assert scalars is not None
@@ -266,7 +342,12 @@ def test_a_question_is_answered_in_pieces_that_the_line_carries_and_un_prunes() 
 def test_claims_that_nobody_honours_are_soon_forgotten() -> None:
     bench = bench_of()
     bench.befriend(1)
-    bench.say(1, VersionVector((AuthorSummary(bytes(range(20)), 0, 1 << 40, bytes(16)),), more=False, answer=True))
+    bench.say(
+        1,
+        VersionVector(
+            (AuthorSummary(bytes(range(20)), 0, 1 << 40, bytes(16)),), more=False, answer=True
+        ),
+    )
     (ask,) = bench.said(1)
     assert isinstance(ask, BatchRequest)
     status = bench.ledger.status()
@@ -279,12 +360,21 @@ def test_claims_that_nobody_honours_are_soon_forgotten() -> None:
     assert not bench.said(1)
 
 
-@pytest.mark.parametrize("answer", [Ping(1), SignedBatches((), Part.END), SignedBatches((signed(8, 5, b"a"),), Part.ANSWER)])
-def test_who_says_that_it_has_more_of_our_own_log_and_never_gives_it_does_not_stop_us(answer: Message) -> None:
+@pytest.mark.parametrize(
+    "answer",
+    [Ping(1), SignedBatches((), Part.END), SignedBatches((signed(8, 5, b"a"),), Part.ANSWER)],
+)
+def test_who_says_that_it_has_more_of_our_own_log_and_never_gives_it_does_not_stop_us(
+    answer: Message,
+) -> None:
     """It may be true: our disk may have been put back. But not for ever."""
     bench = bench_of()
     bench.befriend(1)
-    claim = VersionVector((AuthorSummary(bench.ledger.ledger.tag(log_of(0)), 0, 1 << 20, bytes(16)),), more=False, answer=True)
+    claim = VersionVector(
+        (AuthorSummary(bench.ledger.ledger.tag(log_of(0)), 0, 1 << 20, bytes(16)),),
+        more=False,
+        answer=True,
+    )
     bench.say(1, claim)
     assert not Bench.of(fx.TrainLocally, bench.do(ev.TrainedLocally(0, b"", 1.0), after=1.0))
     for _ in range(100):
@@ -299,7 +389,11 @@ def test_who_says_that_it_has_more_of_our_own_log_and_never_gives_it_does_not_st
 def test_who_answers_drop_by_drop_keeps_nobody_else_from_answering() -> None:
     bench = bench_of()
     bench.befriend(1, 2)
-    claim = VersionVector((AuthorSummary(bench.ledger.ledger.tag(log_of(9)), 0, 1024, bytes(16)),), more=False, answer=True)
+    claim = VersionVector(
+        (AuthorSummary(bench.ledger.ledger.tag(log_of(9)), 0, 1024, bytes(16)),),
+        more=False,
+        answer=True,
+    )
     for _ in range(40):
         for number in (1, 2):
             bench.say(number, claim)
@@ -309,7 +403,9 @@ def test_who_answers_drop_by_drop_keeps_nobody_else_from_answering() -> None:
 
 
 def test_no_question_or_claim_of_a_member_keeps_a_node_busy() -> None:
-    """A frame that named authors again and again made us pack all their runs, or hash them, as often: for 2 s."""
+    """A frame that named authors again and again made us pack all their runs, or hash them, as
+    often: for 2 s.
+    """
     code = SparseCode(2000)
     bench = Bench(scalars=SparseSettings(code.name))
     bench.tick()

@@ -1,4 +1,6 @@
-"""A ledger against strangers: what is a fault, whose, what it costs, and how two ledgers find out who lacks what."""
+"""A ledger against strangers: what is a fault, whose, what it costs, and how two ledgers find out
+who lacks what.
+"""
 
 from __future__ import annotations
 
@@ -21,15 +23,31 @@ from p2pnode.protocols.wire.entries import EntryRange, EquivocationProof, Prefix
 from p2pnode.protocols.wire.fields import PENALTY_MALFORMED
 from p2pnode.protocols.wire.identity import LogId
 from p2pnode.protocols.wire.limits import LAPTOP
-from tests.support.ledgers import ALICE, BOB, EVE, FULL, SCOPE, codes_of, fault, forged, identity, ledger_of, log_of, other, run
+from tests.support.ledgers import (
+    ALICE,
+    BOB,
+    EVE,
+    FULL,
+    SCOPE,
+    codes_of,
+    fault,
+    forged,
+    identity,
+    ledger_of,
+    log_of,
+    other,
+    run,
+)
 
-# --- what is taken ---------------------------------------------------------------------------------------------------------
+# --- what is taken --------------------------------------------------------------------------------
 
 
 def test_a_run_is_taken_once_and_only_what_is_new_of_it() -> None:
     ledger = ledger_of()
     first = run(2, 0, 10)
-    assert ledger.add(first, 0.0) == Change(add=(EntryRange(ALICE, 0, codes_of(2, 0, 10)),), runs=(first,))
+    assert ledger.add(first, 0.0) == Change(
+        add=(EntryRange(ALICE, 0, codes_of(2, 0, 10)),), runs=(first,)
+    )
     assert ledger.add(first, 0.0) is NOTHING
     assert ledger.add(run(2, 3, 9), 0.0) is NOTHING
     assert ledger.add(run(2, 11, 20), 0.0) is NOTHING  # a gap
@@ -54,7 +72,9 @@ def test_what_comes_before_its_predecessor_is_taken_with_it() -> None:
 
 
 def test_what_came_early_and_is_passed_by_leaves_no_gap() -> None:
-    """Else a peer would be asked for an end that we have already, and at once for all that is under way."""
+    """Else a peer would be asked for an end that we have already, and at once for all that is under
+    way.
+    """
     ledger = ledger_of()
     ledger.add(run(2, 10, 20), 0.0)
     assert ledger.next_early(ALICE) == 10
@@ -64,7 +84,10 @@ def test_what_came_early_and_is_passed_by_leaves_no_gap() -> None:
 
 def test_only_so_much_is_kept_of_what_comes_too_early_and_nothing_that_is_forged() -> None:
     ledger = ledger_of(limits=replace(LAPTOP, early_bytes_max=2 * (OVERHEAD_BYTES + 10)))
-    assert fault(ledger.add, replace(run(2, 10, 20), signature=bytes(64)), 0.0).penalty == PENALTY_SIGNATURE
+    assert (
+        fault(ledger.add, replace(run(2, 10, 20), signature=bytes(64)), 0.0).penalty
+        == PENALTY_SIGNATURE
+    )
     for at in (10, 20, 30):
         ledger.add(run(2, at, at + 10), 0.0)
     assert len(ledger.add(run(2, 0, 10), 0.0).runs) == 1, "the oldest had to go"
@@ -108,13 +131,17 @@ def test_a_signature_covers_author_place_entries_and_swarm(bad: SignedBatch) -> 
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf"), -float("inf"), 1.5, -0.0])
 def test_what_is_no_number_ends_its_authors_log_everywhere(value: float) -> None:
-    """Signed nonsense is refused by all in the same way, so all end where the author last made sense."""
+    """Signed nonsense is refused by all in the same way, so all end where the author last made
+    sense.
+    """
     good = struct.pack(">ff", 0.5, -1.0)
     sound = sign_batch(identity(2), SCOPE, 0, 2, good)
     nonsense = sign_batch(identity(2), SCOPE, 2, 1, struct.pack(">f", value))
     beyond = sign_batch(identity(2), SCOPE, 3, 1, struct.pack(">f", 0.5))
     ledgers = [ledger_of(code="float32") for _ in range(2)]
-    for ledger, order in zip(ledgers, ([sound, nonsense, beyond], [beyond, nonsense, nonsense, sound]), strict=True):
+    for ledger, order in zip(
+        ledgers, ([sound, nonsense, beyond], [beyond, nonsense, nonsense, sound]), strict=True
+    ):
         for one in order:
             if one is nonsense:
                 assert fault(ledger.add, one, 0.0).penalty == PENALTY_MALFORMED
@@ -125,22 +152,34 @@ def test_what_is_no_number_ends_its_authors_log_everywhere(value: float) -> None
     assert (
         fault(ledgers[0].convict, EquivocationProof(sound, nonsense)).penalty == PENALTY_MALFORMED
     )  # nonsense is no second opinion
-    assert ledgers[0].add(sign_batch(identity(2), SCOPE, 2, 1, struct.pack(">f", 0.25)), 0.0).add  # it may come to its senses
+    # It may come to its senses.
+    assert ledgers[0].add(sign_batch(identity(2), SCOPE, 2, 1, struct.pack(">f", 0.25)), 0.0).add
 
 
 @settings(max_examples=int(os.environ.get("LEDGER_EXAMPLES", "60")), deadline=None)
-@given(st.binary(max_size=64), st.integers(-5, 300), st.integers(-5, 300), st.binary(max_size=70), st.sampled_from([2, 3]))
-def test_no_run_raises_anything_but_a_remote_error(payload: bytes, first: int, count: int, signature: bytes, author: int) -> None:
+@given(
+    st.binary(max_size=64),
+    st.integers(-5, 300),
+    st.integers(-5, 300),
+    st.binary(max_size=70),
+    st.sampled_from([2, 3]),
+)
+def test_no_run_raises_anything_but_a_remote_error(
+    payload: bytes, first: int, count: int, signature: bytes, author: int
+) -> None:
     ledger = ledger_of(run(2, 0, 20))
     before = (ledger.digest, ledger.held, ledger.logs)
     bad = SignedBatch(log_of(author), first, count, payload, signature)
-    for call in (lambda: ledger.add(bad, 0.0), lambda: ledger.convict(EquivocationProof(bad, run(2, 0, 20)))):
+    for call in (
+        lambda: ledger.add(bad, 0.0),
+        lambda: ledger.convict(EquivocationProof(bad, run(2, 0, 20))),
+    ):
         with suppress(RemoteError):
             assert call() is NOTHING
     assert (ledger.digest, ledger.held, ledger.logs) == before
 
 
-# --- limits ----------------------------------------------------------------------------------------------------------------
+# --- limits ---------------------------------------------------------------------------------------
 
 
 def test_an_author_has_a_rate_and_what_is_over_it_may_come_later() -> None:
@@ -162,17 +201,25 @@ def test_there_is_room_for_so_many_authors_and_so_many_bytes() -> None:
     assert ledger.logs == tuple(sorted((ALICE, BOB)))
     assert ledger.add(run(2, 10, 20), 0.0).add
     assert ledger.refusal((PrefixHash(EVE, 256, b"c" * 32),))
-    full = ledger_of(run(2, 0, 700), run(2, 700, 1000), run(2, 1000, 1005), limits=replace(LAPTOP, ledger_bytes_max=2950))
+    full = ledger_of(
+        run(2, 0, 700),
+        run(2, 700, 1000),
+        run(2, 1000, 1005),
+        limits=replace(LAPTOP, ledger_bytes_max=2950),
+    )
     assert full.counts() == {ALICE: 1000}
     assert full.held <= 2950
     assert full.add(run(2, 1000, 1010), 0.0) is NOTHING
     full.compact((full.prefix_at(ALICE, 768),))
     assert full.add(run(2, 1000, 1010), 0.0).add
-    assert not full.own(full.own_log, 0, b"\1" * 9000).retract  # our own have been measured, and are never refused
+    # Our own have been measured, and are never refused.
+    assert not full.own(full.own_log, 0, b"\1" * 9000).retract
 
 
 def test_held_follows_what_is_held() -> None:
-    ledger = ledger_of(*(run(number, first, first + 100) for number in (2, 3) for first in range(0, 1000, 100)))
+    ledger = ledger_of(
+        *(run(number, first, first + 100) for number in (2, 3) for first in range(0, 1000, 100))
+    )
     assert 2000 < ledger.held < 2 * 1024 + 2000 + 20 * 400 + 500
     before = ledger.held
     ledger.compact(ledger.cut_at({ALICE: 768, BOB: 768}))
@@ -183,14 +230,17 @@ def test_held_follows_what_is_held() -> None:
     assert ledger.entries == 2 * 768
 
 
-# --- rows ------------------------------------------------------------------------------------------------------------------
+# --- rows -----------------------------------------------------------------------------------------
 
 
 def seen(ours: Ledger, theirs: Ledger, author: LogId = ALICE) -> tuple[Compared, int]:
     row = theirs.row(author)
     assert row is not None
     found = ours.compare(row)
-    assert found.log == (author if found.kind is not Compared.UNKNOWN else None) or ours.row(author) is None
+    assert (
+        found.log == (author if found.kind is not Compared.UNKNOWN else None)
+        or ours.row(author) is None
+    )
     return found.kind, found.first
 
 
@@ -230,7 +280,11 @@ def test_a_row_with_a_lie_changes_nothing() -> None:
     before = ledger.digest
     row = ledger.row(ALICE)
     assert row is not None
-    for lie in (replace(row, count=STEPS_MAX, base=STEPS_MAX), replace(row, head=b"\0" * 16), replace(row, base=599)):
+    for lie in (
+        replace(row, count=STEPS_MAX, base=STEPS_MAX),
+        replace(row, head=b"\0" * 16),
+        replace(row, base=599),
+    ):
         ledger.compare(lie)
     assert (ledger.digest, ledger.cut, ledger.counts()) == (before, (), {ALICE: 600})
 

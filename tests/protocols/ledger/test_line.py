@@ -1,16 +1,27 @@
-"""A line to a peer, played as a queue that so many bytes leave in a second: what is sent keeps to what it carries."""
+"""A line to a peer, played as a queue that so many bytes leave in a second: what is sent keeps to
+what it carries.
+"""
 
 from __future__ import annotations
 
 import pytest
 
-from p2pnode.protocols.ledger.peer_state import LOST_S, QUEUE_S, ROUND_TRIP_S_MAX, WINDOW_FIRST, Line
+from p2pnode.protocols.ledger.peer_state import (
+    LOST_S,
+    QUEUE_S,
+    ROUND_TRIP_S_MAX,
+    WINDOW_FIRST,
+    Line,
+)
 
 RUN = 600  # bytes
 
 
 def carried(line: Line, bytes_per_s: float, trip_s: float, seconds: float) -> tuple[float, float]:
-    """Send all that may be sent for so long. The bytes a second, and the longest queue in seconds, of the last half."""
+    """Send all that may be sent for so long.
+
+    The bytes a second, and the longest queue in seconds, of the last half.
+    """
     now = 0.0
     free = 0.0
     sent = 0
@@ -32,7 +43,9 @@ def carried(line: Line, bytes_per_s: float, trip_s: float, seconds: float) -> tu
     return sent / (seconds / 2), longest_s
 
 
-@pytest.mark.parametrize(("bytes_per_s", "trip_s"), [(1_000, 1.6), (8_000, 1.6), (8_000, 0.05), (1_000_000, 0.2)])
+@pytest.mark.parametrize(
+    ("bytes_per_s", "trip_s"), [(1_000, 1.6), (8_000, 1.6), (8_000, 0.05), (1_000_000, 0.2)]
+)
 def test_a_line_is_used_and_no_long_queue_grows(bytes_per_s: float, trip_s: float) -> None:
     used, queue_s = carried(Line(), bytes_per_s, trip_s, 60)
     assert used > 0.4 * bytes_per_s

@@ -1,4 +1,6 @@
-"""Whose entries count in an invited swarm: those of members, and of the banned as many as their ban says."""
+"""Whose entries count in an invited swarm: those of members, and of the banned as many as their ban
+says.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +8,16 @@ from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.ledger.settings import ScalarsSettings
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.messages import RecordKind
-from tests.support.core import SWARM_ID, address, arrival, identity, ledger_mode, log_of, make_core, roster_of
+from tests.support.core import (
+    SWARM_ID,
+    address,
+    arrival,
+    identity,
+    ledger_mode,
+    log_of,
+    make_core,
+    roster_of,
+)
 from tests.support.ledger_swarm import CODE, LedgerSwarm
 
 OUT = 3
@@ -16,7 +27,12 @@ NEWCOMER = 4
 def swarm_of(rosters: list[Roster]) -> LedgerSwarm:
     """Nodes that learn from scalars, each with what it knows of the members."""
     settings = ScalarsSettings(CODE, cycle_s=2.0)
-    swarm = LedgerSwarm({n: make_core(n, models=False, scalars=settings, roster=one) for n, one in enumerate(rosters)})
+    swarm = LedgerSwarm(
+        {
+            n: make_core(n, models=False, scalars=settings, roster=one)
+            for n, one in enumerate(rosters)
+        }
+    )
     swarm.attackers.add(OUT)
     return swarm
 
@@ -32,7 +48,11 @@ def meet(swarm: LedgerSwarm, one: int, *others: int) -> None:
 
 def entries(swarm: LedgerSwarm, number: int, author: int) -> int:
     """How many of an author's entries count for a node."""
-    return ledger_mode(swarm.cores[number]).ledger.ends_of(identity(author).peer).get(log_of(author), 0)
+    return (
+        ledger_mode(swarm.cores[number])
+        .ledger.ends_of(identity(author).peer)
+        .get(log_of(author), 0)
+    )
 
 
 def test_of_somebody_banned_counts_what_the_first_ban_says_though_some_had_more() -> None:
@@ -100,7 +120,9 @@ def test_who_knows_a_ban_but_no_entries_gets_those_of_the_banned_too() -> None:
     roster = roster_of(1, 2, 3, NEWCOMER)
     roster.add(RecordKind.BAN, [one.signed for one in known])
     settings = ScalarsSettings(CODE, cycle_s=2.0)
-    swarm.cores[NEWCOMER] = make_core(NEWCOMER, models=False, scalars=settings, roster=roster, now=swarm.now)
+    swarm.cores[NEWCOMER] = make_core(
+        NEWCOMER, models=False, scalars=settings, roster=roster, now=swarm.now
+    )
     swarm.frozen.clear()
     meet(swarm, NEWCOMER, 0, 1)
     swarm.run(5)

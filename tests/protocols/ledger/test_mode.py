@@ -73,7 +73,9 @@ print(trace_of_a_run())
 
 
 def trace_of_a_run() -> str:
-    """A hash over every effect of a small swarm that loses frames, is cut in two, and has an attacker."""
+    """A hash over every effect of a small swarm that loses frames, is cut in two, and has an
+    attacker.
+    """
     swarm = swarm_of(5, loss=0.1, run_entries=16, run_s=0.5)
     swarm.trace = []
     swarm.run(5)
@@ -82,7 +84,11 @@ def trace_of_a_run() -> str:
     swarm._number[identity(9).peer] = 9
     for number, name in ((0, "a"), (2, "b")):
         run = signed(9, 0, some_codes(16, name))
-        swarm.at(swarm.now, number, ev.Frame(identity(number + 1).peer, encode(SignedBatches((run,), Part.NEWS))))
+        swarm.at(
+            swarm.now,
+            number,
+            ev.Frame(identity(number + 1).peer, encode(SignedBatches((run,), Part.NEWS))),
+        )
     swarm.run(5)
     swarm.heal()
     swarm.run(10)
@@ -94,7 +100,12 @@ def test_same_seed_same_effects_whatever_the_hash_seed() -> None:
     def run(hash_seed: str) -> str:
         environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
         done = subprocess.run(
-            [sys.executable, "-c", TRACE], cwd=ROOT, env=environment, capture_output=True, text=True, check=True
+            [sys.executable, "-c", TRACE],
+            cwd=ROOT,
+            env=environment,
+            capture_output=True,
+            text=True,
+            check=True,
         )
         return done.stdout.strip()
 
@@ -112,7 +123,9 @@ def test_nobody_probes_while_paused_and_everything_is_said() -> None:
     swarm.run(120)
     assert swarm.counts["TrainLocally"] == rounds
     assert swarm.counts["Vector"] == 0
-    assert swarm.counts["Send"] - jobs < 3 * 120, "a settled swarm says hardly more than it is alive"
+    assert swarm.counts["Send"] - jobs < 3 * 120, (
+        "a settled swarm says hardly more than it is alive"
+    )
     swarm.pause(False)
     swarm.run(5)
     assert swarm.counts["TrainLocally"] > rounds
@@ -160,7 +173,11 @@ def test_a_restart_needs_nobody() -> None:
     swarm.at(swarm.now, 1, ev.Pause(True))
     swarm.run(5)
     after = swarm.status(1)
-    assert (after.ledger, after.state_digest, after.pending) == (before.ledger, before.state_digest, 0)
+    assert (after.ledger, after.state_digest, after.pending) == (
+        before.ledger,
+        before.state_digest,
+        0,
+    )
 
 
 def test_who_starts_without_end_uses_up_its_own_room_alone(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -257,8 +274,13 @@ def test_catching_up_by_runs_of_16_on_a_link_that_loses_a_fifth_is_no_flood() ->
     swarm.pause()
     swarm.join()
     swarm.settle(60)
-    assert swarm.status(2).entries == 4 * 4096 + swarm.status(1).own_steps + swarm.status(2).own_steps
-    assert all(core.snapshot(swarm.now).faults.keys() <= {"message before hello"} for core in cores.values()), "a hello was lost"
+    assert (
+        swarm.status(2).entries == 4 * 4096 + swarm.status(1).own_steps + swarm.status(2).own_steps
+    )
+    assert all(
+        core.snapshot(swarm.now).faults.keys() <= {"message before hello"}
+        for core in cores.values()
+    ), "a hello was lost"
 
 
 def test_who_comes_back_asks_each_for_its_own_entries() -> None:
@@ -297,7 +319,9 @@ def test_catching_up_over_a_thin_line_asks_for_nothing_again_that_is_on_its_way(
     for author in range(10, 14):
         for first in range(0, 30_720, 256):
             disk.runs.append(signed(author, first, some_codes(256, author)))
-    swarm = ThinLine({0: ledger_core(0, restored=disk.restored()), 1: ledger_core(1)}, disks={0: disk, 1: Disk()})
+    swarm = ThinLine(
+        {0: ledger_core(0, restored=disk.restored()), 1: ledger_core(1)}, disks={0: disk, 1: Disk()}
+    )
     swarm.pause()
     swarm.join()
     while swarm.status(1).entries < 122_880 and swarm.now < 60:
@@ -306,7 +330,7 @@ def test_catching_up_over_a_thin_line_asks_for_nothing_again_that_is_on_its_way(
     assert swarm.bytes < 3 * 175_000
 
 
-# --- attackers ------------------------------------------------------------------------------------------------------------------
+# --- attackers ------------------------------------------------------------------------------------
 
 
 @pytest.mark.long
@@ -318,11 +342,15 @@ def test_a_log_with_two_things_at_one_step_ends_there_for_all() -> None:
     swarm.attackers.add(9)
     swarm._number[identity(9).peer] = 9
     for number, run in ((0, one), (1, other)):  # node 5 passes on what node 9 has said
-        swarm.at(swarm.now, number, ev.Frame(identity(5).peer, encode(SignedBatches((run,), Part.NEWS))))
+        swarm.at(
+            swarm.now, number, ev.Frame(identity(5).peer, encode(SignedBatches((run,), Part.NEWS)))
+        )
     for number, codes in ((2, "c"), (3, "d")):
         first = ledger_mode(swarm.cores[number]).ledger.counts()[log_of(5)]
         run = signed(5, first, some_codes(300, codes))
-        swarm.at(swarm.now, number, ev.Frame(identity(5).peer, encode(SignedBatches((run,), Part.NEWS))))
+        swarm.at(
+            swarm.now, number, ev.Frame(identity(5).peer, encode(SignedBatches((run,), Part.NEWS)))
+        )
     swarm.run(10)
     swarm.pause()
     honest = range(5)
@@ -332,23 +360,39 @@ def test_a_log_with_two_things_at_one_step_ends_there_for_all() -> None:
         assert swarm.status(number).forked == attackers
         assert not swarm.status(number).diverged
     counts = [ledger_mode(swarm.cores[i]).ledger.counts() for i in honest]
-    assert all(log_of(9) not in count for count in counts), "nothing of it counts from the block of the fork on"
+    assert all(log_of(9) not in count for count in counts), (
+        "nothing of it counts from the block of the fork on"
+    )
 
 
 def test_a_node_whose_log_forks_begins_another_and_goes_on() -> None:
-    """A machine that is put back while it runs can't notice that. Only who forks again and again is shut out."""
+    """A machine that is put back while it runs can't notice that.
+
+    Only who forks again and again is shut out.
+    """
     swarm = swarm_of(3, run_entries=16, run_s=0.5)
     swarm.run(10)
     swarm.attackers.add(2)
     first = ledger_mode(swarm.cores[0]).ledger.counts()[log_of(2)] - 16
     swarm.trace = []
-    swarm.at(swarm.now, 0, ev.Frame(identity(1).peer, encode(SignedBatches((signed(2, first, some_codes(16, "x")),), Part.NEWS))))
+    swarm.at(
+        swarm.now,
+        0,
+        ev.Frame(
+            identity(1).peer,
+            encode(SignedBatches((signed(2, first, some_codes(16, "x")),), Part.NEWS)),
+        ),
+    )
     swarm.run(3)
     rounds = swarm.status(2).rounds
     swarm.run(10)
     assert swarm.status(2).rounds > rounds
-    assert ledger_mode(swarm.cores[0]).ledger.counts()[ledger_mode(swarm.cores[2]).ledger.own_log] > 10
-    reports = [effect for _, number, effect in swarm.trace if number == 2 and isinstance(effect, fx.Report)]
+    assert (
+        ledger_mode(swarm.cores[0]).ledger.counts()[ledger_mode(swarm.cores[2]).ledger.own_log] > 10
+    )
+    reports = [
+        effect for _, number, effect in swarm.trace if number == 2 and isinstance(effect, fx.Report)
+    ]
     assert any(one.kind is fx.Kind.FORKED and one.peer == identity(2).peer for one in reports)
 
 
@@ -360,7 +404,10 @@ def test_another_state_for_the_same_ledger_is_reported_loudly() -> None:
     swarm.pause()
     swarm.run(20)
     assert sum(one.diverged for one in swarm.statuses()) >= 2
-    assert any(isinstance(effect, fx.Report) and effect.kind is fx.Kind.DIVERGED for _, _, effect in swarm.trace)
+    assert any(
+        isinstance(effect, fx.Report) and effect.kind is fx.Kind.DIVERGED
+        for _, _, effect in swarm.trace
+    )
 
 
 def test_who_forks_again_and_again_is_shut_out() -> None:

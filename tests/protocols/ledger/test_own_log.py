@@ -1,4 +1,6 @@
-"""Our own log, before and after disasters, and cuts: what a ledger forgets, and what it takes from snapshots."""
+"""Our own log, before and after disasters, and cuts: what a ledger forgets, and what it takes from
+snapshots.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,7 @@ from tests.support.ledgers import (
     run_of,
 )
 
-# --- our own ---------------------------------------------------------------------------------------------------------------
+# --- our own --------------------------------------------------------------------------------------
 
 
 def test_our_own_are_seen_by_nobody_until_they_are_signed() -> None:
@@ -38,7 +40,12 @@ def test_our_own_are_seen_by_nobody_until_they_are_signed() -> None:
     codes = codes_of(1, 0, 2500)
     mine = ledger.own_log
     assert ledger.own(mine, 0, codes) == Change()
-    assert (ledger.next_step, ledger.unpublished, ledger.entries, ledger.rows()) == (2500, 2500, 0, ())
+    assert (ledger.next_step, ledger.unpublished, ledger.entries, ledger.rows()) == (
+        2500,
+        2500,
+        0,
+        (),
+    )
     assert ledger.digest == ledger_of().digest
     assert ledger.batches_from(mine, 0, FULL) == ()
     assert ledger.ranges_after({}) == (EntryRange(mine, 0, codes),)
@@ -47,17 +54,22 @@ def test_our_own_are_seen_by_nobody_until_they_are_signed() -> None:
     assert (ledger.next_step, ledger.unpublished, ledger.entries) == (2500, 1900, 600)
     assert ledger_of(*runs, author=9).digest == ledger.digest
     assert ledger.sign(identity(1), 600, 256) == ()
-    assert sum(one.count for one in ledger.sign(identity(1), 9999, 5000)) == 1900  # no run above run_entries_max
+    # No run above run_entries_max.
+    assert sum(one.count for one in ledger.sign(identity(1), 9999, 5000)) == 1900
 
 
 def restored(
-    runs: tuple[SignedBatch, ...], marks: tuple[PrefixHash, ...] = (), proofs: tuple[EquivocationProof, ...] = ()
+    runs: tuple[SignedBatch, ...],
+    marks: tuple[PrefixHash, ...] = (),
+    proofs: tuple[EquivocationProof, ...] = (),
 ) -> Ledger:
     return Ledger(ME, SCOPE, RECIPE.rule, LAPTOP, marks, runs, proofs, start=99)
 
 
 def test_a_restored_backup_contradicts_nothing() -> None:
-    """Each start begins a new log, so a node needn't know what it signed after the backup was made."""
+    """Each start begins a new log, so a node needn't know what it signed after the backup was
+    made.
+    """
     node = Replica(1)
     friend = Replica(5)
     node.probe(codes_of(1, 0, 100))
@@ -85,9 +97,17 @@ def test_who_runs_on_from_an_old_picture_of_itself_begins_another_log() -> None:
     node.say(280, 256)
     log = node.ledger.own_log
     friend.ask(node)
-    friend.hear(sign_batch(identity(1), SCOPE, 280, 30, codes_of(1, 280, 310, seed=1), start_of(log)))  # of the other future
+    # Of the other future.
+    friend.hear(
+        sign_batch(identity(1), SCOPE, 280, 30, codes_of(1, 280, 310, seed=1), start_of(log))
+    )
     node.ask(friend)
-    assert (node.ledger.own_log > log, node.ledger.next_step, node.ledger.unpublished, node.ledger.ended) == (True, 0, 0, ())
+    assert (
+        node.ledger.own_log > log,
+        node.ledger.next_step,
+        node.ledger.unpublished,
+        node.ledger.ended,
+    ) == (True, 0, 0, ())
     node.probe(codes_of(1, 0, 10))
     node.say(10, 10)
     meet_until_quiet([node, friend])
@@ -123,7 +143,9 @@ def test_two_copies_that_ran_on_from_one_picture_choose_different_logs() -> None
 
 
 def test_the_digest_is_that_of_a_ledger_that_was_made_at_once() -> None:
-    """It is kept while authors come, grow and go; one that heard all in another order, and never looked, has the same."""
+    """It is kept while authors come, grow and go; one that heard all in another order, and never
+    looked, has the same.
+    """
     ledger = ledger_of()
     seen = set()
     runs = [run(number, 0, 20 + number) for number in (9, 2, 7, 5, 3, 8, 4, 6)]
@@ -134,23 +156,30 @@ def test_the_digest_is_that_of_a_ledger_that_was_made_at_once() -> None:
         ledger.convict(EquivocationProof(run(attacker, 0, 5), run(attacker, 0, 5, seed=1)))
         seen.add(ledger.digest)
     assert len(seen) == 11
-    assert ledger.digest == ledger_of(*(one for one in reversed(runs) if one.log in ledger.counts())).digest
+    assert (
+        ledger.digest
+        == ledger_of(*(one for one in reversed(runs) if one.log in ledger.counts())).digest
+    )
     assert len(ledger.counts()) == 5
 
 
 def test_a_disk_that_contradicts_itself() -> None:
-    assert restored((run(2, 0, 10), run(2, 20, 30))).counts() == {ALICE: 10}  # the rest can be had again
-    assert restored((replace(run(2, 0, 10), payload=b"\x01" * 10),)).counts() == {}, "what the disk has altered is left out"
+    # The rest can be had again.
+    assert restored((run(2, 0, 10), run(2, 20, 30))).counts() == {ALICE: 10}
+    assert restored((replace(run(2, 0, 10), payload=b"\x01" * 10),)).counts() == {}, (
+        "what the disk has altered is left out"
+    )
     with pytest.raises(ValueError, match="fit"):
         restored((sign_batch(identity(2), SCOPE, 0, 10, b"\x80" * 10),))
     with pytest.raises(ValueError, match="two logs"):
         restored((), (PrefixHash(ALICE, 256, bytes(32)), PrefixHash(ALICE, 256, b"b" + bytes(31))))
     with pytest.raises(ValueError, match="contradict"):
         restored((), (), (EquivocationProof(run(2, 0, 10), run(2, 0, 10)),))
-    assert restored((run(2, 0, 20), other(0, 20, 3))).ended == (ALICE,)  # both signed: that is a proof
+    # Both signed: that is a proof.
+    assert restored((run(2, 0, 20), other(0, 20, 3))).ended == (ALICE,)
 
 
-# --- cuts ------------------------------------------------------------------------------------------------------------------
+# --- cuts -----------------------------------------------------------------------------------------
 
 
 def test_a_cut_must_be_of_our_entries_when_it_is_made() -> None:
@@ -158,7 +187,11 @@ def test_a_cut_must_be_of_our_entries_when_it_is_made() -> None:
     cut = ledger.cut_at({ALICE: 512, BOB: 256})
     assert [mark.count for mark in sorted(cut, key=lambda mark: -mark.count)] == [512, 256]
     before = ledger.digest
-    for bad in ((*cut, PrefixHash(EVE, 256, b"c" * 32)), (replace(cut[0], chain=b"c" * 32),), (replace(cut[0], count=768),)):
+    for bad in (
+        (*cut, PrefixHash(EVE, 256, b"c" * 32)),
+        (replace(cut[0], chain=b"c" * 32),),
+        (replace(cut[0], count=768),),
+    ):
         with pytest.raises(ValueError, match=r"mark|cut"):
             ledger.compact(bad)
     assert ledger.cut == ()
@@ -171,7 +204,8 @@ def test_a_cut_must_be_of_our_entries_when_it_is_made() -> None:
     ledger = ledger_of(run(2, 0, 600))
     late = ledger.cut_at({ALICE: 512})
     ledger.add(other(0, 600, 300), 0.0)
-    with pytest.raises(ValueError, match="no mark at 512"):  # a proof came while the snapshot was made
+    # A proof came while the snapshot was made.
+    with pytest.raises(ValueError, match="no mark at 512"):
         ledger.compact(late)
 
 
@@ -197,7 +231,8 @@ def test_snapshots_ahead_behind_unknown_and_of_another_log() -> None:
     assert node.refusal((replace(far.cut[0], chain=b""),))
     attacker = ledger_of(other(0, 1000, 100), run(3, 0, 256))
     assert attacker.refusal(far.cut) == ""
-    attacker.adopt(far.cut)  # the swarm has settled on the other log; what was said after that is the same
+    # The swarm has settled on the other log; what was said after that is the same.
+    attacker.adopt(far.cut)
     meet = ledger_of(run(2, 0, 1000), run(3, 0, 256))
     assert attacker.digest == meet.digest
 
@@ -213,7 +248,9 @@ def test_our_own_log_in_a_snapshot_that_knows_more_of_it_than_we_do() -> None:
 
 @pytest.mark.parametrize("seed", range(3))
 def test_deep_forks_below_the_cuts_of_some(seed: int) -> None:
-    """One has compacted what another then learns to be a lie, a third knows neither: all end with the snapshot's."""
+    """One has compacted what another then learns to be a lie, a third knows neither: all end with
+    the snapshot's.
+    """
     replicas = [Replica(number) for number in (5, 6, 7)]
     for replica in replicas[:2]:
         replica.hear(run(2, 0, 1000), run(3, 0, 300))

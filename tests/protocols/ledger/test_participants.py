@@ -1,4 +1,6 @@
-"""Made-up names that contribute next to nothing have no weight: not in the pace, not in shares, not in cuts."""
+"""Made-up names that contribute next to nothing have no weight: not in the pace, not in shares, not
+in cuts.
+"""
 
 from __future__ import annotations
 
@@ -35,12 +37,16 @@ def entry(level: int) -> bytes:
 
 
 def filled(made_up_entries: int) -> tuple[Ledger, Participants]:
-    """20 ordinary entries of each honest author, and so many of each made-up name that say next to nothing."""
+    """20 ordinary entries of each honest author, and so many of each made-up name that say next to
+    nothing.
+    """
     ledger = Ledger(identity(ME).peer, SCOPE, CODE, LIMITS)
     for authors, level, count in ((HONEST, 150, 20), (MADE_UP, 0, made_up_entries)):
         for author in authors:
             for step in range(count):
-                assert ledger.add(sign_batch(identity(author), SCOPE, step, 1, CODE.pack(entry(level))), 0.0).runs
+                assert ledger.add(
+                    sign_batch(identity(author), SCOPE, step, 1, CODE.pack(entry(level))), 0.0
+                ).runs
     return ledger, Participants(ledger, identity(ME).peer, 1, 0.0)
 
 
@@ -52,24 +58,31 @@ def test_names_that_say_next_to_nothing_are_no_participants() -> None:
     ledger, participants = filled(100)
     assert participants.within(DAY_S, 1.0) == peers(HONEST)
     newcomer = Participants(ledger, identity(9).peer, 1, 0.0)
-    assert newcomer.within(DAY_S, 1.0) == peers([*HONEST, 9]), "who has no entries yet knows as much"
+    assert newcomer.within(DAY_S, 1.0) == peers([*HONEST, 9]), (
+        "who has no entries yet knows as much"
+    )
     participants.note(identity(2).peer, 2 * DAY_S)
     assert participants.within(DAY_S, 2 * DAY_S) == peers([ME, 2])
 
 
 def test_they_make_nobody_slower_and_hold_no_cut_back() -> None:
-    """Five names with 15 MB of such entries stopped a swarm of four for a week: they were its majority, and never agreed."""
+    """Five names with 15 MB of such entries stopped a swarm of four for a week: they were its
+    majority, and never agreed.
+    """
     ledger, participants = filled(100)
     jobs = SumJobs(ledger, participants, SparseSettings(CODE.name), LIMITS, CODE.entry_bytes, 0.0)
     turn = Turn(1.0)
     jobs.step(turn)
     jobs.on_applied()
     jobs.step(turn)
-    assert [effect.authors for effect in turn.effects if isinstance(effect, TrainLocally)] == [len(HONEST)]
+    assert [effect.authors for effect in turn.effects if isinstance(effect, TrainLocally)] == [
+        len(HONEST)
+    ]
 
     compaction = Compaction(ledger, identity(ME).peer, LIMITS, {}, participants, EVERYBODY, 0.0)
     compaction.tick(Turn(LIMITS.cut_s_min))
     assert compaction.epoch == 1
-    compaction._tags |= dict.fromkeys(map(ledger.tag, peers(HONEST)))  # they say so in frames, which need cores
+    # They say so in frames, which need cores.
+    compaction._tags |= dict.fromkeys(map(ledger.tag, peers(HONEST)))
     cut = compaction.tick(Turn(2 * LIMITS.cut_s_min))
     assert sum(mark.count for mark in cut) > 400, "entries of made-up names are forgotten too"

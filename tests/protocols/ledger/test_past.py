@@ -17,13 +17,19 @@ from tests.support.core import ledger_mode, log_of
 from tests.support.ledger_swarm import Disk, LedgerSwarm, ledger_core, small
 from tests.support.ledgers import ledger_of, run
 
-OPTIONS = {"limits": small(cut_entries_min=512, cut_s_min=3.0, away_s_max=20.0), "run_entries": 8, "run_s": 0.5}
+OPTIONS = {
+    "limits": small(cut_entries_min=512, cut_s_min=3.0, away_s_max=20.0),
+    "run_entries": 8,
+    "run_s": 0.5,
+}
 FLAPPING = 2  # the node that starts most often
 BOARD = author_of(log_of(FLAPPING))
 
 
 def marks(count: int) -> list[PrefixHash]:
-    return [PrefixHash(log_of(1, start), start, bytes([start]) * 32) for start in range(1, count + 1)]
+    return [
+        PrefixHash(log_of(1, start), start, bytes([start]) * 32) for start in range(1, count + 1)
+    ]
 
 
 def test_marks_joined_one_by_one_are_those_joined_at_once() -> None:
@@ -48,13 +54,22 @@ def test_a_ledger_with_joined_logs_is_the_same_and_takes_no_more_of_them() -> No
     assert (change, len(cut)) == (NOTHING, LOGS_KEPT + 1)
     one.compact(cut)
     assert (one.cut, one.digest, one.entries) == (cut, other.digest, other.entries)
-    assert (len(one.logs), one.size_of(author_of(runs[0].log))) == (len(cut), other.size_of(author_of(runs[0].log)))
+    assert (len(one.logs), one.size_of(author_of(runs[0].log))) == (
+        len(cut),
+        other.size_of(author_of(runs[0].log)),
+    )
     for ledger, rows in ((one, other.rows()), (other, one.rows())):
-        assert {ledger.compare(row).kind.value for row in rows} <= {"same", "ahead"}, "nobody asks for anything"
+        assert {ledger.compare(row).kind.value for row in rows} <= {"same", "ahead"}, (
+            "nobody asks for anything"
+        )
     late = run(2, 0, 50)
     assert other.add(late, 0.0).runs, "it isn't joined there yet"
     assert not one.add(late, 0.0).runs
-    assert [other.compare(row).kind.value for row in one.rows() if is_past(other.log_of(row.tag) or late.log)] == ["below"]
+    assert [
+        other.compare(row).kind.value
+        for row in one.rows()
+        if is_past(other.log_of(row.tag) or late.log)
+    ] == ["below"]
     assert other.refusal(cut) == ""
     other.adopt(cut)
     assert (other.digest, other.entries) == (one.digest, one.entries)
@@ -64,7 +79,8 @@ def test_a_ledger_with_joined_logs_is_the_same_and_takes_no_more_of_them() -> No
 def a_life_of_restarts(seed: int, starts: int, *, disasters: bool) -> LedgerSwarm:
     """One node of three starts again and again.
 
-    `disasters`: disks are lost or come from a backup, clocks are of 1970 or 2038, and now and then somebody is cut off.
+    `disasters`: disks are lost or come from a backup, clocks are of 1970 or 2038, and now and then
+    somebody is cut off.
     """
     draw = random.Random(seed)
     newest = Counter[int]()
@@ -86,7 +102,10 @@ def a_life_of_restarts(seed: int, starts: int, *, disasters: bool) -> LedgerSwar
             elif draw.random() < 0.1:
                 swarm.disks[number], newest[number] = backups[number]
             if draw.random() < 0.2:
-                backups[number] = replace(disk, runs=list(disk.runs), proofs=list(disk.proofs)), newest[number]
+                backups[number] = (
+                    replace(disk, runs=list(disk.runs), proofs=list(disk.proofs)),
+                    newest[number],
+                )
         second = max(clock + turn, (newest[number] >> START_BITS) + 1)
         newest[number] = second << START_BITS | draw.getrandbits(START_BITS - 1)
         swarm.restart(number, start=newest[number], **OPTIONS)
@@ -115,5 +134,7 @@ def test_a_board_that_starts_again_and_again_fills_no_table_and_loses_nothing() 
 @pytest.mark.parametrize("seed", range(4))
 def test_lost_disks_old_backups_and_wrong_clocks_leave_everybody_with_the_same(seed: int) -> None:
     swarm = a_life_of_restarts(seed, 60, disasters=True)
-    assert len(swarm.said) - swarm.status(0).entries <= 300, "of a lost disk only what was on its way"
+    assert len(swarm.said) - swarm.status(0).entries <= 300, (
+        "of a lost disk only what was on its way"
+    )
     assert len(logs_of_the_board(swarm)) <= LOGS_KEPT + 4

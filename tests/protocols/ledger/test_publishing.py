@@ -1,4 +1,6 @@
-"""Nodes that learn by local steps publish what they learned: no entries that wait for peers keep one silent for long."""
+"""Nodes that learn by local steps publish what they learned: no entries that wait for peers keep
+one silent for long.
+"""
 
 from __future__ import annotations
 
@@ -53,13 +55,21 @@ class SparseSwarm(Swarm):
     def _carry_out(self, number: int, effect: fx.Effect) -> None:
         match effect:
             case fx.TrainLocally(first, count):
-                self.at(self.now + ROUND_S, number, ev.TrainedLocally(first, count * entry_of(self.code), 1.0))
+                self.at(
+                    self.now + ROUND_S,
+                    number,
+                    ev.TrainedLocally(first, count * entry_of(self.code), 1.0),
+                )
             case fx.Apply():
                 self.at(self.now + LATENCY_S, number, ev.Applied())
             case fx.Log():
                 pass
             case fx.Fingerprint():
-                self.at(self.now + LATENCY_S, number, ev.Fingerprinted(ledger_mode(self.cores[number]).ledger.digest))
+                self.at(
+                    self.now + LATENCY_S,
+                    number,
+                    ev.Fingerprinted(ledger_mode(self.cores[number]).ledger.digest),
+                )
             case fx.Compact():
                 self.at(self.now + LATENCY_S, number, ev.Compacted(Digest(bytes(32)), 1000))
             case _:
@@ -73,10 +83,14 @@ class SparseSwarm(Swarm):
         return [ledger_mode(core).status().own_steps for core in self.cores.values()]
 
 
-def swarm_that_learned(count: int, code: SparseCode = SMALL, cycle_s: float = CYCLE_S) -> SparseSwarm:
+def swarm_that_learned(
+    count: int, code: SparseCode = SMALL, cycle_s: float = CYCLE_S
+) -> SparseSwarm:
     """All are linked, have one ledger and rest."""
     settings = SparseSettings(code.name, cycle_s=cycle_s)
-    swarm = SparseSwarm({number: make_core(number, models=False, scalars=settings) for number in range(count)})
+    swarm = SparseSwarm(
+        {number: make_core(number, models=False, scalars=settings) for number in range(count)}
+    )
     swarm.code = code
     for number in range(1, count):
         swarm.at(0.0, number, ev.Join((address(0),)))
@@ -89,7 +103,9 @@ def swarm_that_learned(count: int, code: SparseCode = SMALL, cycle_s: float = CY
 
 @pytest.mark.parametrize("count", [2, 4])
 def test_all_publish_again_after_their_links_broke_while_they_had_one_ledger(count: int) -> None:
-    """Nobody tells of what all have, so nobody heard that its entries had arrived: all waited for that for ever."""
+    """Nobody tells of what all have, so nobody heard that its entries had arrived: all waited for
+    that for ever.
+    """
     swarm = swarm_that_learned(count)
     for number in range(count):
         for other in range(number):
@@ -98,7 +114,9 @@ def test_all_publish_again_after_their_links_broke_while_they_had_one_ledger(cou
     before = swarm.own_entries()
     swarm.pause(False)
     swarm.run(20 * CYCLE_S)
-    assert all(now >= then + 10 for now, then in zip(swarm.own_entries(), before, strict=True)), swarm.own_entries()
+    assert all(now >= then + 10 for now, then in zip(swarm.own_entries(), before, strict=True)), (
+        swarm.own_entries()
+    )
 
 
 def test_a_peer_that_lacks_our_entries_and_never_asks_silences_us_for_a_while_only() -> None:
@@ -112,7 +130,11 @@ def test_a_peer_that_lacks_our_entries_and_never_asks_silences_us_for_a_while_on
     swarm.mute = 1
     swarm.cut(0, 1)
     swarm.run(20)
-    swarm.at(swarm.now, 0, ev.Frame(identity(1).peer, encode(VersionVector((then,), more=False, answer=True))))
+    swarm.at(
+        swarm.now,
+        0,
+        ev.Frame(identity(1).peer, encode(VersionVector((then,), more=False, answer=True))),
+    )
     before = swarm.own_entries()[0]
     swarm.pause(False)
     swarm.run(SILENT_S_MAX)
@@ -120,7 +142,10 @@ def test_a_peer_that_lacks_our_entries_and_never_asks_silences_us_for_a_while_on
 
 
 def test_what_one_peer_says_that_we_lack_stops_nobody_who_has_begun() -> None:
-    """Of our own log, of others', or in a snapshot. A claim took a node a minute, and answers in drops hours."""
+    """Of our own log, of others', or in a snapshot.
+
+    A claim took a node a minute, and answers in drops hours.
+    """
     swarm = swarm_that_learned(4)
     swarm.pause(False)
     swarm.run(5)
@@ -148,7 +173,9 @@ def test_a_network_that_stood_still_for_a_while_silences_nobody_for_much_longer(
     swarm.run(1.4 * cycle_s)
     before = swarm.own_entries()
     swarm.run(3 * cycle_s)
-    assert all(now > then for now, then in zip(swarm.own_entries(), before, strict=True)), swarm.own_entries()
+    assert all(now > then for now, then in zip(swarm.own_entries(), before, strict=True)), (
+        swarm.own_entries()
+    )
 
 
 def rounds_in(swarm: SparseSwarm, seconds: float) -> list[int]:
@@ -176,15 +203,25 @@ def test_members_hurry_together_and_never_ahead_of_a_slow_one() -> None:
 
 @pytest.mark.long
 def test_rounds_of_the_largest_dense_adapter_reach_all_and_are_compacted() -> None:
-    """A round of one author is 256 entries, 2 MB in memory, and the smallest ledger holds 16 MB. 7 s."""
+    """A round of one author is 256 entries, 2 MB in memory, and the smallest ledger holds 16 MB.
+
+    7 s.
+    """
     code = SparseCode(1 << 22, adapter=True)
     settings = SparseSettings(code.name, cycle_s=20.0)
-    swarm = SparseSwarm({number: make_core(number, limits=EDGE, models=False, scalars=settings) for number in range(3)})
+    swarm = SparseSwarm(
+        {
+            number: make_core(number, limits=EDGE, models=False, scalars=settings)
+            for number in range(3)
+        }
+    )
     swarm.code = code
     for number in (1, 2):
         swarm.at(0.0, number, ev.Join((address(0),)))
     swarm.run(150)
     swarm.pause(True)
     swarm.run(60)
-    assert 3 * min(swarm.own_entries()) * code.entry_bytes > 1.5 * EDGE.ledger_bytes_max, swarm.own_entries()
+    assert 3 * min(swarm.own_entries()) * code.entry_bytes > 1.5 * EDGE.ledger_bytes_max, (
+        swarm.own_entries()
+    )
     assert len({ledger_mode(core).ledger.digest for core in swarm.cores.values()}) == 1

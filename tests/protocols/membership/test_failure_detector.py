@@ -1,6 +1,8 @@
-"""When a peer counts as dead: deadlines that follow its earlier answers, suspicion first, and our own slowness kept out of it.
+"""When a peer counts as dead: deadlines that follow its earlier answers, suspicion first, and our
+own slowness kept out of it.
 
-The figures are counted in virtual time; `P2PNODE_GRAY_HOURS` runs more of them (node-hours of a swarm of twenty).
+The figures are counted in virtual time; `P2PNODE_GRAY_HOURS` runs more of them (node-hours of a
+swarm of twenty).
 """
 
 from __future__ import annotations
@@ -31,10 +33,11 @@ GRAY_HOURS = float(os.environ.get("P2PNODE_GRAY_HOURS", "0.05"))  # of each of t
 GRAY_SHARE = 0.1
 STALL_S = (5.0, 20.0)  # how long a gray node stands still, as when it trains and swaps …
 STALL_EACH_S = 60.0  # … about so often
-DEAD_BEFORE_S = 20.0  # what it took until a peer that had died counted as dead, when deadlines were fixed: 5 + 5 + 2 · 5
+# What it took until a peer that had died counted as dead, when deadlines were fixed: 5 + 5 + 2 · 5.
+DEAD_BEFORE_S = 20.0
 
 
-# --- what was measured ----------------------------------------------------------------------------------------------------
+# --- what was measured ----------------------------------------------------------------------------
 
 
 def test_the_estimate_is_that_of_rfc_6298() -> None:
@@ -70,9 +73,13 @@ def test_only_pongs_that_were_asked_for_are_measured_and_late_ones_are_too() -> 
     assert bench.core.snapshot(bench.now).peers[0].round_trip_s is None
     bench.wait(LAPTOP.probe_s + LAPTOP.probe_timeout_s)
     bench.say(1, Pong(first.token))
-    assert bench.core.snapshot(bench.now).peers[0].round_trip_s == pytest.approx(bench.now - LAPTOP.measure_s)
+    assert bench.core.snapshot(bench.now).peers[0].round_trip_s == pytest.approx(
+        bench.now - LAPTOP.measure_s
+    )
     bench.say(1, Pong(first.token), after=9.0)
-    assert (bench.core.snapshot(bench.now).peers[0].round_trip_s or 99.0) < 12, "nothing is measured twice"
+    assert (bench.core.snapshot(bench.now).peers[0].round_trip_s or 99.0) < 12, (
+        "nothing is measured twice"
+    )
 
 
 def test_what_was_measured_outlives_the_link() -> None:
@@ -87,7 +94,9 @@ def test_what_was_measured_outlives_the_link() -> None:
     assert known is not None
     assert known.smoothed_s == pytest.approx(0.2)
     assert bench.core.snapshot(bench.now).peers[0].round_trip_s == pytest.approx(0.2)
-    assert not [m for m in bench.said(1, bench.wait(LAPTOP.probe_s - 0.1)) if isinstance(m, Ping)], "no need to ask at once"
+    assert not [
+        m for m in bench.said(1, bench.wait(LAPTOP.probe_s - 0.1)) if isinstance(m, Ping)
+    ], "no need to ask at once"
 
 
 def test_the_time_we_slept_is_nobodys_silence() -> None:
@@ -95,19 +104,23 @@ def test_the_time_we_slept_is_nobodys_silence() -> None:
     bench.befriend(1, 2)
     bench.wait(LAPTOP.probe_s + 0.1)
     bench.tick(3600.0)
-    assert len(bench.active) == 2, "asked, and nobody answered for an hour in which we did not listen"
+    assert len(bench.active) == 2, (
+        "asked, and nobody answered for an hour in which we did not listen"
+    )
     health = bench.core.snapshot(bench.now).health
     assert health > 0
     bench.wait(1000.0)
     assert bench.active == set(), "but they had their chance"
 
 
-# --- suspicion --------------------------------------------------------------------------------------------------------------
+# --- suspicion ------------------------------------------------------------------------------------
 
 
 @dataclass
 class Watch:
-    """One node's probing of a few links, by hand: those in `silent` don't answer, the others do at once."""
+    """One node's probing of a few links, by hand: those in `silent` don't answer, the others do at
+    once.
+    """
 
     failure_detector: FailureDetector
     links: dict[PeerId, Link]
@@ -130,12 +143,18 @@ class Watch:
 
 
 def watch(count: int = 3) -> Watch:
-    links = {identity(n).peer: new_link(identity(n).peer, "", True, 0.0, LAPTOP) for n in range(1, count + 1)}
+    links = {
+        identity(n).peer: new_link(identity(n).peer, "", True, 0.0, LAPTOP)
+        for n in range(1, count + 1)
+    }
     return Watch(FailureDetector(LAPTOP, Random(1), links), links, set())
 
 
 def test_the_silence_of_an_only_peer_says_nothing_of_ourselves() -> None:
-    """Nobody else could be heard. It was waited for with all the patience that a slow node has: 50 s (seed 974 of `swarm`)."""
+    """Nobody else could be heard.
+
+    It was waited for with all the patience that a slow node has: 50 s (seed 974 of `swarm`).
+    """
     alone = watch(1)
     dead = identity(1).peer
     alone.run(30.0)
@@ -157,8 +176,16 @@ def test_a_dead_peer_near_by_is_suspected_and_given_up_sooner_than_with_fixed_de
     suspected_s = near.now - began
     assert near.run(100.0) == dead
     dead_s = near.now - began
-    tally("dead_noticed", int(dead_s >= DEAD_BEFORE_S), 1, suspected_s=round(suspected_s, 1), dead_s=round(dead_s, 1))
-    assert suspected_s <= LAPTOP.probe_s + LAPTOP.probe_retries_max * LAPTOP.probe_timeout_s_min + 0.5
+    tally(
+        "dead_noticed",
+        int(dead_s >= DEAD_BEFORE_S),
+        1,
+        suspected_s=round(suspected_s, 1),
+        dead_s=round(dead_s, 1),
+    )
+    assert (
+        suspected_s <= LAPTOP.probe_s + LAPTOP.probe_retries_max * LAPTOP.probe_timeout_s_min + 0.5
+    )
     assert dead_s < DEAD_BEFORE_S
     assert near.failure_detector.health == 0, "others were heard meanwhile: it isn't us"
 
@@ -170,7 +197,9 @@ def test_when_everybody_falls_silent_it_may_be_us() -> None:
     began = lonely.now
     assert lonely.run(1000.0) is not None
     assert lonely.failure_detector.health == DOUBT_MAX
-    assert DEAD_BEFORE_S < lonely.now - began < 2 * DEAD_BEFORE_S, "or they are dead, all of them (seed 1179 of `swarm`)"
+    assert DEAD_BEFORE_S < lonely.now - began < 2 * DEAD_BEFORE_S, (
+        "or they are dead, all of them (seed 1179 of `swarm`)"
+    )
 
 
 def test_who_is_suspected_has_a_word_to_refute() -> None:
@@ -188,24 +217,31 @@ def test_who_is_suspected_has_a_word_to_refute() -> None:
 
 
 def test_the_place_of_the_suspected_is_given_away_only_when_it_is_needed() -> None:
-    """Of five, one silent peer is waited for; with three silent, a known contact is dialed long before any of them is dead."""
+    """Of five, one silent peer is waited for; with three silent, a known contact is dialed long
+    before any of them is dead.
+    """
     for silent, sought in (((1,), False), ((1, 2, 3), True)):
         bench = Bench(contacts=[8])
         bench.do(DialFailed(identity(8).peer, (), "not yet"))
         bench.befriend(1, 2, 3, 4, 5)
         links = bench.core._links
         dialed: set[PeerId] = set()
-        while not all(bench.core._membership.failure_detector.suspected(links[identity(n).peer]) for n in silent):
+        while not all(
+            bench.core._membership.failure_detector.suspected(links[identity(n).peer])
+            for n in silent
+        ):
             bench.tick(max(0.0, bench.core.deadline - bench.now))
             dialed |= {one.peer for one in Bench.of(Dial, bench.last)}
             for number in {1, 2, 3, 4, 5}.difference(silent):
                 bench.say(number, Ping(1))
         effects = bench.wait(LAPTOP.suspect_s / 2)
         assert len(bench.active) == 5, "nobody is dropped yet"
-        assert (identity(8).peer in dialed | {one.peer for one in Bench.of(Dial, effects)}) == sought
+        assert (
+            identity(8).peer in dialed | {one.peer for one in Bench.of(Dial, effects)}
+        ) == sought
 
 
-# --- swarms -----------------------------------------------------------------------------------------------------------------
+# --- swarms ---------------------------------------------------------------------------------------
 
 
 @pytest.mark.long
@@ -236,7 +272,10 @@ def gray(seed: int, hours: float) -> tuple[Overlay, set[int]]:
 
     def stall(index: int) -> None:
         overlay.nodes[index].pause(drawn.uniform(*STALL_S))
-        overlay.world.at(overlay.world.now + STALL_S[1] + drawn.expovariate(1 / STALL_EACH_S), partial(stall, index))
+        overlay.world.at(
+            overlay.world.now + STALL_S[1] + drawn.expovariate(1 / STALL_EACH_S),
+            partial(stall, index),
+        )
 
     for index in sorted(stalled):
         overlay.world.at(30.0 + drawn.uniform(0, STALL_EACH_S), partial(stall, index))
@@ -246,7 +285,9 @@ def gray(seed: int, hours: float) -> tuple[Overlay, set[int]]:
 
 @pytest.mark.long
 @pytest.mark.parametrize("how", ["as it is", "without health"])
-def test_nodes_that_stand_still_now_and_then_take_nobody_for_dead(how: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nodes_that_stand_still_now_and_then_take_nobody_for_dead(
+    how: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     if how == "without health":
         monkeypatch.setattr(FailureDetector, "stretch", 1.0)
         monkeypatch.setattr(FailureDetector, "on_late_tick", lambda self, late_s, now: None)
@@ -254,8 +295,17 @@ def test_nodes_that_stand_still_now_and_then_take_nobody_for_dead(how: str, monk
     healthy = [death for death in overlay.deaths if death.peer not in stalled]
     saved = sum(death.others_reach for death in overlay.deaths)
     hours = GRAY_HOURS * (overlay.count - len(stalled))
-    facts = {"healthy_node_hours": round(hours, 1), "of_stalled": len(overlay.deaths) - len(healthy), "ping_req_saves": saved}
-    tally("gray_nodes" if how == "as it is" else "gray_nodes_without_health", len(healthy), max(len(overlay.deaths), 1), **facts)
+    facts = {
+        "healthy_node_hours": round(hours, 1),
+        "of_stalled": len(overlay.deaths) - len(healthy),
+        "ping_req_saves": saved,
+    }
+    tally(
+        "gray_nodes" if how == "as it is" else "gray_nodes_without_health",
+        len(healthy),
+        max(len(overlay.deaths), 1),
+        **facts,
+    )
     if how == "as it is":
         assert healthy == [], "who stands still must not blame the others"
         assert overlay.alone() == []
@@ -263,7 +313,9 @@ def test_nodes_that_stand_still_now_and_then_take_nobody_for_dead(how: str, monk
 
 @pytest.mark.parametrize("shape", ["one_way", "bridge"])
 def test_an_indirect_probe_would_keep_links_that_carry_nothing(shape: str) -> None:
-    """Why there is no ping-req: whoever is given up can't be talked to, and that a third node can is no use to the two of us."""
+    """Why there is no ping-req: whoever is given up can't be talked to, and that a third node can
+    is no use to the two of us.
+    """
     overlay = Overlay(10, seed=2)
     overlay.run(60)
     lift = overlay.rules.add(partition_of_shape(shape, list(range(10))))

@@ -1,4 +1,6 @@
-"""Views, dials, probes and refusals: tables of events in and effects out, and small swarms in virtual time."""
+"""Views, dials, probes and refusals: tables of events in and effects out, and small swarms in
+virtual time.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,17 @@ from p2pnode.protocols.encoding import with_encoding
 from p2pnode.protocols.membership.address_book import DialBackoff
 from p2pnode.protocols.membership.handshake import REFUSALS
 from p2pnode.protocols.wire.limits import EDGE, LAPTOP
-from p2pnode.protocols.wire.messages import Bye, Contact, ForwardJoin, Goodbye, Neighbor, NeighborReply, Ping, Pong, Shuffle
+from p2pnode.protocols.wire.messages import (
+    Bye,
+    Contact,
+    ForwardJoin,
+    Goodbye,
+    Neighbor,
+    NeighborReply,
+    Ping,
+    Pong,
+    Shuffle,
+)
 from tests.support.core import SCHEMA, SWARM, Bench, Swarm, address, contact, identity, make_core
 from tests.support.core_tables import check_tables
 
@@ -43,7 +55,7 @@ def overlay(swarm: Swarm) -> nx.DiGraph:
     return graph
 
 
-# --- one core --------------------------------------------------------------------------------------------------------------
+# --- one core -------------------------------------------------------------------------------------
 
 
 def test_a_dialed_peer_that_never_says_hello_does_not_keep_a_dial() -> None:
@@ -70,7 +82,20 @@ def test_joins_keep_every_address_of_a_seed_and_ignore_what_names_no_peer() -> N
     bench = Bench()
     bench.do(ev.DialFailed(None, ("/ip4/1.2.3.4/tcp/1",), "the core never asked for this"))
     other = address(1).replace("/sim/1", "/sim/99")
-    bench.do(ev.Join(("/ip4/1.2.3.4/tcp/1", "/p2p/", "junk", "", address(0), address(0) + "x", address(1), other)))
+    bench.do(
+        ev.Join(
+            (
+                "/ip4/1.2.3.4/tcp/1",
+                "/p2p/",
+                "junk",
+                "",
+                address(0),
+                address(0) + "x",
+                address(1),
+                other,
+            )
+        )
+    )
     assert dials(bench.all) == [fx.Dial(identity(1).peer, (other, address(1)))]
 
 
@@ -81,12 +106,16 @@ def test_links_over_the_limit_are_refused_without_state_and_dialed_ones_still_ge
         assert effects, "greeted or refused"
         check_tables(bench.core)
     bench.do(ev.Join((address(100),)))
-    assert identity(100).peer not in hung_up(bench.up(100, dialed=True)), "strangers can't shut us in"
+    assert identity(100).peer not in hung_up(bench.up(100, dialed=True)), (
+        "strangers can't shut us in"
+    )
     bench.down(59)
     check_tables(bench.core)
 
 
-def test_two_shuffles_may_wait_for_their_answers_and_contacts_that_nobody_asked_for_are_taken_now_and_then() -> None:
+def test_two_shuffles_may_wait_for_their_answers_and_contacts_that_nobody_asked_for_are_taken_now_and_then() -> (
+    None
+):
     bench = Bench()
     bench.befriend(1)
     asked = 0
@@ -99,7 +128,12 @@ def test_two_shuffles_may_wait_for_their_answers_and_contacts_that_nobody_asked_
         bench.say(1, Shuffle((contact(number),), reply=True))
     assert bench.score(1) == 0
     known = {one.peer for one in bench.core.snapshot(bench.now).known}
-    assert [identity(number).peer in known for number in range(7, 11)] == [True, True, True, False], "two were asked for"
+    assert [identity(number).peer in known for number in range(7, 11)] == [
+        True,
+        True,
+        True,
+        False,
+    ], "two were asked for"
 
 
 def test_shuffles_that_come_too_often_are_not_answered() -> None:
@@ -124,17 +158,26 @@ def test_who_asks_for_a_place_again_and_again_is_told_of_others_now_and_then() -
 
 
 @pytest.mark.parametrize("up", [True, False])
-def test_who_needs_peers_dials_as_many_as_it_needs_and_others_beside_those_that_do_not_answer(up: bool) -> None:
-    """Others dial it too, and whoever is one too many is pushed out again. A dial to nowhere takes a driver 20 s."""
+def test_who_needs_peers_dials_as_many_as_it_needs_and_others_beside_those_that_do_not_answer(
+    up: bool,
+) -> None:
+    """Others dial it too, and whoever is one too many is pushed out again.
+
+    A dial to nowhere takes a driver 20 s.
+    """
     bench = Bench(contacts=range(1, 9))
     first = [dial.peer for dial in dials(bench.tick())]
     assert len(first) == LAPTOP.active_view_min
-    assert not dials([effect for peer in first if up for effect in bench.do(ev.PeerUp(peer, "", dialed=True))])
+    assert not dials(
+        [effect for peer in first if up for effect in bench.do(ev.PeerUp(peer, "", dialed=True))]
+    )
     assert len(dials(bench.wait(LAPTOP.ask_s))) == LAPTOP.active_view_min
 
 
 @pytest.mark.parametrize(("trip_s", "asked"), [(0.0, 2), (2.0, 1)])
-def test_new_peers_are_asked_for_contacts_and_over_slow_lines_only_the_first_of_them(trip_s: float, asked: int) -> None:
+def test_new_peers_are_asked_for_contacts_and_over_slow_lines_only_the_first_of_them(
+    trip_s: float, asked: int
+) -> None:
     bench = Bench()
     bench.befriend(1)
     bench.tick(LAPTOP.probe_s)
@@ -145,13 +188,25 @@ def test_new_peers_are_asked_for_contacts_and_over_slow_lines_only_the_first_of_
     for number in (2, 3):
         bench.open(number, dialed=True)
         bench.say(number, NeighborReply(accepted=True), after=0.1)
-    assert len([one for number in (2, 3) for one in bench.said(number, bench.all[before:]) if isinstance(one, Shuffle)]) == asked
+    assert (
+        len(
+            [
+                one
+                for number in (2, 3)
+                for one in bench.said(number, bench.all[before:])
+                if isinstance(one, Shuffle)
+            ]
+        )
+        == asked
+    )
 
 
 def test_who_is_dialed_elsewhere_now_tells_its_active_peers_and_they_note_it() -> None:
     bench = Bench()
     bench.befriend(1, 2)
-    through_a_relay = (f"/ip4/192.0.2.7/tcp/4001/p2p/{address(9).rpartition('/')[2]}/p2p-circuit/p2p/x",)
+    through_a_relay = (
+        f"/ip4/192.0.2.7/tcp/4001/p2p/{address(9).rpartition('/')[2]}/p2p-circuit/p2p/x",
+    )
     bench.do(ev.Reachable(through_a_relay))
     for number in (1, 2):
         (told,) = bench.said(number)
@@ -216,7 +271,10 @@ def test_a_silent_peer_is_probed_given_up_and_replaced() -> None:
             bench.say(number, Ping(1))
     bound = LAPTOP.measure_s + LAPTOP.probe_timeout_s * LAPTOP.probe_retries_max + LAPTOP.suspect_s
     assert bench.now <= bound + 0.01, "others were heard meanwhile, so it isn't us who are slow"
-    assert len([m for m in bench.said(1, effects) if isinstance(m, Ping)]) == LAPTOP.probe_retries_max + 1
+    assert (
+        len([m for m in bench.said(1, effects) if isinstance(m, Ping)])
+        == LAPTOP.probe_retries_max + 1
+    )
     assert dials(bench.all) == [fx.Dial(identity(6).peer, (address(6),))]
 
 
@@ -275,7 +333,11 @@ def test_strangers_refuse_each_other_once_and_for_long(swarm: str, schema: bytes
     world.trace = []
     world.run(LAPTOP.refused_s - 1)
     for number in cores:
-        told = [e for _, i, e in world.trace if i == number and isinstance(e, fx.Report) and e.kind is fx.Kind.REFUSED]
+        told = [
+            e
+            for _, i, e in world.trace
+            if i == number and isinstance(e, fx.Report) and e.kind is fx.Kind.REFUSED
+        ]
         assert len(told) == 1, "one sentence on each side"
     assert world.counts["Dial"] == 1
     world.run(LAPTOP.redial_s_max)
@@ -288,7 +350,11 @@ def test_nodes_with_other_encodings_tell_each_other_which() -> None:
     world.at(0.0, 1, ev.Join((address(0),)))
     world.trace = []
     world.run(10)
-    said = {i: e.text for _, i, e in world.trace if isinstance(e, fx.Report) and e.kind is fx.Kind.REFUSED}
+    said = {
+        i: e.text
+        for _, i, e in world.trace
+        if isinstance(e, fx.Report) and e.kind is fx.Kind.REFUSED
+    }
     assert "'bf16', ours is 'plain'; set the same `encoding`" in said[0]
     assert "'plain', ours is 'bf16'; set the same `encoding`" in said[1]
 
@@ -315,7 +381,9 @@ def test_seeds_are_asked_for_ever() -> None:
     asked: list[float] = []
     for _ in range(200):
         bench.do(ev.DialFailed(identity(1).peer, (address(1),), "no"))
-        while identity(1).peer not in {d.peer for d in dials(bench.tick(max(0.0, bench.core.deadline - bench.now)))}:
+        while identity(1).peer not in {
+            d.peer for d in dials(bench.tick(max(0.0, bench.core.deadline - bench.now)))
+        }:
             pass
         asked.append(bench.now)
         check_tables(bench.core)
@@ -334,7 +402,9 @@ def test_fixed_neighbors_are_the_active_view_and_nobody_else() -> None:
     bench.say(1, Neighbor(urgent=True, newcomer=True))
     bench.say(1, ForwardJoin(contact(8), 0))
     bench.say(1, Shuffle((contact(8),), reply=False))
-    assert not dials(bench.all + bench.wait(30.0)) or {d.peer for d in dials(bench.all)} <= {identity(n).peer for n in (1, 2, 3)}
+    assert not dials(bench.all + bench.wait(30.0)) or {d.peer for d in dials(bench.all)} <= {
+        identity(n).peer for n in (1, 2, 3)
+    }
 
 
 @pytest.mark.long
@@ -344,7 +414,9 @@ def test_floods_of_contacts_stay_bounded() -> None:
     draw = random.Random(1)
     for step in range(3_000):
         stranger = Contact(identity(10_000 + step).peer, (f"/ip4/1.1.1.1/tcp/{step % 65536}",))
-        message = draw.choice([ForwardJoin(stranger, draw.randrange(17)), Shuffle((stranger,) * 8, reply=False)])
+        message = draw.choice(
+            [ForwardJoin(stranger, draw.randrange(17)), Shuffle((stranger,) * 8, reply=False)]
+        )
         bench.say(1, message, after=0.02)
         for dial in dials(bench.last):
             bench.do(ev.DialFailed(dial.peer, dial.addresses, "no"))
@@ -387,7 +459,7 @@ def test_links_that_are_nobodys_are_closed() -> None:
     assert hung_up(bench.wait(LAPTOP.hello_s_max)) == {identity(1).peer, identity(2).peer}
 
 
-# --- many cores ------------------------------------------------------------------------------------------------------------
+# --- many cores -----------------------------------------------------------------------------------
 
 
 def newcomers(count: int, train: bool = False) -> Swarm:
@@ -412,7 +484,9 @@ def test_knowing_one_member_is_enough_and_the_dead_are_replaced() -> None:
     graph = overlay(swarm)
     frozen = {identity(i).peer for i in swarm.frozen}
     for i in graph:
-        assert not frozen & {p.peer for p in swarm.cores[i].snapshot(swarm.now).peers if p.active}, "the frozen are noticed"
+        assert not frozen & {
+            p.peer for p in swarm.cores[i].snapshot(swarm.now).peers if p.active
+        }, "the frozen are noticed"
     assert nx.is_weakly_connected(graph)
     assert min(degree for _, degree in graph.out_degree()) >= 1
 
@@ -429,7 +503,10 @@ def test_a_node_that_lost_everybody_comes_back() -> None:
 def test_both_dial_at_once() -> None:
     swarm = Swarm({i: make_core(i, contacts=range(4)) for i in range(4)}, train=False)
     swarm.run(10)
-    assert all(len([p for p in core.snapshot(swarm.now).peers if p.active]) == 3 for core in swarm.cores.values())
+    assert all(
+        len([p for p in core.snapshot(swarm.now).peers if p.active]) == 3
+        for core in swarm.cores.values()
+    )
     assert not any("PEER_FAULT" in key for key in swarm.counts)
 
 
@@ -440,6 +517,8 @@ def test_leaving_says_goodbye_and_then_nothing() -> None:
     assert {type(m) for n in (1, 2) for m in bench.said(n)} == {Bye}
     assert bench.core.deadline == float("inf")
     assert not bench.train("x")
-    assert {m.reason for m in (bench.up(3), bench.said(3))[1] if isinstance(m, Bye)} == {Goodbye.LEAVING}
+    assert {m.reason for m in (bench.up(3), bench.said(3))[1] if isinstance(m, Bye)} == {
+        Goodbye.LEAVING
+    }
     assert not bench.raw(3, b"\x01\x01"), "not even to be blamed"
     assert not bench.hello(3)

@@ -1,8 +1,9 @@
-"""Swarms that fall apart come together again, whatever the shape and however long: a promise, counted over shapes and seeds.
+"""Swarms that fall apart come together again, whatever the shape and however long: a promise,
+counted over shapes and seeds.
 
-The parts learn of nothing: links fall silent, dials come to nothing, and what a node knows is what it remembers. Short forms
-by default; `P2PNODE_PARTITION_SEEDS` (of each shape and span) and `P2PNODE_PARTITION_SPANS` (seconds, as "10,300,3600,86400")
-run more.
+The parts learn of nothing: links fall silent, dials come to nothing, and what a node knows is what
+it remembers. Short forms by default; `P2PNODE_PARTITION_SEEDS` (of each shape and span) and
+`P2PNODE_PARTITION_SPANS` (seconds, as "10,300,3600,86400") run more.
 """
 
 from __future__ import annotations
@@ -49,7 +50,9 @@ def together_s(overlay: Overlay, at_most_s: float = 300.0) -> float:
 
 
 def fall_apart(overlay: Overlay, shape: str, span_s: float) -> None:
-    """The overlay is in parts of `shape` for so long; they can reach each other again when this returns."""
+    """The overlay is in parts of `shape` for so long; they can reach each other again when this
+    returns.
+    """
     order = list(range(overlay.count))
     overlay.world.randomness("parts").shuffle(order)
     end = overlay.world.now + span_s
@@ -79,17 +82,31 @@ def healings_s(span_s: float, seed: int) -> dict[tuple[str, int], float]:
 @pytest.mark.long
 @pytest.mark.parametrize("span_s", SPANS)
 def test_parts_of_any_shape_come_together_within_two_shuffle_intervals(span_s: float) -> None:
-    took = {who: seconds for seed in range(SEEDS) for who, seconds in healings_s(span_s, seed).items()}
+    took = {
+        who: seconds for seed in range(SEEDS) for who, seconds in healings_s(span_s, seed).items()
+    }
     times = sorted(took.values())
     late = {who: seconds for who, seconds in took.items() if seconds > TOGETHER_S}
     p50 = times[len(times) // 2]
     p99 = times[min(len(times) - 1, int(0.99 * len(times)))]
-    tally("partitions", len(late), len(took), seeds=SEEDS, span_s=span_s, nodes=NODES, p50_s=p50, p99_s=p99, worst_s=times[-1])
+    tally(
+        "partitions",
+        len(late),
+        len(took),
+        seeds=SEEDS,
+        span_s=span_s,
+        nodes=NODES,
+        p50_s=p50,
+        p99_s=p99,
+        worst_s=times[-1],
+    )
     assert not late
 
 
 def links_across_halves(seed: int) -> int:
-    """Between the halves of eight nodes with three places each, a minute after they could meet again."""
+    """Between the halves of eight nodes with three places each, a minute after they could meet
+    again.
+    """
     overlay = Overlay(8, seed, limits=replace(LAPTOP, active_view_min=3, active_view_max=3))
     overlay.run(SETTLE_S)
     half = frozenset(range(4))
@@ -107,12 +124,16 @@ def links_across_halves(seed: int) -> int:
 def test_halves_whose_views_are_full_look_for_each_other() -> None:
     """Nobody is missing on either side, and who doesn't look stays apart for ever."""
     across = [links_across_halves(seed) for seed in range(24)]
-    assert sum(across) / len(across) >= 3, "one link is luck, several are an overlay: 3.7 in the mean of 120 seeds"
+    assert sum(across) / len(across) >= 3, (
+        "one link is luck, several are an overlay: 3.7 in the mean of 120 seeds"
+    )
 
 
 @pytest.mark.parametrize("count", [12, pytest.param(50, marks=pytest.mark.long)])
 def test_a_swarm_that_nothing_happens_to_hardly_dials(count: int) -> None:
-    """Each eviction once made two nodes dial urgently, which evicted two more: about one dial a node and second, for ever."""
+    """Each eviction once made two nodes dial urgently, which evicted two more: about one dial a
+    node and second, for ever.
+    """
     overlay = Overlay(count, seed=0)
     overlay.run(SETTLE_S)
     before = overlay.counts["dials"]
@@ -163,7 +184,9 @@ def test_who_returns_with_a_new_address_finds_the_others_by_what_it_remembers() 
 
 def test_two_content_crowds_become_one_when_one_of_them_is_told_of_the_other() -> None:
     """As when multicast DNS hears them at last: a seed is dialed though nobody is missing."""
-    overlay = Overlay(16, seed=7, bootstraps=0, contacts=lambda index: {0 if index < 8 else 8} - {index})
+    overlay = Overlay(
+        16, seed=7, bootstraps=0, contacts=lambda index: {0 if index < 8 else 8} - {index}
+    )
     overlay.run(SETTLE_S)
     assert overlay.parts() == 2
     overlay.nodes[3].handle(Join(overlay.contact(12).addresses))
@@ -197,7 +220,7 @@ def test_a_link_that_dies_before_its_hello_does_not_end_the_search() -> None:
         bench.down(9)
 
 
-# --- the room of the lost -----------------------------------------------------------------------------------------------
+# --- the room of the lost -------------------------------------------------------------------------
 
 
 def rooms() -> tuple[AddressBook, DialBackoff]:
@@ -232,12 +255,16 @@ def test_strangers_do_not_get_among_the_lost() -> None:
 def test_the_deaths_of_a_long_night_leave_some_of_whom_it_began_with() -> None:
     kept = 0
     for seed in range(20):
-        contacts = AddressBook(identity(0).peer, LAPTOP, Random(seed), DialBackoff(LAPTOP, Random(1)), {}, ())
+        contacts = AddressBook(
+            identity(0).peer, LAPTOP, Random(seed), DialBackoff(LAPTOP, Random(1)), {}, ()
+        )
         for number in range(1, 10 * LAPTOP.lost_max):
             contacts.on_active(contact(number).peer)
             contacts.add_lost_peer(contact(number), float(number))
         assert len(contacts.lost) == LAPTOP.lost_max
-        kept += sum(contact(number).peer in contacts.lost for number in range(1, LAPTOP.lost_max + 1))
+        kept += sum(
+            contact(number).peer in contacts.lost for number in range(1, LAPTOP.lost_max + 1)
+        )
     assert 20 <= kept <= 120, "a tenth each, about: 64"
 
 

@@ -82,18 +82,26 @@ def test_points_outlive_the_link_and_the_graylisted_are_not_let_in() -> None:
 
 @pytest.mark.parametrize("penalty", [PENALTY_SIGNATURE, PENALTY_EQUIVOCATED, PENALTY_FORK])
 def test_who_forges_or_says_two_things_is_kept_out_for_minutes(penalty: float) -> None:
-    """Points fall from the moment on in which they are given: those that only reach the line keep nobody out."""
+    """Points fall from the moment on in which they are given: those that only reach the line keep
+    nobody out.
+    """
     scores = PeerScores(LAPTOP)
     scores.penalise(A, penalty, 0.0)
     assert scores.graylisted(A, 0.9 * LAPTOP.penalty_half_life_s)
 
 
 def test_a_fault_with_a_long_reason_is_told_in_a_goodbye_that_can_be_read() -> None:
-    """A reason may name a layer of the user's model, and a peer would blame us for a frame beyond its limits."""
+    """A reason may name a layer of the user's model, and a peer would blame us for a frame beyond
+    its limits.
+    """
     bench = Bench()
     bench.befriend(1)
     turn = Turn(bench.now)
-    bench.core._blame(identity(1).peer, RemoteError("model refused: " + "ö" * 300, 2 * LAPTOP.penalty_graylist), turn)
+    bench.core._blame(
+        identity(1).peer,
+        RemoteError("model refused: " + "ö" * 300, 2 * LAPTOP.penalty_graylist),
+        turn,
+    )
     (bye,) = bench.said(1, turn.effects)
     assert isinstance(bye, Bye)
     assert bye.text.startswith("too many faults lately; the last: model refused: ö")
@@ -144,7 +152,9 @@ def test_reasons_are_counted_within_bounds() -> None:
     draw = random.Random(3)
     for number in range(1, 400):
         bench.up(1)
-        bench.raw(1, bytes((number % 256, draw.randrange(Hello.TYPE + 1, 256))) + draw.randbytes(20))
+        bench.raw(
+            1, bytes((number % 256, draw.randrange(Hello.TYPE + 1, 256))) + draw.randbytes(20)
+        )
         bench.core._scores = PeerScores(LAPTOP)
         bench.down(1)
     faults = bench.core.snapshot(0).faults
@@ -182,10 +192,14 @@ class Stuttering(Swarm):
 
 @pytest.mark.long
 def test_a_network_that_repeats_itself_costs_nobody_his_peers() -> None:
-    """Hellos, answers, offers and chunks: in a minute not a fifth of the points with which a node is hung up on."""
+    """Hellos, answers, offers and chunks: in a minute not a fifth of the points with which a node
+    is hung up on.
+    """
     swarm = Stuttering({number: make_core(number, contacts=range(4)) for number in range(4)})
     swarm.run(60)
-    worst = max(one.score for core in swarm.cores.values() for one in core.snapshot(swarm.now).peers)
+    worst = max(
+        one.score for core in swarm.cores.values() for one in core.snapshot(swarm.now).peers
+    )
     faults = Counter[str]()
     for core in swarm.cores.values():
         faults.update(core.snapshot(swarm.now).faults)

@@ -1,4 +1,6 @@
-"""Who is a member: what follows from admission records and bans, whatever the order in which they come."""
+"""Who is a member: what follows from admission records and bans, whatever the order in which they
+come.
+"""
 
 from __future__ import annotations
 
@@ -51,9 +53,13 @@ def ticket(member: PeerId, invite: Invite, by: Identity) -> bytes:
     return sign_ticket(SEEDS[invite.key], SWARM_ID, member, by.peer)
 
 
-def admission(member: PeerId, invite: Invite, by: Identity, at: int, proof: bytes | None = None) -> SignedRecord:
+def admission(
+    member: PeerId, invite: Invite, by: Identity, at: int, proof: bytes | None = None
+) -> SignedRecord:
     """The record that `by` has let somebody in."""
-    said = Admission(member, invite, by.peer, at, ticket(member, invite, by) if proof is None else proof)
+    said = Admission(
+        member, invite, by.peer, at, ticket(member, invite, by) if proof is None else proof
+    )
     return sign_record(by, ADMISSION, SWARM_ID, said)
 
 
@@ -84,8 +90,12 @@ class Swarm:
 
     def ban(self, by: int, *members: int, ends: dict[int, int] | None = None) -> None:
         counts = ends or {}
-        self.roster.ends = lambda author: {log_id(author, start): count for start, count in counts.items()}
-        for record in self.roster.ban(identity(by), [identity(member).peer for member in members], b"next key"):
+        self.roster.ends = lambda author: {
+            log_id(author, start): count for start, count in counts.items()
+        }
+        for record in self.roster.ban(
+            identity(by), [identity(member).peer for member in members], b"next key"
+        ):
             self.put(BAN, record)
 
     def put(self, kind: RecordKind, *records: SignedRecord) -> None:
@@ -128,7 +138,9 @@ def test_an_invitation_has_room_for_so_many_with_those_whom_they_invite() -> Non
     assert swarm.admit(4, swarm.invite(0))
 
 
-def test_a_member_that_signs_a_thousand_names_gets_no_more_of_them_in_than_its_invitation_has_room_for() -> None:
+def test_a_member_that_signs_a_thousand_names_gets_no_more_of_them_in_than_its_invitation_has_room_for() -> (
+    None
+):
     swarm = Swarm()
     swarm.admit(1, swarm.invite(0, uses=5))
     attacker = identity(1)
@@ -144,7 +156,12 @@ def test_all_who_have_the_same_records_agree_whatever_their_order(seed: int) -> 
     swarm = Swarm()
     for member in range(1, 25):
         inviter, by = (drawn.choice(sorted(swarm.members)) for _ in range(2))
-        swarm.admit(member, swarm.invite(inviter, uses=drawn.choice([1, 3, 20])), by, at=drawn.uniform(0, 50))
+        swarm.admit(
+            member,
+            swarm.invite(inviter, uses=drawn.choice([1, 3, 20])),
+            by,
+            at=drawn.uniform(0, 50),
+        )
     for _ in range(drawn.randrange(6)):
         by, victim = drawn.sample(sorted(swarm.members), 2)
         swarm.ban(by, victim)
@@ -196,10 +213,12 @@ def test_who_was_let_in_by_a_banned_member_stays_but_for_those_with_old_dates() 
     assert swarm.members == {0, 2, 3}
 
 
-# --- attacks by members -----------------------------------------------------------------------------------------------------
+# --- attacks by members ---------------------------------------------------------------------------
 
 
-def test_names_that_a_banned_member_makes_up_under_old_dates_are_no_members_and_their_bans_do_not_count() -> None:
+def test_names_that_a_banned_member_makes_up_under_old_dates_are_no_members_and_their_bans_do_not_count() -> (
+    None
+):
     swarm = Swarm()
     invite = swarm.invite(0)
     for member in range(1, 9):
@@ -272,9 +291,14 @@ def test_a_member_that_bans_nobodies_pushes_out_no_ban_of_others() -> None:
     for member in range(1, 9):
         swarm.admit(member, swarm.invite(0))
     swarm.ban(3, 8)
-    nobodies = [Identity(bytes([7, number % 256, number // 256, 0]) * 8).peer for number in range(2 * LAPTOP.bans_max)]
+    nobodies = [
+        Identity(bytes([7, number % 256, number // 256, 0]) * 8).peer
+        for number in range(2 * LAPTOP.bans_max)
+    ]
     for peer in nobodies:
-        swarm.put(BAN, sign_record(identity(1), BAN, SWARM_ID, Ban(peer, identity(1).peer, b"", b"", b"")))
+        swarm.put(
+            BAN, sign_record(identity(1), BAN, SWARM_ID, Ban(peer, identity(1).peer, b"", b"", b""))
+        )
     swarm.ban(2, 7)
     assert swarm.members == {0, 1, 2, 3, 4, 5, 6}
     swarm.ban(0, 1)
@@ -295,7 +319,9 @@ def test_a_ban_says_how_many_entries_of_each_log_count() -> None:
 def test_of_a_members_renewals_the_latest_counts_in_whatever_order_they_come() -> None:
     swarm = Swarm()
     swarm.admit(1, swarm.invite(0))
-    old, new = (swarm.roster.renewal(identity(1), text, (), at) for text, at in (("old", 10), ("new", 20)))
+    old, new = (
+        swarm.roster.renewal(identity(1), text, (), at) for text, at in (("old", 10), ("new", 20))
+    )
     for record in (old, new, old):
         swarm.put(RecordKind.RENEWAL, record)
     assert [one.invitation for one in swarm.roster.renewals] == ["new"]
@@ -313,7 +339,10 @@ def test_who_came_by_the_same_invitation() -> None:
     assert [identity(n).peer for n in (2, 3)] == swarm.roster.came_with(identity(1).peer)
 
 
-@pytest.mark.parametrize("how", ["signature", "by", "invitation", "ticket", "another's ticket", "date", "creator", "swarm"])
+@pytest.mark.parametrize(
+    "how",
+    ["signature", "by", "invitation", "ticket", "another's ticket", "date", "creator", "swarm"],
+)
 def test_a_false_record_is_refused(how: str) -> None:
     swarm = Swarm()
     invite = swarm.invite(0)
@@ -325,15 +354,25 @@ def test_a_false_record_is_refused(how: str) -> None:
     bad = {
         "signature": replace(record, signature=bytes(64)),
         "by": sign_record(
-            attacker, ADMISSION, SWARM_ID, Admission(victim, invite, CREATOR.peer, at, ticket(victim, invite, CREATOR))
+            attacker,
+            ADMISSION,
+            SWARM_ID,
+            Admission(victim, invite, CREATOR.peer, at, ticket(victim, invite, CREATOR)),
         ),
         "invitation": admission(victim, replace(invite, uses=999), attacker, at),
         "ticket": admission(victim, invite, attacker, at, ticket(attacker.peer, invite, attacker)),
-        "another's ticket": admission(victim, invite, attacker, at, ticket(victim, invite, CREATOR)),
-        "date": admission(victim, invitation(CREATOR, 5, expires=100), CREATOR, 100 + SKEW_S_MAX + 1),
+        "another's ticket": admission(
+            victim, invite, attacker, at, ticket(victim, invite, CREATOR)
+        ),
+        "date": admission(
+            victim, invitation(CREATOR, 5, expires=100), CREATOR, 100 + SKEW_S_MAX + 1
+        ),
         "creator": creating(attacker, NUMBER),
         "swarm": sign_record(
-            CREATOR, ADMISSION, bytes(8), Admission(victim, invite, CREATOR.peer, at, ticket(victim, invite, CREATOR))
+            CREATOR,
+            ADMISSION,
+            bytes(8),
+            Admission(victim, invite, CREATOR.peer, at, ticket(victim, invite, CREATOR)),
         ),
     }[how]
     good = admission(identity(3).peer, invite, CREATOR, at)

@@ -1,4 +1,6 @@
-"""A closed swarm: who learns of newcomers and bans, who must not, and what attackers can do with it."""
+"""A closed swarm: who learns of newcomers and bans, who must not, and what attackers can do with
+it.
+"""
 
 from __future__ import annotations
 
@@ -54,9 +56,16 @@ VICTIM = 9
 OUT = identity(VICTIM).peer
 
 
-def told(bench: Bench, number: int, kind: RecordKind, effects: list[fx.Effect] | None = None) -> list[SignedRecord]:
+def told(
+    bench: Bench, number: int, kind: RecordKind, effects: list[fx.Effect] | None = None
+) -> list[SignedRecord]:
     """Records sent to a node, in the last call by default."""
-    return [one for m in bench.said(number, effects) if isinstance(m, Records) and m.kind is kind for one in m.records]
+    return [
+        one
+        for m in bench.said(number, effects)
+        if isinstance(m, Records) and m.kind is kind
+        for one in m.records
+    ]
 
 
 def recorded(effects: list[fx.Effect]) -> list[tuple[PeerId, bool]]:
@@ -64,7 +73,9 @@ def recorded(effects: list[fx.Effect]) -> list[tuple[PeerId, bool]]:
     return [(one.said.member, one.by_us) for one in Bench.of(fx.Recorded, effects)]
 
 
-def bench_with(*friends: int, members: tuple[int, ...] = (1, 2, 3, VICTIM), **options: object) -> Bench:
+def bench_with(
+    *friends: int, members: tuple[int, ...] = (1, 2, 3, VICTIM), **options: object
+) -> Bench:
     """The creator, which knows these members, and has some of them as active peers."""
     bench = Bench(roster=roster_of(*members), **options)
     bench.tick()
@@ -76,7 +87,7 @@ def members_of(bench: Bench) -> set[PeerId]:
     return set(bench.core._roster.roster.members)
 
 
-# --- bans ------------------------------------------------------------------------------------------------------------------
+# --- bans -----------------------------------------------------------------------------------------
 
 
 def test_who_is_banned_is_hung_up_on_and_the_others_are_told() -> None:
@@ -90,7 +101,9 @@ def test_who_is_banned_is_hung_up_on_and_the_others_are_told() -> None:
     assert recorded(effects) == [(OUT, True)]
     assert bench.core.snapshot(0).banned == (OUT,)
     assert bench.score(VICTIM) == 0
-    assert SECRET not in b"".join(one.data for one in Bench.of(fx.Send, bench.all) if one.peer == OUT)
+    assert SECRET not in b"".join(
+        one.data for one in Bench.of(fx.Send, bench.all) if one.peer == OUT
+    )
 
 
 def test_several_are_banned_at_once() -> None:
@@ -177,7 +190,9 @@ def test_the_secret_is_in_no_repr_and_no_report() -> None:
     assert len(kept) == 2
     assert any(one.kind is fx.Kind.PEER_FAULT for one in reports)
     shown = [event, good, Records(BAN, (good,), b""), *kept, *reports, bench.core.snapshot(0)]
-    assert not any(text in repr(one) for one in shown for text in (SECRET.decode(), SECRET.hex(), repr(SECRET)))
+    assert not any(
+        text in repr(one) for one in shown for text in (SECRET.decode(), SECRET.hex(), repr(SECRET))
+    )
 
 
 def test_a_ban_of_this_very_node_does_it_no_harm() -> None:
@@ -192,7 +207,7 @@ def test_a_ban_of_this_very_node_does_it_no_harm() -> None:
     assert identity(2).peer in bench.active
 
 
-# --- newcomers -------------------------------------------------------------------------------------------------------------
+# --- newcomers ------------------------------------------------------------------------------------
 
 
 def test_who_is_admitted_by_one_is_a_member_to_all() -> None:
@@ -214,7 +229,9 @@ def test_a_link_with_somebody_uninvited_ends() -> None:
     for number in (20, 21):
         bench.open(number)
         bench.say(number, Neighbor(urgent=True, newcomer=True))
-        assert {type(one) for one in bench.said(number, bench.all)} == {Hello, RecordMarks}, "it learns no more of us"
+        assert {type(one) for one in bench.said(number, bench.all)} == {Hello, RecordMarks}, (
+            "it learns no more of us"
+        )
     assert bench.active == {identity(1).peer}
     bench.say(1, Records(ADMISSION, (admission(21, at=50),), b""))
     assert identity(21).peer in bench.active, "as it has asked for"
@@ -234,7 +251,9 @@ def test_somebody_uninvited_learns_no_secret_until_it_is_a_member() -> None:
 
 
 def test_of_two_who_ban_each_other_the_earlier_one_is_heard_though_it_was_shut_out_before() -> None:
-    swarm = Swarm({number: make_core(number, roster=roster_of(1, 2, 3)) for number in range(4)}, train=False)
+    swarm = Swarm(
+        {number: make_core(number, roster=roster_of(1, 2, 3)) for number in range(4)}, train=False
+    )
     for one, other in ((1, 0), (2, 0), (3, 0), (2, 1), (3, 1)):
         swarm.at(0.0, one, ev.Join((address(other),)))
     swarm.run(3)
@@ -245,11 +264,13 @@ def test_of_two_who_ban_each_other_the_earlier_one_is_heard_though_it_was_shut_o
     swarm.at(swarm.now + 1, 1, ev.Join((address(0), address(3))))
     swarm.run(30)
     for number in (0, 1, 3):
-        assert set(swarm.cores[number]._roster.roster.members) == {identity(one).peer for one in (0, 1, 3)}
+        assert set(swarm.cores[number]._roster.roster.members) == {
+            identity(one).peer for one in (0, 1, 3)
+        }
     assert identity(0).peer in swarm.cores[1]._membership.active
 
 
-# --- a swarm created again --------------------------------------------------------------------------------------------------
+# --- a swarm created again ------------------------------------------------------------------------
 
 
 def test_all_but_those_left_out_are_told_of_a_swarm_created_again() -> None:
@@ -258,16 +279,21 @@ def test_all_but_those_left_out_are_told_of_a_swarm_created_again() -> None:
     bench.open(20)
     event = ev.Renew(secret, (identity(2).peer,), 1e9)
     bench.do(event)
-    assert [len(told(bench, number, RENEWAL)) for number in (1, 2, 20)] == [1, 0, 0], "nor somebody uninvited"
+    assert [len(told(bench, number, RENEWAL)) for number in (1, 2, 20)] == [1, 0, 0], (
+        "nor somebody uninvited"
+    )
     bench.befriend(3)
     bench.say(3, RecordMarks(RENEWAL, b""))
     assert len(told(bench, 3, RENEWAL)) == 1
     bench.say(2, RecordMarks(RENEWAL, b""))
     assert not told(bench, 2, RENEWAL)
-    assert not any(secret in repr(one) for one in (event, *Bench.of(fx.Recorded, bench.all), bench.core._roster.roster.renewals))
+    assert not any(
+        secret in repr(one)
+        for one in (event, *Bench.of(fx.Recorded, bench.all), bench.core._roster.roster.renewals)
+    )
 
 
-# --- those who were away ---------------------------------------------------------------------------------------------------
+# --- those who were away --------------------------------------------------------------------------
 
 
 def exchanged(its: Roster, others: Roster) -> list[Records]:
@@ -314,7 +340,7 @@ def test_a_link_is_given_all_records_once() -> None:
         assert not bench.say(1, message)
 
 
-# --- attackers -----------------------------------------------------------------------------------------------------------------
+# --- attackers ------------------------------------------------------------------------------------
 
 
 def test_a_false_record_is_no_accident_and_what_came_before_it_counts() -> None:
@@ -331,14 +357,18 @@ def test_a_false_record_is_no_accident_and_what_came_before_it_counts() -> None:
 def test_records_cost_their_sender_points_when_they_are_a_flood() -> None:
     bench = bench_with(1, limits=replace(LAPTOP, frames_per_s_max=1.0, frames_burst_max=6.0))
     bench.tick(10.0)
-    full = Records(ADMISSION, tuple(admission(number, at=number) for number in range(100, 100 + RECORDS_MAX)), b"")
+    full = Records(
+        ADMISSION,
+        tuple(admission(number, at=number) for number in range(100, 100 + RECORDS_MAX)),
+        b"",
+    )
     bench.say(1, full)
     assert bench.score(1) == 0
     bench.say(1, full)
     assert bench.score(1) == PENALTY_FLOOD
 
 
-# --- a whole swarm ---------------------------------------------------------------------------------------------------------
+# --- a whole swarm --------------------------------------------------------------------------------
 
 AWAY = 12
 BANNED = 7
@@ -346,27 +376,46 @@ BANNED = 7
 
 @pytest.mark.long
 def test_a_ban_reaches_all_of_a_swarm_also_who_was_away_and_the_victim_is_alone() -> None:
-    scenario = build({
-        "name": "ban", "nodes": 16, "seconds": 150.0, "evaluate_s": 150.0, "hidden": [8], "local_steps": 1, "cycle_s": 20.0,
-        "grace_s": 30.0, "invited": True,
-    })  # fmt: skip
+    scenario = build(
+        {
+            "name": "ban",
+            "nodes": 16,
+            "seconds": 150.0,
+            "evaluate_s": 150.0,
+            "hidden": [8],
+            "local_steps": 1,
+            "cycle_s": 20.0,
+            "grace_s": 30.0,
+            "invited": True,
+        }
+    )
     simulation = Simulation(scenario)
     world = simulation.world
     nodes = simulation.nodes
     world.run(20.0)
-    back = simulation.rules.add(lambda packet: DROP if AWAY in (packet.source, packet.target) else PASS)
+    back = simulation.rules.add(
+        lambda packet: DROP if AWAY in (packet.source, packet.target) else PASS
+    )
     world.run(40.0)
     assert nodes[BANNED].core.snapshot(40.0).active_count > 0
     victim = nodes[BANNED].peer
     nodes[3].handle(ev.BanPeers((victim,), SECRET))
     world.run(42.0)
-    knows = [number for number, node in sorted(nodes.items()) if node.core.snapshot(42.0).banned == (victim,)]
-    assert knows == [number for number in sorted(nodes) if number not in (AWAY, BANNED)], "in seconds, but for who is away"
+    knows = [
+        number
+        for number, node in sorted(nodes.items())
+        if node.core.snapshot(42.0).banned == (victim,)
+    ]
+    assert knows == [number for number in sorted(nodes) if number not in (AWAY, BANNED)], (
+        "in seconds, but for who is away"
+    )
     world.run(60.0)
     back()
     result = simulation.run()
     assert result.isolated == [BANNED]
-    assert all(text.startswith(f"L1 at 150.000 s, node {BANNED}:") for text in result.violations), result.violations
+    assert all(text.startswith(f"L1 at 150.000 s, node {BANNED}:") for text in result.violations), (
+        result.violations
+    )
     assert result.faults == {}
     for number, node in nodes.items():
         seen = node.core.snapshot(150.0)

@@ -10,7 +10,15 @@ from torch import Tensor
 
 from p2pnode.protocols.encoding.tensors import schema_of, state_of
 from p2pnode.protocols.merging.mean import FedAvg
-from p2pnode.protocols.merging.merger import LEAST, REMEMBERED, RETRIES_MAX, SPARED, MergeGate, UsualDistance, merge_judged
+from p2pnode.protocols.merging.merger import (
+    LEAST,
+    REMEMBERED,
+    RETRIES_MAX,
+    SPARED,
+    MergeGate,
+    UsualDistance,
+    merge_judged,
+)
 from tests.support.networks import made, mlp
 
 UNTRAINED = 2.3
@@ -40,7 +48,9 @@ def test_a_merge_that_has_forgotten_everything_is_refused_once_merges_are_good()
 
 
 def test_under_skew_a_merged_model_may_be_much_worse_than_the_one_before() -> None:
-    """What honest merges did to nodes' local losses at Dirichlet 0.1, with no attacker about (digits, seed 1)."""
+    """What honest merges did to nodes' local losses at Dirichlet 0.1, with no attacker about
+    (digits, seed 1).
+    """
     gate = after(2.4, 1.4, 0.9, 0.3, 1.1, 0.2, 0.55, 0.01)
     assert all(gate.lets_through(loss, 0.001) for loss in (1.1, 0.2, 0.8, 0.02, 1.0))
 
@@ -110,7 +120,14 @@ def test_a_merge_that_is_not_good_is_made_again_by_what_each_model_is_worth() ->
         return len(tried) == 2
 
     judged = merge_judged(
-        FedAvg(), SCHEMA, OWN, 1.0, models, UsualDistance(), keep, lambda found: [1.0, 0.5, 0.001][: len(found)]
+        FedAvg(),
+        SCHEMA,
+        OWN,
+        1.0,
+        models,
+        UsualDistance(),
+        keep,
+        lambda found: [1.0, 0.5, 0.001][: len(found)],
     )
     assert (judged.kept, judged.used, judged.harmful) == (True, (0, 1), (2,))
     assert tried[1] == pytest.approx((1 - 0.5 * 2) / 2.5, abs=1e-6)
@@ -118,7 +135,14 @@ def test_a_merge_that_is_not_good_is_made_again_by_what_each_model_is_worth() ->
 
 def test_where_no_model_is_worth_anything_nothing_changes() -> None:
     judged = merge_judged(
-        FedAvg(), SCHEMA, OWN, 1.0, [(1.0, shifted(1.0))], UsualDistance(), lambda merged: False, lambda found: [0.0]
+        FedAvg(),
+        SCHEMA,
+        OWN,
+        1.0,
+        [(1.0, shifted(1.0))],
+        UsualDistance(),
+        lambda merged: False,
+        lambda found: [0.0],
     )
     assert (judged.kept, judged.used, judged.harmful) == (False, (0,), (0,))
 
@@ -128,14 +152,32 @@ def test_what_is_no_model_is_left_out_of_every_try() -> None:
     models = [(1.0, shifted(1.0)), (1.0, spoiled), (1.0, shifted(0.8))]
     bound = OWN["0.bias"].max() + 0.5
     judged = merge_judged(
-        FedAvg(), SCHEMA, OWN, 1.0, models, UsualDistance(), lambda merged: bool(merged["0.bias"].max() < bound)
+        FedAvg(),
+        SCHEMA,
+        OWN,
+        1.0,
+        models,
+        UsualDistance(),
+        lambda merged: bool(merged["0.bias"].max() < bound),
     )
-    assert (judged.kept, judged.used, judged.harmful, list(judged.faults)) == (True, (2,), (0,), [1])
-    nothing = merge_judged(FedAvg(), SCHEMA, OWN, 1.0, [(1.0, spoiled)], UsualDistance(), lambda merged: True)
-    assert (nothing.kept, nothing.used, nothing.harmful, list(nothing.faults)) == (False, (), (), [0])
+    assert (judged.kept, judged.used, judged.harmful, list(judged.faults)) == (
+        True,
+        (2,),
+        (0,),
+        [1],
+    )
+    nothing = merge_judged(
+        FedAvg(), SCHEMA, OWN, 1.0, [(1.0, spoiled)], UsualDistance(), lambda merged: True
+    )
+    assert (nothing.kept, nothing.used, nothing.harmful, list(nothing.faults)) == (
+        False,
+        (),
+        (),
+        [0],
+    )
 
 
-# --- what is farther away than usual ------------------------------------------------------------------------------------
+# --- what is farther away than usual --------------------------------------------------------------
 
 
 def parts(usual: UsualDistance, *models: State) -> list[float]:
@@ -146,7 +188,10 @@ def parts(usual: UsualDistance, *models: State) -> list[float]:
 def apart(by: float, seed: int) -> State:
     """Our model and noise of this length in each tensor: nobody else's is like it."""
     rng = torch.Generator().manual_seed(seed)
-    noise = {name: torch.randn(value.shape, generator=rng, dtype=value.dtype) for name, value in OWN.items()}
+    noise = {
+        name: torch.randn(value.shape, generator=rng, dtype=value.dtype)
+        for name, value in OWN.items()
+    }
     return {name: value + by * noise[name] / noise[name].norm() for name, value in OWN.items()}
 
 
@@ -166,7 +211,9 @@ def test_what_is_far_again_and_again_becomes_usual() -> None:
     found = [parts(usual, apart(10.0, seed))[0] for seed in range(REMEMBERED)]
     assert found[0] < 0.01
     assert found[-1] == 1
-    assert parts(UsualDistance(), apart(10.0, 1)) == [1], "who knows nothing yet takes what there is"
+    assert parts(UsualDistance(), apart(10.0, 1)) == [1], (
+        "who knows nothing yet takes what there is"
+    )
 
 
 def test_strangers_who_agree_count_in_full_and_one_alone_does_not() -> None:
@@ -186,5 +233,8 @@ def test_strangers_who_agree_count_in_full_and_one_alone_does_not() -> None:
 def test_what_is_no_model_is_left_to_the_rule() -> None:
     usual = UsualDistance()
     nan = OWN | {"0.weight": torch.full_like(OWN["0.weight"], math.nan)}
-    assert usual.judge(SCHEMA, OWN, [{}, nan, OWN | {"0.weight": torch.ones(1)}]) == ([math.inf] * 3, [1.0] * 3)
+    assert usual.judge(SCHEMA, OWN, [{}, nan, OWN | {"0.weight": torch.ones(1)}]) == (
+        [math.inf] * 3,
+        [1.0] * 3,
+    )
     assert parts(usual, apart(1.0, 1), nan) == [1, 1]

@@ -1,4 +1,6 @@
-"""The default rule: the same as VarianceCorrected where models agree, matching and a bounded step where they learned apart."""
+"""The default rule: the same as VarianceCorrected where models agree, matching and a bounded step
+where they learned apart.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +35,9 @@ def near(state: State, seed: int, noise: float = 0.02) -> State:
     rng = torch.Generator().manual_seed(seed)
     floats = [name for name, value in state.items() if value.is_floating_point()]
     return state | {
-        name: state[name] + noise * torch.randn(state[name].shape, generator=rng, dtype=torch.float64) for name in floats
+        name: state[name]
+        + noise * torch.randn(state[name].shape, generator=rng, dtype=torch.float64)
+        for name in floats
     }
 
 
@@ -41,7 +45,9 @@ def mixed(schema: Schema, state: State, seed: int) -> State:
     """The same with its hidden units in another order."""
     chain = chain_of(schema)
     rng = torch.Generator().manual_seed(seed)
-    return dict(reordered(chain, state, [torch.randperm(width, generator=rng) for width in chain.widths]))
+    return dict(
+        reordered(chain, state, [torch.randperm(width, generator=rng) for width in chain.widths])
+    )
 
 
 @examples
@@ -52,8 +58,12 @@ def test_among_models_that_agree_it_is_variance_corrected(kind: int, seed: int, 
     schema = schema_of(module)
     own = state_of(module)
     received = [(1.0 + index, near(own, seed + index)) for index in range(count)]
-    stretched, plain = (rule.merge(schema, own, 2.0, received) for rule in (VarianceCorrected("median"), FedAvg()))
-    expected = {name: value if value.dim() > 1 else plain[name] for name, value in stretched.items()}
+    stretched, plain = (
+        rule.merge(schema, own, 2.0, received) for rule in (VarianceCorrected("median"), FedAvg())
+    )
+    expected = {
+        name: value if value.dim() > 1 else plain[name] for name, value in stretched.items()
+    }
     merged = Adaptive().merge(schema, own, 2.0, received)
     assert list(merged) == list(expected)
     assert all(torch.equal(merged[name], expected[name]) for name in own)
@@ -61,8 +71,11 @@ def test_among_models_that_agree_it_is_variance_corrected(kind: int, seed: int, 
 
 @examples
 @given(st.integers(0, 2), st.integers(0, 2**32), st.integers(0, 2**32))
-def test_models_that_differ_in_the_order_of_units_come_to_one_order(kind: int, seed: int, shuffle: int) -> None:
-    """Two parts that agree but for that: after one merge each way both have the same order, and what they compute is kept.
+def test_models_that_differ_in_the_order_of_units_come_to_one_order(
+    kind: int, seed: int, shuffle: int
+) -> None:
+    """Two parts that agree but for that: after one merge each way both have the same order, and
+    what they compute is kept.
 
     Unless the two orders rank alike: then both stay as they are.
     """
@@ -70,19 +83,29 @@ def test_models_that_differ_in_the_order_of_units_come_to_one_order(kind: int, s
     schema = schema_of(module)
     own = state_of(module)
     other = mixed(schema, own, shuffle)
-    assume(agreement(schema, own, other) < AGREE_MIN)  # with a few units exchanged of many, models agree as they are
+    # With a few units exchanged of many, models agree as they are.
+    assume(agreement(schema, own, other) < AGREE_MIN)
     ours = Adaptive().merge(schema, own, 1, [(1, other)])
     theirs = Adaptive().merge(schema, other, 1, [(1, own)])
     one = all(torch.allclose(ours[name], theirs[name], rtol=1e-9, atol=1e-9) for name in own)
-    assert one or (agreement(schema, ours, own) > 0.999 and agreement(schema, theirs, other) > 0.999)
+    assert one or (
+        agreement(schema, ours, own) > 0.999 and agreement(schema, theirs, other) > 0.999
+    )
     event("one order" if one else "rank alike")
     expected = outputs_of(module, inputs, own)
     for state in (ours, theirs):
-        assert torch.allclose(outputs_of(module, inputs, state), expected, rtol=1e-6, atol=1e-6 * float(expected.abs().max()))
+        assert torch.allclose(
+            outputs_of(module, inputs, state),
+            expected,
+            rtol=1e-6,
+            atol=1e-6 * float(expected.abs().max()),
+        )
 
 
 def test_where_two_orders_rank_alike_everybody_stays() -> None:
-    """Units of equal length rank alike in any order; what differs is noise, and nodes would go from one to the other for ever."""
+    """Units of equal length rank alike in any order; what differs is noise, and nodes would go from
+    one to the other for ever.
+    """
     schema = schema_of(mlp(20, 8, 3).double())
     own = state_of(made(mlp(20, 8, 3), 1))
     own["0.weight"] /= own["0.weight"].norm(dim=1, keepdim=True)
@@ -106,7 +129,9 @@ def test_an_own_model_that_has_grown_huge_is_merged_all_the_same() -> None:
 
 
 def test_towards_strangers_no_tensor_moves_far() -> None:
-    """The mean is 15 away; one merge moves a tensor by less than 1, and keeps its variance near that of those that agree."""
+    """The mean is 15 away; one merge moves a tensor by less than 1, and keeps its variance near
+    that of those that agree.
+    """
     schema = schema_of(mlp(50, 40, 30, 5).double())
     own, friend, stranger = (state_of(made(mlp(50, 40, 30, 5), seed)) for seed in (1, 1, 2))
     merged = Adaptive(aligning=False).merge(schema, own, 1, [(1, near(friend, 3)), (1, stranger)])
@@ -114,7 +139,8 @@ def test_towards_strangers_no_tensor_moves_far() -> None:
     plain = FedAvg().merge(schema, own, 1, [(1, near(friend, 3)), (1, stranger)])
     for name in ("0.weight", "2.weight"):
         assert float((plain[name] - close[name]).norm()) > 10
-        assert float((merged[name] - close[name]).norm()) < 3  # the step, and what putting the variance back moves
+        # The step, and what putting the variance back moves.
+        assert float((merged[name] - close[name]).norm()) < 3
         assert float(merged[name].var()) == pytest.approx(float(own[name].var()), rel=0.05)
 
 
@@ -124,10 +150,21 @@ def test_a_blank_model_changes_nothing(value: float, layers: str) -> None:
     """Alone it leaves ours as it is, to the bit; beside others it is as if it weren't there."""
     schema = schema_of(mlp(50, 40, 30, 5).double())
     own, stranger = (state_of(made(mlp(50, 40, 30, 5), seed)) for seed in (1, 2))
-    blank = own | {name: torch.full_like(own[name], value) for name in (own if layers == "all" else ["2.weight"])}
-    for others in ([], [near(own, 3)], [stranger], [stranger, near(own, 3)], [stranger, near(stranger, 3)]):
+    blank = own | {
+        name: torch.full_like(own[name], value)
+        for name in (own if layers == "all" else ["2.weight"])
+    }
+    for others in (
+        [],
+        [near(own, 3)],
+        [stranger],
+        [stranger, near(own, 3)],
+        [stranger, near(stranger, 3)],
+    ):
         merged = Adaptive().merge(schema, own, 1, [(1, model) for model in (blank, *others, blank)])
-        expected = Adaptive().merge(schema, own, 1, [(1, model) for model in others]) if others else own
+        expected = (
+            Adaptive().merge(schema, own, 1, [(1, model) for model in others]) if others else own
+        )
         assert all(torch.equal(merged[name], expected[name]) for name in own)
     assert merged["0.weight"].data_ptr() != own["0.weight"].data_ptr()
 
@@ -139,7 +176,9 @@ def test_an_opposite_model_changes_nothing(factor: float) -> None:
     opposite = {name: factor * value for name, value in near(own, 4).items()}
     for others in ([], [near(own, 3)]):
         merged = Adaptive().merge(schema, own, 1, [(1, model) for model in (opposite, *others)])
-        expected = Adaptive().merge(schema, own, 1, [(1, model) for model in others]) if others else own
+        expected = (
+            Adaptive().merge(schema, own, 1, [(1, model) for model in others]) if others else own
+        )
         assert all(torch.equal(merged[name], expected[name]) for name in own)
 
 
@@ -155,36 +194,55 @@ def test_who_is_far_away_sets_nobody_elses_scale() -> None:
 
 @pytest.mark.parametrize("alone", [True, False])
 def test_who_has_huge_biases_sets_nobody_elses_scale(alone: bool) -> None:
-    """An attacker of small weight did so in `simulate attacks --set attack=ipm --seed 3`: one merge took a node from 93 % to 82 %."""
+    """An attacker of small weight did so in `simulate attacks --set attack=ipm --seed 3`: one merge
+    took a node from 93 % to 82 %.
+    """
     schema = schema_of(mlp(50, 40, 30, 5).double())
     own, stranger = (state_of(made(mlp(50, 40, 30, 5), seed)) for seed in (1, 2))
     wild = own | {"4.bias": torch.tensor([20.0, -20, 5, -5, 0], dtype=torch.float64)}
     received = [(1.0, near(own, 3)), (0.1, wild), *([] if alone else [(0.01, stranger)])]
     merged = Adaptive(aligning=False).merge(schema, own, 1, received)["4.bias"]
-    assert float((merged - own["4.bias"]).norm()) < 0.06 * float((wild["4.bias"] - own["4.bias"]).norm())
+    assert float((merged - own["4.bias"]).norm()) < 0.06 * float(
+        (wild["4.bias"] - own["4.bias"]).norm()
+    )
 
 
 @pytest.mark.parametrize("honest", [0, 1, 2])
 def test_who_sends_larger_and_larger_weights_makes_nobody_elses_grow(honest: int) -> None:
-    """No gate sees it: a model times 3 answers as before. A node of `simulate attacks` had grown a thousandfold in the end."""
+    """No gate sees it: a model times 3 answers as before.
+
+    A node of `simulate attacks` had grown a thousandfold in the end.
+    """
     schema = schema_of(mlp(50, 40, 30, 5).double())
     own = model = state_of(made(mlp(50, 40, 30, 5), 1))
     for count in range(10):
         grown = {name: 3 * value for name, value in model.items()}
         received = [(1.0, near(own, 10 * count + index)) for index in range(honest)]
         model = Adaptive().merge(schema, model, 1, [(1.0, grown), *received])
-    assert all(0.8 < float(value.std() / own[name].std()) < 1.3 for name, value in model.items() if value.dim() > 1)
+    assert all(
+        0.8 < float(value.std() / own[name].std()) < 1.3
+        for name, value in model.items()
+        if value.dim() > 1
+    )
 
 
 def test_where_nobody_agrees_with_anybody_it_is_variance_corrected() -> None:
-    """As among fresh initialisations. Several who agree with each other are approached carefully, also by one who is alone."""
+    """As among fresh initialisations.
+
+    Several who agree with each other are approached carefully, also by one who is alone.
+    """
     schema = schema_of(mlp(20, 16, 8, 3).double())
     own, *others = (state_of(made(mlp(20, 16, 8, 3), seed)) for seed in (1, 2, 3, 4))
     for received in ([(1.0, model) for model in others], [(1.0, others[0])]):
-        merged, expected = (rule.merge(schema, own, 1, received) for rule in (Adaptive(), adaptive.AMONG_EQUALS))
+        merged, expected = (
+            rule.merge(schema, own, 1, received) for rule in (Adaptive(), adaptive.AMONG_EQUALS)
+        )
         assert all(torch.equal(merged[name], expected[name]) for name in own)
     swarm = [(1.0, others[0]), (1.0, near(others[0], 5))]
-    merged, jump = (rule.merge(schema, own, 1, swarm)["0.weight"] for rule in (Adaptive(), adaptive.AMONG_EQUALS))
+    merged, jump = (
+        rule.merge(schema, own, 1, swarm)["0.weight"]
+        for rule in (Adaptive(), adaptive.AMONG_EQUALS)
+    )
     assert float((merged - own["0.weight"]).norm()) < 0.5 * float((jump - own["0.weight"]).norm())
 
 
@@ -195,7 +253,10 @@ def test_strangers_end_at_agreement() -> None:
     assert agreement(schema, models[0], models[1]) < AGREE_MIN
     for _ in range(60):
         one, other = models
-        models = [Adaptive().merge(schema, one, 1, [(1, other)]), Adaptive().merge(schema, other, 1, [(1, one)])]
+        models = [
+            Adaptive().merge(schema, one, 1, [(1, other)]),
+            Adaptive().merge(schema, other, 1, [(1, one)]),
+        ]
     assert agreement(schema, models[0], models[1]) > 0.999
     assert all(float(model["0.weight"].var()) == pytest.approx(1, rel=0.3) for model in models)
 
@@ -211,14 +272,21 @@ def test_what_is_not_sound_is_refused_beside_strangers(bad: float) -> None:
         with pytest.raises(BadInput, match=f"received model {index}: '2.bias'"):
             Adaptive().merge(schema, own, 1, [(1, model) for model in models])
     with pytest.raises(BadInput, match=r"received model 1: '2\.bias' has shape"):
-        Adaptive().merge(schema, own, 1, [(1, own), (1, {**stranger, "2.bias": torch.ones(1, dtype=torch.float64)})])
+        Adaptive().merge(
+            schema,
+            own,
+            1,
+            [(1, own), (1, {**stranger, "2.bias": torch.ones(1, dtype=torch.float64)})],
+        )
     with pytest.raises(ValueError, match="positive finite"):
         Adaptive().merge(schema, own, 1, [(bad, stranger)])
 
 
 def test_agreement_is_the_correlation_of_layers() -> None:
     size = 2 * SAMPLE
-    schema = Schema(tuple(TensorSpec(name, (2, size), torch.float32, Role.WEIGHT) for name in ("a", "b")))
+    schema = Schema(
+        tuple(TensorSpec(name, (2, size), torch.float32, Role.WEIGHT) for name in ("a", "b"))
+    )
     rng = torch.Generator().manual_seed(1)
     one, other = ({name: torch.randn(2, size, generator=rng) for name in "ab"} for _ in "ab")
     assert agreement(schema, one, one) == pytest.approx(1)
@@ -239,25 +307,48 @@ def test_a_rule_fits_the_architecture_or_goes_without_matching() -> None:
         schema = schema_of(module)
         own = state_of(module)
         rules = (Adaptive(), Aligned(), Aligned(DecDiff()), VarianceCorrected())
-        found = [fitted(rule, schema, own, lambda state, module=module: outputs_of(module, inputs, state)) for rule in rules]
+        found = [
+            fitted(
+                rule, schema, own, lambda state, module=module: outputs_of(module, inputs, state)
+            )
+            for rule in rules
+        ]
         without = [Adaptive(aligning=False), VarianceCorrected(), DecDiff(), VarianceCorrected()]
         assert found == (list(rules) if sound else without)
         assert [unmatched(rule) for rule in rules] == without
-        assert fitted(Adaptive(), schema, own, lambda state: (torch.zeros(3),)) == Adaptive(aligning=False)
+        assert fitted(Adaptive(), schema, own, lambda state: (torch.zeros(3),)) == Adaptive(
+            aligning=False
+        )
 
 
 @examples
-@given(st.integers(0, 2**32), st.lists(st.floats(1e-3, 1e3), min_size=2, max_size=4), st.integers(1, 3), st.integers(1, 3))
-def test_all_layers_go_the_same_fraction_of_the_way(seed: int, distances: list[float], near_ones: int, strangers: int) -> None:
-    """However far each is from the strangers: the weights by about their share of `STEP`, all others by as large a part."""
+@given(
+    st.integers(0, 2**32),
+    st.lists(st.floats(1e-3, 1e3), min_size=2, max_size=4),
+    st.integers(1, 3),
+    st.integers(1, 3),
+)
+def test_all_layers_go_the_same_fraction_of_the_way(
+    seed: int, distances: list[float], near_ones: int, strangers: int
+) -> None:
+    """However far each is from the strangers: the weights by about their share of `STEP`, all
+    others by as large a part.
+    """
     names = [f"norm{index}" for index in range(len(distances))]
     weight = TensorSpec("weight", (40, 50), torch.float64, Role.WEIGHT)
     schema = Schema((weight, *(TensorSpec(name, (8,), torch.float64, Role.NORM) for name in names)))
     rng = torch.Generator().manual_seed(seed)
-    own, far = ({"weight": torch.randn(40, 50, generator=rng, dtype=torch.float64)} for _ in range(2))
+    own, far = (
+        {"weight": torch.randn(40, 50, generator=rng, dtype=torch.float64)} for _ in range(2)
+    )
     own |= {name: torch.zeros(8, dtype=torch.float64) for name in names}
-    far |= {name: torch.full((8,), distance, dtype=torch.float64) for name, distance in zip(names, distances, strict=True)}
-    merged = Adaptive(aligning=False).merge(schema, own, 1, [(1, own)] * near_ones + [(1, far)] * strangers)
+    far |= {
+        name: torch.full((8,), distance, dtype=torch.float64)
+        for name, distance in zip(names, distances, strict=True)
+    }
+    merged = Adaptive(aligning=False).merge(
+        schema, own, 1, [(1, own)] * near_ones + [(1, far)] * strangers
+    )
     share = strangers / (1 + near_ones + strangers)
     assert 1 - share >= KEPT_SHARE
     expected = share * STEP / float((far["weight"] - own["weight"]).norm())
@@ -269,7 +360,9 @@ def test_all_layers_go_the_same_fraction_of_the_way(seed: int, distances: list[f
 
 
 def test_strangers_of_one_mind_are_matched_alike(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Once, by the first of them: each alone would match a little otherwise, and their mean be a blur."""
+    """Once, by the first of them: each alone would match a little otherwise, and their mean be a
+    blur.
+    """
     schema = schema_of(mlp(50, 40, 30, 5).double())
     own, one, other = (state_of(made(mlp(50, 40, 30, 5), seed)) for seed in (1, 2, 3))
     matched: list[object] = []
@@ -285,7 +378,9 @@ def test_strangers_of_one_mind_are_matched_alike(monkeypatch: pytest.MonkeyPatch
 
 
 def test_a_newcomer_takes_over_what_the_swarm_knows_at_once() -> None:
-    """A model that counts next to nothing, of another initialisation: there is nothing of it to keep."""
+    """A model that counts next to nothing, of another initialisation: there is nothing of it to
+    keep.
+    """
     schema = schema_of(mlp(50, 40, 30, 5).double())
     own, other = (state_of(made(mlp(50, 40, 30, 5), seed)) for seed in (1, 2))
     swarm = [(100.0, near(other, seed)) for seed in (3, 4, 5)]

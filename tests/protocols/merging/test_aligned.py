@@ -1,4 +1,6 @@
-"""Weight matching: assignments, chains told from a schema, models brought into our order; what isn't understood is left alone."""
+"""Weight matching: assignments, chains told from a schema, models brought into our order; what
+isn't understood is left alone.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +37,9 @@ examples = settings(deadline=None, max_examples=20)
 
 
 @examples
-@given(st.integers(1, 6), st.integers(0, 2**32), st.sampled_from(["normal", "ties", "gram", "steep"]))
+@given(
+    st.integers(1, 6), st.integers(0, 2**32), st.sampled_from(["normal", "ties", "gram", "steep"])
+)
 def test_no_other_assignment_scores_more(size: int, seed: int, kind: str) -> None:
     rng = np.random.default_rng(seed)
     a, b = rng.standard_normal((2, size, 3))
@@ -47,7 +51,10 @@ def test_no_other_assignment_scores_more(size: int, seed: int, kind: str) -> Non
     }[kind]
     places = assign(scores)
     assert sorted(places) == list(range(size))
-    best = max(sum(scores[row, column] for row, column in enumerate(order)) for order in permutations(range(size)))
+    best = max(
+        sum(scores[row, column] for row, column in enumerate(order))
+        for order in permutations(range(size))
+    )
     assert scores[np.arange(size), places].sum() == pytest.approx(best, abs=1e-9)
 
 
@@ -86,21 +93,30 @@ def test_a_chain_is_told_from_names_and_shapes() -> None:
         (nn.TransformerEncoderLayer(4, 2, 4), "branch"),
         (nn.Sequential(nn.Conv2d(1, 4, 3), nn.Conv2d(4, 4, 3, groups=4)), "doesn't take"),
         (nn.Sequential(nn.Linear(4, 6), nn.Linear(3, 2)), "doesn't take"),
-        (nn.Sequential(nn.Linear(4, 3), nn.Linear(6, 2)), "doesn't take"),  # only a convolution is flattened
+        # Only a convolution is flattened.
+        (nn.Sequential(nn.Linear(4, 3), nn.Linear(6, 2)), "doesn't take"),
         (nn.Sequential(nn.Embedding(10, 4), nn.Linear(4, 2)), "doesn't take"),
-        (nn.Sequential(nn.Linear(4, 6), nn.BatchNorm1d(3), nn.Linear(6, 2)), "3 values for 6 units"),
+        (
+            nn.Sequential(nn.Linear(4, 6), nn.BatchNorm1d(3), nn.Linear(6, 2)),
+            "3 values for 6 units",
+        ),
         (nn.ModuleDict({"a": nn.Linear(4, 4), "downsample": nn.Linear(4, 4)}), "branch"),
         (nn.BatchNorm1d(4), "no layer with a weight matrix"),
         (nn.ParameterDict({"w": torch.ones(3)}), "no linear layer"),
     ],
-)  # fmt: skip
+)
 def test_what_is_no_chain_is_merged_by_the_inner_rule(module: nn.Module, why: str) -> None:
     schema = schema_of(module)
     with pytest.raises(NotAChain, match=why):
         chain_of(schema)
     rule = Aligned(FedAvg())
     own, other = (
-        {name: torch.randn_like(value) for name, value in state_of(module).items() if value.is_floating_point()} for _ in "ab"
+        {
+            name: torch.randn_like(value)
+            for name, value in state_of(module).items()
+            if value.is_floating_point()
+        }
+        for _ in "ab"
     )
     schema = Schema(tuple(spec for spec in schema.tensors if spec.name in own))
     merged, plain = (one.merge(schema, own, 1, [(1, other)]) for one in (rule, FedAvg()))
@@ -113,7 +129,14 @@ def test_what_shapes_cannot_tell_a_few_inputs_can() -> None:
         made(module, 1)
         schema = schema_of(module)
         assert chain_of(schema).widths == (6, 6)
-        assert holds(schema, state_of(module), lambda state, module=module: outputs_of(module, inputs, state)) is sound
+        assert (
+            holds(
+                schema,
+                state_of(module),
+                lambda state, module=module: outputs_of(module, inputs, state),
+            )
+            is sound
+        )
     images = torch.randn(2, 4, 8, 8, dtype=torch.float64)
     for grouped in (
         nn.Sequential(nn.Conv2d(4, 4, 3), nn.GroupNorm(2, 4), nn.ReLU(), nn.Conv2d(4, 2, 3)),
@@ -121,7 +144,11 @@ def test_what_shapes_cannot_tell_a_few_inputs_can() -> None:
     ):
         made(grouped, 1)
         assert chain_of(schema_of(grouped)).widths == (4,)
-        assert not holds(schema_of(grouped), state_of(grouped), lambda state, module=grouped: outputs_of(module, images, state))
+        assert not holds(
+            schema_of(grouped),
+            state_of(grouped),
+            lambda state, module=grouped: outputs_of(module, images, state),
+        )
     assert not holds(schema_of(nn.LSTM(2, 2)), {}, lambda state: images)
 
 
@@ -130,8 +157,12 @@ def test_what_shapes_cannot_tell_a_few_inputs_can() -> None:
 
 @examples
 @given(st.integers(0, 4), st.integers(0, 2**32), st.integers(0, 2**32))
-def test_a_reordered_copy_computes_the_same_and_is_brought_back(kind: int, seed: int, shuffle: int) -> None:
-    """Exactly: every tensor to the bit, running statistics too; the function up to the order of sums in float64."""
+def test_a_reordered_copy_computes_the_same_and_is_brought_back(
+    kind: int, seed: int, shuffle: int
+) -> None:
+    """Exactly: every tensor to the bit, running statistics too; the function up to the order of
+    sums in float64.
+    """
     module, inputs = network(kind, seed)
     schema = schema_of(module)
     own = state_of(module)
@@ -140,7 +171,12 @@ def test_a_reordered_copy_computes_the_same_and_is_brought_back(kind: int, seed:
     orders = [torch.randperm(width, generator=rng) for width in chain.widths]
     copy = dict(reordered(chain, own, orders))
     expected = outputs_of(module, inputs, own)
-    assert torch.allclose(outputs_of(module, inputs, copy), expected, rtol=1e-9, atol=1e-9 * float(expected.abs().max()))
+    assert torch.allclose(
+        outputs_of(module, inputs, copy),
+        expected,
+        rtol=1e-9,
+        atol=1e-9 * float(expected.abs().max()),
+    )
     assert holds(schema, own, lambda state: outputs_of(module, inputs, state))
     (back,) = align(schema, own, [copy])
     assert all(torch.equal(back[name], own[name]) for name in own)
@@ -151,16 +187,23 @@ def test_a_reordered_copy_computes_the_same_and_is_brought_back(kind: int, seed:
 
 @examples
 @given(st.integers(0, 3), st.integers(0, 2**32), st.integers(0, 2**32))
-def test_the_order_of_a_received_models_units_does_not_matter(kind: int, seed: int, shuffle: int) -> None:
+def test_the_order_of_a_received_models_units_does_not_matter(
+    kind: int, seed: int, shuffle: int
+) -> None:
     """A model that is near ours, and the same with its units exchanged, come to the same merge."""
     module, _ = network(kind, seed)
     schema = schema_of(module)
     own = state_of(module)
     rng = torch.Generator().manual_seed(shuffle)
     floats = [name for name, value in own.items() if value.is_floating_point()]
-    near = own | {name: own[name] + 0.05 * torch.randn(own[name].shape, generator=rng, dtype=torch.float64) for name in floats}
+    near = own | {
+        name: own[name] + 0.05 * torch.randn(own[name].shape, generator=rng, dtype=torch.float64)
+        for name in floats
+    }
     chain = chain_of(schema)
-    mixed = dict(reordered(chain, near, [torch.randperm(width, generator=rng) for width in chain.widths]))
+    mixed = dict(
+        reordered(chain, near, [torch.randperm(width, generator=rng) for width in chain.widths])
+    )
     one, other = (Aligned().merge(schema, own, 1, [(1, model)]) for model in (near, mixed))
     assert all(torch.equal(one[name], other[name]) for name in own)
 
@@ -169,7 +212,10 @@ def test_matching_brings_models_that_learned_apart_closer() -> None:
     schema = schema_of(mlp(20, 30, 10, 3).double())
     own, other = (state_of(made(mlp(20, 30, 10, 3), seed)) for seed in (1, 2))
     (back,) = align(schema, own, [other])
-    before, after = (float(sum((own[name] - model[name]).square().sum() for name in own)) for model in (other, back))
+    before, after = (
+        float(sum((own[name] - model[name]).square().sum() for name in own))
+        for model in (other, back)
+    )
     assert after < 0.8 * before
 
 
@@ -195,7 +241,9 @@ def test_what_is_not_sound_is_refused_whoever_is_matched(bad: float) -> None:
         with pytest.raises(BadInput, match=r"received model 1: '2\.weight' has shape"):
             rule.merge(schema, own, 1, [(1, good), (1, {**other, "2.weight": torch.ones(3)})])
         with pytest.raises(BadInput, match=r"received model 0: '0\.bias' is float64"):
-            rule.merge(schema, own, 1, [(1, {**other, "0.bias": torch.ones(9).double()}), (1, good)])
+            rule.merge(
+                schema, own, 1, [(1, {**other, "0.bias": torch.ones(9).double()}), (1, good)]
+            )
 
 
 def test_half_precision_and_vectors_are_matched() -> None:
@@ -203,7 +251,14 @@ def test_half_precision_and_vectors_are_matched() -> None:
     own = state_of(made(mlp(4, 9, 6, 2), 1, torch.float16))
     chain = chain_of(schema)
     copy = dict(
-        reordered(chain, own, [torch.randperm(width, generator=torch.Generator().manual_seed(2)) for width in chain.widths])
+        reordered(
+            chain,
+            own,
+            [
+                torch.randperm(width, generator=torch.Generator().manual_seed(2))
+                for width in chain.widths
+            ],
+        )
     )
     merged = Aligned(VarianceCorrected()).merge(schema, own, 1, [(1, copy)])
     assert all(torch.equal(merged[name], own[name]) for name in own)
@@ -211,7 +266,13 @@ def test_half_precision_and_vectors_are_matched() -> None:
 
 def test_a_schema_without_tensors_to_move() -> None:
     schema = Schema(
-        (TensorSpec("a.weight", (3, 0), torch.float32, Role.WEIGHT), TensorSpec("b.weight", (2, 3), torch.float32, Role.WEIGHT))
+        (
+            TensorSpec("a.weight", (3, 0), torch.float32, Role.WEIGHT),
+            TensorSpec("b.weight", (2, 3), torch.float32, Role.WEIGHT),
+        )
     )
     model = {"a.weight": torch.empty(3, 0), "b.weight": torch.ones(2, 3)}
-    assert Aligned().merge(schema, model, 1, [(1, model)])["b.weight"].tolist() == [[1, 1, 1], [1, 1, 1]]
+    assert Aligned().merge(schema, model, 1, [(1, model)])["b.weight"].tolist() == [
+        [1, 1, 1],
+        [1, 1, 1],
+    ]

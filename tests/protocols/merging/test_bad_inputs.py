@@ -1,4 +1,6 @@
-"""What isn't a model of the schema, or can't be averaged, is refused by name and changes nothing, whichever way it comes."""
+"""What isn't a model of the schema, or can't be averaged, is refused by name and changes nothing,
+whichever way it comes.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +41,10 @@ Change = Callable[[Tensor], object]
 def made(seed: int) -> tuple[dict[str, Tensor], bytes]:
     """A model that nobody may write to, and its bytes, which would tell."""
     rng = torch.Generator().manual_seed(seed)
-    state = {spec.name: torch.randn(spec.shape, generator=rng).mul(2).to(spec.dtype) for spec in SCHEMA.tensors}
+    state = {
+        spec.name: torch.randn(spec.shape, generator=rng).mul(2).to(spec.dtype)
+        for spec in SCHEMA.tensors
+    }
     return state, plain_bytes(SCHEMA, state)
 
 
@@ -103,7 +108,10 @@ BAD_NAMES: list[tuple[str, Callable[[State], State]]] = [
     ("lacks 'w'", lambda state: {name: state[name] for name in state if name != "w"}),
     ("lacks 'double'", lambda state: {name: state[name] for name in state if name != "double"}),
     ("lacks 'big', 'brain', 'count' and 7 more", lambda state: {}),
-    ("lacks 'w'", lambda state: {name.upper() if name == "w" else name: state[name] for name in state}),
+    (
+        "lacks 'w'",
+        lambda state: {name.upper() if name == "w" else name: state[name] for name in state},
+    ),
     ("unknown 'x'", lambda state: {**state, "x": torch.zeros(1)}),
     ("unknown 7", lambda state: {**state, 7: torch.zeros(1)}),  # type: ignore[dict-item]
 ]
@@ -114,7 +122,9 @@ each_rule = pytest.mark.parametrize("rule", ALL_RULES, ids=list(RULES))
 
 
 def refused(bad: State, sentence: str) -> None:
-    """Refused as received model 1 of 3 by every rule, and by `check`; nothing else is changed by it."""
+    """Refused as received model 1 of 3 by every rule, and by `check`; nothing else is changed by
+    it.
+    """
     own = model(0)
     good = model(1)
 
@@ -126,20 +136,30 @@ def refused(bad: State, sentence: str) -> None:
         return "none"
 
     said = {rule.name: complaint(rule) for rule in ALL_RULES}
-    assert {name: text for name, text in said.items() if not re.match(f"1: received model 1: .*{sentence}", text)} == {}
+    assert {
+        name: text
+        for name, text in said.items()
+        if not re.match(f"1: received model 1: .*{sentence}", text)
+    } == {}
     assert (plain_bytes(SCHEMA, own), plain_bytes(SCHEMA, good)) == (made(0)[1], made(1)[1])
     with pytest.raises(ModelError, match=sentence) as told:
         check(SCHEMA, bad)  # type: ignore[arg-type]
     assert not isinstance(told.value, BadInput)
 
 
-@pytest.mark.parametrize(("name", "change"), BAD_VALUES + BAD_FORMS, ids=lambda part: part if isinstance(part, str) else "")
+@pytest.mark.parametrize(
+    ("name", "change"),
+    BAD_VALUES + BAD_FORMS,
+    ids=lambda part: part if isinstance(part, str) else "",
+)
 def test_a_bad_tensor_is_refused(name: str, change: Change) -> None:
     good = model(2)
     refused({**good, name: change(good[name])}, f"'{name}'")
 
 
-@pytest.mark.parametrize(("sentence", "change"), BAD_NAMES, ids=[sentence for sentence, _ in BAD_NAMES])
+@pytest.mark.parametrize(
+    ("sentence", "change"), BAD_NAMES, ids=[sentence for sentence, _ in BAD_NAMES]
+)
 def test_bad_names_are_refused(sentence: str, change: Callable[[State], State]) -> None:
     refused(change(dict(model(2))), sentence)
 

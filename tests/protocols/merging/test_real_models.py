@@ -1,4 +1,6 @@
-"""Whole models: what each kind of tensor comes to, models read from a disk, the memory a merge takes, a rule of one's own."""
+"""Whole models: what each kind of tensor comes to, models read from a disk, the memory a merge
+takes, a rule of one's own.
+"""
 
 from __future__ import annotations
 
@@ -25,9 +27,13 @@ from tests.support import merge_memory
 from tests.support.schemas import plain_bytes
 
 ROOT = Path(__file__).resolve().parents[3]
-MEANS = ("FedAvg", "VarianceCorrected", "Aligned")  # of models that are no plain chain, and as unlike as these
-reads_peak = pytest.mark.skipif(not Path("/proc/self/status").exists(), reason="reads a process's peak memory from /proc")
-COMPARES = ("NearestNeighbors", "MultiKrum", "ClippedGossip", "FlagAggregator", "WFAgg")  # whole models, before it merges any
+# Of models that are no plain chain, and as unlike as these.
+MEANS = ("FedAvg", "VarianceCorrected", "Aligned")
+reads_peak = pytest.mark.skipif(
+    not Path("/proc/self/status").exists(), reason="reads a process's peak memory from /proc"
+)
+# Whole models, before it merges any.
+COMPARES = ("NearestNeighbors", "MultiKrum", "ClippedGossip", "FlagAggregator", "WFAgg")
 each_rule = pytest.mark.parametrize("rule", [rule_named(name) for name in RULES], ids=list(RULES))
 
 
@@ -36,7 +42,12 @@ def network(seed: int) -> nn.Sequential:
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
         module = nn.Sequential(
-            nn.Conv2d(1, 4, 3), nn.BatchNorm2d(4), nn.PReLU(), nn.Flatten(), nn.Linear(144, 3), nn.LayerNorm(3)
+            nn.Conv2d(1, 4, 3),
+            nn.BatchNorm2d(4),
+            nn.PReLU(),
+            nn.Flatten(),
+            nn.Linear(144, 3),
+            nn.LayerNorm(3),
         )
         module.register_buffer("low", torch.randn(5).half())
         module.register_buffer("mask", torch.rand(3) > 0.5)
@@ -63,7 +74,9 @@ def test_each_role_has_its_treatment(rule: MergeRule) -> None:
             case Role.NORM:
                 assert torch.equal(merged[spec.name], plain[spec.name]) or rule.name not in MEANS
             case Role.WEIGHT if spec.numel == 1 and rule.name in MEANS:
-                assert float(merged[spec.name]) == pytest.approx(float(sum(m[spec.name] for m in (own, *others))) / 3)
+                assert float(merged[spec.name]) == pytest.approx(
+                    float(sum(m[spec.name] for m in (own, *others))) / 3
+                )
             case Role.WEIGHT if spec.numel > 1:
                 assert torch.equal(merged[spec.name], plain[spec.name]) or rule.name != "FedAvg"
     modules[0].load_state_dict(merged)
@@ -105,36 +118,56 @@ class Counted(Mapping[str, Tensor]):
 
 @each_rule
 def test_each_tensor_is_loaded_once(rule: MergeRule) -> None:
-    """Once to merge it. A rule that compares models first looks into their weights some times more, a few pages of each."""
+    """Once to merge it.
+
+    A rule that compares models first looks into their weights some times more, a few pages of each.
+    """
     modules = [network(seed) for seed in (1, 2, 3)]
     schema = schema_of(modules[0])
     own, *others = (state_of(module) for module in modules)
     lazy = [Counted(other) for other in others]
     merged = rule.merge(schema, own, 1, [(1, model) for model in lazy])
     adaptive = 2 * (len(lazy) + 1)
-    most = {**dict.fromkeys(COMPARES, 2), "Adaptive": adaptive, "WithoutFarthest": adaptive + 1}.get(rule.name, 1)
+    most = {
+        **dict.fromkeys(COMPARES, 2),
+        "Adaptive": adaptive,
+        "WithoutFarthest": adaptive + 1,
+    }.get(rule.name, 1)
     assert all(set(model.loads.values()) <= set(range(1, most + 1)) for model in lazy)
     blobs = [Plain().decode(schema, plain_bytes(schema, other)) for other in others]
-    assert plain_bytes(schema, merged) == plain_bytes(schema, rule.merge(schema, own, 1, [(1, blob) for blob in blobs]))
+    assert plain_bytes(schema, merged) == plain_bytes(
+        schema, rule.merge(schema, own, 1, [(1, blob) for blob in blobs])
+    )
 
 
 @pytest.fixture(scope="module")
 def risen(request: pytest.FixtureRequest) -> dict[str, float]:
     """MiB by which a process rises while it merges, by each rule that was chosen."""
-    chosen = [item.callspec.params["name"] for item in request.session.items if "risen" in getattr(item, "fixturenames", ())]
+    chosen = [
+        item.callspec.params["name"]
+        for item in request.session.items
+        if "risen" in getattr(item, "fixturenames", ())
+    ]
     command = [sys.executable, "-m", "tests.support.merge_memory", *chosen]
-    env = {**os.environ, "MALLOC_MMAP_THRESHOLD_": str(1 << 20)}  # glibc else keeps some freed tensors, now more and now fewer
-    done = subprocess.run(command, cwd=ROOT, env=env, capture_output=True, check=True, text=True, timeout=120)
+    # Glibc else keeps some freed tensors, now more and now fewer.
+    env = {**os.environ, "MALLOC_MMAP_THRESHOLD_": str(1 << 20)}
+    done = subprocess.run(
+        command, cwd=ROOT, env=env, capture_output=True, check=True, text=True, timeout=120
+    )
     return {name: float(found) for name, found in map(str.split, done.stdout.splitlines())}
 
 
-ALL_AT_ONCE = {"TrimmedMean", "ClippedGossip", "FlagAggregator"}  # rules that need a tensor of all received models at once
+# Rules that need a tensor of all received models at once.
+ALL_AT_ONCE = {"TrimmedMean", "ClippedGossip", "FlagAggregator"}
 
 
 def bound(name: str) -> float:
-    """MiB that a merge may take: the result, one tensor at a time or that of all models, and a bit."""
+    """MiB that a merge may take: the result, one tensor at a time or that of all models, and a
+    bit.
+    """
     at_once = merge_memory.RECEIVED if name in ALL_AT_ONCE else 1
-    return (merge_memory.TENSORS + 1 + at_once) * merge_memory.TENSOR_MIB + 24  # 0.2 to 8.4 are taken of these
+    # 0.2 to 8.4 are taken of these.
+    return (merge_memory.TENSORS + 1 + at_once) * merge_memory.TENSOR_MIB + 24
 
 
 @pytest.mark.long
@@ -152,7 +185,9 @@ def test_memory_is_that_of_the_result_and_one_tensor(risen: dict[str, float], na
 
 
 def test_the_example_of_a_rule_works() -> None:
-    """The median of each coordinate; of an even number of models, the mean of the two in the middle."""
+    """The median of each coordinate; of an even number of models, the mean of the two in the
+    middle.
+    """
     example = ROOT / "examples" / "extensions" / "median.py"
     rule: MergeRule = runpy.run_path(str(example), run_name="median")["Median"]()
     schema = schema_of(network(1))
@@ -162,7 +197,12 @@ def test_the_example_of_a_rule_works() -> None:
         expected = np.median([model["0.weight"].numpy() for model in (own, *received)], axis=0)
         assert np.allclose(merged["0.weight"].numpy(), expected, rtol=1e-5, atol=1e-7)
     with pytest.raises(BadInput, match="received model 1"):
-        rule.merge(schema, own, 1, [(1, others[0]), (1, {**others[1], "4.bias": torch.full((3,), math.nan)})])
+        rule.merge(
+            schema,
+            own,
+            1,
+            [(1, others[0]), (1, {**others[1], "4.bias": torch.full((3,), math.nan)})],
+        )
 
 
 def test_rules_by_name() -> None:

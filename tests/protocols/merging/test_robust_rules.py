@@ -1,4 +1,6 @@
-"""Rules that bear attackers against byzfl, an independent implementation, and what no rule may let a single model do."""
+"""Rules that bear attackers against byzfl, an independent implementation, and what no rule may let
+a single model do.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,15 @@ import torch
 from p2pnode.protocols.encoding.tensors import Role, Schema, TensorSpec
 from p2pnode.protocols.merging import rule_named
 
-ROBUST = ("NearestNeighbors", "MultiKrum", "TrimmedMean", "ClippedGossip", "WithoutFarthest", "FlagAggregator", "WFAgg")
+ROBUST = (
+    "NearestNeighbors",
+    "MultiKrum",
+    "TrimmedMean",
+    "ClippedGossip",
+    "WithoutFarthest",
+    "FlagAggregator",
+    "WFAgg",
+)
 SCHEMA = Schema((TensorSpec("t", (60, 9), torch.float32, Role.WEIGHT),))
 
 
@@ -27,7 +37,11 @@ def byzfl() -> Iterator[Any]:
     without = ModuleType("scipy.spatial")  # for arrays of numpy, which we don't give it
     without.distance = None  # type: ignore[attr-defined]
     with pytest.MonkeyPatch.context() as patch:
-        for name, module in (("byzfl", module_from_spec(found)), ("scipy", ModuleType("scipy")), ("scipy.spatial", without)):
+        for name, module in (
+            ("byzfl", module_from_spec(found)),
+            ("scipy", ModuleType("scipy")),
+            ("scipy.spatial", without),
+        ):
             patch.setitem(sys.modules, name, module)
         yield import_module("byzfl.aggregators.aggregators")
 
@@ -40,12 +54,15 @@ def models(count: int, seed: int) -> list[torch.Tensor]:
 
 def merged(name: str, values: list[torch.Tensor]) -> torch.Tensor:
     own, *others = values
-    return rule_named(name).merge(SCHEMA, {"t": own}, 1.0, [(1.0, {"t": other}) for other in others])["t"]
+    return rule_named(name).merge(
+        SCHEMA, {"t": own}, 1.0, [(1.0, {"t": other}) for other in others]
+    )["t"]
 
 
 @pytest.mark.parametrize("count", [4, 5, 7, 10])
 @pytest.mark.parametrize(
-    ("ours", "theirs"), [("MultiKrum", "MultiKrum"), ("TrimmedMean", "TrMean"), ("NearestNeighbors", "MoNNA")]
+    ("ours", "theirs"),
+    [("MultiKrum", "MultiKrum"), ("TrimmedMean", "TrMean"), ("NearestNeighbors", "MoNNA")],
 )
 def test_as_byzfl(byzfl: Any, count: int, ours: str, theirs: str) -> None:
     values = models(count, count)
@@ -55,16 +72,24 @@ def test_as_byzfl(byzfl: Any, count: int, ours: str, theirs: str) -> None:
 
 @pytest.mark.parametrize("name", ROBUST)
 @pytest.mark.parametrize("lie", ["ten times the opposite", "zeros", "noise"])
-def test_one_attacker_of_four_moves_the_result_no_further_than_honest_models_differ(name: str, lie: str) -> None:
+def test_one_attacker_of_four_moves_the_result_no_further_than_honest_models_differ(
+    name: str, lie: str
+) -> None:
     *honest, last = models(5, 3)
-    bad = {"ten times the opposite": -10 * last, "zeros": 0 * last, "noise": 5 * torch.randn(60, 9)}[lie]
+    bad = {
+        "ten times the opposite": -10 * last,
+        "zeros": 0 * last,
+        "noise": 5 * torch.randn(60, 9),
+    }[lie]
     middle = torch.stack(honest).mean(0)
     spread = max(float((one - middle).norm()) for one in honest)
     assert float((merged(name, [*honest, bad]) - middle).norm()) < 1.5 * spread
 
 
 @pytest.mark.parametrize("count", [3, 4, 5, 9])
-def test_flag_aggregator_is_the_projection_on_the_subspace_that_least_squares_find(count: int) -> None:
+def test_flag_aggregator_is_the_projection_on_the_subspace_that_least_squares_find(
+    count: int,
+) -> None:
     """The authors' program in a few lines: singular vectors of weighted directions, written out."""
     own, *others = (value.double().flatten() for value in models(count, count))
     others[0] = own - 5 * (others[0] - own)
@@ -80,8 +105,15 @@ def test_flag_aggregator_is_the_projection_on_the_subspace_that_least_squares_fi
 
 
 def test_wfagg_merges_what_is_near_the_median_and_points_the_same_way() -> None:
-    """By hand, on two weights: the median of all is (2, 1); one is too far from it, another points elsewhere."""
+    """By hand, on two weights: the median of all is (2, 1); one is too far from it, another points
+    elsewhere.
+    """
     schema = Schema((TensorSpec("t", (2,), torch.float32, Role.WEIGHT),))
-    own, *others = (torch.tensor(value) for value in ([2.0, 1.0], [2.2, 1.0], [20.0, 10.0], [1.0, 1.9], [2.0, 0.8]))
-    result = rule_named("WFAgg").merge(schema, {"t": own}, 1.0, [(1.0, {"t": other}) for other in others])["t"]
+    own, *others = (
+        torch.tensor(value)
+        for value in ([2.0, 1.0], [2.2, 1.0], [20.0, 10.0], [1.0, 1.9], [2.0, 0.8])
+    )
+    result = rule_named("WFAgg").merge(
+        schema, {"t": own}, 1.0, [(1.0, {"t": other}) for other in others]
+    )["t"]
     assert torch.allclose(result, (own + others[0] + others[3]) / 3)

@@ -49,14 +49,22 @@ ME = identity(0).peer
 def told(author: int = ATTACKER, **fields: object) -> SignedRound:
     """A round of the attacker, or of another one."""
     usual = {
-        "number": 5, "attempt": 0, "share": ALL, "base": digest_of("base"), "size": SIZE, "age": 10,
+        "number": 5,
+        "attempt": 0,
+        "share": ALL,
+        "base": digest_of("base"),
+        "size": SIZE,
+        "age": 10,
         "branches": (Branch(b"abcd", 5),),
-    }  # fmt: skip
+    }
     return sign_round(identity(author), SCOPE, Round(identity(author).peer, **(usual | fields)))  # type: ignore[arg-type]
 
 
 class Driven(Bench):
-    """A node with two peers, whose trainer answers at once. `bears`: whether its data bear merges."""
+    """A node with two peers, whose trainer answers at once.
+
+    `bears`: whether its data bear merges.
+    """
 
     bears = True
 
@@ -76,12 +84,23 @@ class Driven(Bench):
         for effect in effects:
             match effect:
                 case fx.Train(steps):
-                    self.answers(self.do(ev.Trained(digest_of(("trained", self.now)), SIZE, steps, 1.0), after=0.1))
+                    self.answers(
+                        self.do(
+                            ev.Trained(digest_of(("trained", self.now)), SIZE, steps, 1.0),
+                            after=0.1,
+                        )
+                    )
                 case fx.Merge(_, inputs):
                     used = tuple(one.digest for one in inputs)
                     self.answers(
                         self.do(
-                            ev.Merged(digest_of(("merged", self.now)), SIZE, self.bears, used if self.bears else (), harmful=used)
+                            ev.Merged(
+                                digest_of(("merged", self.now)),
+                                SIZE,
+                                self.bears,
+                                used if self.bears else (),
+                                harmful=used,
+                            )
                         )
                     )
         for number in (ATTACKER, FRIEND):
@@ -90,19 +109,35 @@ class Driven(Bench):
                     self.answers(self.say(number, Pong(one.token)))
 
     def live(self, seconds: float, standing: Standing | None = None) -> list[Round]:
-        """Time passes, while the attacker gives signs of life. Returns the rounds that this node has begun."""
+        """Time passes, while the attacker gives signs of life.
+
+        Returns the rounds that this node has begun.
+        """
         end = self.now + seconds
         seen = len(self.all)
         while self.now < end:
             self.answers(self.tick(0.25))
             if standing is not None:
-                alive = Standing(standing.round, int(self.now * 100), standing.model, standing.share, standing.inputs)
+                alive = Standing(
+                    standing.round,
+                    int(self.now * 100),
+                    standing.model,
+                    standing.share,
+                    standing.inputs,
+                )
                 self.answers(self.say(ATTACKER, sign_standing(identity(ATTACKER), SCOPE, alive)))
         signed = [one for one in self.said(FRIEND, self.all[seen:]) if isinstance(one, SignedRound)]
-        return [one for one in (ROUND.unpack(one.body, LAPTOP) for one in signed) if one.aggregator == ME]
+        return [
+            one
+            for one in (ROUND.unpack(one.body, LAPTOP) for one in signed)
+            if one.aggregator == ME
+        ]
 
     def contribute(self, *names: str, age: int) -> list[fx.Merge]:
-        """The friend takes part in this node's next round with these models, all of one number. Returns what is merged."""
+        """The friend takes part in this node's next round with these models, all of one number.
+
+        Returns what is merged.
+        """
         while self.here is None or not self.here.mine or self.here.model is not None:
             self.answers(self.tick(0.05))
         self.say(FRIEND, Joining(self.here.id, identity(FRIEND).peer))
@@ -115,7 +150,12 @@ class Driven(Bench):
 
 
 @pytest.mark.parametrize(
-    "fields", [{"attempt": ATTEMPTS_MAX}, {"number": NUMBERS - 1}, {"number": NUMBERS - 1, "attempt": ATTEMPTS_MAX}]
+    "fields",
+    [
+        {"attempt": ATTEMPTS_MAX},
+        {"number": NUMBERS - 1},
+        {"number": NUMBERS - 1, "attempt": ATTEMPTS_MAX},
+    ],
 )
 def test_no_round_is_the_last(fields: dict[str, int]) -> None:
     """What this node says next is still a round that others can read, and that counts for more."""
@@ -164,12 +204,24 @@ def test_who_begins_rounds_without_end_does_not_end_those_of_others(ahead: int) 
         assert mode is not None
         assert mode._round is not None
         number = mode._round.round.number + ahead
-        signed = told(attacker, number=number, base=digest_of(("claim", step)), branches=(Branch(b"abcd", number),))
+        signed = told(
+            attacker,
+            number=number,
+            base=digest_of(("claim", step)),
+            branches=(Branch(b"abcd", number),),
+        )
         for other in range(7):
-            if any(peer.peer == identity(attacker).peer and peer.active for peer in swarm.cores[other].snapshot(swarm.now).peers):
+            if any(
+                peer.peer == identity(attacker).peer and peer.active
+                for peer in swarm.cores[other].snapshot(swarm.now).peers
+            ):
                 swarm.at(swarm.now, other, ev.Frame(identity(attacker).peer, encode(signed)))
         swarm.run(0.2)
-    merges = [effect for _, number, effect in swarm.trace if number != attacker and isinstance(effect, fx.Merge)]
+    merges = [
+        effect
+        for _, number, effect in swarm.trace
+        if number != attacker and isinstance(effect, fx.Merge)
+    ]
     aggregates = [merge for merge in merges if merge.own_weight >= 1]
     assert len(aggregates) >= 5, "in 20 s; without it about 15"
 
@@ -184,7 +236,9 @@ def test_who_began_alone_follows_however_far_others_are() -> None:
 
 
 @pytest.mark.parametrize(
-    ("model", "author"), [(b"", ATTACKER), (digest_of("none"), 0), (digest_of("none"), FRIEND)], ids=["base", "result", "of others"]
+    ("model", "author"),
+    [(b"", ATTACKER), (digest_of("none"), 0), (digest_of("none"), FRIEND)],
+    ids=["base", "result", "of others"],
 )
 def test_signs_of_life_alone_keep_no_round_up(model: bytes, author: int) -> None:
     """Nobody has the model that the round begins from, or its result."""
@@ -205,7 +259,10 @@ def test_who_misses_signs_of_life_asks_another_neighbor_before_it_takes_over() -
     for beat in range(1, 5):
         begun = bench.live(OVERDUE * LAPTOP.beat_s + 0.25)
         assert not begun, "it hears of the aggregator in time"
-        bench.say(FRIEND, sign_standing(identity(ATTACKER), SCOPE, Standing(signed.id, beat, b"", ALL, ())))
+        bench.say(
+            FRIEND,
+            sign_standing(identity(ATTACKER), SCOPE, Standing(signed.id, beat, b"", ALL, ())),
+        )
     assert Joining(signed.id, ME) in bench.said(FRIEND, bench.all)
     assert Seek(digest_of("base")) in bench.said(FRIEND, bench.all), "models take the new way, too"
     assert bench.live(2 * LAPTOP.silence_s), "nobody hears anything any more"
@@ -224,7 +281,10 @@ def test_who_comes_late_is_told_at_once_how_a_round_stands() -> None:
 
 
 def test_who_comes_late_is_told_what_went_into_a_result() -> None:
-    """Else it doesn't know that it is its turn to begin the next round. Later signs of life don't say so again."""
+    """Else it doesn't know that it is its turn to begin the next round.
+
+    Later signs of life don't say so again.
+    """
     bench = Driven(cycle_s=30.0)
     assert bench.contribute("one", age=1000)
     assert bench.here is not None
@@ -232,7 +292,11 @@ def test_who_comes_late_is_told_what_went_into_a_result() -> None:
     bench.live(1)
     bench.befriend(3)
     bench.say(3, Joining(bench.here.id, identity(FRIEND).peer))
-    (told_it,) = (STANDING.unpack(one.body, LAPTOP) for one in bench.said(3) if isinstance(one, SignedStanding))
+    (told_it,) = (
+        STANDING.unpack(one.body, LAPTOP)
+        for one in bench.said(3)
+        if isinstance(one, SignedStanding)
+    )
     assert told_it.model == bench.here.model
     assert [one.digest for one in told_it.inputs] == [digest_of("one")]
 
@@ -245,13 +309,19 @@ def test_who_answers_through_this_node_is_the_last_to_be_asked_for_another_way()
     bench.say(ATTACKER, signed)
     bench.say(FRIEND, Joining(signed.id, identity(FRIEND).peer))
     seen = len(bench.all)
-    while not (asked := [n for n in (FRIEND, 3) if Joining(signed.id, ME) in bench.said(n, bench.all[seen:])]):
+    while not (
+        asked := [
+            n for n in (FRIEND, 3) if Joining(signed.id, ME) in bench.said(n, bench.all[seen:])
+        ]
+    ):
         bench.answers(bench.tick(0.1))
     assert asked == [3]
 
 
 def test_two_nodes_are_not_each_others_way_to_the_aggregator_for_long() -> None:
-    """Signs of life come from elsewhere, so neither misses any, and no model ever leaves the two."""
+    """Signs of life come from elsewhere, so neither misses any, and no model ever leaves the
+    two.
+    """
     bench = Driven()
     signed = told()
     for said in (signed, Joining(signed.id, identity(FRIEND).peer)):
@@ -263,7 +333,9 @@ def test_two_nodes_are_not_each_others_way_to_the_aggregator_for_long() -> None:
 
 
 def test_local_data_judge_until_they_refuse_what_several_members_made() -> None:
-    """Data of one class know no better than everybody else; but an attacker alone can't have them overruled."""
+    """Data of one class know no better than everybody else; but an attacker alone can't have them
+    overruled.
+    """
     mode = Driven().core.mode(ModestMode)
     assert mode is not None
     own = mode._own
@@ -288,14 +360,19 @@ def test_local_data_judge_until_they_refuse_what_several_members_made() -> None:
 
 @pytest.mark.parametrize("comes", [True, False])
 def test_who_is_drawn_first_counts_and_not_who_is_quicker(comes: bool) -> None:
-    """Else the quickest two of a small swarm train for ever. But nobody waits long for who said that it takes part."""
+    """Else the quickest two of a small swarm train for ever.
+
+    But nobody waits long for who said that it takes part.
+    """
     bench = Driven(trainers=2)
     while bench.here is None or bench.here.round.share < ALL or bench.here.model is not None:
         bench.answers(bench.tick(0.05))
     here = bench.here
     seen = len(bench.all)
     assert here.mine
-    first, quicker = sorted((ATTACKER, FRIEND), key=lambda number: place(identity(number).peer, here.round.base))
+    first, quicker = sorted(
+        (ATTACKER, FRIEND), key=lambda number: place(identity(number).peer, here.round.base)
+    )
     for number in (quicker, first):
         bench.say(number, Joining(here.id, identity(number).peer))
     for number in (quicker, first)[: 1 + comes]:
@@ -308,7 +385,9 @@ def test_who_is_drawn_first_counts_and_not_who_is_quicker(comes: bool) -> None:
 
 
 def test_who_refuses_what_trainers_made_leaves_the_round_to_them() -> None:
-    """Before, it was the first to begin the round again, and nothing but its own model came of that."""
+    """Before, it was the first to begin the round again, and nothing but its own model came of
+    that.
+    """
     bench = Driven(trainers=2)
     bench.bears = False
     while bench.here is None or bench.here.round.share < ALL or bench.here.model is not None:
@@ -324,8 +403,12 @@ def test_who_refuses_what_trainers_made_leaves_the_round_to_them() -> None:
 
 def made_up(here: RoundState, count: int, seed: int = 1) -> list[Joining]:
     """So many names that are drawn for this round, which nobody has."""
-    names = (PeerId(random.Random(f"{seed} {number}").randbytes(32)) for number in itertools.count())
-    drawn = (Joining(here.id, name) for name in names if place(name, here.round.base) < here.round.share)
+    names = (
+        PeerId(random.Random(f"{seed} {number}").randbytes(32)) for number in itertools.count()
+    )
+    drawn = (
+        Joining(here.id, name) for name in names if place(name, here.round.base) < here.round.share
+    )
     return list(itertools.islice(drawn, count))
 
 
@@ -369,20 +452,35 @@ def test_one_who_makes_up_names_does_not_end_learning() -> None:
         assert here is not None
         if here.id not in attacked and here.round.share > ALL // 1000:
             attacked.add(here.id)
-            others = [peer.peer for peer in swarm.cores[attacker].snapshot(swarm.now).peers if peer.active]
+            others = [
+                peer.peer for peer in swarm.cores[attacker].snapshot(swarm.now).peers if peer.active
+            ]
             for joining in made_up(here, LAPTOP.trainers_max, step):
                 for other in range(7):
                     if identity(other).peer in others:
-                        swarm.at(swarm.now, other, ev.Frame(identity(attacker).peer, encode(joining)))
+                        swarm.at(
+                            swarm.now, other, ev.Frame(identity(attacker).peer, encode(joining))
+                        )
         swarm.run(0.1)
-    merges = [effect for _, number, effect in swarm.trace if number != attacker and isinstance(effect, fx.Merge)]
-    assert sum(len(merge.inputs) for merge in merges if merge.own_weight >= 1) >= 8, "in 20 s; without it about 50"
+    merges = [
+        effect
+        for _, number, effect in swarm.trace
+        if number != attacker and isinstance(effect, fx.Merge)
+    ]
+    assert sum(len(merge.inputs) for merge in merges if merge.own_weight >= 1) >= 8, (
+        "in 20 s; without it about 50"
+    )
 
 
 @pytest.mark.parametrize("trainers", [10, LAPTOP.trainers_max])
 def test_an_aggregator_has_room_for_the_models_of_as_many_as_people_want(trainers: int) -> None:
     bench = Driven(trainers=trainers)
-    while bench.here is None or not bench.here.mine or bench.here.round.share < ALL or bench.here.model is not None:
+    while (
+        bench.here is None
+        or not bench.here.mine
+        or bench.here.round.share < ALL
+        or bench.here.model is not None
+    ):
         bench.answers(bench.tick(0.05))
     others = range(100, 99 + trainers)
     seen = len(bench.all)
@@ -396,8 +494,13 @@ def test_an_aggregator_has_room_for_the_models_of_as_many_as_people_want(trainer
 
 
 def test_a_round_that_was_told_early_and_counts_no_more_wakes_nobody() -> None:
-    """This node calls more members for its own, which then counts for more; its deadline was in the past."""
-    swarm = LedgerSwarm({number: make_core(number, modes=(ModestSettings(trainers=16),)) for number in range(48)}, train=True)
+    """This node calls more members for its own, which then counts for more; its deadline was in the
+    past.
+    """
+    swarm = LedgerSwarm(
+        {number: make_core(number, modes=(ModestSettings(trainers=16),)) for number in range(48)},
+        train=True,
+    )
     swarm.join()
     swarm.run(2.5)  # it looks at each deadline
 
@@ -433,7 +536,9 @@ def test_models_that_nobody_needs_leave_room_for_the_one_that_all_need() -> None
 @pytest.mark.parametrize("count", [1, 2, pytest.param(6, marks=pytest.mark.long)])
 def test_rounds_begin_no_sooner_than_people_want(count: int) -> None:
     modes = (ModestSettings(trainers=4, cycle_s=20.0),)
-    swarm = LedgerSwarm({number: make_core(number, modes=modes) for number in range(count)}, train=True)
+    swarm = LedgerSwarm(
+        {number: make_core(number, modes=modes) for number in range(count)}, train=True
+    )
     swarm.join()
     swarm.run(190)
     for core in swarm.cores.values():
@@ -453,7 +558,11 @@ def test_who_was_alone_for_long_joins() -> None:
     swarm.run(120)
     swarm.at(swarm.now, 3, ev.Join((address(0),)))
     swarm.run(15)
-    numbers = [mode._round.round.number for core in swarm.cores.values() if (mode := core.mode(ModestMode)) and mode._round]
+    numbers = [
+        mode._round.round.number
+        for core in swarm.cores.values()
+        if (mode := core.mode(ModestMode)) and mode._round
+    ]
     assert len(numbers) == 4
     assert max(numbers) - min(numbers) <= 1
 
@@ -469,7 +578,8 @@ def test_a_flood_that_knows_the_rounds_raises_nothing_and_fills_nothing() -> Non
         known = [here.id] if here is not None else [bytes(16)]
         digest = draw.choice([*digests, *([here.round.base] if here else [])])
         inputs = tuple(
-            Contribution(draw.choice((ME, identity(ATTACKER).peer)), Digest(draw.choice(digests))) for _ in range(draw.randrange(64))
+            Contribution(draw.choice((ME, identity(ATTACKER).peer)), Digest(draw.choice(digests)))
+            for _ in range(draw.randrange(64))
         )
         match draw.randrange(10):
             case 0:
@@ -484,14 +594,25 @@ def test_a_flood_that_knows_the_rounds_raises_nothing_and_fills_nothing() -> Non
                 return Joining(draw.choice(known), PeerId(draw.randbytes(32)))
             case 3 | 4:
                 model = draw.choice((b"", b"short", digest))
-                standing = Standing(draw.choice(known), draw.choice((1, 2, NUMBERS - 1)), model, draw.choice((0, 1, ALL)), inputs)
+                standing = Standing(
+                    draw.choice(known),
+                    draw.choice((1, 2, NUMBERS - 1)),
+                    model,
+                    draw.choice((0, 1, ALL)),
+                    inputs,
+                )
                 return sign_standing(identity(ATTACKER), SCOPE, standing)
             case 5:
                 return Seek(Digest(digest))
             case 6:
                 return Joining(draw.choice(known), identity(ATTACKER).peer)
             case _:
-                return offer_of(ATTACKER, draw.randrange(9), ("flood", draw.randrange(40)), age=draw.choice((0, 50, LAPTOP.age_max)))
+                return offer_of(
+                    ATTACKER,
+                    draw.randrange(9),
+                    ("flood", draw.randrange(40)),
+                    age=draw.choice((0, 50, LAPTOP.age_max)),
+                )
 
     for step in range(1500):
         bench.core._scores = type(bench.core._scores)(bench.limits)  # its guilt is forgotten

@@ -1,6 +1,7 @@
 """Rounds of MoDeST: who is drawn, and how a swarm goes on when those who were drawn are gone.
 
-The nodes are whole cores; `LedgerSwarm` trains, merges and stores for them, with random bytes for models.
+The nodes are whole cores; `LedgerSwarm` trains, merges and stores for them, with random bytes for
+models.
 """
 
 from __future__ import annotations
@@ -46,7 +47,9 @@ TRAINERS = 4
 def swarm_of(count: int, *, cycle_s: float = 0.0) -> LedgerSwarm:
     """Nodes of whom four train in a round."""
     modes = (ModestSettings(trainers=TRAINERS, cycle_s=cycle_s),)
-    swarm = LedgerSwarm({number: make_core(number, modes=modes) for number in range(count)}, train=True)
+    swarm = LedgerSwarm(
+        {number: make_core(number, modes=modes) for number in range(count)}, train=True
+    )
     swarm.trace = []
     swarm.join()
     return swarm
@@ -61,7 +64,11 @@ def status(swarm: LedgerSwarm, number: int) -> Participation:
 
 def rounds(swarm: LedgerSwarm, numbers: range | None = None) -> list[int]:
     """The round that each is in."""
-    return [status(swarm, number).round for number in (numbers or swarm.cores) if number not in swarm.stopped]
+    return [
+        status(swarm, number).round
+        for number in (numbers or swarm.cores)
+        if number not in swarm.stopped
+    ]
 
 
 def aggregator(swarm: LedgerSwarm) -> int:
@@ -84,7 +91,7 @@ def restart(swarm: LedgerSwarm, number: int, by: int, *, cycle_s: float = 0.0) -
     swarm.at(swarm.now + 0.01, number, ev.Join((address(by),)))
 
 
-# --- the order --------------------------------------------------------------------------------------------------------
+# --- the order ------------------------------------------------------------------------------------
 
 
 def test_everybody_is_drawn_as_often_whatever_its_key() -> None:
@@ -93,9 +100,14 @@ def test_everybody_is_drawn_as_often_whatever_its_key() -> None:
     peers = [identity(number).peer for number in range(20)]
     drawn = {peer: sum(place(peer, model) < ALL // 4 for model in models) for peer in peers}
     assert all(45 < many < 105 for many in drawn.values()), drawn
-    ground = min((Random(seed).randbytes(32) for seed in range(2000)), key=lambda key: place(PeerId(key), models[0]))
+    ground = min(
+        (Random(seed).randbytes(32) for seed in range(2000)),
+        key=lambda key: place(PeerId(key), models[0]),
+    )
     assert place(PeerId(ground), models[0]) < ALL // 500, "it was made for that round"
-    assert 45 < sum(place(PeerId(ground), model) < ALL // 4 for model in models) < 105, "and has nothing of it in others"
+    assert 45 < sum(place(PeerId(ground), model) < ALL // 4 for model in models) < 105, (
+        "and has nothing of it in others"
+    )
 
 
 def test_the_share_comes_to_what_brings_enough() -> None:
@@ -126,7 +138,7 @@ def test_who_follows_is_one_of_those_who_trained() -> None:
     assert all(sorted(order) == sorted(one.author for one in inputs) for order in orders)
 
 
-# --- rounds -------------------------------------------------------------------------------------------------------------
+# --- rounds ---------------------------------------------------------------------------------------
 
 
 def test_few_train_and_the_others_rest() -> None:
@@ -169,8 +181,12 @@ def test_an_aggregator_that_dies_costs_a_second_or_two() -> None:
         assert max(rounds(swarm)) > before
 
 
-def test_an_aggregator_behind_slow_lines_is_not_taken_for_dead(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its first sign of life comes when it has heard who takes part: after 1.5 s nobody can have one here."""
+def test_an_aggregator_behind_slow_lines_is_not_taken_for_dead(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Its first sign of life comes when it has heard who takes part: after 1.5 s nobody can have
+    one here.
+    """
     monkeypatch.setattr("tests.support.core.LATENCY_S", 1.0)
     monkeypatch.setattr("tests.support.core.TRAIN_S", 10.0)
     begun = 0
@@ -184,7 +200,9 @@ def test_an_aggregator_behind_slow_lines_is_not_taken_for_dead(monkeypatch: pyte
         said = [decode(one.data, LAPTOP) for _, _, one in swarm.trace if isinstance(one, fx.Send)]
         found = {ROUND.unpack(one.body, LAPTOP) for one in said if isinstance(one, SignedRound)}
         assert max(rounds(swarm)) - before >= 3
-        assert len({one.aggregator for one in found}) >= 3, "who aggregated last isn't always the first to go on"
+        assert len({one.aggregator for one in found}) >= 3, (
+            "who aggregated last isn't always the first to go on"
+        )
         begun += len(found)
     assert begun <= 20, "one each, and a few again"
 
@@ -201,7 +219,10 @@ def in_a_new_round(cycle_s: float) -> tuple[LedgerSwarm, float]:
 
 @pytest.mark.parametrize(
     "told",
-    [pytest.param(False, id="before its result", marks=pytest.mark.long), pytest.param(True, id="before it hands that on")],
+    [
+        pytest.param(False, id="before its result", marks=pytest.mark.long),
+        pytest.param(True, id="before it hands that on"),
+    ],
 )
 def test_a_round_that_is_begun_again_is_no_longer_than_others(told: bool) -> None:
     """Its time counts from the first attempt."""
@@ -223,7 +244,9 @@ def test_a_round_that_is_begun_again_is_no_longer_than_others(told: bool) -> Non
 
 
 def test_a_result_outlives_its_aggregator_and_whoever_was_to_go_on() -> None:
-    """Both are gone while the others wait for the next round: the second in the order has the model, too."""
+    """Both are gone while the others wait for the next round: the second in the order has the
+    model, too.
+    """
     swarm, began = in_a_new_round(cycle_s := 12.0)
     number = max(rounds(swarm))
     dead = aggregator(swarm)
@@ -256,7 +279,11 @@ def test_both_parts_of_a_swarm_go_on_and_the_smaller_brings_in_what_it_learned()
     swarm.heal()
     swarm.run(20)
     assert max(rounds(swarm)) - min(rounds(swarm)) <= 1, "one swarm again"
-    merges = [(number, effect) for _, number, effect in swarm.trace if isinstance(effect, fx.Merge) and len(effect.inputs) == 1]
+    merges = [
+        (number, effect)
+        for _, number, effect in swarm.trace
+        if isinstance(effect, fx.Merge) and len(effect.inputs) == 1
+    ]
     brought = {number for number, merge in merges if 0.1 < merge.own_weight <= 1}  # not aggregates
     assert brought, "somebody merges its own model into the other part's"
     assert brought <= {*small} or brought <= {*large}, "which is the one that was further"
@@ -276,7 +303,9 @@ def test_who_wakes_takes_part() -> None:
 
 
 def test_an_aggregator_that_starts_again_is_not_left_alone() -> None:
-    """Others tell it of the round that it led before, and know of no other: two nodes, one of them stopped for a moment."""
+    """Others tell it of the round that it led before, and know of no other: two nodes, one of them
+    stopped for a moment.
+    """
     swarm = swarm_of(2)
     swarm.run(10)
     lead = aggregator(swarm)
@@ -325,7 +354,9 @@ def test_a_node_alone_learns_alone() -> None:
 
 
 def test_who_comes_between_two_rounds_soon_counts_in_them() -> None:
-    """Else it would hear of each as late as of the first one, and the aggregator would go on without it for ever."""
+    """Else it would hear of each as late as of the first one, and the aggregator would go on
+    without it for ever.
+    """
     cycle_s = 10.0
     swarm = swarm_of(2, cycle_s=cycle_s)
     swarm.run(cycle_s)
@@ -360,15 +391,20 @@ def test_rounds_begin_no_sooner_than_people_want(count: int, cycle_s: float) -> 
     assert 4 <= newest <= 6
 
 
-# --- what peers may say ---------------------------------------------------------------------------------------------------
+# --- what peers may say ---------------------------------------------------------------------------
 
 
 def told(author: int = 1, **fields: object) -> SignedRound:
     """A round of node `author`, from a model that it has."""
     usual = {
-        "number": 5, "attempt": 0, "share": ALL, "base": digest_of("base"), "size": SIZE, "age": 10,
+        "number": 5,
+        "attempt": 0,
+        "share": ALL,
+        "base": digest_of("base"),
+        "size": SIZE,
+        "age": 10,
         "branches": (Branch(b"abcd", 5),),
-    }  # fmt: skip
+    }
     return sign_round(identity(author), SCOPE, Round(identity(author).peer, **(usual | fields)))  # type: ignore[arg-type]
 
 
@@ -417,4 +453,6 @@ def test_strangers_cannot_fill_a_round() -> None:
     assert mode._round is not None
     joined = mode._round.trainers
     assert len(joined) == LAPTOP.trainers_max
-    assert all(place(peer, Digest(digest_of("base"))) < ALL // 2 for peer in joined), "who isn't drawn isn't listened to"
+    assert all(place(peer, Digest(digest_of("base"))) < ALL // 2 for peer in joined), (
+        "who isn't drawn isn't listened to"
+    )

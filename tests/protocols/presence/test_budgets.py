@@ -16,7 +16,9 @@ ANSWERED = Records(KIND, (), b"")
 
 def history(*steps: int, first: int = 1) -> tuple[NoisySteps, ...]:
     """The steps of some starts in a row."""
-    return tuple(NoisySteps(10**8, 2000, count, start) for start, count in enumerate(steps, first) if count)
+    return tuple(
+        NoisySteps(10**8, 2000, count, start) for start, count in enumerate(steps, first) if count
+    )
 
 
 def spent(*steps: int) -> Spent:
@@ -46,7 +48,9 @@ def test_a_private_node_trains_only_after_an_answer_and_tells_before_it_offers()
     assert not trains_after(bench, 100), "a link is no answer"
     bench.say(1, ANSWERED)
     assert trains_after(bench, 100)
-    told, offered = bench.said(1, bench.do(ev.Trained(digest_of("last"), SIZE, 700, 1.0, spent=spent(800))))
+    told, offered = bench.said(
+        1, bench.do(ev.Trained(digest_of("last"), SIZE, 700, 1.0, spent=spent(800)))
+    )
     assert (told.records, type(offered)) == ((record(0, 9, 800),), SignedOffer)
     later = bench.wait(20)
     assert not bench.of(fx.Train, later)
@@ -59,7 +63,9 @@ def test_steps_that_a_backup_lacks_are_counted_also_when_they_are_heard_late() -
     bench.say(1, ANSWERED)
     assert trains_after(bench, 100)
     bench.do(ev.Trained(digest_of("new"), SIZE, 600, 1.0, spent=spent(100, 0, 600)))
-    effects = bench.say(2, Records(KIND, (record(0, 5, 100, 400), record(0, 3, 100)), b"")) + bench.wait(2)
+    effects = bench.say(
+        2, Records(KIND, (record(0, 5, 100, 400), record(0, 3, 100)), b"")
+    ) + bench.wait(2)
     assert bench.of(fx.Account, effects) == [fx.Account(history(100, 400))]
     assert not bench.of(fx.Train, effects + bench.do(spent(100, 400, 600)) + bench.wait(5))
 
@@ -68,8 +74,14 @@ def test_histories_unite_whichever_starts_they_still_name() -> None:
     backup = history(100)
     lost = history(150, 350)
     restored = history(100, 0, 600)
-    assert steps_in(united(lost, restored)) == steps_in(united(restored, backup, lost, lost)) == 1100
-    assert steps_in(united(folded(lost, 2), restored)) == steps_in(united(folded(united(lost, restored), 3), lost)) == 1100
+    assert (
+        steps_in(united(lost, restored)) == steps_in(united(restored, backup, lost, lost)) == 1100
+    )
+    assert (
+        steps_in(united(folded(lost, 2), restored))
+        == steps_in(united(folded(united(lost, restored), 3), lost))
+        == 1100
+    )
 
 
 def test_a_forged_record_costs_its_sender_and_not_the_budget() -> None:
@@ -83,7 +95,11 @@ def test_a_forged_record_costs_its_sender_and_not_the_budget() -> None:
 def test_a_member_keeps_the_two_highest_records_of_members_over_a_restart() -> None:
     bench = Bench(modes=(BudgetSettings(),), roster=roster_of(0, 1, 2))
     bench.befriend(1)
-    assert not [one for one in bench.said(1, bench.all + bench.wait(8)) if getattr(one, "kind", None) is KIND]
+    assert not [
+        one
+        for one in bench.said(1, bench.all + bench.wait(8))
+        if getattr(one, "kind", None) is KIND
+    ]
     kept = {record(2, 5, 500), record(2, 6, 150)}
     bench.say(1, Records(KIND, (record(2, 4, 100), *kept, record(2, 5, 499), record(7, 1, 1)), b""))
     bench.restart()

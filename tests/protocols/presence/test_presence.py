@@ -1,4 +1,6 @@
-"""What members tell each other of themselves: who learns it, what it costs, and what attackers can do with it."""
+"""What members tell each other of themselves: who learns it, what it costs, and what attackers can
+do with it.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,13 @@ from p2pnode.protocols.presence.mode import (
 )
 from p2pnode.protocols.wire.codec import PENALTY_SIGNATURE, sign_record
 from p2pnode.protocols.wire.limits import LAPTOP
-from p2pnode.protocols.wire.messages import RECORDS_MAX, RecordKind, RecordMarks, Records, SignedRecord
+from p2pnode.protocols.wire.messages import (
+    RECORDS_MAX,
+    RecordKind,
+    RecordMarks,
+    Records,
+    SignedRecord,
+)
 from p2pnode.simulations.environment.network import DROP, PASS
 from p2pnode.simulations.scenarios.scenario import build
 from p2pnode.simulations.simulation import Simulation
@@ -39,7 +47,12 @@ def told(core: Core, now: float) -> dict[str, Member]:
 def swarm_of(count: int) -> Swarm:
     """Members who only tell of themselves."""
     swarm = Swarm(
-        {number: make_core(number, modes=(PresenceSettings(f"node {number}", "accuracy", "1.2"),)) for number in range(count)}
+        {
+            number: make_core(
+                number, modes=(PresenceSettings(f"node {number}", "accuracy", "1.2"),)
+            )
+            for number in range(count)
+        }
     )
     for number in range(1, count):
         swarm.at(0.0, number, ev.Join((address(0),)))
@@ -47,7 +60,17 @@ def swarm_of(count: int) -> Swarm:
 
 
 def record(author: int, number: int = 1, scope: bytes = SCOPE, **fields: Any) -> SignedRecord:
-    one = Presence(identity(author).peer, number, 600, f"node {author}", 10, "accuracy", struct.pack(">f", 0.5), "1.2", b"")
+    one = Presence(
+        identity(author).peer,
+        number,
+        600,
+        f"node {author}",
+        10,
+        "accuracy",
+        struct.pack(">f", 0.5),
+        "1.2",
+        b"",
+    )
     return sign_record(identity(author), RecordKind.PRESENCE, scope, replace(one, **fields))
 
 
@@ -81,11 +104,17 @@ def test_any_node_can_describe_the_swarm_for_a_few_bytes_a_second() -> None:
             assert 0 < len(other.links) <= LINKS_MAX
             assert swarm.now - other.since < 250
         if number != 3:
-            assert (seen["node 3"].age, seen["node 3"].value, seen["node 3"].version) == (1234, 0.875, "1.2")
+            assert (seen["node 3"].age, seen["node 3"].value, seen["node 3"].version) == (
+                1234,
+                0.875,
+                "1.2",
+            )
     swarm.trace = []
     swarm.run(200)
     sent = [effect.data for _, _, effect in swarm.trace if isinstance(effect, fx.Send)]
-    cost = sum(len(data) for data in sent if data[1] in (RecordMarks.TYPE, Records.TYPE)) / count / 200
+    cost = (
+        sum(len(data) for data in sent if data[1] in (RecordMarks.TYPE, Records.TYPE)) / count / 200
+    )
     print(f"{cost:.1f} bytes a second")
     assert cost < 30, "bytes a second that an idle node sends"
 
@@ -100,7 +129,9 @@ def test_who_is_gone_is_forgotten_and_who_returns_is_known_again() -> None:
     bench.say(1, news(record(0, 41, name="me, before")))
     bench.say(1, marks(), after=5)
     (told_now,) = [one for one in bench.said(1) if isinstance(one, Records)]
-    assert b"\xa2me" in told_now.records[0].body, "our new record counts for more than the one of our last life"
+    assert b"\xa2me" in told_now.records[0].body, (
+        "our new record counts for more than the one of our last life"
+    )
     assert b"before" not in told_now.records[0].body
 
 
@@ -129,7 +160,9 @@ def test_of_who_is_no_member_nothing_is_known() -> None:
 def test_made_up_members_fill_a_bounded_table_and_crowd_out_no_neighbor() -> None:
     bench = bench_with(1, 2, limits=replace(LAPTOP, members_max=20))
     for start in range(100, 200, RECORDS_MAX):
-        bench.say(1, news(*(record(number) for number in range(start, start + RECORDS_MAX))), after=1)
+        bench.say(
+            1, news(*(record(number) for number in range(start, start + RECORDS_MAX))), after=1
+        )
         check_tables(bench.core)
     assert len(told(bench.core, bench.now)) == 19
     bench.say(2, news(record(2)))
@@ -140,8 +173,12 @@ def test_made_up_members_fill_a_bounded_table_and_crowd_out_no_neighbor() -> Non
 def test_few_bytes_make_nobody_say_many() -> None:
     bench = bench_with(1, 2)
     bench.say(1, news(*(record(number) for number in range(100, 120))))
-    assert any(isinstance(one, Records) for _ in [bench.say(2, marks(), after=5)] for one in bench.said(2))
-    assert not [one for _ in [bench.say(2, marks())] for one in bench.said(2)], "nor twice in a moment"
+    assert any(
+        isinstance(one, Records) for _ in [bench.say(2, marks(), after=5)] for one in bench.said(2)
+    )
+    assert not [one for _ in [bench.say(2, marks())] for one in bench.said(2)], (
+        "nor twice in a moment"
+    )
     bench.say(2, news(wanted=identity(100).peer[:4]), after=0.1)
     assert not bench.said(2), "nobody asked for that"
 
@@ -174,14 +211,24 @@ def test_marks_that_are_cut_say_what_is_left() -> None:
 @pytest.mark.long
 def test_members_know_each_other_again_after_a_partition() -> None:
     """In the simulator, where nodes learn beside it."""
-    scenario = build({
-        "name": "presence", "nodes": 6, "seconds": 120.0, "evaluate_s": 120.0, "hidden": [8], "local_steps": 1, "cycle_s": 20.0,
-        "share_status": True,
-    })  # fmt: skip
+    scenario = build(
+        {
+            "name": "presence",
+            "nodes": 6,
+            "seconds": 120.0,
+            "evaluate_s": 120.0,
+            "hidden": [8],
+            "local_steps": 1,
+            "cycle_s": 20.0,
+            "share_status": True,
+        }
+    )
     simulation = Simulation(scenario)
     world = simulation.world
     nodes = simulation.nodes
-    apart = simulation.rules.add(lambda packet: DROP if 5 in (packet.source, packet.target) else PASS)
+    apart = simulation.rules.add(
+        lambda packet: DROP if 5 in (packet.source, packet.target) else PASS
+    )
     world.run(40.0)
     assert not told(nodes[5].core, world.now)  # type: ignore[arg-type]
     apart()

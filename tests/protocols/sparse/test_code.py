@@ -1,4 +1,6 @@
-"""Sparse updates as bytes: one form each, the same everywhere, and nothing else is taken for one."""
+"""Sparse updates as bytes: one form each, the same everywhere, and nothing else is taken for
+one.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,8 @@ from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.training.messages import PART_BYTES_MAX
 
 SIZES = [1, 17, 4096, 4097, 9_999, 10_000, 25_450, SLICE, SLICE + 1, 1_775_234]
-# of the entry that `drawn` makes of 25,450 parameters with seed 0: two machines that disagree about it end with other models
+# of the entry that `drawn` makes of 25,450 parameters with seed 0: two machines that disagree about
+# it end with other models
 GOLDEN = "154bc1bcaf1ab8c76cd80684e3476ed0ae7aeac4ac28e0af4be66852da5d6d12"
 
 
@@ -27,7 +30,11 @@ def drawn(code: SparseCode, seed: int) -> bytes:
     places = np.array([np.sort(rng.choice(length, code.kept, replace=False)) for length in lengths])
     low = rng.integers(0, code.levels, code.blocks)
     return code.entry(
-        places, low, rng.integers(low, code.levels), rng.integers(0, 2, places.shape), rng.integers(0, 2, places.shape)
+        places,
+        low,
+        rng.integers(low, code.levels),
+        rng.integers(0, 2, places.shape),
+        rng.integers(0, 2, places.shape),
     )
 
 
@@ -45,7 +52,9 @@ def test_entries_travel_and_come_back(parameters: int) -> None:
 
 def test_two_of_the_largest_fit_a_frame_and_each_costs_a_seventh_of_a_bit_a_parameter() -> None:
     code = SparseCode(SLICE)
-    assert LAPTOP.frame_bytes_max > 2 * (ENTRY_BYTES_MAX + BATCH_OVERHEAD_BYTES), "as a proof against who says two things"
+    assert LAPTOP.frame_bytes_max > 2 * (ENTRY_BYTES_MAX + BATCH_OVERHEAD_BYTES), (
+        "as a proof against who says two things"
+    )
     assert 8 * len(code.pack(drawn(code, 0))) / SLICE < 0.153
 
 
@@ -83,7 +92,11 @@ def test_what_a_stranger_sends_is_an_entry_or_refused(data: st.DataObject) -> No
     payload = bytearray(code.pack(drawn(code, 1)))
     for _ in range(data.draw(st.integers(1, 3))):
         payload[data.draw(st.integers(0, len(payload) - 1))] = data.draw(st.integers(0, 255))
-    cut = bytes(payload[: data.draw(st.integers(0, len(payload)))]) if data.draw(st.booleans()) else bytes(payload)
+    cut = (
+        bytes(payload[: data.draw(st.integers(0, len(payload)))])
+        if data.draw(st.booleans())
+        else bytes(payload)
+    )
     try:
         entry = code.unpack(cut, 1)
     except ValueError:
@@ -113,12 +126,19 @@ def test_what_isnt_an_entry_is_refused() -> None:
 
 
 def test_one_entry_changes_little_and_the_less_the_larger_the_model() -> None:
-    most = [SparseCode(parameters).value_max * 2.0**-24 for parameters in (100, 4_810, 207_178, 993_760, 25_000_000)]
+    most = [
+        SparseCode(parameters).value_max * 2.0**-24
+        for parameters in (100, 4_810, 207_178, 993_760, 25_000_000)
+    ]
     assert most == pytest.approx([1.09, 0.27, 0.081, 0.054, 0.017], rel=0.05)
 
 
-@pytest.mark.parametrize("parameters", [*SIZES, 16_384, 110_592, 2_400_000, 1 << 22, (1 << 22) + 1, 12_345_678, 1 << 25])
-def test_dense_entries_are_no_larger_than_the_largest_sparse_and_change_no_more(parameters: int) -> None:
+@pytest.mark.parametrize(
+    "parameters", [*SIZES, 16_384, 110_592, 2_400_000, 1 << 22, (1 << 22) + 1, 12_345_678, 1 << 25]
+)
+def test_dense_entries_are_no_larger_than_the_largest_sparse_and_change_no_more(
+    parameters: int,
+) -> None:
     dense = SparseCode(parameters, adapter=True)
     sparse = SparseCode(parameters)
     entry = drawn(dense, 0)
@@ -126,14 +146,26 @@ def test_dense_entries_are_no_larger_than_the_largest_sparse_and_change_no_more(
     assert dense.name != sparse.name
     assert dense.payload_bytes_max <= ENTRY_BYTES_MAX
     assert dense.entry_bytes <= SparseCode(SLICE).entry_bytes <= PART_BYTES_MAX
-    assert dense.values * dense.value_max <= 1.0001 * sparse.values * sparse.value_max  # levels are rounded
+    # Levels are rounded.
+    assert dense.values * dense.value_max <= 1.0001 * sparse.values * sparse.value_max
     assert dense.value_max <= sparse.value_max
 
 
 def test_large_adapters_are_sparser_and_swarms_with_attackers_stay_sparse() -> None:
-    names = [SparseCode(parameters, adapter=True).name for parameters in (110_592, 4_000_000, 5_000_000, 40_000_000)]
-    assert names == ["sparse-110592-1in4", "sparse-4000000-1in4", "sparse-5000000-1in8", "sparse-40000000"]
-    assert vars(SparseCode(110_592, 2, adapter=True)).items() >= {"name": "sparse-110592-2", "kept": 64}.items()
+    names = [
+        SparseCode(parameters, adapter=True).name
+        for parameters in (110_592, 4_000_000, 5_000_000, 40_000_000)
+    ]
+    assert names == [
+        "sparse-110592-1in4",
+        "sparse-4000000-1in4",
+        "sparse-5000000-1in8",
+        "sparse-40000000",
+    ]
+    assert (
+        vars(SparseCode(110_592, 2, adapter=True)).items()
+        >= {"name": "sparse-110592-2", "kept": 64}.items()
+    )
     for name in ("sparse-110592-1in8", "sparse-110592-2-1in4", "sparse-40000000-1in64"):
         with pytest.raises(ValueError, match="no code"):
             entry_code(name)

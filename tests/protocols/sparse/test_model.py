@@ -1,4 +1,6 @@
-"""The shared model is a function of the set of entries; the local model keeps what it hasn't published."""
+"""The shared model is a function of the set of entries; the local model keeps what it hasn't
+published.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,8 @@ AUTHORS = [PeerId(bytes([letter]) * 32) for letter in b"abcd"]
 def network() -> nn.Module:
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(20, 300), nn.ReLU(), nn.Linear(300, 20, bias=False))
-    model[2].weight = nn.Parameter(model[0].weight.detach().t().contiguous())  # of another shape, not tied
+    # Of another shape, not tied.
+    model[2].weight = nn.Parameter(model[0].weight.detach().t().contiguous())
     return model
 
 
@@ -59,8 +62,13 @@ def test_any_order_gives_the_same_bits_and_taking_back_is_exact() -> None:
 def test_a_gpu_gives_the_same_bits() -> None:
     """Whoever made an entry, and wherever it is added or rolled back."""
     there = SparseModel(network().cuda(), AUTHORS[0])
-    there.local += 0.01 * torch.randn(there.local.shape, generator=torch.Generator().manual_seed(0)).cuda()
-    entries = [there.publish(0, 4), *(entry for author in AUTHORS[1:] for entry in learned(author, 6))]
+    there.local += (
+        0.01 * torch.randn(there.local.shape, generator=torch.Generator().manual_seed(0)).cuda()
+    )
+    entries = [
+        there.publish(0, 4),
+        *(entry for author in AUTHORS[1:] for entry in learned(author, 6)),
+    ]
     here = SparseModel(network(), AUTHORS[3])
     here.add(*entries)
     there.add(*entries[1:])
@@ -81,7 +89,9 @@ def test_what_was_published_is_everybodys_and_the_rest_stays_ours() -> None:
     assert torch.equal(node.common(), base + moved)
     assert values.abs().max() * UNIT == pytest.approx(0.01 * share_of(8), rel=0.1)
     left = torch.zeros_like(base).index_add_(0, places, values * UNIT / share_of(8))
-    assert torch.allclose(node.local - node.common(), torch.linspace(-1, 1, len(base)) / 100 - left, atol=1e-6)
+    assert torch.allclose(
+        node.local - node.common(), torch.linspace(-1, 1, len(base)) / 100 - left, atol=1e-6
+    )
     other = SparseModel(network(), AUTHORS[1])
     other.add(entry)
     assert torch.equal(other.common(), node.common())
@@ -108,22 +118,36 @@ def test_with_adam_what_the_loss_feels_goes_first() -> None:
     felt[1000:1030] = 1.0
     moments = torch.split(felt, [value.numel() for value in node.live.values()])
     pairs = zip(node.live.values(), moments, strict=True)
-    entry = node.publish(0, 8, {value: {"exp_avg_sq": moment.view(value.shape)} for value, moment in pairs})
+    entry = node.publish(
+        0, 8, {value: {"exp_avg_sq": moment.view(value.shape)} for value, moment in pairs}
+    )
     places, _ = node.code.integers(entry.codes)
     assert {*range(1000, 1030)} <= {*places.tolist()}
 
 
 def test_half_precision_is_refused_in_a_sentence() -> None:
-    with pytest.raises(ValueError, match=r"'0.weight' is torch.bfloat16; sparse updates are of float32"):
+    with pytest.raises(
+        ValueError, match=r"'0.weight' is torch.bfloat16; sparse updates are of float32"
+    ):
         SparseModel(network().to(torch.bfloat16), AUTHORS[0])
 
 
 def test_how_much_each_publishes() -> None:
-    assert [share_of(count) for count in (1, 2, 4, 8, 16, 64)] == [1.0, 0.5, 0.5, 0.25, 0.125, 0.0625]
+    assert [share_of(count) for count in (1, 2, 4, 8, 16, 64)] == [
+        1.0,
+        0.5,
+        0.5,
+        0.25,
+        0.125,
+        0.0625,
+    ]
 
 
 def test_a_sum_never_wraps_to_the_other_sign() -> None:
-    """An int32 holds 128 in units of 2^-24. What is beyond is the same in any order, and comes back exactly."""
+    """An int32 holds 128 in units of 2^-24.
+
+    What is beyond is the same in any order, and comes back exactly.
+    """
     code = SparseModel(network(), AUTHORS[0]).code
     places = np.tile(np.arange(code.kept), (code.blocks, 1))
     levels = np.full(code.blocks, code.levels - 1)
@@ -148,18 +172,25 @@ def test_a_sum_never_wraps_to_the_other_sign() -> None:
 
 def test_an_adapter_has_the_same_dense_code_with_and_without_its_frozen_part() -> None:
     def code_with(frozen: int) -> str:
-        model = torch.nn.Sequential(torch.nn.Linear(frozen, 10).requires_grad_(False), torch.nn.Linear(10, 10))
+        model = torch.nn.Sequential(
+            torch.nn.Linear(frozen, 10).requires_grad_(False), torch.nn.Linear(10, 10)
+        )
         return SparseModel(model, AUTHORS[0]).code.name
 
     assert code_with(10) == "sparse-110"
-    assert code_with(11) == SparseModel(torch.nn.Linear(10, 10), AUTHORS[0], adapter=True).code.name == "sparse-110-1in4"
+    assert (
+        code_with(11)
+        == SparseModel(torch.nn.Linear(10, 10), AUTHORS[0], adapter=True).code.name
+        == "sparse-110-1in4"
+    )
 
 
 @pytest.mark.parametrize("adapter", [False, True])
 @pytest.mark.parametrize("parameters", [1, 7, 100, 4810, 10_001, 300_007])
 def test_the_largest_scores_of_each_block_are_chosen(parameters: int, adapter: bool) -> None:
     code = SparseCode(parameters, adapter=adapter)
-    scores = (torch.rand(code.length) * (torch.rand(code.length) > 0.5)).half().float()  # no bits where the places go
+    # No bits where the places go.
+    scores = (torch.rand(code.length) * (torch.rand(code.length) > 0.5)).half().float()
     places = torch.from_numpy(_largest(scores, code))
     for block, chosen in zip(scores.split(code.block), places, strict=True):
         assert (chosen.diff() > 0).all()

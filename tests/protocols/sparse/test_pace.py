@@ -1,4 +1,6 @@
-"""Rounds are short while a model is young, few take part, or entries are small; nobody receives more than so much a step."""
+"""Rounds are short while a model is young, few take part, or entries are small; nobody receives
+more than so much a step.
+"""
 
 from __future__ import annotations
 
@@ -26,16 +28,22 @@ HUGE = SparseCode(231 * SLICE)
         (MEDIUM, 50, 100, 100),
     ],
 )
-def test_rounds_are_short_while_few_have_said_little(code: SparseCode, authors: int, first: int, usual: int) -> None:
+def test_rounds_are_short_while_few_have_said_little(
+    code: SparseCode, authors: int, first: int, usual: int
+) -> None:
     taken = [steps_of(code, authors, entry) for entry in range(60)]
     assert taken == sorted(taken)
     assert (taken[0], taken[-1]) == (first, usual)
-    assert [steps_behind(code, authors, entries) for entries in (0, 1, 10, 60)] == [sum(taken[:end]) for end in (0, 1, 10, 60)]
+    assert [steps_behind(code, authors, entries) for entries in (0, 1, 10, 60)] == [
+        sum(taken[:end]) for end in (0, 1, 10, 60)
+    ]
 
 
 def test_a_large_model_takes_an_entry_for_each_slice_in_that_time() -> None:
     assert [steps_of(LARGE, 4, entry, 7) for entry in (0, 6, 7 * 50)] == [8, 8, 30]
-    assert [steps_of(HUGE, 4, 231 * 50, count) for count in (231, 100, 0)] == [30, 13, 1], "no step for each of 231 slices"
+    assert [steps_of(HUGE, 4, 231 * 50, count) for count in (231, 100, 0)] == [30, 13, 1], (
+        "no step for each of 231 slices"
+    )
 
 
 def test_a_quick_node_learns_while_it_would_wait_for_its_next_round() -> None:

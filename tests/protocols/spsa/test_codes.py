@@ -32,7 +32,9 @@ def test_entries_travel_unchanged(code: Code, gradients: list[float]) -> None:
     codes = b"".join(code.encode(gradient, SCALE) for gradient in gradients)
     assert len(codes) == code.entry_bytes * len(gradients)
     payload = code.pack(codes)
-    assert len(payload) == math.ceil((1 if code.name == "sign" else 8 * code.entry_bytes) * len(gradients) / 8)
+    assert len(payload) == math.ceil(
+        (1 if code.name == "sign" else 8 * code.entry_bytes) * len(gradients) / 8
+    )
     assert code.unpack(payload, len(gradients)) == codes
     assert (np.abs(code.integers(codes)) <= UNIT).all()
 
@@ -59,13 +61,18 @@ def test_what_is_not_finite_is_no_entry(code: Code, gradient: float) -> None:
 @given(gradient=st.floats(-SCALE, SCALE))
 def test_linear_is_within_half_a_step(gradient: float) -> None:
     code = code_named("linear")
-    assert abs(worth(code, code.encode(gradient, SCALE)) - gradient) <= SCALE / LINEAR_STEPS / 2 * 1.0001
+    assert (
+        abs(worth(code, code.encode(gradient, SCALE)) - gradient)
+        <= SCALE / LINEAR_STEPS / 2 * 1.0001
+    )
 
 
 @given(size=st.floats(SCALE * 2**-15.8, SCALE), sign=st.sampled_from([-1, 1]))
 def test_log_is_within_half_a_step_of_an_eighth_of_an_octave(size: float, sign: int) -> None:
     code = code_named("log")
-    assert worth(code, code.encode(sign * size, SCALE)) / (sign * size) == pytest.approx(1, rel=2 ** (1 / 16) - 1 + 0.004)
+    assert worth(code, code.encode(sign * size, SCALE)) / (sign * size) == pytest.approx(
+        1, rel=2 ** (1 / 16) - 1 + 0.004
+    )
 
 
 @pytest.mark.parametrize("code", ALL, ids=named)
@@ -91,7 +98,9 @@ def test_both_signs_weigh_the_same_and_large_gradients_are_clipped(code: Code) -
     ],
 )
 def test_nonsense_is_refused(name: str, payload: bytes, count: int) -> None:
-    with pytest.raises(ValueError, match=r"entries of|doesn't have|beyond the last|isn't finite|with a sign"):
+    with pytest.raises(
+        ValueError, match=r"entries of|doesn't have|beyond the last|isn't finite|with a sign"
+    ):
         code_named(name).unpack(payload, count)
 
 
@@ -121,5 +130,7 @@ def test_what_entries_are_worth_never_changes(name: str, digest: str) -> None:
 
 
 def test_an_unknown_code_is_said() -> None:
-    with pytest.raises(ValueError, match="there is no code 'morse'; take one of linear, log, sign, float32"):
+    with pytest.raises(
+        ValueError, match="there is no code 'morse'; take one of linear, log, sign, float32"
+    ):
         code_named("morse")

@@ -1,4 +1,6 @@
-"""Directions: golden bits, any piece made alone, what a key depends on, and moving a state without touching it."""
+"""Directions: golden bits, any piece made alone, what a key depends on, and moving a state without
+touching it.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,14 @@ from hypothesis import strategies as st
 from numpy.typing import NDArray
 from torch import Tensor
 
-from p2pnode.protocols.spsa.directions import ALIGNMENT, direction_bits, direction_key, ones, perturbed, unpacked
+from p2pnode.protocols.spsa.directions import (
+    ALIGNMENT,
+    direction_bits,
+    direction_key,
+    ones,
+    perturbed,
+    unpacked,
+)
 from p2pnode.protocols.wire.identity import PeerId
 from tests.golden import directions as golden
 
@@ -76,7 +85,9 @@ def test_directions_are_balanced_and_apart() -> None:
     st.integers(-(1 << 31), (1 << 31) - 1),
 )
 @settings(deadline=None, max_examples=40)
-def test_perturbed_moves_a_piece_modulo_2_32(amount: int, block: int, count: int, value: int) -> None:
+def test_perturbed_moves_a_piece_modulo_2_32(
+    amount: int, block: int, count: int, value: int
+) -> None:
     first = block * ALIGNMENT
     state = torch.full((first + count,), value, dtype=torch.int32)
     moved = perturbed(state, KEY, amount, first, count)

@@ -1,4 +1,6 @@
-"""A model as a function of a set of entries: any order, any split, any dtype, and probes that leave no trace."""
+"""A model as a function of a set of entries: any order, any split, any dtype, and probes that leave
+no trace.
+"""
 
 from __future__ import annotations
 
@@ -23,11 +25,16 @@ SWARM = bytes(range(16))
 AUTHORS = [PeerId(bytes([i]) * 32) for i in range(1, 4)]
 RECIPE = Recipe(lr=0.01, epsilon=1e-2, scale=4.0)
 DTYPES = [torch.float32, torch.bfloat16, torch.float16, torch.float64]
-DEVICES = ["cpu", pytest.param("cuda", marks=pytest.mark.skipif(not torch.cuda.is_available(), reason="no GPU"))]
+DEVICES = [
+    "cpu",
+    pytest.param("cuda", marks=pytest.mark.skipif(not torch.cuda.is_available(), reason="no GPU")),
+]
 
 
 class Net(nn.Module):
-    """Tied, frozen, transposed and tiny parameters, running statistics, and more than one block of weights."""
+    """Tied, frozen, transposed and tiny parameters, running statistics, and more than one block of
+    weights.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -42,7 +49,11 @@ class Net(nn.Module):
 
     def forward(self, x: Tensor) -> Tensor:
         hidden = self.norm(self.embedding(x)) * self.scale
-        return self.head(hidden) + self.frozen(hidden).mean() + (hidden @ self.turned).sum(1, keepdim=True)
+        return (
+            self.head(hidden)
+            + self.frozen(hidden).mean()
+            + (hidden @ self.turned).sum(1, keepdim=True)
+        )
 
 
 def net(dtype: torch.dtype = torch.float32, device: str = "cpu") -> Net:
@@ -55,11 +66,18 @@ def spsa(model: nn.Module | None = None, recipe: Recipe = RECIPE) -> SpsaModel:
 
 
 def bits(state: dict[str, Tensor]) -> dict[str, bytes]:
-    return {name: value.detach().cpu().reshape(-1).view(torch.uint8).numpy().tobytes() for name, value in state.items()}
+    return {
+        name: value.detach().cpu().reshape(-1).view(torch.uint8).numpy().tobytes()
+        for name, value in state.items()
+    }
 
 
 def entries(author: int, first: int, count: int) -> EntryRange:
-    return EntryRange(AUTHORS[author], first, bytes((7 * i + author) % 127 + 1 for i in range(first, first + count)))
+    return EntryRange(
+        AUTHORS[author],
+        first,
+        bytes((7 * i + author) % 127 + 1 for i in range(first, first + count)),
+    )
 
 
 LEDGER = [entries(0, 0, 30), entries(1, 0, 17), entries(2, 0, 1)]
@@ -83,7 +101,9 @@ def test_parameters_are_base_plus_sum_rounded_once(dtype: torch.dtype, device: s
     total = torch.zeros(count, dtype=torch.int64)
     for span in LEDGER:
         for i, code in enumerate(span.codes):
-            packed = torch.from_numpy(direction_bits(direction_key(SWARM, span.log, span.first + i), 0, count))
+            packed = torch.from_numpy(
+                direction_bits(direction_key(SWARM, span.log, span.first + i), 0, count)
+            )
             ones = (packed[:, None] >> torch.arange(8) & 1).reshape(-1)[:count].long()
             total += int(RECIPE.weights(span.first + i, bytes([code]))[0]) * (2 * ones - 1)
     assert total.equal(one.sums.values.cpu().long())
@@ -93,7 +113,12 @@ def test_parameters_are_base_plus_sum_rounded_once(dtype: torch.dtype, device: s
     assert sorted(names) == sorted(one.live)
     after = model.state_dict()
     for name in one.live:
-        part = total[first : first + before[name].numel()].to(wide).mul(2.0**-RECIPE.shift).reshape(before[name].shape)
+        part = (
+            total[first : first + before[name].numel()]
+            .to(wide)
+            .mul(2.0**-RECIPE.shift)
+            .reshape(before[name].shape)
+        )
         assert (before[name].to(wide) + part).to(dtype).equal(after[name].cpu()), name
         first += before[name].numel()
     assert first == count > BLOCK
@@ -160,7 +185,9 @@ def test_the_bits_never_change(dtype: torch.dtype, digest: str) -> None:
     """Golden: the parameters that a ledger makes, and both sides of a probe."""
     model = nn.Linear(300, 2).to(dtype)
     with torch.no_grad():
-        nn.utils.vector_to_parameters((torch.arange(602) * 37 % 101 - 50).to(dtype) / 64, model.parameters())
+        nn.utils.vector_to_parameters(
+            (torch.arange(602) * 37 % 101 - 50).to(dtype) / 64, model.parameters()
+        )
     one = spsa(model)
     one.add(*LEDGER)
     hasher = sha256()
@@ -179,7 +206,9 @@ def test_a_probe_measures_the_slope() -> None:
     gradients = {name: dict(model.named_parameters())[name].grad for name in one.live}
     flat = torch.cat([g.reshape(-1) for g in gradients.values() if g is not None])
     packed = torch.from_numpy(direction_bits(direction_key(SWARM, AUTHORS[0], 5), 0, flat.numel()))
-    direction = (packed[:, None] >> torch.arange(8) & 1).reshape(-1)[: flat.numel()].double() * 2 - 1
+    direction = (packed[:, None] >> torch.arange(8) & 1).reshape(-1)[
+        : flat.numel()
+    ].double() * 2 - 1
     assert one.probe(5, loss_of(model)) == pytest.approx(float(flat @ direction), rel=1e-4)
 
 
@@ -188,8 +217,12 @@ SPLITS = st.lists(st.tuples(st.integers(0, 2), st.integers(0, 29), st.integers(1
 
 @settings(deadline=None)
 @given(splits=SPLITS, orders=st.permutations(range(3)), back=st.integers(0, 30))
-def test_any_order_and_any_split_give_the_same_bits(splits: list[tuple[int, int, int]], orders: list[int], back: int) -> None:
-    """Pieces with overlaps and repetitions, gaps refused, entries rolled back and given again: the sum is of the set alone."""
+def test_any_order_and_any_split_give_the_same_bits(
+    splits: list[tuple[int, int, int]], orders: list[int], back: int
+) -> None:
+    """Pieces with overlaps and repetitions, gaps refused, entries rolled back and given again: the
+    sum is of the set alone.
+    """
     direct = spsa(nn.Linear(30, 7))
     winding = spsa(nn.Linear(30, 7))
     direct.add(*LEDGER)
@@ -249,7 +282,9 @@ def test_a_learning_model_learns() -> None:
     one = spsa(model, Recipe(lr=0.02, epsilon=1e-3, scale=20.0))
     losses = []
     for step in range(300):
-        gradient = one.probe(step, lambda: nn.functional.mse_loss(model(x), x @ truth), materialise=False)
+        gradient = one.probe(
+            step, lambda: nn.functional.mse_loss(model(x), x @ truth), materialise=False
+        )
         one.add(EntryRange(AUTHORS[0], step, one.recipe.encode(gradient)))
         one.materialise()
         losses.append(float(nn.functional.mse_loss(model(x), x @ truth).detach()))

@@ -1,4 +1,6 @@
-"""Recipes: floats become integers once, and mistakes are said before anything is learned with them."""
+"""Recipes: floats become integers once, and mistakes are said before anything is learned with
+them.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,10 @@ from p2pnode.protocols.spsa.codes import CODES
 from p2pnode.protocols.spsa.recipe import _HEIGHTS, FLOOR, HORIZON_MAX, LEVEL_BITS, Recipe
 
 PLAIN = Recipe(lr=1e-3, epsilon=1e-3, scale=10.0)
-SCHEDULED = {name: Recipe(lr=1e-3, epsilon=1e-3, scale=10.0, schedule=name, horizon=1000) for name in ("linear", "cosine")}
+SCHEDULED = {
+    name: Recipe(lr=1e-3, epsilon=1e-3, scale=10.0, schedule=name, horizon=1000)
+    for name in ("linear", "cosine")
+}
 LARGEST = b"\x7f"
 
 
@@ -24,7 +29,10 @@ def made(**changes: Any) -> Recipe:
 @pytest.mark.parametrize(
     ("changes", "sentence"),
     [
-        ({"lr": 1e-10, "scale": 0.1}, "less than half of the sum's unit of 2\\^-24; raise lr, scale or shift"),
+        (
+            {"lr": 1e-10, "scale": 0.1},
+            "less than half of the sum's unit of 2\\^-24; raise lr, scale or shift",
+        ),
         ({"lr": 100.0}, "overflows"),
         ({"epsilon": 1e-9}, "raise epsilon or shift"),
         ({"epsilon": 1e6}, "lower epsilon or shift"),
@@ -48,10 +56,16 @@ def test_what_can_not_work_is_said_in_one_sentence(changes: dict[str, Any], sent
 
 
 def test_the_digest_is_of_what_the_recipe_means() -> None:
-    assert made(lr=0.001).digest == made(lr=0.001 * (1 + 1e-9)).digest  # less than the integers hold
+    # Less than the integers hold.
+    assert made(lr=0.001).digest == made(lr=0.001 * (1 + 1e-9)).digest
     assert made(horizon=5).digest == PLAIN.digest  # a constant schedule has no horizon
     others = [
-        *(made(lr=2e-3), made(epsilon=2e-3), made(scale=20.0), made(scale=20.0, lr=5e-4), made(code="sign"), made(shift=23)),
+        made(lr=2e-3),
+        made(epsilon=2e-3),
+        made(scale=20.0),
+        made(scale=20.0, lr=5e-4),
+        made(code="sign"),
+        made(shift=23),
         *SCHEDULED.values(),
         made(schedule="cosine", horizon=1001),
     ]
@@ -61,25 +75,49 @@ def test_the_digest_is_of_what_the_recipe_means() -> None:
 def test_the_integers_never_change() -> None:
     """Golden: a swarm goes on for years, over many versions of this program."""
     assert PLAIN.digest.hex()[:16] == "00ef7d2d35a99576"
-    assert [PLAIN.amount, PLAIN.peak, int(PLAIN.weights(0, LARGEST)[0])] == [16777, 42949673, -167772]
-    found = {name: [int(w) for w in recipe.weights(0, LARGEST * 1201)[::300]] for name, recipe in SCHEDULED.items()}
+    assert [PLAIN.amount, PLAIN.peak, int(PLAIN.weights(0, LARGEST)[0])] == [
+        16777,
+        42949673,
+        -167772,
+    ]
+    found = {
+        name: [int(w) for w in recipe.weights(0, LARGEST * 1201)[::300]]
+        for name, recipe in SCHEDULED.items()
+    }
     assert found == {
         "linear": [-167772, -122476, -77176, -31877, -16776],
         "cosine": [-167772, -136650, -68943, -20472, -16776],
     }
 
 
-@given(st.sampled_from(sorted(CODES)), st.floats(1e-5, 1e-1), st.floats(0.1, 100), st.floats(-200, 200), st.integers(0, 1 << 50))
-def test_an_entry_weighs_what_sgd_would_move(code: str, lr: float, scale: float, gradient: float, step: int) -> None:
+@given(
+    st.sampled_from(sorted(CODES)),
+    st.floats(1e-5, 1e-1),
+    st.floats(0.1, 100),
+    st.floats(-200, 200),
+    st.integers(0, 1 << 50),
+)
+def test_an_entry_weighs_what_sgd_would_move(
+    code: str, lr: float, scale: float, gradient: float, step: int
+) -> None:
     recipe = Recipe(lr=lr, epsilon=1e-3, scale=scale, code=code)
     entry = recipe.encode(gradient)
     meant = -lr * scale * int(recipe.rule.integers(entry)[0]) / 2**23
-    assert int(recipe.weights(step, entry)[0]) * 2.0**-recipe.shift == pytest.approx(meant, rel=1e-2, abs=2.0**-recipe.shift)
+    assert int(recipe.weights(step, entry)[0]) * 2.0**-recipe.shift == pytest.approx(
+        meant, rel=1e-2, abs=2.0**-recipe.shift
+    )
     assert -(1 << 31) < int(recipe.weights(step, entry)[0]) < 1 << 31
 
 
-@given(st.sampled_from(["linear", "cosine"]), st.integers(1, HORIZON_MAX), st.integers(0, HORIZON_MAX), st.integers(1, 20))
-def test_schedules_fall_from_one_to_the_floor(name: str, horizon: int, first: int, count: int) -> None:
+@given(
+    st.sampled_from(["linear", "cosine"]),
+    st.integers(1, HORIZON_MAX),
+    st.integers(0, HORIZON_MAX),
+    st.integers(1, 20),
+)
+def test_schedules_fall_from_one_to_the_floor(
+    name: str, horizon: int, first: int, count: int
+) -> None:
     recipe = made(schedule=name, horizon=horizon)
     weights = [-int(w) for w in recipe.weights(first, LARGEST * count)]
     assert weights == sorted(weights, reverse=True)
@@ -87,7 +125,9 @@ def test_schedules_fall_from_one_to_the_floor(name: str, horizon: int, first: in
     shares = [1 - x if name == "linear" else (1 + math.cos(math.pi * x)) / 2 for x in along]
     low = FLOOR / (1 << LEVEL_BITS)
     peak = -int(PLAIN.weights(0, LARGEST)[0])
-    assert weights == pytest.approx([peak * (low + (1 - low) * share) for share in shares], rel=1e-3)
+    assert weights == pytest.approx(
+        [peak * (low + (1 - low) * share) for share in shares], rel=1e-3
+    )
     assert [int(recipe.weights(first + i, LARGEST)[0]) for i in range(count)] == [
         -w for w in weights
     ]  # one by one as all at once
@@ -95,7 +135,11 @@ def test_schedules_fall_from_one_to_the_floor(name: str, horizon: int, first: in
 
 def test_a_step_beyond_every_horizon_weighs_the_floor() -> None:
     for recipe in SCHEDULED.values():
-        assert int(recipe.weights((1 << 64) - 1, LARGEST)[0]) == int(recipe.weights(1000, LARGEST)[0]) == -16776
+        assert (
+            int(recipe.weights((1 << 64) - 1, LARGEST)[0])
+            == int(recipe.weights(1000, LARGEST)[0])
+            == -16776
+        )
 
 
 def test_the_largest_recipe_does_not_overflow() -> None:
@@ -103,7 +147,9 @@ def test_the_largest_recipe_does_not_overflow() -> None:
     weights = [int(w) for w in recipe.weights(0, b"\x7f\xff\x7f")]
     assert weights == pytest.approx([-127.99 * 2**24, 127.99 * 2**24, -127.99 * 2**24], rel=1e-6)
     small = Recipe(lr=127.99, epsilon=100.0, scale=1.0, schedule="linear", horizon=1)
-    assert small.weights(0, LARGEST * 3).tolist() == pytest.approx([-127.99 * 2**24, *2 * [-12.799 * 2**24]], rel=1e-4)
+    assert small.weights(0, LARGEST * 3).tolist() == pytest.approx(
+        [-127.99 * 2**24, *2 * [-12.799 * 2**24]], rel=1e-4
+    )
 
 
 def test_no_cosine_is_near_a_half_so_all_machines_round_alike() -> None:

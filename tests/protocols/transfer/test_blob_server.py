@@ -35,7 +35,9 @@ def test_wants_are_answered_within_bounds() -> None:
     bench.say(1, Want(digest_of("unknown"), 0, 1))
     assert bench.said(1) == [Gone(digest_of("unknown"))]
     assert bench.score(1) == 0
-    for number, (first, count) in enumerate([(0, 0), (0, CHUNKS + 1), (CHUNKS, 1), ((1 << 32) - 1, (1 << 32) - 1)]):
+    for number, (first, count) in enumerate(
+        [(0, 0), (0, CHUNKS + 1), (CHUNKS, 1), ((1 << 32) - 1, (1 << 32) - 1)]
+    ):
         assert not Bench.of(fx.SendBlob, bench.say(1, Want(digest, first, count)))
         assert bench.score(1) == (number + 1) * PENALTY_BAD_WANT
 
@@ -56,7 +58,9 @@ def test_the_same_model_is_served_a_few_times_only_however_often_the_peer_comes_
     assert Bench.of(fx.SendBlob, bench.say(2, Want(digest, 0, CHUNKS))), "others are served"
     if A not in bench.core._links:
         bench.open(1)
-    assert Bench.of(fx.SendBlob, bench.say(1, Want(digest, 0, CHUNKS), after=LAPTOP.serve_again_s)), "and so is this one, later"
+    assert Bench.of(
+        fx.SendBlob, bench.say(1, Want(digest, 0, CHUNKS), after=LAPTOP.serve_again_s)
+    ), "and so is this one, later"
 
 
 def test_a_fast_reader_is_no_flood_but_one_that_asks_for_nothing_is() -> None:
@@ -86,7 +90,9 @@ def test_old_models_are_served_as_long_as_somebody_is_at_it() -> None:
     digest = digest_of("big", BIG)
     for number in range(LAPTOP.own_models_kept + 2):
         bench.round(number, BIG)
-        assert Bench.of(fx.SendBlob, bench.say(2, Want(digest, number, 1))), "a reader that is slower than our rounds"
+        assert Bench.of(fx.SendBlob, bench.say(2, Want(digest, number, 1))), (
+            "a reader that is slower than our rounds"
+        )
     bench.tick(LAPTOP.chunk_gap_s_max)
     bench.round("after a while", BIG)
     assert fx.Discard(digest) in bench.all
@@ -95,7 +101,9 @@ def test_old_models_are_served_as_long_as_somebody_is_at_it() -> None:
 
 
 def test_what_was_asked_for_at_once_has_its_time_on_a_slow_line() -> None:
-    """The reader asks for more only when half of it is there, and meanwhile we publish many more."""
+    """The reader asks for more only when half of it is there, and meanwhile we publish many
+    more.
+    """
     bench = serving()
     digest = digest_of("big", BIG)
     bench.say(2, Want(digest, 0, CHUNKS - 1))
@@ -118,7 +126,9 @@ def test_models_that_nobody_asks_for_make_room_at_last_and_the_server_is_bounded
 
 
 def test_a_full_server_drops_those_that_nobody_asks_for_first() -> None:
-    """As when a reader's link breaks again and again: each time it is back, we have published some more."""
+    """As when a reader's link breaks again and again: each time it is back, we have published some
+    more.
+    """
     bench = Bench(size=BIG, limits=replace(LAPTOP, serve_factor_max=100))
     bench.tick()
     bench.befriend(1)

@@ -1,4 +1,6 @@
-"""Links that break after any chunk, in a whole swarm of cores: nothing comes twice, everything comes at last."""
+"""Links that break after any chunk, in a whole swarm of cores: nothing comes twice, everything
+comes at last.
+"""
 
 from __future__ import annotations
 
@@ -19,13 +21,18 @@ from tests.support.core import LATENCY_S, Swarm, gossip_mode, identity, make_cor
 
 
 class Breaking(Swarm):
-    """A swarm whose chunks travel one after the other, and whose links break after so many of them, counted over all links."""
+    """A swarm whose chunks travel one after the other, and whose links break after so many of them,
+    counted over all links.
+    """
 
     def __init__(self, nodes: int, chunks: int, cuts: list[int]) -> None:
         size = (chunks - 1) * CHUNK_BYTES + 77
         others = {i: [j for j in range(nodes) if j != i] for i in range(nodes)}
         gossip = GossipSettings(cycle_s=1.0)
-        super().__init__({i: make_core(i, size=size, gossip=gossip, neighbors=others[i]) for i in range(nodes)}, size)
+        super().__init__(
+            {i: make_core(i, size=size, gossip=gossip, neighbors=others[i]) for i in range(nodes)},
+            size,
+        )
         self.ends = {sum(cuts[: n + 1]) for n in range(len(cuts))}
         self.arrived = Counter[tuple[int, Digest, int]]()
         self.links_used: dict[tuple[int, Digest], set[int]] = {}
@@ -64,13 +71,20 @@ class Breaking(Swarm):
 @example(3, 12, [23, 3])  # a slow source is helped
 @example(3, 10, [2, 2, 30])  # one comes from two sources
 @settings(max_examples=6, deadline=None)
-def test_links_cut_at_any_chunk_cost_only_what_was_under_way(nodes: int, chunks: int, cuts: list[int]) -> None:
-    """In a whole swarm, with blobs checked at each merge and every table after each event (`Swarm`)."""
+def test_links_cut_at_any_chunk_cost_only_what_was_under_way(
+    nodes: int, chunks: int, cuts: list[int]
+) -> None:
+    """In a whole swarm, with blobs checked at each merge and every table after each event
+    (`Swarm`).
+    """
     swarm = Breaking(nodes, chunks, cuts)
     swarm.run(10)
     assert swarm.arrived
-    again = sum(core._transfers.again for core in swarm.cores.values())  # asked of a second source, since the first was slow
-    assert swarm.arrived.total() - len(swarm.arrived) <= again + len(cuts), "and one for each break at most"
+    # Asked of a second source, since the first was slow.
+    again = sum(core._transfers.again for core in swarm.cores.values())
+    assert swarm.arrived.total() - len(swarm.arrived) <= again + len(cuts), (
+        "and one for each break at most"
+    )
     merged = sum(gossip_mode(core).status().merges for core in swarm.cores.values())
     assert merged > 3 * nodes
     assert not any("FAULT" in key for key in swarm.counts), swarm.counts
@@ -78,7 +92,9 @@ def test_links_cut_at_any_chunk_cost_only_what_was_under_way(nodes: int, chunks:
 
 @pytest.mark.long
 def test_a_model_that_takes_longer_than_its_links_hold_arrives_at_last() -> None:
-    """Each link breaks after 3 chunks, each model has 16 and is out of date after a second: to begin again would never end."""
+    """Each link breaks after 3 chunks, each model has 16 and is out of date after a second: to
+    begin again would never end.
+    """
     swarm = Breaking(2, 16, [3] * 500)
     swarm.run(60)
     assert set(swarm.arrived.values()) == {1}
@@ -86,11 +102,13 @@ def test_a_model_that_takes_longer_than_its_links_hold_arrives_at_last() -> None
     assert swarm.counts["Merge"] >= 4
 
 
-# --- others who have it ----------------------------------------------------------------------------------------------------
+# --- others who have it ---------------------------------------------------------------------------
 
 
 def published(nodes: int) -> tuple[Breaking, Digest]:
-    """Nodes that know each other; number 0 has just made a model of 32 chunks, the others only listen."""
+    """Nodes that know each other; number 0 has just made a model of 32 chunks, the others only
+    listen.
+    """
     swarm = Breaking(nodes, 32, [])
     swarm.train = False
     swarm.run(2)

@@ -22,9 +22,13 @@ SIZE = CHUNKS * CHUNK_BYTES - 1000
 
 
 class Slow:
-    """Nodes whose chunks all come over one slow line, one after the other, each after the delay both ways."""
+    """Nodes whose chunks all come over one slow line, one after the other, each after the delay
+    both ways.
+    """
 
-    def __init__(self, bench: Bench, names: dict[Digest, object], chunk_s: float, *sources: int) -> None:
+    def __init__(
+        self, bench: Bench, names: dict[Digest, object], chunk_s: float, *sources: int
+    ) -> None:
         self.bench = bench
         self.names = names
         self.chunk_s = chunk_s
@@ -61,7 +65,9 @@ class Slow:
 
 @pytest.mark.long
 def test_a_thin_line_gets_a_model_through_that_fixed_deadlines_would_drop() -> None:
-    """One model alone takes 656 s at 64 kbit/s, longer than an offer waits; with three others each waits minutes for a chunk."""
+    """One model alone takes 656 s at 64 kbit/s, longer than an offer waits; with three others each
+    waits minutes for a chunk.
+    """
     bench = Bench(size=SIZE)
     bench.tick()
     bench.befriend(1)
@@ -76,7 +82,9 @@ def test_a_thin_line_gets_a_model_through_that_fixed_deadlines_would_drop() -> N
     assert bench.gossip.models_ready == 4
     assert bench.now > 4 * LAPTOP.offer_age_s_max
     assert bench.score(1) == 0
-    assert seen.chunks_late == seen.chunks_asked_again == 0, "and no byte comes twice over such a line"
+    assert seen.chunks_late == seen.chunks_asked_again == 0, (
+        "and no byte comes twice over such a line"
+    )
     assert len(Bench.of(fx.Merge, bench.train("mine", SIZE))) == 1
 
 
@@ -106,7 +114,10 @@ def alive(bench: Bench, seconds: float, *numbers: int) -> list[fx.Effect]:
 def test_a_dead_source_on_a_fast_line_is_noticed_in_seconds_and_another_goes_on() -> None:
     bench = fast(2)
     alive(bench, 2 * LAPTOP.chunk_gap_s_min + 1, 1, 2)
-    assert [(w.first, w.count) for w in bench.said(1, bench.all) if isinstance(w, Want)][-1] == (10, 1), "asked once more"
+    assert [(w.first, w.count) for w in bench.said(1, bench.all) if isinstance(w, Want)][-1] == (
+        10,
+        1,
+    ), "asked once more"
     seen = bench.core.snapshot(bench.now)
     assert (seen.fetches, seen.parked) == (0, 1), "its place is free again"
     assert bench.score(1) == 0, "nobody is blamed for a few seconds"
@@ -132,14 +143,21 @@ def test_a_source_that_was_only_busy_goes_on_and_is_not_blamed() -> None:
 
 @pytest.mark.parametrize("size", [2000, SIZE])
 def test_a_request_that_was_lost_is_said_again(size: int) -> None:
-    """The other side had too many, or its queue was full. Small models aren't waited for as large ones."""
+    """The other side had too many, or its queue was full.
+
+    Small models aren't waited for as large ones.
+    """
     bench = Bench(size=size)
     bench.tick()
     bench.befriend(1)
     first = bench.say(1, offer_of(1, 1, size=size))
     assert [m.first for m in bench.said(1, first) if isinstance(m, Want)] == [0]
-    later = alive(bench, LAPTOP.chunk_gap_s_min + 2 if size == 2000 else LAPTOP.chunk_gap_s_max + 1, 1)
-    assert [(m.first, m.count) for m in bench.said(1, later) if isinstance(m, Want)] == [(0, 1)], "once, and little"
+    later = alive(
+        bench, LAPTOP.chunk_gap_s_min + 2 if size == 2000 else LAPTOP.chunk_gap_s_max + 1, 1
+    )
+    assert [(m.first, m.count) for m in bench.said(1, later) if isinstance(m, Want)] == [(0, 1)], (
+        "once, and little"
+    )
     for index in range(chunk_count(size)):
         bench.chunk(1, (1, 1), index, size)
     seen = bench.core.snapshot(bench.now)
@@ -161,7 +179,9 @@ def test_who_says_late_that_a_model_is_gone_has_answered() -> None:
 
 @pytest.mark.parametrize("asleep_s", [300.0, 8 * 3600.0])
 def test_time_we_slept_is_nobodys_silence(asleep_s: float) -> None:
-    """A process that was stopped, or a laptop whose lid was closed: the timer rings first, then comes what lay in the socket."""
+    """A process that was stopped, or a laptop whose lid was closed: the timer rings first, then
+    comes what lay in the socket.
+    """
     bench = fast(2)
     bench.say(2, carried(offer_of(1, 1, size=SIZE), 0))
     bench.tick(asleep_s)
@@ -183,11 +203,15 @@ def test_who_drips_gives_its_place_to_others_in_the_end() -> None:
     bench.say(2, offer_of(2, 1, size=SIZE))
     assert not [m for m in bench.said(2) if isinstance(m, Want)]
     drip.run(150.0)
-    assert not [m for m in bench.said(2, bench.all) if isinstance(m, Want)], "it moves, and its time isn't over"
+    assert not [m for m in bench.said(2, bench.all) if isinstance(m, Want)], (
+        "it moves, and its time isn't over"
+    )
     bench.tick()
     seen = bench.core.snapshot(bench.now)
     drip.run(50.0)
-    assert [m.digest for m in bench.said(2, bench.all) if isinstance(m, Want)] == [digest_of((2, 1), SIZE)]
+    assert [m.digest for m in bench.said(2, bench.all) if isinstance(m, Want)] == [
+        digest_of((2, 1), SIZE)
+    ]
     parked = [f for f in bench.core.snapshot(bench.now).fetching if f.parked]
     assert parked[0].chunks >= seen.fetching[0].chunks, "what is here stays"
     for index in range(CHUNKS):
@@ -208,7 +232,11 @@ def test_one_peer_that_offers_models_of_many_authors_keeps_nobody_else_out() -> 
     assert [m.digest for m in bench.said(2) if isinstance(m, Want)] == [digest_of((2, 1))]
     bench.chunk(2, (2, 1))
     seen = bench.core.snapshot(bench.now)
-    assert (bench.gossip.models_ready, seen.fetches, seen.parked) == (1, LAPTOP.fetches_max - 1, 1), "what made room goes on"
+    assert (bench.gossip.models_ready, seen.fetches, seen.parked) == (
+        1,
+        LAPTOP.fetches_max - 1,
+        1,
+    ), "what made room goes on"
 
 
 def test_who_passes_on_a_model_and_drips_does_not_keep_its_author_out() -> None:
@@ -217,19 +245,27 @@ def test_who_passes_on_a_model_and_drips_does_not_keep_its_author_out() -> None:
     bench.befriend(1, 2)
     bench.offer(1, offer_of(2, 1, size=SIZE))
     bench.say(2, offer_of(2, 2, size=SIZE))
-    assert [m.digest for m in bench.said(2) if isinstance(m, Want)] == [digest_of((2, 1), SIZE)], "it may have it still"
+    assert [m.digest for m in bench.said(2) if isinstance(m, Want)] == [digest_of((2, 1), SIZE)], (
+        "it may have it still"
+    )
     bench.say(2, Gone(digest_of((2, 1), SIZE)))
     early = alive(bench, LAPTOP.chunk_gap_s_max - 10, 1, 2)
-    assert not [m for m in bench.said(2, early) if isinstance(m, Want)], "it moves, and may end soon"
+    assert not [m for m in bench.said(2, early) if isinstance(m, Want)], (
+        "it moves, and may end soon"
+    )
     bench.chunk(1, (2, 1), 0, SIZE)
     later = alive(bench, 15, 1, 2)
-    assert [m.digest for m in bench.said(2, later) if isinstance(m, Want)] == [digest_of((2, 2), SIZE)], "its newer one instead"
+    assert [m.digest for m in bench.said(2, later) if isinstance(m, Want)] == [
+        digest_of((2, 2), SIZE)
+    ], "its newer one instead"
 
 
 def test_patience_follows_the_line_within_bounds() -> None:
     line = Line(0.0)
     assert line.patience_s(LAPTOP) == LAPTOP.chunk_gap_s_max, "nothing is known yet"
-    assert line.patience_s(LAPTOP, 1000) == pytest.approx(LAPTOP.chunk_gap_s_min, abs=0.3), "but that it is little"
+    assert line.patience_s(LAPTOP, 1000) == pytest.approx(LAPTOP.chunk_gap_s_min, abs=0.3), (
+        "but that it is little"
+    )
     line.delivers(0.1)
     assert line.patience_s(LAPTOP) == LAPTOP.chunk_gap_s_min
     line.delivers(3.1)

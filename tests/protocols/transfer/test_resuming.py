@@ -25,7 +25,7 @@ from p2pnode.protocols.wire.messages import Chunk, Gone, SignedOffer, Want
 from tests.support.core import Bench, digest_of, identity, offer_of
 from tests.support.transfers import BIG, CHUNKS, DIGEST, asked, chunk, fetching, pass_time, send
 
-# --- parked ----------------------------------------------------------------------------------------------------------------
+# --- parked ---------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("how", ["link", "gone", "wrong", "gap"])
@@ -86,7 +86,9 @@ def test_a_source_whose_link_comes_back_goes_on_before_its_newer_model_is_fetche
     assert send(bench, 1, 0)
     bench.down(1)
     bench.befriend(1)
-    assert asked(bench, 1, bench.last) == [1], "without any offer; and carefully, since the last link held for one chunk"
+    assert asked(bench, 1, bench.last) == [1], (
+        "without any offer; and carefully, since the last link held for one chunk"
+    )
     bench.say(1, offer_of(1, 2, "newer", size=BIG))
     assert not asked(bench, 1), "one model of an author at a time"
     asked_for = []
@@ -137,7 +139,9 @@ def test_two_halves_of_one_author_are_finished_one_after_the_other() -> None:
     assert asked(bench, 3, bench.all) == [1, 2, 3, 4]
     for index in range(1, CHUNKS):
         bench.chunk(3, "newer", index, BIG)
-    assert [i.digest for m in Bench.of(fx.Merge, bench.round("more", BIG)) for i in m.inputs] == [digest_of("newer", BIG)]
+    assert [i.digest for m in Bench.of(fx.Merge, bench.round("more", BIG)) for i in m.inputs] == [
+        digest_of("newer", BIG)
+    ]
 
 
 def test_what_is_parked_counts_and_gives_way_to_what_is_fresh_oldest_first() -> None:
@@ -162,7 +166,9 @@ def test_what_is_parked_counts_and_gives_way_to_what_is_fresh_oldest_first() -> 
     bench.befriend(5)
     bench.say(5, offer_of(5, 1, size=BIG))
     seen = bench.core.snapshot(bench.now)
-    assert (seen.fetches, seen.parked, bench.gossip.models_ready) == (2, 0, 1), "a model that waits for a merge counts too"
+    assert (seen.fetches, seen.parked, bench.gossip.models_ready) == (2, 0, 1), (
+        "a model that waits for a merge counts too"
+    )
     bench.befriend(6)
     bench.say(6, offer_of(6, 1, size=BIG))
     assert bench.core.snapshot(bench.now).fetches == 2
@@ -200,7 +206,7 @@ def test_no_source_is_asked_for_more_than_it_may_be_however_often_its_link_break
         assert send(bench, 2, index)
 
 
-# --- metered ---------------------------------------------------------------------------------------------------------------
+# --- metered --------------------------------------------------------------------------------------
 
 
 def test_while_metered_nothing_is_fetched_or_served_and_then_all_goes_on() -> None:
@@ -213,14 +219,18 @@ def test_while_metered_nothing_is_fetched_or_served_and_then_all_goes_on() -> No
     assert not asked(bench, 1)
     assert not asked(bench, 2)
     offered = bench.round("mine", BIG)
-    assert any(isinstance(m, SignedOffer) for n in (1, 2) for m in bench.said(n, offered)), "offers still go"
+    assert any(isinstance(m, SignedOffer) for n in (1, 2) for m in bench.said(n, offered)), (
+        "offers still go"
+    )
     bench.say(1, Want(digest_of("mine", BIG), 0, 1))
     assert bench.said(1) == [Gone(digest_of("mine", BIG))]
     assert bench.core.snapshot(bench.now).parked == 1
     effects = bench.do(ev.BulkAllowed(bulk=True))
     assert asked(bench, 1, effects) == [2, 3, 4, 5]
     later = bench.wait(LAPTOP.round_s_min)
-    assert digest_of((2, 1), BIG) in {m.digest for m in bench.said(2, effects + later) if isinstance(m, Want)}
+    assert digest_of((2, 1), BIG) in {
+        m.digest for m in bench.said(2, effects + later) if isinstance(m, Want)
+    }
     bench.say(1, Want(digest_of("mine", BIG), 0, 1))
     assert Bench.of(fx.SendBlob, bench.last)
     assert bench.score(1) == bench.score(2) == 0
@@ -238,7 +248,7 @@ def test_what_had_hardly_begun_when_the_meter_ran_out_goes_on_too() -> None:
     assert asked(bench, 1, bench.do(ev.BulkAllowed(bulk=True))) == [0, 1, 2, 3]
 
 
-# --- last exchange ---------------------------------------------------------------------------------------------------------
+# --- last exchange --------------------------------------------------------------------------------
 
 
 def test_when_a_peer_was_last_of_use_is_seen() -> None:
@@ -260,16 +270,20 @@ def test_when_a_peer_was_last_of_use_is_seen() -> None:
     assert ago() == pytest.approx((1.5, 0.0, 0.5), abs=0.1)
 
 
-# --- any misfortune --------------------------------------------------------------------------------------------------------
+# --- any misfortune -------------------------------------------------------------------------------
 
 
 class Sources:
-    """Peers who have one blob, and deliver what they were asked for in order; all chunks of it have the same bytes."""
+    """Peers who have one blob, and deliver what they were asked for in order; all chunks of it have
+    the same bytes.
+    """
 
     def __init__(self, chunks: int, peers: int, limits: Limits) -> None:
         self.data = memoryview(bytes(CHUNK_BYTES))
         self.tree = Tree.of_leaves([leaf(self.data)] * chunks)
-        self.links = [new_link(identity(n).peer, "", False, 0.0, limits) for n in range(1, peers + 1)]
+        self.links = [
+            new_link(identity(n).peer, "", False, 0.0, limits) for n in range(1, peers + 1)
+        ]
         self.limits = limits
         self.transfers = Transfers(limits, BlobRefs())
         self.now = 0.0
@@ -295,7 +309,9 @@ class Sources:
                 case fx.WriteChunk(_, _, offset):
                     self.written[offset // CHUNK_BYTES] += 1
         for fetch in self.transfers.fetching.values():
-            assert all(len(source.asked) <= self.limits.window_chunks for source in fetch.sources.values())
+            assert all(
+                len(source.asked) <= self.limits.window_chunks for source in fetch.sources.values()
+            )
 
     def offer(self, peers: list[PeerId]) -> None:
         """These say that they have it."""
@@ -306,7 +322,9 @@ class Sources:
         elif digest in self.transfers.parked:
             self.transfers.resume(digest, peers, turn)
         else:
-            self.transfers.fetch(digest, len(self.tree.levels[0]) * CHUNK_BYTES, self, peers, 1e9, 0, turn)
+            self.transfers.fetch(
+                digest, len(self.tree.levels[0]) * CHUNK_BYTES, self, peers, 1e9, 0, turn
+            )
         self.take(turn)
 
     def deliver(self, link: Link) -> None:
@@ -334,7 +352,11 @@ class Sources:
     def lose(self, peer: PeerId, *, cut: bool) -> None:
         """Its link breaks, or it has the blob no more (and what it has sent still comes)."""
         turn = Turn(self.now)
-        self.lost += sum(len(fetch.sources[peer].asked) for fetch in self.transfers.fetching.values() if peer in fetch.sources)
+        self.lost += sum(
+            len(fetch.sources[peer].asked)
+            for fetch in self.transfers.fetching.values()
+            if peer in fetch.sources
+        )
         if cut:
             self.owed[peer].clear()
             self.transfers.peer_lost(peer, turn)
@@ -348,7 +370,11 @@ class Sources:
         while self.transfers.fetching and self.transfers.deadline <= end:
             self.now = self.transfers.deadline
             turn = Turn(self.transfers.deadline)
-            silent = [(p, len(f.sources[p].asked)) for f in self.transfers.fetching.values() for p in f.silent(self.now)]
+            silent = [
+                (p, len(f.sources[p].asked))
+                for f in self.transfers.fetching.values()
+                for p in f.silent(self.now)
+            ]
             stalled = self.transfers.tick(turn)
             self.silent |= {peer for peer, _ in silent}
             assert set(stalled) <= self.silent, "nobody is blamed who wasn't silent"
@@ -360,7 +386,11 @@ class Sources:
     def pause(self) -> None:
         """The meter has run out; everybody is asked again later."""
         turn = Turn(self.now)
-        self.lost += sum(len(source.asked) for fetch in self.transfers.fetching.values() for source in fetch.sources.values())
+        self.lost += sum(
+            len(source.asked)
+            for fetch in self.transfers.fetching.values()
+            for source in fetch.sources.values()
+        )
         for digest in list(self.transfers.fetching):
             self.transfers.set_aside(digest, turn)
         self.take(turn)
@@ -368,7 +398,9 @@ class Sources:
 
 @given(st.integers(1, 40), st.integers(1, 16), st.integers(1, 5), st.randoms(use_true_random=False))
 @settings(max_examples=20, deadline=None)
-def test_any_misfortune_costs_no_more_than_what_was_owed(chunks: int, window: int, peers: int, draw: random.Random) -> None:
+def test_any_misfortune_costs_no_more_than_what_was_owed(
+    chunks: int, window: int, peers: int, draw: random.Random
+) -> None:
     swarm = Sources(chunks, peers, replace(LAPTOP, window_chunks=window, serve_factor_max=1000))
     swarm.offer(swarm.peers[:1])
     for step in itertools.count():
@@ -400,8 +432,12 @@ def test_any_misfortune_costs_no_more_than_what_was_owed(chunks: int, window: in
 @pytest.mark.long
 @given(st.integers(20, 200), st.lists(st.floats(0.002, 20.0), min_size=2, max_size=5))
 @settings(max_examples=30, deadline=None)
-def test_fast_sources_take_more_and_nobody_waits_for_the_slow(chunks: int, paces: list[float]) -> None:
-    """Each source needs so many seconds a chunk, one after the other; time is that of a perfect division and a little more."""
+def test_fast_sources_take_more_and_nobody_waits_for_the_slow(
+    chunks: int, paces: list[float]
+) -> None:
+    """Each source needs so many seconds a chunk, one after the other; time is that of a perfect
+    division and a little more.
+    """
     swarm = Sources(chunks, len(paces), LAPTOP)
     pace = dict(zip(swarm.peers, paces, strict=True))
     due: dict[PeerId, float] = {}  # when each delivers its next chunk
@@ -417,5 +453,7 @@ def test_fast_sources_take_more_and_nobody_waits_for_the_slow(chunks: int, paces
             swarm.now = due.pop(nearest.peer)
             swarm.deliver(nearest)
     ideal = chunks / sum(1 / p for p in paces)
-    assert swarm.now <= 1.2 * ideal + max(4 * min(paces), 3 * LAPTOP.endgame_s) + LAPTOP.window_chunks * min(paces)
+    assert swarm.now <= 1.2 * ideal + max(
+        4 * min(paces), 3 * LAPTOP.endgame_s
+    ) + LAPTOP.window_chunks * min(paces)
     assert swarm.transfers.again <= LAPTOP.window_chunks * len(paces)

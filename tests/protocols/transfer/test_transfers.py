@@ -22,9 +22,20 @@ from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Digest
 from p2pnode.protocols.wire.messages import Gone, Have, Offer, Want
 from tests.support.core import SCOPE, Bench, blob, digest_of, identity, offer_of
-from tests.support.transfers import BIG, CHUNKS, DATA, DIGEST, TREE, asked, chunk, fetching, pass_time, send
+from tests.support.transfers import (
+    BIG,
+    CHUNKS,
+    DATA,
+    DIGEST,
+    TREE,
+    asked,
+    chunk,
+    fetching,
+    pass_time,
+    send,
+)
 
-# --- fetching --------------------------------------------------------------------------------------------------------------
+# --- fetching -------------------------------------------------------------------------------------
 
 
 def test_a_blob_is_asked_for_by_the_window_and_written_once() -> None:
@@ -58,12 +69,16 @@ def test_a_blob_is_asked_for_by_the_window_and_written_once() -> None:
         ("another's place", 0, {"index": 1}, PENALTY_BAD_CHUNK),
     ],
 )
-def test_chunks_that_are_wrong(name: str, index: int, change: dict[str, object], penalty: float) -> None:
+def test_chunks_that_are_wrong(
+    name: str, index: int, change: dict[str, object], penalty: float
+) -> None:
     bench = fetching(1, 2)
     effects = bench.say(1, chunk(index, **change))
     assert bench.score(1) == penalty, name
     assert not Bench.of(fx.WriteChunk, effects)
-    assert asked(bench, 2) == ([0, 1, 2] if penalty == PENALTY_BAD_CHUNK else []), "an attacker isn't asked again, the other is"
+    assert asked(bench, 2) == ([0, 1, 2] if penalty == PENALTY_BAD_CHUNK else []), (
+        "an attacker isn't asked again, the other is"
+    )
 
 
 def test_the_last_chunk_too_big() -> None:
@@ -146,7 +161,9 @@ def test_another_source_goes_on_where_the_first_stopped(how: str) -> None:
             assert not send(bench, 1, 3)
         assert bench.score(1) == stalled
         assert not send(bench, 1, 3)
-        assert bench.score(1) == stalled + PENALTY_UNASKED_CHUNK, "but no more come than were asked for, and those again"
+        assert bench.score(1) == stalled + PENALTY_UNASKED_CHUNK, (
+            "but no more come than were asked for, and those again"
+        )
     else:
         send(bench, 2, 4)
         assert send(bench, 2, 3)
@@ -182,19 +199,25 @@ def test_memory_is_reserved_for_a_few_only() -> None:
     assert narrow.core.snapshot(0).fetches == 1
 
 
-# --- several at once -------------------------------------------------------------------------------------------------------
+# --- several at once ------------------------------------------------------------------------------
 
 
 def test_one_fetch_however_many_offer_and_each_chunk_asked_of_one() -> None:
     bench = fetching(1, 2, 3, window=4)
     assert [asked(bench, number, bench.all) for number in (1, 2, 3)] == [[0, 1, 2, 3], [4], [5]]
     (fetch,) = bench.core.snapshot(bench.now).fetching
-    assert (fetch.chunks, fetch.chunks_total, fetch.sources) == (0, CHUNKS, tuple(identity(n).peer for n in (1, 2, 3)))
+    assert (fetch.chunks, fetch.chunks_total, fetch.sources) == (
+        0,
+        CHUNKS,
+        tuple(identity(n).peer for n in (1, 2, 3)),
+    )
     for number, index in ((3, 5), (1, 1), (2, 4), (1, 0), (1, 3), (1, 2)):
         assert send(bench, number, index)
     assert bench.gossip.models_ready == 1
     assert fx.Discard(DIGEST) not in bench.all
-    assert sorted(index for number in (1, 2, 3) for index in asked(bench, number, bench.all)) == list(range(CHUNKS))
+    assert sorted(
+        index for number in (1, 2, 3) for index in asked(bench, number, bench.all)
+    ) == list(range(CHUNKS))
 
 
 def test_an_offer_of_the_same_digest_by_another_author_is_one_more_source() -> None:
@@ -206,8 +229,13 @@ def test_an_offer_of_the_same_digest_by_another_author_is_one_more_source() -> N
 
 @pytest.mark.parametrize("size", [BIG - 1, BIG - CHUNK_BYTES, 1])
 @pytest.mark.parametrize("modes", [(GossipSettings(),), (ModestSettings(),)])
-def test_who_delivers_is_not_at_fault_for_the_size_that_another_signed(size: int, modes: tuple[object, ...]) -> None:
-    """The attacker offers somebody else's model as its own, a little too small. Two such chunks would shut an honest peer out."""
+def test_who_delivers_is_not_at_fault_for_the_size_that_another_signed(
+    size: int, modes: tuple[object, ...]
+) -> None:
+    """The attacker offers somebody else's model as its own, a little too small.
+
+    Two such chunks would shut an honest peer out.
+    """
     bench = Bench(size=BIG, modes=modes)
     bench.tick()
     bench.befriend(1, 2)
@@ -215,7 +243,9 @@ def test_who_delivers_is_not_at_fault_for_the_size_that_another_signed(size: int
     aggregator = identity(3).peer
     one = Round(aggregator, 5, 0, ALL, DIGEST, BIG, 10, (Branch(b"abcd", 5),))
     bench.say(2, sign_round(identity(3), SCOPE, one))
-    bench.say(1, sign_offer(attacker, SCOPE, Offer(attacker.peer, 1, 10, 100, DIGEST, size), pull=False))
+    bench.say(
+        1, sign_offer(attacker, SCOPE, Offer(attacker.peer, 1, 10, 100, DIGEST, size), pull=False)
+    )
     bench.say(2, offer_of(2, 1, "big", size=BIG))
     bench.say(1, Gone(DIGEST))
     wanted = asked(bench, 2, bench.all)
@@ -245,10 +275,14 @@ def test_who_has_fetched_it_says_so_and_serves_it_until_it_is_merged() -> None:
     bench.say(2, Have(DIGEST))
     for number, index in ((1, 0), (1, 1), (1, 2), (1, 3), (2, 4), (1, 5)):
         assert send(bench, number, index)
-    assert [n for n in (1, 2, 3) if Have(DIGEST) in bench.said(n)] == [3], "not its author, nor who has it"
+    assert [n for n in (1, 2, 3) if Have(DIGEST) in bench.said(n)] == [3], (
+        "not its author, nor who has it"
+    )
     bench.befriend(4)
     assert Have(DIGEST) in bench.said(4), "who comes later"
-    assert bench.say(3, Want(DIGEST, 0, CHUNKS)) == [fx.SendBlob(identity(3).peer, DIGEST, 0, CHUNKS)]
+    assert bench.say(3, Want(DIGEST, 0, CHUNKS)) == [
+        fx.SendBlob(identity(3).peer, DIGEST, 0, CHUNKS)
+    ]
     bench.train("mine", BIG)
     assert Bench.of(fx.SendBlob, bench.say(3, Want(DIGEST, 0, 1))), "while it is merged, too"
     effects = bench.do(ev.Merged(digest_of("merged", BIG), BIG, True, (DIGEST,)))
@@ -308,10 +342,14 @@ def test_who_was_late_and_has_delivered_everything_owes_nothing() -> None:
     bench.wait(LAPTOP.endgame_s)
     assert send(bench, 2, 2)
     assert send(bench, 2, 3)
-    assert [bool(send(bench, 1, index)) for index in range(4)] == [True, True, False, False], "the last two are late"
+    assert [bool(send(bench, 1, index)) for index in range(4)] == [True, True, False, False], (
+        "the last two are late"
+    )
     bench.say(2, Gone(DIGEST))
     bench.wait(LAPTOP.endgame_s)
-    assert asked(bench, 1, bench.all) == [0, 1, 2, 3, 5], "it takes over from the third, who is silent"
+    assert asked(bench, 1, bench.all) == [0, 1, 2, 3, 5], (
+        "it takes over from the third, who is silent"
+    )
     assert send(bench, 1, 5)
     assert bench.gossip.models_ready == 1
     assert bench.score(1) == 0

@@ -1,4 +1,6 @@
-"""Bytes ⇄ messages: golden frames, malformed ones by the thousand, what decoding costs, and round trips by property."""
+"""Bytes ⇄ messages: golden frames, malformed ones by the thousand, what decoding costs, and round
+trips by property.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +45,7 @@ def outcome(data: bytes) -> m.Message | RemoteError:
         return error
 
 
-# --- golden ----------------------------------------------------------------------------------------------------------------
+# --- golden ---------------------------------------------------------------------------------------
 
 
 def test_golden_frames_both_ways() -> None:
@@ -57,8 +59,14 @@ def test_golden_frames_both_ways() -> None:
 
 
 def test_golden_offers_are_signed() -> None:
-    offers = [message for message in map(outcome, lines().values()) if isinstance(message, m.SignedOffer)]
-    brought = [message for message in map(outcome, lines().values()) if isinstance(message, m.ForwardedOffer)]
+    offers = [
+        message for message in map(outcome, lines().values()) if isinstance(message, m.SignedOffer)
+    ]
+    brought = [
+        message
+        for message in map(outcome, lines().values())
+        if isinstance(message, m.ForwardedOffer)
+    ]
     assert (len(offers), len(brought)) == (len(golden.UINTS), 2)
     offers += [one.signed for one in brought]
     for offer in offers:
@@ -68,17 +76,28 @@ def test_golden_offers_are_signed() -> None:
 
 
 def test_golden_records_are_signed_by_their_makers_for_one_swarm_and_kind() -> None:
-    found = [message for message in map(outcome, lines().values()) if isinstance(message, m.Records)]
+    found = [
+        message for message in map(outcome, lines().values()) if isinstance(message, m.Records)
+    ]
     signed = {(message.kind, one) for message in found for one in message.records}
-    assert Counter(kind.name for kind, _ in signed) == {"PRESENCE": 3, "ADMISSION": 2, "BAN": 3, "RENEWAL": 2}
+    assert Counter(kind.name for kind, _ in signed) == {
+        "PRESENCE": 3,
+        "ADMISSION": 2,
+        "BAN": 3,
+        "RENEWAL": 2,
+    }
     maker = golden.KEY.peer
     for kind, one in signed:
         scope = golden.SCOPE if kind is m.RecordKind.PRESENCE else golden.SWARM_ID
         other = next(another for another in m.RecordKind if another is not kind)
         check_record(one, maker, kind, scope)
         altered = replace(one, body=one.body + b"\x00")
-        for wrong in ((altered, maker, kind, scope), (one, golden.PEER, kind, scope), (one, maker, other, scope),
-                      (one, maker, kind, bytes(8))):  # fmt: skip
+        for wrong in (
+            (altered, maker, kind, scope),
+            (one, golden.PEER, kind, scope),
+            (one, maker, other, scope),
+            (one, maker, kind, bytes(8)),
+        ):
             with pytest.raises(RemoteError, match="signature"):
                 check_record(*wrong)
 
@@ -90,20 +109,32 @@ def test_the_largest_honest_frames_fit() -> None:
     assert decode(encode(chunk), LAPTOP) == chunk
 
 
-# --- malformed -------------------------------------------------------------------------------------------------------------
+# --- malformed ------------------------------------------------------------------------------------
 
 
 def test_hand_made_malformed_frames_are_refused() -> None:
     frames = corpus.malformed()
     assert len(frames) >= 500
-    assert [name for name, data in frames.items() if not isinstance(outcome(data), RemoteError)] == []
-    assert all(error.penalty > 0 for error in map(outcome, frames.values()) if isinstance(error, RemoteError))
-    assert max(len(str(outcome(data))) for data in frames.values()) < 200, "reasons are one short sentence"
+    assert [
+        name for name, data in frames.items() if not isinstance(outcome(data), RemoteError)
+    ] == []
+    assert all(
+        error.penalty > 0
+        for error in map(outcome, frames.values())
+        if isinstance(error, RemoteError)
+    )
+    assert max(len(str(outcome(data))) for data in frames.values()) < 200, (
+        "reasons are one short sentence"
+    )
 
 
 @pytest.mark.parametrize("every", [20, pytest.param(1, marks=pytest.mark.long)], ids=["few", "all"])
-def test_nothing_but_a_message_or_a_fault_and_little_memory(every: int, record_property: Callable[[str, object], None]) -> None:
-    """W2 and W4 over everything: hand-made, the heaviest, and of bit flips and 20,000 generated some, or all."""
+def test_nothing_but_a_message_or_a_fault_and_little_memory(
+    every: int, record_property: Callable[[str, object], None]
+) -> None:
+    """W2 and W4 over everything: hand-made, the heaviest, and of bit flips and 20,000 generated
+    some, or all.
+    """
     made = [*corpus.hostile().values(), *corpus.mutations(GENERATED, GENERATED_SEED)]
     frames = [*corpus.malformed().values(), *corpus.heaviest().values(), *made[::every]]
     messages = sum(not isinstance(outcome(data), RemoteError) for data in frames)
@@ -115,7 +146,9 @@ def test_nothing_but_a_message_or_a_fault_and_little_memory(every: int, record_p
     record_property("frames", len(frames))
     record_property("worst_share_of_the_allowance", round(ratio, 3))
     record_property("slowest_decode_ms", round(slowest * 1000, 3))
-    assert ratio <= 1, f"{len(worst)} bytes starting {worst[:16].hex()} allocate {ratio:.2f} of the allowance"
+    assert ratio <= 1, (
+        f"{len(worst)} bytes starting {worst[:16].hex()} allocate {ratio:.2f} of the allowance"
+    )
     assert slowest < 0.5
 
 
@@ -170,14 +203,16 @@ for data in frames:
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_resident_memory_of_the_heaviest_frames() -> None:
     """What msgpack's C code takes is seen by the kernel only."""
-    done = subprocess.run([sys.executable, "-c", RSS], cwd=ROOT, capture_output=True, text=True, check=True)
+    done = subprocess.run(
+        [sys.executable, "-c", RSS], cwd=ROOT, capture_output=True, text=True, check=True
+    )
     grown = [tuple(map(int, line.split())) for line in done.stdout.splitlines()]
     assert len(grown) > 30
     assert all(growth <= 4 * size + (1 << 20) for size, growth in grown), grown
     assert sum(growth for _, growth in grown) <= 2 << 20, "nor does it add up"
 
 
-# --- round trips -----------------------------------------------------------------------------------------------------------
+# --- round trips ----------------------------------------------------------------------------------
 
 uints = st.integers(0, UINT_MAX)
 digests = values(Digest)
@@ -188,9 +223,13 @@ tags = st.binary(min_size=20, max_size=20)
 counts = st.integers(0, COUNT_MAX)
 proofs = st.integers(0, 32).map(lambda n: bytes(range(n)) * 32)
 offers = st.builds(
-    lambda seed, offer, pull: sign_offer(Identity(seed), golden.SCOPE, replace(offer, author=Identity(seed).peer), pull),
-    st.binary(min_size=32, max_size=32), values(m.Offer), st.booleans(),
-)  # fmt: skip
+    lambda seed, offer, pull: sign_offer(
+        Identity(seed), golden.SCOPE, replace(offer, author=Identity(seed).peer), pull
+    ),
+    st.binary(min_size=32, max_size=32),
+    values(m.Offer),
+    st.booleans(),
+)
 
 
 def by_tag(row: AuthorSummary) -> bytes:
@@ -201,33 +240,65 @@ def in_order(found: list[AuthorSummary]) -> tuple[AuthorSummary, ...]:
     return tuple(sorted(found, key=by_tag))
 
 
-rows = st.builds(lambda tag, a, b, head: AuthorSummary(tag, min(a, b), max(a, b), head), tags, counts, counts, half)
+rows = st.builds(
+    lambda tag, a, b, head: AuthorSummary(tag, min(a, b), max(a, b), head),
+    tags,
+    counts,
+    counts,
+    half,
+)
 places = st.lists(st.builds(ledger.LogPosition, tags, counts, half), max_size=30).map(tuple)
 batches = st.builds(
-    lambda author, first, payload, signature: SignedBatch(log_id(author, first), first, len(payload), payload, signature),
-    peers, st.integers(0, COUNT_MAX - 2000), st.binary(min_size=1, max_size=300), signatures,
-)  # fmt: skip
-BINARY: dict[type[m.Message], st.SearchStrategy[m.Message]] = {  # messages with a `pack` of their own
+    lambda author, first, payload, signature: SignedBatch(
+        log_id(author, first), first, len(payload), payload, signature
+    ),
+    peers,
+    st.integers(0, COUNT_MAX - 2000),
+    st.binary(min_size=1, max_size=300),
+    signatures,
+)
+# Messages with a `pack` of their own.
+BINARY: dict[type[m.Message], st.SearchStrategy[m.Message]] = {
     m.SignedOffer: offers,
-    m.ForwardedOffer: st.builds(lambda signed, age_s: m.ForwardedOffer(replace(signed, pull=False), age_s), offers, uints),
-    m.Chunk: st.builds(m.Chunk, digests, st.integers(0, m.INDEX_MAX), proofs, st.binary(max_size=200)),
-    ledger.LedgerSummary: st.builds(ledger.LedgerSummary, half, counts, half, half, half, st.booleans()),
+    m.ForwardedOffer: st.builds(
+        lambda signed, age_s: m.ForwardedOffer(replace(signed, pull=False), age_s), offers, uints
+    ),
+    m.Chunk: st.builds(
+        m.Chunk, digests, st.integers(0, m.INDEX_MAX), proofs, st.binary(max_size=200)
+    ),
+    ledger.LedgerSummary: st.builds(
+        ledger.LedgerSummary, half, counts, half, half, half, st.booleans()
+    ),
     ledger.VersionVector: st.builds(
-        ledger.VersionVector, st.lists(rows, max_size=20, unique_by=by_tag).map(in_order), st.booleans(), st.booleans()
+        ledger.VersionVector,
+        st.lists(rows, max_size=20, unique_by=by_tag).map(in_order),
+        st.booleans(),
+        st.booleans(),
     ),
     ledger.BatchRequest: st.builds(
-        ledger.BatchRequest, st.lists(st.tuples(tags, counts, counts), min_size=1, max_size=LAPTOP.ask_items_max).map(tuple)
+        ledger.BatchRequest,
+        st.lists(st.tuples(tags, counts, counts), min_size=1, max_size=LAPTOP.ask_items_max).map(
+            tuple
+        ),
     ),
     ledger.SignedBatches: st.builds(
-        ledger.SignedBatches, st.lists(batches, min_size=1, max_size=20).map(tuple), st.sampled_from(ledger.Part)
+        ledger.SignedBatches,
+        st.lists(batches, min_size=1, max_size=20).map(tuple),
+        st.sampled_from(ledger.Part),
     ),
     ledger.Prune: st.builds(ledger.Prune, st.lists(tags, min_size=1, max_size=64).map(tuple)),
-    ledger.Equivocation: st.builds(ledger.Equivocation, st.builds(EquivocationProof, batches, batches)),
-    ledger.StableFrontier: st.builds(ledger.StableFrontier, counts, st.lists(tags, min_size=1, max_size=30).map(tuple), places),
+    ledger.Equivocation: st.builds(
+        ledger.Equivocation, st.builds(EquivocationProof, batches, batches)
+    ),
+    ledger.StableFrontier: st.builds(
+        ledger.StableFrontier, counts, st.lists(tags, min_size=1, max_size=30).map(tuple), places
+    ),
     ledger.SnapshotRequest: st.just(ledger.SnapshotRequest()),
     ledger.SnapshotOffer: st.builds(ledger.SnapshotOffer, digests, st.integers(1, UINT_MAX), uints),
 }
-anything = st.one_of(*(BINARY[kind] if kind in BINARY else values(kind) for kind in m.MESSAGES.values()))
+anything = st.one_of(
+    *(BINARY[kind] if kind in BINARY else values(kind) for kind in m.MESSAGES.values())
+)
 
 
 @given(anything)

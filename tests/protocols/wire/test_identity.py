@@ -26,8 +26,12 @@ def test_rfc_8032() -> None:
 
 
 def test_a_known_libp2p_peer_id() -> None:
-    """The example of libp2p's peer-id specification: an Ed25519 key and what every implementation calls it."""
-    public = PeerId(bytes.fromhex("1ed1e8fae2c4a144b8be8fd4b47bf3d3b34b871c3cacf6010f0e42d474fce27e"))
+    """The example of libp2p's peer-id specification: an Ed25519 key and what every implementation
+    calls it.
+    """
+    public = PeerId(
+        bytes.fromhex("1ed1e8fae2c4a144b8be8fd4b47bf3d3b34b871c3cacf6010f0e42d474fce27e")
+    )
     assert peer_text(public) == "12D3KooWBtg3aaRMjxwedh83aGiUkwSxDwUZkzuJcfaqUmo7R3pq"
 
 
@@ -58,11 +62,15 @@ def test_any_flipped_bit_breaks_a_signature(context: bytes, body: bytes, bit: in
 @settings(max_examples=50, deadline=None)
 def test_verify_never_raises(peer: bytes, signature: bytes) -> None:
     assert not verify(PeerId(peer), b"c", b"b", signature)
-    assert not verify(PeerId(peer.ljust(32, b"\xff")[:32]), b"c", b"b", signature.ljust(64, b"\xff")[:64])
+    assert not verify(
+        PeerId(peer.ljust(32, b"\xff")[:32]), b"c", b"b", signature.ljust(64, b"\xff")[:64]
+    )
 
 
 def test_a_key_of_small_order_signs_nothing_of_ours() -> None:
-    """With the neutral element as key, R = B·s verifies for any message where this isn't refused: such an author is nobody."""
+    """With the neutral element as key, R = B·s verifies for any message where this isn't refused:
+    such an author is nobody.
+    """
     neutral = PeerId(b"\x01" + bytes(31))
     assert not verify(neutral, b"c", b"b", bytes(64))
 
@@ -77,10 +85,23 @@ def test_text_and_back(raw: bytes) -> None:
 
 @pytest.mark.parametrize(
     "text",
-    ["", "1", "x" * 52, "0OIl", "12D3KooW", "QmYyQSo1c1Ym7orWxLYvCrM2EmxFTANf8wXmmE7DWjhx5N", "12D3KooWÄ",
-     "1" * 52, "0" * 52, "Ä" * 52,
-     peer_text(KEY.peer)[:-1], peer_text(KEY.peer) + "1", "1" + peer_text(KEY.peer), peer_text(KEY.peer) + "\n"],
-)  # fmt: skip
+    [
+        "",
+        "1",
+        "x" * 52,
+        "0OIl",
+        "12D3KooW",
+        "QmYyQSo1c1Ym7orWxLYvCrM2EmxFTANf8wXmmE7DWjhx5N",
+        "12D3KooWÄ",
+        "1" * 52,
+        "0" * 52,
+        "Ä" * 52,
+        peer_text(KEY.peer)[:-1],
+        peer_text(KEY.peer) + "1",
+        "1" + peer_text(KEY.peer),
+        peer_text(KEY.peer) + "\n",
+    ],
+)
 def test_texts_that_are_no_peer_id(text: str) -> None:
     with pytest.raises(ValueError, match="peer id"):
         peer_from_text(text)

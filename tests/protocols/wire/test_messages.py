@@ -58,7 +58,9 @@ def test_a_number_is_taken_once() -> None:
                 token: int
 
 
-@pytest.mark.parametrize("hint", [bytes, str, tuple[int, ...], float, Annotated[float, Cap(1)], dict[str, int]])
+@pytest.mark.parametrize(
+    "hint", [bytes, str, tuple[int, ...], float, Annotated[float, Cap(1)], dict[str, int]]
+)
 def test_a_field_without_a_cap_is_refused_when_declared(hint: object) -> None:
     @dataclass(frozen=True, slots=True)
     class Loose:

@@ -1,6 +1,8 @@
-"""Runs a libp2p host with py-libp2p's defects corrected: listener, Yamux, rate limits, and the thread that trio runs in.
+"""Runs a libp2p host with py-libp2p's defects corrected: listener, Yamux, rate limits, and the
+thread that trio runs in.
 
 Owns every departure from the package. Knows nothing of links or frames.
 """
 
-VERSION = "0.8.1"  # of py-libp2p: this package corrects exactly this one, and the released wheel contains it
+# Of py-libp2p: this package corrects exactly this one, and the released wheel contains it.
+VERSION = "0.8.1"

@@ -1,38 +1,48 @@
-"""Makes a libp2p host without the known defects of py-libp2p 0.8.1, runs and closes it, opens connections and streams.
+"""Makes a libp2p host without the known defects of py-libp2p 0.8.1, runs and closes it, opens
+connections and streams.
 
-Owns every departure from the package, for this process's own hosts only. Must never offer a security other than Noise, or a muxer
-other than Yamux. Must never change the package's own modules or classes, since other code in the process may use them: everything
-is a subclass or an argument, with one exception, point 10. Each point has a regression test, most of them in
+Owns every departure from the package, for this process's own hosts only. Must never offer a
+security other than Noise, or a muxer other than Yamux. Must never change the package's own modules
+or classes, since other code in the process may use them: everything is a subclass or an argument,
+with one exception, point 10. Each point has a regression test, most of them in
 `tests/p2pnode/network/libp2p/test_patches.py`.
 
- 1. After 250 inbound connections a host refuses all others: it frees a connection's slot only when the swarm stops. `SafeSwarm`
-    frees it when the connection ends.
+ 1. After 250 inbound connections a host refuses all others: it frees a connection's slot only when
+    the swarm stops. `SafeSwarm` frees it when the connection ends.
  2. An exception in a stream handler stops the host. `SafeHost` resets the stream instead.
- 3. The receive window isn't enforced, so a peer can fill our memory. `SafeYamux` closes the connection of a peer that sends more
-    than it was granted, or opens too many streams, or opens them too often; a stream's window grows up to a limit.
- 4. A sender is reset when its reader stalls for 5 s, and polls in the meantime. `SafeStream` waits for the event, until its
-    caller's deadline.
- 5. One stale address at the front makes a live peer undialable for 60 s, and every dial waits 250 ms. `connect` dials one
-    address of the caller's choice, without the peer store, the negative cache and the happy-eyeballs delay.
+ 3. The receive window isn't enforced, so a peer can fill our memory. `SafeYamux` closes the
+    connection of a peer that sends more than it was granted, or opens too many streams, or opens
+    them too often; a stream's window grows up to a limit.
+ 4. A sender is reset when its reader stalls for 5 s, and polls in the meantime. `SafeStream` waits
+    for the event, until its caller's deadline.
+ 5. One stale address at the front makes a live peer undialable for 60 s, and every dial waits 250
+    ms. `connect` dials one address of the caller's choice, without the peer store, the negative
+    cache and the happy-eyeballs delay.
  6. Leaving `host.run()` without `close()` leaks the listener. `running` closes first.
- 7. Plaintext, secio, TLS and mplex are offered unless security and muxer are given. `make_host` gives Noise and Yamux only.
- 8. Listeners share their port (SO_REUSEPORT), so a second daemon on the same port silently takes half of the connections; and
-    nothing limits who connects. `listener.SafeListener` owns its port and has a limiter.
-9. A host identifies every peer it meets, keeps their answers for ever, and dials peers it has heard of, whatever its watermarks.
-   `SafeHost` answers identify and ping, and sends neither; `IdleConnector` never dials.
-10. `swarm_connection` logs through the root logger's functions, which install a handler on stderr. We bind its `logging` name
-    to the package's logger (the one change to a module: no subclass reaches it). That logger gets a NullHandler, so that it
-    prints nothing unless the user gives `logging.getLogger("libp2p")` a handler, or sets LIBP2P_DEBUG.
-11. A negotiation reads any number of lines of any announced length, and tells everybody the names of all protocols (`ls`,
-    identify). `SafeMultiselect` reads a few short lines; `SafeHost.serve` can serve a protocol without listing its name.
-12. The time of a ping is noted after it was written. If the answer comes sooner, the round trip is the machine's uptime, and
-    windows grow to their limit. `SafeYamux` notes the time before.
-13. The task that reads a connection also writes the answers. When both ends do so with full windows, each waits for the other for
-    ever. `SafeYamux` queues the answers and reads on.
-14. A handshake parses any kind of key, of any size: 64 kB that claim to be an RSA key stop the network thread for a minute.
-    `SafeNoise` refuses all but Ed25519 keys by their first bytes and their length.
-15. Pings are answered as fast as they come, and every peer that pinged is remembered for ever. `answer_pings` pauses, and
-    forgets.
+ 7. Plaintext, secio, TLS and mplex are offered unless security and muxer are given. `make_host`
+    gives Noise and Yamux only.
+ 8. Listeners share their port (SO_REUSEPORT), so a second daemon on the same port silently takes
+    half of the connections; and nothing limits who connects. `listener.SafeListener` owns its port
+    and has a limiter.
+9. A host identifies every peer it meets, keeps their answers for ever, and dials peers it has heard
+   of, whatever its watermarks. `SafeHost` answers identify and ping, and sends neither;
+   `IdleConnector` never dials.
+10. `swarm_connection` logs through the root logger's functions, which install a handler on stderr.
+    We bind its `logging` name to the package's logger (the one change to a module: no subclass
+    reaches it). That logger gets a NullHandler, so that it prints nothing unless the user gives
+    `logging.getLogger("libp2p")` a handler, or sets LIBP2P_DEBUG.
+11. A negotiation reads any number of lines of any announced length, and tells everybody the names
+    of all protocols (`ls`, identify). `SafeMultiselect` reads a few short lines; `SafeHost.serve`
+    can serve a protocol without listing its name.
+12. The time of a ping is noted after it was written. If the answer comes sooner, the round trip is
+    the machine's uptime, and windows grow to their limit. `SafeYamux` notes the time before.
+13. The task that reads a connection also writes the answers. When both ends do so with full
+    windows, each waits for the other for ever. `SafeYamux` queues the answers and reads on.
+14. A handshake parses any kind of key, of any size: 64 kB that claim to be an RSA key stop the
+    network thread for a minute. `SafeNoise` refuses all but Ed25519 keys by their first bytes and
+    their length.
+15. Pings are answered as fast as they come, and every peer that pinged is remembered for ever.
+    `answer_pings` pauses, and forgets.
 """
 
 from __future__ import annotations
@@ -46,7 +56,14 @@ from typing import Any, TypeVar
 import libp2p
 import trio
 from google.protobuf.message import DecodeError, Message
-from libp2p.abc import IMultiselectCommunicator, IMuxedConn, INetConn, INetStream, IRawConnection, ISecureConn
+from libp2p.abc import (
+    IMultiselectCommunicator,
+    IMuxedConn,
+    INetConn,
+    INetStream,
+    IRawConnection,
+    ISecureConn,
+)
 from libp2p.connection_types import ConnectionType
 from libp2p.crypto.ed25519 import create_new_key_pair
 from libp2p.crypto.x25519 import create_new_key_pair as create_noise_key_pair
@@ -90,21 +107,35 @@ from p2pnode.network.libp2p.host.listener import HANDSHAKE_TIMEOUT, InboundConne
 from p2pnode.network.libp2p.host.yamux import NoiseSession, SafeYamux
 from p2pnode.network.transport import TransportLimits
 
-assert libp2p.__version__ == VERSION, f"p2pnode's corrections fit libp2p {VERSION}, not {libp2p.__version__}: see constraints.txt"
+assert libp2p.__version__ == VERSION, (
+    f"p2pnode's corrections fit libp2p {VERSION}, not {libp2p.__version__}: see constraints.txt"
+)
 
-NEGOTIATION_LINES_MAX = 32  # of one negotiation: each names a protocol, and clients know a few versions of one
+# Of one negotiation: each names a protocol, and clients know a few versions of one.
+NEGOTIATION_LINES_MAX = 32
 NEGOTIATION_LINE_BYTES_MAX = 1024  # a protocol's name; py-libp2p would read any length
 PING_PAUSE_S = 0.05  # between two answers in one stream: clients ping once a second
-HANDSHAKE_BYTES_MAX = 1024  # decrypted, of one message: key and signature have 104 bytes, go-libp2p adds the names of its muxers
+# Decrypted, of one message: key and signature have 104 bytes, go-libp2p adds the names of its
+# muxers.
+HANDSHAKE_BYTES_MAX = 1024
 ED25519_KEY_BYTES = 36
 ED25519_KEY_PREFIX = b"\x08\x01\x12\x20"  # protobuf: the type Ed25519, and 32 bytes
 
 MESSAGE_BYTES_MAX = 4096  # an honest message of a service is a list of a few addresses at most
 # raised by the package and the network when a dial, a handshake or a request fails
-FAULTS = (BaseLibp2pError, MultiaddrError, OSError, ValueError, DecodeError, trio.TooSlowError, trio.BrokenResourceError)
+FAULTS = (
+    BaseLibp2pError,
+    MultiaddrError,
+    OSError,
+    ValueError,
+    DecodeError,
+    trio.TooSlowError,
+    trio.BrokenResourceError,
+)
 
 ANSWER_S_MAX = 10.0  # for a peer to answer a question, or to dial us in answer
-CLOSE_S_MAX = 1.0  # for the package to close a stream, connection or host politely; then it is torn down
+# For the package to close a stream, connection or host politely; then it is torn down.
+CLOSE_S_MAX = 1.0
 
 M = TypeVar("M", bound=Message)
 log = logging.getLogger(__name__)
@@ -128,7 +159,8 @@ class _Quiet(dict[TProtocol | None, StreamHandlerFn | None]):
         super().__init__(handlers)
         self.unnamed: set[TProtocol] = set()
 
-    def keys(self) -> Any:  # `ls` and identify list the names with keys(), and look a protocol up without it
+    # `ls` and identify list the names with keys(), and look a protocol up without it.
+    def keys(self) -> Any:
         return [name for name in self if name not in self.unnamed]
 
 
@@ -146,18 +178,24 @@ class _ShortLines(MultiselectCommunicator):
         if self._lines_left < 0:
             raise MultiselectCommunicatorError(f"more than {NEGOTIATION_LINES_MAX} lines")
         try:
-            line = await read_varint_prefixed_bytes_limited(self.read_writer, NEGOTIATION_LINE_BYTES_MAX)
+            line = await read_varint_prefixed_bytes_limited(
+                self.read_writer, NEGOTIATION_LINE_BYTES_MAX
+            )
             if not line.endswith(b"\n"):
                 raise ParseError("a line without its end")
             return line[:-1].decode()
         except (ParseError, IOException, ValueError) as error:
-            raise MultiselectCommunicatorError("fail to read from multiselect communicator") from error
+            raise MultiselectCommunicatorError(
+                "fail to read from multiselect communicator"
+            ) from error
 
 
 class SafeMultiselect(Multiselect):
     """Point 11, for negotiations that a peer begins."""
 
-    async def negotiate(self, communicator: IMultiselectCommunicator, negotiate_timeout: int = 10) -> Any:
+    async def negotiate(
+        self, communicator: IMultiselectCommunicator, negotiate_timeout: int = 10
+    ) -> Any:
         """Negotiate as the package does, with short lines."""
         return await super().negotiate(_ShortLines(communicator), negotiate_timeout)
 
@@ -166,7 +204,10 @@ class SafeMultiselectClient(MultiselectClient):
     """Point 11, for negotiations that we begin."""
 
     async def select_one_of(
-        self, protocols: Sequence[TProtocol], communicator: IMultiselectCommunicator, negotiate_timeout: int = 10
+        self,
+        protocols: Sequence[TProtocol],
+        communicator: IMultiselectCommunicator,
+        negotiate_timeout: int = 10,
     ) -> TProtocol:
         """Negotiate as the package does, with short lines."""
         return await super().select_one_of(protocols, _ShortLines(communicator), negotiate_timeout)
@@ -179,7 +220,9 @@ def shorten(selector: Any) -> None:
 
 
 class SafeMuxer(MuxerMultistream):
-    """Makes a `SafeYamux` of each connection; the package makes its own `Yamux`, whatever class it is given."""
+    """Makes a `SafeYamux` of each connection; the package makes its own `Yamux`, whatever class it
+    is given.
+    """
 
     def __init__(self, limits: TransportLimits) -> None:
         super().__init__({TProtocol(YAMUX_ID): Yamux}, whole_seconds(limits.handshake_s_max))
@@ -195,7 +238,10 @@ class _CheckedHandshake(NoiseConnection):  # type: ignore[misc]  # the package h
     """Point 14. Instances are made by changing the class of a connection."""
 
     def read_message(self, data: bytes) -> bytes:
-        """Decrypt a message of a handshake. Raises ValueError unless it holds an Ed25519 key, or nothing."""
+        """Decrypt a message of a handshake.
+
+        Raises ValueError unless it holds an Ed25519 key, or nothing.
+        """
         payload = bytes(super().read_message(data))
         if len(payload) > HANDSHAKE_BYTES_MAX:
             raise ValueError(f"a handshake of {len(payload)} bytes")
@@ -254,7 +300,9 @@ class SafeSwarm(Swarm):
         super()._init_connection_management()
         self.auto_connector = IdleConnector(self)
 
-    async def upgrade_outbound_raw_conn(self, raw_conn: IRawConnection, peer_id: ID, pre_scope: Any = None) -> SwarmConn:
+    async def upgrade_outbound_raw_conn(
+        self, raw_conn: IRawConnection, peer_id: ID, pre_scope: Any = None
+    ) -> SwarmConn:
         """Upgrade as the package does, with a deadline for the Noise handshake too."""
         try:
             with trio.fail_after(self.connection_config.outbound_upgrade_timeout):
@@ -264,20 +312,30 @@ class SafeSwarm(Swarm):
                 await raw_conn.close()
             raise
 
-    async def upgrade_inbound_raw_conn(self, raw_conn: IRawConnection, maddr: Multiaddr) -> IMuxedConn:
-        """Upgrade as the package does, but return only when the connection has ended: the caller holds its slot until then."""
-        inbound: InboundConnection | None = getattr(getattr(raw_conn, "stream", None), "inbound", None)
+    async def upgrade_inbound_raw_conn(
+        self, raw_conn: IRawConnection, maddr: Multiaddr
+    ) -> IMuxedConn:
+        """Upgrade as the package does, but return only when the connection has ended: the caller
+        holds its slot until then.
+        """
+        inbound: InboundConnection | None = getattr(
+            getattr(raw_conn, "stream", None), "inbound", None
+        )
         try:
             muxed = await super().upgrade_inbound_raw_conn(raw_conn, maddr)
         except Exception as error:
-            has_left = isinstance(causes(error)[-1], IncompleteReadError)  # as a dialer does that expected another peer here
+            # As a dialer does that expected another peer here.
+            has_left = isinstance(causes(error)[-1], IncompleteReadError)
             if inbound is not None and not has_left:
                 reason = reason_of(error)
-                inbound.handshake_failed(HANDSHAKE_TIMEOUT if "timeout" in reason else f"bad handshake: {reason}"[:200])
+                inbound.handshake_failed(
+                    HANDSHAKE_TIMEOUT if "timeout" in reason else f"bad handshake: {reason}"[:200]
+                )
             raise
         assert isinstance(muxed, SafeYamux)
         await muxed.event_closed.wait()
-        raise OpenConnectionError("the connection has ended")  # else the caller would wait until the swarm stops
+        # Else the caller would wait until the swarm stops.
+        raise OpenConnectionError("the connection has ended")
 
 
 def causes(error: BaseException) -> list[BaseException]:
@@ -293,7 +351,8 @@ def reason_of(error: BaseException) -> str:
 
 async def answer_pings(stream: INetStream) -> None:
     """Answer pings with pauses, and forget the peer afterwards (point 15)."""
-    pause_s = 0.0  # js-libp2p sends one ping in each stream, and none before the last stream is closed
+    # js-libp2p sends one ping in each stream, and none before the last stream is closed.
+    pause_s = 0.0
     while await _handle_ping(stream, stream.muxed_conn.peer_id):
         await trio.sleep(pause_s)
         pause_s = PING_PAUSE_S
@@ -311,7 +370,11 @@ class SafeHost(BasicHost):
         self.set_stream_handler(PING, answer_pings)
 
     def serve(
-        self, protocol: TProtocol, handler: Callable[[NetStream, SwarmConn], Awaitable[None]], *, listed: bool = False
+        self,
+        protocol: TProtocol,
+        handler: Callable[[NetStream, SwarmConn], Awaitable[None]],
+        *,
+        listed: bool = False,
     ) -> None:
         """Have `handler` serve each stream of `mode`, and close or reset the stream at the end.
 
@@ -342,7 +405,9 @@ class SafeHost(BasicHost):
                 await net_stream.reset()
 
     def _schedule_identify(self, peer_id: ID, *, reason: str) -> None:
-        """Send no identify request: Noise has proved the peer's id, and our own protocol says the rest."""
+        """Send no identify request: Noise has proved the peer's id, and our own protocol says the
+        rest.
+        """
 
 
 def shielded() -> trio.CancelScope:
@@ -356,7 +421,10 @@ def whole_seconds(seconds: float) -> int:
 
 
 def make_host(seed: bytes, tcp: SafeTCP, limits: TransportLimits) -> SafeHost:
-    """Make a host that speaks TCP, Noise and Yamux only, and dials no peer by itself. Run it with `running`."""
+    """Make a host that speaks TCP, Noise and Yamux only, and dials no peer by itself.
+
+    Run it with `running`.
+    """
     keys = create_new_key_pair(seed)
     peer_id = ID.from_pubkey(keys.public_key)
     peers = PeerStore()
@@ -369,7 +437,8 @@ def make_host(seed: bytes, tcp: SafeTCP, limits: TransportLimits) -> SafeHost:
         max_connections=limits.connections_max,
         min_connections=0,  # all slots are open to inbound connections
         low_watermark=0,
-        high_watermark=limits.connections_max,  # never prune: our own code decides which connection to close
+        # Never prune: our own code decides which connection to close.
+        high_watermark=limits.connections_max,
         inbound_upgrade_timeout=limits.handshake_s_max,
         outbound_upgrade_timeout=limits.handshake_s_max,
         inbound_stream_protocol_negotiation_timeout=whole_seconds(limits.negotiation_s_max),
@@ -392,17 +461,25 @@ async def running(host: SafeHost, listen: Sequence[Multiaddr]) -> AsyncIterator[
 
 
 async def connect(host: SafeHost, address: Multiaddr, peer: ID) -> SwarmConn:
-    """Dial one address (point 5). The deadline is the caller's. Raises the package's SwarmException."""
+    """Dial one address (point 5).
+
+    The deadline is the caller's. Raises the package's SwarmException.
+    """
     connection = await host.swarm.dial_addr(address, peer)
     assert isinstance(connection, SwarmConn)
     return connection
 
 
 async def open_stream(connection: SwarmConn, protocol: TProtocol, seconds: float) -> NetStream:
-    """Open a stream on this very connection of the peer. Raises MultiselectClientError when it doesn't speak `mode`."""
+    """Open a stream on this very connection of the peer.
+
+    Raises MultiselectClientError when it doesn't speak `mode`.
+    """
     stream = await connection.new_stream()
     try:
-        await SafeMultiselectClient().select_one_of([protocol], MultiselectCommunicator(stream), whole_seconds(seconds))
+        await SafeMultiselectClient().select_one_of(
+            [protocol], MultiselectCommunicator(stream), whole_seconds(seconds)
+        )
     except BaseException:  # until it is reset, it counts towards the connection's streams
         with shielded():
             await stream.reset()
@@ -422,9 +499,17 @@ async def write_message(stream: INetStream, message: Message) -> None:
 
 
 async def ask(
-    connection: SwarmConn, protocol: TProtocol, question: Message | None, answer: type[M], bytes_max: int = MESSAGE_BYTES_MAX
+    connection: SwarmConn,
+    protocol: TProtocol,
+    question: Message | None,
+    answer: type[M],
+    bytes_max: int = MESSAGE_BYTES_MAX,
 ) -> M:
-    """Ask the peer one question over a stream of its own; None if opening the stream is the question. Raises FAULTS."""
+    """Ask the peer one question over a stream of its own; None if opening the stream is the
+    question.
+
+    Raises FAULTS.
+    """
     with trio.fail_after(ANSWER_S_MAX):
         stream = await open_stream(connection, protocol, ANSWER_S_MAX)
         if question is not None:
@@ -435,7 +520,9 @@ async def ask(
 
 
 async def disconnect(connection: SwarmConn) -> None:
-    """Close a connection, by force if the peer delays that by `CLOSE_S_MAX`, and have the host forget it."""
+    """Close a connection, by force if the peer delays that by `CLOSE_S_MAX`, and have the host
+    forget it.
+    """
     muxed = yamux_of(connection)
     with trio.CancelScope(shield=True):
         with trio.move_on_after(CLOSE_S_MAX):
@@ -446,7 +533,10 @@ async def disconnect(connection: SwarmConn) -> None:
 
 
 class Circuit(RawConnection):
-    """Connection through a relay, over a stream to that relay. `address`: the peer's relayed address, up to /p2p-circuit."""
+    """Connection through a relay, over a stream to that relay.
+
+    `address`: the peer's relayed address, up to /p2p-circuit.
+    """
 
     def __init__(self, stream: NetStream, initiator: bool, address: str) -> None:
         super().__init__(stream, initiator, ConnectionType.RELAYED)
@@ -459,7 +549,10 @@ class Circuit(RawConnection):
         return None
 
     async def read(self, n: int | None = None) -> bytes:
-        """Read as a raw connection does, one caller at a time. Ends at `close`; the package's stream would wait for ever."""
+        """Read as a raw connection does, one caller at a time.
+
+        Ends at `close`; the package's stream would wait for ever.
+        """
         if not self._closed:
             with trio.CancelScope() as self._reading:
                 return await super().read(n)

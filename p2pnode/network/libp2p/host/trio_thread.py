@@ -1,10 +1,12 @@
 """Runs trio in a thread of its own, and passes calls and messages between it and an asyncio loop.
 
-Owns the thread, the hand-over in both directions, and what happens to pending calls when either side stops. Must never know the
-meaning of a message. Nothing outside `p2pnode/network/libp2p/` may import trio.
+Owns the thread, the hand-over in both directions, and what happens to pending calls when either
+side stops. Must never know the meaning of a message. Nothing outside `p2pnode/network/libp2p/` may
+import trio.
 
-A message crosses threads once, not once per chunk, and a burst of messages wakes the other side once. A thread of its own moves
-402 MB/s; trio's guest mode moves 163 MB/s, because epoll in guest mode costs a thread hop per I/O wait.
+A message crosses threads once, not once per chunk, and a burst of messages wakes the other side
+once. A thread of its own moves 402 MB/s; trio's guest mode moves 163 MB/s, because epoll in guest
+mode costs a thread hop per I/O wait.
 
 Idea: anyio's blocking portal, with cancellation that waits for the trio side to unwind.
 """
@@ -38,8 +40,8 @@ class BridgeClosed(RuntimeError):
 class Mailbox:
     """Passes calls from one thread to another, in order; a burst wakes the reader once.
 
-    `wake(drain)` must have `drain` called soon in the reader's thread. One thread posts, one thread reads. An exception of
-    a call is logged, and the next call is made.
+    `wake(drain)` must have `drain` called soon in the reader's thread. One thread posts, one thread
+    reads. An exception of a call is logged, and the next call is made.
     """
 
     def __init__(self, wake: Callable[[Callable[[], None]], None]) -> None:
@@ -48,7 +50,10 @@ class Mailbox:
         self._scheduled = False
 
     def post(self, function: Callable[[*Ts], object], *args: *Ts) -> None:
-        """Queue the call `function(*args)`. Never waits, never raises: when the reader has stopped, calls are dropped."""
+        """Queue the call `function(*args)`.
+
+        Never waits, never raises: when the reader has stopped, calls are dropped.
+        """
         self._messages.append(partial(function, *args))
         if not self._scheduled:
             self._schedule()
@@ -61,7 +66,8 @@ class Mailbox:
             self._messages.clear()
 
     def _drain(self) -> None:
-        # Clear the flag before emptying the queue: a message posted meanwhile is then seen here, or wakes us again.
+        # Clear the flag before emptying the queue: a message posted meanwhile is then seen here, or
+        # wakes us again.
         self._scheduled = False
         for _ in range(len(self._messages)):
             try:
@@ -69,11 +75,15 @@ class Mailbox:
             except Exception:
                 log.exception("a message across the bridge was not handled")
         if self._messages and not self._scheduled:
-            self._schedule()  # newer messages wait for another turn, so that a flood can't block the loop
+            # Newer messages wait for another turn, so that a flood can't block the loop.
+            self._schedule()
 
 
 class TrioThread:
-    """Runs `trio.run` in a daemon thread. Call all methods on the asyncio side; `post` may be called from any thread."""
+    """Runs `trio.run` in a daemon thread.
+
+    Call all methods on the asyncio side; `post` may be called from any thread.
+    """
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -87,7 +97,8 @@ class TrioThread:
         """Start the thread and wait until trio runs in it."""
         assert self._thread is None, "a trio thread starts once"
         for future in (self._ready, self._done):
-            future.set_running_or_notify_cancel()  # else cancelling a waiter on the asyncio side would cancel it
+            # Else cancelling a waiter on the asyncio side would cancel it.
+            future.set_running_or_notify_cancel()
         self._thread = threading.Thread(target=self._run, name=self._name, daemon=True)
         self._thread.start()
         async with asyncio.timeout(START_S_MAX):
@@ -110,7 +121,10 @@ class TrioThread:
             await trio.sleep_forever()
 
     def post(self, function: Callable[[*Ts], object], *args: *Ts) -> None:
-        """Have `function(*args)` called in the trio thread. Exceptions are logged. Raises BridgeClosed when trio doesn't run."""
+        """Have `function(*args)` called in the trio thread.
+
+        Exceptions are logged. Raises BridgeClosed when trio doesn't run.
+        """
 
         def guarded() -> None:
             try:
@@ -126,10 +140,11 @@ class TrioThread:
             raise BridgeClosed("the trio thread has stopped") from None
 
     async def call(self, function: Callable[[*Ts], Awaitable[T]], *args: *Ts) -> T:
-        """Run an async trio function in the trio thread and return what it returns, or raise what it raises.
+        """Run an async trio function in the trio thread and return what it returns, or raise what
+        it raises.
 
-        When the awaiting task is cancelled, the trio task is cancelled and has unwound before the await ends. Raises BridgeClosed
-        when the thread stops first.
+        When the awaiting task is cancelled, the trio task is cancelled and has unwound before the
+        await ends. Raises BridgeClosed when the thread stops first.
         """
         done: concurrent.futures.Future[T] = concurrent.futures.Future()
         done.set_running_or_notify_cancel()  # else cancelling the awaiting task would cancel it
@@ -163,16 +178,21 @@ class TrioThread:
                 with suppress(BridgeClosed):
                     self.post(scope.cancel)
                 while not answer.done():
-                    with suppress(asyncio.CancelledError):  # cancelled again; the trio side is already unwinding
+                    # Cancelled again; the trio side is already unwinding.
+                    with suppress(asyncio.CancelledError):
                         await asyncio.wait([answer])
             answer.exception()  # mark it as retrieved: our own cancellation takes precedence
             raise
 
     async def stop(self, seconds: float) -> None:
-        """Cancel what runs in the thread and wait for its end. May be called twice. Raises TimeoutError after `seconds`."""
+        """Cancel what runs in the thread and wait for its end.
+
+        May be called twice. Raises TimeoutError after `seconds`.
+        """
         if self._thread is None:
             return
-        async with asyncio.timeout(seconds):  # `stop` may be called while a cancelled `start` is still under way
+        # `stop` may be called while a cancelled `start` is still under way.
+        async with asyncio.timeout(seconds):
             await asyncio.wait((asyncio.wrap_future(self._ready),))
         if self._nursery is None:
             return  # trio never ran

@@ -1,16 +1,19 @@
 """Dials the addresses of a peer: several in parallel, and none too often.
 
-Owns the order in time of one dial's attempts, and the backoff of an address after a failure.
-Must never choose addresses by the peer expected there: made-up contacts name any peer, and the address of a third party.
+Owns the order in time of one dial's attempts, and the backoff of an address after a failure. Must
+never choose addresses by the peer expected there: made-up contacts name any peer, and the address
+of a third party.
 
-**Happy eyeballs.** Attempts run in parallel, each a little after the one before it, or at once when all before it have failed. So
-an address that doesn't answer costs a quarter of a second and not its whole timeout. A relayed address waits four times as long,
-since a direct connection is better.
+**Happy eyeballs.** Attempts run in parallel, each a little after the one before it, or at once when
+all before it have failed. So an address that doesn't answer costs a quarter of a second and not its
+whole timeout. A relayed address waits four times as long, since a direct connection is better.
 
-**Backoff.** An address where no peer or another peer answered isn't dialed again for `address_backoff_s`, whichever peer is
-expected there. When `address_ports_max` ports of one host are in backoff, the whole host is. So a peer can't make us dial a third
-party more often than that. The time is short, so that a peer that comes back is found soon. There is no backoff for an address
-that answered as expected, for this machine, or for relayed addresses (a relay limits its clients itself).
+**Backoff.** An address where no peer or another peer answered isn't dialed again for
+`address_backoff_s`, whichever peer is expected there. When `address_ports_max` ports of one host
+are in backoff, the whole host is. So a peer can't make us dial a third party more often than that.
+The time is short, so that a peer that comes back is found soon. There is no backoff for an address
+that answered as expected, for this machine, or for relayed addresses (a relay limits its clients
+itself).
 
 Source: RFC 8305 (happy eyeballs), §5.
 """
@@ -35,13 +38,21 @@ from libp2p.network.stream.net_stream import NetStream
 from libp2p.peer.id import ID
 from libp2p.protocol_muxer.exceptions import MultiselectClientError
 
+from p2pnode.config.addresses import CIRCUIT
 from p2pnode.network.fault_log import peer_fault
-from p2pnode.network.libp2p.host.host import ANSWER_S_MAX, SafeHost, causes, circuit_of, disconnect, reason_of, yamux_of
+from p2pnode.network.libp2p.host.host import (
+    ANSWER_S_MAX,
+    SafeHost,
+    causes,
+    circuit_of,
+    disconnect,
+    reason_of,
+    yamux_of,
+)
 from p2pnode.network.libp2p.host.listener import InboundLimiter, multiaddr_text
 from p2pnode.network.libp2p.links.link import FrameReader, Link, ReceiveQueue
 from p2pnode.network.transport import (
     ANOTHER_PROTOCOL,
-    CIRCUIT,
     GATE_BYTES_MAX,
     IDENTITY_IN_USE,
     LINK_REFUSED,
@@ -56,16 +67,17 @@ from p2pnode.network.transport import (
 )
 from p2pnode.protocols.wire.identity import PeerId
 
-# --- handshake ---------------------------------------------------------------------------------------------------------
-# The hello that two peers exchange on a new connection before it is a link, and the reasons why a dial fails.
+# --- handshake ------------------------------------------------------------------------------------
+# The hello that two peers exchange on a new connection before it is a link, and the reasons why a
+# dial fails.
 #
-# Owns the bytes of a hello and of its answer. Must never decide anything: the gate decides which peers may have a link, and the
-# engine which of two links survives.
+# Owns the bytes of a hello and of its answer. Must never decide anything: the gate decides which
+# peers may have a link, and the engine which of two links survives.
 #
-# A hello, and the answer that accepts it, have the same format: 16 bytes that identify the sender's process, 8 bytes with the
-# number of the dial, twice 4 bytes with the rates at which the sender may send and receive (bytes/s; 0: unlimited), 2 bytes of
-# length, and as many bytes for the gate (`Gate.credentials`, `Gate.verify`). A peer that the gate refuses gets no answer at
-# all.
+# A hello, and the answer that accepts it, have the same format: 16 bytes that identify the sender's
+# process, 8 bytes with the number of the dial, twice 4 bytes with the rates at which the sender may
+# send and receive (bytes/s; 0: unlimited), 2 bytes of length, and as many bytes for the gate
+# (`Gate.credentials`, `Gate.verify`). A peer that the gate refuses gets no answer at all.
 
 
 # in use: the dialer's identity, by another process that has a link
@@ -84,7 +96,9 @@ class BadHello(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Hello:
-    """A hello: the sender's process, the number of the dial, the bytes for the gate, and the sender's own rates."""
+    """A hello: the sender's process, the number of the dial, the bytes for the gate, and the
+    sender's own rates.
+    """
 
     instance: bytes
     number: int
@@ -93,7 +107,10 @@ class Hello:
     download: int = 0
 
     def encode(self) -> bytes:
-        """Return the hello as wire bytes. Raises ValueError when the gate's part is too long: our own mistake."""
+        """Return the hello as wire bytes.
+
+        Raises ValueError when the gate's part is too long: our own mistake.
+        """
         if len(self.gate) > GATE_BYTES_MAX:
             raise ValueError(f"{len(self.gate)} bytes are too many for the gate")
         upload = min(self.upload, RATE_MAX)
@@ -102,7 +119,10 @@ class Hello:
 
 
 async def read_hello(reader: FrameReader) -> Hello:
-    """Read the next hello. Raises BadHello, or what the stream raises; the deadline is the caller's."""
+    """Read the next hello.
+
+    Raises BadHello, or what the stream raises; the deadline is the caller's.
+    """
     instance, number, upload, download, size = HEAD.unpack(await reader.exactly(HEAD.size))
     if size > GATE_BYTES_MAX:
         raise BadHello(f"a hello with {size} bytes for the gate, above the cap of {GATE_BYTES_MAX}")
@@ -113,13 +133,19 @@ class LinkRefused(ValueError):
     """The peer that we dialed refuses the link, or is no member; the text says why."""
 
 
-async def request_link(control: NetStream, reader: FrameReader, hello: Hello, gate: Gate, peer: PeerId) -> Hello:
-    """Send our hello to `peer`, and return its answer. Raises LinkRefused, or FAULTS; the deadline is the caller's."""
+async def request_link(
+    control: NetStream, reader: FrameReader, hello: Hello, gate: Gate, peer: PeerId
+) -> Hello:
+    """Send our hello to `peer`, and return its answer.
+
+    Raises LinkRefused, or FAULTS; the deadline is the caller's.
+    """
     await control.write(hello.encode())
     try:
         verdict = await reader.exactly(len(ACCEPTED))
     except IOException:
-        raise LinkRefused(NOT_LET_IN) from None  # the gate refuses by closing the connection without an answer
+        # The gate refuses by closing the connection without an answer.
+        raise LinkRefused(NOT_LET_IN) from None
     if verdict != ACCEPTED:
         raise LinkRefused(IDENTITY_IN_USE if verdict == IN_USE else LINK_REFUSED)
     answer = await read_hello(reader)
@@ -134,25 +160,39 @@ def side_protocol(tag: str, name: str) -> TProtocol:
 
 
 async def answer_echo(stream: NetStream, connection: SwarmConn) -> None:
-    """Send a peer's bytes back, so that its `doctor` can test full-sized packets in both directions. Raises FAULTS."""
+    """Send a peer's bytes back, so that its `doctor` can test full-sized packets in both
+    directions.
+
+    Raises FAULTS.
+    """
     with trio.fail_after(ANSWER_S_MAX):
         await stream.write(await FrameReader(stream).exactly(ECHO_BYTES))
 
 
 def protocols(tag: str) -> tuple[TProtocol, TProtocol]:
-    """Return the names of the control and the bulk protocol in a swarm with this tag ('' when it is open)."""
+    """Return the names of the control and the bulk protocol in a swarm with this tag ('' when it is
+    open).
+    """
     base = f"/p2pnode/1/{tag}" if tag else "/p2pnode/1"
     return TProtocol(f"{base}/control"), TProtocol(f"{base}/bulk")
 
 
 def other_peer(error: BaseException) -> str:
-    """Return the peer id that Noise found instead of the expected one; '' if the failure had another reason."""
-    found = re.search(r"(?:remote_peer_id_from_pubkey=|mismatch: expected \S+, got )(\w+)", " ".join(map(str, causes(error))))
+    """Return the peer id that Noise found instead of the expected one; '' if the failure had
+    another reason.
+    """
+    found = re.search(
+        r"(?:remote_peer_id_from_pubkey=|mismatch: expected \S+, got )(\w+)",
+        " ".join(map(str, causes(error))),
+    )
     return found[1] if found else ""
 
 
 def explain(error: BaseException, ourselves: str = "") -> str:
-    """Make one short reason from the package's chain of exceptions. `ourselves`: this node's peer id."""
+    """Make one short reason from the package's chain of exceptions.
+
+    `ourselves`: this node's peer id.
+    """
     chain = causes(error)
     if any(isinstance(link, trio.TooSlowError) for link in chain):
         return NO_ANSWER
@@ -165,8 +205,9 @@ def explain(error: BaseException, ourselves: str = "") -> str:
     return reason_of(error)[:200]
 
 
-# --- engine state ------------------------------------------------------------------------------------------------------
-# Data that the engine keeps about dials and new connections, and the events that it sends to the asyncio side.
+# --- engine state ---------------------------------------------------------------------------------
+# Data that the engine keeps about dials and new connections, and the events that it sends to the
+# asyncio side.
 #
 # Owns these classes, but no decisions (`engine.py`).
 
@@ -186,7 +227,9 @@ def log_fault(connection: SwarmConn, reason: str) -> None:
 
 @dataclass(slots=True)
 class Event:
-    """An event for the asyncio side, with the link it belongs to, and for a frame the queue that counts it."""
+    """An event for the asyncio side, with the link it belongs to, and for a frame the queue that
+    counts it.
+    """
 
     event: TransportEvent
     link: Link | None = None
@@ -202,11 +245,15 @@ class Dialing:
     hello_sent: bool = False  # the peer may have answered since, and opened the link on its side
     superseded: bool = False  # the peer's own dial became the link
     done: trio.Event = field(default_factory=trio.Event)
-    turn: trio.Lock = field(default_factory=trio.Lock)  # attempts connect in parallel, but shake hands one after the other
+    # Attempts connect in parallel, but shake hands one after the other.
+    turn: trio.Lock = field(default_factory=trio.Lock)
 
 
 class InboundStreams:
-    """A connection that a peer opened. Its bulk stream has a handler of its own, which may run before the control stream's."""
+    """A connection that a peer opened.
+
+    Its bulk stream has a handler of its own, which may run before the control stream's.
+    """
 
     def __init__(self) -> None:
         self.bulk: NetStream | None = None
@@ -221,7 +268,9 @@ TimedAddress = tuple[str, float]  # an address and its timeout (s)
 class AddressBackoff:
     """Remembers addresses that failed a moment ago."""
 
-    def __init__(self, limits: TransportLimits, clock: Callable[[], float] = trio.current_time) -> None:
+    def __init__(
+        self, limits: TransportLimits, clock: Callable[[], float] = trio.current_time
+    ) -> None:
         self._limits = limits
         self._clock = clock
         self._until: dict[str, float] = {}
@@ -231,7 +280,11 @@ class AddressBackoff:
         self._forget()
         ports = Counter(map(_host_of, self._until))
         full = self._limits.address_ports_max
-        return [(where, s) for where, s in timeouts if where not in self._until and ports[_host_of(where)] < full]
+        return [
+            (where, s)
+            for where, s in timeouts
+            if where not in self._until and ports[_host_of(where)] < full
+        ]
 
     def failed(self, address: str) -> None:
         """Start the backoff of an address where no peer or another peer answered."""
@@ -255,9 +308,14 @@ def _host_of(address: str) -> str:
 
 
 async def happy_eyeballs(
-    attempt: Callable[[str, float], Awaitable[str]], timeouts: Sequence[TimedAddress], stagger_s: float
+    attempt: Callable[[str, float], Awaitable[str]],
+    timeouts: Sequence[TimedAddress],
+    stagger_s: float,
 ) -> str:
-    """Run attempts in parallel until one returns ''. If none does, return the reason of the last address."""
+    """Run attempts in parallel until one returns ''.
+
+    If none does, return the reason of the last address.
+    """
     reasons = [NO_ANSWER] * len(timeouts)
     running = 0
     idle = trio.Event()
@@ -282,11 +340,12 @@ async def happy_eyeballs(
     return "" if "" in reasons else reasons[-1]
 
 
-# --- idle connections --------------------------------------------------------------------------------------------------
+# --- idle connections -----------------------------------------------------------------------------
 # Closes connections that nothing uses: each takes a slot that another peer may need.
 #
-# Owns the record of which connections are in use, by a link, a dial or a service, and closes all others after a while. Must
-# never close one that is in use, nor wait for the peer before it closes one.
+# Owns the record of which connections are in use, by a link, a dial or a service, and closes all
+# others after a while. Must never close one that is in use, nor wait for the peer before it closes
+# one.
 
 
 class IdleConnections:
@@ -296,8 +355,10 @@ class IdleConnections:
         self._limits = limits
         self._limiter = limiter
         self._nursery: trio.Nursery
-        self._linked: weakref.WeakSet[SwarmConn] = weakref.WeakSet()  # used by a link, or by a dial of ours
-        self._held: weakref.WeakKeyDictionary[SwarmConn, int] = weakref.WeakKeyDictionary()  # used by services; how many of them
+        # Used by a link, or by a dial of ours.
+        self._linked: weakref.WeakSet[SwarmConn] = weakref.WeakSet()
+        # Used by services; how many of them.
+        self._held: weakref.WeakKeyDictionary[SwarmConn, int] = weakref.WeakKeyDictionary()
 
     def begin(self, host: SafeHost, nursery: trio.Nursery) -> None:
         """Watch the connections of `host`, with tasks in `nursery`."""
@@ -336,7 +397,11 @@ class IdleConnections:
         """Close a connection that is still unused after `link_setup_s_max`."""
         with trio.move_on_after(self._limits.link_setup_s_max):
             await connection.event_closed.wait()
-        if connection not in self._linked and not self._held.get(connection) and not connection.is_closed:
+        if (
+            connection not in self._linked
+            and not self._held.get(connection)
+            and not connection.is_closed
+        ):
             if connection not in self._held and not connection.muxed_conn.is_initiator:
                 log_fault(connection, "no link in time")
             await disconnect(connection)

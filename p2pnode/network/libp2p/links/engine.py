@@ -1,20 +1,26 @@
-"""Runs the trio side of the transport: hosts, dials, handshakes, and the decision which connection becomes a link.
+"""Runs the trio side of the transport: hosts, dials, handshakes, and the decision which connection
+becomes a link.
 
-Owns the host and its restart, every dial, and the rule that two peers share at most one link. Must never call into asyncio except
-through `emit`, and never let one peer's connection wait for another's.
+Owns the host and its restart, every dial, and the rule that two peers share at most one link. Must
+never call into asyncio except through `emit`, and never let one peer's connection wait for
+another's.
 
-**Handshake.** The dialer opens the control and the bulk stream and sends a hello on the first (`dialer.py`). A peer that
-the gate refuses gets no answer. Any other gets a verdict, and if it is good also our process and the number of our latest dial:
-all our dials up to that number are void. From then on both streams carry frames.
+**Handshake.** The dialer opens the control and the bulk stream and sends a hello on the first
+(`dialer.py`). A peer that the gate refuses gets no answer. Any other gets a verdict, and if it is
+good also our process and the number of our latest dial: all our dials up to that number are void.
+From then on both streams carry frames.
 
-**One link.** When both peers dial at the same time, the connection dialed by the lower peer id survives. The higher peer accepts
-the hello and cancels its own dial. The lower peer cancels its dial if it has sent no hello yet; else the other's hello waits
-until ours is answered. When a hello arrives while there is a link, it is refused if its dial is void or older than the link. Any
-other comes from a peer that has lost the link, by a restart for example, and replaces it. Dials are compared by number, not by
-time. A process that dials again after another process has replaced its link is no restart: the data directory was copied, and the
-dialer is told so. Otherwise the two processes would replace each other's links for ever.
+**One link.** When both peers dial at the same time, the connection dialed by the lower peer id
+survives. The higher peer accepts the hello and cancels its own dial. The lower peer cancels its
+dial if it has sent no hello yet; else the other's hello waits until ours is answered. When a hello
+arrives while there is a link, it is refused if its dial is void or older than the link. Any other
+comes from a peer that has lost the link, by a restart for example, and replaces it. Dials are
+compared by number, not by time. A process that dials again after another process has replaced its
+link is no restart: the data directory was copied, and the dialer is told so. Otherwise the two
+processes would replace each other's links for ever.
 
-Source: go-libp2p keeps both connections; the numbers are TCP's initial sequence numbers against old duplicates (RFC 793 §3.3).
+Source: go-libp2p keeps both connections; the numbers are TCP's initial sequence numbers against old
+duplicates (RFC 793 §3.3).
 """
 
 from __future__ import annotations
@@ -32,8 +38,16 @@ from libp2p.network.stream.net_stream import NetStream
 from libp2p.peer.id import ID
 from multiaddr import Multiaddr
 
+from p2pnode.config.addresses import CIRCUIT
 from p2pnode.errors import ConfigError
-from p2pnode.network.libp2p.host.host import FAULTS, SafeHost, connect, make_host, open_stream, running
+from p2pnode.network.libp2p.host.host import (
+    FAULTS,
+    SafeHost,
+    connect,
+    make_host,
+    open_stream,
+    running,
+)
 from p2pnode.network.libp2p.host.listener import ByteMeter, SafeTCP
 from p2pnode.network.libp2p.links.dialer import (
     ACCEPTED,
@@ -62,7 +76,6 @@ from p2pnode.network.libp2p.links.link import FrameReader, Link, ReceiveQueue, W
 from p2pnode.network.transport import (
     ALREADY_DIALING,
     BACKING_OFF,
-    CIRCUIT,
     NO_ANSWER,
     NOTHING_LEFT,
     ByteQuota,
@@ -77,10 +90,11 @@ from p2pnode.network.transport import (
 from p2pnode.protocols.api.events import DialFailed, Frame, IdentityShared, PeerDown, PeerUp
 from p2pnode.protocols.wire.identity import Identity, PeerId, peer_from_text, peer_text
 
-RESTART_S = 1.0  # before a failed host is replaced: long enough not to spin, short compared to any redial
+# Before a failed host is replaced: long enough not to spin, short compared to any redial.
+RESTART_S = 1.0
 
-# Runs beside the links on every host: relay, reachability, DHT. Sets stream handlers, and works until it is cancelled. An
-# exception is logged, and ends only this service
+# Runs beside the links on every host: relay, reachability, DHT. Sets stream handlers, and works
+# until it is cancelled. An exception is logged, and ends only this service
 Service = Callable[[], Awaitable[None]]
 
 log = logging.getLogger(__name__)
@@ -118,17 +132,23 @@ class Engine:
         self._links: dict[PeerId, Link] = {}
         self._dials: dict[PeerId, Dialing] = {}
         self._backoff = AddressBackoff(limits)
-        self._sockets = trio.CapacityLimiter(limits.dials_max)  # that dial: several may belong to one dial
-        self._inbound_streams: weakref.WeakKeyDictionary[SwarmConn, InboundStreams] = weakref.WeakKeyDictionary()
+        # That dial: several may belong to one dial.
+        self._sockets = trio.CapacityLimiter(limits.dials_max)
+        self._inbound_streams: weakref.WeakKeyDictionary[SwarmConn, InboundStreams] = (
+            weakref.WeakKeyDictionary()
+        )
         self._instance = os.urandom(INSTANCE_BYTES)
         self._last_dial_number = 0  # dials to all peers are counted together
 
     # --- the host ---
 
     async def serve(self, listen: list[Multiaddr]) -> None:
-        """Run a host until `stop`. When the package stops it by a failure, start another one on the same ports.
+        """Run a host until `stop`.
 
-        Sets `listening` once the addresses are bound. Raises ConfigError if the first host couldn't bind.
+        When the package stops it by a failure, start another one on the same ports.
+
+        Sets `listening` once the addresses are bound. Raises ConfigError if the first host couldn't
+        bind.
         """
         async with trio.open_nursery() as self._nursery:
             failure = await self._run_host(listen)
@@ -145,7 +165,10 @@ class Engine:
             raise failure
 
     async def _run_host(self, listen: list[Multiaddr]) -> ConfigError | None:
-        """Run one host until `stop`, or until it fails. Returns an exception if it couldn't listen."""
+        """Run one host until `stop`, or until it fails.
+
+        Returns an exception if it couldn't listen.
+        """
         host = make_host(self._seed, self.tcp, self._limits)
         for protocol, handler in ((self._control, self._on_control), (self._bulk, self._on_bulk)):
             host.serve(protocol, handler, listed=not self._gate.tag)
@@ -157,8 +180,11 @@ class Engine:
             async with running(host, listen):
                 if self.tcp.listen_error is not None:
                     return ConfigError(": ".join(explain_bind_error(*self.tcp.listen_error)))
-                listeners = (host.swarm.listeners[text] for text in dict.fromkeys(map(str, listen)))  # in the given order
-                self.listen_addresses = [address for listener in listeners for address in listener.get_addrs()]
+                # In the given order.
+                listeners = (host.swarm.listeners[text] for text in dict.fromkeys(map(str, listen)))
+                self.listen_addresses = [
+                    address for listener in listeners for address in listener.get_addrs()
+                ]
                 self.listening.set()
                 async with trio.open_nursery() as beside:
                     for service in self.services:
@@ -184,7 +210,9 @@ class Engine:
             await link.done.wait()
 
     def stop(self) -> None:
-        """Close all links after their queued frames are sent, within `hangup_s_max`; then end `serve`."""
+        """Close all links after their queued frames are sent, within `hangup_s_max`; then end
+        `serve`.
+        """
         self._stopping.set()
 
     # --- dials ---
@@ -198,19 +226,30 @@ class Engine:
         if reason or plan.peer is None:
             self.emit(Event(DialFailed(plan.peer, addresses, reason)))
             return
-        self._nursery.start_soon(self._dial, plan.peer, plan.addresses, addresses, self._begin(plan.peer))
+        self._nursery.start_soon(
+            self._dial, plan.peer, plan.addresses, addresses, self._begin(plan.peer)
+        )
 
-    async def _dial(self, peer: PeerId, usable: tuple[str, ...], given: tuple[str, ...], dialing: Dialing) -> None:
+    async def _dial(
+        self, peer: PeerId, usable: tuple[str, ...], given: tuple[str, ...], dialing: Dialing
+    ) -> None:
         reason = NO_ANSWER
         with self._until_done(peer, dialing):
             timeouts = self._backoff.ready(address_timeouts(usable, self._limits))
             attempt = functools.partial(self._attempt, peer, dialing)
-            reason = await happy_eyeballs(attempt, timeouts, self._limits.dial_stagger_s) if timeouts else BACKING_OFF
+            reason = (
+                await happy_eyeballs(attempt, timeouts, self._limits.dial_stagger_s)
+                if timeouts
+                else BACKING_OFF
+            )
         if reason and not dialing.superseded:
             self.emit(Event(DialFailed(peer, given, reason)))
 
     async def upgrade_link(self, peer: PeerId, address: str, connection: SwarmConn) -> str:
-        """Replace the relayed link to `peer` by one over `connection`, which we opened. Returns '', or why this failed."""
+        """Replace the relayed link to `peer` by one over `connection`, which we opened.
+
+        Returns '', or why this failed.
+        """
         if peer in self._dials or self._stopping.is_set() or not self._gate.allows(peer):
             self.connections.close_soon(connection)
             return ALREADY_DIALING
@@ -226,7 +265,9 @@ class Engine:
 
     @contextmanager
     def _until_done(self, peer: PeerId, dialing: Dialing) -> Iterator[None]:
-        """Run the work of a dial in this block, which is left early after `dial_s_max`, or when the dial is superseded."""
+        """Run the work of a dial in this block, which is left early after `dial_s_max`, or when the
+        dial is superseded.
+        """
         dialing.scope.deadline = trio.current_time() + self._limits.dial_s_max
         try:
             with dialing.scope:
@@ -236,7 +277,10 @@ class Engine:
             dialing.done.set()
 
     async def _connect(self, peer: ID, address: str, seconds: float) -> SwarmConn:
-        """Connect to `peer` at `address`. Raises one of FAULTS when no peer or another peer answers there."""
+        """Connect to `peer` at `address`.
+
+        Raises one of FAULTS when no peer or another peer answers there.
+        """
         async with self._sockets:
             try:
                 with trio.fail_after(seconds):
@@ -250,9 +294,17 @@ class Engine:
         return connection
 
     async def _attempt(
-        self, peer: PeerId, dialing: Dialing, address: str, seconds: float, connection: SwarmConn | None = None
+        self,
+        peer: PeerId,
+        dialing: Dialing,
+        address: str,
+        seconds: float,
+        connection: SwarmConn | None = None,
     ) -> str:
-        """Dial one address and shake hands. Returns '' when there is a link, else why there is none."""
+        """Dial one address and shake hands.
+
+        Returns '' when there is a link, else why there is none.
+        """
         reason = NO_ANSWER
         try:
             if connection is None:
@@ -272,12 +324,19 @@ class Engine:
                 self.connections.close_soon(connection)
         return reason
 
-    async def _shake_hands(self, connection: SwarmConn, peer: PeerId, address: str, dialing: Dialing) -> None:
+    async def _shake_hands(
+        self, connection: SwarmConn, peer: PeerId, address: str, dialing: Dialing
+    ) -> None:
         control = await open_stream(connection, self._control, self._limits.link_setup_s_max)
         bulk = await open_stream(connection, self._bulk, self._limits.link_setup_s_max)
         dialing.hello_sent = True
         reader = FrameReader(control)
-        hello = Hello(self._instance, dialing.number, self._gate.credentials(peer), *self.meter.announced_rates)
+        hello = Hello(
+            self._instance,
+            dialing.number,
+            self._gate.credentials(peer),
+            *self.meter.announced_rates,
+        )
         remote = await request_link(control, reader, hello, self._gate, peer)
         address = f"{address}/p2p/{peer_text(peer)}"
         link = self._new_link(peer, address, reader, bulk)
@@ -296,7 +355,9 @@ class Engine:
         inbound.bulk = stream
         inbound.bulk_came.set()
         await connection.event_closed.wait()  # the package forgets a stream whose handler returns
-        inbound.bulk = None  # the stream knows its connection, which would stay for ever as the key of `_inbound_streams`
+        # The stream knows its connection, which would stay for ever as the key of
+        # `_inbound_streams`.
+        inbound.bulk = None
 
     async def _on_control(self, stream: NetStream, connection: SwarmConn) -> None:
         admitted = False
@@ -312,7 +373,10 @@ class Engine:
         await connection.event_closed.wait()
 
     async def _answer_hello(self, connection: SwarmConn, stream: NetStream) -> bool:
-        """Read a hello and open the link or refuse it. A peer that the gate refuses gets no answer."""
+        """Read a hello and open the link or refuse it.
+
+        A peer that the gate refuses gets no answer.
+        """
         peer = peer_from_text(str(connection.muxed_conn.peer_id))
         address = f"{remote_address(connection)}/p2p/{peer_text(peer)}"
         inbound = self._inbound_streams.setdefault(connection, InboundStreams())
@@ -326,7 +390,8 @@ class Engine:
         verdict, replaced = await self._becomes_link(peer, hello)
         if verdict != ACCEPTED or inbound.bulk is None:
             await stream.write(verdict if verdict != ACCEPTED else REFUSED)
-            with trio.move_on_after(self._limits.hangup_s_max):  # closed at once, the connection would take the answer with it
+            # Closed at once, the connection would take the answer with it.
+            with trio.move_on_after(self._limits.hangup_s_max):
                 await connection.event_closed.wait()
             return False
         if (dialing := self._dials.get(peer)) is not None:
@@ -340,10 +405,12 @@ class Engine:
         return True
 
     async def _becomes_link(self, peer: PeerId, hello: Hello) -> tuple[bytes, frozenset[bytes]]:
-        """Decide whether a connection with this hello becomes the link; close the link that it replaces.
+        """Decide whether a connection with this hello becomes the link; close the link that it
+        replaces.
 
-        Returns the verdict, and the peer's processes whose links were replaced. When the verdict is ACCEPTED, there is no link to
-        `peer`, and our own dial to it is void. Await nothing before `_start_link`.
+        Returns the verdict, and the peer's processes whose links were replaced. When the verdict is
+        ACCEPTED, there is no link to `peer`, and our own dial to it is void. Await nothing before
+        `_start_link`.
         """
         replaced: frozenset[bytes] = frozenset()
         while not self._stopping.is_set() and peer != self.peer:
@@ -352,8 +419,12 @@ class Engine:
             if link is not None:
                 if hello.instance in link.replaced_instances:
                     self.emit(Event(IdentityShared(peer), link))
-                    return IN_USE, replaced  # a process that was restarted doesn't come back: these two run at once
-                if hello.instance == link.remote_instance and hello.number <= link.remote_dial_number:
+                    # A process that was restarted doesn't come back: these two run at once.
+                    return IN_USE, replaced
+                if (
+                    hello.instance == link.remote_instance
+                    and hello.number <= link.remote_dial_number
+                ):
                     return REFUSED, replaced  # the dial is void, or older than the link
                 replaced = link.replaced_instances | ({link.remote_instance} - {hello.instance})
                 link.abort("the peer dialed again")
@@ -391,7 +462,10 @@ class Engine:
         self.emit(Event(Frame(link.peer, frame), link, received))
 
     def set_quota(self, quota: ByteQuota, changed: Callable[[Flow], None]) -> None:
-        """Limit the wire bytes, as `Transport.set_quota` says. `changed` is called in the trio thread."""
+        """Limit the wire bytes, as `Transport.set_quota` says.
+
+        `changed` is called in the trio thread.
+        """
 
         def on_flow(flow: Flow) -> None:
             for link in self.links():

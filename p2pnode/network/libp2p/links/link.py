@@ -1,11 +1,13 @@
 """Carries frames over one libp2p connection, in a control stream and a bulk stream.
 
-Owns framing (4 bytes of length, big-endian, checked before anything is kept), the two send queues, the limit on frames that were
-read and not yet taken, and every deadline of an open link. Must never decide which peers may have a link (`engine.py` does), and
-never wait in a method that the asyncio side calls.
+Owns framing (4 bytes of length, big-endian, checked before anything is kept), the two send queues,
+the limit on frames that were read and not yet taken, and every deadline of an open link. Must never
+decide which peers may have a link (`engine.py` does), and never wait in a method that the asyncio
+side calls.
 
-Two threads share a link without a lock: every counter has one writer, one side appends to a deque and the other empties it, and
-each side looks for more work once again after it has set the flag that makes the other side wake it.
+Two threads share a link without a lock: every counter has one writer, one side appends to a deque
+and the other empties it, and each side looks for more work once again after it has set the flag
+that makes the other side wake it.
 
 Source: `shared/research/libp2p.md` §3.1 for `PIECE_BYTES`.
 """
@@ -26,16 +28,33 @@ from libp2p.network.stream.net_stream import NetStream
 
 from p2pnode.network.libp2p.host.host import yamux_of
 from p2pnode.network.libp2p.host.listener import ByteMeter, LinkShaper
-from p2pnode.network.libp2p.host.yamux import FRAME_BYTES, LONG_FRAME_BYTES, SafeStream, read_stream, write_stream
-from p2pnode.network.transport import HUNG_UP, NO_MORE_BULK, NOTHING_LEFT, Flow, Traffic, TransportLimits
+from p2pnode.network.libp2p.host.yamux import (
+    FRAME_BYTES,
+    LONG_FRAME_BYTES,
+    SafeStream,
+    read_stream,
+    write_stream,
+)
+from p2pnode.network.transport import (
+    HUNG_UP,
+    NO_MORE_BULK,
+    NOTHING_LEFT,
+    Flow,
+    Traffic,
+    TransportLimits,
+)
 from p2pnode.protocols.wire.identity import PeerId
 
 LENGTH_BYTES = 4
 READ_BYTES = 256 * 1024  # one read of a stream: fewer window updates than with 64 KiB
-FRAME_COST_BYTES = 256  # a queued frame's memory besides its content (measured: under 150), so that empty frames are limited too
+# A queued frame's memory besides its content (measured: under 150), so that empty frames are
+# limited too.
+FRAME_COST_BYTES = 256
 PIECE_BYTES = FRAME_BYTES  # 64 KiB would make two Noise messages of each piece, and halve the speed
 
-BULK_RECENT_S = 10.0  # a transfer whose last bytes crossed so recently may still go on: a peer answers a want within seconds
+# A transfer whose last bytes crossed so recently may still go on: a peer answers a want within
+# seconds.
+BULK_RECENT_S = 10.0
 
 WakeSoon = Callable[[Callable[[], None]], None]
 
@@ -57,7 +76,8 @@ class FrameReader:
 
     async def _fill(self) -> None:
         data = await read_stream(
-            self.stream, READ_BYTES if self._shaper is None else await self._shaper.wait_to_read(self._scope)
+            self.stream,
+            READ_BYTES if self._shaper is None else await self._shaper.wait_to_read(self._scope),
         )
         if self._shaper is not None:
             self._shaper.finished_read(len(data), self._scope)
@@ -74,7 +94,10 @@ class FrameReader:
         return data
 
     async def frame(self, cap: int, seconds: float) -> bytes:
-        """Read the next frame: no limit until its first byte, then `seconds`. Raises FrameTooLong, TooSlowError."""
+        """Read the next frame: no limit until its first byte, then `seconds`.
+
+        Raises FrameTooLong, TooSlowError.
+        """
         if not self._unread:
             await self._fill()
         with trio.fail_after(seconds) as self._scope:
@@ -85,7 +108,10 @@ class FrameReader:
 
 
 class SendQueue:
-    """Frames that wait to be written. Call `put` and `put_dropping` on the asyncio side, the rest on the trio side."""
+    """Frames that wait to be written.
+
+    Call `put` and `put_dropping` on the asyncio side, the rest on the trio side.
+    """
 
     def __init__(self, wake_soon: WakeSoon) -> None:
         self._wake_soon = wake_soon
@@ -94,15 +120,21 @@ class SendQueue:
         self._bytes_out = 0  # written by the trio side only
         self._signalled = False
         self._more = trio.Event()
-        self._room_at = -1  # call `on_room` when no more bytes than this are queued; -1: no frame was refused
+        # Call `on_room` when no more bytes than this are queued; -1: no frame was refused.
+        self._room_at = -1
         self.on_room: Callable[[], None] = lambda: None  # called on the trio side
         self.dropped = 0
 
     def put(self, frame: bytes, bytes_max: int) -> bool:
-        """Queue `frame`. False when more than `bytes_max` would be queued; `on_room` is called once half of that is sent."""
+        """Queue `frame`.
+
+        False when more than `bytes_max` would be queued; `on_room` is called once half of that is
+        sent.
+        """
         if self._bytes_in - self._bytes_out + len(frame) > bytes_max:
             self._room_at = bytes_max // 2
-            if self._bytes_in - self._bytes_out + len(frame) > bytes_max:  # still full, so the writer will see `_room_at`
+            # Still full, so the writer will see `_room_at`.
+            if self._bytes_in - self._bytes_out + len(frame) > bytes_max:
                 return False
             self._room_at = -1
         self._push(frame)
@@ -160,11 +192,14 @@ class SendQueue:
 
 
 class ReceiveQueue:
-    """Counts frames that were read from one stream and not yet taken by the driver; makes the reader wait above a limit."""
+    """Counts frames that were read from one stream and not yet taken by the driver; makes the
+    reader wait above a limit.
+    """
 
     def __init__(self, bytes_max: int, wake_soon: WakeSoon, traffic: Traffic) -> None:
         self._traffic = traffic
-        self._cost_taken = 0  # only the asyncio side writes this, and the received bytes in `traffic`
+        # Only the asyncio side writes this, and the received bytes in `traffic`.
+        self._cost_taken = 0
         self._bytes_max = bytes_max
         self._cost_read = 0  # only the trio side writes these two
         self._blocked = False
@@ -182,7 +217,9 @@ class ReceiveQueue:
         self._room.set()
 
     async def add(self, size: int) -> None:
-        """Count a frame that was read, and wait while there are too many: the stream's window then stops the peer."""
+        """Count a frame that was read, and wait while there are too many: the stream's window then
+        stops the peer.
+        """
         self._cost_read += size + FRAME_COST_BYTES
         while self._cost_read - self._cost_taken > self._bytes_max:
             self._room = trio.Event()
@@ -193,9 +230,12 @@ class ReceiveQueue:
 
 
 class Link:
-    """An open link to a peer. `run` carries its frames, on the trio side. `control`: has read the hello, and perhaps more.
+    """An open link to a peer.
 
-    `wake_soon(f)` has `f` called in the trio thread. `on_frame` gets each frame that is read, with the queue that counts it.
+    `run` carries its frames, on the trio side. `control`: has read the hello, and perhaps more.
+
+    `wake_soon(f)` has `f` called in the trio thread. `on_frame` gets each frame that is read, with
+    the queue that counts it.
     """
 
     def __init__(
@@ -215,7 +255,8 @@ class Link:
         self.connection: SwarmConn = bulk.swarm_conn
         self.remote_instance = b""  # identifies the peer's process
         self.remote_dial_number = 0  # the peer's dials up to this one are void
-        self.replaced_instances: frozenset[bytes] = frozenset()  # earlier processes of the peer, whose links this one replaced
+        # Earlier processes of the peer, whose links this one replaced.
+        self.replaced_instances: frozenset[bytes] = frozenset()
         self.dialed = False  # whether we dialed
         self.done = trio.Event()
         self.control = SendQueue(wake_soon)
@@ -238,18 +279,28 @@ class Link:
         return replace(self._traffic, frames_dropped=self.control.dropped)
 
     def apply_peer_rates(self, upload: int, download: int) -> None:
-        """Adapt windows, pieces and deadlines to the rates in the peer's hello. Call it before any bulk crosses."""
+        """Adapt windows, pieces and deadlines to the rates in the peer's hello.
+
+        Call it before any bulk crosses.
+        """
         stream = self._bulk_stream.muxed_stream
         assert isinstance(stream, SafeStream)
         stream.set_first_windows(
-            *self._shaper.apply_peer_rates(upload, download), self._shaper.received, self._shaper.window_growth
+            *self._shaper.apply_peer_rates(upload, download),
+            self._shaper.received,
+            self._shaper.window_growth,
         )
 
     def on_flow(self, flow: Flow) -> None:
-        """Close the link when the quota stops its frames. After recent bulk, more of the same transfer would come."""
+        """Close the link when the quota stops its frames.
+
+        After recent bulk, more of the same transfer would come.
+        """
         if flow is Flow.NOTHING:
             self.abort(NOTHING_LEFT)
-        elif flow is Flow.CONTROL and self._shaper.last_bulk_at > trio.current_time() - BULK_RECENT_S:
+        elif (
+            flow is Flow.CONTROL and self._shaper.last_bulk_at > trio.current_time() - BULK_RECENT_S
+        ):
             self.abort(NO_MORE_BULK)
 
     def abort(self, reason: str) -> None:
@@ -261,19 +312,26 @@ class Link:
         """Send the queued frames, then close, within `hangup_s_max`."""
         self._reason = self._reason or reason
         self._closing_politely = True
-        self._scope.deadline = min(self._scope.deadline, trio.current_time() + self._limits.hangup_s_max)
+        self._scope.deadline = min(
+            self._scope.deadline, trio.current_time() + self._limits.hangup_s_max
+        )
         self.control.wake()
         self.bulk.wake()
 
     async def run(self, preamble: bytes) -> str:
-        """Carry frames until the link closes; returns the reason. `preamble` is written before the first control frame."""
+        """Carry frames until the link closes; returns the reason.
+
+        `preamble` is written before the first control frame.
+        """
         limits = self._limits
         control = self._control_reader
         bulk = FrameReader(self._bulk_stream, self._shaper)
         with self._scope:
             async with trio.open_nursery() as nursery:
                 start = partial(nursery.start_soon, self._guard)
-                start(self._read, control, limits.control_frame_bytes_max, limits.control_read_s_max)
+                start(
+                    self._read, control, limits.control_frame_bytes_max, limits.control_read_s_max
+                )
                 start(self._write, control.stream, self.control, preamble)
                 start(self._read, bulk, limits.bulk_frame_bytes_max, self._shaper.read_s)
                 start(self._write, bulk.stream, self.bulk)
@@ -294,8 +352,13 @@ class Link:
             self.abort("internal error")
 
     async def _read(self, reader: FrameReader, cap: int, seconds: float) -> None:
-        """Read frames. Close the link when the peer has closed both streams, or `hangup_s_max` after the first."""
-        received = ReceiveQueue(self._limits.receive_queue_bytes_max, self._wake_soon, self._traffic)
+        """Read frames.
+
+        Close the link when the peer has closed both streams, or `hangup_s_max` after the first.
+        """
+        received = ReceiveQueue(
+            self._limits.receive_queue_bytes_max, self._wake_soon, self._traffic
+        )
         try:
             while True:
                 frame = await reader.frame(cap, seconds)
@@ -303,7 +366,8 @@ class Link:
                 await received.add(len(frame))
         except StreamEOF:
             if self.connection.muxed_conn.is_closed:
-                raise  # the connection broke: the package ends its streams as if the peer had closed them
+                # The connection broke: the package ends its streams as if the peer had closed them.
+                raise
         if not self._one_stream_ended:
             self._one_stream_ended = True
             await trio.sleep(self._limits.hangup_s_max)
@@ -341,5 +405,7 @@ class Link:
 
 def _pieces(frames: list[bytes], size: int = PIECE_BYTES) -> Iterator[bytes]:
     """Put frames and their lengths into pieces of `size` bytes."""
-    data = b"".join(part for frame in frames for part in (len(frame).to_bytes(LENGTH_BYTES, "big"), frame))
+    data = b"".join(
+        part for frame in frames for part in (len(frame).to_bytes(LENGTH_BYTES, "big"), frame)
+    )
     return (data[start : start + size] for start in range(0, len(data), size))

@@ -1,12 +1,15 @@
-"""Stores provider records of the Kademlia DHT, so that members of a swarm find each other; for any peer, within limits.
+"""Stores provider records of the Kademlia DHT, so that members of a swarm find each other; for any
+peer, within limits.
 
-Owns the records, the answers to requests, and the encoding of both. Must never accept a record for another peer than the one that
-the connection has proved, never dial, never keep or read more than its limits allow.
+Owns the records, the answers to requests, and the encoding of both. Must never accept a record for
+another peer than the one that the connection has proved, never dial, never keep or read more than
+its limits allow.
 
-Wire format: the libp2p specification kad-dht, protocol `/ipfs/kad/1.0.0`; the protobuf class is the package's. The package's
-`KadDHT` isn't used: it reads messages of 4 MiB and waits for them without a deadline, keeps records for any number of keys, fills
-the peer store with every address it hears, and dials addresses that non-members name while it refreshes its table. This server
-stores no values and builds no routing table: it names the servers that its own config names.
+Wire format: the libp2p specification kad-dht, protocol `/ipfs/kad/1.0.0`; the protobuf class is the
+package's. The package's `KadDHT` isn't used: it reads messages of 4 MiB and waits for them without
+a deadline, keeps records for any number of keys, fills the peer store with every address it hears,
+and dials addresses that non-members name while it refreshes its table. This server stores no values
+and builds no routing table: it names the servers that its own config names.
 """
 
 from __future__ import annotations
@@ -31,7 +34,15 @@ from multiaddr import Multiaddr
 from multiaddr.exceptions import Error as MultiaddrError
 from multiaddr.transforms import bytes_iter
 
-from p2pnode.network.libp2p.host.host import FAULTS, connect, disconnect, open_stream, read_message, shielded, write_message
+from p2pnode.network.libp2p.host.host import (
+    FAULTS,
+    connect,
+    disconnect,
+    open_stream,
+    read_message,
+    shielded,
+    write_message,
+)
 from p2pnode.network.libp2p.host.listener import address_groups
 from p2pnode.network.libp2p.links.dialer import explain
 from p2pnode.network.libp2p.links.engine import Engine
@@ -48,10 +59,15 @@ PEER_ID_BYTES_MAX = 64  # an Ed25519 key's id has 38, a hash of any other key 34
 
 @dataclass(frozen=True, slots=True)
 class KadLimits:
-    """Limits of a server for each client, and of a client for each server's answers. Sizes are bytes, times are seconds."""
+    """Limits of a server for each client, and of a client for each server's answers.
 
-    request_bytes_max: int = 16 * 1024  # an announcement of eight addresses has 1 KiB; signed records, which we skip, a few
-    answer_bytes_max: int = 256 * 1024  # twenty providers and twenty servers, each with addresses and a signed record
+    Sizes are bytes, times are seconds.
+    """
+
+    # An announcement of eight addresses has 1 KiB; signed records, which we skip, a few.
+    request_bytes_max: int = 16 * 1024
+    # Twenty providers and twenty servers, each with addresses and a signed record.
+    answer_bytes_max: int = 256 * 1024
     stream_s_max: float = 20.0  # one client's stream; ours sends two requests
     stream_messages_max: int = 16  # requests in one stream
     streams_max: int = 32  # at the same time; more are reset, as the specification says
@@ -59,9 +75,12 @@ class KadLimits:
     messages_burst: float = 200.0
     key_bytes_max: int = 80  # as the specification says
     records_max: int = 4096  # with eight addresses of 128 bytes each: 8 MB, measured
-    key_records_max: int = 64  # providers under one key; a node that finds twenty of them hears of the others by gossip
-    network_records_max: int = 64  # from one IPv4 address or IPv6 /64; a new record replaces its oldest
-    record_s: float = 3600.0  # p2pnode renews every five minutes; older records mostly name dead peers (IPFS: 48 h)
+    # Providers under one key; a node that finds twenty of them hears of the others by gossip.
+    key_records_max: int = 64
+    # From one IPv4 address or IPv6 /64; a new record replaces its oldest.
+    network_records_max: int = 64
+    # p2pnode renews every five minutes; older records mostly name dead peers (IPFS: 48 h).
+    record_s: float = 3600.0
     addresses_max: int = 8  # of one provider
     address_bytes_max: int = 128
     answer_providers_max: int = 20  # as the specification says (k)
@@ -99,18 +118,24 @@ class Providers:
         self._forget_old(now)
         self._remove((key, provider.peer))
         if self._network_counts[network] >= self._limits.network_records_max:
-            self._remove(next(where for where, record in self._records.items() if record.network == network))
+            self._remove(
+                next(where for where, record in self._records.items() if record.network == network)
+            )
         elif len(self._records) >= self._limits.records_max:
             return False
         if len(self._peers_by_key.get(key, ())) >= self._limits.key_records_max:
             return False
-        self._records[key, provider.peer] = StoredRecord(provider, network, now + self._limits.record_s)
+        self._records[key, provider.peer] = StoredRecord(
+            provider, network, now + self._limits.record_s
+        )
         self._peers_by_key.setdefault(key, set()).add(provider.peer)
         self._network_counts[network] += 1
         return True
 
     def get(self, key: bytes, now: float) -> list[ProviderRecord]:
-        """Return some providers under `key`, in random order, so that clients together find all of them."""
+        """Return some providers under `key`, in random order, so that clients together find all of
+        them.
+        """
         self._forget_old(now)
         there = sorted(self._peers_by_key.get(key, ()), key=ID.to_bytes)
         some = self._rng.sample(there, min(len(there), self._limits.answer_providers_max))
@@ -137,7 +162,9 @@ class Providers:
 class DhtServer:
     """Answers DHT requests. `servers`: other servers, named to every client."""
 
-    def __init__(self, limits: KadLimits, servers: Sequence[ProviderRecord], rng: random.Random) -> None:
+    def __init__(
+        self, limits: KadLimits, servers: Sequence[ProviderRecord], rng: random.Random
+    ) -> None:
         self.limits = limits
         self.providers = Providers(limits, rng)
         self.refused = 0  # streams and messages above the limits
@@ -146,7 +173,10 @@ class DhtServer:
         self._messages = TokenBucket(limits.messages_per_s_max, limits.messages_burst)
 
     async def serve(self, stream: NetStream, connection: SwarmConn) -> None:
-        """Answer the requests of one stream until it ends. Raises FAULTS; the stream must then be reset."""
+        """Answer the requests of one stream until it ends.
+
+        Raises FAULTS; the stream must then be reset.
+        """
         if self._streams >= self.limits.streams_max:
             self.refused += 1
             raise ValueError("too many streams")
@@ -164,7 +194,8 @@ class DhtServer:
             try:
                 request = await read_message(stream, Message, self.limits.request_bytes_max)
             except BaseLibp2pError:
-                return  # the client is done, or sent no valid message: the stream is closed either way
+                # The client is done, or sent no valid message: the stream is closed either way.
+                return
             if not self._messages.take(trio.current_time()):
                 self.refused += 1
                 raise ValueError("too many messages")
@@ -173,7 +204,10 @@ class DhtServer:
                 await write_message(stream, answer)
 
     def answer(self, request: Message, client: ID, network: str, now: float) -> Message | None:
-        """Return the answer to a request; None if it gets none. Raises ValueError when the request is invalid."""
+        """Return the answer to a request; None if it gets none.
+
+        Raises ValueError when the request is invalid.
+        """
         key = bytes(request.key)
         match request.type:
             case Message.PING:
@@ -181,7 +215,9 @@ class DhtServer:
             case Message.FIND_NODE:
                 return self._with_peers(Message(type=Message.FIND_NODE), ())
             case Message.GET_PROVIDERS if 0 < len(key) <= self.limits.key_bytes_max:
-                return self._with_peers(Message(type=Message.GET_PROVIDERS, key=key), self.providers.get(key, now))
+                return self._with_peers(
+                    Message(type=Message.GET_PROVIDERS, key=key), self.providers.get(key, now)
+                )
             case Message.ADD_PROVIDER if 0 < len(key) <= self.limits.key_bytes_max:
                 ourselves = [
                     peer for peer in request.providerPeers if peer.id == client.to_bytes()
@@ -193,48 +229,67 @@ class DhtServer:
         raise ValueError("a message that this helper doesn't serve")
 
     def _with_peers(self, answer: Message, providers: Sequence[ProviderRecord]) -> Message:
-        for field, named in ((answer.providerPeers, providers), (answer.closerPeers, self._servers)):
+        for field, named in (
+            (answer.providerPeers, providers),
+            (answer.closerPeers, self._servers),
+        ):
             for one in named:
-                field.add(id=one.peer.to_bytes(), addrs=one.addresses, connection=Message.CAN_CONNECT)
+                field.add(
+                    id=one.peer.to_bytes(), addrs=one.addresses, connection=Message.CAN_CONNECT
+                )
         return answer
 
 
 def valid_peers(peers: Sequence[Message.Peer], limits: KadLimits) -> list[ProviderRecord]:
-    """Return the valid peers of a message: a limited number, each with a limited number of addresses, which aren't read yet."""
+    """Return the valid peers of a message: a limited number, each with a limited number of
+    addresses, which aren't read yet.
+    """
     found = []
     for peer in peers[: limits.answer_providers_max]:
-        addresses = [bytes(raw) for raw in peer.addrs[: limits.addresses_max] if 0 < len(raw) <= limits.address_bytes_max]
+        addresses = [
+            bytes(raw)
+            for raw in peer.addrs[: limits.addresses_max]
+            if 0 < len(raw) <= limits.address_bytes_max
+        ]
         if 0 < len(peer.id) <= PEER_ID_BYTES_MAX:
             found.append(ProviderRecord(ID(bytes(peer.id)), tuple(addresses)))
     return found
 
 
 def multiaddr_text(raw: bytes) -> str:
-    """Return a binary multiaddr as text; '' when it is invalid, or longer to read than any address of our peers."""
+    """Return a binary multiaddr as text; '' when it is invalid, or longer to read than any address
+    of our peers.
+    """
     try:
         parts = list(islice(bytes_iter(raw), PARTS_MAX + 1))
-        names = b".".join(value for _, protocol, _, value in parts if protocol.name.startswith("dns"))
+        names = b".".join(
+            value for _, protocol, _, value in parts if protocol.name.startswith("dns")
+        )
         simple = len(parts) <= PARTS_MAX and names.isascii() and names.count(b".") < LABELS_MAX
         return str(Multiaddr(raw)) if simple else ""
     except Exception:  # py-multiaddr raises many kinds
         return ""
 
 
-# --- dht client --------------------------------------------------------------------------------------------------------
-# Finds distant members through public helpers: announces this node in the Kademlia DHT, and looks up the others.
+# --- dht client -----------------------------------------------------------------------------------
+# Finds distant members through public helpers: announces this node in the Kademlia DHT, and looks
+# up the others.
 #
-# Owns the lookup: the servers it asks, their order, the deadlines, and the checks of their answers. Must never ask servers other
-# than the configured helpers and a limited number of servers that those name; never keep their answers; never reveal the swarm's
-# name or its rendezvous except as a hash.
+# Owns the lookup: the servers it asks, their order, the deadlines, and the checks of their answers.
+# Must never ask servers other than the configured helpers and a limited number of servers that
+# those name; never keep their answers; never reveal the swarm's name or its rendezvous except as a
+# hash.
 #
-# A node announces itself as provider of a key and asks for the other providers, both in one stream. Helpers are p2pnode's own
-# (`relay = true`, `dht.py`) or any server of libp2p's DHT. Source: the libp2p specification kad-dht; Maymounkov and
-# Mazières 2002.
+# A node announces itself as provider of a key and asks for the other providers, both in one stream.
+# Helpers are p2pnode's own (`relay = true`, `dht.py`) or any server of libp2p's DHT. Source: the
+# libp2p specification kad-dht; Maymounkov and Mazières 2002.
 
 
 PARALLEL_MAX = 3  # servers asked at the same time (Kademlia's alpha)
-SERVERS_MAX = 12  # servers asked in one lookup: enough to get to the closest of some ten thousand, three at a time
-CANDIDATES_MAX = 64  # servers named to us and not asked yet, in one lookup; the farthest are dropped
+# Servers asked in one lookup: enough to get to the closest of some ten thousand, three at a time.
+SERVERS_MAX = 12
+# Servers named to us and not asked yet, in one lookup; the farthest are dropped.
+CANDIDATES_MAX = 64
 SERVER_S_MAX = 10.0  # for one server, dial included
 LOOKUP_S_MAX = 30.0  # for the whole lookup
 FOUND_MAX = 64  # addresses that one lookup returns; discovery uses no more
@@ -247,14 +302,28 @@ def dht_key(rendezvous: bytes) -> bytes:
 
 
 def distance(key: bytes, peer: ID) -> int:
-    """Return Kademlia's distance between a server and a key: the XOR of their hashes, as a number."""
-    return int.from_bytes(sha256(key).digest(), "big") ^ int.from_bytes(sha256(peer.to_bytes()).digest(), "big")
+    """Return Kademlia's distance between a server and a key: the XOR of their hashes, as a
+    number.
+    """
+    return int.from_bytes(sha256(key).digest(), "big") ^ int.from_bytes(
+        sha256(peer.to_bytes()).digest(), "big"
+    )
 
 
 class Dht:
-    """Looks up members, and serves the DHT if `serves`. `helpers`: multiaddrs with /p2p/; `addresses`: returns ours."""
+    """Looks up members, and serves the DHT if `serves`.
 
-    def __init__(self, engine: Engine, helpers: Sequence[str], addresses: Callable[[], Sequence[str]], *, serves: bool) -> None:
+    `helpers`: multiaddrs with /p2p/; `addresses`: returns ours.
+    """
+
+    def __init__(
+        self,
+        engine: Engine,
+        helpers: Sequence[str],
+        addresses: Callable[[], Sequence[str]],
+        *,
+        serves: bool,
+    ) -> None:
         self.limits = KadLimits()
         self._engine = engine
         self._addresses = addresses
@@ -268,7 +337,10 @@ class Dht:
             self._engine.host.serve(KAD, self.server.serve, listed=True)
 
     async def meet(self, rendezvous: bytes) -> tuple[str, ...]:
-        """Announce us under `rendezvous`, and return the others' multiaddrs, with /p2p/. Raises OSError if no helper answers."""
+        """Announce us under `rendezvous`, and return the others' multiaddrs, with /p2p/.
+
+        Raises OSError if no helper answers.
+        """
         lookup = Lookup(dht_key(rendezvous), self._helpers, self._id)
         with trio.move_on_after(LOOKUP_S_MAX):
             while servers := lookup.next():
@@ -277,14 +349,22 @@ class Dht:
                         nursery.start_soon(self._ask_server, lookup, server)
         if self.server is not None:
             lookup.add_providers(self.server.providers.get(lookup.key, trio.current_time()))
-            self.server.providers.add(lookup.key, self._ourselves(), "ourselves", trio.current_time())
+            self.server.providers.add(
+                lookup.key, self._ourselves(), "ourselves", trio.current_time()
+            )
         elif not lookup.answered:
-            raise OSError(f"no helper answers ({'; '.join(lookup.failures[:3]) or 'none is named'})")
+            raise OSError(
+                f"no helper answers ({'; '.join(lookup.failures[:3]) or 'none is named'})"
+            )
         return tuple(lookup.addresses)[:FOUND_MAX]
 
     async def _ask_server(self, lookup: Lookup, server: ProviderRecord) -> None:
-        """Announce us and ask for providers at one server, at the first of its addresses that answers."""
-        where = [address for address in map(multiaddr_text, server.addresses) if address][:DIALS_MAX]
+        """Announce us and ask for providers at one server, at the first of its addresses that
+        answers.
+        """
+        where = [address for address in map(multiaddr_text, server.addresses) if address][
+            :DIALS_MAX
+        ]
         for address in where:
             try:
                 with trio.fail_after(SERVER_S_MAX / len(where)):
@@ -316,12 +396,18 @@ class Dht:
                 await stream.reset()
 
     def _ourselves(self) -> ProviderRecord:
-        raws = [raw for address in self._addresses() if 0 < len(raw := _encode_address(address)) <= self.limits.address_bytes_max]
+        raws = [
+            raw
+            for address in self._addresses()
+            if 0 < len(raw := _encode_address(address)) <= self.limits.address_bytes_max
+        ]
         return ProviderRecord(self._id, tuple(raws[: self.limits.addresses_max]))
 
     @asynccontextmanager
     async def _connect(self, address: Multiaddr, peer: ID) -> AsyncIterator[SwarmConn]:
-        """Yield a connection to the peer: an existing one, whatever its purpose, or else a new one for this request only."""
+        """Yield a connection to the peer: an existing one, whatever its purpose, or else a new one
+        for this request only.
+        """
         connections = self._engine.host.swarm.get_connections(peer)
         existing = [one for one in connections if isinstance(one, SwarmConn) and not one.is_closed]
         connection = existing[0] if existing else await connect(self._engine.host, address, peer)
@@ -334,7 +420,10 @@ class Dht:
 
 
 class Lookup:
-    """The state of one lookup: which servers to ask next, and the providers found. `us` is neither asked nor returned."""
+    """The state of one lookup: which servers to ask next, and the providers found.
+
+    `us` is neither asked nor returned.
+    """
 
     def __init__(self, key: bytes, helpers: Iterable[ProviderRecord], us: ID) -> None:
         self.key = key
@@ -347,7 +436,9 @@ class Lookup:
         self._asked: set[ID] = set()
 
     def next(self) -> list[ProviderRecord]:
-        """Return the servers to ask now: first the helpers, then the closest candidates; none when the lookup is over."""
+        """Return the servers to ask now: first the helpers, then the closest candidates; none when
+        the lookup is over.
+        """
         batch = self._helpers[:PARALLEL_MAX]
         self._helpers = self._helpers[PARALLEL_MAX:]
         if not batch and len(self._asked) < SERVERS_MAX:
@@ -368,7 +459,12 @@ class Lookup:
 
     def add_providers(self, providers: Iterable[ProviderRecord]) -> None:
         """Add the addresses of providers to the result."""
-        named = [(provider.peer, raw) for provider in providers if provider.peer != self._us for raw in provider.addresses]
+        named = [
+            (provider.peer, raw)
+            for provider in providers
+            if provider.peer != self._us
+            for raw in provider.addresses
+        ]
         for peer, raw in named[: FOUND_MAX - len(self.addresses)]:
             if address := multiaddr_text(raw):
                 self.addresses[f"{address.removesuffix(f'/p2p/{peer}')}/p2p/{peer}"] = None
@@ -388,7 +484,9 @@ def _encode_address(address: str) -> bytes:
     """Return a multiaddr in binary, without the /p2p/ part at its end; b'' when it is invalid."""
     where, mark, _ = address.rpartition("/p2p/")
     try:
-        raw: bytes = Multiaddr(where if mark and not address.endswith("/p2p-circuit") else address).to_bytes()
+        raw: bytes = Multiaddr(
+            where if mark and not address.endswith("/p2p-circuit") else address
+        ).to_bytes()
     except (MultiaddrError, ValueError):
         return b""
     return raw

@@ -1,13 +1,16 @@
 """Maps a port at the router by UPnP, so that peers outside can dial this node.
 
-Owns the state of the mapping, and a process of its own that asks the router. The mapping lasts an hour, is renewed, and is
-removed at the end. Must never keep a node from starting or stopping: a router without UPnP, or one that refuses or hangs, is a
-state. Never announces an address that isn't public: behind two routers no peer could dial it.
+Owns the state of the mapping, and a process of its own that asks the router. The mapping lasts an
+hour, is renewed, and is removed at the end. Must never keep a node from starting or stopping: a
+router without UPnP, or one that refuses or hangs, is a state. Never announces an address that isn't
+public: behind two routers no peer could dial it.
 
-The library is miniupnpc, which is optional. Any machine in the local network can answer it as a router, and it reads an
-answer of any length: 4 GB crash its process. So it runs in a process of its own, with limited memory and CPU time. It ends
-when its standard input does. libp2p's own `UpnpManager` isn't used: its mappings never expire, so a killed node leaves them in
-the router for ever; it assumes that the external port is the one it asked for, and logs tracebacks without a router.
+The library is miniupnpc, which is optional. Any machine in the local network can answer it as a
+router, and it reads an answer of any length: 4 GB crash its process. So it runs in a process of its
+own, with limited memory and CPU time. It ends when its standard input does. libp2p's own
+`UpnpManager` isn't used: its mappings never expire, so a killed node leaves them in the router for
+ever; it assumes that the external port is the one it asked for, and logs tracebacks without a
+router.
 """
 
 from __future__ import annotations
@@ -30,12 +33,15 @@ from typing import Any
 
 LEASE_S = 3600  # the router removes the mapping itself when we are killed
 RENEW_S = 1200.0  # a third of the lease
-RETRY_S = 600.0  # after a failure: the router may have restarted, the laptop may be in another network
+# After a failure: the router may have restarted, the laptop may be in another network.
+RETRY_S = 600.0
 SEARCH_ADDRESS = ("239.255.255.250", 1900)  # where routers listen for questions (SSDP)
 DISCOVER_MS = 2000  # for routers to answer (miniupnpc's default)
 PORTS_TRIED = 4  # from our own port upwards: another node behind the same router may have it
 STOP_S_MAX = 1.0  # for removing the mapping
-CPU_S_MAX = 2  # of the process that asks the router, from one renewal to the next: an honest router costs a few milliseconds
+# Of the process that asks the router, from one renewal to the next: an honest router costs a few
+# milliseconds.
+CPU_S_MAX = 2
 DATA_BYTES_MAX = 64 * 1024 * 1024  # of its memory: Python and miniupnpc have 10 MB
 PERMANENT_ONLY = "OnlyPermanentLeasesSupported"  # UPnP error 725: some routers know no leases
 NAME = "p2pnode"
@@ -46,11 +52,14 @@ log = logging.getLogger(__name__)
 class PortMapping:
     """Keeps one port of ours mapped at the router.
 
-    `on_address` is called in a thread with the external address (/ip4/…/tcp/…), and with '' when the mapping is lost.
-    `interface`: the IP of the interface to search on; `url`: the router's description, if known.
+    `on_address` is called in a thread with the external address (/ip4/…/tcp/…), and with '' when
+    the mapping is lost. `interface`: the IP of the interface to search on; `url`: the router's
+    description, if known.
     """
 
-    def __init__(self, port: int, on_address: Callable[[str], None], *, interface: str = "", url: str = "") -> None:
+    def __init__(
+        self, port: int, on_address: Callable[[str], None], *, interface: str = "", url: str = ""
+    ) -> None:
         self.state = "asking"  # a status for people, or the last error
         self.address = ""
         self._on_address = on_address
@@ -63,7 +72,10 @@ class PortMapping:
     def start(self) -> None:
         """Start the thread, and return at once."""
         if find_spec("miniupnpc") is None:
-            self._set("", "the router wasn't asked, since miniupnpc is missing: pip install 'p2pnode[upnp]'")
+            self._set(
+                "",
+                "the router wasn't asked, since miniupnpc is missing: pip install 'p2pnode[upnp]'",
+            )
         else:
             self._thread.start()
 
@@ -83,11 +95,15 @@ class PortMapping:
             self._process.stdin.close()
 
     def _run(self) -> None:
-        """Run the process that asks the router, again when it dies, and take over the address and state that it prints."""
+        """Run the process that asks the router, again when it dies, and take over the address and
+        state that it prints.
+        """
         while not self._stop.is_set():
             why = "what answers as the router makes no sense"
             try:
-                with subprocess.Popen(self._command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as self._process:
+                with subprocess.Popen(
+                    self._command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+                ) as self._process:
                     if self._stop.is_set():
                         self._end_input()
                     assert self._process.stdout is not None
@@ -109,7 +125,10 @@ class PortMapping:
 
 
 class Asker:
-    """Asks the router, in a process of its own, until standard input ends. Arguments: see `PortMapping` and `DISCOVER_MS`."""
+    """Asks the router, in a process of its own, until standard input ends.
+
+    Arguments: see `PortMapping` and `DISCOVER_MS`.
+    """
 
     def __init__(self, interface: str, url: str, port: int, discover_ms: int) -> None:
         self._stop = threading.Event()
@@ -120,8 +139,11 @@ class Asker:
         self._external_port = 0
 
     def run(self, renew_s: float, retry_s: float) -> None:
-        """Keep the port mapped, and print the address ('' for none) and the state as a line of JSON, each time."""
-        signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is the node's, which then ends our input
+        """Keep the port mapped, and print the address ('' for none) and the state as a line of
+        JSON, each time.
+        """
+        # Ctrl-C is the node's, which then ends our input.
+        signal.signal(signal.SIGINT, signal.SIG_IGN)
         threading.Thread(target=self._end_with_input, daemon=True).start()
         router: Any = None
         address = ""
@@ -162,16 +184,22 @@ class Asker:
         try:
             router.discover()
         except Exception as error:  # where no router answers, it raises "Success"
-            raise LookupError("no router answers" if str(error) == "Success" else str(error)) from None
+            raise LookupError(
+                "no router answers" if str(error) == "Success" else str(error)
+            ) from None
         router.selectigd()
         return router
 
     def _check_network(self) -> None:
-        """Raise LookupError without a route: miniupnpc would write that to stderr by itself, line after line."""
+        """Raise LookupError without a route: miniupnpc would write that to stderr by itself, line
+        after line.
+        """
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as trial:
             try:
                 if self._interface:
-                    trial.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, socket.inet_aton(self._interface))
+                    trial.setsockopt(
+                        socket.IPPROTO_IP, socket.IP_MULTICAST_IF, socket.inet_aton(self._interface)
+                    )
                 trial.sendto(b"", SEARCH_ADDRESS)
             except OSError as error:
                 raise LookupError(f"no network to ask in ({error.strerror})") from None
@@ -180,8 +208,15 @@ class Asker:
         """Map a port, or renew the mapping; return the external address. Raises Exception."""
         external_ip = router.externalipaddress()
         if not external_ip or not ipaddress.ip_address(external_ip).is_global:
-            raise LookupError(f"the router's own outer address {external_ip} isn't public: there is another router behind it")
-        ports = [self._external_port] if self._external_port else range(self._port, min(self._port + PORTS_TRIED, 65_536))
+            raise LookupError(
+                f"the router's own outer address {external_ip} isn't public: there is another "
+                "router behind it"
+            )
+        ports = (
+            [self._external_port]
+            if self._external_port
+            else range(self._port, min(self._port + PORTS_TRIED, 65_536))
+        )
         for port in ports:
             try:
                 self._add(router, port)
@@ -204,12 +239,17 @@ class Asker:
 
 
 def _limit_process() -> None:
-    """Limit the memory of this process, and its CPU time from now on. Beyond them the system ends it."""
+    """Limit the memory of this process, and its CPU time from now on.
+
+    Beyond them the system ends it.
+    """
     used = int(time.process_time())
     hard = resource.getrlimit(resource.RLIMIT_CPU)[1]
     resource.setrlimit(resource.RLIMIT_CPU, (used + CPU_S_MAX, hard))
     with suppress(ValueError):  # macOS takes no such limit
-        resource.setrlimit(resource.RLIMIT_DATA, (DATA_BYTES_MAX, resource.getrlimit(resource.RLIMIT_DATA)[1]))
+        resource.setrlimit(
+            resource.RLIMIT_DATA, (DATA_BYTES_MAX, resource.getrlimit(resource.RLIMIT_DATA)[1])
+        )
 
 
 if __name__ == "__main__":

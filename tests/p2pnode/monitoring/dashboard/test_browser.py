@@ -1,4 +1,6 @@
-"""The page in a real browser: nodes that learn, a simulation with a partition, narrow and wide, light and dark."""
+"""The page in a real browser: nodes that learn, a simulation with a partition, narrow and wide,
+light and dark.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,9 @@ from tests.support.processes import running
 
 pytestmark = [
     pytest.mark.long,
-    pytest.mark.skipif(CHROMIUM is None, reason="no chromium is installed (Debian: apt-get install chromium)"),
+    pytest.mark.skipif(
+        CHROMIUM is None, reason="no chromium is installed (Debian: apt-get install chromium)"
+    ),
 ]
 
 SCREENS = [(390, 844, False), (390, 844, True), (1400, 900, False), (1400, 900, True)]
@@ -35,12 +39,17 @@ async def page() -> AsyncIterator[Page]:
 
 
 async def read_everywhere(page: Page) -> None:
-    """On each screen: nothing sticks out, everything that can be used has a name, and the console is silent."""
+    """On each screen: nothing sticks out, everything that can be used has a name, and the console
+    is silent.
+    """
     for width, height, dark in SCREENS:
         await page.look(width, height, dark=dark)
         await page.until(f"document.documentElement.clientWidth === {width}")
         assert await page.run("document.documentElement.scrollWidth") <= width
-        ink, face = [await page.run(f"getComputedStyle(document.documentElement).{key}") for key in ("color", "backgroundColor")]
+        ink, face = [
+            await page.run(f"getComputedStyle(document.documentElement).{key}")
+            for key in ("color", "backgroundColor")
+        ]
         assert (brightness(ink) > brightness(face)) == dark
         assert await page.run(UNNAMED) == []
     assert page.errors == []
@@ -51,29 +60,47 @@ def brightness(color: str) -> int:
 
 
 async def test_a_demo_is_watched_and_paused(page: Page, tmp_path: Path) -> None:
-    endless = ("--seconds", "600", "--target-accuracy", "1")  # else the demo itself pauses them, sooner or later
+    # Else the demo itself pauses them, sooner or later.
+    endless = ("--seconds", "600", "--target-accuracy", "1")
     flags = ("--nodes", "2", *endless, "--dashboard", "127.0.0.1:0", "--keep", tmp_path)
     with running("demo", *flags) as demo:
         assert demo.stderr is not None
-        while not (line := await asyncio.to_thread(demo.stderr.readline)).startswith("watch them at "):
+        while not (line := await asyncio.to_thread(demo.stderr.readline)).startswith(
+            "watch them at "
+        ):
             assert line, "the demo has ended"
         await page.look(1400, 900, dark=False)
         await page.open(line.split()[-1])
         await page.until("document.querySelectorAll('#events li').length > 0")  # merges
         await page.until("document.querySelectorAll('#curves .lines path[d*=L]').length === 2")
         await page.until("document.querySelectorAll('#graph .links line').length === 1")
-        assert await page.run("[...document.querySelectorAll('#graph .nodes g text')].map(one => one.textContent).join(' ')")
+        assert await page.run(
+            "[...document.querySelectorAll('#graph .nodes g text')].map(one => "
+            "one.textContent).join(' ')"
+        )
         await read_everywhere(page)
 
         await page.run("document.querySelector('#graph .nodes g').focus()")
         for kind in ("keyDown", "keyUp"):
-            await page.do("Input.dispatchKeyEvent", type=kind, key="Enter", code="Enter", windowsVirtualKeyCode=13, text="\r")
-        await page.until("document.querySelector('#graph .nodes g').getAttribute('aria-pressed') === 'true'")
+            await page.do(
+                "Input.dispatchKeyEvent",
+                type=kind,
+                key="Enter",
+                code="Enter",
+                windowsVirtualKeyCode=13,
+                text="\r",
+            )
+        await page.until(
+            "document.querySelector('#graph .nodes g').getAttribute('aria-pressed') === 'true'"
+        )
         await page.until("document.getElementById('pause').textContent === 'Pause node1'")
         await page.run("document.getElementById('pause').click()")
         await page.until("document.getElementById('pause').textContent === 'Resume node1'")
         await page.run("document.getElementById('invite').click()")
-        await page.until("document.getElementById('invitation-text').value.startsWith('p2pnode run --join p2pnode1')")
+        await page.until(
+            "document.getElementById('invitation-text').value.startsWith('p2pnode run --join "
+            "p2pnode1')"
+        )
         async with Dashboard(Daemons([tmp_path / "node1"]), Address("127.0.0.1", 0)) as alone:
             await page.open("about:blank")
             page.errors.clear()
@@ -86,18 +113,34 @@ async def test_a_demo_is_watched_and_paused(page: Page, tmp_path: Path) -> None:
 
 
 async def test_a_partition_is_seen_when_time_goes_there(page: Page) -> None:
-    keys: dict[str, Any] = {"name": "halves", "nodes": 8, "seconds": 20.0, "hidden": [8], "local_steps": 1, "cycle_s": 2.0}
+    keys: dict[str, Any] = {
+        "name": "halves",
+        "nodes": 8,
+        "seconds": 20.0,
+        "hidden": [8],
+        "local_steps": 1,
+        "cycle_s": 2.0,
+    }
     scenario = build(keys | {"evaluate_s": 5.0, "partition_s": 6.0, "partition_for_s": 8.0})
     film = Film(about(scenario))
     run(scenario, watch=lambda simulation: film.feed.show(picture(simulation)))
     async with Dashboard(film, Address("127.0.0.1", 0)) as dashboard:
         await page.open(dashboard.url)
         await page.until("document.querySelectorAll('#graph .nodes > g').length === 8")
-        assert await page.run("document.getElementById('clock').textContent.replace(/\\s/g, ' ')") == "20 s of 20 s"
+        assert (
+            await page.run("document.getElementById('clock').textContent.replace(/\\s/g, ' ')")
+            == "20 s of 20 s"
+        )
         assert not await page.run("document.querySelectorAll('#graph .rift path').length")
         await page.run("document.getElementById('moment').focus()")
         for _ in range(100):  # pictures of a tenth of a second
-            await page.do("Input.dispatchKeyEvent", type="keyDown", key="ArrowLeft", code="ArrowLeft", windowsVirtualKeyCode=37)
+            await page.do(
+                "Input.dispatchKeyEvent",
+                type="keyDown",
+                key="ArrowLeft",
+                code="ArrowLeft",
+                windowsVirtualKeyCode=37,
+            )
         await page.until("document.getElementById('clock').textContent.startsWith('10')")
         await page.until("document.querySelectorAll('#graph .rift path').length === 1")
         await read_everywhere(page)

@@ -1,4 +1,6 @@
-"""Running nodes as one picture: what each says of itself, what it has heard of others, and what a person may ask of them."""
+"""Running nodes as one picture: what each says of itself, what it has heard of others, and what a
+person may ask of them.
+"""
 
 from __future__ import annotations
 
@@ -21,40 +23,81 @@ CAROL = "12D3KooWCarol000"
 
 
 def status(peer: str, name: str, **more: Any) -> dict[str, Any]:
-    return {"peer_id": peer, "name": name, "state": "running", "peers": 1, "test_metric": 0.9, "metric": "accuracy", **more}
+    return {
+        "peer_id": peer,
+        "name": name,
+        "state": "running",
+        "peers": 1,
+        "test_metric": 0.9,
+        "metric": "accuracy",
+        **more,
+    }
 
 
 def link(peer: str, **more: Any) -> dict[str, Any]:
-    return {"peer_id": peer, "active": True, "via": "direct", "round_trip_s": 0.02, "bytes_sent": 10, "bytes_received": 5, **more}
+    return {
+        "peer_id": peer,
+        "active": True,
+        "via": "direct",
+        "round_trip_s": 0.02,
+        "bytes_sent": 10,
+        "bytes_received": 5,
+        **more,
+    }
 
 
 def member(peer: str, name: str, *links: str, **more: Any) -> dict[str, Any]:
-    return {"id": peer, "name": name, "age": 7, "metric": "accuracy", "value": 0.8, "seconds_ago": 3.2, "links": [*links], **more}
+    return {
+        "id": peer,
+        "name": name,
+        "age": 7,
+        "metric": "accuracy",
+        "value": 0.8,
+        "seconds_ago": 3.2,
+        "links": [*links],
+        **more,
+    }
 
 
 def test_a_node_draws_the_whole_swarm() -> None:
     """Alice runs here and knows Bob, who told her of himself and of his link with Carol."""
-    heard = [member(ALICE, "an old name"), member(BOB, "bob", ALICE, CAROL), member(CAROL, "carol", BOB, "12D3KooWStranger")]
+    heard = [
+        member(ALICE, "an old name"),
+        member(BOB, "bob", ALICE, CAROL),
+        member(CAROL, "carol", BOB, "12D3KooWStranger"),
+    ]
     drawn = scene({Path("alice"): status(ALICE, "alice", peer_list=[link(BOB)], members=heard)})
     assert [(node["name"], node.get("own", False), node["value"]) for node in drawn["nodes"]] == [
         ("alice", True, 0.9),
         ("bob", False, 0.8),
         ("carol", False, 0.8),
     ]
-    assert drawn["links"] == [{"ends": [ALICE, BOB], "via": "direct", "ms": 20.0, "bytes": 15}, {"ends": [BOB, CAROL]}]
+    assert drawn["links"] == [
+        {"ends": [ALICE, BOB], "via": "direct", "ms": 20.0, "bytes": 15},
+        {"ends": [BOB, CAROL]},
+    ]
     assert drawn["findings"] == []
 
 
 def test_the_latest_word_about_a_member_counts() -> None:
-    heard = [[member(CAROL, "carol", seconds_ago=ago, value=value)] for ago, value in ((9, 0.1), (2, 0.5), (4, 0.3))]
-    said = {Path(str(n)): status(f"12D3KooWNumber{n}", str(n), members=members) for n, members in enumerate(heard)}
-    said = {Path("first"): status(ALICE, "alice", peer_list=[link(CAROL)])} | said  # who has only met her
+    heard = [
+        [member(CAROL, "carol", seconds_ago=ago, value=value)]
+        for ago, value in ((9, 0.1), (2, 0.5), (4, 0.3))
+    ]
+    said = {
+        Path(str(n)): status(f"12D3KooWNumber{n}", str(n), members=members)
+        for n, members in enumerate(heard)
+    }
+    # Who has only met her.
+    said = {Path("first"): status(ALICE, "alice", peer_list=[link(CAROL)])} | said
     assert [node["value"] for node in scene(said)["nodes"] if node["id"] == CAROL] == [0.5]
 
 
 def test_the_worst_finding_comes_first_with_the_way_to_fix_it() -> None:
     refused = status(BOB, "bob", budget={"state": "spent", "until": "00:00 UTC"})
-    failing = status(CAROL, "carol", trainer={"state": "failing: no memory"}, budget={"state": "spent"})
+    failing = status(
+        CAROL, "carol", trainer={"state": "failing: no memory"}, budget={"state": "spent"}
+    )
     found = scene({Path("/x/alice"): None, Path("b"): refused, Path("c"): failing})["findings"]
     assert [(one["node"], one["level"]) for one in found] == [
         ("alice", "fail"),
@@ -75,7 +118,9 @@ def directories(tmp_path: Path) -> list[Path]:
     return made
 
 
-async def test_nodes_are_asked_over_their_sockets_and_their_histories_read(directories: list[Path]) -> None:
+async def test_nodes_are_asked_over_their_sockets_and_their_histories_read(
+    directories: list[Path],
+) -> None:
     asked: list[dict[str, Any]] = []
 
     def control(directory: Path, peer: str) -> AbstractAsyncContextManager[None]:
@@ -85,9 +130,27 @@ async def test_nodes_are_asked_over_their_sockets_and_their_histories_read(direc
 
         return control_server(directory, answer)
 
-    merges = [{"time": 10.0 + n, "event": "merge", "id": ALICE, "from": [BOB]} for n in range(3 * EVENTS_MAX)]
-    append(directories[0], [{"time": 1.0, "event": "test", "id": ALICE, "name": "alice", "metrics": {"accuracy": 0.5}}, *merges])
-    append(directories[1], [{"time": 2.0, "event": "test", "id": BOB, "name": "bob", "metrics": {"accuracy": 0.4}}])
+    merges = [
+        {"time": 10.0 + n, "event": "merge", "id": ALICE, "from": [BOB]}
+        for n in range(3 * EVENTS_MAX)
+    ]
+    append(
+        directories[0],
+        [
+            {
+                "time": 1.0,
+                "event": "test",
+                "id": ALICE,
+                "name": "alice",
+                "metrics": {"accuracy": 0.5},
+            },
+            *merges,
+        ],
+    )
+    append(
+        directories[1],
+        [{"time": 2.0, "event": "test", "id": BOB, "name": "bob", "metrics": {"accuracy": 0.4}}],
+    )
     nodes = Daemons(directories)
     async with control(directories[0], ALICE), control(directories[1], BOB):
         await nodes.look()
@@ -96,13 +159,30 @@ async def test_nodes_are_asked_over_their_sockets_and_their_histories_read(direc
         assert [node["name"] for node in news["scenes"][0]["nodes"]] == ["alice", "bob"]
         assert [row["id"] for row in news["rows"] if row["event"] == "test"] == [ALICE, BOB]
         assert len(news["rows"]) == 2 + EVENTS_MAX, "old merges are nobody's news"
-        append(directories[1], [{"time": 3.0, "event": "test", "id": BOB, "name": "bob", "metrics": {"accuracy": 0.6}}])
+        append(
+            directories[1],
+            [
+                {
+                    "time": 3.0,
+                    "event": "test",
+                    "id": BOB,
+                    "name": "bob",
+                    "metrics": {"accuracy": 0.6},
+                }
+            ],
+        )
         await nodes.look()
-        assert [row["metrics"] for row in json.loads(nodes.feed.since(place)[1])["rows"]] == [{"accuracy": 0.6}]
+        assert [row["metrics"] for row in json.loads(nodes.feed.since(place)[1])["rows"]] == [
+            {"accuracy": 0.6}
+        ]
         asked.clear()
         await nodes.act({"do": "pause", "node": BOB})
         await nodes.act({"do": "resume"})
-        assert asked == [{"do": "pause", "of": BOB}, {"do": "resume", "of": ALICE}, {"do": "resume", "of": BOB}]
+        assert asked == [
+            {"do": "pause", "of": BOB},
+            {"do": "resume", "of": ALICE},
+            {"do": "resume", "of": BOB},
+        ]
         with pytest.raises(ConfigError, match="doesn't run on this machine"):
             await nodes.act({"do": "pause", "node": CAROL})
     await nodes.look()

@@ -1,4 +1,6 @@
-"""Who may see the page and act by it: addresses, tokens, and browsers that a foreign page has sent."""
+"""Who may see the page and act by it: addresses, tokens, and browsers that a foreign page has
+sent.
+"""
 
 from __future__ import annotations
 
@@ -67,4 +69,9 @@ def test_foreign_pages_get_nothing(headers: dict[str, str]) -> None:
 
 def test_the_page_itself_and_a_forwarded_port_get_all() -> None:
     for host in ("localhost:9000", "127.0.0.1:8642", "[::1]:8642"):
-        assert not refusal("/news", {"Host": host, "Origin": f"http://{host}", "Sec-Fetch-Site": "same-origin"}, HOST, TOKEN)
+        assert not refusal(
+            "/news",
+            {"Host": host, "Origin": f"http://{host}", "Sec-Fetch-Site": "same-origin"},
+            HOST,
+            TOKEN,
+        )

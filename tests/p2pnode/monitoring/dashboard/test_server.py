@@ -52,7 +52,8 @@ async def next_news(stream: aiohttp.StreamReader) -> Any:
 async def page(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Page]:
     monkeypatch.setattr(server, "LOOK_S", 0.02)
     film = Film({})
-    film.feed = Feed({"title": "a run"})  # which keeps the newest picture alone, as that of running nodes does
+    # Which keeps the newest picture alone, as that of running nodes does.
+    film.feed = Feed({"title": "a run"})
     connector = aiohttp.TCPConnector(limit=0)
     async with (
         Dashboard(film, Address("127.0.0.1", 0)) as dashboard,
@@ -65,7 +66,13 @@ async def page(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Page]:
 
 
 async def test_every_answer_forbids_foreign_pages_and_foreign_content(page: Page) -> None:
-    for path, status in (("/", 200), ("/main.js", 200), ("/../guard.py", 404), ("/news", 200), ("/do", 403)):
+    for path, status in (
+        ("/", 200),
+        ("/main.js", 200),
+        ("/../guard.py", 404),
+        ("/news", 200),
+        ("/do", 403),
+    ):
         async with page.client.get(page.root + path) as answer:
             assert answer.status == status, path
             policy = answer.headers["Content-Security-Policy"]
@@ -77,10 +84,20 @@ async def test_every_answer_forbids_foreign_pages_and_foreign_content(page: Page
 
 @pytest.mark.parametrize(
     ("accepted", "encoding"),
-    [("gzip, br", "gzip"), ("gzip;q=0.5", "gzip"), ("identity", None), ("gzip;q=0, br", None), ("", None)],
+    [
+        ("gzip, br", "gzip"),
+        ("gzip;q=0.5", "gzip"),
+        ("identity", None),
+        ("gzip;q=0, br", None),
+        ("", None),
+    ],
 )
-async def test_files_are_compressed_only_for_clients_that_accept_it(page: Page, accepted: str, encoding: str | None) -> None:
-    async with page.client.get(page.root + "/main.js", headers={"Accept-Encoding": accepted}) as answer:
+async def test_files_are_compressed_only_for_clients_that_accept_it(
+    page: Page, accepted: str, encoding: str | None
+) -> None:
+    async with page.client.get(
+        page.root + "/main.js", headers={"Accept-Encoding": accepted}
+    ) as answer:
         assert answer.headers.get("Content-Encoding") == encoding
         assert await answer.read() == files()["/main.js"][1]
 
@@ -94,7 +111,11 @@ def test_the_page_needs_nothing_from_elsewhere() -> None:
 async def test_news_come_as_they_happen(page: Page) -> None:
     page.film.feed.show({"at": 1})
     stream = await page.read()
-    assert await next_news(stream) == {"about": {"title": "a run"}, "scenes": [{"at": 1}], "rows": []}
+    assert await next_news(stream) == {
+        "about": {"title": "a run"},
+        "scenes": [{"at": 1}],
+        "rows": [],
+    }
     page.film.feed.show({"at": 2})
     assert (await next_news(stream))["scenes"] == [{"at": 2}]
 
@@ -104,7 +125,10 @@ async def test_who_asks_wrongly_is_told_why(page: Page) -> None:
         async with page.client.post(f"{page.root}/do", data=body, headers=headers) as answer:
             return answer.status, (await answer.json())["error"]
 
-    assert await do('{"do": "pause"}') == (403, "open the whole address that the terminal has printed, with what is behind the #")
+    assert await do('{"do": "pause"}') == (
+        403,
+        "open the whole address that the terminal has printed, with what is behind the #",
+    )
     assert (await do('{"do": "stop"}', **page.key))[0] == 400
     assert (await do("x" * 100_000, **page.key))[0] == 413
     assert await do('{"do": "pause"}', **page.key) == (409, "simulated nodes take no orders")
@@ -124,7 +148,9 @@ async def test_a_slow_reader_loses_pictures_and_holds_nobody_up(page: Page) -> N
         if at % 30 == 0:
             while (await next_news(stream))["scenes"][-1]["at"] < at:
                 pass
-    waiting = [connection.transport.get_write_buffer_size() for connection in page.dashboard._readers]
+    waiting = [
+        connection.transport.get_write_buffer_size() for connection in page.dashboard._readers
+    ]
     assert len(waiting) == 2
     assert sum(waiting) < 1_000_000
     writer.close()
@@ -162,7 +188,10 @@ async def test_nobody_is_asked_while_nobody_watches(monkeypatch: pytest.MonkeyPa
             nonlocal looks
             looks += 1
 
-    async with Dashboard(Counting({}), Address("127.0.0.1", 0)) as dashboard, aiohttp.ClientSession() as client:
+    async with (
+        Dashboard(Counting({}), Address("127.0.0.1", 0)) as dashboard,
+        aiohttp.ClientSession() as client,
+    ):
         root = dashboard.url.partition("#")[0]
         async with client.get(root) as answer:
             assert answer.status == 200
@@ -182,7 +211,13 @@ def test_a_page_beside_a_busy_program_and_an_address_in_use() -> None:
 
     with beside(Address("127.0.0.1", 0)) as dashboard:
         port = urlsplit(dashboard.url).port
-        with pytest.raises(ConfigError, match="nothing can be served"), beside(Address("203.0.113.1")):
+        with (
+            pytest.raises(ConfigError, match="nothing can be served"),
+            beside(Address("203.0.113.1")),
+        ):
             pass
-        with pytest.raises(ConfigError, match="nothing can be served"), beside(Address("127.0.0.1", port)):
+        with (
+            pytest.raises(ConfigError, match="nothing can be served"),
+            beside(Address("127.0.0.1", port)),
+        ):
             pass

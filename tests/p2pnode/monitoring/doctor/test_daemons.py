@@ -1,6 +1,8 @@
-"""The doctor and real daemons: a healthy pair, a daemon that hangs or fails, and machines that lack something.
+"""The doctor and real daemons: a healthy pair, a daemon that hangs or fails, and machines that lack
+something.
 
-What needs another network, or none, runs in a network namespace of its own. Nothing leaves this machine.
+What needs another network, or none, runs in a network namespace of its own. Nothing leaves this
+machine.
 """
 
 from __future__ import annotations
@@ -28,10 +30,11 @@ from tests.support.processes import P2PNODE, P2PNODE_PLAIN, ROOT, environment
 from tests.support.waiting import wait_for
 
 QUIET = ("--listen", "/ip4/127.0.0.1/tcp/0", "--set", "mdns=false")
-SMALL = ("--set", "trainer=plain", "--set", "cycle_s=0.1", "--set", "evaluate_every_s=0.5")  # nothing here is about learning
+# Nothing here is about learning.
+SMALL = ("--set", "trainer=plain", "--set", "cycle_s=0.1", "--set", "evaluate_every_s=0.5")
 
 
-# --- a machine without a network, a small disk, a firewall ----------------------------------------------------------------
+# --- a machine without a network, a small disk, a firewall ----------------------------------------
 
 BOX = """
 ip link set lo up
@@ -50,19 +53,35 @@ Boxed = tuple[list[dict[str, str]], bool]
 
 @pytest.fixture(scope="module")
 def boxed(tmp_path_factory: pytest.TempPathFactory) -> Boxed:
-    """The findings in a namespace that has loopback and nothing else, and whether a packet filter could be set up there."""
+    """The findings in a namespace that has loopback and nothing else, and whether a packet filter
+    could be set up there.
+    """
     unshare = ["unshare", "--user", "--map-root-user", "--mount", "--net"]
-    if not shutil.which("unshare") or subprocess.run([*unshare, "ip", "link"], capture_output=True, check=False).returncode:
+    if (
+        not shutil.which("unshare")
+        or subprocess.run([*unshare, "ip", "link"], capture_output=True, check=False).returncode
+    ):
         pytest.skip("no rights to make namespaces")
-    addresses = ("/dns4/nobody.example/tcp/4001", "/ip4/192.0.2.1/tcp/4001", "/ip4/127.0.0.1/tcp/4001")
+    addresses = (
+        "/dns4/nobody.example/tcp/4001",
+        "/ip4/192.0.2.1/tcp/4001",
+        "/ip4/127.0.0.1/tcp/4001",
+    )
     script = BOX.format(
-        directory=tmp_path_factory.mktemp("box"), python=sys.executable, doctor=" ".join([*P2PNODE, "doctor"]),
+        directory=tmp_path_factory.mktemp("box"),
+        python=sys.executable,
+        doctor=" ".join([*P2PNODE, "doctor"]),
         addresses=" ".join(f"{address}/p2p/{NOBODY}" for address in addresses),
-    )  # fmt: skip
+    )
     done = subprocess.run(
-        [*unshare, "sh", "-c", script], cwd=ROOT, env=environment(P2PNODE_MDNS="true"), capture_output=True, text=True,
-        timeout=90, check=False,
-    )  # fmt: skip
+        [*unshare, "sh", "-c", script],
+        cwd=ROOT,
+        env=environment(P2PNODE_MDNS="true"),
+        capture_output=True,
+        text=True,
+        timeout=90,
+        check=False,
+    )
     lines = done.stdout.splitlines()
     assert lines, done.stderr
     return json.loads(lines[0])["findings"], lines[-1] == "firewall"
@@ -83,7 +102,9 @@ def boxed_finding(boxed: Boxed, id: str, about: str = "") -> dict[str, str]:
         ("reach", "", "warn", "it listens on loopback"),
     ],
 )
-def test_a_machine_without_a_network(boxed: Boxed, id: str, about: str, level: str, words: str) -> None:
+def test_a_machine_without_a_network(
+    boxed: Boxed, id: str, about: str, level: str, words: str
+) -> None:
     finding = boxed_finding(boxed, id, about)
     assert finding["level"] == level
     assert words in finding["text"]
@@ -94,11 +115,13 @@ def test_a_firewall_that_drops(boxed: Boxed) -> None:
     if not boxed[1]:
         pytest.skip("no packet filter (nft) can be set up here")
     finding = boxed_finding(boxed, "peer", "127.0.0.1")
-    assert (finding["level"], "firewall on the way drops" in finding["text"]) == ("fail", True), finding
+    assert (finding["level"], "firewall on the way drops" in finding["text"]) == ("fail", True), (
+        finding
+    )
     assert "port 4001" in finding["next"]
 
 
-# --- daemons --------------------------------------------------------------------------------------------------------------
+# --- daemons --------------------------------------------------------------------------------------
 
 
 @contextlib.contextmanager
@@ -108,8 +131,13 @@ def daemon(directory: Path, *flags: str) -> Iterator[None]:
     with log.open("w") as file:
         process = subprocess.Popen(
             [*P2PNODE_PLAIN, "run", "--data-dir", str(directory), *QUIET, *SMALL, *flags, "--json"],
-            cwd=ROOT, env=environment(), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=file, text=True,
-        )  # fmt: skip
+            cwd=ROOT,
+            env=environment(),
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=file,
+            text=True,
+        )
     try:
         assert process.stdout is not None
         assert process.stdout.readline(), log.read_text()
@@ -152,7 +180,9 @@ def test_a_healthy_node_is_left_in_peace(pair: tuple[Path, str]) -> None:
 
 
 @pytest.mark.long
-def test_a_newcomer_with_an_invitation_would_come_in(pair: tuple[Path, str], tmp_path: Path) -> None:
+def test_a_newcomer_with_an_invitation_would_come_in(
+    pair: tuple[Path, str], tmp_path: Path
+) -> None:
     done = command("doctor", pair[1], "--data-dir", tmp_path / "new", P2PNODE_MDNS="false")
     assert done.returncode == 0, done.stdout
     assert "same swarm, same protocol" in done.stdout
@@ -167,7 +197,11 @@ def test_a_running_daemon_walks_to_whom_it_was_told(pair: tuple[Path, str]) -> N
     address = f"/ip4/127.0.0.1/tcp/1/p2p/{NOBODY}"
     ask(bob, {"do": "join", "address": address})
     done = command("doctor", "--data-dir", bob, "--json", P2PNODE_MDNS="false")
-    told = {one["about"]: one["text"] for one in json.loads(done.stdout)["findings"] if one["id"] == "peer"}
+    told = {
+        one["about"]: one["text"]
+        for one in json.loads(done.stdout)["findings"]
+        if one["id"] == "peer"
+    }
     assert done.returncode == 1
     assert len(told) == 2, "alice and the new one"
     assert "nothing listens on its port 1" in told[address]
@@ -203,22 +237,32 @@ def test_another_swarm_is_named_on_both_sides(tmp_path: Path) -> None:
 def test_a_trainer_that_was_killed(pair: tuple[Path, str]) -> None:
     bob, _ = pair
     os.kill(ask(bob, {"do": "status"})["trainer"]["pid"], signal.SIGKILL)
-    wait_for(lambda: ask(bob, {"do": "status"})["trainer"]["restarts"] > 0, "another training process")
+    wait_for(
+        lambda: ask(bob, {"do": "status"})["trainer"]["restarts"] > 0, "another training process"
+    )
     done = command("doctor", "--data-dir", bob, "--json", P2PNODE_MDNS="false")
     finding = next(one for one in json.loads(done.stdout)["findings"] if one["id"] == "trainer")
     assert (finding["level"], "was restarted 1 times" in finding["text"]) == ("warn", True), finding
 
 
 def test_what_a_daemon_says_of_its_parts() -> None:
-    """The state of a trainer that always fails is what `test_node.py` sees; making one here would take a minute."""
+    """The state of a trainer that always fails is what `test_node.py` sees; making one here would
+    take a minute.
+    """
     status = {
-        "trainer": {"state": "failing: RuntimeError: never", "restarts": 4}, "store": {"state": "failing: disk full"},
-        "peers": 0, "uptime_s": 100.0, "faults": {"forged offer": 2}, "errors": 1, "harmful": ["12D3KooWodd"],
-        "discovery": [{"source": "mdns", "error": "OSError: no route"}], "budget": {"state": "spent", "until": "midnight"},
+        "trainer": {"state": "failing: RuntimeError: never", "restarts": 4},
+        "store": {"state": "failing: disk full"},
+        "peers": 0,
+        "uptime_s": 100.0,
+        "faults": {"forged offer": 2},
+        "errors": 1,
+        "harmful": ["12D3KooWodd"],
+        "discovery": [{"source": "mdns", "error": "OSError: no route"}],
+        "budget": {"state": "spent", "until": "midnight"},
         "active": {"hours": "08:00-18:00", "resting": True, "until": "08:00"},
         "ledger": {"held_back": "others are slower", "diverged": 2, "forked": ["12D3KooWliar"]},
         "nat": {"reachability": "private", "relays": [], "mapping": "differs", "helpers": []},
-    }  # fmt: skip
+    }
     findings = list(check_running(status))
     says(named(findings, "trainer"), Level.FAIL, "fails again and again", "never")
     says(named(findings, "storage"), Level.FAIL, "the node's state can't be written", "disk full")
@@ -240,11 +284,28 @@ def test_what_a_daemon_says_of_its_parts() -> None:
     behind, symmetric = (one for one in findings if one.id == "nat")
     says(behind, Level.WARN, "blocks dials to this node")
     says(symmetric, Level.WARN, "symmetric NAT")
-    relayed = next(check_nat({"nat": {"reachability": "private", "relays": ["/ip4/192.0.2.1/tcp/1/p2p/x/p2p-circuit"]}}))
+    relayed = next(
+        check_nat(
+            {
+                "nat": {
+                    "reachability": "private",
+                    "relays": ["/ip4/192.0.2.1/tcp/1/p2p/x/p2p-circuit"],
+                }
+            }
+        )
+    )
     says(relayed, Level.OK, "through 1 relay")
     says(next(check_nat({"nat": {"reachability": "public"}})), Level.OK, "peers can dial this node")
     assert next(check_nat({})).level is Level.UNKNOWN
     silent = list(check_nat({"nat": {"upnp": {"address": None, "state": "no router answers"}}}))
     says(named(silent, "upnp"), Level.WARN, "no router answers")
-    mapped = list(check_nat({"nat": {"upnp": {"address": "/ip4/8.8.8.8/tcp/4001", "state": "/ip4/8.8.8.8/tcp/4001"}}}))
+    mapped = list(
+        check_nat(
+            {
+                "nat": {
+                    "upnp": {"address": "/ip4/8.8.8.8/tcp/4001", "state": "/ip4/8.8.8.8/tcp/4001"}
+                }
+            }
+        )
+    )
     says(named(mapped, "upnp"), Level.OK, "/ip4/8.8.8.8/tcp/4001")

@@ -1,7 +1,7 @@
 """The doctor and whoever answers at an address: each is named for what it is.
 
-Peers here are real libp2p transports that say what a node of another swarm, schema or version would; servers of other kinds are
-real too. Nothing leaves this machine.
+Peers here are real libp2p transports that say what a node of another swarm, schema or version
+would; servers of other kinds are real too. Nothing leaves this machine.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ from tests.support.doctor import (
 
 OTHER = Identity(OTHER_SEED)
 
-# --- peers and other servers --------------------------------------------------------------------------------------------
+# --- peers and other servers ----------------------------------------------------------------------
 
 
 @contextlib.asynccontextmanager
@@ -69,7 +69,9 @@ async def open_neighbors() -> AsyncIterator[dict[str, str]]:
             "another schema": await enter(member(hello(schema=b"t" * 16))),
             "another encoding": await enter(member(hello(schema=with_encoding(SCHEMA, "bf16")))),
             "another version": await enter(member(bytes([VERSION + 1]) + hello()[1:])),
-            "goodbye": await enter(member(encode_message(Bye(Goodbye.VIEW_FULL, "too many links")))),
+            "goodbye": await enter(
+                member(encode_message(Bye(Goodbye.VIEW_FULL, "too many links")))
+            ),
             "invited": await enter(member(hello(), gate_of(keyring.found(OTHER, "meadow")))),
             "web": stack.enter_context(web_server()),
             "ssh": await enter(server(b"SSH-2.0-OpenSSH_9.2\r\n", close=False)),
@@ -84,7 +86,9 @@ async def open_neighbors() -> AsyncIterator[dict[str, str]]:
 
 @pytest.fixture(scope="module")
 def seen(tmp_path_factory: pytest.TempPathFactory) -> tuple[list[Finding], dict[str, str], float]:
-    """One examination of all of them at once: the findings, who was where, and the seconds it took."""
+    """One examination of all of them at once: the findings, who was where, and the seconds it
+    took.
+    """
 
     async def look() -> tuple[list[Finding], dict[str, str], float]:
         directory = directory_of(tmp_path_factory.mktemp("open"))
@@ -104,7 +108,11 @@ def seen(tmp_path_factory: pytest.TempPathFactory) -> tuple[list[Finding], dict[
         ("another swarm", Level.FAIL, ["belongs to another swarm than 'garden'"]),
         ("another schema", Level.FAIL, ["another schema", b"t".hex() * 4, b"s".hex() * 4]),
         ("another encoding", Level.FAIL, ["another way", "'bf16' (ours is 'plain')"]),
-        ("another version", Level.FAIL, ["another version of the protocol", f"{VERSION + 1} (ours is {VERSION})"]),
+        (
+            "another version",
+            Level.FAIL,
+            ["another version of the protocol", f"{VERSION + 1} (ours is {VERSION})"],
+        ),
         ("goodbye", Level.WARN, ["says goodbye", "too many links"]),
         ("invited", Level.FAIL, ["libp2p node", "doesn't speak our swarm 'garden'"]),
         ("web", Level.FAIL, ["a web server (HTTP)"]),
@@ -140,7 +148,8 @@ async def test_the_other_side_hears_of_the_mismatch_too(tmp_path: Path) -> None:
 
 def gate_of(ring: keyring.Keyring) -> Callable[[Identity], Gate]:
     def made(identity: Identity) -> Gate:
-        records = [(RecordKind.ADMISSION, creating(identity, ring.created))]  # of no use but to the creator
+        # Of no use but to the creator.
+        records = [(RecordKind.ADMISSION, creating(identity, ring.created))]
         return Access(identity, ring, Roster(ring.swarm_id, records))
 
     return made
@@ -165,9 +174,19 @@ async def test_whoever_does_not_let_us_in_is_named(tmp_path: Path) -> None:
         careless = await enter(member(hello(), lambda peer: Careless(ring.tag)))
         elsewhere = await enter(member(hello(), gate_of(keyring.found(OTHER, SWARM))))
         in_the_open = await enter(member(hello()))
-        findings = await examine(directory, config_of(directory), [member_of, after_a_ban, careless, elsewhere, in_the_open])
+        findings = await examine(
+            directory,
+            config_of(directory),
+            [member_of, after_a_ban, careless, elsewhere, in_the_open],
+        )
     says(named(findings, "peer", member_of), Level.OK, "same swarm")
-    says(named(findings, "peer", after_a_ban), Level.FAIL, "belongs to our swarm, but refuses this node", "revoked", "banned")
+    says(
+        named(findings, "peer", after_a_ban),
+        Level.FAIL,
+        "belongs to our swarm, but refuses this node",
+        "revoked",
+        "banned",
+    )
     says(named(findings, "peer", careless), Level.FAIL, "can't prove that it belongs to our swarm")
     says(named(findings, "peer", elsewhere), Level.FAIL, "belongs to another")
     says(named(findings, "peer", in_the_open), Level.FAIL, "open swarm, and ours is invited")
@@ -176,8 +195,13 @@ async def test_whoever_does_not_let_us_in_is_named(tmp_path: Path) -> None:
 async def test_a_peer_whose_clock_is_ahead(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     directory = directory_of(tmp_path)
     async with member(hello()) as address:
-        says(named(await examine(directory, config_of(directory), [address]), "clock", address), Level.OK, "agrees")
-    monkeypatch.setattr(peer_record, "_last_timestamp", time.time_ns() + 7200 * 10**9)  # records are numbered upwards from here
+        says(
+            named(await examine(directory, config_of(directory), [address]), "clock", address),
+            Level.OK,
+            "agrees",
+        )
+    # Records are numbered upwards from here.
+    monkeypatch.setattr(peer_record, "_last_timestamp", time.time_ns() + 7200 * 10**9)
     async with member(hello()) as address:
         findings = await examine(directory, config_of(directory), [address])
     says(named(findings, "clock", address), Level.WARN, "at least 120 minutes ahead")
@@ -188,29 +212,44 @@ async def test_relays_and_whom_they_lead_to(tmp_path: Path) -> None:
     directory = directory_of(tmp_path)
     async with contextlib.AsyncExitStack() as stack:
         relay = await stack.enter_async_context(member(hello("meadow"), relay=True))
-        hidden = await stack.enter_async_context(member(hello(), via=(relay,), announce=("/ip4/127.0.0.1/tcp/1",)))
+        hidden = await stack.enter_async_context(
+            member(hello(), via=(relay,), announce=("/ip4/127.0.0.1/tcp/1",))
+        )
         plain = await stack.enter_async_context(member(hello()))
         nobody = f"{relay}/p2p-circuit/p2p/{NOBODY}"
         no_relay = f"{plain}/p2p-circuit/p2p/{NOBODY}"
         assert CIRCUIT in hidden
-        findings = await examine(directory, config_of(directory, via=(relay, plain)), [hidden, nobody, no_relay])
+        findings = await examine(
+            directory, config_of(directory, via=(relay, plain)), [hidden, nobody, no_relay]
+        )
     says(named(findings, "helper", relay), Level.OK, "serves as a relay")
     says(named(findings, "helper", plain), Level.FAIL, "doesn't serve as a relay")
     says(named(findings, "peer", hidden), Level.OK, "at the far end of the relay", "same swarm")
     says(named(findings, "peer", nobody), Level.FAIL, "opens no circuit", "no way to that peer")
-    says(named(findings, "peer", no_relay), Level.FAIL, "opens no circuit", "doesn't serve as a relay")
+    says(
+        named(findings, "peer", no_relay),
+        Level.FAIL,
+        "opens no circuit",
+        "doesn't serve as a relay",
+    )
 
 
-# --- invitations --------------------------------------------------------------------------------------------------------
+# --- invitations ----------------------------------------------------------------------------------
 
 
 def invitation_to(swarm: str, expires_in_s: float = 3600.0) -> str:
-    return encode(keyring.found(OTHER, swarm).invite(OTHER, ("/ip4/127.0.0.1/tcp/1",), int(time.time() + expires_in_s)))
+    return encode(
+        keyring.found(OTHER, swarm).invite(
+            OTHER, ("/ip4/127.0.0.1/tcp/1",), int(time.time() + expires_in_s)
+        )
+    )
 
 
 async def test_an_invitation_that_has_expired(tmp_path: Path) -> None:
     directory = directory_of(tmp_path)
-    finding = named(await examine(directory, config_of(directory), [invitation_to(SWARM, -3600)]), "invitation")
+    finding = named(
+        await examine(directory, config_of(directory), [invitation_to(SWARM, -3600)]), "invitation"
+    )
     says(finding, Level.FAIL, "'garden' expired on 20", "the clock here says 20")
     assert "p2pnode invite" in finding.next
 
@@ -229,8 +268,12 @@ async def test_an_invitation_that_is_damaged(tmp_path: Path) -> None:
 async def test_an_invitation_to_another_swarm_than_the_directories(tmp_path: Path) -> None:
     directory = directory_of(tmp_path)
     keyring.save(directory, replace(keyring.found(OTHER, SWARM), created=b""))
-    finding = named(await examine(directory, config_of(directory), [invitation_to("meadow")]), "invitation")
-    says(finding, Level.FAIL, "'meadow'", "another swarm than the one this node belongs to, 'garden'")
+    finding = named(
+        await examine(directory, config_of(directory), [invitation_to("meadow")]), "invitation"
+    )
+    says(
+        finding, Level.FAIL, "'meadow'", "another swarm than the one this node belongs to, 'garden'"
+    )
 
 
 async def test_a_good_invitation_leads_to_its_maker(tmp_path: Path) -> None:

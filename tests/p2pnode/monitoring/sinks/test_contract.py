@@ -1,4 +1,7 @@
-"""What every metric sink must do, whatever it writes to. Runs for each name in `SINKS`; what one needs and lacks skips it."""
+"""What every metric sink must do, whatever it writes to.
+
+Runs for each name in `SINKS`; what one needs and lacks skips it.
+"""
 
 from __future__ import annotations
 
@@ -14,8 +17,10 @@ from tests.support.nodes import make as make
 from tests.support.nodes import network as network
 from tests.support.waiting import until
 
-FREE_PLACES = {"prometheus": "127.0.0.1:0"}  # targets for tests, where the usual one may be taken; the others take theirs
-EARLY = {"steps": 0, "peers": 0, "bytes_sent": 12}  # before the first test of the model there are no losses
+# Targets for tests, where the usual one may be taken; the others take theirs.
+FREE_PLACES = {"prometheus": "127.0.0.1:0"}
+# Before the first test of the model there are no losses.
+EARLY = {"steps": 0, "peers": 0, "bytes_sent": 12}
 LATER = {**EARLY, "steps": 20, "train_loss": 1.25, "test_accuracy": 0.5, "uptime_s": 3.5}
 
 each_sink = pytest.mark.parametrize("name", SINKS)
@@ -36,7 +41,9 @@ def opened(tmp_path: Path) -> Callable[[str], MetricSink]:
 
 
 @each_sink
-def test_it_takes_whatever_is_known_and_can_be_opened_again(opened: Callable[[str], MetricSink], name: str) -> None:
+def test_it_takes_whatever_is_known_and_can_be_opened_again(
+    opened: Callable[[str], MetricSink], name: str
+) -> None:
     for _ in range(2):
         sink = opened(name)
         sink.record(EARLY)
@@ -46,7 +53,9 @@ def test_it_takes_whatever_is_known_and_can_be_opened_again(opened: Callable[[st
 
 
 @each_sink
-async def test_a_node_records_with_it(make: Callable[..., Node], opened: Callable[[str], MetricSink], name: str) -> None:
+async def test_a_node_records_with_it(
+    make: Callable[..., Node], opened: Callable[[str], MetricSink], name: str
+) -> None:
     opened(name).close()
     setting = f"{name}:{FREE_PLACES[name]}" if name in FREE_PLACES else name
     async with make("alice", metrics=[setting]) as node:

@@ -1,4 +1,6 @@
-"""The server of /metrics, asked over real sockets by clients that want something else than metrics."""
+"""The server of /metrics, asked over real sockets by clients that want something else than
+metrics.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +31,9 @@ def serve(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> Iterator[Serve]:
     with ExitStack() as stack:
 
         def at(host: str) -> int:
-            sink = Prometheus(NodeInfo("alice", "12D3KooWAlice", "greenhouse", tmp_path), f"{host}:0")
+            sink = Prometheus(
+                NodeInfo("alice", "12D3KooWAlice", "greenhouse", tmp_path), f"{host}:0"
+            )
             stack.callback(sink.close)
             sink.record({"steps": 3})
             return int(re.findall(r":(\d+)/metrics", caplog.text)[-1])
@@ -47,12 +51,17 @@ def ask(port: int, name: str = "127.0.0.1", accept: str = "*/*") -> tuple[int, s
     return answer.status, text
 
 
-def test_idle_and_slow_clients_cost_no_thread_and_are_let_go(serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_idle_and_slow_clients_cost_no_thread_and_are_let_go(
+    serve: Serve, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(web, "REQUEST_S_MAX", 0.3)
     port = serve("127.0.0.1")
     threads = threading.active_count()
     with ExitStack() as stack:
-        held = [stack.enter_context(socket.create_connection(("127.0.0.1", port), COME_S)) for _ in range(web.CONNECTIONS_MAX)]
+        held = [
+            stack.enter_context(socket.create_connection(("127.0.0.1", port), COME_S))
+            for _ in range(web.CONNECTIONS_MAX)
+        ]
         for slow in held[::2]:
             slow.sendall(b"GET /metrics HTTP/1.1\r\nHost: 127.0.0.1\r\nX-Slow: ")
         one_too_many = stack.enter_context(socket.create_connection(("127.0.0.1", port), COME_S))
@@ -66,15 +75,30 @@ def test_idle_and_slow_clients_cost_no_thread_and_are_let_go(serve: Serve, monke
 
 def test_a_foreign_page_reads_nothing_on_loopback(serve: Serve) -> None:
     port = serve("127.0.0.1")
-    assert [ask(port, name)[0] for name in ("evil.example", f"evil.example:{port}", "")] == [403, 403, 403]
-    assert [ask(port, name)[0] for name in ("localhost", f"127.0.0.1:{port}", f"[::1]:{port}")] == [200, 200, 200]
-    assert ask(serve("0.0.0.0"), "greenhouse.example")[0] == 200, "elsewhere Prometheus may ask by any name"
+    assert [ask(port, name)[0] for name in ("evil.example", f"evil.example:{port}", "")] == [
+        403,
+        403,
+        403,
+    ]
+    assert [ask(port, name)[0] for name in ("localhost", f"127.0.0.1:{port}", f"[::1]:{port}")] == [
+        200,
+        200,
+        200,
+    ]
+    assert ask(serve("0.0.0.0"), "greenhouse.example")[0] == 200, (
+        "elsewhere Prometheus may ask by any name"
+    )
 
 
 def test_a_long_list_of_formats_is_refused_unread(serve: Serve) -> None:
-    """`prometheus_client` parses each format that a request accepts: 38,000 of them took 12 to 28 ms."""
+    """`prometheus_client` parses each format that a request accepts: 38,000 of them took 12 to 28
+    ms.
+    """
     port = serve("127.0.0.1")
-    offers = "application/openmetrics-text;version=1.0.0;escaping=allow-utf-8;q=0.6," * 6 + "*/*;q=0.1"  # as long as Prometheus'
+    # As long as Prometheus'.
+    offers = (
+        "application/openmetrics-text;version=1.0.0;escaping=allow-utf-8;q=0.6," * 6 + "*/*;q=0.1"
+    )
     assert ask(port, accept=offers)[1].endswith("# EOF\n"), "the format that was asked for"
     assert ask(port, accept="a/b;q=1," * 1000)[0] == 431
 
@@ -82,7 +106,9 @@ def test_a_long_list_of_formats_is_refused_unread(serve: Serve) -> None:
 HEAD = b"GET /metrics HTTP/1.1\r\nHost: 127.0.0.1\r\n"
 
 
-def test_no_malformed_request_writes_to_the_log(serve: Serve, caplog: pytest.LogCaptureFixture) -> None:
+def test_no_malformed_request_writes_to_the_log(
+    serve: Serve, caplog: pytest.LogCaptureFixture
+) -> None:
     """Each wrote a traceback, 800 bytes for 50."""
     port = serve("127.0.0.1")
     before = len(caplog.records)
@@ -94,13 +120,23 @@ def test_no_malformed_request_writes_to_the_log(serve: Serve, caplog: pytest.Log
         b"CONNECT : HTTP/1.1",
     )
     chunked = HEAD + b"Transfer-Encoding: chunked\r\n\r\nzz\r\n"
-    for request in (HEAD + HEAD, HEAD + b"Host: b\r\n\r\n", HEAD + b"Content-Length: -1\r\n\r\n", chunked,
-                    *(line + b"\r\nHost: 127.0.0.1\r\n\r\n" for line in lines)):  # fmt: skip
-        with socket.create_connection(("127.0.0.1", port), COME_S) as client, suppress(ConnectionError):
+    for request in (
+        HEAD + HEAD,
+        HEAD + b"Host: b\r\n\r\n",
+        HEAD + b"Content-Length: -1\r\n\r\n",
+        chunked,
+        *(line + b"\r\nHost: 127.0.0.1\r\n\r\n" for line in lines),
+    ):
+        with (
+            socket.create_connection(("127.0.0.1", port), COME_S) as client,
+            suppress(ConnectionError),
+        ):
             client.sendall(request)
             while client.recv(4096):
                 pass
-    assert [record.getMessage() for record in caplog.records[before:] if record.levelno > logging.DEBUG] == []
+    assert [
+        record.getMessage() for record in caplog.records[before:] if record.levelno > logging.DEBUG
+    ] == []
 
 
 @pytest.mark.parametrize(
@@ -113,7 +149,14 @@ def test_no_malformed_request_writes_to_the_log(serve: Serve, caplog: pytest.Log
         (HEAD + b"\r\n") * 10_000,
         HEAD.replace(b"metrics", b"x") * 10_000,
     ],
-    ids=["what is accepted", "headers", "a long header", "chunks", "many requests", "many wrong requests"],
+    ids=[
+        "what is accepted",
+        "headers",
+        "a long header",
+        "chunks",
+        "many requests",
+        "many wrong requests",
+    ],
 )
 def test_no_request_costs_more_than_20_ms(serve: Serve, request_bytes: bytes) -> None:
     port = serve("127.0.0.1")
@@ -122,7 +165,10 @@ def test_no_request_costs_more_than_20_ms(serve: Serve, request_bytes: bytes) ->
     costs = []
     for _ in range(6):  # the cheapest counts: a busy machine isn't the request's fault
         began = time.clock_gettime(clock)
-        with socket.create_connection(("127.0.0.1", port), COME_S) as client, suppress(ConnectionError):
+        with (
+            socket.create_connection(("127.0.0.1", port), COME_S) as client,
+            suppress(ConnectionError),
+        ):
             client.sendall(request_bytes)
             while client.recv(1 << 16):
                 pass

@@ -1,4 +1,6 @@
-"""Measurements reach files and monitors, and no sink can harm a node: it may fail, hang or be wrong."""
+"""Measurements reach files and monitors, and no sink can harm a node: it may fail, hang or be
+wrong.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +38,9 @@ def served(text: str) -> str:
         return answer.read().decode()
 
 
-async def test_a_node_serves_its_newest_numbers(make: Callable[..., Node], caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_node_serves_its_newest_numbers(
+    make: Callable[..., Node], caplog: pytest.LogCaptureFixture
+) -> None:
     caplog.set_level(logging.INFO, "p2pnode.integrations")
     async with make("alice", metrics=["prometheus:127.0.0.1:0"]) as node:
         await until(lambda: node.status()["metrics"][0]["recorded"] > 2)
@@ -51,9 +55,15 @@ async def test_a_node_serves_its_newest_numbers(make: Callable[..., Node], caplo
 
 
 def test_every_measurement_has_a_name_for_prometheus_and_grafana_asks_for_no_other() -> None:
-    measured = {field.name for field in fields(NodeReport)} | {"merges_refused", "errors", "trainer_restarts"}
+    measured = {field.name for field in fields(NodeReport)} | {
+        "merges_refused",
+        "errors",
+        "trainer_restarts",
+    }
     assert COUNTERS.keys() | GAUGES.keys() == measured
-    named = {f"p2pnode_{name}_total" for name, _ in COUNTERS.values()} | {f"p2pnode_{name}" for name, _ in GAUGES.values()}
+    named = {f"p2pnode_{name}_total" for name, _ in COUNTERS.values()} | {
+        f"p2pnode_{name}" for name, _ in GAUGES.values()
+    }
     asked = set(re.findall(r"p2pnode_\w+", (ROOT / "docs" / "grafana.json").read_text("utf-8")))
     assert asked - {"p2pnode_node_info"} <= named
     assert len(asked) > 10
@@ -112,7 +122,9 @@ def moody(monkeypatch: pytest.MonkeyPatch) -> Callable[[Callable[[Measurements],
 
 
 async def test_a_sink_that_fails_is_told_of_once_and_used_again(
-    info: NodeInfo, moody: Callable[[Callable[[Measurements], None]], None], caplog: pytest.LogCaptureFixture
+    info: NodeInfo,
+    moody: Callable[[Callable[[Measurements], None]], None],
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     calls: list[Measurements] = []
 
@@ -130,17 +142,24 @@ async def test_a_sink_that_fails_is_told_of_once_and_used_again(
         await until(lambda count=count: len(calls) == count)
     assert metrics.status()[0]["error"] == "OSError: no route to the tracker"
     metrics.model_tested()
-    await until(lambda: metrics.status()[0] == {"sink": "moody", "recorded": 1, "dropped": 0, "error": None})
+    await until(
+        lambda: metrics.status()[0] == {"sink": "moody", "recorded": 1, "dropped": 0, "error": None}
+    )
     running.cancel()
     await metrics.stop()
     assert [record.message for record in caplog.records if "moody" in record.message] == [
-        "metrics: 'moody' fails (OSError: no route to the tracker); it is tried again with the next measurements"
+        (
+            "metrics: 'moody' fails (OSError: no route to the tracker); it is tried again with "
+            "the next measurements"
+        )
     ]
     assert len(Kept.taken) == 4, "the other goes on"
 
 
 async def test_a_sink_that_hangs_holds_up_nobody(
-    info: NodeInfo, moody: Callable[[Callable[[Measurements], None]], None], monkeypatch: pytest.MonkeyPatch
+    info: NodeInfo,
+    moody: Callable[[Callable[[Measurements], None]], None],
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(sinks, "BUSY_S_MAX", 0.05)
     monkeypatch.setattr(sinks, "PAUSE_S_MAX", 0.005)
@@ -158,7 +177,9 @@ async def test_a_sink_that_hangs_holds_up_nobody(
     let_go.set()
 
 
-def test_a_taken_port_is_told_and_tried_again(info: NodeInfo, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_taken_port_is_told_and_tried_again(
+    info: NodeInfo, caplog: pytest.LogCaptureFixture
+) -> None:
     caplog.set_level(logging.INFO, "p2pnode.integrations")
     first = Prometheus(info, "127.0.0.1:0")
     port = re.findall(r":(\d+)/metrics", caplog.text)[0]

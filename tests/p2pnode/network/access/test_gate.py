@@ -1,4 +1,6 @@
-"""Who may come in, decided without a network: two gates talk to each other, or to somebody who makes things up."""
+"""Who may come in, decided without a network: two gates talk to each other, or to somebody who
+makes things up.
+"""
 
 from __future__ import annotations
 
@@ -52,10 +54,16 @@ def clock() -> Clock:
     return Clock()
 
 
-# --- what their cores do ------------------------------------------------------------------------------------------------
+# --- what their cores do --------------------------------------------------------------------------
 
 
-def gate(identity: Identity, ring: Keyring, clock: Callable[[], float], roster: Roster | None = None, **more: Any) -> Access:
+def gate(
+    identity: Identity,
+    ring: Keyring,
+    clock: Callable[[], float],
+    roster: Roster | None = None,
+    **more: Any,
+) -> Access:
     """The gate of a node whose core signs who has come in."""
     records = [(RecordKind.ADMISSION, creating(identity, ring.created))] if ring.created else []
     made = Access(identity, ring, roster or Roster(ring.swarm_id, records), clock=clock, **more)
@@ -95,7 +103,9 @@ def creator(clock: Callable[[], float]) -> Access:
     return gate(identity, found(identity, "greenhouse"), clock)
 
 
-def with_invitation(one: Invitation, clock: Callable[[], float], identity: Identity | None = None) -> Access:
+def with_invitation(
+    one: Invitation, clock: Callable[[], float], identity: Identity | None = None
+) -> Access:
     """Somebody who hasn't used this invitation yet."""
     return gate(identity or somebody(), Keyring(one.swarm, one.swarm_id, (), one), clock)
 
@@ -107,7 +117,9 @@ def invited(by: Access, clock: Clock, seconds: int = 3600, uses: int = 20) -> Ac
 
 def meet(dialer: Access, listener: Access) -> bool:
     """Whether a dial becomes a link, as a transport asks."""
-    if dialer.tag != listener.tag or not (dialer.allows(listener.peer) and listener.allows(dialer.peer)):
+    if dialer.tag != listener.tag or not (
+        dialer.allows(listener.peer) and listener.allows(dialer.peer)
+    ):
         return False
     credentials = dialer.credentials(listener.peer)
     answer = listener.verify(dialer.peer, credentials)
@@ -134,7 +146,7 @@ def newcomer_with_keys_of(member: Access) -> Access:
     return gate(somebody(), replace(member.keyring, created=b""), member._clock)
 
 
-# --- coming in ----------------------------------------------------------------------------------------------------------
+# --- coming in ------------------------------------------------------------------------------------
 
 
 def test_an_invitation_lets_in_and_gives_the_keys(clock: Clock) -> None:
@@ -145,7 +157,9 @@ def test_an_invitation_lets_in_and_gives_the_keys(clock: Clock) -> None:
     assert meet(bob, alice)
     assert bob.keyring.keys == alice.keyring.keys
     assert (bob.status, alice.is_alone) == (INVITED, False)
-    assert bob.unused_invitation is not None, "another may have to let it in, should Alice forget it"
+    assert bob.unused_invitation is not None, (
+        "another may have to let it in, should Alice forget it"
+    )
     tell(alice, bob)
     assert bob.keyring.invitation is bob.unused_invitation is None
     carol = invited(bob, clock)
@@ -172,7 +186,9 @@ def test_an_invitation_that_is_used_up_lets_nobody_in(clock: Clock) -> None:
     bob, carol, late = (with_invitation(one, clock) for _ in range(3))
     assert meet(bob, alice)
     tell(alice, bob)
-    assert meet(with_invitation(bob.keyring.invite(bob.identity, (), int(NOW) + 3600, 9), clock), bob), "its guests count, too"
+    assert meet(
+        with_invitation(bob.keyring.invite(bob.identity, (), int(NOW) + 3600, 9), clock), bob
+    ), "its guests count, too"
     tell(bob, alice, other)
     for member in (alice, bob, other):
         assert not meet(carol, member)
@@ -201,7 +217,12 @@ def test_an_expired_invitation_is_refused_and_so_is_one_with_another_date(clock:
 
 def test_an_allowed_peer_needs_the_name_of_who_lets_it_in_and_no_secret(clock: Clock) -> None:
     alice, carol = members(clock, 2)
-    ring = Keyring("greenhouse", alice.keyring.swarm_id, (), Invitation("greenhouse", alice.keyring.swarm_id, alice.peer, (), 0))
+    ring = Keyring(
+        "greenhouse",
+        alice.keyring.swarm_id,
+        (),
+        Invitation("greenhouse", alice.keyring.swarm_id, alice.peer, (), 0),
+    )
     bob = gate(somebody(), ring, clock, named=[alice.peer])
     assert bob.status == WAITING
     assert not meet(bob, alice)
@@ -224,8 +245,12 @@ def test_another_swarm_and_nonsense_stay_out(clock: Clock) -> None:
     assert alice.tag != eve.tag
     assert alice.rendezvous != eve.rendezvous
     assert alice.verify(eve.peer, eve.credentials(alice.peer)) is None
-    assert "doesn't prove" in eve.verify_reply(alice.peer, alice._message(alice.keyring, keyring.LISTENER, eve.peer, None, ()))
-    same_id = gate(eve.identity, Keyring("greenhouse", alice.keyring.swarm_id, eve.keyring.keys), clock)
+    assert "doesn't prove" in eve.verify_reply(
+        alice.peer, alice._message(alice.keyring, keyring.LISTENER, eve.peer, None, ())
+    )
+    same_id = gate(
+        eve.identity, Keyring("greenhouse", alice.keyring.swarm_id, eve.keyring.keys), clock
+    )
     assert same_id.tag == alice.tag
     assert not meet(same_id, alice)
     assert not meet(alice, same_id)
@@ -234,13 +259,21 @@ def test_another_swarm_and_nonsense_stay_out(clock: Clock) -> None:
     impostor = gate(eve.identity, same_id.keyring, clock, allowed=frozenset({bob.peer}))
     assert not meet(bob, impostor)
     assert bob.status == JOINING
-    for words in (b"", OpenGate().credentials(alice.peer), b"\x01", b"\x02" + bytes(100), bytes(GATE_BYTES_MAX + 1)):
+    for words in (
+        b"",
+        OpenGate().credentials(alice.peer),
+        b"\x01",
+        b"\x02" + bytes(100),
+        bytes(GATE_BYTES_MAX + 1),
+    ):
         assert alice.verify(eve.peer, words) is None
         assert "makes no sense" in alice.verify_reply(eve.peer, words)
 
 
 @given(st.binary(max_size=400), st.booleans())
-def test_whatever_is_said_at_the_gate_nothing_raises_and_nobody_comes_in(words: bytes, versioned: bool) -> None:
+def test_whatever_is_said_at_the_gate_nothing_raises_and_nobody_comes_in(
+    words: bytes, versioned: bool
+) -> None:
     alice = creator(lambda: NOW)
     said = b"\x01" * versioned + words
     assert alice.verify(some_peer(), said) is None
@@ -255,7 +288,9 @@ def test_a_proof_is_of_no_use_to_anybody_else(clock: Clock) -> None:
     answer = alice.verify(bob.peer, bob.credentials(alice.peer))
     assert answer is not None
     assert alice.verify(mallory, credentials) is None, "overheard, and said by another"
-    assert alice.verify(bob.peer, bob.credentials(mallory)) is None, "said to another, and passed on"
+    assert alice.verify(bob.peer, bob.credentials(mallory)) is None, (
+        "said to another, and passed on"
+    )
     assert alice.verify(bob.peer, answer) is None, "an answer is no credentials"
     assert alice.verify_reply(bob.peer, credentials) != "", "and a credentials no answer"
     carol = creator(clock)
@@ -268,12 +303,14 @@ def test_one_changed_bit_keeps_out(data: st.DataObject) -> None:
     bob = newcomer_with_keys_of(alice)
     credentials = bytearray(bob.credentials(alice.peer))
     assert alice.verify(bob.peer, bytes(credentials)) is not None
-    credentials[data.draw(st.integers(0, len(credentials) - 1))] ^= 1 << data.draw(st.integers(0, 7))
+    credentials[data.draw(st.integers(0, len(credentials) - 1))] ^= 1 << data.draw(
+        st.integers(0, 7)
+    )
     assert alice.verify(some_peer(), bytes(credentials)) is None
     assert alice.verify(bob.peer, bytes(credentials)) is None
 
 
-# --- bans ---------------------------------------------------------------------------------------------------------------
+# --- bans -----------------------------------------------------------------------------------------
 
 
 def test_who_is_banned_comes_back_neither_as_itself_nor_as_another(clock: Clock) -> None:
@@ -331,7 +368,9 @@ def test_a_local_allow_outranks_a_ban_here_and_gives_nothing_for_elsewhere(clock
     records = len(bob.roster.held(RecordKind.ADMISSION, alice.peer))
     assert meet(eve, bob)
     assert secret not in [key.encode() for key in eve.keyring.keys], "or it would walk in anywhere"
-    assert len(bob.roster.held(RecordKind.ADMISSION, alice.peer)) == records, "it is no member for that"
+    assert len(bob.roster.held(RecordKind.ADMISSION, alice.peer)) == records, (
+        "it is no member for that"
+    )
     assert not meet(eve, alice)
     alice.allow(eve.peer)
     assert meet(eve, alice)
@@ -363,11 +402,15 @@ def test_keys_that_make_no_sense_are_left_out(clock: Clock) -> None:
     assert alice.keyring.keys[-1].epoch == 3 * KEYS_MAX + 1
 
 
-def test_an_old_invitation_in_a_start_command_opens_nothing_to_those_banned_since(clock: Clock) -> None:
+def test_an_old_invitation_in_a_start_command_opens_nothing_to_those_banned_since(
+    clock: Clock,
+) -> None:
     alice, bob, eve = members(clock, 3)
     invitation = alice.keyring.invite(alice.identity, (), int(NOW) + 3600)
     ban(alice, eve.peer, bob)
-    again = gate(bob.identity, bob.keyring, clock, bob.roster, invitation=invitation, named=[alice.peer])
+    again = gate(
+        bob.identity, bob.keyring, clock, bob.roster, invitation=invitation, named=[alice.peer]
+    )
     assert not meet(again, newcomer_with_keys_of(eve))
     assert meet(again, alice)
 
@@ -383,7 +426,7 @@ def test_a_member_comes_back_however_many_bans_it_has_missed(clock: Clock) -> No
     assert bob.keyring.keys == alice.keyring.keys
 
 
-# --- attacks by members and those who were -------------------------------------------------------------------------------
+# --- attacks by members and those who were --------------------------------------------------------
 
 
 def test_an_invitation_for_one_admits_one_whatever_somebody_makes_of_it(clock: Clock) -> None:
@@ -392,7 +435,11 @@ def test_an_invitation_for_one_admits_one_whatever_somebody_makes_of_it(clock: C
     one = alice.keyring.invite(alice.identity, (), int(NOW) + 3600, 1)
     assert meet(with_invitation(one, clock), alice)
     made = sign_invite(mallory, one.swarm_id, one.seed, 1000, one.expires)
-    for other in (one, replace(one, uses=1000), replace(one, peer=mallory.peer, uses=1000, signature=made.signature)):
+    for other in (
+        one,
+        replace(one, uses=1000),
+        replace(one, peer=mallory.peer, uses=1000, signature=made.signature),
+    ):
         assert not meet(with_invitation(other, clock), alice)
     assert len(alice.roster.members) == 2
 
@@ -402,7 +449,17 @@ def test_who_has_the_keys_can_use_no_invitation_that_it_only_reads_of(clock: Clo
     seen = alice.roster.members[bob.peer].invite
     keys = bob.keyring
     secret = keys.secret(seen.id, seen.expires)
-    made = Invitation(keys.swarm, keys.swarm_id, seen.by, (), seen.expires, bytes(16), secret, seen.uses, seen.signature)
+    made = Invitation(
+        keys.swarm,
+        keys.swarm_id,
+        seen.by,
+        (),
+        seen.expires,
+        bytes(16),
+        secret,
+        seen.uses,
+        seen.signature,
+    )
     mallory = gate(somebody(), replace(keys, invitation=made), clock)
     meet(mallory, alice)
     assert mallory.peer not in alice.roster.members
@@ -423,13 +480,17 @@ def test_keys_that_a_banned_member_makes_up_replace_none(clock: Clock) -> None:
     keys = alice.keyring.keys
     for epoch in range(900, 900 + KEYS_MAX):
         said = Ban(some_peer(), bob.peer, Key(epoch, bytes(16)).encode(), b"", b"")
-        take(alice, RecordKind.BAN, [sign_record(bob.identity, RecordKind.BAN, alice.keyring.swarm_id, said)])
+        take(
+            alice,
+            RecordKind.BAN,
+            [sign_record(bob.identity, RecordKind.BAN, alice.keyring.swarm_id, said)],
+        )
     assert alice.keyring.keys == keys
     assert meet(away, alice)
     assert not meet(newcomer_with_keys_of(bob), alice)
 
 
-# --- bounds, threads, what is kept --------------------------------------------------------------------------------------
+# --- bounds, threads, what is kept ----------------------------------------------------------------
 
 
 def test_whom_people_allow_is_bounded(clock: Clock) -> None:
@@ -458,7 +519,11 @@ def test_every_change_is_told_once(clock: Clock) -> None:
     tell(bob, alice)
     tell(alice, bob)
     allowed, disallowed, record, keys = said[len(records) + 2 :]
-    assert (allowed, disallowed, keys) == (Change(allowed=stranger), Change(disallowed=stranger), Change(keyring=bob.keyring))
+    assert (allowed, disallowed, keys) == (
+        Change(allowed=stranger),
+        Change(disallowed=stranger),
+        Change(keyring=bob.keyring),
+    )
     assert record.record is not None
     assert [record.record.said] == bob.roster.banned[stranger]
 
@@ -470,7 +535,8 @@ def test_threads_may_ask_while_things_change(clock: Clock) -> None:
 
     def ask() -> None:
         while not stop.is_set():
-            answers.add(meet(bob, alice))  # False when so many bans came in between that no key is left that both know
+            # False when so many bans came in between that no key is left that both know.
+            answers.add(meet(bob, alice))
 
     threads = [threading.Thread(target=ask) for _ in range(4)]
     for thread in threads:
@@ -495,7 +561,16 @@ def test_no_key_is_ever_shown(clock: Clock) -> None:
     told: list[Change] = []
     alice.changed = told.append
     ban(alice, some_peer())
-    for shown in (alice.keyring, bob.keyring, vars(alice), alice.keyring.keys, alice, vars(bob), alice.roster.banned, told):
+    for shown in (
+        alice.keyring,
+        bob.keyring,
+        vars(alice),
+        alice.keyring.keys,
+        alice,
+        vars(bob),
+        alice.roster.banned,
+        told,
+    ):
         for secret in secrets:
             assert secret.hex() not in repr(shown)
             assert repr(secret)[2:-1] not in repr(shown)

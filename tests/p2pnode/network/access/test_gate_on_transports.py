@@ -1,4 +1,5 @@
-"""Strangers at the door, over real libp2p on loopback: none comes in, and members are served meanwhile.
+"""Strangers at the door, over real libp2p on loopback: none comes in, and members are served
+meanwhile.
 
 `ACCESS_ATTEMPTS=1000` makes as many attempts in all as the issue asks for; the suite makes fewer.
 """
@@ -53,7 +54,9 @@ def gate(number: int, ring: Keyring) -> Access:
 
 
 class Swarm:
-    """Alice and Bob, who are members and linked, and the gates of everybody who would like to be."""
+    """Alice and Bob, who are members and linked, and the gates of everybody who would like to
+    be.
+    """
 
     def __init__(self, world: Libp2pWorld) -> None:
         self.world = world
@@ -96,7 +99,7 @@ async def refusals(one: Node, peer: PeerId, addresses: tuple[str, ...], times: i
     return [event.reason for event in one.all(DialFailed)]
 
 
-# --- the strangers ------------------------------------------------------------------------------------------------------
+# --- the strangers --------------------------------------------------------------------------------
 
 
 async def plaintext_to_us(swarm: Swarm, times: int) -> list[str]:
@@ -108,7 +111,9 @@ async def plaintext_to_us(swarm: Swarm, times: int) -> list[str]:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(line("/multistream/1.0.0") + line(offer))
         async with asyncio.timeout(COME_S):
-            assert await reader.readexactly(len(line("/multistream/1.0.0"))) == line("/multistream/1.0.0")
+            assert await reader.readexactly(len(line("/multistream/1.0.0"))) == line(
+                "/multistream/1.0.0"
+            )
             said.append((await reader.readexactly(len(line("na"))))[1:].decode().strip())
         writer.close()
         await writer.wait_closed()
@@ -152,23 +157,30 @@ async def banned(swarm: Swarm, times: int) -> list[str]:
     """A member that was shut out, as itself and under a new name with its old keys."""
     old = replace(swarm.gate.keyring, created=b"")
     secret = swarm.gate.keyring.new_key().encode()
-    swarm.gate.roster.add(RecordKind.BAN, swarm.gate.roster.ban(swarm.gate.identity, [identity(17)], secret))
+    swarm.gate.roster.add(
+        RecordKind.BAN, swarm.gate.roster.ban(swarm.gate.identity, [identity(17)], secret)
+    )
     swarm.gate.add_key(secret)
     as_itself = gate(17, old)
     renamed = gate(18, old)
     half = times // 2
-    return await with_gate(swarm, 17, as_itself, half) + await with_gate(swarm, 18, renamed, times - half)
+    return await with_gate(swarm, 17, as_itself, half) + await with_gate(
+        swarm, 18, renamed, times - half
+    )
 
 
 def stranger_kinds(swarm: Swarm) -> dict[str, Callable[[int], Awaitable[list[str]]]]:
     ring = swarm.gate.keyring
-    other_keys = Keyring(ring.swarm, ring.swarm_id, (ring.new_key(),))  # it has heard our protocols' names
+    # It has heard our protocols' names.
+    other_keys = Keyring(ring.swarm, ring.swarm_id, (ring.new_key(),))
     expired = swarm.invited(16, -SKEW_S_MAX - 1)
     return {
         "plaintext to us": lambda times: plaintext_to_us(swarm, times),
         "plaintext from us": lambda times: plaintext_from_us(swarm, times),
         "another key": lambda times: another_key(swarm, times),
-        "another swarm": lambda times: with_gate(swarm, 14, gate(14, found(Identity(seed(14)), "greenhouse")), times),
+        "another swarm": lambda times: with_gate(
+            swarm, 14, gate(14, found(Identity(seed(14)), "greenhouse")), times
+        ),
         "another secret": lambda times: with_gate(swarm, 15, gate(15, other_keys), times),
         "an expired invitation": lambda times: with_gate(swarm, 16, expired, times),
         "banned": lambda times: banned(swarm, times),
@@ -196,7 +208,9 @@ async def test_no_stranger_comes_in_and_members_are_served(swarm: Swarm) -> None
     assert len(kinds) == KINDS
     times = -(-ATTEMPTS // KINDS)
     began = time.monotonic()
-    answers = dict(zip(kinds, await asyncio.gather(*(kind(times) for kind in kinds.values())), strict=True))
+    answers = dict(
+        zip(kinds, await asyncio.gather(*(kind(times) for kind in kinds.values())), strict=True)
+    )
     seconds = time.monotonic() - began
     assert not serving.done(), "a member was cut off"
     serving.cancel()
@@ -207,18 +221,23 @@ async def test_no_stranger_comes_in_and_members_are_served(swarm: Swarm) -> None
         assert set(answers[kind]) <= {NOT_LET_IN, "no answer in time"}, kind
         assert answers[kind].count(NOT_LET_IN) > times // 2, f"{kind}: the gate has been reached"
     assert len(gaps) > 5
-    print(f"{times * KINDS} attempts, 0 links, {seconds:.1f} s; {len(gaps)} answers to a member meanwhile, "
-          f"half within {1000 * sorted(gaps)[len(gaps) // 2]:.0f} ms, all within {1000 * max(gaps):.0f} ms")  # fmt: skip
+    print(
+        f"{times * KINDS} attempts, 0 links, {seconds:.1f} s; {len(gaps)} answers to a member "
+        f"meanwhile, half within {1000 * sorted(gaps)[len(gaps) // 2]:.0f} ms, all within "
+        f"{1000 * max(gaps):.0f} ms"
+    )
     assert sorted(gaps)[len(gaps) // 2] < 1.0
     late = await swarm.world.node(3, gate=gate(3, replace(swarm.gate.keyring, created=b"")))
     await swarm.world.link(late, swarm.alice)
 
 
-# --- what a stranger learns ---------------------------------------------------------------------------------------------
+# --- what a stranger learns -----------------------------------------------------------------------
 
 
 async def _look(address: str, tag: str) -> tuple[list[str], dict[str, bool]]:
-    """As a libp2p program that isn't ours: what identify lists, and which protocols can be opened."""
+    """As a libp2p program that isn't ours: what identify lists, and which protocols can be
+    opened.
+    """
     control, bulk = protocols(tag)
     untagged = protocols("")
     answers: dict[str, bool] = {}
@@ -228,7 +247,13 @@ async def _look(address: str, tag: str) -> tuple[list[str], dict[str, bool]]:
         await host.connect(target)
         stream = await host.new_stream(target.peer_id, [IDENTIFY])
         listed = list(parse_identify_response(await _all(stream)).protocols)
-        for name in (*untagged, control, bulk, TProtocol("/ipfs/ping/1.0.0"), TProtocol("/ipfs/kad/1.0.0")):
+        for name in (
+            *untagged,
+            control,
+            bulk,
+            TProtocol("/ipfs/ping/1.0.0"),
+            TProtocol("/ipfs/kad/1.0.0"),
+        ):
             try:
                 opened = await host.new_stream(target.peer_id, [name])
             except Exception:
@@ -249,7 +274,9 @@ async def _all(stream: INetStream) -> bytes:
 
 
 async def test_a_stranger_learns_that_somebody_listens_and_nothing_else(swarm: Swarm) -> None:
-    listed, answers = await asyncio.to_thread(trio.run, _look, swarm.alice.transport.addresses[0], "0" * 16)
+    listed, answers = await asyncio.to_thread(
+        trio.run, _look, swarm.alice.transport.addresses[0], "0" * 16
+    )
     assert sorted(listed) == ["/ipfs/id/1.0.0", "/ipfs/ping/1.0.0"]
     assert [name for name, opened in answers.items() if opened] == ["/ipfs/ping/1.0.0"]
     assert swarm.comers() == set()

@@ -1,4 +1,6 @@
-"""How a node comes by its access: creating, joining, waiting, what is kept, and each mistake's sentence."""
+"""How a node comes by its access: creating, joining, waiting, what is kept, and each mistake's
+sentence.
+"""
 
 from __future__ import annotations
 
@@ -133,7 +135,9 @@ def test_who_has_nothing_creates_a_swarm_and_keeps_it(alice: Directory) -> None:
     assert again.swarm == "greenhouse", "the name needn't be said again"
 
 
-def test_an_invitation_brings_name_keys_and_addresses_and_is_then_forgotten(alice: Directory, bob: Directory) -> None:
+def test_an_invitation_brings_name_keys_and_addresses_and_is_then_forgotten(
+    alice: Directory, bob: Directory
+) -> None:
     host = alice.enter(swarm="greenhouse")
     text = invite(host, [alice.address])
     guest = bob.enter(join=[text])
@@ -152,7 +156,9 @@ def test_an_invitation_brings_name_keys_and_addresses_and_is_then_forgotten(alic
     assert [*alice.enter().roster.members] == [alice.peer, bob.peer]
 
 
-def test_a_member_may_be_started_with_an_old_invitation_for_ever(alice: Directory, bob: Directory) -> None:
+def test_a_member_may_be_started_with_an_old_invitation_for_ever(
+    alice: Directory, bob: Directory
+) -> None:
     host = alice.enter()
     text = invite(host, [alice.address])
     assert meet(bob.enter(join=[text]), host)
@@ -171,11 +177,16 @@ def folderless(one: Directory, text: str) -> None:
         (one.path / "aside").rename(one.path / FILE)
 
 
-def test_an_invitation_that_expired_while_nobody_let_us_in_is_told(alice: Directory, bob: Directory) -> None:
+def test_an_invitation_that_expired_while_nobody_let_us_in_is_told(
+    alice: Directory, bob: Directory
+) -> None:
     ring = alice.enter().keyring
     stale = ring.invite(Identity(alice.store.seed), (), int(time.time()) - 3600)
     keyring.save(bob.path, keyring.Keyring(ring.swarm, ring.swarm_id, (), stale))
-    with pytest.raises(ConfigError, match=r"the invitation expired on .*, and the clock here says .* ask for a new one"):
+    with pytest.raises(
+        ConfigError,
+        match=r"the invitation expired on .*, and the clock here says .* ask for a new one",
+    ):
         bob.enter()
     fresh = invite(alice.enter(), [alice.address])
     assert bob.enter(join=[fresh]).status == JOINING
@@ -187,17 +198,24 @@ def test_a_creator_whom_nobody_joined_may_join_others_and_one_with_members_may_n
     carol = directory("carol")
     bob.enter(swarm="mine")
     text = invite(alice.enter(swarm="greenhouse"), [alice.address])
-    with pytest.raises(ConfigError, match=r"leads into swarm 'greenhouse', not 'mine'; leave --swarm out"):
+    with pytest.raises(
+        ConfigError, match=r"leads into swarm 'greenhouse', not 'mine'; leave --swarm out"
+    ):
         bob.enter(join=[text], swarm="mine")
     assert bob.enter(join=[text]).swarm == "greenhouse"
     (bob.path / FILE).unlink()
     mine = bob.enter(swarm="mine")
     assert meet(carol.enter(join=[invite(mine, [bob.address])]), mine)
-    with pytest.raises(ConfigError, match=r"belongs to another swarm, 'mine'; choose another --data-dir, or remove swarm\.key"):
+    with pytest.raises(
+        ConfigError,
+        match=r"belongs to another swarm, 'mine'; choose another --data-dir, or remove swarm\.key",
+    ):
         bob.enter(join=[text])
 
 
-def test_who_is_allowed_waits_with_a_string_without_secret(alice: Directory, bob: Directory) -> None:
+def test_who_is_allowed_waits_with_a_string_without_secret(
+    alice: Directory, bob: Directory
+) -> None:
     host = alice.enter(swarm="greenhouse")
     host.allow(bob.peer)
     text = address_string(host, [alice.address])
@@ -212,10 +230,17 @@ def test_who_is_allowed_waits_with_a_string_without_secret(alice: Directory, bob
     assert guest.status == INVITED
 
 
-def test_an_open_swarm_is_said_so_aloud(alice: Directory, bob: Directory, caplog: pytest.LogCaptureFixture) -> None:
+def test_an_open_swarm_is_said_so_aloud(
+    alice: Directory, bob: Directory, caplog: pytest.LogCaptureFixture
+) -> None:
     access = join_or_create(alice.config(open=True, swarm="yard", join=[bob.address]), alice.store)
     assert isinstance(access, OpenAccess)
-    assert (access.status, access.swarm, access.tag, access.join) == (OPEN, "yard", "", (bob.address,))
+    assert (access.status, access.swarm, access.tag, access.join) == (
+        OPEN,
+        "yard",
+        "",
+        (bob.address,),
+    )
     assert not (alice.path / FILE).exists()
     assert [record.levelname for record in caplog.records] == ["WARNING"]
     assert "OPEN" in caplog.text
@@ -234,7 +259,13 @@ def test_an_open_swarm_is_said_so_aloud(alice: Directory, bob: Directory, caplog
         ({"swarm": "x" * 65}, "swarm has 65 bytes; an invited swarm's name has at most 64"),
     ],
 )
-def test_mistakes(directory: Callable[[str], Directory], alice: Directory, bob: Directory, settings: dict[str, Any], sentence: str) -> None:
+def test_mistakes(
+    directory: Callable[[str], Directory],
+    alice: Directory,
+    bob: Directory,
+    settings: dict[str, Any],
+    sentence: str,
+) -> None:
     carol = directory("carol")
     texts = {
         "{address}": alice.address,
@@ -252,20 +283,29 @@ def test_mistakes(directory: Callable[[str], Directory], alice: Directory, bob: 
 
 def test_a_directory_of_another_swarm(alice: Directory) -> None:
     alice.enter(swarm="greenhouse")
-    with pytest.raises(ConfigError, match="belongs to swarm 'greenhouse', not 'yard'; leave --swarm out or choose another"):
+    with pytest.raises(
+        ConfigError,
+        match="belongs to swarm 'greenhouse', not 'yard'; leave --swarm out or choose another",
+    ):
         alice.enter(swarm="yard")
 
 
 @pytest.mark.parametrize(
     ("name", "mode", "sentence"),
     [
-        (FILE, 0o640, r"others can read the swarm's keys in .*swarm\.key; run `chmod 600 .*swarm\.key`"),
+        (
+            FILE,
+            0o640,
+            r"others can read the swarm's keys in .*swarm\.key; run `chmod 600 .*swarm\.key`",
+        ),
         (KEY_FILE, 0o604, r"others can read the private key .*identity\.key; run `chmod 600 "),
         (".", 0o750, r"others may look into the data directory .*; run `chmod 700 "),
         (".", 0o702, r"others may write in the data directory .*; run `chmod 700 "),
     ],
 )
-def test_what_others_can_read_is_refused(alice: Directory, name: str, mode: int, sentence: str) -> None:
+def test_what_others_can_read_is_refused(
+    alice: Directory, name: str, mode: int, sentence: str
+) -> None:
     alice.enter()
     alice.store.close()
     (alice.path / name).chmod(mode)
@@ -292,9 +332,14 @@ def test_who_was_allowed_and_banned_stays_so(alice: Directory) -> None:
     assert len(again.keyring.keys) == 3
 
 
-def test_an_old_swarm_key_gives_way_to_a_new_invitation_only(alice: Directory, bob: Directory) -> None:
+def test_an_old_swarm_key_gives_way_to_a_new_invitation_only(
+    alice: Directory, bob: Directory
+) -> None:
     write_whole(bob.path / FILE, add_checksum(FILE, '{"format": 1, "swarm": "x", "created": true}'))
-    with pytest.raises(ConfigError, match=r"is of a swarm of an older p2pnode, .*; join a new swarm with an invitation"):
+    with pytest.raises(
+        ConfigError,
+        match=r"is of a swarm of an older p2pnode, .*; join a new swarm with an invitation",
+    ):
         bob.enter()
     host = alice.enter(swarm="greenhouse")
     guest = bob.enter(join=[invite(host, [alice.address])])
@@ -313,22 +358,33 @@ def test_an_invitation_that_is_used_up_is_named_as_the_reason(
     late = carol.enter(join=[text])
     assert meet(guest, host)
     assert not meet(late, host)
-    assert "the invitation has expired, is used up, or a ban has ended it; ask for a new one" in refusal_hint(late)
-    with pytest.raises(ConfigError, match=r"has admitted as many as it may, .*; let the member who made it invite the newcomer"):
+    assert (
+        "the invitation has expired, is used up, or a ban has ended it; ask for a new one"
+        in refusal_hint(late)
+    )
+    with pytest.raises(
+        ConfigError,
+        match=r"has admitted as many as it may, .*; let the member who made it invite the newcomer",
+    ):
         invite(guest, [bob.address])
     assert decode(invite(host, [alice.address], uses=7)).uses == 7
 
 
 @pytest.mark.parametrize("uses", [-1, 0, USES_MAX + 1])
 def test_an_invitation_admits_some_and_not_everybody(alice: Directory, uses: int) -> None:
-    with pytest.raises(ConfigError, match="an invitation admits from 1 to 1,000 nodes; choose another --uses"):
+    with pytest.raises(
+        ConfigError, match="an invitation admits from 1 to 1,000 nodes; choose another --uses"
+    ):
         invite(alice.enter(), [alice.address], uses=uses)
 
 
 def test_invitations_without_a_daemon(alice: Directory, tmp_path: Path) -> None:
     config = alice.config(swarm="greenhouse")
     alice.store.close()
-    with pytest.raises(NotRunning, match="none has created or joined a swarm there; start one with `p2pnode run --data-dir "):
+    with pytest.raises(
+        NotRunning,
+        match="none has created or joined a swarm there; start one with `p2pnode run --data-dir ",
+    ):
         do_offline(config, {"do": "invite"})
     alice.again()
     access = alice.enter(swarm="greenhouse")
@@ -370,16 +426,24 @@ def test_a_ban_at_rest_takes_those_of_the_same_invitation_along_but_never_the_cr
         if one is not alice:
             assert meet(one.enter(), host), "everybody hears of everybody"
         one.store.close()
-    with pytest.raises(ConfigError, match=r"nobody can ban the creator of a swarm; found a new one without it"):
+    with pytest.raises(
+        ConfigError, match=r"nobody can ban the creator of a swarm; found a new one without it"
+    ):
         do_offline(bob.config(), {"do": "ban", "peer": peer_text(alice.peer)})
-    assert do_offline(alice.config(), {"do": "came_with", "peer": peer_text(bob.peer)})["came_with"] == [peer_text(carol.peer)]
-    banned = do_offline(alice.config(), {"do": "ban", "peer": peer_text(bob.peer), "all_invited": True})["banned"]
+    assert do_offline(alice.config(), {"do": "came_with", "peer": peer_text(bob.peer)})[
+        "came_with"
+    ] == [peer_text(carol.peer)]
+    banned = do_offline(
+        alice.config(), {"do": "ban", "peer": peer_text(bob.peer), "all_invited": True}
+    )["banned"]
     assert banned == [peer_text(bob.peer), peer_text(carol.peer)]
     alice.again()
     assert {*alice.enter().roster.members} == {alice.peer, dave.peer}
 
 
-def test_a_running_node_takes_an_invitation_into_its_own_swarm_as_an_address(alice: Directory, bob: Directory) -> None:
+def test_a_running_node_takes_an_invitation_into_its_own_swarm_as_an_address(
+    alice: Directory, bob: Directory
+) -> None:
     host = alice.enter()
     text = invite(host, [alice.address])
     assert addresses_of(text, host) == (alice.address,)
@@ -393,7 +457,10 @@ def test_far_addresses_come_first_and_loopback_only_alone(alice: Directory) -> N
     host = alice.enter()
     end = f"/p2p/{peer_text(alice.peer)}"
     given = ["/ip4/127.0.0.1/tcp/1", "/ip4/192.168.1.5/tcp/1", "/ip4/203.0.113.5/tcp/1"]
-    assert decode(invite(host, [address + end for address in given])).addresses == (given[2], given[1])
+    assert decode(invite(host, [address + end for address in given])).addresses == (
+        given[2],
+        given[1],
+    )
     assert decode(invite(host, [given[0] + end])).addresses == (given[0],)
 
 
@@ -401,14 +468,22 @@ def test_a_config_never_shows_an_invitation_it_holds(alice: Directory, tmp_path:
     text = invite(alice.enter(), [alice.address])
     config = Config(join=[text], data_dir=tmp_path)  # type: ignore[arg-type]
     assert text[20:60] not in repr(config)
-    for wrong in ({"join": text}, {"swarm": text + "\n"}, {"alpha": text}, {"listen": [text]}, {"limits": text}):
+    for wrong in (
+        {"join": text},
+        {"swarm": text + "\n"},
+        {"alpha": text},
+        {"listen": [text]},
+        {"limits": text},
+    ):
         with pytest.raises(ConfigError) as caught:
             Config(**wrong)  # type: ignore[arg-type]
         assert text[20:60] not in str(caught.value)
     assert text in commented_toml(config), "a file of one's own may hold it"
 
 
-def test_a_fresh_directory_is_private_and_json_holds_the_keys(alice: Directory, tmp_path: Path) -> None:
+def test_a_fresh_directory_is_private_and_json_holds_the_keys(
+    alice: Directory, tmp_path: Path
+) -> None:
     prepare_directory(tmp_path / "new")
     assert stat.S_IMODE((tmp_path / "new").stat().st_mode) == 0o700
     access = alice.enter()

@@ -1,4 +1,6 @@
-"""The keys of a swarm: the same whatever the order they come in, private on the disk, and never shown."""
+"""The keys of a swarm: the same whatever the order they come in, private on the disk, and never
+shown.
+"""
 
 from __future__ import annotations
 
@@ -31,28 +33,46 @@ def test_keys_are_the_same_in_whatever_order_they_come(order: list[int]) -> None
 def test_the_file_is_whole_private_and_says_the_same(tmp_path: Path) -> None:
     assert keyring.load(tmp_path) is None
     ours = found(US, "greenhouse")
-    guest = Keyring("greenhouse", ours.swarm_id, (), ours.invite(US, ("/ip4/192.0.2.7/tcp/4001",), 1_800_000_000))
+    guest = Keyring(
+        "greenhouse",
+        ours.swarm_id,
+        (),
+        ours.invite(US, ("/ip4/192.0.2.7/tcp/4001",), 1_800_000_000),
+    )
     for ring in (ours, guest, ours.plus([Key(2, random.Random(1).randbytes(16))])):
         keyring.save(tmp_path, ring)
         assert keyring.load(tmp_path) == ring
         assert stat.S_IMODE((tmp_path / keyring.FILE).stat().st_mode) == 0o600
     assert [path.name for path in tmp_path.iterdir()] == [keyring.FILE]
     (tmp_path / keyring.FILE).chmod(0o640)
-    with pytest.raises(ConfigError, match=r"others can read the swarm's keys in .*swarm\.key; run `chmod 600 .*swarm\.key`"):
+    with pytest.raises(
+        ConfigError,
+        match=r"others can read the swarm's keys in .*swarm\.key; run `chmod 600 .*swarm\.key`",
+    ):
         keyring.load(tmp_path)
 
 
-@pytest.mark.parametrize("text", ["", "{", "[]", "{}", '{"format": 2}', '{"format": 2, "keys": [], "invitation": null}'])
+@pytest.mark.parametrize(
+    "text", ["", "{", "[]", "{}", '{"format": 2}', '{"format": 2, "keys": [], "invitation": null}']
+)
 def test_a_damaged_file_is_one_sentence(tmp_path: Path, text: str) -> None:
     (tmp_path / keyring.FILE).write_text(text)
     (tmp_path / keyring.FILE).chmod(0o600)
-    with pytest.raises(ConfigError, match="is damaged; restore it, or remove it and ask a member for an invitation"):
+    with pytest.raises(
+        ConfigError, match="is damaged; restore it, or remove it and ask a member for an invitation"
+    ):
         keyring.load(tmp_path)
 
 
 def test_a_file_of_an_older_version_says_what_to_do(tmp_path: Path) -> None:
-    write_whole(tmp_path / keyring.FILE, add_checksum(keyring.FILE, '{"format": 1, "swarm": "x", "created": true}'))
-    with pytest.raises(OldSwarm, match=r"older p2pnode, .*; join a new swarm with an invitation, or remove the file"):
+    write_whole(
+        tmp_path / keyring.FILE,
+        add_checksum(keyring.FILE, '{"format": 1, "swarm": "x", "created": true}'),
+    )
+    with pytest.raises(
+        OldSwarm,
+        match=r"older p2pnode, .*; join a new swarm with an invitation, or remove the file",
+    ):
         keyring.load(tmp_path)
 
 
@@ -62,15 +82,23 @@ def test_a_swarm_created_ahead_is_the_one_that_its_first_node_runs(tmp_path: Pat
     ring = keyring.load(directory)
     assert ring is not None
     assert peer_text(one.peer) == peer_id(directory)
-    assert (one.swarm, one.swarm_id, one.secret) == ("demo", ring.swarm_id, ring.secret(one.invite.id, one.expires))
-    assert decode(found_ahead(directory, "demo", OF_MODELS)).swarm_id == ring.swarm_id, "a second time it is the same"
+    assert (one.swarm, one.swarm_id, one.secret) == (
+        "demo",
+        ring.swarm_id,
+        ring.secret(one.invite.id, one.expires),
+    )
+    assert decode(found_ahead(directory, "demo", OF_MODELS)).swarm_id == ring.swarm_id, (
+        "a second time it is the same"
+    )
 
 
 def test_names_for_public_places_tell_swarms_apart_and_no_keys() -> None:
     one = found(US, "x")
     two = found(US, "x")
     assert len({one.tag, two.tag, Keyring("y", one.swarm_id).tag}) == 3
-    assert len({one.rendezvous, two.rendezvous, rendezvous("x"), rendezvous("y", one.swarm_id)}) == 4
+    assert (
+        len({one.rendezvous, two.rendezvous, rendezvous("x"), rendezvous("y", one.swarm_id)}) == 4
+    )
     more = one.plus([Key(2, bytes(16))])
     assert (more.tag, more.rendezvous) == (one.tag, one.rendezvous), "they outlast a ban"
     assert more.invitation_key != one.invitation_key

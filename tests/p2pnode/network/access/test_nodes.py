@@ -1,4 +1,6 @@
-"""Nodes of an invited swarm, whole, in one process over the in-memory transport: they come in, one is banned, one was away."""
+"""Nodes of an invited swarm, whole, in one process over the in-memory transport: they come in, one
+is banned, one was away.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +42,8 @@ def make(tmp_path: Path) -> Make:
         return Node(
             config,
             transport=lambda seed, gate: MemoryTransport(network, seed, gate=gate),
-            trainer=lambda settings, blobs: RandomModelTrainer(settings, blobs, 1024),  # what they learn is not the point
+            # What they learn is not the point.
+            trainer=lambda settings, blobs: RandomModelTrainer(settings, blobs, 1024),
         )
 
     return make_node
@@ -71,7 +74,9 @@ async def test_one_is_banned_everywhere_and_for_ever_and_one_who_was_away_comes_
                         await until(lambda node=node: peers(node) == everybody - {node.peer_id})
                         assert node.status()["access"] == INVITED
                         assert node.status()["swarm"] == "greenhouse"
-                        await until(lambda node=node: {row["peer_id"] for row in node.roster} == everybody)
+                        await until(
+                            lambda node=node: {row["peer_id"] for row in node.roster} == everybody
+                        )
                     carol_id = carol.peer_id
                     eve_id = eve.peer_id
                 alice.admission.ban(eve_id)
@@ -86,7 +91,9 @@ async def test_one_is_banned_everywhere_and_for_ever_and_one_who_was_away_comes_
                 assert eve.status()["access"] == BANNED
                 assert keys(alice) == keys(bob) == 2
             shutil.copytree(
-                tmp_path / "eve", tmp_path / "renamed", ignore=shutil.ignore_patterns("identity.key", "*.sock", "lock")
+                tmp_path / "eve",
+                tmp_path / "renamed",
+                ignore=shutil.ignore_patterns("identity.key", "*.sock", "lock"),
             )
             renamed = make("renamed")
             stale = make("stale", join=[invitation])
@@ -97,7 +104,9 @@ async def test_one_is_banned_everywhere_and_for_ever_and_one_who_was_away_comes_
                 assert not peers(renamed), "a new name with the old keys"
                 assert not peers(stale), "an invitation of before the ban"
                 assert stale.status()["access"] == JOINING
-                refused = "doesn't let this node in: the invitation has expired, is used up, or a ban"
+                refused = (
+                    "doesn't let this node in: the invitation has expired, is used up, or a ban"
+                )
                 said = [line for line in caplog.messages if refused in line]
                 assert len(said) == 1, "once is enough"
                 with pytest.raises(ConfigError, match="isn't let in itself yet"):
@@ -106,7 +115,9 @@ async def test_one_is_banned_everywhere_and_for_ever_and_one_who_was_away_comes_
                 assert carol.peer_id == carol_id
                 await until(lambda: peers(carol) == {alice.peer_id, bob.peer_id})
                 await until(lambda: keys(carol) == 2)
-                await until(lambda: carol.status()["banned"] == [{"peer_id": eve_id, "by": alice.peer_id}])
+                await until(
+                    lambda: carol.status()["banned"] == [{"peer_id": eve_id, "by": alice.peer_id}]
+                )
                 async with make("dave", join=[carol.admission.invite()]) as dave:
                     await until(lambda: peers(dave) == {alice.peer_id, bob.peer_id, carol.peer_id})
     for name in ("alice", "bob", "carol", "dave"):
@@ -129,7 +140,12 @@ async def test_an_invitation_for_one_lets_one_in_and_says_why_it_keeps_others_ou
             with pytest.raises(ConfigError, match="has admitted as many as it may"):
                 bob.admission.invite()
             async with make("carol", join=[invitation]) as carol:
-                await until(lambda: "the invitation has expired, is used up, or a ban has ended it" in caplog.text)
+                await until(
+                    lambda: (
+                        "the invitation has expired, is used up, or a ban has ended it"
+                        in caplog.text
+                    )
+                )
                 assert not peers(carol)
                 assert carol.status()["access"] == JOINING
             assert bob.admission.invitation is None, "it may invite nobody"
@@ -212,7 +228,9 @@ async def test_a_ban_while_the_node_rests_is_told_when_it_runs_again(make: Make)
         assert eve.peer_id in peers(bob), "nobody could tell Bob yet"
         async with make("alice") as alice:
             await alice.join(bob.addresses[0])
-            await until(lambda: bob.status()["banned"] == [{"peer_id": eve.peer_id, "by": alice.peer_id}])
+            await until(
+                lambda: bob.status()["banned"] == [{"peer_id": eve.peer_id, "by": alice.peer_id}]
+            )
             await until(lambda: not peers(eve))
             assert keys(bob) == keys(alice) == 2
 

@@ -1,4 +1,7 @@
-"""What every discovery source must do. Runs for each class in `SOURCES`, in a node's surroundings where nobody is to be found."""
+"""What every discovery source must do.
+
+Runs for each class in `SOURCES`, in a node's surroundings where nobody is to be found.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,14 @@ from pathlib import Path
 import pytest
 
 from p2pnode import Config
-from p2pnode.network.discovery.runner import SOURCES, Discovery, NodeContext, PollSource, PushSource, sources_of
+from p2pnode.network.discovery.runner import (
+    SOURCES,
+    Discovery,
+    NodeContext,
+    PollSource,
+    PushSource,
+    sources_of,
+)
 from p2pnode.protocols.registry import find
 from p2pnode.protocols.wire.identity import Identity
 from p2pnode.protocols.wire.messages import Contact
@@ -28,11 +38,15 @@ def node(tmp_path: Path) -> NodeContext:
         return ()
 
     config = Config(data_dir=tmp_path, swarm="greenhouse", open=True)
-    return NodeContext(config, Identity(seed).peer, b"r" * 20, MemoryTransport(MemoryNetwork(), seed), known_peers)
+    return NodeContext(
+        config, Identity(seed).peer, b"r" * 20, MemoryTransport(MemoryNetwork(), seed), known_peers
+    )
 
 
 @each_source
-def test_it_says_whether_the_config_wants_it_and_is_one_of_two_kinds(node: NodeContext, name: str) -> None:
+def test_it_says_whether_the_config_wants_it_and_is_one_of_two_kinds(
+    node: NodeContext, name: str
+) -> None:
     make = find("discovery source", SOURCES, name)
     assert make.enabled(node.config) in (True, False)
     source = make(node)
@@ -41,7 +55,9 @@ def test_it_says_whether_the_config_wants_it_and_is_one_of_two_kinds(node: NodeC
 
 
 @each_source
-async def test_where_nobody_is_it_finds_nobody_and_ends_when_told_to(node: NodeContext, name: str) -> None:
+async def test_where_nobody_is_it_finds_nobody_and_ends_when_told_to(
+    node: NodeContext, name: str
+) -> None:
     """It may fail, as multicast does where there is no network, and the status says why."""
     found: list[str] = []
     source = find("discovery source", SOURCES, name)(node)

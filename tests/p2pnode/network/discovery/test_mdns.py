@@ -1,4 +1,6 @@
-"""Multicast DNS for real: on loopback, in a network namespace of the test's own where there are rights for that."""
+"""Multicast DNS for real: on loopback, in a network namespace of the test's own where there are
+rights for that.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +46,9 @@ GROUP = ("224.0.0.251", 5353)
 
 @pytest.fixture(autouse=True)
 def short_probes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """RFC 6762 wants a name probed for 0.75 s before it is announced; nobody else has one here. zeroconf takes two seconds."""
+    """RFC 6762 wants a name probed for 0.75 s before it is announced; nobody else has one here.
+    zeroconf takes two seconds.
+    """
     monkeypatch.setattr(zeroconf._core, "_PROBE_RANDOM_DELAY_INTERVAL", (1, 5), raising=False)
     for name in ("_CHECK_TIME", "_REGISTER_TIME", "_UNREGISTER_TIME"):
         monkeypatch.setattr(zeroconf._core, name, 20, raising=False)
@@ -97,7 +101,9 @@ async def test_two_nodes_of_a_swarm_find_each_other_and_nobody_else(namespace: N
     assert stranger.found == []
 
 
-async def test_other_software_reads_what_we_say_and_we_do_not_take_it_for_ours(namespace: None) -> None:
+async def test_other_software_reads_what_we_say_and_we_do_not_take_it_for_ours(
+    namespace: None,
+) -> None:
     """The libp2p package's own listener and broadcaster, as the other side."""
     from libp2p.discovery.events.peerDiscovery import peerDiscovery
     from libp2p.discovery.mdns.broadcaster import PeerBroadcaster
@@ -111,7 +117,9 @@ async def test_other_software_reads_what_we_say_and_we_do_not_take_it_for_ours(n
     def theirs() -> tuple[Any, ...]:
         zeroconf = Zeroconf(interfaces=["127.0.0.1"])
         name = f"{'a' * 32}.{SERVICE}"
-        speaker = PeerBroadcaster(zeroconf, SERVICE, name, peer_text(peer(9)), 4009, ["/ip4/127.0.0.1/tcp/4009"])
+        speaker = PeerBroadcaster(
+            zeroconf, SERVICE, name, peer_text(peer(9)), 4009, ["/ip4/127.0.0.1/tcp/4009"]
+        )
         speaker.register()
         return zeroconf, PeerListener(PeerStore(), zeroconf, SERVICE, name), speaker
 
@@ -155,16 +163,29 @@ def test_texts_carry_addresses_and_the_tag_and_never_the_rendezvous() -> None:
 
 def test_interfaces_are_those_we_listen_on(namespace: None) -> None:
     subprocess.run(
-        "ip link add v0 type veth peer name v1 && ip link set v0 up && ip addr add 10.9.0.1/24 dev v0", shell=True, check=True
+        "ip link add v0 type veth peer name v1 && ip link set v0 up && ip addr add 10.9.0.1/24 "
+        "dev v0",
+        shell=True,
+        check=True,
     )
     assert interfaces_of([address(1)]) == ("127.0.0.1",)
-    assert interfaces_of([address(1), "/ip4/10.9.0.1/tcp/1", "/ip4/10.9.0.2/tcp/1"]) == ("10.9.0.1",)
-    for nothing in ([], ["/memory/0/p2p/x"], ["/ip6/::1/tcp/1"], ["/ip4/203.0.113.7/tcp/1"], ["/dns4/example.org/tcp/1"]):
+    assert interfaces_of([address(1), "/ip4/10.9.0.1/tcp/1", "/ip4/10.9.0.2/tcp/1"]) == (
+        "10.9.0.1",
+    )
+    for nothing in (
+        [],
+        ["/memory/0/p2p/x"],
+        ["/ip6/::1/tcp/1"],
+        ["/ip4/203.0.113.7/tcp/1"],
+        ["/dns4/example.org/tcp/1"],
+    ):
         with pytest.raises(MdnsError, match="no interface"):
             interfaces_of(nothing)
 
 
-async def test_an_interface_that_comes_later_is_used_then(namespace: None, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_interface_that_comes_later_is_used_then(
+    namespace: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(mdns, "CHECK_S", 0.1)
     listens = [address(1)]
     ear = Ear()
@@ -174,7 +195,9 @@ async def test_an_interface_that_comes_later_is_used_then(namespace: None, monke
     assert shell("ip link add v0 type veth peer name v1 && ip link set v0 up && ip link set v1 up")
     assert shell("ip addr add 10.9.0.1/24 dev v0")
     there = "/ip4/10.9.0.1/tcp/4001"
-    task2 = asyncio.create_task(Mdns(peer(2), RENDEZVOUS, lambda: [address(2, there)]).listen(other))
+    task2 = asyncio.create_task(
+        Mdns(peer(2), RENDEZVOUS, lambda: [address(2, there)]).listen(other)
+    )
     await until(lambda: other.calls)
     assert address(1, there) not in other.found
     listens.append(address(1, there))
@@ -196,7 +219,9 @@ async def test_a_port_that_another_program_keeps_to_itself_is_said(namespace: No
 
 async def test_who_stops_as_soon_as_it_has_begun_leaves_no_port_open(namespace: None) -> None:
     for turns in range(1, 8):
-        listening = asyncio.create_task(Mdns(peer(1), RENDEZVOUS, lambda: (address(1),)).listen(Ear()))
+        listening = asyncio.create_task(
+            Mdns(peer(1), RENDEZVOUS, lambda: (address(1),)).listen(Ear())
+        )
         for _ in range(turns):
             await asyncio.sleep(0)
         listening.cancel()
@@ -206,9 +231,14 @@ async def test_who_stops_as_soon_as_it_has_begun_leaves_no_port_open(namespace: 
             alone.bind(("", 5353))
 
 
-async def test_multicast_that_a_firewall_eats_is_said(namespace: None, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_multicast_that_a_firewall_eats_is_said(
+    namespace: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(mdns, "OURSELVES_S_MAX", 3.0)
-    rules = "add table ip t; add chain ip t in { type filter hook input priority 0; }; add rule ip t in udp dport 5353 drop"
+    rules = (
+        "add table ip t; add chain ip t in { type filter hook input priority 0; }; add rule ip t "
+        "in udp dport 5353 drop"
+    )
     if not shell(f"nft '{rules}'"):
         pytest.skip("no firewall to be had in a namespace here")
     with pytest.raises(MdnsError, match="doesn't come back; let UDP port 5353 through"):
@@ -216,16 +246,24 @@ async def test_multicast_that_a_firewall_eats_is_said(namespace: None, monkeypat
 
 
 def _name(text: str) -> bytes:
-    return b"".join(bytes((len(label),)) + label.encode() for label in text.rstrip(".").split(".")) + b"\0"
+    return (
+        b"".join(bytes((len(label),)) + label.encode() for label in text.rstrip(".").split("."))
+        + b"\0"
+    )
 
 
 def _answer(records: list[tuple[str, int, bytes]]) -> bytes:
     """A multicast DNS response of (name, type, data)."""
     head = struct.pack(">6H", 0, 0x8400, 0, len(records), 0, 0)
-    return head + b"".join(_name(name) + struct.pack(">HHIH", kind, 1, 4500, len(data)) + data for name, kind, data in records)
+    return head + b"".join(
+        _name(name) + struct.pack(">HHIH", kind, 1, 4500, len(data)) + data
+        for name, kind, data in records
+    )
 
 
-async def test_thousands_of_services_and_junk_are_bounded_and_harmless(namespace: None, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_thousands_of_services_and_junk_are_bounded_and_harmless(
+    namespace: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(mdns, "RESOLVE_S_MAX", 0.05)
     made: list[mdns.MdnsBrowser] = []
     begin = mdns.MdnsBrowser.__init__
@@ -241,7 +279,9 @@ async def test_thousands_of_services_and_junk_are_bounded_and_harmless(namespace
     async with on_air(1) as one:
         await until(lambda: one.calls)
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as shouter:
-            shouter.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, socket.inet_aton("127.0.0.1"))
+            shouter.setsockopt(
+                socket.IPPROTO_IP, socket.IP_MULTICAST_IF, socket.inet_aton("127.0.0.1")
+            )
             shouter.bind(("127.0.0.1", 0))
             shouter.setblocking(False)
             for number in range(4000):
@@ -256,7 +296,10 @@ async def test_thousands_of_services_and_junk_are_bounded_and_harmless(namespace
                     ]
                     records.append((name, 16, b"".join(bytes((len(s),)) + s for s in junk)))
                 with suppress(BlockingIOError):
-                    shouter.sendto(_answer(records) if number % 7 else dice.randbytes(dice.randrange(1200)), GROUP)
+                    shouter.sendto(
+                        _answer(records) if number % 7 else dice.randbytes(dice.randrange(1200)),
+                        GROUP,
+                    )
                 began = time.monotonic()
                 await asyncio.sleep(0)
                 slowest = max(slowest, time.monotonic() - began)
@@ -274,10 +317,18 @@ async def test_an_instance_whose_text_comes_later_is_asked_for_it(namespace: Non
         await until(lambda: one.calls)
         shy = AsyncZeroconf(interfaces=["127.0.0.1"])
         name = f"{'b' * 32}.{SERVICE}"
-        info = AsyncServiceInfo("_shy._udp.local.", f"{'b' * 32}._shy._udp.local.", port=1, properties=b"\0", server="b.local.")
+        info = AsyncServiceInfo(
+            "_shy._udp.local.",
+            f"{'b' * 32}._shy._udp.local.",
+            port=1,
+            properties=b"\0",
+            server="b.local.",
+        )
         await shy.async_register_service(info)
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:
-            sender.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, socket.inet_aton("127.0.0.1"))
+            sender.setsockopt(
+                socket.IPPROTO_IP, socket.IP_MULTICAST_IF, socket.inet_aton("127.0.0.1")
+            )
             sender.sendto(_answer([(SERVICE, 12, _name(name))]), GROUP)
             await asyncio.sleep(0.3)
             assert one.found == []
@@ -295,11 +346,15 @@ async def test_an_instance_whose_text_comes_later_is_asked_for_it(namespace: Non
 async def test_a_name_that_is_none_deafens_nobody(
     namespace: None, name: bytes, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """What a handler raises keeps zeroconf from telling of anybody else: one packet would do for a whole session."""
+    """What a handler raises keeps zeroconf from telling of anybody else: one packet would do for a
+    whole session.
+    """
     monkeypatch.setattr(mdns, "RESOLVE_S_MAX", 0.05)
     async with on_air(1) as one:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as shouter:
-            shouter.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, socket.inet_aton("127.0.0.1"))
+            shouter.setsockopt(
+                socket.IPPROTO_IP, socket.IP_MULTICAST_IF, socket.inet_aton("127.0.0.1")
+            )
             while not one.calls:
                 shouter.sendto(_answer([(SERVICE, 12, name)]), GROUP)
                 await asyncio.sleep(0.1)

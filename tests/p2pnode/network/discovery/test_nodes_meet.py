@@ -1,4 +1,7 @@
-"""Whole nodes that nobody introduced: in the local network, by a helper, by memory. Each starts with nobody."""
+"""Whole nodes that nobody introduced: in the local network, by a helper, by memory.
+
+Each starts with nobody.
+"""
 
 from __future__ import annotations
 
@@ -23,13 +26,23 @@ from tests.support.tasks import make_task
 from tests.support.waiting import until
 
 QUICK: dict[str, Any] = {
-    "evaluate_every_s": 0.5, "checkpoint_every_s": 5.0, "cycle_s": 0.1, "threads": 1, "shard_count": 2, "swarm": "meeting",
-    "open": True, "listen": ("/ip4/127.0.0.1/tcp/0",), "mdns": False, "upnp": False,
-}  # fmt: skip
+    "evaluate_every_s": 0.5,
+    "checkpoint_every_s": 5.0,
+    "cycle_s": 0.1,
+    "threads": 1,
+    "shard_count": 2,
+    "swarm": "meeting",
+    "open": True,
+    "listen": ("/ip4/127.0.0.1/tcp/0",),
+    "mdns": False,
+    "upnp": False,
+}
 
 
 def make(directory: Path, **settings: Any) -> Node:
-    return Node(Config(**{**QUICK, "data_dir": directory, **settings}), make_task, trainer=LearnerHere)
+    return Node(
+        Config(**{**QUICK, "data_dir": directory, **settings}), make_task, trainer=LearnerHere
+    )
 
 
 def source(node: Node, name: str) -> dict[str, Any]:
@@ -42,22 +55,36 @@ async def met(*nodes: Node) -> None:
 
 
 @pytest.mark.long
-async def test_a_node_that_starts_alone_is_found_in_the_local_network(namespace: None, tmp_path: Path) -> None:
+async def test_a_node_that_starts_alone_is_found_in_the_local_network(
+    namespace: None, tmp_path: Path
+) -> None:
     async with make(tmp_path / "a", mdns=True) as a:
         await until(lambda: source(a, "mdns")["last_success_s"] is not None)
-        assert (source(a, "mdns")["found"], source(a, "mdns")["error"], a.report().peers) == (0, None, 0)
-        async with make(tmp_path / "b", mdns=True) as b, make(tmp_path / "c", mdns=True, swarm="another") as c:
+        assert (source(a, "mdns")["found"], source(a, "mdns")["error"], a.report().peers) == (
+            0,
+            None,
+            0,
+        )
+        async with (
+            make(tmp_path / "b", mdns=True) as b,
+            make(tmp_path / "c", mdns=True, swarm="another") as c,
+        ):
             await met(a, b)
             await until(lambda: source(a, "mdns")["found"] == source(b, "mdns")["found"] == 1)
             assert (c.report().peers, source(c, "mdns")["found"]) == (0, 0)
 
 
 @pytest.mark.long
-async def test_a_node_finds_again_whom_it_knew_though_its_address_has_changed(namespace: None, tmp_path: Path) -> None:
+async def test_a_node_finds_again_whom_it_knew_though_its_address_has_changed(
+    namespace: None, tmp_path: Path
+) -> None:
     async with make(tmp_path / "a") as a, make(tmp_path / "b") as b:
         await b.join(a.addresses[0])
         await met(a, b)
-    async with make(tmp_path / "a", mdns=True, listen=("/ip4/127.0.0.1/tcp/45321",)) as a, make(tmp_path / "b", mdns=True) as b:
+    async with (
+        make(tmp_path / "a", mdns=True, listen=("/ip4/127.0.0.1/tcp/45321",)) as a,
+        make(tmp_path / "b", mdns=True) as b,
+    ):
         assert a.addresses[0].startswith("/ip4/127.0.0.1/tcp/45321/")
         assert source(b, "remembered")["source"] == "remembered"
         await met(a, b)
@@ -82,7 +109,9 @@ async def test_a_network_without_multicast_is_a_state_that_ends_and_the_others_g
 
 
 @pytest.mark.long
-async def test_nodes_that_know_only_a_helper_meet_also_when_it_was_away(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_nodes_that_know_only_a_helper_meet_also_when_it_was_away(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(runner, "RETRY_S_MIN", 0.5)
     monkeypatch.setattr(runner, "RETRY_S_MAX", 2.0)
     helper = Libp2pTransport(b"\x01" * 32, ("/ip4/127.0.0.1/tcp/0",), Reachability(relay=True))
@@ -92,7 +121,9 @@ async def test_nodes_that_know_only_a_helper_meet_also_when_it_was_away(tmp_path
     async with make(tmp_path / "a", via=via) as a, make(tmp_path / "b", via=via) as b:
         await until(lambda: source(a, "dht")["error"] and source(b, "dht")["error"])
         assert "no helper answers" in source(a, "dht")["error"]
-        again = Libp2pTransport(b"\x01" * 32, (via[0].partition("/p2p/")[0],), Reachability(relay=True))
+        again = Libp2pTransport(
+            b"\x01" * 32, (via[0].partition("/p2p/")[0],), Reachability(relay=True)
+        )
         await again.start(lambda event: None)
         try:
             await met(a, b)
@@ -106,8 +137,13 @@ async def test_an_interface_that_comes_later_is_told_to_others(
 ) -> None:
     monkeypatch.setattr(autonat, "SEARCH_S", 0.3)
     async with make(tmp_path / "a", listen=("/ip4/0.0.0.0/tcp/45321",)) as a:
-        assert [address.partition("/p2p/")[0] for address in a.addresses] == ["/ip4/127.0.0.1/tcp/45321"]
-        assert shell("ip link add v0 type veth peer name v1 && ip link set v0 up && ip addr add 10.9.0.1/24 dev v0")
+        assert [address.partition("/p2p/")[0] for address in a.addresses] == [
+            "/ip4/127.0.0.1/tcp/45321"
+        ]
+        assert shell(
+            "ip link add v0 type veth peer name v1 && ip link set v0 up && ip addr add "
+            "10.9.0.1/24 dev v0"
+        )
         await until(lambda: a.addresses[0].startswith("/ip4/10.9.0.1/tcp/45321/"))
         assert a._parts is not None
         assert a._parts.core._membership.addresses == a.addresses

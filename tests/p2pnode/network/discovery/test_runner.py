@@ -1,4 +1,6 @@
-"""Where peers may be: sources that fail, hang, lie or come back, and none of them the others' business."""
+"""Where peers may be: sources that fail, hang, lie or come back, and none of them the others'
+business.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,14 @@ from typing import Any
 import pytest
 
 from p2pnode.network.discovery import runner as discovery_module
-from p2pnode.network.discovery.runner import ADDRESSES_MAX, PUSHED_MAX, Discovery, Found, StaticAddresses, usable
+from p2pnode.network.discovery.runner import (
+    ADDRESSES_MAX,
+    PUSHED_MAX,
+    Discovery,
+    Found,
+    StaticAddresses,
+    usable,
+)
 from p2pnode.network.discovery.runner import STATIC_ADDRESSES_MAX as STATIC_MAX
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
@@ -69,7 +78,10 @@ class Swarm:
         self.found: list[str] = []
         self.needs_peers = True
         self.discovery = Discovery(
-            {source.name: source for source in sources}, self.found.extend, lambda: self.needs_peers, random.Random(1)
+            {source.name: source for source in sources},
+            self.found.extend,
+            lambda: self.needs_peers,
+            random.Random(1),
         )
 
     def row(self, name: str) -> dict[str, Any]:
@@ -101,7 +113,9 @@ def given(*addresses: str) -> Poll:
     return Poll("given", source.find)
 
 
-async def test_a_source_that_fails_is_asked_again_with_growing_pauses_and_used_again_once_it_works() -> None:
+async def test_a_source_that_fails_is_asked_again_with_growing_pauses_and_used_again_once_it_works() -> (
+    None
+):
     times: list[float] = []
     works = False
 
@@ -192,9 +206,19 @@ class Nasty:
     """Answers with something worse each time."""
 
     answers: tuple[Any, ...] = (
-        None, 7, "not a list", b"bytes", [None, 7, b"x"], [A + "\n"], ["/ip4/1.2.3.4/tcp/1"], ["x" * 10_000_000], {"a": 1},
-        endless(), [f"/ip4/192.0.2.7/tcp/1/p2p/{'1' * 52}"], [["nested"]],
-    )  # fmt: skip
+        None,
+        7,
+        "not a list",
+        b"bytes",
+        [None, 7, b"x"],
+        [A + "\n"],
+        ["/ip4/1.2.3.4/tcp/1"],
+        ["x" * 10_000_000],
+        {"a": 1},
+        endless(),
+        [f"/ip4/192.0.2.7/tcp/1/p2p/{'1' * 52}"],
+        [["nested"]],
+    )
 
     def __init__(self) -> None:
         self.count = 0
@@ -233,7 +257,11 @@ async def test_a_source_that_cancels_or_ends_itself_takes_nobody_along() -> None
     )
     async with running(Poll("suicidal", suicidal), *heard, given(A)) as swarm:
         await swarm.until(lambda: {A, B} <= set(swarm.found))
-        await swarm.until(lambda: all(swarm.row(name)["error"] for name in ("suicidal", "ends", "fails", "cancels")))
+        await swarm.until(
+            lambda: all(
+                swarm.row(name)["error"] for name in ("suicidal", "ends", "fails", "cancels")
+            )
+        )
         assert swarm.row("fails")["error"] == "PermissionError: no multicast here"
         assert swarm.row("fails")["next_try_s"] is not None
         assert swarm.row("ends")["last_success_s"] is not None
@@ -273,7 +301,9 @@ async def test_what_is_heard_is_bounded_in_size_and_in_pace() -> None:
         await swarm.until(lambda: A in swarm.found)
         await asyncio.sleep(0.05)
         assert swarm.row("shouter")["found"] <= PUSHED_MAX
-        assert PUSHED_MAX <= len(set(swarm.found)) <= 2 * PUSHED_MAX + 20, "new names are told at a pace, not all at once"
+        assert PUSHED_MAX <= len(set(swarm.found)) <= 2 * PUSHED_MAX + 20, (
+            "new names are told at a pace, not all at once"
+        )
 
 
 async def test_a_listener_that_broke_is_started_again_and_forgets_its_failure() -> None:
@@ -293,7 +323,9 @@ async def test_a_listener_that_broke_is_started_again_and_forgets_its_failure() 
         assert len(starts) == 4
 
 
-async def test_a_listener_that_gives_no_sign_of_life_is_started_again(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_listener_that_gives_no_sign_of_life_is_started_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(discovery_module, "SILENCE_S_MAX", 0.15)
     starts: list[int] = []
 
@@ -316,8 +348,14 @@ async def test_a_source_that_can_not_even_be_called_takes_nobody_along() -> None
         raise RuntimeError("not even a coroutine")
 
     async with running(Poll("asked", broken), Push("heard", broken), given(A)) as swarm:
-        await swarm.until(lambda: swarm.row("asked")["error"] and swarm.row("heard")["error"] and A in swarm.found)
-        assert swarm.row("heard")["error"] == swarm.row("asked")["error"] == "RuntimeError: not even a coroutine"
+        await swarm.until(
+            lambda: swarm.row("asked")["error"] and swarm.row("heard")["error"] and A in swarm.found
+        )
+        assert (
+            swarm.row("heard")["error"]
+            == swarm.row("asked")["error"]
+            == "RuntimeError: not even a coroutine"
+        )
 
 
 async def test_addresses_given_are_bounded() -> None:
@@ -333,21 +371,29 @@ async def test_addresses_given_are_bounded() -> None:
 def test_usable_addresses_are_few_short_and_name_a_peer() -> None:
     assert usable([A, A, B]) == (A, B)
     assert len(usable(address(number) for number in range(1000))) == ADDRESSES_MAX
-    assert usable([A + "é", " " + A, A[1:], A + "/p2p-circuit", "/p2p/" + A.rpartition("/")[2]]) == ()
+    assert (
+        usable([A + "é", " " + A, A[1:], A + "/p2p-circuit", "/p2p/" + A.rpartition("/")[2]]) == ()
+    )
     relayed = f"{A}/p2p-circuit/p2p/{B.rpartition('/')[2]}"
     assert usable([relayed]) == (relayed,)
 
 
-# --- what the core makes of it ------------------------------------------------------------------------------------------
+# --- what the core makes of it --------------------------------------------------------------------
 
 
-def test_a_fresh_address_of_a_known_peer_is_dialed_too_and_first_once_the_old_one_has_failed() -> None:
+def test_a_fresh_address_of_a_known_peer_is_dialed_too_and_first_once_the_old_one_has_failed() -> (
+    None
+):
     bench = Bench(contacts=[1])
     fresh = core_address(1).replace("/sim/1", "/sim/99")
     bench.do(ev.Join((fresh,)))
-    assert Bench.of(fx.Dial, bench.all) == [fx.Dial(core_identity(1).peer, (core_address(1), fresh))]
+    assert Bench.of(fx.Dial, bench.all) == [
+        fx.Dial(core_identity(1).peer, (core_address(1), fresh))
+    ]
     bench.do(ev.DialFailed(core_identity(1).peer, (core_address(1), fresh), "no answer"))
-    assert Bench.of(fx.Dial, bench.wait(LAPTOP.redial_s_max)) == [fx.Dial(core_identity(1).peer, (fresh, core_address(1)))]
+    assert Bench.of(fx.Dial, bench.wait(LAPTOP.redial_s_max)) == [
+        fx.Dial(core_identity(1).peer, (fresh, core_address(1)))
+    ]
 
 
 def test_a_flood_of_names_neither_fills_the_table_of_seeds_nor_keeps_new_ones_out() -> None:

@@ -39,7 +39,9 @@ async def test_who_is_reached_is_public_and_takes_no_place(world: Relays) -> Non
     node = await world.add(1, via=relay.transport.addresses)
     await until(lambda: node.transport.nat_status()["reachability"] == "public", "being reached")
     assert not circuits(node)
-    assert node.transport.nat_status()["reachable"] == [node.transport.addresses[0].partition("/p2p/")[0]]
+    assert node.transport.nat_status()["reachable"] == [
+        node.transport.addresses[0].partition("/p2p/")[0]
+    ]
 
 
 async def test_helpers_that_are_away_are_a_state(world: Relays) -> None:
@@ -73,7 +75,12 @@ async def test_a_relay_dials_back_at_the_address_of_who_asks_and_no_other(world:
     node = await world.add(1)
     relay_service = inner(relay)._relay
     ours = Multiaddr(inner(node).local_addresses[0].partition("/p2p/")[0])
-    others = ("/ip4/10.1.2.3/tcp/80", "/ip4/127.0.0.2/tcp/1", "/dns4/localhost/tcp/1", "/ip4/127.0.0.1/udp/53")
+    others = (
+        "/ip4/10.1.2.3/tcp/80",
+        "/ip4/127.0.0.2/tcp/1",
+        "/dns4/localhost/tcp/1",
+        "/ip4/127.0.0.1/udp/53",
+    )
 
     async def asks(host: Any, connection: Any, *wanted: Multiaddr) -> Any:
         stream = await open_stream(connection, AUTONAT, 5)
@@ -103,7 +110,9 @@ async def test_a_reservation_is_for_who_asks_whoever_it_names(world: Relays) -> 
 
     async def reserve(host: Any, connection: Any) -> int:
         stream = await open_stream(connection, HOP, 5)
-        await write_message(stream, HopMessage(type=HopMessage.RESERVE, peer=PeerId(id=victim.to_bytes())))
+        await write_message(
+            stream, HopMessage(type=HopMessage.RESERVE, peer=PeerId(id=victim.to_bytes()))
+        )
         return int((await read_message(stream, HopMessage)).status)
 
     assert await ask(node, relay, reserve) == Status.OK

@@ -1,4 +1,6 @@
-"""Far members through public helpers: real libp2p on loopback, the package's own DHT as the other side, and helpers that lie."""
+"""Far members through public helpers: real libp2p on loopback, the package's own DHT as the other
+side, and helpers that lie.
+"""
 
 from __future__ import annotations
 
@@ -78,8 +80,12 @@ class Nodes:
         self.all: list[Libp2pTransport] = []
         self.events: dict[int, list[Any]] = {}
 
-    async def start(self, number: int, *via: str, relay: bool = False, listen: str = "/ip4/127.0.0.1/tcp/0") -> Libp2pTransport:
-        transport = Libp2pTransport(bytes([number]) * 32, (listen,), Reachability(via=via, relay=relay))
+    async def start(
+        self, number: int, *via: str, relay: bool = False, listen: str = "/ip4/127.0.0.1/tcp/0"
+    ) -> Libp2pTransport:
+        transport = Libp2pTransport(
+            bytes([number]) * 32, (listen,), Reachability(via=via, relay=relay)
+        )
         self.all.append(transport)
         self.events[number] = []
         await transport.start(self.events[number].append)
@@ -162,7 +168,11 @@ async def test_one_helper_of_several_is_enough_and_a_silent_one_costs_seconds_on
     helper = await nodes.start(1, relay=True)
     silent = socket.create_server(("127.0.0.1", 0))
     port = silent.getsockname()[1]
-    via = (f"/ip4/127.0.0.1/tcp/{port}/p2p/{name(9)}", f"/ip4/127.0.0.1/tcp/1/p2p/{name(8)}", helper.addresses[0])
+    via = (
+        f"/ip4/127.0.0.1/tcp/{port}/p2p/{name(9)}",
+        f"/ip4/127.0.0.1/tcp/1/p2p/{name(8)}",
+        helper.addresses[0],
+    )
     one = await nodes.start(2, *via)
     two = await nodes.start(3, *via)
     began = time.monotonic()
@@ -221,12 +231,16 @@ def package() -> Iterator[Package]:
     made.close()
 
 
-async def test_a_server_of_the_packages_dht_will_do_as_a_helper(nodes: Nodes, package: Package) -> None:
+async def test_a_server_of_the_packages_dht_will_do_as_a_helper(
+    nodes: Nodes, package: Package
+) -> None:
     one = await nodes.start(2, package.address)
     two = await nodes.start(3, package.address)
 
     async def meet(node: Libp2pTransport) -> tuple[str, ...]:
-        """As discovery does, which asks again: on a busy machine the package's server at times refuses a protocol it knows."""
+        """As discovery does, which asks again: on a busy machine the package's server at times
+        refuses a protocol it knows.
+        """
         for _ in range(5):
             try:
                 return await node.meet(KEY)
@@ -250,13 +264,17 @@ async def test_the_packages_dht_finds_what_our_helper_keeps(nodes: Nodes, packag
         info = info_from_p2p_addr(Multiaddr(helper.addresses[0]))
         await package.host.connect(info)
         assert await package.dht.provider_store._send_add_provider(info.peer_id, dht_key(OTHER))
-        found, _ = await package.dht.provider_store._get_providers_from_peer_with_closers(info.peer_id, dht_key(KEY))
+        found, _ = await package.dht.provider_store._get_providers_from_peer_with_closers(
+            info.peer_id, dht_key(KEY)
+        )
         return [(str(one.peer_id), [str(address) for address in one.addrs]) for one in found]
 
     found = await asyncio.to_thread(package.call, ask)
     where = one.local_addresses[0].partition("/p2p/")[0]
     assert [(who, where in addresses) for who, addresses in found] == [(name(2), True)]
-    assert [address.rpartition("/p2p/")[2] for address in await one.meet(OTHER)] == [str(package.host.get_id())]
+    assert [address.rpartition("/p2p/")[2] for address in await one.meet(OTHER)] == [
+        str(package.host.get_id())
+    ]
 
 
 def junk(dice: random.Random) -> bytes:
@@ -264,24 +282,41 @@ def junk(dice: random.Random) -> bytes:
     answer = Message(type=Message.GET_PROVIDERS, key=dice.randbytes(32))
     for _ in range(300):
         answer.providerPeers.add(
-            id=dice.randbytes(dice.randrange(80)), addrs=[dice.randbytes(dice.randrange(40)) for _ in range(20)]
+            id=dice.randbytes(dice.randrange(80)),
+            addrs=[dice.randbytes(dice.randrange(40)) for _ in range(20)],
         )
-        answer.closerPeers.add(id=dice.randbytes(34), addrs=[Multiaddr("/ip4/127.0.0.1/tcp/1").to_bytes()])
+        answer.closerPeers.add(
+            id=dice.randbytes(34), addrs=[Multiaddr("/ip4/127.0.0.1/tcp/1").to_bytes()]
+        )
     return bytes(encode_varint_prefixed(answer.SerializeToString()))
 
 
 @pytest.mark.parametrize(
-    "kind", ["junk", "garbage", *(pytest.param(kind, marks=pytest.mark.long) for kind in ("endless", "silent", "huge", "other"))]
+    "kind",
+    [
+        "junk",
+        "garbage",
+        *(
+            pytest.param(kind, marks=pytest.mark.long)
+            for kind in ("endless", "silent", "huge", "other")
+        ),
+    ],
 )
-async def test_a_helper_that_lies_costs_a_walk_and_nothing_else(nodes: Nodes, kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_helper_that_lies_costs_a_walk_and_nothing_else(
+    nodes: Nodes, kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(dht, "SERVER_S_MAX", 2.0)
     dice = random.Random(5)
     attacker = await nodes.start(1)
     helper = await nodes.start(5, relay=True)
     answers = {
-        "junk": junk(dice), "garbage": b"\x20" + dice.randbytes(32), "silent": b"", "huge": b"\xff\xff\xff\x7f" + bytes(1000),
-        "other": encode_varint_prefixed(Message(type=Message.PING).SerializeToString()) * 50, "endless": b"\x80" * 5000,
-    }  # fmt: skip
+        "junk": junk(dice),
+        "garbage": b"\x20" + dice.randbytes(32),
+        "silent": b"",
+        "huge": b"\xff\xff\xff\x7f" + bytes(1000),
+        "other": encode_varint_prefixed(Message(type=Message.PING).SerializeToString()) * 50,
+        "endless": b"\x80" * 5000,
+    }
 
     async def lie(stream: INetStream) -> None:
         await stream.read(1)
@@ -305,12 +340,19 @@ async def test_a_helper_that_lies_costs_a_walk_and_nothing_else(nodes: Nodes, ki
 
 
 @pytest.mark.parametrize(
-    "kind", ["others", "flood", *(pytest.param(kind, marks=pytest.mark.long) for kind in ("garbage", "silent", "huge"))]
+    "kind",
+    [
+        "others",
+        "flood",
+        *(pytest.param(kind, marks=pytest.mark.long) for kind in ("garbage", "silent", "huge")),
+    ],
 )
 async def test_strangers_at_a_helper_neither_block_nor_fill_it(nodes: Nodes, kind: str) -> None:
     helper = await nodes.start(1, relay=True)
     dht = inner(helper)._dht.server
-    dht.limits = replace(LIMITS, stream_s_max=1.0, streams_max=4, messages_per_s_max=50, messages_burst=50)
+    dht.limits = replace(
+        LIMITS, stream_s_max=1.0, streams_max=4, messages_per_s_max=50, messages_burst=50
+    )
     stranger = await nodes.start(2)
     one = await nodes.start(3, helper.addresses[0])
     dice = random.Random(3)
@@ -318,11 +360,15 @@ async def test_strangers_at_a_helper_neither_block_nor_fill_it(nodes: Nodes, kin
     for number in range(200):
         others.providerPeers.add(id=peer(number + 1).to_bytes(), addrs=[ADDRESS])
     said = {
-        "garbage": b"\x20" + dice.randbytes(32), "silent": b"\x10",
+        "garbage": b"\x20" + dice.randbytes(32),
+        "silent": b"\x10",
         "others": encode_varint_prefixed(others.SerializeToString()),
-        "flood": encode_varint_prefixed(Message(type=Message.ADD_PROVIDER, key=dice.randbytes(32)).SerializeToString()) * 200,
+        "flood": encode_varint_prefixed(
+            Message(type=Message.ADD_PROVIDER, key=dice.randbytes(32)).SerializeToString()
+        )
+        * 200,
         "huge": b"\xff\xff\xff\x7f" + bytes(100_000),
-    }  # fmt: skip
+    }
 
     async def bother() -> None:
         from p2pnode.network.libp2p.host.host import connect
@@ -354,16 +400,25 @@ def test_records_are_bounded_by_key_by_guest_and_in_all_and_they_end() -> None:
     limits = KadLimits(records_max=50, key_records_max=20, network_records_max=10, record_s=100.0)
     kept = Providers(limits, random.Random(1))
     for number in range(30):
-        assert kept.add(b"k", ProviderRecord(peer(number), (ADDRESS,)), "a", 0.0), "a guest's own oldest makes room"
+        assert kept.add(b"k", ProviderRecord(peer(number), (ADDRESS,)), "a", 0.0), (
+            "a guest's own oldest makes room"
+        )
     assert len(kept._records) == 10
     assert {one.peer for one in kept.get(b"k", 1.0)} == {peer(number) for number in range(20, 30)}
-    taken = [kept.add(b"k", ProviderRecord(peer(100 + number), (ADDRESS,)), f"g{number}", 0.0) for number in range(30)]
+    taken = [
+        kept.add(b"k", ProviderRecord(peer(100 + number), (ADDRESS,)), f"g{number}", 0.0)
+        for number in range(30)
+    ]
     assert sum(taken) == 10
     assert len(kept.get(b"k", 1.0)) == 20
     for number in range(200):
-        kept.add(number.to_bytes(2, "big"), ProviderRecord(peer(number), (ADDRESS,)), f"h{number}", 50.0)
+        kept.add(
+            number.to_bytes(2, "big"), ProviderRecord(peer(number), (ADDRESS,)), f"h{number}", 50.0
+        )
     assert len(kept._records) == 50
-    assert kept.add(b"k", ProviderRecord(peer(25), (ADDRESS,)), "a", 90.0), "who is there may say so again"
+    assert kept.add(b"k", ProviderRecord(peer(25), (ADDRESS,)), "a", 90.0), (
+        "who is there may say so again"
+    )
     assert len(kept.get(b"k", 120.0)) == 1
     assert kept.get(b"k", 200.0) == []
     assert len(kept._records) == 0
@@ -390,7 +445,11 @@ def test_a_walk_is_bounded_and_goes_towards_the_key() -> None:
     number = 1000
     while batch := lookup.next():
         asked += [server.peer for server in batch]
-        assert all(distance(key, server.peer) < distance(key, other) for server in batch for other in lookup._candidates)
+        assert all(
+            distance(key, server.peer) < distance(key, other)
+            for server in batch
+            for other in lookup._candidates
+        )
         answer = Message(type=Message.GET_PROVIDERS)
         for _ in range(40):
             number += 1
@@ -410,7 +469,9 @@ def test_keys_and_names() -> None:
     assert dht_key(KEY) != dht_key(OTHER)
     message = Message()
     message.providerPeers.add(id=b"", addrs=[ADDRESS])
-    message.providerPeers.add(id=peer(1).to_bytes(), addrs=[b"\xff" * 10, b"", ADDRESS, b"x" * 1000])
+    message.providerPeers.add(
+        id=peer(1).to_bytes(), addrs=[b"\xff" * 10, b"", ADDRESS, b"x" * 1000]
+    )
     named = valid_peers(message.providerPeers, LIMITS)
     assert named == [ProviderRecord(peer(1), (b"\xff" * 10, ADDRESS))]
     lookup = Lookup(KEY, [], peer(0))
@@ -418,7 +479,10 @@ def test_keys_and_names() -> None:
     assert list(lookup.addresses) == [f"{Multiaddr(ADDRESS)}/p2p/{peer(1)}"]
 
 
-@pytest.mark.parametrize("text", ["/p2p/" + "1" * 52, "/ip4/192.0.2.7/tcp/1", "/ip4/192.0.2.700/tcp/1/p2p/{}", "/no/p2p/{}"])
+@pytest.mark.parametrize(
+    "text",
+    ["/p2p/" + "1" * 52, "/ip4/192.0.2.7/tcp/1", "/ip4/192.0.2.700/tcp/1/p2p/{}", "/no/p2p/{}"],
+)
 def test_a_helpers_address_that_is_none_is_refused_at_once(text: str) -> None:
     with pytest.raises(ConfigError, match="is no address of a helper"):
         Libp2pTransport(bytes(32), reachability=Reachability(via=(text.format(name(1)),)))

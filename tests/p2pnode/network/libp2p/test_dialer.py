@@ -111,7 +111,13 @@ def test_a_silent_first_address_costs_a_quarter_of_a_second() -> None:
 
 
 def test_a_failure_brings_the_next_address_at_once() -> None:
-    attempts = Attempts({"/a": (0.01, "refused"), "/b": (0.02, "refused"), "/c": (0.03, "another peer answers there")})
+    attempts = Attempts(
+        {
+            "/a": (0.01, "refused"),
+            "/b": (0.02, "refused"),
+            "/c": (0.03, "another peer answers there"),
+        }
+    )
     assert attempts.run() == ("another peer answers there", 0.06)
 
 

@@ -1,4 +1,6 @@
-"""Far and thin lines: real transports, and between them a proxy that delays or throttles (`tests/support/proxy.py`)."""
+"""Far and thin lines: real transports, and between them a proxy that delays or throttles
+(`tests/support/proxy.py`).
+"""
 
 from __future__ import annotations
 
@@ -55,7 +57,9 @@ async def test_a_peer_behind_a_satellite_can_be_dialed(world: Libp2pWorld, line:
     await meet(one, two, line)
 
 
-async def test_who_is_far_away_and_can_be_reached_needs_no_relay(relays: Relays, line: Proxy) -> None:
+async def test_who_is_far_away_and_can_be_reached_needs_no_relay(
+    relays: Relays, line: Proxy
+) -> None:
     relay = await relays.relay()
     one = await relays.hidden(1, relay)
     two = await relays.hidden(2, relay)
@@ -67,13 +71,17 @@ async def test_who_is_far_away_and_can_be_reached_needs_no_relay(relays: Relays,
         punch = inner(one)._hole_puncher
         engine = inner(one)._engine
         (relayed,) = engine.links()
-        return bool(await punch._dial_directly(relayed, [Multiaddr(f"/ip4/127.0.0.1/tcp/{line.port}")]))
+        return bool(
+            await punch._dial_directly(relayed, [Multiaddr(f"/ip4/127.0.0.1/tcp/{line.port}")])
+        )
 
     assert await inner(one)._thread.call(dial_plainly)
 
 
 @pytest.mark.long
-async def test_a_far_helper_is_in_the_address_that_is_printed_at_the_start(relays: Relays, line: Proxy) -> None:
+async def test_a_far_helper_is_in_the_address_that_is_printed_at_the_start(
+    relays: Relays, line: Proxy
+) -> None:
     """An invitation has no other way to a node that can't be reached."""
     relay = await relays.relay()
     where, _, name = relay.transport.addresses[0].partition("/p2p/")
@@ -98,7 +106,9 @@ async def test_a_chunk_may_take_long_as_long_as_it_moves(world: Libp2pWorld, lin
 
 
 @pytest.mark.long
-async def test_a_rate_that_we_read_at_is_used_up_by_a_peer_far_away(world: Libp2pWorld, line: Proxy) -> None:
+async def test_a_rate_that_we_read_at_is_used_up_by_a_peer_far_away(
+    world: Libp2pWorld, line: Proxy
+) -> None:
     rate = 100_000
     one = await world.node(1)
     two = await world.node(2, rates=Rates(download=rate))

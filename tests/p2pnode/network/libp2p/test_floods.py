@@ -1,4 +1,6 @@
-"""What comes in masses, and what is left of it: connections, handshakes, streams, garbage, pings. And peers that vanish.
+"""What comes in masses, and what is left of it: connections, handshakes, streams, garbage, pings.
+
+And peers that vanish.
 
 With HOSTILE_SCALE=10 there are 10,000 connects, and 1,000 of everything else: 33,000 streams.
 """
@@ -17,12 +19,25 @@ from libp2p.peer.id import ID
 
 from p2pnode.network.transport import TransportLimits
 from p2pnode.protocols.api.events import Frame, PeerDown, PeerUp
-from tests.support.attacked_node import SCALE, Usage, alive, engine, exchange, objects, port, settled, strangers, usage
+from tests.support.attacked_node import (
+    SCALE,
+    Usage,
+    alive,
+    engine,
+    exchange,
+    objects,
+    port,
+    settled,
+    strangers,
+    usage,
+)
 from tests.support.hostile_client import FLOODS, Stranger
 from tests.support.transports import Libp2pWorld, seed
 
 LIMITS = TransportLimits()
-SHORT = TransportLimits(handshake_s_max=1.5, link_setup_s_max=1.5, negotiation_s_max=1.5, pending_bytes_max=32 * 1024)
+SHORT = TransportLimits(
+    handshake_s_max=1.5, link_setup_s_max=1.5, negotiation_s_max=1.5, pending_bytes_max=32 * 1024
+)
 ONCE = ((tuple(FLOODS), 10), (("come and go",), 1000))
 EACH = (
     (("come and go",), 10_000),
@@ -42,7 +57,9 @@ async def world() -> AsyncIterator[Libp2pWorld]:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("floods", "count"), ONCE if SCALE == 1 else EACH, ids=lambda value: str(value).replace("'", ""))
+@pytest.mark.parametrize(
+    ("floods", "count"), ONCE if SCALE == 1 else EACH, ids=lambda value: str(value).replace("'", "")
+)
 async def test_a_flood_leaves_nothing_behind(
     world: Libp2pWorld,
     floods: tuple[str, ...],
@@ -76,14 +93,18 @@ async def test_a_flood_leaves_nothing_behind(
 
 
 async def test_a_network_that_is_gone_without_a_word_ends_the_link(world: Libp2pWorld) -> None:
-    """No FIN and no RST: the peer's kernel drops whatever comes (a socket filter that passes nothing)."""
+    """No FIN and no RST: the peer's kernel drops whatever comes (a socket filter that passes
+    nothing).
+    """
     node = await world.node(1, replace(LIMITS, keepalive_s_max=2.0))
     stranger = Stranger(port(node))
     await asyncio.to_thread(stranger.greet, seed(7))
     await node.next(PeerUp)
     nothing = struct.pack("HBBI", 0x06, 0, 0, 0)  # BPF: return 0
     code = ctypes.create_string_buffer(nothing)
-    stranger.socket.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, struct.pack("HL", 1, ctypes.addressof(code)))
+    stranger.socket.setsockopt(
+        socket.SOL_SOCKET, SO_ATTACH_FILTER, struct.pack("HL", 1, ctypes.addressof(code))
+    )
     for _ in range(10):
         node.transport.send(node.all(PeerUp)[0].peer, b"are you there?")
     assert (await node.next(PeerDown, seconds=10)).reason == "connection lost"
@@ -91,7 +112,9 @@ async def test_a_network_that_is_gone_without_a_word_ends_the_link(world: Libp2p
 
 
 @pytest.mark.long
-async def test_a_peer_that_is_killed_in_mid_transfer_takes_nobody_with_it(world: Libp2pWorld) -> None:
+async def test_a_peer_that_is_killed_in_mid_transfer_takes_nobody_with_it(
+    world: Libp2pWorld,
+) -> None:
     node = await world.node(1)
     honest = await world.node(2)
     before = await settled(node, await usage(node))
@@ -108,7 +131,9 @@ async def test_a_peer_that_is_killed_in_mid_transfer_takes_nobody_with_it(world:
     assert after.tasks <= before.tasks
 
 
-async def test_a_peer_that_never_reads_delays_nobody_and_holds_a_bounded_amount(world: Libp2pWorld) -> None:
+async def test_a_peer_that_never_reads_delays_nobody_and_holds_a_bounded_amount(
+    world: Libp2pWorld,
+) -> None:
     node = await world.node(1)
     honest = await world.node(2)
     peer, addresses = await world.remote(3)
@@ -121,7 +146,9 @@ async def test_a_peer_that_never_reads_delays_nobody_and_holds_a_bounded_amount(
         node.transport.send(peer, bytes(LIMITS.control_frame_bytes_max))
         await asyncio.sleep(0.01)
     queue = LIMITS.bulk_queue_bytes_max + LIMITS.stream_window_bytes_max
-    assert held * LIMITS.bulk_frame_bytes_max < queue + (8 << 20), "the queue, the window, and what the kernels hold"
+    assert held * LIMITS.bulk_frame_bytes_max < queue + (8 << 20), (
+        "the queue, the window, and what the kernels hold"
+    )
     took = [await exchange(honest, node) for _ in range(3)]
     assert max(took) < 2
     assert len(honest.all(Frame)) == 3

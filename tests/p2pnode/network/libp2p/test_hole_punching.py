@@ -1,8 +1,9 @@
-"""Behind routers: network namespaces with address translation between (`tests/support/nat_lab.py`), skipped where rights are
-missing.
+"""Behind routers: network namespaces with address translation between (`tests/support/nat_lab.py`),
+skipped where rights are missing.
 
-Real daemons exchange models through a public relay of another swarm, and then directly, through the hole that they punch. Where
-routers map each destination to another port there is no hole, and the relay goes on.
+Real daemons exchange models through a public relay of another swarm, and then directly, through the
+hole that they punch. Where routers map each destination to another port there is no hole, and the
+relay goes on.
 """
 
 from __future__ import annotations
@@ -29,7 +30,16 @@ WHY_NOT = why_not()
 needs_rights = pytest.mark.skipif(bool(WHY_NOT), reason=WHY_NOT)
 LISTEN = "/ip4/0.0.0.0/tcp/4001"
 QUIET = ("--set", "mdns=false", "--set", "upnp=false")
-BUSY = ("--set", "trainer=plain", "--set", "cycle_s=0.1", "--set", "threads=1", "--set", "measure_alone=false")
+BUSY = (
+    "--set",
+    "trainer=plain",
+    "--set",
+    "cycle_s=0.1",
+    "--set",
+    "threads=1",
+    "--set",
+    "measure_alone=false",
+)
 DIRECT_S_MAX = 40.0  # on a machine that does much else; else 3
 BOTH_S_MAX = 60.0  # likewise; else 5
 
@@ -45,9 +55,14 @@ class Program:
         self._news = threading.Condition()
         with log.open("w") as errors:
             self.process = subprocess.Popen(
-                place.inside(command), cwd=ROOT, env=environment(), stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors,
+                place.inside(command),
+                cwd=ROOT,
+                env=environment(),
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=errors,
                 text=True,
-            )  # fmt: skip
+            )
         stack.callback(self._end)
         self._reader = threading.Thread(target=self._read, daemon=True)
         self._reader.start()
@@ -105,7 +120,10 @@ class Town:
 
     def relays(self, count: int) -> list[str]:
         """Public relays, and where they are."""
-        made = [self.peer(9 - i, self.lab.public, f"/ip4/{PUBLIC}/tcp/{4001 + i}", "relay") for i in range(count)]
+        made = [
+            self.peer(9 - i, self.lab.public, f"/ip4/{PUBLIC}/tcp/{4001 + i}", "relay")
+            for i in range(count)
+        ]
         return [ready(one)[0] for one in made]
 
     def daemon(self, name: str, place: Place, *arguments: str) -> dict[str, Any]:
@@ -122,7 +140,9 @@ class Town:
             *BUSY,
             *arguments,
         )
-        return Program(self._stack, place, command, self._directory / f"{name}.log").hear(lambda said: "peer_id" in said)
+        return Program(self._stack, place, command, self._directory / f"{name}.log").hear(
+            lambda said: "peer_id" in said
+        )
 
     def status(self, name: str) -> dict[str, Any]:
         """What the daemon says of itself."""
@@ -153,8 +173,13 @@ def links(status: dict[str, Any]) -> list[str]:
     return ["relayed" if CIRCUIT in peer["address"] else "direct" for peer in status["peer_list"]]
 
 
-def meet(town: Town, helper: Place, one: Place, two: Place, at: str, *more: str) -> Callable[[Fits], None]:
-    """Start two daemons that know each other by invitation only, and a helper of another swarm. Waits until both fit."""
+def meet(
+    town: Town, helper: Place, one: Place, two: Place, at: str, *more: str
+) -> Callable[[Fits], None]:
+    """Start two daemons that know each other by invitation only, and a helper of another swarm.
+
+    Waits until both fit.
+    """
     public = town.daemon("helper", helper, "--relay", "--listen", at, "--set", "swarm=another")
     via = ("--via", public["addresses"][0], "--shard-count", "2", *more)
     first = town.daemon("first", one, *via)
@@ -162,7 +187,10 @@ def meet(town: Town, helper: Place, one: Place, two: Place, at: str, *more: str)
     town.daemon("second", two, *via, "--shard-index", "1", "--join", first["join"])
 
     def until(fits: Fits) -> None:
-        wait_for(lambda: all(fits(town.status(name)) for name in ("first", "second")), "what both should be")
+        wait_for(
+            lambda: all(fits(town.status(name)) for name in ("first", "second")),
+            "what both should be",
+        )
 
     return until
 
@@ -179,11 +207,20 @@ def test_two_daemons_behind_two_routers_exchange_models_and_make_a_direct_link(t
 
 
 @pytest.mark.skipif(not WHY_NOT, reason="the namespaces show more")
-def test_without_rights_two_daemons_exchange_models_through_a_relay_on_loopback(tmp_path: Path) -> None:
+def test_without_rights_two_daemons_exchange_models_through_a_relay_on_loopback(
+    tmp_path: Path,
+) -> None:
     with ExitStack() as stack:
         here = Here("here", "127.0.0.1", 0)
         unreachable = ("--listen", "/ip4/127.0.0.1/tcp/0", "--set", "announce=/ip4/127.0.0.1/tcp/1")
-        until = meet(Town(Lab(here, stack), stack, tmp_path), here, here, here, "/ip4/127.0.0.1/tcp/0", *unreachable)
+        until = meet(
+            Town(Lab(here, stack), stack, tmp_path),
+            here,
+            here,
+            here,
+            "/ip4/127.0.0.1/tcp/0",
+            *unreachable,
+        )
         until(lambda status: status["merges"] > 0 and links(status) == ["relayed"])
 
 
@@ -203,11 +240,17 @@ def test_behind_a_router_that_maps_each_destination_again_the_relay_goes_on(town
 
     def all_came() -> bool:
         two.say("status")
-        return any(sum(said["frames"].values()) == 8 for said in two.said if said["event"] == "status")
+        return any(
+            sum(said["frames"].values()) == 8 for said in two.said if said["event"] == "status"
+        )
 
     def all_said() -> bool:
         one.say("status")
-        said = [(said["reachability"], said["mapping"]) for said in one.said if said["event"] == "status"]
+        said = [
+            (said["reachability"], said["mapping"])
+            for said in one.said
+            if said["event"] == "status"
+        ]
         return ("private", "differs") in said
 
     wait_for(all_came, "what was sent")
@@ -231,7 +274,9 @@ def test_the_router_maps_and_filters_as_its_kind_says() -> None:
 
     def packet(source: bytes, source_port: int, target: bytes, port: int) -> bytearray:
         head = bytes.fromhex("4500002800000000400600 00".replace(" ", "")) + source + target
-        return bytearray(head + source_port.to_bytes(2, "big") + port.to_bytes(2, "big") + bytes(16))
+        return bytearray(
+            head + source_port.to_bytes(2, "big") + port.to_bytes(2, "big") + bytes(16)
+        )
 
     for kind, same in ((CONE, True), (SYMMETRIC, False)):
         router = Router(kind, "45.0.1.1")
@@ -246,4 +291,6 @@ def test_the_router_maps_and_filters_as_its_kind_says() -> None:
         assert router.inward(back)
         assert back[16:20] == inside
         assert back[22:24] == (5555).to_bytes(2, "big")
-        assert not router.inward(packet(relay, 4002, b"\x2d\x00\x01\x01", seen[0])), "nobody has written there"
+        assert not router.inward(packet(relay, 4002, b"\x2d\x00\x01\x01", seen[0])), (
+            "nobody has written there"
+        )

@@ -1,7 +1,8 @@
 """Strangers who hold connections in every phase of the handshake, or come in floods.
 
-The strangers run in a process of their own (`tests/support/hostile_client.py`), the node and an honest peer here. Deadlines are
-shortened. With HOSTILE_SCALE=10 there are 1,000 sockets in each phase.
+The strangers run in a process of their own (`tests/support/hostile_client.py`), the node and an
+honest peer here. Deadlines are shortened. With HOSTILE_SCALE=10 there are 1,000 sockets in each
+phase.
 """
 
 from __future__ import annotations
@@ -15,14 +16,28 @@ from libp2p.network.connection.swarm_connection import SwarmConn
 from p2pnode.network.libp2p.links.link import Link
 from p2pnode.network.transport import TransportLimits
 from p2pnode.protocols.api.events import DialFailed
-from tests.support.attacked_node import SCALE, engine, exchange, forgotten, most, settled, strangers, usage
+from tests.support.attacked_node import (
+    SCALE,
+    engine,
+    exchange,
+    forgotten,
+    most,
+    settled,
+    strangers,
+    usage,
+)
 from tests.support.hostile_client import PHASES
 from tests.support.transports import Libp2pWorld
 
 SECONDS = 1.5 if SCALE == 1 else 30.0  # long enough that all 1,000 are there at once
-SERVED_S = 60.0 if SCALE == 1 else 5.0  # an exchange; with few strangers this says only that there was one, on a busy machine too
+# An exchange; with few strangers this says only that there was one, on a busy machine too.
+SERVED_S = 60.0 if SCALE == 1 else 5.0
 SHORT = TransportLimits(
-    handshake_s_max=SECONDS, link_setup_s_max=SECONDS, negotiation_s_max=SECONDS, control_read_s_max=SECONDS, pending_s_min=0.2
+    handshake_s_max=SECONDS,
+    link_setup_s_max=SECONDS,
+    negotiation_s_max=SECONDS,
+    control_read_s_max=SECONDS,
+    pending_s_min=0.2,
 )
 ROOMY = replace(SHORT, connections_max=650 * SCALE, pending_connections_max=600 * SCALE)
 UNSHAKEN = ("silent", "half a line", "half a Noise message")  # cheap: no cryptography yet
@@ -39,7 +54,9 @@ async def world() -> AsyncIterator[Libp2pWorld]:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("phases", "count"), ONCE if SCALE == 1 else EACH, ids=lambda value: str(value).replace("'", ""))
+@pytest.mark.parametrize(
+    ("phases", "count"), ONCE if SCALE == 1 else EACH, ids=lambda value: str(value).replace("'", "")
+)
 async def test_nobody_stays_beyond_a_phases_deadline_and_honest_peers_are_served_meanwhile(
     world: Libp2pWorld, phases: tuple[str, ...], count: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -48,13 +65,20 @@ async def test_nobody_stays_beyond_a_phases_deadline_and_honest_peers_are_served
     before = await settled(node, await usage(node))
     await exchange(honest, node)
     limiter = engine(node).tcp.limiter
-    async with most(lambda: len(limiter)) as at_once, strangers(",".join(phases), node, count, sources=1) as attack:
+    async with (
+        most(lambda: len(limiter)) as at_once,
+        strangers(",".join(phases), node, count, sources=1) as attack,
+    ):
         took = [await exchange(honest, node) for _ in range(3)]
         left = await attack.left()
     after = await settled(node, before)
     if SCALE > 1:
         with capsys.disabled():
-            print(f"\n{phases}: {attack}, {at_once[0]} at once, exchanges {took}, left {left}, {before} -> {after}")
+            print(
+                "\n"
+                f"{phases}: {attack}, {at_once[0]} at once, exchanges {took}, left {left}, "
+                f"{before} -> {after}"
+            )
     assert attack.held + attack.refused == count * len(phases)
     assert attack.held >= 0.9 * count * len(phases), "the attack itself failed"
     assert at_once[0] >= count / (2 if SCALE == 1 else 1.1), "they were not there at once"
@@ -66,7 +90,9 @@ async def test_nobody_stays_beyond_a_phases_deadline_and_honest_peers_are_served
 
 
 @pytest.mark.long
-async def test_a_flood_from_one_address_ends_its_own_connections_and_no_others(world: Libp2pWorld) -> None:
+async def test_a_flood_from_one_address_ends_its_own_connections_and_no_others(
+    world: Libp2pWorld,
+) -> None:
     limits = replace(SHORT, loopback_capped=True)
     node = await world.node(1, limits)
     honest = await world.node(2)
@@ -78,7 +104,9 @@ async def test_a_flood_from_one_address_ends_its_own_connections_and_no_others(w
 
 
 @pytest.mark.long
-async def test_a_flood_from_everywhere_is_bounded_and_an_address_that_had_a_link_gets_one_again(world: Libp2pWorld) -> None:
+async def test_a_flood_from_everywhere_is_bounded_and_an_address_that_had_a_link_gets_one_again(
+    world: Libp2pWorld,
+) -> None:
     node = await world.node(1, SHORT)
     honest = await world.node(2)
     await exchange(honest, node)

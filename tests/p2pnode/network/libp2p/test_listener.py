@@ -1,4 +1,7 @@
-"""Who gets through the limiter: caps, rates, whom a newcomer replaces. And a listener that nothing ends."""
+"""Who gets through the limiter: caps, rates, whom a newcomer replaces.
+
+And a listener that nothing ends.
+"""
 
 from __future__ import annotations
 
@@ -12,14 +15,23 @@ from dataclasses import replace
 
 import pytest
 
-from p2pnode.network.libp2p.host.listener import InboundConnection, InboundLimiter, address_groups, multiaddr_text
+from p2pnode.network.libp2p.host.listener import (
+    InboundConnection,
+    InboundLimiter,
+    address_groups,
+    multiaddr_text,
+)
 from p2pnode.network.transport import TransportLimits
 from tests.support.attacked_node import engine, exchange, port
 from tests.support.transports import Libp2pWorld
 from tests.support.waiting import COME_S
 
 LIMITS = TransportLimits(
-    connections_max=20, pending_connections_max=10, address_connections_max=3, subnet_connections_max=5, pending_s_min=1
+    connections_max=20,
+    pending_connections_max=10,
+    address_connections_max=3,
+    subnet_connections_max=5,
+    pending_s_min=1,
 )
 
 
@@ -60,7 +72,9 @@ def enter(limiter: InboundLimiter, host: str, port: int = 1) -> InboundConnectio
         ("strange", ("strange", "strange", False)),
     ],
 )
-def test_an_address_counts_for_itself_and_its_subnet(host: str, expected: tuple[str, str, bool]) -> None:
+def test_an_address_counts_for_itself_and_its_subnet(
+    host: str, expected: tuple[str, str, bool]
+) -> None:
     assert address_groups(host) == expected
 
 
@@ -114,7 +128,9 @@ def test_when_all_places_are_taken_the_busiest_subnet_loses_its_oldest_guest(clo
     assert limiter.pending_count == LIMITS.pending_connections_max
 
 
-def test_an_address_that_had_a_link_takes_precedence(clock: Clock, caplog: pytest.LogCaptureFixture) -> None:
+def test_an_address_that_had_a_link_takes_precedence(
+    clock: Clock, caplog: pytest.LogCaptureFixture
+) -> None:
     limiter = InboundLimiter(LIMITS, clock)
     friend = enter(limiter, "198.51.100.1")
     limiter.mark_in_use(("198.51.100.1", 1))

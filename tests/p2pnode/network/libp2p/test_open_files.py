@@ -38,4 +38,6 @@ def test_the_limit_is_raised_or_named() -> None:
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)
     *raised, named = done.stdout.splitlines()
     assert raised == [f"{NEED} 1000", "1000 1000"], done.stderr
-    assert named.startswith(f"this process may open only 64 files, and 128 connections need {NEED}: raise the limit")
+    assert named.startswith(
+        f"this process may open only 64 files, and 128 connections need {NEED}: raise the limit"
+    )

@@ -1,4 +1,6 @@
-"""One regression test for each departure from py-libp2p 0.8.1, in the order of `p2pnode/network/libp2p/host/host.py`."""
+"""One regression test for each departure from py-libp2p 0.8.1, in the order of
+`p2pnode/network/libp2p/host/host.py`.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,17 @@ from p2pnode.network.libp2p.host.host import connect, disconnect, make_host, qui
 from p2pnode.network.libp2p.host.listener import SafeTCP
 from p2pnode.protocols.api.events import DialFailed, PeerDown, PeerUp
 from p2pnode.protocols.wire.identity import Identity, peer_text
-from tests.support.libp2p_hosts import ECHO, LIMITS, LOOPBACK, address, echo, host, meet, open_stream, run
+from tests.support.libp2p_hosts import (
+    ECHO,
+    LIMITS,
+    LOOPBACK,
+    address,
+    echo,
+    host,
+    meet,
+    open_stream,
+    run,
+)
 from tests.support.transports import Libp2pWorld, seed
 
 
@@ -249,7 +261,9 @@ async def main():
 asyncio.run(main())
 assert logging.getLogger().handlers == []
 """
-    done = subprocess.run([sys.executable, "-W", "error", "-c", code], capture_output=True, text=True, timeout=60)
+    done = subprocess.run(
+        [sys.executable, "-W", "error", "-c", code], capture_output=True, text=True, timeout=60
+    )
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
 
 

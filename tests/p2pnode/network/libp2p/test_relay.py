@@ -1,4 +1,6 @@
-"""Relays and reachability over loopback: circuits, their limits, what happens when a relay goes, and what is believed of whom."""
+"""Relays and reachability over loopback: circuits, their limits, what happens when a relay goes,
+and what is believed of whom.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,14 @@ from p2pnode.config.units import Rates
 from p2pnode.network.libp2p.host.host import connect, open_stream
 from p2pnode.network.libp2p.services import autonat
 from p2pnode.network.libp2p.services.autonat import DCUTR
-from p2pnode.network.libp2p.services.relay import AUTONAT, HOP, STOP, RelayLimits, read_message, write_message
+from p2pnode.network.libp2p.services.relay import (
+    AUTONAT,
+    HOP,
+    STOP,
+    RelayLimits,
+    read_message,
+    write_message,
+)
 from p2pnode.protocols.api.events import DialFailed, Frame, PeerDown, PeerUp
 from p2pnode.protocols.wire.identity import Identity, peer_text
 from tests.support.relays import NOWHERE, Relays, ask, circuits, inner, link
@@ -39,7 +48,8 @@ async def world(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Relays]:
     async def blocked(*_: object) -> None:
         raise ConnectionRefusedError
 
-    monkeypatch.setattr(autonat, "dial_from", blocked)  # now and then a hole punch works on loopback, and ends the circuit
+    # Now and then a hole punch works on loopback, and ends the circuit.
+    monkeypatch.setattr(autonat, "dial_from", blocked)
     monkeypatch.setattr(autonat, "RETRY_S_MIN", 0.1)
     monkeypatch.setattr(autonat, "RETRY_S_MAX", 0.5)
     made = Relays()
@@ -47,18 +57,24 @@ async def world(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Relays]:
     await made.close()
 
 
-# --- circuits -------------------------------------------------------------------------------------------------------------
+# --- circuits -------------------------------------------------------------------------------------
 
 
 async def test_two_hidden_nodes_meet_through_a_relay_and_know_that_they_did(world: Relays) -> None:
     relay = await world.relay()
     one = await world.hidden(1, relay)
     two = await world.hidden(2, relay)
-    assert circuits(two) == (f"{relay.transport.addresses[0]}/p2p-circuit/p2p/{peer_text(two.peer)}",)
+    assert circuits(two) == (
+        f"{relay.transport.addresses[0]}/p2p-circuit/p2p/{peer_text(two.peer)}",
+    )
     one.transport.dial(None, circuits(two))
     assert (await one.next(PeerUp)) == PeerUp(two.peer, circuits(two)[0], True)
     came = await two.next(PeerUp)
-    assert (came.peer, CIRCUIT in came.address, came.address.endswith(peer_text(one.peer))) == (one.peer, True, True)
+    assert (came.peer, CIRCUIT in came.address, came.address.endswith(peer_text(one.peer))) == (
+        one.peer,
+        True,
+        True,
+    )
     for here, there in ((one, two), (two, one)):
         assert here.transport.send(there.peer, b"news")
         for _ in range(4):
@@ -76,7 +92,9 @@ async def test_two_hidden_nodes_meet_through_a_relay_and_know_that_they_did(worl
     await until(lambda: len(inner(relay)._relay.circuits) == 0, "the circuit's end")
 
 
-async def test_direct_addresses_are_tried_first_and_silent_ones_leave_time_for_the_relay(world: Relays) -> None:
+async def test_direct_addresses_are_tried_first_and_silent_ones_leave_time_for_the_relay(
+    world: Relays,
+) -> None:
     relay = await world.relay()
     one = await world.hidden(1, relay)
     two = await world.hidden(2, relay)
@@ -88,7 +106,9 @@ async def test_direct_addresses_are_tried_first_and_silent_ones_leave_time_for_t
     await one.next(PeerDown)
     silent = socket.create_server(("127.0.0.1", 0))  # takes connections, and says nothing
     port = silent.getsockname()[1]
-    one.transport.dial(two.peer, (*circuits(two), *[f"/ip4/127.0.0.1/tcp/{port}/p2p/{peer_text(two.peer)}"] * 3))
+    one.transport.dial(
+        two.peer, (*circuits(two), *[f"/ip4/127.0.0.1/tcp/{port}/p2p/{peer_text(two.peer)}"] * 3)
+    )
     assert CIRCUIT in (await one.next(PeerUp, 2)).address
     silent.close()
 
@@ -109,7 +129,9 @@ async def test_a_dial_through_a_relay_fails_with_a_reason(world: Relays) -> None
     one = await world.hidden(1, relay)
     stranger = peer_text(Identity(seed(7)).peer)
     away = "/ip4/127.0.0.1/tcp/1/p2p/" + peer_text(Identity(seed(6)).peer)
-    for number, (way, reason) in enumerate([(relay.transport.addresses[0], "no way to that peer"), (away, "refused")], 1):
+    for number, (way, reason) in enumerate(
+        [(relay.transport.addresses[0], "no way to that peer"), (away, "refused")], 1
+    ):
         one.transport.dial(None, (f"{way}/p2p-circuit/p2p/{stranger}",))
         assert reason in (await one.next(DialFailed, number)).reason.lower()
     plain = await world.add(5)
@@ -124,7 +146,9 @@ async def test_peers_come_through_relays_only_that_we_have_asked(world: Relays) 
 
     async def bring(host: Any, connection: Any) -> int:
         stream = await open_stream(connection, STOP, 5)
-        await write_message(stream, StopMessage(type=StopMessage.CONNECT, peer=PeerId(id=host.get_id().to_bytes())))
+        await write_message(
+            stream, StopMessage(type=StopMessage.CONNECT, peer=PeerId(id=host.get_id().to_bytes()))
+        )
         return int((await read_message(stream, StopMessage)).status)
 
     assert await ask(other, node, bring) == Status.PERMISSION_DENIED
@@ -145,14 +169,20 @@ async def test_a_direct_connection_takes_a_relayed_link_s_place(world: Relays) -
     assert await inner(one)._thread.call(upgrade) == ""
     for node in (one, two):
         assert CIRCUIT not in (await node.next(PeerUp, 2)).address
-        assert [type(event) for event in node.events if isinstance(event, PeerUp | PeerDown)] == [PeerUp, PeerDown, PeerUp]
+        assert [type(event) for event in node.events if isinstance(event, PeerUp | PeerDown)] == [
+            PeerUp,
+            PeerDown,
+            PeerUp,
+        ]
     assert two.transport.send(one.peer, b"direct")
     await one.next(Frame)
     assert not one.all(DialFailed)
     await until(lambda: len(inner(relay)._relay.circuits) == 0, "the circuit's end")
 
 
-async def test_a_hole_is_punched_with_members_only_and_not_often(world: Relays, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_hole_is_punched_with_members_only_and_not_often(
+    world: Relays, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(autonat, "PUNCH_S_MAX", 0.3)
     relay = await world.relay()
     one = await world.hidden(1, relay)
@@ -181,10 +211,12 @@ async def test_a_hole_is_punched_with_members_only_and_not_often(world: Relays, 
     assert await inner(one)._thread.call(member) == [True, True, True, False, False]
 
 
-# --- relays come and go -----------------------------------------------------------------------------------------------------
+# --- relays come and go ---------------------------------------------------------------------------
 
 
-async def test_a_relay_that_dies_takes_links_along_and_nothing_else_and_is_used_when_it_is_back(world: Relays) -> None:
+async def test_a_relay_that_dies_takes_links_along_and_nothing_else_and_is_used_when_it_is_back(
+    world: Relays,
+) -> None:
     relay = await world.relay()
     listen = relay.transport.addresses[0].partition("/p2p/")[0]
     one = await world.hidden(1, relay)
@@ -217,7 +249,9 @@ async def test_with_two_relays_there_are_two_ways(world: Relays) -> None:
     await one.next(PeerUp)
 
 
-async def test_circuits_one_after_another_leave_nothing_behind(world: Relays, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_circuits_one_after_another_leave_nothing_behind(
+    world: Relays, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(autonat, "PUNCH_S_MAX", 0.2)
     relay = await world.relay()
     # the visitor has no relay of its own to stay connected with
@@ -248,15 +282,22 @@ async def test_a_third_relay_steps_in_for_one_that_dies(world: Relays) -> None:
     relays = [await world.relay(number) for number in (7, 8, 9)]
     node = await world.hidden(1, *relays)
     await until(lambda: len(circuits(node)) == 2, "two places")
-    first = next(relay for relay in relays if any(relay.transport.addresses[0] in address for address in circuits(node)))
+    first = next(
+        relay
+        for relay in relays
+        if any(relay.transport.addresses[0] in address for address in circuits(node))
+    )
     await first.transport.stop()
     await until(lambda: len(circuits(node)) == 1, "the loss of one place")
     await until(lambda: len(circuits(node)) == 2, "a place at the third relay")
 
 
-async def test_members_that_relay_are_found_and_others_asked_once(world: Relays, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_members_that_relay_are_found_and_others_asked_once(
+    world: Relays, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(autonat, "SEARCH_S", 0.1)
-    monkeypatch.setattr(autonat, "is_public", lambda address: CIRCUIT not in address)  # which loopback isn't
+    # Which loopback isn't.
+    monkeypatch.setattr(autonat, "is_public", lambda address: CIRCUIT not in address)
     relay = await world.relay()
     plain = await world.add(3)
     node = await world.add(1, announce=NOWHERE)
@@ -264,7 +305,9 @@ async def test_members_that_relay_are_found_and_others_asked_once(world: Relays,
         node.transport.dial(member.peer, member.transport.addresses)
         await node.next(PeerUp, number)
     await until(lambda: bool(circuits(node)), "a place at the member that relays")
-    assert circuits(node) == (f"{relay.transport.addresses[0]}/p2p-circuit/p2p/{peer_text(node.peer)}",)
+    assert circuits(node) == (
+        f"{relay.transport.addresses[0]}/p2p-circuit/p2p/{peer_text(node.peer)}",
+    )
     helpers: Any = node.transport.nat_status()["helpers"]
     assert [(helper["configured"], helper["reserved"]) for helper in helpers] == [(False, True)]
     node.transport.hangup(relay.peer, "the link isn't the place")
@@ -272,10 +315,12 @@ async def test_members_that_relay_are_found_and_others_asked_once(world: Relays,
     await asyncio.sleep(0.3)
     assert circuits(node)
     await relay.transport.stop()
-    await until(lambda: not node.transport.nat_status()["helpers"], "giving up a helper that nobody named")
+    await until(
+        lambda: not node.transport.nat_status()["helpers"], "giving up a helper that nobody named"
+    )
 
 
-# --- limits -----------------------------------------------------------------------------------------------------------------
+# --- limits ---------------------------------------------------------------------------------------
 
 
 async def test_a_flood_of_reservations_ends_at_the_limits(world: Relays) -> None:
@@ -285,15 +330,22 @@ async def test_a_flood_of_reservations_ends_at_the_limits(world: Relays) -> None
     assert len(inner(relay)._relay._reservations) == 3
     refused = next(node for node in nodes if not circuits(node))
     helpers: Any = refused.transport.nat_status()["helpers"]
-    await until(lambda: "no room" in str(refused.transport.nat_status()["helpers"]), f"a reason in {helpers}")
+    await until(
+        lambda: "no room" in str(refused.transport.nat_status()["helpers"]),
+        f"a reason in {helpers}",
+    )
 
 
-async def test_a_reservation_that_nobody_renews_or_whose_guest_is_gone_lapses(world: Relays) -> None:
+async def test_a_reservation_that_nobody_renews_or_whose_guest_is_gone_lapses(
+    world: Relays,
+) -> None:
     relay = await world.relay(limits=RelayLimits(reservation_s=1.0))
     one = await world.hidden(1, relay)
     two = await world.hidden(2, relay)
     await two.transport.stop()
-    await until(lambda: len(inner(relay)._relay._reservations) == 1, "the end of the place of one who left")
+    await until(
+        lambda: len(inner(relay)._relay._reservations) == 1, "the end of the place of one who left"
+    )
     first = inner(relay)._relay._reservations[ID.from_base58(peer_text(one.peer))].connection
     await until(lambda: bool(first.is_closed), "the end of a place that nobody renewed")
     await until(lambda: bool(circuits(one)), "a new place")
@@ -326,14 +378,19 @@ async def test_a_circuit_has_a_pace_and_an_end_and_an_idle_one_ends_sooner(world
     assert 1.7 < time.monotonic() - began < 20, "2.1 MB at 1 MB/s"
     one.transport.hangup(two.peer, "next")
     await one.next(PeerDown)
-    for number, bound in enumerate((replace(limits, circuit_idle_s_max=0.5), replace(limits, circuit_s_max=0.5)), 2):
+    for number, bound in enumerate(
+        (replace(limits, circuit_idle_s_max=0.5), replace(limits, circuit_s_max=0.5)), 2
+    ):
         await until(lambda: len(inner(relay)._relay.circuits) == 0, "the circuit's end")
         inner(relay)._relay.limits = bound
-        while len(one.all(PeerDown)) < number:  # on a slow machine a circuit may end before there is a link
+        # On a slow machine a circuit may end before there is a link.
+        while len(one.all(PeerDown)) < number:
             tries = len(one.all(DialFailed))
             assert tries < 1000, one.all(DialFailed)[-1]
             one.transport.dial(two.peer, circuits(two))
-            await one.until(lambda: len(one.all(PeerDown)) == number or len(one.all(DialFailed)) > tries)  # noqa: B023
+            await one.until(
+                lambda: len(one.all(PeerDown)) == number or len(one.all(DialFailed)) > tries  # noqa: B023
+            )
 
 
 async def test_who_has_a_slow_line_passes_on_at_half_of_it(world: Relays) -> None:
@@ -369,8 +426,12 @@ async def test_whoever_rings_for_ever_costs_nobody_its_place(world: Relays) -> N
         refused = 0
         for _ in range(30):
             stream = await open_stream(connection, HOP, 5)
-            await write_message(stream, HopMessage(type=HopMessage.CONNECT, peer=PeerId(id=target.to_bytes())))
-            refused += (await read_message(stream, HopMessage)).status == Status.RESOURCE_LIMIT_EXCEEDED
+            await write_message(
+                stream, HopMessage(type=HopMessage.CONNECT, peer=PeerId(id=target.to_bytes()))
+            )
+            refused += (
+                await read_message(stream, HopMessage)
+            ).status == Status.RESOURCE_LIMIT_EXCEEDED
             await stream.reset()
         return refused
 
@@ -389,7 +450,8 @@ async def test_garbage_and_silence_at_a_relay_hurt_nobody(world: Relays) -> None
                 stream = await open_stream(connection, protocol, 5)
                 if junk:
                     await stream.write(junk)
-                with trio.fail_after(COME_S), contextlib.suppress(IOException):  # a refusal perhaps, then the end
+                # A refusal perhaps, then the end.
+                with trio.fail_after(COME_S), contextlib.suppress(IOException):
                     while await stream.read(100):
                         pass
 

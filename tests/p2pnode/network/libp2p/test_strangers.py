@@ -1,4 +1,6 @@
-"""What a stranger learns of an invited swarm's node, how long it may stay, and how often it may come."""
+"""What a stranger learns of an invited swarm's node, how long it may stay, and how often it may
+come.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +55,9 @@ async def asks(node: Node, *lines: str, who: int = 9) -> dict[int, bytes]:
 async def test_a_stranger_hears_of_libp2p_and_of_nothing_else(world: Libp2pWorld) -> None:
     node = await world.node(1, SHORT, Shut())
     ours = ("/p2pnode/1/control", "/p2pnode/1/bulk", f"/p2pnode/1/{TAG}x/control")
-    asked = (asks(node, name, who=who) for who, name in enumerate(("ls", "/ipfs/id/1.0.0", *ours), 9))
+    asked = (
+        asks(node, name, who=who) for who, name in enumerate(("ls", "/ipfs/id/1.0.0", *ours), 9)
+    )
     listed, identified, *refused = await asyncio.gather(*asked)
     assert b"/ipfs/ping/1.0.0\n" in listed[1]
     assert b"p2pnode" not in listed[1]
@@ -81,7 +85,9 @@ async def test_one_who_knows_the_name_but_is_not_let_in_hears_nothing_more_and_m
     assert 'reason="not let in"' in caplog.text
 
 
-async def test_a_name_without_a_hello_is_closed_in_time(world: Libp2pWorld, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_name_without_a_hello_is_closed_in_time(
+    world: Libp2pWorld, caplog: pytest.LogCaptureFixture
+) -> None:
     node = await world.node(1, SHORT, Shut())
     heard = await asks(node, NAMES[0])
     assert heard == {1: HELLO + line(NAMES[0]), -1: b""}
@@ -91,7 +97,9 @@ async def test_a_name_without_a_hello_is_closed_in_time(world: Libp2pWorld, capl
 async def test_a_stranger_who_comes_again_and_again_is_turned_away_at_the_door(
     world: Libp2pWorld, caplog: pytest.LogCaptureFixture
 ) -> None:
-    limits = TransportLimits(loopback_capped=True, address_accepts_burst=5, address_accepts_per_s=0.1)
+    limits = TransportLimits(
+        loopback_capped=True, address_accepts_burst=5, address_accepts_per_s=0.1
+    )
     node = await world.node(1, limits, Shut())
     other = await world.node(2, None, OpenGate())
     for number in range(1, 9):
@@ -102,13 +110,17 @@ async def test_a_stranger_who_comes_again_and_again_is_turned_away_at_the_door(
     assert engine(node).tcp.limiter.pending_count <= 5
 
 
-async def test_a_listener_that_announces_an_endless_line_is_left_at_once(world: Libp2pWorld) -> None:
+async def test_a_listener_that_announces_an_endless_line_is_left_at_once(
+    world: Libp2pWorld,
+) -> None:
     async def boast(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(b"\xff\xff\xff\xff\xff\x20" + bytes(10_000))
         await reader.read()
         writer.close()
 
-    node = await world.node(1, TransportLimits(dial_s_max=3600.0, dial_address_s_max=3600.0, handshake_s_max=3600.0))
+    node = await world.node(
+        1, TransportLimits(dial_s_max=3600.0, dial_address_s_max=3600.0, handshake_s_max=3600.0)
+    )
     server = await asyncio.start_server(boast, "127.0.0.1", 0)
     async with server:
         where = f"/ip4/127.0.0.1/tcp/{server.sockets[0].getsockname()[1]}"

@@ -1,4 +1,6 @@
-"""What only the libp2p transport has: ports, addresses, back pressure, strangers, and a host that dies."""
+"""What only the libp2p transport has: ports, addresses, back pressure, strangers, and a host that
+dies.
+"""
 
 from __future__ import annotations
 
@@ -86,13 +88,21 @@ async def test_an_address_of_another_machine_is_refused(world: Libp2pWorld) -> N
 async def test_what_is_announced_replaces_what_is_listened_on(world: Libp2pWorld) -> None:
     ours = peer_text(Identity(seed(1)).peer)
     transport = Libp2pTransport(
-        seed(1), reachability=Reachability(announce=("/dns4/example.org/tcp/4001", f"/ip4/192.0.2.7/tcp/4001/p2p/{ours}"))
+        seed(1),
+        reachability=Reachability(
+            announce=("/dns4/example.org/tcp/4001", f"/ip4/192.0.2.7/tcp/4001/p2p/{ours}")
+        ),
     )
     await transport.start(lambda event: None)
-    assert transport.addresses == (f"/dns4/example.org/tcp/4001/p2p/{ours}", f"/ip4/192.0.2.7/tcp/4001/p2p/{ours}")
+    assert transport.addresses == (
+        f"/dns4/example.org/tcp/4001/p2p/{ours}",
+        f"/ip4/192.0.2.7/tcp/4001/p2p/{ours}",
+    )
     await transport.stop()
     with pytest.raises(ConfigError, match="names another peer"):
-        Libp2pTransport(seed(2), reachability=Reachability(announce=(f"/ip4/192.0.2.7/tcp/4001/p2p/{ours}",)))
+        Libp2pTransport(
+            seed(2), reachability=Reachability(announce=(f"/ip4/192.0.2.7/tcp/4001/p2p/{ours}",))
+        )
     with pytest.raises(ConfigError, match="not a multiaddr"):
         Libp2pTransport(seed(2), reachability=Reachability(announce=("example.org:4001",)))
 
@@ -126,7 +136,9 @@ async def test_both_ip_versions_at_once(world: Libp2pWorld) -> None:
     await transport.stop()
 
 
-async def test_a_busy_driver_stops_the_sender_and_holds_a_bounded_amount(world: Libp2pWorld) -> None:
+async def test_a_busy_driver_stops_the_sender_and_holds_a_bounded_amount(
+    world: Libp2pWorld,
+) -> None:
     one, two = await world.pair()
     box = inner(two)._events
     most = 0
@@ -134,7 +146,9 @@ async def test_a_busy_driver_stops_the_sender_and_holds_a_bounded_amount(world: 
         while one.transport.send(two.peer, CHUNK, bulk=True):
             pass
         time.sleep(0.3)  # noqa: ASYNC251  (the loop is busy: this is the point; both trio threads go on)
-        items = [item for call in list(box._messages) for item in call.args if isinstance(item, Event)]
+        items = [
+            item for call in list(box._messages) for item in call.args if isinstance(item, Event)
+        ]
         held = sum(len(item.event.data) for item in items if isinstance(item.event, Frame))
         most = max(most, held)
         await asyncio.sleep(0)
@@ -157,7 +171,9 @@ async def test_a_flood_of_tiny_frames_is_bounded_too(world: Libp2pWorld) -> None
     await two.next(Frame, count)
 
 
-async def test_a_host_that_dies_is_replaced_on_the_same_port(world: Libp2pWorld, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_host_that_dies_is_replaced_on_the_same_port(
+    world: Libp2pWorld, caplog: pytest.LogCaptureFixture
+) -> None:
     one, two = await world.pair()
     addresses = two.transport.addresses
 
@@ -181,8 +197,13 @@ async def test_a_host_that_dies_is_replaced_on_the_same_port(world: Libp2pWorld,
     assert "another one takes its place" in caplog.text
 
 
-async def test_two_processes_with_one_identity_do_not_take_turns_and_one_is_told_why(world: Libp2pWorld) -> None:
-    """Somebody copied a data directory. Both dialed once a second, each took the other's link away, and nobody said why."""
+async def test_two_processes_with_one_identity_do_not_take_turns_and_one_is_told_why(
+    world: Libp2pWorld,
+) -> None:
+    """Somebody copied a data directory.
+
+    Both dialed once a second, each took the other's link away, and nobody said why.
+    """
     one = await world.node(1)
     original = await world.node(2)
     copy = await world.node(2)
@@ -200,7 +221,9 @@ async def test_two_processes_with_one_identity_do_not_take_turns_and_one_is_told
 
 
 async def test_of_several_addresses_the_first_that_answers_wins(world: Libp2pWorld) -> None:
-    node = await world.node(1, TransportLimits(dial_s_max=3600.0, dial_address_s_max=3600.0, handshake_s_max=3600.0))
+    node = await world.node(
+        1, TransportLimits(dial_s_max=3600.0, dial_address_s_max=3600.0, handshake_s_max=3600.0)
+    )
     two = Libp2pTransport(seed(2), listen=("/ip4/127.0.0.1/tcp/0", "/ip4/127.0.0.2/tcp/0"))
     await two.start(lambda event: None)
     with socket.create_server(("127.0.0.1", 0)) as silent:
@@ -212,8 +235,12 @@ async def test_of_several_addresses_the_first_that_answers_wins(world: Libp2pWor
     await two.stop()
 
 
-async def test_strangers_who_connect_and_say_nothing_or_garbage_are_let_go(world: Libp2pWorld) -> None:
-    limits = TransportLimits(handshake_s_max=1, link_setup_s_max=1, connections_max=8, pending_connections_max=7)
+async def test_strangers_who_connect_and_say_nothing_or_garbage_are_let_go(
+    world: Libp2pWorld,
+) -> None:
+    limits = TransportLimits(
+        handshake_s_max=1, link_setup_s_max=1, connections_max=8, pending_connections_max=7
+    )
     node = await world.node(1, limits)
     silent = [socket.create_connection(("127.0.0.1", port(node))) for _ in range(8)]
     for number in range(20):
@@ -226,7 +253,9 @@ async def test_strangers_who_connect_and_say_nothing_or_garbage_are_let_go(world
     async with asyncio.timeout(COME_S):
         for number in range(1, 100):
             other.transport.dial(node.peer, node.transport.addresses)
-            await other.until(lambda: len(other.all(DialFailed)) == number or bool(other.all(PeerUp)))  # noqa: B023
+            await other.until(
+                lambda: len(other.all(DialFailed)) == number or bool(other.all(PeerUp))  # noqa: B023
+            )
             if other.all(PeerUp):
                 break
             await asyncio.sleep(0.2)
@@ -271,7 +300,9 @@ async def test_a_peer_that_greets_with_garbage_gets_no_link(world: Libp2pWorld) 
     assert node.all(PeerUp) == other.all(PeerUp) == []
 
 
-async def test_a_peer_that_says_nothing_on_a_direct_connection_is_dialed_again(world: Libp2pWorld) -> None:
+async def test_a_peer_that_says_nothing_on_a_direct_connection_is_dialed_again(
+    world: Libp2pWorld,
+) -> None:
     """A hole was punched to it, and then it hung: the upgrade has an end, as any dial has."""
     limits = TransportLimits(dial_s_max=1.0, dial_address_s_max=1.0)
     node = await world.node(1, limits)
@@ -287,7 +318,9 @@ async def test_a_peer_that_says_nothing_on_a_direct_connection_is_dialed_again(w
         where, _, who = other.transport.addresses[0].partition("/p2p/")
         engine = inner(node)._engine
         return str(
-            await engine.upgrade_link(other.peer, where, await connect(engine.host, Multiaddr(where), ID.from_base58(who)))
+            await engine.upgrade_link(
+                other.peer, where, await connect(engine.host, Multiaddr(where), ID.from_base58(who))
+            )
         )
 
     await inner(other)._thread.call(hang)
@@ -303,8 +336,12 @@ async def test_a_transport_whose_start_failed_leaves_no_thread(world: Libp2pWorl
     node = await world.node(1)
     before = {thread.name for thread in threading.enumerate()}
     with pytest.raises(ConfigError):
-        await Libp2pTransport(seed(2), listen=(f"/ip4/127.0.0.1/tcp/{port(node)}",)).start(lambda event: None)
-    assert {thread.name for thread in threading.enumerate() if thread.name.startswith("libp2p")} <= before
+        await Libp2pTransport(seed(2), listen=(f"/ip4/127.0.0.1/tcp/{port(node)}",)).start(
+            lambda event: None
+        )
+    assert {
+        thread.name for thread in threading.enumerate() if thread.name.startswith("libp2p")
+    } <= before
 
 
 async def test_a_start_that_is_cancelled_leaves_no_thread() -> None:
@@ -320,4 +357,6 @@ async def test_a_start_that_is_cancelled_leaves_no_thread() -> None:
         await asyncio.wait((starting,))
         if not starting.cancelled():  # it was quicker
             await transport.stop()
-        assert not [thread.name for thread in threading.enumerate() if thread.name.startswith("libp2p")]
+        assert not [
+            thread.name for thread in threading.enumerate() if thread.name.startswith("libp2p")
+        ]

@@ -1,4 +1,6 @@
-"""The way between asyncio and trio: start, calls, cancellation, exceptions and stop, in both directions."""
+"""The way between asyncio and trio: start, calls, cancellation, exceptions and stop, in both
+directions.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +35,9 @@ async def test_a_call_runs_in_the_trio_thread_and_returns(bridge: TrioThread) ->
         return one + two, threading.current_thread().name
 
     assert await bridge.call(add, 2, 3) == (5, "test-trio")
-    assert await asyncio.gather(*(bridge.call(add, n, 0) for n in range(100))) == [(n, "test-trio") for n in range(100)]
+    assert await asyncio.gather(*(bridge.call(add, n, 0) for n in range(100))) == [
+        (n, "test-trio") for n in range(100)
+    ]
 
 
 async def test_an_exception_crosses_and_the_thread_lives_on(bridge: TrioThread) -> None:
@@ -139,7 +143,9 @@ async def test_stop_that_trio_ignores_is_a_timeout() -> None:
     await thread.stop(5)
 
 
-async def test_what_a_post_raises_is_logged_and_kills_nothing(bridge: TrioThread, caplog: pytest.LogCaptureFixture) -> None:
+async def test_what_a_post_raises_is_logged_and_kills_nothing(
+    bridge: TrioThread, caplog: pytest.LogCaptureFixture
+) -> None:
     def fail() -> None:
         raise ValueError("in a post")
 
@@ -169,7 +175,9 @@ def test_a_thread_outlives_its_loop_and_is_stopped_from_another() -> None:
     assert not alive("orphan")
 
 
-async def test_messages_to_trio_and_back_keep_their_order_and_wake_once_a_burst(bridge: TrioThread) -> None:
+async def test_messages_to_trio_and_back_keep_their_order_and_wake_once_a_burst(
+    bridge: TrioThread,
+) -> None:
     loop = asyncio.get_running_loop()
     got: list[int] = []
     wakes = [0, 0]
@@ -199,7 +207,9 @@ async def test_messages_to_trio_and_back_keep_their_order_and_wake_once_a_burst(
     assert wakes[1] < 500
 
 
-async def test_a_message_that_fails_is_logged_and_the_next_is_handled(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_message_that_fails_is_logged_and_the_next_is_handled(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     loop = asyncio.get_running_loop()
     got: list[float] = []
     box = Mailbox(loop.call_soon_threadsafe)

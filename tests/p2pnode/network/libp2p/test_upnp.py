@@ -1,4 +1,6 @@
-"""The port at the router: mapped, renewed and given back; against a fake router on loopback, for there is no other here."""
+"""The port at the router: mapped, renewed and given back; against a fake router on loopback, for
+there is no other here.
+"""
 
 from __future__ import annotations
 
@@ -101,8 +103,12 @@ def test_a_mapping_is_renewed_and_one_that_is_lost_is_told(
     mapping.stop()
 
 
-@pytest.mark.parametrize("kind", [{"taken": tuple(range(4001, 4020))}, {"outer": ""}, {"outer": "nonsense"}])
-def test_a_router_that_refuses_is_a_state(routers: Callable[..., FakeRouter], kind: dict[str, Any]) -> None:
+@pytest.mark.parametrize(
+    "kind", [{"taken": tuple(range(4001, 4020))}, {"outer": ""}, {"outer": "nonsense"}]
+)
+def test_a_router_that_refuses_is_a_state(
+    routers: Callable[..., FakeRouter], kind: dict[str, Any]
+) -> None:
     told = list[str]()
     mapping = PortMapping(4001, told.append, url=routers(**kind).url)
     mapping.start()
@@ -126,7 +132,9 @@ def test_a_router_that_never_stops_talking_costs_the_node_nothing(word: bytes) -
 
     with socket.create_server(("127.0.0.1", 0)) as server:
         threading.Thread(target=talk, args=(server,), daemon=True).start()
-        mapping = PortMapping(4001, lambda address: None, url=f"http://127.0.0.1:{server.getsockname()[1]}/desc.xml")
+        mapping = PortMapping(
+            4001, lambda address: None, url=f"http://127.0.0.1:{server.getsockname()[1]}/desc.xml"
+        )
         mapping.start()
         clock = time.pthread_getcpuclockid(mapping._thread.ident or 0)
         before = resident()
@@ -147,14 +155,19 @@ async def test_a_node_announces_what_its_router_maps_and_takes_it_back(
     await loopback.stop()
     node = Libp2pTransport(seed(1), ("/ip4/0.0.0.0/tcp/0",), Reachability(upnp=True))
     await node.start(lambda event: None)
-    await asyncio.to_thread(wait, lambda: node.addresses[0].startswith("/ip4/45.0.1.1/tcp/"), "the announcement")
+    await asyncio.to_thread(
+        wait, lambda: node.addresses[0].startswith("/ip4/45.0.1.1/tcp/"), "the announcement"
+    )
     assert len(router.mappings) == 1
     await node.stop()
     assert router.mappings == {}
 
 
-def test_without_a_network_the_library_writes_nothing_to_stderr(capfd: pytest.CaptureFixture[str]) -> None:
-    mapping = PortMapping(4001, lambda address: None, interface="192.0.2.77")  # none of this machine's
+def test_without_a_network_the_library_writes_nothing_to_stderr(
+    capfd: pytest.CaptureFixture[str],
+) -> None:
+    # None of this machine's.
+    mapping = PortMapping(4001, lambda address: None, interface="192.0.2.77")
     mapping.start()
     wait(lambda: mapping.state != "asking", "an answer")
     mapping.stop()

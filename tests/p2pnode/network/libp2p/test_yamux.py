@@ -1,4 +1,6 @@
-"""The corrected Yamux: a peer can't send more than it was granted, ping times are right, and reading never waits for writing."""
+"""The corrected Yamux: a peer can't send more than it was granted, ping times are right, and
+reading never waits for writing.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,13 @@ import trio
 from libp2p.abc import INetStream
 from libp2p.custom_types import TProtocol
 from libp2p.exceptions import BaseLibp2pError
-from libp2p.stream_muxer.yamux.yamux import FLAG_ACK, FLAG_SYN, TYPE_DATA, TYPE_PING, YAMUX_HEADER_FORMAT
+from libp2p.stream_muxer.yamux.yamux import (
+    FLAG_ACK,
+    FLAG_SYN,
+    TYPE_DATA,
+    TYPE_PING,
+    YAMUX_HEADER_FORMAT,
+)
 
 from p2pnode.network.libp2p.host.yamux import SafeYamux
 from tests.support.libp2p_hosts import ECHO, LIMITS, echo, host, meet, open_stream, run
@@ -23,24 +31,32 @@ from tests.support.waiting import COME_S
 async def _flood(muxed: SafeYamux, stream: Any) -> None:
     """Send on `stream` for as long as the connection lasts, whatever window was granted."""
     piece = bytes(64 * 1024)
-    header = struct.pack(YAMUX_HEADER_FORMAT, 0, TYPE_DATA, 0, stream.muxed_stream.stream_id, len(piece))
+    header = struct.pack(
+        YAMUX_HEADER_FORMAT, 0, TYPE_DATA, 0, stream.muxed_stream.stream_id, len(piece)
+    )
     for _ in range(1000):
         await muxed._write_frame(header + piece)
 
 
 async def _announce(muxed: SafeYamux, stream: Any) -> None:
     """One frame of 16 MiB, which the package would read."""
-    await muxed._write_frame(struct.pack(YAMUX_HEADER_FORMAT, 0, TYPE_DATA, 0, stream.muxed_stream.stream_id, 16 << 20))
+    await muxed._write_frame(
+        struct.pack(YAMUX_HEADER_FORMAT, 0, TYPE_DATA, 0, stream.muxed_stream.stream_id, 16 << 20)
+    )
 
 
 async def _swarm(muxed: SafeYamux, stream: Any) -> None:
     """More streams than anybody needs."""
     for number in range(100):
-        await muxed._write_frame(struct.pack(YAMUX_HEADER_FORMAT, 0, TYPE_DATA, FLAG_SYN, 101 + 2 * number, 0))
+        await muxed._write_frame(
+            struct.pack(YAMUX_HEADER_FORMAT, 0, TYPE_DATA, FLAG_SYN, 101 + 2 * number, 0)
+        )
 
 
 @pytest.mark.parametrize("attack", [_flood, _announce, _swarm])
-def test_a_peer_that_sends_more_than_it_was_granted_is_cut_off(attack: Callable[[SafeYamux, Any], Awaitable[None]]) -> None:
+def test_a_peer_that_sends_more_than_it_was_granted_is_cut_off(
+    attack: Callable[[SafeYamux, Any], Awaitable[None]],
+) -> None:
     async def deaf(stream: INetStream) -> None:
         await trio.sleep_forever()
 
@@ -87,7 +103,14 @@ def test_the_unread_bytes_of_all_streams_together_are_bounded() -> None:
             with suppress(BaseLibp2pError):
                 for _ in range(16):
                     for stream in streams:
-                        header = struct.pack(YAMUX_HEADER_FORMAT, 0, TYPE_DATA, 0, stream.muxed_stream.stream_id, len(piece))
+                        header = struct.pack(
+                            YAMUX_HEADER_FORMAT,
+                            0,
+                            TYPE_DATA,
+                            0,
+                            stream.muxed_stream.stream_id,
+                            len(piece),
+                        )
                         await connection.muxed_conn._write_frame(header + piece)
                         most = max(most, sum(map(len, muxed.stream_buffers.values())))
             await muxed.event_closed.wait()
@@ -116,7 +139,9 @@ def test_a_streams_window_grows_to_its_limit_and_no_further() -> None:
 
 
 def test_a_pong_that_comes_before_the_ping_is_written_tells_the_round_trip() -> None:
-    """The package notes when a ping went only after it went: the first answer was then as old as the machine's clock."""
+    """The package notes when a ping went only after it went: the first answer was then as old as
+    the machine's clock.
+    """
 
     async def test() -> None:
         async with host(1) as one, host(2) as two:
@@ -126,7 +151,8 @@ def test_a_pong_that_comes_before_the_ping_is_written_tells_the_round_trip() -> 
 
             async def late(data: bytes) -> None:
                 await write(data)
-                if data[1] == TYPE_PING and data[3] == FLAG_SYN:  # ours, not an answer to the other's: ours would wait behind it
+                # Ours, not an answer to the other's: ours would wait behind it.
+                if data[1] == TYPE_PING and data[3] == FLAG_SYN:
                     await muxed._ping_event.wait()
                     answered.set()
 
@@ -139,9 +165,11 @@ def test_a_pong_that_comes_before_the_ping_is_written_tells_the_round_trip() -> 
 
 
 def test_reading_never_waits_for_writing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """In the package, two nodes that send each other models and a ping wait for each other for ever.
+    """In the package, two nodes that send each other models and a ping wait for each other for
+    ever.
 
-    Every answer leaves, also one that is made while others are written: no later frame comes to take it along.
+    Every answer leaves, also one that is made while others are written: no later frame comes to
+    take it along.
     """
     monkeypatch.setattr("libp2p.stream_muxer.yamux.yamux.RTT_MEASURE_INTERVAL", 1e6)
 
@@ -171,13 +199,17 @@ def test_reading_never_waits_for_writing(monkeypatch: pytest.MonkeyPatch) -> Non
             def pongs() -> list[int]:
                 frames = struct.iter_unpack(YAMUX_HEADER_FORMAT, b"".join(written))
                 return [
-                    value for _, kind, flags, _, value in frames if (kind, flags) == (TYPE_PING, FLAG_ACK) and value in values
+                    value
+                    for _, kind, flags, _, value in frames
+                    if (kind, flags) == (TYPE_PING, FLAG_ACK) and value in values
                 ]
 
             values = range(1000, 1100)  # the package pings too, with small numbers
             session.write = held
             for value in values:
-                await connection.muxed_conn._write_frame(struct.pack(YAMUX_HEADER_FORMAT, 0, TYPE_PING, FLAG_SYN, 0, value))
+                await connection.muxed_conn._write_frame(
+                    struct.pack(YAMUX_HEADER_FORMAT, 0, TYPE_PING, FLAG_SYN, 0, value)
+                )
             await stream.write(bytes(1000))
             with trio.fail_after(COME_S):
                 while len(received) < 1000:  # noqa: ASYNC110  (the package has no event for it)

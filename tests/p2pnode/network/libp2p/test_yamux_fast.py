@@ -1,4 +1,6 @@
-"""The faster path through Yamux and Noise sends the same bytes as the package, in few and bounded frames."""
+"""The faster path through Yamux and Noise sends the same bytes as the package, in few and bounded
+frames.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +44,19 @@ from tests.support.libp2p_hosts import LOOPBACK, address, host, meet, open_strea
 SWALLOW = TProtocol("/test/swallow")
 POUR = TProtocol("/test/pour")
 DATA = random.Random(1).randbytes(3_000_000)
-SIZES = (1, 12, 13, 65_506, 65_507, 65_508, 65_519, 262_144, 262_600, LONG_FRAME_BYTES, LONG_FRAME_BYTES + 1)
+SIZES = (
+    1,
+    12,
+    13,
+    65_506,
+    65_507,
+    65_508,
+    65_519,
+    262_144,
+    262_600,
+    LONG_FRAME_BYTES,
+    LONG_FRAME_BYTES + 1,
+)
 
 
 def pieces(total: int) -> list[int]:
@@ -96,8 +110,11 @@ def serve(of: Any) -> None:
 
 
 @pytest.mark.parametrize("recv_bytes", [RECV_BYTES, 397], ids=["long reads", "short reads"])
-def test_bytes_of_all_sizes_arrive_in_both_directions_at_once(monkeypatch: pytest.MonkeyPatch, recv_bytes: int) -> None:
-    monkeypatch.setattr("p2pnode.network.libp2p.host.yamux.RECV_BYTES", recv_bytes)  # messages, and their lengths, come in parts
+def test_bytes_of_all_sizes_arrive_in_both_directions_at_once(
+    monkeypatch: pytest.MonkeyPatch, recv_bytes: int
+) -> None:
+    # Messages, and their lengths, come in parts.
+    monkeypatch.setattr("p2pnode.network.libp2p.host.yamux.RECV_BYTES", recv_bytes)
 
     async def test() -> None:
         async with host(1) as one, host(2) as two:
@@ -113,7 +130,9 @@ def stock_host() -> IHost:
     """A host from the package's own parts: TCP, Noise, Yamux."""
     keys = create_new_key_pair(os.urandom(32))
     noise = NoiseTransport(keys, noise_privkey=create_noise_key_pair().private_key)
-    return new_host(key_pair=keys, sec_opt={NOISE_ID: noise}, muxer_opt={TProtocol(YAMUX_ID): Yamux})
+    return new_host(
+        key_pair=keys, sec_opt={NOISE_ID: noise}, muxer_opt={TProtocol(YAMUX_ID): Yamux}
+    )
 
 
 def test_a_stock_host_reads_what_we_write_and_writes_what_we_read() -> None:
@@ -133,7 +152,9 @@ def test_a_stock_host_reads_what_we_write_and_writes_what_we_read() -> None:
     run(test)
 
 
-def test_a_frame_is_long_while_frames_leave_quickly_and_short_when_they_dont(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_frame_is_long_while_frames_leave_quickly_and_short_when_they_dont(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async def test() -> None:
         async with host(1) as one, host(2) as two:
             two.set_stream_handler(SWALLOW, swallow)
@@ -152,7 +173,9 @@ def test_a_frame_is_long_while_frames_leave_quickly_and_short_when_they_dont(mon
             await write_stream(stream, DATA[:half])  # frames get long
             muxed.session.write = slow
             await write_stream(stream, DATA[half : half + 2 * LONG_FRAME_BYTES])
-            assert max(sizes[1:]) <= FRAME_BYTES + 12, "nothing urgent waits for more than a short frame"
+            assert max(sizes[1:]) <= FRAME_BYTES + 12, (
+                "nothing urgent waits for more than a short frame"
+            )
             muxed.session.write = write
             await write_stream(stream, DATA[half + 2 * LONG_FRAME_BYTES :])
             assert await read_stream(stream, 32) == sha256(DATA).digest()
@@ -203,7 +226,9 @@ def test_windows_of_a_near_peer_stay_small_and_grants_are_few() -> None:
             await take(stream, len(DATA))
             assert connection.muxed_conn.is_near
             assert muxed.target_recv_window <= NEAR_WINDOW_BYTES
-            assert len(grants) <= 2 * len(DATA) / (256 * 1024) + 1, "the package grants at each read"
+            assert len(grants) <= 2 * len(DATA) / (256 * 1024) + 1, (
+                "the package grants at each read"
+            )
 
     run(test)
 
@@ -215,7 +240,9 @@ def test_who_announces_more_than_was_granted_is_cut_off_before_it_is_read() -> N
 
             async def never(stream: INetStream) -> None:
                 await trio.sleep(0.2)
-                arrived.append(len(stream.muxed_stream.conn.stream_buffers[stream.muxed_stream.stream_id]))
+                arrived.append(
+                    len(stream.muxed_stream.conn.stream_buffers[stream.muxed_stream.stream_id])
+                )
                 await trio.sleep_forever()
 
             two.set_stream_handler(SWALLOW, never)
@@ -252,7 +279,9 @@ def test_a_flood_of_empty_frames_leaves_the_loop_to_others() -> None:
             two.set_stream_handler(SWALLOW, swallow)
             connection = await meet(one, two)
             stream = await open_stream(one, connection, SWALLOW)
-            empty = struct.pack(YAMUX_HEADER_FORMAT, 0, TYPE_DATA, 0, stream.muxed_stream.stream_id, 0)
+            empty = struct.pack(
+                YAMUX_HEADER_FORMAT, 0, TYPE_DATA, 0, stream.muxed_stream.stream_id, 0
+            )
             late = []
 
             async def tick() -> None:
@@ -268,6 +297,8 @@ def test_a_flood_of_empty_frames_leaves_the_loop_to_others() -> None:
                 await pour(stream)
                 assert await take(stream, 32) == sha256(DATA).digest()
                 nursery.cancel_scope.cancel()
-            assert len(late) > 20 * 20_000 / FRAMES_AT_ONCE / 4, "others had their turns among the frames"
+            assert len(late) > 20 * 20_000 / FRAMES_AT_ONCE / 4, (
+                "others had their turns among the frames"
+            )
 
     run(test)
