@@ -1,40 +1,63 @@
-"""Checks an installed wheel: licences are there, and its libp2p relays, finds peers by the DHT and answers `doctor`.
+"""Check the libp2p bundle of an installed wheel. `.ci/release` runs this script.
 
-Used by `.ci/release` only. The demo uses none of these services, and each could call a part that the bundle leaves out.
+The demo does not use the relay, the DHT or the diagnostic dial of `p2pnode doctor`. Each of them
+could call code that the bundle omits, so they are exercised here.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
-from contextlib import AsyncExitStack
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from importlib.resources import files
+from importlib.util import find_spec
 
 from p2pnode.network.libp2p.probe import ProbeIdentity, probe
 from p2pnode.network.libp2p.transport import Libp2pTransport, Reachability
 
-
-async def main() -> None:
-    licences = {one.name: {file.name for file in one.iterdir()} for one in (files("p2pnode._bundled") / "licences").iterdir()}
-    assert len(licences) == 8, licences
-    assert all(any(name.startswith("LICENSE") for name in names) for names in licences.values()), licences
-    async with AsyncExitStack() as stack, asyncio.timeout(60):
-
-        async def started(listen: list[str], reachability: Reachability) -> Libp2pTransport:
-            transport = Libp2pTransport(os.urandom(32), listen, reachability)
-            await transport.start(lambda event: None)
-            stack.push_async_callback(transport.stop)
-            return transport
-
-        relay = await started(["/ip4/127.0.0.1/tcp/0"], Reachability(relay=True))
-        first, second = [await started([], Reachability(via=relay.addresses)) for _ in range(2)]
-        await first.meet(bytes(20))
-        (address,) = await second.meet(bytes(20))
-        (trace,) = await probe(ProbeIdentity(os.urandom(32), bytes(16), is_linked=True), [address])
-        assert {"relay", "echo"} <= set(trace.passed), trace
-        assert trace.agent == "py-libp2p/0.8.1", trace
-        assert trace.record_at is not None, trace
-    print("the bundle has its licences; relay, DHT and identify work")
+NUM_BUNDLED_DISTRIBUTIONS = 8
+TIMEOUT_SECONDS = 60
+RENDEZVOUS_KEY = bytes(20)
 
 
-asyncio.run(main())
+def _check_licenses() -> None:
+    directories = list((files("p2pnode._bundled") / "licenses").iterdir())
+    assert len(directories) == NUM_BUNDLED_DISTRIBUTIONS, directories
+    for directory in directories:
+        assert any(file.name.startswith("LICENSE") for file in directory.iterdir()), directory
+
+
+@asynccontextmanager
+async def _run_transport(
+    listen: list[str], reachability: Reachability
+) -> AsyncIterator[Libp2pTransport]:
+    transport = Libp2pTransport(os.urandom(32), listen, reachability)
+    await transport.start(lambda event: None)
+    try:
+        yield transport
+    finally:
+        await transport.stop()
+
+
+async def _check_services() -> None:
+    async with (
+        asyncio.timeout(TIMEOUT_SECONDS),
+        _run_transport(["/ip4/127.0.0.1/tcp/0"], Reachability(relay=True)) as relay,
+        _run_transport([], Reachability(via=relay.addresses)) as first,
+        _run_transport([], Reachability(via=relay.addresses)) as second,
+    ):
+        await first.meet(RENDEZVOUS_KEY)
+        (address,) = await second.meet(RENDEZVOUS_KEY)
+        identity = ProbeIdentity(os.urandom(32), bytes(16), is_linked=True)
+        (trace,) = await probe(identity, [address])
+    assert {"relay", "echo"} <= set(trace.passed), trace
+    assert trace.agent == "py-libp2p/0.8.1", trace
+    assert trace.record_at is not None, trace
+
+
+if __name__ == "__main__":
+    assert find_spec("libp2p") is None, "the wheel must not install libp2p as a dependency"
+    _check_licenses()
+    asyncio.run(_check_services())
+    print("bundle: licenses, relay, DHT and identify are OK")

@@ -1,15 +1,18 @@
-"""Build backend (PEP 517): wheel and sdist contain py-libp2p as `p2pnode._bundled`, so that they install without a compiler.
+"""PEP 517 build backend that bundles py-libp2p into the wheel and sdist as `p2pnode._bundled`.
 
-libp2p 0.8.1 pins a `fastecdsa` that has no wheel, and needs 40 more packages for transports and keys that p2pnode never uses.
-This backend copies the project to a temporary folder, puts the packages of `BUNDLED` into it, renames their imports, and has
-hatchling build that folder. The sdist is that folder, so it builds without this backend and without an index. An editable install
-changes nothing, and uses the ordinary libp2p.
+libp2p 0.8.1 pins a version of `fastecdsa` that has no wheel, and it requires 40 more packages for
+transports and key types that p2pnode never uses. With libp2p bundled, a release installs without
+a compiler. The approach follows `vendoring`, the tool that bundles pip's own dependencies.
 
-Must never write into the repository. Source: the `vendoring` tool, by which pip bundles its own dependencies.
+The backend copies the project to a temporary directory, installs the packages in `BUNDLED` there,
+rewrites their imports, and runs hatchling on the result. It never writes to the repository. The
+sdist contains the staged directory, so it builds with hatchling alone. An editable install bundles
+nothing and uses the regular libp2p.
 """
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
 import subprocess
@@ -18,6 +21,7 @@ import tempfile
 import tomllib
 from collections.abc import Iterator
 from contextlib import chdir, contextmanager
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -26,117 +30,260 @@ from hatchling.build import build_editable, get_requires_for_build_editable
 
 __all__ = ["build_editable", "build_sdist", "build_wheel", "get_requires_for_build_editable"]
 
-HOME = "p2pnode._bundled"
-# Distributions and their modules. varint and python-baseconv have no wheel, and the others need them. Versions: constraints.txt
+BUNDLE_PACKAGE = "p2pnode._bundled"
+
+# The top-level module of each bundled distribution. The versions are in constraints.txt.
+# varint and python-baseconv have no wheels, and the other distributions depend on them.
 BUNDLED = {
-    "libp2p": "libp2p", "multiaddr": "multiaddr", "py-cid": "cid", "py-multibase": "multibase", "py-multicodec": "multicodec",
-    "py-multihash": "multihash", "python-baseconv": "baseconv", "varint": "varint",
-}  # fmt: skip
-# Never used with TCP, Noise, Yamux and Ed25519. An import of one of these gives a stand-in (`stand_ins.py`)
-NOT_INSTALLED = ("blake3", "cbor2", "coincurve", "Crypto", "dns", "fastecdsa", "httpx", "mmh3", "requests", "trio_typing")
-LEFT_OUT = (
-    "bitswap", "crypto/ecc.py", "crypto/rsa.py", "crypto/secp256k1.py", "discovery", "filecoin", "network/health", "perf",
-    "peer/persistent", "pubsub", "rcmgr/prometheus_exporter.py", "security/pnet", "security/secio", "security/tls",
-    "transport/quic", "transport/webrtc", "transport/websocket", "transport/webtransport", "**/*.pyi", "**/*.proto",
-    "kad_dht/__init__.py", "relay/__init__.py", "relay/circuit_v2/__init__.py", "security/__init__.py", "transport/__init__.py",
-)  # fmt: skip
-REPLACED = {
-    "getLogger(__name__)": f'getLogger(__name__.removeprefix("{HOME}."))',  # else its lines would be in p2pnode's log
-    "_descriptor_pool.Default()": f'__import__("{HOME}", fromlist=["POOL"]).POOL',
-    "self.dns_resolver = DNSResolver()": "",  # nothing asks it: the system resolves names
+    "libp2p": "libp2p",
+    "multiaddr": "multiaddr",
+    "py-cid": "cid",
+    "py-multibase": "multibase",
+    "py-multicodec": "multicodec",
+    "py-multihash": "multihash",
+    "python-baseconv": "baseconv",
+    "varint": "varint",
+}
+
+# Dependencies that TCP, Noise, Yamux and Ed25519 don't need. `stand_ins.py` stubs them out.
+STUBBED_MODULES = (
+    "blake3",
+    "cbor2",
+    "coincurve",
+    "Crypto",
+    "dns",
+    "fastecdsa",
+    "httpx",
+    "mmh3",
+    "requests",
+    "trio_typing",
+)
+
+# Glob patterns for the unused parts of libp2p.
+EXCLUDED_PATHS = (
+    "bitswap",
+    "crypto/ecc.py",
+    "crypto/rsa.py",
+    "crypto/secp256k1.py",
+    "discovery",
+    "filecoin",
+    "network/health",
+    "perf",
+    "peer/persistent",
+    "pubsub",
+    "rcmgr/prometheus_exporter.py",
+    "security/pnet",
+    "security/secio",
+    "security/tls",
+    "transport/quic",
+    "transport/webrtc",
+    "transport/websocket",
+    "transport/webtransport",
+    "**/*.pyi",
+    "**/*.proto",
+)
+
+# Subpackages of libp2p whose `__init__.py` is emptied, because it imports unused modules.
+EMPTIED_PACKAGES = ("kad_dht", "relay", "relay/circuit_v2", "security", "transport")
+
+# Replaces libp2p's top-level `__init__.py`, which imports every transport.
+LIBP2P_INIT = """\
+__version__ = "{version}"
+
+from libp2p.utils.logging import setup_logging
+
+setup_logging()
+"""
+
+# Text replacements in the bundled source files.
+PATCHES = {
+    # Keep libp2p's records out of p2pnode's log.
+    "getLogger(__name__)": f'getLogger(__name__.removeprefix("{BUNDLE_PACKAGE}."))',
+    "_descriptor_pool.Default()": f'__import__("{BUNDLE_PACKAGE}", fromlist=["POOL"]).POOL',
+    # The operating system resolves host names, so this resolver is never used.
+    "self.dns_resolver = DNSResolver()": "",
     "@trio_typing.takes_callable_and_args": "",
+    # A bundled package has no distribution metadata to read its version from.
     "version('libp2p')": "libp2p.__version__",
     "def get_agent_version(": "import libp2p\ndef get_agent_version(",
 }
-# In the place of libp2p's own `__init__.py`, which imports every transport
-LIBP2P_INIT = '__version__ = "{}"\n\nfrom libp2p.utils.logging import setup_logging\n\nsetup_logging()\n'
 
-_NAMES = "|".join((*BUNDLED.values(), *NOT_INSTALLED))
-_IMPORTS = {
-    rf"^( *)from ((?:{_NAMES})\b)": rf"\1from {HOME}.\2",
-    rf"^( *)import ((?:{_NAMES})\b[\w.]* as )": rf"\1import {HOME}.\2",
-    rf"^( *)import (({_NAMES})\b[\w.]*)": rf"\1import {HOME}.\2 as _; from {HOME} import \3",
+# Prefixes of the environment variables that a build frontend sets for this backend.
+FRONTEND_VARIABLES = (
+    "_PYPROJECT_HOOKS_",  # The backend's name and path.
+    "PEP517_",  # The same, in older frontends.
+    "_PIP_",  # Private state of pip.
+    "PIP_BUILD_TRACKER",
+    "PIP_REQ_TRACKER",  # The build tracker before pip 22.1.
+    "PYTHONPATH",  # pip isolates a build with this variable and the next.
+    "PYTHONNOUSERSITE",
+)
+
+_MODULES = "|".join((*BUNDLED.values(), *STUBBED_MODULES))
+_IMPORT_REWRITES = {
+    rf"^( *)from ((?:{_MODULES})\b)": rf"\1from {BUNDLE_PACKAGE}.\2",
+    rf"^( *)import ((?:{_MODULES})\b[\w.]* as )": rf"\1import {BUNDLE_PACKAGE}.\2",
+    rf"^( *)import (({_MODULES})\b[\w.]*)": (
+        rf"\1import {BUNDLE_PACKAGE}.\2 as _; from {BUNDLE_PACKAGE} import \3"
+    ),
 }
 
 
-def build_wheel(wheel_directory: str, config_settings: Any = None, metadata_directory: str | None = None) -> str:
-    """Build the wheel, and return its file name."""
-    with _staged(wheel_directory) as target:
-        return str(hatchling.build_wheel(target, config_settings))
+def build_wheel(
+    wheel_directory: str, config_settings: Any = None, metadata_directory: str | None = None
+) -> str:
+    """Build the wheel and return its file name (PEP 517 hook)."""
+    output_directory = Path(wheel_directory).resolve()
+    with _in_staged_project():
+        return str(hatchling.build_wheel(str(output_directory), config_settings))
 
 
 def build_sdist(sdist_directory: str, config_settings: Any = None) -> str:
-    """Build the sdist, and return its file name."""
-    with _staged(sdist_directory) as target:
-        return str(hatchling.build_sdist(target, config_settings))
+    """Build the sdist and return its file name (PEP 517 hook)."""
+    output_directory = Path(sdist_directory).resolve()
+    with _in_staged_project():
+        return str(hatchling.build_sdist(str(output_directory), config_settings))
 
 
-@contextmanager
-def _staged(target: str) -> Iterator[str]:
-    """Work in a folder with the project as it is released. Yield `target` as an absolute path."""
-    target = str(Path(target).resolve())
-    with tempfile.TemporaryDirectory() as folder:
-        stage(Path.cwd(), Path(folder))
-        with chdir(folder):
-            yield target
+def stage(root: Path, destination: Path) -> None:
+    """Write the project in the form in which it is released.
 
+    Args:
+        root: The root of the repository.
+        destination: An empty directory.
 
-def stage(root: Path, folder: Path) -> None:
-    """Write the project in `root` to `folder` as it is released. Raises CalledProcessError when pip can't fetch a package."""
-    shutil.copytree(root / "p2pnode", folder / "p2pnode", ignore=shutil.ignore_patterns("__pycache__"))
+    Raises:
+        subprocess.CalledProcessError: If pip cannot install a bundled package.
+    """
+    package = destination / "p2pnode"
+    shutil.copytree(root / "p2pnode", package, ignore=shutil.ignore_patterns("__pycache__"))
     for name in ("LICENSE", "CHANGELOG.md"):
-        shutil.copy(root / name, folder)
-    project = (root / "pyproject.toml").read_text("utf-8")
-    repository = tomllib.loads(project)["project"]["urls"]["Repository"]
-    (folder / "pyproject.toml").write_text(released_project(project), "utf-8")
-    (folder / "README.md").write_text(with_absolute_links((root / "README.md").read_text("utf-8"), repository), "utf-8")
-    _bundle(root / "constraints.txt", folder.joinpath(*HOME.split(".")))
-    for path in (folder / "p2pnode").rglob("*.py"):
-        if (new := renamed(old := path.read_text("utf-8"))) != old:
-            path.write_text(new, "utf-8")
+        shutil.copy(root / name, destination)
+
+    pyproject = (root / "pyproject.toml").read_text("utf-8")
+    (destination / "pyproject.toml").write_text(release_pyproject(pyproject), "utf-8")
+    repository = tomllib.loads(pyproject)["project"]["urls"]["Repository"]
+    readme = (root / "README.md").read_text("utf-8")
+    (destination / "README.md").write_text(with_absolute_links(readme, repository), "utf-8")
+
+    _create_bundle(destination.joinpath(*BUNDLE_PACKAGE.split(".")), root / "constraints.txt")
+    for path in package.rglob("*.py"):
+        path.write_text(rewrite_imports(path.read_text("utf-8")), "utf-8")
 
 
-def _bundle(constraints: Path, home: Path) -> None:
-    """Fetch the bundled packages into `home`, with their licences and without what is left out."""
-    pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--no-compile", "--no-user", "--target", str(home)]
-    subprocess.run([*pip, "--constraint", str(constraints), *BUNDLED], check=True)
-    modules = {path for name in BUNDLED.values() for path in (home / name, home / f"{name}.py")}
-    for info in home.glob("*.dist-info"):
-        licences = home / "licences" / info.stem
-        licences.mkdir(parents=True)
-        for path in (info / "METADATA", *info.glob("licenses/*"), *info.glob("LICENSE*")):
-            shutil.copy(path, licences)
-    shutil.copy(Path(__file__).with_name("varint.LICENSE"), next(home.glob("licences/varint-*")) / "LICENSE")
-    version = next(home.glob("libp2p-*.dist-info")).stem.removeprefix("libp2p-")
-    unused = [path for pattern in LEFT_OUT for path in (home / "libp2p").glob(pattern)]
-    for path in (*unused, *set(home.iterdir()) - modules - {home / "licences"}):
-        shutil.rmtree(path) if path.is_dir() else path.unlink(missing_ok=True)
-    for path in unused:
-        if path.name == "__init__.py":  # it would import the rest of its package
-            path.touch()
-    (home / "libp2p" / "__init__.py").write_text(LIBP2P_INIT.format(version), "utf-8")
-    for path in home.rglob("*.py"):
-        text = path.read_text("utf-8")
-        for old, new in REPLACED.items():
-            text = text.replace(old, new)
-        path.write_text(text, "utf-8")
-    shutil.copy(Path(__file__).with_name("stand_ins.py"), home / "__init__.py")
+def run_pip(*args: str) -> None:
+    """Run pip with the user's configuration, but without the state of the build frontend.
+
+    pip starts other build backends for the bundled packages that have no wheel. If it inherited
+    the frontend's variables, it would look for those backends in this project's backend path.
+    Settings for indexes, certificates and proxies are passed on.
+
+    Args:
+        *args: The command-line arguments for pip.
+
+    Raises:
+        ModuleNotFoundError: If pip is not installed.
+        subprocess.CalledProcessError: If pip fails.
+    """
+    environment = {
+        name: value for name, value in os.environ.items() if not name.startswith(FRONTEND_VARIABLES)
+    }
+    # Without the frontend's PYTHONPATH, `-m pip` could find a different pip, or none at all.
+    pip = find_spec("pip")
+    if pip is None or pip.origin is None:
+        raise ModuleNotFoundError(
+            "building p2pnode requires pip: install it, or use build isolation"
+        )
+    pip_directory = Path(pip.origin).parent
+    subprocess.run([sys.executable, pip_directory, *args], env=environment, check=True)
 
 
-def renamed(source: str) -> str:
-    """Return Python source whose imports of bundled packages lead to `HOME`. Line numbers stay."""
-    for pattern, replacement in _IMPORTS.items():
+def rewrite_imports(source: str) -> str:
+    """Redirect imports of bundled and stubbed modules to the bundle, preserving line numbers."""
+    for pattern, replacement in _IMPORT_REWRITES.items():
         source = re.sub(pattern, replacement, source, flags=re.MULTILINE)
     return source
 
 
-def released_project(project: str) -> str:
-    """Return pyproject.toml without the bundled dependencies, and with hatchling as its backend."""
-    project = re.sub(r"^.*# bundled:.*\n", "", project, flags=re.MULTILINE)
-    return project.replace('build-backend = "bundling"', 'build-backend = "hatchling.build"')
+def release_pyproject(pyproject: str) -> str:
+    """Return pyproject.toml without the lines marked `# bundled:`, and with hatchling's backend."""
+    pyproject = re.sub(r"^.*# bundled:.*\n", "", pyproject, flags=re.MULTILINE)
+    return pyproject.replace('build-backend = "bundling"', 'build-backend = "hatchling.build"')
 
 
-def with_absolute_links(page: str, repository: str) -> str:
-    """Return a Markdown page whose relative links and pictures lead into `repository`, as a package index needs them."""
-    page = re.sub(r"(!\[[^]]*]\()(?!\w+:)", rf"\1{repository}/raw/main/", page)
-    return re.sub(r"(]\()(?!\w+:|#)", rf"\1{repository}/blob/main/", page)
+def with_absolute_links(markdown: str, repository: str) -> str:
+    """Point relative links and images at the repository URL, so that they work on PyPI."""
+    markdown = re.sub(r"(!\[[^]]*]\()(?!\w+:)", rf"\1{repository}/raw/main/", markdown)
+    return re.sub(r"(]\()(?!\w+:|#)", rf"\1{repository}/blob/main/", markdown)
+
+
+@contextmanager
+def _in_staged_project() -> Iterator[None]:
+    with tempfile.TemporaryDirectory() as directory:
+        stage(Path.cwd(), Path(directory))
+        with chdir(directory):
+            yield
+
+
+def _create_bundle(bundle: Path, constraints: Path) -> None:
+    run_pip(
+        "install",
+        "--quiet",
+        "--no-deps",
+        "--no-compile",
+        "--no-user",
+        f"--target={bundle}",
+        f"--constraint={constraints}",
+        *BUNDLED,
+    )
+    _trim_libp2p(bundle)
+    _collect_licenses(bundle)
+    _remove_install_artifacts(bundle)
+    _apply_patches(bundle)
+    shutil.copy(Path(__file__).with_name("stand_ins.py"), bundle / "__init__.py")
+
+
+def _trim_libp2p(bundle: Path) -> None:
+    libp2p = bundle / "libp2p"
+    for pattern in EXCLUDED_PATHS:
+        for path in list(libp2p.glob(pattern)):
+            _remove(path)
+    for package in EMPTIED_PACKAGES:
+        (libp2p / package / "__init__.py").write_text("", "utf-8")
+    version = next(bundle.glob("libp2p-*.dist-info")).stem.removeprefix("libp2p-")
+    (libp2p / "__init__.py").write_text(LIBP2P_INIT.format(version=version), "utf-8")
+
+
+def _collect_licenses(bundle: Path) -> None:
+    for dist_info in bundle.glob("*.dist-info"):
+        destination = bundle / "licenses" / dist_info.stem
+        destination.mkdir(parents=True)
+        shutil.copy(dist_info / "METADATA", destination)
+        for path in (*dist_info.glob("licenses/*"), *dist_info.glob("LICENSE*")):
+            shutil.copy(path, destination)
+    # The varint distribution has no license file.
+    varint = next(bundle.glob("licenses/varint-*"))
+    shutil.copy(Path(__file__).with_name("varint.LICENSE"), varint / "LICENSE")
+
+
+def _remove_install_artifacts(bundle: Path) -> None:
+    """Remove everything except the bundled modules and their licenses."""
+    keep = {"licenses", *BUNDLED.values()}
+    for path in list(bundle.iterdir()):
+        if path.name.removesuffix(".py") not in keep:
+            _remove(path)
+
+
+def _apply_patches(bundle: Path) -> None:
+    for path in bundle.rglob("*.py"):
+        source = path.read_text("utf-8")
+        for old, new in PATCHES.items():
+            source = source.replace(old, new)
+        path.write_text(source, "utf-8")
+
+
+def _remove(path: Path) -> None:
+    if path.is_dir():
+        shutil.rmtree(path)
+    else:
+        path.unlink()

@@ -1,51 +1,54 @@
-"""Bundled packages: py-libp2p and its multiformats, with imports renamed and unused parts left out. Licences are in `licences/`.
+"""Bundled copies of py-libp2p and its multiformats packages. Their licenses are in `licenses/`.
 
-In a release this file is `p2pnode/_bundled/__init__.py`. A part that was left out can be imported, and its names can be used in
-annotations, `isinstance` and `except`; calling one raises TypeError. Must never affect a module outside this package.
+In a release, this file is `p2pnode/_bundled/__init__.py`. The bundle omits unused modules and
+dependencies, and importing one of them yields a stub. The names in a stub work in annotations,
+`isinstance` checks and `except` clauses, but calling them raises TypeError. Imports outside this
+package are never affected.
 """
 
 from __future__ import annotations
 
 import sys
+from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
 from google.protobuf.descriptor_pool import DescriptorPool
 
-POOL = DescriptorPool()  # another libp2p in this process has messages of the same names in protobuf's default pool
+# Another libp2p in this process would register the same message names in the default pool.
+POOL = DescriptorPool()
 
 
-class _StandIn(type):
-    """Class of the names in a missing module."""
+class _Stub(type):
+    """Metaclass of every name in an omitted module."""
 
     def __getattr__(cls, name: str) -> Any:
-        return _stand_in(cls.__name__, name)
+        return _create_stub(cls.__name__, name)
 
     def __getitem__(cls, parameters: object) -> Any:
         return cls
 
     def __call__(cls, *args: object, **kwargs: object) -> Any:
-        raise TypeError(f"{cls.__name__} isn't part of the libp2p in p2pnode")
+        raise TypeError(f"{cls.__name__} is not included in p2pnode's bundled libp2p")
 
 
-def _stand_in(owner: str, name: str) -> Any:
+def _create_stub(owner: str, name: str) -> Any:
     if name.startswith("__"):
         raise AttributeError(name)
-    return _StandIn(f"{owner}.{name}", (Exception,), {})
+    return _Stub(f"{owner}.{name}", (Exception,), {})
 
 
-class _MissingModules:
-    """Finder and loader of last resort for the modules of this package."""
+class _StubImporter(MetaPathFinder, Loader):
+    """Provides a stub for any module of this package that no other finder can locate."""
 
     def find_spec(self, name: str, path: object, target: object = None) -> ModuleSpec | None:
-        return ModuleSpec(name, self, is_package=True) if name.startswith(f"{__name__}.") else None  # type: ignore[arg-type]
-
-    def create_module(self, spec: ModuleSpec) -> None:
-        return None
+        if not name.startswith(f"{__name__}."):
+            return None
+        return ModuleSpec(name, self, is_package=True)
 
     def exec_module(self, module: ModuleType) -> None:
-        vars(module)["__getattr__"] = lambda name: _stand_in(module.__name__, name)
+        vars(module)["__getattr__"] = lambda name: _create_stub(module.__name__, name)
 
 
-sys.meta_path.append(_MissingModules())
+sys.meta_path.append(_StubImporter())

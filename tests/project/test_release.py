@@ -1,8 +1,9 @@
-"""The released files and other platforms, as far as a test here can tell. `.ci/release` builds and runs the wheel itself."""
+"""Tests of the build backend and of platform support. `.ci/release` tests the wheel itself."""
 
 from __future__ import annotations
 
 import importlib.util
+import json
 import re
 import socket
 import subprocess
@@ -12,10 +13,10 @@ from pathlib import Path
 from types import ModuleType
 
 import pytest
+from p2pnode.storage.folder import socket_address
 
 from p2pnode.cli.status_view import screen
 from p2pnode.network.libp2p.services import upnp
-from p2pnode.storage.directory import socket_address
 from tests.project.house_rules import ROOT
 from tests.support.processes import environment
 
@@ -30,52 +31,110 @@ def bundling() -> ModuleType:
     return module
 
 
-def test_only_the_bundled_packages_leave_the_metadata(bundling: ModuleType) -> None:
-    text = (ROOT / "pyproject.toml").read_text("utf-8")
-    ours = tomllib.loads(text)
-    released = tomllib.loads(bundling.released_project(text))
-    gone = set(ours["project"].pop("dependencies")) - set(released["project"].pop("dependencies"))
-    assert gone == {"libp2p==0.8.1", "multiaddr>=0.2"}
-    assert released["project"] == ours["project"]
-    assert released["build-system"] == {"requires": ["hatchling>=1.27"], "build-backend": "hatchling.build"}
+def test_pip_inherits_user_settings_but_no_frontend_state(
+    bundling: ModuleType,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capfd: pytest.CaptureFixture[str],
+) -> None:
+    user_settings = {
+        "PIP_INDEX_URL": "https://index.example/simple",
+        "PIP_CONFIG_FILE": "pip.conf",
+        "PIP_CERT": "ca.pem",
+        "SSL_CERT_FILE": "ca.pem",
+        "HTTPS_PROXY": "http://proxy.example",
+    }
+    frontend_state = {
+        "_PYPROJECT_HOOKS_BUILD_BACKEND": "bundling",
+        "_PYPROJECT_HOOKS_BACKEND_PATH": "deploy/bundle",
+        "_PYPROJECT_HOOKS_BACKEND_PATH_JSON": '["deploy/bundle"]',
+        "PEP517_BACKEND_PATH": "deploy/bundle",
+        "PIP_BUILD_TRACKER": "tracker",
+        "PYTHONPATH": str(tmp_path),
+        "PYTHONNOUSERSITE": "1",
+    }
+    for name, value in (user_settings | frontend_state).items():
+        monkeypatch.setenv(name, value)
+    # Like the pip of an isolated build, this fake is importable only through the frontend's path.
+    fake_pip = tmp_path / "pip"
+    fake_pip.mkdir()
+    (fake_pip / "__init__.py").touch()
+    (fake_pip / "__main__.py").write_text("import json, os; print(json.dumps(dict(os.environ)))")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.delitem(sys.modules, "pip", raising=False)
+
+    bundling.run_pip("--version")
+
+    inherited = json.loads(capfd.readouterr().out)
+    assert {name: inherited.get(name) for name in user_settings} == user_settings
+    assert frontend_state.keys() & inherited.keys() == set()
 
 
-def test_every_link_of_the_packages_page_is_absolute_and_leads_to_a_file(bundling: ModuleType) -> None:
-    page = bundling.with_absolute_links((ROOT / "README.md").read_text("utf-8"), "https://host/name")
-    links = re.findall(r"]\(([^)#]+)", page)
+def test_release_metadata_omits_only_bundled_dependencies(bundling: ModuleType) -> None:
+    pyproject = (ROOT / "pyproject.toml").read_text("utf-8")
+    original = tomllib.loads(pyproject)
+    released = tomllib.loads(bundling.release_pyproject(pyproject))
+    original_dependencies = set(original["project"].pop("dependencies"))
+    released_dependencies = set(released["project"].pop("dependencies"))
+
+    assert original_dependencies - released_dependencies == {"libp2p==0.8.1", "multiaddr>=0.2"}
+    assert released["project"] == original["project"]
+    assert released["build-system"] == {
+        "requires": ["hatchling>=1.27"],
+        "build-backend": "hatchling.build",
+    }
+
+
+def test_release_readme_has_absolute_links_to_existing_files(bundling: ModuleType) -> None:
+    readme = (ROOT / "README.md").read_text("utf-8")
+    released = bundling.with_absolute_links(readme, "https://host/name")
+    links = re.findall(r"]\(([^)#]+)", released)
+    paths = re.findall(r"]\(https://host/name/(?:raw|blob)/main/([^)#]+)", released)
+
     assert all(link.startswith("https://") for link in links)
     assert "https://host/name/raw/main/docs/images/dashboard.png" in links
-    ours = [found[1] for link in links if (found := re.fullmatch("https://host/name/(?:raw|blob)/main/(.*)", link))]
-    assert [name for name in ours if not (ROOT / name).exists()] == []
+    assert [path for path in paths if not (ROOT / path).exists()] == []
 
 
-def test_a_long_socket_path_works_without_proc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    folder = tmp_path / ("long" * 40)
-    folder.mkdir()
+def test_long_socket_path_works_without_procfs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    directory = tmp_path / ("long" * 40)
+    directory.mkdir()
     monkeypatch.setattr(sys, "platform", "darwin")
     with socket.socket(socket.AF_UNIX) as server, socket.socket(socket.AF_UNIX) as client:
-        with socket_address(folder, "s.sock") as address:
+        with socket_address(directory, "s.sock") as address:
             server.bind(address)
         server.listen()
-        with socket_address(folder, "s.sock") as address:
+        with socket_address(directory, "s.sock") as address:
             client.connect(address)
     assert not address.startswith("/proc")
-    assert (folder / "s.sock").is_socket()
+    assert (directory / "s.sock").is_socket()
 
 
-def test_without_miniupnpc_the_status_says_that_the_router_was_not_asked(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_status_reports_missing_miniupnpc(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(upnp, "find_spec", lambda name: None)
     mapping = upnp.PortMapping(4001, lambda address: None)
     mapping.start()
     mapping.stop()
-    assert "the router wasn't asked" in "".join(screen({"state": "running", "nat": {"upnp": mapping.status()}}, Path()))
+    status = {"state": "running", "nat": {"upnp": mapping.status()}}
+    assert "the router wasn't asked" in "".join(screen(status, Path()))
 
 
 @pytest.mark.parametrize(
-    "use", ["from p2pnode.cli.main import main; ON_WINDOWS; main()", "import p2pnode; ON_WINDOWS; p2pnode.join"]
+    ("imports", "usage"),
+    [("from p2pnode.cli.main import main", "main()"), ("import p2pnode", "p2pnode.join")],
+    ids=["cli", "library"],
 )
-def test_windows_is_sent_to_wsl(use: str) -> None:
-    code = "import sys; sys.modules.update(fcntl=None, resource=None); " + use.replace("ON_WINDOWS", "sys.platform = 'win32'")
-    done = subprocess.run([sys.executable, "-c", code], env=environment(), capture_output=True, text=True, check=False)
-    assert done.returncode
-    assert "WSL 2" in done.stderr.splitlines()[-1]
+def test_error_on_windows_recommends_wsl(imports: str, usage: str) -> None:
+    statements = [
+        "import sys",
+        "sys.modules.update(fcntl=None, resource=None)",
+        imports,
+        "sys.platform = 'win32'",
+        usage,
+    ]
+    command = [sys.executable, "-c", "; ".join(statements)]
+    result = subprocess.run(command, env=environment(), capture_output=True, text=True, check=False)
+    assert result.returncode != 0
+    assert "WSL 2" in result.stderr.splitlines()[-1]
