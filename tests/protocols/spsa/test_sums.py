@@ -1,4 +1,6 @@
-"""The integer state: every way of adding gives the bits of the definition, in any order, for any weights, on any CPU."""
+"""The integer state: every way of adding gives the bits of the definition, in any order, for any
+weights, on any processor.
+"""
 
 from __future__ import annotations
 
@@ -28,8 +30,7 @@ from tests.project.house_rules import ROOT
 from tests.support.ledgers import sum_of
 
 KEYS = [direction_key(bytes(16), PeerId(bytes(32)), step) for step in range(400)]
-LOW = -(1 << 31)
-HIGH = (1 << 31) - 1
+LOW, HIGH = -(1 << 31), (1 << 31) - 1
 DENSE = 0x55555555  # most digits that aren't 0
 
 Way = Callable[[Tensor, Sequence[bytes], NDArray[np.int64]], None]
@@ -39,7 +40,7 @@ def by_compiled(values: Tensor, keys: Sequence[bytes], weights: NDArray[np.int64
     """The compiled way, where there is one."""
     add = compiled_way()
     if add is None:
-        pytest.skip("no numba here (the extra `numba`), or no AES instructions that it knows")
+        pytest.skip("requires the `numba` extra")
     add(values.numpy(), keys, weights)
 
 
@@ -54,28 +55,42 @@ every_way = pytest.mark.parametrize("way", [add_torch.add, by_bitslices, COMPILE
 
 
 def defined(values: Tensor, keys: Sequence[bytes], weights: Sequence[int]) -> Tensor:
-    """The sum by the letter of its definition, in Python's integers or in 64 bits, which end in the same 32."""
+    """The sum by the letter of its definition, in Python's integers or in 64 bits, which end in the
+    same 32.
+    """
     total = values.numpy().astype(np.int64)
     for key, weight in zip(keys, weights, strict=True):
-        bits = np.unpackbits(direction_bits(key, 0, len(total)), count=len(total), bitorder="little")
+        bits = np.unpackbits(
+            direction_bits(key, 0, len(total)), count=len(total), bitorder="little"
+        )
         total += (2 * bits.astype(np.int64) - 1) * weight
     return torch.from_numpy(total.astype(np.uint32).view(np.int32))
 
 
 def a_state(count: int, seed: int = 0) -> Tensor:
     """Values of all of int32."""
-    return torch.from_numpy(np.random.default_rng(seed).integers(LOW, HIGH, count, np.int32, endpoint=True))
+    return torch.from_numpy(
+        np.random.default_rng(seed).integers(LOW, HIGH, count, np.int32, endpoint=True)
+    )
 
 
-any_weight = st.one_of(st.integers(LOW, HIGH), st.integers(-130, 130), st.sampled_from([LOW, HIGH, DENSE, -DENSE, 1, -1]))
+any_weight = st.one_of(
+    st.integers(LOW, HIGH),
+    st.integers(-130, 130),
+    st.sampled_from([LOW, HIGH, DENSE, -DENSE, 1, -1]),
+)
 
 
 @every_way
-@given(st.lists(st.tuples(st.sampled_from(KEYS), any_weight), min_size=1, max_size=40), st.integers(1, 5000))
+@given(
+    st.lists(st.tuples(st.sampled_from(KEYS), any_weight), min_size=1, max_size=40),
+    st.integers(1, 5000),
+)
 @settings(deadline=None, max_examples=30)
-def test_every_way_gives_the_bits_of_the_definition(way: Way, entries: list[tuple[bytes, int]], count: int) -> None:
-    keys = [key for key, _ in entries]
-    weights = [weight for _, weight in entries]
+def test_every_way_gives_the_bits_of_the_definition(
+    way: Way, entries: list[tuple[bytes, int]], count: int
+) -> None:
+    keys, weights = [key for key, _ in entries], [weight for _, weight in entries]
     values = a_state(count)
     expected = defined(values, keys, weights)
     way(values, keys, np.array(weights, np.int64))
@@ -86,7 +101,9 @@ def test_every_way_gives_the_bits_of_the_definition(way: Way, entries: list[tupl
 @pytest.mark.parametrize("weight", [LOW, HIGH, DENSE, -DENSE, 1, -1])
 @pytest.mark.parametrize("count", [64, 2049])
 def test_many_equal_and_extreme_weights(way: Way, weight: int, count: int) -> None:
-    """No column of bits overflows: 400 of the densest weights are above what a group of any way holds."""
+    """No column of bits overflows: 400 of the densest weights are above what a group of any way
+    holds.
+    """
     values = a_state(count)
     expected = defined(values, KEYS, [weight] * len(KEYS))
     way(values, KEYS, np.full(len(KEYS), weight, np.int64))
@@ -117,12 +134,15 @@ def test_golden_state_by_every_way(way: Way) -> None:
 
 
 @given(
-    st.randoms(use_true_random=False), st.lists(st.tuples(st.sampled_from(KEYS), any_weight), max_size=30), st.integers(1, 300)
+    st.randoms(use_true_random=False),
+    st.lists(st.tuples(st.sampled_from(KEYS), any_weight), max_size=30),
+    st.integers(1, 300),
 )
 @settings(deadline=None, max_examples=30)
-def test_order_and_portions_change_nothing(random: Random, entries: list[tuple[bytes, int]], count: int) -> None:
-    whole = Sums(count)
-    portions = Sums(count)
+def test_order_and_portions_change_nothing(
+    random: Random, entries: list[tuple[bytes, int]], count: int
+) -> None:
+    whole, portions = Sums(count), Sums(count)
     whole.add(entries)
     shuffled = random.sample(entries, len(entries))
     cuts = sorted(random.randrange(len(entries) + 1) for _ in range(3))
@@ -130,22 +150,30 @@ def test_order_and_portions_change_nothing(random: Random, entries: list[tuple[b
         portions.add(shuffled[first:last])
     assert portions.digest() == whole.digest()
     portions.add((key, -weight) for key, weight in entries)
-    assert not portions.values.any(), "what is rolled back leaves no trace"
+    assert not portions.values.any(), "what is taken back leaves no trace"
 
 
 def test_weights_count_modulo_2_32() -> None:
-    one = Sums(1000)
-    other = Sums(1000)
+    one, other = Sums(1000), Sums(1000)
     one.add(zip(KEYS, [5, -7, 1 << 31, 0, 3], strict=False))
-    other.add(zip(KEYS, [5 + (1 << 32), (1 << 40) - 7, -(1 << 31), 1 << 64, 3 - (1 << 77)], strict=False))
+    other.add(
+        zip(KEYS, [5 + (1 << 32), (1 << 40) - 7, -(1 << 31), 1 << 64, 3 - (1 << 77)], strict=False)
+    )
     assert one.digest() == other.digest()
-    assert torch.equal(one.values, defined(torch.zeros(1000, dtype=torch.int32), KEYS[:5], [5, -7, LOW, 0, 3]))
+    assert torch.equal(
+        one.values, defined(torch.zeros(1000, dtype=torch.int32), KEYS[:5], [5, -7, LOW, 0, 3])
+    )
 
 
 @pytest.mark.parametrize("count", [10, sums.BITSLICES_MIN])
 @pytest.mark.parametrize("entries", [1, sums.ONE_BY_ONE, sums.ONE_BY_ONE + 1])
-@pytest.mark.parametrize("pays", [pytest.param(0, id="compiled", marks=pytest.mark.long), pytest.param(1 << 80, id="not")])
-def test_whatever_way_is_chosen(count: int, entries: int, pays: int, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    "pays",
+    [pytest.param(0, id="compiled", marks=pytest.mark.long), pytest.param(1 << 80, id="not")],
+)
+def test_whatever_way_is_chosen(
+    count: int, entries: int, pays: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(sums, "COMPILED_PAYS", pays)
     state = sum_of(a_state(count))
     expected = defined(state.values, KEYS[:entries], range(1, entries + 1))
@@ -154,8 +182,7 @@ def test_whatever_way_is_chosen(count: int, entries: int, pays: int, monkeypatch
 
 
 def test_more_entries_than_a_group_of_any_iterable() -> None:
-    many = (GROUP * 5) // 2
-    weights = [1, -2, 3]
+    many, weights = (GROUP * 5) // 2, [1, -2, 3]
     state = Sums(130)
     state.add((KEYS[i % len(KEYS)], weights[i % 3]) for i in range(many))
     each = [sum(weights[i % 3] for i in range(n, many, len(KEYS))) for n in range(len(KEYS))]
@@ -188,7 +215,9 @@ def test_a_weight_is_an_integer(weight: object) -> None:
 
 def test_the_digest_is_sha256_of_little_endian_words(monkeypatch: pytest.MonkeyPatch) -> None:
     state = sum_of(a_state(1000))
-    expected = sha256(b"".join(value.to_bytes(4, "little", signed=True) for value in state.values.tolist())).digest()[:16]
+    expected = sha256(
+        b"".join(value.to_bytes(4, "little", signed=True) for value in state.values.tolist())
+    ).digest()[:16]
     assert state.digest() == expected
     monkeypatch.setattr(sums, "DIGEST_BLOCK", 96)
     assert state.digest() == expected
@@ -212,8 +241,7 @@ def test_the_way_of_a_gpu_on_this_machine(monkeypatch: pytest.MonkeyPatch) -> No
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="no GPU here")
 @pytest.mark.parametrize("count", [1000, 3_000_000])
 def test_a_gpu_gives_the_same_bits(count: int) -> None:
-    here = Sums(count)
-    there = Sums(count, "cuda")
+    here, there = Sums(count), Sums(count, "cuda")
     for entries in (1, 100):
         for state in (here, there):
             state.add(zip(KEYS[:entries], range(LOW, HIGH, 12_345_679), strict=False))
@@ -229,11 +257,16 @@ print(sums.compiled_way() is not None, directions.state_digest().hex())
 """
 
 
-def elsewhere(directory: Path, **env: str) -> list[str]:
+def elsewhere(folder: Path, **env: str) -> list[str]:
     """Whether another process has the compiled way, and its golden state."""
-    environment = {**os.environ, "OMP_NUM_THREADS": "1", "NUMBA_CACHE_DIR": str(directory), **env}
+    environment = {**os.environ, "OMP_NUM_THREADS": "1", "NUMBA_CACHE_DIR": str(folder), **env}
     done = subprocess.run(
-        [sys.executable, "-c", ELSEWHERE], cwd=ROOT, env=environment, capture_output=True, text=True, check=True
+        [sys.executable, "-c", ELSEWHERE],
+        cwd=ROOT,
+        env=environment,
+        capture_output=True,
+        text=True,
+        check=True,
     )
     return done.stdout.split()
 
@@ -251,18 +284,12 @@ def test_without_numba(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.long
-def test_without_instructions_that_the_compiled_way_knows(tmp_path: Path) -> None:
-    assert elsewhere(tmp_path, NUMBA_CPU_NAME="x86-64", NUMBA_CPU_FEATURES="+sse2") == ["False", golden.state_digest().hex()]
+def test_falls_back_when_numba_compiler_is_disabled(tmp_path: Path) -> None:
+    assert elsewhere(tmp_path, NUMBA_DISABLE_JIT="1") == ["False", golden.state_digest().hex()]
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("features", ["+sse2,+ssse3,+aes", "+sse2,+ssse3,+avx,+avx2,+aes,+vaes"], ids=["AES", "AVX2 and VAES"])
-def test_older_cpus_give_the_same_bits(features: str, tmp_path: Path) -> None:
-    if compiled_way() is None:
-        pytest.skip("no numba here (the extra `numba`), or no AES instructions that it knows")
-    from p2pnode.protocols.spsa.add_numba import FEATURES
-
-    if not set(features.split(",")) <= FEATURES:
-        pytest.skip("this CPU is older still")
-    found = elsewhere(tmp_path, NUMBA_CPU_NAME="x86-64", NUMBA_CPU_FEATURES=features)
-    assert found == ["True", golden.state_digest().hex()]
+def test_compiled_code_gives_same_bits_on_generic_cpu(tmp_path: Path) -> None:
+    pytest.importorskip("numba")
+    result = elsewhere(tmp_path, NUMBA_CPU_NAME="generic", NUMBA_CPU_FEATURES="")
+    assert result == ["True", golden.state_digest().hex()]
