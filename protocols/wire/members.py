@@ -152,7 +152,7 @@ def swarm_id_of(creator: PeerId, number: bytes) -> bytes:
 
     `number`: 32 random bytes, others for each of its swarms.
     """
-    return sha256(b"p2pnode/1 creator\x00" + creator + number).digest()[:SWARM_ID_BYTES]
+    return sha256(b"p2pnode/1 founder\x00" + creator + number).digest()[:SWARM_ID_BYTES]
 
 
 def creating(identity: Identity, number: bytes) -> SignedRecord:

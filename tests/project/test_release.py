@@ -13,7 +13,7 @@ from pathlib import Path
 from types import ModuleType
 
 import pytest
-from p2pnode.storage.folder import socket_address
+from p2pnode.storage.directory import socket_address
 
 from p2pnode.cli.status_view import screen
 from p2pnode.network.libp2p.services import upnp
