@@ -21,7 +21,15 @@ from typing import NoReturn
 
 from p2pnode.cli.argv import hide_invitations
 from p2pnode.cli.render import ExitStatus
-from p2pnode.errors import NO_WINDOWS, ConfigError, ControlError, NotRunning, redact
+from p2pnode.errors import (
+    NO_WINDOWS,
+    ConfigError,
+    ControlError,
+    ErrorCode,
+    NotRunning,
+    P2PNodeError,
+    redact,
+)
 
 THREADS_S = 2.0  # for a task's threads to finish their work
 _SIGNALS = (signal.SIGINT, signal.SIGTERM)
@@ -54,7 +62,9 @@ def main() -> NoReturn:
         if os.environ.get("P2PNODE_DEBUG") == "1":
             traceback.print_exception(error)
         status, sentence = explain(error)
-        print(f"p2pnode: {redact(sentence)}", file=sys.stderr)
+        has_code = isinstance(error, P2PNodeError) and error.code is not ErrorCode.UNCLASSIFIED
+        suffix = f" [{error.code}]" if isinstance(error, P2PNodeError) and has_code else ""
+        print(f"p2pnode: {redact(sentence)}{suffix}", file=sys.stderr)
     else:
         status = ExitStatus.OK
     _end_threads(status)

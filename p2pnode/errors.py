@@ -1,7 +1,7 @@
-"""Errors that the user must fix, with texts that tell no secret.
+"""The exception hierarchy and its error codes.
 
-Owns the exceptions whose text a person sees unchanged. Never shows an invitation: `redact` removes
-them from every quotation.
+An error's message is for people and may change. Programs and tests read its `code` and `subject`.
+Messages never contain an invitation, because `redact` removes them.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import difflib
 import re
 from collections.abc import Iterable
+from enum import StrEnum
 
 NO_WINDOWS = "it runs on Linux and macOS; on Windows, install it in WSL 2 (`wsl --install`)"
 
@@ -46,32 +47,88 @@ def first_line(error: Exception) -> str:
     return (str(error).strip().splitlines() or [type(error).__name__])[0]
 
 
-class NodeStartedByImport(BaseException):
-    """End of an import, in a training process, of a file that also starts a node.
+class ErrorCode(StrEnum):
+    """Identifies the cause of an error. The command line prints it in brackets."""
 
-    Not an Exception: the user's code must not catch it.
+    UNCLASSIFIED = "unclassified"
+
+    # General
+    INVALID_VALUE = "invalid-value"  # A setting, flag or argument has a wrong type or range.
+    UNKNOWN_NAME = "unknown-name"  # A key, or a name that is chosen from a list, does not exist.
+    CONFLICTING_SETTINGS = "conflicting-settings"
+    UNUSED_SETTING = "unused-setting"  # A setting would have no effect.
+    MISSING_PACKAGE = "missing-package"  # An optional dependency is not installed.
+    UNREADABLE_FILE = "unreadable-file"  # A file that the user named is missing or malformed.
+    UNWRITABLE_FILE = "unwritable-file"
+    UNSUPPORTED_PLATFORM = "unsupported-platform"
+    NOT_RUNNING = "not-running"
+
+    # Settings and invitations
+    TODO_0 = "todo-0"  # Replace this line with the codes of this section.
+
+    # Tasks and their data
+    TODO_1 = "todo-1"  # Replace this line with the codes of this section.
+
+    # Training
+    TODO_2 = "todo-2"  # Replace this line with the codes of this section.
+
+    # Training loops and recipes
+    TODO_3 = "todo-3"  # Replace this line with the codes of this section.
+
+    # Data directory and storage
+    TODO_4 = "todo-4"  # Replace this line with the codes of this section.
+
+    # Node and command line
+    TODO_5 = "todo-5"  # Replace this line with the codes of this section.
+
+    # Monitoring
+    TODO_6 = "todo-6"  # Replace this line with the codes of this section.
+
+    # Network and access control
+    TODO_7 = "todo-7"  # Replace this line with the codes of this section.
+
+    # Simulations
+    TODO_8 = "todo-8"  # Replace this line with the codes of this section.
+
+
+class P2PNodeError(Exception):
+    """Base class of the errors that p2pnode reports to its user.
+
+    Args:
+        message: What went wrong and what to do about it.
+        code: The cause.
+        subject: The setting, flag, field or file that the error is about, if there is one.
     """
 
+    def __init__(
+        self, message: str, *, code: ErrorCode = ErrorCode.UNCLASSIFIED, subject: str | None = None
+    ) -> None:
+        super().__init__(redact(message))
+        self.code = code
+        self.subject = None if subject is None else redact(subject)
 
-class ConfigError(Exception):
-    """Error in the user's input.
 
-    The text is one sentence that says what to do next; the command line exits with 2.
-    """
-
-    def __init__(self, sentence: str) -> None:
-        super().__init__(redact(sentence))
+class ConfigError(P2PNodeError):
+    """The user's input is invalid. The command line exits with status 2."""
 
 
 class DiskError(ConfigError):
-    """Fault of a disk that is full, read-only or broken: nothing has changed, and the caller tries
-    again later.
-    """
+    """The disk is full, read-only or broken. Nothing has changed, and the caller may retry."""
 
 
-class NotRunning(Exception):
-    """Error for a data directory in which no daemon answers."""
+class NotRunning(P2PNodeError):
+    """No daemon answers in a data directory."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(message, code=ErrorCode.NOT_RUNNING)
 
 
-class ControlError(Exception):
+class ControlError(P2PNodeError):
     """The daemon refused a request on its control socket."""
+
+
+class NodeStartedByImport(BaseException):
+    """Stops a training process from importing a file that also starts a node.
+
+    This is not an `Exception`, because the user's code must not catch it.
+    """

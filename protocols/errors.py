@@ -2,23 +2,38 @@
 
 from __future__ import annotations
 
+from enum import StrEnum
+
+
+class Violation(StrEnum):
+    """Identifies how a peer broke the protocol."""
+
+    UNCLASSIFIED = "unclassified"
+    MALFORMED = "malformed"  # A frame can't be decoded, or a field has an impossible value.
+    OVERSIZED = "oversized"
+    BAD_SIGNATURE = "bad-signature"
+    UNEXPECTED = "unexpected"  # A message is unrequested, repeated or out of order.
+    FLOOD = "flood"  # A peer exceeded a rate limit.
+    OTHER_VERSION = "other-version"
+
 
 class RemoteError(Exception):
-    """Error for a peer that broke the protocol.
+    """A peer broke the protocol. `Core.handle` turns this into a penalty and a report.
 
-    Never leaves `Core.handle`: it becomes a penalty and a report.
-
-    `penalty` is in points of `Limits.penalty_graylist`.
+    Args:
+        reason: What the peer did, for the log.
+        penalty: Points that count toward `Limits.penalty_graylist`.
+        code: The kind of violation.
     """
 
-    def __init__(self, reason: str, penalty: float) -> None:
+    def __init__(
+        self, reason: str, penalty: float, *, code: Violation = Violation.UNCLASSIFIED
+    ) -> None:
         super().__init__(reason)
         self.reason = reason
         self.penalty = penalty
+        self.code = code
 
 
 class OtherVersion(RemoteError):
-    """Error for a hello in another version of the protocol.
-
-    As the first message on a link it brings no penalty.
-    """
+    """A peer uses another protocol version. There is no penalty if it is a link's first message."""

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pnode.config.config import command
-from p2pnode.errors import ControlError, NotRunning
+from p2pnode.errors import ControlError, ErrorCode, NotRunning
 from p2pnode.storage.directory import SOCKET_FILE, holder_of, socket_address
 from p2pnode.storage.durable import is_full
 
@@ -43,7 +43,8 @@ async def ask_async(
     if not isinstance(answer, dict):
         raise ControlError("an answer that is no object")
     if "error" in answer:
-        raise ControlError(answer["error"])
+        code = ErrorCode(answer.get("code", ErrorCode.UNCLASSIFIED))
+        raise ControlError(answer["error"], code=code, subject=answer.get("subject"))
     return answer
 
 

@@ -16,7 +16,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.storage.directory import SOCKET_FILE, socket_address
 
 log = logging.getLogger(__name__)
@@ -99,8 +99,8 @@ async def _answer(line: bytes, handler: Handler) -> dict[str, Any]:
     try:
         async with asyncio.timeout(WORK_S_MAX):
             return await handler(request)
-    except ConfigError as error:
-        return {"error": str(error)}
+    except P2PNodeError as error:
+        return {"error": str(error), "code": error.code, "subject": error.subject}
     except TimeoutError:
         return {
             "error": f"'{request['do'][:40]}' took longer than {WORK_S_MAX:.0f} s; try again later"
