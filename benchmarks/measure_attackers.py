@@ -71,8 +71,8 @@ def learn(
             inputs, targets, _ = shards[index].take(next(orders[index]))
             gradient = common.probe(
                 step,
-                lambda: task.loss(task.model(inputs), targets),
-                materialise=False,  # noqa: B023
+                lambda: task.loss(task.model(inputs), targets),  # noqa: B023
+                materialise=False,
             )
             codes += recipe.encode(
                 LIES[lie](gradient, recipe.scale) if index >= MEMBERS - attackers else gradient

@@ -68,8 +68,8 @@ class Node:
             inputs, targets, _ = self.samples.take(next(self.order))
             gradient = self.spsa.probe(
                 step,
-                lambda: self.task.loss(self.task.model(inputs), targets),
-                materialise=False,  # noqa: B023
+                lambda: self.task.loss(self.task.model(inputs), targets),  # noqa: B023
+                materialise=False,
             )
             code = self.spsa.recipe.encode(gradient)
             self.spsa.add(EntryRange(self.log, step, code))

@@ -109,7 +109,7 @@ class Config:
         empty=False,
     )
     name: str = _key("", "What people call this node. Empty: the end of its peer id.")
-    data_dir: Path = _key(  # noqa: RUF009 - it is a field like the others
+    data_dir: Path = _key(
         _UNSET,
         "Directory of identity, state, model and control socket. Empty: p2pnode under "
         "$XDG_DATA_HOME.",
@@ -308,7 +308,7 @@ class Config:
         "Tell all members this node's name, age, test metric and links, and hear theirs: `p2pnode "
         "status --swarm`.",
     )
-    private: Private | None = _key(  # noqa: RUF009 - it is a field like the others
+    private: Private | None = _key(
         None,
         f"Privacy budget for each sample, such as {EXAMPLE}; also delta, clip, batch_size, "
         "lr_factor. Empty: the task's.",

@@ -13,10 +13,10 @@ from pathlib import Path
 from types import ModuleType
 
 import pytest
-from p2pnode.storage.directory import socket_address
 
 from p2pnode.cli.status_view import screen
 from p2pnode.network.libp2p.services import upnp
+from p2pnode.storage.directory import socket_address
 from tests.project.house_rules import ROOT
 from tests.support.processes import environment
 

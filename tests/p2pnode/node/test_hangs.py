@@ -300,8 +300,8 @@ async def test_a_core_that_fails_all_the_time_leaves_time_for_others(
 
 
 async def test_a_model_that_cannot_be_read_once_blocks_no_peer(
-    link: Any,
-    monkeypatch: pytest.MonkeyPatch,  # noqa: F811
+    link: Any,  # noqa: F811
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     uploads, theirs, reader, tree = link
     assert isinstance(uploads, Uploads)

@@ -86,8 +86,8 @@ def test_a_full_disk_is_not_well_because_something_was_discarded() -> None:
 
 
 async def test_a_checkpoint_that_does_not_count_leaves_no_file(
-    desk: Desk,
-    monkeypatch: pytest.MonkeyPatch,  # noqa: F811
+    desk: Desk,  # noqa: F811
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     await desk.checkpoint()
     names = set(os.listdir(desk.records.store.checkpoints.directory))
@@ -99,8 +99,8 @@ async def test_a_checkpoint_that_does_not_count_leaves_no_file(
 
 
 async def test_without_links_there_are_checkpoints(
-    desk: Desk,
-    monkeypatch: pytest.MonkeyPatch,  # noqa: F811
+    desk: Desk,  # noqa: F811
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """FAT and exFAT have none; a full btrfs has no room for one."""
     desk.carry(10)
