@@ -18,7 +18,7 @@ from typing import Any
 from p2pnode.errors import ConfigError
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.swarm.checks import LedgerResult
-from p2pnode.simulations.training.zeroth_order import Member
+from p2pnode.simulations.training.members import Member
 
 Document = dict[str, Any]  # one JSON object
 

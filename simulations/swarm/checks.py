@@ -36,7 +36,7 @@ from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import ForwardedOffer, SignedOffer
 from p2pnode.simulations.environment.world import Signatures, World
-from p2pnode.simulations.training.zeroth_order import LedgerModel
+from p2pnode.simulations.training.ledger_model import LedgerModel
 
 CHECK_S = 1.0  # between two checks of each core's tables
 VIOLATIONS_MAX = 100  # sentences kept; all are counted

@@ -63,8 +63,9 @@ from p2pnode.simulations.swarm.attacker import (
 )
 from p2pnode.simulations.swarm.checks import Checks, LedgerChecks
 from p2pnode.simulations.training.learners import SWARM, Learners
+from p2pnode.simulations.training.ledger_jobs import SimulatedLedgerJobs
 from p2pnode.simulations.training.trainers import Trainers
-from p2pnode.simulations.training.zeroth_order import HASTE, SimulatedLedgerJobs
+from p2pnode.simulations.training.zeroth_order import HASTE
 
 # --- node -----------------------------------------------------------------------------------------
 # One simulated node: the driver of one real core.

@@ -59,16 +59,11 @@ from p2pnode.simulations.training.data import (
     tensors_of,
 )
 from p2pnode.simulations.training.fleet import Fleet, OneByOne, batches
+from p2pnode.simulations.training.ledger_model import LedgerModel
+from p2pnode.simulations.training.members import LIES, ODD_DATA, Member, test_data_like
 from p2pnode.simulations.training.optimizers import Apart
-from p2pnode.simulations.training.zeroth_order import (
-    LIES,
-    ODD_DATA,
-    LedgerModel,
-    Member,
-    SparseLedgerModel,
-    ZerothOrderModel,
-    test_data_like,
-)
+from p2pnode.simulations.training.sparse import SparseLedgerModel
+from p2pnode.simulations.training.zeroth_order import ZerothOrderModel
 from p2pnode.tasks.balanced import BalancedCrossEntropy
 from p2pnode.tasks.evaluation import (
     device_named,

@@ -55,7 +55,7 @@ from p2pnode.simulations.swarm.attacker import equivocation, garbage
 from p2pnode.simulations.swarm.checks import Checks, LedgerChecks
 from p2pnode.simulations.training.data import convolutional, shift_named
 from p2pnode.simulations.training.learners import Learners
-from p2pnode.simulations.training.zeroth_order import SimulatedLedgerJobs
+from p2pnode.simulations.training.ledger_jobs import SimulatedLedgerJobs
 
 SCOPE = swarm_digest("test") + bytes(16)
 SMALL = {
