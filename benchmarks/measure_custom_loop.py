@@ -23,9 +23,9 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 
 from p2pnode import Shard
-from p2pnode.loop import loop_trainer
-from p2pnode.loop.loop_model import LoopModel
-from p2pnode.loop.loop_trainer import LoopTrainer
+from p2pnode.loop import trainer as loop_trainer
+from p2pnode.loop.model import LoopModel
+from p2pnode.loop.trainer import LoopTrainer
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.merging import rule_named
 from p2pnode.protocols.merging.adaptive import Adaptive

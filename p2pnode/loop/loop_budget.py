@@ -21,7 +21,8 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from p2pnode.config.privacy import EPSILON_MAX, Private
 from p2pnode.errors import ConfigError
-from p2pnode.loop.loop_model import LoopModel, say
+from p2pnode.loop.model import LoopModel
+from p2pnode.loop.notices import notify
 from p2pnode.protocols.api.jobs import (
     NOISE_UNIT,
     RATE_UNIT,
@@ -86,7 +87,7 @@ class StepCounter:
             self._start = budget.start
             self.history = tuple(replace(one, start=budget.start) for one in self.history)
             if self.history and budget.history:
-                say(
+                notify(
                     f"Opacus' accountant has {steps_in(self.history):,} steps from before join, "
                     "which count twice if they are of this node's last run; next time load no "
                     "checkpoint of Opacus, since join restores the model"
@@ -152,7 +153,7 @@ def counter_of(model: nn.Module) -> StepCounter | None:
             # Of their own, which a later `manual_seed` doesn't reach.
             owner.generator = torch.Generator(device)
             owner.generator.seed()
-        say(
+        notify(
             "gave torch and Opacus random seeds: peers who know a script's seed can subtract its "
             "noise"
         )
@@ -193,7 +194,7 @@ class LoopBudget:
         ):
             if not counter.is_due:
                 if all(one.noise for one in counter.history):
-                    say(
+                    notify(
                         "an optimizer has made a step without Opacus, so the model isn't private; "
                         "use that of make_private"
                     )
@@ -223,7 +224,7 @@ class LoopBudget:
         self.budget.history = united(self.budget.history, self._counter.history)
         spent = self.budget.spent(asked)
         if spent.is_over and not self._is_over:
-            say(
+            notify(
                 f"the privacy budget of epsilon {spent.epsilon_max:g} is spent; peers get no "
                 "later step, and theirs still come in"
             )

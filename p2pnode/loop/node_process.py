@@ -18,7 +18,7 @@ from pathlib import Path
 from p2pnode.config.loading import toml_value
 from p2pnode.config.privacy import private_of
 from p2pnode.errors import ConfigError, ControlError, NotRunning
-from p2pnode.loop.loop_model import say
+from p2pnode.loop.notices import notify
 from p2pnode.monitoring.client import ask
 from p2pnode.storage.directory import prepare_directory, socket_address
 from p2pnode.training.attached import CUSTOM_LOOP, LOOP_SOCKET
@@ -113,9 +113,9 @@ class NodeProcess:
     def on_end(self) -> None:
         """Say that the node has hung up, though the loop goes on."""
         if self._process is None:
-            say(f"the daemon in {self._directory} has ended; your loop goes on alone")
+            notify(f"the daemon in {self._directory} has ended; your loop goes on alone")
         else:
-            say(
+            notify(
                 f"the node has ended, and {self._directory / LOG_FILE} says why; your loop goes "
                 "on alone"
             )

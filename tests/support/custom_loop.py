@@ -12,8 +12,8 @@ import torch
 from torch import nn
 from torch.nn.functional import cross_entropy
 
-from p2pnode.loop.loop_model import LoopModel
-from p2pnode.loop.loop_trainer import LoopTrainer
+from p2pnode.loop.model import LoopModel
+from p2pnode.loop.trainer import LoopTrainer
 from p2pnode.protocols.encoding import tensors
 from p2pnode.tasks.compiler_import import postpone_compiler
 from p2pnode.training.messages import EvaluateModel, Evaluation, Request

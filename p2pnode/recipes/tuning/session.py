@@ -36,7 +36,7 @@ from trl import SFTConfig, SFTTrainer
 from p2pnode.config.config import Config
 from p2pnode.config.invitation import decode
 from p2pnode.errors import ConfigError
-from p2pnode.loop.loop_model import say
+from p2pnode.loop.notices import notify
 from p2pnode.loop.swarm import Swarm
 from p2pnode.monitoring.client import ask
 from p2pnode.monitoring.doctor.examination import credentials, read_targets
@@ -135,7 +135,9 @@ def fetch_choice(invitation: str, directory: Path) -> Choice:
         )
         if (directory / SWARM_WEIGHTS_FILE).exists():
             break
-        say("the friend who invited you doesn't answer yet; `p2pnode doctor INVITATION` says why")
+        notify(
+            "the friend who invited you doesn't answer yet; `p2pnode doctor INVITATION` says why"
+        )
         time.sleep(ASK_AGAIN_S)
     # So the node needn't fetch them again.
     (directory / SWARM_WEIGHTS_FILE).replace(directory / INITIAL_WEIGHTS_FILE)
@@ -155,7 +157,7 @@ def load(choice: Choice, seed: int) -> tuple[Any, Any]:
     )
     warnings.filterwarnings("ignore", "fan_in_fan_out")  # PEFT corrects it by itself
     logging.disable_progress_bar()
-    say(f"loads {choice.model}")
+    notify(f"loads {choice.model}")
     safe = {"revision": choice.revision, "trust_remote_code": False}
     try:
         base = AutoModelForCausalLM.from_pretrained(
@@ -209,7 +211,7 @@ class Friend(Swarm):
 
     def _say_start(self, saved_at: float | None, *, resume: bool, has_changed: bool) -> None:
         if self.steps:
-            say(
+            notify(
                 f"continues from step {self.steps:,} in {self.directory.parent}; another --out "
                 "starts again"
             )
@@ -270,7 +272,7 @@ class Session:
             sentence = f"{cut} examples are cut short or left out; raise --max-length"
             if not all(kept):
                 raise ConfigError(sentence)
-            say(sentence)
+            notify(sentence)
         # They write to stdout, which has the results.
         for printer in (PrinterCallback, ProgressCallback):
             self._trainer.remove_callback(printer)
@@ -295,7 +297,7 @@ class Session:
     def catch_up(self) -> None:
         """Wait a moment for the peers, and take what they have learned so far."""
         ask(self.swarm.directory, {"do": "pause"})
-        say(f"looks for friends, for up to {LOOKS_MAX * LOOK_S:.0f} s")
+        notify(f"looks for friends, for up to {LOOKS_MAX * LOOK_S:.0f} s")
         for _ in range(LOOKS_MAX):
             self.swarm.idle(LOOK_S)
             if (

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import SGD, Adagrad, Optimizer
 
-from p2pnode.loop.loop_model import UNDONE_MAX, LoopModel
+from p2pnode.loop.model import UNDONE_MAX, LoopModel
 from p2pnode.protocols.encoding import tensors
 
 Step = Callable[[], None]

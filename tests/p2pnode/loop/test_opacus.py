@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import p2pnode
 from p2pnode.loop.loop_budget import LoopBudget, counter_of
-from p2pnode.loop.loop_model import LoopModel
+from p2pnode.loop.model import LoopModel
 from p2pnode.protocols.api.jobs import Spent, steps_in
 from p2pnode.protocols.merging.merger import Merger
 from p2pnode.storage.directory import BUDGET_FILE

@@ -16,8 +16,8 @@ import torch
 from torch import nn
 
 from p2pnode.errors import ControlError, NotRunning
-from p2pnode.loop.loop_model import LoopModel
-from p2pnode.loop.loop_trainer import LoopTrainer
+from p2pnode.loop.model import LoopModel
+from p2pnode.loop.trainer import LoopTrainer
 from p2pnode.monitoring.client import ask
 from p2pnode.protocols.encoding import encoding_named, tensors
 from p2pnode.protocols.wire.merkle import Digest
@@ -142,7 +142,7 @@ def take_part(kind: str, directory: Path) -> None:
     from torch.distributed.device_mesh import init_device_mesh
     from torch.distributed.fsdp import fully_shard
 
-    from p2pnode.loop.loop_model import Ranks
+    from p2pnode.loop.model import Ranks
 
     torch.manual_seed(0)
     model: nn.Module = nn.Sequential(nn.Linear(3, 5), nn.Linear(5, 2))

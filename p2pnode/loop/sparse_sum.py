@@ -22,7 +22,8 @@ from torch import Tensor, nn
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from p2pnode.errors import ConfigError
-from p2pnode.loop.loop_model import LoopModel, say
+from p2pnode.loop.model import LoopModel
+from p2pnode.loop.notices import notify
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.tensors import Schema, State
 from p2pnode.protocols.sparse.model import SECOND_MOMENTS, OptimizerState, SparseModel, is_adapter
@@ -107,7 +108,7 @@ class LoopSum:
             self._steps.give()
         except RuntimeError as error:
             if not self._steps.loop.ended:
-                say(
+                notify(
                     f"updates of peers couldn't be added to your model ({error}); it is tried again"
                 )
 
@@ -305,7 +306,7 @@ class _LoopSteps:
         if self._diverged and not self.loop.ended:  # the loop's end gives up a round, too
             whole = _parts(self._sparse, local)
             self._between_steps(lambda: self.loop.replace(whole))
-            say("your model isn't finite any more; it continues from the swarm's shared model")
+            notify("your model isn't finite any more; it continues from the swarm's shared model")
         elif not torch.equal(local, self._seen):
             change = _parts(self._sparse, local - self._seen)
             self._between_steps(lambda: self.loop.add(change, {}))

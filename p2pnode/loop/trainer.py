@@ -29,8 +29,8 @@ import torch
 
 from p2pnode.errors import ConfigError
 from p2pnode.loop.loop_budget import LoopBudget, StepCounter
-from p2pnode.loop.loop_model import LoopModel
-from p2pnode.loop.loop_sum import LoopSum
+from p2pnode.loop.model import LoopModel
+from p2pnode.loop.sparse_sum import LoopSum
 from p2pnode.protocols.encoding import encoding_named, settled, tensors, with_encoding
 from p2pnode.protocols.encoding.outline import ENTRIES
 from p2pnode.protocols.encoding.tensors import Model, Schema, State

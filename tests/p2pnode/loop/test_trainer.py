@@ -18,8 +18,8 @@ import torch
 from torch import nn
 
 from p2pnode.errors import ConfigError
-from p2pnode.loop.loop_model import LoopModel, Ranks
-from p2pnode.loop.loop_trainer import LoopTrainer
+from p2pnode.loop.model import LoopModel, Ranks
+from p2pnode.loop.trainer import LoopTrainer
 from p2pnode.protocols.encoding import encoding_named, tensors
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.training.messages import (

@@ -27,7 +27,8 @@ from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoi
 import p2pnode
 from p2pnode.errors import ConfigError
 from p2pnode.loop import node_process
-from p2pnode.loop.loop_model import LoopModel, say
+from p2pnode.loop.model import LoopModel
+from p2pnode.loop.notices import notify
 from p2pnode.monitoring.client import ask
 from p2pnode.protocols.encoding.tensors import parameters_of
 from p2pnode.storage.directory import SOCKET_FILE, holder_of, socket_address
@@ -78,7 +79,7 @@ def test_a_line_is_on_stderr_once_however_logging_is_set(
     monkeypatch.setattr(
         logging.root, "handlers", [] if level is None else [logging.StreamHandler()]
     )
-    say("something changed")
+    notify("something changed")
     assert capsys.readouterr().err == "p2pnode: something changed\n"
 
 

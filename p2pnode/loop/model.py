@@ -8,11 +8,9 @@ microseconds.
 from __future__ import annotations
 
 import copy
-import logging
 import math
 import os
 import signal
-import sys
 import threading
 import warnings
 from collections import deque
@@ -28,6 +26,7 @@ from torch.utils.hooks import RemovableHandle
 
 from p2pnode.errors import ConfigError
 from p2pnode.loop.master_weights import Masters, are_current, find_masters
+from p2pnode.loop.notices import notify
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.tensors import Model, State, is_sharded
 from p2pnode.protocols.sparse.model import is_adapter
@@ -46,23 +45,6 @@ UNDONE_MAX = 5  # changes in a row that the next step has undone: then the user 
 SAMPLED = 256  # values of a change that are checked after the next step
 
 Answer = TypeVar("Answer")
-
-log = logging.getLogger(__name__)
-
-
-def say(line: str) -> None:
-    """Tell the user of a change to their model or node: in the log, and once on stderr whatever the
-    settings of logging.
-    """
-    log.info("p2pnode: %s", line)
-    shown = any(
-        getattr(one, "stream", None) is sys.stderr and one.level <= logging.INFO
-        for one in logging.root.handlers
-    )
-    if not (shown and log.isEnabledFor(logging.INFO)):
-        # A program may have no stderr, or a closed one.
-        with suppress(AttributeError, OSError, ValueError):
-            sys.stderr.write(f"p2pnode: {line}\n")
 
 
 @contextmanager
@@ -390,7 +372,7 @@ class LoopModel:
             self._undone + 1 if (now - before).norm() < (after - before).norm() / 4 else 0
         )
         if self._undone == UNDONE_MAX:
-            say(
+            notify(
                 "each step undoes what peers have added; if your optimizer keeps copies of the "
                 "weights, update them after step"
             )

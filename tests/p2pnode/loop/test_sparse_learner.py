@@ -19,8 +19,8 @@ from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from p2pnode.errors import ConfigError
-from p2pnode.loop.loop_model import LoopModel
-from p2pnode.loop.loop_trainer import LoopTrainer
+from p2pnode.loop.model import LoopModel
+from p2pnode.loop.trainer import LoopTrainer
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.ledger.settings import entry_code
 from p2pnode.protocols.sparse.code import SLICE

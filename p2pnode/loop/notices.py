@@ -1,0 +1,25 @@
+"""Report changes to the user's model or node on stderr, where the user of a training loop looks."""
+
+from __future__ import annotations
+
+import logging
+import sys
+from contextlib import suppress
+
+log = logging.getLogger(__name__)
+
+
+def notify(message: str) -> None:
+    """Log `message`, and show it on stderr exactly once, however logging is configured."""
+    log.info("p2pnode: %s", message)
+    if _logs_to_stderr():
+        return
+    with suppress(AttributeError, OSError, ValueError):  # stderr may be missing or closed.
+        sys.stderr.write(f"p2pnode: {message}\n")
+
+
+def _logs_to_stderr() -> bool:
+    return log.isEnabledFor(logging.INFO) and any(
+        getattr(handler, "stream", None) is sys.stderr and handler.level <= logging.INFO
+        for handler in logging.root.handlers
+    )
