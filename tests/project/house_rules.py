@@ -1,10 +1,8 @@
-"""Rules of the house as functions: a parsed file in, complaints out.
+"""Static checks of the source tree, which `test_house_rules.py` runs.
 
-`test_house_rules.py` runs them over the tree.
-
-Owns the reading of sources and each rule's sentence, which says what to do. Must never import what
-it judges: everything is read from the syntax tree, so a broken module can still be named. The idea,
-style as a unit test, is TigerBeetle's `tidy.zig`.
+Each rule takes a source file and yields one message per violation. Rules read syntax trees and
+don't import the files that they check, so they can report on a broken module. TigerBeetle's
+`tidy.zig` is the model for running such checks as unit tests.
 """
 
 from __future__ import annotations
@@ -13,20 +11,38 @@ import ast
 import gc
 import re
 import subprocess
+from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, cached_property
+from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 
 from p2pnode.protocols.modes import MODES
 
 ROOT = Path(__file__).resolve().parents[2]
-ROOMS = ("protocols", "p2pnode", "cli", "simulations")
-# By links in p2pnode/ they are `p2pnode.protocols` and so on for Python.
-LINKED = ("protocols", "cli", "simulations")
+SOURCE_DIRS = ("protocols", "p2pnode", "cli", "simulations")
+# Symbolic links in p2pnode/ make these importable as `p2pnode.protocols` and so on.
+LINKED_DIRS = ("protocols", "cli", "simulations")
 
-# Whatever would let a protocol wait, read a clock, a file, a socket or randomness that isn't its
-# own.
+# What each top-level directory may import from the project.
+ALLOWED_IMPORTS = {
+    "protocols": ("protocols",),
+    "p2pnode": ("p2pnode", "protocols"),
+    "simulations": (
+        "simulations",
+        "protocols",
+        "p2pnode.errors",
+        "p2pnode.tasks",
+        "p2pnode.training",
+    ),
+    "cli": ("cli", "p2pnode", "protocols", "simulations"),
+}
+LIBP2P_FILES = re.compile(r"p2pnode/(network/libp2p/.*|config/multiaddr\.py)")
+TENSOR_FILES = re.compile(r"protocols/(encoding|merging|sparse|spsa)/.*")
+SIMULATOR_COMMANDS = re.compile(r"cli/simulat.*")
+
+# These would let a protocol wait, or read a clock, a file, a socket or global randomness.
 IMPURE_MODULES = frozenset(
     {
         "aiofiles",
@@ -40,8 +56,8 @@ IMPURE_MODULES = frozenset(
         "io",
         "logging",
         "mmap",
-        "os",
         "multiprocessing",
+        "os",
         "pathlib",
         "queue",
         "random",
@@ -62,361 +78,231 @@ IMPURE_MODULES = frozenset(
         "uuid",
     }
 )
-# hash(): differs with PYTHONHASHSEED.
+# The result of hash() depends on PYTHONHASHSEED.
 IMPURE_CALLS = frozenset({"open", "print", "input", "breakpoint", "hash"})
-CODE_FROM_BYTES = frozenset(
+
+PICKLE_MODULES = frozenset(
     {"pickle", "_pickle", "cPickle", "cloudpickle", "dill", "joblib", "marshal", "shelve"}
 )
-CODE_FROM_TEXT = frozenset({"eval", "exec", "compile", "__import__"})
-# A file without them needs no closer look.
-CODE_WORDS = re.compile(rf"\b({'|'.join(CODE_FROM_TEXT)}|load|allow_pickle)\b")
-# Nor one without any.
-MODULE_IN_QUOTES = re.compile(
-    r"""["'](protocols|p2pnode|cli|simulations|tests)\.[\w.]+(:\w+)?["']"""
-)
-TENSOR_FILES = re.compile(r"protocols/(encoding|merging|sparse|spsa)/.*")
-LIBP2P_FILES = re.compile(r"p2pnode/(network/libp2p/.*|config/multiaddr\.py)")
+EVAL_CALLS = frozenset({"eval", "exec", "compile", "__import__"})
+
+# Walking a whole syntax tree is slow, so these patterns select the files that need it.
+_MAY_EXECUTE_DATA = re.compile(rf"\b({'|'.join(EVAL_CALLS)}|load|allow_pickle)\b")
+_QUOTED_MODULE = re.compile(r"""["']((?:p2pnode|tests|benchmarks)\.[\w.]+)(?::\w+)?["']""")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Source:
-    """One Python file: its path relative to the repository and its text."""
+    """A Python file.
+
+    Attributes:
+        path: Location relative to the repository's root.
+        text: The file's content.
+    """
 
     path: str
     text: str
 
-    @property
+    @cached_property
     def tree(self) -> ast.Module:
-        return _parsed(self)
+        gc.disable()
+        try:
+            return ast.parse(self.text, filename=self.path)
+        finally:
+            gc.freeze()  # Trees are kept, and scanning them for garbage is slower than parsing.
+            gc.enable()
 
-    @property
+    @cached_property
     def nodes(self) -> tuple[ast.AST, ...]:
-        """All of the tree, as `ast.walk` gives them.
+        return tuple(ast.walk(self.tree))
 
-        Most of it are expressions: who looks for a statement takes those.
+    @cached_property
+    def written_imports(self) -> tuple[tuple[int, str], ...]:
+        """Line and absolute name of every import, including lazy ones and those for types.
+
+        `from a import b` gives `a.b`.
         """
-        return _walked(self)
+        package = self.path.split("/")[:-1]
+        found = []
+        for node in _statements(self.tree):
+            if isinstance(node, ast.Import):
+                found += [(node.lineno, alias.name) for alias in node.names]
+            elif isinstance(node, ast.ImportFrom):
+                base = package[: len(package) - node.level + 1] if node.level else []
+                if node.module:
+                    base = [*base, node.module]
+                found += [(node.lineno, ".".join([*base, alias.name])) for alias in node.names]
+        return tuple(found)
 
     @property
-    def statements(self) -> tuple[ast.AST, ...]:
-        """Every statement, of functions and classes too, in the order of the file."""
-        return _stated(self)
+    def imports(self) -> list[tuple[int, str]]:
+        """Like `written_imports`, with names that follow the directories."""
+        return [(line, directory_name(name)) for line, name in self.written_imports]
 
     @property
-    def room(self) -> str:
+    def top_level(self) -> str:
         return self.path.split("/", 1)[0]
 
     @property
     def module(self) -> str:
-        """The dotted name it is imported by: `p2pnode/tasks/__init__.py` is `p2pnode.tasks`."""
+        """The dotted name: `p2pnode/tasks/__init__.py` is `p2pnode.tasks`."""
         return self.path.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
 
 
-@cache
-def _parsed(source: Source) -> ast.Module:
-    gc.disable()
-    try:
-        return ast.parse(source.text, filename=source.path)
-    finally:
-        # Trees are kept, and searching them for garbage would take twice as long as parsing.
-        gc.freeze()
-        gc.enable()
+def _statements(node: ast.AST) -> Iterator[ast.AST]:
+    for block in ("body", "handlers", "cases", "orelse", "finalbody"):
+        for statement in getattr(node, block, ()):
+            yield statement
+            yield from _statements(statement)
 
 
 @cache
-def _walked(source: Source) -> tuple[ast.AST, ...]:
-    return tuple(ast.walk(source.tree))
+def _sources_in(directory: str) -> list[Source]:
+    paths = (ROOT / directory).rglob("*.py")
+    return [Source(path.relative_to(ROOT).as_posix(), path.read_text("utf-8")) for path in paths]
 
 
-@cache
-def _stated(source: Source) -> tuple[ast.AST, ...]:
-    return tuple(_statements_of(source.tree))
-
-
-def _statements_of(node: ast.AST) -> Iterator[ast.AST]:
-    for inner in _blocks(node):
-        yield inner
-        yield from _statements_of(inner)
-
-
-def _blocks(node: ast.AST) -> Iterator[ast.AST]:
-    """The statements right below a statement."""
-    return (
-        inner
-        for name in ("body", "handlers", "cases", "orelse", "finalbody")
-        for inner in getattr(node, name, ())
-    )
-
-
-@cache
-def sources(*rooms: str) -> tuple[Source, ...]:
-    """Every Python file of these directories, sorted by path."""
-    files = sorted(
-        path
-        for room in rooms
-        for path in (ROOT / room).rglob("*.py")
-        if "__pycache__" not in path.parts
-    )
-    return tuple(
-        Source(path.relative_to(ROOT).as_posix(), path.read_text("utf-8")) for path in files
-    )
+def sources(*directories: str) -> list[Source]:
+    """Return every Python file in these directories, sorted by path."""
+    found = [source for directory in directories for source in _sources_in(directory)]
+    return sorted(found, key=lambda source: Path(source.path))
 
 
 @cache
 def tracked() -> tuple[str, ...]:
-    """Paths git keeps, or, in an unpacked archive, every file that isn't made by a tool."""
+    """Return the files that git tracks or, in an unpacked archive, all that are not hidden."""
     try:
-        listed = subprocess.run(
-            ["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, check=True, text=True
-        ).stdout
+        listing = subprocess.check_output(["git", "ls-files", "-z"], cwd=ROOT, text=True)
     except (OSError, subprocess.CalledProcessError):
-        found = (path.relative_to(ROOT) for path in ROOT.rglob("*") if path.is_file())
-        return tuple(
-            sorted(
-                path.as_posix()
-                for path in found
-                if not path.parts[0].startswith((".venv", ".git", "."))
-            )
-        )
-    return tuple(name for name in listed.split("\0") if name and (ROOT / name).is_file())
+        names = (path.relative_to(ROOT).as_posix() for path in ROOT.rglob("*") if path.is_file())
+        return tuple(sorted(name for name in names if not name.startswith(".")))
+    return tuple(name for name in listing.split("\0") if name and (ROOT / name).is_file())
 
 
-def by_directory(name: str) -> str:
-    """A dotted name as its file lies in the tree: `p2pnode.cli.main` is `cli.main`."""
+def directory_name(name: str) -> str:
+    """Return a dotted name as it lies in the repository: `p2pnode.cli.main` is `cli.main`."""
     inner = name.removeprefix("p2pnode.")
-    return inner if inner.split(".")[0] in LINKED else name
+    return inner if inner.split(".")[0] in LINKED_DIRS else name
 
 
-def imports(source: Source) -> Iterator[tuple[int, str]]:
-    """Line and dotted name, by directory, of everything imported anywhere in the file;
-    `from a import b` gives `a.b`.
+def referenced_modules(source: Source) -> set[str]:
+    """Return the modules that a file may use: by importing them, or by naming them in a string."""
+    imported = {name for _, name in source.imports}
+    parents = {name.rpartition(".")[0] for name in imported}
+    quoted = {directory_name(name) for name in _QUOTED_MODULE.findall(source.text)}
+    return (imported | parents | quoted) - {source.module}
+
+
+def _is_within(name: str, *modules: str) -> bool:
+    return any(name == module or name.startswith(f"{module}.") for module in modules)
+
+
+def forbidden_imports(source: Source) -> Iterator[str]:
+    """Find imports that cross the layers in ARCHITECTURE.md."""
+    for line, name in source.imports:
+        location = f"{source.path}:{line}"
+        is_ours = _is_within(name, *SOURCE_DIRS, "tests", "benchmarks", "examples")
+        if is_ours and not _is_within(name, *ALLOWED_IMPORTS[source.top_level]):
+            yield f"{location}: {source.top_level} must not import {name}"
+        is_daemon_command = source.top_level == "cli" and not SIMULATOR_COMMANDS.match(source.path)
+        if is_daemon_command and _is_within(name, "protocols", "simulations"):
+            yield f"{location}: only the simulator's commands may import {name}"
+        is_libp2p = _is_within(name, "libp2p", "trio", "multiaddr")
+        if is_libp2p and not LIBP2P_FILES.fullmatch(source.path):
+            yield f"{location}: only p2pnode/network/libp2p/ may import {name}"
+        is_protocol = source.top_level == "protocols"
+        if is_protocol and _is_within(name, "torch") and not TENSOR_FILES.fullmatch(source.path):
+            yield f"{location}: the core holds no tensors, so it must not import torch"
+
+
+def unqualified_imports(source: Source) -> Iterator[str]:
+    """Find imports that would clash with a user's `protocols.py`, `cli.py` or `simulations/`."""
+    for line, name in source.written_imports:
+        if name.split(".")[0] in LINKED_DIRS:
+            yield f"{source.path}:{line}: import {name} as p2pnode.{name}"
+
+
+def import_cycles(files: Iterable[Source]) -> Iterator[str]:
+    """Find files or packages that import each other, directly or indirectly.
+
+    Each import counts as an edge between two entries of the same directory. An import from
+    `a/b/c.py` to `a/d/e.py` is an edge from `a/b` to `a/d`.
     """
-    return ((line, by_directory(name)) for line, name in _written(source))
+    paths = {source.module: source for source in files}
+    graph: defaultdict[str, set[str]] = defaultdict(set)
+    for source in paths.values():
+        for _, name in source.imports:
+            target = paths.get(name) or paths.get(name.rpartition(".")[0])
+            if target is not None and target is not source:
+                importer, imported = _siblings(source.path, target.path)
+                graph[importer].add(imported)
+    try:
+        TopologicalSorter({path: sorted(graph[path]) for path in sorted(graph)}).prepare()
+    except CycleError as error:
+        yield " imports ".join(reversed(error.args[1]))
 
 
-def bare_names(source: Source) -> Iterator[str]:
-    """Imports that would meet a user's own `protocols.py`, `cli.py` or `simulations/`."""
-    for line, name in _written(source):
-        if name.split(".")[0] in LINKED:
-            yield (
-                f"{source.path}:{line}: import it as p2pnode.{name}; by its bare name it may be "
-                "somebody else's"
-            )
+def _siblings(first: str, second: str) -> tuple[str, str]:
+    """Shorten two paths to their first differing component."""
+    first_parts = first.split("/")
+    second_parts = second.split("/")
+    depth = 1
+    while first_parts[:depth] == second_parts[:depth]:
+        depth += 1
+    return "/".join(first_parts[:depth]), "/".join(second_parts[:depth])
 
 
-@cache
-def _written(source: Source) -> tuple[tuple[int, str], ...]:
-    return tuple(_read_imports(source))
-
-
-def _read_imports(source: Source) -> Iterator[tuple[int, str]]:
-    package = (
-        source.module if source.path.endswith("__init__.py") else source.module.rpartition(".")[0]
-    )
-    for node in source.statements:
-        if isinstance(node, ast.Import):
-            yield from ((node.lineno, alias.name) for alias in node.names)
-        elif isinstance(node, ast.ImportFrom):
-            base = node.module or ""
-            if node.level:
-                up = package.split(".")[: len(package.split(".")) - node.level + 1]
-                base = ".".join([*up, base]).rstrip(".")
-            yield from ((node.lineno, f"{base}.{alias.name}") for alias in node.names)
-
-
-def _within(name: str, *modules: str) -> bool:
-    return any(name == module or name.startswith(module + ".") for module in modules)
-
-
-def _edge_allowed(source: Source, name: str) -> bool:
-    match source.room:
-        case "protocols":
-            return _within(name, "protocols")
-        case "p2pnode":
-            return _within(name, "p2pnode", "protocols")
-        case "simulations":
-            trained = [
-                f"p2pnode.training.{module}"
-                for module in ("held_out", "local_steps", "personal", "trial", "watchdog")
-            ]  # torch alone, no process
-            return _within(
-                name, "simulations", "protocols", "p2pnode.tasks", "p2pnode.errors", *trained
-            )
-        case "cli" if source.path == "cli/simulate.py":
-            return _within(name, "cli", "p2pnode", "protocols", "simulations")
-        case "cli":
-            return _within(name, "cli", "p2pnode")
-    return True
-
-
-def wrong_edges(source: Source) -> Iterator[str]:
-    """Imports against ARCHITECTURE.md's picture."""
-    for line, name in imports(source):
-        if _within(name, *ROOMS, "tests") and not _edge_allowed(source, name):
-            yield (
-                f"{source.path}:{line}: {source.room} must not import {name}; move what both need "
-                "to the side both may import"
-            )
-        if _within(name, "libp2p", "trio", "multiaddr") and not LIBP2P_FILES.fullmatch(source.path):
-            yield (
-                f"{source.path}:{line}: {name} belongs into p2pnode/network/libp2p/; go through "
-                "p2pnode/network/transport.py"
-            )
-        if (
-            source.room == "protocols"
-            and _within(name, "torch")
-            and not TENSOR_FILES.fullmatch(source.path)
-        ):
-            yield (
-                f"{source.path}:{line}: a core holds no tensor; torch belongs into "
-                "protocols/encoding/, merging/, spsa/"
-            )
-
-
-# Rooms in which imports for types and inside functions count too. In the others such imports still
-# make two circles: `cli.run` with `cli.renew`, and `simulations.swarm.swarm` with
-# `simulations.swarm.attacker`
-ALL_IMPORTS = ("protocols", "p2pnode")
-
-
-def import_circles(files: Iterable[Source]) -> Iterator[str]:
-    """Modules that import each other, directly or over others: none can be read, tested or changed
-    alone.
-    """
-    modules = {source.module: source for source in files}
-    edges = {name: _imported(source) & modules.keys() - {name} for name, source in modules.items()}
-    while free := {name for name, needed in edges.items() if not needed & edges.keys()}:
-        edges = {name: needed for name, needed in edges.items() if name not in free}
-    while edges:  # each of these imports another of them, so a walk comes back to where it was
-        walk = [min(edges)]
-        while (
-            following := min(edges[walk[-1]] & edges.keys(), default="")
-        ) and following not in walk:
-            walk.append(following)
-        if following:
-            circle = [*walk[walk.index(following) :], following]
-            yield (
-                f"{' imports '.join(circle)}; publish what one needs of the other, or move it to "
-                "a module below both"
-            )
-        edges.pop(walk[-1])
-
-
-def _imported(source: Source) -> set[str]:
-    """Names that a module imports, and the modules that these may be of."""
-    top = {node.lineno for node in source.tree.body}
-    names = {name for line, name in imports(source) if source.room in ALL_IMPORTS or line in top}
-    return names | {name.rpartition(".")[0] for name in names}
-
-
-@cache
-def _mode_packages() -> tuple[str, ...]:
-    """Packages of the learning modes."""
-    return tuple(sorted({".".join(mode.made_by.split(".")[1:3]) for mode in MODES.values()}))
-
-
-def named_modes(source: Source) -> Iterator[str]:
-    """Whatever ties the core to one way of learning: an import, or a name that speaks of one."""
+def mode_references_in_core(source: Source) -> Iterator[str]:
+    """Find imports and names that tie the core to one learning mode."""
     if not source.path.startswith("protocols/core/"):
         return
-    told = "a core knows modes by their contract alone (protocols/learning_mode.py)"
-    for line, name in imports(source):
-        if _within(name, *_mode_packages()):
-            yield f"{source.path}:{line}: imports {name}; {told}"
+    mode_packages = {mode.made_by.split(".")[2] for mode in MODES.values()}
+    remedy = "the core uses modes only through `LearningMode`"
+    for line, name in source.imports:
+        if _is_within(name, *(f"protocols.{package}" for package in mode_packages)):
+            yield f"{source.path}:{line}: imports {name}; {remedy}"
     for node in source.nodes:
-        name = (
-            node.attr
-            if isinstance(node, ast.Attribute)
-            else node.id
-            if isinstance(node, ast.Name)
-            else ""
-        )
-        if any(package.split(".")[-1] in name.lower() for package in _mode_packages()):
-            yield f"{source.path}:{node.lineno}: names {name}; {told}"
+        match node:
+            case ast.Attribute(attr=name) | ast.Name(id=name):
+                if any(package in name.lower() for package in mode_packages):
+                    yield f"{source.path}:{node.lineno}: refers to {name}; {remedy}"
 
 
-def impurities(source: Source) -> Iterator[str]:
-    """What a sans-IO protocol must not touch. Only `protocols/` is judged."""
-    if source.room != "protocols":
+def side_effects(source: Source) -> Iterator[str]:
+    """Find I/O, waiting, clocks and global state in `protocols/`."""
+    if source.top_level != "protocols":
         return
-    for line, name in imports(source):
+    for line, name in source.imports:
         if name.split(".")[0] in IMPURE_MODULES:
-            yield (
-                f"{source.path}:{line}: {name} is I/O, a clock or global state; take it as an "
-                "argument (now, rng, bytes)"
-            )
+            yield f"{source.path}:{line}: imports {name}; pass time, randomness and bytes instead"
     for node in source.nodes:
-        if isinstance(node, ast.AsyncFunctionDef | ast.Await):
-            yield (
-                f"{source.path}:{node.lineno}: a protocol never waits; return an effect and "
-                "handle the event that answers it"
-            )
-        if (
-            isinstance(node, ast.Call)
-            and isinstance(node.func, ast.Name)
-            and node.func.id in IMPURE_CALLS
-        ):
-            yield (
-                f"{source.path}:{node.lineno}: {node.func.id}() in a protocol; return an effect "
-                "or a Report instead"
-            )
+        match node:
+            case ast.AsyncFunctionDef() | ast.Await():
+                yield f"{source.path}:{node.lineno}: waits; return an effect instead"
+            case ast.Call(func=ast.Name(id=name)) if name in IMPURE_CALLS:
+                yield f"{source.path}:{node.lineno}: calls {name}(); return an effect instead"
 
 
-def code_from_data(source: Source) -> Iterator[str]:
-    """Whatever turns bytes from outside into running code."""
-    for line, name in imports(source):
-        if name.split(".")[0] in CODE_FROM_BYTES or name == "torch.load":
-            yield (
-                f"{source.path}:{line}: {name} runs code from data; use safetensors or capped "
-                "msgpack"
-            )
-    for node in source.nodes if CODE_WORDS.search(source.text) else ():
-        if (
-            isinstance(node, ast.Attribute)
-            and isinstance(node.value, ast.Name)
-            and f"{node.value.id}.{node.attr}" == "torch.load"
-        ):
-            yield (
-                f"{source.path}:{node.lineno}: torch.load can run code from a file; use safetensors"
-            )
-        if (
-            isinstance(node, ast.Call)
-            and isinstance(node.func, ast.Name)
-            and node.func.id in CODE_FROM_TEXT
-        ):
-            yield (
-                f"{source.path}:{node.lineno}: {node.func.id}() runs code from text; parse the "
-                "text instead"
-            )
-        if (
-            isinstance(node, ast.keyword)
-            and node.arg == "allow_pickle"
-            and not _is_false(node.value)
-        ):
-            yield (
-                f"{source.path}:{node.value.lineno}: allow_pickle runs code from a file; leave it "
-                "False"
-            )
+def unsafe_deserialization(source: Source) -> Iterator[str]:
+    """Find anything that can turn data into running code."""
+    remedy = "can run code from data; use safetensors or size-limited msgpack"
+    for line, name in source.imports:
+        if name.split(".")[0] in PICKLE_MODULES or name == "torch.load":
+            yield f"{source.path}:{line}: {name} {remedy}"
+    if not _MAY_EXECUTE_DATA.search(source.text):
+        return
+    for node in source.nodes:
+        match node:
+            case ast.Attribute(value=ast.Name(id="torch"), attr="load"):
+                yield f"{source.path}:{node.lineno}: torch.load {remedy}"
+            case ast.Call(func=ast.Name(id=name)) if name in EVAL_CALLS:
+                yield f"{source.path}:{node.lineno}: {name}() {remedy}"
+            case ast.keyword(arg="allow_pickle") if ast.unparse(node.value) != "False":
+                yield f"{source.path}:{node.lineno}: allow_pickle {remedy}"
 
 
-def _is_false(node: ast.expr) -> bool:
-    return isinstance(node, ast.Constant) and node.value is False
-
-
-def undocumented(source: Source) -> Iterator[str]:
-    """Modules that don't say what they own."""
-    if not ast.get_docstring(source.tree) and (source.text.strip() or source.room != "tests"):
-        yield f"{source.path}: no module docstring"
-
-
-def mentions(source: Source) -> Iterator[str]:
-    """Dotted module names written as text: `-m` arguments, `module:function` of built-in tasks,
-    lazy name tables.
-    """
-    for node in source.nodes if MODULE_IN_QUOTES.search(source.text) else ():
-        if (
-            isinstance(node, ast.Constant)
-            and isinstance(node.value, str)
-            and re.fullmatch(r"[\w.]+(:\w+)?", node.value)
-        ):
-            yield by_directory(node.value.split(":")[0])
+def missing_docstring(source: Source) -> Iterator[str]:
+    """Find modules without a docstring. Empty files in `tests/` need none."""
+    is_empty_test_package = source.top_level == "tests" and not source.text.strip()
+    if not is_empty_test_package and not ast.get_docstring(source.tree):
+        yield f"{source.path}: has no module docstring"

@@ -15,7 +15,7 @@ from functools import cache
 from pathlib import PurePosixPath
 
 from tests.project import house_rules
-from tests.project.house_rules import ROOMS, ROOT
+from tests.project.house_rules import ROOT, SOURCE_DIRS
 
 ARCHITECTURE = ROOT / "ARCHITECTURE.md"
 RENEW = "python -m tests.project.pages"
@@ -28,7 +28,7 @@ _PROSE = re.compile(r'"""(?s:.*?)"""|#.*')
 _CODE = re.compile(r"`([^`]+)`")
 _FENCED = re.compile(r"^```.*?^```", re.DOTALL | re.MULTILINE)
 _PATH = re.compile(
-    rf"(?:{'|'.join((*ROOMS, 'tests', 'docs', 'examples', 'benchmarks'))})/[\w./*-]*"
+    rf"(?:{'|'.join((*SOURCE_DIRS, 'tests', 'docs', 'examples', 'benchmarks'))})/[\w./*-]*"
 )
 _MODULE = re.compile(r"p2pnode(\.\w+)+")
 _FILE = re.compile(r"\w+\.(py|toml|md)")
@@ -44,7 +44,7 @@ def package_list() -> str:
     directories are.
     """
     lines = []
-    for source in house_rules.sources(*ROOMS):
+    for source in house_rules.sources(*SOURCE_DIRS):
         directory = PurePosixPath(source.path)
         if directory.name == "__init__.py":
             about = (ast.get_docstring(source.tree) or "").split("\n\n")[0].replace("\n", " ")
@@ -68,7 +68,7 @@ def _names() -> frozenset[str]:
     variables, tasks.
     """
     found = {PurePosixPath(path).stem for path in house_rules.tracked()}
-    for source in house_rules.sources(*ROOMS, "tests", "examples", "benchmarks"):
+    for source in house_rules.sources(*SOURCE_DIRS, "tests", "examples", "benchmarks"):
         found.update(_WORD.findall(_PROSE.sub("", source.text)))
     return frozenset(found)
 
@@ -77,7 +77,7 @@ def _names() -> frozenset[str]:
 def _classes() -> dict[str, tuple[list[str], frozenset[str]]]:
     """For each class in the sources its bases, and the words in its body."""
     found: dict[str, tuple[list[str], frozenset[str]]] = {}
-    for source in house_rules.sources(*ROOMS, "tests"):
+    for source in house_rules.sources(*SOURCE_DIRS, "tests"):
         for name, bases, body in _CLASS.findall(_PROSE.sub("", source.text)):
             older = found.get(name, ([], frozenset[str]()))
             found[name] = _WORD.findall(bases) + older[0], frozenset(_WORD.findall(body)) | older[1]
@@ -107,7 +107,7 @@ def unknown_names(page: str) -> Iterator[str]:
         if _PATH.match(quoted):
             continue
         if _MODULE.fullmatch(quoted):
-            file = house_rules.by_directory(quoted).replace(".", "/")
+            file = house_rules.directory_name(quoted).replace(".", "/")
             if not ((ROOT / file).is_dir() or (ROOT / f"{file}.py").is_file()):
                 yield quoted
         elif _FILE.fullmatch(quoted):

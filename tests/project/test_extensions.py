@@ -29,16 +29,16 @@ from pathlib import Path
 import pytest
 
 from tests.project import house_rules
-from tests.project.house_rules import ROOMS, ROOT, Source
+from tests.project.house_rules import ROOT, SOURCE_DIRS, Source
 
 DIRECTORY = ROOT / "examples" / "extensions"
 TEST_S_MAX = 280  # all examples together; pytest ends a test after 300
 RULES: tuple[Callable[[Source], Iterator[str]], ...] = (
-    house_rules.wrong_edges,
-    house_rules.impurities,
-    house_rules.code_from_data,
-    house_rules.undocumented,
-    house_rules.bare_names,
+    house_rules.forbidden_imports,
+    house_rules.side_effects,
+    house_rules.unsafe_deserialization,
+    house_rules.missing_docstring,
+    house_rules.unqualified_imports,
 )
 STEPS = re.compile(
     r"^1\. Copy this file to `(?P<path>[^`]+)`\.\n"
@@ -109,7 +109,7 @@ def tree(tmp_path_factory: pytest.TempPathFactory) -> Path:
     compile all.
     """
     copy = tmp_path_factory.mktemp("extensions")
-    for directory in (*ROOMS, "tests"):
+    for directory in (*SOURCE_DIRS, "tests"):
         shutil.copytree(
             ROOT / directory,
             copy / directory,

@@ -61,7 +61,9 @@ def test_an_install_brings_one_name() -> None:
     with (house_rules.ROOT / "pyproject.toml").open("rb") as file:
         wheel = tomllib.load(file)["tool"]["hatch"]["build"]["targets"]["wheel"]
     assert wheel["packages"] == ["p2pnode"]
-    links = {name: os.readlink(house_rules.ROOT / "p2pnode" / name) for name in house_rules.LINKED}
-    assert links == {name: f"../{name}" for name in house_rules.LINKED}, (
+    links = {
+        name: os.readlink(house_rules.ROOT / "p2pnode" / name) for name in house_rules.LINKED_DIRS
+    }
+    assert links == {name: f"../{name}" for name in house_rules.LINKED_DIRS}, (
         "relative, so that a clone may lie anywhere"
     )
