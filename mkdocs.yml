@@ -1,4 +1,4 @@
-# The documents as a site: pip install --no-deps -r constraints-docs.txt, then mkdocs build --strict, or mkdocs serve
+# The documents as a site: pip install --no-deps -r .ci/requirements-docs.txt, then mkdocs build --strict, or mkdocs serve
 site_name: p2pnode
 docs_dir: docs
 site_dir: build/site
@@ -39,6 +39,7 @@ nav:
       - ALGORITHM.md
       - SECURITY.md
       - docs/reliability.md
+      - benchmarks/README.md
       - ARCHITECTURE.md
       - docs/decisions/README.md
       - CONTRIBUTING.md

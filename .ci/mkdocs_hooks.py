@@ -1,8 +1,7 @@
-"""Gives the site of `mkdocs build` the layout of the repository, so that a link which works there
-works on the site too.
+"""Gives the MkDocs site the repository's layout, so that the same relative links work in both.
 
-Owns which files are on the site: the pages of docs/ and at the top, and what they link to. MkDocs
-alone knows only what is in docs/, and calls each link that leads out of it broken.
+By default MkDocs sees only docs/, and reports every link that leaves it as broken. This hook adds
+the top-level pages, and every file that a page links to.
 """
 
 import re
@@ -16,21 +15,17 @@ LINK = re.compile(r"\]\(<?([^)#\s>:]+)")
 
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
-    """Called by MkDocs with the files of docs/."""
-    pages = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")]
-    linked = {
-        (page.parent / target).resolve()
-        for page in pages
-        for target in LINK.findall(page.read_text("utf-8"))
-    }
-    paths = sorted(
-        {*pages, *(path for path in linked if path.is_file() and path.is_relative_to(ROOT))}
-    )
-    names = [path.relative_to(ROOT).as_posix() for path in paths]
-    of_theme = [file for file in files if file.src_dir != config.docs_dir]
-    return Files(
-        [
-            *of_theme,
-            *(File(name, str(ROOT), config.site_dir, config.use_directory_urls) for name in names),
-        ]
-    )
+    """Replace the files that MkDocs found in docs/. The theme's files stay."""
+    pages = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("benchmarks/*.md")]
+    paths = set(pages)
+    for page in pages:
+        for target in LINK.findall(page.read_text("utf-8")):
+            path = (page.parent / target).resolve()
+            if path.is_file() and path.is_relative_to(ROOT):
+                paths.add(path)
+
+    site_files = [file for file in files if file.src_dir != config.docs_dir]
+    for path in sorted(paths):
+        name = path.relative_to(ROOT).as_posix()
+        site_files.append(File(name, str(ROOT), config.site_dir, config.use_directory_urls))
+    return Files(site_files)

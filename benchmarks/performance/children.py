@@ -77,7 +77,7 @@ def _short(figure: float) -> float:
 def machine() -> Document:
     """Return the CPUs, the Python version and the present load of this machine."""
     load = [round(load, 1) for load in os.getloadavg()]
-    return {"CPUs": os.cpu_count(), "python": platform.python_version(), "load_average": load}
+    return {"cpus": os.cpu_count(), "python": platform.python_version(), "load_average": load}
 
 
 def bench_config(directory: Path, **more: Any) -> Config:

@@ -22,7 +22,7 @@ from tests.support.waiting import wait_for
 pytestmark = [
     pytest.mark.long,
     pytest.mark.skipif(
-        not find_spec("trl"), reason="pip install --no-deps -r constraints-frameworks.txt"
+        not find_spec("trl"), reason="pip install --no-deps -r .ci/requirements-frameworks.txt"
     ),
 ]
 

@@ -106,7 +106,7 @@ def test_what_needs_all_models_in_one_process_is_refused() -> None:
 
 @pytest.mark.long
 def test_a_cluster_trains_the_nodes_of_one_run_and_losing_a_process_ends_it() -> None:
-    pytest.importorskip("ray", reason="pip install --no-deps -r constraints-ray.txt")
+    pytest.importorskip("ray", reason="pip install --no-deps -r .ci/requirements-ray.txt")
 
     def lose_one(now: float) -> None:
         for process in called("ray::Part"):

@@ -133,7 +133,7 @@ def test_a_run_that_never_ends_is_one_failed_seed(monkeypatch: pytest.MonkeyPatc
 @pytest.mark.long
 def test_a_cluster_runs_the_same_though_it_loses_a_worker() -> None:
     """A real one, of this machine alone."""
-    pytest.importorskip("ray", reason="pip install --no-deps -r constraints-ray.txt")
+    pytest.importorskip("ray", reason="pip install --no-deps -r .ci/requirements-ray.txt")
     scenarios = [load("swarm", ["seconds=12", "heal_s=6", "quiet_s=0"], seed) for seed in (2, 4)]
 
     def lose_one() -> None:

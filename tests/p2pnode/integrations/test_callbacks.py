@@ -19,7 +19,7 @@ ALONE = {"listen": ["/ip4/127.0.0.1/tcp/0"], "mdns": False, "upnp": False}
 @pytest.mark.parametrize("is_own", [True, False], ids=["by hand", "SWA"])
 def test_lightnings_averaged_weights_are_the_result(is_own: bool, tmp_path: Path) -> None:
     lightning = pytest.importorskip(
-        "lightning.pytorch", reason="pip install --no-deps -r constraints-frameworks.txt"
+        "lightning.pytorch", reason="pip install --no-deps -r .ci/requirements-frameworks.txt"
     )
     from p2pnode.integrations.lightning import SwarmCallback
 
@@ -74,7 +74,7 @@ def test_lightnings_averaged_weights_are_the_result(is_own: bool, tmp_path: Path
 @pytest.mark.filterwarnings("ignore")
 def test_a_model_that_hugging_faces_trainer_trains_can_be_copied(tmp_path: Path) -> None:
     transformers = pytest.importorskip(
-        "transformers", reason="pip install --no-deps -r constraints-frameworks.txt"
+        "transformers", reason="pip install --no-deps -r .ci/requirements-frameworks.txt"
     )
     from p2pnode.integrations.transformers import SwarmCallback
 

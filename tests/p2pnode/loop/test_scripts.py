@@ -49,7 +49,7 @@ def test_loops_that_each_know_half_of_the_classes_learn_all(
     scripts.
     """
     if find_spec(package) is None:  # to import it takes seconds
-        pytest.skip("pip install --no-deps -r constraints-frameworks.txt")
+        pytest.skip("pip install --no-deps -r .ci/requirements-frameworks.txt")
     one = tmp_path / "a"
     said = tmp_path / "said"
     with forked(

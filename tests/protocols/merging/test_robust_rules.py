@@ -33,7 +33,7 @@ SCHEMA = Schema((TensorSpec("t", (60, 9), torch.float32, Role.WEIGHT),))
 def byzfl() -> Iterator[Any]:
     """Its rules alone: the package itself would import plotting, and a server."""
     found = find_spec("byzfl")
-    assert found is not None, "pip install --no-deps -r constraints-dev.txt"
+    assert found is not None, "pip install --no-deps -r constraints.txt"
     without = ModuleType("scipy.spatial")  # for arrays of numpy, which we don't give it
     without.distance = None  # type: ignore[attr-defined]
     with pytest.MonkeyPatch.context() as patch:
