@@ -1,8 +1,6 @@
-"""`python -m benchmarks.performance`: measurements of speed, memory and idleness that anybody can
-repeat.
+"""Measures speed, memory and idle cost. Run `python -m benchmarks.performance --help`.
 
-Owns the flags and the tables; `benchmarks.performance` measures. Exit status 0 only when every
-measurement worked.
+The exit status is 0 only if every measurement succeeded and met its target.
 """
 
 from __future__ import annotations
@@ -13,9 +11,9 @@ from typing import Annotated, NoReturn
 
 import typer
 
+from benchmarks.performance.children import BenchError
 from p2pnode.cli.options import AsJson
 from p2pnode.cli.render import UNKNOWN, Document, ExitStatus, Screen, count, number
-from p2pnode.errors import ConfigError
 
 PARAMS_MAX = 1_000_000_000  # 12 bytes each are needed
 # A minute a round, at 10^7 parameters, for the keystreams of `cryptography` alone.
@@ -31,14 +29,16 @@ IdleSeconds = Annotated[
     typer.Option("--idle-seconds", min=1, max=3600, help="How long they are watched at rest."),
 ]
 
-group = typer.Typer(
+app = typer.Typer(
     help="Measure speed, memory and idleness on this machine.",
     no_args_is_help=True,
+    add_completion=False,
+    pretty_exceptions_enable=False,
     rich_markup_mode=None,
 )
 
 
-@group.command()
+@app.command()
 def transfer(
     mib: Annotated[
         str, typer.Option(help="Sizes of the model, in MiB, separated by commas.", metavar="N,N")
@@ -85,7 +85,7 @@ def transfer(
     _report(as_json, lambda: asyncio.run(measure(sizes, repeat, damage)), show)
 
 
-@group.command()
+@app.command()
 def hosts(
     count: Annotated[int, typer.Option(min=2, max=200, help="How many nodes.")] = 50,
     seconds: Seconds = 120,
@@ -102,7 +102,7 @@ def hosts(
     _report(as_json, lambda: asyncio.run(measure(count, seconds, idle_s)), _show_figures)
 
 
-@group.command()
+@app.command()
 def daemons(
     count: Annotated[
         int, typer.Option(min=2, max=36, help="How many daemons, each with a training process.")
@@ -121,7 +121,7 @@ def daemons(
     _report(as_json, lambda: asyncio.run(measure(count, seconds, idle_s)), _show_figures)
 
 
-@group.command()
+@app.command()
 def scalars(
     params: Annotated[
         str, typer.Option(help="Sizes of the model, in parameters.", metavar="N,N")
@@ -170,7 +170,7 @@ def scalars(
     _report(as_json, lambda: run(params_each, entries_each, repeat, catch_up), show)
 
 
-@group.command()
+@app.command()
 def simulate(
     rounds: Annotated[int, typer.Option(min=2, max=1000, help="Updates of each node.")] = 10,
     share: Annotated[
@@ -205,19 +205,15 @@ def simulate(
 def _report(
     as_json: bool, run: Callable[[], Document], show: Callable[[Document, Screen], None]
 ) -> NoReturn:
-    """Measure, and print the results: as a document, or by `show`.
-
-    Ends the command, with status 1 unless all is `ok`.
-    """
-    from benchmarks.performance.children import BenchError
-
+    """Run a measurement, print its results as JSON or through `show`, and exit."""
     screen = Screen(as_json)
     try:
         document = run()
     except BenchError as error:
-        screen.message(f"p2pnode: {error}")
-        document = {"ok": False, "error": str(error)}
-        show = lambda document, screen: None  # noqa: E731
+        screen.message(f"benchmark failed: {error}")
+        if as_json:
+            screen.document({"ok": False, "error": str(error)})
+        raise typer.Exit(ExitStatus.FAILED) from None
     if as_json:
         screen.document(document)
     else:
@@ -234,14 +230,18 @@ def _show_figures(document: Document, screen: Screen) -> None:
 
 
 def _numbers(text: str, most: int, what: str, unit: str = "numbers") -> list[int]:
-    """Return the whole numbers in a flag. Raises ConfigError for any other text."""
+    """Parse a flag's comma-separated list of integers from 1 to `most`."""
     parts = text.split(",")
     if not all(part.strip().isdecimal() and 1 <= int(part) <= most for part in parts):
-        raise ConfigError(
-            f"'{text}' is no list of {what}; write whole {unit} from 1 to {most}, such as 16,{most}"
+        raise typer.BadParameter(
+            f"expected {what} as whole {unit} from 1 to {most}, such as 16,{most}; found '{text}'"
         )
     return [int(part) for part in parts]
 
 
 def _numbered(figures: Document, digits: int, *keys: str) -> list[str]:
     return [number(figures.get(key), digits) for key in keys]
+
+
+if __name__ == "__main__":
+    app(prog_name="python -m benchmarks.performance")

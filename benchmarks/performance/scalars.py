@@ -39,7 +39,7 @@ REFERENCE = "reference"
 BOUND = "keystream"
 LIBRARY = "library_keystream"
 WAYS = {
-    OURS: "ours, with the extra `numba`: AES and carry-save adders in registers, compiled by numba",
+    OURS: "ours, with the extra `numba`: compiled carry-save adders over the same keystreams",
     PLAIN: "ours, without it: carry-save adders in numpy over keystreams of `cryptography`",
     REFERENCE: (
         "as MeZO and Just One Byte do: for each entry, seed a generator, torch.randn of all "

@@ -130,8 +130,7 @@ def test_help_is_cheap() -> None:
     assert "p2pnode.cli.verbs" in loaded
     heavy = {"torch", "libp2p", "trio", "sklearn", "numpy", "sqlite3"}.intersection(loaded)
     assert not heavy, (
-        "import them inside the functions that need them "
-        "(tests/project/test_house_rules.py)"
+        "import them inside the functions that need them (tests/project/test_house_rules.py)"
     )
     assert len(loaded) < 400, "import less at start"
 

@@ -193,7 +193,9 @@ def test_a_head_that_is_trained_again_makes_no_other_base() -> None:
     """PEFT keeps, frozen, what the head was before it is trained: drawn at random, where a
     pretrained model has none.
     """
-    peft = pytest.importorskip("peft", reason="pip install --no-deps -r .ci/requirements-frameworks.txt")
+    peft = pytest.importorskip(
+        "peft", reason="pip install --no-deps -r .ci/requirements-frameworks.txt"
+    )
 
     def adapted(base: int, seed: int) -> bytes:
         torch.manual_seed(base)
