@@ -13,7 +13,7 @@ from contextlib import asynccontextmanager
 from importlib.resources import files
 from importlib.util import find_spec
 
-from p2pnode.network.libp2p.probe import ProbeIdentity, probe
+from p2pnode.network.libp2p.diagnostic_dial import DialIdentity, diagnose_dials
 from p2pnode.network.libp2p.transport import Libp2pTransport, Reachability
 
 NUM_BUNDLED_DISTRIBUTIONS = 8
@@ -49,8 +49,8 @@ async def _check_services() -> None:
     ):
         await first.meet(RENDEZVOUS_KEY)
         (address,) = await second.meet(RENDEZVOUS_KEY)
-        identity = ProbeIdentity(os.urandom(32), bytes(16), is_linked=True)
-        (trace,) = await probe(identity, [address])
+        identity = DialIdentity(os.urandom(32), bytes(16), is_linked=True)
+        (trace,) = await diagnose_dials(identity, [address])
     assert {"relay", "echo"} <= set(trace.passed), trace
     assert trace.agent == "py-libp2p/0.8.1", trace
     assert trace.record_at is not None, trace

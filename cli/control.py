@@ -241,7 +241,7 @@ def request(
     try:
         return ask(directory, asked)
     except NotRunning:
-        from p2pnode.network.access.joining import do_offline
+        from p2pnode.network.access.offline import do_offline
 
         return do_offline(load({"data_dir": data_dir}, file=file), asked)
 

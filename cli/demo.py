@@ -42,7 +42,7 @@ from p2pnode.cli.render import Document, ExitStatus, Screen
 from p2pnode.config.config import DEFAULT_MERGE, MERGE_RULES, Config
 from p2pnode.config.invitation import AUTO, CREATED, LEARNING_MODES, OF_MODELS
 from p2pnode.errors import ConfigError
-from p2pnode.network.access.keyring import found_ahead
+from p2pnode.network.access.key_file import create_swarm_ahead
 
 POLL_S = 0.5  # between two status requests; a person can't read faster
 NODES_MAX = 64  # processes that load torch each; more nodes are for `p2pnode simulate`
@@ -287,7 +287,7 @@ async def start(team: Team, at_once: int = NODES_MAX) -> None:
     config = first.config
     turn = asyncio.Semaphore(at_once)
     invitation = (
-        "" if config.open else found_ahead(config.data_dir, config.swarm, config.exchange())
+        "" if config.open else create_swarm_ahead(config.data_dir, config.swarm, config.exchange())
     )
 
     async def start_and_join(node: DemoNode) -> None:

@@ -120,7 +120,7 @@ Relay = Annotated[
     bool | None,
     typer.Option(
         "--relay",
-        help="Be a public helper through which others meet: relay, directory, dial-backs.",
+        help="Serve as a public relay: forward connections, answer lookups, dial back.",
     ),
 ]
 Via = Annotated[
@@ -128,7 +128,7 @@ Via = Annotated[
     typer.Option(
         metavar="MULTIADDR",
         help=(
-            "A public helper (a node with --relay) that makes us reachable from afar; may be "
+            "A public relay (a node with --relay) that makes us reachable from afar; may be "
             "repeated."
         ),
     ),

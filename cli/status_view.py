@@ -222,12 +222,12 @@ def _metric(document: Document) -> tuple[str, str]:
 
 
 def _reach(nat: Document) -> str:
-    """Say how peers can reach this node, as far as helpers have found out."""
+    """Say how peers can reach this node, as far as relays have found out."""
     words = {
         "public": "public: others can dial us",
         "private": "private: behind a router or firewall",
     }
-    parts = [words.get(str(nat.get("reachability")), "unknown: no helper has tried to dial us")]
+    parts = [words.get(str(nat.get("reachability")), "unknown: no relay has tried to dial us")]
     if seen := nat.get("seen_as"):
         parts.append(f"seen as {', '.join(seen[:2])}")
     if address := (upnp := nat.get("upnp") or {}).get("address"):

@@ -32,8 +32,8 @@ from benchmarks.performance.children import (
     serve,
 )
 from benchmarks.performance.given_model import RandomModelTrainer
+from p2pnode.network.admission import AdmissionCheck
 from p2pnode.network.libp2p.transport import Libp2pTransport
-from p2pnode.network.transport import Gate
 from p2pnode.node.node import Node
 from p2pnode.protocols.wire.identity import PeerId, peer_text
 
@@ -61,8 +61,8 @@ async def main() -> None:
     nodes: dict[Node, set[PeerId]] = {}  # each with the peers that it has ever known
     transports: list[CountingTransport] = []
 
-    def transport(seed: bytes, gate: Gate) -> CountingTransport:
-        transports.append(CountingTransport(seed, gate=gate))
+    def transport(seed: bytes, admission: AdmissionCheck) -> CountingTransport:
+        transports.append(CountingTransport(seed, admission=admission))
         return transports[-1]
 
     async def start(join: list[str]) -> list[str]:

@@ -25,8 +25,9 @@ from benchmarks.performance.children import (
     within,
 )
 from benchmarks.performance.given_model import RandomModelTrainer
+from p2pnode.network.admission import AdmissionCheck
 from p2pnode.network.libp2p.transport import Libp2pTransport
-from p2pnode.network.transport import Gate, OnEvent, TransportEvent
+from p2pnode.network.transport import OnEvent, TransportEvent
 from p2pnode.node.node import Node
 from p2pnode.protocols.api.events import Frame, PeerUp
 from p2pnode.protocols.wire.codec import decode, encode
@@ -187,7 +188,7 @@ async def run_node(size: int) -> None:
     """Run a node with models of `size` bytes until stdin closes."""
     transports: list[TimedTransport] = []
 
-    def transport(seed: bytes, _: Gate) -> TimedTransport:
+    def transport(seed: bytes, _: AdmissionCheck) -> TimedTransport:
         transports.append(TimedTransport(seed, blobs))
         return transports[0]
 

@@ -3,7 +3,7 @@
 Must never change the file.
 
 1. Copy this file to `p2pnode/network/discovery/address_file.py`.
-2. Add it to `SOURCES` in `p2pnode/network/discovery/runner.py`:
+2. Add it to `SOURCES` in `p2pnode/network/discovery/registry.py`:
 
     "address-file": "p2pnode.network.discovery.address_file:AddressFile",
 
@@ -21,7 +21,7 @@ import asyncio
 from collections.abc import Sequence
 
 from p2pnode.config.config import Config
-from p2pnode.network.discovery.runner import NodeContext
+from p2pnode.network.discovery.interface import NodeContext
 
 
 class AddressFile:

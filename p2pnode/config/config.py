@@ -154,7 +154,7 @@ class Config:
     )
     via: tuple[str, ...] = _key(
         (),
-        "Multiaddrs, each with /p2p/<id>, of public helper nodes (`relay = true`) through which "
+        "Multiaddrs, each with /p2p/<id>, of public relays (`relay = true`) through which "
         "far members find each other.",
     )
     max_upload: str = _key(

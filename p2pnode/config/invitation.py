@@ -79,7 +79,7 @@ class Exchange(NamedTuple):
 
 
 OF_MODELS = Exchange("models")
-# values of `access` in a status; `access/gate.py` has the others
+# values of `access` in a status; `access/policy.py` has the others
 OPEN = "open"
 BANNED = "banned by the members"
 

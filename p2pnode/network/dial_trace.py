@@ -1,8 +1,8 @@
 """The result of probing one address: which steps succeeded, and why the next one failed.
 
 Owns the names of steps and faults, and the facts beside them, as data that the control socket
-carries. Must never open a socket or compose a sentence: `libp2p/probe.py` takes the steps, and
-`doctor/peers.py` explains the result to people.
+carries. Must never open a socket or compose a sentence: `libp2p/diagnostic_dial.py` takes the
+steps, and `doctor/peers.py` explains the result to people.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from typing import Any, Self
 
 # Probed at once: more than a person types, and a control request stays under a minute.
 ADDRESSES_MAX = 16
-PROBE_S_MAX = 25.0  # one address, all steps: the sum of what slow but honest steps take
+DIAGNOSIS_S_MAX = 25.0  # one address, all steps: the sum of what slow but honest steps take
 STEP_S_MAX = 5.0  # one step: a slow line and a busy peer take a second or two
 DETAIL_CHARACTERS_MAX = 200  # kept of a text from the peer or the system
 
 
-class Step(StrEnum):
+class DialStep(StrEnum):
     """The steps of a dial, in order."""
 
     ADDRESS = "address"
@@ -33,7 +33,7 @@ class Step(StrEnum):
     HELLO = "hello"
 
 
-class Fault(StrEnum):
+class DialFault(StrEnum):
     """Reason why a step failed. `DialTrace.detail` adds the specific facts."""
 
     NO_ADDRESS = "no_address"  # not /ip4|ip6|dns*/…/tcp/…/p2p/…

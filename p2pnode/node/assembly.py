@@ -34,13 +34,18 @@ from p2pnode.config.privacy import coarse, few_samples
 from p2pnode.config.units import Rates, format_size
 from p2pnode.errors import ConfigError
 from p2pnode.monitoring.sinks.recorder import MetricsRecorder, NodeInfo
-from p2pnode.network.access import keyring
-from p2pnode.network.access.gate import WAITING, Access, OpenAccess
+from p2pnode.network.access import key_file
 from p2pnode.network.access.joining import join_or_create, settle, undo_join
 from p2pnode.network.access.keyring import Keyring
+from p2pnode.network.access.policy import WAITING, Access, OpenAccess
+from p2pnode.network.admission import AdmissionCheck
 from p2pnode.network.dial_trace import ADDRESSES_MAX
-from p2pnode.network.discovery.runner import Discovery, NodeContext, StaticAddresses, sources_of
-from p2pnode.network.transport import Gate, OnEvent, Transport, TransportLimits
+from p2pnode.network.discovery.interface import NodeContext
+from p2pnode.network.discovery.registry import enabled_sources
+from p2pnode.network.discovery.runner import Discovery
+from p2pnode.network.discovery.sources import StaticAddresses
+from p2pnode.network.limits import TransportLimits
+from p2pnode.network.transport import OnEvent, Transport
 from p2pnode.node.checkpointing import CheckpointWriter, recover, verified
 from p2pnode.node.daily_limits import ActiveHours, DataBudget
 from p2pnode.node.disk_writer import AccessWriter, DiskWriter, LedgerWriter
@@ -75,7 +80,7 @@ from p2pnode.training.supervisor import TrainingProcess
 
 log = logging.getLogger(__name__)
 
-TransportFactory = Callable[[bytes, Gate], Transport]
+TransportFactory = Callable[[bytes, AdmissionCheck], Transport]
 
 CLOCK_S_MAX = 0xF0 << 24  # 2097: a later clock is wrong, and numbers must be left for later starts
 _START = "start"  # the note with the number of the last start
@@ -147,7 +152,7 @@ async def build_node(
     )
     memory = await _recover(store, blobs, config)
     stack.callback(_empty_quietly, blobs)
-    former = keyring.load(store.directory)
+    former = key_file.load(store.directory)
     # Between two loops nobody would add entries.
     waits_for_loops = task == CUSTOM_LOOP and overrides.trainer is None
     access = join_or_create(config, store, OF_MODELS.mode if waits_for_loops else CREATED)
@@ -207,7 +212,7 @@ async def build_node(
         await asyncio.gather(starting, return_exceptions=True)
     blobs.own(ready.digest, ready.leaves)
     rng = random.Random(secrets.randbits(128))
-    sources = sources_of(
+    sources = enabled_sources(
         NodeContext(
             config, identity.peer, access.rendezvous, transport, partial(records.do, store.peers)
         )
@@ -316,12 +321,13 @@ async def _fetch_initial_weights(
     if not access.join or access.keyring.created or (store.directory / SWARM_WEIGHTS_FILE).exists():
         return False
     await _loaded("p2pnode.network.libp2p.transport")
+    from p2pnode.network.libp2p.diagnostic_dial import DialIdentity
     from p2pnode.network.libp2p.initial_weights import fetch_initial_weights
-    from p2pnode.network.libp2p.probe import ProbeIdentity
 
-    gate = copy.copy(access)  # the swarm's keys come with the first link, once the node has started
-    gate.changed = lambda change: None
-    identity = ProbeIdentity(store.seed, b"", gate=gate, bounds=config.bounds)
+    # The swarm's keys come with the first link, once the node has started.
+    admission = copy.copy(access)
+    admission.changed = lambda change: None
+    identity = DialIdentity(store.seed, b"", admission=admission, bounds=config.bounds)
     if differ := await fetch_initial_weights(
         identity, access.join[:ADDRESSES_MAX], store.directory
     ):
@@ -520,11 +526,15 @@ _PORT = re.compile(r"/(?:tcp|udp)/(\d+)")
 
 
 async def start_transport(
-    config: Config, store: Store, factory: TransportFactory | None, gate: Gate, on_event: OnEvent
+    config: Config,
+    store: Store,
+    factory: TransportFactory | None,
+    admission: AdmissionCheck,
+    on_event: OnEvent,
 ) -> Transport:
     """Return the transport, started. Raises ConfigError if it can't listen."""
     if factory is not None:
-        given = factory(store.seed, gate)
+        given = factory(store.seed, admission)
         await given.start(on_event)
         return given
     listen = with_ipv6(config.listen)
@@ -532,12 +542,12 @@ async def start_transport(
     port = store.note(_NOTE) or ("0" if listen == config.listen else _free_port())
     usual = tuple(_ANY_PORT.sub(rf"/\1/{port}", address) for address in listen)
     try:
-        transport = await _libp2p(config, store, usual, gate, on_event)
+        transport = await _libp2p(config, store, usual, admission, on_event)
     except ConfigError as error:
         if usual == listen:
             raise
         # If this fails too, the port wasn't the reason.
-        transport = await _libp2p(config, store, listen, gate, on_event)
+        transport = await _libp2p(config, store, listen, admission, on_event)
         log.info("the port of the last run isn't free (%s); another one is used", error)
     # Not a router's port, nor a relay's.
     found = _PORT.search(next(iter(transport.local_addresses), ""))
@@ -562,7 +572,11 @@ def _free_port() -> str:
 
 
 async def _libp2p(
-    config: Config, store: Store, listen: tuple[str, ...], gate: Gate, on_event: OnEvent
+    config: Config,
+    store: Store,
+    listen: tuple[str, ...],
+    admission: AdmissionCheck,
+    on_event: OnEvent,
 ) -> Transport:
     await _loaded("p2pnode.network.libp2p.transport")
     from p2pnode.network.libp2p.transport import Libp2pTransport, Reachability
@@ -573,7 +587,7 @@ async def _libp2p(
         listen,
         reachability,
         limits=limits_for(config.rates),
-        gate=gate,
+        admission=admission,
         rates=config.rates,
         directory=store.directory,
     )

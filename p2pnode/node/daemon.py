@@ -30,7 +30,7 @@ from p2pnode.training.messages import Trainer, TrainerError, TrainerSettings
 
 log = logging.getLogger(__name__)
 
-_NEEDS = {"export": "path", "join": "address", "probe": "addresses"}
+_NEEDS = {"export": "path", "join": "address", "diagnose": "addresses"}
 START_S_MAX = 8.0  # that a request waits for a node that is starting; clients give up after 10
 _SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)  # the last: its terminal was closed
 
@@ -145,13 +145,13 @@ async def _answer(node: Node, stop: Callable[[], None], request: dict[str, Any])
             return {"joining": redact("".join(pasted(address)) or address)}
         case {"do": "pause" | "resume" as verb}:
             return {"paused": node.pause(verb == "pause")}
-        case {"do": "probe", "addresses": list(addresses)}:
+        case {"do": "diagnose", "addresses": list(addresses)}:
             return {"traces": await node.walk(addresses)}
         case {"do": "invite" | "allow" | "ban" | "came_with" | "renew" | "renewals"}:
             return node.admission.do(request)
-        case {"do": "export" | "join" | "probe" as verb}:
+        case {"do": "export" | "join" | "diagnose" as verb}:
             raise ConfigError(f"'{verb}' lacks its {_NEEDS[verb]}")
     verbs = (
-        "status, peers, stop, export, checkpoint, join, pause, resume, probe, invite, allow, ban"
+        "status, peers, stop, export, checkpoint, join, pause, resume, diagnose, invite, allow, ban"
     )
     raise ConfigError(f"unknown request '{str(request['do'])[:40]}'; it is one of {verbs}")

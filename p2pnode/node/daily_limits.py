@@ -34,7 +34,8 @@ from functools import partial
 from typing import Any
 
 from p2pnode.config.units import Hours, clock_text, format_size
-from p2pnode.network.transport import ByteQuota, Flow, Transport
+from p2pnode.network.traffic import DataCap, Flow
+from p2pnode.network.transport import Transport
 from p2pnode.node.disk_writer import DISK_ERRORS, DiskWriter
 from p2pnode.protocols.api.events import BulkAllowed
 
@@ -45,8 +46,8 @@ SAVE_S = 5.0  # between two saves of the count
 SAVE_S_MIN = 0.5  # on a fast line, where more than `SAVE_SHARE` crosses in 5 s
 SAVE_SHARE = 0.01  # of the budget between two saves
 LOOK_S_MAX = 60.0  # when nothing crosses: a laptop may have slept over midnight
-SILENCE = ByteQuota(0, 0)
-NO_LIMIT = ByteQuota(2**63 - 1, 2**63 - 1)
+SILENCE = DataCap(0, 0)
+NO_LIMIT = DataCap(2**63 - 1, 2**63 - 1)
 STATES = {Flow.ALL: "free", Flow.CONTROL: "no models", Flow.NOTHING: "spent"}
 
 log = logging.getLogger(__name__)
@@ -151,10 +152,10 @@ class DailyCount:
         return True
 
     @property
-    def quota(self) -> ByteQuota:
+    def quota(self) -> DataCap:
         """Limits for the transport, in its own count of bytes."""
         start = self.crossed_before - self.used_before
-        return ByteQuota(start + int(self.budget * BULK_SHARE), start + self.budget)
+        return DataCap(start + int(self.budget * BULK_SHARE), start + self.budget)
 
     @property
     def until(self) -> float:
@@ -206,7 +207,7 @@ class DataBudget:
 
     def _set_quota(self) -> None:
         allowed = self._meter.quota if self._budget else NO_LIMIT
-        self._transport.set_quota(SILENCE if self._resting else allowed, self._changed)
+        self._transport.set_data_cap(SILENCE if self._resting else allowed, self._changed)
 
     def _changed(self, flow: Flow) -> None:
         if flow is self._flow:

@@ -19,8 +19,9 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from p2pnode.errors import ConfigError
-from p2pnode.network.access.gate import Access, Change
-from p2pnode.network.access.joining import note_addresses, save_change
+from p2pnode.network.access.joining import save_change
+from p2pnode.network.access.offline import note_addresses
+from p2pnode.network.access.policy import Access, AccessChange
 from p2pnode.protocols.api.effects import Log, Trim
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.messages import Contact
@@ -152,7 +153,7 @@ class AccessWriter:
         self._access = access
         self._spawn = spawn
         self._turn = asyncio.Lock()
-        self._waiting: deque[Change] = deque()  # not durable yet
+        self._waiting: deque[AccessChange] = deque()  # not durable yet
         loop = asyncio.get_running_loop()
         # Called in any thread.
         access.changed = lambda change: loop.call_soon_threadsafe(self._put, change)
@@ -163,7 +164,7 @@ class AccessWriter:
             async with asyncio.timeout(SETTLE_S_MAX):
                 await self._write()
 
-    def _put(self, change: Change) -> None:
+    def _put(self, change: AccessChange) -> None:
         if change.keyring is not None and change.keyring.invitation is None:
             log.info("this node has the keys of swarm '%s': it is a member", self._access.swarm)
         self._waiting.append(change)

@@ -22,17 +22,12 @@ from typing import Any
 
 from p2pnode.config.config import Config, command
 from p2pnode.monitoring.sinks.recorder import MetricsRecorder, NodeInfo
-from p2pnode.network.access.gate import Access, OpenAccess
 from p2pnode.network.access.joining import refusal_hint
+from p2pnode.network.access.policy import Access, OpenAccess
 from p2pnode.network.discovery.runner import Discovery
 from p2pnode.network.fault_log import peer_fault, until_woken
-from p2pnode.network.transport import (
-    IDENTITY_IN_USE,
-    NO_SUCH_NAME,
-    NOT_LET_IN,
-    OWN_ADDRESS,
-    Transport,
-)
+from p2pnode.network.reasons import LinkFailure
+from p2pnode.network.transport import Transport
 from p2pnode.node.checkpointing import CheckpointWriter
 from p2pnode.node.daily_limits import ActiveHours, DataBudget
 from p2pnode.node.disk_writer import DiskWriter, LedgerWriter
@@ -220,17 +215,19 @@ class CoreDriver:
             case PeerDown(peer):
                 parts.uploads.forget(peer)
             case DialFailed(bytes() as peer, _, reason) if reason in (
-                NOT_LET_IN,
-                NO_SUCH_NAME,
-                OWN_ADDRESS,
+                LinkFailure.NOT_ADMITTED,
+                LinkFailure.UNRESOLVED_NAME,
+                LinkFailure.OWN_ADDRESS,
             ):
                 hint = refusal_hint(parts.access)
-                if peer not in self.refusals and reason == NOT_LET_IN:
+                if peer not in self.refusals and reason == LinkFailure.NOT_ADMITTED:
                     log.warning("%s doesn't let this node in: %s", peer_text(peer), hint)
                 elif peer not in self.refusals:
                     log.warning("%s can't be dialed: %s", peer_text(peer), reason)
-                self._refused(peer, f"{reason}: {hint}" if reason == NOT_LET_IN else reason)
-            case DialFailed(bytes() as peer, _, reason) if reason == IDENTITY_IN_USE:
+                self._refused(
+                    peer, f"{reason}: {hint}" if reason == LinkFailure.NOT_ADMITTED else reason
+                )
+            case DialFailed(bytes() as peer, _, reason) if reason == LinkFailure.IDENTITY_IN_USE:
                 self._note_identity_in_use(peer)
         wanted: list[fx.Effect] = []
         try:

@@ -21,9 +21,10 @@ from typing import Any, Self
 
 from p2pnode.config.config import Config
 from p2pnode.errors import ConfigError, NodeStartedByImport
-from p2pnode.network.access.joining import Admission, addresses_of
+from p2pnode.network.access.admin import AccessAdmin
+from p2pnode.network.access.joining import join_addresses
 from p2pnode.network.dial_trace import ADDRESSES_MAX, parse_dial_target
-from p2pnode.network.discovery.runner import StaticAddresses
+from p2pnode.network.discovery.sources import StaticAddresses
 from p2pnode.node.assembly import Overrides, TransportFactory, build_node
 from p2pnode.node.driver import Components, CoreDriver
 from p2pnode.node.status import (
@@ -305,7 +306,7 @@ class Node:
 
         Raises ConfigError when it names no peer.
         """
-        addresses = addresses_of(address, self._parts.access if self._parts else None)
+        addresses = join_addresses(address, self._parts.access if self._parts else None)
         for one in addresses:
             self._addresses.add(one)
         self._driver.add_addresses(addresses)
@@ -316,9 +317,9 @@ class Node:
         return roster_rows(self._parts, self._driver.snapshot()) if self._parts else []
 
     @property
-    def admission(self) -> Admission:
+    def admission(self) -> AccessAdmin:
         """Interface to invite, allow and ban. Raises RuntimeError while not running."""
-        return Admission(self._running.access, self.addresses, self._driver.post_event)
+        return AccessAdmin(self._running.access, self.addresses, self._driver.post_event)
 
     def pause(self, paused: bool) -> bool:
         """Stop learning and begin no exchange, or go on. Return whether the node is paused now."""
@@ -348,13 +349,13 @@ class Node:
             addresses = known + sorted(address for address in told if _peer_at(address) in others)
         addresses = addresses[:ADDRESSES_MAX]
         if not all(isinstance(address, str) for address in addresses):
-            raise ConfigError("'probe' takes addresses as texts")
+            raise ConfigError("'diagnose' takes addresses as texts")
         # Heavy, and loaded already where the transport is libp2p.
-        from p2pnode.network.libp2p.probe import ProbeIdentity, probe
+        from p2pnode.network.libp2p.diagnostic_dial import DialIdentity, diagnose_dials
 
         swarm = swarm_digest(parts.config.swarm)
         schema = parts.ready.schema_digest
-        identity = ProbeIdentity(
+        identity = DialIdentity(
             parts.records.store.seed, swarm, schema, parts.access, bounds=parts.config.bounds
         )
         linked = [
@@ -363,8 +364,10 @@ class Node:
             if _peer_at(address) in map(peer_text, self._driver.links)
         ]
         free, connected = await asyncio.gather(
-            probe(identity, [address for address in addresses if address not in linked]),
-            probe(replace(identity, seed=os.urandom(len(identity.seed)), is_linked=True), linked),
+            diagnose_dials(identity, [address for address in addresses if address not in linked]),
+            diagnose_dials(
+                replace(identity, seed=os.urandom(len(identity.seed)), is_linked=True), linked
+            ),
         )
         traces = {
             trace.address: trace

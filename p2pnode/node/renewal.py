@@ -24,7 +24,7 @@ from torch import Tensor
 from p2pnode.config.config import Config
 from p2pnode.config.invitation import AUTO
 from p2pnode.errors import ConfigError
-from p2pnode.network.access import keyring
+from p2pnode.network.access import key_file
 from p2pnode.network.access.joining import join_or_create
 from p2pnode.node.assembly import trainer_settings
 from p2pnode.protocols.sparse.model import UNIT, SparseModel
@@ -53,8 +53,8 @@ def recreate(old: Path, settings: Config) -> Config:
             "this node belongs to a training loop; found a new swarm there: p2pnode.join with "
             "another data_dir"
         )
-    with suppress(keyring.OldSwarm):
-        if (ring := keyring.load(old)) is not None:
+    with suppress(key_file.OldSwarm):
+        if (ring := key_file.load(old)) is not None:
             kept = ring.exchange._asdict() if settings.mode in (AUTO, ring.exchange.mode) else {}
             settings = replace(settings, swarm=ring.swarm, **kept)
     with tempfile.TemporaryDirectory() as scratch, closing(Store(settings.data_dir)) as store:
@@ -67,7 +67,7 @@ def recreate(old: Path, settings: Config) -> Config:
             )
             _begin_with(model, asked, store)
         except BaseException:
-            (settings.data_dir / keyring.FILE).unlink(missing_ok=True)
+            (settings.data_dir / key_file.FILE).unlink(missing_ok=True)
             raise
     return settings
 

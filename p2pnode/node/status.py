@@ -24,7 +24,8 @@ from typing import Any
 from p2pnode.config.addresses import CIRCUIT
 from p2pnode.config.config import Config
 from p2pnode.config.invitation import BANNED, SPARSE_AUTHORS_MAX
-from p2pnode.network.transport import LOOPBACK, Traffic
+from p2pnode.network.addresses import LOOPBACK
+from p2pnode.network.traffic import Traffic
 from p2pnode.node.driver import Components, CoreDriver
 from p2pnode.node.ledger_jobs import said_of
 from p2pnode.node.training_queue import IS_OVER, WAITS, said_of_budget

@@ -20,7 +20,7 @@ import pytest
 
 from p2pnode.cli.render import ExitStatus
 from p2pnode.config.invitation import OF_MODELS, decode
-from p2pnode.network.access.keyring import found_ahead
+from p2pnode.network.access.key_file import create_swarm_ahead
 from p2pnode.node.control import Handler, control_server
 from p2pnode.storage.checkpoints import Checkpoint
 from p2pnode.storage.directory import Lock, peer_id
@@ -136,7 +136,7 @@ def test_a_stop_that_could_not_save_is_no_success(alice: Path) -> None:
 
 
 def test_a_creator_at_rest_invites_so_many_and_bans(alice: Path) -> None:
-    found_ahead(alice, "greenhouse", OF_MODELS)
+    create_swarm_ahead(alice, "greenhouse", OF_MODELS)
     bad_input(
         command("invite", "--data-dir", alice, "--uses", "0"),
         "admits from 1 to 1,000 nodes",

@@ -13,7 +13,7 @@ from p2pnode.cli import run
 from p2pnode.config.config import Config
 from p2pnode.config.loading import CONFIG_FILE
 from p2pnode.monitoring.client import ask
-from p2pnode.network.access import keyring
+from p2pnode.network.access import key_file
 from p2pnode.network.access.joining import join_or_create
 from p2pnode.node import renewal
 from p2pnode.storage.store import Store
@@ -103,6 +103,6 @@ def test_auto_changes_to_modest_when_a_sparse_swarm_has_grown_too_large(
     for module, name in ((run, "run"), (renewal, "_export"), (renewal, "_begin_with")):
         monkeypatch.setattr(module, name, lambda *_, **__: None)
     run.renew(new, data_dir=old)
-    ring = keyring.load(new)
+    ring = key_file.load(new)
     assert ring is not None
     assert ring.exchange.mode == created

@@ -328,13 +328,13 @@ def test_sparse_updates_are_learned_not_measured() -> None:
     )
 
 
-def test_a_node_that_no_helper_has_dialed_does_not_say_that_nobody_has() -> None:
+def test_a_node_that_no_relay_has_dialed_does_not_say_that_nobody_has() -> None:
     (line,) = [
         line
         for line in shown(document(2, nat={"reachability": "unknown"}))
         if line.startswith("reach")
     ]
-    assert line.endswith("unknown: no helper has tried to dial us")
+    assert line.endswith("unknown: no relay has tried to dial us")
 
 
 @pytest.mark.parametrize(

@@ -44,7 +44,10 @@ def make_node(directory: Path, mode: str, network: MemoryNetwork, **more: Any) -
     }.get(mode, {})
     config = Config(**SETTINGS, **own, mode=mode, data_dir=directory, name=directory.name, **more)
     return Node(
-        config, make_task, lambda seed, gate: MemoryTransport(network, seed, gate=gate), LearnerHere
+        config,
+        make_task,
+        lambda seed, admission: MemoryTransport(network, seed, admission=admission),
+        LearnerHere,
     )
 
 

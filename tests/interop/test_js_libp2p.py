@@ -141,7 +141,7 @@ def test_js_reads_our_identify_and_learns_nothing_of_the_swarm(
 def test_the_daemon_pings_js_back_and_reads_its_identify(
     met: dict[str, Any], daemon: dict[str, Any]
 ) -> None:
-    request = {"do": "probe", "addresses": met["addresses"]}
+    request = {"do": "diagnose", "addresses": met["addresses"]}
     trace = ask(Path(daemon["data_dir"]), request, MEET_S_MAX)["traces"][0]
     assert trace["passed"] == ["address", "name", "connect", "handshake"]
     assert trace["ping_ms"] > 0

@@ -12,10 +12,10 @@ These are the parsers that read its bytes:
 | Yamux | py-libp2p, `host/yamux.py` | windows; 128 frames without data | `FLOODS`, `libp2p/test_yamux.py` |
 | pings, questions who we are (identify) | py-libp2p | 20 pings a second | `REQUESTS` |
 | circuits (hop and stop), AutoNAT, hole punching | `libp2p/services/` | 4 KiB, four addresses | `REQUESTS` |
-| DHT: questions | `services/dht.py` | 16 KiB, eight addresses | `REQUESTS` |
-| hello, proofs of membership | `links/handshake.py`, `access/gate.py` | 1 KiB | `REQUESTS` |
+| DHT: questions | `services/dht_server.py` | 16 KiB, eight addresses | `REQUESTS` |
+| hello, proofs of membership | `links/handshake.py`, `access/admission.py` | 1 KiB | `REQUESTS` |
 | a helper's answers: DHT, identify | `services/` | 256 KiB, 64 addresses; 4 KiB | `test_a_helper_…` |
-| a probed peer's identify, its signed record | `libp2p/probe.py` | 8 KiB, signed by its own key | `test_a_probed_peer_…` |
+| a probed peer's identify, its signed record | `libp2p/diagnostic_dial.py` | 8 KiB, signed by its own key | `test_a_probed_peer_…` |
 | multicast DNS | zeroconf, `discovery/mdns.py` | packets of 2 KiB | `test_a_packet_…` |
 | a router's answers (UPnP) | miniupnpc | a process of its own | `libp2p/test_upnp.py` |
 | HTTP: /metrics, the page | aiohttp, `p2pnode/monitoring/web.py` | 40 headers of 8 KiB | `integrations/test_prometheus.py` |
@@ -60,15 +60,17 @@ from libp2p.utils.varint import encode_varint_prefixed
 from multiaddr import Multiaddr
 
 from p2pnode.config.invitation import EXPIRY_BYTES, USES_BYTES
-from p2pnode.network.access.gate import Access
-from p2pnode.network.access.keyring import KEYS_MAX, PROOF_BYTES, Keyring, found
-from p2pnode.network.discovery.mdns import SERVICE, Mdns, tag_of, text_of
-from p2pnode.network.libp2p import probe
+from p2pnode.network.access.keyring import KEYS_MAX, PROOF_BYTES, Keyring, create_keyring
+from p2pnode.network.access.policy import Access
+from p2pnode.network.discovery.mdns import SERVICE, Mdns, encode_txt_record, swarm_tag
+from p2pnode.network.libp2p import diagnostic_dial
 from p2pnode.network.libp2p.host.host import disconnect
 from p2pnode.network.libp2p.host.trio_thread import TrioThread
-from p2pnode.network.libp2p.links.dialer import Hello, protocols
-from p2pnode.network.libp2p.services.dht import Dht, KadLimits, Lookup
-from p2pnode.network.libp2p.services.relay import RelayLimits, observed_endpoint
+from p2pnode.network.libp2p.links.handshake import LinkHello, link_protocols
+from p2pnode.network.libp2p.services.dht_client import DhtClient, Lookup
+from p2pnode.network.libp2p.services.dht_server import KadLimits
+from p2pnode.network.libp2p.services.relay_client import observed_endpoint
+from p2pnode.network.libp2p.services.relay_server import RelayLimits
 from p2pnode.protocols.api.events import DialFailed
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.identity import KEY_BYTES, SIGNATURE_BYTES, Identity
@@ -99,7 +101,7 @@ Talk = Callable[[Stranger], object]
 
 def many_keys() -> Keyring:
     """A swarm that has banned as many as it can."""
-    ring = found(Identity(seed(9)), "greenhouse")
+    ring = create_keyring(Identity(seed(9)), "greenhouse")
     while len(ring.keys) < KEYS_MAX:
         ring = ring.plus((ring.new_key(),))
     return ring
@@ -148,8 +150,8 @@ async def world() -> AsyncIterator[Relays]:
 @pytest.fixture
 async def node(world: Relays) -> Node:
     """A node that serves all that there is."""
-    gate = Access(Identity(seed(9)), KEYS_OF_SWARM, Roster(KEYS_OF_SWARM.swarm_id))
-    return await world.relay(limits=RelayLimits(dial_back_pause_s=1e-9), gate=gate)
+    admission = Access(Identity(seed(9)), KEYS_OF_SWARM, Roster(KEYS_OF_SWARM.swarm_id))
+    return await world.relay(limits=RelayLimits(dial_back_pause_s=1e-9), admission=admission)
 
 
 # --- handshakes -----------------------------------------------------------------------------------
@@ -329,7 +331,7 @@ def dial_back(*addresses: bytes) -> NatMessage:
 
 def greets(stranger: Stranger) -> None:
     """Say that we know all keys, and have an invitation; nothing of it is true."""
-    control, bulk = protocols(KEYS_OF_SWARM.tag)
+    control, bulk = link_protocols(KEYS_OF_SWARM.tag)
     proofs = b"".join(key.id + bytes(PROOF_BYTES) for key in KEYS_OF_SWARM.keys)
     signed = (
         bytes(KEY_BYTES + INVITATION_KEY_BYTES + USES_BYTES)
@@ -337,7 +339,7 @@ def greets(stranger: Stranger) -> None:
         + bytes(2 * SIGNATURE_BYTES)
     )
     invitation = signed + bytes(PROOF_BYTES)
-    hello = Hello(bytes(16), 1, bytes((1, KEYS_MAX)) + proofs + b"\x01" + invitation + b"\x00")
+    hello = LinkHello(bytes(16), 1, bytes((1, KEYS_MAX)) + proofs + b"\x01" + invitation + b"\x00")
     stranger.stream(3, line("/multistream/1.0.0") + line(bulk))
     stranger.stream(1, line("/multistream/1.0.0") + line(control) + hello.encode())
     while stranger.answer(1):
@@ -442,7 +444,7 @@ def providers(address: bytes) -> bytes:
 async def test_a_helper_can_stop_nobody_by_an_answer(world: Relays) -> None:
     helper = await world.relay(8)
     node = await world.add(1)
-    dht = Dht(inner(node)._engine, (), tuple, serves=False)
+    dht = DhtClient(inner(node)._engine, (), tuple, serves=False)
     costs = dict[str, float]()
 
     async def tried(name: str, question: Callable[[Any, Any], Awaitable[object]]) -> None:
@@ -509,8 +511,10 @@ async def test_a_probed_peer_can_stop_nobody_by_what_it_says_of_itself(world: Re
         "protocols": Identify(public_key=key, protocols=[""] * 3900),
         "nonsense": Identify(agent_version="x"),
     }
-    who = probe.ProbeIdentity(
-        seed(1), b"", gate=Access(Identity(seed(1)), KEYS_OF_SWARM, Roster(KEYS_OF_SWARM.swarm_id))
+    who = diagnostic_dial.DialIdentity(
+        seed(1),
+        b"",
+        admission=Access(Identity(seed(1)), KEYS_OF_SWARM, Roster(KEYS_OF_SWARM.swarm_id)),
     )
     costs = dict[str, float]()
     thread = TrioThread("probe")
@@ -520,7 +524,9 @@ async def test_a_probed_peer_can_stop_nobody_by_what_it_says_of_itself(world: Re
         tries = []
         for _ in range(2):
             began = await thread.call(cpu_time)
-            (trace,) = await thread.call(probe._probe_all, who, peer.transport.addresses[:1])
+            (trace,) = await thread.call(
+                diagnostic_dial._dial_all, who, peer.transport.addresses[:1]
+            )
             tries.append(await thread.call(cpu_time) - began)
             assert trace.failed == "protocol", (
                 "it belongs to no swarm, which is found out after all that"
@@ -602,8 +608,9 @@ async def test_a_packet_in_the_local_network_stops_nobody(namespace: None) -> No
                         began = time.thread_time()
                         shouter.sendto(make(service, size - number), ("224.0.0.251", 5353))
                         instance = b"\x08" + os.urandom(4).hex().encode() + POINTER
-                        text = text_of(
-                            tag_of(b"r" * 20), [f"/ip4/127.0.0.1/tcp/{len(found) + 1}/p2p/x"]
+                        text = encode_txt_record(
+                            swarm_tag(b"r" * 20),
+                            [f"/ip4/127.0.0.1/tcp/{len(found) + 1}/p2p/x"],
                         )
                         honest = record(service, 12, instance) + record(instance, 16, text)
                         shouter.sendto(

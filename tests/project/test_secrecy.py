@@ -22,7 +22,8 @@ import pytest
 from p2pnode.cli import main
 from p2pnode.cli.render import ExitStatus
 from p2pnode.config.invitation import decode, encode
-from p2pnode.network.access.keyring import found, load, save
+from p2pnode.network.access.key_file import load, save
+from p2pnode.network.access.keyring import create_keyring
 from p2pnode.protocols.wire.identity import Identity
 from p2pnode.storage.directory import prepare_directory
 from p2pnode.training import PROGRAMS
@@ -189,7 +190,7 @@ def test_no_mistake_quotes_an_invitation(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     prepare_directory(tmp_path / "alice")
-    ring = found(MAKER, "greenhouse")
+    ring = create_keyring(MAKER, "greenhouse")
     save(tmp_path / "alice", ring)
     text = encode(ring.invite(MAKER, ("/ip4/192.0.2.7/tcp/4001",), int(time.time()) + 3600))
     monkeypatch.chdir(tmp_path)
@@ -212,7 +213,7 @@ def test_no_mistake_quotes_an_invitation(
 
 
 def test_a_config_file_with_an_invitation_is_private(tmp_path: Path) -> None:
-    told = encode(found(MAKER, "x").invite(MAKER, (), int(time.time()) + 3600))
+    told = encode(create_keyring(MAKER, "x").invite(MAKER, (), int(time.time()) + 3600))
     config = tmp_path / "bob" / "config.toml"
     # As Windows saves it.
     with running(
@@ -225,7 +226,7 @@ def test_a_config_file_with_an_invitation_is_private(tmp_path: Path) -> None:
 
 def test_the_command_line_is_hidden_before_anything_is_done(tmp_path: Path) -> None:
     """Of a command that waits for its stdin: how soon it has hidden what it was given."""
-    invitation = encode(found(MAKER, "x").invite(MAKER, (), int(time.time()) + 3600))
+    invitation = encode(create_keyring(MAKER, "x").invite(MAKER, (), int(time.time()) + 3600))
     words = [*P2PNODE, "run", "--data-dir", str(tmp_path), "--join", invitation, "--join", "-"]
     began = time.monotonic()
     with subprocess.Popen(words, stdin=subprocess.PIPE, stderr=subprocess.DEVNULL) as process:

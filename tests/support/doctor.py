@@ -19,8 +19,9 @@ from typing import Any
 from p2pnode.config.addresses import CIRCUIT
 from p2pnode.config.config import Config
 from p2pnode.monitoring.doctor.finding import Finding, Level
+from p2pnode.network.admission import AdmissionCheck, OpenAdmission
 from p2pnode.network.libp2p.transport import Libp2pTransport, Reachability
-from p2pnode.network.transport import Gate, OpenGate, TransportEvent
+from p2pnode.network.transport import TransportEvent
 from p2pnode.protocols.api.events import Frame, PeerUp
 from p2pnode.protocols.api.settings import swarm_digest
 from p2pnode.protocols.wire.codec import encode as encode_message
@@ -87,7 +88,7 @@ def says(finding: Finding, level: Level, *words: str) -> None:
 @contextlib.asynccontextmanager
 async def member(
     greeting: bytes,
-    gate: Callable[[Identity], Gate] = lambda identity: OpenGate(),
+    admission: Callable[[Identity], AdmissionCheck] = lambda identity: OpenAdmission(),
     heard: list[bytes] | None = None,
     seed: bytes = b"",
     listen: str = "/ip4/127.0.0.1/tcp/0",
@@ -107,7 +108,10 @@ async def member(
             transport.hangup(event.peer, "said enough")
 
     transport = Libp2pTransport(
-        seed, [listen], reachability=Reachability(**reachability), gate=gate(Identity(seed))
+        seed,
+        [listen],
+        reachability=Reachability(**reachability),
+        admission=admission(Identity(seed)),
     )
     await transport.start(on_event)
     try:

@@ -26,7 +26,7 @@ from libp2p.crypto.x25519 import X25519PublicKey
 from libp2p.security.noise.messages import NoiseHandshakePayload, make_handshake_payload_sig
 from noise.connection import Keypair, NoiseConnection
 
-from p2pnode.network.libp2p.links.dialer import INSTANCE_BYTES, Hello, protocols
+from p2pnode.network.libp2p.links.handshake import INSTANCE_BYTES, LinkHello, link_protocols
 from tests.support.waiting import COME_S
 
 DATA = 0
@@ -36,7 +36,7 @@ SYN = 1
 ACK = 2
 FIN = 4
 RST = 8
-CONTROL, BULK = protocols("")
+CONTROL, BULK = link_protocols("")
 
 
 def line(text: str) -> bytes:
@@ -166,7 +166,7 @@ class Stranger:
         said.
         """
         self.mux(seed)
-        hello = Hello(os.urandom(INSTANCE_BYTES), 1).encode() + then
+        hello = LinkHello(os.urandom(INSTANCE_BYTES), 1).encode() + then
         self.stream(1, line("/multistream/1.0.0") + line(names[0]) + hello[: len(hello) - cut])
         self.stream(3, line("/multistream/1.0.0") + line(names[1]))
 

@@ -13,8 +13,8 @@ from libp2p.protocol_muxer.multiselect_communicator import MultiselectCommunicat
 from multiaddr import Multiaddr
 
 from p2pnode.network.libp2p.host.host import SafeHost, connect, make_host, running
-from p2pnode.network.libp2p.host.listener import SafeTCP
-from p2pnode.network.transport import TransportLimits
+from p2pnode.network.libp2p.host.tcp import SafeTCP
+from p2pnode.network.limits import TransportLimits
 from tests.support.transports import seed
 from tests.support.waiting import COME_S
 

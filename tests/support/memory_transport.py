@@ -17,28 +17,13 @@ from dataclasses import dataclass, field, replace
 
 from p2pnode.config.units import Rates
 from p2pnode.errors import ConfigError
-from p2pnode.network.transport import (
-    ANOTHER_PROTOCOL,
-    GATE_BYTES_MAX,
-    HUNG_UP,
-    NO_ANSWER,
-    NO_MORE_BULK,
-    NOT_LET_IN,
-    NOTHING_LEFT,
-    ByteQuota,
-    Flow,
-    Gate,
-    OnEvent,
-    OpenGate,
-    Traffic,
-    TrafficCounter,
-    Transport,
-    TransportLimits,
-    check_frame,
-    piece_bytes,
-    plan_dial,
-    why_no_dial,
-)
+from p2pnode.network.admission import CREDENTIALS_BYTES_MAX, AdmissionCheck, OpenAdmission
+from p2pnode.network.dial_plan import plan_dial, reason_not_to_dial
+from p2pnode.network.limits import TransportLimits, check_frame
+from p2pnode.network.rate_limit import piece_bytes
+from p2pnode.network.reasons import LinkFailure
+from p2pnode.network.traffic import DataCap, Flow, Traffic, TrafficCounter
+from p2pnode.network.transport import OnEvent, Transport
 from p2pnode.protocols.api.events import DialFailed, Frame, PeerDown, PeerUp
 from p2pnode.protocols.wire.identity import Identity, PeerId, peer_text
 
@@ -101,11 +86,11 @@ class MemoryTransport(Transport):
         network: MemoryNetwork,
         identity_seed: bytes,
         limits: TransportLimits | None = None,
-        gate: Gate | None = None,
+        admission: AdmissionCheck | None = None,
         rates: Rates | None = None,
     ) -> None:
         self.peer = Identity(identity_seed).peer
-        self._gate = gate or OpenGate()
+        self._admission = admission or OpenAdmission()
         self.listening = self.frozen = False
         self._network = network
         self._limits = limits or TransportLimits()
@@ -128,14 +113,16 @@ class MemoryTransport(Transport):
         if not self.listening or self._loop is None:
             return
         target = plan_dial(peer, addresses, self._limits)
-        reason = why_no_dial(target, self._limits, self._gate, self.peer, self._links, self._dials)
+        reason = reason_not_to_dial(
+            target, self._limits, self._admission, self.peer, self._links, self._dials
+        )
         if self.closed and target.peer is not None:
-            reason = NOTHING_LEFT
+            reason = LinkFailure.DATA_CAP_REACHED
         if reason or target.peer is None:
             self._loop.call_soon(self._emit, DialFailed(target.peer, addresses, reason))
             return
         timer = self._loop.call_later(
-            self._limits.dial_s_max, self._dial_failed, target.peer, NO_ANSWER
+            self._limits.dial_s_max, self._dial_failed, target.peer, LinkFailure.TIMEOUT
         )
         self._dials[target.peer] = (addresses, timer)
         self._loop.call_soon(self._connect, target.peer, target.addresses)
@@ -169,15 +156,15 @@ class MemoryTransport(Transport):
 
     def _why_not_admitted(self, remote: MemoryTransport) -> str:
         """Return why ours or the remote gate refuses this link, '' when neither does."""
-        if self._gate.tag != remote._gate.tag:
-            return ANOTHER_PROTOCOL
-        credentials = self._gate.credentials(remote.peer)
+        if self._admission.tag != remote._admission.tag:
+            return LinkFailure.OTHER_PROTOCOL
+        credentials = self._admission.credentials(remote.peer)
         answer = None
-        if len(credentials) <= GATE_BYTES_MAX and remote._gate.allows(self.peer):
-            answer = remote._gate.verify(self.peer, credentials)
-        if answer is None or len(answer) > GATE_BYTES_MAX:
-            return NOT_LET_IN
-        return self._gate.verify_reply(remote.peer, answer)
+        if len(credentials) <= CREDENTIALS_BYTES_MAX and remote._admission.allows(self.peer):
+            answer = remote._admission.verify(self.peer, credentials)
+        if answer is None or len(answer) > CREDENTIALS_BYTES_MAX:
+            return LinkFailure.NOT_ADMITTED
+        return self._admission.verify_reply(remote.peer, answer)
 
     def _link(self, remote: MemoryTransport) -> None:
         ours = _LinkEnd(self)
@@ -235,10 +222,10 @@ class MemoryTransport(Transport):
                 min(ours.up.rate, theirs.down.rate), len(end.bulk[0]) - end.bulk_bytes_moved
             )
             loop = asyncio.get_running_loop()
-            wait = max(pacer.book(size, loop.time()) for pacer in (ours.up, theirs.down))
+            wait = max(limiter.book(size, loop.time()) for limiter in (ours.up, theirs.down))
             end.next_piece = loop.call_later(wait, self._move_piece, end, size)
         if end.up and end.closing is not None and not end.control and not end.bulk:
-            self._close_link(end, end.closing, HUNG_UP)
+            self._close_link(end, end.closing, LinkFailure.HUNG_UP)
 
     def _stands_still(self, end: _LinkEnd) -> bool:
         return not end.up or self.frozen or end.other.owner.frozen
@@ -257,8 +244,8 @@ class MemoryTransport(Transport):
     def _move_piece(self, end: _LinkEnd, size: int) -> None:
         """Move `size` bytes of the first bulk frame; deliver the frame when it is complete."""
         end.next_piece = None
-        for pacer in (self._counter.up, end.other.owner._counter.down):
-            pacer.refund(size)  # the booking is returned: `_count` below spends these bytes
+        for limiter in (self._counter.up, end.other.owner._counter.down):
+            limiter.refund(size)  # the booking is returned: `_count` below spends these bytes
         if self._stands_still(end):
             return
         end.last_bulk_at = asyncio.get_running_loop().time()
@@ -286,32 +273,32 @@ class MemoryTransport(Transport):
         if other._counter.received(size, now):
             other._apply_quota()
 
-    def set_quota(self, quota: ByteQuota, changed: Callable[[Flow], None]) -> None:
+    def set_data_cap(self, cap: DataCap, changed: Callable[[Flow], None]) -> None:
         if self._loop is not None:
             self._on_flow = changed
-            if self._counter.set_quota(quota):
+            if self._counter.set_data_cap(cap):
                 self._loop.call_soon(self._apply_quota)
 
     def _apply_quota(self) -> None:
-        """Close links or resume bulk after the quota has changed."""
+        """Close links or resume bulk after the cap has changed."""
         loop = asyncio.get_running_loop()
         flow = self._counter.flow
         for end in list(self._links.values()):
             recent = max(end.last_bulk_at, end.other.last_bulk_at) > loop.time() - BULK_RECENT_S
             if flow is Flow.NOTHING:
-                self._close_link(end, NOTHING_LEFT, HUNG_UP)
+                self._close_link(end, LinkFailure.DATA_CAP_REACHED, LinkFailure.HUNG_UP)
             elif flow is Flow.CONTROL and (recent or end.bulk or end.other.bulk):
-                self._close_link(end, NO_MORE_BULK, HUNG_UP)
+                self._close_link(end, LinkFailure.BULK_CAP_REACHED, LinkFailure.HUNG_UP)
             elif flow is Flow.ALL:
                 for side in (end, end.other):
                     loop.call_soon(side.owner._pump, side)
         for peer in list(self._dials) if flow is Flow.NOTHING else ():
-            self._dial_failed(peer, NOTHING_LEFT)
+            self._dial_failed(peer, LinkFailure.DATA_CAP_REACHED)
         loop.call_soon(self._on_flow, flow)
 
     @property
     def closed(self) -> bool:
-        """True when the quota is used up, so that nothing may cross."""
+        """True when the cap is used up, so that nothing may cross."""
         return self._counter.flow is Flow.NOTHING
 
     def hangup(self, peer: PeerId, reason: str) -> None:
@@ -320,7 +307,9 @@ class MemoryTransport(Transport):
             return
         end.closing = reason
         self._loop.call_soon(self._pump, end)
-        self._loop.call_later(self._limits.hangup_s_max, self._close_link, end, reason, HUNG_UP)
+        self._loop.call_later(
+            self._limits.hangup_s_max, self._close_link, end, reason, LinkFailure.HUNG_UP
+        )
 
     def _close_link(self, end: _LinkEnd, reason: str, other_reason: str) -> None:
         """Close a link on both sides, each with its own reason."""
@@ -343,7 +332,7 @@ class MemoryTransport(Transport):
             self._close_link(end, reason, reason)
 
     async def stop(self) -> None:
-        self.vanish(HUNG_UP)
+        self.vanish(LinkFailure.HUNG_UP)
 
     @property
     def addresses(self) -> tuple[str, ...]:

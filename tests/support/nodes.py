@@ -43,7 +43,10 @@ def make(tmp_path: Path, network: MemoryNetwork) -> Callable[..., Node]:
         )
         trainer = None if process else LearnerHere
         return Node(
-            config, task, lambda seed, gate: MemoryTransport(network, seed, gate=gate), trainer
+            config,
+            task,
+            lambda seed, admission: MemoryTransport(network, seed, admission=admission),
+            trainer,
         )
 
     return make_node

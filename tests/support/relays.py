@@ -11,7 +11,7 @@ from multiaddr import Multiaddr
 
 from p2pnode.config.addresses import CIRCUIT
 from p2pnode.network.libp2p.host.host import connect
-from p2pnode.network.libp2p.services.relay import RelayLimits
+from p2pnode.network.libp2p.services.relay_server import RelayLimits
 from p2pnode.network.libp2p.transport import Libp2pTransport, Reachability
 from p2pnode.protocols.api.events import PeerUp
 from p2pnode.protocols.wire.identity import Identity
@@ -49,7 +49,9 @@ class Relays:
 
     async def add(self, number: int, listen: Sequence[str] = LOOPBACK, **options: Any) -> Node:
         """Start a node. Options are those of `Reachability`, and the transport's own."""
-        own = {name: options.pop(name) for name in ("limits", "rates", "gate") if name in options}
+        own = {
+            name: options.pop(name) for name in ("limits", "rates", "admission") if name in options
+        }
         node = Node(
             Libp2pTransport(seed(number), listen, Reachability(**options), **own),
             Identity(seed(number)).peer,

@@ -18,9 +18,9 @@ from pathlib import Path
 from typing import Any
 
 from p2pnode.errors import ConfigError
-from p2pnode.network.access import keyring
-from p2pnode.network.access.gate import Change
-from p2pnode.network.access.joining import roster_of
+from p2pnode.network.access import key_file, keyring
+from p2pnode.network.access.joining import load_roster
+from p2pnode.network.access.policy import AccessChange
 from p2pnode.node.checkpointing import recover, verified
 from p2pnode.protocols.api.effects import Log, Recorded
 from p2pnode.protocols.api.saved_state import Carried, SavedState, packed
@@ -95,14 +95,14 @@ def log_runs(ledger: LedgerStore, runs: tuple[SignedBatch, ...], ack: Ack) -> No
         ack("run", run)
 
 
-def record_of(kind: RecordKind, record: SignedRecord) -> Change:
+def record_of(kind: RecordKind, record: SignedRecord) -> AccessChange:
     """What the core has the store keep when somebody came or was banned."""
-    return Change(
+    return AccessChange(
         record=Recorded(kind, record, LAYOUTS[kind].unpack(record.body, LAPTOP), by_us=True)
     )
 
 
-def admission(us: Identity, ring: keyring.Keyring, member: PeerId) -> Change:
+def admission(us: Identity, ring: keyring.Keyring, member: PeerId) -> AccessChange:
     """The creator has let `member` in."""
     one = ring.invite(us, (), int(time.time()) + 3600)
     said = Admission(
@@ -133,8 +133,8 @@ def first_day(directory: Path, ack: Ack, insist: Insist = plainly) -> None:
     us = Identity(store.seed)
     me = us.peer
     ack("seed", store.seed)
-    ring = keyring.found(us, "garden")
-    insist(lambda: keyring.save(directory, ring))
+    ring = keyring.create_keyring(us, "garden")
+    insist(lambda: key_file.save(directory, ring))
     ack("keys", ring.keys)
     insist(lambda: store.ledger.load(SCOPE))
     insist(lambda: log_runs(store.ledger, (run_of(me, 0, 20), run_of(OTHER.peer, 0, 256)), ack))
@@ -146,7 +146,7 @@ def first_day(directory: Path, ack: Ack, insist: Insist = plainly) -> None:
     )
     came = admission(us, ring, OTHER.peer)
     insist(lambda: store.keep(came))
-    [ban] = roster_of(store, ring).ban(us, [BANNED], b"")
+    [ban] = load_roster(store, ring).ban(us, [BANNED], b"")
     insist(lambda: store.keep(record_of(RecordKind.BAN, ban)))
     ack("banned", BANNED)
     insist(lambda: checkpoint(store, [b"first" * 300, b"second" * 300], ack))
@@ -172,10 +172,10 @@ def second_day(directory: Path, ack: Ack, insist: Insist = plainly) -> Store:
     store: Store = insist(lambda: Store(directory))
     insist(lambda: store.ledger.load(SCOPE))
     insist(lambda: checkpoint(store, [], ack))
-    ring = keyring.load(directory)
+    ring = key_file.load(directory)
     assert ring is not None
     more = ring.plus([ring.new_key()])
-    insist(lambda: keyring.save(directory, more))
+    insist(lambda: key_file.save(directory, more))
     ack("keys", more.keys)
     insist(lambda: log_runs(store.ledger, (run_of(Identity(store.seed).peer, 256, 10),), ack))
     return store
@@ -219,8 +219,8 @@ class Told:
         last = self.last
         if "seed" in last and store.seed != last["seed"]:
             yield "another identity"
-        ring = keyring.load(store.directory)
-        if "banned" in last and (ring is None or BANNED not in roster_of(store, ring).banned):
+        ring = key_file.load(store.directory)
+        if "banned" in last and (ring is None or BANNED not in load_roster(store, ring).banned):
             yield "a ban is forgotten"
         if "keys" in last and (ring is None or not set(last["keys"]) <= set(ring.keys)):
             yield "keys are lost"

@@ -23,7 +23,9 @@ from hashlib import sha256
 from typing import TypeVar
 
 from p2pnode.config.units import Rates
-from p2pnode.network.transport import Gate, Transport, TransportEvent, TransportLimits
+from p2pnode.network.admission import AdmissionCheck
+from p2pnode.network.limits import TransportLimits
+from p2pnode.network.transport import Transport, TransportEvent
 from p2pnode.protocols.api.events import DialFailed, Frame, PeerDown, PeerUp, Reachable
 from p2pnode.protocols.wire.identity import Identity, PeerId, peer_text
 from tests.support.memory_transport import MemoryNetwork, MemoryTransport
@@ -96,11 +98,11 @@ class World(ABC):
         self,
         number: int,
         limits: TransportLimits | None = None,
-        gate: Gate | None = None,
+        admission: AdmissionCheck | None = None,
         rates: Rates | None = None,
     ) -> Node:
         """A started transport with the identity of `seed(number)`."""
-        node = Node(self.make(seed(number), limits, gate, rates), Identity(seed(number)).peer)
+        node = Node(self.make(seed(number), limits, admission, rates), Identity(seed(number)).peer)
         self.nodes.append(node)
         await node.transport.start(node)
         return node
@@ -131,7 +133,7 @@ class World(ABC):
         self,
         identity: bytes,
         limits: TransportLimits | None,
-        gate: Gate | None = None,
+        admission: AdmissionCheck | None = None,
         rates: Rates | None = None,
     ) -> Transport: ...
 
@@ -161,10 +163,10 @@ class MemoryWorld(World):
         self,
         identity: bytes,
         limits: TransportLimits | None,
-        gate: Gate | None = None,
+        admission: AdmissionCheck | None = None,
         rates: Rates | None = None,
     ) -> Transport:
-        return MemoryTransport(self.network, identity, limits, gate, rates)
+        return MemoryTransport(self.network, identity, limits, admission, rates)
 
     async def remote(self, number: int) -> tuple[PeerId, tuple[str, ...]]:
         node = await self.node(number)
@@ -223,12 +225,12 @@ class Libp2pWorld(World):
         self,
         identity: bytes,
         limits: TransportLimits | None,
-        gate: Gate | None = None,
+        admission: AdmissionCheck | None = None,
         rates: Rates | None = None,
     ) -> Transport:
         from p2pnode.network.libp2p.transport import Libp2pTransport
 
-        return Libp2pTransport(identity, limits=limits, gate=gate, rates=rates)
+        return Libp2pTransport(identity, limits=limits, admission=admission, rates=rates)
 
     async def remote(self, number: int) -> tuple[PeerId, tuple[str, ...]]:
         peer = Identity(seed(number)).peer

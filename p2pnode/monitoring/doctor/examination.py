@@ -24,11 +24,11 @@ from p2pnode.errors import ConfigError, ControlError, NotRunning
 from p2pnode.monitoring.client import ask_async
 from p2pnode.monitoring.doctor import machine, peers, running
 from p2pnode.monitoring.doctor.finding import Finding, Level, fail, ok, unknown, warn
-from p2pnode.network.access import keyring
-from p2pnode.network.access.gate import Access
+from p2pnode.network.access import key_file
 from p2pnode.network.access.keyring import Keyring
-from p2pnode.network.dial_trace import ADDRESSES_MAX, PROBE_S_MAX, DialTrace, Step
-from p2pnode.network.transport import Gate, OpenGate
+from p2pnode.network.access.policy import Access
+from p2pnode.network.admission import AdmissionCheck, OpenAdmission
+from p2pnode.network.dial_trace import ADDRESSES_MAX, DIAGNOSIS_S_MAX, DialStep, DialTrace
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.identity import KEY_BYTES, Identity, PeerId, peer_from_text, peer_text
 from p2pnode.storage.checkpoints import DIRECTORY, noted_in
@@ -36,7 +36,7 @@ from p2pnode.storage.directory import KEY_FILE, holder_of, seed_in
 
 STATUS_S_MAX = 10.0  # a daemon under load answers in a second or two
 SMALL_S_MAX = 10.0  # listening, multicast DNS: their own deadlines are shorter
-WALK_S_MAX = PROBE_S_MAX + 10.0  # all probes at once, and loading libp2p before
+WALK_S_MAX = DIAGNOSIS_S_MAX + 10.0  # all probes at once, and loading libp2p before
 EXAMINATION_S_MAX = STATUS_S_MAX + WALK_S_MAX + 5.0
 
 
@@ -96,7 +96,7 @@ async def _examine(case: Case) -> None:
     status = case.status or {}
     findings += await _run("descriptors", machine.check_descriptors(status.get("pid")))
     try:
-        case.keyring = keyring.load(directory)
+        case.keyring = key_file.load(directory)
     except (ConfigError, OSError) as error:
         # The check of the directory reports the rest.
         if isinstance(error, ConfigError) and "others can read" not in str(error):
@@ -110,26 +110,26 @@ async def _examine(case: Case) -> None:
     if config.open or status.get("access") == "open":
         text = "the swarm is open: every node that finds this one may join"
         findings.append(warn("swarm", text, "run without --open, and send invitations"))
-    listen, parts, walks, helpers = await asyncio.gather(
+    listen, parts, walks, relays = await asyncio.gather(
         _run("listen", machine.check_listen(config, case.status, mute=case.mute)),
         _run("daemon", running.check_running(status))
         if status
         else _run("mdns", machine.check_mdns(config)),
         _run("peer", _walk(case, targets), WALK_S_MAX),
-        _run("helper", _walk_to_helpers(case), WALK_S_MAX),
+        _run("relay", _walk_to_relays(case), WALK_S_MAX),
     )
     findings += (
         listen + await _run("reach", machine.check_reach(config, status, targets.addresses)) + parts
     )
     if not (status or case.mute or targets.addresses or config.mdns or config.via):
         text = (
-            "this node can't find peers: it has no address to join and no helper, and mdns is false"
+            "this node can't find peers: it has no address to join and no relay, and mdns is false"
         )
         advice = (
             "join with an invitation or an address (--join); the first node of a swarm needs none"
         )
         findings.append(warn("sources", text, advice))
-    findings += helpers + walks
+    findings += relays + walks
     findings += _untested(case)
 
 
@@ -228,7 +228,7 @@ async def _walk(case: Case, targets: Targets) -> list[Finding]:
             )
         ]
     traces, swarm = await _traces(case, targets)
-    case.echoed = any(Step.ECHO in trace.passed for trace in traces)
+    case.echoed = any(DialStep.ECHO in trace.passed for trace in traces)
     return [
         finding
         for trace in traces
@@ -236,11 +236,11 @@ async def _walk(case: Case, targets: Targets) -> list[Finding]:
     ]
 
 
-async def _walk_to_helpers(case: Case) -> list[Finding]:
+async def _walk_to_relays(case: Case) -> list[Finding]:
     if case.mute or not case.config.via:
         return []
     traces, _ = await _traces(case, Targets(case.config.via))
-    return list(map(peers.of_helper, traces))
+    return list(map(peers.of_relay, traces))
 
 
 async def _traces(case: Case, targets: Targets) -> tuple[list[DialTrace], str]:
@@ -251,19 +251,19 @@ async def _traces(case: Case, targets: Targets) -> tuple[list[DialTrace], str]:
     addresses = targets.addresses[:ADDRESSES_MAX]
     if case.status:
         answer = await ask_async(
-            case.directory, {"do": "probe", "addresses": addresses}, WALK_S_MAX
+            case.directory, {"do": "diagnose", "addresses": addresses}, WALK_S_MAX
         )
         return list(map(DialTrace.read, answer["traces"])), str(case.status.get("swarm"))
     # Heavy: only when there is a peer to probe.
-    from p2pnode.network.libp2p.probe import ProbeIdentity, probe
+    from p2pnode.network.libp2p.diagnostic_dial import DialIdentity, diagnose_dials
     from p2pnode.protocols.api.settings import swarm_digest
 
-    seed, gate, swarm = credentials(case.directory, case.config, case.keyring, targets)
+    seed, admission, swarm = credentials(case.directory, case.config, case.keyring, targets)
     saved = noted_in(case.directory / DIRECTORY, [])
     # Of the model that this node saved last.
     schema = bytes.fromhex(saved[0].schema) if saved else None
-    identity = ProbeIdentity(seed, swarm_digest(swarm), schema, gate, bounds=case.config.bounds)
-    return await probe(identity, addresses), swarm
+    identity = DialIdentity(seed, swarm_digest(swarm), schema, admission, bounds=case.config.bounds)
+    return await diagnose_dials(identity, addresses), swarm
 
 
 # --- invitations ----------------------------------------------------------------------------------
@@ -364,7 +364,7 @@ def remembered(directory: Path) -> tuple[str, ...]:
 
 def credentials(
     directory: Path, config: Config, ring: Keyring | None, targets: Targets
-) -> tuple[bytes, Gate, str]:
+) -> tuple[bytes, AdmissionCheck, str]:
     """Return key, gate and swarm name to dial with when no daemon runs.
 
     Uses a temporary key if the directory has none.
@@ -379,7 +379,7 @@ def credentials(
             invitation.swarm, invitation.swarm_id, (), invitation, exchange=invitation.exchange
         )
     if ring is None or config.open:
-        return seed, OpenGate(), config.swarm
+        return seed, OpenAdmission(), config.swarm
     named = []
     for address in targets.addresses:
         with contextlib.suppress(ValueError):  # it names no peer, as its probe will say

@@ -26,8 +26,10 @@ from p2pnode.config.multiaddr import endpoint, is_loopback, outward, packed, wit
 from p2pnode.monitoring.doctor.finding import Finding, fail, ok, unknown, warn
 from p2pnode.monitoring.doctor.running import Status
 from p2pnode.network.access.keyring import RENDEZVOUS_BYTES
+from p2pnode.network.addresses import explain_bind_error
 from p2pnode.network.dial_trace import parse_dial_target
-from p2pnode.network.transport import TransportLimits, explain_bind_error, files_needed
+from p2pnode.network.limits import TransportLimits
+from p2pnode.network.open_files import files_needed
 from p2pnode.protocols.wire.identity import KEY_BYTES, PeerId
 from p2pnode.storage.directory import DIRECTORY_MODE, KEY_FILE, LOOPS, NO_MODES, seed_in
 from p2pnode.storage.durable import FILE_MODE
@@ -473,7 +475,7 @@ def check_reach(config: Config, status: Status, targets: Sequence[str]) -> Itera
         )
     else:
         advice = (
-            "forward a port on the router and announce it, or name a helper node with --via; UPnP "
+            "forward a port on the router and announce it, or name a relay with --via; UPnP "
             "may do it by itself"
         )
         make = warn if away and _kind_of_target(away) != "private" else ok

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from p2pnode.config.invitation import SKEW_S_MAX
 from p2pnode.monitoring.doctor.finding import Finding, fail, ok, warn
 from p2pnode.monitoring.doctor.machine import is_own_network_address
-from p2pnode.network.dial_trace import DialTrace, Fault, Step, parse_dial_target
+from p2pnode.network.dial_trace import DialFault, DialStep, DialTrace, parse_dial_target
 
 HOP = "/libp2p/circuit/relay/0.2.0/hop"  # circuit relay v2: every relay lists this protocol
 SHORT = 8  # last characters of a peer id, which `p2pnode status` shows as a name
@@ -19,9 +19,9 @@ SHORT = 8  # last characters of a peer id, which `p2pnode status` shows as a nam
 
 def of_peer(trace: DialTrace, swarm: str) -> Finding:
     """Return the finding about a member's address."""
-    packets = "; full-sized packets come back" if Step.ECHO in trace.passed else ""
+    packets = "; full-sized packets come back" if DialStep.ECHO in trace.passed else ""
     # It may have dialed us, from behind a router.
-    if trace.connected and trace.fault != Fault.LARGE_PACKETS:
+    if trace.connected and trace.fault != DialFault.LARGE_PACKETS:
         return ok(
             "peer",
             f"our daemon is connected to {_short(trace)} ({trace.address}){packets}",
@@ -68,28 +68,28 @@ def of_clocks(trace: DialTrace, now: float) -> Iterator[Finding]:
         )
 
 
-def of_helper(trace: DialTrace) -> Finding:
-    """Return the finding about a helper node that `via` names: it needn't belong to our swarm, but
+def of_relay(trace: DialTrace) -> Finding:
+    """Return the finding about a relay that `via` names: it needn't belong to our swarm, but
     it must serve.
     """
-    if Step.HANDSHAKE not in trace.passed:
-        return _of_failure("helper", trace, "")
+    if DialStep.HANDSHAKE not in trace.passed:
+        return _of_failure("relay", trace, "")
     if HOP in trace.protocols:
         return ok(
-            "helper",
-            f"the helper node at {_at(trace)} answers and serves as a relay",
+            "relay",
+            f"the relay at {_at(trace)} answers and serves as a relay",
             about=trace.address,
         )
     if not trace.protocols:
         return warn(
-            "helper",
-            f"the helper node at {_at(trace)} doesn't say what it serves",
+            "relay",
+            f"the relay at {_at(trace)} doesn't say what it serves",
             "look at its log",
             trace.address,
         )
     text = f"the node at {_at(trace)} answers, but doesn't serve as a relay"
     return fail(
-        "helper",
+        "relay",
         text,
         "start it with `p2pnode run --relay`, or name another with --via",
         trace.address,
@@ -101,126 +101,128 @@ _LOG = "try again; then look at the other node's log"
 # Meaning of each fault, and what to do about it. In braces: facts of the trace, see `_of_failure`
 WORDS: dict[str, tuple[str, str]] = {
     # no connection
-    Fault.OURSELVES: (
+    DialFault.OURSELVES: (
         "{address} is this node itself, or a copy of its data directory",
         "give another member's address; start a copy with a new --data-dir",
     ),
-    Fault.NO_NAME: (
+    DialFault.NO_NAME: (
         "the name {host} can't be resolved ({detail})",
         "check its spelling and this machine's DNS (`getent hosts {host}`), or use an IP address",
     ),
-    Fault.REFUSED: (
+    DialFault.REFUSED: (
         "{host} answers, but nothing listens on its port {port} (connection refused)",
         "is the other daemon running? Its `p2pnode status` prints the address that is right now",
     ),
-    Fault.SILENT: (
+    DialFault.SILENT: (
         "nothing comes back from {host} port {port}: it is off, or a firewall on the way drops "
         "what we send",
         "on that machine, allow TCP port {port} in the firewall and forward it on the router; or "
-        "name a helper with --via",
+        "name a relay with --via",
     ),
-    Fault.NO_ROUTE: (
+    DialFault.NO_ROUTE: (
         "this machine has no way to {host} ({detail})",
         "connect to a network; an /ip6 address needs IPv6 here, a private one the same network",
     ),
-    Fault.FORBIDDEN: (
+    DialFault.FORBIDDEN: (
         "this machine's own rules forbid connecting to {host} port {port} ({detail})",
         "allow outgoing TCP to port {port} in its firewall",
     ),
-    Fault.NO_SOCKET: (
+    DialFault.NO_SOCKET: (
         "connecting to {host} port {port} fails ({detail})",
         "look at this machine's network",
     ),
-    Fault.NO_ADDRESS: (
+    DialFault.NO_ADDRESS: (
         "{address} is no address that can be dialed ({detail})",
         "paste the whole line that the other node's `p2pnode run` printed",
     ),
     # a connection, but no proof that it is the peer
-    Fault.NO_REPLY: (
+    DialFault.NO_REPLY: (
         "{at} accepts the connection and then sends nothing",
         "the program there hangs, or isn't p2pnode: restart it, and check the port",
     ),
-    Fault.CLOSED: (
+    DialFault.CLOSED: (
         "{at} accepts the connection and closes it at once",
         "read its log (PEER_FAULT: too many connections, or banned); without such a line it isn't "
         "p2pnode",
     ),
-    Fault.NO_LIBP2P: ("{at} is {detail}, not a p2pnode daemon", _PORT),
-    Fault.NO_NOISE: (
+    DialFault.NO_LIBP2P: ("{at} is {detail}, not a p2pnode daemon", _PORT),
+    DialFault.NO_NOISE: (
         "{at} is a libp2p node that offers no Noise, and p2pnode speaks nothing less",
         f"turn Noise on at that node; {_PORT}",
     ),
-    Fault.OTHER_PEER: (
+    DialFault.OTHER_PEER: (
         "another peer answers at {at}: {detail} instead of {peer}",
         "the address is old or the key was replaced: paste the line that the other node prints now",
     ),
-    Fault.OWN_ADDRESS: (
+    DialFault.OWN_ADDRESS: (
         "{at} is this machine's own address, and {peer} doesn't answer here",
         "if that node runs on another machine with the same address, as containers do, set "
         "`announce` there to an address that this machine reaches, and ask for a new invitation; "
         "else start it",
     ),
-    Fault.LARGE_PACKETS: (
+    DialFault.LARGE_PACKETS: (
         "small packets reach {who}, but large packets vanish on the way, so no model crosses",
         "a tunnel or router on the way has a small MTU: lower this machine's (`ip link set dev "
         "DEVICE mtu 576`), or run `sysctl net.ipv4.tcp_mtu_probing=1` on both machines",
     ),
-    Fault.NO_YAMUX: (
+    DialFault.NO_YAMUX: (
         "{at} is a libp2p node that offers no Yamux",
         f"turn Yamux on at that node; {_PORT}",
     ),
-    Fault.NO_RELAY: (
+    DialFault.NO_RELAY: (
         "the relay at {at} answers, but opens no circuit ({detail})",
         "is the peer behind it running?",
     ),
     # the right peer, but we don't fit together
-    Fault.OTHER_SWARM: (
+    DialFault.OTHER_SWARM: (
         "{who} belongs to another swarm than '{swarm}'",
         "run both with the same --swarm; `p2pnode status` shows its name",
     ),
-    Fault.OPEN_SWARM: (
+    DialFault.OPEN_SWARM: (
         "{who} belongs to an open swarm, and ours is invited",
         "run both with --open, or both with an invitation",
     ),
-    Fault.NOT_LET_IN: (
+    DialFault.NOT_LET_IN: (
         "{who} belongs to our swarm, but refuses this node: its invitation has expired or was "
         "revoked, or it is banned",
         "ask a member to run `p2pnode invite`, or `p2pnode peers allow` with this node's id",
     ),
-    Fault.UNTRUSTED: (
+    DialFault.UNTRUSTED: (
         "{who} admits this node, but can't prove that it belongs to our swarm ({detail})",
         "ask a member for a new invitation; until then don't trust that node",
     ),
-    Fault.LINK_REFUSED: (
+    DialFault.LINK_REFUSED: (
         "{who} refuses a link now: it is stopping, or it is dialing this node",
         "try again in a few seconds",
     ),
-    Fault.OTHER_SCHEMA: (
+    DialFault.OTHER_SCHEMA: (
         "{who} has a model with another schema: {detail}",
         "run the same task, with the same layers and sizes, on both sides",
     ),
-    Fault.OTHER_ENCODING: (
+    DialFault.OTHER_ENCODING: (
         "{who} encodes models in another way: {detail}",
         "set the same `encoding` in config.toml on both sides",
     ),
-    Fault.OTHER_VERSION: (
+    DialFault.OTHER_VERSION: (
         "{who} speaks another version of the protocol: {detail}",
         "install the same version of p2pnode on both sides",
     ),
-    Fault.DISMISSED: (
+    DialFault.DISMISSED: (
         "{who} answers, but says goodbye: {detail!r}",
         "it may have room later; try others too",
     ),
-    Fault.NO_HELLO: (
+    DialFault.NO_HELLO: (
         "{who} opens our protocol and then doesn't say hello ({detail})",
         "the daemon there hangs or is overloaded: look at its log",
     ),
 }
 # steps that break for another reason, or for one that only a newer daemon knows
 BROKEN: dict[str, tuple[str, str]] = {
-    **dict.fromkeys((Step.ADDRESS, Step.NAME, Step.CONNECT), WORDS[Fault.NO_SOCKET]),
     **dict.fromkeys(
-        (Step.HANDSHAKE, Step.RELAY), ("the handshake with {at} fails ({detail})", _LOG)
+        (DialStep.ADDRESS, DialStep.NAME, DialStep.CONNECT), WORDS[DialFault.NO_SOCKET]
+    ),
+    **dict.fromkeys(
+        (DialStep.HANDSHAKE, DialStep.RELAY), ("the handshake with {at} fails ({detail})", _LOG)
     ),
 }
 NO_MEMBER = (  # it speaks libp2p, and none of our swarm's protocols
@@ -228,18 +230,19 @@ NO_MEMBER = (  # it speaks libp2p, and none of our swarm's protocols
     "or to none",
     "compare `p2pnode status` on both sides; to join its swarm, ask for an invitation",
 )
-PASSING = (Fault.OURSELVES, Fault.LINK_REFUSED, Fault.DISMISSED)  # the way to the peer works
+# The way to the peer works.
+PASSING = (DialFault.OURSELVES, DialFault.LINK_REFUSED, DialFault.DISMISSED)
 
 
 def _of_failure(id: str, trace: DialTrace, swarm: str) -> Finding:
     """Return the meaning of a failed probe, and what to do."""
     fault = trace.fault
-    if fault == Fault.REFUSED and is_own_network_address(trace.address):
-        fault = Fault.OWN_ADDRESS
+    if fault == DialFault.REFUSED and is_own_network_address(trace.address):
+        fault = DialFault.OWN_ADDRESS
     text, advice = WORDS.get(fault) or BROKEN.get(
         trace.failed, ("the connection to {who} fails ({detail})", _LOG)
     )
-    if fault == Fault.OTHER_SWARM and trace.failed == Step.PROTOCOL:
+    if fault == DialFault.OTHER_SWARM and trace.failed == DialStep.PROTOCOL:
         text, advice = NO_MEMBER
     place = parse_dial_target(trace.address)
     at = _at(trace)
@@ -267,5 +270,5 @@ def _at(trace: DialTrace) -> str:
     place = parse_dial_target(trace.address)
     if place is None:
         return trace.address
-    behind = "the far end of the relay at " if Step.RELAY in trace.passed else ""
+    behind = "the far end of the relay at " if DialStep.RELAY in trace.passed else ""
     return f"{behind}{place.host} port {place.port}"

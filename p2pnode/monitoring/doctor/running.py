@@ -177,7 +177,7 @@ def check_nat(status: Status) -> Iterator[Finding]:
     relays = nat.get("relays") or ()
     match nat.get("reachability"):
         case "public":
-            yield ok("nat", "peers can dial this node: a helper has tried it")
+            yield ok("nat", "peers can dial this node: a relay has tried it")
         case "private" if relays:
             yield ok(
                 "nat",
@@ -187,14 +187,14 @@ def check_nat(status: Status) -> Iterator[Finding]:
         case "private":
             text = "a router or firewall blocks dials to this node, and no relay serves it"
             yield warn(
-                "nat", text, "forward a port on the router, or name another helper node with --via"
+                "nat", text, "forward a port on the router, or name another relay with --via"
             )
         case _:
-            text = "no helper has told the daemon whether peers can dial it"
+            text = "no relay has told the daemon whether peers can dial it"
             yield unknown(
                 "nat",
                 text,
-                "name a helper node with --via to find out; within one network it doesn't matter",
+                "name a relay with --via to find out; within one network it doesn't matter",
             )
     if nat.get("mapping") == "differs":
         text = (
@@ -216,10 +216,10 @@ def check_nat(status: Status) -> Iterator[Finding]:
         yield warn(
             "upnp", text, "turn UPnP on in the router, or forward a port there and announce it"
         )
-    for helper in nat.get("helpers") or ():
-        if helper.get("error"):
-            text = f"the helper node {helper.get('address')} doesn't help ({helper['error']})"
-            yield warn("helper", text, "name another with --via", str(helper.get("address")))
+    for relay in nat.get("relay_nodes") or ():
+        if relay.get("error"):
+            text = f"the relay {relay.get('address')} doesn't help ({relay['error']})"
+            yield warn("relay", text, "name another with --via", str(relay.get("address")))
 
 
 def _check_ledger(ledger: Status) -> Iterator[Finding]:

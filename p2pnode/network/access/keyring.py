@@ -18,16 +18,10 @@ from __future__ import annotations
 
 import hashlib
 import hmac
-import json
 import secrets
-import stat
-import time
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
-from pathlib import Path
-from typing import Any
 
-from p2pnode.config import invitation as invitations
 from p2pnode.config.invitation import (
     EXPIRY_BYTES,
     OF_MODELS,
@@ -37,19 +31,13 @@ from p2pnode.config.invitation import (
     Exchange,
     Invitation,
 )
-from p2pnode.errors import ConfigError
 from p2pnode.protocols.wire.identity import Identity, PeerId
 from p2pnode.protocols.wire.members import (
     INVITATION_KEY_BYTES,
-    SWARM_ID_BYTES,
     sign_invite,
     swarm_id_of,
 )
-from p2pnode.storage.directory import load_seed, prepare_directory
-from p2pnode.storage.durable import add_checksum, remove_checksum, write_whole
 
-FILE = "swarm.key"
-FORMAT = 2
 KEY_BYTES = 16
 EPOCH_BYTES = 4
 KEYS_MAX = 8  # a member that was away for more bans needs a new invitation
@@ -61,10 +49,6 @@ RENDEZVOUS_BYTES = 20
 # the role of the prover
 DIALER = b"dialler"
 LISTENER = b"listener"
-
-
-class OldSwarm(ConfigError):
-    """Error for a swarm that an older version has created, without records of its members."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -178,7 +162,7 @@ class Keyring:
         return hmac.compare_digest(self.prove(key, role, prover, verifier), proof)
 
 
-def found(identity: Identity, swarm: str, exchange: Exchange = OF_MODELS) -> Keyring:
+def create_keyring(identity: Identity, swarm: str, exchange: Exchange = OF_MODELS) -> Keyring:
     """Found a swarm, with its first key."""
     key = Key(1, secrets.token_bytes(KEY_BYTES))
     number = secrets.token_bytes(INVITATION_KEY_BYTES)
@@ -197,85 +181,3 @@ def rendezvous(swarm: str, swarm_id: bytes = b"") -> bytes:
 def _hash(purpose: bytes, swarm: str, swarm_id: bytes) -> bytes:
     name = swarm.encode()
     return hashlib.sha256(purpose + len(name).to_bytes(2, "big") + name + swarm_id).digest()
-
-
-# --- the file -------------------------------------------------------------------------------------
-
-
-def save(directory: Path, ring: Keyring) -> None:
-    """Write `swarm.key`, whole or not at all. Raises OSError."""
-    document = {
-        "format": FORMAT,
-        "swarm": ring.swarm,
-        "swarm_id": ring.swarm_id.hex(),
-        "keys": [key.encode().hex() for key in ring.keys],
-        "invitation": invitations.encode(ring.invitation) if ring.invitation else None,
-        "created": ring.created.hex(),
-        "exchange": ring.exchange.encode().hex(),
-    }
-    write_whole(directory / FILE, add_checksum(FILE, json.dumps(document)))
-
-
-def load(directory: Path) -> Keyring | None:
-    """Return the keyring in `swarm.key`; None without that file.
-
-    Raises ConfigError when others can read it, or it is damaged.
-    """
-    path = directory / FILE
-    try:
-        mode = path.stat().st_mode
-        text = path.read_bytes()
-    except FileNotFoundError:
-        return None
-    except OSError as error:
-        raise ConfigError(
-            f"{path} can't be read ({error.strerror}); fix that, or choose another --data-dir"
-        ) from None
-    if mode & (stat.S_IRWXG | stat.S_IRWXO):
-        raise ConfigError(f"others can read the swarm's keys in {path}; run `chmod 600 {path}`")
-    try:
-        return _parse(json.loads(remove_checksum(FILE, text)))
-    except OldSwarm:
-        raise OldSwarm(
-            f"{path} is of a swarm of an older p2pnode, which kept no record of who invited whom; "
-            "join a new swarm with an invitation, or remove the file to found one"
-        ) from None
-    except (ValueError, KeyError, TypeError, AttributeError, ConfigError):
-        raise ConfigError(
-            f"{path} is damaged; restore it, or remove it and ask a member for an invitation"
-        ) from None
-
-
-def _parse(document: dict[str, Any]) -> Keyring:
-    if document["format"] < FORMAT:
-        raise OldSwarm("it has no record of its members")
-    if document["format"] > FORMAT:
-        raise ValueError("of a newer version")
-    keys = sorted(Key.decode(bytes.fromhex(text)) for text in document["keys"])
-    invitation = invitations.decode(document["invitation"]) if document["invitation"] else None
-    swarm = document["swarm"]
-    swarm_id = bytes.fromhex(document["swarm_id"])
-    if (
-        not isinstance(swarm, str)
-        or len(swarm_id) != SWARM_ID_BYTES
-        or len(keys) > KEYS_MAX
-        or not (keys or invitation)
-    ):
-        raise ValueError("out of bounds")
-    exchange, created = (bytes.fromhex(document[key]) for key in ("exchange", "created"))
-    return Keyring(swarm, swarm_id, tuple(keys), invitation, created, Exchange.decode(exchange))
-
-
-def found_ahead(directory: Path, swarm: str, exchange: Exchange) -> str:
-    """Found the swarm of a node before it runs, unless it has one, so that other nodes needn't wait
-    for it.
-
-    Returns an invitation without addresses. Raises ConfigError when the directory can't be used.
-    """
-    prepare_directory(directory)
-    ring = load(directory)
-    identity = Identity(load_seed(directory))
-    if ring is None or not ring.keys:
-        ring = found(identity, swarm, exchange)
-        save(directory, ring)
-    return invitations.encode(ring.invite(identity, (), int(time.time() + invitations.LIFE_S)))

@@ -35,7 +35,7 @@ from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZerocon
 
 from p2pnode.config.config import Config
 from p2pnode.config.multiaddr import is_loopback, machine_ips
-from p2pnode.network.discovery.runner import Found, NodeContext
+from p2pnode.network.discovery.interface import NodeContext, OnAddresses
 from p2pnode.protocols.api.token_buckets import TokenBuckets
 from p2pnode.protocols.wire.identity import PeerId, peer_text
 
@@ -78,14 +78,14 @@ class MdnsError(Exception):
     """Multicast DNS can't be used here; the text says what to do."""
 
 
-def tag_of(rendezvous: bytes) -> str:
+def swarm_tag(rendezvous: bytes) -> str:
     """Return the tag that stands for a swarm in the local network: 32 hexadecimal digits from its
     20-byte rendezvous.
     """
     return sha256(b"p2pnode mdns" + rendezvous).hexdigest()[:32]
 
 
-def text_of(tag: str, addresses: Sequence[str]) -> bytes:
+def encode_txt_record(tag: str, addresses: Sequence[str]) -> bytes:
     """Return the TXT record's strings: the addresses (multiaddrs with /p2p/), as many as fit, and
     our tag.
     """
@@ -98,7 +98,7 @@ def text_of(tag: str, addresses: Sequence[str]) -> bytes:
     )
 
 
-def addresses_in(text: bytes, tag: str) -> tuple[str, ...]:
+def parse_txt_record(text: bytes, tag: str) -> tuple[str, ...]:
     """Return the addresses in the TXT record of a node with our tag; none for any other record.
 
     Never raises.
@@ -129,7 +129,7 @@ class MdnsSource:
         """Return True if `mdns` is on."""
         return config.mdns
 
-    async def listen(self, found: Found) -> None:
+    async def listen(self, found: OnAddresses) -> None:
         """See `PushSource.listen`. Raises MdnsError when multicast DNS can't be used now."""
         await self._mdns.listen(found)
 
@@ -144,10 +144,10 @@ class Mdns:
         self, peer: PeerId, rendezvous: bytes, addresses: Callable[[], Sequence[str]]
     ) -> None:
         self._ours = f"/p2p/{peer_text(peer)}"
-        self._tag = tag_of(rendezvous)
+        self._tag = swarm_tag(rendezvous)
         self._addresses = addresses
 
-    async def listen(self, found: Found) -> None:
+    async def listen(self, found: OnAddresses) -> None:
         """Announce this node and find others, until cancelled.
 
         Raises MdnsError when multicast DNS can't be used now.
@@ -161,13 +161,13 @@ class Mdns:
                     await asyncio.sleep(CHECK_S)
 
     @asynccontextmanager
-    async def announced(self, found: Found) -> AsyncIterator[tuple[str, ...]]:
+    async def announced(self, found: OnAddresses) -> AsyncIterator[tuple[str, ...]]:
         """Announce this node in the block, which begins once we hear the announcement.
 
         Yields interfaces. Raises MdnsError.
         """
         addresses = self._local()
-        interfaces = interfaces_of(addresses)
+        interfaces = multicast_interfaces(addresses)
         name = secrets.token_hex(16)
         announcement = AsyncServiceInfo(
             SERVICE,
@@ -181,7 +181,8 @@ class Mdns:
                 ),
                 0,
             ),
-            properties=text_of(self._tag, addresses),  # as bytes: a dict can't repeat a key
+            # As bytes: a dict can't repeat a key.
+            properties=encode_txt_record(self._tag, addresses),
             server=f"{name}.local.",
             parsed_addresses=list(interfaces),
         )
@@ -210,9 +211,9 @@ class Mdns:
         ours = sorted(
             address
             for address in self._addresses()
-            if "/p2p-circuit" not in address and ip_of(address)
+            if "/p2p-circuit" not in address and leading_ip(address)
         )
-        return [address for address in ours if not is_loopback(ip_of(address))] or ours
+        return [address for address in ours if not is_loopback(leading_ip(address))] or ours
 
 
 class ShortPackets(asyncio.DatagramProtocol):
@@ -240,7 +241,7 @@ class ShortPackets(asyncio.DatagramProtocol):
 class MdnsBrowser:
     """Instances of our service that were heard in one session, with their addresses."""
 
-    def __init__(self, zeroconf: Zeroconf, instance: str, tag: str, found: Found) -> None:
+    def __init__(self, zeroconf: Zeroconf, instance: str, tag: str, found: OnAddresses) -> None:
         self._zeroconf = zeroconf
         self._instance = instance
         self._tag = tag
@@ -299,7 +300,7 @@ class MdnsBrowser:
         info.load_from_cache(self._zeroconf)
         if not info.text:
             return False
-        found = addresses_in(info.text, self._tag)
+        found = parse_txt_record(info.text, self._tag)
         if found and found != self._known.get(name):
             self._known.pop(name, None)
             self._known[name] = found
@@ -356,19 +357,19 @@ async def _open(interfaces: Sequence[str]) -> AsyncIterator[AsyncZeroconf]:
         await asyncio.create_task(zeroconf.async_close())
 
 
-def ip_of(address: str) -> str:
+def leading_ip(address: str) -> str:
     """Return the IP address that a multiaddr begins with, '' if there is none."""
     parts = address.split("/", 3)
     return parts[2] if len(parts) > 3 and parts[1] in ("ip4", "ip6") else ""
 
 
-def interfaces_of(addresses: Sequence[str]) -> tuple[str, ...]:
+def multicast_interfaces(addresses: Sequence[str]) -> tuple[str, ...]:
     """Return our IP addresses for multicast: IPv4 if there are any, loopback if there is nothing
     else.
 
     Raises MdnsError.
     """
-    ours = sorted(set(machine_ips()).intersection(map(ip_of, addresses)))
+    ours = sorted(set(machine_ips()).intersection(map(leading_ip, addresses)))
     outward = [ip for ip in ours if not is_loopback(ip)]
     usable = outward or [ip for ip in ours if ":" not in ip]  # there is no multicast on ::1
     if not usable:

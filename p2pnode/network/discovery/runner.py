@@ -19,170 +19,15 @@ import asyncio
 import logging
 import random
 import time
-from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import Any, Protocol, runtime_checkable
+from typing import Any
 
-from p2pnode.config.config import Config
-from p2pnode.network.transport import Transport
+from p2pnode.network.discovery.interface import OnAddresses, PollSource, PushSource
 from p2pnode.protocols.api.token_buckets import TokenBucket
-from p2pnode.protocols.registry import find
-from p2pnode.protocols.wire.identity import PeerId, peer_from_text, peer_text
-from p2pnode.protocols.wire.messages import Contact
-
-# --- source ---------------------------------------------------------------------------------------
-# Interfaces of a source: an object that finds addresses where members of our swarm may be.
-#
-# Owns `PollSource`, `PushSource`, and what a source may know of its node. A source must never dial,
-# nor judge an address: it only reports addresses.
-
-
-Found = Callable[[Sequence[str]], None]  # takes multiaddrs that end with /p2p/ID
-
-
-@runtime_checkable
-class PollSource(Protocol):
-    """Source that is asked for addresses."""
-
-    # Asking also announces us, so it is asked now and then even when no peers are missing.
-    announces: bool
-
-    async def find(self) -> Sequence[str]:
-        """Return addresses of possible members: multiaddrs that end with /p2p/ID.
-
-        The status shows an exception; we ask again.
-        """
-
-
-@runtime_checkable
-class PushSource(Protocol):
-    """Source that reports addresses by itself."""
-
-    async def listen(self, found: Found) -> None:
-        """Call `found` with each new address, until cancelled; without any, once a minute, to show
-        that the source works.
-        """
-
-
-class SourceType(Protocol):
-    """Class of sources, as `SOURCES` names them."""
-
-    def __call__(self, node: NodeContext) -> PollSource | PushSource:
-        """Make the source of a node."""
-
-    def enabled(self, config: Config) -> bool:
-        """Return True if the node's config switches this source on."""
-
-
-@dataclass(frozen=True, slots=True)
-class NodeContext:
-    """Facts that a source may know of its node.
-
-    `rendezvous`: 20 bytes for its swarm; `known_peers`: those it has met.
-    """
-
-    config: Config
-    peer: PeerId
-    rendezvous: bytes
-    transport: Transport
-    known_peers: Callable[[], Awaitable[Sequence[Contact]]]
-
-
-# --- sources without a network of their own -------------------------------------------------------
-# Addresses that a person gave, peers that the node has met, and members that announce themselves in
-# the DHT of public helpers (`via`; the DHT itself is the transport's). A given address isn't
-# forgotten when no peer answers there.
-
-
-class Dht:
-    """Source of members that announce themselves under the swarm's key."""
-
-    announces = True
-
-    def __init__(self, node: NodeContext) -> None:
-        self._node = node
-
-    @staticmethod
-    def enabled(config: Config) -> bool:
-        """Return True if the node knows a helper, or is one."""
-        return bool(config.via or config.relay)
-
-    async def find(self) -> Sequence[str]:
-        """See `PollSource.find`. Raises OSError when no helper answers."""
-        return await self._node.transport.meet(self._node.rendezvous)
-
-
-STATIC_ADDRESSES_MAX = 64  # as many as the config takes; the oldest is forgotten first
-
-
-class StaticAddresses:
-    """Source of the addresses that a person gave, at the start or later."""
-
-    announces = False
-
-    def __init__(self) -> None:
-        self._addresses = deque[str](maxlen=STATIC_ADDRESSES_MAX)
-
-    def add(self, address: str) -> None:
-        """Add an address."""
-        if address not in self._addresses:
-            self._addresses.append(address)
-
-    async def find(self) -> Sequence[str]:
-        """See `PollSource.find`."""
-        return tuple(self._addresses)
-
-
-class KnownPeers:
-    """Source of peers that were reached, in earlier runs and in this one."""
-
-    announces = False
-
-    def __init__(self, node: NodeContext) -> None:
-        self._known_peers = node.known_peers
-
-    @staticmethod
-    def enabled(config: Config) -> bool:
-        """Return True: this source costs nothing."""
-        return True
-
-    async def find(self) -> Sequence[str]:
-        """See `PollSource.find`."""
-        found = []
-        for contact in await self._known_peers():
-            name = f"/p2p/{peer_text(contact.peer)}"
-            found += [address.removesuffix(name) + name for address in contact.addresses]
-        return found
-
-
-# --- sources --------------------------------------------------------------------------------------
-# Sources of first peers, by name.
-#
-# Owns the list. A new source is a class in a file of its own and a line in `SOURCES`, as in
-# examples/extensions/address_file.py. A node must never need any of them: without a source it waits
-# for others to find it.
-
-
-# Each as `module:class`. `p2pnode status` shows the name.
-SOURCES: Mapping[str, str] = {
-    "remembered": "p2pnode.network.discovery.runner:KnownPeers",
-    "mdns": "p2pnode.network.discovery.mdns:MdnsSource",
-    "dht": "p2pnode.network.discovery.runner:Dht",
-}
-
-
-def sources_of(node: NodeContext) -> dict[str, PollSource | PushSource]:
-    """Return the sources that the node's config switches on, by name."""
-    classes: dict[str, SourceType] = {
-        name: find("discovery source", SOURCES, name) for name in SOURCES
-    }
-    return {name: made(node) for name, made in classes.items() if made.enabled(node.config)}
-
-
-log = logging.getLogger(__name__)
+from p2pnode.protocols.wire.identity import peer_from_text
 
 # The core redials a seed after seconds anyway; a source is asked for new addresses.
 RETRY_S_MIN = 5.0
@@ -199,6 +44,8 @@ ADDRESS_CHARACTERS_MAX = 256  # as peers accept
 PUSHED_MAX = 64  # addresses kept of one push source; the oldest make room
 # New addresses of one push source passed on at once, after a burst of `PUSHED_MAX`; more wait.
 PUSHED_PER_S_MAX = 1.0
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
@@ -379,7 +226,7 @@ class Discovery:
             await self._retry_later(state, failures)
             failures += 1
 
-    def _take_pushed(self, state: SourceState) -> Found:
+    def _take_pushed(self, state: SourceState) -> OnAddresses:
         """Make the function that a push source calls with its addresses."""
         budget = TokenBucket(PUSHED_PER_S_MAX, PUSHED_MAX)
 

@@ -22,19 +22,19 @@ import trio
 from libp2p.network.connection.swarm_connection import SwarmConn
 from libp2p.network.stream.net_stream import NetStream
 
+from p2pnode.network.admission import AdmissionCheck
+from p2pnode.network.libp2p.diagnostic_dial import DialIdentity, diagnose_dials
 from p2pnode.network.libp2p.host.host import ANSWER_S_MAX, open_stream
-from p2pnode.network.libp2p.links.dialer import (
+from p2pnode.network.libp2p.links.engine import Engine
+from p2pnode.network.libp2p.links.handshake import (
     ACCEPTED,
     INSTANCE_BYTES,
-    Hello,
+    LinkHello,
     read_hello,
     request_link,
     side_protocol,
 )
-from p2pnode.network.libp2p.links.engine import Engine
 from p2pnode.network.libp2p.links.link import FrameReader
-from p2pnode.network.libp2p.probe import ProbeIdentity, probe
-from p2pnode.network.transport import Gate
 from p2pnode.protocols.wire.identity import peer_from_text
 from p2pnode.storage import durable
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, SWARM_WEIGHTS_FILE
@@ -50,7 +50,7 @@ def _describe(path: Path) -> tuple[bytes, int]:
     return bytes(INSTANCE_BYTES), 0
 
 
-async def serve_initial_weights(engine: Engine, gate: Gate, directory: Path) -> None:
+async def serve_initial_weights(engine: Engine, admission: AdmissionCheck, directory: Path) -> None:
     """Serve the initial weights in the data directory to newcomers: a service of `engine`."""
     # By peer, so that a slow reader delays only itself.
     turns = WeakValueDictionary[bytes, trio.Lock]()
@@ -60,7 +60,7 @@ async def serve_initial_weights(engine: Engine, gate: Gate, directory: Path) -> 
         peer = peer_from_text(str(connection.muxed_conn.peer_id))
         with trio.fail_after(ANSWER_S_MAX):
             hello = await read_hello(FrameReader(stream))
-        if (reply := gate.verify(peer, hello.gate)) is None:
+        if (reply := admission.verify(peer, hello.credentials)) is None:
             return
         with engine.connections.hold(connection):
             async with turns.setdefault(peer, trio.Lock()):
@@ -70,7 +70,7 @@ async def serve_initial_weights(engine: Engine, gate: Gate, directory: Path) -> 
                     else INITIAL_WEIGHTS_FILE
                 )
                 digest, size = await trio.to_thread.run_sync(_describe, path)
-                await stream.write(ACCEPTED + Hello(digest, size, reply).encode())
+                await stream.write(ACCEPTED + LinkHello(digest, size, reply).encode())
                 if size and digest != hello.instance:
                     async with await trio.open_file(path, "rb") as file:
                         while piece := await file.read(PIECE_BYTES):
@@ -79,18 +79,18 @@ async def serve_initial_weights(engine: Engine, gate: Gate, directory: Path) -> 
                                 await stream.write(piece)
                                 meter.counter.up.refund(len(piece))  # the socket has counted them
 
-    engine.host.serve(side_protocol(gate.tag, "first"), answer)
+    engine.host.serve(side_protocol(admission.tag, "first"), answer)
 
 
 async def fetch_initial_weights(
-    identity: ProbeIdentity, addresses: Sequence[str], directory: Path
+    identity: DialIdentity, addresses: Sequence[str], directory: Path
 ) -> bool:
     """Put the swarm's initial weights into the data directory, if a member at `addresses` answers.
 
     Return True if they were fetched, since they differ from this node's own.
     """
     fetched: list[bool] = []
-    await probe(
+    await diagnose_dials(
         replace(
             identity, instead_of_link=partial(_fetch, identity, directory, trio.Lock(), fetched)
         ),
@@ -100,21 +100,23 @@ async def fetch_initial_weights(
 
 
 async def _fetch(
-    identity: ProbeIdentity,
+    identity: DialIdentity,
     directory: Path,
     turn: trio.Lock,
     fetched: list[bool],
     connection: SwarmConn,
 ) -> bool:
     peer = peer_from_text(str(connection.muxed_conn.peer_id))
-    gate = identity.gate
+    admission = identity.admission
     async with turn:  # several addresses may answer
         with trio.fail_after(PIECE_S_MAX):
             own, _ = await trio.to_thread.run_sync(_describe, directory / INITIAL_WEIGHTS_FILE)
-            stream = await open_stream(connection, side_protocol(gate.tag, "first"), ANSWER_S_MAX)
+            stream = await open_stream(
+                connection, side_protocol(admission.tag, "first"), ANSWER_S_MAX
+            )
             reader = FrameReader(stream)
             theirs = await request_link(
-                stream, reader, Hello(own, 0, gate.credentials(peer)), gate, peer
+                stream, reader, LinkHello(own, 0, admission.credentials(peer)), admission, peer
             )
         if not 0 < theirs.number <= identity.bounds.model_bytes_max:
             return True
@@ -129,7 +131,7 @@ async def _fetch(
         return True
 
 
-def _pieces(reader: FrameReader, announced: Hello) -> Iterator[bytes]:
+def _pieces(reader: FrameReader, announced: LinkHello) -> Iterator[bytes]:
     """Yield the announced file, in the thread that writes it.
 
     Raises ValueError at the end if it is another file.

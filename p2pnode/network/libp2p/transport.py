@@ -23,30 +23,25 @@ from multiaddr.exceptions import Error as MultiaddrError
 from p2pnode.config.multiaddr import network_ips
 from p2pnode.config.units import Rates
 from p2pnode.errors import ConfigError
-from p2pnode.network.libp2p.host.host import yamux_of
-from p2pnode.network.libp2p.host.listener import ByteMeter
+from p2pnode.network.addresses import LISTEN_EXAMPLE
+from p2pnode.network.admission import AdmissionCheck, OpenAdmission
+from p2pnode.network.libp2p.host.host import get_yamux
+from p2pnode.network.libp2p.host.shaping import ByteMeter
 from p2pnode.network.libp2p.host.trio_thread import BridgeClosed, Mailbox, TrioThread
 from p2pnode.network.libp2p.initial_weights import serve_initial_weights
-from p2pnode.network.libp2p.links.dialer import Event
 from p2pnode.network.libp2p.links.engine import Engine
-from p2pnode.network.libp2p.links.link import Link
-from p2pnode.network.libp2p.services.autonat import AutoNat, HolePuncher
-from p2pnode.network.libp2p.services.dht import Dht
-from p2pnode.network.libp2p.services.relay import RelayClient, RelayServer
+from p2pnode.network.libp2p.links.link import PeerLink
+from p2pnode.network.libp2p.links.state import EngineEvent
+from p2pnode.network.libp2p.services.autonat import AutoNat
+from p2pnode.network.libp2p.services.dht_client import DhtClient
+from p2pnode.network.libp2p.services.hole_punching import HolePuncher
+from p2pnode.network.libp2p.services.relay_client import RelayClient
+from p2pnode.network.libp2p.services.relay_server import RelayServer
 from p2pnode.network.libp2p.services.upnp import PortMapping
-from p2pnode.network.transport import (
-    EXAMPLE,
-    ByteQuota,
-    Flow,
-    Gate,
-    OnEvent,
-    OpenGate,
-    Traffic,
-    Transport,
-    TransportLimits,
-    check_frame,
-    provide_files,
-)
+from p2pnode.network.limits import TransportLimits, check_frame
+from p2pnode.network.open_files import raise_file_limit
+from p2pnode.network.traffic import DataCap, Flow, Traffic
+from p2pnode.network.transport import OnEvent, Transport
 from p2pnode.protocols.api.events import Frame, PeerDown, PeerUp, Reachable
 from p2pnode.protocols.wire.identity import Identity, PeerId, peer_from_text, peer_text
 
@@ -68,7 +63,7 @@ class Reachability:
     """Ways for peers outside the local network to reach this node.
 
     `announce`: multiaddrs to tell others instead of those we listen on, for example behind NAT.
-    `via`: public helpers, multiaddrs with /p2p/. `relay`: be such a helper, for any peer. `upnp`:
+    `via`: public relays, multiaddrs with /p2p/. `relay`: be such a relay, for any peer. `upnp`:
     ask the router to map a port.
     """
 
@@ -81,7 +76,7 @@ class Reachability:
 class Libp2pTransport(Transport):
     """Links over libp2p.
 
-    `identity_seed`: the 32 bytes of the Ed25519 key; `gate` None: every peer may have a link.
+    `identity_seed`: the 32 bytes of the Ed25519 key; `admission` None: every peer may have a link.
 
     `listen`: /ip4/…/tcp/… or /ip6/…/tcp/…, port 0 for any free one. `directory`: the data
     directory, with the initial weights for newcomers.
@@ -94,7 +89,7 @@ class Libp2pTransport(Transport):
         reachability: Reachability | None = None,
         *,
         limits: TransportLimits | None = None,
-        gate: Gate | None = None,
+        admission: AdmissionCheck | None = None,
         rates: Rates | None = None,
         directory: Path | None = None,
     ) -> None:
@@ -113,26 +108,26 @@ class Libp2pTransport(Transport):
         self._engine = Engine(
             identity_seed,
             self._limits,
-            gate or OpenGate(),
+            admission or OpenAdmission(),
             ByteMeter(rates),
             emit,
             self._calls.post,
         )
         self._add_services(reachability, rates)
-        if directory is not None and gate is not None and gate.tag:
+        if directory is not None and admission is not None and admission.tag:
             self._engine.services.append(
-                partial(serve_initial_weights, self._engine, gate, directory)
+                partial(serve_initial_weights, self._engine, admission, directory)
             )
         self._mapping: PortMapping | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._engine_task: asyncio.Task[None] | None = None
         self._addresses: tuple[str, ...] = ()
-        self._links: dict[PeerId, Link] = {}
+        self._links: dict[PeerId, PeerLink] = {}
 
     async def start(self, on_event: OnEvent) -> None:
         if self._loop is not None:
             raise ConfigError("this transport was started before: make a new one")
-        provide_files(self._limits)
+        raise_file_limit(self._limits)
         self._loop = asyncio.get_running_loop()
         self._on_event = on_event
         try:
@@ -165,7 +160,7 @@ class Libp2pTransport(Transport):
         if self._via:
             with contextlib.suppress(TimeoutError, BridgeClosed):
                 async with asyncio.timeout(FIRST_RELAY_S_MAX):
-                    await self._thread.call(self._nat.helpers_tried.wait)
+                    await self._thread.call(self._nat.relays_tried.wait)
 
     def _add_services(self, reachability: Reachability, rates: Rates) -> None:
         """Add the services that run beside the links: relay client and server, AutoNAT, hole
@@ -173,12 +168,12 @@ class Libp2pTransport(Transport):
         """
         engine = self._engine
         serves = reachability.relay
-        self._via = tuple(map(_helper_address, reachability.via))
+        self._via = tuple(map(_relay_address, reachability.via))
         relays = RelayClient(engine)
         engine.dial_circuit = relays.dial_circuit
         self._nat = AutoNat(engine, relays, self._direct_addresses, self._via, serves)
         self._hole_puncher = HolePuncher(engine, relays, self._nat.reachable)
-        self._dht = Dht(engine, self._via, lambda: self.addresses, serves=serves)
+        self._dht = DhtClient(engine, self._via, lambda: self.addresses, serves=serves)
         self._relay = RelayServer(engine, lambda: self.addresses, rates) if serves else None
         engine.services += [relays.run, self._nat.run, self._hole_puncher.run, self._dht.run]
         if self._relay is not None:
@@ -228,9 +223,9 @@ class Libp2pTransport(Transport):
         return tuple(f"{address}/p2p/{peer_text(self.peer)}" for address in addresses)
 
     async def meet(self, rendezvous: bytes) -> tuple[str, ...]:
-        """Announce us at the public helpers, and return the others' addresses.
+        """Announce us at the public relays, and return the others' addresses.
 
-        Raises OSError when no helper answers.
+        Raises OSError when no relay answers.
         """
         return await self._thread.call(self._dht.meet, rendezvous)
 
@@ -242,7 +237,7 @@ class Libp2pTransport(Transport):
         if self._bulk_room_callback is not None and peer in self._links:
             self._bulk_room_callback(peer)
 
-    def _on_trio_event(self, item: Event) -> None:
+    def _on_trio_event(self, item: EngineEvent) -> None:
         """Handle an event from the trio side, in the loop's thread."""
         match item.event:
             case PeerUp(peer):
@@ -321,7 +316,7 @@ class Libp2pTransport(Transport):
 
     def round_trips(self) -> dict[PeerId, float]:
         found = (
-            (peer, yamux_of(link.connection).round_trip_s()) for peer, link in self._links.items()
+            (peer, get_yamux(link.connection).round_trip_s()) for peer, link in self._links.items()
         )
         return {peer: seconds for peer, seconds in found if seconds is not None}
 
@@ -329,11 +324,11 @@ class Libp2pTransport(Transport):
     def total(self) -> Traffic:
         return self._engine.meter.counter.total(self.traffic().values())
 
-    def set_quota(self, quota: ByteQuota, changed: Callable[[Flow], None]) -> None:
+    def set_data_cap(self, cap: DataCap, changed: Callable[[Flow], None]) -> None:
         if self._loop is None:
             return
         self._calls.post(
-            self._engine.set_quota, quota, lambda flow: self._events.post(changed, flow)
+            self._engine.set_data_cap, cap, lambda flow: self._events.post(changed, flow)
         )
 
 
@@ -352,10 +347,10 @@ def _listen_address(text: str) -> Multiaddr:
         address = Multiaddr(text)
         names = [protocol.name for protocol in address.protocols()]
     except (MultiaddrError, ValueError) as error:
-        raise ConfigError(f"'{text}' is not a multiaddr ({error}): give {EXAMPLE}") from None
+        raise ConfigError(f"'{text}' is not a multiaddr ({error}): give {LISTEN_EXAMPLE}") from None
     if names not in (["ip4", "tcp"], ["ip6", "tcp"]):
         raise ConfigError(
-            f"'{text}' can't be listened on, only TCP over an IP address can: give {EXAMPLE}"
+            f"'{text}' can't be listened on, only TCP over an IP address can: give {LISTEN_EXAMPLE}"
         )
     return address
 
@@ -371,17 +366,17 @@ def _announce_address(text: str, ourselves: PeerId) -> str:
         return str(Multiaddr(where if mark else text))
     except (MultiaddrError, ValueError) as error:
         raise ConfigError(
-            f"'{text}' is not a multiaddr to announce ({error}): give {EXAMPLE}"
+            f"'{text}' is not a multiaddr to announce ({error}): give {LISTEN_EXAMPLE}"
         ) from None
 
 
-def _helper_address(text: str) -> str:
+def _relay_address(text: str) -> str:
     where, mark, named = text.rpartition("/p2p/")
     try:
         peer_from_text(named)
         return f"{Multiaddr(where)}{mark}{named}"
     except (MultiaddrError, ValueError) as error:
         raise ConfigError(
-            f"via has '{text}', which is no address of a helper ({error}): paste the one that it "
+            f"via has '{text}', which is no address of a relay ({error}): paste the one that it "
             "prints"
         ) from None

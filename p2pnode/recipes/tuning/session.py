@@ -40,7 +40,7 @@ from p2pnode.loop.notices import notify
 from p2pnode.loop.swarm import Swarm
 from p2pnode.monitoring.client import ask
 from p2pnode.monitoring.doctor.examination import credentials, read_targets
-from p2pnode.network.access import keyring
+from p2pnode.network.access import key_file
 from p2pnode.recipes.tuning.examples import Example
 from p2pnode.storage.directory import (
     INITIAL_WEIGHTS_FILE,
@@ -115,10 +115,10 @@ def fetch_choice(invitation: str, directory: Path) -> Choice:
 
     Raises ConfigError.
     """
+    from p2pnode.network.libp2p.diagnostic_dial import DialIdentity
     from p2pnode.network.libp2p.initial_weights import fetch_initial_weights
-    from p2pnode.network.libp2p.probe import ProbeIdentity
 
-    if (ring := keyring.load(directory)) and ring.swarm_id != decode(invitation).swarm_id:
+    if (ring := key_file.load(directory)) and ring.swarm_id != decode(invitation).swarm_id:
         raise ConfigError(f"{directory.parent} belongs to another swarm; give another --out")
     if ring and (known := choice_in(directory)):
         return known
@@ -127,11 +127,13 @@ def fetch_choice(invitation: str, directory: Path) -> Choice:
         raise ConfigError(f"{wrong.text}; {wrong.next}")
     prepare_directory(directory)
     load_seed(directory)
-    seed, gate, _ = credentials(directory, Config(data_dir=directory), None, targets)
+    seed, admission, _ = credentials(directory, Config(data_dir=directory), None, targets)
     (directory / SWARM_WEIGHTS_FILE).unlink(missing_ok=True)  # of another swarm
     while True:
         asyncio.run(
-            fetch_initial_weights(ProbeIdentity(seed, b"", gate=gate), targets.addresses, directory)
+            fetch_initial_weights(
+                DialIdentity(seed, b"", admission=admission), targets.addresses, directory
+            )
         )
         if (directory / SWARM_WEIGHTS_FILE).exists():
             break

@@ -15,10 +15,10 @@ from torch import nn
 import p2pnode
 from p2pnode.config.invitation import decode
 from p2pnode.monitoring.client import ask
-from p2pnode.network.access.gate import Access
 from p2pnode.network.access.keyring import Keyring
+from p2pnode.network.access.policy import Access
+from p2pnode.network.libp2p.diagnostic_dial import DialIdentity
 from p2pnode.network.libp2p.initial_weights import fetch_initial_weights
-from p2pnode.network.libp2p.probe import ProbeIdentity
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.identity import Identity
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, SWARM_WEIGHTS_FILE
@@ -76,13 +76,15 @@ def test_a_daemon_takes_over_a_loops_initial_weights_and_a_stranger_gets_none(
     with p2pnode.join(model, data_dir=tmp_path / "a", config=ALONE) as creator:
         forged = replace(decode(creator.invite()), secret=bytes(16))
         seed = os.urandom(32)
-        gate = Access(
+        admission = Access(
             Identity(seed),
             Keyring(forged.swarm, forged.swarm_id, (), forged),
             Roster(forged.swarm_id),
         )
         assert not asyncio.run(
-            fetch_initial_weights(ProbeIdentity(seed, b"", gate=gate), forged.join, tmp_path)
+            fetch_initial_weights(
+                DialIdentity(seed, b"", admission=admission), forged.join, tmp_path
+            )
         )
         assert not (tmp_path / SWARM_WEIGHTS_FILE).exists()
         words = [

@@ -15,7 +15,7 @@ from dataclasses import replace
 import pytest
 
 from p2pnode.errors import ConfigError
-from p2pnode.network.transport import TransportLimits
+from p2pnode.network.limits import TransportLimits
 from p2pnode.protocols.api.events import DialFailed, Frame, PeerDown, PeerUp
 from p2pnode.protocols.wire.identity import peer_text
 from tests.support.transports import Libp2pWorld, MemoryWorld, Node, World, seed

@@ -9,7 +9,8 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from p2pnode.network.transport import BANNED, GATE_BYTES_MAX, NOT_LET_IN
+from p2pnode.network.admission import CREDENTIALS_BYTES_MAX
+from p2pnode.network.reasons import LinkFailure
 from p2pnode.protocols.api.events import DialFailed, Frame, PeerDown, PeerUp
 from p2pnode.protocols.wire.identity import PeerId
 from tests.support.transports import Libp2pWorld, MemoryWorld, Node, World
@@ -57,8 +58,8 @@ async def world(request: pytest.FixtureRequest) -> AsyncIterator[World]:
 
 async def meet(world: World, ours: Guard, theirs: Guard) -> tuple[Node, Node]:
     """Let a node with gate `ours` dial one with `theirs`."""
-    one = await world.node(1, gate=ours)
-    two = await world.node(2, gate=theirs)
+    one = await world.node(1, admission=ours)
+    two = await world.node(2, admission=theirs)
     one.transport.dial(two.peer, two.transport.addresses)
     return one, two
 
@@ -77,7 +78,7 @@ async def refused(one: Node, two: Node) -> str:
 async def test_what_is_said_at_the_gate_arrives_whole_and_names_the_right_peers(
     world: World,
 ) -> None:
-    every_byte = bytes(range(256)) * (GATE_BYTES_MAX // 256)
+    every_byte = bytes(range(256)) * (CREDENTIALS_BYTES_MAX // 256)
     ours = Guard(knocks=every_byte)
     theirs = Guard(answers=every_byte[::-1])
     one, two = await meet(world, ours, theirs)
@@ -103,7 +104,7 @@ async def test_whom_the_gate_lets_not_in_gets_no_link_and_no_word(
     theirs = Guard(answers=None)
     with caplog.at_level(logging.WARNING):
         one, two = await meet(world, Guard(), theirs)
-        assert await refused(one, two) == NOT_LET_IN
+        assert await refused(one, two) == LinkFailure.NOT_ADMITTED
     assert theirs.of("verify") == [(one.peer, b"let me in")]
     theirs.answers = b"changed my mind"
     await world.link(one, two)
@@ -149,7 +150,7 @@ async def test_whom_we_shut_out_we_don_t_dial(world: World) -> None:
     ours = Guard(welcomes=False)
     theirs = Guard()
     one, two = await meet(world, ours, theirs)
-    assert await refused(one, two) == BANNED
+    assert await refused(one, two) == LinkFailure.BANNED
     assert ours.of("credentials") == []
     assert theirs.asked == [], "nobody was dialed"
 
@@ -157,7 +158,7 @@ async def test_whom_we_shut_out_we_don_t_dial(world: World) -> None:
 async def test_who_is_shut_out_is_not_heard(world: World) -> None:
     theirs = Guard(welcomes=False)
     one, two = await meet(world, Guard(), theirs)
-    assert await refused(one, two) == NOT_LET_IN
+    assert await refused(one, two) == LinkFailure.NOT_ADMITTED
     assert theirs.of("verify") == [], "what it says isn't even looked at"
     assert theirs.of("allows")[0][0] == one.peer
 
@@ -165,7 +166,7 @@ async def test_who_is_shut_out_is_not_heard(world: World) -> None:
 async def test_more_than_fits_through_the_gate_harms_nobody(
     world: World, caplog: pytest.LogCaptureFixture
 ) -> None:
-    ours = Guard(knocks=bytes(GATE_BYTES_MAX + 1))
+    ours = Guard(knocks=bytes(CREDENTIALS_BYTES_MAX + 1))
     theirs = Guard()
     with caplog.at_level(logging.CRITICAL):
         one, two = await meet(world, ours, theirs)
@@ -179,7 +180,7 @@ async def test_an_answer_that_doesn_t_fit_harms_nobody(
     world: World, caplog: pytest.LogCaptureFixture
 ) -> None:
     ours = Guard()
-    theirs = Guard(answers=bytes(GATE_BYTES_MAX + 1))
+    theirs = Guard(answers=bytes(CREDENTIALS_BYTES_MAX + 1))
     with caplog.at_level(logging.CRITICAL):
         one, two = await meet(world, ours, theirs)
         assert await refused(one, two)
@@ -190,8 +191,8 @@ async def test_an_answer_that_doesn_t_fit_harms_nobody(
 
 async def test_both_sides_dial_at_once_through_gates(world: World) -> None:
     gates = Guard(tag="0123456789abcdef"), Guard(tag="0123456789abcdef")
-    one = await world.node(1, gate=gates[0])
-    two = await world.node(2, gate=gates[1])
+    one = await world.node(1, admission=gates[0])
+    two = await world.node(2, admission=gates[1])
     one.transport.dial(two.peer, two.transport.addresses)
     two.transport.dial(one.peer, one.transport.addresses)
     await one.until(lambda: one.transport.send(two.peer, b"1"))

@@ -11,23 +11,15 @@ from hypothesis import strategies as st
 
 from p2pnode.config.units import RATE_MIN, Rates, patience_s
 from p2pnode.errors import ConfigError
-from p2pnode.network.transport import (
-    BURST_S,
-    PIECE_S,
-    ByteQuota,
-    Flow,
-    Pacer,
-    TrafficCounter,
-    piece_bytes,
-    window_bytes,
-)
+from p2pnode.network.rate_limit import BURST_S, PIECE_S, RateLimiter, piece_bytes, window_bytes
+from p2pnode.network.traffic import DataCap, Flow, TrafficCounter
 
 WINDOW_S = 10.0
 OVERHEAD_BYTES = 30  # of a piece on the wire: 12 of Yamux, 2 and 16 of Noise
 
 
 def crossings(
-    pacer: Pacer,
+    pacer: RateLimiter,
     links: int,
     seconds: float,
     rng: random.Random,
@@ -76,7 +68,7 @@ def most_in_a_window(made: list[tuple[float, int, int]], since: float) -> int:
 @pytest.mark.parametrize("rate", [RATE_MIN, 20_000, 1_000_000, 50_000_000])
 @pytest.mark.parametrize("links", [1, 4, 32])
 def test_the_rate_is_held_in_any_ten_seconds_and_used(rate: int, links: int) -> None:
-    made = crossings(Pacer(rate), links, 25.0, random.Random(1))
+    made = crossings(RateLimiter(rate), links, 25.0, random.Random(1))
     assert most_in_a_window(made, 1.0) <= 1.03 * rate * WINDOW_S
     assert sum(size for now, _, size in made if now <= 20) >= 0.98 * rate * 20
 
@@ -86,7 +78,9 @@ def test_the_rate_is_held_in_any_ten_seconds_and_used(rate: int, links: int) -> 
 def test_a_process_that_stood_still_loses_no_more_than_that_and_makes_up_for_no_more_than_a_burst(
     links: int, stall_s: float
 ) -> None:
-    made = crossings(Pacer(200_000), links, 25.0, random.Random(1), stall=(7.0, 7.0 + stall_s))
+    made = crossings(
+        RateLimiter(200_000), links, 25.0, random.Random(1), stall=(7.0, 7.0 + stall_s)
+    )
     sent = sum(size for now, _, size in made if now <= 20)
     whole = 200_000 * 20
     assert sent >= 0.98 * (whole - 200_000 * max(0.0, stall_s - BURST_S))
@@ -96,20 +90,20 @@ def test_a_process_that_stood_still_loses_no_more_than_that_and_makes_up_for_no_
 
 def test_control_is_never_held_back_and_bulk_pays_for_it() -> None:
     rate = 100_000
-    made = crossings(Pacer(rate), 4, 40.0, random.Random(2), control=0.3 * rate)
+    made = crossings(RateLimiter(rate), 4, 40.0, random.Random(2), control=0.3 * rate)
     assert most_in_a_window(made, 1.0) <= 1.05 * rate * WINDOW_S
     control = sum(size for _, link, size in made if link < 0)
     assert control == pytest.approx(0.3 * rate * 40, rel=0.1)
 
 
 def test_links_take_turns() -> None:
-    made = crossings(Pacer(20_000), 4, 60.0, random.Random(3))
+    made = crossings(RateLimiter(20_000), 4, 60.0, random.Random(3))
     shares = [sum(size for _, link, size in made if link == mine) for mine in range(4)]
     assert max(shares) - min(shares) <= 2 * (piece_bytes(20_000, 65_000) + OVERHEAD_BYTES)
 
 
 def test_an_idle_time_saves_up_a_tenth_of_a_second_only() -> None:
-    pacer = Pacer(1_000_000)
+    pacer = RateLimiter(1_000_000)
     size = piece_bytes(1_000_000, 65_000)
     burst = 0
     while pacer.book(size, 3_600.0) == 0.0:
@@ -124,8 +118,8 @@ def test_an_idle_time_saves_up_a_tenth_of_a_second_only() -> None:
     )
 )
 def test_what_is_given_back_never_counts(steps: list[tuple[str, int, float]]) -> None:
-    one = Pacer(100_000)
-    two = Pacer(100_000)
+    one = RateLimiter(100_000)
+    two = RateLimiter(100_000)
     now = 0.0
     for kind, size, pause in steps:
         now += pause
@@ -139,7 +133,7 @@ def test_what_is_given_back_never_counts(steps: list[tuple[str, int, float]]) ->
 def test_a_ration_stops_bulk_and_then_everything_and_a_new_one_lets_it_go_on() -> None:
     counter = TrafficCounter(Rates())
     assert not counter.sent(10**9, 0.0)
-    assert not counter.set_quota(ByteQuota(10**9 + 100, 10**9 + 200))
+    assert not counter.set_data_cap(DataCap(10**9 + 100, 10**9 + 200))
     steps = [
         counter.sent(60, 0.0),
         counter.received(39, 0.0),
@@ -149,7 +143,7 @@ def test_a_ration_stops_bulk_and_then_everything_and_a_new_one_lets_it_go_on() -
     ]
     assert steps == [False, False, True, False, True]
     assert counter.flow is Flow.NOTHING
-    assert counter.set_quota(ByteQuota(2 * 10**9, 3 * 10**9))
+    assert counter.set_data_cap(DataCap(2 * 10**9, 3 * 10**9))
     assert counter.flow is Flow.ALL
 
 

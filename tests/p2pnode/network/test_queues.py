@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Callable
 
 import pytest
 
-from p2pnode.network.transport import YAMUX_WINDOW_BYTES, TransportLimits
+from p2pnode.network.limits import YAMUX_WINDOW_BYTES, TransportLimits
 from p2pnode.protocols.api.events import Frame, PeerDown, PeerUp
 from tests.support.transports import Libp2pWorld, MemoryWorld, Node, World
 from tests.support.waiting import COME_S

@@ -11,7 +11,9 @@ from itertools import pairwise
 import pytest
 
 from p2pnode.config.units import Rates
-from p2pnode.network.transport import BURST_S, ByteQuota, Flow, TransportLimits
+from p2pnode.network.limits import TransportLimits
+from p2pnode.network.rate_limit import BURST_S
+from p2pnode.network.traffic import DataCap, Flow
 from p2pnode.protocols.api.events import Frame, PeerDown, PeerUp
 from tests.support.transports import Libp2pWorld, MemoryWorld, Node, World
 from tests.support.waiting import COME_S
@@ -154,11 +156,11 @@ async def test_a_ration_of_nothing_ends_links_and_a_new_one_lets_them_come_back(
     one, two = await world.pair()
     told: asyncio.Queue[Flow] = asyncio.Queue()
     used = sum(wire(one))
-    one.transport.set_quota(ByteQuota(used + 10**9, used + 10**9), told.put_nowait)
+    one.transport.set_data_cap(DataCap(used + 10**9, used + 10**9), told.put_nowait)
     one.transport.send(two.peer, b"talk")
     await two.next(Frame)
     assert told.empty()
-    one.transport.set_quota(ByteQuota(0, 0), told.put_nowait)
+    one.transport.set_data_cap(DataCap(0, 0), told.put_nowait)
     async with asyncio.timeout(COME_S):
         assert await told.get() is Flow.NOTHING
     await one.next(PeerDown)
@@ -168,7 +170,7 @@ async def test_a_ration_of_nothing_ends_links_and_a_new_one_lets_them_come_back(
     await asyncio.sleep(0.5)
     assert sum(wire(one)) - silent < 200
     assert len(one.all(PeerUp)) == 1
-    one.transport.set_quota(ByteQuota(10**9, 10**9), told.put_nowait)
+    one.transport.set_data_cap(DataCap(10**9, 10**9), told.put_nowait)
     async with asyncio.timeout(COME_S):
         assert await told.get() is Flow.ALL
     await world.link(two, one)
@@ -177,7 +179,7 @@ async def test_a_ration_of_nothing_ends_links_and_a_new_one_lets_them_come_back(
 async def test_links_without_bulk_outlive_the_end_of_bulk(world: World) -> None:
     one, two = await world.pair()
     told: asyncio.Queue[Flow] = asyncio.Queue()
-    one.transport.set_quota(ByteQuota(0, 10**9), told.put_nowait)
+    one.transport.set_data_cap(DataCap(0, 10**9), told.put_nowait)
     async with asyncio.timeout(COME_S):
         assert await told.get() is Flow.CONTROL
     assert one.transport.send(two.peer, FRAME, bulk=True)
@@ -185,6 +187,6 @@ async def test_links_without_bulk_outlive_the_end_of_bulk(world: World) -> None:
     assert (await two.next(Frame)).data == b"talk"
     await asyncio.sleep(0.2)
     assert len(two.all(Frame)) == 1, "the model waits"
-    one.transport.set_quota(ByteQuota(10**9, 10**9), told.put_nowait)
+    one.transport.set_data_cap(DataCap(10**9, 10**9), told.put_nowait)
     assert (await two.next(Frame, 2)).data == FRAME
     assert one.all(PeerDown) == []

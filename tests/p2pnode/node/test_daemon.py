@@ -311,8 +311,8 @@ def test_the_control_api(daemon: Callable[..., Daemon], tmp_path: Path) -> None:
         ({"do": "join", "address": "/ip4/1.2.3.4/tcp/1"}, "names no peer"),
         (
             {"do": "dance"},
-            "one of status, peers, stop, export, checkpoint, join, pause, resume, probe, invite, "
-            "allow, ban",
+            "one of status, peers, stop, export, checkpoint, join, pause, resume, diagnose, "
+            "invite, allow, ban",
         ),
     ):
         with pytest.raises(ControlError, match=sentence):

@@ -17,7 +17,9 @@ from hypothesis import strategies as st
 
 from p2pnode.config.config import BUDGET_MIN, Config
 from p2pnode.errors import ConfigError
-from p2pnode.network.transport import NOTHING_LEFT, ByteQuota, Flow, Transport
+from p2pnode.network.reasons import LinkFailure
+from p2pnode.network.traffic import DataCap, Flow
+from p2pnode.network.transport import Transport
 from p2pnode.node import daily_limits as metering_module
 from p2pnode.node.assembly import _warn_if_slow
 from p2pnode.node.daily_limits import BULK_SHARE, DAY_S, NOTE, DailyCount, DataBudget
@@ -134,7 +136,7 @@ def test_rates_and_budgets_of_a_config() -> None:
 
 def test_a_transport_that_counts_nothing_is_refused_with_a_sentence() -> None:
     with pytest.raises(ConfigError, match="leave budget out"):
-        Transport.set_quota(None, ByteQuota(1, 1), lambda flow: None)  # type: ignore[arg-type]
+        Transport.set_data_cap(None, DataCap(1, 1), lambda flow: None)  # type: ignore[arg-type]
 
 
 def test_a_rate_too_slow_for_the_model_is_said_at_the_start(
@@ -218,9 +220,9 @@ async def test_a_budget_is_used_up_and_not_more_and_the_next_day_goes_on(
 
     await until_state(metering, "spent", chatter)
     await one.next(PeerDown, 2)
-    assert one.all(PeerDown)[1].reason == NOTHING_LEFT
+    assert one.all(PeerDown)[1].reason == LinkFailure.DATA_CAP_REACHED
     one.transport.dial(two.peer, two.transport.addresses)
-    assert (await one.next(DialFailed)).reason == NOTHING_LEFT
+    assert (await one.next(DialFailed)).reason == LinkFailure.DATA_CAP_REACHED
     await two.next(PeerDown, 2)
     two.transport.dial(one.peer, one.transport.addresses)
     await two.next(DialFailed)

@@ -226,12 +226,12 @@ async def test_who_stops_a_node_that_is_starting_ends_it(make: Make, tmp_path: P
 
 async def test_a_transport_that_cannot_hold_a_budget_is_stopped(tmp_path: Path) -> None:
     class Uncounted(MemoryTransport):
-        set_quota = Transport.set_quota  # somebody's own, who left that out
+        set_data_cap = Transport.set_data_cap  # somebody's own, who left that out
 
     transport = Uncounted(MemoryNetwork(), bytes(32))
     config = Config(data_dir=tmp_path / "a", open=True, mdns=False, budget="1GB")
     with pytest.raises(ConfigError, match="leave budget out"):
-        await Node(config, make_task, lambda seed, gate: transport).start()
+        await Node(config, make_task, lambda seed, admission: transport).start()
     assert not transport.listening
 
 

@@ -11,7 +11,7 @@ import pytest
 
 from p2pnode.config.config import Config
 from p2pnode.errors import ConfigError
-from p2pnode.network.transport import OpenGate
+from p2pnode.network.admission import OpenAdmission
 from p2pnode.node.assembly import start_transport
 from p2pnode.node.status import best_address
 from p2pnode.node.uploads import SEAT_S, WAITING_MAX, Uploads
@@ -109,7 +109,7 @@ async def test_the_port_of_last_time_comes_back_unless_it_is_taken(
     caplog.set_level("INFO")
 
     async def listen(config: Config) -> tuple[str, ...]:
-        transport = await start_transport(config, store, None, OpenGate(), lambda event: None)
+        transport = await start_transport(config, store, None, OpenAdmission(), lambda event: None)
         addresses = transport.addresses
         await transport.stop()
         return addresses

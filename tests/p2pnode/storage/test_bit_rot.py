@@ -24,8 +24,8 @@ from typing import Any
 import pytest
 
 from p2pnode.errors import ConfigError
-from p2pnode.network.access import keyring
-from p2pnode.network.access.joining import roster_of
+from p2pnode.network.access import key_file
+from p2pnode.network.access.joining import load_roster
 from p2pnode.node.checkpointing import recover, verified
 from p2pnode.protocols.api.saved_state import Partial, packed, unpacked
 from p2pnode.protocols.membership.roster import Roster
@@ -78,7 +78,7 @@ def with_half(store: Store) -> None:
     assert newest is not None
     store._db.execute("PRAGMA wal_autocheckpoint = 40")
     us = Identity(store.seed)
-    ring = keyring.load(store.directory)
+    ring = key_file.load(store.directory)
     assert ring is not None
     for n in range(150):  # so that pages are full of what is read
         peer = PeerId(random.Random(n).randbytes(32))
@@ -117,9 +117,9 @@ def view(directory: Path) -> tuple[View, list[str]]:
     try:
         blobs = Blobs(directory / "blobs", 1 << 30)
         memory = verified(store, blobs, recover(store, blobs, LAPTOP))
-        ring = keyring.load(directory)
+        ring = key_file.load(directory)
         newest = store.checkpoints.newest
-        roster = roster_of(store, ring) if ring else Roster()
+        roster = load_roster(store, ring) if ring else Roster()
         restored = store.ledger.load(SCOPE)
         found = {
             "seed": {store.seed},

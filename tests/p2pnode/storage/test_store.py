@@ -16,7 +16,7 @@ import pytest
 
 from p2pnode.errors import ConfigError, NotRunning
 from p2pnode.monitoring.client import ask
-from p2pnode.network.access.keyring import found
+from p2pnode.network.access.keyring import create_keyring
 from p2pnode.protocols.wire.codec import decode
 from p2pnode.protocols.wire.identity import Identity, PeerId
 from p2pnode.protocols.wire.limits import LAPTOP
@@ -136,7 +136,7 @@ def test_records_of_members_are_bounded_and_none_that_counts_is_forgotten(
     monkeypatch.setattr("p2pnode.storage.store.RECORDS_MAX", 5)
     us = Identity(bytes(32))
     store = Store(directory)
-    ring = found(us, "x")
+    ring = create_keyring(us, "x")
     changes = [admission(us, ring, Identity(bytes([number]) * 32).peer) for number in range(1, 10)]
     records = [change.record.record for change in changes if change.record]
     for change in changes:

@@ -103,9 +103,10 @@ from multiaddr.exceptions import Error as MultiaddrError
 from noise.connection import NoiseConnection
 
 from p2pnode.network.libp2p.host import VERSION
-from p2pnode.network.libp2p.host.listener import HANDSHAKE_TIMEOUT, InboundConnection, SafeTCP
+from p2pnode.network.libp2p.host.inbound import HANDSHAKE_TIMEOUT, InboundConnection
+from p2pnode.network.libp2p.host.tcp import SafeTCP
 from p2pnode.network.libp2p.host.yamux import NoiseSession, SafeYamux
-from p2pnode.network.transport import TransportLimits
+from p2pnode.network.limits import TransportLimits
 
 assert libp2p.__version__ == VERSION, (
     f"p2pnode's corrections fit libp2p {VERSION}, not {libp2p.__version__}: see constraints.txt"
@@ -141,7 +142,7 @@ M = TypeVar("M", bound=Message)
 log = logging.getLogger(__name__)
 
 
-def quieten() -> None:
+def silence_libp2p_logging() -> None:
     """Apply point 10. May be called again."""
     package = logging.getLogger("libp2p")
     if not package.handlers:
@@ -149,7 +150,7 @@ def quieten() -> None:
     vars(swarm_connection)["logging"] = package
 
 
-quieten()
+silence_libp2p_logging()
 
 
 class _Quiet(dict[TProtocol | None, StreamHandlerFn | None]):
@@ -213,7 +214,7 @@ class SafeMultiselectClient(MultiselectClient):
         return await super().select_one_of(protocols, _ShortLines(communicator), negotiate_timeout)
 
 
-def shorten(selector: Any) -> None:
+def bound_negotiation(selector: Any) -> None:
     """Apply point 11 to a host, or to a selector of securities or muxers."""
     selector.multiselect = SafeMultiselect(selector.multiselect.handlers)
     selector.multiselect_client = SafeMultiselectClient()
@@ -226,7 +227,7 @@ class SafeMuxer(MuxerMultistream):
 
     def __init__(self, limits: TransportLimits) -> None:
         super().__init__({TProtocol(YAMUX_ID): Yamux}, whole_seconds(limits.handshake_s_max))
-        shorten(self._selector)
+        bound_negotiation(self._selector)
         self._limits = limits
 
     async def new_conn(self, conn: ISecureConn, peer_id: ID) -> IMuxedConn:
@@ -327,7 +328,7 @@ class SafeSwarm(Swarm):
             # As a dialer does that expected another peer here.
             has_left = isinstance(causes(error)[-1], IncompleteReadError)
             if inbound is not None and not has_left:
-                reason = reason_of(error)
+                reason = root_cause_text(error)
                 inbound.handshake_failed(
                     HANDSHAKE_TIMEOUT if "timeout" in reason else f"bad handshake: {reason}"[:200]
                 )
@@ -343,7 +344,7 @@ def causes(error: BaseException) -> list[BaseException]:
     return [error] if error.__cause__ is None else [error, *causes(error.__cause__)]
 
 
-def reason_of(error: BaseException) -> str:
+def root_cause_text(error: BaseException) -> str:
     """Return the text of the innermost cause."""
     innermost = causes(error)[-1]
     return str(innermost) or type(innermost).__name__
@@ -366,7 +367,7 @@ class SafeHost(BasicHost):
         super().__init__(swarm, disable_identify_address_discovery=True)
         self.swarm = swarm
         self.multiselect.handlers = self._quiet = _Quiet(self.multiselect.handlers)
-        shorten(self)
+        bound_negotiation(self)
         self.set_stream_handler(PING, answer_pings)
 
     def serve(
@@ -431,7 +432,7 @@ def make_host(seed: bytes, tcp: SafeTCP, limits: TransportLimits) -> SafeHost:
     peers.add_key_pair(peer_id, keys)
     noise = SafeNoise(keys, noise_privkey=create_noise_key_pair().private_key)
     upgrader = TransportUpgrader({NOISE_ID: noise}, {}, whole_seconds(limits.handshake_s_max))
-    shorten(upgrader.security_multistream._selector)
+    bound_negotiation(upgrader.security_multistream._selector)
     upgrader.muxer_multistream = SafeMuxer(limits)
     config = ConnectionConfig(
         max_connections=limits.connections_max,
@@ -498,7 +499,7 @@ async def write_message(stream: INetStream, message: Message) -> None:
     await stream.write(encode_varint_prefixed(message.SerializeToString()))
 
 
-async def ask(
+async def request_response(
     connection: SwarmConn,
     protocol: TProtocol,
     question: Message | None,
@@ -523,7 +524,7 @@ async def disconnect(connection: SwarmConn) -> None:
     """Close a connection, by force if the peer delays that by `CLOSE_S_MAX`, and have the host
     forget it.
     """
-    muxed = yamux_of(connection)
+    muxed = get_yamux(connection)
     with trio.CancelScope(shield=True):
         with trio.move_on_after(CLOSE_S_MAX):
             await connection.close()
@@ -565,13 +566,13 @@ class Circuit(RawConnection):
         await self.stream.reset()  # type: ignore[attr-defined]  # it is a NetStream
 
 
-def circuit_of(connection: INetConn) -> str:
+def circuit_address(connection: INetConn) -> str:
     """Return the relayed address that `connection` uses, or '' when it is direct."""
-    raw = yamux_of(connection).session.raw
+    raw = get_yamux(connection).session.raw
     return raw.address if isinstance(raw, Circuit) else ""
 
 
-def yamux_of(connection: INetConn) -> SafeYamux:
+def get_yamux(connection: INetConn) -> SafeYamux:
     """Return the muxer of a connection of our hosts, which have no other."""
     muxed = connection.muxed_conn
     assert isinstance(muxed, SafeYamux)

@@ -50,8 +50,9 @@ from libp2p.stream_muxer.yamux.yamux import (
 )
 
 from p2pnode.network.fault_log import peer_fault
-from p2pnode.network.libp2p.host.listener import multiaddr_text
-from p2pnode.network.transport import PIECE_S, YAMUX_WINDOW_BYTES, TransportLimits
+from p2pnode.network.libp2p.host.inbound import multiaddr_text
+from p2pnode.network.limits import YAMUX_WINDOW_BYTES, TransportLimits
+from p2pnode.network.rate_limit import PIECE_S
 from p2pnode.protocols.api.token_buckets import TokenBucket
 
 FRAME_BYTES = 65_507  # with Yamux's header it fills one Noise message exactly; any window is larger

@@ -40,6 +40,9 @@ from multiaddr import Multiaddr
 
 from p2pnode.config.addresses import CIRCUIT
 from p2pnode.errors import ConfigError
+from p2pnode.network.addresses import explain_bind_error
+from p2pnode.network.admission import AdmissionCheck
+from p2pnode.network.dial_plan import address_timeouts, plan_dial, reason_not_to_dial
 from p2pnode.network.libp2p.host.host import (
     FAULTS,
     SafeHost,
@@ -48,45 +51,29 @@ from p2pnode.network.libp2p.host.host import (
     open_stream,
     running,
 )
-from p2pnode.network.libp2p.host.listener import ByteMeter, SafeTCP
-from p2pnode.network.libp2p.links.dialer import (
+from p2pnode.network.libp2p.host.shaping import ByteMeter
+from p2pnode.network.libp2p.host.tcp import SafeTCP
+from p2pnode.network.libp2p.links.connections import IdleConnections, log_fault, remote_address
+from p2pnode.network.libp2p.links.dial_errors import describe_dial_error
+from p2pnode.network.libp2p.links.dialer import AddressBackoff, CircuitDialer, happy_eyeballs
+from p2pnode.network.libp2p.links.handshake import (
     ACCEPTED,
     IN_USE,
     INSTANCE_BYTES,
     REFUSED,
-    AddressBackoff,
     BadHello,
-    CircuitDialer,
-    Dialing,
-    Event,
-    Hello,
-    IdleConnections,
-    InboundStreams,
+    LinkHello,
     answer_echo,
-    explain,
-    happy_eyeballs,
-    log_fault,
-    protocols,
+    link_protocols,
     read_hello,
-    remote_address,
     request_link,
     side_protocol,
 )
-from p2pnode.network.libp2p.links.link import FrameReader, Link, ReceiveQueue, WakeSoon
-from p2pnode.network.transport import (
-    ALREADY_DIALING,
-    BACKING_OFF,
-    NO_ANSWER,
-    NOTHING_LEFT,
-    ByteQuota,
-    Flow,
-    Gate,
-    TransportLimits,
-    address_timeouts,
-    explain_bind_error,
-    plan_dial,
-    why_no_dial,
-)
+from p2pnode.network.libp2p.links.link import FrameReader, PeerLink, ReceiveQueue, WakeSoon
+from p2pnode.network.libp2p.links.state import EngineEvent, InboundStreams, PendingDial
+from p2pnode.network.limits import TransportLimits
+from p2pnode.network.reasons import LinkFailure
+from p2pnode.network.traffic import DataCap, Flow
 from p2pnode.protocols.api.events import DialFailed, Frame, IdentityShared, PeerDown, PeerUp
 from p2pnode.protocols.wire.identity import Identity, PeerId, peer_from_text, peer_text
 
@@ -107,9 +94,9 @@ class Engine:
         self,
         seed: bytes,
         limits: TransportLimits,
-        gate: Gate,
+        admission: AdmissionCheck,
         meter: ByteMeter,
-        emit: Callable[[Event], None],
+        emit: Callable[[EngineEvent], None],
         wake_soon: WakeSoon,
     ) -> None:
         self.peer = Identity(seed).peer
@@ -119,18 +106,18 @@ class Engine:
         self.services: list[Service] = []  # set this and the next before `serve`
         self.dial_circuit: CircuitDialer
         self.host: SafeHost  # that runs now
-        self._gate = gate
-        self._control, self._bulk = protocols(gate.tag)
+        self._admission = admission
+        self._control, self._bulk = link_protocols(admission.tag)
         self._seed = seed
         self._limits = limits
         self.emit = emit
-        self._new_link = functools.partial(Link, limits, meter, wake_soon, self._on_frame)
+        self._new_link = functools.partial(PeerLink, limits, meter, wake_soon, self._on_frame)
         self._nursery: trio.Nursery
         self._stopping = trio.Event()
         self.listen_addresses: list[Multiaddr] = []
         self.listening = trio.Event()
-        self._links: dict[PeerId, Link] = {}
-        self._dials: dict[PeerId, Dialing] = {}
+        self._links: dict[PeerId, PeerLink] = {}
+        self._dials: dict[PeerId, PendingDial] = {}
         self._backoff = AddressBackoff(limits)
         # That dial: several may belong to one dial.
         self._sockets = trio.CapacityLimiter(limits.dials_max)
@@ -171,8 +158,8 @@ class Engine:
         """
         host = make_host(self._seed, self.tcp, self._limits)
         for protocol, handler in ((self._control, self._on_control), (self._bulk, self._on_bulk)):
-            host.serve(protocol, handler, listed=not self._gate.tag)
-        host.serve(side_protocol(self._gate.tag, "echo"), answer_echo)
+            host.serve(protocol, handler, listed=not self._admission.tag)
+        host.serve(side_protocol(self._admission.tag, "echo"), answer_echo)
         self.connections.begin(host, self._nursery)
         self.host = host
         self.tcp.listen_error = None
@@ -220,51 +207,53 @@ class Engine:
     def dial(self, peer: PeerId | None, addresses: tuple[str, ...]) -> None:
         """Begin a dial, as `Transport.dial` says."""
         plan = plan_dial(peer, addresses, self._limits)
-        reason = why_no_dial(plan, self._limits, self._gate, self.peer, self._links, self._dials)
+        reason = reason_not_to_dial(
+            plan, self._limits, self._admission, self.peer, self._links, self._dials
+        )
         if self.meter.exhausted and plan.peer is not None:
-            reason = NOTHING_LEFT
+            reason = LinkFailure.DATA_CAP_REACHED
         if reason or plan.peer is None:
-            self.emit(Event(DialFailed(plan.peer, addresses, reason)))
+            self.emit(EngineEvent(DialFailed(plan.peer, addresses, reason)))
             return
         self._nursery.start_soon(
             self._dial, plan.peer, plan.addresses, addresses, self._begin(plan.peer)
         )
 
     async def _dial(
-        self, peer: PeerId, usable: tuple[str, ...], given: tuple[str, ...], dialing: Dialing
+        self, peer: PeerId, usable: tuple[str, ...], given: tuple[str, ...], dialing: PendingDial
     ) -> None:
-        reason = NO_ANSWER
+        reason: str = LinkFailure.TIMEOUT
         with self._until_done(peer, dialing):
             timeouts = self._backoff.ready(address_timeouts(usable, self._limits))
             attempt = functools.partial(self._attempt, peer, dialing)
             reason = (
                 await happy_eyeballs(attempt, timeouts, self._limits.dial_stagger_s)
                 if timeouts
-                else BACKING_OFF
+                else LinkFailure.BACKING_OFF
             )
         if reason and not dialing.superseded:
-            self.emit(Event(DialFailed(peer, given, reason)))
+            self.emit(EngineEvent(DialFailed(peer, given, reason)))
 
     async def upgrade_link(self, peer: PeerId, address: str, connection: SwarmConn) -> str:
         """Replace the relayed link to `peer` by one over `connection`, which we opened.
 
         Returns '', or why this failed.
         """
-        if peer in self._dials or self._stopping.is_set() or not self._gate.allows(peer):
+        if peer in self._dials or self._stopping.is_set() or not self._admission.allows(peer):
             self.connections.close_soon(connection)
-            return ALREADY_DIALING
+            return LinkFailure.ALREADY_DIALING
         dialing = self._begin(peer)
         with self._until_done(peer, dialing):
             return await self._attempt(peer, dialing, address, 0, connection)
-        return NO_ANSWER
+        return LinkFailure.TIMEOUT
 
-    def _begin(self, peer: PeerId) -> Dialing:
+    def _begin(self, peer: PeerId) -> PendingDial:
         self._last_dial_number += 1
-        dialing = self._dials[peer] = Dialing(self._last_dial_number)
+        dialing = self._dials[peer] = PendingDial(self._last_dial_number)
         return dialing
 
     @contextmanager
-    def _until_done(self, peer: PeerId, dialing: Dialing) -> Iterator[None]:
+    def _until_done(self, peer: PeerId, dialing: PendingDial) -> Iterator[None]:
         """Run the work of a dial in this block, which is left early after `dial_s_max`, or when the
         dial is superseded.
         """
@@ -296,7 +285,7 @@ class Engine:
     async def _attempt(
         self,
         peer: PeerId,
-        dialing: Dialing,
+        dialing: PendingDial,
         address: str,
         seconds: float,
         connection: SwarmConn | None = None,
@@ -305,7 +294,7 @@ class Engine:
 
         Returns '' when there is a link, else why there is none.
         """
-        reason = NO_ANSWER
+        reason: str = LinkFailure.TIMEOUT
         try:
             if connection is None:
                 connection = await self._connect(ID.from_base58(peer_text(peer)), address, seconds)
@@ -315,7 +304,7 @@ class Engine:
                 await self._shake_hands(connection, peer, address, dialing)
             reason = ""
         except FAULTS as error:
-            reason = explain(error, peer_text(self.peer))
+            reason = describe_dial_error(error, peer_text(self.peer))
         except Exception:
             log.exception("a dial failed")
             reason = "internal error"
@@ -325,19 +314,19 @@ class Engine:
         return reason
 
     async def _shake_hands(
-        self, connection: SwarmConn, peer: PeerId, address: str, dialing: Dialing
+        self, connection: SwarmConn, peer: PeerId, address: str, dialing: PendingDial
     ) -> None:
         control = await open_stream(connection, self._control, self._limits.link_setup_s_max)
         bulk = await open_stream(connection, self._bulk, self._limits.link_setup_s_max)
         dialing.hello_sent = True
         reader = FrameReader(control)
-        hello = Hello(
+        hello = LinkHello(
             self._instance,
             dialing.number,
-            self._gate.credentials(peer),
+            self._admission.credentials(peer),
             *self.meter.announced_rates,
         )
-        remote = await request_link(control, reader, hello, self._gate, peer)
+        remote = await request_link(control, reader, hello, self._admission, peer)
         address = f"{address}/p2p/{peer_text(peer)}"
         link = self._new_link(peer, address, reader, bulk)
         while (relayed := self._links.get(peer)) is not None:  # this dial is an upgrade
@@ -367,7 +356,7 @@ class Engine:
         except (BadHello, trio.TooSlowError) as error:
             log_fault(connection, str(error) or "no hello in time")
         except FAULTS as error:
-            log.debug("an inbound handshake failed: %s", explain(error))
+            log.debug("an inbound handshake failed: %s", describe_dial_error(error))
         if not admitted:
             self.connections.close_soon(connection)
         await connection.event_closed.wait()
@@ -383,7 +372,11 @@ class Engine:
         reader = FrameReader(stream)
         hello = await read_hello(reader)
         await inbound.bulk_came.wait()
-        reply = self._gate.verify(peer, hello.gate) if self._gate.allows(peer) else None
+        reply = (
+            self._admission.verify(peer, hello.credentials)
+            if self._admission.allows(peer)
+            else None
+        )
         if reply is None:
             log_fault(connection, "not let in")
             return False
@@ -400,11 +393,13 @@ class Engine:
         self.tcp.limiter.mark_in_use(stream.get_remote_address())
         link = self._new_link(peer, address, reader, inbound.bulk)
         link.replaced_instances = replaced
-        answer = Hello(self._instance, self._last_dial_number, reply, *self.meter.announced_rates)
+        answer = LinkHello(
+            self._instance, self._last_dial_number, reply, *self.meter.announced_rates
+        )
         self._start_link(link, hello, ACCEPTED + answer.encode(), dialed=False)
         return True
 
-    async def _becomes_link(self, peer: PeerId, hello: Hello) -> tuple[bytes, frozenset[bytes]]:
+    async def _becomes_link(self, peer: PeerId, hello: LinkHello) -> tuple[bytes, frozenset[bytes]]:
         """Decide whether a connection with this hello becomes the link; close the link that it
         replaces.
 
@@ -418,7 +413,7 @@ class Engine:
             dialing = self._dials.get(peer)
             if link is not None:
                 if hello.instance in link.replaced_instances:
-                    self.emit(Event(IdentityShared(peer), link))
+                    self.emit(EngineEvent(IdentityShared(peer), link))
                     # A process that was restarted doesn't come back: these two run at once.
                     return IN_USE, replaced
                 if (
@@ -437,7 +432,9 @@ class Engine:
 
     # --- links ---
 
-    def _start_link(self, link: Link, remote: Hello, preamble: bytes, *, dialed: bool) -> None:
+    def _start_link(
+        self, link: PeerLink, remote: LinkHello, preamble: bytes, *, dialed: bool
+    ) -> None:
         assert link.peer not in self._links, "one link a peer"
         link.remote_instance = remote.instance
         link.remote_dial_number = remote.number
@@ -445,24 +442,24 @@ class Engine:
         link.apply_peer_rates(remote.upload, remote.download)
         self._links[link.peer] = link
         self.connections.mark_linked(link.connection)
-        self.emit(Event(PeerUp(link.peer, link.address, dialed), link))
+        self.emit(EngineEvent(PeerUp(link.peer, link.address, dialed), link))
         self._nursery.start_soon(self._run_link, link, preamble)
 
-    async def _run_link(self, link: Link, preamble: bytes) -> None:
+    async def _run_link(self, link: PeerLink, preamble: bytes) -> None:
         reason = "we stopped"
         try:
             reason = await link.run(preamble)
         finally:
             del self._links[link.peer]
-            self.emit(Event(PeerDown(link.peer, reason), link))
+            self.emit(EngineEvent(PeerDown(link.peer, reason), link))
             link.done.set()
             await self.connections.close(link.connection)
 
-    def _on_frame(self, link: Link, frame: bytes, received: ReceiveQueue) -> None:
-        self.emit(Event(Frame(link.peer, frame), link, received))
+    def _on_frame(self, link: PeerLink, frame: bytes, received: ReceiveQueue) -> None:
+        self.emit(EngineEvent(Frame(link.peer, frame), link, received))
 
-    def set_quota(self, quota: ByteQuota, changed: Callable[[Flow], None]) -> None:
-        """Limit the wire bytes, as `Transport.set_quota` says.
+    def set_data_cap(self, cap: DataCap, changed: Callable[[Flow], None]) -> None:
+        """Limit the wire bytes, as `Transport.set_data_cap` says.
 
         `changed` is called in the trio thread.
         """
@@ -472,8 +469,8 @@ class Engine:
                 link.on_flow(flow)
             changed(flow)
 
-        self.meter.set_quota(quota, on_flow)
+        self.meter.set_data_cap(cap, on_flow)
 
-    def links(self) -> list[Link]:
+    def links(self) -> list[PeerLink]:
         """Return all open links."""
         return list(self._links.values())

@@ -26,8 +26,8 @@ from libp2p.network.connection.swarm_connection import SwarmConn
 from libp2p.network.stream.exceptions import StreamEOF
 from libp2p.network.stream.net_stream import NetStream
 
-from p2pnode.network.libp2p.host.host import yamux_of
-from p2pnode.network.libp2p.host.listener import ByteMeter, LinkShaper
+from p2pnode.network.libp2p.host.host import get_yamux
+from p2pnode.network.libp2p.host.shaping import ByteMeter, LinkShaper
 from p2pnode.network.libp2p.host.yamux import (
     FRAME_BYTES,
     LONG_FRAME_BYTES,
@@ -35,14 +35,9 @@ from p2pnode.network.libp2p.host.yamux import (
     read_stream,
     write_stream,
 )
-from p2pnode.network.transport import (
-    HUNG_UP,
-    NO_MORE_BULK,
-    NOTHING_LEFT,
-    Flow,
-    Traffic,
-    TransportLimits,
-)
+from p2pnode.network.limits import TransportLimits
+from p2pnode.network.reasons import LinkFailure
+from p2pnode.network.traffic import Flow, Traffic
 from p2pnode.protocols.wire.identity import PeerId
 
 LENGTH_BYTES = 4
@@ -229,7 +224,7 @@ class ReceiveQueue:
             self._blocked = False
 
 
-class Link:
+class PeerLink:
     """An open link to a peer.
 
     `run` carries its frames, on the trio side. `control`: has read the hello, and perhaps more.
@@ -243,7 +238,7 @@ class Link:
         limits: TransportLimits,
         meter: ByteMeter,
         wake_soon: WakeSoon,
-        on_frame: Callable[[Link, bytes, ReceiveQueue], None],
+        on_frame: Callable[[PeerLink, bytes, ReceiveQueue], None],
         peer: PeerId,
         address: str,
         control: FrameReader,
@@ -292,16 +287,16 @@ class Link:
         )
 
     def on_flow(self, flow: Flow) -> None:
-        """Close the link when the quota stops its frames.
+        """Close the link when the cap stops its frames.
 
         After recent bulk, more of the same transfer would come.
         """
         if flow is Flow.NOTHING:
-            self.abort(NOTHING_LEFT)
+            self.abort(LinkFailure.DATA_CAP_REACHED)
         elif (
             flow is Flow.CONTROL and self._shaper.last_bulk_at > trio.current_time() - BULK_RECENT_S
         ):
-            self.abort(NO_MORE_BULK)
+            self.abort(LinkFailure.BULK_CAP_REACHED)
 
     def abort(self, reason: str) -> None:
         """Close without sending the queued frames. The first reason counts."""
@@ -335,7 +330,7 @@ class Link:
                 start(self._write, control.stream, self.control, preamble)
                 start(self._read, bulk, limits.bulk_frame_bytes_max, self._shaper.read_s)
                 start(self._write, bulk.stream, self.bulk)
-        return self._reason or HUNG_UP
+        return self._reason or LinkFailure.HUNG_UP
 
     async def _guard(self, work: Callable[..., object], *args: object) -> None:
         """Run the reader or writer of one stream. Its failure closes the link, with a reason."""
@@ -371,7 +366,7 @@ class Link:
         if not self._one_stream_ended:
             self._one_stream_ended = True
             await trio.sleep(self._limits.hangup_s_max)
-        self.abort(HUNG_UP)
+        self.abort(LinkFailure.HUNG_UP)
 
     async def _write(self, stream: NetStream, queue: SendQueue, preamble: bytes = b"") -> None:
         await self._write_all(stream, [preamble])
@@ -379,7 +374,7 @@ class Link:
             frames = queue.take()
             if frames:
                 if queue is self.bulk:
-                    size = min(self._shaper.write_bytes, yamux_of(self.connection).frame_bytes)
+                    size = min(self._shaper.write_bytes, get_yamux(self.connection).frame_bytes)
                     await self._write_bulk(stream, _pieces(frames, size))
                 else:
                     await self._write_all(stream, _pieces(frames))

@@ -124,7 +124,7 @@ class PortMapping:
             self._on_address(address)
 
 
-class Asker:
+class RouterClient:
     """Asks the router, in a process of its own, until standard input ends.
 
     Arguments: see `PortMapping` and `DISCOVER_MS`.
@@ -254,4 +254,4 @@ def _limit_process() -> None:
 
 if __name__ == "__main__":
     *arguments, renew_s, retry_s = json.loads(sys.argv[1])
-    Asker(*arguments).run(renew_s, retry_s)
+    RouterClient(*arguments).run(renew_s, retry_s)

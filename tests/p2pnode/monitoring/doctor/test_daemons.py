@@ -261,7 +261,7 @@ def test_what_a_daemon_says_of_its_parts() -> None:
         "budget": {"state": "spent", "until": "midnight"},
         "active": {"hours": "08:00-18:00", "resting": True, "until": "08:00"},
         "ledger": {"held_back": "others are slower", "diverged": 2, "forked": ["12D3KooWliar"]},
-        "nat": {"reachability": "private", "relays": [], "mapping": "differs", "helpers": []},
+        "nat": {"reachability": "private", "relays": [], "mapping": "differs", "relay_nodes": []},
     }
     findings = list(check_running(status))
     says(named(findings, "trainer"), Level.FAIL, "fails again and again", "never")

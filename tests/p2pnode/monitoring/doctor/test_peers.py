@@ -22,9 +22,9 @@ from p2pnode.config.addresses import CIRCUIT
 from p2pnode.config.invitation import encode
 from p2pnode.monitoring.doctor.examination import examine
 from p2pnode.monitoring.doctor.finding import Finding, Level, document
-from p2pnode.network.access import keyring
-from p2pnode.network.access.gate import Access
-from p2pnode.network.transport import Gate, OpenGate
+from p2pnode.network.access import key_file, keyring
+from p2pnode.network.access.policy import Access
+from p2pnode.network.admission import AdmissionCheck, OpenAdmission
 from p2pnode.protocols.api.settings import swarm_digest
 from p2pnode.protocols.encoding import with_encoding
 from p2pnode.protocols.membership.roster import Roster
@@ -72,7 +72,9 @@ async def open_neighbors() -> AsyncIterator[dict[str, str]]:
             "goodbye": await enter(
                 member(encode_message(Bye(Goodbye.VIEW_FULL, "too many links")))
             ),
-            "invited": await enter(member(hello(), gate_of(keyring.found(OTHER, "meadow")))),
+            "invited": await enter(
+                member(hello(), gate_of(keyring.create_keyring(OTHER, "meadow")))
+            ),
             "web": stack.enter_context(web_server()),
             "ssh": await enter(server(b"SSH-2.0-OpenSSH_9.2\r\n", close=False)),
             "silent": await enter(server(None, close=False)),
@@ -146,8 +148,8 @@ async def test_the_other_side_hears_of_the_mismatch_too(tmp_path: Path) -> None:
     )
 
 
-def gate_of(ring: keyring.Keyring) -> Callable[[Identity], Gate]:
-    def made(identity: Identity) -> Gate:
+def gate_of(ring: keyring.Keyring) -> Callable[[Identity], AdmissionCheck]:
+    def made(identity: Identity) -> AdmissionCheck:
         # Of no use but to the creator.
         records = [(RecordKind.ADMISSION, creating(identity, ring.created))]
         return Access(identity, ring, Roster(ring.swarm_id, records))
@@ -155,7 +157,7 @@ def gate_of(ring: keyring.Keyring) -> Callable[[Identity], Gate]:
     return made
 
 
-class Careless(OpenGate):
+class Careless(OpenAdmission):
     """Lets everybody in, proves nothing."""
 
     def __init__(self, tag: str) -> None:
@@ -164,15 +166,15 @@ class Careless(OpenGate):
 
 async def test_whoever_does_not_let_us_in_is_named(tmp_path: Path) -> None:
     directory = directory_of(tmp_path)
-    ring = keyring.found(OTHER, SWARM)
-    keyring.save(directory, ring)
+    ring = keyring.create_keyring(OTHER, SWARM)
+    key_file.save(directory, ring)
     newer = ring.plus([ring.new_key()])
     async with contextlib.AsyncExitStack() as stack:
         enter = stack.enter_async_context
         member_of = await enter(member(hello(), gate_of(ring)))
         after_a_ban = await enter(member(hello(), gate_of(newer)))
         careless = await enter(member(hello(), lambda peer: Careless(ring.tag)))
-        elsewhere = await enter(member(hello(), gate_of(keyring.found(OTHER, SWARM))))
+        elsewhere = await enter(member(hello(), gate_of(keyring.create_keyring(OTHER, SWARM))))
         in_the_open = await enter(member(hello()))
         findings = await examine(
             directory,
@@ -222,8 +224,8 @@ async def test_relays_and_whom_they_lead_to(tmp_path: Path) -> None:
         findings = await examine(
             directory, config_of(directory, via=(relay, plain)), [hidden, nobody, no_relay]
         )
-    says(named(findings, "helper", relay), Level.OK, "serves as a relay")
-    says(named(findings, "helper", plain), Level.FAIL, "doesn't serve as a relay")
+    says(named(findings, "relay", relay), Level.OK, "serves as a relay")
+    says(named(findings, "relay", plain), Level.FAIL, "doesn't serve as a relay")
     says(named(findings, "peer", hidden), Level.OK, "at the far end of the relay", "same swarm")
     says(named(findings, "peer", nobody), Level.FAIL, "opens no circuit", "no way to that peer")
     says(
@@ -239,7 +241,7 @@ async def test_relays_and_whom_they_lead_to(tmp_path: Path) -> None:
 
 def invitation_to(swarm: str, expires_in_s: float = 3600.0) -> str:
     return encode(
-        keyring.found(OTHER, swarm).invite(
+        keyring.create_keyring(OTHER, swarm).invite(
             OTHER, ("/ip4/127.0.0.1/tcp/1",), int(time.time() + expires_in_s)
         )
     )
@@ -267,7 +269,7 @@ async def test_an_invitation_that_is_damaged(tmp_path: Path) -> None:
 
 async def test_an_invitation_to_another_swarm_than_the_directories(tmp_path: Path) -> None:
     directory = directory_of(tmp_path)
-    keyring.save(directory, replace(keyring.found(OTHER, SWARM), created=b""))
+    key_file.save(directory, replace(keyring.create_keyring(OTHER, SWARM), created=b""))
     finding = named(
         await examine(directory, config_of(directory), [invitation_to("meadow")]), "invitation"
     )
@@ -279,7 +281,7 @@ async def test_an_invitation_to_another_swarm_than_the_directories(tmp_path: Pat
 async def test_a_good_invitation_leads_to_its_maker(tmp_path: Path) -> None:
     directory = directory_of(tmp_path)
     seed = os.urandom(32)
-    ring = keyring.found(Identity(seed), "meadow")
+    ring = keyring.create_keyring(Identity(seed), "meadow")
     async with member(hello("meadow"), gate_of(ring), seed=seed) as address:
         where = address.partition("/p2p/")[0]
         text = encode(ring.invite(Identity(seed), (where,), int(time.time()) + 3600))

@@ -17,9 +17,16 @@ from hypothesis import strategies as st
 
 from p2pnode.config.invitation import SKEW_S_MAX, Invitation
 from p2pnode.network.access import keyring
-from p2pnode.network.access.gate import ALLOWED_MAX, INVITED, JOINING, WAITING, Access, Change
-from p2pnode.network.access.keyring import EPOCH_JUMP_MAX, KEYS_MAX, Key, Keyring, found
-from p2pnode.network.transport import GATE_BYTES_MAX, OpenGate
+from p2pnode.network.access.keyring import EPOCH_JUMP_MAX, KEYS_MAX, Key, Keyring, create_keyring
+from p2pnode.network.access.policy import (
+    ALLOWED_MAX,
+    INVITED,
+    JOINING,
+    WAITING,
+    Access,
+    AccessChange,
+)
+from p2pnode.network.admission import CREDENTIALS_BYTES_MAX, OpenAdmission
 from p2pnode.protocols.api.effects import Recorded
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.codec import sign_record
@@ -57,7 +64,7 @@ def clock() -> Clock:
 # --- what their cores do --------------------------------------------------------------------------
 
 
-def gate(
+def make_access(
     identity: Identity,
     ring: Keyring,
     clock: Callable[[], float],
@@ -100,14 +107,14 @@ def ban(member: Access, peer: PeerId, *others: Access) -> bytes:
 
 def creator(clock: Callable[[], float]) -> Access:
     identity = somebody()
-    return gate(identity, found(identity, "greenhouse"), clock)
+    return make_access(identity, create_keyring(identity, "greenhouse"), clock)
 
 
 def with_invitation(
     one: Invitation, clock: Callable[[], float], identity: Identity | None = None
 ) -> Access:
     """Somebody who hasn't used this invitation yet."""
-    return gate(identity or somebody(), Keyring(one.swarm, one.swarm_id, (), one), clock)
+    return make_access(identity or somebody(), Keyring(one.swarm, one.swarm_id, (), one), clock)
 
 
 def invited(by: Access, clock: Clock, seconds: int = 3600, uses: int = 20) -> Access:
@@ -123,8 +130,8 @@ def meet(dialer: Access, listener: Access) -> bool:
         return False
     credentials = dialer.credentials(listener.peer)
     answer = listener.verify(dialer.peer, credentials)
-    assert len(credentials) <= GATE_BYTES_MAX
-    assert answer is None or len(answer) <= GATE_BYTES_MAX
+    assert len(credentials) <= CREDENTIALS_BYTES_MAX
+    assert answer is None or len(answer) <= CREDENTIALS_BYTES_MAX
     return answer is not None and dialer.verify_reply(listener.peer, answer) == ""
 
 
@@ -143,7 +150,7 @@ def members(clock: Clock, count: int) -> list[Access]:
 
 def newcomer_with_keys_of(member: Access) -> Access:
     """The same person under a fresh identity, with the keys of before."""
-    return gate(somebody(), replace(member.keyring, created=b""), member._clock)
+    return make_access(somebody(), replace(member.keyring, created=b""), member._clock)
 
 
 # --- coming in ------------------------------------------------------------------------------------
@@ -223,7 +230,7 @@ def test_an_allowed_peer_needs_the_name_of_who_lets_it_in_and_no_secret(clock: C
         (),
         Invitation("greenhouse", alice.keyring.swarm_id, alice.peer, (), 0),
     )
-    bob = gate(somebody(), ring, clock, named=[alice.peer])
+    bob = make_access(somebody(), ring, clock, named=[alice.peer])
     assert bob.status == WAITING
     assert not meet(bob, alice)
     alice.allow(bob.peer)
@@ -235,7 +242,7 @@ def test_an_allowed_peer_needs_the_name_of_who_lets_it_in_and_no_secret(clock: C
     tell(alice, bob, carol)
     assert bob.keyring.invitation is None
     assert meet(bob, carol)
-    stranger = gate(somebody(), ring, clock, named=[alice.peer])
+    stranger = make_access(somebody(), ring, clock, named=[alice.peer])
     assert not meet(stranger, alice)
 
 
@@ -248,7 +255,7 @@ def test_another_swarm_and_nonsense_stay_out(clock: Clock) -> None:
     assert "doesn't prove" in eve.verify_reply(
         alice.peer, alice._message(alice.keyring, keyring.LISTENER, eve.peer, None, ())
     )
-    same_id = gate(
+    same_id = make_access(
         eve.identity, Keyring("greenhouse", alice.keyring.swarm_id, eve.keyring.keys), clock
     )
     assert same_id.tag == alice.tag
@@ -256,15 +263,15 @@ def test_another_swarm_and_nonsense_stay_out(clock: Clock) -> None:
     assert not meet(alice, same_id)
     bob = invited(alice, clock)
     assert not meet(bob, eve), "nobody who lacks the invitation's secret gives keys"
-    impostor = gate(eve.identity, same_id.keyring, clock, allowed=frozenset({bob.peer}))
+    impostor = make_access(eve.identity, same_id.keyring, clock, allowed=frozenset({bob.peer}))
     assert not meet(bob, impostor)
     assert bob.status == JOINING
     for words in (
         b"",
-        OpenGate().credentials(alice.peer),
+        OpenAdmission().credentials(alice.peer),
         b"\x01",
         b"\x02" + bytes(100),
-        bytes(GATE_BYTES_MAX + 1),
+        bytes(CREDENTIALS_BYTES_MAX + 1),
     ):
         assert alice.verify(eve.peer, words) is None
         assert "makes no sense" in alice.verify_reply(eve.peer, words)
@@ -408,7 +415,7 @@ def test_an_old_invitation_in_a_start_command_opens_nothing_to_those_banned_sinc
     alice, bob, eve = members(clock, 3)
     invitation = alice.keyring.invite(alice.identity, (), int(NOW) + 3600)
     ban(alice, eve.peer, bob)
-    again = gate(
+    again = make_access(
         bob.identity, bob.keyring, clock, bob.roster, invitation=invitation, named=[alice.peer]
     )
     assert not meet(again, newcomer_with_keys_of(eve))
@@ -460,7 +467,7 @@ def test_who_has_the_keys_can_use_no_invitation_that_it_only_reads_of(clock: Clo
         seen.uses,
         seen.signature,
     )
-    mallory = gate(somebody(), replace(keys, invitation=made), clock)
+    mallory = make_access(somebody(), replace(keys, invitation=made), clock)
     meet(mallory, alice)
     assert mallory.peer not in alice.roster.members
 
@@ -503,16 +510,16 @@ def test_whom_people_allow_is_bounded(clock: Clock) -> None:
 def test_every_change_is_told_once(clock: Clock) -> None:
     alice = creator(clock)
     bob = invited(alice, clock)
-    said: list[Change] = []
+    said: list[AccessChange] = []
     bob.changed = said.append
     invitation = bob.keyring.invitation
     for _ in range(3):
         assert meet(bob, alice)
     tell(alice, bob, bob)
     [first, *records, last] = said
-    assert first == Change(keyring=replace(bob.keyring, invitation=invitation))
+    assert first == AccessChange(keyring=replace(bob.keyring, invitation=invitation))
     assert [one.record.said for one in records if one.record] == [*bob.roster.members.values()]
-    assert last == Change(keyring=bob.keyring), "the invitation is forgotten"
+    assert last == AccessChange(keyring=bob.keyring), "the invitation is forgotten"
     stranger = some_peer()
     bob.allow(stranger)
     ban(bob, stranger)
@@ -520,9 +527,9 @@ def test_every_change_is_told_once(clock: Clock) -> None:
     tell(alice, bob)
     allowed, disallowed, record, keys = said[len(records) + 2 :]
     assert (allowed, disallowed, keys) == (
-        Change(allowed=stranger),
-        Change(disallowed=stranger),
-        Change(keyring=bob.keyring),
+        AccessChange(allowed=stranger),
+        AccessChange(disallowed=stranger),
+        AccessChange(keyring=bob.keyring),
     )
     assert record.record is not None
     assert [record.record.said] == bob.roster.banned[stranger]
@@ -558,7 +565,7 @@ def test_no_key_is_ever_shown(clock: Clock) -> None:
     assert bob.keyring.invitation is not None
     secret = ban(alice, some_peer())
     secrets = [secret, secret[4:], alice.keyring.keys[0].value, bob.keyring.invitation.secret]
-    told: list[Change] = []
+    told: list[AccessChange] = []
     alice.changed = told.append
     ban(alice, some_peer())
     for shown in (

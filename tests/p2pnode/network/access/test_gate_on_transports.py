@@ -25,10 +25,11 @@ from libp2p.peer.peerinfo import info_from_p2p_addr
 from multiaddr import Multiaddr
 
 from p2pnode.config.invitation import SKEW_S_MAX
-from p2pnode.network.access.gate import Access
-from p2pnode.network.access.keyring import Keyring, found
-from p2pnode.network.libp2p.links.dialer import protocols
-from p2pnode.network.transport import NOT_LET_IN, Gate, OpenGate
+from p2pnode.network.access.keyring import Keyring, create_keyring
+from p2pnode.network.access.policy import Access
+from p2pnode.network.admission import AdmissionCheck, OpenAdmission
+from p2pnode.network.libp2p.links.handshake import link_protocols
+from p2pnode.network.reasons import LinkFailure
 from p2pnode.protocols.api.events import DialFailed, Frame, PeerUp
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.identity import Identity, PeerId, peer_text
@@ -46,7 +47,7 @@ def identity(number: int) -> PeerId:
     return Identity(seed(number)).peer
 
 
-def gate(number: int, ring: Keyring) -> Access:
+def make_access(number: int, ring: Keyring) -> Access:
     """Of a node that knows no other member yet."""
     us = Identity(seed(number))
     records = [(RecordKind.ADMISSION, creating(us, ring.created))] if ring.created else []
@@ -60,20 +61,20 @@ class Swarm:
 
     def __init__(self, world: Libp2pWorld) -> None:
         self.world = world
-        self.gate = gate(1, found(Identity(seed(1)), "greenhouse"))
+        self.admission = make_access(1, create_keyring(Identity(seed(1)), "greenhouse"))
         self.members = [identity(1), identity(2)]
         self.alice: Node
         self.bob: Node
 
     async def open(self) -> None:
-        self.alice = await self.world.node(1, gate=self.gate)
-        self.bob = await self.world.node(2, gate=self.invited(2))
+        self.alice = await self.world.node(1, admission=self.admission)
+        self.bob = await self.world.node(2, admission=self.invited(2))
         await self.world.link(self.bob, self.alice)
 
     def invited(self, number: int, seconds: float = 3600) -> Access:
-        ring = self.gate.keyring
-        one = ring.invite(self.gate.identity, (), int(time.time() + seconds))
-        return gate(number, Keyring(ring.swarm, ring.swarm_id, (), one))
+        ring = self.admission.keyring
+        one = ring.invite(self.admission.identity, (), int(time.time() + seconds))
+        return make_access(number, Keyring(ring.swarm, ring.swarm_id, (), one))
 
     def comers(self) -> set[PeerId]:
         """Who ever had a link to a member, besides the members."""
@@ -134,35 +135,35 @@ async def plaintext_from_us(swarm: Swarm, times: int) -> list[str]:
     server = await asyncio.start_server(serve, "127.0.0.1", 0)
     host, port = server.sockets[0].getsockname()[:2]
     async with server:
-        one = await swarm.world.node(11, gate=swarm.invited(11))
+        one = await swarm.world.node(11, admission=swarm.invited(11))
         return await refusals(one, identity(99), (f"/ip4/{host}/tcp/{port}",), times)
 
 
 async def another_key(swarm: Swarm, times: int) -> list[str]:
     """We dial somebody and another one answers."""
-    eve = await swarm.world.node(12, gate=OpenGate())
-    one = await swarm.world.node(13, gate=swarm.invited(13))
+    eve = await swarm.world.node(12, admission=OpenAdmission())
+    one = await swarm.world.node(13, admission=swarm.invited(13))
     address = eve.transport.addresses[0].rpartition("/p2p/")[0]
     reasons = await refusals(one, identity(99), (address,), times)
     assert set(reasons) == {"another peer answers there"}
     return reasons
 
 
-async def with_gate(swarm: Swarm, number: int, gate: Gate, times: int) -> list[str]:
-    one = await swarm.world.node(number, gate=gate)
+async def with_gate(swarm: Swarm, number: int, admission: AdmissionCheck, times: int) -> list[str]:
+    one = await swarm.world.node(number, admission=admission)
     return await refusals(one, swarm.alice.peer, swarm.alice.transport.addresses, times)
 
 
 async def banned(swarm: Swarm, times: int) -> list[str]:
     """A member that was shut out, as itself and under a new name with its old keys."""
-    old = replace(swarm.gate.keyring, created=b"")
-    secret = swarm.gate.keyring.new_key().encode()
-    swarm.gate.roster.add(
-        RecordKind.BAN, swarm.gate.roster.ban(swarm.gate.identity, [identity(17)], secret)
+    old = replace(swarm.admission.keyring, created=b"")
+    secret = swarm.admission.keyring.new_key().encode()
+    swarm.admission.roster.add(
+        RecordKind.BAN, swarm.admission.roster.ban(swarm.admission.identity, [identity(17)], secret)
     )
-    swarm.gate.add_key(secret)
-    as_itself = gate(17, old)
-    renamed = gate(18, old)
+    swarm.admission.add_key(secret)
+    as_itself = make_access(17, old)
+    renamed = make_access(18, old)
     half = times // 2
     return await with_gate(swarm, 17, as_itself, half) + await with_gate(
         swarm, 18, renamed, times - half
@@ -170,7 +171,7 @@ async def banned(swarm: Swarm, times: int) -> list[str]:
 
 
 def stranger_kinds(swarm: Swarm) -> dict[str, Callable[[int], Awaitable[list[str]]]]:
-    ring = swarm.gate.keyring
+    ring = swarm.admission.keyring
     # It has heard our protocols' names.
     other_keys = Keyring(ring.swarm, ring.swarm_id, (ring.new_key(),))
     expired = swarm.invited(16, -SKEW_S_MAX - 1)
@@ -179,12 +180,12 @@ def stranger_kinds(swarm: Swarm) -> dict[str, Callable[[int], Awaitable[list[str
         "plaintext from us": lambda times: plaintext_from_us(swarm, times),
         "another key": lambda times: another_key(swarm, times),
         "another swarm": lambda times: with_gate(
-            swarm, 14, gate(14, found(Identity(seed(14)), "greenhouse")), times
+            swarm, 14, make_access(14, create_keyring(Identity(seed(14)), "greenhouse")), times
         ),
-        "another secret": lambda times: with_gate(swarm, 15, gate(15, other_keys), times),
+        "another secret": lambda times: with_gate(swarm, 15, make_access(15, other_keys), times),
         "an expired invitation": lambda times: with_gate(swarm, 16, expired, times),
         "banned": lambda times: banned(swarm, times),
-        "the untagged mode": lambda times: with_gate(swarm, 19, OpenGate(), times),
+        "the untagged mode": lambda times: with_gate(swarm, 19, OpenAdmission(), times),
     }
 
 
@@ -218,8 +219,10 @@ async def test_no_stranger_comes_in_and_members_are_served(swarm: Swarm) -> None
     assert {kind: len(reasons) for kind, reasons in answers.items()} == dict.fromkeys(kinds, times)
     assert set(answers["plaintext to us"]) == {"na"}
     for kind in ("another secret", "an expired invitation", "banned"):
-        assert set(answers[kind]) <= {NOT_LET_IN, "no answer in time"}, kind
-        assert answers[kind].count(NOT_LET_IN) > times // 2, f"{kind}: the gate has been reached"
+        assert set(answers[kind]) <= {LinkFailure.NOT_ADMITTED, "no answer in time"}, kind
+        assert answers[kind].count(LinkFailure.NOT_ADMITTED) > times // 2, (
+            f"{kind}: the gate has been reached"
+        )
     assert len(gaps) > 5
     print(
         f"{times * KINDS} attempts, 0 links, {seconds:.1f} s; {len(gaps)} answers to a member "
@@ -227,7 +230,9 @@ async def test_no_stranger_comes_in_and_members_are_served(swarm: Swarm) -> None
         f"{1000 * max(gaps):.0f} ms"
     )
     assert sorted(gaps)[len(gaps) // 2] < 1.0
-    late = await swarm.world.node(3, gate=gate(3, replace(swarm.gate.keyring, created=b"")))
+    late = await swarm.world.node(
+        3, admission=make_access(3, replace(swarm.admission.keyring, created=b""))
+    )
     await swarm.world.link(late, swarm.alice)
 
 
@@ -238,8 +243,8 @@ async def _look(address: str, tag: str) -> tuple[list[str], dict[str, bool]]:
     """As a libp2p program that isn't ours: what identify lists, and which protocols can be
     opened.
     """
-    control, bulk = protocols(tag)
-    untagged = protocols("")
+    control, bulk = link_protocols(tag)
+    untagged = link_protocols("")
     answers: dict[str, bool] = {}
     host = new_host()
     async with host.run([Multiaddr("/ip4/127.0.0.1/tcp/0")]):

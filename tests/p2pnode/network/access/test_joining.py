@@ -16,24 +16,16 @@ from typing import Any
 import pytest
 
 from p2pnode.config.config import Config
-from p2pnode.config.invitation import LIFE_S_MAX, Invitation, decode, encode
+from p2pnode.config.invitation import LIFE_S_MAX, OPEN, Invitation, decode, encode
 from p2pnode.config.loading import commented_toml
 from p2pnode.errors import ConfigError, NotRunning
-from p2pnode.network.access import keyring
-from p2pnode.network.access.gate import INVITED, JOINING, OPEN, WAITING, Access, OpenAccess
-from p2pnode.network.access.joining import (
-    Admission,
-    _tell_roster,
-    address_string,
-    addresses_of,
-    do_offline,
-    invite,
-    join_or_create,
-    note_addresses,
-    refusal_hint,
-    save_change,
-)
-from p2pnode.network.access.keyring import FILE
+from p2pnode.network.access import key_file, keyring
+from p2pnode.network.access.admin import AccessAdmin
+from p2pnode.network.access.inviting import address_string, invite
+from p2pnode.network.access.joining import join_addresses, join_or_create, refusal_hint, save_change
+from p2pnode.network.access.key_file import FILE
+from p2pnode.network.access.offline import _apply_to_roster, do_offline, note_addresses
+from p2pnode.network.access.policy import INVITED, JOINING, WAITING, Access, OpenAccess
 from p2pnode.protocols.api.effects import Recorded
 from p2pnode.protocols.wire.identity import Identity, PeerId, peer_text
 from p2pnode.protocols.wire.members import USES_MAX, Invite
@@ -68,7 +60,7 @@ class Directory:
 
     @staticmethod
     def ban(access: Access, peer: PeerId) -> None:
-        Admission(access, (), partial(_tell_roster, access)).ban(peer_text(peer))
+        AccessAdmin(access, (), partial(_apply_to_roster, access)).ban(peer_text(peer))
 
     @property
     def peer(self) -> PeerId:
@@ -182,7 +174,7 @@ def test_an_invitation_that_expired_while_nobody_let_us_in_is_told(
 ) -> None:
     ring = alice.enter().keyring
     stale = ring.invite(Identity(alice.store.seed), (), int(time.time()) - 3600)
-    keyring.save(bob.path, keyring.Keyring(ring.swarm, ring.swarm_id, (), stale))
+    key_file.save(bob.path, keyring.Keyring(ring.swarm, ring.swarm_id, (), stale))
     with pytest.raises(
         ConfigError,
         match=r"the invitation expired on .*, and the clock here says .* ask for a new one",
@@ -446,11 +438,11 @@ def test_a_running_node_takes_an_invitation_into_its_own_swarm_as_an_address(
 ) -> None:
     host = alice.enter()
     text = invite(host, [alice.address])
-    assert addresses_of(text, host) == (alice.address,)
-    assert addresses_of(alice.address, None) == (alice.address,)
+    assert join_addresses(text, host) == (alice.address,)
+    assert join_addresses(alice.address, None) == (alice.address,)
     for other in (bob.enter(), OpenAccess("x"), None):
         with pytest.raises(ConfigError, match="this node isn't in the swarm of the invitation"):
-            addresses_of(text, other)
+            join_addresses(text, other)
 
 
 def test_far_addresses_come_first_and_loopback_only_alone(alice: Directory) -> None:

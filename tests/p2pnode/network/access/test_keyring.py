@@ -14,8 +14,9 @@ from hypothesis import strategies as st
 
 from p2pnode.config.invitation import OF_MODELS, decode
 from p2pnode.errors import ConfigError
-from p2pnode.network.access import keyring
-from p2pnode.network.access.keyring import Key, Keyring, OldSwarm, found, found_ahead, rendezvous
+from p2pnode.network.access import key_file
+from p2pnode.network.access.key_file import OldSwarm, create_swarm_ahead
+from p2pnode.network.access.keyring import Key, Keyring, create_keyring, rendezvous
 from p2pnode.protocols.wire.identity import Identity, peer_text
 from p2pnode.storage.directory import peer_id
 from p2pnode.storage.durable import add_checksum, write_whole
@@ -25,14 +26,14 @@ US = Identity(b"p" * 32)
 
 @given(st.permutations(range(5)))
 def test_keys_are_the_same_in_whatever_order_they_come(order: list[int]) -> None:
-    ring = found(US, "x")
+    ring = create_keyring(US, "x")
     made = [Key(2 + n // 2, bytes([n]) * 16) for n in range(5)]
     assert ring.plus(made[n] for n in order).invitation_key == ring.plus(made).invitation_key
 
 
 def test_the_file_is_whole_private_and_says_the_same(tmp_path: Path) -> None:
-    assert keyring.load(tmp_path) is None
-    ours = found(US, "greenhouse")
+    assert key_file.load(tmp_path) is None
+    ours = create_keyring(US, "greenhouse")
     guest = Keyring(
         "greenhouse",
         ours.swarm_id,
@@ -40,46 +41,46 @@ def test_the_file_is_whole_private_and_says_the_same(tmp_path: Path) -> None:
         ours.invite(US, ("/ip4/192.0.2.7/tcp/4001",), 1_800_000_000),
     )
     for ring in (ours, guest, ours.plus([Key(2, random.Random(1).randbytes(16))])):
-        keyring.save(tmp_path, ring)
-        assert keyring.load(tmp_path) == ring
-        assert stat.S_IMODE((tmp_path / keyring.FILE).stat().st_mode) == 0o600
-    assert [path.name for path in tmp_path.iterdir()] == [keyring.FILE]
-    (tmp_path / keyring.FILE).chmod(0o640)
+        key_file.save(tmp_path, ring)
+        assert key_file.load(tmp_path) == ring
+        assert stat.S_IMODE((tmp_path / key_file.FILE).stat().st_mode) == 0o600
+    assert [path.name for path in tmp_path.iterdir()] == [key_file.FILE]
+    (tmp_path / key_file.FILE).chmod(0o640)
     with pytest.raises(
         ConfigError,
         match=r"others can read the swarm's keys in .*swarm\.key; run `chmod 600 .*swarm\.key`",
     ):
-        keyring.load(tmp_path)
+        key_file.load(tmp_path)
 
 
 @pytest.mark.parametrize(
     "text", ["", "{", "[]", "{}", '{"format": 2}', '{"format": 2, "keys": [], "invitation": null}']
 )
 def test_a_damaged_file_is_one_sentence(tmp_path: Path, text: str) -> None:
-    (tmp_path / keyring.FILE).write_text(text)
-    (tmp_path / keyring.FILE).chmod(0o600)
+    (tmp_path / key_file.FILE).write_text(text)
+    (tmp_path / key_file.FILE).chmod(0o600)
     with pytest.raises(
         ConfigError, match="is damaged; restore it, or remove it and ask a member for an invitation"
     ):
-        keyring.load(tmp_path)
+        key_file.load(tmp_path)
 
 
 def test_a_file_of_an_older_version_says_what_to_do(tmp_path: Path) -> None:
     write_whole(
-        tmp_path / keyring.FILE,
-        add_checksum(keyring.FILE, '{"format": 1, "swarm": "x", "created": true}'),
+        tmp_path / key_file.FILE,
+        add_checksum(key_file.FILE, '{"format": 1, "swarm": "x", "created": true}'),
     )
     with pytest.raises(
         OldSwarm,
         match=r"older p2pnode, .*; join a new swarm with an invitation, or remove the file",
     ):
-        keyring.load(tmp_path)
+        key_file.load(tmp_path)
 
 
 def test_a_swarm_created_ahead_is_the_one_that_its_first_node_runs(tmp_path: Path) -> None:
     directory = tmp_path / "node1"
-    one = decode(found_ahead(directory, "demo", OF_MODELS))
-    ring = keyring.load(directory)
+    one = decode(create_swarm_ahead(directory, "demo", OF_MODELS))
+    ring = key_file.load(directory)
     assert ring is not None
     assert peer_text(one.peer) == peer_id(directory)
     assert (one.swarm, one.swarm_id, one.secret) == (
@@ -87,14 +88,14 @@ def test_a_swarm_created_ahead_is_the_one_that_its_first_node_runs(tmp_path: Pat
         ring.swarm_id,
         ring.secret(one.invite.id, one.expires),
     )
-    assert decode(found_ahead(directory, "demo", OF_MODELS)).swarm_id == ring.swarm_id, (
+    assert decode(create_swarm_ahead(directory, "demo", OF_MODELS)).swarm_id == ring.swarm_id, (
         "a second time it is the same"
     )
 
 
 def test_names_for_public_places_tell_swarms_apart_and_no_keys() -> None:
-    one = found(US, "x")
-    two = found(US, "x")
+    one = create_keyring(US, "x")
+    two = create_keyring(US, "x")
     assert len({one.tag, two.tag, Keyring("y", one.swarm_id).tag}) == 3
     assert (
         len({one.rendezvous, two.rendezvous, rendezvous("x"), rendezvous("y", one.swarm_id)}) == 4

@@ -18,9 +18,9 @@ from benchmarks.performance.given_model import RandomModelTrainer
 from p2pnode import Config, ConfigError, Node
 from p2pnode.config.invitation import BANNED, Exchange, decode, encode
 from p2pnode.errors import redact
-from p2pnode.network.access.gate import INVITED, JOINING, WAITING, Access
-from p2pnode.network.access.joining import do_offline
-from p2pnode.network.access.keyring import load
+from p2pnode.network.access.key_file import load
+from p2pnode.network.access.offline import do_offline
+from p2pnode.network.access.policy import INVITED, JOINING, WAITING, Access
 from p2pnode.protocols.wire.identity import Identity, peer_text
 from p2pnode.storage.directory import peer_id, prepare_directory
 from p2pnode.storage.store import Store
@@ -41,7 +41,7 @@ def make(tmp_path: Path) -> Make:
         config = Config(**{**SETTINGS, "name": name, "data_dir": tmp_path / name, **settings})
         return Node(
             config,
-            transport=lambda seed, gate: MemoryTransport(network, seed, gate=gate),
+            transport=lambda seed, admission: MemoryTransport(network, seed, admission=admission),
             # What they learn is not the point.
             trainer=lambda settings, blobs: RandomModelTrainer(settings, blobs, 1024),
         )
@@ -157,7 +157,7 @@ async def test_a_start_that_fails_costs_nobody_his_swarm(make: Make, tmp_path: P
     lost = Node(
         make("bob", join=[invitation]).config,
         "nowhere.py:make_task",
-        lambda seed, gate: MemoryTransport(MemoryNetwork(), seed),
+        lambda seed, admission: MemoryTransport(MemoryNetwork(), seed),
         LearnerHere,
     )
     with pytest.raises(ConfigError, match="nowhere"):

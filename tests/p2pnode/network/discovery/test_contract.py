@@ -13,14 +13,9 @@ from pathlib import Path
 import pytest
 
 from p2pnode import Config
-from p2pnode.network.discovery.runner import (
-    SOURCES,
-    Discovery,
-    NodeContext,
-    PollSource,
-    PushSource,
-    sources_of,
-)
+from p2pnode.network.discovery.interface import NodeContext, PollSource, PushSource
+from p2pnode.network.discovery.registry import SOURCES, enabled_sources
+from p2pnode.network.discovery.runner import Discovery
 from p2pnode.protocols.registry import find
 from p2pnode.protocols.wire.identity import Identity
 from p2pnode.protocols.wire.messages import Contact
@@ -51,7 +46,7 @@ def test_it_says_whether_the_config_wants_it_and_is_one_of_two_kinds(
     assert make.enabled(node.config) in (True, False)
     source = make(node)
     assert isinstance(source, PollSource) != isinstance(source, PushSource)
-    assert (name in sources_of(node)) == make.enabled(node.config)
+    assert (name in enabled_sources(node)) == make.enabled(node.config)
 
 
 @each_source

@@ -29,10 +29,10 @@ from p2pnode.network.discovery.mdns import (
     WAITING_MAX,
     Mdns,
     MdnsError,
-    addresses_in,
-    interfaces_of,
-    tag_of,
-    text_of,
+    encode_txt_record,
+    multicast_interfaces,
+    parse_txt_record,
+    swarm_tag,
 )
 from p2pnode.protocols.wire.identity import Identity, PeerId, peer_text
 from tests.support.namespaces import CLONE_NEWNET, shell
@@ -147,18 +147,24 @@ async def test_other_software_reads_what_we_say_and_we_do_not_take_it_for_ours(
 
 @given(st.binary(max_size=9000))
 def test_no_text_breaks_the_reader(text: bytes) -> None:
-    assert addresses_in(text, tag_of(RENDEZVOUS)) == () or tag_of(RENDEZVOUS).encode() in text
+    assert (
+        parse_txt_record(text, swarm_tag(RENDEZVOUS)) == ()
+        or swarm_tag(RENDEZVOUS).encode() in text
+    )
 
 
 def test_texts_carry_addresses_and_the_tag_and_never_the_rendezvous() -> None:
-    tag = tag_of(RENDEZVOUS)
+    tag = swarm_tag(RENDEZVOUS)
     many = [address(number) for number in range(1, 40)]
-    text = text_of(tag, [many[0] + "x" * STRING_BYTES_MAX, *many])
-    assert addresses_in(text, tag) == tuple(many[: mdns.ADDRESSES_MAX - 1])
-    assert addresses_in(text, tag_of(OTHER)) == ()
+    text = encode_txt_record(tag, [many[0] + "x" * STRING_BYTES_MAX, *many])
+    assert parse_txt_record(text, tag) == tuple(many[: mdns.ADDRESSES_MAX - 1])
+    assert parse_txt_record(text, swarm_tag(OTHER)) == ()
     assert RENDEZVOUS not in text
     assert RENDEZVOUS.hex().encode() not in text
-    assert len(addresses_in(text_of(tag, []) + b"\x09dnsaddr=x" * 5000, tag)) == mdns.ADDRESSES_MAX
+    assert (
+        len(parse_txt_record(encode_txt_record(tag, []) + b"\x09dnsaddr=x" * 5000, tag))
+        == mdns.ADDRESSES_MAX
+    )
 
 
 def test_interfaces_are_those_we_listen_on(namespace: None) -> None:
@@ -168,8 +174,8 @@ def test_interfaces_are_those_we_listen_on(namespace: None) -> None:
         shell=True,
         check=True,
     )
-    assert interfaces_of([address(1)]) == ("127.0.0.1",)
-    assert interfaces_of([address(1), "/ip4/10.9.0.1/tcp/1", "/ip4/10.9.0.2/tcp/1"]) == (
+    assert multicast_interfaces([address(1)]) == ("127.0.0.1",)
+    assert multicast_interfaces([address(1), "/ip4/10.9.0.1/tcp/1", "/ip4/10.9.0.2/tcp/1"]) == (
         "10.9.0.1",
     )
     for nothing in (
@@ -180,7 +186,7 @@ def test_interfaces_are_those_we_listen_on(namespace: None) -> None:
         ["/dns4/example.org/tcp/1"],
     ):
         with pytest.raises(MdnsError, match="no interface"):
-            interfaces_of(nothing)
+            multicast_interfaces(nothing)
 
 
 async def test_an_interface_that_comes_later_is_used_then(
@@ -274,7 +280,7 @@ async def test_thousands_of_services_and_junk_are_bounded_and_harmless(
 
     monkeypatch.setattr(mdns.MdnsBrowser, "__init__", spy)
     dice = random.Random(7)
-    tag = tag_of(RENDEZVOUS)
+    tag = swarm_tag(RENDEZVOUS)
     slowest = 0.0
     async with on_air(1) as one:
         await until(lambda: one.calls)
@@ -332,7 +338,7 @@ async def test_an_instance_whose_text_comes_later_is_asked_for_it(namespace: Non
             sender.sendto(_answer([(SERVICE, 12, _name(name))]), GROUP)
             await asyncio.sleep(0.3)
             assert one.found == []
-            text = text_of(tag_of(RENDEZVOUS), [address(5)])
+            text = encode_txt_record(swarm_tag(RENDEZVOUS), [address(5)])
             sender.sendto(_answer([(name, 16, text)]), GROUP)
         await until(lambda: one.found == [address(5)])
         await shy.async_close()
@@ -361,7 +367,9 @@ async def test_a_name_that_is_none_deafens_nobody(
             shy = f"{'b' * 32}.{SERVICE}"  # its text comes when it is asked for
             shouter.sendto(_answer([(SERVICE, 12, _name(shy))]), GROUP)
             await asyncio.sleep(0.3)
-            shouter.sendto(_answer([(shy, 16, text_of(tag_of(RENDEZVOUS), [address(5)]))]), GROUP)
+            shouter.sendto(
+                _answer([(shy, 16, encode_txt_record(swarm_tag(RENDEZVOUS), [address(5)]))]), GROUP
+            )
             await until(lambda: address(5) in one.found)
         async with on_air(2):
             await until(lambda: address(2) in one.found)

@@ -15,15 +15,10 @@ from typing import Any
 import pytest
 
 from p2pnode.network.discovery import runner as discovery_module
-from p2pnode.network.discovery.runner import (
-    ADDRESSES_MAX,
-    PUSHED_MAX,
-    Discovery,
-    Found,
-    StaticAddresses,
-    usable,
-)
-from p2pnode.network.discovery.runner import STATIC_ADDRESSES_MAX as STATIC_MAX
+from p2pnode.network.discovery.interface import OnAddresses
+from p2pnode.network.discovery.runner import ADDRESSES_MAX, PUSHED_MAX, Discovery, usable
+from p2pnode.network.discovery.sources import STATIC_ADDRESSES_MAX as STATIC_MAX
+from p2pnode.network.discovery.sources import StaticAddresses
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.wire.identity import Identity, peer_text
@@ -68,7 +63,7 @@ class Push:
     """A `PushSource` of one function."""
 
     name: str
-    listen: Callable[[Found], Awaitable[None]]
+    listen: Callable[[OnAddresses], Awaitable[None]]
 
 
 class Swarm:
@@ -241,13 +236,13 @@ async def test_a_source_that_cancels_or_ends_itself_takes_nobody_along() -> None
     async def suicidal() -> Sequence[str]:
         raise asyncio.CancelledError
 
-    async def listens_and_ends(found: Found) -> None:
+    async def listens_and_ends(found: OnAddresses) -> None:
         found([B])
 
-    async def listens_and_fails(found: Found) -> None:
+    async def listens_and_fails(found: OnAddresses) -> None:
         raise PermissionError("no multicast here")
 
-    async def listens_and_cancels(found: Found) -> None:
+    async def listens_and_cancels(found: OnAddresses) -> None:
         raise asyncio.CancelledError
 
     heard = (
@@ -268,7 +263,7 @@ async def test_a_source_that_cancels_or_ends_itself_takes_nobody_along() -> None
 
 
 async def test_what_is_heard_is_told_at_once_and_again_when_peers_are_missing() -> None:
-    async def listen(found: Found) -> None:
+    async def listen(found: OnAddresses) -> None:
         found(())  # it works, and nobody is there yet
         await speak.wait()
         found([B])
@@ -292,7 +287,7 @@ async def test_what_is_heard_is_told_at_once_and_again_when_peers_are_missing() 
 async def test_what_is_heard_is_bounded_in_size_and_in_pace() -> None:
     flood = [[address(1000 * number + n) for n in range(200)] for number in range(20)]
 
-    async def shout(found: Found) -> None:
+    async def shout(found: OnAddresses) -> None:
         for addresses in flood:
             found(addresses)
         await asyncio.Event().wait()
@@ -309,7 +304,7 @@ async def test_what_is_heard_is_bounded_in_size_and_in_pace() -> None:
 async def test_a_listener_that_broke_is_started_again_and_forgets_its_failure() -> None:
     starts: list[int] = []
 
-    async def listen(found: Found) -> None:
+    async def listen(found: OnAddresses) -> None:
         starts.append(1)
         if len(starts) < 4:
             raise OSError("the interface is down")
@@ -329,7 +324,7 @@ async def test_a_listener_that_gives_no_sign_of_life_is_started_again(
     monkeypatch.setattr(discovery_module, "SILENCE_S_MAX", 0.15)
     starts: list[int] = []
 
-    async def listen(found: Found) -> None:
+    async def listen(found: OnAddresses) -> None:
         starts.append(1)
         for _ in range(5):
             await asyncio.sleep(0.05)

@@ -13,10 +13,10 @@ from libp2p.peer.id import ID
 from libp2p.relay.circuit_v2.pb.circuit_pb2 import HopMessage, PeerId, Status
 from multiaddr import Multiaddr
 
-from p2pnode.network.libp2p.host.host import open_stream
+from p2pnode.network.libp2p.host.host import ANSWER_S_MAX, open_stream, read_message, write_message
 from p2pnode.network.libp2p.services import autonat
-from p2pnode.network.libp2p.services.relay import AUTONAT, HOP, read_message, write_message
-from p2pnode.network.transport import TransportLimits
+from p2pnode.network.libp2p.services.relay_server import AUTONAT, HOP
+from p2pnode.network.limits import TransportLimits
 from p2pnode.protocols.wire.identity import Identity, peer_text
 from p2pnode.protocols.wire.identity import PeerId as Peer
 from tests.support.hostile_client import line
@@ -48,10 +48,10 @@ async def test_helpers_that_are_away_are_a_state(world: Relays) -> None:
     away = "/ip4/127.0.0.1/tcp/1/p2p/" + peer_text(Identity(seed(6)).peer)
     began = time.monotonic()
     node = await world.add(1, via=[away])
-    assert time.monotonic() - began < autonat.ANSWER_S_MAX
+    assert time.monotonic() - began < ANSWER_S_MAX
     status: Any = node.transport.nat_status()
     assert status["reachability"] == "unknown"
-    assert "refused" in status["helpers"][0]["error"].lower()
+    assert "refused" in status["relay_nodes"][0]["error"].lower()
     assert node.transport.addresses
 
 

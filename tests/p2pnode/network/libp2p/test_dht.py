@@ -28,19 +28,21 @@ from multiaddr import Multiaddr
 from p2pnode.errors import ConfigError
 from p2pnode.network.discovery.runner import usable
 from p2pnode.network.libp2p.host.host import open_stream
-from p2pnode.network.libp2p.services import dht
-from p2pnode.network.libp2p.services.dht import (
+from p2pnode.network.libp2p.services import dht_client
+from p2pnode.network.libp2p.services.dht_client import (
     CANDIDATES_MAX,
     FOUND_MAX,
-    KAD,
     SERVERS_MAX,
-    DhtServer,
-    KadLimits,
     Lookup,
-    ProviderRecord,
-    Providers,
     dht_key,
     distance,
+)
+from p2pnode.network.libp2p.services.dht_server import (
+    KAD,
+    DhtServer,
+    KadLimits,
+    ProviderRecord,
+    Providers,
     valid_peers,
 )
 from p2pnode.network.libp2p.transport import Libp2pTransport, Reachability
@@ -153,7 +155,7 @@ async def test_a_helper_that_was_away_is_used_again(nodes: Nodes) -> None:
     began = time.monotonic()
     with pytest.raises(OSError, match="no helper answers"):
         await two.meet(KEY)
-    assert time.monotonic() - began < dht.LOOKUP_S_MAX
+    assert time.monotonic() - began < dht_client.LOOKUP_S_MAX
     await nodes.start(1, relay=True, listen=address.partition("/p2p/")[0])
     assert await two.meet(KEY) == (), "it has forgotten what it knew"
     assert found_by(await one.meet(KEY)) == {name(3)}
@@ -164,7 +166,7 @@ async def test_a_helper_that_was_away_is_used_again(nodes: Nodes) -> None:
 async def test_one_helper_of_several_is_enough_and_a_silent_one_costs_seconds_only(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dht, "SERVER_S_MAX", 2.0)
+    monkeypatch.setattr(dht_client, "SERVER_S_MAX", 2.0)
     helper = await nodes.start(1, relay=True)
     silent = socket.create_server(("127.0.0.1", 0))
     port = silent.getsockname()[1]
@@ -178,7 +180,7 @@ async def test_one_helper_of_several_is_enough_and_a_silent_one_costs_seconds_on
     began = time.monotonic()
     await asyncio.gather(one.meet(KEY), two.meet(KEY))
     assert found_by(await one.meet(KEY)) == {name(3)}
-    assert time.monotonic() - began < dht.LOOKUP_S_MAX
+    assert time.monotonic() - began < dht_client.LOOKUP_S_MAX
     silent.close()
 
 
@@ -305,7 +307,7 @@ def junk(dice: random.Random) -> bytes:
 async def test_a_helper_that_lies_costs_a_walk_and_nothing_else(
     nodes: Nodes, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dht, "SERVER_S_MAX", 2.0)
+    monkeypatch.setattr(dht_client, "SERVER_S_MAX", 2.0)
     dice = random.Random(5)
     attacker = await nodes.start(1)
     helper = await nodes.start(5, relay=True)
@@ -331,7 +333,7 @@ async def test_a_helper_that_lies_costs_a_walk_and_nothing_else(
     two = await nodes.start(3, helper.addresses[0])
     began = time.monotonic()
     await one.meet(KEY)
-    assert time.monotonic() - began < dht.LOOKUP_S_MAX
+    assert time.monotonic() - began < dht_client.LOOKUP_S_MAX
     await two.meet(KEY)
     assert name(3) in {address.rpartition("/p2p/")[2] for address in usable(await one.meet(KEY))}
     assert len(await one.meet(KEY)) <= FOUND_MAX

@@ -6,7 +6,7 @@ import trio
 import trio.testing
 
 from p2pnode.network.libp2p.links.dialer import AddressBackoff, happy_eyeballs
-from p2pnode.network.transport import TransportLimits
+from p2pnode.network.limits import TransportLimits
 
 LIMITS = TransportLimits()
 HERE = "/ip4/192.0.2.7/tcp/4001"

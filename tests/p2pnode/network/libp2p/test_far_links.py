@@ -11,7 +11,7 @@ import pytest
 from multiaddr import Multiaddr
 
 from p2pnode.config.units import Rates
-from p2pnode.network.transport import TransportLimits
+from p2pnode.network.limits import TransportLimits
 from p2pnode.protocols.api.events import DialFailed, Frame, PeerDown, PeerUp
 from tests.support.proxy import DELAY, THROTTLE, Fault, Proxy
 from tests.support.relays import NOWHERE, Relays, circuits, inner, link

@@ -17,7 +17,7 @@ from dataclasses import replace
 import pytest
 from libp2p.peer.id import ID
 
-from p2pnode.network.transport import TransportLimits
+from p2pnode.network.limits import TransportLimits
 from p2pnode.protocols.api.events import Frame, PeerDown, PeerUp
 from tests.support.attacked_node import (
     SCALE,

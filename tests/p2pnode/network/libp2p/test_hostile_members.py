@@ -13,8 +13,8 @@ from dataclasses import replace
 import pytest
 from libp2p.network.connection.swarm_connection import SwarmConn
 
-from p2pnode.network.libp2p.links.link import Link
-from p2pnode.network.transport import TransportLimits
+from p2pnode.network.libp2p.links.link import PeerLink
+from p2pnode.network.limits import TransportLimits
 from p2pnode.protocols.api.events import DialFailed
 from tests.support.attacked_node import (
     SCALE,
@@ -86,7 +86,7 @@ async def test_nobody_stays_beyond_a_phases_deadline_and_honest_peers_are_served
     assert max(took) < SERVED_S
     assert len(engine(node).tcp.limiter) == 0
     assert (after.files, after.tasks) == (before.files, before.tasks)
-    assert await forgotten(Link, SwarmConn, but=4)
+    assert await forgotten(PeerLink, SwarmConn, but=4)
 
 
 @pytest.mark.long

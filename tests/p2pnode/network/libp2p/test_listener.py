@@ -15,13 +15,13 @@ from dataclasses import replace
 
 import pytest
 
-from p2pnode.network.libp2p.host.listener import (
+from p2pnode.network.libp2p.host.inbound import (
     InboundConnection,
     InboundLimiter,
     address_groups,
     multiaddr_text,
 )
-from p2pnode.network.transport import TransportLimits
+from p2pnode.network.limits import TransportLimits
 from tests.support.attacked_node import engine, exchange, port
 from tests.support.transports import Libp2pWorld
 from tests.support.waiting import COME_S

@@ -7,7 +7,8 @@ import sys
 
 import pytest
 
-from p2pnode.network.transport import TransportLimits, files_needed
+from p2pnode.network.limits import TransportLimits
+from p2pnode.network.open_files import files_needed
 
 CODE = """
 import asyncio, resource, sys

@@ -25,8 +25,14 @@ from libp2p.peer.peerinfo import PeerInfo
 from libp2p.security.insecure.transport import PLAINTEXT_PROTOCOL_ID, InsecureTransport
 from libp2p.stream_muxer.mplex.mplex import MPLEX_PROTOCOL_ID, Mplex
 
-from p2pnode.network.libp2p.host.host import connect, disconnect, make_host, quieten, running
-from p2pnode.network.libp2p.host.listener import SafeTCP
+from p2pnode.network.libp2p.host.host import (
+    connect,
+    disconnect,
+    make_host,
+    running,
+    silence_libp2p_logging,
+)
+from p2pnode.network.libp2p.host.tcp import SafeTCP
 from p2pnode.protocols.api.events import DialFailed, PeerDown, PeerUp
 from p2pnode.protocols.wire.identity import Identity, peer_text
 from tests.support.libp2p_hosts import (
@@ -271,7 +277,7 @@ def test_quieten_may_be_called_again() -> None:
     package = logging.getLogger("libp2p")
     before = list(package.handlers)
     assert before
-    quieten()
+    silence_libp2p_logging()
     assert package.handlers == before
 
 

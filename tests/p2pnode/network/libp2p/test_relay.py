@@ -23,17 +23,10 @@ from multiaddr import Multiaddr
 
 from p2pnode.config.addresses import CIRCUIT
 from p2pnode.config.units import Rates
-from p2pnode.network.libp2p.host.host import connect, open_stream
-from p2pnode.network.libp2p.services import autonat
-from p2pnode.network.libp2p.services.autonat import DCUTR
-from p2pnode.network.libp2p.services.relay import (
-    AUTONAT,
-    HOP,
-    STOP,
-    RelayLimits,
-    read_message,
-    write_message,
-)
+from p2pnode.network.libp2p.host.host import connect, open_stream, read_message, write_message
+from p2pnode.network.libp2p.services import autonat, hole_punching
+from p2pnode.network.libp2p.services.hole_punching import DCUTR
+from p2pnode.network.libp2p.services.relay_server import AUTONAT, HOP, STOP, RelayLimits
 from p2pnode.protocols.api.events import DialFailed, Frame, PeerDown, PeerUp
 from p2pnode.protocols.wire.identity import Identity, peer_text
 from tests.support.relays import NOWHERE, Relays, ask, circuits, inner, link
@@ -49,7 +42,7 @@ async def world(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Relays]:
         raise ConnectionRefusedError
 
     # Now and then a hole punch works on loopback, and ends the circuit.
-    monkeypatch.setattr(autonat, "dial_from", blocked)
+    monkeypatch.setattr(hole_punching, "dial_from", blocked)
     monkeypatch.setattr(autonat, "RETRY_S_MIN", 0.1)
     monkeypatch.setattr(autonat, "RETRY_S_MAX", 0.5)
     made = Relays()
@@ -183,7 +176,7 @@ async def test_a_direct_connection_takes_a_relayed_link_s_place(world: Relays) -
 async def test_a_hole_is_punched_with_members_only_and_not_often(
     world: Relays, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(autonat, "PUNCH_S_MAX", 0.3)
+    monkeypatch.setattr(hole_punching, "PUNCH_S_MAX", 0.3)
     relay = await world.relay()
     one = await world.hidden(1, relay)
     two = await world.hidden(2, relay)
@@ -252,7 +245,7 @@ async def test_with_two_relays_there_are_two_ways(world: Relays) -> None:
 async def test_circuits_one_after_another_leave_nothing_behind(
     world: Relays, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(autonat, "PUNCH_S_MAX", 0.2)
+    monkeypatch.setattr(hole_punching, "PUNCH_S_MAX", 0.2)
     relay = await world.relay()
     # the visitor has no relay of its own to stay connected with
     two = await world.hidden(2, relay)
@@ -308,7 +301,7 @@ async def test_members_that_relay_are_found_and_others_asked_once(
     assert circuits(node) == (
         f"{relay.transport.addresses[0]}/p2p-circuit/p2p/{peer_text(node.peer)}",
     )
-    helpers: Any = node.transport.nat_status()["helpers"]
+    helpers: Any = node.transport.nat_status()["relay_nodes"]
     assert [(helper["configured"], helper["reserved"]) for helper in helpers] == [(False, True)]
     node.transport.hangup(relay.peer, "the link isn't the place")
     await node.next(PeerDown)
@@ -316,7 +309,8 @@ async def test_members_that_relay_are_found_and_others_asked_once(
     assert circuits(node)
     await relay.transport.stop()
     await until(
-        lambda: not node.transport.nat_status()["helpers"], "giving up a helper that nobody named"
+        lambda: not node.transport.nat_status()["relay_nodes"],
+        "giving up a helper that nobody named",
     )
 
 
@@ -329,9 +323,9 @@ async def test_a_flood_of_reservations_ends_at_the_limits(world: Relays) -> None
     await until(lambda: sum(bool(circuits(node)) for node in nodes) == 3, "three places")
     assert len(inner(relay)._relay._reservations) == 3
     refused = next(node for node in nodes if not circuits(node))
-    helpers: Any = refused.transport.nat_status()["helpers"]
+    helpers: Any = refused.transport.nat_status()["relay_nodes"]
     await until(
-        lambda: "no room" in str(refused.transport.nat_status()["helpers"]),
+        lambda: "no room" in str(refused.transport.nat_status()["relay_nodes"]),
         f"a reason in {helpers}",
     )
 

@@ -9,8 +9,9 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from p2pnode.network.libp2p.links.dialer import protocols
-from p2pnode.network.transport import OpenGate, TransportLimits
+from p2pnode.network.admission import OpenAdmission
+from p2pnode.network.libp2p.links.handshake import link_protocols
+from p2pnode.network.limits import TransportLimits
 from p2pnode.protocols.api.events import DialFailed, PeerUp
 from p2pnode.protocols.wire.identity import Identity, PeerId
 from tests.support.attacked_node import engine, port
@@ -20,10 +21,10 @@ from tests.support.transports import Libp2pWorld, Node, seed
 TAG = "0123456789abcdef"
 SHORT = TransportLimits(handshake_s_max=1, link_setup_s_max=1, negotiation_s_max=1)
 HELLO = line("/multistream/1.0.0")
-NAMES = protocols(TAG)
+NAMES = link_protocols(TAG)
 
 
-class Shut(OpenGate):
+class Shut(OpenAdmission):
     """Nobody comes in."""
 
     tag = TAG
@@ -101,7 +102,7 @@ async def test_a_stranger_who_comes_again_and_again_is_turned_away_at_the_door(
         loopback_capped=True, address_accepts_burst=5, address_accepts_per_s=0.1
     )
     node = await world.node(1, limits, Shut())
-    other = await world.node(2, None, OpenGate())
+    other = await world.node(2, None, OpenAdmission())
     for number in range(1, 9):
         other.transport.dial(node.peer, node.transport.addresses)
         await other.next(DialFailed, number)

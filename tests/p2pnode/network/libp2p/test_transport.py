@@ -19,10 +19,12 @@ from multiaddr import Multiaddr
 
 from p2pnode.errors import ConfigError
 from p2pnode.network.libp2p.host.host import connect
-from p2pnode.network.libp2p.links.dialer import Event, protocols
+from p2pnode.network.libp2p.links.handshake import link_protocols
 from p2pnode.network.libp2p.links.link import FRAME_COST_BYTES
+from p2pnode.network.libp2p.links.state import EngineEvent
 from p2pnode.network.libp2p.transport import Libp2pTransport, Reachability
-from p2pnode.network.transport import IDENTITY_IN_USE, NO_ANSWER, TransportLimits
+from p2pnode.network.limits import TransportLimits
+from p2pnode.network.reasons import LinkFailure
 from p2pnode.protocols.api.events import DialFailed, Frame, IdentityShared, PeerDown, PeerUp
 from p2pnode.protocols.wire.identity import Identity, peer_text
 from tests.support.transports import Libp2pWorld, Node, seed
@@ -147,7 +149,10 @@ async def test_a_busy_driver_stops_the_sender_and_holds_a_bounded_amount(
             pass
         time.sleep(0.3)  # noqa: ASYNC251  (the loop is busy: this is the point; both trio threads go on)
         items = [
-            item for call in list(box._messages) for item in call.args if isinstance(item, Event)
+            item
+            for call in list(box._messages)
+            for item in call.args
+            if isinstance(item, EngineEvent)
         ]
         held = sum(len(item.event.data) for item in items if isinstance(item.event, Frame))
         most = max(most, held)
@@ -212,7 +217,7 @@ async def test_two_processes_with_one_identity_do_not_take_turns_and_one_is_told
     await copy.next(PeerUp)
     await original.next(PeerDown)
     original.transport.dial(one.peer, one.transport.addresses)
-    assert (await original.next(DialFailed)).reason == IDENTITY_IN_USE
+    assert (await original.next(DialFailed)).reason == LinkFailure.IDENTITY_IN_USE
     assert (await one.next(IdentityShared)).peer == copy.peer, "so it can tell the copy"
     assert not copy.all(PeerDown)
     await copy.transport.stop()
@@ -291,7 +296,7 @@ async def test_a_peer_that_greets_with_garbage_gets_no_link(world: Libp2pWorld) 
         await stream.write(b"\x07" * 25)
 
     async def replace() -> None:
-        inner(other)._engine.host.set_stream_handler(protocols("")[0], silent)
+        inner(other)._engine.host.set_stream_handler(link_protocols("")[0], silent)
 
     await inner(other)._thread.call(replace)
     node.transport.dial(other.peer, other.transport.addresses)
@@ -312,7 +317,7 @@ async def test_a_peer_that_says_nothing_on_a_direct_connection_is_dialed_again(
         async def silent(stream: INetStream) -> None:
             await trio.sleep_forever()
 
-        inner(other)._engine.host.set_stream_handler(protocols("")[0], silent)
+        inner(other)._engine.host.set_stream_handler(link_protocols("")[0], silent)
 
     async def upgrade() -> str:
         where, _, who = other.transport.addresses[0].partition("/p2p/")
@@ -325,9 +330,9 @@ async def test_a_peer_that_says_nothing_on_a_direct_connection_is_dialed_again(
 
     await inner(other)._thread.call(hang)
     async with asyncio.timeout(COME_S):
-        assert await inner(node)._thread.call(upgrade) == NO_ANSWER
+        assert await inner(node)._thread.call(upgrade) == LinkFailure.TIMEOUT
     node.transport.dial(other.peer, other.transport.addresses)
-    assert (await node.next(DialFailed)).reason == NO_ANSWER
+    assert (await node.next(DialFailed)).reason == LinkFailure.TIMEOUT
 
 
 async def test_a_transport_whose_start_failed_leaves_no_thread(world: Libp2pWorld) -> None:

@@ -1,21 +1,4 @@
-"""Admission to an invited swarm: its gate, with all the state that it decides by.
-
-Owns the decision, and its state while the node runs: keys, and the peers that a person allowed
-here. The roster has members and bans. The gate's methods must never wait, raise, log or touch a
-file: transports call them in threads of their own. Each part of the state is swapped whole;
-`changed` is called with each change, in the thread where it happened, so that it can be saved.
-
-A banned peer is refused, unless a person allowed it here by peer id. Another peer is let in if it
-- proves **all** the keys we have: a banned peer lacks one, under any peer id;
-- is a member, as Noise has proved its peer id: it may lack keys that were made while it was away;
-- has an invitation that a member signed and that was made with our keys, which hasn't expired and
-  has uses left;
-- was allowed here by peer id.
-
-In the last three cases the peer gets the keys, unless it is banned. The dialer checks the listener
-by the same rules. A node without keys trusts a peer that proves the secret of its invitation, or
-the very peer that its join string named.
-"""
+"""TODO."""
 
 from __future__ import annotations
 
@@ -36,27 +19,22 @@ from p2pnode.config.invitation import (
     Exchange,
     Invitation,
 )
+from p2pnode.network.access.credentials import VERSION, Credentials, parse_credentials
 from p2pnode.network.access.keyring import (
     DIALER,
-    EPOCH_BYTES,
     EPOCH_JUMP_MAX,
-    KEY_BYTES,
-    KEY_ID_BYTES,
     KEYS_MAX,
     LISTENER,
-    PROOF_BYTES,
     Key,
     Keyring,
     rendezvous,
 )
-from p2pnode.network.transport import GATE_BYTES_MAX, OpenGate
+from p2pnode.network.admission import CREDENTIALS_BYTES_MAX, OpenAdmission
 from p2pnode.protocols.api.effects import Recorded
 from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.membership.roster import Roster
-from p2pnode.protocols.wire.identity import KEY_BYTES as PEER_BYTES
-from p2pnode.protocols.wire.identity import SIGNATURE_BYTES, Identity, PeerId
+from p2pnode.protocols.wire.identity import Identity, PeerId
 from p2pnode.protocols.wire.members import (
-    INVITATION_KEY_BYTES,
     Admission,
     Invite,
     check_invite,
@@ -65,7 +43,6 @@ from p2pnode.protocols.wire.members import (
     sign_ticket,
 )
 
-VERSION = 1
 ALLOWED_MAX = 1024  # people type these
 INVITED = "invited"
 JOINING = "invited, not let in yet"
@@ -73,7 +50,7 @@ WAITING = "waiting for an invitation"
 
 
 @dataclass(frozen=True, slots=True)
-class Change:
+class AccessChange:
     """Change of the state that must be saved: one of these."""
 
     keyring: Keyring | None = None
@@ -82,7 +59,7 @@ class Change:
     record: Recorded | None = None
 
 
-class OpenAccess(OpenGate):
+class OpenAccess(OpenAdmission):
     """Gate of an open swarm, as a person has chosen: every peer may join."""
 
     status = OPEN
@@ -126,7 +103,7 @@ class Access:
         self.peer = identity.peer
         self.roster = roster
         self.join = join
-        self.changed: Callable[[Change], object] = lambda change: None
+        self.changed: Callable[[AccessChange], object] = lambda change: None
         self.admitted: Callable[[PeerId, Invite, bytes], object] = lambda peer, invite, ticket: None
         self._named = frozenset(named)
         self._clock = clock
@@ -203,7 +180,7 @@ class Access:
     def verify(self, peer: PeerId, credentials: bytes) -> bytes | None:
         """Return the answer that lets `peer` in, or None to refuse it, which tells it nothing."""
         keyring = self.keyring
-        said = _parse(credentials)
+        said = parse_credentials(credentials)
         if said is None or not keyring.keys or not self.allows(peer):
             return None
         has_all = self._proves_all(keyring, said, DIALER, peer)
@@ -237,7 +214,7 @@ class Access:
         reason to refuse it.
         """
         keyring = self.keyring
-        said = _parse(reply)
+        said = parse_credentials(reply)
         if said is None:
             return "the peer's answer makes no sense"
         if not self.allows(peer):
@@ -283,10 +260,10 @@ class Access:
             )
         head = bytes([VERSION, len(proofs)]) + b"".join(proofs)
         words = head + invited + bytes([len(keys)]) + b"".join(key.encode() for key in keys)
-        assert len(words) <= GATE_BYTES_MAX, "KEYS_MAX keys fit"
+        assert len(words) <= CREDENTIALS_BYTES_MAX, "KEYS_MAX keys fit"
         return words
 
-    def _proves_all(self, keyring: Keyring, said: _GateMessage, role: bytes, peer: PeerId) -> bool:
+    def _proves_all(self, keyring: Keyring, said: Credentials, role: bytes, peer: PeerId) -> bool:
         """Return True if `peer` has proved to know each of our keys."""
         return all(
             keyring.proves(key.value, role, peer, self.peer, said.proofs.get(key.id, b""))
@@ -294,7 +271,7 @@ class Access:
         )
 
     def _invitation_behind(
-        self, keyring: Keyring, said: _GateMessage, peer: PeerId
+        self, keyring: Keyring, said: Credentials, peer: PeerId
     ) -> _Invited | None:
         """Return the invitation that `peer` proved to have, if a member made it with our keys and
         it is still valid.
@@ -314,7 +291,7 @@ class Access:
             return None
         return _Invited(one, secret, said.invited.ticket)
 
-    def _made_our_invitation(self, keyring: Keyring, said: _GateMessage, peer: PeerId) -> bool:
+    def _made_our_invitation(self, keyring: Keyring, said: Credentials, peer: PeerId) -> bool:
         """Return True if `peer` knows the secret of the invitation that we have.
 
         Once we have keys, only its maker is trusted: members that were banned since may know the
@@ -343,17 +320,17 @@ class Access:
             if len(self._allowed) >= ALLOWED_MAX:
                 return
             self._allowed |= {peer}
-        self.changed(Change(allowed=peer))
+        self.changed(AccessChange(allowed=peer))
 
     def disallow(self, peer: PeerId) -> None:
         """End an `allow`."""
         with self._lock:
             self._allowed -= {peer}
-        self.changed(Change(disallowed=peer))
+        self.changed(AccessChange(disallowed=peer))
 
     def recorded(self, record: Recorded) -> None:
         """Save a new record of the members. A ban brings the swarm's next key."""
-        self.changed(Change(record=record))
+        self.changed(AccessChange(record=record))
         # Those that don't count bring no key.
         for ban in chain.from_iterable(self.roster.banned.values()):
             self.add_key(ban.secret)
@@ -365,7 +342,7 @@ class Access:
             with self._lock:  # the invitation is used, with a secret or without
                 self.keyring = replace(self.keyring, invitation=None)
                 self._invitation = None
-            self.changed(Change(keyring=self.keyring))
+            self.changed(AccessChange(keyring=self.keyring))
 
     def _learn(self, keys: tuple[Key, ...]) -> None:
         with self._lock:
@@ -373,10 +350,7 @@ class Access:
             if keyring == self.keyring:
                 return
             self.keyring = keyring
-        self.changed(Change(keyring=keyring))
-
-
-# --- messages at the gate -------------------------------------------------------------------------
+        self.changed(AccessChange(keyring=keyring))
 
 
 @dataclass(frozen=True, slots=True)
@@ -386,63 +360,3 @@ class _Invited:
     invite: Invite
     secret: bytes = field(repr=False)
     ticket: bytes = field(repr=False)
-
-
-@dataclass(frozen=True, slots=True)
-class _InvitationProof:
-    invite: Invite
-    ticket: bytes
-    proof: bytes
-
-
-@dataclass(frozen=True, slots=True)
-class _GateMessage:
-    """Message of the other side: proofs by key id, a proof under an invitation's secret, keys for
-    us.
-    """
-
-    proofs: dict[bytes, bytes]
-    invited: _InvitationProof | None
-    keys: tuple[Key, ...]
-
-
-def _parse(words: bytes) -> _GateMessage | None:
-    """Return the parsed message; None for invalid bytes."""
-    try:
-        return _read(words)
-    except ValueError:
-        return None
-
-
-def _read(words: bytes) -> _GateMessage:
-    rest = words
-
-    def take(count: int) -> bytes:
-        nonlocal rest
-        if count > len(rest):
-            raise ValueError("too short")
-        part = rest[:count]
-        rest = rest[count:]
-        return part
-
-    def number(most: int) -> int:
-        value = take(1)[0]
-        if value > most:
-            raise ValueError("too many")
-        return value
-
-    if take(1)[0] != VERSION:
-        raise ValueError("another version")
-    proofs = {take(KEY_ID_BYTES): take(PROOF_BYTES) for _ in range(number(KEYS_MAX))}
-    invited = None
-    if number(1):
-        by = PeerId(take(PEER_BYTES))
-        key = take(INVITATION_KEY_BYTES)
-        uses = int.from_bytes(take(USES_BYTES), "big")
-        expires = int.from_bytes(take(EXPIRY_BYTES), "big")
-        invite = Invite(by, key, uses, expires, take(SIGNATURE_BYTES))
-        invited = _InvitationProof(invite, take(SIGNATURE_BYTES), take(PROOF_BYTES))
-    keys = tuple(Key.decode(take(EPOCH_BYTES + KEY_BYTES)) for _ in range(number(KEYS_MAX)))
-    if rest or len(words) > GATE_BYTES_MAX:
-        raise ValueError("too long")
-    return _GateMessage(proofs, invited, keys)

@@ -1,21 +1,9 @@
-"""Probes one peer, step by step, and says where and why it fails: name, TCP, Noise, large packets,
-protocol, gate, hello.
-
-Owns the connections it opens, and closes every one. Each step and the whole probe have deadlines,
-so it never hangs. Never keeps a link. Must never ask a peer for a link if our daemon has one: the
-peer would take the probe for our node dialing again, and drop that link. The peer learns no more
-than from an ordinary dial. If swarm, schema or version differ, it also gets our hello, so that its
-log names the mismatch too.
-
-Idea: iroh-doctor; the steps are those of `libp2p/links/engine.py`, one at a time.
-"""
+"""TODO."""
 
 from __future__ import annotations
 
-import errno
 import logging
 import os
-import re
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -39,123 +27,50 @@ from multiaddr import Multiaddr
 
 from p2pnode.config.addresses import CIRCUIT
 from p2pnode.config.multiaddr import packed
+from p2pnode.network.admission import AdmissionCheck, OpenAdmission
 from p2pnode.network.dial_trace import (
     DETAIL_CHARACTERS_MAX,
-    PROBE_S_MAX,
+    DIAGNOSIS_S_MAX,
     STEP_S_MAX,
+    DialFault,
+    DialStep,
     DialTarget,
     DialTrace,
-    Fault,
-    Step,
     parse_dial_target,
 )
+from p2pnode.network.libp2p.dial_faults import DialStepFailed, identify_server, socket_fault
 from p2pnode.network.libp2p.host.host import (
     FAULTS,
     SafeHost,
-    ask,
-    causes,
     disconnect,
     make_host,
     open_stream,
-    reason_of,
+    request_response,
+    root_cause_text,
     running,
 )
-from p2pnode.network.libp2p.host.listener import SafeTCP
+from p2pnode.network.libp2p.host.tcp import SafeTCP
 from p2pnode.network.libp2p.host.trio_thread import TrioThread
-from p2pnode.network.libp2p.links.dialer import (
+from p2pnode.network.libp2p.links.dial_errors import unexpected_peer
+from p2pnode.network.libp2p.links.handshake import (
     ECHO_BYTES,
     INSTANCE_BYTES,
-    Hello,
+    LinkHello,
     LinkRefused,
-    other_peer,
-    protocols,
+    link_protocols,
     request_link,
     side_protocol,
 )
 from p2pnode.network.libp2p.links.link import LENGTH_BYTES, FrameReader
-from p2pnode.network.libp2p.services.relay import RelayUnavailable, open_circuit
-from p2pnode.network.transport import (
-    IDENTITY_IN_USE,
-    LINK_REFUSED,
-    NOT_LET_IN,
-    Gate,
-    OpenGate,
-    TransportLimits,
-)
+from p2pnode.network.libp2p.services.relay_client import RelayUnavailable, open_circuit
+from p2pnode.network.limits import TransportLimits
+from p2pnode.network.reasons import LinkFailure
 from p2pnode.protocols.encoding import different_encodings
 from p2pnode.protocols.errors import OtherVersion, RemoteError
 from p2pnode.protocols.wire.codec import VERSION, decode, encode
 from p2pnode.protocols.wire.identity import Identity, peer_from_text
 from p2pnode.protocols.wire.limits import LAPTOP, Limits
-from p2pnode.protocols.wire.messages import SCHEMA_BYTES, Bye, Goodbye
-from p2pnode.protocols.wire.messages import Hello as CoreHello
-
-IDENTIFY_S_MAX = 2.0  # for the server's first bytes: servers that speak first do so at once
-IDENTIFY_BYTES = 64  # of them: enough to tell HTTP from SSH
-
-_HEADER = b"\x13/multistream/1.0.0\n"
-
-SOCKET_FAULTS: dict[int | None, Fault] = {  # by errno
-    errno.ECONNREFUSED: Fault.REFUSED,
-    errno.ETIMEDOUT: Fault.SILENT,
-    **dict.fromkeys(
-        (errno.ENETUNREACH, errno.EHOSTUNREACH, errno.ENETDOWN, errno.EHOSTDOWN), Fault.NO_ROUTE
-    ),
-    **dict.fromkeys((errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT), Fault.NO_ROUTE),
-    **dict.fromkeys((errno.EACCES, errno.EPERM), Fault.FORBIDDEN),
-}
-
-
-@dataclass(eq=False)
-class ProbeFailed(Exception):
-    """Ends a probe with this fault."""
-
-    fault: Fault
-    detail: str = ""
-
-
-def socket_fault(error: BaseException) -> ProbeFailed:
-    """Return why a TCP connection failed."""
-    reason = causes(error)[-1]
-    while isinstance(reason, BaseExceptionGroup):  # of all addresses of a name
-        reason = reason.exceptions[0]
-    return ProbeFailed(
-        SOCKET_FAULTS.get(getattr(reason, "errno", None), Fault.NO_SOCKET),
-        getattr(reason, "strerror", "") or str(reason),
-    )
-
-
-async def identify_server(target: DialTarget, error: BaseException) -> ProbeFailed:
-    """Find out why a handshake failed with `error`: connect again, and read what the server
-    answers.
-    """
-    answer = b""
-    with trio.move_on_after(IDENTIFY_S_MAX) as timeout, suppress(OSError, trio.BrokenResourceError):
-        async with await trio.open_tcp_stream(target.host, target.port) as stream:
-            await stream.send_all(_HEADER)
-            answer = bytes(await stream.receive_some(IDENTIFY_BYTES))
-            if answer == _HEADER:
-                await stream.send_all(b"\x07/noise\n")
-                answer += await stream.receive_some(IDENTIFY_BYTES)
-    if answer.startswith(_HEADER):
-        return (
-            ProbeFailed(Fault.BROKEN, reason_of(error))
-            if b"/noise" in answer
-            else ProbeFailed(Fault.NO_NOISE)
-        )
-    if not answer:
-        return ProbeFailed(Fault.NO_REPLY if timeout.cancelled_caught else Fault.CLOSED)
-    kinds = (kind for begin, kind in SERVERS.items() if re.match(begin, answer.lstrip().lower()))
-    return ProbeFailed(Fault.NO_LIBP2P, next(kinds, "another kind of server"))
-
-
-SERVERS = {  # by the first bytes of an answer, in lower case
-    rb"http/|<html|<!doctype": "a web server (HTTP)",
-    rb"ssh-": "an SSH server",
-    rb"[\x15\x16]\x03": "a TLS server",
-    rb"220[ -]": "a mail or FTP server",
-}
-
+from p2pnode.protocols.wire.messages import SCHEMA_BYTES, Bye, Goodbye, Hello
 
 RELAY_S_MAX = 10.0  # for the relay to ask the peer, which may be slow
 PROTOCOLS_MAX = 64  # kept of the peer's list
@@ -165,31 +80,36 @@ YEAR_2100 = 4_102_444_800.0  # Unix seconds; a larger number isn't a time
 REFUSAL_S_MAX = 1.0  # for a peer to refuse our hello; a slower refusal costs nothing
 STOP_S_MAX = 5.0  # for the trio thread to end
 
-MISMATCHES = (Fault.OTHER_SWARM, Fault.OTHER_SCHEMA, Fault.OTHER_ENCODING, Fault.OTHER_VERSION)
+MISMATCHES = (
+    DialFault.OTHER_SWARM,
+    DialFault.OTHER_SCHEMA,
+    DialFault.OTHER_ENCODING,
+    DialFault.OTHER_VERSION,
+)
 
-REFUSALS = {
-    NOT_LET_IN: Fault.NOT_LET_IN,
-    LINK_REFUSED: Fault.LINK_REFUSED,
-    IDENTITY_IN_USE: Fault.LINK_REFUSED,
+REFUSALS: dict[str, DialFault] = {
+    LinkFailure.NOT_ADMITTED: DialFault.NOT_LET_IN,
+    LinkFailure.LINK_REFUSED: DialFault.LINK_REFUSED,
+    LinkFailure.IDENTITY_IN_USE: DialFault.LINK_REFUSED,
 }
 
 _TIMEOUT_FAULTS = {  # the fault when a step takes too long; BROKEN for the others
-    Step.NAME: Fault.NO_NAME,
-    Step.CONNECT: Fault.SILENT,
-    Step.HANDSHAKE: Fault.NO_REPLY,
-    Step.RELAY: Fault.NO_RELAY,
-    Step.ECHO: Fault.LARGE_PACKETS,
-    Step.HELLO: Fault.NO_HELLO,
+    DialStep.NAME: DialFault.NO_NAME,
+    DialStep.CONNECT: DialFault.SILENT,
+    DialStep.HANDSHAKE: DialFault.NO_REPLY,
+    DialStep.RELAY: DialFault.NO_RELAY,
+    DialStep.ECHO: DialFault.LARGE_PACKETS,
+    DialStep.HELLO: DialFault.NO_HELLO,
 }
 
-OPEN = OpenGate()
+OPEN = OpenAdmission()
 LIMITS = TransportLimits()
 
 log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class ProbeIdentity:
+class DialIdentity:
     """Our key, and what a member must send. `schema` None: ours isn't known, so it isn't compared.
 
     `is_linked`: our daemon has a link to the peer. Then `seed` is a temporary key, and the probe
@@ -200,75 +120,75 @@ class ProbeIdentity:
     seed: bytes
     swarm: bytes
     schema: bytes | None = None
-    gate: Gate = OPEN
+    admission: AdmissionCheck = OPEN
     bounds: Limits = LAPTOP
     is_linked: bool = False
     instead_of_link: Callable[[SwarmConn], Awaitable[bool]] | None = None
 
 
-async def probe(identity: ProbeIdentity, addresses: Sequence[str]) -> list[DialTrace]:
-    """Probe all addresses at once, within `PROBE_S_MAX`.
+async def diagnose_dials(identity: DialIdentity, addresses: Sequence[str]) -> list[DialTrace]:
+    """Probe all addresses at once, within `DIAGNOSIS_S_MAX`.
 
     Call it in asyncio; it runs in a trio thread of its own.
     """
-    thread = TrioThread("libp2p-probe")
+    thread = TrioThread("libp2p-diagnostic")
     await thread.start()
     try:
-        return await thread.call(_probe_all, identity, addresses)
+        return await thread.call(_dial_all, identity, addresses)
     finally:
         await thread.stop(STOP_S_MAX)
 
 
-async def _probe_all(identity: ProbeIdentity, addresses: Sequence[str]) -> list[DialTrace]:
+async def _dial_all(identity: DialIdentity, addresses: Sequence[str]) -> list[DialTrace]:
     tcp = SafeTCP()
     host = make_host(identity.seed, tcp, LIMITS)
-    probes = [_AddressProbe(identity, host, tcp, DialTrace(address)) for address in addresses]
+    dials = [_DiagnosticDial(identity, host, tcp, DialTrace(address)) for address in addresses]
     async with running(host, []), trio.open_nursery() as nursery:
-        for one in probes:
+        for one in dials:
             nursery.start_soon(one.run, nursery.cancel_scope)
-    return [one.trace for one in probes]
+    return [one.trace for one in dials]
 
 
 @dataclass(slots=True)
-class _AddressProbe:
+class _DiagnosticDial:
     """The probe of one address; it fills in `trace` step by step."""
 
-    identity: ProbeIdentity
+    identity: DialIdentity
     host: SafeHost
     tcp: SafeTCP
     trace: DialTrace
-    step: Step = Step.ADDRESS
+    step: DialStep = DialStep.ADDRESS
     connections: list[SwarmConn] = field(default_factory=list)
 
-    async def run(self, all_probes: trio.CancelScope) -> None:
+    async def run(self, all_dials: trio.CancelScope) -> None:
         use = self.identity.instead_of_link
         try:
-            with trio.fail_after(PROBE_S_MAX):
+            with trio.fail_after(DIAGNOSIS_S_MAX):
                 connection = await self._connect()
                 if use is None:
                     await self._examine(connection)
             if use is not None and await use(connection):
-                all_probes.cancel()
-        except ProbeFailed as end:
+                all_dials.cancel()
+        except DialStepFailed as end:
             self._failed(end.fault, end.detail)
         except trio.TooSlowError:
-            self._failed(_TIMEOUT_FAULTS.get(self.step, Fault.BROKEN), "no answer in time")
+            self._failed(_TIMEOUT_FAULTS.get(self.step, DialFault.BROKEN), "no answer in time")
         except FAULTS as error:
-            self._failed(Fault.BROKEN, reason_of(error))
+            self._failed(DialFault.BROKEN, root_cause_text(error))
         except Exception as error:
             log.debug("a probe failed", exc_info=True)
-            self._failed(Fault.BROKEN, f"{type(error).__name__}: {error}")
+            self._failed(DialFault.BROKEN, f"{type(error).__name__}: {error}")
         finally:
             for connection in self.connections:
                 await disconnect(connection)
 
-    def _failed(self, fault: Fault, detail: str) -> None:
+    def _failed(self, fault: DialFault, detail: str) -> None:
         self.trace.failed = self.step
         self.trace.fault = fault
         self.trace.detail = detail[:DETAIL_CHARACTERS_MAX]
 
     @contextmanager
-    def _step_of(self, step: Step, seconds: float = STEP_S_MAX) -> Iterator[None]:
+    def _step_of(self, step: DialStep, seconds: float = STEP_S_MAX) -> Iterator[None]:
         """Run a block as `step`, with a deadline.
 
         The step has passed when the block ends without an exception.
@@ -279,16 +199,16 @@ class _AddressProbe:
         self.trace.passed += (step,)
 
     async def _connect(self) -> SwarmConn:
-        with self._step_of(Step.ADDRESS):
+        with self._step_of(DialStep.ADDRESS):
             target = self._parse_address()
-        with self._step_of(Step.NAME):
+        with self._step_of(DialStep.NAME):
             try:
                 await trio.socket.getaddrinfo(target.host, target.port)
             except (OSError, UnicodeError) as error:
-                raise ProbeFailed(
-                    Fault.NO_NAME, getattr(error, "strerror", "") or str(error)
+                raise DialStepFailed(
+                    DialFault.NO_NAME, getattr(error, "strerror", "") or str(error)
                 ) from None
-        with self._step_of(Step.CONNECT):
+        with self._step_of(DialStep.CONNECT):
             try:
                 raw = await self.tcp.dial(Multiaddr(self.trace.address.partition("/p2p/")[0]))
             except (OSError, BaseLibp2pError) as error:
@@ -297,49 +217,51 @@ class _AddressProbe:
         if target.relay:
             circuit = self.trace.address.partition(CIRCUIT)[0] + CIRCUIT
             try:
-                with self._step_of(Step.RELAY, RELAY_S_MAX):
+                with self._step_of(DialStep.RELAY, RELAY_S_MAX):
                     raw = await open_circuit(connection, ID.from_base58(target.peer), circuit)
             except MultiselectClientError as error:
-                raise ProbeFailed(Fault.NO_RELAY, "it doesn't serve as a relay") from error
+                raise DialStepFailed(DialFault.NO_RELAY, "it doesn't serve as a relay") from error
             except RelayUnavailable as error:
-                raise ProbeFailed(Fault.NO_RELAY, str(error)) from error
+                raise DialStepFailed(DialFault.NO_RELAY, str(error)) from error
             connection = await self._secure(raw, target.peer, None)
         return connection
 
     async def _examine(self, connection: SwarmConn) -> None:
         identity = self.identity
-        gate = self.identity.gate
+        admission = self.identity.admission
         peer = peer_from_text(self.trace.peer)
         await self._echo(connection)
         await self._ping_and_identify(connection)
         if identity.is_linked:
             return
-        with self._step_of(Step.PROTOCOL):
-            control = await _open_our_streams(connection, gate.tag)
+        with self._step_of(DialStep.PROTOCOL):
+            control = await _open_our_streams(connection, admission.tag)
         reader = FrameReader(control)
         try:
-            with self._step_of(Step.ADMISSION):
+            with self._step_of(DialStep.ADMISSION):
                 await request_link(
                     control,
                     reader,
-                    Hello(os.urandom(INSTANCE_BYTES), 1, gate.credentials(peer)),
-                    gate,
+                    LinkHello(os.urandom(INSTANCE_BYTES), 1, admission.credentials(peer)),
+                    admission,
                     peer,
                 )
-            with self._step_of(Step.HELLO):
+            with self._step_of(DialStep.HELLO):
                 await _compare_hello(identity, reader)
                 self.trace.schema_compared = identity.schema is not None
                 await _send(control, Bye(Goodbye.LEAVING, "only a look"))
         except LinkRefused as error:
-            raise ProbeFailed(REFUSALS.get(str(error), Fault.UNTRUSTED), str(error)) from error
-        except ProbeFailed as end:
+            raise DialStepFailed(
+                REFUSALS.get(str(error), DialFault.UNTRUSTED), str(error)
+            ) from error
+        except DialStepFailed as end:
             # Send our hello and wait for its refusal, so that the peer's log names the mismatch
             # too.
             if end.fault in MISMATCHES:
                 with suppress(*FAULTS), trio.move_on_after(REFUSAL_S_MAX):
                     await _send(
                         control,
-                        CoreHello(identity.swarm, identity.schema or bytes(SCHEMA_BYTES), ()),
+                        Hello(identity.swarm, identity.schema or bytes(SCHEMA_BYTES), ()),
                     )
                     await reader.frame(LIMITS.control_frame_bytes_max, REFUSAL_S_MAX)
             raise
@@ -347,8 +269,8 @@ class _AddressProbe:
     def _parse_address(self) -> DialTarget:
         target = parse_dial_target(self.trace.address)
         if target is None:
-            raise ProbeFailed(
-                Fault.NO_ADDRESS,
+            raise DialStepFailed(
+                DialFault.NO_ADDRESS,
                 "p2pnode dials TCP"
                 if "/udp/" in self.trace.address
                 else "it lacks its /p2p/ part, or more",
@@ -357,10 +279,10 @@ class _AddressProbe:
             packed(self.trace.address)
             peers = [peer_from_text(text) for text in (target.peer, target.relay) if text]
         except ValueError as error:
-            raise ProbeFailed(Fault.NO_ADDRESS, str(error)) from None
+            raise DialStepFailed(DialFault.NO_ADDRESS, str(error)) from None
         self.trace.peer = target.peer
         if Identity(self.identity.seed).peer == peers[0]:
-            raise ProbeFailed(Fault.OURSELVES)
+            raise DialStepFailed(DialFault.OURSELVES)
         return target
 
     async def _secure(self, raw: IRawConnection, peer: str, server: DialTarget | None) -> SwarmConn:
@@ -369,36 +291,36 @@ class _AddressProbe:
         `server`: where to connect again to find out why this failed; None through a relay.
         """
         try:
-            with self._step_of(Step.HANDSHAKE, 2 * STEP_S_MAX):
+            with self._step_of(DialStep.HANDSHAKE, 2 * STEP_S_MAX):
                 connection = await self.host.swarm.upgrade_outbound_raw_conn(
                     raw, ID.from_base58(peer)
                 )
         except FAULTS as error:
             if isinstance(error.__cause__, MuxerUpgradeFailure):
-                raise ProbeFailed(Fault.NO_YAMUX, reason_of(error)) from error
-            if other := other_peer(error):
+                raise DialStepFailed(DialFault.NO_YAMUX, root_cause_text(error)) from error
+            if other := unexpected_peer(error):
                 is_ours = other == self.host.get_id().to_base58()
-                raise ProbeFailed(
-                    Fault.OWN_ADDRESS if is_ours else Fault.OTHER_PEER, other
+                raise DialStepFailed(
+                    DialFault.OWN_ADDRESS if is_ours else DialFault.OTHER_PEER, other
                 ) from error
             raise (
                 await identify_server(server, error)
                 if server
-                else ProbeFailed(Fault.BROKEN, reason_of(error))
+                else DialStepFailed(DialFault.BROKEN, root_cause_text(error))
             ) from error
         self.connections.append(connection)
         return connection
 
     async def _echo(self, connection: SwarmConn) -> None:
         """Send full-sized packets and wait for their echo, if the peer is a node of our swarm."""
-        self.step = Step.PROTOCOL
+        self.step = DialStep.PROTOCOL
         try:
             stream = await open_stream(
-                connection, side_protocol(self.identity.gate.tag, "echo"), STEP_S_MAX
+                connection, side_protocol(self.identity.admission.tag, "echo"), STEP_S_MAX
             )
         except MultiselectClientError:
             return
-        with self._step_of(Step.ECHO):
+        with self._step_of(DialStep.ECHO):
             await stream.write(bytes(ECHO_BYTES))
             await FrameReader(stream).exactly(ECHO_BYTES)
 
@@ -409,7 +331,7 @@ class _AddressProbe:
             self.trace.ping_ms = await _ping(stream)
             await stream.close()
         with suppress(*FAULTS), trio.move_on_after(STEP_S_MAX):
-            said = await ask(connection, IDENTIFY, None, Identify, IDENTIFY_BYTES_MAX)
+            said = await request_response(connection, IDENTIFY, None, Identify, IDENTIFY_BYTES_MAX)
             self.trace.agent = _printable(said.agent_version)
             self.trace.protocols = tuple(map(_printable, said.protocols[:PROTOCOLS_MAX]))
             self.trace.record_at = _signed_at(said.signedPeerRecord, connection)
@@ -417,49 +339,50 @@ class _AddressProbe:
 
 async def _open_our_streams(connection: SwarmConn, tag: str) -> NetStream:
     """Open the control stream, and the bulk stream too, as a dial does."""
-    control, bulk = protocols(tag)
+    control, bulk = link_protocols(tag)
     try:
         stream = await open_stream(connection, control, STEP_S_MAX)
         await open_stream(connection, bulk, STEP_S_MAX)
     except MultiselectClientError as error:
         if "timed out" in str(error):
             raise trio.TooSlowError from error
-        fault = Fault.OTHER_SWARM
+        fault = DialFault.OTHER_SWARM
         if tag:
             with suppress(*FAULTS):
-                await (await open_stream(connection, protocols("")[0], STEP_S_MAX)).reset()
-                fault = Fault.OPEN_SWARM
-        raise ProbeFailed(fault) from error
+                await (await open_stream(connection, link_protocols("")[0], STEP_S_MAX)).reset()
+                fault = DialFault.OPEN_SWARM
+        raise DialStepFailed(fault) from error
     return stream
 
 
-async def _compare_hello(identity: ProbeIdentity, reader: FrameReader) -> None:
+async def _compare_hello(identity: DialIdentity, reader: FrameReader) -> None:
     """Read the core's hello. Raises ProbeFailed unless it fits ours."""
     try:
         frame = await reader.frame(LIMITS.control_frame_bytes_max, STEP_S_MAX)
         hello = decode(frame, identity.bounds)
     except OtherVersion:
-        raise ProbeFailed(Fault.OTHER_VERSION, f"{frame[0]} (ours is {VERSION})") from None
+        raise DialStepFailed(DialFault.OTHER_VERSION, f"{frame[0]} (ours is {VERSION})") from None
     except RemoteError as error:
-        raise ProbeFailed(Fault.NO_HELLO, error.reason) from error
+        raise DialStepFailed(DialFault.NO_HELLO, error.reason) from error
     except (IOException, BaseLibp2pError) as error:
-        raise ProbeFailed(Fault.NO_HELLO, "it closed the connection") from error
+        raise DialStepFailed(DialFault.NO_HELLO, "it closed the connection") from error
     match hello:
         case Bye(_, text):
-            raise ProbeFailed(Fault.DISMISSED, text)
-        case CoreHello(swarm) if swarm != identity.swarm:
-            raise ProbeFailed(Fault.OTHER_SWARM)
-        case CoreHello(_, schema):
+            raise DialStepFailed(DialFault.DISMISSED, text)
+        case Hello(swarm) if swarm != identity.swarm:
+            raise DialStepFailed(DialFault.OTHER_SWARM)
+        case Hello(_, schema):
             if identity.schema is not None and schema != identity.schema:
                 if encodings := different_encodings(identity.schema, schema):
-                    raise ProbeFailed(
-                        Fault.OTHER_ENCODING, f"'{encodings[1]}' (ours is '{encodings[0]}')"
+                    raise DialStepFailed(
+                        DialFault.OTHER_ENCODING, f"'{encodings[1]}' (ours is '{encodings[0]}')"
                     )
-                raise ProbeFailed(
-                    Fault.OTHER_SCHEMA, f"{schema.hex()[:8]} (ours is {identity.schema.hex()[:8]})"
+                raise DialStepFailed(
+                    DialFault.OTHER_SCHEMA,
+                    f"{schema.hex()[:8]} (ours is {identity.schema.hex()[:8]})",
                 )
         case _:
-            raise ProbeFailed(Fault.NO_HELLO, "it sends another message first")
+            raise DialStepFailed(DialFault.NO_HELLO, "it sends another message first")
 
 
 def _signed_at(envelope: bytes, connection: SwarmConn) -> float | None:
@@ -486,6 +409,6 @@ def _printable(text: str) -> str:
     return "".join(filter(str.isprintable, text[:DETAIL_CHARACTERS_MAX]))
 
 
-async def _send(control: NetStream, message: CoreHello | Bye) -> None:
+async def _send(control: NetStream, message: Hello | Bye) -> None:
     frame = encode(message)
     await control.write(len(frame).to_bytes(LENGTH_BYTES, "big") + frame)

@@ -1,0 +1,77 @@
+"""TODO."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import Iterator, Sequence
+from functools import partial
+from typing import Any
+
+from p2pnode.config.config import Config, command
+from p2pnode.errors import NotRunning
+from p2pnode.network.access import key_file
+from p2pnode.network.access.admin import AccessAdmin
+from p2pnode.network.access.joining import load_roster, save_change
+from p2pnode.network.access.policy import Access
+from p2pnode.protocols.api.effects import Recorded
+from p2pnode.protocols.api.events import BanPeers, Event, Renew
+from p2pnode.protocols.api.turn import Turn
+from p2pnode.protocols.membership.roster_sync import RosterSync
+from p2pnode.protocols.wire.identity import Identity
+from p2pnode.protocols.wire.limits import LAPTOP
+from p2pnode.storage.store import Store
+
+ADDRESSES_NOTE = "addresses"  # the store's key for our last addresses
+
+
+def note_addresses(store: Store, addresses: Sequence[str]) -> None:
+    """Save our addresses, for an invitation made while no daemon runs. Raises sqlite3.Error."""
+    store.put_note(ADDRESSES_NOTE, json.dumps(list(addresses)))
+
+
+@contextlib.contextmanager
+def offline_access(config: Config) -> Iterator[tuple[Access, tuple[str, ...]]]:
+    """Yield the access of a node that isn't running, and its last addresses.
+
+    Raises NotRunning when there is none.
+    """
+    if config.open or not (config.data_dir / key_file.FILE).exists():
+        raise NotRunning(
+            f"no daemon runs in {config.data_dir}, and none has created or joined a swarm there; "
+            f"start one with {command('run', config.data_dir)}"
+        )
+    with contextlib.closing(Store(config.data_dir)) as store:
+        ring = key_file.load(config.data_dir)
+        assert ring is not None
+        access = Access(Identity(store.seed), ring, load_roster(store, ring), store.allowed())
+        access.roster.ends = store.ledger.ends_of
+        access.changed = partial(save_change, store, access)
+        yield access, tuple(json.loads(store.note(ADDRESSES_NOTE) or "[]"))
+
+
+def do_offline(config: Config, request: dict[str, Any]) -> dict[str, Any]:
+    """Carry out a request in the directory of a node that doesn't run; its core gets it at the next
+    start.
+
+    Raises ConfigError.
+    """
+    with offline_access(config) as (access, addresses):
+        return {
+            **AccessAdmin(access, addresses, partial(_apply_to_roster, access)).do(request),
+            "at_rest": True,
+        }
+
+
+def _apply_to_roster(access: Access, event: Event) -> None:
+    """Do the core's part in the directory of a node that doesn't run."""
+    turn = Turn(0.0)
+    sync = RosterSync(access.identity, access.roster, LAPTOP, {})
+    match event:
+        case BanPeers(peers, secret):
+            sync.ban(peers, secret, turn)
+        case Renew(invitation, without, at):
+            sync.renew(invitation, without, at, turn)
+    for record in turn.effects:
+        assert isinstance(record, Recorded), "nobody is connected"
+        access.recorded(record)

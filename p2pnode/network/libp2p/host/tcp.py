@@ -1,0 +1,264 @@
+"""TODO."""
+
+from __future__ import annotations
+
+import errno
+import ipaddress
+import logging
+import socket
+import struct
+import sys
+from contextlib import suppress
+from typing import Any
+
+import trio
+from libp2p.abc import IRawConnection
+from libp2p.io.exceptions import ConnectionClosedError, IOException
+from libp2p.io.trio import TrioTCPStream
+from libp2p.network.connection.raw_connection import RawConnection
+from libp2p.transport.exceptions import OpenConnectionError
+from libp2p.transport.tcp.tcp import TCP, TCPListener
+from multiaddr import Multiaddr
+
+from p2pnode.network.libp2p.host.inbound import InboundConnection, InboundLimiter
+from p2pnode.network.libp2p.host.shaping import ByteMeter
+from p2pnode.network.limits import TransportLimits
+from p2pnode.network.reasons import LinkFailure
+
+# One read of a pending connection, whatever length it announces: one Noise message.
+PENDING_READ_BYTES = 64 * 1024
+LINK_READ_BYTES = 256 * 1024  # one read of any other connection: a chunk
+RESET_ON_CLOSE = struct.pack("ii", 1, 0)  # SO_LINGER
+NO_DESCRIPTORS = {errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM}
+NO_DESCRIPTORS_LOG_S = 60.0  # between two log lines about missing file descriptors
+
+log = logging.getLogger(__name__)
+
+
+class CountingStream(TrioTCPStream):
+    """A TCP stream that counts its bytes, detects a dead remote host, and limits what a pending
+    connection may send.
+
+    `inbound`: the table's entry for this connection; None when we dialed.
+    """
+
+    def __init__(
+        self, stream: trio.SocketStream, tcp: SafeTCP, inbound: InboundConnection | None = None
+    ) -> None:
+        super().__init__(stream)
+        self.inbound = inbound
+        self._tcp = tcp
+        # an IPv6 address has four parts, which the package doesn't expect
+        self._cached_remote_address = inbound.remote if inbound else stream.socket.getpeername()[:2]
+        set_keepalive(stream.socket, tcp.limits.keepalive_s_max)
+
+    async def read(self, n: int | None = None) -> bytes:
+        """Read up to `n` bytes.
+
+        Returns b'' at the end, and when a pending connection has sent more than it may.
+        """
+        pending = self.inbound is not None and self.inbound.pending
+        cap = PENDING_READ_BYTES if pending else LINK_READ_BYTES
+        try:
+            # One reader: it needs no lock.
+            data = bytes(await self.stream.receive_some(cap if n is None else min(n, cap)))
+        except trio.BrokenResourceError as error:
+            raise ConnectionClosedError(
+                f"the connection broke: {error}", transport="tcp"
+            ) from error
+        except trio.ClosedResourceError:
+            return b""
+        self._tcp.meter.received(len(data))
+        if self._tcp.meter.exhausted:
+            await self.close()
+            return b""
+        if self.inbound is not None and self.inbound.pending:
+            self.inbound.received += len(data)
+            if self.inbound.received > self._tcp.limits.pending_bytes_max:
+                self.inbound.fault("sends too much without having a link")
+                await self.close()
+                return b""
+        return data
+
+    async def write(self, data: bytes) -> None:
+        """Send all of `data`."""
+        if self._tcp.meter.exhausted:
+            raise IOException(LinkFailure.DATA_CAP_REACHED)
+        try:
+            await self.stream.send_all(data)  # one writer at a time: it needs no lock
+        except trio.BrokenResourceError as error:
+            raise ConnectionClosedError(
+                f"the connection broke: {error}", transport="tcp"
+            ) from error
+        except trio.ClosedResourceError:
+            return
+        self._tcp.meter.sent(len(data))
+
+
+def set_keepalive(sock: Any, seconds: float) -> None:
+    """Have the kernel break a connection when the remote host acknowledges nothing for `seconds`:
+    it is gone without a FIN.
+    """
+    idle = "TCP_KEEPALIVE" if sys.platform == "darwin" else "TCP_KEEPIDLE"
+    options = {
+        idle: seconds / 2,
+        "TCP_KEEPINTVL": seconds / 8,
+        "TCP_KEEPCNT": 4,
+        "TCP_USER_TIMEOUT": seconds * 1000,
+    }
+    try:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for name, value in options.items():
+            if hasattr(socket, name):  # not all systems have all of them
+                sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), max(1, int(value)))
+    except OSError:
+        log.debug("this connection has no keepalive", exc_info=True)
+
+
+# Tunnels and PPPoE links often drop packets of 1,500 bytes without a word. With this maximum
+# segment size, which holds for both directions, packets have at most 1,280 bytes: the least that
+# IPv6 and QUIC require of a path. Headers take 0.6 % more.
+SEGMENT_BYTES_MAX = 1220
+
+
+class SafeListener(TCPListener):
+    """Listens on a port of its own (the package shares ports), and serves the connections that the
+    limiter accepts.
+    """
+
+    def __init__(self, tcp: SafeTCP, handler: Any) -> None:
+        super().__init__(handler)
+        self._tcp = tcp
+        self._warned_at = float("-inf")
+
+    async def listen(self, maddr: Multiaddr) -> None:
+        """Bind the port of `maddr`.
+
+        Raises OSError; the swarm swallows it, so `SafeTCP.listen_error` keeps it too.
+        """
+        host = maddr.value_for_protocol(
+            "ip6" if any(p.name == "ip6" for p in maddr.protocols()) else "ip4"
+        )
+        try:
+            listeners = await trio.open_tcp_listeners(
+                int(maddr.value_for_protocol("tcp") or 0), host=host
+            )
+        except OSError as error:
+            self._tcp.listen_error = (str(maddr), error)
+            raise
+        # Ours to close from here on, also when what follows is cancelled.
+        self.listeners.extend(listeners)
+        if self._nursery is None:
+            await self._spawn_background_task()
+        assert self._nursery is not None
+        for listener in listeners:
+            if not ipaddress.ip_address(host).is_loopback:
+                with suppress(OSError):  # macOS takes it only on connected sockets
+                    listener.socket.setsockopt(
+                        socket.IPPROTO_TCP, socket.TCP_MAXSEG, SEGMENT_BYTES_MAX
+                    )
+            self._nursery.start_soon(self._accept, listener)
+
+    async def _accept(self, listener: trio.SocketListener) -> None:
+        """Accept connections until the listener is closed.
+
+        A failed accept ends that connection, never the listener.
+        """
+        while True:
+            try:
+                sock, remote = await listener.socket.accept()
+            except trio.ClosedResourceError:
+                return
+            except OSError as error:
+                if listener.socket.fileno() < 0:
+                    return
+                if error.errno in NO_DESCRIPTORS:
+                    self._on_no_descriptors(error)
+                    await trio.sleep(self._tcp.limits.accept_retry_s)
+                else:  # the connection has ended already, or a firewall forbids it (accept(2))
+                    await trio.lowlevel.checkpoint()
+                continue
+            inbound = (
+                None
+                if self._tcp.meter.exhausted
+                else self._tcp.limiter.admit(str(remote[0]), int(remote[1]))
+            )
+            if inbound is None or self._nursery is None:
+                reset_socket(sock)
+            else:
+                self._nursery.start_soon(self._serve, sock, inbound)
+
+    def _on_no_descriptors(self, error: OSError) -> None:
+        self._tcp.limiter.evict("we are out of file descriptors, and it has no link")
+        if trio.current_time() - self._warned_at > NO_DESCRIPTORS_LOG_S:
+            self._warned_at = trio.current_time()
+            log.warning(
+                "no new connection can be accepted (%s): raise the limit on open files (ulimit -n)",
+                error.strerror,
+            )
+
+    async def _serve(self, sock: trio.socket.SocketType, inbound: InboundConnection) -> None:
+        """Run the handler, which returns when the connection ends."""
+        try:
+            with inbound.scope:
+                async with trio.SocketStream(sock) as stream:
+                    await self.handler(CountingStream(stream, self._tcp, inbound))
+        except Exception:
+            log.debug("an inbound connection failed", exc_info=True)
+        finally:
+            sock.close()
+            self._tcp.limiter.remove(inbound)
+        if (
+            inbound.scope.cancelled_caught
+            and inbound.pending
+            and inbound.scope.deadline <= trio.current_time()
+        ):
+            inbound.fault("no link in time")
+
+
+def reset_socket(sock: Any) -> None:
+    """Close a socket by RST, so that our kernel keeps no state of it."""
+    try:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET_ON_CLOSE)
+    except OSError:
+        log.debug("a refused connection had ended already")
+    sock.close()
+
+
+class SafeTCP(TCP):
+    """The TCP transport of a host: it counts bytes, owns the ports it listens on, and limits
+    inbound connections.
+    """
+
+    def __init__(
+        self, limits: TransportLimits | None = None, meter: ByteMeter | None = None
+    ) -> None:
+        super().__init__()
+        self.limits = limits or TransportLimits()
+        self.limiter = InboundLimiter(self.limits)
+        self.meter = meter or ByteMeter()
+        self.listen_error: tuple[str, OSError] | None = None
+
+    async def dial(self, maddr: Multiaddr) -> IRawConnection:
+        """Connect to `maddr`. Raises OpenConnectionError, TooSlowError.
+
+        The system resolves names, so /etc/hosts and `.local` count; the package would ask DNS
+        servers only.
+        """
+        if self.meter.exhausted:
+            raise OpenConnectionError(LinkFailure.DATA_CAP_REACHED)
+        host, port = str(maddr).split("/")[2:5:2]
+        try:
+            with trio.fail_after(self.limits.tcp_connect_s_max):
+                stream = await trio.open_tcp_stream(host, int(port))
+        except (OSError, ValueError) as error:
+            raise OpenConnectionError(f"no connection to {maddr}") from error
+        try:
+            return RawConnection(CountingStream(stream, self), True)
+        except OSError as error:  # the connection has ended already
+            await trio.aclose_forcefully(stream)
+            raise OpenConnectionError(f"the connection to {maddr} broke: {error}") from error
+
+    def create_listener(self, handler_function: Any) -> TCPListener:
+        """Make a `SafeListener`, which the swarm then starts."""
+        return SafeListener(self, handler_function)

@@ -1,0 +1,53 @@
+"""Reasons why a dial fails or a link closes.
+
+`DialFailed` and `PeerDown` carry their reason as text, because it may also come from the operating
+system or from a library. Every reason that a program acts on is a member of `LinkFailure`.
+"""
+
+from __future__ import annotations
+
+from enum import StrEnum
+
+
+class LinkFailure(StrEnum):
+    """A well-known reason in `DialFailed` or `PeerDown`. The value is shown to the user."""
+
+    # The dial did not start.
+    ALREADY_CONNECTED = "already connected"
+    ALREADY_DIALING = "already dialing"
+    TOO_MANY_DIALS = "too many dials at once"
+    SELF_DIAL = "that is ourselves"
+    BANNED = "that peer is shut out"
+    BACKING_OFF = "its addresses failed a moment ago"
+
+    # The peer was not reached.
+    TIMEOUT = "no answer in time"
+    UNRESOLVED_NAME = (
+        "the name in its address can't be resolved here; check DNS and /etc/hosts, or have it "
+        "announce an IP address"
+    )
+    OWN_ADDRESS = (
+        "its address is this node's own address too, as in containers; set `announce` on its "
+        "machine, and join again"
+    )
+    OTHER_PEER = "another peer answers there"
+    OTHER_PROTOCOL = "the peer doesn't speak p2pnode's protocol, or belongs to another swarm"
+
+    # The peer refused this node.
+    LINK_REFUSED = "the peer refused the link"
+    NOT_ADMITTED = "the peer doesn't let us in"
+    IDENTITY_IN_USE = "another running node has this node's identity"
+
+    # This node refused the peer's reply.
+    MALFORMED_REPLY = "the peer's answer makes no sense"
+    UNPROVEN_MEMBERSHIP = "the peer let us in, but doesn't prove that it belongs to our swarm"
+    NO_KEYS = "the peer let us in, but gave us no keys"
+
+    # An open link closed.
+    HUNG_UP = "the peer hung up"
+    CONNECTION_LOST = "connection lost"
+    FRAME_TIMEOUT = "a frame took too long"
+    BULK_CAP_REACHED = "today's data cap is nearly used up: no more models"
+    DATA_CAP_REACHED = "nothing may cross now: today's data cap is used up, or the node is paused"
+
+    INTERNAL_ERROR = "internal error"
