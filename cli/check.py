@@ -1,6 +1,6 @@
 """`p2pnode check`: tries a task before any node runs it.
 
-Owns the flags and what is printed; `p2pnode.training.trial` tries it.
+Owns the flags and what is printed; `p2pnode.training.inspection` tries it.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from p2pnode.cli.options import AsJson
 from p2pnode.cli.render import Screen, count, duration, number, size
 from p2pnode.cli.run import assignments
 from p2pnode.cli.status_view import score
-from p2pnode.config.privacy import SAMPLES_MIN, few_samples, private_of
+from p2pnode.config.privacy import SAMPLES_MIN, few_samples_warning, parse_private
 
 if TYPE_CHECKING:
-    from p2pnode.training.trial import PrivateTrial
+    from p2pnode.training.inspection import PrivateTrial
 
 SHOWN_MAX = 8  # tensors that are listed
 
@@ -52,10 +52,10 @@ def check(
     a node would refuse the task.
     """
     from p2pnode.tasks.task import Shard
-    from p2pnode.training.trial import inspect_task
+    from p2pnode.training.inspection import inspect_task
 
     screen = Screen(as_json)
-    budget = private_of(assignments([f"private={private}"])["private"])
+    budget = parse_private(assignments([f"private={private}"])["private"])
     with redirect_stdout(screen.stderr):  # keeps what the task prints out of the answer
         found = inspect_task(task, Shard(shard_index, shard_count), encoding, device, budget)
     frozen = f", {count(found.frozen)} frozen" if found.frozen else ""
@@ -75,7 +75,7 @@ def check(
         ("untrained", f"loss {number(found.loss)}{metric}"),
         *(_privacy(found.private) if found.private else []),
         *(
-            [("DATA", few_samples(found.samples, is_private=bool(found.private)))]
+            [("DATA", few_samples_warning(found.samples, is_private=bool(found.private)))]
             if found.samples < SAMPLES_MIN
             else []
         ),

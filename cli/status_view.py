@@ -211,8 +211,8 @@ def _metric(document: Document) -> tuple[str, str]:
     shown, kind = (percent, "accuracy") if is_share else (number, "metric")
     own = (
         ""
-        if document.get("own_metric") is None
-        else f", before exchange {shown(document['own_metric'])}"
+        if document.get("local_metric") is None
+        else f", before exchange {shown(document['local_metric'])}"
     )
     return (
         name,

@@ -70,7 +70,19 @@ class ErrorCode(StrEnum):
     TODO_1 = "todo-1"  # Replace this line with the codes of this section.
 
     # Training
-    TODO_2 = "todo-2"  # Replace this line with the codes of this section.
+    TRIAL_FAILED = "trial-failed"  # The task's first training step or evaluation failed.
+    UNSUITABLE_MODE = "unsuitable-mode"  # The task or model cannot learn in the chosen mode.
+    UNREADABLE_CHECKPOINT = "unreadable-checkpoint"
+    CHECKPOINT_MISMATCH = "checkpoint-mismatch"  # The checkpoint is of a model with other layers.
+    UNUSABLE_SNAPSHOT = "unusable-snapshot"  # The compacted ledger is missing or damaged.
+    CANNOT_START_TRAINER = "cannot-start-trainer"  # The calling program cannot start a Python.
+    TRAINER_FAILED = "trainer-failed"
+    TRAINER_STOPPED = "trainer-stopped"
+    LOOP_DISCONNECTED = "loop-disconnected"
+    PRIVACY_UNSUPPORTED = "privacy-unsupported"  # DP-SGD cannot train this task.
+    PRIVACY_CHANGED = "privacy-changed"  # A data directory is private from the start, or never.
+    UNREADABLE_PRIVACY_BUDGET = "unreadable-privacy-budget"
+    OPACUS_MISUSED = "opacus-misused"  # A training loop's noisy steps cannot be counted.
 
     # Training loops and recipes
     TODO_3 = "todo-3"  # Replace this line with the codes of this section.

@@ -36,9 +36,9 @@ from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.tasks.loading import make
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Shard, Task
-from p2pnode.training import private_steps
-from p2pnode.training.budget import Budget
 from p2pnode.training.local_steps import LocalSteps
+from p2pnode.training.privacy import dp_sgd
+from p2pnode.training.privacy.budget import Budget
 from p2pnode.training.sparse import SparseLearner
 from p2pnode.training.watchdog import Heartbeat
 
@@ -61,7 +61,7 @@ class Run:
     epsilon: float = 0.0
     steps: int = 300
     batch: int = 0
-    drift: float = private_steps.DRIFT
+    drift: float = dp_sgd.DRIFT
     lr_factor: float = 0.0
     alone: int = 0
     seed: int = 0
@@ -85,7 +85,7 @@ class Run:
         # The same gradients in fewer passes.
         task = replace(task, batch_size=self.batch or task.batch_size)
         private = Private(self.epsilon, self.steps, batch_size=self.batch, lr_factor=self.lr_factor)
-        return private_steps.PrivateSteps(task, samples, Budget(private), *rest)
+        return dp_sgd.PrivateSteps(task, samples, Budget(private), *rest)
 
 
 class Swarm:
@@ -138,7 +138,7 @@ def measure(run: Run) -> dict[str, float]:
     One member is one machine with all data.
     """
     trainers = [run.local_steps(task, index) for index, task in enumerate(run.tasks())]
-    with patch.object(private_steps, "DRIFT", run.drift):
+    with patch.object(dp_sgd, "DRIFT", run.drift):
         if run.alone or run.members == 1:
             for local in trainers:
                 local.learn(run.steps, 0)

@@ -14,11 +14,11 @@ from typing import Any
 
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Digest, Tree, leaf, leaves
 from p2pnode.protocols.wire.messages import SCHEMA_BYTES
+from p2pnode.training.errors import TrainerError
 from p2pnode.training.messages import (
     CheckpointResult,
     EvaluateModel,
     Evaluation,
-    History,
     Merge,
     Merged,
     Ready,
@@ -27,10 +27,10 @@ from p2pnode.training.messages import (
     SaveModel,
     Train,
     Trained,
-    TrainerError,
     TrainerSettings,
     WriteCheckpoint,
 )
+from p2pnode.training.trainer import LedgerContents
 
 
 class RandomModelTrainer:
@@ -109,7 +109,7 @@ class RandomModelTrainer:
                 return None
         raise TrainerError(f"a given model can't answer {type(request).__name__}")
 
-    async def restore(self, history: History) -> RestoreResult:
+    async def restore(self, history: LedgerContents) -> RestoreResult:
         raise TrainerError("a given model is no sum")
 
     def interrupt(self) -> None:

@@ -17,7 +17,7 @@ from typing import Any, TypeVar, get_type_hints
 
 from p2pnode.config import invitation
 from p2pnode.config.invitation import AUTO, CREATED, OF_MODELS, Exchange
-from p2pnode.config.privacy import EXAMPLE, SAMPLES_MIN, Private, private_of
+from p2pnode.config.privacy import EXAMPLE, SAMPLES_MIN, Private, parse_private
 from p2pnode.config.units import Hours, Rates, format_size, parse_rate, parse_size, patience_s
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.encoding import ENCODINGS
@@ -463,7 +463,7 @@ def _typed(key: str, kind: Any, value: Any) -> Any:
     """
     match value:
         case _ if key == "private":
-            return private_of(value)
+            return parse_private(value)
         case bool() if kind is not bool:
             pass
         case str() | os.PathLike() if kind is Path:

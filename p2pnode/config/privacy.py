@@ -54,7 +54,7 @@ class Private:
                 )
 
 
-def private_of(given: object) -> Private | None:
+def parse_private(given: object) -> Private | None:
     """Return the settings in a `Private` or a dictionary of its fields; None for None or an empty
     one.
 
@@ -78,7 +78,7 @@ def coarse(samples: int) -> int:
     return 1 << (max(1, samples * samples * 2).bit_length() - 1) // 2
 
 
-def few_samples(samples: int, *, is_private: bool) -> str:
+def few_samples_warning(samples: int, *, is_private: bool) -> str:
     """Return the warning for a node with fewer samples than `samples_min`."""
     risk = (
         "its updates are mostly noise; add data"

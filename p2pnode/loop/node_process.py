@@ -16,13 +16,13 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from p2pnode.config.loading import toml_value
-from p2pnode.config.privacy import private_of
+from p2pnode.config.privacy import parse_private
 from p2pnode.errors import ConfigError, ControlError, NotRunning
 from p2pnode.loop.notices import notify
 from p2pnode.monitoring.client import ask
 from p2pnode.storage.directory import prepare_directory, socket_address
 from p2pnode.training.attached import CUSTOM_LOOP, LOOP_SOCKET
-from p2pnode.training.child import interpreter, our_environment
+from p2pnode.training.child import child_environment, python_executable
 
 LOG_FILE = "node.log"  # in the data directory: the node's log
 LAST_WORDS = "p2pnode: "  # begins the line in which a command reports its failure
@@ -60,7 +60,7 @@ class NodeProcess:
                     stderr=log_file,
                     pass_fds=[theirs.fileno()],
                     # Arguments are public.
-                    env=our_environment()
+                    env=child_environment()
                     | ({} if invitation is None else {"P2PNODE_JOIN": invitation}),
                     start_new_session=True,
                 )
@@ -187,7 +187,7 @@ def _command(
     directory: Path, fd: int, swarm: str, invitation: str | None, config: Mapping[str, object]
 ) -> list[str]:
     command = [
-        interpreter(),
+        python_executable(),
         "-P",
         "-m",
         "p2pnode",
@@ -202,6 +202,6 @@ def _command(
         command += ["--swarm", swarm]
     for key, value in config.items():
         text = ",".join(map(str, value)) if isinstance(value, list | tuple) else str(value)
-        text = toml_value(private_of(value)) if key == "private" else text
+        text = toml_value(parse_private(value)) if key == "private" else text
         command += ["--set", f"{key}={text}"]
     return command

@@ -32,7 +32,7 @@ from p2pnode.protocols.wire.identity import PeerId, author_of, log_id
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.training.messages import EntryRequest, Fingerprint, TrainerSettings, TrainLocally
 from p2pnode.training.sparse import SparseLearner
-from p2pnode.training.sum_learner import agreed_digest, scope_of
+from p2pnode.training.sum_file import compatibility_digest, ledger_scope
 
 # Of the squared distances between outputs: 0.75 of what was learned is half of it by losses
 # (measured).
@@ -76,12 +76,12 @@ class LoopSum:
         except ValueError as error:
             raise ConfigError(f"your model can't learn by sparse updates: {error}.") from None
         self.code = self._model.code.name
-        self.agreed = agreed_digest(schema, self.code.encode(), self._model.live, base)
+        self.agreed = compatibility_digest(schema, self.code.encode(), self._model.live, base)
         self.restored = False
         # Of the sum: the loop may ask for the shared model at any time.
         self._lock = threading.Lock()
         self._steps = _LoopSteps(loop, self._model, loss, self._lock, allows)
-        scope = scope_of(settings.swarm, self.agreed)
+        scope = ledger_scope(settings.swarm, self.agreed)
         self._learner = SparseLearner(
             self._model, self._steps, scope, blobs, beat, compare=self._steps.compare
         )

@@ -28,8 +28,8 @@ from typing import Any
 import torch
 
 from p2pnode.errors import ConfigError
-from p2pnode.loop.loop_budget import LoopBudget, StepCounter
 from p2pnode.loop.model import LoopModel
+from p2pnode.loop.notices import notify
 from p2pnode.loop.sparse_sum import LoopSum
 from p2pnode.protocols.encoding import encoding_named, settled, tensors, with_encoding
 from p2pnode.protocols.encoding.outline import ENTRIES
@@ -39,7 +39,10 @@ from p2pnode.protocols.merging.base import MergeRule
 from p2pnode.protocols.merging.merger import Kept, Merger, fitted, unmatched
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, SWARM_WEIGHTS_FILE
 from p2pnode.tasks.classes import names_in_config
-from p2pnode.tasks.running_statistics import measured_layers
+from p2pnode.training.blob_files import OfferedModel, map_blob
+from p2pnode.training.checkpoint_file import CheckpointFile, write_checkpoint
+from p2pnode.training.initial_weights import read_initial_weights, write_initial_weights
+from p2pnode.training.merging import MergeInputs, merge_files, resolve_inputs
 from p2pnode.training.messages import (
     Account,
     Apply,
@@ -59,18 +62,9 @@ from p2pnode.training.messages import (
     TrainLocally,
     WriteCheckpoint,
 )
-from p2pnode.training.model_files import (
-    CheckpointFile,
-    Inputs,
-    OfferedModel,
-    files_of,
-    map_blob,
-    merge_files,
-    read_first,
-    write_checkpoint,
-    write_first,
-    write_model,
-)
+from p2pnode.training.mode import resolve_mode
+from p2pnode.training.model_files import write_model
+from p2pnode.training.privacy.loop_budget import LoopBudget, StepCounter
 from p2pnode.training.service import Connection
 
 # It brought loops nothing, and moves a parameter beyond the bounds that a loop may set for it
@@ -211,7 +205,7 @@ class LoopTrainer:
             case Train(steps):
                 return self._train(steps)
             case Merge(own_weight, inputs, judged):
-                return self._merge(own_weight, files_of(inputs, self._blobs), judged)
+                return self._merge(own_weight, resolve_inputs(inputs, self._blobs), judged)
             case Account():
                 return self._budget.spent(request)
             case EvaluateModel():
@@ -273,32 +267,31 @@ class LoopTrainer:
     def _start(self, request: Start) -> Ready:
         """Go on from the model of an earlier loop."""
         settings = request.settings
-        if settings.mode == "auto":
-            is_float32 = all(spec.dtype == torch.float32 for spec in self._schema.tensors)
-            suits = is_float32 and not any(
-                value.is_complex() for value in self._loop.model.parameters()
-            )
-            settings = replace(
-                settings,
-                mode="sparse" if suits and not measured_layers(self._loop.model) else "models",
-            )
+        dtypes = {spec.dtype for spec in self._schema.tensors}
+        mode = resolve_mode(settings.mode, self._loop.model, dtypes=dtypes)
+        settings = replace(settings, mode=mode)
         self._blobs = request.blobs
         self._encoding = encoding_named(settled(settings.encoding, settings.mode))
-        if request.is_private not in (None, self._counter is not None):
-            raise ConfigError(
-                "one loop of this node is private, and another isn't; take a new data directory."
-            )
         self._settings = settings
-        self._budget = LoopBudget(self._counter, self._loop, settings, self._blobs.parent)
+        self._budget = LoopBudget(
+            self._counter,
+            self._loop.model,
+            settings,
+            self._blobs.parent,
+            notify=notify,
+            was_private=request.is_private,
+        )
         with suppress(OSError):
             file = request.last[0] if request.last else settings.resume
             self.resumed_at = file.stat().st_mtime if file else None
-        creators = read_first(self._blobs.parent / SWARM_WEIGHTS_FILE, self._schema)
+        creators = read_initial_weights(self._blobs.parent / SWARM_WEIGHTS_FILE, self._schema)
         if settings.mode != "models":
             return self._start_sum(settings, creators)
         if settings.is_invited and self.resumed_at is None:
             self.resumed = creators if self._resume else None
-            write_first(self._blobs.parent, self._loop.model, self._schema, creators or self.known)
+            write_initial_weights(
+                self._blobs.parent, self._loop.model, self._schema, creators or self.known
+            )
         try:
             if not self._resume:
                 self.steps = (
@@ -346,7 +339,7 @@ class LoopTrainer:
         directory = self._blobs.parent
         beat = self._connection.heartbeat.beat
         # A later loop may begin with other weights.
-        kept = read_first(directory / INITIAL_WEIGHTS_FILE, self._schema)
+        kept = read_initial_weights(directory / INITIAL_WEIGHTS_FILE, self._schema)
         if (
             kept is None
             and settings.resume is not None
@@ -371,7 +364,7 @@ class LoopTrainer:
             beat,
             self._budget.allows if self._counter else None,
         )
-        write_first(directory, self._loop.model, self._schema, first)
+        write_initial_weights(directory, self._loop.model, self._schema, first)
         self._sum = made
         # It began with other weights.
         if self._saved is not None and self._saved.state.get("sum") != made.agreed.hex():
@@ -492,7 +485,7 @@ class LoopTrainer:
 
     # --- merges: a `ModelHost` --------------------------------------------------------------------
 
-    def _merge(self, own_weight: float, inputs: Inputs, judged: bool) -> Merged:
+    def _merge(self, own_weight: float, inputs: MergeInputs, judged: bool) -> Merged:
         """Merge beside the loop; it gets the difference, and keeps it unless its loss becomes too
         high.
         """

@@ -30,7 +30,7 @@ from typing import Any
 from p2pnode.config.config import DEFAULT_TRAINER, Config
 from p2pnode.config.invitation import AUTO, CREATED, OF_MODELS, Exchange
 from p2pnode.config.multiaddr import EVERY_IPV6, network_ips, with_ipv6
-from p2pnode.config.privacy import coarse, few_samples
+from p2pnode.config.privacy import coarse, few_samples_warning
 from p2pnode.config.units import Rates, format_size
 from p2pnode.errors import ConfigError
 from p2pnode.monitoring.sinks.recorder import MetricsRecorder, NodeInfo
@@ -73,10 +73,12 @@ from p2pnode.storage.checkpoints import BestModel
 from p2pnode.storage.directory import SWARM_WEIGHTS_FILE
 from p2pnode.storage.store import STATE_FILE, Store
 from p2pnode.tasks.loading import place_and_name
-from p2pnode.training import program_named
+from p2pnode.training import find_program
 from p2pnode.training.attached import CUSTOM_LOOP, AttachedLoop
-from p2pnode.training.messages import Ready, Trainer, TrainerError, TrainerSettings, last_line
+from p2pnode.training.errors import TrainerError, last_line
+from p2pnode.training.messages import Ready, TrainerSettings
 from p2pnode.training.supervisor import TrainingProcess
+from p2pnode.training.trainer import Trainer
 
 log = logging.getLogger(__name__)
 
@@ -108,7 +110,7 @@ def _own_trainer(config: Config, task: str) -> Callable[[TrainerSettings, Path],
         return AttachedLoop
     if config.trainer == DEFAULT_TRAINER:
         place_and_name(task)
-    return partial(TrainingProcess, program=program_named(config.trainer))
+    return partial(TrainingProcess, program=find_program(config.trainer))
 
 
 def _ledger_jobs(
@@ -412,7 +414,7 @@ def _check_trainer(config: Config, ready: Ready, *, is_loop: bool) -> None:
         )
     # `join` warns a loop, if it knows the number.
     if not is_loop and ready.samples < config.samples_min:
-        log.warning("%s", few_samples(ready.samples, is_private=ready.spent is not None))
+        log.warning("%s", few_samples_warning(ready.samples, is_private=ready.spent is not None))
     if (size := ready.size_max) > config.bounds.model_bytes_max:
         raise ConfigError(
             f"the model has {size:,} bytes, and limits '{config.limits}' allow "

@@ -26,7 +26,9 @@ from p2pnode.node.control import control_server
 from p2pnode.node.node import Node
 from p2pnode.tasks.task import TaskFunction
 from p2pnode.training.attached import CUSTOM_LOOP, NO_LOOP
-from p2pnode.training.messages import Trainer, TrainerError, TrainerSettings
+from p2pnode.training.errors import TrainerError
+from p2pnode.training.messages import TrainerSettings
+from p2pnode.training.trainer import Trainer
 
 log = logging.getLogger(__name__)
 

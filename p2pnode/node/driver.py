@@ -43,7 +43,8 @@ from p2pnode.protocols.membership.roster_sync import SHUT_OUT
 from p2pnode.protocols.wire.identity import Identity, PeerId, author_of, peer_text
 from p2pnode.protocols.wire.members import Admission, Ban, Renewal
 from p2pnode.storage.blobs import Blobs
-from p2pnode.training.messages import Ready, Trainer
+from p2pnode.training.messages import Ready
+from p2pnode.training.trainer import Trainer
 
 log = logging.getLogger(__name__)
 peers_log = logging.getLogger("p2pnode.peers")

@@ -28,7 +28,7 @@ from p2pnode.protocols.wire.identity import PeerId, peer_text
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.storage.blobs import Blobs
 from p2pnode.storage.store import Snapshot, snapshot_path
-from p2pnode.training.messages import Trainer
+from p2pnode.training.trainer import Trainer
 
 log = logging.getLogger(__name__)
 

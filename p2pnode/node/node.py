@@ -44,7 +44,9 @@ from p2pnode.storage import checkpoints
 from p2pnode.tasks.loading import spec_of
 from p2pnode.tasks.task import TaskFunction
 from p2pnode.training import is_trainer
-from p2pnode.training.messages import Trainer, TrainerSettings, level_of
+from p2pnode.training.errors import log_level_for
+from p2pnode.training.messages import TrainerSettings
+from p2pnode.training.trainer import Trainer
 
 log = logging.getLogger(__name__)
 
@@ -248,7 +250,7 @@ class Node:
                 await parts.jobs.save()
         except Exception as error:
             log.log(
-                level_of(error),
+                log_level_for(error),
                 "the last checkpoint failed: %s",
                 str(error) or "the training process takes too long",
             )

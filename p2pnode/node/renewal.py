@@ -36,7 +36,7 @@ from p2pnode.storage.store import Store
 from p2pnode.training.attached import CUSTOM_LOOP
 from p2pnode.training.learner import Learner
 from p2pnode.training.messages import TrainerSettings
-from p2pnode.training.model_files import load
+from p2pnode.training.model_files import load_state
 
 FIRST_STEPS = 1000  # local updates that the model counts as: new members take it over (guess)
 
@@ -110,7 +110,7 @@ def _begin_with(path: Path, settings: TrainerSettings, store: Store) -> None:
         store.ledger.trim((mark,), (made.digest, made.size))
     elif learner.ledger is None:
         _check(kept, dict(learner.task.model.state_dict()))
-        load(learner.task.model, kept)
+        load_state(learner.task.model, kept)
         number, file = store.checkpoints.next()
         told = learner.checkpoint(file, {})
         store.checkpoints.commit(

@@ -264,7 +264,7 @@ def _running_status(parts: Components, driver: CoreDriver, report: NodeReport) -
         "metric": parts.ready.metric,
         "tested_s": None if figures.tested_at is None else round(now - figures.tested_at, 3),
         "best_metric": best.value if (best := parts.jobs.best.score) else None,
-        "own_metric": figures.own_metric,
+        "local_metric": figures.local_metric,
         "faults": seen.faults,
         "trainer": {
             "state": parts.jobs.state,

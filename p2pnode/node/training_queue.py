@@ -32,17 +32,9 @@ from p2pnode.protocols.core.snapshot import Snapshot
 from p2pnode.storage.blobs import Blobs
 from p2pnode.storage.checkpoints import BestModel
 from p2pnode.training.attached import CUSTOM_LOOP
-from p2pnode.training.messages import (
-    EvaluateModel,
-    LoopEnded,
-    Ready,
-    SaveModel,
-    Trainer,
-    TrainerError,
-    WriteCheckpoint,
-    last_line,
-    level_of,
-)
+from p2pnode.training.errors import LoopEnded, TrainerError, last_line, log_level_for
+from p2pnode.training.messages import EvaluateModel, Ready, SaveModel, WriteCheckpoint
+from p2pnode.training.trainer import Trainer
 
 log = logging.getLogger(__name__)
 
@@ -86,7 +78,7 @@ class ModelMetrics:
     test_loss: float | None = None
     test_metric: float | None = None
     alone_metric: float | None = None
-    own_metric: float | None = None  # of the local model, where that isn't the common one
+    local_metric: float | None = None  # of the local model, where that isn't the common one
     samples_per_second: float | None = None
     start_loss: float | None = None  # of the first test
     tested: bool = False  # whether the present model was tested
@@ -328,7 +320,7 @@ class TrainingQueue:
                 # Other models may still merge.
                 if isinstance(job, Merge) and isinstance(error, TrainerError):
                     log.log(
-                        level_of(error),
+                        log_level_for(error),
                         "a merge of %d models failed and isn't tried again: %s",
                         len(job.inputs),
                         error,
@@ -345,7 +337,7 @@ class TrainingQueue:
                     if isinstance(error, LoopEnded)
                     else f"training fails and is tried again in {wait_s:.0f} s: "
                 )
-                log.log(level_of(error), "%s%s", again, error)
+                log.log(log_level_for(error), "%s%s", again, error)
                 await self._wait(wait_s)
                 if self._closing:
                     return
@@ -512,7 +504,9 @@ class TrainingQueue:
                 took_s = await self._evaluate()
                 await self._keep_if_best()
             except Exception as error:
-                log.log(level_of(error), "the model can't be tested: %s", str(error) or repr(error))
+                log.log(
+                    log_level_for(error), "the model can't be tested: %s", str(error) or repr(error)
+                )
             # Training the copy is part of the test.
             share = 1.0 if self._config.measure_alone else TESTS_SHARE_MAX
             self._evaluate_at = self._due_again(began, self._config.evaluate_every_s, share, took_s)
@@ -524,7 +518,9 @@ class TrainingQueue:
                 await self._make_checkpoint()
             except Exception as error:
                 log.log(
-                    level_of(error), "the checkpoint failed, and the one before stays: %s", error
+                    log_level_for(error),
+                    "the checkpoint failed, and the one before stays: %s",
+                    error,
                 )
 
     @staticmethod
@@ -549,7 +545,7 @@ class TrainingQueue:
         metrics.test_loss = _finite(result.test_loss)
         metrics.test_metric = _finite(result.test_metric)
         metrics.alone_metric = _finite(result.alone_metric)
-        metrics.own_metric = _finite(result.own_metric)
+        metrics.local_metric = _finite(result.local_metric)
         self._note_trouble(result.trouble and f"test data: {result.trouble}")
         metrics.tested = True
         metrics.tested_at = time.monotonic()
@@ -600,7 +596,7 @@ class TrainingQueue:
         except (ConfigError, TrainerError) as error:
             if self.best.state == "ok":
                 log.log(
-                    level_of(error),
+                    log_level_for(error),
                     "the best model can't be kept, and is tried again after the next test: %s",
                     error,
                 )

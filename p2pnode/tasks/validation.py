@@ -21,7 +21,7 @@ from torch.nn.parameter import is_lazy
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, IterableDataset
 
-from p2pnode.config.privacy import private_of
+from p2pnode.config.privacy import parse_private
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.spsa.recipe import Recipe
@@ -60,7 +60,7 @@ def validate(name: str, task: Any, first_order: bool, *, is_known: bool = False)
     if not isinstance(task, Task):
         raise ConfigError(f"task '{name}' returned {type(task).__name__}; return a p2pnode.Task.")
     try:
-        private_of(task.private)
+        parse_private(task.private)
         if task.reward:
             return _with_reward(task, task.reward, is_known)
         _check(task, first_order, is_known)

@@ -25,7 +25,7 @@ def is_trainer() -> bool:
     return spec is not None and spec.name in PROGRAMS.values()
 
 
-def program_named(name: str) -> str:
+def find_program(name: str) -> str:
     """Return the module to run for a name in `PROGRAMS`. Raises ConfigError."""
     if name not in PROGRAMS:
         raise ConfigError(f"there is no trainer '{name}'; choose from {', '.join(PROGRAMS)}")

@@ -21,15 +21,14 @@ from typing import Any
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.ledger.settings import entry_code
 from p2pnode.storage.directory import socket_address
-from p2pnode.training.child import Turns
-from p2pnode.training.codec import LENGTH_BYTES, answer_in, request_frame, words_in
+from p2pnode.training.codec import LENGTH_BYTES, decode_answer, decode_frame, encode_request
+from p2pnode.training.entry_ranges import range_ends, split_ranges
+from p2pnode.training.errors import LoopEnded, TrainerError
 from p2pnode.training.messages import (
     Apply,
     CheckpointResult,
     Fingerprint,
-    History,
     Interrupt,
-    LoopEnded,
     Merged,
     Ready,
     Request,
@@ -38,12 +37,11 @@ from p2pnode.training.messages import (
     Result,
     Start,
     Trained,
-    TrainerError,
     TrainerSettings,
     WriteCheckpoint,
-    ends,
-    in_parts,
 )
+from p2pnode.training.serializer import RequestSerializer
+from p2pnode.training.trainer import LedgerContents
 
 CUSTOM_LOOP = "custom-loop"  # the name of the task of a node that doesn't train by itself
 LOOP_SOCKET = "loop.sock"  # in the data directory
@@ -99,7 +97,7 @@ class AttachedLoop:
         self._steps = 0  # of that model or checkpoint
         self._is_private: bool | None = None  # as the first loop was
         self._code = ""  # of entries, in ledger mode
-        self._turns = Turns()
+        self._turns = RequestSerializer()
         self._told_to_finish = False
 
     @property
@@ -205,12 +203,12 @@ class AttachedLoop:
     async def _converse(self, request: Request[Any]) -> Any:
         assert self._streams is not None, "a loop has come"
         reader, writer = self._streams
-        writer.write(request_frame(request))
+        writer.write(encode_request(request))
         while True:
             size = int.from_bytes(await reader.readexactly(LENGTH_BYTES), "big")
-            words = words_in(await reader.readexactly(size))
+            words = decode_frame(await reader.readexactly(size))
             if words[0] != "beat":
-                return answer_in(request, words[:-1], TrainerError)
+                return decode_answer(request, words[:-1], TrainerError)
 
     def _note(self, request: Request[Any] | None, answer: object) -> None:
         """Remember the model and the steps that the next loop goes on from."""
@@ -228,12 +226,12 @@ class AttachedLoop:
                 self._last = None
                 self._steps = steps
 
-    async def restore(self, history: History) -> RestoreResult:
+    async def restore(self, history: LedgerContents) -> RestoreResult:
         """See `Trainer.restore`."""
         snapshot, spans = history()
         size = entry_code(self._code).entry_bytes
-        result = await self.ask(RestoreSum(snapshot, tuple(ends(spans, size).items())))
-        for part in in_parts(spans, size):
+        result = await self.ask(RestoreSum(snapshot, tuple(range_ends(spans, size).items())))
+        for part in split_ranges(spans, size):
             await self.ask(Apply(part))
         await self.ask(Fingerprint())  # marks the end of the entries
         return result
@@ -242,7 +240,7 @@ class AttachedLoop:
         """See `Trainer.interrupt`. Also ends the waiting for a loop."""
         self._told_to_finish = True
         if self._streams is not None:
-            self._streams[1].write(request_frame(Interrupt()))
+            self._streams[1].write(encode_request(Interrupt()))
         else:
             self._arrivals.put_nowait(None)
 

@@ -18,7 +18,6 @@ import site
 import socket
 import sys
 import tempfile
-from collections.abc import Awaitable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from importlib.util import find_spec
@@ -26,7 +25,13 @@ from pathlib import Path
 from typing import IO, Any
 
 from p2pnode.errors import ConfigError
-from p2pnode.training.codec import FRAME_BYTES_MAX, LENGTH_BYTES, answer_in, request_frame, words_in
+from p2pnode.training.codec import (
+    FRAME_BYTES_MAX,
+    LENGTH_BYTES,
+    decode_answer,
+    decode_frame,
+    encode_request,
+)
 from p2pnode.training.messages import Request, Result
 from p2pnode.training.watchdog import SLICE_S, HangDetector
 
@@ -44,43 +49,13 @@ class CrashError(Exception):
     """Death of the child, or its report that it will end."""
 
 
-class Turns:
-    """Conversations with a trainer, one after the other.
-
-    A cancelled caller doesn't leave half a conversation behind.
-    """
-
-    def __init__(self) -> None:
-        self._lock = asyncio.Lock()
-        self._tasks = set[asyncio.Task[Any]]()
-
-    async def take(self, work: Awaitable[Result]) -> Result:
-        """Return the result of `work`, which begins after all earlier work and runs to its end."""
-
-        async def in_turn() -> Result:
-            async with self._lock:
-                return await work
-
-        task = asyncio.create_task(in_turn())
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        # Seen, even if the caller is gone.
-        task.add_done_callback(lambda done: done.cancelled() or done.exception())
-        return await asyncio.shield(task)
-
-    async def finish(self) -> None:
-        """Wait for the end of all work."""
-        if self._tasks:
-            await asyncio.wait(self._tasks)
-
-
 # Torch gets new memory for each step's large gradients. In huge pages that takes a sixth less of a
 # step (benchmarks/measure_node.py)
 HUGE_PAGES = "/sys/kernel/mm/transparent_hugepage"
 
 
 @dataclass(slots=True)
-class Child:
+class ChildProcess:
     """Process with the socket to it; one request at a time.
 
     `trace`: the file for its stack when it hangs or crashes.
@@ -95,7 +70,7 @@ class Child:
     heard: set[type[Request[Any]]] = field(default_factory=set)
 
     @classmethod
-    async def spawn(cls, program: str, threads: int, directory: Path) -> Child:
+    async def spawn(cls, program: str, threads: int, directory: Path) -> ChildProcess:
         """Run the module `program` in a fresh interpreter and a session of its own: Ctrl-C reaches
         only the parent, which decides.
 
@@ -107,7 +82,7 @@ class Child:
                 "the task's file starts a node when it is imported; put that part under if "
                 "__name__ == '__main__'."
             )
-        environment = our_environment() | {
+        environment = child_environment() | {
             "OMP_NUM_THREADS": str(threads),
             "MKL_NUM_THREADS": str(threads),
         }
@@ -117,7 +92,7 @@ class Child:
         trace = tempfile.TemporaryFile(dir=directory)  # noqa: SIM115 - it lives as long as the child
         try:
             process = await asyncio.create_subprocess_exec(
-                *(interpreter(), "-P", "-m", program),
+                *(python_executable(), "-P", "-m", program),
                 *(str(number) for number in (theirs.fileno(), os.getpid(), trace.fileno())),
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=2,  # a user's print must not corrupt what the parent prints
@@ -139,7 +114,7 @@ class Child:
 
     def send(self, request: Request[Any]) -> None:
         """Send a request without waiting for an answer."""
-        self.writer.write(request_frame(request))
+        self.writer.write(encode_request(request))
 
     async def ask(self, request: Request[Result], hang_detector: HangDetector) -> Result:
         """Return the answer to one request.
@@ -160,7 +135,7 @@ class Child:
         except BaseException:
             self._kill()  # its late answer would be taken for that to the next request
             raise
-        return answer_in(request, answer, CrashError)
+        return decode_answer(request, answer, CrashError)
 
     async def _answer(self, kind: type[Request[Any]], hang_detector: HangDetector) -> list[Any]:
         """Return the first frame that is no beat, without the seconds in it."""
@@ -204,7 +179,7 @@ class Child:
         size = int.from_bytes(await self.reader.readexactly(LENGTH_BYTES), "big")
         if size > FRAME_BYTES_MAX:
             raise CrashError(f"its answer has {size:,} bytes")
-        return words_in(await self.reader.readexactly(size))
+        return decode_frame(await self.reader.readexactly(size))
 
     async def _asked_where(self) -> str:
         """Return the stack of a child that hangs, if it can still write it."""
@@ -244,7 +219,7 @@ class Child:
             os.killpg(self.process.pid, signal.SIGKILL)
 
 
-def interpreter() -> str:
+def python_executable() -> str:
     """Return the Python that runs child processes.
 
     Raises ConfigError in a program that would start itself.
@@ -258,7 +233,7 @@ def interpreter() -> str:
     return sys.executable
 
 
-def our_environment() -> dict[str, str]:
+def child_environment() -> dict[str, str]:
     """Return this process's environment, in which another Python finds this p2pnode too."""
     found = (
         spec.origin

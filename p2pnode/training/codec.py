@@ -1,19 +1,22 @@
-"""Codec of the messages between a node and its trainer.
+"""Encode and decode the messages between a node and its trainer.
 
-Owns the form of a frame. Must never build anything from bytes but the classes of `messages.py`: no
-pickle.
+A frame is a big-endian length of four bytes, followed by a msgpack array:
 
-A frame is a length of four bytes, big-endian, and a msgpack array. A request is its class's name
-and its fields in order; a path travels absolute. The answer is `["done", RESULT, SECONDS]` or
-`["failed", WHY, TEXT, SECONDS]`. Before it there may be any number of `["beat", SECONDS]`. SECONDS
-is how long the trainer was silent before that message (see `watchdog.py`). WHY is a name in
-`FAILURES`, or `crash`.
+* A request is the name of its class and its fields in order. Paths are absolute.
+* An answer is `["done", RESULT, SECONDS]` or `["failed", KIND, TEXT, CODE, SUBJECT, SECONDS]`.
+  KIND is a key of `FAILURES`, or "crash" if the trainer is about to exit.
+* Any number of `["beat", SECONDS]` may precede the answer.
+
+SECONDS is the time since the trainer's previous message (see `watchdog.py`). Decoding builds only
+the classes in `messages.py`; nothing is unpickled.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import os
+import traceback
+from collections.abc import Mapping
 from functools import cache
 from pathlib import Path
 from types import NoneType, UnionType
@@ -21,96 +24,131 @@ from typing import Any, NewType, Union, get_args, get_origin, get_type_hints
 
 import msgpack
 
-from p2pnode.errors import ConfigError, DiskError
+from p2pnode.errors import ConfigError, DiskError, ErrorCode, P2PNodeError
+from p2pnode.training.errors import TrainerError
 from p2pnode.training.messages import REQUESTS, Request, Result
 
 LENGTH_BYTES = 4
-FRAME_BYTES_MAX = 1 << 26  # leaf hashes of a 2 GiB model are 256 KiB, a traceback less
-FAILURES = {"config": ConfigError, "disk": DiskError}  # failures that aren't the trainer's fault
+FRAME_BYTES_MAX = 1 << 26  # The leaf hashes of a 2 GiB model take 256 KiB, a traceback less.
 
-_hints = cache(get_type_hints)
-_KINDS = {kind.__name__: kind for kind in REQUESTS}
-_RESULTS = {kind: get_args(kind.__orig_bases__[0])[0] for kind in REQUESTS}  # type: ignore[attr-defined]  # the type in the brackets
+# Failures that the trainer survives. A subclass comes before its base class.
+FAILURES: Mapping[str, type[P2PNodeError]] = {
+    "disk": DiskError,
+    "config": ConfigError,
+    "trainer": TrainerError,
+}
+
+_type_hints = cache(get_type_hints)
+_REQUEST_TYPES = {kind.__name__: kind for kind in REQUESTS}
+# The `T` of each `Request[T]`.
+_RESULT_TYPES = {kind: get_args(kind.__orig_bases__[0])[0] for kind in REQUESTS}  # type: ignore[attr-defined]
 
 
-def frame(words: list[Any]) -> bytes:
-    """Return the bytes of one message."""
-    data: bytes = msgpack.packb(words, default=_plain)
+def encode_frame(items: list[Any]) -> bytes:
+    """Return one message as bytes, with its length in front."""
+    data: bytes = msgpack.packb(items, default=_to_msgpack)
     return len(data).to_bytes(LENGTH_BYTES, "big") + data
 
 
-def words_in(data: bytes) -> list[Any]:
-    """Decode a frame's content, without its length."""
+def decode_frame(data: bytes) -> list[Any]:
+    """Decode a frame whose length prefix has been removed."""
     return list(msgpack.unpackb(data, use_list=False))
 
 
-def request_frame(request: Request[Any]) -> bytes:
+def encode_request(request: Request[Any]) -> bytes:
     """Return a request as a frame."""
-    return frame([type(request).__name__, *_fields(request)])
+    return encode_frame([type(request).__name__, *_field_values(request)])
 
 
-def request_in(data: bytes) -> Request[Any]:
-    """Decode the request in a frame's content. Raises ValueError for anything else."""
-    name, *fields = words_in(data)
-    if name not in _KINDS:
+def decode_request(data: bytes) -> Request[Any]:
+    """Decode a request whose length prefix has been removed.
+
+    Raises:
+        ValueError: `data` is not a valid request.
+    """
+    name, *fields = decode_frame(data)
+    if name not in _REQUEST_TYPES:
         raise ValueError(f"unknown request {name!r}")
-    request: Request[Any] = _made(_KINDS[name], tuple(fields))
+    request: Request[Any] = _from_msgpack(_REQUEST_TYPES[name], tuple(fields))
     return request
 
 
-def result_in(request: Request[Any], data: Any) -> Any:
-    """Decode the result that `request` declares from the data after "done".
+def describe_failure(error: BaseException) -> list[Any]:
+    """Return the items of the answer that reports `error`, without SECONDS."""
+    if not isinstance(error, P2PNodeError):
+        text = "".join(traceback.format_exception(error))
+        return ["failed", "crash", text, ErrorCode.TRAINER_FAILED.value, None]
+    kinds = (kind for kind, error_type in FAILURES.items() if isinstance(error, error_type))
+    return ["failed", next(kinds, "trainer"), str(error), error.code.value, error.subject]
 
-    Raises ValueError for anything else.
+
+def decode_result(request: Request[Any], data: Any) -> Any:
+    """Convert RESULT to the type that `request` declares.
+
+    Raises:
+        ValueError: `data` does not have that type.
     """
-    return _made(_RESULTS[type(request)], data)
+    return _from_msgpack(_RESULT_TYPES[type(request)], data)
 
 
-def answer_in(request: Request[Result], words: list[Any], error: type[Exception]) -> Result:
-    """Return the result in an answer without its SECONDS.
+def decode_answer(
+    request: Request[Result], items: list[Any], crash_type: type[Exception]
+) -> Result:
+    """Return the result in an answer, or raise the failure that it reports.
 
-    Raises the trainer's failure, and `error` for anything else.
+    Args:
+        request: The request that was answered.
+        items: The answer, without SECONDS.
+        crash_type: The exception to raise if the trainer crashed or the answer is malformed.
+
+    Raises:
+        P2PNodeError: One of `FAILURES`, with the code and subject that it had in the trainer.
     """
-    match words:
+    name = type(request).__name__
+    match items:
         case ["done", data]:
             try:
-                result: Result = result_in(request, data)
-            except ValueError as fault:
-                raise error(f"it answers {type(request).__name__} with {fault}") from None
+                result: Result = decode_result(request, data)
+            except ValueError as error:
+                raise crash_type(f"it answered {name} with {error}") from None
             return result
-        case ["failed", str() as why, str() as text]:
-            raise FAILURES.get(why, error)(text)
-    raise error(f"it answers {type(request).__name__} with {str(words)[:40]}")
+        case ["failed", str() as kind, str() as text, str() as code, str() | None as subject]:
+            if kind not in FAILURES or code not in list(ErrorCode):
+                raise crash_type(text)
+            raise FAILURES[kind](text, code=ErrorCode(code), subject=subject)
+    raise crash_type(f"it answered {name} with {str(items)[:40]}")
 
 
-def _plain(value: Any) -> Any:
-    """Convert a value that msgpack doesn't know: a path to text, a dataclass to a list."""
-    return os.path.abspath(value) if isinstance(value, Path) else _fields(value)
+def _to_msgpack(value: Any) -> Any:
+    """Convert a type that msgpack does not know: a path to text, a dataclass to a list."""
+    return os.path.abspath(value) if isinstance(value, Path) else _field_values(value)
 
 
-def _fields(data: Any) -> list[Any]:
-    return [getattr(data, field.name) for field in dataclasses.fields(data)]
+def _field_values(record: Any) -> list[Any]:
+    return [getattr(record, field.name) for field in dataclasses.fields(record)]
 
 
-def _made(kind: Any, data: Any) -> Any:
-    """Convert decoded msgpack `data` to a value of type `kind`. Raises ValueError."""
+def _from_msgpack(kind: Any, data: Any) -> Any:
+    """Convert decoded msgpack data to a value of type `kind`, or raise ValueError."""
     if isinstance(kind, NewType):
-        return _made(kind.__supertype__, data)
+        return _from_msgpack(kind.__supertype__, data)
     if isinstance(kind, type) and dataclasses.is_dataclass(kind) and isinstance(data, tuple):
-        hints = _hints(kind)
-        if len(data) == len(hints):
-            return kind(*map(_made, hints.values(), data))
+        names = [field.name for field in dataclasses.fields(kind)]
+        if len(data) == len(names):
+            hints = _type_hints(kind)
+            pairs = zip(names, data, strict=True)
+            return kind(**{name: _from_msgpack(hints[name], item) for name, item in pairs})
     elif kind is Path and isinstance(data, str):
         return Path(data)
     elif get_origin(kind) in (Union, UnionType):
-        [wanted] = (one for one in get_args(kind) if one is not NoneType)
-        return None if data is None else _made(wanted, data)
+        [inner_type] = (option for option in get_args(kind) if option is not NoneType)
+        return None if data is None else _from_msgpack(inner_type, data)
     elif get_origin(kind) is tuple and isinstance(data, tuple):
-        inner = get_args(kind)
-        if inner[-1] is Ellipsis:
-            return tuple(_made(inner[0], one) for one in data)
-        if len(inner) == len(data):
-            return tuple(map(_made, inner, data))
+        item_types = get_args(kind)
+        if item_types[-1] is Ellipsis:
+            return tuple(_from_msgpack(item_types[0], item) for item in data)
+        if len(item_types) == len(data):
+            return tuple(map(_from_msgpack, item_types, data))
     elif isinstance(data, (float, int) if kind is float else get_origin(kind) or kind):
         return data
-    raise ValueError(f"{type(data).__name__} in the place of {getattr(kind, '__name__', kind)}")
+    raise ValueError(f"{type(data).__name__} instead of {getattr(kind, '__name__', kind)}")

@@ -25,7 +25,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from p2pnode.config.privacy import private_of
+from p2pnode.config.privacy import parse_private
 from p2pnode.errors import ConfigError, DiskError
 from p2pnode.protocols.encoding import encoding_named, settled, tensors, with_encoding
 from p2pnode.protocols.encoding.outline import ENTRIES
@@ -57,9 +57,16 @@ from p2pnode.tasks.running_statistics import measure_statistics, remember, stati
 from p2pnode.tasks.samples import Batch, Samples
 from p2pnode.tasks.sharing import shared_schema
 from p2pnode.tasks.task import Shard, Task
-from p2pnode.training.budget import CHECKPOINT_KEY, Budget, open_budget
-from p2pnode.training.held_out import HeldOut
+from p2pnode.training.blob_files import load_blob
+from p2pnode.training.checkpoint_file import (
+    FROM_ONE_MODEL,
+    CheckpointFile,
+    open_checkpoint,
+    write_checkpoint,
+)
+from p2pnode.training.initial_weights import read_initial_weights, write_initial_weights
 from p2pnode.training.local_steps import LocalSteps
+from p2pnode.training.merging import MergeInputs, merge_files
 from p2pnode.training.messages import (
     Account,
     CheckpointResult,
@@ -72,30 +79,19 @@ from p2pnode.training.messages import (
     TrainerSettings,
     TrainLocally,
 )
-from p2pnode.training.model_files import (
-    FROM_ONE_MODEL,
-    CheckpointFile,
-    Inputs,
-    Tensors,
-    copied,
-    generators,
-    load,
-    load_blob,
-    merge_files,
-    open_saved,
-    partial,
-    put_back_generators,
-    read_first,
-    save_model,
-    write_checkpoint,
-    write_first,
-)
-from p2pnode.training.personal import fit_to_own_data
-from p2pnode.training.private_steps import PrivateSteps, check_private
-from p2pnode.training.sparse import SparseLearner, suits_sparse
-from p2pnode.training.sum_learner import SumLearner, agreed_digest, scope_of
+from p2pnode.training.mode import resolve_mode
+from p2pnode.training.model_files import copy_state, load_state, partial_metadata, save_model
+from p2pnode.training.packing import Tensors
+from p2pnode.training.personal import personalize
+from p2pnode.training.privacy.budget import CHECKPOINT_KEY, Budget, open_budget
+from p2pnode.training.privacy.dp_sgd import PrivateSteps, check_private
+from p2pnode.training.rng_state import restore_rng_state, save_rng_state
+from p2pnode.training.sparse import SparseLearner
+from p2pnode.training.sum_file import compatibility_digest, ledger_scope
+from p2pnode.training.sum_learner import SumLearner
 from p2pnode.training.task_model import TaskModel
 from p2pnode.training.trial import try_task
+from p2pnode.training.validation import ValidationSet
 from p2pnode.training.watchdog import Heartbeat
 from p2pnode.training.zeroth_order import ZerothOrderLearner, spsa_model
 
@@ -138,11 +134,13 @@ class Learner:
             settings.shard_index, settings.shard_count, settings.shard_seed, settings.alpha
         )
         self.task = make(settings.task, self.shard, settings.init_seed, settings.mode != "scalars")
-        if settings.mode == "auto":
-            chosen = (
-                "scalars" if self.task.reward else "sparse" if suits_sparse(self.task) else "models"
-            )
-            self.settings = settings = replace(settings, mode=chosen)
+        chosen = resolve_mode(
+            settings.mode,
+            self.task.model,
+            has_reward=bool(self.task.reward),
+            shares_all=self.task.share is None,
+        )
+        self.settings = settings = replace(settings, mode=chosen)
         first_order = settings.mode != "scalars"
         self.budget = self._budget(first_order)
         self.encoding = encoding_named(settled(settings.encoding, settings.mode))
@@ -174,7 +172,7 @@ class Learner:
             self._isolated_baseline(model) if settings.measure_alone and first_order else None
         )
         handed = load_blob(model, self.schema, self.encoding, at)
-        saved = open_saved(settings, self.schema, self.warnings, needed=handed is None)
+        saved = open_checkpoint(settings, self.schema, self.warnings, needed=handed is None)
         steps = 0
         if handed is not None and at is not None:
             steps = at[1]
@@ -226,16 +224,18 @@ class Learner:
         newcomers.
         """
         directory = self.blobs.parent
-        load(model, read_first(directory / SWARM_WEIGHTS_FILE, self.schema) or {})
+        load_state(model, read_initial_weights(directory / SWARM_WEIGHTS_FILE, self.schema) or {})
         with suppress(DiskError):  # a node learns with a full disk too
-            write_first(directory, model, self.schema, tensors.state_of(model, self.names))
+            write_initial_weights(
+                directory, model, self.schema, tensors.state_of(model, self.names)
+            )
 
     def _budget(self, first_order: bool) -> Budget | None:
         """Return the privacy budget, if any.
 
         With a budget no choice that peers can notice may depend on local data.
         """
-        private = self.settings.private or private_of(self.task.private)
+        private = self.settings.private or parse_private(self.task.private)
         if private is not None:
             check_private(self.task, first_order)
         return open_budget(private, self.blobs.parent, self.settings)
@@ -291,7 +291,7 @@ class Learner:
                 "measure_alone needs a second model; make the model inside the task's function."
             )
         placed(twin, self.device)
-        load(twin.model, tensors.state_of(model))
+        load_state(twin.model, tensors.state_of(model))
         return self._local_steps_of(twin, 0)
 
     def _validation_batches(self, model: nn.Module) -> tuple[list[Batch], float]:
@@ -339,11 +339,11 @@ class Learner:
                     f"task '{settings.task}' can't learn by sparse updates: {error}."
                 ) from None
             self.code = sparse.code.name
-            self.agreed = agreed_digest(
+            self.agreed = compatibility_digest(
                 self.schema, self.code.encode(), sparse.live, self.tree.digest
             )
-            scope = scope_of(settings.swarm, self.agreed)
-            held_out = HeldOut(self.task, model, self.test, _random(settings, 9))
+            scope = ledger_scope(settings.swarm, self.agreed)
+            held_out = ValidationSet(self.task, model, self.test, _random(settings, 9))
             compare = lambda values: (  # noqa: E731
                 Comparison(0.0) if self.budget else held_out.compare(sparse.shown(values))
             )
@@ -357,11 +357,16 @@ class Learner:
         # A mapping of the file: in memory it would be a second model.
         driver.rebase(self.host.handed_over()())
         self.code = driver.recipe.code
-        self.agreed = agreed_digest(
+        self.agreed = compatibility_digest(
             self.schema, driver.recipe.digest, driver.live, self.tree.digest
         )
         return ZerothOrderLearner(
-            self.task, driver, self.samples, scope_of(settings.swarm, self.agreed), self.blobs, beat
+            self.task,
+            driver,
+            self.samples,
+            ledger_scope(settings.swarm, self.agreed),
+            self.blobs,
+            beat,
         )
 
     def ready(self) -> Ready:
@@ -429,7 +434,7 @@ class Learner:
             spent=self.spent(),
         )
 
-    def merge(self, own_weight: float, inputs: Inputs, *, judged: bool = True) -> Merged:
+    def merge(self, own_weight: float, inputs: MergeInputs, *, judged: bool = True) -> Merged:
         """Merge the valid models of `inputs`.
 
         Keep the result if the gate accepts it; unless `judged`, keep it without a gate.
@@ -513,7 +518,7 @@ class Learner:
         with ExitStack() as shown:
             if last is not None:
                 shown.callback(remember(tensors.state_of(model, last).values()))
-                load(model, last)
+                load_state(model, last)
             elif self.sparse is not None:
                 shown.enter_context(self.sparse.model.shown())
                 shown.callback(remember(statistics_of(model)))
@@ -525,12 +530,12 @@ class Learner:
         model = self.local.model
         steps = self.local.steps
         told = {**metadata, "steps": str(steps), "schema": self.schema.digest.hex()}
-        local = copied(model) if for_me else {}
+        local = copy_state(model) if for_me else {}
         with self._shown_model() as afterwards:
             if for_me:
-                afterwards.callback(load, model, copied(model))
+                afterwards.callback(load_state, model, copy_state(model))
                 rng = _random(self.settings, 7, steps)
-                name, loss, metric = fit_to_own_data(
+                name, loss, metric = personalize(
                     self.task, model, local, self.samples, self.test, rng, steps, self.heartbeat
                 )
                 by, value = (
@@ -557,13 +562,13 @@ class Learner:
         if self.ledger is not None:
             state["probing"] = self.ledger.position()
             self.ledger.checkpoint()
-        state["generators"] = generators(self.device, self.shard.rng, whole)
+        state["generators"] = save_rng_state(self.device, self.shard.rng, whole)
         whole |= {f"{MERGED}.{name}": value for name, value in (self._last_merged() or {}).items()}
         written = {name.removeprefix("model.") for name in whole}
         own = {
             "steps": str(self.local.steps),
             "schema": self.schema.digest.hex(),
-            **partial(self.local.model, written),
+            **partial_metadata(self.local.model, written),
         }
         if pairs := [
             name for name, value in tensors.named_tensors(self.local.model) if value.is_complex()
@@ -596,7 +601,7 @@ class Learner:
         if self.ledger is not None:
             self.ledger.saved = state.get("probing")
         if self.local.steps == saved.steps and self.budget is None:
-            put_back_generators(saved, state.get("generators"), self.device, self.shard.rng)
+            restore_rng_state(saved, state.get("generators"), self.device, self.shard.rng)
 
     def probe(self, job: TrainLocally) -> TrainedLocally:
         """Return our new entries, each added to the sum at once."""

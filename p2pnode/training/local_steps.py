@@ -14,7 +14,6 @@ import gc
 import inspect
 import math
 import threading
-from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any
@@ -34,91 +33,16 @@ from p2pnode.tasks.running_statistics import (
     measure_statistics,
     measured_layers,
 )
-from p2pnode.tasks.samples import Batch, Position, SampleError, Samples, Shuffled, outputs_for
+from p2pnode.tasks.samples import Batch, Samples, outputs_for
 from p2pnode.tasks.task import Task
 from p2pnode.tasks.user_errors import failure_location
-from p2pnode.training.model_files import (
-    CheckpointFile,
-    Json,
-    Tensors,
-    UnwritableError,
-    packed,
-    unpacked,
-)
+from p2pnode.training.batch_feed import BatchError, BatchFeed
+from p2pnode.training.checkpoint_file import CheckpointFile
+from p2pnode.training.packing import Json, Tensors, UnwritableError, pack_value, unpack_value
 from p2pnode.training.watchdog import Heartbeat
 
 LEFT_OUT_MAX = 1000  # samples that are left out from now on; more are no accident of the data
 SEARCHES_MAX = 20  # batches that are searched one by one for the sample at fault
-
-
-class BatchError(Exception):
-    """Fault of a batch that can't be learned from; the text says why. The model is as it was."""
-
-
-class Feed:
-    """Batches of a node in their order, read ahead where the task has workers."""
-
-    def __init__(self, samples: Samples, size: int, rng: np.random.Generator) -> None:
-        self.samples = samples
-        self._order = Shuffled(lambda: len(samples), size, rng)
-        # Requested: indices, the order before and after.
-        self._ahead: deque[tuple[Sequence[int], Position, Position]] = deque()
-        self._stream: Iterator[Batch] | None = None
-
-    def next(self) -> tuple[Sequence[int], Batch]:
-        """Return the next batch, and the indices of its samples.
-
-        Raises BatchError, and goes on behind that batch.
-        """
-        while True:
-            try:
-                if not self.samples.workers:
-                    indices = self._kept(next(self._order))
-                    return indices, self.samples.take(indices)
-                if self._stream is None:
-                    self._stream = self.samples.stream(self._epoch())
-                if (batch := next(self._stream, None)) is not None:
-                    return self._ahead.popleft()[0], batch
-                self._stream = None
-            except SampleError as error:
-                if self._ahead:
-                    after = self._ahead.popleft()[2]
-                    self.go_to(after)
-                raise BatchError(str(error)) from error
-
-    def skip(self, batches: int) -> None:
-        """Skip so many batches."""
-        for _ in range(batches):
-            next(self._order)
-
-    def position(self) -> Position:
-        """Return the position in the order, without the batches that were only read ahead."""
-        return self._ahead[0][1] if self._ahead else self._order.position()
-
-    def go_to(self, position: Position) -> bool:
-        """See `Shuffled.go_to`."""
-        self._stream = None
-        self._ahead.clear()
-        return self._order.go_to(position)
-
-    def _epoch(self) -> Iterator[Sequence[int]]:
-        """Yield the rest of this epoch, or the next one.
-
-        Each has new workers: they know the data as it was when they began.
-        """
-        going = True
-        while going:
-            before = self._order.position()
-            indices = self._kept(next(self._order))
-            self._ahead.append((indices, before, self._order.position()))
-            going = not self._order.at_end
-            yield indices
-
-    def _kept(self, indices: np.ndarray[Any, np.dtype[np.int64]]) -> Sequence[int]:
-        while True:
-            if kept := self.samples.kept(indices):
-                return kept
-            indices = next(self._order)
 
 
 class LocalSteps:
@@ -143,7 +67,7 @@ class LocalSteps:
         self.samples = samples
         self.interrupt = interrupt
         self._heartbeat = heartbeat
-        self.feed = Feed(samples, task.batch_size, rng)
+        self.feed = BatchFeed(samples, task.batch_size, rng)
         self.steps = 0
         self._failed = 0
         self._why = ""
@@ -430,8 +354,8 @@ class LocalSteps:
         own: Tensors = {}
         prefix = "optimizer" if name == "model" else f"{name}_optimizer"
         try:
-            state = packed(self._optimizer.state_dict(), prefix, own)
-            schedulers = packed(
+            state = pack_value(self._optimizer.state_dict(), prefix, own)
+            schedulers = pack_value(
                 [scheduler.state_dict() for scheduler in self._schedulers], prefix, own
             )
         except UnwritableError as error:
@@ -480,7 +404,7 @@ class LocalSteps:
         made = [dict(group) for group in self.optimizer.param_groups]
         now = self._begun
         begun = tree["begun"]
-        state = unpacked(tree["state"], file.tensor)
+        state = unpack_value(tree["state"], file.tensor)
         try:
             self.optimizer.load_state_dict(state)
             if not _alike(state, self.optimizer.state_dict()):
@@ -489,7 +413,7 @@ class LocalSteps:
                 self.optimizer.param_groups, made, now, begun, strict=True
             ):
                 group.update({key: own[key] for key in new if old.get(key, new[key]) != new[key]})
-            kept = unpacked(tree.get("schedulers", ["list"]), file.tensor)
+            kept = unpack_value(tree.get("schedulers", ["list"]), file.tensor)
             if len(kept) == len(self._schedulers):
                 for scheduler, its in zip(self._schedulers, kept, strict=True):
                     scheduler.load_state_dict(its)
@@ -549,7 +473,7 @@ def _plain(group: dict[str, Any]) -> Iterator[tuple[str, Json]]:
     for key, value in group.items():
         held: Tensors = {}
         with suppress(UnwritableError):
-            tree = packed(value, "", held)
+            tree = pack_value(value, "", held)
             if not held:
                 yield key, tree
 

@@ -11,11 +11,9 @@ named by its digest in hex.
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 from p2pnode.config.privacy import Private
 from p2pnode.protocols.api.jobs import (
@@ -39,7 +37,6 @@ from p2pnode.protocols.api.jobs import (
     TrainedLocally,
     TrainLocally,
 )
-from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import LogId
 from p2pnode.protocols.wire.merkle import Digest
 
@@ -190,7 +187,7 @@ class Evaluation:
     samples: int
     seconds: float
     trouble: str = ""
-    own_metric: float | None = None  # of the local model, if another model is tested
+    local_metric: float | None = None  # of the local model, if another model is tested
 
 
 @dataclass(frozen=True, slots=True)
@@ -289,109 +286,3 @@ REQUESTS: tuple[type[Request[Any]], ...] = (
     RestoreSum,
     Account,
 )
-
-
-# --- the trainer, as the node sees it -------------------------------------------------------------
-
-# Of entries in one request: minutes with a large model, and a crash repeats no more than that.
-PART_BYTES_MAX = 1 << 14
-PART_SPANS_MAX = 1 << 10  # in one request; each costs a look-up
-
-# Returns the content that the sum should have now: the snapshot of compacted entries, and the
-# entries above its cut.
-History = Callable[[], tuple[Digest | None, tuple[EntryRange, ...]]]
-
-
-def in_parts(spans: Iterable[EntryRange], size: int) -> Iterator[tuple[EntryRange, ...]]:
-    """Yield the same entries, of `size` bytes each, in parts of at most PART_BYTES_MAX bytes and
-    PART_SPANS_MAX spans.
-    """
-    part: list[EntryRange] = []
-    room = PART_BYTES_MAX
-    for span in spans:
-        at = 0
-        while at < len(span.codes):
-            piece = span.codes[at : at + room // size * size]
-            part.append(EntryRange(span.log, span.first + at // size, piece))
-            at = at + len(piece)
-            room = room - len(piece)
-            if room < size or len(part) == PART_SPANS_MAX:
-                yield tuple(part)
-                part = []
-                room = PART_BYTES_MAX
-    if part:
-        yield tuple(part)
-
-
-def ends(spans: Iterable[EntryRange], size: int) -> dict[LogId, int]:
-    """Return the number of entries of each log."""
-    found: dict[LogId, int] = {}
-    for span in spans:
-        found[span.log] = max(found.get(span.log, 0), span.first + len(span.codes) // size)
-    return found
-
-
-def up_to(
-    spans: Iterable[EntryRange], limits: Mapping[LogId, int], size: int
-) -> tuple[EntryRange, ...]:
-    """Return `spans` without the entries beyond the `limits`; a log without a limit has none."""
-    kept = ((span, max(limits.get(span.log, 0) - span.first, 0) * size) for span in spans)
-    return tuple(
-        EntryRange(span.log, span.first, span.codes[:length]) for span, length in kept if length
-    )
-
-
-class TrainerError(Exception):
-    """Failure of the trainer to do what was asked; the text has its last traceback."""
-
-
-class LoopEnded(TrainerError):
-    """End of the user's loop during a request, as by `kill -9`. The node has no fault."""
-
-
-def level_of(error: BaseException) -> int:
-    """Return the level at which the failure of a request is logged."""
-    return logging.INFO if isinstance(error, LoopEnded) else logging.ERROR
-
-
-def last_line(error: object) -> str:
-    """Return the last line of an error's text: of a traceback, that names the error."""
-    return (str(error).strip().splitlines() or ["no reason given"])[-1].strip()
-
-
-class Trainer(Protocol):
-    """Trainer that answers the requests of `messages.py`, one after the other, from any task of one
-    event loop.
-
-    Every method raises ConfigError when the user must fix something (as DiskError, the disk), and
-    TrainerError when the trainer gives up. `pid`: its process, None while there is none.
-    `restarts`: number of processes that replaced a dead one. `trouble`: why nothing is learned now
-    (a task that crashes repeatedly, a loop that has left), else empty.
-    """
-
-    restarts: int
-
-    @property
-    def pid(self) -> int | None: ...
-
-    @property
-    def trouble(self) -> str: ...
-
-    async def start(self) -> Ready:
-        """Load the task."""
-
-    async def ask(self, request: Request[Result]) -> Result:
-        """Carry out one request, to its end even when the caller is cancelled."""
-
-    async def restore(self, history: History) -> RestoreResult:
-        """Put the entries of `history` into the sum, now and whenever a new process replaces a dead
-        one.
-
-        Called once, before all other requests of ledger mode.
-        """
-
-    def interrupt(self) -> None:
-        """End training after the present step, now and from now on."""
-
-    async def stop(self) -> None:
-        """End the trainer for good, even during work. Pending requests get a TrainerError."""

@@ -27,7 +27,7 @@ from p2pnode.tasks.evaluation import evaluate_module, metric_of
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Metric, Task
 from p2pnode.training.local_steps import LocalSteps
-from p2pnode.training.model_files import copied, load
+from p2pnode.training.model_files import copy_state, load_state
 from p2pnode.training.watchdog import Heartbeat
 
 STEPS = 50
@@ -38,7 +38,7 @@ OWN = "the own one"
 TUNED = "the common one, fine-tuned"
 
 
-def fit_to_own_data(
+def personalize(
     task: Task,
     model: nn.Module,
     own: State,
@@ -55,7 +55,7 @@ def fit_to_own_data(
     the node's local model. `age`: for the learning-rate schedule. Returns the name, loss and metric
     of the best.
     """
-    candidates = {COMMON: copied(model)}
+    candidates = {COMMON: copy_state(model)}
     scores = {COMMON: evaluate_module(task, model, test, heartbeat.beat)}
     if task.reward:  # without an optimizer there is no other model
         return COMMON, *scores[COMMON]
@@ -66,11 +66,11 @@ def fit_to_own_data(
         LocalSteps(tuning, model, samples, rng, threading.Event(), heartbeat).learn(STEPS, age)
     for name, state in ((TUNED, None), (OWN, own)):
         if state is not None:
-            load(model, state)
-        candidates[name] = copied(model)
+            load_state(model, state)
+        candidates[name] = copy_state(model)
         scores[name] = evaluate_module(task, model, test, heartbeat.beat)
     best = _best(scores, metric_of(task), len(test))
-    load(model, candidates[best])
+    load_state(model, candidates[best])
     return best, *scores[best]
 
 

@@ -40,7 +40,7 @@ def _begin(start: Start, connection: Connection) -> Answer:
 
 
 def _answer(learner: Learner, request: Request[Any]) -> Any:
-    from p2pnode.training.model_files import files_of
+    from p2pnode.training.merging import resolve_inputs
 
     match request:
         case Start():
@@ -48,7 +48,7 @@ def _answer(learner: Learner, request: Request[Any]) -> Any:
         case Train(steps, age):
             return learner.train(steps, age)
         case Merge(own_weight, inputs, judged):
-            return learner.merge(own_weight, files_of(inputs, learner.blobs), judged=judged)
+            return learner.merge(own_weight, resolve_inputs(inputs, learner.blobs), judged=judged)
         case EvaluateModel():
             return learner.evaluate()
         case WriteCheckpoint(path, metadata):

@@ -19,18 +19,23 @@ import signal
 import socket
 import sys
 import threading
-import traceback
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from p2pnode.errors import ConfigError, DiskError
-from p2pnode.training.codec import LENGTH_BYTES, frame, request_frame, request_in
+from p2pnode.errors import P2PNodeError
+from p2pnode.training.codec import (
+    LENGTH_BYTES,
+    decode_request,
+    describe_failure,
+    encode_frame,
+    encode_request,
+)
 from p2pnode.training.messages import Interrupt, Request, Start
 from p2pnode.training.watchdog import Heartbeat
 
 _PR_SET_PDEATHSIG = 1
-_INTERRUPT = request_frame(Interrupt())[LENGTH_BYTES:]
+_INTERRUPT = encode_request(Interrupt())[LENGTH_BYTES:]
 
 Answer = Callable[[Request[Any]], Any]  # a request in, the result that it declares out
 
@@ -54,7 +59,8 @@ class Connection:
     @classmethod
     def of_child(cls) -> Connection:
         """Return the connection of a program that the node has started, and that ends with it."""
-        fd, parent, trace = (int(number) for number in sys.argv[1:])  # as `Child.spawn` gives them
+        # As `ChildProcess.spawn` gives them.
+        fd, parent, trace = (int(number) for number in sys.argv[1:])
         signal.signal(signal.SIGINT, signal.SIG_IGN)
         _die_with(parent)
         faulthandler.enable(trace)
@@ -74,7 +80,7 @@ class Connection:
         if not data:
             return None
         self.heartbeat.begin()
-        request = request_in(data)
+        request = decode_request(data)
         if isinstance(request, Start) and request.modules:
             sys.path[:] = request.modules  # the user's modules are found as in the parent
         return request
@@ -88,24 +94,8 @@ class Connection:
 
         Errors that no user can fix end this process: the node starts another.
         """
-        if isinstance(error, ConfigError):
-            self._send(
-                [
-                    "failed",
-                    "disk" if isinstance(error, DiskError) else "config",
-                    str(error),
-                    self.heartbeat.silent_s,
-                ]
-            )
-        else:
-            self._send(
-                [
-                    "failed",
-                    "crash",
-                    "".join(traceback.format_exception(error)),
-                    self.heartbeat.silent_s,
-                ]
-            )
+        self._send([*describe_failure(error), self.heartbeat.silent_s])
+        if not isinstance(error, P2PNodeError):
             os._exit(1)
 
     def close(self) -> None:
@@ -114,7 +104,7 @@ class Connection:
             self._socket.shutdown(socket.SHUT_RDWR)
 
     def _send(self, words: list[Any]) -> None:
-        self._socket.sendall(frame(words))
+        self._socket.sendall(encode_frame(words))
 
     def _listen(self) -> None:
         """Read requests in a separate thread, to notice an interrupt or the parent's end in the

@@ -16,17 +16,14 @@ from threading import Event
 from typing import Any, Protocol
 
 import numpy as np
-import torch
 from torch import Tensor, nn
 
 from p2pnode.protocols.sparse.model import OptimizerState, SparseModel
 from p2pnode.protocols.sparse.outliers import Comparison, Outliers
 from p2pnode.protocols.sparse.pace import steps_of, swarm_age
-from p2pnode.protocols.spsa.model import trainable
 from p2pnode.protocols.wire.identity import LogId
 from p2pnode.protocols.wire.merkle import Digest
-from p2pnode.tasks.running_statistics import measured_layers, remember
-from p2pnode.tasks.task import Task
+from p2pnode.tasks.running_statistics import remember
 from p2pnode.training.messages import RestoreResult, TrainedLocally, TrainLocally
 from p2pnode.training.sum_learner import SumLearner
 
@@ -67,20 +64,6 @@ class Steps(Protocol):
 
     def give_up_round(self) -> None:
         """Discard the optimizer's state: the model has been replaced."""
-
-
-def suits_sparse(task: Task) -> bool:
-    """Return True if a task learns well by sparse updates: peers get all trained tensors, in
-    float32, without BatchNorm.
-
-    With BatchNorm two nodes are at 87 % after 200 steps each, where they exchange models at 96 %.
-    """
-    try:
-        live = trainable(task.model)
-    except ValueError:
-        return False
-    whole = task.share is None and not measured_layers(task.model)
-    return bool(live) and whole and all(value.dtype == torch.float32 for value in live.values())
 
 
 class SparseLearner(SumLearner):

@@ -19,37 +19,28 @@ what this module would have written for its numbers.
 
 from __future__ import annotations
 
-import math
-import mmap
 import os
 import shutil
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
 from hashlib import sha256
-from itertools import pairwise
 from pathlib import Path
 from threading import Event
 from typing import Any
 
 import numpy as np
-import torch
-from torch import Tensor
 
 from p2pnode.errors import ConfigError, DiskError
-from p2pnode.protocols.encoding.tensors import Schema
-from p2pnode.protocols.ledger.author_log import STEPS_MAX
 from p2pnode.protocols.ledger.log_table import join_counts
 from p2pnode.protocols.sparse.model import SparseModel
 from p2pnode.protocols.spsa.model import SpsaModel
-from p2pnode.protocols.spsa.sums import fits_int32
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import LogId
 from p2pnode.protocols.wire.merkle import Digest, Tree
-from p2pnode.storage.durable import Buffer, rename, sync_directory, sync_file, unlink, write_whole
-from p2pnode.storage.safetensors import Entry, header_of
-from p2pnode.storage.store import MARK, SNAPSHOT_PREFIX, cut_in, packed_cut, snapshot_path
+from p2pnode.storage.durable import rename, sync_directory, sync_file, unlink
+from p2pnode.storage.store import SNAPSHOT_PREFIX, snapshot_path
+from p2pnode.training.blob_files import map_blob, write_blob
 from p2pnode.training.messages import (
     Adopt,
     Adopted,
@@ -65,112 +56,13 @@ from p2pnode.training.messages import (
     TrainedLocally,
     TrainLocally,
 )
-from p2pnode.training.model_files import map_blob, write_blob
+from p2pnode.training.sum_file import SumFile, SumFileError, SumLayout, read_sum, write_sum
 
 CHECKPOINT_FILE = "sum.safetensors"
-SCOPE_BYTES = 16
-MARK_BYTES = MARK.size
-# Sixteen times what a ledger of limits 'laptop' keeps; bounds the header that we build for a
-# stranger's file.
-MARKS_MAX = 1 << 16
-WRITE_BLOCK = 1 << 20  # elements at a time on their way from a device to the file
-
-
-class SumFileError(ValueError):
-    """Fault of a file that isn't a sum file, or not of our ledger; the text says why."""
-
-
-@dataclass(frozen=True, slots=True)
-class Layout:
-    """Expected content of a file.
-
-    `shapes`: of the parameters, in canonical order. `scope`: 16 bytes that name the ledger.
-    """
-
-    shapes: Mapping[str, tuple[int, ...]]
-    scope: bytes
-
-    @property
-    def count(self) -> int:
-        """Number of parameters."""
-        return sum(math.prod(shape) for shape in self.shapes.values())
-
-    def header(self, marks: int, width: int) -> bytes:
-        """Return the file's header for so many marks, with `width` bytes for each parameter (4 or
-        8).
-        """
-        sums = (Entry(f"sum.{name}", f"I{8 * width}", shape) for name, shape in self.shapes.items())
-        return header_of(
-            [*sums, Entry("scope", "U8", (SCOPE_BYTES,)), Entry("cut", "U8", (marks, MARK_BYTES))]
-        )
-
-
-@dataclass(frozen=True, slots=True)
-class SumFile:
-    """Checked content of a sum file.
-
-    `values`: int32 or int64 in host memory, a view of the file.
-    """
-
-    marks: tuple[PrefixHash, ...]
-    values: Tensor
-
-
-def write_sum(path: Path, layout: Layout, marks: Sequence[PrefixHash], values: Tensor) -> None:
-    """Write `values` (as of `Sums.narrow`) as of `marks`: durable at `path`, or nothing changed.
-
-    Raises OSError.
-    """
-    ordered = sorted(marks, key=lambda mark: mark.log)
-
-    def pieces() -> Iterator[Buffer]:
-        yield layout.header(len(ordered), values.element_size())
-        for first in range(0, values.numel(), WRITE_BLOCK):
-            yield values[first : first + WRITE_BLOCK].cpu().numpy().data
-        yield layout.scope
-        yield packed_cut(ordered)
-
-    write_whole(path, pieces())
-
-
-def read_sum(path: Path, layout: Layout) -> SumFile:
-    """Read a sum file, and check all of it but the sums themselves.
-
-    Raises SumFileError for a file of another layout, OSError when it can't be read.
-    """
-    with path.open("rb") as file:
-        size = os.fstat(file.fileno()).st_size
-        length = int.from_bytes(file.read(8), "little")
-        for dtype in (torch.int32, torch.int64):
-            sums_bytes = dtype.itemsize * layout.count
-            count, rest = divmod(size - 8 - length - sums_bytes - SCOPE_BYTES, MARK_BYTES)
-            if not rest and 0 <= count <= MARKS_MAX:
-                header = layout.header(count, dtype.itemsize)
-                # It begins with its own length.
-                if os.pread(file.fileno(), len(header), 0) == header:
-                    break
-        else:
-            raise SumFileError("it isn't a sum of this model")
-        data = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY))
-    start = 8 + length
-    end = 8 + length + sums_bytes
-    if data[end : end + SCOPE_BYTES] != layout.scope:
-        raise SumFileError("it is of another swarm, model or recipe")
-    marks = cut_in(data[end + SCOPE_BYTES :])
-    if any(one.log >= other.log for one, other in pairwise(marks)):
-        raise SumFileError("its authors aren't in order, each once")
-    for mark in marks:
-        if not 0 < mark.count <= STEPS_MAX:
-            raise SumFileError(f"{mark.count} entries of an author can't be a place in a log")
-    values = torch.frombuffer(data[start:end], dtype=dtype)
-    if dtype == torch.int64 and fits_int32(values):
-        raise SumFileError("its numbers would fit in half the bytes")
-    return SumFile(marks, values)
 
 
 # Of applying entries: the most that is lost when a node is stopped while it catches up (guess).
 CHECKPOINT_WORK_S = 120.0
-DIGEST_BYTES = 16
 NEW_FILE = f"{SNAPSHOT_PREFIX}new.safetensors"  # until its digest is known
 
 
@@ -194,7 +86,7 @@ class SumLearner:
         self.blobs = blobs
         self._beat = beat
         model.beat = beat
-        self.layout = Layout(
+        self.layout = SumLayout(
             {name: tuple(value.shape) for name, value in model.live.items()}, scope
         )
         self.saved: dict[str, Any] | None = None  # the result of `position` in an earlier process
@@ -418,23 +310,6 @@ def _described(snapshot: Path) -> Compacted:
     data = map_blob(snapshot)
     tree = Tree.of(data)
     return Compacted(tree.digest, len(data), leaves=tree.levels[0])
-
-
-def agreed_digest(
-    schema: Schema, recipe: bytes, names: Iterable[str], base: Digest | None
-) -> bytes:
-    """Return 16 bytes that are the same where entries mean the same: schema, trained tensors,
-    recipe and, if given, base.
-    """
-    parts = [schema.digest, recipe, base or b"", *(name.encode() for name in names)]
-    return sha256(
-        b"p2pnode/1 scalars" + b"".join(len(part).to_bytes(4, "big") + part for part in parts)
-    ).digest()[:DIGEST_BYTES]
-
-
-def scope_of(swarm: bytes, agreed: bytes) -> bytes:
-    """Return 16 bytes that name a ledger: files of another are refused."""
-    return sha256(b"p2pnode/1 sum" + swarm + agreed).digest()[:DIGEST_BYTES]
 
 
 @contextmanager

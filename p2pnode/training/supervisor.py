@@ -8,7 +8,7 @@ A request is carried out to its end even when the coroutine that asked for it is
 request waits its turn. A process that dies, or is killed because it was silent for too long
 (`watchdog`), is replaced, and the request is repeated. The new process continues from the last
 model handed over, with the optimizer of the last checkpoint, and in ledger mode with all entries,
-from the `History` that `restore` named.
+from the `LedgerContents` that `restore` named.
 
 So a caller gets an answer, a `ConfigError` that the user must fix (or, as `DiskError`, the disk),
 or a `TrainerError` after `CRASHES_MAX` crashes in a row. Idea: Erlang's supervisors (one child,
@@ -34,13 +34,14 @@ from p2pnode.protocols.ledger.settings import entry_code
 from p2pnode.protocols.wire.identity import LogId
 from p2pnode.storage.durable import temporary_of
 from p2pnode.training import PROGRAMS
-from p2pnode.training.child import Child, CrashError, Turns
+from p2pnode.training.child import ChildProcess, CrashError
+from p2pnode.training.entry_ranges import range_ends, split_ranges, truncate_ranges
+from p2pnode.training.errors import TrainerError, last_line
 from p2pnode.training.messages import (
     Adopted,
     Applied,
     Apply,
     CheckpointResult,
-    History,
     Interrupt,
     Merged,
     Ready,
@@ -52,15 +53,12 @@ from p2pnode.training.messages import (
     Start,
     Trained,
     TrainedLocally,
-    TrainerError,
     TrainerSettings,
     TrainLocally,
     WriteCheckpoint,
-    ends,
-    in_parts,
-    last_line,
-    up_to,
 )
+from p2pnode.training.serializer import RequestSerializer
+from p2pnode.training.trainer import LedgerContents
 from p2pnode.training.watchdog import HangDetector
 
 log = logging.getLogger(__name__)
@@ -88,10 +86,10 @@ class TrainingProcess:
         self._modules = tuple(
             directory or os.getcwd() for directory in sys.path if isinstance(directory, str)
         )
-        self._child: Child | None = None
+        self._child: ChildProcess | None = None
         # With the digest and steps of the model that a new child starts from.
         self._last: Ready | None = None
-        self._history: History | None = None
+        self._history: LedgerContents | None = None
         # Number of each author's entries in the sum; None: all of them.
         self._reached: dict[LogId, int] | None = None
         self._is_new = False  # the child replaced another, and got no entries since
@@ -99,7 +97,7 @@ class TrainingProcess:
         self._checkpoints = [settings.resume] if settings.resume else []
         self._hang_detector = HangDetector()
         self._warned: set[str] = set()
-        self._turns = Turns()
+        self._turns = RequestSerializer()
         self._stopped = False
         self.restarts = 0  # children that replaced a dead one
         self._crashes: deque[float] = deque(maxlen=CRASHES_MAX)  # times of the last crashes
@@ -136,13 +134,13 @@ class TrainingProcess:
             case Apply(add=add, retract=retract):
                 if retract:
                     await self._answer(Apply((), retract))
-                for part in in_parts(add, self._entry_bytes):
+                for part in split_ranges(add, self._entry_bytes):
                     await self._answer(Apply(part))
                 applied: Any = Applied()
                 return applied
         return await self._answer(request)
 
-    async def restore(self, history: History) -> RestoreResult:
+    async def restore(self, history: LedgerContents) -> RestoreResult:
         """See `Trainer.restore`. Entries that are in a checkpoint aren't applied again.
 
         Raises ConfigError when the snapshot is gone or damaged.
@@ -253,7 +251,7 @@ class TrainingProcess:
             case Adopted(cut=cut) if cut:
                 self._reached = {mark.log: mark.count for mark in cut}
             case Applied() if isinstance(request, Apply) and self._reached is not None:
-                for span_log, end in ends(request.add, self._entry_bytes).items():
+                for span_log, end in range_ends(request.add, self._entry_bytes).items():
                     self._reached[span_log] = max(end, self._reached.get(span_log, 0))
             case CheckpointResult(warnings=warnings) if isinstance(request, WriteCheckpoint):
                 self._checkpoints = [request.path, *filter(os.path.exists, self._checkpoints)][:2]
@@ -275,7 +273,7 @@ class TrainingProcess:
             raise TrainerError("the trainer was stopped")
         await self._drop()
         self._blobs.mkdir(parents=True, exist_ok=True)
-        self._child = await Child.spawn(self._program, self._settings.threads, self._blobs)
+        self._child = await ChildProcess.spawn(self._program, self._settings.threads, self._blobs)
         self.restarts += self._last is not None
         if self._stopped:  # while the child was being born
             await self._drop()
@@ -313,11 +311,11 @@ class TrainingProcess:
         assert self._history is not None, "restore has named it"
         snapshot, spans = self._history()
         if self._reached is not None:
-            spans = up_to(spans, self._reached, self._entry_bytes)
+            spans = truncate_ranges(spans, self._reached, self._entry_bytes)
         try:
-            reached = ends(spans, self._entry_bytes)
+            reached = range_ends(spans, self._entry_bytes)
             result = await self._ask(RestoreSum(snapshot, tuple(reached.items())))
-            for part in in_parts(spans, self._entry_bytes):
+            for part in split_ranges(spans, self._entry_bytes):
                 await self._ask(Apply(part))
         except ConfigError:
             await self._drop()  # it must not go on with another sum

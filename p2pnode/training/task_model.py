@@ -25,11 +25,9 @@ from p2pnode.tasks.evaluation import (
 )
 from p2pnode.tasks.running_statistics import measure_statistics, remember, statistics_of
 from p2pnode.tasks.samples import Batch
+from p2pnode.training.blob_files import OfferedModel
 from p2pnode.training.local_steps import LocalSteps
-from p2pnode.training.model_files import (
-    OfferedModel,
-    load,
-)
+from p2pnode.training.model_files import load_state
 
 
 class TaskModel:
@@ -85,8 +83,8 @@ class TaskModel:
 
     def go_back(self) -> None:
         """Return to the model that was handed over last, with a fresh optimizer."""
-        load(self.local.model, self.handed_over()())
-        load(self.local.model, self.home)
+        load_state(self.local.model, self.handed_over()())
+        load_state(self.local.model, self.home)
         measure_statistics(self.local.model, self.validation)
         self.local.give_up_round()
 

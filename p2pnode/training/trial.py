@@ -9,8 +9,6 @@ numbers.
 from __future__ import annotations
 
 import random
-import resource
-import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -22,37 +20,26 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from p2pnode.config.privacy import Private, private_of
 from p2pnode.errors import ConfigError
-from p2pnode.protocols.api.jobs import NOISE_UNIT, RATE_UNIT
-from p2pnode.protocols.encoding import encoding_named, settled
 from p2pnode.protocols.encoding.tensors import Role, parameters_of, schema_of, state_of
 from p2pnode.tasks.classes import class_names
 from p2pnode.tasks.evaluation import (
     autocast,
-    device_named,
-    evaluate_module,
     evaluating,
     evaluation_batch,
-    mean_loss,
     metric_of,
     over_all,
-    placed,
 )
-from p2pnode.tasks.loading import make
 from p2pnode.tasks.samples import Samples, outputs_for
-from p2pnode.tasks.sharing import shared_schema
 from p2pnode.tasks.task import Shard, Task
 from p2pnode.tasks.user_errors import failure_location, kind_of
-from p2pnode.training.budget import Budget
-from p2pnode.training.local_steps import BatchError, LocalSteps
-from p2pnode.training.model_files import CheckpointFile
-from p2pnode.training.private_steps import PrivateSteps, check_private
+from p2pnode.training.batch_feed import BatchError
+from p2pnode.training.checkpoint_file import CheckpointFile
+from p2pnode.training.local_steps import LocalSteps
 from p2pnode.training.watchdog import Heartbeat
 
 # Of a frozen parameter that is copied all the same: a teacher that follows the model changes too.
 FROZEN_BYTES_MAX = 1 << 26
-TRIAL_S = 10.0  # of private training in `p2pnode check`
 BATCHES_TRIED = 3  # of which one must succeed: a damaged sample is no fault of the task
 
 
@@ -92,7 +79,7 @@ def try_task(
         )
     class_names(task)
     devices = [samples.device] if samples.device.type == "cuda" else []
-    with _restored(task.model), torch.random.fork_rng(devices), _same_random_numbers(shard):
+    with preserving_model(task.model), torch.random.fork_rng(devices), _same_random_numbers(shard):
         local = LocalSteps(
             task, task.model, samples, np.random.default_rng(0), threading.Event(), heartbeat
         )
@@ -104,7 +91,7 @@ def try_task(
         loss, step_s = _try_step(name, local)
         after = _float_buffers(task.model)
         local.optimizer.zero_grad()
-        metric = _try_test(name, task, test)
+        metric = try_evaluation(name, task, test)
         if fault := local.scheduler_fault():
             raise ConfigError(f"task '{name}': {fault}.")
     learned = {
@@ -113,14 +100,6 @@ def try_task(
         if value.shape == after[key].shape and not torch.equal(value, after[key])
     }
     return Trial(step_s, loss, metric, frozenset(learned))
-
-
-def _try_reward(name: str, task: Task, samples: Samples, test: Samples) -> Trial:
-    """Time the two sides of a probe, and test once. Raises ConfigError."""
-    batch = samples.take(range(min(task.batch_size, len(samples))))
-    began = time.perf_counter()
-    loss = mean_loss(task, task.model, [batch, batch])
-    return Trial(time.perf_counter() - began, loss, _try_test(name, task, test), frozenset())
 
 
 def _try_step(name: str, local: LocalSteps) -> tuple[float, float]:
@@ -146,7 +125,7 @@ def _try_step(name: str, local: LocalSteps) -> tuple[float, float]:
     raise AssertionError("the last try returns or raises")
 
 
-def _try_test(name: str, task: Task, test: Samples) -> float | None:
+def try_evaluation(name: str, task: Task, test: Samples) -> float | None:
     """Return the metric of a batch."""
     inputs, targets, _ = test.take(range(min(evaluation_batch(task), len(test))))
     metric = metric_of(task)
@@ -174,7 +153,7 @@ def _try_test(name: str, task: Task, test: Samples) -> float | None:
 
 
 @contextmanager
-def _restored(model: nn.Module) -> Iterator[None]:
+def preserving_model(model: nn.Module) -> Iterator[None]:
     """Restore the tensors of `model` at the end of this context: the same objects with the same
     values.
     """
@@ -217,140 +196,3 @@ def _float_buffers(model: nn.Module) -> dict[str, Tensor]:
         for spec, value in zip(schema_of(model).tensors, state_of(model).values(), strict=True)
         if spec.name not in parameters and spec.role in (Role.WEIGHT, Role.NORM)
     }
-
-
-@dataclass(frozen=True, slots=True)
-class PrivateTrial:
-    """Findings of private training.
-
-    `noise`: its multiplier; `rate`: of sampling; `slower`: than a step without privacy.
-
-    `with_privacy`, `without`: the test's `metric` after `steps` steps.
-    """
-
-    settings: Private
-    noise: float
-    rate: float
-    lr_factor: float
-    in_batches: bool
-    step_s: float
-    slower: float
-    steps: int
-    metric: str
-    with_privacy: float
-    without: float
-
-
-@dataclass(frozen=True, slots=True)
-class Findings:
-    """Findings about a task.
-
-    Sizes in bytes; `memory`: the most that this process took, torch included.
-
-    `travels`: the tensors that peers get, `at_home`: trained tensors that they don't get, each a
-    name and a shape. `frozen`: number of parameters that aren't trained. `step_s`: seconds of a
-    training step; `loss`, `metric`: the untrained model's.
-    """
-
-    samples: int
-    tests: int
-    batch_size: int
-    parameters: int
-    frozen: int
-    size: int
-    travels: tuple[str, ...]
-    at_home: tuple[str, ...]
-    step_s: float
-    loss: float
-    metric_name: str
-    metric: float | None
-    memory: int
-    trouble: str
-    private: PrivateTrial | None
-
-
-def _try_private(task: Task, private: Private, samples: Samples, tests: Samples) -> PrivateTrial:
-    """Train for a few seconds with the noise of the whole budget, then as many steps without."""
-    beat = Heartbeat()
-    with _restored(task.model):
-        local = PrivateSteps(task, samples, Budget(private), threading.Event(), beat)
-        rate = local.rate
-        factor = local.lr_factor()
-        noise = local.budget.noise_for(local.rate)
-        began = time.perf_counter()
-        while local.steps < private.steps and time.perf_counter() < began + TRIAL_S:
-            local.learn(1 + local.steps // 4, local.steps)
-        step_s = (time.perf_counter() - began) / local.steps
-        steps = local.steps
-        scores = [evaluate_module(task, task.model, tests)]
-    with _restored(task.model):
-        plain = LocalSteps(
-            task, task.model, samples, np.random.default_rng(0), threading.Event(), beat
-        )
-        began = time.perf_counter()
-        plain.learn(steps, 0)
-        slower = step_s * steps / (time.perf_counter() - began)
-        scores.append(evaluate_module(task, task.model, tests))
-    with_, without = (loss if metric is None else metric for loss, metric in scores)
-    kind = "loss" if scores[0][1] is None else metric_of(task).name
-    return PrivateTrial(
-        private,
-        noise / NOISE_UNIT,
-        rate / RATE_UNIT,
-        factor,
-        local.in_batches,
-        step_s,
-        slower,
-        steps,
-        kind,
-        with_,
-        without,
-    )
-
-
-def inspect_task(
-    name: str, shard: Shard, encoding: str, device: str, private: Private | None = None
-) -> Findings:
-    """Try the task called `name`, with `private` in place of its own.
-
-    Raises ConfigError when a node would refuse it.
-    """
-    on = device_named(device)
-    task = make(name, shard, 0)
-    if private := private or private_of(task.private):
-        check_private(task)
-    placed(task, on)
-    samples = Samples.of(task, "train_data", on)
-    tests = Samples.of(task, "test_data", on)
-    tried = (
-        _try_reward(name, task, samples, tests)
-        if task.reward
-        else try_task(name, task, shard, samples, tests, Heartbeat())
-    )
-    schema = shared_schema(task, tried.learned)
-    parameters = parameters_of(task.model)
-    sent = {spec.name for spec in schema.tensors}
-    # Tied parameters are sent under one of their names.
-    known = {id(parameters[key]) for key in sent if key in parameters}
-    at_home = [
-        key for key, value in parameters.items() if value.requires_grad and id(value) not in known
-    ]
-    trained = {id(value): value for value in parameters.values() if value.requires_grad}
-    return Findings(
-        samples=len(samples),
-        tests=len(tests),
-        batch_size=task.batch_size,
-        parameters=sum(value.numel() for value in trained.values()),
-        frozen=sum(value.numel() for value in task.model.parameters() if not value.requires_grad),
-        size=encoding_named(settled(encoding, "models")).size_max(schema),
-        travels=schema.outline,
-        at_home=tuple(f"{key} {'x'.join(map(str, parameters[key].shape))}" for key in at_home),
-        step_s=tried.step_s,
-        loss=tried.loss,
-        metric_name=metric_of(task).name,
-        metric=tried.metric,
-        memory=resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-        * (1 if sys.platform == "darwin" else 1024),
-        private=_try_private(task, private, samples, tests) if private else None,
-        trouble=samples.trouble or tests.trouble,
-    )

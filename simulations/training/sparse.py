@@ -30,9 +30,9 @@ from p2pnode.tasks.balanced import BalancedCrossEntropy
 from p2pnode.tasks.evaluation import VALIDATION_SAMPLES_MAX, evaluate_module
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Task
-from p2pnode.training.held_out import HeldOut
 from p2pnode.training.local_steps import LocalSteps
-from p2pnode.training.personal import fit_to_own_data
+from p2pnode.training.personal import personalize
+from p2pnode.training.validation import ValidationSet
 from p2pnode.training.watchdog import Heartbeat
 
 
@@ -65,7 +65,9 @@ class SparseLedgerModel(LedgerModel):
         self._fresh = copy.deepcopy(task.model)
         self.sum = SparseModel(task.model, log, byzantine_max)
         self._fitting = fitting
-        held_out = HeldOut(task, task.model, Samples.of(task, "test_data", samples.device), rng)
+        held_out = ValidationSet(
+            task, task.model, Samples.of(task, "test_data", samples.device), rng
+        )
         self.outliers = Outliers(self.sum, lambda values: held_out.compare(self.sum.shown(values)))
         self._local = LocalSteps(task, task.model, samples, rng, threading.Event(), Heartbeat())
         require_own(self._local.optimizer, task.model)
@@ -144,7 +146,7 @@ class SparseLedgerModel(LedgerModel):
         with self.sum.shown():
             common = accuracy(task)
             held_out = Samples.of(task, "test_data", samples.device)
-            fit_to_own_data(task, task.model, own, samples, held_out, rng, steps, Heartbeat())
+            personalize(task, task.model, own, samples, held_out, rng, steps, Heartbeat())
             mine = accuracy(task)
         if author_of(self.sum.log) in odd:
             return Member(index, True, alone, common, mine, 0, self._silent_at)

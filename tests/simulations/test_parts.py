@@ -56,7 +56,7 @@ class Here:
         return wait
 
 
-def in_parts(count: int) -> Any:
+def split_ranges(count: int) -> Any:
     def elsewhere(scenario: Scenario, nodes: int, learners: Learners) -> TrainersInParts:
         return TrainersInParts(scenario, nodes, learners, [Here() for _ in range(count)])
 
@@ -90,7 +90,7 @@ def test_it_is_the_same_run(changes: dict[str, Any], monkeypatch: pytest.MonkeyP
     # As with models so large that each goes alone.
     monkeypatch.setattr(parts_module, "SENT_BYTES", 1)
     whole = run(scenario)
-    divided = run(scenario, elsewhere=in_parts(3))
+    divided = run(scenario, elsewhere=split_ranges(3))
     same(whole, divided)
     assert whole.merges > 0
     assert whole.events > 100
@@ -98,7 +98,7 @@ def test_it_is_the_same_run(changes: dict[str, Any], monkeypatch: pytest.MonkeyP
 
 def test_what_needs_all_models_in_one_process_is_refused() -> None:
     with pytest.raises(ConfigError, match="with this fidelity and attack"):
-        run(replace(SWARM, attack="flip", fidelity="fast"), elsewhere=in_parts(2))
+        run(replace(SWARM, attack="flip", fidelity="fast"), elsewhere=split_ranges(2))
 
 
 # --- on a real cluster, of this machine alone -----------------------------------------------------

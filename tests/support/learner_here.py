@@ -19,21 +19,21 @@ from typing import Any
 
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.ledger.settings import entry_code
+from p2pnode.training.entry_ranges import range_ends
+from p2pnode.training.errors import TrainerError
 from p2pnode.training.learner import Learner
 from p2pnode.training.messages import (
     Apply,
-    History,
     Ready,
     Request,
     RestoreResult,
     RestoreSum,
     Result,
     Start,
-    TrainerError,
     TrainerSettings,
-    ends,
 )
 from p2pnode.training.process import _answer
+from p2pnode.training.trainer import LedgerContents
 
 _LOADING = threading.Lock()
 
@@ -70,11 +70,13 @@ class LearnerHere:
         answer: Result = await self._do(partial(_answer, self._learner, request))
         return answer
 
-    async def restore(self, history: History) -> RestoreResult:
+    async def restore(self, history: LedgerContents) -> RestoreResult:
         (snapshot, spans) = history()
         ready = await self.ask(Start(self._settings, self._blobs))
         result = await self.ask(
-            RestoreSum(snapshot, tuple(ends(spans, entry_code(ready.code).entry_bytes).items()))
+            RestoreSum(
+                snapshot, tuple(range_ends(spans, entry_code(ready.code).entry_bytes).items())
+            )
         )
         await self.ask(Apply(spans))
         return result

@@ -29,8 +29,9 @@ from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Task
+from p2pnode.training.blob_files import map_blob
 from p2pnode.training.messages import TrainLocally
-from p2pnode.training.model_files import map_blob, save_model
+from p2pnode.training.model_files import save_model
 from p2pnode.training.zeroth_order import ZerothOrderLearner
 from tests.support.schemas import plain_bytes
 

@@ -100,7 +100,7 @@ def _own(status: Status) -> dict[str, Any]:
         "value": status.get("test_metric"),
         "alone": status.get("alone_metric"),
         "privacy": (status.get("privacy") or {}).get("text"),
-        "mine": status.get("own_metric"),
+        "mine": status.get("local_metric"),
         "share": None
         if status.get("test_metric") is None
         else status.get("test_accuracy") is not None,

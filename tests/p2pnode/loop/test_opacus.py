@@ -16,14 +16,13 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import p2pnode
-from p2pnode.loop.loop_budget import LoopBudget, counter_of
-from p2pnode.loop.model import LoopModel
 from p2pnode.protocols.api.jobs import Spent, steps_in
 from p2pnode.protocols.merging.merger import Merger
 from p2pnode.storage.directory import BUDGET_FILE
 from p2pnode.training.attached import LOOP_SOCKET
-from p2pnode.training.budget import STARTS_KEPT
 from p2pnode.training.messages import TrainerSettings
+from p2pnode.training.privacy.budget import STARTS_KEPT
+from p2pnode.training.privacy.loop_budget import LoopBudget, find_step_counter
 from tests.p2pnode.loop.test_swarm import ALONE
 from tests.support.daemons import Daemon
 from tests.support.waiting import wait_for
@@ -203,7 +202,7 @@ def spent_by(loop: tuple[Any, ...], directory: Path, work: Callable[[], None]) -
     """The budget in `directory`, after a loop has done `work` with it."""
     settings = TrainerSettings("custom-loop", private=p2pnode.Private(100))
     with closing(
-        LoopBudget(counter_of(loop[1]), LoopModel(loop[1], frozenset()), settings, directory)
+        LoopBudget(find_step_counter(loop[1], print), loop[1], settings, directory, notify=print)
     ) as budget:
         work()
         spent = budget.spent()

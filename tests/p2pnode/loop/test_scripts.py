@@ -21,8 +21,8 @@ from p2pnode.loop.trainer import LoopTrainer
 from p2pnode.monitoring.client import ask
 from p2pnode.protocols.encoding import encoding_named, tensors
 from p2pnode.protocols.wire.merkle import Digest
+from p2pnode.training.blob_files import write_blob
 from p2pnode.training.messages import Input, Merge, Start, Train, TrainerSettings
-from p2pnode.training.model_files import write_blob
 from p2pnode.training.service import Connection
 from tests.support.scripts import forked, run_script
 from tests.support.waiting import COME_S, wait_for

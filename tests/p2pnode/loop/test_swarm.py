@@ -28,9 +28,9 @@ from p2pnode.loop.swarm import Swarm
 from p2pnode.monitoring.client import ask_async
 from p2pnode.node.daemon import run_daemon
 from p2pnode.protocols.wire.identity import peer_from_text
-from p2pnode.training import model_files
+from p2pnode.training import blob_files
 from p2pnode.training.attached import LOOP_SOCKET
-from p2pnode.training.model_files import write_blob
+from p2pnode.training.blob_files import write_blob
 from tests.support.processes import SOMEBODY
 from tests.support.waiting import COME_S
 
@@ -230,7 +230,7 @@ async def test_a_daemon_that_runs_by_itself_takes_one_loop_after_the_other(
     model = network()
     started = asyncio.Event()
     monkeypatch.setattr(
-        model_files,
+        blob_files,
         "write_blob",
         lambda directory, pieces: (time.sleep(0.2), write_blob(directory, pieces))[1],
     )

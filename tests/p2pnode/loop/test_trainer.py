@@ -22,6 +22,8 @@ from p2pnode.loop.model import LoopModel, Ranks
 from p2pnode.loop.trainer import LoopTrainer
 from p2pnode.protocols.encoding import encoding_named, tensors
 from p2pnode.protocols.wire.merkle import Digest
+from p2pnode.training.blob_files import write_blob
+from p2pnode.training.checkpoint_file import CheckpointFile
 from p2pnode.training.messages import (
     EvaluateModel,
     Input,
@@ -32,7 +34,6 @@ from p2pnode.training.messages import (
     TrainerSettings,
     WriteCheckpoint,
 )
-from p2pnode.training.model_files import CheckpointFile, write_blob
 from p2pnode.training.service import Connection
 
 ROOT = Path(__file__).parents[3]

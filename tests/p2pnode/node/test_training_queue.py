@@ -22,13 +22,8 @@ from p2pnode.protocols.api.events import Event
 from p2pnode.protocols.gossip.settings import GossipSettings
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.protocols.wire.merkle import Digest
-from p2pnode.training.messages import (
-    Request,
-    Trained,
-    TrainedLocally,
-    TrainerError,
-    TrainerSettings,
-)
+from p2pnode.training.errors import TrainerError
+from p2pnode.training.messages import Request, Trained, TrainedLocally, TrainerSettings
 
 LOG = log_id(PeerId(bytes(32)), 0)
 # as measured with 25 million parameters on two busy cores

@@ -12,9 +12,9 @@ from p2pnode.errors import ConfigError
 from p2pnode.tasks import minilm, sentiment
 from p2pnode.tasks.loading import load_task
 from p2pnode.tasks.task import Shard
+from p2pnode.training.inspection import Findings, inspect_task
 from p2pnode.training.learner import Learner
 from p2pnode.training.messages import TrainerSettings
-from p2pnode.training.trial import Findings, inspect_task
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
 

@@ -28,7 +28,7 @@ from p2pnode.storage.safetensors import extract, read_header
 from p2pnode.tasks.samples import Shuffled
 from p2pnode.training.learner import Learner
 from p2pnode.training.messages import TrainerSettings, TrainLocally
-from p2pnode.training.model_files import UnwritableError, packed, unpacked
+from p2pnode.training.packing import UnwritableError, pack_value, unpack_value
 from tests.project.tally import tally
 from tests.support.schemas import plain_bytes
 
@@ -65,7 +65,9 @@ def everything(node: Learner) -> dict[str, object]:
             found[f"{name} {key}"] = raw(value)
         held: dict[str, torch.Tensor] = {}
         found[f"{name} order"] = trainer.feed.position()
-        found[f"{name} optimizer"] = json.dumps(packed(trainer.optimizer.state_dict(), "t", held))
+        found[f"{name} optimizer"] = json.dumps(
+            pack_value(trainer.optimizer.state_dict(), "t", held)
+        )
         found |= {f"{name} {key}": raw(value) for key, value in held.items()}
     found["torch"] = raw(torch.get_rng_state())
     found["numpy"] = str(np.random.get_state())
@@ -304,15 +306,15 @@ def test_values_survive_as_json() -> None:
         "betas": (0.9, 1e-300, float("inf")),
         "on": True,
     }
-    tree = json.loads(json.dumps(packed(value, "t", held)))
-    found = unpacked(tree, held.__getitem__)
+    tree = json.loads(json.dumps(pack_value(value, "t", held)))
+    found = unpack_value(tree, held.__getitem__)
     assert str(found) == str(value)
     for strange in ({1, 2}, object(), torch.ones(2).to_sparse(), np.float64(1), lambda: 0):
         with pytest.raises(UnwritableError):
-            packed([strange], "t", {})
+            pack_value([strange], "t", {})
     for wrong in (["set", 1], [], {"a": 1}, [["tensor"]]):
         with pytest.raises(ValueError, match="unknown value"):
-            unpacked(wrong, held.__getitem__)
+            unpack_value(wrong, held.__getitem__)
 
 
 @given(size=st.integers(1, 9), total=st.integers(1, 20), taken=st.integers(0, 30))

@@ -24,8 +24,9 @@ from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.wire.merkle import Tree
 from p2pnode.tasks.loading import make
 from p2pnode.tasks.task import Shard
-from p2pnode.training.child import interpreter
-from p2pnode.training.messages import EvaluateModel, SaveModel, Train, TrainerError, TrainerSettings
+from p2pnode.training.child import python_executable
+from p2pnode.training.errors import TrainerError
+from p2pnode.training.messages import EvaluateModel, SaveModel, Train, TrainerSettings
 from p2pnode.training.supervisor import TrainingProcess
 from tests.support.learner_here import LearnerHere
 from tests.support.processes import PLAIN
@@ -371,9 +372,9 @@ def test_a_program_that_contains_python_is_not_started_as_its_own_child(
         ConfigError,
         match=r"contains its own Python, so it can't start the node; set sys.executable",
     ):
-        interpreter()
+        python_executable()
     monkeypatch.setattr(sys, "executable", "/opt/app/bin/python3.12")
-    assert interpreter() == "/opt/app/bin/python3.12"
+    assert python_executable() == "/opt/app/bin/python3.12"
     monkeypatch.setattr(sys, "frozen", True, raising=False)
     with pytest.raises(ConfigError, match="contains its own Python"):
-        interpreter()
+        python_executable()

@@ -15,11 +15,11 @@ from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.training import messages as m
 from p2pnode.training.codec import (
     LENGTH_BYTES,
-    frame,
-    request_frame,
-    request_in,
-    result_in,
-    words_in,
+    decode_frame,
+    decode_request,
+    decode_result,
+    encode_frame,
+    encode_request,
 )
 
 ONE = Digest(b"1" * 32)
@@ -65,9 +65,9 @@ EXCHANGES: list[tuple[m.Request[Any], Any]] = [
 
 @pytest.mark.parametrize(("request_", "result"), EXCHANGES, ids=lambda value: type(value).__name__)
 def test_what_goes_in_comes_out(request_: m.Request[Any], result: Any) -> None:
-    assert request_in(request_frame(request_)[LENGTH_BYTES:]) == request_
-    [_, data] = words_in(frame(["done", result])[LENGTH_BYTES:])
-    assert result_in(request_, data) == result
+    assert decode_request(encode_request(request_)[LENGTH_BYTES:]) == request_
+    [_, data] = decode_frame(encode_frame(["done", result])[LENGTH_BYTES:])
+    assert decode_result(request_, data) == result
 
 
 def test_every_request_is_among_them() -> None:
@@ -79,10 +79,10 @@ def test_every_request_is_among_them() -> None:
 )
 def test_another_request_is_refused(words: list[Any]) -> None:
     with pytest.raises(ValueError, match=r"unknown request|in the place of"):
-        request_in(frame(words)[LENGTH_BYTES:])
+        decode_request(encode_frame(words)[LENGTH_BYTES:])
 
 
 def test_another_result_is_refused() -> None:
     for data in (None, 3, (b"d", 4), (b"d", 4, 1, "x", 0, (), 0.0, 0.0, "", "")):
         with pytest.raises(ValueError, match=r"unknown request|in the place of"):
-            result_in(m.Train(1), data)
+            decode_result(m.Train(1), data)

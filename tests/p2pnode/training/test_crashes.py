@@ -21,7 +21,8 @@ import p2pnode.training.watchdog
 from p2pnode.errors import ConfigError, DiskError
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import PeerId, log_id
-from p2pnode.training.child import Child, CrashError
+from p2pnode.training.child import ChildProcess, CrashError
+from p2pnode.training.errors import TrainerError
 from p2pnode.training.learner import Learner
 from p2pnode.training.messages import (
     Adopt,
@@ -34,7 +35,6 @@ from p2pnode.training.messages import (
     SaveModel,
     Start,
     Train,
-    TrainerError,
     TrainerSettings,
     WriteCheckpoint,
 )
@@ -174,7 +174,7 @@ async def test_a_child_that_reads_nothing_is_ended_too(
     ours, theirs = socket.socketpair()
     process = await asyncio.create_subprocess_exec("sleep", "60", start_new_session=True)
     with theirs, (tmp_path / "trace").open("w+b") as trace:
-        child = Child(process, *await asyncio.open_connection(sock=ours), trace)
+        child = ChildProcess(process, *await asyncio.open_connection(sock=ours), trace)
         try:
             async with asyncio.timeout(COME_S):
                 with pytest.raises(CrashError, match="it did nothing"):

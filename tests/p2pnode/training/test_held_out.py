@@ -18,8 +18,8 @@ from torch.nn.functional import cross_entropy
 from p2pnode.protocols.encoding.tensors import state_of
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Metric, Shard, Task
-from p2pnode.training.held_out import HeldOut
-from p2pnode.training.personal import OWN, fit_to_own_data
+from p2pnode.training.personal import OWN, personalize
+from p2pnode.training.validation import ValidationSet
 from p2pnode.training.watchdog import Heartbeat
 from tests.support.tasks import make_task
 
@@ -71,7 +71,7 @@ def trained(**changes: Any) -> tuple[Task, Samples]:
 @pytest.mark.parametrize("loss", [Scaled(), penalised])
 def test_a_loss_of_ones_own_is_called_as_in_tests(loss: Any) -> None:
     task, test = trained(loss=loss)
-    held_out = HeldOut(task, task.model, test, np.random.default_rng(0))
+    held_out = ValidationSet(task, task.model, test, np.random.default_rng(0))
     found = held_out.compare(being(task.model, 50.0))
     assert np.isfinite(found.undone)
     inputs, targets = task.train_data  # type: ignore[misc]
@@ -85,7 +85,7 @@ def test_a_model_that_undoes_everything_is_noticed_whatever_the_metric(
     metric: Metric | None,
 ) -> None:
     task, test = trained(**({} if metric is None else {"metric": metric}))
-    held_out = HeldOut(task, task.model, test, np.random.default_rng(0))
+    held_out = ValidationSet(task, task.model, test, np.random.default_rng(0))
     optimizer = torch.optim.SGD(task.model.parameters(), 0.5)
     inputs, targets = task.train_data  # type: ignore[misc]
     for _ in range(200):
@@ -115,7 +115,7 @@ def test_the_model_for_a_node_is_the_one_that_is_right_most_often() -> None:
         for name, value in state_of(model).items()
     }
     samples = Samples.of(task, "train_data", torch.device("cpu"))
-    chosen, _, accuracy = fit_to_own_data(
+    chosen, _, accuracy = personalize(
         task, task.model, own, samples, test, np.random.default_rng(0), 0, Heartbeat()
     )
     assert chosen == OWN

@@ -19,8 +19,8 @@ from torch.utils.data import Dataset
 
 from p2pnode.tasks.samples import Samples, arguments
 from p2pnode.tasks.task import Task
+from p2pnode.training.checkpoint_file import CheckpointFile, write_checkpoint
 from p2pnode.training.local_steps import LocalSteps
-from p2pnode.training.model_files import CheckpointFile, write_checkpoint
 from p2pnode.training.watchdog import Heartbeat
 
 CPU = torch.device("cpu")
@@ -47,7 +47,7 @@ def steps_of(given: Task) -> LocalSteps:
     )
 
 
-def copied(model: nn.Module) -> list[Tensor]:
+def copy_state(model: nn.Module) -> list[Tensor]:
     return [value.detach().clone() for value in model.parameters()]
 
 
@@ -66,7 +66,7 @@ def moved_by(model: nn.Module, before: list[Tensor]) -> float:
 
 def test_gradients_are_clipped_before_the_step() -> None:
     local = steps_of(task(clip_norm=0.001))
-    before = copied(local.model)
+    before = copy_state(local.model)
     local.learn(1, 0)
     assert moved_by(local.model, before) == pytest.approx(0.1 * 0.001, rel=1e-3)
 
@@ -83,7 +83,7 @@ def test_hooks_of_the_optimizer_see_the_gradients() -> None:
         return made
 
     local = steps_of(task(optimizer=hooked))
-    before = copied(local.model)
+    before = copy_state(local.model)
     local.learn(1, 0)
     assert norms[0] > 0.01
     assert moved_by(local.model, before) == pytest.approx(0.0001, rel=1e-3)
@@ -279,7 +279,7 @@ def test_workers_change_nothing_but_speed() -> None:
 
 def test_data_that_can_t_be_read_at_all_is_a_round_that_failed() -> None:
     local = steps_of(task(train_data=Rows(lambda index: True)))
-    before = copied(local.model)
+    before = copy_state(local.model)
     assert math.isnan(local.learn(5, 0))
     assert moved_by(local.model, before) == 0
 

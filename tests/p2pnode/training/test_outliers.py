@@ -21,8 +21,8 @@ from p2pnode.tasks.balanced import BalancedCrossEntropy
 from p2pnode.tasks.digits import digits
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Shard, Task
-from p2pnode.training.held_out import HeldOut
 from p2pnode.training.local_steps import LocalSteps
+from p2pnode.training.validation import ValidationSet
 from p2pnode.training.watchdog import Heartbeat
 
 CPU = torch.device("cpu")
@@ -65,7 +65,7 @@ class Member:
         task = replace(task, model=self.sparse.model)
         rng = np.random.default_rng(self.index)
         with self.sparse.shown(self.sparse.base):
-            held_out = HeldOut(task, task.model, Samples.of(task, "test_data", CPU), rng)
+            held_out = ValidationSet(task, task.model, Samples.of(task, "test_data", CPU), rng)
         self.compare = lambda values: held_out.compare(self.sparse.shown(values))
         steps = getattr(self, "local", None)
         self.local = LocalSteps(

@@ -22,12 +22,12 @@ from p2pnode.errors import DiskError
 from p2pnode.protocols.api.jobs import NOISE_UNIT, RATE_UNIT, Account, NoisySteps, steps_in
 from p2pnode.storage import durable
 from p2pnode.tasks.samples import Samples
-from p2pnode.training import private_steps
-from p2pnode.training.budget import Budget, open_budget
+from p2pnode.training.inspection import inspect_task
 from p2pnode.training.learner import Learner
 from p2pnode.training.messages import TrainerSettings
-from p2pnode.training.private_steps import PrivateSteps, check_private
-from p2pnode.training.trial import inspect_task
+from p2pnode.training.privacy import dp_sgd
+from p2pnode.training.privacy.budget import Budget, open_budget
+from p2pnode.training.privacy.dp_sgd import PrivateSteps, check_private
 from p2pnode.training.watchdog import Heartbeat
 
 CLIP = 0.1
@@ -176,7 +176,7 @@ def test_one_sample_moves_a_step_by_the_clipping_norm_at_most(
 ) -> None:
     # No noise.
     monkeypatch.setattr(
-        private_steps, "uniform", lambda count: torch.full((count,), 0.5, dtype=torch.float64)
+        dp_sgd, "uniform", lambda count: torch.full((count,), 0.5, dtype=torch.float64)
     )
     model, loss, in_batches = TASKS[kind]
     moves = []

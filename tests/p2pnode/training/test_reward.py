@@ -19,7 +19,7 @@ from p2pnode.tasks.evaluation import evaluate_module
 from p2pnode.tasks.loading import make
 from p2pnode.tasks.samples import Samples
 from p2pnode.training.messages import TrainedLocally, TrainLocally
-from p2pnode.training.personal import COMMON, fit_to_own_data
+from p2pnode.training.personal import COMMON, personalize
 from p2pnode.training.trial import try_task
 from p2pnode.training.watchdog import Heartbeat
 from p2pnode.training.zeroth_order import ZerothOrderLearner, spsa_model
@@ -132,7 +132,7 @@ def test_export_for_me_gives_the_shared_model() -> None:
     samples = Samples.of(task, "test_data", CPU)
     rng = np.random.default_rng(0)
     assert (
-        fit_to_own_data(
+        personalize(
             task, task.model, task.model.state_dict(), samples, samples, rng, 0, Heartbeat()
         )[0]
         == COMMON

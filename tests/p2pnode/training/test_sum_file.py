@@ -15,7 +15,7 @@ from safetensors import safe_open
 from p2pnode.protocols.wire.merkle import Digest, Tree
 from p2pnode.storage.store import snapshot_path
 from p2pnode.training.learner import Learner
-from p2pnode.training.sum_learner import MARK_BYTES, Layout, SumFileError, read_sum, write_sum
+from p2pnode.training.sum_file import MARK_BYTES, SumFileError, SumLayout, read_sum, write_sum
 from tests.support.ledger_nodes import BELOW, CUT, LEDGER, TAIL, full, learner, of
 
 
@@ -121,7 +121,7 @@ def test_what_is_not_of_our_ledger_is_refused(tmp_path: Path) -> None:
 
 
 def test_a_sum_that_an_int32_cannot_hold_has_one_form_too(tmp_path: Path) -> None:
-    layout = Layout({"w": (2, 3)}, bytes(16))
+    layout = SumLayout({"w": (2, 3)}, bytes(16))
     for values, reason in (
         (torch.tensor([1 << 40, -5, 0, 1, 2, 3]), ""),
         (torch.tensor([1, -5, 0, 1, 2, 3]), "half the bytes"),

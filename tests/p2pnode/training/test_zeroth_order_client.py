@@ -20,10 +20,14 @@ from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.storage.store import snapshot_path
-from p2pnode.training.learner import Learner
-from p2pnode.training.messages import (
+from p2pnode.training.entry_ranges import (
     PART_BYTES_MAX,
     PART_SPANS_MAX,
+    split_ranges,
+    truncate_ranges,
+)
+from p2pnode.training.learner import Learner
+from p2pnode.training.messages import (
     Adopt,
     Applied,
     Apply,
@@ -33,8 +37,6 @@ from p2pnode.training.messages import (
     Fingerprinted,
     TrainerSettings,
     TrainLocally,
-    in_parts,
-    up_to,
 )
 from p2pnode.training.supervisor import TrainingProcess
 from tests.support.waiting import COME_S
@@ -250,7 +252,7 @@ def test_parts_are_small_and_all_there_is(size: int) -> None:
         *(EntryRange(ME, i, bytes(size)) for i in range(5000)),
         EntryRange(ME, 5000, b""),
     ]
-    parts = list(in_parts(spans, size))
+    parts = list(split_ranges(spans, size))
     joined: dict[bytes, bytes] = {}
     for part in parts:
         assert 0 < len(part) <= PART_SPANS_MAX
@@ -260,5 +262,5 @@ def test_parts_are_small_and_all_there_is(size: int) -> None:
             assert span.first == start + len(joined.get(span.log, b"")) // size
             joined[span.log] = joined.get(span.log, b"") + span.codes
     assert joined == {OTHER: spans[0].codes, ME: bytes(5000 * size)}
-    short = up_to(spans, {OTHER: 7 + 256, ME: 266}, size)
+    short = truncate_ranges(spans, {OTHER: 7 + 256, ME: 266}, size)
     assert sum(len(span.codes) for span in short) == (256 + 266) * size

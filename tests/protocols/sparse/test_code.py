@@ -15,7 +15,7 @@ from p2pnode.protocols.ledger.messages import BATCH_OVERHEAD_BYTES, ENTRY_BYTES_
 from p2pnode.protocols.ledger.settings import entry_code
 from p2pnode.protocols.sparse.code import BLOCK, LEVELS, SLICE, SparseCode
 from p2pnode.protocols.wire.limits import LAPTOP
-from p2pnode.training.messages import PART_BYTES_MAX
+from p2pnode.training.entry_ranges import PART_BYTES_MAX
 
 SIZES = [1, 17, 4096, 4097, 9_999, 10_000, 25_450, SLICE, SLICE + 1, 1_775_234]
 # of the entry that `drawn` makes of 25,450 parameters with seed 0: two machines that disagree about

@@ -32,7 +32,7 @@ STATELESS = ("torch.nn", "p2pnode.tasks")  # losses that may be called for a sin
 LEARNED_MIN = 0.1  # of the untrained model's loss: a node that has learned less has nothing to undo
 
 
-class HeldOut:
+class ValidationSet:
     """Test whether another model undoes what a node has learned, on a few of `samples`.
 
     `model`: untrained at first.

@@ -11,6 +11,7 @@ import gc
 import inspect
 import math
 import sys
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -21,8 +22,6 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from p2pnode.config.privacy import EPSILON_MAX, Private
 from p2pnode.errors import ConfigError
-from p2pnode.loop.model import LoopModel
-from p2pnode.loop.notices import notify
 from p2pnode.protocols.api.jobs import (
     NOISE_UNIT,
     RATE_UNIT,
@@ -34,8 +33,8 @@ from p2pnode.protocols.api.jobs import (
     steps_in,
     united,
 )
-from p2pnode.training.budget import CHECKPOINT_KEY, Budget, open_budget
 from p2pnode.training.messages import TrainerSettings
+from p2pnode.training.privacy.budget import CHECKPOINT_KEY, Budget, open_budget
 
 # a record holds 256 noises: after the first 16 they are rounded down to powers of 1.03
 EXACT_MAX = 16
@@ -80,7 +79,7 @@ class StepCounter:
         )
         self.history = folded((*self.history, made), 0)
 
-    def begin(self, budget: Budget) -> None:
+    def begin(self, budget: Budget, notify: Callable[[str], None]) -> None:
         """Name the steps after the start of `budget`, unless an earlier `join` has named them."""
         self.is_due = False
         if not self._start:
@@ -102,7 +101,7 @@ def _living(*kinds: type) -> list[Any]:
     return [one for one in gc.get_referrers(*every) if type(one) in every]
 
 
-def counter_of(model: nn.Module) -> StepCounter | None:
+def find_step_counter(model: nn.Module, notify: Callable[[str], None]) -> StepCounter | None:
     """Return the counter of the Opacus optimizer that trains all of `model`; None without one.
 
     Raises ConfigError.
@@ -169,32 +168,40 @@ class LoopBudget:
     def __init__(
         self,
         counter: StepCounter | None,
-        loop: LoopModel,
+        model: nn.Module,
         settings: TrainerSettings,
         directory: Path,
+        *,
+        notify: Callable[[str], None],
+        was_private: bool | None = None,
     ) -> None:
+        if was_private not in (None, counter is not None):
+            raise ConfigError(
+                "one loop of this node is private, and another isn't; take a new data directory."
+            )
         if counter is None and settings.private is not None:
             raise ConfigError(NO_OPACUS)
         self._counter = counter
-        self._loop = loop
+        self._model = model
+        self._notify = notify
         self._is_over = False
         self.budget = open_budget(
             (settings.private or Private(EPSILON_MAX)) if counter else None, directory, settings
         )
         self._hook = register_optimizer_step_post_hook(self._check_step) if counter else None
         if counter is not None and self.budget is not None:
-            counter.begin(self.budget)
+            counter.begin(self.budget, notify)
 
     def _check_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         """Count a step of the model that Opacus didn't make as a step without noise."""
-        ours = {id(value) for value in self._loop.model.parameters()}
+        ours = {id(value) for value in self._model.parameters()}
         counter = self._counter
         if counter and any(
             id(value) in ours for group in optimizer.param_groups for value in group["params"]
         ):
             if not counter.is_due:
                 if all(one.noise for one in counter.history):
-                    notify(
+                    self._notify(
                         "an optimizer has made a step without Opacus, so the model isn't private; "
                         "use that of make_private"
                     )
@@ -224,7 +231,7 @@ class LoopBudget:
         self.budget.history = united(self.budget.history, self._counter.history)
         spent = self.budget.spent(asked)
         if spent.is_over and not self._is_over:
-            notify(
+            self._notify(
                 f"the privacy budget of epsilon {spent.epsilon_max:g} is spent; peers get no "
                 "later step, and theirs still come in"
             )

@@ -38,9 +38,9 @@ from p2pnode.tasks.running_statistics import remember
 from p2pnode.tasks.samples import FAULTS_MAX, Samples, each_tensor, outputs_for
 from p2pnode.tasks.task import Task
 from p2pnode.tasks.user_errors import failure_location
-from p2pnode.training.budget import Budget
-from p2pnode.training.held_out import STATELESS
 from p2pnode.training.local_steps import LocalSteps
+from p2pnode.training.privacy.budget import Budget
+from p2pnode.training.validation import STATELESS
 from p2pnode.training.watchdog import Heartbeat
 
 # Standard deviation that the noise of all steps adds to a weight (measured:

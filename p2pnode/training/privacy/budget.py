@@ -35,8 +35,8 @@ from p2pnode.protocols.api.jobs import (
 )
 from p2pnode.storage.directory import BUDGET_FILE, HANDED_ON_FILE
 from p2pnode.storage.durable import add_checksum, remove_checksum, write_whole
+from p2pnode.training.checkpoint_file import CheckpointFile
 from p2pnode.training.messages import TrainerSettings
-from p2pnode.training.model_files import CheckpointFile
 
 # Three digits, from 0.1 to 999.
 NOISES = [digits * 10**zeros for zeros in range(4) for digits in range(100, 1000)]
@@ -61,9 +61,9 @@ def _one_step(rate: int, noise: int) -> Any:
     )
 
 
-def epsilon_of(history: Iterable[NoisySteps], delta: float) -> float:
+def compute_epsilon(history: Iterable[NoisySteps], delta: float) -> float:
     """Return the epsilon of these steps, `EPSILON_MAX` at most."""
-    from dp_accounting.rdp import compute_epsilon
+    from dp_accounting import rdp
 
     parts = [(_one_step(one.rate, one.noise), one.steps) for one in history]
     if not parts:
@@ -71,7 +71,7 @@ def epsilon_of(history: Iterable[NoisySteps], delta: float) -> float:
     return min(
         EPSILON_MAX,
         float(
-            compute_epsilon(
+            rdp.compute_epsilon(
                 parts[0][0].orders, sum(one.rdp * steps for one, steps in parts), delta
             )[0]
         ),
@@ -158,7 +158,7 @@ class Budget:
     def epsilon(self) -> float:
         """Epsilon of all steps; `EPSILON_MAX` if they are too many kinds for a record."""
         return (
-            epsilon_of(self.history, self.private.delta)
+            compute_epsilon(self.history, self.private.delta)
             if len(self.history) <= HISTORY_MAX
             else EPSILON_MAX
         )
@@ -181,7 +181,7 @@ class Budget:
                 NOISES,
                 True,
                 key=lambda noise: (
-                    epsilon_of((*history, NoisySteps(rate, noise, left)), private.delta)
+                    compute_epsilon((*history, NoisySteps(rate, noise, left)), private.delta)
                     <= private.epsilon
                 ),
             )

@@ -1,0 +1,38 @@
+"""Errors of a trainer, as the node sees them."""
+
+from __future__ import annotations
+
+import logging
+
+from p2pnode.errors import ErrorCode, P2PNodeError
+
+
+class TrainerError(P2PNodeError):
+    """The trainer could not carry out a request. The message may end with its traceback."""
+
+    def __init__(
+        self,
+        message: str,
+        *,
+        code: ErrorCode = ErrorCode.TRAINER_FAILED,
+        subject: str | None = None,
+    ) -> None:
+        super().__init__(message, code=code, subject=subject)
+
+
+class LoopEnded(TrainerError):
+    """The user's training loop ended during a request. The node is not at fault."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(message, code=ErrorCode.LOOP_DISCONNECTED)
+
+
+def log_level_for(error: BaseException) -> int:
+    """Return the level at which to log a failed request."""
+    return logging.INFO if isinstance(error, LoopEnded) else logging.ERROR
+
+
+def last_line(error: object) -> str:
+    """Return the last line of an error's text. In a traceback, that line names the error."""
+    lines = str(error).strip().splitlines()
+    return lines[-1].strip() if lines else "no reason given"

@@ -1,0 +1,54 @@
+"""Filter the values that depend on local data, before anything acts on them.
+
+A trainer reports exact losses and counts, because the node shows them to its owner. Whatever
+peers can notice must use only values that have passed through a `Disclosure`: messages, but also
+the pace and length of rounds, refused merges and the choice of the best model.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+from typing import TypeVar
+
+from p2pnode.config.privacy import coarse
+from p2pnode.protocols.api.jobs import Spent, Trained, TrainedLocally
+
+T = TypeVar("T")
+Round = TypeVar("Round", Trained, TrainedLocally)
+
+
+class Disclosure:
+    """What a private node may act on: nothing, except for a coarse number of samples."""
+
+    def signal(self, value: T) -> T | None:
+        """Return a value that depends on local data if peers may notice it, or else None."""
+        return None
+
+    def sample_count(self, count: int) -> int:
+        """Return the number of samples that peers may know. 0 means unknown and stays 0."""
+        return coarse(count) if count else 0
+
+    def round(self, result: Round) -> Round:
+        """Return the result of a round as the protocols may see it."""
+        # NaN means that there is no update, which peers notice anyway.
+        loss = 0.0 if math.isfinite(result.loss) else math.nan
+        return replace(result, loss=loss, samples=self.sample_count(result.samples), trouble="")
+
+
+class FullDisclosure(Disclosure):
+    """What a node without a privacy budget may act on: everything."""
+
+    def signal(self, value: T) -> T | None:
+        return value
+
+    def sample_count(self, count: int) -> int:
+        return count
+
+    def round(self, result: Round) -> Round:
+        return result
+
+
+def disclosure_for(spent: Spent | None) -> Disclosure:
+    """Return the filter for a trainer whose `Ready` message has this privacy budget."""
+    return FullDisclosure() if spent is None else Disclosure()
