@@ -31,7 +31,15 @@ from p2pnode.protocols.merging import rule_named
 from p2pnode.protocols.merging.adaptive import Adaptive
 from p2pnode.protocols.merging.merger import unmatched
 from p2pnode.tasks.digits import digits
-from p2pnode.training.messages import Input, Merge, Request, Result, Start, Train, TrainerSettings
+from p2pnode.training.messages import (
+    Merge,
+    MergeInput,
+    Request,
+    Result,
+    Start,
+    Train,
+    TrainerSettings,
+)
 from p2pnode.training.service import Connection
 
 NODES = 8
@@ -64,7 +72,7 @@ def times() -> None:
             )
             first = trainer.answer(Start(TrainerSettings("custom-loop"), Path(directory)))
             print(f"{first.parameters / 1e6:.1f} million parameters")
-            other = Merge(1.0, (Input(first.digest, 1.0),))
+            other = Merge(1.0, (MergeInput(first.digest, 1.0),))
             for name, request in (
                 ("nothing to do", None),
                 ("a copy for peers", Train(1)),
@@ -221,7 +229,7 @@ def _merged_accuracy(seed: int, momentum: float, *, alike: bool, alone: bool) ->
             blobs = [loop.does(Train(ROUND)).digest for loop in loops]
             pairs = torch.randperm(LOOPS, generator=random).tolist()
             for one, other in zip(pairs, pairs if alone else pairs[1:] + pairs[:1], strict=True):
-                loops[one].does(Merge(1.0, (Input(blobs[other], 1.0),)))
+                loops[one].does(Merge(1.0, (MergeInput(blobs[other], 1.0),)))
         right = []
         for loop in loops:
             inputs, labels = loop.task.test_data

@@ -102,7 +102,7 @@ def _same_bits(team: list[DemoNode]) -> bool:
 async def _measure(given: argparse.Namespace, directory: Path) -> dict[str, Any]:
     team = [DemoNode(_config(given, index, directory)) for index in range(given.nodes)]
     looks: list[dict[str, Any]] = []
-    done = "ledger_entries" if not LEARNING_MODES[given.mode].with_models else "steps"
+    done = "ledger_entries" if not LEARNING_MODES[given.mode].exchanges_models else "steps"
     try:
         await start(team)
         began = time.monotonic()
@@ -122,7 +122,7 @@ async def _measure(given: argparse.Namespace, directory: Path) -> dict[str, Any]
             }
             looks.append(look)
             print(look, flush=True)
-        if not LEARNING_MODES[given.mode].with_models:
+        if not LEARNING_MODES[given.mode].exchanges_models:
             await asyncio.gather(*(_pause(node) for node in team))
             while not _settled(team) and time.monotonic() - began < end + SETTLE_S_MAX:
                 await asyncio.sleep(1)
@@ -133,7 +133,7 @@ async def _measure(given: argparse.Namespace, directory: Path) -> dict[str, Any]
             "seconds": round(time.monotonic() - began),
             "looks": looks,
         }
-        keys = (*KEYS, *(SCALAR_KEYS if not LEARNING_MODES[given.mode].with_models else ()))
+        keys = (*KEYS, *(SCALAR_KEYS if not LEARNING_MODES[given.mode].exchanges_models else ()))
         return {
             **document,
             "settled": _settled(team),

@@ -152,12 +152,14 @@ def _target(mode: str, task: str, merge: str, target: float | None) -> DemoTarge
     place_and_name(task)
     if (spec := LEARNING_MODES.get(mode)) is None:
         raise ConfigError(f"--mode is '{mode}'; choose from {', '.join(LEARNING_MODES)}")
-    if not spec.by_steps and target is not None:
+    if not spec.uses_optimizer and target is not None:
         raise ConfigError(
             f"with --mode {mode} the demo looks at the test loss; leave out --target-accuracy"
         )
-    if not spec.with_models:
-        accuracy = None if not spec.by_steps else TARGETS.get(task) if target is None else target
+    if not spec.exchanges_models:
+        accuracy = (
+            None if not spec.uses_optimizer else TARGETS.get(task) if target is None else target
+        )
         return SharedModelTarget(task, LOSS_MARGINS.get(task, LOSS_MARGIN), mode, accuracy)
     if merge not in MERGE_RULES:
         raise ConfigError(f"there is no merge rule '{merge}'; take one of {', '.join(MERGE_RULES)}")

@@ -338,7 +338,7 @@ class SharedModelTarget:
     @property
     def columns(self) -> tuple[str, ...]:
         """Columns shown for each node."""
-        return SPARSE_COLUMNS if LEARNING_MODES[self.mode].by_steps else SCALAR_COLUMNS
+        return SPARSE_COLUMNS if LEARNING_MODES[self.mode].uses_optimizer else SCALAR_COLUMNS
 
     @property
     def settings(self) -> Document:
@@ -346,7 +346,9 @@ class SharedModelTarget:
 
     @property
     def headline(self) -> str:
-        how = "by sparse updates" if LEARNING_MODES[self.mode].by_steps else "a byte a gradient"
+        how = (
+            "by sparse updates" if LEARNING_MODES[self.mode].uses_optimizer else "a byte a gradient"
+        )
         fall = f"the test loss must fall by {number(self.margin, 2)}"
         wanted = fall if self.accuracy is None else f"target {percent(self.accuracy)}"
         return f"learn {self.task} together, {how}; {wanted}"

@@ -139,5 +139,5 @@ class LearningMode(Protocol):
 
     def status(self) -> object:
         """Return frozen data for people, metrics and checks, of a type of its own, by which
-        `Snapshot.of` finds it.
+        `CoreStatus.of` finds it.
         """

@@ -32,18 +32,12 @@ class Mode:
     settings: str
     trains: str = ""
     keys: frozenset[str] = frozenset()
+    uses_optimizer: bool = True
 
     @property
-    def with_models(self) -> bool:
+    def exchanges_models(self) -> bool:
         """Return True if nodes exchange models; else the model is the sum of a ledger's entries."""
         return self.trains == "models"
-
-    @property
-    def by_steps(self) -> bool:
-        """Return True if nodes learn by steps of their optimizer; else by projected gradients
-        alone.
-        """
-        return "measure_alone" in self.keys
 
 
 _MERGES = frozenset({"merge", "encoding", "merge_tolerance", "local_steps", "measure_alone"})
@@ -51,7 +45,8 @@ _HERE = "p2pnode.protocols"
 MODES = {
     # Before each update.
     "budgets": Mode(
-        f"{_HERE}.presence.budgets:BudgetMode", f"{_HERE}.presence.budgets:BudgetSettings"
+        f"{_HERE}.presence.budgets:PrivacyBudgetMode",
+        f"{_HERE}.presence.budgets:PrivacyBudgetSettings",
     ),
     "models": Mode(
         f"{_HERE}.gossip.mode:GossipMode",
@@ -70,6 +65,7 @@ MODES = {
         f"{_HERE}.ledger.settings:ScalarsSettings",
         "scalars",
         frozenset({"byzantine_max", "local_steps", "run_entries", "run_s"}),
+        uses_optimizer=False,
     ),
     "modest": Mode(
         f"{_HERE}.modest.mode:ModestMode",
@@ -85,12 +81,12 @@ MODES = {
 LEARNING_MODES = {name: mode for name, mode in MODES.items() if mode.trains}
 
 
-def users_of(key: str) -> tuple[str, ...]:
+def modes_using(key: str) -> tuple[str, ...]:
     """Return the modes that use a key of the config; empty where all do."""
     return tuple(name for name, mode in LEARNING_MODES.items() if key in mode.keys)
 
 
-def settings_of(mode: str, options: Mapping[str, object]) -> ModeSettings:
+def make_settings(mode: str, options: Mapping[str, object]) -> ModeSettings:
     """Return the settings of the mode named `mode`, with those of `options` that it has a field
     for.
     """

@@ -21,7 +21,7 @@ import torch
 
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.api.settings import swarm_digest
-from p2pnode.protocols.core.snapshot import Snapshot
+from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.encoding.tensors import Schema, State
 from p2pnode.protocols.gossip.mode import GossipStatus
 from p2pnode.protocols.ledger.status import LedgerStatus
@@ -48,7 +48,7 @@ BAN_S = 0.1  # between two counts of the entries that poisoners have published
 SPREAD_SHARE = 3  # distances between models are averaged over the last third of the healed phase
 
 
-def _steps(seen: Snapshot) -> int:
+def _steps(seen: CoreStatus) -> int:
     """Return the local steps of a node, plus its entries of a ledger."""
     ledger = seen.of(LedgerStatus)
     return seen.steps + (0 if ledger is None else ledger.own_steps)
@@ -246,7 +246,7 @@ class Simulation:
         gossips = list[GossipStatus]()
         crossed = 0.0  # entries, once for each link
         for index, node in self.nodes.items():
-            seen = node.core.snapshot(world.now)
+            seen = node.core.status(world.now)
             faults.update(seen.faults)
             if index not in swarm.byzantine and (gossip := seen.of(GossipStatus)):
                 gossips.append(gossip)
@@ -451,7 +451,7 @@ def picture(simulation: Simulation) -> Document:
     nodes = simulation.nodes
     now = simulation.world.now
     sides = _sides(simulation)
-    seen = {index: node.core.snapshot(now) for index, node in sorted(nodes.items()) if node.alive}
+    seen = {index: node.core.status(now) for index, node in sorted(nodes.items()) if node.alive}
     number = {nodes[index].peer: index for index in seen}
     split = any(
         ends is not None and begins <= now < ends
@@ -505,7 +505,9 @@ def _sides(simulation: Simulation) -> dict[int, int]:
     return {index: int(index in part) for index in range(identities)}
 
 
-def _node(simulation: Simulation, index: int, seen: Snapshot | None, side: int | None) -> Document:
+def _node(
+    simulation: Simulation, index: int, seen: CoreStatus | None, side: int | None
+) -> Document:
     ledger = None if seen is None else seen.of(LedgerStatus)
     accuracy = simulation.accuracies.get(index)
     metric = simulation.learners.metric

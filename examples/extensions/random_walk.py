@@ -31,7 +31,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import ClassVar
 
-from p2pnode.protocols.api.effects import Input, Merge, Train
+from p2pnode.protocols.api.effects import Merge, MergeInput, Train
 from p2pnode.protocols.api.events import Event, Merged, Trained
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.saved_state import SavedState
@@ -92,7 +92,7 @@ class RandomWalk(LearningMode, Requester):
                 self._hand_over(turn)
                 if self._visitor is not None and self._visitor_here:
                     self._merged.merged(self._visitor)
-                    turn.add(Merge(1.0, (Input(self._visitor.offer.digest, 1.0),)))
+                    turn.add(Merge(1.0, (MergeInput(self._visitor.offer.digest, 1.0),)))
                 else:
                     self.deadline = turn.now + self._context.limits.round_s_min
             case Merged(digest, size, kept, _, faults, _) if self._visitor is not None:

@@ -22,7 +22,7 @@ from p2pnode.config.units import Hours, Rates, format_size, parse_rate, parse_si
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.encoding import ENCODINGS
 from p2pnode.protocols.merging import RULES
-from p2pnode.protocols.modes import LEARNING_MODES, Mode, users_of
+from p2pnode.protocols.modes import LEARNING_MODES, Mode, modes_using
 from p2pnode.protocols.wire.identity import peer_from_text
 from p2pnode.protocols.wire.limits import EDGE, LAPTOP, Limits
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES
@@ -64,7 +64,7 @@ def key_of(name: str) -> str:
     """Return the key of a field as people write it: with the mode's name before it, if only one
     mode uses it.
     """
-    users = users_of(name)
+    users = modes_using(name)
     return f"{users[0]}.{name}" if len(users) == 1 else name
 
 
@@ -371,7 +371,7 @@ class Config:
         return {
             f.name: users
             for f in fields(self)
-            if getattr(self, f.name) != f.default and (users := users_of(f.name))
+            if getattr(self, f.name) != f.default and (users := modes_using(f.name))
         }
 
     def check_used(self, names: Iterable[str]) -> None:
@@ -380,7 +380,7 @@ class Config:
         `names`: of keys that a person has set.
         """
         for name in names:
-            if (users := users_of(name)) and self.mode not in (AUTO, *users):
+            if (users := modes_using(name)) and self.mode not in (AUTO, *users):
                 raise ConfigError(
                     f"{key_of(name)} does nothing with mode '{self.mode}'; leave it out, or "
                     f"set mode to {' or '.join(users)}"

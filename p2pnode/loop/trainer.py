@@ -44,7 +44,7 @@ from p2pnode.training.checkpoint_file import CheckpointFile, write_checkpoint
 from p2pnode.training.initial_weights import read_initial_weights, write_initial_weights
 from p2pnode.training.merging import MergeInputs, merge_files, resolve_inputs
 from p2pnode.training.messages import (
-    Account,
+    AccountPrivacy,
     Apply,
     CheckpointResult,
     EntryRequest,
@@ -206,7 +206,7 @@ class LoopTrainer:
                 return self._train(steps)
             case Merge(own_weight, inputs, judged):
                 return self._merge(own_weight, resolve_inputs(inputs, self._blobs), judged)
-            case Account():
+            case AccountPrivacy():
                 return self._budget.spent(request)
             case EvaluateModel():
                 return Evaluation(

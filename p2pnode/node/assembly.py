@@ -63,8 +63,8 @@ from p2pnode.protocols.encoding import with_encoding
 from p2pnode.protocols.encoding.outline import ENTRIES
 from p2pnode.protocols.ledger.mode import LedgerMode
 from p2pnode.protocols.membership.roster import Roster
-from p2pnode.protocols.modes import LEARNING_MODES, settings_of
-from p2pnode.protocols.presence.budgets import BudgetSettings
+from p2pnode.protocols.modes import LEARNING_MODES, make_settings
+from p2pnode.protocols.presence.budgets import PrivacyBudgetSettings
 from p2pnode.protocols.presence.mode import PresenceSettings
 from p2pnode.protocols.wire.entries import SavedLedger
 from p2pnode.protocols.wire.identity import START_BITS, Identity, peer_text
@@ -124,7 +124,7 @@ def _ledger_jobs(
     ledger = core.mode(LedgerMode)
     entries = ledger.entries if ledger else tuple
     snapshot = restored.snapshot if restored else None
-    name = lambda peer: name_of(core.snapshot(time.monotonic()), peer)  # noqa: E731
+    name = lambda peer: name_of(core.status(time.monotonic()), peer)  # noqa: E731
     return LedgerJobs(trainer, blobs, driver.post_event, snapshot, entries, steps, name)
 
 
@@ -205,7 +205,7 @@ async def build_node(
         scope = swarm_digest(config.swarm) + ready.schema_digest
         # No member has entries of other initial weights.
         load = partial(store.ledger.load, scope, replacing=is_new)
-        restored = await records.do(load) if not config.mode_spec.with_models else None
+        restored = await records.do(load) if not config.mode_spec.exchanges_models else None
     except BaseException as error:
         undo_join(store, former, access)
         raise _no_start(error) if isinstance(error, TrainerError) else error from None
@@ -233,7 +233,7 @@ async def build_node(
         transport,
         rng,
         memory,
-        never_rests=task == CUSTOM_LOOP,
+        trains_continuously=task == CUSTOM_LOOP,
     )
     ledger_jobs = _ledger_jobs(core, trainer, blobs, driver, restored, ready.steps)
     schema = ready.schema_digest.hex()
@@ -242,7 +242,7 @@ async def build_node(
         blobs,
         schema,
         driver.snapshot,
-        lambda: core.memory(time.monotonic()),
+        lambda: core.saved_state(time.monotonic()),
         memory.carried,
     )
     best = BestModel(
@@ -372,7 +372,7 @@ def _with_mode(config: Config, access: Access | OpenAccess, store: Store, mode: 
     Raises ConfigError.
     """
     exchange = Exchange(mode, config.byzantine_max)
-    if LEARNING_MODES[mode].with_models:
+    if LEARNING_MODES[mode].exchanges_models:
         exchange = OF_MODELS
         log.info(
             "this swarm exchanges models: for sparse updates the task would have to be without "
@@ -420,7 +420,7 @@ def _check_trainer(config: Config, ready: Ready, *, is_loop: bool) -> None:
             f"the model has {size:,} bytes, and limits '{config.limits}' allow "
             f"{config.bounds.model_bytes_max:,}; train a smaller one or set limits to laptop"
         )
-    if config.mode_spec.with_models:
+    if config.mode_spec.exchanges_models:
         _warn_if_slow(config, size)
 
 
@@ -645,7 +645,7 @@ def _core(
     rng: random.Random,
     memory: SavedState,
     *,
-    never_rests: bool,
+    trains_continuously: bool,
 ) -> Core:
     saved = store.checkpoints.newest
     model = ModelState(
@@ -661,9 +661,9 @@ def _core(
     keys |= {
         "local_steps": config.local_steps or LOCAL_STEPS,
         "code": ready.code,
-        "never_rests": never_rests,
+        "trains_continuously": trains_continuously,
     }
-    modes = [settings_of(config.mode, keys), BudgetSettings(ready.spent)]
+    modes = [make_settings(config.mode, keys), PrivacyBudgetSettings(ready.spent)]
     if config.share_status:
         modes.append(PresenceSettings(info.name, ready.metric, installed_version()))
     settings = CoreSettings(

@@ -22,15 +22,15 @@ from typing import Any
 
 from p2pnode.node.disk_writer import DiskWriter
 from p2pnode.protocols.api.saved_state import (
-    NOTHING,
+    EMPTY_SAVED_STATE,
     Carried,
     Partial,
     SavedState,
-    aged,
-    packed,
-    unpacked,
+    after_downtime,
+    decode_saved_state,
+    encode_saved_state,
 )
-from p2pnode.protocols.core.snapshot import Snapshot
+from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.storage import durable
@@ -52,7 +52,7 @@ class CheckpointWriter:
         records: DiskWriter,
         blobs: Blobs,
         schema: str,
-        snapshot: Callable[[], Snapshot],
+        snapshot: Callable[[], CoreStatus],
         core_memory: Callable[[], SavedState],
         carried: Iterable[Carried] = (),
     ) -> None:
@@ -96,7 +96,7 @@ class CheckpointWriter:
             steps,
             self._schema,
             time.time(),
-            packed(memory),
+            encode_saved_state(memory),
         )
         await asyncio.to_thread(self._index.keep, new)
         await self._records.do(lambda: self._index.commit(checkpoint))
@@ -158,11 +158,13 @@ def recover(store: Store, blobs: Blobs, limits: Limits) -> SavedState:
 
     Raises OSError.
     """
-    memory = NOTHING
+    memory = EMPTY_SAVED_STATE
     newest = store.checkpoints.newest
     if newest is not None and newest.memory:
         try:
-            memory = aged(unpacked(newest.memory, limits), time.time() - newest.created)
+            memory = after_downtime(
+                decode_saved_state(newest.memory, limits), time.time() - newest.created
+            )
         except ValueError as error:  # of another version: its checksum is right
             store.warnings.append(
                 f"what the last checkpoint remembers of peers can't be read ({error}); it is "

@@ -22,7 +22,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.network.access.joining import save_change
 from p2pnode.network.access.offline import note_addresses
 from p2pnode.network.access.policy import Access, AccessChange
-from p2pnode.protocols.api.effects import Log, Trim
+from p2pnode.protocols.api.effects import AppendLedger, TrimLedger
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.messages import Contact
 from p2pnode.storage.directory import InUseError
@@ -182,7 +182,7 @@ WAIT_S = 60.0  # between two writes: each costs about 60 kB, however little it h
 
 
 class LedgerWriter:
-    """Writer of `Log` and `Trim` effects to the disk. Run `run` as a task.
+    """Writer of `AppendLedger` and `TrimLedger` effects to the disk. Run `run` as a task.
 
     Many logs and trims go in one transaction (group commit). Nothing depends on their being
     durable: peers send again what a power cut loses. On a full disk the same write is tried again
@@ -193,17 +193,17 @@ class LedgerWriter:
         self._records = records
         self._store = store
         self._waiting: deque[Callable[[], None]] = deque()  # writes that aren't durable yet
-        self._batch: list[Log] = []  # of the last of them, while more logs may join it
+        self._batch: list[AppendLedger] = []  # of the last of them, while more logs may join it
         self._hurry = asyncio.Event()
         self._turn = asyncio.Lock()
 
-    def log(self, effect: Log) -> None:
+    def log(self, effect: AppendLedger) -> None:
         """Write the effect within a minute."""
         if not self._batch:
             self._waiting.append(partial(self._store.log, self._batch))
         self._batch.append(effect)
 
-    def trim(self, effect: Trim, snapshot: Snapshot) -> None:
+    def trim(self, effect: TrimLedger, snapshot: Snapshot) -> None:
         """Write the effect at once, after all earlier ones.
 
         `snapshot`: stands for the entries below the cut from then on.

@@ -35,10 +35,10 @@ from p2pnode.node.history_writer import HistoryWriter
 from p2pnode.node.training_queue import TrainingQueue
 from p2pnode.node.uploads import Uploads
 from p2pnode.protocols.api import effects as fx
-from p2pnode.protocols.api.effects import Kind
+from p2pnode.protocols.api.effects import ReportKind
 from p2pnode.protocols.api.events import DialFailed, Event, Frame, Join, PeerDown, PeerUp, Tick
 from p2pnode.protocols.core.core import Core
-from p2pnode.protocols.core.snapshot import Snapshot
+from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.membership.roster_sync import SHUT_OUT
 from p2pnode.protocols.wire.identity import Identity, PeerId, author_of, peer_text
 from p2pnode.protocols.wire.members import Admission, Ban, Renewal
@@ -60,24 +60,30 @@ COPIED_DIRECTORY = (
 )
 REFUSALS_MAX = 64  # remembered peers that refused us
 LINES = {  # of the log, for the core's reports
-    Kind.REFUSED: (WARNING, "%(text)s"),
-    Kind.JOINED: (INFO, "peer %(peer)s joined at %(address)s"),
-    Kind.OTHER_CLASSES: (WARNING, "peer %(peer)s %(text)s; do both mean the same by each number?"),
-    Kind.LEFT: (INFO, "peer %(peer)s left: %(text)s"),
-    Kind.OUTDATED: (
+    ReportKind.REFUSED: (WARNING, "%(text)s"),
+    ReportKind.JOINED: (INFO, "peer %(peer)s joined at %(address)s"),
+    ReportKind.OTHER_CLASSES: (
+        WARNING,
+        "peer %(peer)s %(text)s; do both mean the same by each number?",
+    ),
+    ReportKind.LEFT: (INFO, "peer %(peer)s left: %(text)s"),
+    ReportKind.OUTDATED: (
         WARNING,
         "peer %(peer)s says that %(text)s: its clock went back, or another machine has its "
         "identity; its models get higher numbers",
     ),
-    Kind.MERGED: (DEBUG, "merged with %(text)s"),
-    Kind.FORKED: (WARNING, "peer %(peer)s signed two things at one step: %(text)s"),
-    Kind.DIVERGED: (
+    ReportKind.MERGED: (DEBUG, "merged with %(text)s"),
+    ReportKind.FORKED: (WARNING, "peer %(peer)s signed two things at one step: %(text)s"),
+    ReportKind.DIVERGED: (
         ERROR,
         "the model differs from that of peer %(peer)s after the same gradients: %(text)s",
     ),
-    Kind.HARMFUL: (WARNING, "%(text)s: peer %(peer)s; to shut it out: p2pnode peers ban %(peer)s"),
-    Kind.MERGE_REFUSED: (INFO, "merge refused: %(text)s, of %(authors)s"),
-    Kind.TRANSFER_FAILED: (INFO, "transfer failed: %(text)s"),
+    ReportKind.HARMFUL: (
+        WARNING,
+        "%(text)s: peer %(peer)s; to shut it out: p2pnode peers ban %(peer)s",
+    ),
+    ReportKind.MERGE_REFUSED: (INFO, "merge refused: %(text)s, of %(authors)s"),
+    ReportKind.TRANSFER_FAILED: (INFO, "transfer failed: %(text)s"),
 }
 
 
@@ -175,13 +181,13 @@ class CoreDriver:
         identity runs elsewhere.
         """
         match report:
-            case fx.Report(Kind.REFUSED, bytes() as peer, text):
+            case fx.Report(ReportKind.REFUSED, bytes() as peer, text):
                 self._refused(peer, text)
-            case fx.Report(Kind.JOINED, bytes() as peer):
+            case fx.Report(ReportKind.JOINED, bytes() as peer):
                 self.refusals.pop(peer, None)
-            case fx.Report(Kind.MERGED | Kind.MERGE_REFUSED):
+            case fx.Report(ReportKind.MERGED | ReportKind.MERGE_REFUSED):
                 self.merged_with = report.authors
-            case fx.Report(Kind.COPIED, bytes() as peer):
+            case fx.Report(ReportKind.COPIED, bytes() as peer):
                 self._note_identity_in_use(peer)
 
     def _refused(self, peer: PeerId, why: str) -> None:
@@ -304,16 +310,16 @@ class CoreDriver:
                 | fx.Fingerprint()
                 | fx.Compact()
                 | fx.Adopt()
-                | fx.Account()
+                | fx.AccountPrivacy()
             ):
                 parts.jobs.put(effect)
-            case fx.Log() | fx.Trim():
+            case fx.AppendLedger() | fx.TrimLedger():
                 assert parts.ledger_writer is not None, "a core without a ledger logs nothing"
-                if isinstance(effect, fx.Log):
+                if isinstance(effect, fx.AppendLedger):
                     parts.ledger_writer.log(effect)
                 else:
                     parts.ledger_writer.trim(effect, parts.jobs.ledger_jobs.accept_newest())
-            case fx.Recorded():
+            case fx.StoreRecord():
                 self._on_recorded(effect, parts)
             case fx.Report():
                 self._note_report(effect)
@@ -321,11 +327,11 @@ class CoreDriver:
                 log_report(effect, self.links.get(effect.peer, "-") if effect.peer else "-")
 
     @staticmethod
-    def _on_recorded(record: fx.Recorded, parts: Components) -> None:
+    def _on_recorded(record: fx.StoreRecord, parts: Components) -> None:
         """Log a change of the members (admission, ban, renewal), and save it."""
         access = parts.access
         assert isinstance(access, Access), "an open swarm has no records"
-        match record.said:
+        match record.content:
             case Ban(member, by) if not record.by_us and member in access.roster.banned:
                 log.warning(
                     "peer %s was banned from the swarm by member %s",
@@ -363,11 +369,11 @@ class CoreDriver:
 
     # --- interface for the parts ------------------------------------------------------------------
 
-    def snapshot(self) -> Snapshot:
+    def snapshot(self) -> CoreStatus:
         """Return the core's snapshot. Raises RuntimeError while there is no core."""
         if self._parts is None:
             raise RuntimeError("this node isn't running")
-        return self._parts.core.snapshot(time.monotonic())
+        return self._parts.core.status(time.monotonic())
 
     def needs_peers(self) -> bool:
         """Return True if the core lacks active peers; discovery asks every second.
@@ -436,7 +442,7 @@ def log_report(report: fx.Report, address: str) -> None:
     A peer's fault has the shape that fail2ban reads; text that a peer may have chosen is quoted.
     """
     peer = peer_text(report.peer) if report.peer is not None else "-"
-    if report.kind is Kind.PEER_FAULT:
+    if report.kind is ReportKind.PEER_FAULT:
         peer_fault(peer, address, report.text, report.penalty)
     elif report.kind in LINES:
         authors = ", ".join(map(peer_text, report.authors))

@@ -18,7 +18,7 @@ from typing import Any
 
 from p2pnode.monitoring.history import append
 from p2pnode.monitoring.sinks.recorder import NodeInfo
-from p2pnode.protocols.api.effects import Kind, Report
+from p2pnode.protocols.api.effects import Report, ReportKind
 from p2pnode.protocols.wire.identity import PeerId, peer_text
 from p2pnode.storage.checkpoints import Score
 
@@ -144,9 +144,9 @@ class HistoryWriter:
 
     def on_report(self, report: Report) -> None:
         """Add what the core reports of merges."""
-        if report.kind is Kind.MERGED:
+        if report.kind is ReportKind.MERGED:
             self.came_in(report.authors)
-        elif report.kind is Kind.MERGE_REFUSED:
+        elif report.kind is ReportKind.MERGE_REFUSED:
             self._note("refused", {"from": _names(report.authors), "reason": report.text})
             self._news.set()
 

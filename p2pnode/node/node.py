@@ -36,7 +36,7 @@ from p2pnode.node.status import (
     roster_rows,
     status_document,
 )
-from p2pnode.protocols.api.events import Leave, Pause, PauseModels, Tested
+from p2pnode.protocols.api.events import Leave, ModelEvaluated, Pause, PauseModels
 from p2pnode.protocols.api.settings import swarm_digest
 from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.wire.identity import peer_text
@@ -278,7 +278,7 @@ class Node:
         parts.history.tested(figures, parts.jobs.spent_s, score, best.score)
         if parts.config.share_status:
             self._driver.post_event(
-                Tested(figures["age"], None if parts.ready.spent else report.test_metric)
+                ModelEvaluated(figures["age"], None if parts.ready.spent else report.test_metric)
             )
 
     @property
@@ -328,7 +328,7 @@ class Node:
         parts = self._running
         if parts.ledger_writer is not None:
             self._driver.post_event(Pause(paused))
-        if parts.config.mode_spec.with_models:
+        if parts.config.mode_spec.exchanges_models:
             self._driver.post_event(PauseModels(paused))
         return paused
 

@@ -29,12 +29,12 @@ from p2pnode.network.traffic import Traffic
 from p2pnode.node.driver import Components, CoreDriver
 from p2pnode.node.ledger_jobs import said_of
 from p2pnode.node.training_queue import IS_OVER, WAITS, said_of_budget
-from p2pnode.protocols.api.jobs import NOISE_UNIT, RATE_UNIT, Ignored, folded, steps_in
-from p2pnode.protocols.core.snapshot import FetchStatus, Snapshot
+from p2pnode.protocols.api.jobs import NOISE_UNIT, RATE_UNIT, Ignored, compact_history, count_steps
+from p2pnode.protocols.core.status import CoreStatus, FetchStatus
 from p2pnode.protocols.gossip.mode import GossipStatus
 from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.membership.roster_sync import SHUT_OUT
-from p2pnode.protocols.presence.budgets import BudgetStatus
+from p2pnode.protocols.presence.budgets import PrivacyBudgetStatus
 from p2pnode.protocols.presence.mode import LINKS_MAX, Member, PresenceStatus
 from p2pnode.protocols.wire.identity import PeerId, peer_text
 from p2pnode.storage.directory import HANDED_ON_FILE
@@ -97,7 +97,7 @@ class ReportStream:
 
 def report_of(parts: Components, uptime_s: float) -> NodeReport:
     """Return the report of this moment."""
-    seen = parts.core.snapshot(time.monotonic())
+    seen = parts.core.status(time.monotonic())
     total = parts.transport.total
     figures = parts.jobs.metrics
     gossip = seen.of(GossipStatus) or GossipStatus()
@@ -137,7 +137,7 @@ def measurements(parts: Components, report: NodeReport, errors: int) -> dict[str
     that need attention.
     """
     known = {name: value for name, value in asdict(report).items() if value is not None}
-    gossip = parts.core.snapshot(time.monotonic()).of(GossipStatus) or GossipStatus()
+    gossip = parts.core.status(time.monotonic()).of(GossipStatus) or GossipStatus()
     return {
         **known,
         "merges_refused": gossip.merges_refused,
@@ -148,7 +148,7 @@ def measurements(parts: Components, report: NodeReport, errors: int) -> dict[str
 
 def figures_of(parts: Components, report: NodeReport) -> dict[str, Any]:
     """Return the figures for a row of the node's history (docs/watching.md). None: not known."""
-    seen = parts.core.snapshot(time.monotonic())
+    seen = parts.core.status(time.monotonic())
     name = parts.ready.metric
     gossip = seen.of(GossipStatus) or GossipStatus()
     ledger = seen.of(LedgerStatus)
@@ -208,7 +208,7 @@ def status_document(
 def _running_status(parts: Components, driver: CoreDriver, report: NodeReport) -> dict[str, Any]:
     """Return the fields that only a running node has."""
     now = time.monotonic()
-    seen = parts.core.snapshot(now)
+    seen = parts.core.status(now)
     figures = parts.jobs.metrics
     gossip = seen.of(GossipStatus) or GossipStatus()
     access = parts.access
@@ -251,7 +251,9 @@ def _running_status(parts: Components, driver: CoreDriver, report: NodeReport) -
         "active": parts.active_hours.status(),
         "budget": parts.data_budget.status(),
         "privacy": _privacy(
-            seen.of(BudgetStatus), parts.config.data_dir, is_loop=parts.config.task == CUSTOM_LOOP
+            seen.of(PrivacyBudgetStatus),
+            parts.config.data_dir,
+            is_loop=parts.config.task == CUSTOM_LOOP,
         ),
         "rates": {
             "upload": parts.config.rates.upload or None,
@@ -287,7 +289,9 @@ def _running_status(parts: Components, driver: CoreDriver, report: NodeReport) -
     }
 
 
-def _privacy(seen: BudgetStatus | None, directory: Path, *, is_loop: bool) -> dict[str, Any] | None:
+def _privacy(
+    seen: PrivacyBudgetStatus | None, directory: Path, *, is_loop: bool
+) -> dict[str, Any] | None:
     """Return the privacy budget, with all steps, so that people can check its epsilon.
 
     None if the node isn't private.
@@ -309,12 +313,12 @@ def _privacy(seen: BudgetStatus | None, directory: Path, *, is_loop: bool) -> di
         "is_handed_on": is_handed_on,
         "text": said_of_budget(spent),
         "why": {"spent": over + unsent, "waiting": WAITS}.get(state),
-        "steps": steps_in(spent.history),
+        "steps": count_steps(spent.history),
         "steps_max": None if is_loop else spent.steps_max,
         **{name: getattr(spent, name) for name in ("epsilon", "epsilon_max", "delta")},
         "history": [
             {"rate": one.rate / RATE_UNIT, "noise": one.noise / NOISE_UNIT, "steps": one.steps}
-            for one in folded(spent.history, math.inf)
+            for one in compact_history(spent.history, math.inf)
         ],
     }
 
@@ -344,12 +348,12 @@ def installed_version(package: str = "p2pnode") -> str:
         return ""
 
 
-def _members(parts: Components, seen: Snapshot, age: int, now: float) -> list[dict[str, Any]]:
+def _members(parts: Components, seen: CoreStatus, age: int, now: float) -> list[dict[str, Any]]:
     """Return this node, and the other members that share their status, if this node shares its
     own.
     """
     told = seen.of(PresenceStatus)
-    budgets = seen.of(BudgetStatus)
+    budgets = seen.of(PrivacyBudgetStatus)
     links = tuple(peer.peer for peer in seen.peers if peer.active)[:LINKS_MAX]
     value = parts.jobs.metrics.test_metric
     this = Member(
@@ -378,7 +382,7 @@ def _members(parts: Components, seen: Snapshot, age: int, now: float) -> list[di
     ]
 
 
-def roster_rows(parts: Components, seen: Snapshot) -> list[dict[str, Any]]:
+def roster_rows(parts: Components, seen: CoreStatus) -> list[dict[str, Any]]:
     """List the members in the order in which they came, with their inviters.
 
     Empty in an open swarm.
@@ -388,9 +392,9 @@ def roster_rows(parts: Components, seen: Snapshot) -> list[dict[str, Any]]:
         {
             "peer_id": peer_text(one.member),
             "name": own.get(one.member) or name_of(seen, one.member),
-            "invited_by": None if one.is_creating else peer_text(one.invite.by),
+            "invited_by": None if one.is_creator else peer_text(one.invite.by),
             "inviter": None
-            if one.is_creating
+            if one.is_creator
             else own.get(one.invite.by) or name_of(seen, one.invite.by),
             "invitation": one.invite.id.hex(),
             "at": one.at,
@@ -399,14 +403,14 @@ def roster_rows(parts: Components, seen: Snapshot) -> list[dict[str, Any]]:
     ]
 
 
-def name_of(seen: Snapshot, peer: PeerId) -> str:
+def name_of(seen: CoreStatus, peer: PeerId) -> str:
     """Return the name that a member has given itself, else the end of its id."""
     told = seen.of(PresenceStatus)
     names = {one.peer: one.name for one in (told.members if told else ())}
     return names.get(peer) or peer_text(peer)[-8:]
 
 
-def _ignored(ignored: Ignored | None, seen: Snapshot) -> dict[str, Any] | None:
+def _ignored(ignored: Ignored | None, seen: CoreStatus) -> dict[str, Any] | None:
     """Return the members whose updates don't count here, and the reason as a sentence."""
     if ignored is None:
         return None
@@ -444,7 +448,7 @@ def _told_by_peers(known: int) -> dict[str, Any]:
     }
 
 
-def _peer_list(parts: Components, seen: Snapshot, now: float) -> list[dict[str, Any]]:
+def _peer_list(parts: Components, seen: CoreStatus, now: float) -> list[dict[str, Any]]:
     """Return a row for every link, active peers first.
 
     The core pings only silent links; the kernel knows other round trips.
@@ -510,7 +514,7 @@ def scalar_status(parts: Components, seen: LedgerStatus | None) -> dict[str, Any
     # snapshots, models.
     moved = parts.transport.total.wire_bytes
     # Then each author could spoil the shared model.
-    trusts_all = not (parts.config.mode_spec.by_steps or parts.config.byzantine_max)
+    trusts_all = not (parts.config.mode_spec.uses_optimizer or parts.config.byzantine_max)
     return {
         "ledger_entries": seen.entries,
         "ledger_digest": seen.ledger,
@@ -535,7 +539,7 @@ def scalar_status(parts: Components, seen: LedgerStatus | None) -> dict[str, Any
             "paused": seen.paused,
             "tested": parts.jobs.metrics.tested,
             "believed": seen.authors if trusts_all and seen.authors > FRIENDS_MAX else 0,
-            "outgrown": parts.config.mode_spec.by_steps
+            "outgrown": parts.config.mode_spec.uses_optimizer
             and not parts.config.byzantine_max
             and seen.authors > SPARSE_AUTHORS_MAX,
         },

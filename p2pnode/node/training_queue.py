@@ -26,9 +26,16 @@ from p2pnode.errors import ConfigError
 from p2pnode.node.checkpointing import CheckpointWriter
 from p2pnode.node.ledger_jobs import LedgerJob, LedgerJobs, why_in_vain
 from p2pnode.node.round_length import RoundLength
-from p2pnode.protocols.api.effects import Account, Compact, Fingerprint, Merge, Train, TrainLocally
-from p2pnode.protocols.api.events import Event, Hurry, Merged, Spent
-from p2pnode.protocols.core.snapshot import Snapshot
+from p2pnode.protocols.api.effects import (
+    AccountPrivacy,
+    Compact,
+    Fingerprint,
+    Merge,
+    Train,
+    TrainLocally,
+)
+from p2pnode.protocols.api.events import Event, Merged, ModelImproving, PrivacySpent
+from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.storage.blobs import Blobs
 from p2pnode.storage.checkpoints import BestModel
 from p2pnode.training.attached import CUSTOM_LOOP
@@ -101,7 +108,7 @@ class _Restore:
     """Job to give the training process the ledger's content."""
 
 
-Job = Train | Merge | Account | LedgerJob | _Restore
+Job = Train | Merge | AccountPrivacy | LedgerJob | _Restore
 
 
 def threads_of(config: Config) -> int:
@@ -112,7 +119,7 @@ def threads_of(config: Config) -> int:
     return config.threads or max(1, mine // 2)
 
 
-def said_of_budget(spent: Spent) -> str:
+def said_of_budget(spent: PrivacySpent) -> str:
     """Return "epsilon 3.1 of 8 for each sample, delta 0.00001", rounded up."""
     of = f" of {spent.epsilon_max:g}" if spent.epsilon_max < EPSILON_MAX else ""
     unit = 10 if spent.epsilon >= 1 else 100
@@ -140,7 +147,7 @@ class TrainingQueue:
         blobs: Blobs,
         checkpoint_writer: CheckpointWriter,
         post_event: Callable[[Event], None],
-        snapshot: Callable[[], Snapshot],
+        snapshot: Callable[[], CoreStatus],
         ledger_jobs: LedgerJobs,
         best: BestModel,
     ) -> None:
@@ -202,7 +209,7 @@ class TrainingQueue:
             "working",
         )
 
-    def put(self, job: Train | Merge | Account | LedgerJob) -> None:
+    def put(self, job: Train | Merge | AccountPrivacy | LedgerJob) -> None:
         """Queue a job of the core, which asks for one at a time."""
         self._queue.put_nowait(job)
 
@@ -239,7 +246,7 @@ class TrainingQueue:
                     done.set_exception(TrainerError("the node has stopped"))
 
     async def _work(self) -> None:
-        if not self._config.mode_spec.with_models:
+        if not self._config.mode_spec.exchanges_models:
             await self._retry(_Restore())
             await self._evaluate_and_checkpoint_if_due()  # the score before any learning
         while True:
@@ -268,7 +275,7 @@ class TrainingQueue:
 
     async def _next_job(self) -> Job | _Save | None:
         """Return the next job; None if there is none and the present model is due for a test."""
-        if self._closing or self.metrics.tested or self._config.mode_spec.with_models:
+        if self._closing or self.metrics.tested or self._config.mode_spec.exchanges_models:
             return await self._queue.get()
         now = time.monotonic()
         with suppress(TimeoutError):
@@ -387,14 +394,14 @@ class TrainingQueue:
 
     async def _do(self, job: Job) -> None:
         self.metrics.tested = self.metrics.tested and isinstance(
-            job, Fingerprint | Compact | Account
+            job, Fingerprint | Compact | AccountPrivacy
         )
         match job:
             case Train(steps, age):
                 await self._train(steps, age)
             case Merge():
                 await self._merge(job)
-            case Account():
+            case AccountPrivacy():
                 self._post_event(spent := await self._trainer.ask(job))
                 self._note_spent(spent)
             case _Restore():
@@ -470,7 +477,7 @@ class TrainingQueue:
         )
         self._post_event(replace(result, steps=0) if diverged else result)
 
-    def _note_spent(self, spent: Spent | None) -> None:
+    def _note_spent(self, spent: PrivacySpent | None) -> None:
         """Log the end of the privacy budget once."""
         if spent is not None and spent.is_over and not self._is_over:
             self._is_over = True
@@ -573,7 +580,7 @@ class TrainingQueue:
             self._hurry_until = steps + max(HURRY_STEPS, steps - self._first_steps)
         elif steps >= self._hurry_until:
             self._hurry_until = 0
-        self._post_event(Hurry(self._hurry_until > 0))
+        self._post_event(ModelImproving(self._hurry_until > 0))
 
     async def _keep_if_best(self) -> None:
         """Save the model that was just tested as the best one, if it is better.

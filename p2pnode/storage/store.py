@@ -20,7 +20,7 @@ from typing import Any, Protocol
 
 from p2pnode.config.addresses import CIRCUIT
 from p2pnode.errors import ConfigError
-from p2pnode.protocols.api.effects import Log, Recorded
+from p2pnode.protocols.api.effects import AppendLedger, StoreRecord
 from p2pnode.protocols.wire.entries import EquivocationProof, PrefixHash, SavedLedger, SignedBatch
 from p2pnode.protocols.wire.identity import LogId, PeerId, author_of, is_past, log_id
 from p2pnode.protocols.wire.merkle import Digest
@@ -104,7 +104,7 @@ class AccessChange(Protocol):
     def disallowed(self) -> PeerId | None: ...
 
     @property
-    def record(self) -> Recorded | None: ...
+    def record(self) -> StoreRecord | None: ...
 
 
 class DamagedError(sqlite3.DatabaseError):
@@ -333,7 +333,7 @@ class LedgerStore:
 
     # --- writing ----------------------------------------------------------------------------------
 
-    def log(self, batch: Sequence[Log]) -> None:
+    def log(self, batch: Sequence[AppendLedger]) -> None:
         """Write `batch` in one transaction; it is durable on return.
 
         Raises sqlite3.Error or OSError when it is not.
@@ -349,8 +349,8 @@ class LedgerStore:
                     insert(self._db, "proofs", *_row(proof.one), *_row(proof.other)[1:])
 
     def _forget_covered(self, run: SignedBatch) -> None:
-        """Delete signed runs between `run` and the first that reaches it, as `Log.extend` does:
-        else overlaps would grow.
+        """Delete signed runs between `run` and the first that reaches it, as `AppendLedger.extend`
+        does: else overlaps would grow.
         """
         last = run.first + run.count
         near = run.log, run.first - RUN_ENTRIES_MAX, last

@@ -68,12 +68,12 @@ from p2pnode.training.initial_weights import read_initial_weights, write_initial
 from p2pnode.training.local_steps import LocalSteps
 from p2pnode.training.merging import MergeInputs, merge_files
 from p2pnode.training.messages import (
-    Account,
+    AccountPrivacy,
     CheckpointResult,
     Evaluation,
     Merged,
+    PrivacySpent,
     Ready,
-    Spent,
     Trained,
     TrainedLocally,
     TrainerSettings,
@@ -274,8 +274,11 @@ class Learner:
         made.steps = steps
         return made
 
-    def spent(self, asked: Account | None = None) -> Spent | None:
-        """Return the state of the privacy budget, if any; see `Account`. Raises DiskError."""
+    def spent(self, asked: AccountPrivacy | None = None) -> PrivacySpent | None:
+        """Return the state of the privacy budget, if any; see `AccountPrivacy`.
+
+        Raises DiskError.
+        """
         return self.local.spent(asked) if isinstance(self.local, PrivateSteps) else None
 
     def _isolated_baseline(self, model: nn.Module) -> LocalSteps:

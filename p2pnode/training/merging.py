@@ -16,12 +16,12 @@ from p2pnode.protocols.encoding.tensors import (
 from p2pnode.protocols.merging.merger import Merger, ModelHost
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.training.blob_files import OfferedModel, map_blob
-from p2pnode.training.messages import Input, Merged
+from p2pnode.training.messages import Merged, MergeInput
 
 MergeInputs = Sequence[tuple[Digest, Path, float]]  # each a file and its weight
 
 
-def resolve_inputs(inputs: Sequence[Input], blobs: Path) -> MergeInputs:
+def resolve_inputs(inputs: Sequence[MergeInput], blobs: Path) -> MergeInputs:
     """Return the paths and weights of the blobs that a merge names."""
     return [(one.digest, blobs / one.digest.hex(), one.weight) for one in inputs]
 

@@ -17,7 +17,7 @@ from typing import Any
 
 from p2pnode.config.privacy import Private
 from p2pnode.protocols.api.jobs import (
-    Account,
+    AccountPrivacy,
     Adopt,
     Adopted,
     Applied,
@@ -26,12 +26,12 @@ from p2pnode.protocols.api.jobs import (
     Compacted,
     Fingerprint,
     Fingerprinted,
-    Input,
     Merge,
     Merged,
+    MergeInput,
+    PrivacySpent,
     Request,
     Result,
-    Spent,
     Train,
     Trained,
     TrainedLocally,
@@ -42,7 +42,7 @@ from p2pnode.protocols.wire.merkle import Digest
 
 # the core's jobs, for everybody who imports messages
 __all__ = [
-    "Account",
+    "AccountPrivacy",
     "Adopt",
     "Adopted",
     "Applied",
@@ -51,12 +51,12 @@ __all__ = [
     "Compacted",
     "Fingerprint",
     "Fingerprinted",
-    "Input",
     "Merge",
+    "MergeInput",
     "Merged",
+    "PrivacySpent",
     "Request",
     "Result",
-    "Spent",
     "Train",
     "TrainLocally",
     "Trained",
@@ -141,7 +141,7 @@ class Ready:
     mode: str = ""
     lower_is_better: bool = False
     classes: tuple[str, ...] = ()
-    spent: Spent | None = None
+    spent: PrivacySpent | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -284,5 +284,5 @@ REQUESTS: tuple[type[Request[Any]], ...] = (
     Compact,
     Adopt,
     RestoreSum,
-    Account,
+    AccountPrivacy,
 )

@@ -11,7 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from p2pnode.training.messages import (
-    Account,
+    AccountPrivacy,
     EvaluateModel,
     Merge,
     Request,
@@ -57,7 +57,7 @@ def _answer(learner: Learner, request: Request[Any]) -> Any:
             return learner.save(path, metadata, for_me=for_me)
         case TrainLocally():
             return learner.probe(request)
-        case Account():
+        case AccountPrivacy():
             return learner.spent(request)
     ledger = learner.ledger
     assert ledger is not None, "the node knows what it has started"

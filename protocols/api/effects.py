@@ -10,12 +10,12 @@ from dataclasses import field
 from enum import Enum
 
 from p2pnode.protocols.api.jobs import (  # isort: skip
-    Account as Account,
+    AccountPrivacy as AccountPrivacy,
     Adopt as Adopt,
     Apply as Apply,
     Compact as Compact,
     Fingerprint as Fingerprint,
-    Input as Input,
+    MergeInput as MergeInput,
     Merge as Merge,
     Train as Train,
     TrainLocally as TrainLocally,
@@ -24,7 +24,7 @@ from dataclasses import dataclass
 
 from p2pnode.protocols.wire.entries import EquivocationProof, PrefixHash, SignedBatch
 from p2pnode.protocols.wire.identity import PeerId
-from p2pnode.protocols.wire.members import Said
+from p2pnode.protocols.wire.members import MembershipRecord
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import RecordKind, SignedRecord
 
@@ -93,17 +93,17 @@ class Discard:
 
 
 @dataclass(frozen=True, slots=True)
-class Recorded:
-    """Keep a record of membership with the content `said`. `by_us`: this node has made it."""
+class StoreRecord:
+    """Keep a record of membership with the content `content`. `by_us`: this node has made it."""
 
     kind: RecordKind
     record: SignedRecord
-    said: Said
+    content: MembershipRecord
     by_us: bool
 
 
 @dataclass(frozen=True, slots=True)
-class Log:
+class AppendLedger:
     """Keep these batches and proofs.
 
     The core doesn't wait for it: peers can give back what a crash loses.
@@ -114,13 +114,13 @@ class Log:
 
 
 @dataclass(frozen=True, slots=True)
-class Trim:
+class TrimLedger:
     """Forget the batches below `cut`: a durable snapshot holds them."""
 
     cut: tuple[PrefixHash, ...]
 
 
-class Kind(Enum):
+class ReportKind(Enum):
     """Subject of a `Report`; the driver turns these into log lines and counters."""
 
     PEER_FAULT = "peer_fault"  # a peer broke the protocol; text gives the reason and the penalty
@@ -144,7 +144,7 @@ class Kind(Enum):
 class Report:
     """Notice for people and metrics. `authors`: of the models that it is about."""
 
-    kind: Kind
+    kind: ReportKind
     peer: PeerId | None
     text: str
     penalty: float = 0.0
@@ -161,13 +161,13 @@ Effect = (
     | Train
     | Merge
     | Report
-    | Recorded
+    | StoreRecord
     | TrainLocally
     | Apply
     | Fingerprint
-    | Log
+    | AppendLedger
     | Compact
-    | Trim
+    | TrimLedger
     | Adopt
-    | Account
+    | AccountPrivacy
 )

@@ -14,7 +14,7 @@ from p2pnode.protocols.api.jobs import (  # isort: skip
     Compacted as Compacted,
     Fingerprinted as Fingerprinted,
     Merged as Merged,
-    Spent as Spent,
+    PrivacySpent as PrivacySpent,
     Trained as Trained,
     TrainedLocally as TrainedLocally,
 )
@@ -158,7 +158,7 @@ class Pause:
 
 
 @dataclass(frozen=True, slots=True)
-class Hurry:
+class ModelImproving:
     """News that the model improves (`on`), or no longer does.
 
     Meanwhile rounds begin as soon as all members keep up.
@@ -168,7 +168,7 @@ class Hurry:
 
 
 @dataclass(frozen=True, slots=True)
-class Tested:
+class ModelEvaluated:
     """Test result of the model: the `value` of the task's metric, None where there is none.
 
     `age`: local updates it has seen.
@@ -188,7 +188,9 @@ class PauseModels:
     paused: bool
 
 
-LedgerEvent = TrainedLocally | Applied | Fingerprinted | Compacted | Adopted | Pause | Hurry
+LedgerEvent = (
+    TrainedLocally | Applied | Fingerprinted | Compacted | Adopted | Pause | ModelImproving
+)
 
 Event = (
     PeerUp
@@ -208,7 +210,7 @@ Event = (
     | Allow
     | BulkAllowed
     | PauseModels
-    | Tested
-    | Spent
+    | ModelEvaluated
+    | PrivacySpent
     | LedgerEvent
 )

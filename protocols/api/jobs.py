@@ -56,7 +56,7 @@ class NoisySteps:
 StepHistory = tuple[NoisySteps, ...]
 
 
-def folded(history: Iterable[NoisySteps], before: float) -> StepHistory:
+def compact_history(history: Iterable[NoisySteps], before: float) -> StepHistory:
     """Return `history` in its order, with equal steps added up, and without the names of starts
     `before` this one.
     """
@@ -69,25 +69,26 @@ def folded(history: Iterable[NoisySteps], before: float) -> StepHistory:
     )
 
 
-def united(*histories: StepHistory) -> StepHistory:
+def merge_histories(*histories: StepHistory) -> StepHistory:
     """Return all steps of these histories of one node, each once: a grow-only counter (Shapiro et
     al. 2011).
     """
     starts = ({one.start for one in history} for history in histories)
     before = max((min(named - {0}, default=0) for named in starts if 0 in named), default=0)
     every = sorted(
-        (one for history in histories for one in folded(history, before)), key=lambda one: one.steps
+        (one for history in histories for one in compact_history(history, before)),
+        key=lambda one: one.steps,
     )
-    return folded({(one.start, one.rate, one.noise): one for one in every}.values(), 0)
+    return compact_history({(one.start, one.rate, one.noise): one for one in every}.values(), 0)
 
 
-def steps_in(history: StepHistory) -> int:
+def count_steps(history: StepHistory) -> int:
     """Return the number of all steps."""
     return sum(one.steps for one in history)
 
 
 @dataclass(frozen=True, slots=True)
-class Spent:
+class PrivacySpent:
     """Privacy that a node has spent: all its steps, and their `epsilon` at `delta`.
 
     `is_over`: it may send no further step.
@@ -102,10 +103,10 @@ class Spent:
 
 
 @dataclass(frozen=True, slots=True)
-class Account(Request[Spent]):
-    """Save the budget, with the steps that peers have told the node of (`heard`)."""
+class AccountPrivacy(Request[PrivacySpent]):
+    """Save the budget, with the steps that peers have told the node of (`reported`)."""
 
-    heard: StepHistory
+    reported: StepHistory
 
 
 # --- models ---------------------------------------------------------------------------------------
@@ -134,7 +135,7 @@ class Trained:
     learning_s: float = 0.0
     trouble: str = ""
     write_error: str = ""
-    spent: Spent | None = None
+    spent: PrivacySpent | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -173,7 +174,7 @@ class Merged:
 
 
 @dataclass(frozen=True, slots=True)
-class Input:
+class MergeInput:
     """Blob to merge, whole and verified, with its weight (positive, any scale)."""
 
     digest: Digest
@@ -191,7 +192,7 @@ class Merge(Request[Merged]):
     """
 
     own_weight: float
-    inputs: tuple[Input, ...]
+    inputs: tuple[MergeInput, ...]
     judged: bool = True
 
 
@@ -231,7 +232,7 @@ class TrainedLocally:
     samples: int = 0
     trouble: str = ""
     ignored: Ignored | None = None
-    spent: Spent | None = None
+    spent: PrivacySpent | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,7 +24,7 @@ PENALTY_FLOOD = 2.0  # for each frame over the rate: fifty of them are a flood
 PENALTY_TWICE = 2.0
 
 
-class State(Enum):
+class LinkState(Enum):
     """State of a link's handshake."""
 
     GREETING = "greeting"
@@ -41,13 +41,14 @@ class Link:
     dialed: bool
     since: float
     heard: float  # time of the last frame
-    budget: TokenBucket  # control frames that may arrive; chunks and wants have bounds of their own
-    state: State = State.GREETING
+    # Control frames that may arrive; chunks and wants have bounds of their own.
+    rate_limit: TokenBucket
+    state: LinkState = LinkState.GREETING
     addresses: tuple[str, ...] = ()
     # Tokens of pings whose pongs are awaited, and when they were sent; few.
     pings: dict[int, float] = field(default_factory=dict)
-    probe_sent: float | None = None  # time of the last ping, while no frame has followed
-    probes_lost: int = 0
+    ping_sent_at: float | None = None  # time of the last ping, while no frame has followed
+    pings_lost: int = 0
     slept_s: float = 0.0  # how long we slept while that ping was on its way
     # Smoothed, over all links with this peer; None until a pong has come.
     round_trip_s: float | None = None
@@ -88,7 +89,7 @@ class Link:
 
         Raises RemoteError when the peer exceeds its rate limit.
         """
-        if not self.budget.take(now):
+        if not self.rate_limit.take(now):
             raise RemoteError(
                 f"more than {limits.frames_per_s_max:g} frames a second", PENALTY_FLOOD
             )
@@ -96,8 +97,8 @@ class Link:
 
 def new_link(peer: PeerId, address: str, dialed: bool, now: float, limits: Limits) -> Link:
     """Create the state of a link that has just come up."""
-    budget = TokenBucket(limits.frames_per_s_max, limits.frames_burst_max)
-    return Link(peer, address, dialed, since=now, heard=now, budget=budget)
+    rate_limit = TokenBucket(limits.frames_per_s_max, limits.frames_burst_max)
+    return Link(peer, address, dialed, since=now, heard=now, rate_limit=rate_limit)
 
 
 def usual_trip_s(links: Iterable[Link]) -> float:

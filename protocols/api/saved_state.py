@@ -3,10 +3,10 @@ peers.
 
 Owns the data and its bytes: models of other authors merged into ours (`merged`; S2 over restarts),
 penalty points (`scores`), models kept for absent peers (`carried`) and models fetched in part
-(`partials`). `Core.memory` makes it. The driver stores it with each checkpoint and passes it to the
-next core, `aged` by the downtime. The parts of that core check it: a table that is longer than
-today's limits loses its oldest rows, signatures are verified once more, and rows that were revoked
-meanwhile are dropped.
+(`partials`). `Core.saved_state` makes it. The driver stores it with each checkpoint and passes it
+to the next core, `after_downtime` by the downtime. The parts of that core check it: a table that is
+longer than today's limits loses its oldest rows, signatures are verified once more, and rows that
+were revoked meanwhile are dropped.
 
 `merged` belongs to the checkpoint's model: ask for the memory together with the checkpoint, or
 after, never before. A model that was chosen for a merge counts as merged from then on, so none that
@@ -20,7 +20,7 @@ from typing import Annotated, NamedTuple
 
 from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.wire.entries import SavedLedger
-from p2pnode.protocols.wire.fields import Amount, Cap, Layout, pack
+from p2pnode.protocols.wire.fields import Amount, Cap, RecordDecoder, pack
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.merkle import Digest, chunk_count
@@ -84,7 +84,7 @@ class SavedState:
     `merged`: the newest offer of each author given to a merge. `scores`: penalty points.
 
     `budgets`: the records of private members. `ledger` is stored as it grows, apart from
-    checkpoints, so `packed` leaves it out.
+    checkpoints, so `encode_saved_state` leaves it out.
     """
 
     merged: tuple[SignedOffer, ...] = ()
@@ -102,7 +102,7 @@ class SavedState:
         return tuple(dict.fromkeys(one.offer.digest for one in signed))
 
 
-def aged(memory: SavedState, downtime_s: float) -> SavedState:
+def after_downtime(memory: SavedState, downtime_s: float) -> SavedState:
     """Return `memory` as it is after `downtime_s` seconds off (by the wall clock; below zero counts
     as zero).
     """
@@ -115,10 +115,10 @@ def aged(memory: SavedState, downtime_s: float) -> SavedState:
     )
 
 
-NOTHING = SavedState()
+EMPTY_SAVED_STATE = SavedState()
 
 
-def packed(memory: SavedState) -> bytes:
+def encode_saved_state(memory: SavedState) -> bytes:
     """Encode `memory` as a `_Memory`: at most `MEMORY_BYTES_MAX` bytes for that of a core within
     its limits.
     """
@@ -132,15 +132,16 @@ def packed(memory: SavedState) -> bytes:
     return pack((*tables, memory.budgets) if memory.budgets else tables)
 
 
-def unpacked(data: bytes, limits: Limits) -> SavedState:
-    """Decode the bytes that `packed` made; of tables longer than `limits`, the newest rows.
+def decode_saved_state(data: bytes, limits: Limits) -> SavedState:
+    """Decode the bytes that `encode_saved_state` made; of tables longer than `limits`, the newest
+    rows.
 
     Raises ValueError when damaged.
     """
     if len(data) > MEMORY_BYTES_MAX:
         raise ValueError(f"a memory of {len(data)} bytes")
     try:
-        read = Layout(_WithBudgets if data.startswith(SEVEN_FIELDS) else _Memory).unpack(
+        read = RecordDecoder(_WithBudgets if data.startswith(SEVEN_FIELDS) else _Memory).unpack(
             data, limits
         )
         if read.version != VERSION:

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import MutableSequence, Sequence
 from typing import Any, Protocol, TypeVar
 
-from p2pnode.protocols.api.effects import Effect, Kind, Report, Send
+from p2pnode.protocols.api.effects import Effect, Report, ReportKind, Send
 from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.wire.codec import encode
 from p2pnode.protocols.wire.identity import PeerId
@@ -38,7 +38,7 @@ class Turn:
 
     def report(
         self,
-        kind: Kind,
+        kind: ReportKind,
         peer: PeerId | None,
         text: str,
         penalty: float = 0.0,

@@ -18,7 +18,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TypeVar
 
-from p2pnode.protocols.api.effects import Discard, Effect, Kind
+from p2pnode.protocols.api.effects import Discard, Effect, ReportKind
 from p2pnode.protocols.api.events import (
     Admit,
     Allow,
@@ -36,11 +36,11 @@ from p2pnode.protocols.api.events import (
     Renew,
     Tick,
 )
-from p2pnode.protocols.api.links import Link, State, new_link
-from p2pnode.protocols.api.saved_state import NOTHING, ModelState, SavedState
+from p2pnode.protocols.api.links import Link, LinkState, new_link
+from p2pnode.protocols.api.saved_state import EMPTY_SAVED_STATE, ModelState, SavedState
 from p2pnode.protocols.api.settings import CoreSettings, swarm_digest
 from p2pnode.protocols.api.turn import Randomness, Turn
-from p2pnode.protocols.core.snapshot import Snapshot, fetch_status, peer_status
+from p2pnode.protocols.core.status import CoreStatus, fetch_status, peer_status
 from p2pnode.protocols.errors import OtherVersion, RemoteError
 from p2pnode.protocols.learning_mode import ModeContext
 from p2pnode.protocols.membership.handshake import Handshake
@@ -60,14 +60,14 @@ from p2pnode.protocols.transfer.transfers import (
 )
 from p2pnode.protocols.wire.codec import decode
 from p2pnode.protocols.wire.identity import Identity, PeerId
-from p2pnode.protocols.wire.members import LAYOUTS
+from p2pnode.protocols.wire.members import MEMBERSHIP_DECODERS
 from p2pnode.protocols.wire.messages import (
     Bye,
     Chunk,
+    CloseReason,
     Contact,
     ForwardJoin,
     Gone,
-    Goodbye,
     Hello,
     IdentityInUse,
     Message,
@@ -75,8 +75,8 @@ from p2pnode.protocols.wire.messages import (
     NeighborReply,
     Ping,
     Pong,
-    RecordMarks,
     Records,
+    RecordVersionVector,
     Shuffle,
     Want,
     is_multiaddr,
@@ -101,7 +101,7 @@ class Core:
         now: float,
         addresses: tuple[str, ...] = (),
         contacts: tuple[Contact, ...] = (),
-        saved: SavedState = NOTHING,
+        saved: SavedState = EMPTY_SAVED_STATE,
         leaf_of: ChunkHash = chunk_hash,
         roster: Roster | None = None,
     ) -> None:
@@ -309,7 +309,7 @@ class Core:
                 refusal = SHUT_OUT if link.peer in self._roster.barred else UNINVITED
                 why = refusal if uninvited else "neither of us keeps the other as an active peer"
                 self._membership.close(
-                    link, Goodbye.FAULT if uninvited else Goodbye.IDLE, why, turn
+                    link, CloseReason.FAULT if uninvited else CloseReason.IDLE, why, turn
                 )
                 self._membership.on_link_refused(link, turn.now)
         self._membership.tick(turn)
@@ -331,7 +331,7 @@ class Core:
         uninvited one.
         """
         useless = link.peer not in self._membership.active or not self._roster.is_welcome(link.peer)
-        return link.state is not State.CLOSING and useless
+        return link.state is not LinkState.CLOSING and useless
 
     # --- links ------------------------------------------------------------------------------------
 
@@ -345,19 +345,21 @@ class Core:
             self._membership.dialer.answered(link.peer)
             self._handshake.hello(link, turn)
 
-    def _refusal(self, link: Link, now: float) -> tuple[Goodbye, str] | None:
+    def _refusal(self, link: Link, now: float) -> tuple[CloseReason, str] | None:
         """Return the reason to close a link that has just come up; None where it may stay."""
         if self._leaving:
-            return Goodbye.LEAVING, "this node is leaving"
+            return CloseReason.LEAVING, "this node is leaving"
         if link.peer in self._roster.barred and not self._roster.roster.may_appeal(link.peer):
-            return Goodbye.FAULT, SHUT_OUT
+            return CloseReason.FAULT, SHUT_OUT
         if self._scores.graylisted(link.peer, now):
-            return Goodbye.FAULT, self._scores.why(link.peer)
+            return CloseReason.FAULT, self._scores.why(link.peer)
         for mode in self._modes:
             if objection := mode.objection(link.peer):
-                return Goodbye.FAULT, objection
+                return CloseReason.FAULT, objection
         return (
-            None if self._membership.has_room_for(link) else (Goodbye.VIEW_FULL, "too many links")
+            None
+            if self._membership.has_room_for(link)
+            else (CloseReason.VIEW_FULL, "too many links")
         )
 
     def _on_down(self, peer: PeerId, turn: Turn) -> None:
@@ -373,8 +375,8 @@ class Core:
         for mode in () if self._leaving else self._modes:
             mode.leave(turn)
         self._leaving = True
-        for link in [link for link in self._links.values() if link.state is not State.CLOSING]:
-            self._membership.close(link, Goodbye.LEAVING, "this node is leaving", turn)
+        for link in [link for link in self._links.values() if link.state is not LinkState.CLOSING]:
+            self._membership.close(link, CloseReason.LEAVING, "this node is leaving", turn)
 
     def _enforce(self, turn: Turn) -> None:
         """Drop the state and links of banned peers, if members have changed."""
@@ -386,8 +388,8 @@ class Core:
             for mode in self._modes:
                 mode.exclude(peer, turn)
             link = self._links.get(peer)
-            if link is not None and link.state is not State.CLOSING:
-                self._membership.close(link, Goodbye.FAULT, SHUT_OUT, turn)
+            if link is not None and link.state is not LinkState.CLOSING:
+                self._membership.close(link, CloseReason.FAULT, SHUT_OUT, turn)
         for link in list(self._links.values()):
             self._welcome(link, turn)
         for mode in self._modes:
@@ -397,7 +399,7 @@ class Core:
 
     def _on_frame(self, peer: PeerId, data: bytes, turn: Turn) -> None:
         link = self._links.get(peer)
-        if link is None or link.state is State.CLOSING:
+        if link is None or link.state is LinkState.CLOSING:
             return
         try:
             message = decode(data, self._limits)
@@ -407,8 +409,8 @@ class Core:
                 link.charge(turn.now, self._limits)
             self._on_message(link, message, turn)
         except RemoteError as fault:
-            if isinstance(fault, OtherVersion) and link.state is State.GREETING:
-                self._handshake.refuse(link, Goodbye.OTHER_VERSION, fault.reason, turn)
+            if isinstance(fault, OtherVersion) and link.state is LinkState.GREETING:
+                self._handshake.refuse(link, CloseReason.OTHER_VERSION, fault.reason, turn)
                 return
             self._blame(peer, fault, turn)
             for mode in self._modes:
@@ -421,10 +423,11 @@ class Core:
             if self._handshake.on_hello(link, message, turn):
                 self._roster.opened(link, turn)
                 self._welcome(link, turn)
-        elif link.state is State.GREETING:
+        elif link.state is LinkState.GREETING:
             raise RemoteError("message before hello", PENALTY_EARLY)
         elif not link.welcome and not (
-            isinstance(message, Records | RecordMarks) and message.kind in LAYOUTS
+            isinstance(message, Records | RecordVersionVector)
+            and message.kind in MEMBERSHIP_DECODERS
         ):
             link.early = message if isinstance(message, Neighbor) else link.early
         else:
@@ -440,7 +443,11 @@ class Core:
 
         Until then the two only tell each other records.
         """
-        if link.state is not State.OPEN or link.welcome or not self._roster.is_welcome(link.peer):
+        if (
+            link.state is not LinkState.OPEN
+            or link.welcome
+            or not self._roster.is_welcome(link.peer)
+        ):
             return
         link.welcome = True
         self._membership.on_link_open(link, turn)
@@ -484,8 +491,10 @@ class Core:
             case Shuffle():
                 self._membership.on_shuffle(link, message, turn)
             case IdentityInUse():
-                turn.report(Kind.COPIED, link.peer, "another running node has this node's identity")
-            case RecordMarks():
+                turn.report(
+                    ReportKind.COPIED, link.peer, "another running node has this node's identity"
+                )
+            case RecordVersionVector():
                 self._roster.on_marks(link, message, turn)
             case Records():
                 self._roster.on_records(link, message, turn)
@@ -509,25 +518,25 @@ class Core:
             else "other"
         )
         self._faults[key] = self._faults.get(key, 0) + 1
-        turn.report(Kind.PEER_FAULT, peer, fault.reason, fault.penalty)
+        turn.report(ReportKind.PEER_FAULT, peer, fault.reason, fault.penalty)
         self._scores.penalise(peer, fault.penalty, turn.now, fault.reason)
         link = self._links.get(peer)
         if (
             link is not None
-            and link.state is not State.CLOSING
+            and link.state is not LinkState.CLOSING
             and self._scores.graylisted(peer, turn.now)
         ):
             self._membership.give_up(peer, turn.now, refused=False)
-            self._membership.close(link, Goodbye.FAULT, self._scores.why(peer), turn)
+            self._membership.close(link, CloseReason.FAULT, self._scores.why(peer), turn)
 
     # --- status -----------------------------------------------------------------------------------
 
-    def snapshot(self, now: float) -> Snapshot:
+    def status(self, now: float) -> CoreStatus:
         """Return the state at `now`, for people, metrics and checks."""
         membership = self._membership
         transfers = self._transfers
         model = self._model
-        return Snapshot(
+        return CoreStatus(
             peers=tuple(
                 peer_status(link, peer in membership.active, self._scores.points(peer, now), now)
                 for peer, link in self._links.items()
@@ -553,7 +562,7 @@ class Core:
             modes=tuple(mode.status() for mode in self._modes),
         )
 
-    def memory(self, now: float) -> SavedState:
+    def saved_state(self, now: float) -> SavedState:
         """Return the state for the next core of this node, to store with a checkpoint.
 
         Request the checkpoint first.

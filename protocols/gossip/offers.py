@@ -35,7 +35,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
-from p2pnode.protocols.api.effects import Kind
+from p2pnode.protocols.api.effects import ReportKind
 from p2pnode.protocols.api.events import Merged, Trained
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.turn import Turn
@@ -256,11 +256,11 @@ def go_above(context: ModeContext, link: Link, signed: SignedOffer, turn: Turn) 
         return
     check_author(signed, context)
     if model.raises == RAISES_MAX:
-        turn.report(Kind.COPIED, link.peer, "another running node has this node's identity")
+        turn.report(ReportKind.COPIED, link.peer, "another running node has this node's identity")
         return
     model.raises = model.raises + 1
     model.sequence = min(sequence + START_ROOM, UINT_MAX - START_ROOM)
-    turn.report(Kind.OUTDATED, link.peer, "it knows newer models of this node")
+    turn.report(ReportKind.OUTDATED, link.peer, "it knows newer models of this node")
 
 
 PENALTY_BAD_MODEL = 60.0  # signed and fetched, but not a model of the schema, or not finite
@@ -353,7 +353,7 @@ class LearnedModel:
                     link.merged = turn.now
                     link.distance = distances.get(offer.digest)
             turn.report(
-                Kind.MERGED,
+                ReportKind.MERGED,
                 None,
                 f"{len(used)} models",
                 authors=tuple(offer.author for offer in used),
@@ -367,7 +367,7 @@ class LearnedModel:
                     "ended"
                 )
             turn.report(
-                Kind.MERGE_REFUSED,
+                ReportKind.MERGE_REFUSED,
                 None,
                 f"{len(inputs)} models {why}",
                 authors=tuple(offer.author for offer in inputs),
@@ -382,6 +382,8 @@ class LearnedModel:
                     )
                 )
             if offer.digest in event.harmful and self.harm.spoiled(offer.author):
-                turn.report(Kind.HARMFUL, offer.author, "merges are refused because of its models")
+                turn.report(
+                    ReportKind.HARMFUL, offer.author, "merges are refused because of its models"
+                )
         self._replace(event.digest, event.size, turn)
         return used

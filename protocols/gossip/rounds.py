@@ -24,7 +24,7 @@ from __future__ import annotations
 
 from enum import Enum
 
-from p2pnode.protocols.api.effects import Input, Merge, Train
+from p2pnode.protocols.api.effects import Merge, MergeInput, Train
 from p2pnode.protocols.api.events import Merged, Trained
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.turn import Turn
@@ -119,7 +119,7 @@ class Rounds:
             )
             if self._model.is_held:
                 self._merge_ready(turn)
-            elif self._settings.never_rests or not self._merge_ready(turn):
+            elif self._settings.trains_continuously or not self._merge_ready(turn):
                 self._train(turn)
 
     @property
@@ -146,7 +146,7 @@ class Rounds:
         # Else it may be a new loop's model, beyond the budget.
         if event.steps or event.spent is None or not event.spent.is_over:
             self._publish(turn)
-        if not (self._settings.never_rests and self._merge_ready(turn)):
+        if not (self._settings.trains_continuously and self._merge_ready(turn)):
             self._rest(turn)
 
     def _publish(self, turn: Turn) -> None:
@@ -179,7 +179,7 @@ class Rounds:
         for digest, _ in event.faults:
             self._store_and_forward.drop(digest, turn)
         self._fetcher.pull(turn)
-        if self._settings.never_rests or self.paused or self._model.is_held:
+        if self._settings.trains_continuously or self.paused or self._model.is_held:
             self._rest(turn)
         else:
             self._train(turn)
@@ -214,7 +214,7 @@ class Rounds:
             own_share_min=self._limits.own_share_min,
             self_weight=self._settings.self_weight,
         )
-        turn.add(Merge(own, tuple(map(Input, [offer.digest for offer in inputs], weights))))
+        turn.add(Merge(own, tuple(map(MergeInput, [offer.digest for offer in inputs], weights))))
         return True
 
     def _rest(self, turn: Turn) -> None:

@@ -23,7 +23,7 @@ class GossipSettings:
     cycle_s: float = 0.0
     # Training goes on between two rounds, as in a user's own loop: a merge directly follows each
     # copy.
-    never_rests: bool = False
+    trains_continuously: bool = False
     # Own share of a merge in (0, 1); None: by age, like the others.
     self_weight: float | None = None
 

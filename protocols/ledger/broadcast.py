@@ -30,7 +30,7 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from p2pnode.protocols.api.effects import Kind
+from p2pnode.protocols.api.effects import ReportKind
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.ledger.author_log import Compared
 from p2pnode.protocols.ledger.ledger import Ledger
@@ -308,7 +308,9 @@ class Broadcast:
                 self._strange = found
                 self.diverged += 1
                 turn.report(
-                    Kind.DIVERGED, peer_state.link.peer, "has another state for the same ledger"
+                    ReportKind.DIVERGED,
+                    peer_state.link.peer,
+                    "has another state for the same ledger",
                 )
         if summary.proofs != self._ledger.proofs_digest:
             self._send_proofs(peer_state, summary.proofs, turn)
@@ -438,7 +440,7 @@ class Broadcast:
             f"{peer_text(author)} signed two entries at one step, as a second copy of it would; "
             "that log ends there"
         )
-        turn.report(Kind.FORKED, author, text)
+        turn.report(ReportKind.FORKED, author, text)
         for peer_state in self._peer_states.values():
             if peer_state is not source and peer_state.pushes.take(turn.now):
                 turn.send(peer_state.link.peer, message)

@@ -42,7 +42,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Container, Mapping, Set
 
-from p2pnode.protocols.api.effects import Kind
+from p2pnode.protocols.api.effects import ReportKind
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.learning_mode import ModeContext
@@ -574,7 +574,7 @@ class SnapshotSync(Requester):
             self.serve(digest, self._size, turn)
         else:
             remember(self._bad, digest, None, BAD_MAX)
-            turn.report(Kind.TRANSFER_FAILED, None, f"a snapshot wasn't adopted: {reason}")
+            turn.report(ReportKind.TRANSFER_FAILED, None, f"a snapshot wasn't adopted: {reason}")
         self._refs.release(digest, turn)
 
     # --- time -------------------------------------------------------------------------------------

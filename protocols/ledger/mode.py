@@ -22,15 +22,15 @@ from collections.abc import Iterable
 from hashlib import sha256
 from typing import get_args
 
-from p2pnode.protocols.api.effects import Log, Trim
+from p2pnode.protocols.api.effects import AppendLedger, TrimLedger
 from p2pnode.protocols.api.events import (
     Adopted,
     Applied,
     Compacted,
     Event,
     Fingerprinted,
-    Hurry,
     LedgerEvent,
+    ModelImproving,
     Pause,
     TrainedLocally,
 )
@@ -170,7 +170,7 @@ class LedgerMode(LearningMode):
                 self._on_adopted(event, turn)
             case Pause(paused):
                 self.jobs.paused = self.broadcast.idle = paused
-            case Hurry(on):
+            case ModelImproving(on):
                 self.jobs.hurries = on
         self._after(turn)
 
@@ -194,7 +194,7 @@ class LedgerMode(LearningMode):
             self.snapshots.discard(event.digest, turn)
         else:
             self.compaction.on_new_base()
-            turn.add(Trim(cut))
+            turn.add(TrimLedger(cut))
             self.snapshots.serve(event.digest, event.size, turn)
             self.broadcast.on_fingerprint(*_fingerprint_of(cut, event.digest))
 
@@ -211,7 +211,7 @@ class LedgerMode(LearningMode):
             self.ledger.adopt(event.cut)
             self.compaction.on_new_base()
             self.broadcast.recompare_all()
-            turn.add(Trim(event.cut))
+            turn.add(TrimLedger(event.cut))
         self.snapshots.adopted(reason, turn, replaced=bool(event.cut))
 
     def leave(self, turn: Turn) -> None:
@@ -341,7 +341,7 @@ class LedgerMode(LearningMode):
     def _log(self, turn: Turn) -> None:
         """Have the driver log new batches and proofs."""
         if self._to_log or self._to_prove:
-            turn.add(Log(tuple(self._to_log), tuple(self._to_prove)))
+            turn.add(AppendLedger(tuple(self._to_log), tuple(self._to_prove)))
             self._to_log = []
             self._to_prove = []
 

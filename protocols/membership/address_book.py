@@ -220,7 +220,7 @@ class AddressBook:
                 self._add_lost(out, now)
         self.passive[contact.peer] = contact
 
-    def add_hearsay(self, contact: Contact, now: float) -> None:
+    def add_unverified(self, contact: Contact, now: float) -> None:
         """Keep a contact told by another peer, unless an address is known that hasn't failed:
         hearsay must not replace it.
         """

@@ -1,8 +1,8 @@
 """Failure detector: finds dead peers, and doesn't blame them for this node's own slowness.
 
-A link that was silent for `probe_s` is pinged. Any frame counts as a sign of life, not only the
-pong. The timeout follows from the peer's earlier answers (`round_trips`). A peer that leaves
-`probe_retries_max` pings unanswered is *suspected*: its place is open to others, if one is needed,
+A link that was silent for `ping_interval_s` is pinged. Any frame counts as a sign of life, not only
+the pong. The timeout follows from the peer's earlier answers (`round_trips`). A peer that leaves
+`ping_retries_max` pings unanswered is *suspected*: its place is open to others, if one is needed,
 and a last ping asks it to refute. After `suspect_s` more without a frame it counts as dead.
 
 All these times are stretched by this node's own health score. A late timer, or a probe that fails
@@ -65,12 +65,12 @@ class FailureDetector:
         """Return True if the peer has left so many probes unanswered that another may take its
         place.
         """
-        return link.probes_lost >= self._limits.probe_retries_max and not self._has_refuted(link)
+        return link.pings_lost >= self._limits.ping_retries_max and not self._has_refuted(link)
 
     @property
     def suspects(self) -> list[Link]:
         """Return the links of suspected peers."""
-        return [link for link in self._active.values() if link.probes_lost and self.suspected(link)]
+        return [link for link in self._active.values() if link.pings_lost and self.suspected(link)]
 
     def watch(self, link: Link) -> None:
         """Start from the round trip measured on an earlier link, if a new active peer has one."""
@@ -87,48 +87,48 @@ class FailureDetector:
 
     def next_check_at(self, link: Link) -> float:
         """Return when `link` must be checked next (seconds)."""
-        if link.probe_sent is None:  # the usual case
-            quiet = link.heard + self._limits.probe_s * self.stretch
+        if link.ping_sent_at is None:  # the usual case
+            quiet = link.heard + self._limits.ping_interval_s * self.stretch
             return (
                 quiet
                 if link.round_trip_s is not None or link.pings
                 else min(quiet, link.since + self._limits.measure_s)
             )
         wait_s = self.timeout_s(link.peer)
-        if link.probes_lost >= self._limits.probe_retries_max:
+        if link.pings_lost >= self._limits.ping_retries_max:
             wait_s = max(wait_s, self._limits.suspect_s)
-        return link.probe_sent + wait_s * self.stretch + link.slept_s
+        return link.ping_sent_at + wait_s * self.stretch + link.slept_s
 
     def timeout_s(self, peer: PeerId) -> float:
         """Return how long to wait for an answer of `peer` while this node is healthy."""
         trip = self.round_trips.get(peer)
         if trip is None:
-            return self._limits.probe_timeout_s
+            return self._limits.ping_timeout_s
         wait_s = trip.smoothed_s + DEVIATIONS * trip.deviation_s
-        return min(self._limits.probe_timeout_s_max, max(self._limits.probe_timeout_s_min, wait_s))
+        return min(self._limits.ping_timeout_s_max, max(self._limits.ping_timeout_s_min, wait_s))
 
-    def probe_if_due(self, link: Link, turn: Turn) -> bool:
+    def ping_if_due(self, link: Link, turn: Turn) -> bool:
         """Probe `link` if it is due. Return False when its peer counts as dead."""
         if self._has_refuted(link):
-            link.probe_sent = None
-            link.probes_lost = 0
+            link.ping_sent_at = None
+            link.pings_lost = 0
         if turn.now < self.next_check_at(link):
             return True
-        if link.probe_sent is not None:
+        if link.ping_sent_at is not None:
             others = [other for other in self._active.values() if other is not link]
             if (
                 others
-                and not any(other.heard > link.probe_sent for other in others)
+                and not any(other.heard > link.ping_sent_at for other in others)
                 and self.health < DOUBT_MAX
             ):
                 self._doubt_ourselves(turn.now)
-            link.probes_lost += 1
-            if link.probes_lost > self._limits.probe_retries_max:
+            link.pings_lost += 1
+            if link.pings_lost > self._limits.ping_retries_max:
                 return False
         token = self._randomness.getrandbits(32)
-        link.probe_sent = turn.now
+        link.ping_sent_at = turn.now
         link.slept_s = 0.0
-        remember(link.pings, token, turn.now, self._limits.probe_retries_max + 1)
+        remember(link.pings, token, turn.now, self._limits.ping_retries_max + 1)
         turn.send(link.peer, Ping(token))
         return True
 
@@ -146,8 +146,8 @@ class FailureDetector:
             trip = RoundTrip(seconds, seconds / 2) if known is None else known.after(seconds)
             remember(self.round_trips, link.peer, trip, self._limits.contacts_known_max)
             link.round_trip_s = trip.smoothed_s
-        link.probe_sent = None
-        link.probes_lost = 0
+        link.ping_sent_at = None
+        link.pings_lost = 0
         self.health = max(0, self.health - 1)
 
     def on_late_tick(self, late_s: float, now: float) -> None:
@@ -167,12 +167,15 @@ class FailureDetector:
         The while is longer than a probe takes to fail. Else a node whose every probe fails would
         count as well between two.
         """
-        if now - self._since > self._limits.probe_s + self._limits.probe_timeout_s * self.stretch:
+        if (
+            now - self._since
+            > self._limits.ping_interval_s + self._limits.ping_timeout_s * self.stretch
+        ):
             self.health = max(0, self.health - 1)
             self._since = now
 
     def _has_refuted(self, link: Link) -> bool:
-        return link.probe_sent is not None and link.heard > link.probe_sent
+        return link.ping_sent_at is not None and link.heard > link.ping_sent_at
 
     def _doubt_ourselves(self, now: float) -> None:
         self.health = min(self._limits.health_score_max, self.health + 1)

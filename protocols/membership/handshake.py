@@ -9,8 +9,8 @@ shapes of this node's last tensors. `core` and `membership` decide which peers t
 
 from __future__ import annotations
 
-from p2pnode.protocols.api.effects import Hangup, Kind
-from p2pnode.protocols.api.links import PENALTY_TWICE, Link, State
+from p2pnode.protocols.api.effects import Hangup, ReportKind
+from p2pnode.protocols.api.links import PENALTY_TWICE, Link, LinkState
 from p2pnode.protocols.api.settings import CoreSettings, swarm_digest
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.encoding import different_encodings
@@ -20,12 +20,12 @@ from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.membership.hyparview import Membership
 from p2pnode.protocols.wire.codec import VERSION
 from p2pnode.protocols.wire.identity import peer_text
-from p2pnode.protocols.wire.messages import Bye, Goodbye, Hello
+from p2pnode.protocols.wire.messages import Bye, CloseReason, Hello
 
 REFUSALS = {  # texts for refused peers
-    Goodbye.OTHER_SWARM: "you belong to another swarm",
-    Goodbye.OTHER_SCHEMA: "your model has another schema",
-    Goodbye.OTHER_VERSION: f"you speak another version of the protocol, this is {VERSION}",
+    CloseReason.OTHER_SWARM: "you belong to another swarm",
+    CloseReason.OTHER_SCHEMA: "your model has another schema",
+    CloseReason.OTHER_VERSION: f"you speak another version of the protocol, this is {VERSION}",
 }
 
 
@@ -51,11 +51,11 @@ class Handshake:
         Return whether both nodes fit together, and the link is open. Raise RemoteError for a
         second.
         """
-        if link.state is not State.GREETING:
+        if link.state is not LinkState.GREETING:
             raise RemoteError("a second hello", PENALTY_TWICE)
         link.addresses = hello.addresses
         if hello.swarm != self._swarm:
-            self.refuse(link, Goodbye.OTHER_SWARM, "it belongs to another swarm", turn)
+            self.refuse(link, CloseReason.OTHER_SWARM, "it belongs to another swarm", turn)
         elif hello.schema != self._settings.schema:
             self._refuse_schema(link, hello.schema, turn)
         elif moved := moved_class(self._settings.classes, hello.classes):
@@ -65,14 +65,14 @@ class Handshake:
                 "same order on both nodes"
             )
             told = why.format(name, theirs, ours)
-            self.refuse(link, Goodbye.OTHER_SCHEMA, why.format(name, ours, theirs), turn, told)
+            self.refuse(link, CloseReason.OTHER_SCHEMA, why.format(name, ours, theirs), turn, told)
         else:
-            link.state = State.OPEN
+            link.state = LinkState.OPEN
             if has_others(self._settings.classes, hello.classes):
                 turn.report(
-                    Kind.OTHER_CLASSES, link.peer, "has classes of other names than this node"
+                    ReportKind.OTHER_CLASSES, link.peer, "has classes of other names than this node"
                 )
-        return link.state is State.OPEN
+        return link.state is LinkState.OPEN
 
     def _refuse_schema(self, link: Link, theirs: bytes, turn: Turn) -> None:
         ours = self._settings.schema
@@ -86,13 +86,13 @@ class Handshake:
                 f"your encoding of models is '{other}', ours is '{mine}'; set the same `encoding` "
                 "on both"
             )
-            self.refuse(link, Goodbye.OTHER_SCHEMA, why, turn, told)
+            self.refuse(link, CloseReason.OTHER_SCHEMA, why, turn, told)
         else:
             link.other_schema = theirs
             self._members.give_up(link.peer, turn.now, refused=True)
             text = outline_text(self._settings.outline, self._settings.limits.text_bytes_max)
             # The peer sends its outline, too: then the difference is known.
-            turn.send(link.peer, Bye(Goodbye.OTHER_SCHEMA, text))
+            turn.send(link.peer, Bye(CloseReason.OTHER_SCHEMA, text))
 
     def _other_schema(self, link: Link, outline: str = "") -> str:
         """Return the reason for refusing a peer with another schema, from the peer's `outline` if
@@ -111,7 +111,7 @@ class Handshake:
         if link.other_schema:
             self._tell_refusal(link, self._other_schema(link), turn)
 
-    def refuse(self, link: Link, reason: Goodbye, why: str, turn: Turn, told: str = "") -> None:
+    def refuse(self, link: Link, reason: CloseReason, why: str, turn: Turn, told: str = "") -> None:
         """Refuse a peer, and report `why` here and there.
 
         `told`: text for the peer, in place of that in `REFUSALS`.
@@ -123,17 +123,19 @@ class Handshake:
     def _tell_refusal(self, link: Link, why: str, turn: Turn) -> None:
         link.refusal_told = True
         text = f"peer {peer_text(link.peer)} refused by swarm '{self._settings.swarm}': {why}"
-        turn.report(Kind.REFUSED, link.peer, text)
+        turn.report(ReportKind.REFUSED, link.peer, text)
 
     def on_bye(self, link: Link, bye: Bye, turn: Turn) -> None:
         """Handle a peer's goodbye."""
         if link.other_schema:
-            why = self._other_schema(link, bye.text if bye.reason is Goodbye.OTHER_SCHEMA else "")
-            self.refuse(link, Goodbye.OTHER_SCHEMA, why, turn)
+            why = self._other_schema(
+                link, bye.text if bye.reason is CloseReason.OTHER_SCHEMA else ""
+            )
+            self.refuse(link, CloseReason.OTHER_SCHEMA, why, turn)
             return
         self._members.on_bye(link, bye, turn)
-        if (bye.reason in REFUSALS or bye.reason is Goodbye.FAULT) and not link.refusal_told:
+        if (bye.reason in REFUSALS or bye.reason is CloseReason.FAULT) and not link.refusal_told:
             turn.report(
-                Kind.REFUSED, link.peer, f"peer {peer_text(link.peer)} refused us: {bye.text}"
+                ReportKind.REFUSED, link.peer, f"peer {peer_text(link.peer)} refused us: {bye.text}"
             )
         turn.add(Hangup(link.peer, f"the peer said goodbye: {bye.text}"))

@@ -31,8 +31,8 @@ import math
 from collections.abc import Container, Iterator, Mapping, Sequence
 from itertools import chain
 
-from p2pnode.protocols.api.effects import Hangup, Kind
-from p2pnode.protocols.api.links import PENALTY_TWICE, Link, State, usual_trip_s
+from p2pnode.protocols.api.effects import Hangup, ReportKind
+from p2pnode.protocols.api.links import PENALTY_TWICE, Link, LinkState, usual_trip_s
 from p2pnode.protocols.api.token_buckets import TokenBucket
 from p2pnode.protocols.api.turn import Randomness, Turn
 from p2pnode.protocols.errors import RemoteError
@@ -42,13 +42,13 @@ from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.messages import (
     Bye,
+    CloseReason,
     Contact,
     ForwardJoin,
-    Goodbye,
     Neighbor,
     NeighborReply,
     Shuffle,
-    cut_text,
+    truncate_text,
 )
 
 # Round trips between two exchanges that aren't urgent: slow links have better uses (guess).
@@ -140,7 +140,9 @@ class Membership:
             if peer in self._fixed:
                 self._add_active(link, turn)
             else:
-                self.close(link, Goodbye.VIEW_FULL, "this node has a fixed set of neighbors", turn)
+                self.close(
+                    link, CloseReason.VIEW_FULL, "this node has a fixed set of neighbors", turn
+                )
         elif link.dialed:
             link.neighbor_asked = True
             urgent = (
@@ -155,7 +157,7 @@ class Membership:
         """Replace an active peer whose link is gone."""
         peer = link.peer
         self._forced_dials.pop(peer, None)
-        if link.state is State.CLOSING:
+        if link.state is LinkState.CLOSING:
             return
         if peer in self.active:
             self.mark_closing(link, "link lost", turn)
@@ -166,9 +168,9 @@ class Membership:
 
     def mark_closing(self, link: Link, why: str, turn: Turn) -> None:
         """Ignore all further messages on a link that closes or has closed."""
-        link.state = State.CLOSING
+        link.state = LinkState.CLOSING
         if self.active.pop(link.peer, None) is not None:
-            turn.report(Kind.LEFT, link.peer, why)
+            turn.report(ReportKind.LEFT, link.peer, why)
 
     def on_dial_failed(self, peer: PeerId, now: float) -> None:
         """Record an unanswered dial.
@@ -221,7 +223,7 @@ class Membership:
         else:
             self.address_book.keep(link.contact, turn.now)
             self.dialer.declined(link.peer, turn.now)
-            self.close(link, Goodbye.IDLE, "no room on your side", turn)
+            self.close(link, CloseReason.IDLE, "no room on your side", turn)
 
     def on_forward_join(self, link: Link, walk: ForwardJoin, turn: Turn) -> None:
         """Pass on an introduction, and dial the newcomer if there is room."""
@@ -231,7 +233,7 @@ class Membership:
         hops = min(walk.hops, self._limits.walk_hops_active)
         onward = [p for p in self.active if p not in (link.peer, newcomer.peer)]
         if hops == self._limits.walk_hops_passive or not onward or hops == 0:
-            self.address_book.add_hearsay(newcomer, turn.now)
+            self.address_book.add_unverified(newcomer, turn.now)
         if hops == 0 or not onward or len(self.active) < self._limits.active_view_min:
             self._connect_newcomer(newcomer, turn)
         if hops > 0 and onward and self._walks.take(turn.now):
@@ -257,19 +259,19 @@ class Membership:
                 if contact.peer == link.peer:
                     # Its addresses may have changed since its hello.
                     link.addresses = contact.addresses
-                self.address_book.add_hearsay(contact, turn.now)
+                self.address_book.add_unverified(contact, turn.now)
 
     def on_bye(self, link: Link, bye: Bye, turn: Turn) -> None:
         """Handle a peer's goodbye by its reason."""
         self.mark_closing(link, f"the peer said goodbye: {bye.text}", turn)
         match bye.reason:
-            case Goodbye.OTHER_SWARM | Goodbye.OTHER_SCHEMA | Goodbye.OTHER_VERSION:
+            case CloseReason.OTHER_SWARM | CloseReason.OTHER_SCHEMA | CloseReason.OTHER_VERSION:
                 self.give_up(link.peer, turn.now, refused=True)
-            case Goodbye.LEAVING:
+            case CloseReason.LEAVING:
                 self.address_book.forget(link.peer)
                 self.dialer.failed(link.peer, turn.now)
                 self._hurry_to_fill(turn.now)
-            case Goodbye.VIEW_FULL | Goodbye.IDLE:
+            case CloseReason.VIEW_FULL | CloseReason.IDLE:
                 self.address_book.keep(link.contact, turn.now)
                 self.dialer.declined(link.peer, turn.now)
             case _:
@@ -282,8 +284,8 @@ class Membership:
         """Do all that is due: probes, a shuffle, dials."""
         self.failure_detector.regain_health(turn.now)
         for link in list(self.active.values()):
-            if not self.failure_detector.probe_if_due(link, turn):
-                self._evict(link, "no sign of life", Goodbye.IDLE, turn)
+            if not self.failure_detector.ping_if_due(link, turn):
+                self._evict(link, "no sign of life", CloseReason.IDLE, turn)
         if turn.now >= self._next_shuffle:
             self._next_shuffle = turn.now + self._unhurried_s(
                 self._limits.shuffle_s
@@ -355,12 +357,12 @@ class Membership:
 
     def _add_active(self, link: Link, turn: Turn) -> None:
         if len(self.active) >= self._limits.active_view_max and self._fixed is None:
-            self._evict(self._pick_evicted(), "made room", Goodbye.VIEW_FULL, turn)
+            self._evict(self._pick_evicted(), "made room", CloseReason.VIEW_FULL, turn)
         self.active[link.peer] = link
         self.address_book.on_active(link.peer)
         self.failure_detector.watch(link)
         self.dialer.succeeded(link.peer)
-        turn.report(Kind.JOINED, link.peer, "active peer")
+        turn.report(ReportKind.JOINED, link.peer, "active peer")
         if (
             link.dialed
             and self._fixed is None
@@ -377,10 +379,10 @@ class Membership:
         )
         return self._randomness.choice(suspected or young)
 
-    def _evict(self, link: Link, why: str, reason: Goodbye, turn: Turn) -> None:
+    def _evict(self, link: Link, why: str, reason: CloseReason, turn: Turn) -> None:
         """Close a link of the active view, and look for another peer first."""
         suspected = self.failure_detector.suspected(link)
-        if reason is Goodbye.VIEW_FULL:
+        if reason is CloseReason.VIEW_FULL:
             self._shuffle_unhurried(link, turn, last=True)
         self.close(link, reason, why, turn)
         if suspected:
@@ -391,10 +393,10 @@ class Membership:
             self.address_book.keep(link.contact, turn.now)
             self.dialer.declined(link.peer, turn.now)
 
-    def close(self, link: Link, reason: Goodbye, why: str, turn: Turn) -> None:
+    def close(self, link: Link, reason: CloseReason, why: str, turn: Turn) -> None:
         """Send a goodbye and close the link. The peer gets the beginning of a long text."""
         self.mark_closing(link, why, turn)
-        turn.send(link.peer, Bye(reason, cut_text(why, self._limits.text_bytes_max)))
+        turn.send(link.peer, Bye(reason, truncate_text(why, self._limits.text_bytes_max)))
         turn.add(Hangup(link.peer, why))
 
     def _shuffle_unhurried(self, link: Link, turn: Turn, *, last: bool = False) -> None:
@@ -486,7 +488,7 @@ class Membership:
             link for peer, link in self._links.items() if link.dialed and peer not in self.active
         ]
         asked = (
-            link.since for link in others if link.neighbor_asked or link.state is State.GREETING
+            link.since for link in others if link.neighbor_asked or link.state is LinkState.GREETING
         )
         return [
             since + self._limits.ask_s for since in chain(self.dialer.in_flight.values(), asked)
@@ -548,7 +550,7 @@ class Membership:
         """Dial a newcomer, if there is room."""
         if contact.peer in self._links or self._free_places() <= 0:
             return
-        self.address_book.add_hearsay(contact, turn.now)
+        self.address_book.add_unverified(contact, turn.now)
         if (
             self.dialer.ready(contact.peer, turn.now, alone=not self._responsive_count)
             and contact.addresses

@@ -24,8 +24,8 @@ from p2pnode.protocols.wire.messages import (
     RECORD_BYTES_MAX,
     RECORDS_MAX,
     RecordKind,
-    RecordMarks,
     Records,
+    RecordVersionVector,
     SignedRecord,
 )
 
@@ -62,7 +62,7 @@ class RecordExchange:
             key + one.number.to_bytes(number_bytes, "big")
             for key, one in sorted(self._held(peer).items())
         )
-        turn.send(peer, RecordMarks(self._kind, b"".join(marks)[:MARKS_BYTES_MAX]))
+        turn.send(peer, RecordVersionVector(self._kind, b"".join(marks)[:MARKS_BYTES_MAX]))
 
     def answer(self, peer: PeerId, marks: bytes, turn: Turn, most: int = MARKS_BYTES_MAX) -> None:
         """Send a peer `most` of the records that it lacks, the newest first, and ask for those that

@@ -41,14 +41,14 @@ from p2pnode.protocols.wire.members import (
     END,
     ENDS_MAX,
     KEPT_MAX,
-    LAYOUTS,
+    MEMBERSHIP_DECODERS,
     SECRET_BYTES_MAX,
     SKEW_S_MAX,
     Admission,
     Ban,
     Invite,
+    MembershipRecord,
     Renewal,
-    Said,
     check_invite,
     check_ticket,
     mark_of,
@@ -57,7 +57,7 @@ from p2pnode.protocols.wire.members import (
 from p2pnode.protocols.wire.messages import RecordKind, SignedRecord
 
 EARLY_MAX = 64  # records whose signer isn't known yet (guess)
-Told = tuple[SignedRecord, Said]
+Told = tuple[SignedRecord, MembershipRecord]
 T = TypeVar("T", Admission, Ban)
 Table = dict[bytes, tuple[SignedRecord, T]]  # by mark
 
@@ -189,7 +189,7 @@ class Roster:
         )
 
     def _put(self, kind: RecordKind, record: SignedRecord) -> None:
-        said: Said = LAYOUTS[kind].unpack(record.body, self._limits)
+        said: MembershipRecord = MEMBERSHIP_DECODERS[kind].unpack(record.body, self._limits)
         check_record(record, said.by, kind, self.swarm_id, self._verify)
         if isinstance(said, Admission):
             self._check_admission(said)
@@ -197,7 +197,7 @@ class Roster:
 
     def _check_admission(self, one: Admission) -> None:
         """Raises RemoteError unless a member could have signed this in good faith."""
-        if one.is_creating:
+        if one.is_creator:
             if swarm_id_of(one.by, one.invite.key) != self.swarm_id:
                 raise malformed("admission record of another swarm's creator")
             return
@@ -214,7 +214,7 @@ class Roster:
         self._early = {}
         said = {mark: told for mark, told in early.items() if not isinstance(told[1], Renewal)}
         if any(
-            one.by in self._known or (isinstance(one, Admission) and one.is_creating)
+            one.by in self._known or (isinstance(one, Admission) and one.is_creator)
             for _, one in said.values()
         ):
             admissions = {

@@ -13,20 +13,20 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 
-from p2pnode.protocols.api.effects import Recorded
-from p2pnode.protocols.api.links import Link, State
+from p2pnode.protocols.api.effects import StoreRecord
+from p2pnode.protocols.api.links import Link, LinkState
 from p2pnode.protocols.api.token_buckets import TokenBuckets
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.membership.record_exchange import RecordExchange
 from p2pnode.protocols.membership.roster import Roster, Told
 from p2pnode.protocols.wire.identity import Identity, PeerId
 from p2pnode.protocols.wire.limits import Limits, remember
-from p2pnode.protocols.wire.members import KINDS, LAYOUTS, Admission, Invite, mark_of
+from p2pnode.protocols.wire.members import KINDS, MEMBERSHIP_DECODERS, Admission, Invite, mark_of
 from p2pnode.protocols.wire.messages import (
     MARK_BYTES,
     RecordKind,
-    RecordMarks,
     Records,
+    RecordVersionVector,
     SignedRecord,
 )
 
@@ -57,7 +57,8 @@ class RosterSync:
         self._allowed: dict[PeerId, None] = {}
         self._pace = TokenBuckets[PeerId](TOLD_PER_S, TOLD_BURST, limits.roster_max)
         self._exchanges = {
-            kind: RecordExchange(kind, MARK_BYTES, partial(roster.held, kind)) for kind in LAYOUTS
+            kind: RecordExchange(kind, MARK_BYTES, partial(roster.held, kind))
+            for kind in MEMBERSHIP_DECODERS
         }
         self._bar()
 
@@ -112,7 +113,7 @@ class RosterSync:
             if self.roster.held(kind, link.peer):
                 exchange.ask(link.peer, turn)
 
-    def on_marks(self, link: Link, message: RecordMarks, turn: Turn) -> None:
+    def on_marks(self, link: Link, message: RecordVersionVector, turn: Turn) -> None:
         """Answer a peer that tells the marks of its records."""
         if message.kind in self._exchanges and self._is_first(link, message.kind):
             self._exchanges[message.kind].answer(link.peer, message.marks, turn)
@@ -146,10 +147,10 @@ class RosterSync:
         if fresh:
             self._bar()
             for record, said in fresh:
-                turn.add(Recorded(KINDS[type(said)], record, said, by_us=source is None))
+                turn.add(StoreRecord(KINDS[type(said)], record, said, by_us=source is None))
             told = [one for one in fresh if self._pace.take(one[1].by, turn.now)]
             for link in self._links.values():
-                if told and link is not source and link.state is State.OPEN:
+                if told and link is not source and link.state is LinkState.OPEN:
                     self._tell(link.peer, told, turn)
             self._tell_newcomers(
                 [said.member for _, said in fresh if isinstance(said, Admission)], turn
@@ -167,6 +168,6 @@ class RosterSync:
         """Send bans and renewals to new members whose links were open before their admission."""
         for peer in newcomers:
             link = self._links.get(peer)
-            if link is not None and link.state is State.OPEN:
+            if link is not None and link.state is LinkState.OPEN:
                 for kind in (RecordKind.BAN, RecordKind.RENEWAL):
                     self._exchanges[kind].send(peer, self.roster.held(kind, peer).values(), turn)

@@ -51,7 +51,7 @@ class Arrivals:
         # A heap: the rank of who signed it, time, mark.
         ready = list[tuple[int, int, bytes, Admission]]()
         for mark, one in admissions.items():
-            if one.is_creating:
+            if one.is_creator:
                 heappush(ready, (-1, one.at, mark, one))
             else:
                 for peer in {one.by, one.invite.by}:
@@ -61,10 +61,10 @@ class Arrivals:
             _, _, mark, one = heappop(ready)
             above = {one.by, one.invite.by} - {one.member}
             void = any(not ban.keeps(one.member) for peer in above for ban in banned.get(peer, ()))
-            if void or one.member in ranks or not (one.is_creating or self.has_room(one.invite)):
+            if void or one.member in ranks or not (one.is_creator or self.has_room(one.invite)):
                 continue
             ranks[one.member] = len(ranks)
-            way = () if one.is_creating else (one.invite, *self._ways[one.invite.by])
+            way = () if one.is_creator else (one.invite, *self._ways[one.invite.by])
             self._ways[one.member] = way
             self.admissions[one.member] = mark
             self._used.update(invite.signature for invite in way)

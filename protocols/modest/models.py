@@ -21,7 +21,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from p2pnode.protocols.api.effects import Input, Merge, Train
+from p2pnode.protocols.api.effects import Merge, MergeInput, Train
 from p2pnode.protocols.api.events import Merged, Trained
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.turn import Turn
@@ -307,7 +307,7 @@ class OwnModel(LearnedModel):
             Merge(
                 own,
                 tuple(
-                    Input(one.offer.digest, weight)
+                    MergeInput(one.offer.digest, weight)
                     for one, weight in zip(inputs, weights, strict=True)
                 ),
                 judged,

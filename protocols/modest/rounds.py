@@ -31,7 +31,7 @@ from dataclasses import dataclass, field
 from hashlib import sha256
 from typing import Annotated, ClassVar
 
-from p2pnode.protocols.wire.fields import UINT_MAX, Cap, Layout, exactly, pack
+from p2pnode.protocols.wire.fields import UINT_MAX, Cap, RecordDecoder, exactly, pack
 from p2pnode.protocols.wire.identity import Identity, PeerId
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.merkle import Digest
@@ -124,8 +124,8 @@ class Standing:
 
 
 # decoders of signed bodies
-ROUND = Layout(Round)
-STANDING = Layout(Standing)
+ROUND = RecordDecoder(Round)
+STANDING = RecordDecoder(Standing)
 
 
 @message(30)

@@ -23,14 +23,14 @@ from typing import Annotated, ClassVar
 from p2pnode.protocols.api.events import Event
 from p2pnode.protocols.api.jobs import (
     HISTORY_MAX,
-    Account,
+    AccountPrivacy,
     NoisySteps,
-    Spent,
+    PrivacySpent,
     StepHistory,
     Trained,
     TrainedLocally,
-    steps_in,
-    united,
+    count_steps,
+    merge_histories,
 )
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.saved_state import SavedState
@@ -39,11 +39,17 @@ from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.learning_mode import LearningMode, ModeContext
 from p2pnode.protocols.membership.record_exchange import Held, RecordExchange
 from p2pnode.protocols.wire.codec import check_record, sign_record
-from p2pnode.protocols.wire.fields import Cap, Layout
+from p2pnode.protocols.wire.fields import Cap, RecordDecoder
 from p2pnode.protocols.wire.identity import PeerId
-from p2pnode.protocols.wire.messages import Message, RecordKind, RecordMarks, Records, SignedRecord
+from p2pnode.protocols.wire.messages import (
+    Message,
+    RecordKind,
+    Records,
+    RecordVersionVector,
+    SignedRecord,
+)
 
-KIND = RecordKind.BUDGET
+KIND = RecordKind.PRIVACY_BUDGET
 KEY_BYTES = 4
 STEPS_MAX = (1 << 32) - 1
 KEPT = 2  # records of an author
@@ -52,7 +58,7 @@ ASK_S = 1.0  # between two counts while the node waits: a user's loop makes step
 
 
 @dataclass(frozen=True, slots=True)
-class BudgetRecord:
+class PrivacyBudgetRecord:
     """Record of `author` at its start number `start`: all its steps, and their `epsilon` in
     thousandths.
     """
@@ -70,46 +76,46 @@ class BudgetRecord:
     @property
     def steps(self) -> int:
         """Number of all steps: higher in a newer record."""
-        return min(STEPS_MAX, steps_in(self.history))
+        return min(STEPS_MAX, count_steps(self.history))
 
 
-_BUDGET = Layout(BudgetRecord)
+_BUDGET = RecordDecoder(PrivacyBudgetRecord)
 
 
 @dataclass(frozen=True, slots=True)
-class BudgetSettings:
+class PrivacyBudgetSettings:
     """State of this node's budget at its start; None if it isn't private."""
 
     mode: ClassVar[str] = "budgets"
 
-    spent: Spent | None = None
+    spent: PrivacySpent | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class BudgetStatus:
+class PrivacyBudgetStatus:
     """State of this node's budget, if any.
 
     `waits`: for a peer's answer. `epsilons`: spent by private members.
     """
 
-    spent: Spent | None
+    spent: PrivacySpent | None
     waits: bool
     epsilons: dict[PeerId, float]
 
 
-class BudgetMode(LearningMode):
+class PrivacyBudgetMode(LearningMode):
     """Budget of one node, and the records of all private members (a `LearningMode`)."""
 
-    messages: frozenset[type] = frozenset({RecordMarks, Records})
-    events: frozenset[type] = frozenset({Spent, Trained, TrainedLocally})
+    messages: frozenset[type] = frozenset({RecordVersionVector, Records})
+    events: frozenset[type] = frozenset({PrivacySpent, Trained, TrainedLocally})
 
-    def __init__(self, settings: BudgetSettings, context: ModeContext) -> None:
+    def __init__(self, settings: PrivacyBudgetSettings, context: ModeContext) -> None:
         self._context = context
         self._limits = context.limits
         self._me = context.identity.peer
         self._spent = settings.spent
         # By author and start.
-        self._records: dict[PeerId, dict[int, tuple[BudgetRecord, SignedRecord]]] = {}
+        self._records: dict[PeerId, dict[int, tuple[PrivacyBudgetRecord, SignedRecord]]] = {}
         self._exchange = RecordExchange(KIND, KEY_BYTES, self._held)
         self._heard: StepHistory = ()  # our steps, by the records of earlier starts
         # The trainer hasn't counted all of them; a request awaits its answer.
@@ -133,9 +139,9 @@ class BudgetMode(LearningMode):
 
     def _hold(self, now: float) -> None:
         if self._spent is not None and self._heard:
-            self._lacks = steps_in(united(self._spent.history, self._heard)) > steps_in(
-                self._spent.history
-            )
+            self._lacks = count_steps(
+                merge_histories(self._spent.history, self._heard)
+            ) > count_steps(self._spent.history)
         is_held = self._is_unsure or (self._spent is not None and self._spent.is_over)
         if is_held != self._context.model.is_held:
             self._context.model.is_held = is_held
@@ -167,7 +173,7 @@ class BudgetMode(LearningMode):
         self._changed_at = math.inf
         if not self._asking and turn.now >= self._ask_at and self._is_unsure:
             self._asking = True
-            turn.add(Account(self._heard))
+            turn.add(AccountPrivacy(self._heard))
         if self._exchanges and self._context.active and turn.now >= self._exchange_at:
             authors = 0 if self._waits else len(self._records)
             self._exchange_at = turn.now + max(
@@ -197,18 +203,18 @@ class BudgetMode(LearningMode):
 
     def on_event(self, event: Event, turn: Turn) -> None:
         """Sign what is spent now, and tell all active peers before they get the update."""
-        if isinstance(event, Spent):
+        if isinstance(event, PrivacySpent):
             self._asking = False
             self._ask_at = turn.now + ASK_S
             self._waits &= turn.now < self._heard_at + SETTLE_S
         spent = event.spent if isinstance(event, Trained | TrainedLocally) else event
-        if not isinstance(spent, Spent):
+        if not isinstance(spent, PrivacySpent):
             return
         before = self._spent
         self._spent = spent
         self._hold(turn.now)
         if before is None or before.history != spent.history:
-            own = BudgetRecord(
+            own = PrivacyBudgetRecord(
                 self._me, self._context.start, math.ceil(1000 * spent.epsilon), spent.history
             )
             self._keep(
@@ -223,13 +229,15 @@ class BudgetMode(LearningMode):
         Raises RemoteError for a record that its author didn't sign.
         """
         match message:
-            case RecordMarks(RecordKind.BUDGET, marks) if self._may_answer(link, turn.now):
+            case RecordVersionVector(RecordKind.PRIVACY_BUDGET, marks) if self._may_answer(
+                link, turn.now
+            ):
                 self._exchange.answer(link.peer, marks, turn)
                 theirs = [Held(signed) for _, signed in self._records.get(link.peer, {}).values()]
                 # Whatever the marks say: a member can forge equal keys.
                 self._exchange.send(link.peer, theirs, turn)
                 turn.send(link.peer, Records(KIND, (), b""))  # the end of the answer
-            case Records(RecordKind.BUDGET, records, wanted):
+            case Records(RecordKind.PRIVACY_BUDGET, records, wanted):
                 for _ in range(
                     len(records) // 4 + sum(len(signed.body) for signed in records) // 1024
                 ):
@@ -275,10 +283,10 @@ class BudgetMode(LearningMode):
                 next(author for author in reversed(self._records) if author not in active)
             ]
         if one.author == self._me:
-            self._heard = united(self._heard, one.history)
+            self._heard = merge_histories(self._heard, one.history)
         self._keep(one, signed)
 
-    def _keep(self, one: BudgetRecord, signed: SignedRecord) -> None:
+    def _keep(self, one: PrivacyBudgetRecord, signed: SignedRecord) -> None:
         starts = self._records.setdefault(one.author, {})
         starts[one.start] = one, signed
         if len(starts) > KEPT:
@@ -293,10 +301,10 @@ class BudgetMode(LearningMode):
             ),
         )
 
-    def status(self) -> BudgetStatus:
+    def status(self) -> PrivacyBudgetStatus:
         """Return this node's budget, and the epsilon of each private member."""
         told = {
             author: max(one.epsilon for one, _ in starts.values()) / 1000
             for author, starts in self._records.items()
         }
-        return BudgetStatus(self._spent, self._is_unsure, told)
+        return PrivacyBudgetStatus(self._spent, self._is_unsure, told)

@@ -20,21 +20,21 @@ from collections import defaultdict
 from dataclasses import dataclass
 from typing import Annotated, ClassVar
 
-from p2pnode.protocols.api.events import Event, Tested
+from p2pnode.protocols.api.events import Event, ModelEvaluated
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.learning_mode import LearningMode, ModeContext
 from p2pnode.protocols.membership.record_exchange import Held, RecordExchange
 from p2pnode.protocols.wire.codec import check_record, sign_record
-from p2pnode.protocols.wire.fields import Cap, Layout
+from p2pnode.protocols.wire.fields import Cap, RecordDecoder
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.messages import (
     Message,
     RecordKind,
-    RecordMarks,
     Records,
+    RecordVersionVector,
     SignedRecord,
-    cut_text,
+    truncate_text,
 )
 
 NAME_BYTES_MAX = 32
@@ -72,7 +72,7 @@ class Presence:
     links: Annotated[bytes, Cap(LINKS_MAX * TAG_BYTES)]
 
 
-_PRESENCE = Layout(Presence)
+_PRESENCE = RecordDecoder(Presence)
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,8 +128,8 @@ class _Side:
 class PresenceMode(LearningMode):
     """Presence of one node, and the records of others (a `LearningMode`)."""
 
-    messages: frozenset[type] = frozenset({RecordMarks, Records})
-    events: frozenset[type] = frozenset({Tested})
+    messages: frozenset[type] = frozenset({RecordVersionVector, Records})
+    events: frozenset[type] = frozenset({ModelEvaluated})
 
     def __init__(self, settings: PresenceSettings, context: ModeContext) -> None:
         self._context = context
@@ -137,7 +137,7 @@ class PresenceMode(LearningMode):
         self._about = settings
         self._records: dict[PeerId, _Record] = {}  # of others
         self._sides = defaultdict[PeerId, _Side](_Side)
-        self._tested = Tested(0, None)
+        self._tested = ModelEvaluated(0, None)
         self._exchange = RecordExchange(RecordKind.PRESENCE, TAG_BYTES, self._held)
         self._number = 0  # of our last record
         self._own = self._new_record(context.now)
@@ -158,8 +158,8 @@ class PresenceMode(LearningMode):
         links = b"".join(_tag(peer) for peer in sorted(self._context.active)[:LINKS_MAX])
         age = max(model.age, self._tested.age)
         lasts_s = min(round(GONE * self._exchange_s), 86_400)
-        name = cut_text(about.name, NAME_BYTES_MAX)
-        metric = cut_text(about.metric, METRIC_BYTES_MAX)
+        name = truncate_text(about.name, NAME_BYTES_MAX)
+        metric = truncate_text(about.metric, METRIC_BYTES_MAX)
         return Presence(
             me,
             self._number,
@@ -168,7 +168,7 @@ class PresenceMode(LearningMode):
             age,
             metric,
             value,
-            cut_text(about.version, VERSION_BYTES_MAX),
+            truncate_text(about.version, VERSION_BYTES_MAX),
             links,
         )
 
@@ -249,7 +249,7 @@ class PresenceMode(LearningMode):
 
     def on_event(self, event: Event, turn: Turn) -> None:
         """Keep the result of the model's test for our record."""
-        assert isinstance(event, Tested)
+        assert isinstance(event, ModelEvaluated)
         self._tested = event
 
     def on_message(self, link: Link, message: Message, turn: Turn) -> None:
@@ -261,7 +261,7 @@ class PresenceMode(LearningMode):
         asked = side.asked
         side.asked = 0
         match message:
-            case RecordMarks(RecordKind.PRESENCE, marks) if (
+            case RecordVersionVector(RecordKind.PRESENCE, marks) if (
                 turn.now - side.answered >= self._limits.presence_s_min / 2
             ):
                 side.answered = turn.now  # the answer may take 7 KB

@@ -10,9 +10,9 @@ link the window begins with as many chunks as the last link delivered. Where lin
 whole windows would mostly be requested in vain, and no peer serves a model more than a few times
 over.
 
-The timeout of a source follows from measurements of its link (`Line`). So a dead source on a fast
-link is noticed in seconds, and a slow link has its time. Without a measurement it follows from the
-size of a chunk. A silent source without any other beside it is asked once more, for little: a
+The timeout of a source follows from measurements of its link (`LinkSpeed`). So a dead source on a
+fast link is noticed in seconds, and a slow link has its time. Without a measurement it follows from
+the size of a chunk. A silent source without any other beside it is asked once more, for little: a
 request may have been lost on a busy peer.
 
 When every chunk is requested, an idle source is asked for half of the chunks that the slowest one
@@ -44,7 +44,7 @@ _WANTED, _ASKED, _HERE = range(3)
 
 
 @dataclass(slots=True)
-class Line:
+class LinkSpeed:
     """Speed of one peer, over all fetches. Times are seconds.
 
     `heard`: when a chunk came last, or was requested while none was owed. `owes`: requested chunks
@@ -86,7 +86,7 @@ class Line:
 
 
 @dataclass(slots=True)
-class Source:
+class FetchSource:
     """Source of a blob.
 
     `heard`: when it last delivered, or was first asked (seconds). `pace_s`: seconds a chunk,
@@ -94,7 +94,7 @@ class Source:
     """
 
     heard: float
-    line: Line
+    line: LinkSpeed
     asked: set[int] = field(default_factory=set)  # requested chunks that aren't here yet
     # Requested chunks that another source has delivered since; they will come all the same.
     late: int = 0
@@ -172,9 +172,9 @@ class Fetch:
         self._limits = limits
         self.chunks = chunk_count(size)
         self.here = self.again = 0  # chunks that are here; chunks requested from a second source
-        self.sources: dict[PeerId, Source] = {}
+        self.sources: dict[PeerId, FetchSource] = {}
         # Sources with broken links, which may return, and sources with a used-up quota.
-        self.former: dict[PeerId, Source] = {}
+        self.former: dict[PeerId, FetchSource] = {}
         self._states = bytearray(self.chunks)
         self._quota = self.chunks * limits.serve_factor_max  # most chunks that a peer serves
 
@@ -199,10 +199,10 @@ class Fetch:
 
     # --- sources ----------------------------------------------------------------------------------
 
-    def join(self, peer: PeerId, now: float, line: Line) -> None:
+    def join(self, peer: PeerId, now: float, line: LinkSpeed) -> None:
         """Add `peer` as a source, within its quota."""
         if peer not in self.sources:
-            source = self.former.get(peer) or Source(now, line)
+            source = self.former.get(peer) or FetchSource(now, line)
             source.line = line
             if source.asked_ever < self._quota:
                 self.former.pop(peer, None)
@@ -267,7 +267,7 @@ class Fetch:
             if one.owes and now >= self._patience_ends(one)
         ]
 
-    def _patience_ends(self, source: Source) -> float:
+    def _patience_ends(self, source: FetchSource) -> float:
         """Return when a source's chunks are overdue: its line is silent, or it delivers other blobs
         for too long.
         """
@@ -341,7 +341,7 @@ class Fetch:
 
     # --- inside -----------------------------------------------------------------------------------
 
-    def _window(self, source: Source) -> int:
+    def _window(self, source: FetchSource) -> int:
         most = self._limits.window_chunks
         if source.cap is not None:
             most = min(most, max(source.cap, source.delivered))
@@ -352,7 +352,7 @@ class Fetch:
         least = min(2, most) if alone else 1  # so that the next one is under way while one arrives
         return most if source.pace_s * most <= ahead_s else max(least, int(ahead_s / source.pace_s))
 
-    def _rescue(self, idle: Source) -> tuple[float, list[int]]:
+    def _rescue(self, idle: FetchSource) -> tuple[float, list[int]]:
         """Return when `idle` should help the slowest source, and with which chunks: the last half
         of those owed by that one only.
 

@@ -32,11 +32,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 
-from p2pnode.protocols.api.effects import Discard, Kind, SendBlob, WriteChunk
+from p2pnode.protocols.api.effects import Discard, ReportKind, SendBlob, WriteChunk
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.errors import RemoteError
-from p2pnode.protocols.transfer.fetch import Fetch, Line, Requester
+from p2pnode.protocols.transfer.fetch import Fetch, LinkSpeed, Requester
 from p2pnode.protocols.wire.codec import encode
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import Limits, remember
@@ -204,7 +204,7 @@ class Transfers:
         self.parked: dict[Digest, Fetch] = {}  # waiting for a source, oldest first
         # Chunks that may still come, though they aren't needed any more.
         self._expected: dict[tuple[PeerId, Digest], int] = {}
-        self._lines: dict[PeerId, Line] = {}  # of all sources whose links are up
+        self._lines: dict[PeerId, LinkSpeed] = {}  # of all sources whose links are up
         # Silent sources, and when that becomes a fault.
         self._doubts: dict[tuple[PeerId, Digest], float] = {}
         # `again`: chunks asked of a second source because the first was slow.
@@ -283,7 +283,7 @@ class Transfers:
         """Add sources of a blob that is being fetched."""
         fetch = self.fetching[digest]
         for peer in peers:
-            fetch.join(peer, turn.now, self._lines.setdefault(peer, Line(turn.now)))
+            fetch.join(peer, turn.now, self._lines.setdefault(peer, LinkSpeed(turn.now)))
         self._ask(fetch, turn)
 
     def came_back(self, peer: PeerId) -> tuple[Digest, ...]:
@@ -320,7 +320,7 @@ class Transfers:
             return
         fetch = Fetch(offer.digest, offer.size, requester, stale, now, self._limits)
         fetch.restore(chunks)
-        fetch.join(offer.author, now, Line(now))
+        fetch.join(offer.author, now, LinkSpeed(now))
         fetch.part(offer.author, may_return=True)
         self._refs.keep(offer.digest)
         self.parked[offer.digest] = fetch
@@ -507,7 +507,7 @@ class Transfers:
     def _give_up(self, fetch: Fetch, why: str, turn: Turn) -> None:
         self.forget(fetch.digest, turn)
         fetch.requester.on_given_up()
-        turn.report(Kind.TRANSFER_FAILED, None, why)
+        turn.report(ReportKind.TRANSFER_FAILED, None, why)
 
     def _expect(self, peer: PeerId, digest: Digest, chunks: int) -> None:
         """Accept that many requested chunks of `peer` later, or again, without a fault."""

@@ -2,9 +2,9 @@
 against them.
 
 Owns the part of the decoder that is common to all messages: msgpack under the caps of the one
-expected message, then each value's exact type (a bool is no int) and size. A `Layout` is made once,
-when a message is declared; a field without a cap is a TypeError there. Bytes from the network never
-make it raise anything but RemoteError, nor allocate the size that they claim.
+expected message, then each value's exact type (a bool is no int) and size. A `RecordDecoder` is
+made once, when a message is declared; a field without a cap is a TypeError there. Bytes from the
+network never make it raise anything but RemoteError, nor allocate the size that they claim.
 
 Caps, because msgpack's defaults let a frame of 64 KiB allocate tens of MiB. Arrays, because a map
 may hold a key twice.
@@ -73,7 +73,7 @@ def _values(record: Any) -> list[Any]:
     return [getattr(record, name) for name in record.__match_args__]
 
 
-class Layout(Generic[T]):
+class RecordDecoder(Generic[T]):
     """Decoder of a dataclass, or a NamedTuple, from one msgpack array of its fields."""
 
     def __init__(self, record: type[T]) -> None:

@@ -61,14 +61,15 @@ class Limits:
     swap_s: float = 30.0
     # A peer's next shuffle is ignored if it comes sooner: one of 6 bytes may cause 8 KiB (guess).
     shuffle_gap_s: float = 2.5
-    probe_s: float = 5.0  # a link silent for so long is pinged (memberlist LAN: 1 s, WAN: 5 s)
+    # A link silent for so long is pinged (memberlist LAN: 1 s, WAN: 5 s).
+    ping_interval_s: float = 5.0
     # The timeout of a ping, times our own health score, follows from the peer's earlier answers: 5
     # s until there are some (memberlist WAN: 3 s), at least a second (RFC 6298 §2.4), at most as
     # long as a training machine may stall.
-    probe_timeout_s: float = 5.0
-    probe_timeout_s_min: float = 1.0
-    probe_timeout_s_max: float = 20.0
-    probe_retries_max: int = 2  # unanswered probes in a row until a peer is suspected (guess)
+    ping_timeout_s: float = 5.0
+    ping_timeout_s_min: float = 1.0
+    ping_timeout_s_max: float = 20.0
+    ping_retries_max: int = 2  # unanswered probes in a row until a peer is suspected (guess)
     # Time that it then has to refute, times our health score, until it counts as dead.
     suspect_s: float = 10.0
     # A new link whose round trip isn't known is pinged after so long, silent or not (guess).
@@ -148,8 +149,8 @@ class Limits:
     # A source that owes the last chunks for longer is helped by an idle one (guess).
     endgame_s: float = 2.0
     # No chunk for so long: go on without that source. In between, the measured speed of its link
-    # counts (`fetch.Line`); a link that needs a quarter of the upper bound for a chunk is given
-    # longer.
+    # counts (`fetch.LinkSpeed`); a link that needs a quarter of the upper bound for a chunk is
+    # given longer.
     # A fast peer that trains hard, or whose disk is busy, is silent for a while (guess).
     chunk_gap_s_min: float = 5.0
     # Without a measurement; and after it silence counts as a fault (guess).

@@ -14,7 +14,7 @@ from typing import Annotated
 
 from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.wire.codec import PENALTY_SIGNATURE, sign_record
-from p2pnode.protocols.wire.fields import Cap, Layout, exactly
+from p2pnode.protocols.wire.fields import Cap, RecordDecoder, exactly
 from p2pnode.protocols.wire.identity import (
     KEY_BYTES,
     SIGNATURE_BYTES,
@@ -79,7 +79,7 @@ class Admission:
     ticket: Signature = field(repr=False)
 
     @property
-    def is_creating(self) -> bool:
+    def is_creator(self) -> bool:
         """Return True if this is a creator's own record."""
         return self.member == self.by == self.invite.by
 
@@ -127,11 +127,13 @@ class Renewal:
     without: Annotated[tuple[PeerId, ...], Cap(WITHOUT_MAX)]
 
 
-Said = Admission | Ban | Renewal
-LAYOUTS: Mapping[RecordKind, Layout[Admission] | Layout[Ban] | Layout[Renewal]] = {
-    RecordKind.ADMISSION: Layout(Admission),
-    RecordKind.BAN: Layout(Ban),
-    RecordKind.RENEWAL: Layout(Renewal),
+MembershipRecord = Admission | Ban | Renewal
+MEMBERSHIP_DECODERS: Mapping[
+    RecordKind, RecordDecoder[Admission] | RecordDecoder[Ban] | RecordDecoder[Renewal]
+] = {
+    RecordKind.ADMISSION: RecordDecoder(Admission),
+    RecordKind.BAN: RecordDecoder(Ban),
+    RecordKind.RENEWAL: RecordDecoder(Renewal),
 }
 
 
@@ -155,7 +157,7 @@ def swarm_id_of(creator: PeerId, number: bytes) -> bytes:
     return sha256(b"p2pnode/1 founder\x00" + creator + number).digest()[:SWARM_ID_BYTES]
 
 
-def creating(identity: Identity, number: bytes) -> SignedRecord:
+def sign_creator_admission(identity: Identity, number: bytes) -> SignedRecord:
     """Return the creator's own admission record; the same every time."""
     creator = identity.peer
     unsigned = bytes(SIGNATURE_BYTES)

@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Annotated, Any, ClassVar, NamedTuple, Self, TypeVar, dataclass_transform
 
-from p2pnode.protocols.wire.fields import SHARED, Cap, Layout, exactly, malformed, pack
+from p2pnode.protocols.wire.fields import SHARED, Cap, RecordDecoder, exactly, malformed, pack
 from p2pnode.protocols.wire.identity import SIGNATURE_BYTES, PeerId
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, DIGEST_BYTES, Buffer, Digest
@@ -49,7 +49,7 @@ class Message:
 
     __slots__ = ()
     TYPE: ClassVar[int]  # the second byte of its frames
-    LAYOUT: ClassVar[Layout[Any]]
+    DECODER: ClassVar[RecordDecoder[Any]]
 
     def pack(self) -> Iterable[Buffer]:
         """Return the part of the frame after version and type, in pieces."""
@@ -61,7 +61,7 @@ class Message:
 
         Raises RemoteError, and nothing else, whatever the bytes.
         """
-        read: Self = cls.LAYOUT.unpack(data, limits)
+        read: Self = cls.DECODER.unpack(data, limits)
         return read
 
 
@@ -86,14 +86,14 @@ def message(number: int) -> Callable[[type[M]], type[M]]:
         cls = dataclass(frozen=True, slots=True)(cls)
         cls.TYPE = number
         if "unpack" not in vars(cls):
-            cls.LAYOUT = Layout(cls)
+            cls.DECODER = RecordDecoder(cls)
         MESSAGES[number] = cls
         return cls
 
     return declare
 
 
-def cut_text(text: str, size: int) -> str:
+def truncate_text(text: str, size: int) -> str:
     """Return `text` cut to `size` bytes of UTF-8."""
     return text.encode()[:size].decode(errors="ignore")
 
@@ -111,7 +111,7 @@ Signature = Annotated[bytes, exactly(SIGNATURE_BYTES)]
 # --- links and membership -------------------------------------------------------------------------
 
 
-class Goodbye(IntEnum):
+class CloseReason(IntEnum):
     """Reason for closing a link, sent to the peer."""
 
     LEAVING = 0  # this node stops
@@ -151,7 +151,7 @@ class Hello(Message):
 class Bye(Message):
     """Notice that the sender closes the link after this frame."""
 
-    reason: Goodbye
+    reason: CloseReason
     text: Annotated[str, Cap(lambda limits: limits.text_bytes_max)]
 
 
@@ -245,9 +245,9 @@ class _ForwardedFrame(NamedTuple):
     age_s: int
 
 
-_OFFER = Layout(Offer)
-_OFFER_FRAME = Layout(_OfferFrame)
-_FORWARDED_FRAME = Layout(_ForwardedFrame)
+_OFFER = RecordDecoder(Offer)
+_OFFER_FRAME = RecordDecoder(_OfferFrame)
+_FORWARDED_FRAME = RecordDecoder(_ForwardedFrame)
 
 
 @message(9)
@@ -384,7 +384,7 @@ class RecordKind(IntEnum):
     ADMISSION = 1  # its author has admitted a member to the swarm
     BAN = 2  # its author has banned a member
     RENEWAL = 3  # its author has created the swarm again
-    BUDGET = 4  # privacy that its author has spent
+    PRIVACY_BUDGET = 4  # privacy that its author has spent
 
 
 @dataclass(frozen=True, slots=True)
@@ -411,7 +411,7 @@ class Records(Message):
 
 
 @message(14)
-class RecordMarks(Message):
+class RecordVersionVector(Message):
     """Marks of the sender's records, with their numbers.
 
     The receiver answers with newer records, and requests those it lacks.

@@ -20,7 +20,12 @@ from dataclasses import dataclass, field, replace
 from random import Random
 from weakref import WeakValueDictionary, ref
 
-from p2pnode.protocols.api.saved_state import NOTHING, SavedState, aged, unpacked
+from p2pnode.protocols.api.saved_state import (
+    EMPTY_SAVED_STATE,
+    SavedState,
+    after_downtime,
+    decode_saved_state,
+)
 from p2pnode.protocols.wire.entries import EquivocationProof, PrefixHash, SavedLedger, SignedBatch
 from p2pnode.protocols.wire.identity import LogId
 from p2pnode.protocols.wire.limits import Limits
@@ -272,9 +277,9 @@ class Disk:
         models that are missing here.
         """
         if not self.checkpoints or not self.checkpoints[-1].memory:
-            return NOTHING
+            return EMPTY_SAVED_STATE
         saved = self.checkpoints[-1]
-        memory = aged(unpacked(saved.memory, limits), now - saved.at)
+        memory = after_downtime(decode_saved_state(saved.memory, limits), now - saved.at)
         halves = []
         for half in memory.partials:
             pieces = self.partials.get(half.signed.offer.digest)

@@ -30,7 +30,7 @@ from p2pnode.protocols.wire.members import (
     INVITATION_KEY_BYTES,
     USES_MAX,
     Admission,
-    creating,
+    sign_creator_admission,
     sign_invite,
     sign_ticket,
     swarm_id_of,
@@ -44,7 +44,12 @@ WHEN_AND_WHO = struct.Struct(">dI")
 CHUNK_HEAD_BYTES = 64  # of a chunk's frame: digest and index are in it, and identify the rest
 
 # Former names of events in the trace, kept so that renaming a class doesn't change the trace's hash
-FORMER_TAGS = {"BulkAllowed": "metered"}
+FORMER_TAGS = {
+    "ModelImproving": "hurry",
+    "PrivacySpent": "spent",
+    "ModelEvaluated": "tested",
+    "BulkAllowed": "metered",
+}
 
 
 @cache
@@ -192,7 +197,7 @@ class Invited:
         )
         others = (Admission(peer, invite, creator.peer, at, ticket) for peer, at, ticket in come)
         self._records = [
-            creating(creator, number),
+            sign_creator_admission(creator, number),
             *(sign_record(creator, kind, self._id, one) for one in others),
         ]
 

@@ -22,7 +22,7 @@ from p2pnode.errors import ConfigError, nearest
 from p2pnode.protocols.encoding import ENCODINGS, PLAIN
 from p2pnode.protocols.learning_mode import ModeSettings
 from p2pnode.protocols.merging import RULES
-from p2pnode.protocols.modes import LEARNING_MODES, settings_of, users_of
+from p2pnode.protocols.modes import LEARNING_MODES, make_settings, modes_using
 from p2pnode.protocols.wire.limits import LAPTOP, Limits
 from p2pnode.simulations.attacks import Attack
 from p2pnode.simulations.environment.world import World
@@ -438,7 +438,7 @@ class Scenario(Faults):
     @property
     def with_ledger(self) -> bool:
         """True if nodes write a ledger, whose sum is the model, in place of exchanging models."""
-        return not LEARNING_MODES[self.mode].with_models
+        return not LEARNING_MODES[self.mode].exchanges_models
 
     @property
     def honest_nodes(self) -> int:
@@ -499,7 +499,7 @@ class Scenario(Faults):
 
         `code`: the recipe's, where there is one.
         """
-        return settings_of(
+        return make_settings(
             self.mode, self.values | {"code": code, "self_weight": self.self_weight or None}
         )
 
@@ -554,13 +554,13 @@ def load(source: str, changes: Iterable[str] = (), seed: int | None = None) -> S
         }
     if (
         (mode := LEARNING_MODES.get(str(changed.get("mode"))))
-        and not mode.with_models
+        and not mode.exchanges_models
         and "encoding" not in changed
     ):
         values.pop("encoding", None)  # the scenario's own encoding is only for exchanged models
     values |= changed
     for key in changed:
-        if (users := users_of(key)) and values.get("mode", "models") not in users:
+        if (users := modes_using(key)) and values.get("mode", "models") not in users:
             raise ConfigError(
                 f"{key} does nothing with mode '{values['mode']}'; it is for {' and '.join(users)}."
             )

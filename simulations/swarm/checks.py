@@ -21,9 +21,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
 
-from p2pnode.protocols.api.effects import Effect, Log, Merge, Send
+from p2pnode.protocols.api.effects import AppendLedger, Effect, Merge, Send
 from p2pnode.protocols.api.events import Event, Frame
-from p2pnode.protocols.core.snapshot import Snapshot
+from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.gossip.mode import GossipStatus
 from p2pnode.protocols.ledger.log_table import join_counts
@@ -127,7 +127,7 @@ class Checks:
         if size > bound:
             self.violated(who, "S4", f"{name} holds {size}, at most {bound}")
 
-    def check_snapshot(self, who: int, seen: Snapshot) -> None:
+    def check_snapshot(self, who: int, seen: CoreStatus) -> None:
         """Check S4 for the core's tables."""
         limits = self._limits
         if self.ledgers is not None:
@@ -293,7 +293,7 @@ class LedgerChecks:
         """Check the effects of an event on honest node `who`, whose key is `peer`."""
         for effect in effects:
             match effect:
-                case Log(runs, _):
+                case AppendLedger(runs, _):
                     for run in runs:
                         self._holds(who, run)
                 case Send(data=data) if data[1] == SignedBatches.TYPE and bytes(peer) in data:
@@ -318,7 +318,7 @@ class LedgerChecks:
         held = self._held[who]
         held[run.log] = max(held.get(run.log, 0), run.first + run.count)
 
-    def check_snapshot(self, who: int, seen: Snapshot) -> None:
+    def check_snapshot(self, who: int, seen: CoreStatus) -> None:
         """Check S4 for the core's tables, and S6 for the sum that it has hashed."""
         ledger = seen.of(LedgerStatus)
         limits = self._limits

@@ -15,6 +15,7 @@ from random import Random
 
 from p2pnode.protocols.api.effects import (
     Adopt,
+    AppendLedger,
     Apply,
     Compact,
     Dial,
@@ -22,23 +23,22 @@ from p2pnode.protocols.api.effects import (
     Effect,
     Fingerprint,
     Hangup,
-    Input,
-    Log,
     Merge,
-    Recorded,
+    MergeInput,
     Report,
     Send,
     SendBlob,
+    StoreRecord,
     Train,
     TrainLocally,
-    Trim,
+    TrimLedger,
     WriteChunk,
 )
 from p2pnode.protocols.api.events import BanPeers, Event, Join, Leave, Merged, Pause, Tick, Trained
-from p2pnode.protocols.api.saved_state import ModelState, packed
+from p2pnode.protocols.api.saved_state import ModelState, encode_saved_state
 from p2pnode.protocols.api.settings import CoreSettings
 from p2pnode.protocols.core.core import Core
-from p2pnode.protocols.core.snapshot import Snapshot
+from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.ledger.mode import LedgerMode
 from p2pnode.protocols.presence.mode import PresenceSettings
@@ -246,9 +246,9 @@ class Node:
                 self._later(
                     self.ledger_jobs.seconds(effect), partial(self.ledger_jobs.done, effect)
                 )
-            case Log() | Trim() if self.ledger_jobs is not None:
+            case AppendLedger() | TrimLedger() if self.ledger_jobs is not None:
                 self._write_to_disk(partial(self.ledger_jobs.written, effect))
-            case Recorded(kind, record):
+            case StoreRecord(kind, record):
                 self.disk.records.append((kind, record))
 
     # --- blobs ------------------------------------------------------------------------------------
@@ -304,7 +304,7 @@ class Node:
         # The present model, and the next one.
         check(self.index, "blobs", len(self._blobs), held + 2)
 
-    def check_leftovers(self, seen: Snapshot) -> None:
+    def check_leftovers(self, seen: CoreStatus) -> None:
         """Check that after healing the node holds no blobs but those that its core knows."""
         check = self._environment.checks.table
         check(self.index, "blobs at the end", len(self._blobs), seen.blobs_held + 1)
@@ -351,7 +351,7 @@ class Node:
         self._is_merged = False
         return Trained(blob.digest, blob.size, steps, loss)
 
-    def _received(self, inputs: Sequence[Input]) -> list[tuple[Digest, float, bytes]]:
+    def _received(self, inputs: Sequence[MergeInput]) -> list[tuple[Digest, float, bytes]]:
         """Return the models that go into a merge, with their digests and weights."""
         found = []
         for one in inputs:
@@ -394,13 +394,20 @@ class Node:
             return
         environment = self._environment
         now = self._world.now
-        seen = self.core.snapshot(now)
-        memory = self.core.memory(now)
+        seen = self.core.status(now)
+        memory = self.core.saved_state(now)
         digests = [one.signed.offer.digest for one in memory.carried]
         carried = {digest: self._blobs[digest] for digest in digests if digest in self._blobs}
         merged = environment.checks.merged(self.index)
         saved = Checkpoint(
-            now, self.blob, seen.age, seen.steps, packed(memory), seen.known, carried, merged
+            now,
+            self.blob,
+            seen.age,
+            seen.steps,
+            encode_saved_state(memory),
+            seen.known,
+            carried,
+            merged,
         )
         self._write_to_disk(partial(self.disk.add_checkpoint, saved))
         self._world.after(environment.scenario.checkpoint_every_s, self.checkpoint)
@@ -611,7 +618,7 @@ class Swarm:
         for peer in [self._keys[index].peer for index in self._scenario.poisoning]:
             published = sum(mode.ledger.ends_of(peer).values())
             if (
-                peer not in core.snapshot(self._world.now).banned
+                peer not in core.status(self._world.now).banned
                 and published >= self._scenario.ban_entries
             ):
                 self.nodes[0].handle(BanPeers((peer,), b"the next key"))
@@ -662,11 +669,11 @@ class Swarm:
             node for index, node in sorted(self.nodes.items()) if node.alive and index not in others
         ]
 
-    def living(self) -> Iterator[tuple[Node, Snapshot]]:
+    def living(self) -> Iterator[tuple[Node, CoreStatus]]:
         """Yield the nodes of `alive` with their snapshots, each made when it is asked for: all at
         once take 2 KB a node.
         """
-        return ((node, node.core.snapshot(self._world.now)) for node in self.alive)
+        return ((node, node.core.status(self._world.now)) for node in self.alive)
 
 
 def pace(scenario: Scenario, step_s: float, randomness: Random) -> Callable[[int], float]:

@@ -217,7 +217,7 @@ class Learners:
         ]
         mode = LEARNING_MODES[scenario.mode]
         learned = frozenset[str]()  # the buffers that training changes
-        if mode.by_steps:  # trains and tests once, as daemons do at their start
+        if mode.uses_optimizer:  # trains and tests once, as daemons do at their start
             learned = try_task(
                 scenario.task, tasks[0], _shard(scenario, 0), self._data[0], self._test, Heartbeat()
             ).learned
@@ -229,10 +229,10 @@ class Learners:
         self._nodes = nodes
         self.model_bytes_max = self._encoding.size_max(self.schema)  # of an encoded model
         self._validation: dict[int, Indices] = {}  # of rows whose merges were judged
-        self.recipe = None if mode.by_steps else _recipe(scenario, tasks[0].scalars)
+        self.recipe = None if mode.uses_optimizer else _recipe(scenario, tasks[0].scalars)
         # Of the ledger, if there is one.
         self.code: EntryCode | None = None if self.recipe is None else self.recipe.rule
-        if mode.by_steps and not mode.with_models:
+        if mode.uses_optimizer and not mode.exchanges_models:
             trained = sum(value.numel() for value in trainable(tasks[0].model).values())
             self.code = SparseCode(
                 trained, scenario.byzantine_max, adapter=is_adapter(tasks[0].model)

@@ -7,12 +7,12 @@ from typing import Protocol
 
 from p2pnode.protocols.api.effects import (
     Adopt,
+    AppendLedger,
     Apply,
     Compact,
     Fingerprint,
-    Log,
     TrainLocally,
-    Trim,
+    TrimLedger,
 )
 from p2pnode.protocols.api.events import (
     Adopted,
@@ -106,14 +106,14 @@ class SimulatedLedgerJobs:
                 self.adopted += 1
                 return Adopted(cut)
 
-    def written(self, effect: Log | Trim) -> None:
+    def written(self, effect: AppendLedger | TrimLedger) -> None:
         """Change what is on the disk."""
         disk = self._disk
         match effect:
-            case Log(runs, proofs):
+            case AppendLedger(runs, proofs):
                 disk.runs.update({(run.log, run.first, run.count): run for run in runs})
                 disk.proofs.extend(proofs)
-            case Trim(cut):
+            case TrimLedger(cut):
                 floor = {mark.log: mark.count for mark in cut}
                 disk.snapshot = self._made
                 disk.runs = {

@@ -38,16 +38,16 @@ from p2pnode.protocols.wire.messages import (
     RECORDS_MAX,
     Bye,
     Chunk,
+    CloseReason,
     ForwardedOffer,
     ForwardJoin,
-    Goodbye,
     Hello,
     Message,
     Offer,
     Ping,
     RecordKind,
-    RecordMarks,
     Records,
+    RecordVersionVector,
     Shuffle,
     Signature,
     SignedOffer,
@@ -260,7 +260,7 @@ def _values() -> Iterator[tuple[str, bytes]]:
     yield "shuffle of nine", packed(Shuffle, [[CONTACT] * 9, False])
     for hops in (HOPS_MAX + 1, 255, -1):
         yield f"{hops} hops", packed(ForwardJoin, [CONTACT, hops])
-    for reason in (max(Goodbye) + 1, 255, -1):
+    for reason in (max(CloseReason) + 1, 255, -1):
         yield f"goodbye {reason}", packed(Bye, [reason, ""])
     for text in ("\n", "\x1b[2J", "a\x00", "é" * 101, "\u202e", "x" * 201):
         yield f"goodbye of {text!r}", packed(Bye, [0, text])
@@ -339,8 +339,8 @@ def _records() -> Iterator[tuple[str, bytes]]:
         yield f"records {number}", packed(Records, [0, records, b""])
     for kind in (max(RecordKind) + 1, 255, -1):
         yield f"records of kind {kind}", packed(Records, [kind, [RECORD], b""])
-        yield f"marks of kind {kind}", packed(RecordMarks, [kind, b""])
-    yield "too many marks", packed(RecordMarks, [1, bytes(MARKS_BYTES_MAX + 1)])
+        yield f"marks of kind {kind}", packed(RecordVersionVector, [kind, b""])
+    yield "too many marks", packed(RecordVersionVector, [1, bytes(MARKS_BYTES_MAX + 1)])
     yield "too much wanted", packed(Records, [1, [], bytes(MARKS_BYTES_MAX + 1)])
 
 

@@ -52,8 +52,8 @@ from p2pnode.protocols.wire.members import (
     Admission,
     Ban,
     Renewal,
-    creating,
     mark_of,
+    sign_creator_admission,
     sign_invite,
     sign_ticket,
     swarm_id_of,
@@ -67,11 +67,11 @@ from p2pnode.protocols.wire.messages import (
     RECORDS_MAX,
     Bye,
     Chunk,
+    CloseReason,
     Contact,
     ForwardedOffer,
     ForwardJoin,
     Gone,
-    Goodbye,
     Have,
     Hello,
     IdentityInUse,
@@ -82,8 +82,8 @@ from p2pnode.protocols.wire.messages import (
     Ping,
     Pong,
     RecordKind,
-    RecordMarks,
     Records,
+    RecordVersionVector,
     Shuffle,
     Want,
     WasIsolated,
@@ -132,10 +132,10 @@ def frames() -> dict[str, Message]:
     for a in (False, True):
         for b in (False, True):
             named[f"neighbor {a:d}{b:d}"] = Neighbor(a, b)
-    for reason in Goodbye:
+    for reason in CloseReason:
         named[f"goodbye {reason:d}"] = Bye(reason, f"reason {reason:d}")
     for text in ("", "x" * LAPTOP.text_bytes_max, "ä€𝄞"):
-        named[f"goodbye of {len(text)}"] = Bye(Goodbye.LEAVING, text)
+        named[f"goodbye of {len(text)}"] = Bye(CloseReason.LEAVING, text)
     for value in UINTS:
         named[f"ping {value}"] = Ping(value)
         named[f"pong {value}"] = Pong(value)
@@ -174,7 +174,10 @@ def _members() -> dict[str, Message]:
     text = "i" * INVITATION_CHARACTERS_MAX
     all_of_them = (PEER,) * WITHOUT_MAX
     renewals = Renewal(KEY.peer, 0, "", ()), Renewal(KEY.peer, 1_800_000_000, text, all_of_them)
-    admissions = creating(KEY, CREATED), sign_record(KEY, RecordKind.ADMISSION, swarm, let_in)
+    admissions = (
+        sign_creator_admission(KEY, CREATED),
+        sign_record(KEY, RecordKind.ADMISSION, swarm, let_in),
+    )
     return {
         "admissions": Records(RecordKind.ADMISSION, admissions, b""),
         "admissions full": Records(RecordKind.ADMISSION, admissions[1:] * RECORDS_MAX, b""),
@@ -187,8 +190,8 @@ def _members() -> dict[str, Message]:
             b"",
         ),
         "records wanted": Records(RecordKind.ADMISSION, (), bytes(MARKS_BYTES_MAX)),
-        "record marks": RecordMarks(ban, mark_of(b"one") + mark_of(b"other")),
-        "record marks full": RecordMarks(RecordKind.ADMISSION, b"\xff" * MARKS_BYTES_MAX),
+        "record marks": RecordVersionVector(ban, mark_of(b"one") + mark_of(b"other")),
+        "record marks full": RecordVersionVector(RecordKind.ADMISSION, b"\xff" * MARKS_BYTES_MAX),
     }
 
 
@@ -240,8 +243,8 @@ def _presence() -> dict[str, Message]:
         for one, age_s in zip((said, most, least), ages, strict=True)
     )
     return {
-        "presence digest": RecordMarks(kind, b"abcd\x00\x00\x00\x07efgh\xff\xff\xff\xff"),
-        "presence digest of nobody": RecordMarks(kind, b""),
+        "presence digest": RecordVersionVector(kind, b"abcd\x00\x00\x00\x07efgh\xff\xff\xff\xff"),
+        "presence digest of nobody": RecordVersionVector(kind, b""),
         "presence": Records(kind, signed, b"abcdefgh"),
         "presence full": Records(kind, signed[1:2] * RECORDS_MAX, bytes(4 * LAPTOP.members_max)),
     }

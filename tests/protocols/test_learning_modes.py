@@ -19,9 +19,9 @@ import pytest
 from p2pnode.config.config import Config
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
-from p2pnode.protocols.api.saved_state import packed, unpacked
+from p2pnode.protocols.api.saved_state import decode_saved_state, encode_saved_state
 from p2pnode.protocols.membership.peer_scores import PeerScores
-from p2pnode.protocols.modes import LEARNING_MODES, MODES, settings_of
+from p2pnode.protocols.modes import LEARNING_MODES, MODES, make_settings
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.messages import MESSAGES
 from tests import golden
@@ -42,7 +42,7 @@ def swarm_in(mode: str, invited: bool = False) -> LedgerSwarm:
     """
     cores = {
         number: make_core(
-            number, modes=(settings_of(mode, {}),), roster=roster_of(1, 2, 3) if invited else None
+            number, modes=(make_settings(mode, {}),), roster=roster_of(1, 2, 3) if invited else None
         )
         for number in range(4)
     }
@@ -74,7 +74,7 @@ def test_nodes_learn_together_and_nobody_is_at_fault(mode: str) -> None:
 
 @each_mode
 def test_it_names_messages_and_events_that_there_are(mode: str) -> None:
-    (mode,) = make_core(0, modes=(settings_of(mode, {}),))._modes
+    (mode,) = make_core(0, modes=(make_settings(mode, {}),))._modes
     assert mode.messages <= {*MESSAGES.values()}
     assert mode.self_limited <= mode.messages
     assert mode.events <= {*get_args(ev.Event)}
@@ -83,7 +83,7 @@ def test_it_names_messages_and_events_that_there_are(mode: str) -> None:
 @each_mode
 def test_no_message_of_any_peer_raises(mode: str) -> None:
     """The core makes a penalty of a `RemoteError`; any other exception would end the node (S5)."""
-    bench = Bench(modes=(settings_of(mode, {}),))
+    bench = Bench(modes=(make_settings(mode, {}),))
     bench.tick()
     for message in golden.frames().values():
         bench.core._scores = PeerScores(LAPTOP)
@@ -123,7 +123,7 @@ def test_who_leaves_says_what_must_be_said_and_begins_nothing(mode: str) -> None
     swarm.run(5)
     core = swarm.cores[2]
     effects = core.handle(ev.Leave(), swarm.now)
-    assert {type(effect) for effect in effects} <= {fx.Send, fx.Hangup, fx.Report, fx.Log}
+    assert {type(effect) for effect in effects} <= {fx.Send, fx.Hangup, fx.Report, fx.AppendLedger}
     assert core.deadline == float("inf")
 
 
@@ -137,8 +137,12 @@ def test_it_goes_on_after_a_restart(mode: str) -> None:
         number == 0 and isinstance(effect, fx.Merge) for _, number, effect in swarm.trace or ()
     )
     assert bool(saved.merged) == merged, "the authors of what was merged"
-    assert packed(unpacked(packed(saved), LAPTOP)) == packed(saved)
-    again = make_core(0, modes=(settings_of(mode, {}),), memory=saved, now=swarm.now, sequence=1000)
+    assert encode_saved_state(
+        decode_saved_state(encode_saved_state(saved), LAPTOP)
+    ) == encode_saved_state(saved)
+    again = make_core(
+        0, modes=(make_settings(mode, {}),), memory=saved, now=swarm.now, sequence=1000
+    )
     begun = again.handle(ev.Tick(), swarm.now)
     assert again.deadline > swarm.now
     assert begun or mode not in LEARNING_MODES or again.handle(ev.Tick(), again.deadline)
@@ -164,15 +168,15 @@ def test_the_same_seed_has_the_same_effects_whatever_the_hash_seed(mode: str) ->
 
 
 def test_modes_have_names_of_their_own_and_only_their_settings_make_them() -> None:
-    assert all(settings_of(name, {}).mode == name for name in MODES)
+    assert all(make_settings(name, {}).mode == name for name in MODES)
     keys = {field.name for field in fields(Config)}
     for name, mode in LEARNING_MODES.items():
-        own = {field.name for field in fields(type(settings_of(name, {})))} & keys - {"cycle_s"}  # type: ignore[arg-type]
+        own = {field.name for field in fields(type(make_settings(name, {})))} & keys - {"cycle_s"}  # type: ignore[arg-type]
         assert own <= mode.keys <= keys, (
             f"{name}: the keys that its settings have, and those of its trainer"
         )
-    for wrong in ((settings_of("models", {}),) * 2, ("models",)):
+    for wrong in ((make_settings("models", {}),) * 2, ("models",)):
         with pytest.raises(ValueError, match="settings of one mode each"):
             make_core(0, modes=wrong)
-    settings: Any = settings_of("models", {"local_steps": 7, "nodes": 3})
+    settings: Any = make_settings("models", {"local_steps": 7, "nodes": 3})
     assert settings.local_steps == 7, "and what no mode asks for is left out"

@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 
 from p2pnode.errors import ConfigError
-from p2pnode.protocols.api.effects import Input, Merge
+from p2pnode.protocols.api.effects import Merge, MergeInput
 from p2pnode.protocols.api.events import Frame
-from p2pnode.protocols.core.snapshot import Snapshot
+from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.wire.codec import encode, sign_offer
 from p2pnode.protocols.wire.identity import Identity
 from p2pnode.protocols.wire.merkle import Digest
@@ -144,7 +144,7 @@ def test_islands_learn_apart_and_then_meet() -> None:
     assert {label % 2 for label in learners.classes(5)} == {1}
     simulation.world.run(7.9)
     for index, node in nodes.items():
-        active = {peer.peer for peer in node.core.snapshot(7.9).peers if peer.active}
+        active = {peer.peer for peer in node.core.status(7.9).peers if peer.active}
         assert active == {
             nodes[other].peer for other in range(6) if other != index and other // 3 == index // 3
         }
@@ -214,7 +214,7 @@ def test_a_trace_lies_beside_its_scenario(tmp_path: Path) -> None:
     assert scenario.contacts == str(tmp_path / "trace.txt")
     simulation = Simulation(scenario)
     simulation.world.run(3.0)
-    active = {index: simulation.nodes[index].core.snapshot(3.0).active_count for index in range(3)}
+    active = {index: simulation.nodes[index].core.status(3.0).active_count for index in range(3)}
     assert active == {0: 1, 1: 1, 2: 0}
     assert (
         load(str(tmp_path / "mine.toml"), [f"contacts={tmp_path}/other.txt"]).contacts
@@ -291,14 +291,14 @@ def test_a_node_that_is_frozen_is_told_everything_afterwards() -> None:
     simulation = Simulation(small())
     simulation.world.run(6.0)
     node = simulation.nodes[3]
-    before = simulation.nodes[3].core.snapshot(6.0)
+    before = simulation.nodes[3].core.status(6.0)
     node.freeze()
     simulation.world.run(9.0)
-    assert node.core.snapshot(9.0).steps == before.steps
+    assert node.core.status(9.0).steps == before.steps
     node.thaw()
     result = simulation.run()
     assert result.ok, result.violations
-    assert node.core.snapshot(20.0).steps > before.steps
+    assert node.core.status(20.0).steps > before.steps
 
 
 CRASHES = {
@@ -434,20 +434,20 @@ def test_who_comes_back_goes_on_from_its_checkpoint() -> None:
     simulation = Simulation(small(crash_per_minute=0.0))
     simulation.world.run(10.5)
     swarm = simulation.swarm
-    seen = simulation.nodes[4].core.snapshot(10.5)
+    seen = simulation.nodes[4].core.status(10.5)
     saved = simulation.nodes[4].disk.checkpoints[-1]
     assert 0 < saved.steps <= seen.steps
     swarm.nodes[4].disk.crash(Random(1), torn=False)
     swarm.stop_node(4, 12.0, silent=True)
     simulation.world.run(12.0)
-    back: Snapshot = simulation.nodes[4].core.snapshot(12.0)
+    back: CoreStatus = simulation.nodes[4].core.status(12.0)
     assert (back.steps, back.age, back.digest) == (saved.steps, saved.age, saved.model.tree.digest)
     assert back.sequence >= seen.sequence
     assert {one.peer for one in saved.known} >= {one.peer for one in back.known}
     assert back.passive_count > 0
     result = simulation.run()
     assert result.ok, result.violations
-    assert simulation.nodes[4].core.snapshot(20.0).steps > seen.steps
+    assert simulation.nodes[4].core.status(20.0).steps > seen.steps
 
 
 # --- checks over restarts -------------------------------------------------------------------------
@@ -455,7 +455,7 @@ def test_who_comes_back_goes_on_from_its_checkpoint() -> None:
 
 def _merge(checks: Checks, digest: bytes) -> list[str]:
     before = len(checks.violations)
-    checks.after(0, Identity(b"m" * 32).peer, [Merge(1.0, (Input(Digest(digest * 32), 1.0),))])
+    checks.after(0, Identity(b"m" * 32).peer, [Merge(1.0, (MergeInput(Digest(digest * 32), 1.0),))])
     return checks.violations[before:]
 
 

@@ -17,14 +17,14 @@ from torch import Tensor
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.api.effects import (
     Adopt,
+    AppendLedger,
     Apply,
     Compact,
     Effect,
     Fingerprint,
-    Log,
     Send,
     TrainLocally,
-    Trim,
+    TrimLedger,
 )
 from p2pnode.protocols.api.events import (
     Adopted,
@@ -286,14 +286,14 @@ class Machine:
         self.complaints.append(f"{rule} {text}")
 
     def does(self, effect: Effect) -> Event:
-        if isinstance(effect, Log | Trim):
+        if isinstance(effect, AppendLedger | TrimLedger):
             self.writes(effect)
             self.world.run(self.world.now + 10.0)
             return Applied()
         assert isinstance(effect, TrainLocally | Apply | Fingerprint | Compact | Adopt)
         return self.ledger_jobs.done(effect)
 
-    def writes(self, effect: Log | Trim) -> None:
+    def writes(self, effect: AppendLedger | TrimLedger) -> None:
         self.disk.write(self.world, 0.005, partial(self.ledger_jobs.written, effect))
 
 
@@ -352,16 +352,16 @@ def test_a_crash_keeps_what_was_durable_and_nothing_else() -> None:
     low, high = (
         sign_batch(key, SCOPE, first, 256, (codes * 2)[first : first + 256]) for first in (0, 256)
     )
-    machine.does(Log((low,)))
-    machine.writes(Log((high,)))
+    machine.does(AppendLedger((low,)))
+    machine.writes(AppendLedger((high,)))
     disk.forget_pending()  # as a node does when it stops
     machine.world.run(machine.world.now + 10.0)
     assert disk.saved_ledger().runs == (low,)
     machine = Machine(disk, life=2)
     machine.does(Apply((EntryRange(low.log, 0, codes[:256]),)))
     machine.does(Compact((PrefixHash(low.log, 256, b"c" * 32),), ()))
-    machine.does(Log((high,)))
-    machine.does(Trim((PrefixHash(low.log, 256, b"c" * 32),)))
+    machine.does(AppendLedger((high,)))
+    machine.does(TrimLedger((PrefixHash(low.log, 256, b"c" * 32),)))
     restored = disk.saved_ledger()
     assert restored.runs == (high,)
     assert restored.cut == (PrefixHash(low.log, 256, b"c" * 32),)
@@ -387,7 +387,7 @@ class Watched:
 
     def logs(self, who: int, run: SignedBatch) -> list[str]:
         before = len(self.checks.violations)
-        self.record.after(who, self.keys[who].peer, [Log((run,))])
+        self.record.after(who, self.keys[who].peer, [AppendLedger((run,))])
         return self.checks.violations[before:]
 
     def says(self, who: int, run: SignedBatch) -> list[str]:

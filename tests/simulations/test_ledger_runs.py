@@ -208,9 +208,7 @@ def test_a_newcomer_returns_by_snapshot_and_nothing_is_lost() -> None:
     agreed(result)
     assert result.joined > 0
     cuts = [
-        node.core.snapshot(60.0).of(LedgerStatus)
-        for node in simulation.nodes.values()
-        if node.alive
+        node.core.status(60.0).of(LedgerStatus) for node in simulation.nodes.values() if node.alive
     ]
     assert all(one is not None and one.cut_entries > 1000 for one in cuts)
     late = [node.ledger_jobs for node in simulation.nodes.values() if node.index >= 4]

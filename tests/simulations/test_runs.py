@@ -119,7 +119,7 @@ def test_a_given_topology_is_the_active_view(kind: str) -> None:
     graph = simulation.graph
     assert graph is not None
     for index, node in simulation.nodes.items():
-        active = {status.peer for status in node.core.snapshot(8.0).peers if status.active}
+        active = {status.peer for status in node.core.status(8.0).peers if status.active}
         assert active == {simulation.nodes[other].peer for other in graph[index]}
 
 

@@ -23,7 +23,7 @@ from typing import Any
 from p2pnode.config.config import Config, key_of
 from p2pnode.errors import ControlError, NotRunning
 from p2pnode.monitoring.client import ask
-from p2pnode.protocols.modes import LEARNING_MODES, users_of
+from p2pnode.protocols.modes import LEARNING_MODES, modes_using
 from tests.support.processes import P2PNODE_PLAIN, ROOT, alive, environment
 
 READY_S_MAX = 240.0  # a start on a machine that does much else; else 4
@@ -92,7 +92,7 @@ class Daemon:
         self.log = log
         self.process: subprocess.Popen[str] | None = None
         self.began = 0.0  # when the present process was started
-        users = {key: users_of(key) for key in settings}
+        users = {key: modes_using(key) for key in settings}
         self.settings = {
             key: value
             for key, value in settings.items()

@@ -15,7 +15,7 @@ import pytest
 
 from p2pnode.node.checkpointing import CheckpointWriter
 from p2pnode.node.disk_writer import DiskWriter
-from p2pnode.protocols.api.saved_state import NOTHING, Carried, SavedState
+from p2pnode.protocols.api.saved_state import EMPTY_SAVED_STATE, Carried, SavedState
 from p2pnode.protocols.wire.codec import sign_offer
 from p2pnode.protocols.wire.identity import Identity
 from p2pnode.protocols.wire.merkle import Tree
@@ -31,8 +31,8 @@ class Desk:
         self.records = records
         self.blobs = Blobs(directory / "blobs", 1 << 30)
         self.blobs.clear()
-        self.memory = NOTHING
-        self.seen: Any = Bench().core.snapshot(0.0)
+        self.memory = EMPTY_SAVED_STATE
+        self.seen: Any = Bench().core.status(0.0)
         self.keeper = CheckpointWriter(
             records, self.blobs, "ab" * 32, lambda: self.seen, lambda: self.memory
         )

@@ -22,12 +22,12 @@ from typing import Any
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.api.saved_state import (
-    NOTHING,
+    EMPTY_SAVED_STATE,
     ModelState,
     SavedState,
-    aged,
-    packed,
-    unpacked,
+    after_downtime,
+    decode_saved_state,
+    encode_saved_state,
 )
 from p2pnode.protocols.api.settings import CoreSettings, swarm_digest
 from p2pnode.protocols.core.core import Core
@@ -46,7 +46,7 @@ from p2pnode.protocols.wire.members import (
     USES_MAX,
     Admission,
     Ban,
-    creating,
+    sign_creator_admission,
     sign_invite,
     sign_ticket,
     swarm_id_of,
@@ -183,7 +183,7 @@ def ban(member: int, by: int = 0, secret: bytes = b"") -> SignedRecord:
 def roster_of(*members: int, limits: Limits = LAPTOP) -> Roster:
     """What a node of that swarm knows of its members: node 0, and these."""
     records = [
-        creating(identity(0), bytes(INVITATION_KEY_BYTES)),
+        sign_creator_admission(identity(0), bytes(INVITATION_KEY_BYTES)),
         *(admission(one, at) for at, one in enumerate(members, 1)),
     ]
     return Roster(SWARM_ID, [(RecordKind.ADMISSION, record) for record in records], limits)
@@ -201,7 +201,7 @@ def make_core(
     swarm: str = SWARM,
     schema: bytes = SCHEMA,
     scalars: ScalarsSettings | None = None,
-    memory: SavedState = NOTHING,
+    memory: SavedState = EMPTY_SAVED_STATE,
     sequence: int = 0,
     models: bool = True,
     modes: tuple[object, ...] | None = None,
@@ -287,9 +287,12 @@ class Bench:
 
         Its model is new.
         """
-        memory = aged(unpacked(packed(self.core.memory(self.now)), self.limits), after)
+        memory = after_downtime(
+            decode_saved_state(encode_saved_state(self.core.saved_state(self.now)), self.limits),
+            after,
+        )
         self.now += after
-        sequence = self.core.snapshot(self.now).sequence + 1
+        sequence = self.core.status(self.now).sequence + 1
         self.core = make_core(
             0, memory=memory, now=self.now, sequence=sequence, **(self._options | options)
         )
@@ -370,7 +373,7 @@ class Bench:
 
     @property
     def active(self) -> set[PeerId]:
-        return {peer.peer for peer in self.core.snapshot(self.now).peers if peer.active}
+        return {peer.peer for peer in self.core.status(self.now).peers if peer.active}
 
     @property
     def gossip(self) -> GossipStatus:

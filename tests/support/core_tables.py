@@ -40,7 +40,7 @@ def tables(core: Core) -> dict[str, tuple[int, int]]:
         "round trips": (len(members.failure_detector.round_trips), limits.contacts_known_max),
         "pings": (
             max((len(link.pings) for link in core._links.values()), default=0),
-            limits.probe_retries_max + 1,
+            limits.ping_retries_max + 1,
         ),
         "in flight": (len(dialer.in_flight), limits.dials_max),
         "waits": (len(dialer._waits), limits.contacts_known_max),

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pnode.protocols.api.effects import Log
+from p2pnode.protocols.api.effects import AppendLedger
 from p2pnode.protocols.wire.entries import EquivocationProof, SavedLedger, SignedBatch
 from p2pnode.protocols.wire.identity import LogId
 from p2pnode.storage.store import Store
@@ -36,5 +36,5 @@ def reopened(directory: Path) -> SavedLedger:
 def wrote(directory: Path, *runs: SignedBatch, proofs: tuple[EquivocationProof, ...] = ()) -> None:
     store = Store(directory)
     store.ledger.load(SCOPE)
-    store.ledger.log([Log(runs, proofs)])
+    store.ledger.log([AppendLedger(runs, proofs)])
     store.close()

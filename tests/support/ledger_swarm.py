@@ -50,7 +50,15 @@ from tests.support.core import (
 CODE = "log"
 FRAME_OVERHEAD_BYTES = 40
 PROBE_S = 0.02  # a probe takes so long
-_JOBS = (fx.Apply, fx.TrainLocally, fx.Fingerprint, fx.Log, fx.Compact, fx.Trim, fx.Adopt)
+_JOBS = (
+    fx.Apply,
+    fx.TrainLocally,
+    fx.Fingerprint,
+    fx.AppendLedger,
+    fx.Compact,
+    fx.TrimLedger,
+    fx.Adopt,
+)
 Key = tuple[LogId, int]
 
 
@@ -350,12 +358,12 @@ class LedgerSwarm(Swarm):
                 self._job(number, count * PROBE_S, ev.TrainedLocally(first, codes, 1.0))
             case fx.Fingerprint():
                 self._job(number, LATENCY_S, ev.Fingerprinted(trainer.state))
-            case fx.Log(runs, proofs):
+            case fx.AppendLedger(runs, proofs):
                 disk.runs += runs
                 disk.proofs += proofs
             case fx.Compact(cut, tail):
                 self._compact(number, cut, tail)
-            case fx.Trim(cut):
+            case fx.TrimLedger(cut):
                 at = {mark.log: mark.count for mark in cut}
                 pasts = {author_of(log): log for log in at if is_past(log)}
                 disk.runs = [

@@ -222,7 +222,7 @@ class Overlay:
     def vanish(self, index: int) -> tuple[Contact, ...]:
         """The power of a node fails. What its disk remembers of others is returned."""
         node = self.nodes[index]
-        known = node.core.snapshot(self.world.now).known
+        known = node.core.status(self.world.now).known
         node.alive = False
         self.network.stop(node, silent=True)
         return known
@@ -231,10 +231,10 @@ class Overlay:
         """Let time pass."""
         self.world.run(self.world.now + seconds)
 
-    def reported(self, by: int, kind: fx.Kind, peer: PeerId | None, text: str) -> None:
+    def reported(self, by: int, kind: fx.ReportKind, peer: PeerId | None, text: str) -> None:
         """A core said something to people."""
         self.counts[kind.name] += 1
-        if kind is fx.Kind.LEFT and text == SILENCE and peer is not None:
+        if kind is fx.ReportKind.LEFT and text == SILENCE and peer is not None:
             self.deaths.append(self._death(by, self._number[peer]))
 
     def _death(self, by: int, peer: int) -> Death:

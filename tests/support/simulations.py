@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from p2pnode.protocols.api.effects import Effect, Input, Merge, Send
+from p2pnode.protocols.api.effects import Effect, Merge, MergeInput, Send
 from p2pnode.protocols.api.events import Frame
 from p2pnode.protocols.api.settings import swarm_digest
 from p2pnode.protocols.wire.codec import encode, sign_offer
@@ -39,7 +39,7 @@ class Watched:
         self.checks.before(0, Frame(self.author.peer, encode(signed)))
 
     def merges(self, digest: bytes, now: float = 1.0) -> list[str]:
-        return self.does(Merge(1.0, (Input(Digest(digest * 32), 1.0),)), now)
+        return self.does(Merge(1.0, (MergeInput(Digest(digest * 32), 1.0),)), now)
 
     def does(self, effect: Effect, now: float = 1.0) -> list[str]:
         before = len(self.checks.violations)

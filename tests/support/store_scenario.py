@@ -22,13 +22,13 @@ from p2pnode.network.access import key_file, keyring
 from p2pnode.network.access.joining import load_roster
 from p2pnode.network.access.policy import AccessChange
 from p2pnode.node.checkpointing import recover, verified
-from p2pnode.protocols.api.effects import Log, Recorded
-from p2pnode.protocols.api.saved_state import Carried, SavedState, packed
+from p2pnode.protocols.api.effects import AppendLedger, StoreRecord
+from p2pnode.protocols.api.saved_state import Carried, SavedState, encode_saved_state
 from p2pnode.protocols.wire.codec import sign_offer, sign_record
 from p2pnode.protocols.wire.entries import PrefixHash, SignedBatch
 from p2pnode.protocols.wire.identity import Identity, PeerId, log_id
 from p2pnode.protocols.wire.limits import LAPTOP
-from p2pnode.protocols.wire.members import LAYOUTS, Admission, sign_ticket
+from p2pnode.protocols.wire.members import MEMBERSHIP_DECODERS, Admission, sign_ticket
 from p2pnode.protocols.wire.merkle import Digest, Tree
 from p2pnode.protocols.wire.messages import Contact, Offer, RecordKind, SignedRecord
 from p2pnode.storage import durable
@@ -83,14 +83,14 @@ def checkpoint(store: Store, carried: Iterable[bytes], ack: Ack) -> None:
         5 * number,
         "ab" * 32,
         time.time(),
-        packed(SavedState(carried=tuple(kept))),
+        encode_saved_state(SavedState(carried=tuple(kept))),
     )
     store.checkpoints.commit(row)
     ack("checkpoint", (number, [one.signed.offer.digest for one in kept]))
 
 
 def log_runs(ledger: LedgerStore, runs: tuple[SignedBatch, ...], ack: Ack) -> None:
-    ledger.log([Log(runs)])
+    ledger.log([AppendLedger(runs)])
     for run in runs:
         ack("run", run)
 
@@ -98,7 +98,9 @@ def log_runs(ledger: LedgerStore, runs: tuple[SignedBatch, ...], ack: Ack) -> No
 def record_of(kind: RecordKind, record: SignedRecord) -> AccessChange:
     """What the core has the store keep when somebody came or was banned."""
     return AccessChange(
-        record=Recorded(kind, record, LAYOUTS[kind].unpack(record.body, LAPTOP), by_us=True)
+        record=StoreRecord(
+            kind, record, MEMBERSHIP_DECODERS[kind].unpack(record.body, LAPTOP), by_us=True
+        )
     )
 
 

@@ -28,7 +28,7 @@ from p2pnode.network.access.keyring import Keyring
 from p2pnode.network.access.policy import JOINING, WAITING, Access, AccessChange, OpenAccess
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.identity import Identity, peer_from_text, peer_text
-from p2pnode.protocols.wire.members import creating
+from p2pnode.protocols.wire.members import sign_creator_admission
 from p2pnode.protocols.wire.messages import RecordKind
 from p2pnode.storage.store import Store
 
@@ -98,7 +98,7 @@ log = logging.getLogger(__name__)
 def load_roster(store: Store, ring: Keyring) -> Roster:
     """Return the saved members of a swarm. The creator's own record needn't be saved."""
     records = (
-        [(RecordKind.ADMISSION, creating(Identity(store.seed), ring.created))]
+        [(RecordKind.ADMISSION, sign_creator_admission(Identity(store.seed), ring.created))]
         if ring.created
         else []
     )

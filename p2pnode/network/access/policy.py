@@ -30,7 +30,7 @@ from p2pnode.network.access.keyring import (
     rendezvous,
 )
 from p2pnode.network.admission import CREDENTIALS_BYTES_MAX, OpenAdmission
-from p2pnode.protocols.api.effects import Recorded
+from p2pnode.protocols.api.effects import StoreRecord
 from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.identity import Identity, PeerId
@@ -56,7 +56,7 @@ class AccessChange:
     keyring: Keyring | None = None
     allowed: PeerId | None = None
     disallowed: PeerId | None = None
-    record: Recorded | None = None
+    record: StoreRecord | None = None
 
 
 class OpenAccess(OpenAdmission):
@@ -328,15 +328,15 @@ class Access:
             self._allowed -= {peer}
         self.changed(AccessChange(disallowed=peer))
 
-    def recorded(self, record: Recorded) -> None:
+    def recorded(self, record: StoreRecord) -> None:
         """Save a new record of the members. A ban brings the swarm's next key."""
         self.changed(AccessChange(record=record))
         # Those that don't count bring no key.
         for ban in chain.from_iterable(self.roster.banned.values()):
             self.add_key(ban.secret)
         if (
-            isinstance(record.said, Admission)
-            and record.said.member == self.peer
+            isinstance(record.content, Admission)
+            and record.content.member == self.peer
             and self.keyring.invitation is not None
         ):
             with self._lock:  # the invitation is used, with a secret or without

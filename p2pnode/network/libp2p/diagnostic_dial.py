@@ -70,7 +70,7 @@ from p2pnode.protocols.errors import OtherVersion, RemoteError
 from p2pnode.protocols.wire.codec import VERSION, decode, encode
 from p2pnode.protocols.wire.identity import Identity, peer_from_text
 from p2pnode.protocols.wire.limits import LAPTOP, Limits
-from p2pnode.protocols.wire.messages import SCHEMA_BYTES, Bye, Goodbye, Hello
+from p2pnode.protocols.wire.messages import SCHEMA_BYTES, Bye, CloseReason, Hello
 
 RELAY_S_MAX = 10.0  # for the relay to ask the peer, which may be slow
 PROTOCOLS_MAX = 64  # kept of the peer's list
@@ -249,7 +249,7 @@ class _DiagnosticDial:
             with self._step_of(DialStep.HELLO):
                 await _compare_hello(identity, reader)
                 self.trace.schema_compared = identity.schema is not None
-                await _send(control, Bye(Goodbye.LEAVING, "only a look"))
+                await _send(control, Bye(CloseReason.LEAVING, "only a look"))
         except LinkRefused as error:
             raise DialStepFailed(
                 REFUSALS.get(str(error), DialFault.UNTRUSTED), str(error)

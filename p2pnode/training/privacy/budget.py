@@ -26,12 +26,12 @@ from p2pnode.protocols.api.jobs import (
     HISTORY_MAX,
     NOISE_UNIT,
     RATE_UNIT,
-    Account,
+    AccountPrivacy,
     NoisySteps,
-    Spent,
-    folded,
-    steps_in,
-    united,
+    PrivacySpent,
+    compact_history,
+    count_steps,
+    merge_histories,
 )
 from p2pnode.storage.directory import BUDGET_FILE, HANDED_ON_FILE
 from p2pnode.storage.durable import add_checksum, remove_checksum, write_whole
@@ -137,14 +137,14 @@ class Budget:
             ) from None
         if path is not None and self._saved["limit"] < EPSILON_MAX == private.epsilon:
             raise ConfigError(WAS_PRIVATE.format(path.parent))
-        history = united(
+        history = merge_histories(
             *(
                 tuple(NoisySteps(*row) for row in rows)
                 for rows in (self._saved["history"], at_least)
             )
         )
         starts = sorted({0, *(one.start for one in history)})
-        self.history = folded(history, starts[-STARTS_KEPT:][0])
+        self.history = compact_history(history, starts[-STARTS_KEPT:][0])
         # As of `NoisySteps`; clocks can go back.
         self.start = max(time.time_ns() // 1000, starts[-1] + 1)
         self._noises: dict[int, int] = {}  # by rate
@@ -171,7 +171,7 @@ class Budget:
         """Return the least noise with which all remaining steps at this sampling `rate` fit the
         budget; 0 if it is spent.
         """
-        left = self.private.steps - steps_in(self.history)
+        left = self.private.steps - count_steps(self.history)
         history = self.history
         private = self.private
         if left <= 0 or len(history) >= HISTORY_MAX or self._is_handed_on:
@@ -190,7 +190,7 @@ class Budget:
 
     def spend(self, rate: int, noise: int) -> None:
         """Count one step."""
-        self.history = folded((*self.history, NoisySteps(rate, noise, 1, self.start)), 0)
+        self.history = compact_history((*self.history, NoisySteps(rate, noise, 1, self.start)), 0)
 
     def save(self, *, always: bool = False) -> None:
         """Make the steps so far durable. `always`: also if there are none. Raises DiskError."""
@@ -211,12 +211,15 @@ class Budget:
                 ) from None
             self._saved = state
 
-    def spent(self, asked: Account | None = None, rate: int = 0) -> Spent:
+    def spent(self, asked: AccountPrivacy | None = None, rate: int = 0) -> PrivacySpent:
         """Save the steps, and return them with their epsilon.
 
         `rate`: of the next step; 0: its noise isn't ours to choose.
         """
-        if asked is not None and (history := united(self.history, asked.heard)) != self.history:
+        if (
+            asked is not None
+            and (history := merge_histories(self.history, asked.reported)) != self.history
+        ):
             self.history = history
             self._noises = {}
         self.save(always=asked is not None)
@@ -226,6 +229,6 @@ class Budget:
         is_over = (
             not self.noise_for(rate) if rate else epsilon > private.epsilon or self._is_handed_on
         )
-        return Spent(
+        return PrivacySpent(
             history[:HISTORY_MAX], epsilon, private.epsilon, private.delta, is_over, private.steps
         )

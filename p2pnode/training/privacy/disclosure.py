@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import TypeVar
 
 from p2pnode.config.privacy import coarse
-from p2pnode.protocols.api.jobs import Spent, Trained, TrainedLocally
+from p2pnode.protocols.api.jobs import PrivacySpent, Trained, TrainedLocally
 
 T = TypeVar("T")
 Round = TypeVar("Round", Trained, TrainedLocally)
@@ -49,6 +49,6 @@ class FullDisclosure(Disclosure):
         return result
 
 
-def disclosure_for(spent: Spent | None) -> Disclosure:
+def disclosure_for(spent: PrivacySpent | None) -> Disclosure:
     """Return the filter for a trainer whose `Ready` message has this privacy budget."""
     return FullDisclosure() if spent is None else Disclosure()

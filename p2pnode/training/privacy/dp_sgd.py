@@ -31,7 +31,7 @@ from torch.nn.modules.dropout import _DropoutNd
 
 from p2pnode.config.privacy import coarse
 from p2pnode.errors import ConfigError
-from p2pnode.protocols.api.jobs import NOISE_UNIT, RATE_UNIT, Account, Spent
+from p2pnode.protocols.api.jobs import NOISE_UNIT, RATE_UNIT, AccountPrivacy, PrivacySpent
 from p2pnode.tasks.balanced import BalancedCrossEntropy
 from p2pnode.tasks.evaluation import autocast
 from p2pnode.tasks.running_statistics import remember
@@ -179,7 +179,7 @@ class PrivateSteps(LocalSteps):
         size = self.budget.private.batch_size or self.task.batch_size * self.task.accumulate
         return min(RATE_UNIT, -(-RATE_UNIT * size // coarse(len(self.samples))))
 
-    def spent(self, asked: Account | None = None) -> Spent:
+    def spent(self, asked: AccountPrivacy | None = None) -> PrivacySpent:
         """Return the state of the budget, which is durable then. Raises DiskError."""
         return self.budget.spent(asked, self.rate)
 

@@ -25,13 +25,13 @@ from p2pnode.errors import ConfigError
 from p2pnode.protocols.api.jobs import (
     NOISE_UNIT,
     RATE_UNIT,
-    Account,
+    AccountPrivacy,
     NoisySteps,
-    Spent,
+    PrivacySpent,
     StepHistory,
-    folded,
-    steps_in,
-    united,
+    compact_history,
+    count_steps,
+    merge_histories,
 )
 from p2pnode.training.messages import TrainerSettings
 from p2pnode.training.privacy.budget import CHECKPOINT_KEY, Budget, open_budget
@@ -77,7 +77,7 @@ class StepCounter:
             steps,
             self._start,
         )
-        self.history = folded((*self.history, made), 0)
+        self.history = compact_history((*self.history, made), 0)
 
     def begin(self, budget: Budget, notify: Callable[[str], None]) -> None:
         """Name the steps after the start of `budget`, unless an earlier `join` has named them."""
@@ -87,7 +87,7 @@ class StepCounter:
             self.history = tuple(replace(one, start=budget.start) for one in self.history)
             if self.history and budget.history:
                 notify(
-                    f"Opacus' accountant has {steps_in(self.history):,} steps from before join, "
+                    f"Opacus' accountant has {count_steps(self.history):,} steps from before join, "
                     "which count twice if they are of this node's last run; next time load no "
                     "checkpoint of Opacus, since join restores the model"
                 )
@@ -221,14 +221,14 @@ class LoopBudget:
         if self._hook is not None:
             self._hook.remove()
 
-    def spent(self, asked: Account | None = None) -> Spent | None:
+    def spent(self, asked: AccountPrivacy | None = None) -> PrivacySpent | None:
         """Save all steps so far, and return the state of the budget.
 
         Call it after the model was copied. Raises DiskError.
         """
         if self.budget is None or self._counter is None:
             return None
-        self.budget.history = united(self.budget.history, self._counter.history)
+        self.budget.history = merge_histories(self.budget.history, self._counter.history)
         spent = self.budget.spent(asked)
         if spent.is_over and not self._is_over:
             self._notify(

@@ -16,7 +16,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import p2pnode
-from p2pnode.protocols.api.jobs import Spent, steps_in
+from p2pnode.protocols.api.jobs import PrivacySpent, count_steps
 from p2pnode.protocols.merging.merger import Merger
 from p2pnode.storage.directory import BUDGET_FILE
 from p2pnode.training.attached import LOOP_SOCKET
@@ -198,7 +198,7 @@ def test_a_daemon_refuses_a_private_loop_after_a_plain_one_at_once(tmp_path: Pat
         p2pnode.join(nn.Linear(8, 2), "test", data_dir=daemon.directory).close()
 
 
-def spent_by(loop: tuple[Any, ...], directory: Path, work: Callable[[], None]) -> Spent:
+def spent_by(loop: tuple[Any, ...], directory: Path, work: Callable[[], None]) -> PrivacySpent:
     """The budget in `directory`, after a loop has done `work` with it."""
     settings = TrainerSettings("custom-loop", private=p2pnode.Private(100))
     with closing(
@@ -220,7 +220,7 @@ def test_noise_that_changes_with_each_step_costs_a_little_more_than_it_should(
     spent = spent_by(
         loop, tmp_path, lambda: make_steps(loop, 400, ExponentialNoise(loop[2], gamma=0.999).step)
     )
-    assert steps_in(spent.history) == 400
+    assert count_steps(spent.history) == 400
     assert 1 < spent.epsilon / loop[0].get_epsilon(1e-5) < 1.05
 
 
@@ -230,7 +230,9 @@ def test_steps_count_after_the_clock_went_back(
     for run, second in enumerate((*range(1000, 1002 + STARTS_KEPT), 5, 6), 1):
         monkeypatch.setattr(time, "time_ns", lambda second=second: second * 10**9)
         loop = private_loop()
-        assert steps_in(spent_by(loop, tmp_path, partial(make_steps, loop, 2)).history) == 2 * run
+        assert (
+            count_steps(spent_by(loop, tmp_path, partial(make_steps, loop, 2)).history) == 2 * run
+        )
 
 
 def test_steps_that_may_count_twice_are_named(
@@ -240,8 +242,8 @@ def test_steps_that_may_count_twice_are_named(
     second = private_loop()
     make_steps(first, 5)
     for _ in range(2):  # as a notebook's cell that is run again
-        assert steps_in(spent_by(first, tmp_path, lambda: None).history) == 5
+        assert count_steps(spent_by(first, tmp_path, lambda: None).history) == 5
     assert "twice" not in capsys.readouterr().err
     second[0].accountant.load_state_dict(first[0].accountant.state_dict())
-    assert steps_in(spent_by(second, tmp_path, lambda: None).history) == 10
+    assert count_steps(spent_by(second, tmp_path, lambda: None).history) == 10
     assert "has 5 steps from before join" in capsys.readouterr().err

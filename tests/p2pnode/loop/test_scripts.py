@@ -22,7 +22,7 @@ from p2pnode.monitoring.client import ask
 from p2pnode.protocols.encoding import encoding_named, tensors
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.training.blob_files import write_blob
-from p2pnode.training.messages import Input, Merge, Start, Train, TrainerSettings
+from p2pnode.training.messages import Merge, MergeInput, Start, Train, TrainerSettings
 from p2pnode.training.service import Connection
 from tests.support.scripts import forked, run_script
 from tests.support.waiting import COME_S, wait_for
@@ -171,7 +171,7 @@ def take_part(kind: str, directory: Path) -> None:
                 write_blob(directory, encoding_named("plain").encode(schema, other)).digest
             )
             assert trainer.answer(Train(10)).steps >= 10
-            assert trainer.answer(Merge(1.0, (Input(digest, 1.0),))).kept
+            assert trainer.answer(Merge(1.0, (MergeInput(digest, 1.0),))).kept
             with ours, node:
                 finished.set()
 

@@ -26,9 +26,9 @@ from p2pnode.training.blob_files import write_blob
 from p2pnode.training.checkpoint_file import CheckpointFile
 from p2pnode.training.messages import (
     EvaluateModel,
-    Input,
     Merge,
     Merged,
+    MergeInput,
     Start,
     Train,
     TrainerSettings,
@@ -70,7 +70,7 @@ def merge_of(directory: Path, model: nn.Module, weight: float) -> Merge:
     """A request to merge with a model whose weights are all `weight`."""
     state = {"weight": torch.full((1, 2), weight)}
     digest = Digest(write_blob(directory, PLAIN.encode(tensors.schema_of(model), state)).digest)
-    return Merge(1.0, (Input(digest, 1.0),))
+    return Merge(1.0, (MergeInput(digest, 1.0),))
 
 
 def test_what_was_learned_meanwhile_stays(

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pnode.protocols.api.saved_state import unpacked
+from p2pnode.protocols.api.saved_state import decode_saved_state
 from p2pnode.protocols.wire.limits import LAPTOP
 from tests.support.checkpoints import Desk
 from tests.support.checkpoints import desk as desk
@@ -30,7 +30,7 @@ async def test_models_that_are_carried_are_linked_and_go_with_the_last_checkpoin
     assert desk.outbox() == {two.digest.hex()}
     newest = desk.records.store.checkpoints.newest
     assert newest is not None
-    assert unpacked(newest.memory, LAPTOP).carried == desk.memory.carried
+    assert decode_saved_state(newest.memory, LAPTOP).carried == desk.memory.carried
 
 
 async def test_what_was_discarded_meanwhile_is_not_carried_on(desk: Desk) -> None:
@@ -40,7 +40,9 @@ async def test_what_was_discarded_meanwhile_is_not_carried_on(desk: Desk) -> Non
     assert desk.outbox() == {one.digest.hex()}
     newest = desk.records.store.checkpoints.newest
     assert newest is not None
-    assert [c.signed.offer.digest for c in unpacked(newest.memory, LAPTOP).carried] == [one.digest]
+    assert [c.signed.offer.digest for c in decode_saved_state(newest.memory, LAPTOP).carried] == [
+        one.digest
+    ]
 
 
 async def test_a_disk_that_refuses_leaves_the_checkpoint_before(

@@ -48,7 +48,7 @@ def few_digits(shard: Shard) -> Task:
     return replace(task, train_data=tuple(part[:31] for part in task.train_data))
 
 
-def steps_in(status: dict[str, Any]) -> int:
+def count_steps(status: dict[str, Any]) -> int:
     return sum(one["steps"] for one in status["privacy"]["history"])
 
 
@@ -93,7 +93,7 @@ async def test_a_node_spends_its_budget_then_sends_nothing_and_still_receives(
         )
         status = ours.status()
         [_, told] = theirs.status()["members"]
-    assert status["steps"] == steps_in(status) == 60
+    assert status["steps"] == count_steps(status) == 60
     assert (
         status["errors"],
         status["faults"],
@@ -132,7 +132,7 @@ def test_the_budget_survives_a_kill_and_a_restored_backup(tmp_path: Path) -> Non
             clinic = start(
                 "clinic", join=[lab.invitation], private={"epsilon": 3, "steps": 600}, cycle_s=0.3
             )
-            status = clinic.until(lambda status: steps_in(status) >= steps)
+            status = clinic.until(lambda status: count_steps(status) >= steps)
             clinic.end(end)
             history = [
                 (one["rate"], one["noise"], one["steps"]) for one in status["privacy"]["history"]
@@ -148,15 +148,15 @@ def test_the_budget_survives_a_kill_and_a_restored_backup(tmp_path: Path) -> Non
         clinic_until(50, signal.SIGTERM)
         shutil.copytree(tmp_path / "clinic", tmp_path / "backup")
         killed = clinic_until(250, signal.SIGKILL)
-        assert steps_in(clinic_until(0, signal.SIGTERM)) >= steps_in(killed)
+        assert count_steps(clinic_until(0, signal.SIGTERM)) >= count_steps(killed)
         lost = clinic_until(400, signal.SIGTERM)
         lab.end()
         lab = start("lab", shard_index=1, cycle_s=0.3)
         shutil.rmtree(tmp_path / "clinic")
         (tmp_path / "backup").rename(tmp_path / "clinic")
         last = clinic_until(600, signal.SIGTERM)
-    assert (last["privacy"]["state"], steps_in(last)) == ("spent", 600)
-    assert last["steps"] <= 600 - (steps_in(lost) - 150), "the lost steps aren't made again"
+    assert (last["privacy"]["state"], count_steps(last)) == ("spent", 600)
+    assert last["steps"] <= 600 - (count_steps(lost) - 150), "the lost steps aren't made again"
     assert 2.9 < last["privacy"]["epsilon"] <= 3
 
 
@@ -180,28 +180,28 @@ def test_after_renew_only_the_new_node_spends_the_budget(mode: str, tmp_path: Pa
 
         def steps_when_spent(daemon: Daemon) -> int:
             status = daemon.until(
-                lambda status: status["privacy"]["state"] == "spent" or steps_in(status) > handed
+                lambda status: status["privacy"]["state"] == "spent" or count_steps(status) > handed
             )
             assert (status["errors"], status["trainer"]["state"]) == (0, "working")
-            return steps_in(status)
+            return count_steps(status)
 
         lab = start("lab", shard_index=1, cycle_s=0.3)
         clinic = start("old", join=[lab.invitation], private=private, cycle_s=0.3)
-        clinic.until(lambda status: steps_in(status) >= 20)
+        clinic.until(lambda status: count_steps(status) >= 20)
         (old / CONFIG_FILE).write_text(
             commented_toml(Config(task="missing.py:task", private=private, **ALONE))
         )
         bad_input(p2pnode("renew", tmp_path / "failed", "--data-dir", old), "missing.py")
         assert not (tmp_path / "failed" / BUDGET_FILE).exists()
-        before = steps_in(clinic.status())
-        clinic.until(lambda status: steps_in(status) > before)
+        before = count_steps(clinic.status())
+        clinic.until(lambda status: count_steps(status) > before)
         (old / CONFIG_FILE).write_text(
             commented_toml(Config(task="digits", private=private, **ALONE))
         )
         stack.enter_context(running("renew", new, "--data-dir", old))
         wait_for(lambda: state_of(new) == "running", "the new node")
-        handed = steps_in(ask(new, {"do": "status"}))
-        assert handed == steps_in(clinic.status()) >= 20
+        handed = count_steps(ask(new, {"do": "status"}))
+        assert handed == count_steps(clinic.status()) >= 20
         assert steps_when_spent(clinic) == handed
         assert "`renew` has handed" in clinic.status()["privacy"]["why"]
         bad_input(

@@ -17,7 +17,7 @@ from p2pnode.config.config import Config
 from p2pnode.node.ledger_jobs import LedgerJobs
 from p2pnode.node.round_length import EXCHANGE_SHARE_MAX, LARGE_BYTES, RoundLength
 from p2pnode.node.training_queue import TrainingQueue
-from p2pnode.protocols.api.effects import Input, Merge, Train, TrainLocally
+from p2pnode.protocols.api.effects import Merge, MergeInput, Train, TrainLocally
 from p2pnode.protocols.api.events import Event
 from p2pnode.protocols.gossip.settings import GossipSettings
 from p2pnode.protocols.wire.identity import PeerId, log_id
@@ -167,7 +167,12 @@ async def test_rounds_of_a_large_model_are_long_enough_from_the_second_on(
     monkeypatch.setattr(training_queue, "time", SimpleNamespace(monotonic=lambda: trainer.now))
     jobs, events = await queue_of(trainer, tmp_path)
     running = asyncio.create_task(jobs.run())
-    for job in (Train(2, 0), Train(2, 0), Merge(1.0, (Input(Digest(b"other"), 1.0),)), Train(2, 0)):
+    for job in (
+        Train(2, 0),
+        Train(2, 0),
+        Merge(1.0, (MergeInput(Digest(b"other"), 1.0),)),
+        Train(2, 0),
+    ):
         jobs.put(job)
         await events.get()
     running.cancel()

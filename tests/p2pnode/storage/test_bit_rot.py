@@ -27,7 +27,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.network.access import key_file
 from p2pnode.network.access.joining import load_roster
 from p2pnode.node.checkpointing import recover, verified
-from p2pnode.protocols.api.saved_state import Partial, packed, unpacked
+from p2pnode.protocols.api.saved_state import Partial, decode_saved_state, encode_saved_state
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.codec import sign_offer
 from p2pnode.protocols.wire.identity import Identity, PeerId
@@ -88,8 +88,8 @@ def with_half(store: Store) -> None:
             {peer: "/ip4/192.0.2.1/tcp/1"},
         )
         log_runs(store.ledger, (run_of(OTHER.peer, 256 + 100 * n, 100),), lambda *_: None)
-    memory = replace(unpacked(newest.memory, LAPTOP), partials=(partial,))
-    store.checkpoints.commit(replace(newest, memory=packed(memory)))
+    memory = replace(decode_saved_state(newest.memory, LAPTOP), partials=(partial,))
+    store.checkpoints.commit(replace(newest, memory=encode_saved_state(memory)))
 
 
 def killed(directory: Path, quick: Path) -> Path:

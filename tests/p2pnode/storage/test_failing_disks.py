@@ -220,7 +220,7 @@ def test_runs_that_overlap_take_no_more_room_than_in_memory(tmp_path: Path) -> N
     store.ledger.load(SCOPE)
     for last in range(1, 100):
         for first in (0, max(0, last - 50)):
-            store.ledger.log([fx.Log(ledger.add(run(2, first, last), 0.0).runs)])
+            store.ledger.log([fx.AppendLedger(ledger.add(run(2, first, last), 0.0).runs)])
     store.close()
     restored = reopened(tmp_path / "node")
     assert len(restored.runs) <= 3

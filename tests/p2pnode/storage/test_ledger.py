@@ -14,7 +14,7 @@ import pytest
 from p2pnode.errors import ConfigError
 from p2pnode.node import disk_writer
 from p2pnode.node.disk_writer import DiskWriter, LedgerWriter
-from p2pnode.protocols.api.effects import Log, Trim
+from p2pnode.protocols.api.effects import AppendLedger, TrimLedger
 from p2pnode.protocols.wire.entries import EquivocationProof, PrefixHash, SavedLedger
 from p2pnode.protocols.wire.identity import Identity, log_id, past_id
 from p2pnode.protocols.wire.merkle import Digest
@@ -48,7 +48,7 @@ def test_a_trim_leaves_the_tail_and_says_what_stands_for_the_rest(directory: Pat
     store.ledger.load(SCOPE)
     store.ledger.log(
         [
-            Log(
+            AppendLedger(
                 (
                     run_of(LATER, 0, 256),
                     run_of(LATER, 256, 20),
@@ -106,7 +106,7 @@ class Slow(LedgerStore):
 
     written: list[Any]
 
-    def log(self, batch: Sequence[Log]) -> None:
+    def log(self, batch: Sequence[AppendLedger]) -> None:
         super().log(batch)
         self.written.append([run.first for one in batch for run in one.runs])
 
@@ -125,10 +125,10 @@ async def test_what_comes_within_a_minute_is_written_together(
     writer = LedgerWriter(records, store)
     work = asyncio.create_task(writer.run())
     for first in range(5):
-        writer.log(Log((run_of(OTHER, first, 1),)))
-    writer.trim(Trim((PrefixHash(OTHER, 256, b"c" * 32),)), SNAPSHOT)
+        writer.log(AppendLedger((run_of(OTHER, first, 1),)))
+    writer.trim(TrimLedger((PrefixHash(OTHER, 256, b"c" * 32),)), SNAPSHOT)
     for first in range(256, 259):
-        writer.log(Log((run_of(OTHER, first, 1),)))
+        writer.log(AppendLedger((run_of(OTHER, first, 1),)))
     assert store.written == []
     async with asyncio.timeout(COME_S):
         await writer.settle()
@@ -137,7 +137,7 @@ async def test_what_comes_within_a_minute_is_written_together(
     await asyncio.gather(work, return_exceptions=True)
     monkeypatch.setattr(disk_writer, "WAIT_S", 0.01)
     work = asyncio.create_task(writer.run())
-    writer.log(Log((run_of(OTHER, 259, 1),)))
+    writer.log(AppendLedger((run_of(OTHER, 259, 1),)))
     await until(lambda: store.written[-1] == [259])
     work.cancel()
     await asyncio.gather(work, return_exceptions=True)

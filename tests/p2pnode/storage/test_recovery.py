@@ -19,7 +19,7 @@ from safetensors.numpy import load_file
 from safetensors.numpy import save as saved_as_bytes
 
 from p2pnode.node.checkpointing import recover, verified
-from p2pnode.protocols.api.saved_state import Carried, Partial, SavedState, packed
+from p2pnode.protocols.api.saved_state import Carried, Partial, SavedState, encode_saved_state
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Digest
 from p2pnode.storage.blobs import Blobs
@@ -48,7 +48,7 @@ def checkpoint(
         50 * number,
         "ab" * 32,
         time.time(),
-        packed(memory or SavedState()),
+        encode_saved_state(memory or SavedState()),
     )
     one = replace(one, **more)  # type: ignore[arg-type]
     store.checkpoints.commit(one)

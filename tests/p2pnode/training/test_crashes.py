@@ -30,8 +30,8 @@ from p2pnode.training.messages import (
     Compact,
     EvaluateModel,
     Fingerprint,
-    Input,
     Merge,
+    MergeInput,
     SaveModel,
     Start,
     Train,
@@ -264,7 +264,7 @@ async def test_a_full_disk_ends_no_process_and_loses_no_step(
     trainer = make(LARGE, shard_count=2)
     peer = learner(tmp_path / "peer", LARGE)
     theirs = peer.train(3)
-    given = Input(theirs.digest, 1.0)
+    given = MergeInput(theirs.digest, 1.0)
     ready = await trainer.start()
     path = tmp_path / "c.safetensors"
     blobs = tmp_path / "one" / "blobs"

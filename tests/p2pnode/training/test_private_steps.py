@@ -19,7 +19,13 @@ from torch import nn
 from p2pnode import BalancedCrossEntropy, ConfigError, Private, Shard, Task
 from p2pnode.config.privacy import coarse
 from p2pnode.errors import DiskError
-from p2pnode.protocols.api.jobs import NOISE_UNIT, RATE_UNIT, Account, NoisySteps, steps_in
+from p2pnode.protocols.api.jobs import (
+    NOISE_UNIT,
+    RATE_UNIT,
+    AccountPrivacy,
+    NoisySteps,
+    count_steps,
+)
 from p2pnode.storage import durable
 from p2pnode.tasks.samples import Samples
 from p2pnode.training.inspection import inspect_task
@@ -242,9 +248,9 @@ def test_the_budget_holds_over_restarts_and_growing_data(tmp_path: Path) -> None
 
 
 def test_missed_steps_count_once_also_in_a_new_training_process(tmp_path: Path) -> None:
-    missed = Account((NoisySteps(RATE_UNIT // 10, 2000, 50, 7),))
+    missed = AccountPrivacy((NoisySteps(RATE_UNIT // 10, 2000, 50, 7),))
     for _ in range(2):
-        assert Budget(Private(8), tmp_path / "budget").spent(missed).history == missed.heard
+        assert Budget(Private(8), tmp_path / "budget").spent(missed).history == missed.reported
     (tmp_path / "budget").write_bytes((tmp_path / "budget").read_bytes().replace(b" 50,", b" 10,"))
     with pytest.raises(ConfigError, match="peers will tell"):
         Budget(Private(8), tmp_path / "budget")
@@ -306,7 +312,7 @@ def test_a_directory_is_private_for_ever_or_never(tmp_path: Path) -> None:
     (tmp_path / "private/privacy.txt").unlink()
     with pytest.raises(ConfigError, match="was private, and now isn't"):
         start("private", None)
-    assert steps_in(start("private", Private(8)).budget.history) == 4, (
+    assert count_steps(start("private", Private(8)).budget.history) == 4, (
         "the checkpoint has the steps too"
     )
     with pytest.raises(ConfigError, match="scalars can't be private"):

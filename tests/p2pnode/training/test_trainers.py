@@ -24,9 +24,9 @@ from p2pnode.protocols.wire.merkle import Digest, Tree
 from p2pnode.training import PROGRAMS
 from p2pnode.training.messages import (
     EvaluateModel,
-    Input,
     Merge,
     Merged,
+    MergeInput,
     Ready,
     SaveModel,
     Train,
@@ -96,9 +96,9 @@ async def test_nodes_start_alike_learn_merge_and_can_be_interrupted(
         (here / trained.digest.hex()).write_bytes(path.read_bytes())
         (here / (b"s" * 32).hex()).write_bytes(path.read_bytes()[:-8])
         inputs = (
-            Input(Digest(b"s" * 32), 1.0),
-            Input(Digest(b"m" * 32), 1.0),
-            Input(trained.digest, 3.0),
+            MergeInput(Digest(b"s" * 32), 1.0),
+            MergeInput(Digest(b"m" * 32), 1.0),
+            MergeInput(trained.digest, 3.0),
         )
         await two.ask(Train(50))
         merged = await two.ask(Merge(1.0, inputs))

@@ -81,7 +81,7 @@ class Ledger:
         return self.snapshot, tuple(self.spans)
 
 
-def settings_of(task: str, mode: str = "scalars") -> TrainerSettings:
+def make_settings(task: str, mode: str = "scalars") -> TrainerSettings:
     return TrainerSettings(task, init_seed=7, mode=mode, swarm=SWARM, author=ME[:32])
 
 
@@ -89,7 +89,7 @@ def settings_of(task: str, mode: str = "scalars") -> TrainerSettings:
 async def trainer(tmp_path: Path) -> AsyncIterator[TrainingProcess]:
     (tmp_path / "task.py").write_text(TASK)
     os.mkfifo(tmp_path / "fifo")
-    one = TrainingProcess(settings_of(f"{tmp_path}/task.py:make_task"), tmp_path / "blobs")
+    one = TrainingProcess(make_settings(f"{tmp_path}/task.py:make_task"), tmp_path / "blobs")
     yield one
     await one.stop()
 
@@ -103,7 +103,7 @@ def expected(directory: Path, *spans: EntryRange) -> Fingerprinted:
     """The fingerprint of a process that was given exactly these."""
     (directory / "direct" / "blobs").mkdir(parents=True, exist_ok=True)
     node = Learner(
-        settings_of("tests.support.tasks:make_task"), directory / "direct" / "blobs", None
+        make_settings("tests.support.tasks:make_task"), directory / "direct" / "blobs", None
     )
     assert node.ledger is not None
     node.ledger.apply(spans, [])
@@ -114,7 +114,7 @@ async def test_entries_of_others_are_answered_with_the_event_that_the_core_waits
     tmp_path: Path,
 ) -> None:
     """2 s."""
-    trainer = TrainingProcess(settings_of("tests.support.tasks:make_task"), tmp_path / "blobs")
+    trainer = TrainingProcess(make_settings("tests.support.tasks:make_task"), tmp_path / "blobs")
     try:
         await trainer.start()
         await trainer.restore(Ledger().history)

@@ -16,7 +16,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
-from p2pnode.protocols.api.links import State
+from p2pnode.protocols.api.links import LinkState
 from p2pnode.protocols.api.saved_state import ModelState
 from p2pnode.protocols.api.settings import CoreSettings, swarm_digest
 from p2pnode.protocols.core.core import Core
@@ -26,8 +26,8 @@ from p2pnode.protocols.wire.limits import EDGE, LAPTOP
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import (
     Bye,
+    CloseReason,
     Contact,
-    Goodbye,
     Hello,
     IdentityInUse,
     Neighbor,
@@ -35,8 +35,8 @@ from p2pnode.protocols.wire.messages import (
     Ping,
     Pong,
     RecordKind,
-    RecordMarks,
     Records,
+    RecordVersionVector,
     SignedOffer,
 )
 from tests.project.house_rules import ROOT
@@ -105,7 +105,7 @@ def test_a_swarm_learns_and_nobody_is_at_fault() -> None:
         swarm.at(0.1 * i, i, ev.Join((address(0),)))
     swarm.run(12)
     for core in swarm.cores.values():
-        seen = core.snapshot(swarm.now)
+        seen = core.status(swarm.now)
         assert gossip_mode(core).status().merges > 5
         assert seen.age >= seen.steps
         assert seen.active_count == 5
@@ -120,9 +120,9 @@ def test_a_node_alone_trains_on() -> None:
     bench.tick()
     for sequence in range(1, 5):
         bench.round(sequence)
-        assert bench.core.snapshot(0).sequence == sequence
+        assert bench.core.status(0).sequence == sequence
     assert bench.gossip.phase is Phase.TRAINING
-    assert bench.core.snapshot(0).age == 80
+    assert bench.core.status(0).age == 80
 
 
 @pytest.mark.parametrize(
@@ -152,7 +152,7 @@ def test_of_two_running_copies_of_a_node_the_one_with_the_link_is_told_too() -> 
     bench.do(ev.IdentityShared(identity(1).peer))
     assert bench.said(1) == [IdentityInUse()]
     (report,) = bench.of(fx.Report, bench.say(1, IdentityInUse()))
-    assert (report.kind, report.peer) == (fx.Kind.COPIED, identity(1).peer)
+    assert (report.kind, report.peer) == (fx.ReportKind.COPIED, identity(1).peer)
 
 
 def test_addresses_of_ours_that_peers_would_refuse_are_not_said() -> None:
@@ -167,7 +167,7 @@ def test_addresses_of_ours_that_peers_would_refuse_are_not_said() -> None:
         if isinstance(e, fx.Send)
     ]
     assert [m.addresses for m in hello if isinstance(m, Hello)] == [(address(0),)]
-    assert core.snapshot(0.0).known == (contact(5),)
+    assert core.status(0.0).known == (contact(5),)
 
 
 # --- any sequence of events -----------------------------------------------------------------------
@@ -178,16 +178,16 @@ MESSAGES = st.sampled_from(
     [
         Hello(swarm_digest(SWARM), b"schema of tests!", (address(3),)),
         Hello(bytes(16), bytes(16), ()),
-        Bye(Goodbye.IDLE, ""),
-        Bye(Goodbye.OTHER_SWARM, "x"),
-        Bye(Goodbye.LEAVING, "x"),
+        Bye(CloseReason.IDLE, ""),
+        Bye(CloseReason.OTHER_SWARM, "x"),
+        Bye(CloseReason.LEAVING, "x"),
         Neighbor(True, True),
         Neighbor(False, False),
         NeighborReply(True),
         NeighborReply(False),
         Ping(1),
         Pong(1),
-        RecordMarks(RecordKind.BAN, bytes(8)),
+        RecordVersionVector(RecordKind.BAN, bytes(8)),
         *(
             Records(RecordKind.BAN, (ban(victim, by),), b"")
             for by, victim in ((1, 2), (2, 1), (3, 4), (4, 9), (5, 0))
@@ -307,7 +307,7 @@ class Anything(RuleBasedStateMachine):
         )
         for link in core._membership.active.values():
             assert core._links[link.peer] is link
-            assert link.state is State.OPEN
+            assert link.state is LinkState.OPEN
         assert all(peer not in core._membership.active for peer in core._membership.passive)
         assert identity(0).peer not in core._membership.passive
         barred = core._roster.barred
@@ -315,7 +315,7 @@ class Anything(RuleBasedStateMachine):
             peer in core._membership.active or peer in core._membership.passive for peer in barred
         )
         assert all(
-            core._links[peer].state is State.CLOSING for peer in barred if peer in core._links
+            core._links[peer].state is LinkState.CLOSING for peer in barred if peer in core._links
         )
         assert core._server.bulk or not core._transfers.fetching
 
@@ -329,7 +329,7 @@ def test_a_hello_of_another_version_is_refused_with_a_sentence_and_no_fault() ->
     bench.up(1)
     effects = bench.raw(1, bytes((2, 1)) + b"whatever version 2 says")
     (report,) = Bench.of(fx.Report, effects)
-    assert report.kind is fx.Kind.REFUSED
+    assert report.kind is fx.ReportKind.REFUSED
     assert "version 2" in report.text
-    assert [m.reason for m in bench.said(1) if isinstance(m, Bye)] == [Goodbye.OTHER_VERSION]
+    assert [m.reason for m in bench.said(1) if isinstance(m, Bye)] == [CloseReason.OTHER_VERSION]
     assert bench.score(1) == 0

@@ -14,7 +14,7 @@ import pytest
 
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
-from p2pnode.protocols.api.links import State
+from p2pnode.protocols.api.links import LinkState
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.gossip.rounds import Phase
 from p2pnode.protocols.ledger.settings import ScalarsSettings
@@ -26,10 +26,10 @@ from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import (
     Bye,
     Chunk,
+    CloseReason,
     Contact,
     ForwardJoin,
     Gone,
-    Goodbye,
     Have,
     Hello,
     Message,
@@ -38,8 +38,8 @@ from p2pnode.protocols.wire.messages import (
     Ping,
     Pong,
     RecordKind,
-    RecordMarks,
     Records,
+    RecordVersionVector,
     Shuffle,
     SignedOffer,
     Want,
@@ -71,18 +71,18 @@ KINDS = (
     fx.Train,
     fx.Merge,
     fx.Report,
-    fx.Recorded,
+    fx.StoreRecord,
     fx.Apply,
     fx.TrainLocally,
     fx.Fingerprint,
-    fx.Log,
+    fx.AppendLedger,
     fx.Compact,
-    fx.Trim,
+    fx.TrimLedger,
     fx.Adopt,
 )
 
 
-def state(core: Core, number: int) -> State | None:
+def state(core: Core, number: int) -> LinkState | None:
     link = core._links.get(identity(number).peer)
     return link.state if link else None
 
@@ -90,19 +90,19 @@ def state(core: Core, number: int) -> State | None:
 def restore(bench: Bench) -> None:
     """Everybody in his state again, whatever the last frame did; guilt is forgotten."""
     bench.core._scores = PeerScores(bench.limits)
-    if state(bench.core, GREETING) is not State.GREETING:
+    if state(bench.core, GREETING) is not LinkState.GREETING:
         bench.down(GREETING)
         bench.up(GREETING)
-    if state(bench.core, OPEN) is not State.OPEN:
+    if state(bench.core, OPEN) is not LinkState.OPEN:
         bench.down(OPEN)
         bench.open(OPEN)
     if identity(ACTIVE).peer not in bench.core._membership.active:
         bench.down(ACTIVE)
         bench.befriend(ACTIVE)
-    if state(bench.core, CLOSING) is not State.CLOSING:
+    if state(bench.core, CLOSING) is not LinkState.CLOSING:
         bench.down(CLOSING)
         bench.open(CLOSING)
-        bench.say(CLOSING, Bye(Goodbye.IDLE, ""))
+        bench.say(CLOSING, Bye(CloseReason.IDLE, ""))
 
 
 def feed(frames: Iterable[bytes], *, refused: bool, **options: Any) -> int:
@@ -121,7 +121,7 @@ def feed(frames: Iterable[bytes], *, refused: bool, **options: Any) -> int:
             assert all(isinstance(effect, KINDS) for effect in effects)
             said = {effect.kind for effect in effects if isinstance(effect, fx.Report)}
             # A hello of another version is refused.
-            fault = bench.score(number) > before or fx.Kind.REFUSED in said
+            fault = bench.score(number) > before or fx.ReportKind.REFUSED in said
             blamed += fault
             assert fault or not refused, data[:40].hex()
             if refused:
@@ -208,7 +208,7 @@ class Flood:
             case 0 if draw.random() < 0.2:
                 return Hello(bytes(16), SCHEMA, ())
             case 1 if draw.random() < 0.2:
-                return Bye(draw.choice(list(Goodbye)), "flood")
+                return Bye(draw.choice(list(CloseReason)), "flood")
             case 2:
                 return ForwardJoin(self.stranger(), draw.randrange(17))
             case 3:
@@ -228,7 +228,7 @@ class Flood:
             case 9:
                 return draw.choice((Gone, Have))(digest)
             case 14 if draw.random() < 0.3:
-                return RecordMarks(
+                return RecordVersionVector(
                     draw.choice(list(RecordKind)), draw.randbytes(8 * draw.randrange(9))
                 )
             case 15 if draw.random() < 0.5:
@@ -304,11 +304,11 @@ def test_every_table_stays_within_its_limit_under_a_flood(
     merged: Counter[Digest] = Counter()
     for step in range(5000):
         number = draw.choice(flood.peers)
-        if state(bench.core, number) is not State.OPEN or draw.random() < 0.005:
+        if state(bench.core, number) is not LinkState.OPEN or draw.random() < 0.005:
             bench.down(number)
             bench.up(number, dialed=draw.random() < 0.1)
             bench.hello(number)
-        heard += state(bench.core, number) is State.OPEN
+        heard += state(bench.core, number) is LinkState.OPEN
         effects = bench.raw(number, flood.frame(number), after=draw.choice((0.0, 0.001, 0.2)))
         answer(bench, effects, draw)
         if draw.random() < 0.002:
@@ -318,7 +318,7 @@ def test_every_table_stays_within_its_limit_under_a_flood(
         if draw.random() < 0.1:
             answer(bench, bench.tick(max(0.0, bench.core.deadline - bench.now)), draw)
             assert bench.core.deadline > bench.now
-        faults += sum(1 for r in Bench.of(fx.Report, effects) if r.kind is fx.Kind.PEER_FAULT)
+        faults += sum(1 for r in Bench.of(fx.Report, effects) if r.kind is fx.ReportKind.PEER_FAULT)
         merged.update(one.digest for merge in Bench.of(fx.Merge, bench.all) for one in merge.inputs)
         bench.all.clear()
         if step % 5 == 0:
@@ -336,7 +336,7 @@ def test_contacts_of_hello_are_as_bounded_as_any() -> None:
     bench = Bench()
     bench.up(1)
     bench.say(1, Hello(bytes(16), SCHEMA, tuple(contact(n).addresses[0] for n in range(5))))
-    assert bench.core.snapshot(0).faults == {
+    assert bench.core.status(0).faults == {
         "Hello that is no msgpack array within limits (ValueError)": 1
     }
 

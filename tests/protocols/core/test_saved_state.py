@@ -18,8 +18,8 @@ from p2pnode.protocols.api.saved_state import (
     Carried,
     Partial,
     SavedState,
-    packed,
-    unpacked,
+    decode_saved_state,
+    encode_saved_state,
 )
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import LAPTOP
@@ -48,7 +48,7 @@ memories = st.builds(
 @given(memories)
 @settings(deadline=None)
 def test_a_memory_survives_as_bytes(memory: SavedState) -> None:
-    assert unpacked(packed(memory), ROOMY) == memory
+    assert decode_saved_state(encode_saved_state(memory), ROOMY) == memory
 
 
 def test_the_largest_one_fits() -> None:
@@ -62,14 +62,15 @@ def test_the_largest_one_fits() -> None:
         (Partial(signed, 1e300, tuple(range(LAPTOP.model_bytes_max // CHUNK_BYTES))),)
         * LAPTOP.parked_fetches_max,
     )
-    assert len(packed(full)) <= MEMORY_BYTES_MAX
+    assert len(encode_saved_state(full)) <= MEMORY_BYTES_MAX
 
 
 def test_of_a_table_that_is_too_long_the_newest_rows_stay() -> None:
     heard = tuple(offer_of(number, number) for number in range(9))
     carried = tuple(Carried(OFFER, float(number)) for number in range(9))
-    seen = unpacked(
-        packed(SavedState(heard, (), carried)), replace(LAPTOP, authors_max=3, carry_models_max=2)
+    seen = decode_saved_state(
+        encode_saved_state(SavedState(heard, (), carried)),
+        replace(LAPTOP, authors_max=3, carry_models_max=2),
     )
     assert [one.offer.sequence for one in seen.merged] == [6, 7, 8]
     assert [one.age_s for one in seen.carried] == [7.0, 8.0]
@@ -80,20 +81,20 @@ def test_of_a_table_that_is_too_long_the_newest_rows_stay() -> None:
 def test_damaged_bytes_are_a_value_error_or_another_memory(
     memory: SavedState, data: st.DataObject
 ) -> None:
-    good = bytearray(packed(memory))
+    good = bytearray(encode_saved_state(memory))
     for _ in range(data.draw(st.integers(1, 3))):
         good[data.draw(st.integers(0, len(good) - 1))] ^= data.draw(st.integers(1, 255))
     with contextlib.suppress(ValueError):
-        assert isinstance(unpacked(bytes(good), LAPTOP), SavedState)
+        assert isinstance(decode_saved_state(bytes(good), LAPTOP), SavedState)
 
 
 @given(memories, st.data())
 @settings(deadline=None)
 def test_bytes_that_lack_an_end_or_have_two(memory: SavedState, data: st.DataObject) -> None:
-    good = packed(memory)
+    good = encode_saved_state(memory)
     for bad in (good[: data.draw(st.integers(0, len(good) - 1))], good + b"\x00"):
         with pytest.raises(ValueError, match="memory"):
-            unpacked(bad, LAPTOP)
+            decode_saved_state(bad, LAPTOP)
 
 
 @pytest.mark.parametrize(
@@ -122,12 +123,12 @@ def test_bytes_that_lack_an_end_or_have_two(memory: SavedState, data: st.DataObj
 )
 def test_what_isnt_a_memory(tables: object) -> None:
     with pytest.raises(ValueError, match="memory"):
-        unpacked(msgpack.packb(tables), LAPTOP)
+        decode_saved_state(msgpack.packb(tables), LAPTOP)
 
 
 def test_more_bytes_than_any_has() -> None:
     with pytest.raises(ValueError, match="bytes"):
-        unpacked(bytes(MEMORY_BYTES_MAX + 1), LAPTOP)
+        decode_saved_state(bytes(MEMORY_BYTES_MAX + 1), LAPTOP)
 
 
 # --- what it is good for --------------------------------------------------------------------------
@@ -187,4 +188,4 @@ def test_a_memory_keeps_to_its_limits() -> None:
     heard = tuple(offer_of(number, 1) for number in range(9))
     core = make_core(0, limits=few, memory=SavedState(heard, tuple((p, 9.0) for p in rows)))
     check_tables(core)
-    assert core.memory(0.0).merged == heard[-3:]
+    assert core.saved_state(0.0).merged == heard[-3:]

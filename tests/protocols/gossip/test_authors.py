@@ -71,9 +71,9 @@ def test_who_spoils_merges_again_and_again_is_named(messenger: int) -> None:
         bad = digest_of((ATTACKER, number))
         bench.do(ev.Merged(digest_of(-number), SIZE, True, (good,), harmful=(bad,)))
     assert bench.gossip.harmful == (identity(ATTACKER).peer,)
-    assert [one.peer for one in Bench.of(fx.Report, bench.all) if one.kind is fx.Kind.HARMFUL] == [
-        identity(ATTACKER).peer
-    ], "once"
+    assert [
+        one.peer for one in Bench.of(fx.Report, bench.all) if one.kind is fx.ReportKind.HARMFUL
+    ] == [identity(ATTACKER).peer], "once"
     bench.do(ev.BanPeers((identity(ATTACKER).peer,), b""))
     assert not bench.gossip.harmful
 

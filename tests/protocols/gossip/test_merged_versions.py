@@ -97,7 +97,7 @@ def test_others_learn_again_from_a_node_whose_clock_went_back(mode: object) -> N
         for one in e.inputs
     }
     assert merged & swarm.learned[1]
-    assert swarm.cores[1].snapshot(swarm.now).sequence > NEW
+    assert swarm.cores[1].status(swarm.now).sequence > NEW
 
 
 def test_an_author_is_reminded_once_of_what_it_offered_before() -> None:
@@ -118,19 +118,19 @@ def test_only_an_own_offer_that_is_newer_moves_the_numbers_and_copies_do_not_rac
     bench.tick()
     bench.befriend(1, 2)
     bench.say(1, offer_of(0, OLD))
-    assert bench.core.snapshot(0).sequence == NEW, "one that is replayed"
+    assert bench.core.status(0).sequence == NEW, "one that is replayed"
     bench.say(2, replace(offer_of(0, 2 * NEW), signature=bytes(64)))
-    assert (bench.core.snapshot(0).sequence, bench.score(2)) == (NEW, PENALTY_SIGNATURE)
+    assert (bench.core.status(0).sequence, bench.score(2)) == (NEW, PENALTY_SIGNATURE)
     for _ in range(RAISES_MAX):
-        before = bench.core.snapshot(0).sequence
+        before = bench.core.status(0).sequence
         [report] = Bench.of(fx.Report, bench.say(1, offer_of(0, before + 5)))
-        assert (report.kind, bench.core.snapshot(0).sequence) == (
-            fx.Kind.OUTDATED,
+        assert (report.kind, bench.core.status(0).sequence) == (
+            fx.ReportKind.OUTDATED,
             before + 5 + START_ROOM,
         )
-    last = bench.core.snapshot(0).sequence
+    last = bench.core.status(0).sequence
     [report] = Bench.of(fx.Report, bench.say(1, offer_of(0, last + 5)))
-    assert (report.kind, bench.core.snapshot(0).sequence) == (fx.Kind.COPIED, last), (
+    assert (report.kind, bench.core.status(0).sequence) == (fx.ReportKind.COPIED, last), (
         "somebody else uses this identity"
     )
     assert bench.score(1) == 0

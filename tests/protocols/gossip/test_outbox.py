@@ -116,7 +116,7 @@ def test_two_models_under_one_number_at_any_stage(stage: str) -> None:
     assert bench.gossip.carried == 0
     if stage == "merging":
         bench.do(ev.Merged(digest_of("m"), 1000, True, (digest_of("one"),)))
-    seen = bench.core.snapshot(bench.now)
+    seen = bench.core.status(bench.now)
     assert bench.gossip.models_ready == seen.parked == 0
     assert digest_of("two") not in {
         i.digest for m in Bench.of(fx.Merge, bench.round("more")) for i in m.inputs
@@ -137,8 +137,8 @@ def test_the_outbox_outlives_a_restart_and_what_was_not_merged_is() -> None:
     fetch(bench, 1, 2, age_s=50)
     bench.down(1)
     bench.wait(APART_S)
-    assert len(bench.core.memory(bench.now).carried) == bench.gossip.carried == 2
-    assert bench.core.snapshot(bench.now).apart_s >= APART_S
+    assert len(bench.core.saved_state(bench.now).carried) == bench.gossip.carried == 2
+    assert bench.core.status(bench.now).apart_s >= APART_S
     bench.restart(HOUR_S)
     assert bench.gossip.carried == 2
     assert [i.digest for m in Bench.of(fx.Merge, bench.tick()) for i in m.inputs] == [
@@ -162,7 +162,7 @@ def test_what_a_core_does_not_roll_back_is_discarded() -> None:
     fetch(bench, 1, 2)
     bench.round("mine")
     bench.do(ev.Leave())
-    memory = bench.core.memory(bench.now)
+    memory = bench.core.saved_state(bench.now)
     assert len(memory.carried) == 2, "all of it when we stop"
     forged = replace(
         memory.carried[0], signed=replace(memory.carried[0].signed, signature=bytes(64))
@@ -180,11 +180,11 @@ def test_a_transfer_goes_on_after_a_restart_with_whoever_has_it() -> None:
     bench.say(1, offer_of(1, 1, "big", size=BIG))
     for index in (0, 2, 3):
         bench.chunk(1, "big", index, BIG)
-    (half,) = bench.core.memory(bench.now).partials
+    (half,) = bench.core.saved_state(bench.now).partials
     assert half.chunks == (0, 2, 3)
     bench.restart(HOUR_S)
     bench.tick()
-    assert bench.core.snapshot(bench.now).parked == 1
+    assert bench.core.status(bench.now).parked == 1
     bench.befriend(4)
     bench.say(4, carried(offer_of(1, 1, "big", size=BIG), 60))
     wants = [m for m in bench.said(4) if isinstance(m, Want)]

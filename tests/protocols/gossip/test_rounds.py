@@ -97,7 +97,7 @@ def test_how_far_a_peers_model_was_is_known_once_it_was_merged() -> None:
             distances=((far, 0.25),),
         )
     )
-    found = {peer.peer: peer.distance for peer in bench.core.snapshot(bench.now).peers}
+    found = {peer.peer: peer.distance for peer in bench.core.status(bench.now).peers}
     assert found == {identity(1).peer: 0.25, identity(2).peer: None}
 
 
@@ -122,12 +122,12 @@ def test_our_own_offer_comes_back() -> None:
     bench = bench_with(1)
     bench.round("a")
     mine = [m for m in bench.said(1, bench.all) if isinstance(m, SignedOffer)][-1]
-    held = bench.core.snapshot(0).blobs_held
+    held = bench.core.status(0).blobs_held
     bench.offer(1, mine)
     assert bench.gossip.offers_known == 0
     assert not merges(bench.round("b"))
     assert bench.score(1) == 0
-    assert bench.core.snapshot(0).blobs_held <= held + 1
+    assert bench.core.status(0).blobs_held <= held + 1
 
 
 def test_a_model_that_we_have_already_is_no_news() -> None:
@@ -264,7 +264,7 @@ def test_what_was_learned_is_offered_not_the_merge_that_thins_it_out() -> None:
         [o.digest for o in offers(bench, n, bench.all)] == [digest_of("learned")] for n in (1, 2, 3)
     )
     assert Bench.of(fx.SendBlob, bench.say(3, Want(digest_of("learned"), 0, 1)))
-    assert bench.core.snapshot(0).digest == digest_of("merged")
+    assert bench.core.status(0).digest == digest_of("merged")
 
 
 def test_who_asks_for_a_model_gets_the_next_one_once() -> None:
@@ -300,7 +300,7 @@ def test_weights_go_by_age_and_are_no_more_than_ours() -> None:
     assert merge.own_weight == 1
     assert weights == {digest_of((1, 1)): 1, digest_of((2, 1)): 1, digest_of((3, 1)): 0.25}
     bench.do(ev.Merged(digest_of("b"), SIZE, True, (digest_of((1, 1)),)))
-    assert bench.core.snapshot(0).age == 40, (
+    assert bench.core.status(0).age == 40, (
         "as old as the oldest model used, which isn't more than twice as old as ours"
     )
 
@@ -330,7 +330,7 @@ def test_a_merge_that_is_not_kept_changes_nothing() -> None:
     receive(bench, 1, 1, age=1000)
     assert merges(bench.train("a"))
     effects = bench.do(ev.Merged(digest_of("a"), SIZE, False, ()))
-    seen = bench.core.snapshot(0)
+    seen = bench.core.status(0)
     assert (seen.digest, seen.age, bench.gossip.merges, bench.gossip.merges_refused) == (
         digest_of("a"),
         20,
@@ -349,7 +349,7 @@ def test_stale_models_are_not_merged() -> None:
     assert not merges(bench.train("a"))
     assert bench.gossip.offers_known == 0
     assert digest_of((1, 1)) in {d.digest for d in Bench.of(fx.Discard, bench.all)}
-    assert bench.core.snapshot(0).fetches == 0
+    assert bench.core.status(0).fetches == 0
 
 
 def test_where_rounds_take_very_long_what_came_in_one_is_fresh() -> None:
@@ -453,7 +453,7 @@ def test_sources_come_and_go() -> None:
     bench.chunk(3, (3, 1))
     assert [w.digest for w in wants(bench, 2)] == [digest_of((9, 4))]
     bench.down(2)
-    seen = bench.core.snapshot(0)
+    seen = bench.core.status(0)
     assert (seen.fetches, bench.gossip.offers_known, bench.gossip.models_ready) == (0, 0, 1)
     assert not gossip_mode(bench.core)._fetcher._fetching
 
@@ -490,7 +490,7 @@ def test_a_node_that_rests_merges_after_its_rest() -> None:
 
 def test_a_loop_that_never_rests_merges_at_once() -> None:
     """It has gone on by the end of the rest, and the copy that is merged would be old."""
-    bench = resting(never_rests=True)
+    bench = resting(trains_continuously=True)
     assert Bench.of(fx.Train, bench.wait(10.0))
     receive(bench, 1, 1)
     assert merges(bench.train("c"))
@@ -507,7 +507,7 @@ def test_what_was_offered_before_the_last_merge_waits_for_something_fresher() ->
     bench.do(ev.Merged(digest_of("m"), SIZE, True, (merge.inputs[0].digest,)))
     for after_s, fetches in ((6.0, 0), (2.0, 1)):
         bench.wait(after_s)
-        assert bench.core.snapshot(bench.now).fetches == fetches, (
+        assert bench.core.status(bench.now).fetches == fetches, (
             "the next merge is near, and nobody else has spoken"
         )
 
@@ -533,7 +533,7 @@ def test_hundreds_of_rounds_of_one_core() -> None:
         assert {i.digest for i in merge.inputs} == {digest_of((a, sequence)) for a in (1, 2)}
         for effect in Bench.of(fx.Discard, effects):
             held.remove(effect.digest)
-        assert len(held) == bench.core.snapshot(bench.now).blobs_held <= bound
+        assert len(held) == bench.core.status(bench.now).blobs_held <= bound
         bench.now += 1.0
         for author in (1, 2):
             bench.say(author, Ping(1))
@@ -552,7 +552,7 @@ def test_hundreds_of_rounds_leak_nothing_and_discard_nothing_twice() -> None:
         if isinstance(effect, fx.Merge):
             merged.update((number, i.digest) for i in effect.inputs)
     for number, core in swarm.cores.items():
-        seen = core.snapshot(swarm.now)
+        seen = core.status(swarm.now)
         held[number] = len(swarm.blobs[number])
         assert seen.sequence >= 250
         assert gossip_mode(core).status().merges >= 125

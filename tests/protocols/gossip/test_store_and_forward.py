@@ -146,7 +146,7 @@ def test_in_a_swarm_that_holds_together_not_a_byte_is_said_of_it() -> None:
     assert all(gossip_mode(core).status().carried for core in swarm.cores.values()), (
         "though everybody carries something"
     )
-    assert not any(core.memory(swarm.now).carried for core in swarm.cores.values()), (
+    assert not any(core.saved_state(swarm.now).carried for core in swarm.cores.values()), (
         "and nothing of it costs the disk's work"
     )
 

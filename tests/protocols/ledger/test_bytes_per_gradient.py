@@ -62,7 +62,7 @@ def test_models_and_scalars_side_by_side() -> None:
     swarm.run(15)
     swarm.pause()
     swarm.settle(20)
-    seen = [core.snapshot(swarm.now) for core in swarm.cores.values()]
+    seen = [core.status(swarm.now) for core in swarm.cores.values()]
     assert not any(one.faults for one in seen)
     assert all(gossip_mode(core).status().merges > 3 for core in swarm.cores.values())
     assert all(status.entries > 500 for status in swarm.statuses())
@@ -74,7 +74,7 @@ def test_without_models_nobody_trains_offers_or_wants() -> None:
     )
     swarm.join()
     swarm.run(10)
-    seen: list[Any] = [core.snapshot(swarm.now) for core in swarm.cores.values()]
+    seen: list[Any] = [core.status(swarm.now) for core in swarm.cores.values()]
     assert [one.sequence > 0 for one in seen] == [False, False, True]
     assert seen[0].of(GossipStatus) is None
     assert not any(one.faults or one.fetches for one in seen), (

@@ -13,7 +13,7 @@ import pytest
 
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
-from p2pnode.protocols.api.links import State
+from p2pnode.protocols.api.links import LinkState
 from p2pnode.protocols.ledger.equivocation import sign_batch
 from p2pnode.protocols.ledger.messages import (
     COUNT_MAX,
@@ -194,7 +194,7 @@ def test_every_table_stays_within_its_limit_whatever_attackers_say(limits: Limit
     for step in range(1600):
         number = 1 + draw.randrange(6)
         link = bench.core._links.get(identity(number).peer)
-        if link is None or link.state is not State.OPEN:
+        if link is None or link.state is not LinkState.OPEN:
             bench.down(number)
             bench.open(number)
             bench.say(number, Neighbor(urgent=True, newcomer=False))

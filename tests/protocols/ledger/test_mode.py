@@ -37,7 +37,7 @@ def test_a_swarm_has_one_ledger_and_one_state() -> None:
     swarm.pause()
     swarm.settle(20)
     assert all(one.entries > 2000 and not one.diverged for one in swarm.statuses())
-    assert all(not core.snapshot(swarm.now).faults for core in swarm.cores.values())
+    assert all(not core.status(swarm.now).faults for core in swarm.cores.values())
 
 
 @pytest.mark.long
@@ -259,8 +259,8 @@ def test_catching_up_is_fast(record_property: Callable[[str, object], None]) -> 
     record_property("catch_up_s", swarm.now)
     assert swarm.now <= 2, swarm.status(1)
     swarm.settle(10)
-    assert not cores[0].snapshot(swarm.now).faults
-    assert not cores[1].snapshot(swarm.now).faults
+    assert not cores[0].status(swarm.now).faults
+    assert not cores[1].status(swarm.now).faults
 
 
 @pytest.mark.long
@@ -278,8 +278,7 @@ def test_catching_up_by_runs_of_16_on_a_link_that_loses_a_fifth_is_no_flood() ->
         swarm.status(2).entries == 4 * 4096 + swarm.status(1).own_steps + swarm.status(2).own_steps
     )
     assert all(
-        core.snapshot(swarm.now).faults.keys() <= {"message before hello"}
-        for core in cores.values()
+        core.status(swarm.now).faults.keys() <= {"message before hello"} for core in cores.values()
     ), "a hello was lost"
 
 
@@ -393,7 +392,7 @@ def test_a_node_whose_log_forks_begins_another_and_goes_on() -> None:
     reports = [
         effect for _, number, effect in swarm.trace if number == 2 and isinstance(effect, fx.Report)
     ]
-    assert any(one.kind is fx.Kind.FORKED and one.peer == identity(2).peer for one in reports)
+    assert any(one.kind is fx.ReportKind.FORKED and one.peer == identity(2).peer for one in reports)
 
 
 def test_another_state_for_the_same_ledger_is_reported_loudly() -> None:
@@ -405,7 +404,7 @@ def test_another_state_for_the_same_ledger_is_reported_loudly() -> None:
     swarm.run(20)
     assert sum(one.diverged for one in swarm.statuses()) >= 2
     assert any(
-        isinstance(effect, fx.Report) and effect.kind is fx.Kind.DIVERGED
+        isinstance(effect, fx.Report) and effect.kind is fx.ReportKind.DIVERGED
         for _, _, effect in swarm.trace
     )
 

@@ -62,7 +62,7 @@ class SparseSwarm(Swarm):
                 )
             case fx.Apply():
                 self.at(self.now + LATENCY_S, number, ev.Applied())
-            case fx.Log():
+            case fx.AppendLedger():
                 pass
             case fx.Fingerprint():
                 self.at(
@@ -188,16 +188,16 @@ def test_members_hurry_together_and_never_ahead_of_a_slow_one() -> None:
     swarm = swarm_that_learned(3, cycle_s=1.0)
     swarm.pause(False)
     for number in (0, 1):
-        swarm.at(swarm.now, number, ev.Hurry(True))
+        swarm.at(swarm.now, number, ev.ModelImproving(True))
     ours, _, slow = rounds_in(swarm, 20)
     assert 19 <= slow <= ours <= slow + 4
-    swarm.at(swarm.now, 2, ev.Hurry(True))
+    swarm.at(swarm.now, 2, ev.ModelImproving(True))
     assert min(rounds_in(swarm, 20)) > 5 * slow
     swarm.at(swarm.now, 2, ev.Pause(True))
     assert rounds_in(swarm, 20)[0] <= 25, "a silent member may be behind a slow link"
     swarm.run(LAPTOP.company_s)
     assert rounds_in(swarm, 5)[0] > 5 * 5, "it has left"
-    swarm.at(swarm.now, 0, ev.Hurry(False))
+    swarm.at(swarm.now, 0, ev.ModelImproving(False))
     assert rounds_in(swarm, 20)[0] <= 22
 
 

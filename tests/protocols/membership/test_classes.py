@@ -26,7 +26,7 @@ def reports(effects: list[fx.Effect]) -> list[fx.Report]:
 def test_the_same_names_in_another_order_are_refused_and_both_are_told() -> None:
     effects = greeted(FRUIT, ("apple", "cherry", "pear"))
     [report] = reports(effects)
-    assert report.kind is fx.Kind.REFUSED
+    assert report.kind is fx.ReportKind.REFUSED
     assert "'pear' is 1 here and 2 there" in report.text
     assert any(isinstance(one, fx.Hangup) for one in effects)
 
@@ -39,7 +39,7 @@ def test_who_knows_no_names_or_the_same_is_welcome(theirs: tuple[str, ...]) -> N
 
 def test_other_names_are_worth_a_word() -> None:
     [report] = reports(greeted(FRUIT, ("apple", "pear", "prune")))
-    assert report.kind is fx.Kind.OTHER_CLASSES
+    assert report.kind is fx.ReportKind.OTHER_CLASSES
 
 
 def test_a_name_may_stand_for_several_classes() -> None:

@@ -50,7 +50,7 @@ def test_the_estimate_is_that_of_rfc_6298() -> None:
         trips.on_pong(link, 1, seconds)
         return trips.round_trips[peer]
 
-    assert trips.timeout_s(peer) == LAPTOP.probe_timeout_s, "nothing is known yet"
+    assert trips.timeout_s(peer) == LAPTOP.ping_timeout_s, "nothing is known yet"
     assert measured(1.2) == RoundTrip(1.2, 0.6)
     assert trips.timeout_s(peer) == pytest.approx(1.2 + 4 * 0.6)
     trip = measured(2.0)
@@ -58,10 +58,10 @@ def test_the_estimate_is_that_of_rfc_6298() -> None:
     assert trip.smoothed_s == pytest.approx(7 / 8 * 1.2 + 1 / 8 * 2.0)
     for _ in range(50):
         measured(0.01)
-    assert trips.timeout_s(peer) == LAPTOP.probe_timeout_s_min
+    assert trips.timeout_s(peer) == LAPTOP.ping_timeout_s_min
     for _ in range(50):
         measured(300.0)
-    assert trips.timeout_s(peer) == LAPTOP.probe_timeout_s_max
+    assert trips.timeout_s(peer) == LAPTOP.ping_timeout_s_max
 
 
 def test_only_pongs_that_were_asked_for_are_measured_and_late_ones_are_too() -> None:
@@ -70,14 +70,14 @@ def test_only_pongs_that_were_asked_for_are_measured_and_late_ones_are_too() -> 
     bench.tick(LAPTOP.measure_s)
     (first,) = [m for m in bench.said(1) if isinstance(m, Ping)]
     bench.say(1, Pong(first.token ^ 1), after=0.5)
-    assert bench.core.snapshot(bench.now).peers[0].round_trip_s is None
-    bench.wait(LAPTOP.probe_s + LAPTOP.probe_timeout_s)
+    assert bench.core.status(bench.now).peers[0].round_trip_s is None
+    bench.wait(LAPTOP.ping_interval_s + LAPTOP.ping_timeout_s)
     bench.say(1, Pong(first.token))
-    assert bench.core.snapshot(bench.now).peers[0].round_trip_s == pytest.approx(
+    assert bench.core.status(bench.now).peers[0].round_trip_s == pytest.approx(
         bench.now - LAPTOP.measure_s
     )
     bench.say(1, Pong(first.token), after=9.0)
-    assert (bench.core.snapshot(bench.now).peers[0].round_trip_s or 99.0) < 12, (
+    assert (bench.core.status(bench.now).peers[0].round_trip_s or 99.0) < 12, (
         "nothing is measured twice"
     )
 
@@ -93,21 +93,21 @@ def test_what_was_measured_outlives_the_link() -> None:
     known = bench.core._membership.failure_detector.round_trips.get(identity(1).peer)
     assert known is not None
     assert known.smoothed_s == pytest.approx(0.2)
-    assert bench.core.snapshot(bench.now).peers[0].round_trip_s == pytest.approx(0.2)
+    assert bench.core.status(bench.now).peers[0].round_trip_s == pytest.approx(0.2)
     assert not [
-        m for m in bench.said(1, bench.wait(LAPTOP.probe_s - 0.1)) if isinstance(m, Ping)
+        m for m in bench.said(1, bench.wait(LAPTOP.ping_interval_s - 0.1)) if isinstance(m, Ping)
     ], "no need to ask at once"
 
 
 def test_the_time_we_slept_is_nobodys_silence() -> None:
     bench = Bench()
     bench.befriend(1, 2)
-    bench.wait(LAPTOP.probe_s + 0.1)
+    bench.wait(LAPTOP.ping_interval_s + 0.1)
     bench.tick(3600.0)
     assert len(bench.active) == 2, (
         "asked, and nobody answered for an hour in which we did not listen"
     )
-    health = bench.core.snapshot(bench.now).health
+    health = bench.core.status(bench.now).health
     assert health > 0
     bench.wait(1000.0)
     assert bench.active == set(), "but they had their chance"
@@ -134,7 +134,7 @@ class Watch:
             self.failure_detector.regain_health(self.now)
             for peer, link in self.links.items():
                 turn = Turn(self.now)
-                if not self.failure_detector.probe_if_due(link, turn):
+                if not self.failure_detector.ping_if_due(link, turn):
                     return peer
                 if turn.effects and peer not in self.silent:
                     link.heard = self.now + 0.01
@@ -184,7 +184,8 @@ def test_a_dead_peer_near_by_is_suspected_and_given_up_sooner_than_with_fixed_de
         dead_s=round(dead_s, 1),
     )
     assert (
-        suspected_s <= LAPTOP.probe_s + LAPTOP.probe_retries_max * LAPTOP.probe_timeout_s_min + 0.5
+        suspected_s
+        <= LAPTOP.ping_interval_s + LAPTOP.ping_retries_max * LAPTOP.ping_timeout_s_min + 0.5
     )
     assert dead_s < DEAD_BEFORE_S
     assert near.failure_detector.health == 0, "others were heard meanwhile: it isn't us"
@@ -213,7 +214,7 @@ def test_who_is_suspected_has_a_word_to_refute() -> None:
     assert near.run(near.now + LAPTOP.suspect_s / 2) is None
     link.heard = near.now
     assert not near.failure_detector.suspected(link)
-    assert near.run(near.now + LAPTOP.probe_s) is None, "it is asked again, from the start"
+    assert near.run(near.now + LAPTOP.ping_interval_s) is None, "it is asked again, from the start"
 
 
 def test_the_place_of_the_suspected_is_given_away_only_when_it_is_needed() -> None:

@@ -21,9 +21,9 @@ from p2pnode.protocols.membership.handshake import REFUSALS
 from p2pnode.protocols.wire.limits import EDGE, LAPTOP
 from p2pnode.protocols.wire.messages import (
     Bye,
+    CloseReason,
     Contact,
     ForwardJoin,
-    Goodbye,
     Neighbor,
     NeighborReply,
     Ping,
@@ -49,7 +49,7 @@ def overlay(swarm: Swarm) -> nx.DiGraph:
     for i, core in swarm.cores.items():
         if i not in swarm.frozen:
             graph.add_node(i)
-            active = (p.peer for p in core.snapshot(swarm.now).peers if p.active)
+            active = (p.peer for p in core.status(swarm.now).peers if p.active)
             graph.add_edges_from((i, number[peer]) for peer in active)
     graph.remove_nodes_from(swarm.frozen)
     return graph
@@ -127,7 +127,7 @@ def test_two_shuffles_may_wait_for_their_answers_and_contacts_that_nobody_asked_
     for number in range(7, 11):
         bench.say(1, Shuffle((contact(number),), reply=True))
     assert bench.score(1) == 0
-    known = {one.peer for one in bench.core.snapshot(bench.now).known}
+    known = {one.peer for one in bench.core.status(bench.now).known}
     assert [identity(number).peer in known for number in range(7, 11)] == [
         True,
         True,
@@ -180,7 +180,7 @@ def test_new_peers_are_asked_for_contacts_and_over_slow_lines_only_the_first_of_
 ) -> None:
     bench = Bench()
     bench.befriend(1)
-    bench.tick(LAPTOP.probe_s)
+    bench.tick(LAPTOP.ping_interval_s)
     (ping,) = [one for one in bench.said(1) if isinstance(one, Ping)]
     bench.wait(trip_s)
     bench.say(1, Pong(ping.token))
@@ -216,7 +216,7 @@ def test_who_is_dialed_elsewhere_now_tells_its_active_peers_and_they_note_it() -
     moved = Contact(identity(1).peer, ("/ip4/192.0.2.1/tcp/1",))
     bench.say(1, Shuffle((moved,), reply=True))
     assert bench.score(1) == 0
-    assert moved in bench.core.snapshot(bench.now).known
+    assert moved in bench.core.status(bench.now).known
 
 
 def test_hearsay_does_not_replace_an_address_that_works() -> None:
@@ -225,7 +225,7 @@ def test_hearsay_does_not_replace_an_address_that_works() -> None:
     lie = Contact(identity(5).peer, ("/ip4/6.6.6.6/tcp/6",))
     bench.say(1, Shuffle((lie,), reply=False))
     bench.say(1, ForwardJoin(lie, 3))
-    assert contact(5) in bench.core.snapshot(bench.now).known
+    assert contact(5) in bench.core.status(bench.now).known
 
 
 def test_an_honest_relay_of_introductions_is_never_taken_for_a_flood() -> None:
@@ -250,13 +250,13 @@ def test_our_health_recovers_in_a_chatty_swarm_where_nobody_needs_a_probe() -> N
     for _ in range(20):
         bench.tick(max(0.0, bench.core.deadline - bench.now) + 2 * LAPTOP.late_tick_s)
         bench.say(1, Pong(1))
-    slow = bench.core.snapshot(bench.now).health
+    slow = bench.core.status(bench.now).health
     assert slow > 3, "late timers say that we are slow"
     for _ in range(800):
         bench.say(1, Pong(1), after=0.5)
         if bench.core.deadline <= bench.now:
             bench.tick()
-    assert bench.core.snapshot(bench.now).health == 0
+    assert bench.core.status(bench.now).health == 0
 
 
 def test_a_silent_peer_is_probed_given_up_and_replaced() -> None:
@@ -269,11 +269,11 @@ def test_a_silent_peer_is_probed_given_up_and_replaced() -> None:
         effects += bench.tick(max(0.0, bench.core.deadline - bench.now))
         for number in (2, 3, 4, 5):
             bench.say(number, Ping(1))
-    bound = LAPTOP.measure_s + LAPTOP.probe_timeout_s * LAPTOP.probe_retries_max + LAPTOP.suspect_s
+    bound = LAPTOP.measure_s + LAPTOP.ping_timeout_s * LAPTOP.ping_retries_max + LAPTOP.suspect_s
     assert bench.now <= bound + 0.01, "others were heard meanwhile, so it isn't us who are slow"
     assert (
         len([m for m in bench.said(1, effects) if isinstance(m, Ping)])
-        == LAPTOP.probe_retries_max + 1
+        == LAPTOP.ping_retries_max + 1
     )
     assert dials(bench.all) == [fx.Dial(identity(6).peer, (address(6),))]
 
@@ -297,30 +297,30 @@ def test_a_node_that_is_slow_itself_gives_a_silent_peer_more_time() -> None:
 def test_any_frame_is_a_sign_of_life_and_a_pong_gives_a_round_trip_time() -> None:
     bench = Bench()
     bench.befriend(1)
-    bench.tick(LAPTOP.probe_s)
+    bench.tick(LAPTOP.ping_interval_s)
     (ping,) = [m for m in bench.said(1) if isinstance(m, Ping)]
     bench.say(1, Pong(ping.token + 1), after=1.0)
     bench.say(1, Pong(ping.token), after=1.0)
-    (peer,) = bench.core.snapshot(bench.now).peers
+    (peer,) = bench.core.status(bench.now).peers
     assert peer.round_trip_s == pytest.approx(2.0)
-    bench.tick(LAPTOP.probe_s)
+    bench.tick(LAPTOP.ping_interval_s)
     bench.say(1, Ping(5), after=1.0)
     assert bench.said(1) == [Pong(5)]
-    bench.tick(LAPTOP.probe_timeout_s)
+    bench.tick(LAPTOP.ping_timeout_s)
     assert identity(1).peer in bench.active
 
 
-@pytest.mark.parametrize("reason", list(Goodbye))
-def test_goodbyes_end_the_link_and_say_when_to_call_again(reason: Goodbye) -> None:
+@pytest.mark.parametrize("reason", list(CloseReason))
+def test_goodbyes_end_the_link_and_say_when_to_call_again(reason: CloseReason) -> None:
     bench = Bench()
     bench.befriend(1)
     effects = bench.say(1, Bye(reason, "so long"))
     assert identity(1).peer in hung_up(effects)
     assert identity(1).peer not in bench.active
     reports = [r.kind for r in Bench.of(fx.Report, effects)]
-    assert (fx.Kind.REFUSED in reports) == (reason in (*REFUSALS, Goodbye.FAULT))
-    known = contact(1) in bench.core.snapshot(bench.now).known
-    assert known == (reason not in (*REFUSALS, Goodbye.LEAVING))
+    assert (fx.ReportKind.REFUSED in reports) == (reason in (*REFUSALS, CloseReason.FAULT))
+    known = contact(1) in bench.core.status(bench.now).known
+    assert known == (reason not in (*REFUSALS, CloseReason.LEAVING))
     assert not bench.say(1, Ping(1)), "a closing link isn't listened to"
     assert not dials(bench.down(1)), "others first"
 
@@ -336,7 +336,7 @@ def test_strangers_refuse_each_other_once_and_for_long(swarm: str, schema: bytes
         told = [
             e
             for _, i, e in world.trace
-            if i == number and isinstance(e, fx.Report) and e.kind is fx.Kind.REFUSED
+            if i == number and isinstance(e, fx.Report) and e.kind is fx.ReportKind.REFUSED
         ]
         assert len(told) == 1, "one sentence on each side"
     assert world.counts["Dial"] == 1
@@ -353,7 +353,7 @@ def test_nodes_with_other_encodings_tell_each_other_which() -> None:
     said = {
         i: e.text
         for _, i, e in world.trace
-        if isinstance(e, fx.Report) and e.kind is fx.Kind.REFUSED
+        if isinstance(e, fx.Report) and e.kind is fx.ReportKind.REFUSED
     }
     assert "'bf16', ours is 'plain'; set the same `encoding`" in said[0]
     assert "'plain', ours is 'bf16'; set the same `encoding`" in said[1]
@@ -478,15 +478,15 @@ def test_knowing_one_member_is_enough_and_the_dead_are_replaced() -> None:
     assert min(degree for _, degree in graph.out_degree()) >= 1
     assert nx.is_weakly_connected(graph)
     assert all(graph.has_edge(b, a) for a, b in graph.edges), "views are symmetric"
-    assert min(core.snapshot(swarm.now).passive_count for core in swarm.cores.values()) > 0
+    assert min(core.status(swarm.now).passive_count for core in swarm.cores.values()) > 0
     swarm.frozen = {0, 3, 7, 11}
     swarm.run(60)
     graph = overlay(swarm)
     frozen = {identity(i).peer for i in swarm.frozen}
     for i in graph:
-        assert not frozen & {
-            p.peer for p in swarm.cores[i].snapshot(swarm.now).peers if p.active
-        }, "the frozen are noticed"
+        assert not frozen & {p.peer for p in swarm.cores[i].status(swarm.now).peers if p.active}, (
+            "the frozen are noticed"
+        )
     assert nx.is_weakly_connected(graph)
     assert min(degree for _, degree in graph.out_degree()) >= 1
 
@@ -504,7 +504,7 @@ def test_both_dial_at_once() -> None:
     swarm = Swarm({i: make_core(i, contacts=range(4)) for i in range(4)}, train=False)
     swarm.run(10)
     assert all(
-        len([p for p in core.snapshot(swarm.now).peers if p.active]) == 3
+        len([p for p in core.status(swarm.now).peers if p.active]) == 3
         for core in swarm.cores.values()
     )
     assert not any("PEER_FAULT" in key for key in swarm.counts)
@@ -518,7 +518,7 @@ def test_leaving_says_goodbye_and_then_nothing() -> None:
     assert bench.core.deadline == float("inf")
     assert not bench.train("x")
     assert {m.reason for m in (bench.up(3), bench.said(3))[1] if isinstance(m, Bye)} == {
-        Goodbye.LEAVING
+        CloseReason.LEAVING
     }
     assert not bench.raw(3, b"\x01\x01"), "not even to be blamed"
     assert not bench.hello(3)

@@ -236,7 +236,7 @@ def test_a_crowd_of_living_contacts_does_not_push_out_who_was_lost() -> None:
         contacts.add_lost_peer(one, 0.0)
         dialer.failed(one.peer, 0.0)
     for number in range(100, 1000):
-        contacts.add_hearsay(contact(number), 1.0)
+        contacts.add_unverified(contact(number), 1.0)
     assert not any(one.peer in contacts.passive for one in lost)
     tried = {contacts.next_lost_peer({}, 2.0) for _ in range(50)}
     assert tried == {one.peer for one in lost}
@@ -247,7 +247,7 @@ def test_a_crowd_of_living_contacts_does_not_push_out_who_was_lost() -> None:
 def test_strangers_do_not_get_among_the_lost() -> None:
     contacts, dialer = rooms()
     for number in range(1, 1000):
-        contacts.add_hearsay(contact(number), 1.0)
+        contacts.add_unverified(contact(number), 1.0)
         dialer.failed(contact(number).peer, 1.0)
     assert contacts.lost == {}
 
@@ -275,5 +275,5 @@ def test_a_lost_peer_is_dialed_where_it_was_and_where_others_say_it_is() -> None
     contacts.on_active(old.peer)
     contacts.add_lost_peer(old, 0.0)
     dialer.failed(old.peer, 0.0)
-    contacts.add_hearsay(new, 1.0)
+    contacts.add_unverified(new, 1.0)
     assert set(contacts.with_all_addresses(old.peer).addresses) == {*old.addresses, *new.addresses}

@@ -68,7 +68,7 @@ def test_points_outlive_the_link_and_the_graylisted_are_not_let_in() -> None:
     bench.open(1)
     effects = bench.raw(1, b"junk")
     assert A in {h.peer for h in Bench.of(fx.Hangup, effects)}
-    faults = [r for r in Bench.of(fx.Report, effects) if r.kind is fx.Kind.PEER_FAULT]
+    faults = [r for r in Bench.of(fx.Report, effects) if r.kind is fx.ReportKind.PEER_FAULT]
     assert [(r.peer, r.penalty) for r in faults] == [(A, PENALTY_MALFORMED)]
     assert not bench.raw(1, b"junk"), "nobody listens any more"
     bench.down(1)
@@ -115,7 +115,7 @@ def test_talking_before_hello_and_saying_it_twice_are_rude() -> None:
     bench.hello(1)
     bench.hello(1)
     assert bench.score(1) == PENALTY_EARLY + PENALTY_TWICE
-    assert bench.core.snapshot(0).faults == {"message before hello": 1, "a second hello": 1}
+    assert bench.core.status(0).faults == {"message before hello": 1, "a second hello": 1}
 
 
 def test_a_flood_is_penalised_and_an_honest_burst_is_not() -> None:
@@ -144,7 +144,7 @@ def test_chunks_that_we_asked_for_do_not_use_up_the_right_to_talk() -> None:
         link.heard = bench.now - 0.0001  # as a chunk does
         if step % 5 == 0:
             link.charge(bench.now, LAPTOP)
-    assert link.budget.tokens > LAPTOP.frames_burst_max / 2
+    assert link.rate_limit.tokens > LAPTOP.frames_burst_max / 2
 
 
 def test_reasons_are_counted_within_bounds() -> None:
@@ -157,7 +157,7 @@ def test_reasons_are_counted_within_bounds() -> None:
         )
         bench.core._scores = PeerScores(LAPTOP)
         bench.down(1)
-    faults = bench.core.snapshot(0).faults
+    faults = bench.core.status(0).faults
     assert len(faults) <= 65
     assert sum(faults.values()) == 399
 
@@ -197,14 +197,12 @@ def test_a_network_that_repeats_itself_costs_nobody_his_peers() -> None:
     """
     swarm = Stuttering({number: make_core(number, contacts=range(4)) for number in range(4)})
     swarm.run(60)
-    worst = max(
-        one.score for core in swarm.cores.values() for one in core.snapshot(swarm.now).peers
-    )
+    worst = max(one.score for core in swarm.cores.values() for one in core.status(swarm.now).peers)
     faults = Counter[str]()
     for core in swarm.cores.values():
-        faults.update(core.snapshot(swarm.now).faults)
+        faults.update(core.status(swarm.now).faults)
     assert {"neighbor reply without a request", "a second hello"} <= set(faults)
     assert "chunk that wasn't asked for" not in faults
-    assert sum(core.snapshot(swarm.now).chunks_late for core in swarm.cores.values()) > 50
+    assert sum(core.status(swarm.now).chunks_late for core in swarm.cores.values()) > 50
     assert worst < LAPTOP.penalty_graylist / 5
-    assert all(len(core.snapshot(swarm.now).peers) == 3 for core in swarm.cores.values())
+    assert all(len(core.status(swarm.now).peers) == 3 for core in swarm.cores.values())

@@ -20,7 +20,7 @@ from p2pnode.protocols.wire.members import (
     Admission,
     Ban,
     Invite,
-    creating,
+    sign_creator_admission,
     sign_invite,
     sign_ticket,
     swarm_id_of,
@@ -73,7 +73,7 @@ class Swarm:
     """All records of a swarm, and a node that knows them."""
 
     def __init__(self) -> None:
-        self.records: list[Record] = [(ADMISSION, creating(CREATOR, NUMBER))]
+        self.records: list[Record] = [(ADMISSION, sign_creator_admission(CREATOR, NUMBER))]
         self.roster = Roster(SWARM_ID, self.records)
         self._numbers = itertools.count()
 
@@ -367,7 +367,7 @@ def test_a_false_record_is_refused(how: str) -> None:
         "date": admission(
             victim, invitation(CREATOR, 5, expires=100), CREATOR, 100 + SKEW_S_MAX + 1
         ),
-        "creator": creating(attacker, NUMBER),
+        "creator": sign_creator_admission(attacker, NUMBER),
         "swarm": sign_record(
             CREATOR,
             ADMISSION,

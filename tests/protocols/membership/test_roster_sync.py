@@ -19,13 +19,13 @@ from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.messages import (
     RECORDS_MAX,
     Bye,
+    CloseReason,
     ForwardJoin,
-    Goodbye,
     Hello,
     Neighbor,
     RecordKind,
-    RecordMarks,
     Records,
+    RecordVersionVector,
     Shuffle,
     SignedRecord,
 )
@@ -70,7 +70,7 @@ def told(
 
 def recorded(effects: list[fx.Effect]) -> list[tuple[PeerId, bool]]:
     """Whom the records concern that are to be kept, and whether this node has made them."""
-    return [(one.said.member, one.by_us) for one in Bench.of(fx.Recorded, effects)]
+    return [(one.content.member, one.by_us) for one in Bench.of(fx.StoreRecord, effects)]
 
 
 def bench_with(
@@ -96,10 +96,10 @@ def test_who_is_banned_is_hung_up_on_and_the_others_are_told() -> None:
     (record,) = told(bench, 1, BAN)
     assert told(bench, 2, BAN) == [record]
     assert SECRET in record.body
-    assert bench.said(VICTIM) == [Bye(Goodbye.FAULT, SHUT_OUT)], "it learns no more than that"
+    assert bench.said(VICTIM) == [Bye(CloseReason.FAULT, SHUT_OUT)], "it learns no more than that"
     assert [one.peer for one in Bench.of(fx.Hangup, effects)] == [OUT]
     assert recorded(effects) == [(OUT, True)]
-    assert bench.core.snapshot(0).banned == (OUT,)
+    assert bench.core.status(0).banned == (OUT,)
     assert bench.score(VICTIM) == 0
     assert SECRET not in b"".join(
         one.data for one in Bench.of(fx.Send, bench.all) if one.peer == OUT
@@ -122,7 +122,7 @@ def test_what_others_say_is_kept_and_passed_on_once() -> None:
     assert recorded(effects) == [(OUT, False)]
     assert told(bench, 2, BAN) == [record]
     assert not told(bench, 1, BAN)
-    assert bench.said(VICTIM) == [Bye(Goodbye.FAULT, SHUT_OUT)]
+    assert bench.said(VICTIM) == [Bye(CloseReason.FAULT, SHUT_OUT)]
     for number in (1, 2):
         assert not bench.say(number, Records(BAN, (record,), b""))
 
@@ -132,7 +132,7 @@ def test_who_is_banned_is_not_let_in_again_nor_dialed_nor_named() -> None:
     bench.do(ev.BanPeers((OUT,), SECRET))
     bench.down(VICTIM)
     bench.up(VICTIM)
-    assert bench.said(VICTIM) == [Bye(Goodbye.FAULT, SHUT_OUT)]
+    assert bench.said(VICTIM) == [Bye(CloseReason.FAULT, SHUT_OUT)]
     bench.down(VICTIM)
     bench.do(ev.Join((address(VICTIM),)))
     for hops in (0, 6):
@@ -142,7 +142,7 @@ def test_who_is_banned_is_not_let_in_again_nor_dialed_nor_named() -> None:
     assert OUT not in {dial.peer for dial in Bench.of(fx.Dial, bench.all)}
     named = [c for m in bench.said(1, bench.all) if isinstance(m, Shuffle) for c in m.contacts]
     assert named
-    assert OUT not in {c.peer for c in (*named, *bench.core.snapshot(bench.now).known)}
+    assert OUT not in {c.peer for c in (*named, *bench.core.status(bench.now).known)}
     assert not any(isinstance(m, ForwardJoin) for m in bench.said(1, bench.all))
 
 
@@ -154,7 +154,7 @@ def test_nothing_of_a_banned_author_is_merged() -> None:
     assert bench.gossip.models_ready == 1
     bench.do(ev.BanPeers((OUT,), SECRET))
     bench.offer(1, offer_of(VICTIM, 3))
-    seen = bench.core.snapshot(0)
+    seen = bench.core.status(0)
     assert (bench.gossip.models_ready, bench.gossip.offers_known, seen.fetches) == (0, 0, 0)
     assert fx.Discard(digest_of((VICTIM, 1))) in bench.all
     assert not Bench.of(fx.Merge, bench.round("a"))
@@ -171,8 +171,8 @@ def test_a_person_lets_somebody_banned_talk_here_though_nothing_of_it_counts() -
             bench.say(number, Shuffle((), reply=False), after=LAPTOP.hello_s_max / 3)
     assert OUT in bench.active, "the link lasts"
     bench.say(VICTIM, offer_of(VICTIM, 1))
-    assert bench.gossip.offers_known == bench.core.snapshot(bench.now).fetches == 0
-    bench.say(VICTIM, RecordMarks(BAN, b""))
+    assert bench.gossip.offers_known == bench.core.status(bench.now).fetches == 0
+    bench.say(VICTIM, RecordVersionVector(BAN, b""))
     bench.say(1, Records(BAN, (ban(3, by=1),), b""))
     assert not told(bench, VICTIM, BAN, bench.all), "nor does it learn a secret"
     bench.do(ev.BanPeers((OUT,), b"mine"))
@@ -185,11 +185,11 @@ def test_the_secret_is_in_no_repr_and_no_report() -> None:
     bench.do(event)
     good = ban(2, by=1, secret=SECRET)
     bench.say(1, Records(BAN, (good, replace(good, body=good.body + b"\x00")), b""))
-    kept = Bench.of(fx.Recorded, bench.all)
+    kept = Bench.of(fx.StoreRecord, bench.all)
     reports = Bench.of(fx.Report, bench.all)
     assert len(kept) == 2
-    assert any(one.kind is fx.Kind.PEER_FAULT for one in reports)
-    shown = [event, good, Records(BAN, (good,), b""), *kept, *reports, bench.core.snapshot(0)]
+    assert any(one.kind is fx.ReportKind.PEER_FAULT for one in reports)
+    shown = [event, good, Records(BAN, (good,), b""), *kept, *reports, bench.core.status(0)]
     assert not any(
         text in repr(one) for one in shown for text in (SECRET.decode(), SECRET.hex(), repr(SECRET))
     )
@@ -229,14 +229,15 @@ def test_a_link_with_somebody_uninvited_ends() -> None:
     for number in (20, 21):
         bench.open(number)
         bench.say(number, Neighbor(urgent=True, newcomer=True))
-        assert {type(one) for one in bench.said(number, bench.all)} == {Hello, RecordMarks}, (
-            "it learns no more of us"
-        )
+        assert {type(one) for one in bench.said(number, bench.all)} == {
+            Hello,
+            RecordVersionVector,
+        }, "it learns no more of us"
     assert bench.active == {identity(1).peer}
     bench.say(1, Records(ADMISSION, (admission(21, at=50),), b""))
     assert identity(21).peer in bench.active, "as it has asked for"
     bench.wait(LAPTOP.hello_s_max + 1)
-    assert bench.said(20, bench.all)[-1] == Bye(Goodbye.FAULT, UNINVITED)
+    assert bench.said(20, bench.all)[-1] == Bye(CloseReason.FAULT, UNINVITED)
 
 
 def test_somebody_uninvited_learns_no_secret_until_it_is_a_member() -> None:
@@ -244,7 +245,7 @@ def test_somebody_uninvited_learns_no_secret_until_it_is_a_member() -> None:
     bench = bench_with(1)
     bench.open(20)
     bench.do(ev.BanPeers((OUT,), SECRET))
-    bench.say(20, RecordMarks(BAN, b""))
+    bench.say(20, RecordVersionVector(BAN, b""))
     assert not told(bench, 20, BAN, bench.all)
     bench.say(1, Records(ADMISSION, (admission(20, at=50),), b""))
     assert len(told(bench, 20, BAN)) == 1
@@ -283,13 +284,13 @@ def test_all_but_those_left_out_are_told_of_a_swarm_created_again() -> None:
         "nor somebody uninvited"
     )
     bench.befriend(3)
-    bench.say(3, RecordMarks(RENEWAL, b""))
+    bench.say(3, RecordVersionVector(RENEWAL, b""))
     assert len(told(bench, 3, RENEWAL)) == 1
-    bench.say(2, RecordMarks(RENEWAL, b""))
+    bench.say(2, RecordVersionVector(RENEWAL, b""))
     assert not told(bench, 2, RENEWAL)
     assert not any(
         secret in repr(one)
-        for one in (event, *Bench.of(fx.Recorded, bench.all), bench.core._roster.roster.renewals)
+        for one in (event, *Bench.of(fx.StoreRecord, bench.all), bench.core._roster.roster.renewals)
     )
 
 
@@ -333,10 +334,10 @@ def test_whoever_is_new_learns_all_members_at_once_and_nobody_is_at_fault(count:
 def test_a_link_is_given_all_records_once() -> None:
     bench = bench_with()
     bench.open(1)
-    bench.say(1, RecordMarks(ADMISSION, b""))
+    bench.say(1, RecordVersionVector(ADMISSION, b""))
     assert len(told(bench, 1, ADMISSION)) == 5
     keys = b"".join(bench.core._roster.roster.held(ADMISSION, identity(1).peer))
-    for message in (RecordMarks(ADMISSION, b""), Records(ADMISSION, (), keys)):
+    for message in (RecordVersionVector(ADMISSION, b""), Records(ADMISSION, (), keys)):
         assert not bench.say(1, message)
 
 
@@ -350,7 +351,7 @@ def test_a_false_record_is_no_accident_and_what_came_before_it_counts() -> None:
     late = ban(2, by=1)
     bench.say(1, Records(BAN, (good, replace(forged, signature=good.signature), late), b""))
     assert bench.score(1) == PENALTY_SIGNATURE
-    assert bench.core.snapshot(0).banned == (OUT,)
+    assert bench.core.status(0).banned == (OUT,)
     assert told(bench, 2, BAN) == [good]
 
 
@@ -397,14 +398,14 @@ def test_a_ban_reaches_all_of_a_swarm_also_who_was_away_and_the_victim_is_alone(
         lambda packet: DROP if AWAY in (packet.source, packet.target) else PASS
     )
     world.run(40.0)
-    assert nodes[BANNED].core.snapshot(40.0).active_count > 0
+    assert nodes[BANNED].core.status(40.0).active_count > 0
     victim = nodes[BANNED].peer
     nodes[3].handle(ev.BanPeers((victim,), SECRET))
     world.run(42.0)
     knows = [
         number
         for number, node in sorted(nodes.items())
-        if node.core.snapshot(42.0).banned == (victim,)
+        if node.core.status(42.0).banned == (victim,)
     ]
     assert knows == [number for number in sorted(nodes) if number not in (AWAY, BANNED)], (
         "in seconds, but for who is away"
@@ -418,6 +419,6 @@ def test_a_ban_reaches_all_of_a_swarm_also_who_was_away_and_the_victim_is_alone(
     )
     assert result.faults == {}
     for number, node in nodes.items():
-        seen = node.core.snapshot(150.0)
+        seen = node.core.status(150.0)
         assert number == BANNED or victim not in {one.peer for one in seen.known}
         assert seen.banned == (() if number == BANNED else (victim,))

@@ -213,7 +213,7 @@ def test_who_begins_rounds_without_end_does_not_end_those_of_others(ahead: int) 
         for other in range(7):
             if any(
                 peer.peer == identity(attacker).peer and peer.active
-                for peer in swarm.cores[other].snapshot(swarm.now).peers
+                for peer in swarm.cores[other].status(swarm.now).peers
             ):
                 swarm.at(swarm.now, other, ev.Frame(identity(attacker).peer, encode(signed)))
         swarm.run(0.2)
@@ -453,7 +453,7 @@ def test_one_who_makes_up_names_does_not_end_learning() -> None:
         if here.id not in attacked and here.round.share > ALL // 1000:
             attacked.add(here.id)
             others = [
-                peer.peer for peer in swarm.cores[attacker].snapshot(swarm.now).peers if peer.active
+                peer.peer for peer in swarm.cores[attacker].status(swarm.now).peers if peer.active
             ]
             for joining in made_up(here, LAPTOP.trainers_max, step):
                 for other in range(7):

@@ -56,7 +56,7 @@ def swarm_of(count: int, *, cycle_s: float = 0.0) -> LedgerSwarm:
 
 
 def status(swarm: LedgerSwarm, number: int) -> Participation:
-    found = swarm.cores[number].snapshot(swarm.now).of(GossipStatus)
+    found = swarm.cores[number].status(swarm.now).of(GossipStatus)
     assert found is not None
     assert found.participation is not None
     return found.participation
@@ -158,7 +158,7 @@ def test_what_came_from_each_peer_is_counted() -> None:
     swarm = swarm_of(2)
     swarm.run(10)
     for core in swarm.cores.values():
-        (peer,) = core.snapshot(swarm.now).peers
+        (peer,) = core.status(swarm.now).peers
         assert peer.offers > 2
         assert peer.merges > 2
 
@@ -342,7 +342,7 @@ def test_a_node_that_is_to_rest_while_it_trains_says_so() -> None:
     swarm.at(swarm.now, 0, ev.PauseModels(True))
     swarm.run(0.001)
     assert status(swarm, 0).activity == "resting"
-    found = swarm.cores[0].snapshot(swarm.now).of(GossipStatus)
+    found = swarm.cores[0].status(swarm.now).of(GossipStatus)
     assert found is not None
     assert found.phase is Phase.RESTING
 
@@ -375,7 +375,7 @@ def test_who_comes_between_two_rounds_soon_counts_in_them() -> None:
 
 def merges(swarm: LedgerSwarm, number: int) -> int:
     """How often what others learned came into the model of this node."""
-    found = swarm.cores[number].snapshot(swarm.now).of(GossipStatus)
+    found = swarm.cores[number].status(swarm.now).of(GossipStatus)
     assert found is not None
     return found.merges
 
@@ -428,7 +428,7 @@ def test_who_tells_of_an_impossible_round_is_at_fault(signed: SignedRound, penal
     swarm.say(2, told())
     swarm.say(1, signed)
     assert swarm.score(1) == pytest.approx(penalty, abs=1)
-    found = swarm.core.snapshot(swarm.now).of(GossipStatus)
+    found = swarm.core.status(swarm.now).of(GossipStatus)
     assert found is not None
     assert found.participation is not None
     assert found.participation.round == 5

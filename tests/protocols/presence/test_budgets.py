@@ -4,11 +4,22 @@ from __future__ import annotations
 
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
-from p2pnode.protocols.api.jobs import NoisySteps, Spent, folded, steps_in, united
+from p2pnode.protocols.api.jobs import (
+    NoisySteps,
+    PrivacySpent,
+    compact_history,
+    count_steps,
+    merge_histories,
+)
 from p2pnode.protocols.gossip.settings import GossipSettings
-from p2pnode.protocols.presence.budgets import KIND, SETTLE_S, BudgetRecord, BudgetSettings
+from p2pnode.protocols.presence.budgets import (
+    KIND,
+    SETTLE_S,
+    PrivacyBudgetRecord,
+    PrivacyBudgetSettings,
+)
 from p2pnode.protocols.wire.codec import PENALTY_SIGNATURE, sign_record
-from p2pnode.protocols.wire.messages import RecordMarks, Records, SignedOffer, SignedRecord
+from p2pnode.protocols.wire.messages import Records, RecordVersionVector, SignedOffer, SignedRecord
 from tests.support.core import SCOPE, SIZE, Bench, digest_of, identity, roster_of
 
 ANSWERED = Records(KIND, (), b"")
@@ -21,17 +32,17 @@ def history(*steps: int, first: int = 1) -> tuple[NoisySteps, ...]:
     )
 
 
-def spent(*steps: int) -> Spent:
-    return Spent(history(*steps), sum(steps) / 100, 8, 1e-5, sum(steps) >= 800)
+def spent(*steps: int) -> PrivacySpent:
+    return PrivacySpent(history(*steps), sum(steps) / 100, 8, 1e-5, sum(steps) >= 800)
 
 
 def record(author: int, start: int, *steps: int, signer: int | None = None) -> SignedRecord:
-    one = BudgetRecord(identity(author).peer, start, 10 * sum(steps), history(*steps))
+    one = PrivacyBudgetRecord(identity(author).peer, start, 10 * sum(steps), history(*steps))
     return sign_record(identity(author if signer is None else signer), KIND, SCOPE, one)
 
 
 def private_bench(steps: int) -> Bench:
-    bench = Bench(modes=(GossipSettings(), BudgetSettings(spent(steps))), sequence=9)
+    bench = Bench(modes=(GossipSettings(), PrivacyBudgetSettings(spent(steps))), sequence=9)
     bench.tick()
     return bench
 
@@ -66,7 +77,7 @@ def test_steps_that_a_backup_lacks_are_counted_also_when_they_are_heard_late() -
     effects = bench.say(
         2, Records(KIND, (record(0, 5, 100, 400), record(0, 3, 100)), b"")
     ) + bench.wait(2)
-    assert bench.of(fx.Account, effects) == [fx.Account(history(100, 400))]
+    assert bench.of(fx.AccountPrivacy, effects) == [fx.AccountPrivacy(history(100, 400))]
     assert not bench.of(fx.Train, effects + bench.do(spent(100, 400, 600)) + bench.wait(5))
 
 
@@ -75,11 +86,13 @@ def test_histories_unite_whichever_starts_they_still_name() -> None:
     lost = history(150, 350)
     restored = history(100, 0, 600)
     assert (
-        steps_in(united(lost, restored)) == steps_in(united(restored, backup, lost, lost)) == 1100
+        count_steps(merge_histories(lost, restored))
+        == count_steps(merge_histories(restored, backup, lost, lost))
+        == 1100
     )
     assert (
-        steps_in(united(folded(lost, 2), restored))
-        == steps_in(united(folded(united(lost, restored), 3), lost))
+        count_steps(merge_histories(compact_history(lost, 2), restored))
+        == count_steps(merge_histories(compact_history(merge_histories(lost, restored), 3), lost))
         == 1100
     )
 
@@ -89,11 +102,13 @@ def test_a_forged_record_costs_its_sender_and_not_the_budget() -> None:
     bench.befriend(1)
     effects = bench.say(1, Records(KIND, (record(0, 5, 800, signer=1),), b""))
     assert PENALTY_SIGNATURE in [one.penalty for one in bench.of(fx.Report, effects)]
-    assert not any(one.heard for one in bench.of(fx.Account, bench.do(spent(100)) + bench.wait(2)))
+    assert not any(
+        one.heard for one in bench.of(fx.AccountPrivacy, bench.do(spent(100)) + bench.wait(2))
+    )
 
 
 def test_a_member_keeps_the_two_highest_records_of_members_over_a_restart() -> None:
-    bench = Bench(modes=(BudgetSettings(),), roster=roster_of(0, 1, 2))
+    bench = Bench(modes=(PrivacyBudgetSettings(),), roster=roster_of(0, 1, 2))
     bench.befriend(1)
     assert not [
         one
@@ -104,8 +119,10 @@ def test_a_member_keeps_the_two_highest_records_of_members_over_a_restart() -> N
     bench.say(1, Records(KIND, (record(2, 4, 100), *kept, record(2, 5, 499), record(7, 1, 1)), b""))
     bench.restart()
     bench.befriend(2)
-    answer, own, end = bench.said(2, bench.say(2, RecordMarks(KIND, b"")))
+    answer, own, end = bench.said(2, bench.say(2, RecordVersionVector(KIND, b"")))
     assert (set(answer.records), set(own.records), end) == (kept, kept, ANSWERED)
-    assert not bench.said(2, bench.say(2, RecordMarks(KIND, b""))), "few bytes don't buy many"
-    wanted = Records(KIND, (), BudgetRecord(identity(2).peer, 5, 0, ()).key)
+    assert not bench.said(2, bench.say(2, RecordVersionVector(KIND, b""))), (
+        "few bytes don't buy many"
+    )
+    wanted = Records(KIND, (), PrivacyBudgetRecord(identity(2).peer, 5, 0, ()).key)
     assert [len(bench.said(2, bench.say(2, wanted))) for _ in range(2)] == [1, 0]

@@ -26,8 +26,8 @@ from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.messages import (
     RECORDS_MAX,
     RecordKind,
-    RecordMarks,
     Records,
+    RecordVersionVector,
     SignedRecord,
 )
 from p2pnode.simulations.environment.network import DROP, PASS
@@ -39,7 +39,7 @@ from tests.support.core_tables import check_tables
 
 def told(core: Core, now: float) -> dict[str, Member]:
     """The other members, by name."""
-    status = core.snapshot(now).of(PresenceStatus)
+    status = core.status(now).of(PresenceStatus)
     assert status is not None
     return {one.name: one for one in status.members}
 
@@ -78,8 +78,8 @@ def news(*records: SignedRecord, wanted: bytes = b"") -> Records:
     return Records(RecordKind.PRESENCE, records, wanted)
 
 
-def marks(packed: bytes = b"") -> RecordMarks:
-    return RecordMarks(RecordKind.PRESENCE, packed)
+def marks(packed: bytes = b"") -> RecordVersionVector:
+    return RecordVersionVector(RecordKind.PRESENCE, packed)
 
 
 def bench_with(*friends: int, **options: Any) -> Bench:
@@ -94,7 +94,7 @@ def test_any_node_can_describe_the_swarm_for_a_few_bytes_a_second() -> None:
     swarm = swarm_of(12)
     count = 12
     swarm.run(40)
-    swarm.at(swarm.now, 3, ev.Tested(1234, 0.875))
+    swarm.at(swarm.now, 3, ev.ModelEvaluated(1234, 0.875))
     swarm.run(100)
     for number, core in swarm.cores.items():
         seen = told(core, swarm.now)
@@ -113,7 +113,9 @@ def test_any_node_can_describe_the_swarm_for_a_few_bytes_a_second() -> None:
     swarm.run(200)
     sent = [effect.data for _, _, effect in swarm.trace if isinstance(effect, fx.Send)]
     cost = (
-        sum(len(data) for data in sent if data[1] in (RecordMarks.TYPE, Records.TYPE)) / count / 200
+        sum(len(data) for data in sent if data[1] in (RecordVersionVector.TYPE, Records.TYPE))
+        / count
+        / 200
     )
     print(f"{cost:.1f} bytes a second")
     assert cost < 30, "bytes a second that an idle node sends"
@@ -185,7 +187,9 @@ def test_few_bytes_make_nobody_say_many() -> None:
 
 def test_a_peer_without_presence_is_soon_left_alone() -> None:
     bench = bench_with(1)
-    sent = [one for one in bench.of(fx.Send, bench.wait(600)) if one.data[1] == RecordMarks.TYPE]
+    sent = [
+        one for one in bench.of(fx.Send, bench.wait(600)) if one.data[1] == RecordVersionVector.TYPE
+    ]
     assert 0 < len(sent) < 10
 
 

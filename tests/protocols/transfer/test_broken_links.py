@@ -131,7 +131,7 @@ def test_when_the_author_is_gone_whoever_has_its_model_finishes_it() -> None:
         swarm.cut(0, number)
     (first,) = have(swarm, digest) - {0}
     other = 3 - first
-    assert 0 < swarm.cores[other].snapshot(swarm.now).fetching[0].chunks < 32
+    assert 0 < swarm.cores[other].status(swarm.now).fetching[0].chunks < 32
     swarm.run(3)
     assert have(swarm, digest) == {0, 1, 2}
     assert swarm.blobs[other][digest] == swarm.blobs[0][digest]

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from p2pnode.protocols.api import effects as fx
-from p2pnode.protocols.transfer.fetch import Line
+from p2pnode.protocols.transfer.fetch import LinkSpeed
 from p2pnode.protocols.transfer.transfers import PENALTY_STALLED
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Digest, chunk_count
@@ -75,10 +75,10 @@ def test_a_thin_line_gets_a_model_through_that_fixed_deadlines_would_drop() -> N
     for author in (1, 2, 8, 9):
         signed = offer_of(author, 1, size=SIZE)
         bench.say(1, signed if author == 1 else carried(signed, 100))
-    assert bench.core.snapshot(bench.now).fetches == 4
+    assert bench.core.status(bench.now).fetches == 4
     line = Slow(bench, names, SLOW_CHUNK_S, 1)
     line.run(1e5)
-    seen = bench.core.snapshot(bench.now)
+    seen = bench.core.status(bench.now)
     assert bench.gossip.models_ready == 4
     assert bench.now > 4 * LAPTOP.offer_age_s_max
     assert bench.score(1) == 0
@@ -118,7 +118,7 @@ def test_a_dead_source_on_a_fast_line_is_noticed_in_seconds_and_another_goes_on(
         10,
         1,
     ), "asked once more"
-    seen = bench.core.snapshot(bench.now)
+    seen = bench.core.status(bench.now)
     assert (seen.fetches, seen.parked) == (0, 1), "its place is free again"
     assert bench.score(1) == 0, "nobody is blamed for a few seconds"
     bench.say(2, carried(offer_of(1, 1, size=SIZE), 0))
@@ -130,7 +130,7 @@ def test_a_dead_source_on_a_fast_line_is_noticed_in_seconds_and_another_goes_on(
 def test_a_source_that_was_only_busy_goes_on_and_is_not_blamed() -> None:
     bench = fast()
     alive(bench, LAPTOP.chunk_gap_s_min + 5, 1)
-    assert bench.core.snapshot(bench.now).parked == 1
+    assert bench.core.status(bench.now).parked == 1
     for index in range(10, CHUNKS):
         bench.chunk(1, (1, 1), index, SIZE)
         if bench.gossip.models_ready:
@@ -138,7 +138,7 @@ def test_a_source_that_was_only_busy_goes_on_and_is_not_blamed() -> None:
     assert bench.gossip.models_ready == 1
     alive(bench, 2 * LAPTOP.chunk_gap_s_max, 1)
     assert bench.score(1) == 0
-    assert bench.core.snapshot(bench.now).chunks_late == 0
+    assert bench.core.status(bench.now).chunks_late == 0
 
 
 @pytest.mark.parametrize("size", [2000, SIZE])
@@ -160,7 +160,7 @@ def test_a_request_that_was_lost_is_said_again(size: int) -> None:
     )
     for index in range(chunk_count(size)):
         bench.chunk(1, (1, 1), index, size)
-    seen = bench.core.snapshot(bench.now)
+    seen = bench.core.status(bench.now)
     assert (bench.gossip.models_ready, seen.chunks_late, bench.score(1)) == (1, 0, 0)
 
 
@@ -171,7 +171,7 @@ def test_who_says_late_that_a_model_is_gone_has_answered() -> None:
     bench.befriend(1)
     bench.say(1, offer_of(1, 1))
     alive(bench, 3 * LAPTOP.chunk_gap_s_min, 1)
-    assert bench.core.snapshot(bench.now).fetches == 0
+    assert bench.core.status(bench.now).fetches == 0
     bench.say(1, Gone(digest_of((1, 1))))
     alive(bench, LAPTOP.chunk_gap_s_max, 1)
     assert bench.score(1) == 0
@@ -185,7 +185,7 @@ def test_time_we_slept_is_nobodys_silence(asleep_s: float) -> None:
     bench = fast(2)
     bench.say(2, carried(offer_of(1, 1, size=SIZE), 0))
     bench.tick(asleep_s)
-    assert bench.core.snapshot(bench.now).fetches == 1
+    assert bench.core.status(bench.now).fetches == 1
     for index in range(10, CHUNKS):
         bench.chunk(1, (1, 1), index, SIZE)
     assert bench.gossip.models_ready == 1
@@ -207,12 +207,12 @@ def test_who_drips_gives_its_place_to_others_in_the_end() -> None:
         "it moves, and its time isn't over"
     )
     bench.tick()
-    seen = bench.core.snapshot(bench.now)
+    seen = bench.core.status(bench.now)
     drip.run(50.0)
     assert [m.digest for m in bench.said(2, bench.all) if isinstance(m, Want)] == [
         digest_of((2, 1), SIZE)
     ]
-    parked = [f for f in bench.core.snapshot(bench.now).fetching if f.parked]
+    parked = [f for f in bench.core.status(bench.now).fetching if f.parked]
     assert parked[0].chunks >= seen.fetching[0].chunks, "what is here stays"
     for index in range(CHUNKS):
         bench.chunk(2, (2, 1), index, SIZE)
@@ -227,11 +227,11 @@ def test_one_peer_that_offers_models_of_many_authors_keeps_nobody_else_out() -> 
     bench.befriend(1, 2)
     for author in range(10, 30):
         bench.offer(1, offer_of(author, 1))
-    assert bench.core.snapshot(bench.now).fetches == LAPTOP.fetches_max
+    assert bench.core.status(bench.now).fetches == LAPTOP.fetches_max
     bench.say(2, offer_of(2, 1))
     assert [m.digest for m in bench.said(2) if isinstance(m, Want)] == [digest_of((2, 1))]
     bench.chunk(2, (2, 1))
-    seen = bench.core.snapshot(bench.now)
+    seen = bench.core.status(bench.now)
     assert (bench.gossip.models_ready, seen.fetches, seen.parked) == (
         1,
         LAPTOP.fetches_max - 1,
@@ -261,7 +261,7 @@ def test_who_passes_on_a_model_and_drips_does_not_keep_its_author_out() -> None:
 
 
 def test_patience_follows_the_line_within_bounds() -> None:
-    line = Line(0.0)
+    line = LinkSpeed(0.0)
     assert line.patience_s(LAPTOP) == LAPTOP.chunk_gap_s_max, "nothing is known yet"
     assert line.patience_s(LAPTOP, 1000) == pytest.approx(LAPTOP.chunk_gap_s_min, abs=0.3), (
         "but that it is little"

@@ -41,7 +41,7 @@ def test_without_a_source_what_is_here_stays_and_goes_on_with_whoever_offers_it(
             bench.say(1, chunk(1, data=bytes(CHUNK_BYTES)))
         case _:
             pass_time(bench, LAPTOP.chunk_gap_s_max, 1)
-    seen = bench.core.snapshot(bench.now)
+    seen = bench.core.status(bench.now)
     assert (seen.fetches, seen.parked, bench.gossip.models_ready) == (0, 1, 0)
     assert [(one.chunks, one.sources, one.parked) for one in seen.fetching] == [(1, (), True)]
     assert fx.Discard(DIGEST) not in bench.all
@@ -58,10 +58,10 @@ def test_a_model_of_one_chunk_waits_for_nobody_and_is_fetched_when_it_is_offered
     for fetched in range(2):
         bench.befriend(1)
         bench.offer(1, offer_of(1, 1, "small"))
-        assert bench.core.snapshot(bench.now).fetches == 1
+        assert bench.core.status(bench.now).fetches == 1
         if not fetched:
             bench.down(1)
-            seen = bench.core.snapshot(bench.now)
+            seen = bench.core.status(bench.now)
             assert (seen.fetches, seen.parked) == (0, 0)
     bench.chunk(1, "small")
     assert bench.gossip.models_ready == 1
@@ -76,8 +76,8 @@ def test_without_a_chunk_there_is_nothing_to_keep(how: str) -> None:
         case _:
             bench.say(1, chunk(1, data=bytes(CHUNK_BYTES)))
     assert fx.Discard(DIGEST) in bench.last
-    assert fx.Kind.TRANSFER_FAILED in [r.kind for r in Bench.of(fx.Report, bench.last)]
-    seen = bench.core.snapshot(0)
+    assert fx.ReportKind.TRANSFER_FAILED in [r.kind for r in Bench.of(fx.Report, bench.last)]
+    seen = bench.core.status(0)
     assert (seen.fetches, seen.parked, bench.gossip.models_ready, seen.blobs_held) == (0, 0, 0, 1)
 
 
@@ -96,7 +96,7 @@ def test_a_source_whose_link_comes_back_goes_on_before_its_newer_model_is_fetche
         assert send(bench, 1, index)
         asked_for.append(len(asked(bench, 1)))
     assert asked_for == [1, 2, 1, 0, 0]
-    seen = bench.core.snapshot(bench.now)
+    seen = bench.core.status(bench.now)
     assert (bench.gossip.models_ready, bench.gossip.offers_known, seen.parked) == (1, 1, 0)
 
 
@@ -108,7 +108,7 @@ def test_a_source_that_is_back_without_the_model_gives_its_newer_one() -> None:
     bench.say(1, offer_of(1, 2, "newer", size=BIG))
     bench.say(1, Gone(DIGEST))
     assert [m.digest for m in bench.said(1) if isinstance(m, Want)] == [digest_of("newer", BIG)]
-    assert bench.core.snapshot(bench.now).parked == 1, "others may have it"
+    assert bench.core.status(bench.now).parked == 1, "others may have it"
     bench.down(1)
     bench.befriend(1)
     assert not asked(bench, 1, bench.last), "it has said that it is gone"
@@ -116,7 +116,7 @@ def test_a_source_that_is_back_without_the_model_gives_its_newer_one() -> None:
     for index in range(CHUNKS):
         bench.chunk(1, "newer", index, BIG)
     assert fx.Discard(DIGEST) in bench.all, "the newer one is here"
-    assert bench.core.snapshot(bench.now).parked == 0
+    assert bench.core.status(bench.now).parked == 0
 
 
 def test_two_halves_of_one_author_are_finished_one_after_the_other() -> None:
@@ -126,13 +126,13 @@ def test_two_halves_of_one_author_are_finished_one_after_the_other() -> None:
     bench.say(1, offer_of(1, 2, "newer", size=BIG))
     bench.chunk(1, "newer", 0, BIG)
     bench.say(1, Gone(digest_of("newer", BIG)))
-    assert bench.core.snapshot(bench.now).parked == 2
+    assert bench.core.status(bench.now).parked == 2
     bench.befriend(2, 3)
     bench.offer(2, offer_of(1, 1, "big", size=BIG))
     bench.offer(3, offer_of(1, 2, "newer", size=BIG))
     for index in range(1, CHUNKS):
         assert send(bench, 2, index)
-    seen = bench.core.snapshot(bench.now)
+    seen = bench.core.status(bench.now)
     assert (bench.gossip.models_ready, seen.fetches, seen.parked) == (1, 0, 1)
     effects = bench.round("mine", BIG)
     assert [i.digest for m in Bench.of(fx.Merge, effects) for i in m.inputs] == [DIGEST]
@@ -154,10 +154,10 @@ def test_what_is_parked_counts_and_gives_way_to_what_is_fresh_oldest_first() -> 
         bench.down(number)
     bench.befriend(3, 4)
     bench.say(3, offer_of(3, 1, size=BIG))
-    seen = bench.core.snapshot(bench.now)
+    seen = bench.core.status(bench.now)
     assert (seen.fetches, seen.parked) == (1, 2)
     bench.say(4, offer_of(4, 1, size=BIG))
-    seen = bench.core.snapshot(bench.now)
+    seen = bench.core.status(bench.now)
     assert (seen.fetches, seen.parked) == (2, 1)
     assert [d.digest for d in Bench.of(fx.Discard, bench.last)] == [digest_of((1, 1), BIG)]
     assert sum(one.size for one in seen.fetching) == 3 * BIG
@@ -165,13 +165,13 @@ def test_what_is_parked_counts_and_gives_way_to_what_is_fresh_oldest_first() -> 
         bench.chunk(3, (3, 1), index, BIG)
     bench.befriend(5)
     bench.say(5, offer_of(5, 1, size=BIG))
-    seen = bench.core.snapshot(bench.now)
+    seen = bench.core.status(bench.now)
     assert (seen.fetches, seen.parked, bench.gossip.models_ready) == (2, 0, 1), (
         "a model that waits for a merge counts too"
     )
     bench.befriend(6)
     bench.say(6, offer_of(6, 1, size=BIG))
-    assert bench.core.snapshot(bench.now).fetches == 2
+    assert bench.core.status(bench.now).fetches == 2
 
 
 def test_only_so_many_are_parked_and_not_for_ever() -> None:
@@ -185,7 +185,7 @@ def test_only_so_many_are_parked_and_not_for_ever() -> None:
     assert [d.digest for d in Bench.of(fx.Discard, bench.all)] == [digest_of((1, 1), BIG)]
     assert bench.core.deadline < float("inf")
     bench.wait(601.0)
-    assert bench.core.snapshot(bench.now).parked == 0
+    assert bench.core.status(bench.now).parked == 0
     assert len(Bench.of(fx.Discard, bench.all)) == 3
 
 
@@ -199,7 +199,7 @@ def test_no_source_is_asked_for_more_than_it_may_be_however_often_its_link_break
         if len(asked(bench, 1, bench.all)) == CHUNKS * LAPTOP.serve_factor_max:
             send(bench, 1, 1)  # the last that it was asked for comes
     assert len(asked(bench, 1, bench.all)) == CHUNKS * LAPTOP.serve_factor_max
-    assert bench.core.snapshot(bench.now).parked == 1
+    assert bench.core.status(bench.now).parked == 1
     bench.befriend(2)
     bench.offer(2, offer_of(1, 1, "big", size=BIG))
     for index in range(2, CHUNKS):
@@ -213,7 +213,7 @@ def test_while_metered_nothing_is_fetched_or_served_and_then_all_goes_on() -> No
     bench = fetching(1, 2)
     assert send(bench, 1, 0)
     bench.do(ev.BulkAllowed(bulk=False))
-    assert bench.core.snapshot(bench.now).bulk is False
+    assert bench.core.status(bench.now).bulk is False
     assert send(bench, 1, 1), "late, but here"
     bench.say(2, offer_of(2, 1, size=BIG))
     assert not asked(bench, 1)
@@ -224,7 +224,7 @@ def test_while_metered_nothing_is_fetched_or_served_and_then_all_goes_on() -> No
     )
     bench.say(1, Want(digest_of("mine", BIG), 0, 1))
     assert bench.said(1) == [Gone(digest_of("mine", BIG))]
-    assert bench.core.snapshot(bench.now).parked == 1
+    assert bench.core.status(bench.now).parked == 1
     effects = bench.do(ev.BulkAllowed(bulk=True))
     assert asked(bench, 1, effects) == [2, 3, 4, 5]
     later = bench.wait(LAPTOP.round_s_min)
@@ -239,7 +239,7 @@ def test_while_metered_nothing_is_fetched_or_served_and_then_all_goes_on() -> No
 def test_what_had_hardly_begun_when_the_meter_ran_out_goes_on_too() -> None:
     bench = fetching(1)
     bench.do(ev.BulkAllowed(bulk=False))
-    seen = bench.core.snapshot(bench.now)
+    seen = bench.core.status(bench.now)
     assert (seen.fetches, seen.parked, bench.gossip.offers_known) == (0, 1, 0)
     bench.down(1)
     bench.befriend(1)
@@ -255,7 +255,7 @@ def test_when_a_peer_was_last_of_use_is_seen() -> None:
     bench = fetching(1)
 
     def ago() -> tuple[float | None, ...]:
-        (peer,) = bench.core.snapshot(bench.now).peers
+        (peer,) = bench.core.status(bench.now).peers
         return peer.last_fetched_s, peer.last_served_s, peer.last_merged_s
 
     assert ago() == (None, None, None)

@@ -91,7 +91,7 @@ def test_a_wrong_chunk_of_what_is_parked_is_a_fault_like_any_other() -> None:
     bench = fetching(1)
     assert send(bench, 1, 0)
     pass_time(bench, 3 * LAPTOP.chunk_gap_s_min, 1)
-    assert bench.core.snapshot(bench.now).parked == 1
+    assert bench.core.status(bench.now).parked == 1
     bench.say(1, chunk(1, data=bytes(CHUNK_BYTES)))
     assert bench.score(1) == PENALTY_BAD_CHUNK
 
@@ -156,8 +156,8 @@ def test_another_source_goes_on_where_the_first_stopped(how: str) -> None:
         assert stalled == pytest.approx(PENALTY_STALLED)
         assert send(bench, 1, 3), "what comes late is kept"
         assert bench.score(1) == stalled, "and costs no more than its coming late"
-        assert bench.core.snapshot(bench.now).chunks_late == 0
-        while bench.core.snapshot(bench.now).chunks_late < 2 + 2 * REPEATS_MAX:
+        assert bench.core.status(bench.now).chunks_late == 0
+        while bench.core.status(bench.now).chunks_late < 2 + 2 * REPEATS_MAX:
             assert not send(bench, 1, 3)
         assert bench.score(1) == stalled
         assert not send(bench, 1, 3)
@@ -179,7 +179,7 @@ def test_a_source_that_drips_is_given_up_in_the_end() -> None:
         pass_time(bench, LAPTOP.chunk_gap_s_max - 1, 1)
         assert send(bench, 1, index)
     pass_time(bench, 30.0, 1)
-    assert bench.core.snapshot(bench.now).fetches == 0
+    assert bench.core.status(bench.now).fetches == 0
     assert "a model took too long" in {r.text for r in Bench.of(fx.Report, bench.all)}
     assert fx.Discard(DIGEST) in bench.all
 
@@ -190,13 +190,13 @@ def test_memory_is_reserved_for_a_few_only() -> None:
     bench.befriend(1, 2, 3, 4)
     for number in (1, 2, 3, 4):
         bench.say(number, offer_of(number, 1))
-    assert bench.core.snapshot(0).fetches == 2
+    assert bench.core.status(0).fetches == 2
     narrow = Bench(limits=replace(LAPTOP, fetch_bytes_max=1500))
     narrow.tick()
     narrow.befriend(1, 2)
     for number in (1, 2):
         narrow.say(number, offer_of(number, 1))
-    assert narrow.core.snapshot(0).fetches == 1
+    assert narrow.core.status(0).fetches == 1
 
 
 # --- several at once ------------------------------------------------------------------------------
@@ -205,7 +205,7 @@ def test_memory_is_reserved_for_a_few_only() -> None:
 def test_one_fetch_however_many_offer_and_each_chunk_asked_of_one() -> None:
     bench = fetching(1, 2, 3, window=4)
     assert [asked(bench, number, bench.all) for number in (1, 2, 3)] == [[0, 1, 2, 3], [4], [5]]
-    (fetch,) = bench.core.snapshot(bench.now).fetching
+    (fetch,) = bench.core.status(bench.now).fetching
     assert (fetch.chunks, fetch.chunks_total, fetch.sources) == (
         0,
         CHUNKS,
@@ -330,7 +330,7 @@ def test_the_last_chunks_are_not_held_up_by_a_slow_source() -> None:
     assert send(bench, 2, 3)
     assert asked(bench, 2) == [1], "each but once"
     assert send(bench, 1, 1)
-    seen = bench.core.snapshot(bench.now)
+    seen = bench.core.status(bench.now)
     assert (bench.gossip.models_ready, seen.chunks_asked_again, seen.chunks_late) == (1, 3, 1)
     assert not Bench.of(fx.WriteChunk, bench.raw(1, next(blob_frames(DIGEST, DATA, TREE, 3, 1))))
     assert bench.score(1) == 0

@@ -11,7 +11,7 @@ from hypothesis import given
 
 from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.wire.codec import decode, encode
-from p2pnode.protocols.wire.fields import Cap, Layout
+from p2pnode.protocols.wire.fields import Cap, RecordDecoder
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.messages import MESSAGES, Contact, ForwardJoin, Message, Ping, message
@@ -68,7 +68,7 @@ def test_a_field_without_a_cap_is_refused_when_declared(hint: object) -> None:
 
     Loose.__annotations__["data"] = hint
     with pytest.raises(TypeError, match=r"Loose\.data"):
-        Layout(Loose)
+        RecordDecoder(Loose)
 
 
 def test_a_contact_that_is_named_again_takes_no_more_memory() -> None:

@@ -32,8 +32,8 @@ from p2pnode.protocols.wire.codec import VERSION, decode
 from p2pnode.protocols.wire.codec import encode as encode_message
 from p2pnode.protocols.wire.identity import Identity, peer_text
 from p2pnode.protocols.wire.limits import LAPTOP
-from p2pnode.protocols.wire.members import creating
-from p2pnode.protocols.wire.messages import Bye, Goodbye, Hello, RecordKind
+from p2pnode.protocols.wire.members import sign_creator_admission
+from p2pnode.protocols.wire.messages import Bye, CloseReason, Hello, RecordKind
 from tests.support.doctor import (
     NOBODY,
     OTHER_SEED,
@@ -70,7 +70,7 @@ async def open_neighbors() -> AsyncIterator[dict[str, str]]:
             "another encoding": await enter(member(hello(schema=with_encoding(SCHEMA, "bf16")))),
             "another version": await enter(member(bytes([VERSION + 1]) + hello()[1:])),
             "goodbye": await enter(
-                member(encode_message(Bye(Goodbye.VIEW_FULL, "too many links")))
+                member(encode_message(Bye(CloseReason.VIEW_FULL, "too many links")))
             ),
             "invited": await enter(
                 member(hello(), gate_of(keyring.create_keyring(OTHER, "meadow")))
@@ -151,7 +151,7 @@ async def test_the_other_side_hears_of_the_mismatch_too(tmp_path: Path) -> None:
 def gate_of(ring: keyring.Keyring) -> Callable[[Identity], AdmissionCheck]:
     def made(identity: Identity) -> AdmissionCheck:
         # Of no use but to the creator.
-        records = [(RecordKind.ADMISSION, creating(identity, ring.created))]
+        records = [(RecordKind.ADMISSION, sign_creator_admission(identity, ring.created))]
         return Access(identity, ring, Roster(ring.swarm_id, records))
 
     return made

@@ -27,11 +27,17 @@ from p2pnode.network.access.policy import (
     AccessChange,
 )
 from p2pnode.network.admission import CREDENTIALS_BYTES_MAX, OpenAdmission
-from p2pnode.protocols.api.effects import Recorded
+from p2pnode.protocols.api.effects import StoreRecord
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.codec import sign_record
 from p2pnode.protocols.wire.identity import Identity, PeerId
-from p2pnode.protocols.wire.members import LAYOUTS, Ban, Invite, creating, sign_invite
+from p2pnode.protocols.wire.members import (
+    MEMBERSHIP_DECODERS,
+    Ban,
+    Invite,
+    sign_creator_admission,
+    sign_invite,
+)
 from p2pnode.protocols.wire.messages import RecordKind, SignedRecord
 
 NOW = 1_800_000_000.0
@@ -72,7 +78,11 @@ def make_access(
     **more: Any,
 ) -> Access:
     """The gate of a node whose core signs who has come in."""
-    records = [(RecordKind.ADMISSION, creating(identity, ring.created))] if ring.created else []
+    records = (
+        [(RecordKind.ADMISSION, sign_creator_admission(identity, ring.created))]
+        if ring.created
+        else []
+    )
     made = Access(identity, ring, roster or Roster(ring.swarm_id, records), clock=clock, **more)
     made.admitted = partial(admit, made)
     return made
@@ -87,12 +97,12 @@ def take(member: Access, kind: RecordKind, records: list[SignedRecord]) -> None:
     fresh, fault = member.roster.add(kind, records)
     assert fault is None
     for record, said in fresh:
-        member.recorded(Recorded(kind, record, said, by_us=False))
+        member.recorded(StoreRecord(kind, record, said, by_us=False))
 
 
 def tell(one: Access, *others: Access) -> None:
     """These have links to `one`, and hear who is a member."""
-    for other, kind in itertools.product(others, LAYOUTS):
+    for other, kind in itertools.product(others, MEMBERSHIP_DECODERS):
         take(other, kind, [held.signed for held in one.roster.held(kind, other.peer).values()])
 
 
@@ -518,7 +528,7 @@ def test_every_change_is_told_once(clock: Clock) -> None:
     tell(alice, bob, bob)
     [first, *records, last] = said
     assert first == AccessChange(keyring=replace(bob.keyring, invitation=invitation))
-    assert [one.record.said for one in records if one.record] == [*bob.roster.members.values()]
+    assert [one.record.content for one in records if one.record] == [*bob.roster.members.values()]
     assert last == AccessChange(keyring=bob.keyring), "the invitation is forgotten"
     stranger = some_peer()
     bob.allow(stranger)
@@ -532,7 +542,7 @@ def test_every_change_is_told_once(clock: Clock) -> None:
         AccessChange(keyring=bob.keyring),
     )
     assert record.record is not None
-    assert [record.record.said] == bob.roster.banned[stranger]
+    assert [record.record.content] == bob.roster.banned[stranger]
 
 
 def test_threads_may_ask_while_things_change(clock: Clock) -> None:

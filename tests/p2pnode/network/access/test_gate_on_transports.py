@@ -33,7 +33,7 @@ from p2pnode.network.reasons import LinkFailure
 from p2pnode.protocols.api.events import DialFailed, Frame, PeerUp
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.identity import Identity, PeerId, peer_text
-from p2pnode.protocols.wire.members import creating
+from p2pnode.protocols.wire.members import sign_creator_admission
 from p2pnode.protocols.wire.messages import RecordKind
 from tests.support.hostile_client import line
 from tests.support.transports import Libp2pWorld, Node, seed
@@ -50,7 +50,9 @@ def identity(number: int) -> PeerId:
 def make_access(number: int, ring: Keyring) -> Access:
     """Of a node that knows no other member yet."""
     us = Identity(seed(number))
-    records = [(RecordKind.ADMISSION, creating(us, ring.created))] if ring.created else []
+    records = (
+        [(RecordKind.ADMISSION, sign_creator_admission(us, ring.created))] if ring.created else []
+    )
     return Access(us, ring, Roster(ring.swarm_id, records))
 
 

@@ -26,7 +26,7 @@ from p2pnode.network.access.joining import join_addresses, join_or_create, refus
 from p2pnode.network.access.key_file import FILE
 from p2pnode.network.access.offline import _apply_to_roster, do_offline, note_addresses
 from p2pnode.network.access.policy import INVITED, JOINING, WAITING, Access, OpenAccess
-from p2pnode.protocols.api.effects import Recorded
+from p2pnode.protocols.api.effects import StoreRecord
 from p2pnode.protocols.wire.identity import Identity, PeerId, peer_text
 from p2pnode.protocols.wire.members import USES_MAX, Invite
 from p2pnode.protocols.wire.messages import RecordKind, SignedRecord
@@ -103,7 +103,7 @@ def admit(member: Access, peer: PeerId, invite: Invite, ticket: bytes) -> None:
 
 def take(one: Access, record: SignedRecord) -> None:
     for told, said in one.roster.add(RecordKind.ADMISSION, [record])[0]:
-        one.recorded(Recorded(RecordKind.ADMISSION, told, said, by_us=False))
+        one.recorded(StoreRecord(RecordKind.ADMISSION, told, said, by_us=False))
 
 
 def meet(dialer: Access, listener: Access) -> bool:

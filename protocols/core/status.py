@@ -52,7 +52,7 @@ class FetchStatus:
 
 
 @dataclass(frozen=True, slots=True)
-class Snapshot:
+class CoreStatus:
     """State of a core, for people, metrics and checks.
 
     `modes`: the status of each of its modes, see `of`.
