@@ -29,7 +29,7 @@ from p2pnode.loop.trainer import LoopTrainer
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.merging import rule_named
 from p2pnode.protocols.merging.adaptive import Adaptive
-from p2pnode.protocols.merging.merger import unmatched
+from p2pnode.protocols.merging.merger import without_alignment
 from p2pnode.tasks.digits import digits
 from p2pnode.training.messages import (
     Merge,
@@ -108,7 +108,7 @@ def staleness() -> None:
 def _accuracy(late: int, seed: int) -> float:
     """Of the merged models, the mean of all loops."""
     random = torch.Generator().manual_seed(seed)
-    merge = unmatched(rule_named("Adaptive")).merge
+    merge = without_alignment(rule_named("Adaptive")).merge
     torch.manual_seed(seed)
     tasks = [digits(Shard(node, NODES, seed, 0.3)) for node in range(NODES)]
     schema = tensors.schema_of(tasks[0].model)

@@ -29,7 +29,7 @@ from p2pnode.protocols.encoding import PLAIN
 from p2pnode.protocols.gossip.rounds import round_steps
 from p2pnode.protocols.gossip.weights import HeardAges, merge_weights
 from p2pnode.protocols.merging import rule_named
-from p2pnode.protocols.merging.merger import OWN_PART, reach
+from p2pnode.protocols.merging.momentum import LOCAL_PROGRESS_WEIGHT, effective_momentum
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.simulations.environment.network import neighbors
 from p2pnode.simulations.environment.world import World
@@ -212,12 +212,19 @@ class FastSimulation:
         nodes at once.
         """
         onward = [row for row in rows if all(self._nodes[row].has_merged)]
-        momenta = [reach(self._scenario.merge_momentum, self._nodes[row].todo) for row in onward]
+        momenta = [
+            effective_momentum(self._scenario.merge_momentum, self._nodes[row].todo)
+            for row in onward
+        ]
         for name, last in self._last.items():
             state = self._fleet.state[name]
             merged = state[rows]
             before = last[onward]
-            way = state[onward] - before + OWN_PART * (self._offered[name][onward] - before)
+            way = (
+                state[onward]
+                - before
+                + LOCAL_PROGRESS_WEIGHT * (self._offered[name][onward] - before)
+            )
             state[onward] += by_row(way.new_tensor(momenta), way) * way
             last[rows] = merged
         for row in rows:

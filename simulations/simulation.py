@@ -25,7 +25,8 @@ from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.encoding.tensors import Schema, State
 from p2pnode.protocols.gossip.mode import GossipStatus
 from p2pnode.protocols.ledger.status import LedgerStatus
-from p2pnode.protocols.merging.aligned import chain_of, match, reordered
+from p2pnode.protocols.merging.aligned import match
+from p2pnode.protocols.merging.permutation import chain_of, reordered
 from p2pnode.simulations.environment.disk import Library
 from p2pnode.simulations.environment.network import Network, Rules, components, neighbors
 from p2pnode.simulations.environment.world import World

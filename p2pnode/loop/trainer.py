@@ -35,8 +35,8 @@ from p2pnode.protocols.encoding import encoding_named, settled, tensors, with_en
 from p2pnode.protocols.encoding.outline import ENTRIES
 from p2pnode.protocols.encoding.tensors import Model, Schema, State
 from p2pnode.protocols.merging import rule_named
-from p2pnode.protocols.merging.base import MergeRule
-from p2pnode.protocols.merging.merger import Kept, Merger, fitted, unmatched
+from p2pnode.protocols.merging.base import MergeRule, ModelReader
+from p2pnode.protocols.merging.merger import Merger, adapt_rule, without_alignment
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, SWARM_WEIGHTS_FILE
 from p2pnode.tasks.classes import names_in_config
 from p2pnode.training.blob_files import OfferedModel, map_blob
@@ -492,8 +492,14 @@ class LoopTrainer:
         settings = self._settings
         beat = self._connection.heartbeat.beat
         if self._merger is None:
-            judging = self._first_loss, settings.merge_tolerance, NO_MOMENTUM
-            self._merger = Merger(self._fitted_rule(), self._schema, *judging, tries_each=False)
+            self._merger = Merger(
+                self._fitted_rule(),
+                self._schema,
+                untrained_loss=self._first_loss,
+                tolerance=settings.merge_tolerance,
+                momentum=NO_MOMENTUM,
+                evaluate_individually=False,
+            )
         return merge_files(
             self._merger, self, self._encoding, own_weight, inputs, beat, judged=judged
         )
@@ -505,16 +511,20 @@ class LoopTrainer:
         rule = rule_named(self._settings.merge)
         try:
             twin = None if self._counter else self._loop.between_steps(self._loop.twin)
-            return unmatched(rule) if twin is None else fitted(rule, self._schema, self.known, twin)
+            return (
+                without_alignment(rule)
+                if twin is None
+                else adapt_rule(rule, self._schema, self.known, twin)
+            )
         except Exception:  # a copy of a user's model may not work by itself
             log.debug("the loop's model is merged without matching of units", exc_info=True)
-            return unmatched(rule)
+            return without_alignment(rule)
 
     def shared(self) -> State:
         """See `ModelHost`: a copy, as peers know it."""
         return self.known
 
-    def handed_over(self) -> Kept:
+    def published_reader(self) -> ModelReader:
         """See `ModelHost`."""
         return self.offered.reader()
 

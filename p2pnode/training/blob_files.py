@@ -15,7 +15,7 @@ from p2pnode.protocols.encoding.tensors import (
     Model,
     Schema,
 )
-from p2pnode.protocols.merging.merger import Kept
+from p2pnode.protocols.merging.merger import ModelReader
 from p2pnode.protocols.wire.merkle import Tree
 from p2pnode.training.model_files import load_state
 
@@ -79,7 +79,7 @@ class OfferedModel:
         self._path = path
         self.size = path.stat().st_size
 
-    def reader(self) -> Kept:
+    def reader(self) -> ModelReader:
         """Return a function that decodes the present model.
 
         It works after the file is gone: the mapping stays.

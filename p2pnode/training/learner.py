@@ -33,7 +33,7 @@ from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.merging import rule_named
 from p2pnode.protocols.merging.adaptive import Adaptive
 from p2pnode.protocols.merging.base import MergeRule
-from p2pnode.protocols.merging.merger import Merger, fitted, is_sound, unmatched
+from p2pnode.protocols.merging.merger import Merger, adapt_rule, is_sound, without_alignment
 from p2pnode.protocols.sparse.model import SparseModel
 from p2pnode.protocols.sparse.outliers import Comparison
 from p2pnode.protocols.wire.identity import PeerId, log_id
@@ -244,17 +244,17 @@ class Learner:
         model = self.task.model
         settings = self.settings
         if self.budget is not None:
-            rule = unmatched(rule)
+            rule = without_alignment(rule)
         elif settings.mode == "models":
             outputs = outputs_of(model, self.validation[0].inputs)
-            rule = fitted(rule, self.schema, tensors.state_of(model, self.names), outputs)
+            rule = adapt_rule(rule, self.schema, tensors.state_of(model, self.names), outputs)
         return Merger(
             rule,
             self.schema,
-            untrained_loss,
-            settings.merge_tolerance,
-            settings.merge_momentum,
-            tries_each=True,
+            untrained_loss=untrained_loss,
+            tolerance=settings.merge_tolerance,
+            momentum=settings.merge_momentum,
+            evaluate_individually=True,
         )
 
     def _local_steps_of(self, task: Task, steps: int, budget: Budget | None = None) -> LocalSteps:
@@ -358,7 +358,7 @@ class Learner:
             self.task, model, settings.task, settings.swarm, settings.author, settings.byzantine_max
         )
         # A mapping of the file: in memory it would be a second model.
-        driver.rebase(self.host.handed_over()())
+        driver.rebase(self.host.published_reader()())
         self.code = driver.recipe.code
         self.agreed = compatibility_digest(
             self.schema, driver.recipe.digest, driver.live, self.tree.digest

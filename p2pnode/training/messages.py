@@ -74,7 +74,7 @@ class TrainerSettings:
     model, None for an independent start. `merge`, `encoding`: names in `p2pnode.protocols`'
     registries, or auto. `device`: auto, cpu or cuda. `measure_alone`: train a second copy without
     exchange, for `Evaluation.alone_metric`. `merge_tolerance`: as of
-    `p2pnode.protocols.merging.merger.MergeGate`, `merge_momentum`: as of
+    `p2pnode.protocols.merging.validation.ValidationCheck`, `merge_momentum`: as of
     `p2pnode.protocols.merging.merger`. `resume`: a file that `WriteCheckpoint` wrote, to go on
     from. `mode`: models, sparse or scalars; or auto, which is sparse, and models where the task
     can't do that; `Ready.mode` has the choice. Except with models, `swarm` is the swarm's 16-byte

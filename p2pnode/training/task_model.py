@@ -18,7 +18,7 @@ from p2pnode.errors import DiskError
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.base import Encoding
 from p2pnode.protocols.encoding.tensors import Model, Schema, State
-from p2pnode.protocols.merging.merger import Kept
+from p2pnode.protocols.merging.base import ModelReader
 from p2pnode.protocols.wire.merkle import Tree
 from p2pnode.tasks.evaluation import (
     mean_loss,
@@ -72,7 +72,7 @@ class TaskModel:
         """See `ModelHost`."""
         how(self.shared())
 
-    def handed_over(self) -> Kept:
+    def published_reader(self) -> ModelReader:
         """See `ModelHost`."""
         return self.offered.reader()
 
@@ -83,7 +83,7 @@ class TaskModel:
 
     def go_back(self) -> None:
         """Return to the model that was handed over last, with a fresh optimizer."""
-        load_state(self.local.model, self.handed_over()())
+        load_state(self.local.model, self.published_reader()())
         load_state(self.local.model, self.home)
         measure_statistics(self.local.model, self.validation)
         self.local.give_up_round()

@@ -157,8 +157,8 @@ class Merged:
     `used`: the inputs that were merged. `faults`: inputs that differ from their signed offer, with
     the reason. `loss`: of the merged model on local data, NaN when nothing was merged. `harmful`:
     inputs without which it was kept, or that were refused alone. `distances`: of inputs from ours,
-    as in `p2pnode.protocols.merging.merger.Judged`. `write_error`: the reason why the merged model
-    couldn't be written; then ours is unchanged.
+    as in `p2pnode.protocols.merging.validation.MergeResult`. `write_error`: the reason why the
+    merged model couldn't be written; then ours is unchanged.
     """
 
     digest: Digest

@@ -73,7 +73,7 @@ class Link:
     fetched: float | None = None  # when a chunk from it was kept
     served: float | None = None  # when it last requested chunks that we have
     merged: float | None = None  # when a model of its was merged
-    distance: float | None = None  # of that model from ours, as in `merging.merger.Judged`
+    distance: float | None = None  # of that model from ours, as in `merging.validation.MergeResult`
     refusal_told: bool = False
     other_schema: bytes = b""  # its digest, while we wait for the peer to send more about it
     # Kinds of records that it was sent because it asked.

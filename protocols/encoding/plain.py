@@ -88,7 +88,7 @@ def _tensor(spec: TensorSpec, piece: memoryview) -> Tensor:
         # A view into the middle of another buffer: vector instructions may need it aligned.
         raw = raw.clone()
     if spec.dtype == torch.bool and int(raw.max()) > 1:
-        raise ModelError(f"'{spec.name}' holds bools other than 0 and 1")
+        raise ModelError(f"'{spec.name}' holds bools other than 0 and 1", tensor=spec.name)
     return raw.view(spec.dtype).reshape(spec.shape)
 
 

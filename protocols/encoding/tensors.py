@@ -13,7 +13,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from enum import Enum
+from enum import Enum, StrEnum
 from hashlib import sha256
 
 import numpy as np
@@ -61,10 +61,42 @@ SCRIPTED_NORM_LAYERS = {f"{kind}Norm{d}d" for kind in ("Batch", "Instance") for 
 WRAPPERS = (nn.DataParallel, nn.parallel.DistributedDataParallel)
 
 
+class ModelFault(StrEnum):
+    """Identifies why a model is invalid."""
+
+    NO_TENSORS = "no-tensors"
+    MISSING_TENSOR = "missing-tensor"
+    UNKNOWN_TENSOR = "unknown-tensor"
+    NOT_A_TENSOR = "not-a-tensor"
+    WRONG_SHAPE = "wrong-shape"
+    WRONG_DTYPE = "wrong-dtype"
+    NOT_FINITE = "not-finite"
+    TOO_LARGE = "too-large"  # A mean of such values could overflow.
+    UNINITIALIZED = "uninitialized"
+    UNSUPPORTED_LAYOUT = "unsupported-layout"  # A meta, sparse or nested tensor.
+    UNSUPPORTED_DTYPE = "unsupported-dtype"
+    MALFORMED = "malformed"  # The bytes are not an encoded model of this schema.
+
+
 class ModelError(ValueError):
-    """Model that doesn't fit this schema, or can't be sent; the text names the tensor and the
-    reason.
+    """A model does not match its schema, or cannot be sent.
+
+    Args:
+        message: A description that names the tensor.
+        code: The cause.
+        tensor: Name of the offending tensor, if there is one.
     """
+
+    def __init__(
+        self,
+        message: str = "invalid model",
+        *,
+        code: ModelFault = ModelFault.MALFORMED,
+        tensor: str | None = None,
+    ) -> None:
+        super().__init__(message)
+        self.code = code
+        self.tensor = tensor
 
 
 class LazyModel(Mapping[str, Tensor]):
@@ -172,7 +204,7 @@ def schema_of(module: nn.Module, names: Collection[str] | None = None, base: byt
         for name, value in state_of(module, names).items()
     ]
     if not specs:
-        raise ModelError("the model has no tensors")
+        raise ModelError("the model has no tensors", code=ModelFault.NO_TENSORS)
     return Schema(tuple(specs), base)
 
 
@@ -305,14 +337,18 @@ def check(schema: Schema, state: Model) -> None:
 def check_names(schema: Schema, state: Collection[str]) -> None:
     """Raise ModelError unless `state` has a tensor for each name of the schema and no other."""
     names = {spec.name for spec in schema.tensors}
-    for problem, found in (
-        ("lacks", names.difference(state)),
-        ("has unknown", set(state).difference(names)),
-    ):
-        if found:
-            some = ", ".join(map(repr, sorted(found, key=str)[:NAMES_SHOWN]))
-            more = f" and {len(found) - NAMES_SHOWN} more" if len(found) > NAMES_SHOWN else ""
-            raise ModelError(f"the model {problem} {some}{more}")
+    if missing := names.difference(state):
+        raise _name_error("lacks", missing, ModelFault.MISSING_TENSOR)
+    if unknown := set(state).difference(names):
+        raise _name_error("has unknown", unknown, ModelFault.UNKNOWN_TENSOR)
+
+
+def _name_error(problem: str, names: Collection[str], code: ModelFault) -> ModelError:
+    shown = sorted(names, key=str)[:NAMES_SHOWN]
+    message = f"the model {problem} {', '.join(map(repr, shown))}"
+    if len(names) > NAMES_SHOWN:
+        message += f" and {len(names) - NAMES_SHOWN} more"
+    return ModelError(message, code=code, tensor=str(shown[0]))
 
 
 def check_forms(schema: Schema, state: Model) -> None:
@@ -331,13 +367,23 @@ def check_form(spec: TensorSpec, value: object) -> None:
     Reads no element.
     """
     if not isinstance(value, Tensor):
-        raise ModelError(f"'{spec.name}' is {type(value).__name__}, not a tensor")
+        raise ModelError(
+            f"'{spec.name}' is {type(value).__name__}, not a tensor",
+            code=ModelFault.NOT_A_TENSOR,
+            tensor=spec.name,
+        )
     _require_plain(spec.name, value)
     if tuple(value.shape) != spec.shape:
-        raise ModelError(f"'{spec.name}' has shape {tuple(value.shape)}, not {spec.shape}")
+        raise ModelError(
+            f"'{spec.name}' has shape {tuple(value.shape)}, not {spec.shape}",
+            code=ModelFault.WRONG_SHAPE,
+            tensor=spec.name,
+        )
     if value.dtype != spec.dtype:
         raise ModelError(
-            f"'{spec.name}' is {_dtype_name(value.dtype)}, not {_dtype_name(spec.dtype)}"
+            f"'{spec.name}' is {_dtype_name(value.dtype)}, not {_dtype_name(spec.dtype)}",
+            code=ModelFault.WRONG_DTYPE,
+            tensor=spec.name,
         )
 
 
@@ -358,9 +404,17 @@ def check_block(spec: TensorSpec, block: Tensor) -> None:
         return
     low, high = (float(edge) for edge in torch.aminmax(block))
     if not (math.isfinite(low) and math.isfinite(high)):
-        raise ModelError(f"'{spec.name}' holds values that aren't finite")
+        raise ModelError(
+            f"'{spec.name}' holds values that aren't finite",
+            code=ModelFault.NOT_FINITE,
+            tensor=spec.name,
+        )
     if max(-low, high) > torch.finfo(block.dtype).max / 4:
-        raise ModelError(f"'{spec.name}' holds values too large to average")
+        raise ModelError(
+            f"'{spec.name}' holds values too large to average",
+            code=ModelFault.TOO_LARGE,
+            tensor=spec.name,
+        )
 
 
 def blocks(value: Tensor) -> tuple[Tensor, ...]:
@@ -428,22 +482,30 @@ def _role(layer: nn.Module | None, name: str, value: Tensor) -> Role:
     if not is_norm(layer):
         return Role.WEIGHT
     assert layer is not None, "no norm without a layer"
-    parameters = {own for own, _ in layer.named_parameters(recurse=False)}
+    parameters = {leaf for leaf, _ in layer.named_parameters(recurse=False)}
     return Role.NORM if name.rpartition(".")[2] in parameters else Role.STATISTIC
 
 
 def _require_plain(name: str, value: Tensor) -> None:
     if is_lazy(value):
-        raise ModelError(f"'{name}' isn't initialised yet; run one batch through the model first")
+        raise ModelError(
+            f"'{name}' isn't initialized yet; run one batch through the model first",
+            code=ModelFault.UNINITIALIZED,
+            tensor=name,
+        )
     if value.layout != torch.strided or value.is_meta:
         raise ModelError(
             f"'{name}' is a {'meta' if value.is_meta else 'sparse or nested'} tensor, which can't "
-            "be exchanged"
+            "be exchanged",
+            code=ModelFault.UNSUPPORTED_LAYOUT,
+            tensor=name,
         )
     if value.dtype not in SENT:
         raise ModelError(
             f"'{name}' is {_dtype_name(value.dtype)}; only floats of 16 bits or more, integers "
-            "and bools travel"
+            "and bools can be exchanged",
+            code=ModelFault.UNSUPPORTED_DTYPE,
+            tensor=name,
         )
 
 

@@ -17,17 +17,17 @@ if TYPE_CHECKING:
 
 RULES: Mapping[str, str] = {
     "Adaptive": "p2pnode.protocols.merging.adaptive:Adaptive",
-    "VarianceCorrected": "p2pnode.protocols.merging.mean:VarianceCorrected",
+    "VarianceCorrected": "p2pnode.protocols.merging.variance_corrected:VarianceCorrected",
     "FedAvg": "p2pnode.protocols.merging.mean:FedAvg",
-    "DecDiff": "p2pnode.protocols.merging.mean:DecDiff",
+    "DecDiff": "p2pnode.protocols.merging.decdiff:DecDiff",
     "Aligned": "p2pnode.protocols.merging.aligned:Aligned",
-    "WithoutFarthest": "p2pnode.protocols.merging.robust:WithoutFarthest",
-    "NearestNeighbors": "p2pnode.protocols.merging.robust:NearestNeighbors",
-    "MultiKrum": "p2pnode.protocols.merging.robust:MultiKrum",
-    "TrimmedMean": "p2pnode.protocols.merging.robust:TrimmedMean",
-    "ClippedGossip": "p2pnode.protocols.merging.robust:ClippedGossip",
-    "FlagAggregator": "p2pnode.protocols.merging.robust:FlagAggregator",
-    "WFAgg": "p2pnode.protocols.merging.robust:WFAgg",
+    "WithoutFarthest": "p2pnode.protocols.merging.nearest:WithoutFarthest",
+    "NearestNeighbors": "p2pnode.protocols.merging.nearest:NearestNeighbors",
+    "MultiKrum": "p2pnode.protocols.merging.nearest:MultiKrum",
+    "TrimmedMean": "p2pnode.protocols.merging.trimmed_mean:TrimmedMean",
+    "ClippedGossip": "p2pnode.protocols.merging.clipped_gossip:ClippedGossip",
+    "FlagAggregator": "p2pnode.protocols.merging.flag_aggregator:FlagAggregator",
+    "WFAgg": "p2pnode.protocols.merging.wfagg:WFAgg",
     "AlignedDecDiff": "p2pnode.protocols.merging.aligned:aligned_decdiff",
 }
 

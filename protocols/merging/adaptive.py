@@ -49,39 +49,52 @@ from p2pnode.protocols.encoding.tensors import (
     check_forms,
     check_names,
 )
-from p2pnode.protocols.merging.aligned import Chain, Order, chain_if_any, match, moves, reordered
+from p2pnode.protocols.merging.aligned import match
 from p2pnode.protocols.merging.base import (
-    BadInput,
+    InvalidReceivedModel,
     Received,
-    blaming,
+    attribute_errors_to,
     merge_tensors,
     running_shares,
     shares,
     steps_to_mean,
 )
-from p2pnode.protocols.merging.comparison import Comparison, Sample, compare, is_blank, sample
-from p2pnode.protocols.merging.mean import Spread, VarianceCorrected, moments, move_to_mean, stretch
+from p2pnode.protocols.merging.comparison import (
+    PairwiseSimilarity,
+    Sample,
+    compare,
+    is_blank,
+    sample,
+)
+from p2pnode.protocols.merging.mean import move_to_mean
+from p2pnode.protocols.merging.permutation import Chain, Order, find_chain, moves, reordered
+from p2pnode.protocols.merging.variance_corrected import (
+    VarianceCorrected,
+    WeightedVariances,
+    moments,
+    stretch,
+)
 
 # Correlation, mean over layers. Measured after 400 steps, MLP 784-128-64-10: 1.000 among nodes that
 # merge at each step, 0.00 to 0.02 between islands with initialisations of their own, 0.2 once
 # matched. Going over to the plain mean at 0.5 costs 10 points of accuracy when such islands meet
 # (with steps of 2), at 0.9 3 points (docs/figures/README.md, partition_heal).
-AGREE_MIN = 0.9
+MIN_AGREEMENT = 0.9
 # Honest models agree, or are unrelated, as above. A correlation below this means that most weights
 # were negated.
-OPPOSED = -0.5  # unrelated ones come to -0.3 where layers are tiny
+OPPOSED_AGREEMENT = -0.5  # unrelated ones come to -0.3 where layers are tiny
 # Length of the step towards distant models (L2, root mean square over weight matrices), times their
 # share. Measured where training has least time to keep up, with a merge after every step
 # (docs/figures/README.md, partition_heal).
 STEP = 1.5
-AMONG_EQUALS = VarianceCorrected("median", vectors=False)
+AGREEING_RULE = VarianceCorrected("median", vectors=False)
 # A node whose side, with the models that agree, has less than this share takes longer steps, since
 # it has less to lose. A newcomer, with next to no share, goes all the way at once.
 KEPT_SHARE = 0.25
 # Two orders of units rank alike when their ranks differ by no more than this times the square root
 # of the width. That is more than two agreeing nodes differ for one order, and a fifth of what
 # random orders differ by (`simulate swarm`, seeds 290, 998, 1938).
-ALIKE = 0.02
+RANK_TOLERANCE = 0.02
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,99 +102,111 @@ class Adaptive:
     """`VarianceCorrected` for received models that agree with the own one, alignment and a bounded
     step for those far apart.
 
-    `aligning`: hidden units may change places; see `merger.unmatched`.
+    `aligning`: hidden units may change places; see `merger.without_alignment`.
     """
 
     aligning: bool = True
     name = "Adaptive"
 
-    def merge(self, schema: Schema, own: Model, own_weight: float, received: Received) -> State:
+    def merge(self, schema: Schema, local: Model, local_weight: float, received: Received) -> State:
         """See `MergeRule.merge`."""
-        running_shares(own_weight, [weight for weight, _ in received])  # refuses invalid weights
-        check_forms(schema, own)
-        samples = [sample(schema, own)]
+        running_shares(local_weight, [weight for weight, _ in received])  # refuses invalid weights
+        check_forms(schema, local)
+        samples = [sample(schema, local)]
         for index, (_, model) in enumerate(received):
-            with blaming(index):
+            with attribute_errors_to(index):
                 check_names(schema, model)
                 samples.append(sample(schema, model))
-        found = compare(schema, samples)
+        similarity = compare(schema, samples)
         kept = []
         for index, (_, model) in enumerate(received):
-            if float(found.agreement[0, index + 1]) < OPPOSED or is_blank(
-                schema, own, model, samples[index + 1]
+            if float(similarity.agreement[0, index + 1]) < OPPOSED_AGREEMENT or is_blank(
+                schema, local, model, samples[index + 1]
             ):
-                with blaming(index):
+                with attribute_errors_to(index):
                     check(schema, model)
             else:
                 kept.append(index)
         if not kept:
-            check(schema, own)
-            return {name: own[name].clone(memory_format=torch.contiguous_format) for name in own}
-        chosen = np.ix_(*2 * [[0, *(index + 1 for index in kept)]])
-        among = Comparison(found.agreement[chosen], found.distance[chosen])
+            check(schema, local)
+            return {
+                name: local[name].clone(memory_format=torch.contiguous_format) for name in local
+            }
+        rows = [0, *(index + 1 for index in kept)]
+        chosen = np.ix_(rows, rows)
+        among = PairwiseSimilarity(similarity.agreement[chosen], similarity.distance[chosen])
         try:
             return self._merge(
-                schema, own, own_weight, [received[index] for index in kept], samples[0], among
+                schema, local, local_weight, [received[index] for index in kept], samples[0], among
             )
-        except BadInput as error:
-            raise BadInput(kept[error.index], error.reason) from None
+        except InvalidReceivedModel as error:
+            raise InvalidReceivedModel(
+                kept[error.index], error.reason, code=error.code, tensor=error.tensor
+            ) from None
 
     def _merge(
         self,
         schema: Schema,
-        own: Model,
-        own_weight: float,
+        local: Model,
+        local_weight: float,
         received: Received,
-        mine: Sample,
-        found: Comparison,
+        local_sample: Sample,
+        similarity: PairwiseSimilarity,
     ) -> State:
         """Merge sound models.
 
-        `mine`: sample of the own one. `found`: comparison of all, the own one first.
+        `local_tensor`: sample of the own one. `similarity`: comparison of all, the own one first.
         """
         models: list[Model] = [model for _, model in received]
-        # With each received model: the own model's, then theirs.
-        agreed = [row[1:] for row in found.agreement.tolist()]
+        # With each received model: first the local model's, then each received model's.
+        agreements = [row[1:] for row in similarity.agreement.tolist()]
         far = {
-            index: float(found.distance[0, index + 1])
-            for index, one in enumerate(agreed[0])
-            if one < AGREE_MIN
+            index: float(similarity.distance[0, index + 1])
+            for index, agreement in enumerate(agreements[0])
+            if agreement < MIN_AGREEMENT
         }
-        chain = chain_if_any(schema) if far and self.aligning else None
+        chain = find_chain(schema) if far and self.aligning else None
         orders: list[Sequence[Order]] = []  # of the models that agree once matched
         if chain is not None:
             # Of distant models that agree with each other: the first, and its matching.
-            parts: dict[int, Sequence[Order]] = {}
+            matchings: dict[int, Sequence[Order]] = {}
             for index in list(far):
-                with blaming(index):
-                    like = next(
-                        (one for one in parts if agreed[one + 1][index] >= AGREE_MIN), index
+                with attribute_errors_to(index):
+                    leader = next(
+                        (
+                            other
+                            for other in matchings
+                            if agreements[other + 1][index] >= MIN_AGREEMENT
+                        ),
+                        index,
                     )
-                    if like == index:
-                        parts[index] = match(schema, chain, own, models[index])
-                if not any(map(moves, parts[like])):
+                    if leader == index:
+                        matchings[index] = match(schema, chain, local, models[index])
+                if not any(map(moves, matchings[leader])):
                     continue
-                models[index] = reordered(chain, models[index], parts[like])
-                after = compare(schema, [mine, sample(schema, models[index])])
-                if float(after.agreement[0, 1]) < AGREE_MIN:
+                models[index] = reordered(chain, models[index], matchings[leader])
+                after = compare(schema, [local_sample, sample(schema, models[index])])
+                if float(after.agreement[0, 1]) < MIN_AGREEMENT:
                     far[index] = float(after.distance[0, 1])
-                else:  # also an unsound one (NaN), which the merge refuses
+                else:  # also an invalid model (NaN), which the merge refuses
                     del far[index]
-                    orders.append(parts[like])
-        of_one_mind = len(received) > 1 and all(one >= AGREE_MIN for one in agreed[1][1:])
-        if len(far) == len(received) and not of_one_mind:
-            return AMONG_EQUALS.merge(schema, own, own_weight, received)
+                    orders.append(matchings[leader])
+        received_agree = len(received) > 1 and all(
+            value >= MIN_AGREEMENT for value in agreements[1][1:]
+        )
+        if len(far) == len(received) and not received_agree:
+            return AGREEING_RULE.merge(schema, local, local_weight, received)
         pairs = [(weight, model) for (weight, _), model in zip(received, models, strict=True)]
         merged = (
-            _approach(schema, own, own_weight, pairs, far)
+            _approach(schema, local, local_weight, pairs, far)
             if far
-            else AMONG_EQUALS.merge(schema, own, own_weight, pairs)
+            else AGREEING_RULE.merge(schema, local, local_weight, pairs)
         )
-        return merged if chain is None else _settled(chain, merged, orders)
+        return merged if chain is None else _in_canonical_order(chain, merged, orders)
 
 
 def _approach(
-    schema: Schema, own: Model, own_weight: float, received: Received, far: Mapping[int, float]
+    schema: Schema, local: Model, local_weight: float, received: Received, far: Mapping[int, float]
 ) -> State:
     """Take a bounded step from the mean of the models that agree towards the mean of the distant
     ones (`far`).
@@ -190,42 +215,48 @@ def _approach(
     """
     weights = [weight for weight, _ in received]
     near_steps = steps_to_mean(
-        [own_weight, *(weight for index, weight in enumerate(weights) if index not in far)]
+        [local_weight, *(weight for index, weight in enumerate(weights) if index not in far)]
     )[1:]
     far_steps = steps_to_mean([weights[index] for index in sorted(far)])
     far_share = math.fsum(
-        share for index, share in enumerate(shares([*weights, own_weight])) if index in far
+        share for index, share in enumerate(shares([*weights, local_weight])) if index in far
     )
     kept = min(1.0, (1 - far_share) / KEPT_SHARE)
     # The most distant of them decides.
     step = far_share * STEP / max(STEP, kept * max(far.values()))
-    own_share, *followed = shares([own_weight, *weights])
+    local_share, *received_shares = shares([local_weight, *weights])
 
-    def combine(spec: TensorSpec, mine: Tensor, theirs: Sequence[Iterator[Tensor]]) -> Tensor:
+    def combine(
+        spec: TensorSpec, local_tensor: Tensor, streams: Sequence[Iterator[Tensor]]
+    ) -> Tensor:
         is_stretched = spec.role is not Role.NORM and len(spec.shape) > 1 and spec.numel > 1
-        near_spread = Spread([(moments(mine).variance, own_share)] if is_stretched else [])
-        far_spread = Spread([])
-        measured = list(theirs)
-        for index, share in enumerate(followed if is_stretched else ()):
+        near_spread = WeightedVariances(
+            [(moments(local_tensor).variance, local_share)] if is_stretched else []
+        )
+        far_spread = WeightedVariances([])
+        measured = list(streams)
+        for index, share in enumerate(received_shares if is_stretched else ()):
             measured[index] = (far_spread if index in far else near_spread).measuring(
-                share, theirs[index]
+                share, streams[index]
             )
-        here = move_to_mean(
-            mine, near_steps, [one for index, one in enumerate(measured) if index not in far]
+        near_mean = move_to_mean(
+            local_tensor,
+            near_steps,
+            [stream for index, stream in enumerate(measured) if index not in far],
         )
-        there = move_to_mean(
-            torch.zeros_like(here), far_steps, [measured[index] for index in sorted(far)]
+        far_mean = move_to_mean(
+            torch.zeros_like(near_mean), far_steps, [measured[index] for index in sorted(far)]
         )
-        moved = here.lerp_(there, step)
+        moved = near_mean.lerp_(far_mean, step)
         if not is_stretched:
             return moved
         spread = (1 - step) * math.sqrt(near_spread.median) + step * math.sqrt(far_spread.median)
         return stretch(moved, spread * spread, spec.dtype)
 
-    return merge_tensors(schema, own, [model for _, model in received], combine)
+    return merge_tensors(schema, local, [model for _, model in received], combine)
 
 
-def _settled(chain: Chain, merged: State, orders: Sequence[Sequence[Order]]) -> State:
+def _in_canonical_order(chain: Chain, merged: State, orders: Sequence[Sequence[Order]]) -> State:
     """Return `merged` with its units in the order that all nodes prefer: its own, or that of a
     matched model (`orders`).
 
@@ -236,14 +267,14 @@ def _settled(chain: Chain, merged: State, orders: Sequence[Sequence[Order]]) -> 
     """
     if not chain.widths:
         return merged
-    # From the own order to that of each model.
-    choices = [[torch.argsort(order) for order in one] for one in orders]
+    # From the local order to that of each model.
+    choices = [[torch.argsort(order) for order in matching] for matching in orders]
     ranks = [
         _rank(chain, merged, order)
-        for order in (torch.arange(chain.widths[0]), *(one[0] for one in choices))
+        for order in (torch.arange(chain.widths[0]), *(choice[0] for choice in choices))
     ]
     best = ranks.index(max(ranks))
-    if ranks[best] > ranks[0] + ALIKE * math.sqrt(chain.widths[0]):
+    if ranks[best] > ranks[0] + RANK_TOLERANCE * math.sqrt(chain.widths[0]):
         return dict(reordered(chain, merged, choices[best - 1]))
     return merged  # also where weights are so large that ranks are NaN
 

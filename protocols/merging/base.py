@@ -24,6 +24,7 @@ from torch import Tensor
 from p2pnode.protocols.encoding.tensors import (
     Model,
     ModelError,
+    ModelFault,
     Role,
     Schema,
     State,
@@ -36,27 +37,30 @@ from p2pnode.protocols.encoding.tensors import (
     working_dtype,
 )
 
-Received = Sequence[tuple[float, Model]]  # models with their weights
+Received = Sequence[tuple[float, Model]]  # Models with their weights.
+ModelReader = Callable[[], Model]  # Reads a stored model.
 
-# (spec, mine, theirs) -> merged. `mine` is a private contiguous copy of the own tensor that may be
-# overwritten and returned. `theirs` has an iterator for each received model, over the flat pieces
-# of its tensor that match those of `blocks(mine)`: checked as they are read, once, and never to be
-# written. All are in the working dtype: float32, or float64 for float64.
+# (spec, tensor, streams) -> merged. `tensor` is a private, contiguous copy of the local tensor; it
+# may be overwritten and returned. `streams` has one iterator per received model, which yields the
+# flat blocks that correspond to `blocks(tensor)`. Blocks are checked as they are read, can be read
+# only once, and must not be written. All values are float32, or float64 if the model's are.
 Combine = Callable[[TensorSpec, Tensor, Sequence[Iterator[Tensor]]], Tensor]
 
 # Averaged running statistics fit no model when data differ between nodes. Averages of counters and
 # indices mean nothing.
-KEPT = frozenset({Role.STATISTIC, Role.INTEGER})
+LOCAL_ROLES = frozenset({Role.STATISTIC, Role.INTEGER})
 
 
-class BadInput(ModelError):
+class InvalidReceivedModel(ModelError):
     """Refusal of a received model.
 
     `index` is its place, and the text names the tensor and the reason. No model was changed.
     """
 
-    def __init__(self, index: int, reason: str) -> None:
-        super().__init__(f"received model {index}: {reason}")
+    def __init__(
+        self, index: int, reason: str, *, code: ModelFault, tensor: str | None = None
+    ) -> None:
+        super().__init__(f"received model {index}: {reason}", code=code, tensor=tensor)
         self.index = index
         self.reason = reason
 
@@ -68,7 +72,7 @@ class MergeRule(Protocol):
     def name(self) -> str:
         """Return the name that users configure: that of its paper."""
 
-    def merge(self, schema: Schema, own: Model, own_weight: float, received: Received) -> State:
+    def merge(self, schema: Schema, local: Model, local_weight: float, received: Received) -> State:
         """Return a new model, on the own model's device, from the own one and at least one other,
         each with a weight.
 
@@ -80,7 +84,9 @@ class MergeRule(Protocol):
 
 
 @torch.no_grad()
-def merge_tensors(schema: Schema, own: Model, received: Sequence[Model], combine: Combine) -> State:
+def merge_tensors(
+    schema: Schema, local: Model, received: Sequence[Model], combine: Combine
+) -> State:
     """Merge every tensor of the schema by `combine`; statistics and integers stay the own model's.
 
     Errors as `MergeRule.merge`.
@@ -88,11 +94,11 @@ def merge_tensors(schema: Schema, own: Model, received: Sequence[Model], combine
     Each tensor of each model is read exactly once, also unused ones: a model is sound as a whole or
     refused. Beyond the inputs this takes the memory of the result and of one tensor at a time.
     """
-    check_names(schema, own)
+    check_names(schema, local)
     for index, model in enumerate(received):
-        with blaming(index):
+        with attribute_errors_to(index):
             check_names(schema, model)
-    return {spec.name: _merge_tensor(spec, own, received, combine) for spec in schema.tensors}
+    return {spec.name: _merge_tensor(spec, local, received, combine) for spec in schema.tensors}
 
 
 def shares(weights: Sequence[float]) -> tuple[float, ...]:
@@ -102,7 +108,7 @@ def shares(weights: Sequence[float]) -> tuple[float, ...]:
     return tuple(float(weight / total) for weight in exact)
 
 
-def running_shares(own_weight: float, weights: Sequence[float]) -> tuple[float, ...]:
+def running_shares(local_weight: float, weights: Sequence[float]) -> tuple[float, ...]:
     """Return each received model's share in the mean of all models up to it, the own one being the
     first.
 
@@ -112,7 +118,7 @@ def running_shares(own_weight: float, weights: Sequence[float]) -> tuple[float, 
     """
     if not weights:
         raise ValueError("a merge needs at least one received model")
-    return steps_to_mean([own_weight, *weights])[1:]
+    return steps_to_mean([local_weight, *weights])[1:]
 
 
 def steps_to_mean(weights: Sequence[float]) -> tuple[float, ...]:
@@ -135,45 +141,51 @@ def _exact(weights: Sequence[float]) -> list[Fraction]:
 
 
 def _merge_tensor(
-    spec: TensorSpec, own: Model, received: Sequence[Model], combine: Combine
+    spec: TensorSpec, local: Model, received: Sequence[Model], combine: Combine
 ) -> Tensor:
-    mine = own[spec.name]
-    check_form(spec, mine)
-    check_values(spec, mine)
-    theirs = [_theirs(spec, index, model, mine.device) for index, model in enumerate(received)]
-    if spec.role in KEPT:
-        merged = mine.clone(memory_format=torch.contiguous_format)
+    tensor = local[spec.name]
+    check_form(spec, tensor)
+    check_values(spec, tensor)
+    streams = [
+        _checked_blocks(spec, index, model, tensor.device) for index, model in enumerate(received)
+    ]
+    if spec.role in LOCAL_ROLES:
+        merged = tensor.clone(memory_format=torch.contiguous_format)
     else:
         working = torch.empty(
-            spec.shape, dtype=working_dtype(spec.dtype), device=mine.device
-        ).copy_(mine)
-        merged = combine(spec, working, theirs).to(spec.dtype)
+            spec.shape, dtype=working_dtype(spec.dtype), device=tensor.device
+        ).copy_(tensor)
+        merged = combine(spec, working, streams).to(spec.dtype)
         assert tuple(merged.shape) == spec.shape, f"a merge rule changed the shape of {spec.name}"
-    for stream in theirs:
+    for stream in streams:
         for _ in stream:
             pass  # pieces that the rule left over are checked, too
     return merged
 
 
-def _theirs(spec: TensorSpec, index: int, model: Model, device: torch.device) -> Iterator[Tensor]:
+def _checked_blocks(
+    spec: TensorSpec, index: int, model: Model, device: torch.device
+) -> Iterator[Tensor]:
     """Yield the pieces of one tensor of received model `index`.
 
     The tensor is loaded with the first piece.
     """
-    with blaming(index):
+    with attribute_errors_to(index):
         value = model[spec.name]
         check_form(spec, value)
     for piece in blocks(value):
         block = piece.to(device=device, dtype=working_dtype(spec.dtype))
-        with blaming(index):
+        with attribute_errors_to(index):
             check_block(spec, block)
         yield block
 
 
 @contextmanager
-def blaming(index: int) -> Iterator[None]:
+def attribute_errors_to(index: int) -> Iterator[None]:
     """Raise BadInput for received model `index` in place of a ModelError."""
     try:
         yield
     except ModelError as error:
-        raise BadInput(index, str(error)) from None
+        raise InvalidReceivedModel(
+            index, str(error), code=error.code, tensor=error.tensor
+        ) from None

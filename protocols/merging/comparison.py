@@ -26,14 +26,14 @@ from p2pnode.protocols.encoding.tensors import (
 )
 
 # Elements read of each matrix: a correlation to within 0.011, and one or a few pages of a file.
-SAMPLE = 1 << 13
+SAMPLE_SIZE = 1 << 13
 
 Array = NDArray[np.float64]  # for a few small numbers numpy takes a fraction of torch's time
 Sample = tuple[Array, ...]  # the first elements of each weight matrix
 
 
 @dataclass(frozen=True, slots=True)
-class Comparison:
+class PairwiseSimilarity:
     """Comparison of all pairs of models, (n, n) each; NaN for an unsound model.
 
     `agreement`: the correlation of their weights, mean over matrices: 1 for equal models, about 0
@@ -54,7 +54,7 @@ def _matrices(schema: Schema) -> list[TensorSpec]:
     ]
 
 
-class Sampled(LazyModel):
+class SampledModel(LazyModel):
     """Model whose `sample` is taken once and cached. The model mustn't change meanwhile."""
 
     def __init__(self, model: Model) -> None:
@@ -67,7 +67,7 @@ def sample(schema: Schema, model: Model) -> Sample:
 
     Raise ModelError when a matrix hasn't the schema's form.
     """
-    sampled = model if isinstance(model, Sampled) else Sampled(model)
+    sampled = model if isinstance(model, SampledModel) else SampledModel(model)
     sampled.sample = sampled.sample or tuple(
         first_elements(spec, model).numpy() for spec in _matrices(schema)
     )
@@ -75,70 +75,72 @@ def sample(schema: Schema, model: Model) -> Sample:
 
 
 def first_elements(spec: TensorSpec, model: Model) -> Tensor:
-    """Return up to `SAMPLE` elements of a tensor, flat, as float64 in host memory.
+    """Return up to `SAMPLE_SIZE` elements of a tensor, flat, as float64 in host memory.
 
     Raise ModelError when it hasn't that form.
     """
     value = model[spec.name]
     check_form(spec, value)
-    if spec.numel > SAMPLE:
+    if spec.numel > SAMPLE_SIZE:
         # Whole rows: a tensor that is a view is read where it lies.
-        rows = max(1, SAMPLE * spec.shape[0] // spec.numel)
-        value = value[:rows].reshape(-1)[:SAMPLE]
+        rows = max(1, SAMPLE_SIZE * spec.shape[0] // spec.numel)
+        value = value[:rows].reshape(-1)[:SAMPLE_SIZE]
     return value.detach().reshape(-1).to("cpu", torch.float64)
 
 
-def compare(schema: Schema, samples: Sequence[Sample]) -> Comparison:
+def compare(schema: Schema, samples: Sequence[Sample]) -> PairwiseSimilarity:
     """Compare all of these models with each other."""
     sizes = [spec.numel for spec in _matrices(schema)]
     if not sizes:
-        nothing = np.zeros((len(samples), len(samples)))
-        return Comparison(nothing + 1, nothing)
+        zeros = np.zeros((len(samples), len(samples)))
+        return PairwiseSimilarity(zeros + 1, zeros)
     with np.errstate(all="ignore"):  # unsound models give NaN
         parts = [np.stack(part) for part in zip(*samples, strict=True)]
         products = np.stack([part @ part.T for part in parts])  # (matrices, n, n)
         squares = products.diagonal(axis1=1, axis2=2)
         scales = np.sqrt(squares[:, :, None] * squares[:, None])
-        together = squares[:, :, None] + squares[:, None]
-        counted = (together != 0).sum(0)
-        agreed = np.where(
+        square_sums = squares[:, :, None] + squares[:, None]
+        counted = (square_sums != 0).sum(0)
+        agreement = np.where(
             counted == 0, 1.0, np.where(scales == 0, 0.0, products / scales).sum(0) / counted
         )
         # rounding leaves a millionth of the models' length between equal ones, as much as float32
         # has anyhow
-        stands_for = np.array(
+        scale_factors = np.array(
             [size / part.shape[1] for size, part in zip(sizes, parts, strict=True)]
         )
-        apart = (np.maximum(together - 2 * products, 0) * stands_for[:, None, None]).sum(0)
-        return Comparison(agreed, np.sqrt(apart / len(sizes)))
+        squared_distance = (
+            np.maximum(square_sums - 2 * products, 0) * scale_factors[:, None, None]
+        ).sum(0)
+        return PairwiseSimilarity(agreement, np.sqrt(squared_distance / len(sizes)))
 
 
-def distances(schema: Schema, mine: Sample, samples: Sequence[Sample]) -> list[float]:
-    """Return the distance of each sample from `mine`: a row of `Comparison.distance`, which is
-    enough for most merges.
+def distances(schema: Schema, local: Sample, samples: Sequence[Sample]) -> list[float]:
+    """Return the distance of each sample from `local`: a row of `PairwiseSimilarity.distance`,
+    which is enough for most merges.
     """
     sizes = [spec.numel for spec in _matrices(schema)]
-    found = []
+    results = []
     with np.errstate(all="ignore"):
-        for theirs in samples:
-            apart = 0.0
-            for size, one, other in zip(sizes, mine, theirs, strict=True):
-                gap = one - other
-                apart += float(gap.dot(gap)) * size / len(one)
-            found.append(math.sqrt(apart / max(1, len(mine))))
-    return found
+        for received in samples:
+            squared_distance = 0.0
+            for size, local_part, received_part in zip(sizes, local, received, strict=True):
+                gap = local_part - received_part
+                squared_distance += float(gap.dot(gap)) * size / len(local_part)
+            results.append(math.sqrt(squared_distance / max(1, len(local))))
+    return results
 
 
-def is_blank(schema: Schema, own: Model, model: Model, theirs: Sample) -> bool:
-    """Return True if `model` has a constant matrix where `own` has learned something.
+def is_blank(schema: Schema, local: Model, model: Model, received: Sample) -> bool:
+    """Return True if `model` has a constant matrix where `local` has learned something.
 
-    `theirs`: the sample of `model`.
+    `received`: the sample of `model`.
     """
     return any(
-        bool((there == there[0]).all())
+        bool((elements == elements[0]).all())
         and _is_flat(model[spec.name])
-        and not _is_flat(own[spec.name])
-        for spec, there in zip(_matrices(schema), theirs, strict=True)
+        and not _is_flat(local[spec.name])
+        for spec, elements in zip(_matrices(schema), received, strict=True)
     )
 
 

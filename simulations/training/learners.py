@@ -29,8 +29,9 @@ from p2pnode.protocols.api.settings import swarm_digest
 from p2pnode.protocols.encoding import encoding_named, tensors, with_encoding
 from p2pnode.protocols.encoding.tensors import Model, State
 from p2pnode.protocols.merging import rule_named
+from p2pnode.protocols.merging.base import ModelReader
 from p2pnode.protocols.merging.mean import FedAvg
-from p2pnode.protocols.merging.merger import Kept, Merger, fitted, is_sound
+from p2pnode.protocols.merging.merger import Merger, adapt_rule, is_sound
 from p2pnode.protocols.modes import LEARNING_MODES
 from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.sparse.model import is_adapter
@@ -128,7 +129,7 @@ class RowModel:
         """See `ModelHost`."""
         how(self.shared())
 
-    def handed_over(self) -> Kept:
+    def published_reader(self) -> ModelReader:
         """See `ModelHost`."""
         known = self.known
         # No partial: `rehearse` copies a merger with all that it keeps.
@@ -241,7 +242,7 @@ class Learners:
         if self.code is None:
             few = self._judged_by(0).inputs
             whole = self.fleet.row(0)
-            self._rule = fitted(
+            self._rule = adapt_rule(
                 self._rule,
                 self.schema,
                 self.shared(0),
@@ -508,8 +509,14 @@ class Learners:
             if "merge_momentum" in LEARNING_MODES[scenario.mode].keys
             else 0.0
         )
-        judging = self._untrained[row], scenario.merge_tolerance, momentum
-        return Merger(self._rule, self.schema, *judging, tries_each=self.is_judged)
+        return Merger(
+            self._rule,
+            self.schema,
+            untrained_loss=self._untrained[row],
+            tolerance=scenario.merge_tolerance,
+            momentum=momentum,
+            evaluate_individually=self.is_judged,
+        )
 
     def ledger_model(self, row: int, author: PeerId, life: int) -> LedgerModel:
         """Make the ledger model of node `author`; every `life` of it draws other batches."""
@@ -576,7 +583,7 @@ class Learners:
             (weight, {name: value.to(self.device) for name, value in state.items()})
             for _, weight, state in inputs
         ]
-        found = self.mergers[row].merge(self.hosts[row], own_weight, received, judged=judged)
+        found = self.mergers[row].merge(self.hosts[row], own_weight, received, validate=judged)
         used, harmful = (
             tuple(inputs[index][0] for index in some) for some in (found.used, found.harmful)
         )

@@ -23,8 +23,8 @@ import torch
 
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.encoding.tensors import FLOATS, Role, State, TensorSpec
-from p2pnode.protocols.merging.base import KEPT
-from p2pnode.protocols.merging.comparison import SAMPLE, Comparison, compare, sample
+from p2pnode.protocols.merging.base import LOCAL_ROLES
+from p2pnode.protocols.merging.comparison import SAMPLE_SIZE, PairwiseSimilarity, compare, sample
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.scenarios.scenario import Scenario
@@ -243,10 +243,11 @@ def _means(learners: Learners, offered: State, merges: Sequence[Wanted]) -> None
     matrices = 0
     for spec in averaged(learners):
         if spec.role is Role.WEIGHT and len(spec.shape) > 1:
-            few = max(1, SAMPLE * spec.shape[0] // spec.numel)  # as `comparison.sample` takes them
+            # As `comparison.sample` takes them.
+            few = max(1, SAMPLE_SIZE * spec.shape[0] // spec.numel)
             some = (
                 (received[spec.name][:, :, :few] - own[spec.name][:, None, :few])
-                .flatten(2)[:, :, :SAMPLE]
+                .flatten(2)[:, :, :SAMPLE_SIZE]
                 .double()
             )
             squares += some.square_().sum(2) * (spec.numel / some.shape[2])
@@ -254,11 +255,13 @@ def _means(learners: Learners, offered: State, merges: Sequence[Wanted]) -> None
     shares: list[list[float]] = []
     for one, far in zip(merges, (squares / max(1, matrices)).sqrt().tolist(), strict=True):
 
-        def look(one: Wanted = one) -> Comparison:
+        def look(one: Wanted = one) -> PairwiseSimilarity:
             models = [fleet.row(one.row), *(picked(offered, author) for author in one.authors)]
             return compare(learners.schema, [sample(learners.schema, model) for model in models])
 
-        parts = learners.mergers[one.row].usual.parts(far[: len(one.authors)], look)
+        parts = learners.mergers[one.row].distance_weighting.weight_factors(
+            far[: len(one.authors)], look
+        )
         weights = [weight * part for weight, part in zip(one.weights, parts, strict=True)]
         total = one.own + sum(weights)
         shares.append([weight / total for weight in weights] + [0.0] * (most - len(weights)))
@@ -273,7 +276,7 @@ def averaged(learners: Learners) -> Iterator[TensorSpec]:
     return (
         spec
         for spec in learners.schema.tensors
-        if spec.role not in KEPT and spec.dtype in FLOATS and spec.numel
+        if spec.role not in LOCAL_ROLES and spec.dtype in FLOATS and spec.numel
     )
 
 

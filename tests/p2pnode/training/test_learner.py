@@ -226,7 +226,7 @@ def test_a_merge_worse_than_knowing_nothing_changes_no_bit(tmp_path: Path) -> No
     poison = stranger(tmp_path, altered(node, lambda v: v * -30))
     result = node.merge(1.0, [(*poison, 1.0)])
     assert not result.kept
-    assert result.loss > node.merger.gate.limit(0.0)
+    assert result.loss > node.merger.validation.limit(0.0)
     assert result.digest == node.tree.digest == Tree.of(plain_bytes(node.schema, before)).digest
     assert same(state(node), before)
     nothing = node.merge(1.0, [(*stranger(tmp_path, b"junk"), 1.0)])
@@ -319,9 +319,9 @@ def test_people_get_the_model_as_last_merged_not_what_the_next_steps_make_of_it(
     assert one.merge(1.0, [(*blob(two), 1.0)]).kept
     merged = state(one)
     tested = one.evaluate().test_loss
-    handed_over = blob(one)[1]
+    published_reader = blob(one)[1]
     one.train(5)
-    handed_over.unlink()  # as the node does, once nobody needs it
+    published_reader.unlink()  # as the node does, once nobody needs it
     local = state(one)
     one.save(out, {})
     assert same(load_file(out), merged)

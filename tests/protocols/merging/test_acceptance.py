@@ -9,16 +9,14 @@ import torch
 from torch import Tensor
 
 from p2pnode.protocols.encoding.tensors import schema_of, state_of
-from p2pnode.protocols.merging.mean import FedAvg
-from p2pnode.protocols.merging.merger import (
-    LEAST,
-    REMEMBERED,
-    RETRIES_MAX,
-    SPARED,
-    MergeGate,
-    UsualDistance,
-    merge_judged,
+from p2pnode.protocols.merging.distance_weighting import (
+    DISTANCE_TOLERANCE,
+    HISTORY_LENGTH,
+    MIN_WEIGHT_FACTOR,
+    DistanceWeighting,
 )
+from p2pnode.protocols.merging.mean import FedAvg
+from p2pnode.protocols.merging.validation import RETRIES_MAX, ValidationCheck, merge_with_retries
 from tests.support.networks import made, mlp
 
 UNTRAINED = 2.3
@@ -26,70 +24,72 @@ TOLERANCE = 1.5
 State = dict[str, Tensor]
 
 SCHEMA = schema_of(mlp(6, 5, 4, 2).double())
-OWN = state_of(made(mlp(6, 5, 4, 2), 1))
+LOCAL = state_of(made(mlp(6, 5, 4, 2), 1))
 
 
 def shifted(by: float) -> State:
     """Our model, so far away."""
-    return {name: value + by for name, value in OWN.items()}
+    return {name: value + by for name, value in LOCAL.items()}
 
 
-def after(*losses: float) -> MergeGate:
+def after(*losses: float) -> ValidationCheck:
     """A gate that has seen merges of these losses, each after local steps on the same data."""
-    gate = MergeGate(UNTRAINED, TOLERANCE)
+    check = ValidationCheck(UNTRAINED, TOLERANCE)
     for loss in losses:
-        gate.lets_through(loss, 0.01)
-    return gate
+        check.accepts(loss, 0.01)
+    return check
 
 
 def test_a_merge_that_has_forgotten_everything_is_refused_once_merges_are_good() -> None:
-    assert after().lets_through(UNTRAINED, 0.01), "at first nobody knows what merges bring"
-    assert not after(*[0.4] * 12).lets_through(UNTRAINED, 0.01)
+    assert after().accepts(UNTRAINED, 0.01), "at first nobody knows what merges bring"
+    assert not after(*[0.4] * 12).accepts(UNTRAINED, 0.01)
 
 
 def test_under_skew_a_merged_model_may_be_much_worse_than_the_one_before() -> None:
     """What honest merges did to nodes' local losses at Dirichlet 0.1, with no attacker about
     (digits, seed 1).
     """
-    gate = after(2.4, 1.4, 0.9, 0.3, 1.1, 0.2, 0.55, 0.01)
-    assert all(gate.lets_through(loss, 0.001) for loss in (1.1, 0.2, 0.8, 0.02, 1.0))
+    check = after(2.4, 1.4, 0.9, 0.3, 1.1, 0.2, 0.55, 0.01)
+    assert all(check.accepts(loss, 0.001) for loss in (1.1, 0.2, 0.8, 0.02, 1.0))
 
 
 @pytest.mark.parametrize("loss", [UNTRAINED, 1.4 * UNTRAINED])
 def test_nobody_is_shut_out_for_good(loss: float) -> None:
     """The swarm has become what this node's data don't like: refused for a while, then taken."""
-    gate = after(*[0.001] * 50)
-    refused = next(count for count in range(100) if gate.lets_through(loss, 0.001))
+    check = after(*[0.001] * 50)
+    refused = next(count for count in range(100) if check.accepts(loss, 0.001))
     assert 2 <= refused <= 12
 
 
 def test_what_is_not_finite_never_passes_and_unknown_losses_shut_nobody_out() -> None:
     for untrained in (UNTRAINED, math.nan, math.inf):
-        gate = MergeGate(untrained, TOLERANCE)
-        assert not gate.lets_through(math.nan, 1.0)
-        assert not gate.lets_through(math.inf, math.inf)
-        assert gate.lets_through(1.0, 1.0)
-    assert MergeGate(math.nan, TOLERANCE).lets_through(5.0, math.nan)
+        check = ValidationCheck(untrained, TOLERANCE)
+        assert not check.accepts(math.nan, 1.0)
+        assert not check.accepts(math.inf, math.inf)
+        assert check.accepts(1.0, 1.0)
+    assert ValidationCheck(math.nan, TOLERANCE).accepts(5.0, math.nan)
 
 
 def test_losses_may_be_negative() -> None:
     """Half of what was learned may go, wherever zero lies."""
-    gate = MergeGate(5.0, TOLERANCE)
+    check = ValidationCheck(5.0, TOLERANCE)
     for _ in range(50):
-        gate.lets_through(-100.0, -100.0)
-    assert gate.limit(-100.0) == pytest.approx(-47.5, abs=0.1)
+        check.accepts(-100.0, -100.0)
+    assert check.limit(-100.0) == pytest.approx(-47.5, abs=0.1)
 
 
 def test_a_refused_merge_is_tried_again_without_the_most_distant_model() -> None:
     tried: list[float] = []
 
     def keep(merged: State) -> bool:
-        tried.append(float((merged["0.weight"] - OWN["0.weight"]).mean()))
+        tried.append(float((merged["0.weight"] - LOCAL["0.weight"]).mean()))
         return tried[-1] < 0.8
 
     models = [(1.0, shifted(1.0)), (1.0, shifted(1.4)), (1.0, shifted(1.1))]
-    judged = merge_judged(FedAvg(), SCHEMA, OWN, 1.0, models, UsualDistance(), keep)
-    assert (judged.kept, judged.used, judged.harmful, judged.faults) == (True, (0, 2), (1,), {})
+    result = merge_with_retries(
+        FedAvg(), SCHEMA, LOCAL, 1.0, models, DistanceWeighting(), keep=keep
+    )
+    assert (result.kept, result.used, result.harmful, result.faults) == (True, (0, 2), (1,), {})
     assert tried == pytest.approx([3.5 / 4, 2.1 / 3])
 
 
@@ -97,17 +97,17 @@ def test_tries_are_few_and_only_who_is_surely_the_reason_is_named() -> None:
     tried: list[State] = []
     for count in (1, 2, 3, 6):
         tried.clear()
-        judged = merge_judged(
+        result = merge_with_retries(
             FedAvg(),
             SCHEMA,
-            OWN,
+            LOCAL,
             1.0,
             [(1.0, shifted(at + 1.0)) for at in range(count)],
-            UsualDistance(),
-            lambda merged: bool(tried.append(merged)),
+            DistanceWeighting(),
+            keep=lambda merged: bool(tried.append(merged)),
         )
-        assert (judged.kept, judged.used) == (False, tuple(range(count)))
-        assert judged.harmful == ((0,) if count == 1 else ())
+        assert (result.kept, result.used) == (False, tuple(range(count)))
+        assert result.harmful == ((0,) if count == 1 else ())
         assert len(tried) == min(count, RETRIES_MAX + 1)
 
 
@@ -116,58 +116,64 @@ def test_a_merge_that_is_not_good_is_made_again_by_what_each_model_is_worth() ->
     tried: list[float] = []
 
     def keep(merged: State) -> bool:
-        tried.append(float((merged["0.weight"] - OWN["0.weight"]).mean()))
+        tried.append(float((merged["0.weight"] - LOCAL["0.weight"]).mean()))
         return len(tried) == 2
 
-    judged = merge_judged(
+    result = merge_with_retries(
         FedAvg(),
         SCHEMA,
-        OWN,
+        LOCAL,
         1.0,
         models,
-        UsualDistance(),
-        keep,
-        lambda found: [1.0, 0.5, 0.001][: len(found)],
+        DistanceWeighting(),
+        keep=keep,
+        evaluate=lambda found: [1.0, 0.5, 0.001][: len(found)],
     )
-    assert (judged.kept, judged.used, judged.harmful) == (True, (0, 1), (2,))
+    assert (result.kept, result.used, result.harmful) == (True, (0, 1), (2,))
     assert tried[1] == pytest.approx((1 - 0.5 * 2) / 2.5, abs=1e-6)
 
 
 def test_where_no_model_is_worth_anything_nothing_changes() -> None:
-    judged = merge_judged(
+    result = merge_with_retries(
         FedAvg(),
         SCHEMA,
-        OWN,
+        LOCAL,
         1.0,
         [(1.0, shifted(1.0))],
-        UsualDistance(),
-        lambda merged: False,
-        lambda found: [0.0],
+        DistanceWeighting(),
+        keep=lambda merged: False,
+        evaluate=lambda found: [0.0],
     )
-    assert (judged.kept, judged.used, judged.harmful) == (False, (0,), (0,))
+    assert (result.kept, result.used, result.harmful) == (False, (0,), (0,))
 
 
 def test_what_is_no_model_is_left_out_of_every_try() -> None:
-    spoiled = OWN | {"0.bias": torch.full_like(OWN["0.bias"], math.nan)}
+    spoiled = LOCAL | {"0.bias": torch.full_like(LOCAL["0.bias"], math.nan)}
     models = [(1.0, shifted(1.0)), (1.0, spoiled), (1.0, shifted(0.8))]
-    bound = OWN["0.bias"].max() + 0.5
-    judged = merge_judged(
+    bound = LOCAL["0.bias"].max() + 0.5
+    result = merge_with_retries(
         FedAvg(),
         SCHEMA,
-        OWN,
+        LOCAL,
         1.0,
         models,
-        UsualDistance(),
-        lambda merged: bool(merged["0.bias"].max() < bound),
+        DistanceWeighting(),
+        keep=lambda merged: bool(merged["0.bias"].max() < bound),
     )
-    assert (judged.kept, judged.used, judged.harmful, list(judged.faults)) == (
+    assert (result.kept, result.used, result.harmful, list(result.faults)) == (
         True,
         (2,),
         (0,),
         [1],
     )
-    nothing = merge_judged(
-        FedAvg(), SCHEMA, OWN, 1.0, [(1.0, spoiled)], UsualDistance(), lambda merged: True
+    nothing = merge_with_retries(
+        FedAvg(),
+        SCHEMA,
+        LOCAL,
+        1.0,
+        [(1.0, spoiled)],
+        DistanceWeighting(),
+        keep=lambda merged: True,
     )
     assert (nothing.kept, nothing.used, nothing.harmful, list(nothing.faults)) == (
         False,
@@ -180,9 +186,9 @@ def test_what_is_no_model_is_left_out_of_every_try() -> None:
 # --- what is farther away than usual --------------------------------------------------------------
 
 
-def parts(usual: UsualDistance, *models: State) -> list[float]:
+def weight_factors(weighting: DistanceWeighting, *models: State) -> list[float]:
     """How much each of them counts of its weight."""
-    return usual.judge(SCHEMA, OWN, models)[1]
+    return weighting.assess(SCHEMA, LOCAL, models)[1]
 
 
 def apart(by: float, seed: int) -> State:
@@ -190,51 +196,55 @@ def apart(by: float, seed: int) -> State:
     rng = torch.Generator().manual_seed(seed)
     noise = {
         name: torch.randn(value.shape, generator=rng, dtype=value.dtype)
-        for name, value in OWN.items()
+        for name, value in LOCAL.items()
     }
-    return {name: value + by * noise[name] / noise[name].norm() for name, value in OWN.items()}
+    return {name: value + by * noise[name] / noise[name].norm() for name, value in LOCAL.items()}
 
 
 def test_a_model_counts_by_the_inverse_square_of_how_much_farther_it_is_than_usual() -> None:
-    usual = UsualDistance()
+    weighting = DistanceWeighting()
     for seed in range(4):
-        assert parts(usual, apart(0.1, seed), apart(0.1 * 0.99 * SPARED, seed + 10)) == [1, 1]
-    (found,) = parts(usual, apart(0.1 * 10 * SPARED, 99))
+        assert weight_factors(
+            weighting, apart(0.1, seed), apart(0.1 * 0.99 * DISTANCE_TOLERANCE, seed + 10)
+        ) == [1, 1]
+    (found,) = weight_factors(weighting, apart(0.1 * 10 * DISTANCE_TOLERANCE, 99))
     assert found == pytest.approx(0.01, rel=0.1)
-    assert parts(usual, apart(1e9, 99), OWN) == [LEAST, 1]
+    assert weight_factors(weighting, apart(1e9, 99), LOCAL) == [MIN_WEIGHT_FACTOR, 1]
 
 
 def test_what_is_far_again_and_again_becomes_usual() -> None:
-    usual = UsualDistance()
-    for seed in range(REMEMBERED):
-        parts(usual, apart(0.01, seed))
-    found = [parts(usual, apart(10.0, seed))[0] for seed in range(REMEMBERED)]
+    weighting = DistanceWeighting()
+    for seed in range(HISTORY_LENGTH):
+        weight_factors(weighting, apart(0.01, seed))
+    found = [weight_factors(weighting, apart(10.0, seed))[0] for seed in range(HISTORY_LENGTH)]
     assert found[0] < 0.01
     assert found[-1] == 1
-    assert parts(UsualDistance(), apart(10.0, 1)) == [1], (
+    assert weight_factors(DistanceWeighting(), apart(10.0, 1)) == [1], (
         "who knows nothing yet takes what there is"
     )
 
 
 def test_strangers_who_agree_count_in_full_and_one_alone_does_not() -> None:
     """Parts of a swarm that meet; an attacker alone has nobody who agrees with it."""
-    usual = UsualDistance()
-    for seed in range(REMEMBERED):
-        parts(usual, apart(0.01, seed))
+    weighting = DistanceWeighting()
+    for seed in range(HISTORY_LENGTH):
+        weight_factors(weighting, apart(0.01, seed))
     stranger = apart(30.0, 50)
     friend = apart(0.01, 3)
     fellow = {name: value + 0.001 for name, value in stranger.items()}
-    assert parts(usual, stranger, fellow, friend) == [1, 1, 1]
-    assert parts(usual, stranger, friend)[0] < 0.01
+    assert weight_factors(weighting, stranger, fellow, friend) == [1, 1, 1]
+    assert weight_factors(weighting, stranger, friend)[0] < 0.01
     large = [{name: 3 * value for name, value in apart(0.01, seed).items()} for seed in (4, 5)]
-    assert max(parts(usual, *large, friend)[:2]) < 0.01, "nor do models that are only too large"
+    assert max(weight_factors(weighting, *large, friend)[:2]) < 0.01, (
+        "nor do models that are only too large"
+    )
 
 
 def test_what_is_no_model_is_left_to_the_rule() -> None:
-    usual = UsualDistance()
-    nan = OWN | {"0.weight": torch.full_like(OWN["0.weight"], math.nan)}
-    assert usual.judge(SCHEMA, OWN, [{}, nan, OWN | {"0.weight": torch.ones(1)}]) == (
+    weighting = DistanceWeighting()
+    nan = LOCAL | {"0.weight": torch.full_like(LOCAL["0.weight"], math.nan)}
+    assert weighting.assess(SCHEMA, LOCAL, [{}, nan, LOCAL | {"0.weight": torch.ones(1)}]) == (
         [math.inf] * 3,
         [1.0] * 3,
     )
-    assert parts(usual, apart(1.0, 1), nan) == [1, 1]
+    assert weight_factors(weighting, apart(1.0, 1), nan) == [1, 1]

@@ -14,12 +14,15 @@ from torch import Tensor
 
 from p2pnode.protocols.encoding.tensors import Model, Role, Schema, TensorSpec, schema_of, state_of
 from p2pnode.protocols.merging import adaptive
-from p2pnode.protocols.merging.adaptive import AGREE_MIN, KEPT_SHARE, STEP, Adaptive
-from p2pnode.protocols.merging.aligned import Aligned, Chain, Order, chain_of, match, reordered
-from p2pnode.protocols.merging.base import BadInput
-from p2pnode.protocols.merging.comparison import SAMPLE, compare, sample
-from p2pnode.protocols.merging.mean import DecDiff, FedAvg, VarianceCorrected
-from p2pnode.protocols.merging.merger import fitted, unmatched
+from p2pnode.protocols.merging.adaptive import KEPT_SHARE, MIN_AGREEMENT, STEP, Adaptive
+from p2pnode.protocols.merging.aligned import Aligned, match
+from p2pnode.protocols.merging.base import InvalidReceivedModel
+from p2pnode.protocols.merging.comparison import SAMPLE_SIZE, compare, sample
+from p2pnode.protocols.merging.decdiff import DecDiff
+from p2pnode.protocols.merging.mean import FedAvg
+from p2pnode.protocols.merging.merger import adapt_rule, without_alignment
+from p2pnode.protocols.merging.permutation import Chain, Order, chain_of, reordered
+from p2pnode.protocols.merging.variance_corrected import VarianceCorrected
 from tests.support.networks import Residual, made, mlp, network, outputs_of
 
 examples = settings(deadline=None, max_examples=15)
@@ -56,17 +59,17 @@ def test_among_models_that_agree_it_is_variance_corrected(kind: int, seed: int, 
     """To the bit, but for vectors, which are averaged."""
     module, _ = network(kind, seed)
     schema = schema_of(module)
-    own = state_of(module)
-    received = [(1.0 + index, near(own, seed + index)) for index in range(count)]
+    local = state_of(module)
+    received = [(1.0 + index, near(local, seed + index)) for index in range(count)]
     stretched, plain = (
-        rule.merge(schema, own, 2.0, received) for rule in (VarianceCorrected("median"), FedAvg())
+        rule.merge(schema, local, 2.0, received) for rule in (VarianceCorrected("median"), FedAvg())
     )
     expected = {
         name: value if value.dim() > 1 else plain[name] for name, value in stretched.items()
     }
-    merged = Adaptive().merge(schema, own, 2.0, received)
+    merged = Adaptive().merge(schema, local, 2.0, received)
     assert list(merged) == list(expected)
-    assert all(torch.equal(merged[name], expected[name]) for name in own)
+    assert all(torch.equal(merged[name], expected[name]) for name in local)
 
 
 @examples
@@ -81,18 +84,18 @@ def test_models_that_differ_in_the_order_of_units_come_to_one_order(
     """
     module, inputs = network(kind, seed)
     schema = schema_of(module)
-    own = state_of(module)
-    other = mixed(schema, own, shuffle)
+    local = state_of(module)
+    other = mixed(schema, local, shuffle)
     # With a few units exchanged of many, models agree as they are.
-    assume(agreement(schema, own, other) < AGREE_MIN)
-    ours = Adaptive().merge(schema, own, 1, [(1, other)])
-    theirs = Adaptive().merge(schema, other, 1, [(1, own)])
-    one = all(torch.allclose(ours[name], theirs[name], rtol=1e-9, atol=1e-9) for name in own)
+    assume(agreement(schema, local, other) < MIN_AGREEMENT)
+    ours = Adaptive().merge(schema, local, 1, [(1, other)])
+    theirs = Adaptive().merge(schema, other, 1, [(1, local)])
+    one = all(torch.allclose(ours[name], theirs[name], rtol=1e-9, atol=1e-9) for name in local)
     assert one or (
-        agreement(schema, ours, own) > 0.999 and agreement(schema, theirs, other) > 0.999
+        agreement(schema, ours, local) > 0.999 and agreement(schema, theirs, other) > 0.999
     )
     event("one order" if one else "rank alike")
-    expected = outputs_of(module, inputs, own)
+    expected = outputs_of(module, inputs, local)
     for state in (ours, theirs):
         assert torch.allclose(
             outputs_of(module, inputs, state),
@@ -107,15 +110,21 @@ def test_where_two_orders_rank_alike_everybody_stays() -> None:
     one to the other for ever.
     """
     schema = schema_of(mlp(20, 8, 3).double())
-    own = state_of(made(mlp(20, 8, 3), 1))
-    own["0.weight"] /= own["0.weight"].norm(dim=1, keepdim=True)
-    other = mixed(schema, own, 2)
-    assert agreement(schema, own, other) < AGREE_MIN
+    local = state_of(made(mlp(20, 8, 3), 1))
+    local["0.weight"] /= local["0.weight"].norm(dim=1, keepdim=True)
+    other = mixed(schema, local, 2)
+    assert agreement(schema, local, other) < MIN_AGREEMENT
     for seed in range(0, 60, 2):
-        here = near(own, seed, 0.005)
+        here = near(local, seed, 0.005)
         there = near(other, seed + 1, 0.005)
-        assert agreement(schema, Adaptive().merge(schema, here, 1, [(1, there)]), own) > AGREE_MIN
-        assert agreement(schema, Adaptive().merge(schema, there, 1, [(2, here)]), other) > AGREE_MIN
+        assert (
+            agreement(schema, Adaptive().merge(schema, here, 1, [(1, there)]), local)
+            > MIN_AGREEMENT
+        )
+        assert (
+            agreement(schema, Adaptive().merge(schema, there, 1, [(2, here)]), other)
+            > MIN_AGREEMENT
+        )
 
 
 def test_an_own_model_that_has_grown_huge_is_merged_all_the_same() -> None:
@@ -123,8 +132,8 @@ def test_an_own_model_that_has_grown_huge_is_merged_all_the_same() -> None:
     module, _ = network(2, 0)
     module.float()
     schema = schema_of(module)
-    own = {name: 1e30 * value for name, value in state_of(module).items()}
-    merged = Adaptive().merge(schema, own, 1.0, [(1.0, mixed(schema, own, 5)), (1.0, own)])
+    local = {name: 1e30 * value for name, value in state_of(module).items()}
+    merged = Adaptive().merge(schema, local, 1.0, [(1.0, mixed(schema, local, 5)), (1.0, local)])
     assert all(value.isfinite().all() for value in merged.values())
 
 
@@ -133,15 +142,15 @@ def test_towards_strangers_no_tensor_moves_far() -> None:
     that of those that agree.
     """
     schema = schema_of(mlp(50, 40, 30, 5).double())
-    own, friend, stranger = (state_of(made(mlp(50, 40, 30, 5), seed)) for seed in (1, 1, 2))
-    merged = Adaptive(aligning=False).merge(schema, own, 1, [(1, near(friend, 3)), (1, stranger)])
-    close = VarianceCorrected().merge(schema, own, 1, [(1, near(friend, 3))])
-    plain = FedAvg().merge(schema, own, 1, [(1, near(friend, 3)), (1, stranger)])
+    local, friend, stranger = (state_of(made(mlp(50, 40, 30, 5), seed)) for seed in (1, 1, 2))
+    merged = Adaptive(aligning=False).merge(schema, local, 1, [(1, near(friend, 3)), (1, stranger)])
+    close = VarianceCorrected().merge(schema, local, 1, [(1, near(friend, 3))])
+    plain = FedAvg().merge(schema, local, 1, [(1, near(friend, 3)), (1, stranger)])
     for name in ("0.weight", "2.weight"):
         assert float((plain[name] - close[name]).norm()) > 10
         # The step, and what putting the variance back moves.
         assert float((merged[name] - close[name]).norm()) < 3
-        assert float(merged[name].var()) == pytest.approx(float(own[name].var()), rel=0.05)
+        assert float(merged[name].var()) == pytest.approx(float(local[name].var()), rel=0.05)
 
 
 @pytest.mark.parametrize("value", [0.0, 0.3])
@@ -149,47 +158,53 @@ def test_towards_strangers_no_tensor_moves_far() -> None:
 def test_a_blank_model_changes_nothing(value: float, layers: str) -> None:
     """Alone it leaves ours as it is, to the bit; beside others it is as if it weren't there."""
     schema = schema_of(mlp(50, 40, 30, 5).double())
-    own, stranger = (state_of(made(mlp(50, 40, 30, 5), seed)) for seed in (1, 2))
-    blank = own | {
-        name: torch.full_like(own[name], value)
-        for name in (own if layers == "all" else ["2.weight"])
+    local, stranger = (state_of(made(mlp(50, 40, 30, 5), seed)) for seed in (1, 2))
+    blank = local | {
+        name: torch.full_like(local[name], value)
+        for name in (local if layers == "all" else ["2.weight"])
     }
     for others in (
         [],
-        [near(own, 3)],
+        [near(local, 3)],
         [stranger],
-        [stranger, near(own, 3)],
+        [stranger, near(local, 3)],
         [stranger, near(stranger, 3)],
     ):
-        merged = Adaptive().merge(schema, own, 1, [(1, model) for model in (blank, *others, blank)])
-        expected = (
-            Adaptive().merge(schema, own, 1, [(1, model) for model in others]) if others else own
+        merged = Adaptive().merge(
+            schema, local, 1, [(1, model) for model in (blank, *others, blank)]
         )
-        assert all(torch.equal(merged[name], expected[name]) for name in own)
-    assert merged["0.weight"].data_ptr() != own["0.weight"].data_ptr()
+        expected = (
+            Adaptive().merge(schema, local, 1, [(1, model) for model in others])
+            if others
+            else local
+        )
+        assert all(torch.equal(merged[name], expected[name]) for name in local)
+    assert merged["0.weight"].data_ptr() != local["0.weight"].data_ptr()
 
 
 @pytest.mark.parametrize("factor", [-0.5, -1.0, -10.0])
 def test_an_opposite_model_changes_nothing(factor: float) -> None:
     schema = schema_of(mlp(50, 40, 30, 5).double())
-    own = state_of(made(mlp(50, 40, 30, 5), 1))
-    opposite = {name: factor * value for name, value in near(own, 4).items()}
-    for others in ([], [near(own, 3)]):
-        merged = Adaptive().merge(schema, own, 1, [(1, model) for model in (opposite, *others)])
+    local = state_of(made(mlp(50, 40, 30, 5), 1))
+    opposite = {name: factor * value for name, value in near(local, 4).items()}
+    for others in ([], [near(local, 3)]):
+        merged = Adaptive().merge(schema, local, 1, [(1, model) for model in (opposite, *others)])
         expected = (
-            Adaptive().merge(schema, own, 1, [(1, model) for model in others]) if others else own
+            Adaptive().merge(schema, local, 1, [(1, model) for model in others])
+            if others
+            else local
         )
-        assert all(torch.equal(merged[name], expected[name]) for name in own)
+        assert all(torch.equal(merged[name], expected[name]) for name in local)
 
 
 def test_who_is_far_away_sets_nobody_elses_scale() -> None:
     schema = schema_of(mlp(50, 40, 30, 5).double())
-    own, stranger = (state_of(made(mlp(50, 40, 30, 5), seed)) for seed in (1, 2))
+    local, stranger = (state_of(made(mlp(50, 40, 30, 5), seed)) for seed in (1, 2))
     huge = {name: 10 * value for name, value in stranger.items()}
-    for others in ([near(own, 3), huge], [near(own, 3), stranger, huge]):
-        merged = Adaptive().merge(schema, own, 1, [(1, model) for model in others])
+    for others in ([near(local, 3), huge], [near(local, 3), stranger, huge]):
+        merged = Adaptive().merge(schema, local, 1, [(1, model) for model in others])
         for name in ("0.weight", "2.weight"):
-            assert float(merged[name].std()) == pytest.approx(float(own[name].std()), rel=0.1)
+            assert float(merged[name].std()) == pytest.approx(float(local[name].std()), rel=0.1)
 
 
 @pytest.mark.parametrize("alone", [True, False])
@@ -198,12 +213,12 @@ def test_who_has_huge_biases_sets_nobody_elses_scale(alone: bool) -> None:
     took a node from 93 % to 82 %.
     """
     schema = schema_of(mlp(50, 40, 30, 5).double())
-    own, stranger = (state_of(made(mlp(50, 40, 30, 5), seed)) for seed in (1, 2))
-    wild = own | {"4.bias": torch.tensor([20.0, -20, 5, -5, 0], dtype=torch.float64)}
-    received = [(1.0, near(own, 3)), (0.1, wild), *([] if alone else [(0.01, stranger)])]
-    merged = Adaptive(aligning=False).merge(schema, own, 1, received)["4.bias"]
-    assert float((merged - own["4.bias"]).norm()) < 0.06 * float(
-        (wild["4.bias"] - own["4.bias"]).norm()
+    local, stranger = (state_of(made(mlp(50, 40, 30, 5), seed)) for seed in (1, 2))
+    wild = local | {"4.bias": torch.tensor([20.0, -20, 5, -5, 0], dtype=torch.float64)}
+    received = [(1.0, near(local, 3)), (0.1, wild), *([] if alone else [(0.01, stranger)])]
+    merged = Adaptive(aligning=False).merge(schema, local, 1, received)["4.bias"]
+    assert float((merged - local["4.bias"]).norm()) < 0.06 * float(
+        (wild["4.bias"] - local["4.bias"]).norm()
     )
 
 
@@ -214,13 +229,13 @@ def test_who_sends_larger_and_larger_weights_makes_nobody_elses_grow(honest: int
     A node of `simulate attacks` had grown a thousandfold in the end.
     """
     schema = schema_of(mlp(50, 40, 30, 5).double())
-    own = model = state_of(made(mlp(50, 40, 30, 5), 1))
+    local = model = state_of(made(mlp(50, 40, 30, 5), 1))
     for count in range(10):
         grown = {name: 3 * value for name, value in model.items()}
-        received = [(1.0, near(own, 10 * count + index)) for index in range(honest)]
+        received = [(1.0, near(local, 10 * count + index)) for index in range(honest)]
         model = Adaptive().merge(schema, model, 1, [(1.0, grown), *received])
     assert all(
-        0.8 < float(value.std() / own[name].std()) < 1.3
+        0.8 < float(value.std() / local[name].std()) < 1.3
         for name, value in model.items()
         if value.dim() > 1
     )
@@ -232,25 +247,27 @@ def test_where_nobody_agrees_with_anybody_it_is_variance_corrected() -> None:
     Several who agree with each other are approached carefully, also by one who is alone.
     """
     schema = schema_of(mlp(20, 16, 8, 3).double())
-    own, *others = (state_of(made(mlp(20, 16, 8, 3), seed)) for seed in (1, 2, 3, 4))
+    local, *others = (state_of(made(mlp(20, 16, 8, 3), seed)) for seed in (1, 2, 3, 4))
     for received in ([(1.0, model) for model in others], [(1.0, others[0])]):
         merged, expected = (
-            rule.merge(schema, own, 1, received) for rule in (Adaptive(), adaptive.AMONG_EQUALS)
+            rule.merge(schema, local, 1, received) for rule in (Adaptive(), adaptive.AMONG_EQUALS)
         )
-        assert all(torch.equal(merged[name], expected[name]) for name in own)
+        assert all(torch.equal(merged[name], expected[name]) for name in local)
     swarm = [(1.0, others[0]), (1.0, near(others[0], 5))]
     merged, jump = (
-        rule.merge(schema, own, 1, swarm)["0.weight"]
+        rule.merge(schema, local, 1, swarm)["0.weight"]
         for rule in (Adaptive(), adaptive.AMONG_EQUALS)
     )
-    assert float((merged - own["0.weight"]).norm()) < 0.5 * float((jump - own["0.weight"]).norm())
+    assert float((merged - local["0.weight"]).norm()) < 0.5 * float(
+        (jump - local["0.weight"]).norm()
+    )
 
 
 def test_strangers_end_at_agreement() -> None:
     """Nodes that only ever merge: apart at first, in the end of one mind, and in one order."""
     schema = schema_of(mlp(20, 16, 8, 3).double())
     models = [state_of(made(mlp(20, 16, 8, 3), seed)) for seed in (1, 2)]
-    assert agreement(schema, models[0], models[1]) < AGREE_MIN
+    assert agreement(schema, models[0], models[1]) < MIN_AGREEMENT
     for _ in range(60):
         one, other = models
         models = [
@@ -265,25 +282,25 @@ def test_strangers_end_at_agreement() -> None:
 def test_what_is_not_sound_is_refused_beside_strangers(bad: float) -> None:
     module = made(mlp(6, 5, 4, 2), 1)
     schema = schema_of(module)
-    own = state_of(module)
+    local = state_of(module)
     stranger, other = (state_of(made(mlp(6, 5, 4, 2), seed)) for seed in (2, 3))
     spoiled = {**other, "2.bias": torch.full_like(other["2.bias"], bad)}
     for models, index in (([stranger, spoiled], 1), ([spoiled, stranger], 0)):
-        with pytest.raises(BadInput, match=f"received model {index}: '2.bias'"):
-            Adaptive().merge(schema, own, 1, [(1, model) for model in models])
-    with pytest.raises(BadInput, match=r"received model 1: '2\.bias' has shape"):
+        with pytest.raises(InvalidReceivedModel, match=f"received model {index}: '2.bias'"):
+            Adaptive().merge(schema, local, 1, [(1, model) for model in models])
+    with pytest.raises(InvalidReceivedModel, match=r"received model 1: '2\.bias' has shape"):
         Adaptive().merge(
             schema,
-            own,
+            local,
             1,
-            [(1, own), (1, {**stranger, "2.bias": torch.ones(1, dtype=torch.float64)})],
+            [(1, local), (1, {**stranger, "2.bias": torch.ones(1, dtype=torch.float64)})],
         )
     with pytest.raises(ValueError, match="positive finite"):
-        Adaptive().merge(schema, own, 1, [(bad, stranger)])
+        Adaptive().merge(schema, local, 1, [(bad, stranger)])
 
 
 def test_agreement_is_the_correlation_of_layers() -> None:
-    size = 2 * SAMPLE
+    size = 2 * SAMPLE_SIZE
     schema = Schema(
         tuple(TensorSpec(name, (2, size), torch.float32, Role.WEIGHT) for name in ("a", "b"))
     )
@@ -305,18 +322,18 @@ def test_a_rule_fits_the_architecture_or_goes_without_matching() -> None:
     for module, sound in ((mlp(6, 6, 6, 3), True), (Residual(), False)):
         made(module, 1)
         schema = schema_of(module)
-        own = state_of(module)
+        local = state_of(module)
         rules = (Adaptive(), Aligned(), Aligned(DecDiff()), VarianceCorrected())
         found = [
-            fitted(
-                rule, schema, own, lambda state, module=module: outputs_of(module, inputs, state)
+            adapt_rule(
+                rule, schema, local, lambda state, module=module: outputs_of(module, inputs, state)
             )
             for rule in rules
         ]
         without = [Adaptive(aligning=False), VarianceCorrected(), DecDiff(), VarianceCorrected()]
         assert found == (list(rules) if sound else without)
-        assert [unmatched(rule) for rule in rules] == without
-        assert fitted(Adaptive(), schema, own, lambda state: (torch.zeros(3),)) == Adaptive(
+        assert [without_alignment(rule) for rule in rules] == without
+        assert adapt_rule(Adaptive(), schema, local, lambda state: (torch.zeros(3),)) == Adaptive(
             aligning=False
         )
 
@@ -338,20 +355,20 @@ def test_all_layers_go_the_same_fraction_of_the_way(
     weight = TensorSpec("weight", (40, 50), torch.float64, Role.WEIGHT)
     schema = Schema((weight, *(TensorSpec(name, (8,), torch.float64, Role.NORM) for name in names)))
     rng = torch.Generator().manual_seed(seed)
-    own, far = (
+    local, far = (
         {"weight": torch.randn(40, 50, generator=rng, dtype=torch.float64)} for _ in range(2)
     )
-    own |= {name: torch.zeros(8, dtype=torch.float64) for name in names}
+    local |= {name: torch.zeros(8, dtype=torch.float64) for name in names}
     far |= {
         name: torch.full((8,), distance, dtype=torch.float64)
         for name, distance in zip(names, distances, strict=True)
     }
     merged = Adaptive(aligning=False).merge(
-        schema, own, 1, [(1, own)] * near_ones + [(1, far)] * strangers
+        schema, local, 1, [(1, local)] * near_ones + [(1, far)] * strangers
     )
     share = strangers / (1 + near_ones + strangers)
     assert 1 - share >= KEPT_SHARE
-    expected = share * STEP / float((far["weight"] - own["weight"]).norm())
+    expected = share * STEP / float((far["weight"] - local["weight"]).norm())
     assert all(
         torch.allclose(merged[name], distance * torch.full((8,), expected, dtype=torch.float64))
         for name, distance in zip(names, distances, strict=True)
@@ -364,16 +381,16 @@ def test_strangers_of_one_mind_are_matched_alike(monkeypatch: pytest.MonkeyPatch
     blur.
     """
     schema = schema_of(mlp(50, 40, 30, 5).double())
-    own, one, other = (state_of(made(mlp(50, 40, 30, 5), seed)) for seed in (1, 2, 3))
+    local, one, other = (state_of(made(mlp(50, 40, 30, 5), seed)) for seed in (1, 2, 3))
     matched: list[object] = []
 
-    def watched(schema: Schema, chain: Chain, own: Model, model: Model) -> list[Order]:
+    def watched(schema: Schema, chain: Chain, local: Model, model: Model) -> list[Order]:
         matched.append(model)
-        return match(schema, chain, own, model)
+        return match(schema, chain, local, model)
 
     monkeypatch.setattr(adaptive, "match", watched)
     strangers = [one, other, near(one, 4, 0.1), near(other, 5, 0.1)]
-    Adaptive().merge(schema, own, 1, [(1, near(own, 6)), *((1, model) for model in strangers)])
+    Adaptive().merge(schema, local, 1, [(1, near(local, 6)), *((1, model) for model in strangers)])
     assert matched == [one, other]
 
 
@@ -382,8 +399,8 @@ def test_a_newcomer_takes_over_what_the_swarm_knows_at_once() -> None:
     keep.
     """
     schema = schema_of(mlp(50, 40, 30, 5).double())
-    own, other = (state_of(made(mlp(50, 40, 30, 5), seed)) for seed in (1, 2))
+    local, other = (state_of(made(mlp(50, 40, 30, 5), seed)) for seed in (1, 2))
     swarm = [(100.0, near(other, seed)) for seed in (3, 4, 5)]
-    assert agreement(schema, own, other) < 0.2
-    merged = Adaptive(aligning=False).merge(schema, own, 1.0, swarm)
+    assert agreement(schema, local, other) < 0.2
+    merged = Adaptive(aligning=False).merge(schema, local, 1.0, swarm)
     assert agreement(schema, merged, other) > 0.99

@@ -15,19 +15,18 @@ from hypothesis import strategies as st
 from torch import nn
 
 from p2pnode.protocols.encoding.tensors import Role, Schema, TensorSpec, schema_of, state_of
-from p2pnode.protocols.merging.aligned import (
-    STEPS_PER_ROW_MAX,
-    Aligned,
+from p2pnode.protocols.merging.aligned import Aligned, align, match
+from p2pnode.protocols.merging.assignment import STEPS_PER_ROW_MAX, assign
+from p2pnode.protocols.merging.base import InvalidReceivedModel
+from p2pnode.protocols.merging.decdiff import DecDiff
+from p2pnode.protocols.merging.mean import FedAvg
+from p2pnode.protocols.merging.permutation import (
     NotAChain,
-    align,
-    assign,
     chain_of,
-    holds,
-    match,
+    is_permutation_invariant,
     reordered,
 )
-from p2pnode.protocols.merging.base import BadInput
-from p2pnode.protocols.merging.mean import DecDiff, FedAvg, VarianceCorrected
+from p2pnode.protocols.merging.variance_corrected import VarianceCorrected
 from tests.support.networks import Residual, convolutions, made, mlp, network, outputs_of
 
 examples = settings(deadline=None, max_examples=20)
@@ -62,7 +61,7 @@ def test_an_assignment_has_a_bound_on_its_time(monkeypatch: pytest.MonkeyPatch) 
     """Scores that make every path long: still each column once, though not the best sum."""
     scores = -np.outer(np.arange(1.0, 200), np.arange(1.0, 200))
     best = assign(scores)
-    monkeypatch.setattr("p2pnode.protocols.merging.aligned.STEPS_PER_ROW_MAX", 1)
+    monkeypatch.setattr("p2pnode.protocols.merging.assignment.STEPS_PER_ROW_MAX", 1)
     some = assign(scores)
     rows = np.arange(199)
     assert sorted(best) == sorted(some) == list(rows)
@@ -110,7 +109,7 @@ def test_what_is_no_chain_is_merged_by_the_inner_rule(module: nn.Module, why: st
     with pytest.raises(NotAChain, match=why):
         chain_of(schema)
     rule = Aligned(FedAvg())
-    own, other = (
+    local, other = (
         {
             name: torch.randn_like(value)
             for name, value in state_of(module).items()
@@ -118,9 +117,9 @@ def test_what_is_no_chain_is_merged_by_the_inner_rule(module: nn.Module, why: st
         }
         for _ in "ab"
     )
-    schema = Schema(tuple(spec for spec in schema.tensors if spec.name in own))
-    merged, plain = (one.merge(schema, own, 1, [(1, other)]) for one in (rule, FedAvg()))
-    assert all(torch.equal(merged[name], plain[name]) for name in own)
+    schema = Schema(tuple(spec for spec in schema.tensors if spec.name in local))
+    merged, plain = (one.merge(schema, local, 1, [(1, other)]) for one in (rule, FedAvg()))
+    assert all(torch.equal(merged[name], plain[name]) for name in local)
 
 
 def test_what_shapes_cannot_tell_a_few_inputs_can() -> None:
@@ -130,7 +129,7 @@ def test_what_shapes_cannot_tell_a_few_inputs_can() -> None:
         schema = schema_of(module)
         assert chain_of(schema).widths == (6, 6)
         assert (
-            holds(
+            is_permutation_invariant(
                 schema,
                 state_of(module),
                 lambda state, module=module: outputs_of(module, inputs, state),
@@ -144,12 +143,12 @@ def test_what_shapes_cannot_tell_a_few_inputs_can() -> None:
     ):
         made(grouped, 1)
         assert chain_of(schema_of(grouped)).widths == (4,)
-        assert not holds(
+        assert not is_permutation_invariant(
             schema_of(grouped),
             state_of(grouped),
             lambda state, module=grouped: outputs_of(module, images, state),
         )
-    assert not holds(schema_of(nn.LSTM(2, 2)), {}, lambda state: images)
+    assert not is_permutation_invariant(schema_of(nn.LSTM(2, 2)), {}, lambda state: images)
 
 
 # --- matching
@@ -165,24 +164,24 @@ def test_a_reordered_copy_computes_the_same_and_is_brought_back(
     """
     module, inputs = network(kind, seed)
     schema = schema_of(module)
-    own = state_of(module)
+    local = state_of(module)
     chain = chain_of(schema)
     rng = torch.Generator().manual_seed(shuffle)
     orders = [torch.randperm(width, generator=rng) for width in chain.widths]
-    copy = dict(reordered(chain, own, orders))
-    expected = outputs_of(module, inputs, own)
+    copy = dict(reordered(chain, local, orders))
+    expected = outputs_of(module, inputs, local)
     assert torch.allclose(
         outputs_of(module, inputs, copy),
         expected,
         rtol=1e-9,
         atol=1e-9 * float(expected.abs().max()),
     )
-    assert holds(schema, own, lambda state: outputs_of(module, inputs, state))
-    (back,) = align(schema, own, [copy])
-    assert all(torch.equal(back[name], own[name]) for name in own)
+    assert is_permutation_invariant(schema, local, lambda state: outputs_of(module, inputs, state))
+    (back,) = align(schema, local, [copy])
+    assert all(torch.equal(back[name], local[name]) for name in local)
     for rule in (Aligned(), Aligned(FedAvg()), Aligned(DecDiff())):
-        merged = rule.merge(schema, own, 1, [(1, copy), (2, own)])
-        assert all(torch.equal(merged[name], own[name]) for name in own)
+        merged = rule.merge(schema, local, 1, [(1, copy), (2, local)])
+        assert all(torch.equal(merged[name], local[name]) for name in local)
 
 
 @examples
@@ -193,27 +192,28 @@ def test_the_order_of_a_received_models_units_does_not_matter(
     """A model that is near ours, and the same with its units exchanged, come to the same merge."""
     module, _ = network(kind, seed)
     schema = schema_of(module)
-    own = state_of(module)
+    local = state_of(module)
     rng = torch.Generator().manual_seed(shuffle)
-    floats = [name for name, value in own.items() if value.is_floating_point()]
-    near = own | {
-        name: own[name] + 0.05 * torch.randn(own[name].shape, generator=rng, dtype=torch.float64)
+    floats = [name for name, value in local.items() if value.is_floating_point()]
+    near = local | {
+        name: local[name]
+        + 0.05 * torch.randn(local[name].shape, generator=rng, dtype=torch.float64)
         for name in floats
     }
     chain = chain_of(schema)
     mixed = dict(
         reordered(chain, near, [torch.randperm(width, generator=rng) for width in chain.widths])
     )
-    one, other = (Aligned().merge(schema, own, 1, [(1, model)]) for model in (near, mixed))
-    assert all(torch.equal(one[name], other[name]) for name in own)
+    one, other = (Aligned().merge(schema, local, 1, [(1, model)]) for model in (near, mixed))
+    assert all(torch.equal(one[name], other[name]) for name in local)
 
 
 def test_matching_brings_models_that_learned_apart_closer() -> None:
     schema = schema_of(mlp(20, 30, 10, 3).double())
-    own, other = (state_of(made(mlp(20, 30, 10, 3), seed)) for seed in (1, 2))
-    (back,) = align(schema, own, [other])
+    local, other = (state_of(made(mlp(20, 30, 10, 3), seed)) for seed in (1, 2))
+    (back,) = align(schema, local, [other])
     before, after = (
-        float(sum((own[name] - model[name]).square().sum() for name in own))
+        float(sum((local[name] - model[name]).square().sum() for name in local))
         for model in (other, back)
     )
     assert after < 0.8 * before
@@ -222,8 +222,8 @@ def test_matching_brings_models_that_learned_apart_closer() -> None:
 def test_wide_layers_stay_as_they_are(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("p2pnode.protocols.merging.aligned.WIDTH_MAX", 8)
     schema = schema_of(mlp(4, 9, 6, 2).double())
-    own, other = (state_of(made(mlp(4, 9, 6, 2), seed)) for seed in (1, 2))
-    wide, narrow = match(schema, chain_of(schema), own, other)
+    local, other = (state_of(made(mlp(4, 9, 6, 2), seed)) for seed in (1, 2))
+    wide, narrow = match(schema, chain_of(schema), local, other)
     assert wide.tolist() == list(range(9))
     assert narrow.tolist() != list(range(6))
 
@@ -231,37 +231,39 @@ def test_wide_layers_stay_as_they_are(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("bad", [math.nan, math.inf, 3e38])
 def test_what_is_not_sound_is_refused_whoever_is_matched(bad: float) -> None:
     schema = schema_of(made(mlp(4, 9, 6, 2), 1, torch.float32))
-    own, good, other = (state_of(made(mlp(4, 9, 6, 2), seed, torch.float32)) for seed in (1, 2, 3))
+    local, good, other = (
+        state_of(made(mlp(4, 9, 6, 2), seed, torch.float32)) for seed in (1, 2, 3)
+    )
     spoiled = {**other, "2.weight": torch.full_like(other["2.weight"], bad)}
     for rule in (Aligned(), Aligned(DecDiff())):
-        with pytest.raises(BadInput, match=r"received model 1: '2\.weight'"):
-            rule.merge(schema, own, 1, [(1, good), (1, spoiled)])
-        with pytest.raises(BadInput, match="received model 0: the model lacks"):
-            rule.merge(schema, own, 1, [(1, {}), (1, good)])
-        with pytest.raises(BadInput, match=r"received model 1: '2\.weight' has shape"):
-            rule.merge(schema, own, 1, [(1, good), (1, {**other, "2.weight": torch.ones(3)})])
-        with pytest.raises(BadInput, match=r"received model 0: '0\.bias' is float64"):
+        with pytest.raises(InvalidReceivedModel, match=r"received model 1: '2\.weight'"):
+            rule.merge(schema, local, 1, [(1, good), (1, spoiled)])
+        with pytest.raises(InvalidReceivedModel, match="received model 0: the model lacks"):
+            rule.merge(schema, local, 1, [(1, {}), (1, good)])
+        with pytest.raises(InvalidReceivedModel, match=r"received model 1: '2\.weight' has shape"):
+            rule.merge(schema, local, 1, [(1, good), (1, {**other, "2.weight": torch.ones(3)})])
+        with pytest.raises(InvalidReceivedModel, match=r"received model 0: '0\.bias' is float64"):
             rule.merge(
-                schema, own, 1, [(1, {**other, "0.bias": torch.ones(9).double()}), (1, good)]
+                schema, local, 1, [(1, {**other, "0.bias": torch.ones(9).double()}), (1, good)]
             )
 
 
 def test_half_precision_and_vectors_are_matched() -> None:
     schema = schema_of(made(mlp(4, 9, 6, 2), 1, torch.float16))
-    own = state_of(made(mlp(4, 9, 6, 2), 1, torch.float16))
+    local = state_of(made(mlp(4, 9, 6, 2), 1, torch.float16))
     chain = chain_of(schema)
     copy = dict(
         reordered(
             chain,
-            own,
+            local,
             [
                 torch.randperm(width, generator=torch.Generator().manual_seed(2))
                 for width in chain.widths
             ],
         )
     )
-    merged = Aligned(VarianceCorrected()).merge(schema, own, 1, [(1, copy)])
-    assert all(torch.equal(merged[name], own[name]) for name in own)
+    merged = Aligned(VarianceCorrected()).merge(schema, local, 1, [(1, copy)])
+    assert all(torch.equal(merged[name], local[name]) for name in local)
 
 
 def test_a_schema_without_tensors_to_move() -> None:

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from p2pnode.protocols.encoding.tensors import ModelError, Role, Schema, TensorSpec, check
 from p2pnode.protocols.merging import RULES, rule_named
-from p2pnode.protocols.merging.base import BadInput, MergeRule
+from p2pnode.protocols.merging.base import InvalidReceivedModel, MergeRule
 from tests.support.schemas import plain_bytes
 
 SCHEMA = Schema(
@@ -125,13 +125,13 @@ def refused(bad: State, sentence: str) -> None:
     """Refused as received model 1 of 3 by every rule, and by `check`; nothing else is changed by
     it.
     """
-    own = model(0)
+    local = model(0)
     good = model(1)
 
     def complaint(rule: MergeRule) -> str:
         try:
-            rule.merge(SCHEMA, own, 1, [(1, good), (1, bad), (1, good)])  # type: ignore[list-item]
-        except BadInput as error:
+            rule.merge(SCHEMA, local, 1, [(1, good), (1, bad), (1, good)])  # type: ignore[list-item]
+        except InvalidReceivedModel as error:
             return f"{error.index}: {error}"
         return "none"
 
@@ -141,10 +141,10 @@ def refused(bad: State, sentence: str) -> None:
         for name, text in said.items()
         if not re.match(f"1: received model 1: .*{sentence}", text)
     } == {}
-    assert (plain_bytes(SCHEMA, own), plain_bytes(SCHEMA, good)) == (made(0)[1], made(1)[1])
+    assert (plain_bytes(SCHEMA, local), plain_bytes(SCHEMA, good)) == (made(0)[1], made(1)[1])
     with pytest.raises(ModelError, match=sentence) as told:
         check(SCHEMA, bad)  # type: ignore[arg-type]
-    assert not isinstance(told.value, BadInput)
+    assert not isinstance(told.value, InvalidReceivedModel)
 
 
 @pytest.mark.parametrize(
@@ -167,26 +167,26 @@ def test_bad_names_are_refused(sentence: str, change: Callable[[State], State]) 
 @each_rule
 def test_an_own_model_that_is_broken_is_nobodys_fault(rule: MergeRule) -> None:
     good = model(1)
-    for own in (
+    for local in (
         {**model(0), "w": torch.full((4, 3), math.nan)},
         {**model(0), "var": torch.full((3,), math.inf)},
         {"w": good["w"]},
     ):
         with pytest.raises(ModelError) as caught:
-            rule.merge(SCHEMA, own, 1, [(1, good)])
-        assert not isinstance(caught.value, BadInput)
+            rule.merge(SCHEMA, local, 1, [(1, good)])
+        assert not isinstance(caught.value, InvalidReceivedModel)
 
 
 @each_rule
 def test_strange_but_sound_models_are_merged(rule: MergeRule) -> None:
     """Denormals, zeros, large but averageable values, stretched views, gradients."""
-    own = model(0)
+    local = model(0)
     other = model(1)
     other["w"] = torch.full((4, 3), 1e-44)
     other["row"] = torch.full((1, 3), 8e37)
     other["norm"] = torch.zeros(1).expand(3)
     other["brain"] = other["brain"].clone().requires_grad_()
     check(SCHEMA, other)
-    merged = rule.merge(SCHEMA, own, 1, [(1, other), (1, other)])
+    merged = rule.merge(SCHEMA, local, 1, [(1, other), (1, other)])
     check(SCHEMA, merged)
     assert not any(tensor.requires_grad for tensor in merged.values())

@@ -6,50 +6,57 @@ import math
 
 import pytest
 
-from p2pnode.protocols.merging.merger import BORNE, LEAST, REMEMBERED, LocalLosses
+from p2pnode.protocols.merging.distance_weighting import HISTORY_LENGTH, MIN_WEIGHT_FACTOR
+from p2pnode.protocols.merging.loss_weighting import LOSS_TOLERANCE, LossWeighting
 
 UNTRAINED = 2.3
 
 
 def test_nothing_is_asked_while_merges_keep_what_was_learned() -> None:
-    losses = LocalLosses(UNTRAINED)
-    assert not losses.asks(0.2, 0.01)
-    assert losses.asks(0.3, 0.01)
-    assert losses.asks(math.nan, 0.01)
-    assert not losses.asks(2.9, 2.9), "a node that has learned nothing has nothing to lose"
-    assert not LocalLosses(math.nan).asks(5.0, 0.01), "who doesn't know where it began can't tell"
+    losses = LossWeighting(UNTRAINED)
+    assert not losses.should_evaluate(0.2, 0.01)
+    assert losses.should_evaluate(0.3, 0.01)
+    assert losses.should_evaluate(math.nan, 0.01)
+    assert not losses.should_evaluate(2.9, 2.9), (
+        "a node that has learned nothing has nothing to lose"
+    )
+    assert not LossWeighting(math.nan).should_evaluate(5.0, 0.01), (
+        "who doesn't know where it began can't tell"
+    )
 
 
 def test_who_knows_nothing_counts_in_full_and_who_learned_the_opposite_hardly() -> None:
-    found = LocalLosses(UNTRAINED).parts([0.0, UNTRAINED, 10 * UNTRAINED, math.nan, math.inf])
-    assert found == pytest.approx([1, 1, 0.01, LEAST, LEAST])
+    found = LossWeighting(UNTRAINED).weight_factors(
+        [0.0, UNTRAINED, 10 * UNTRAINED, math.nan, math.inf]
+    )
+    assert found == pytest.approx([1, 1, 0.01, MIN_WEIGHT_FACTOR, MIN_WEIGHT_FACTOR])
 
 
 def test_after_one_wrong_model_all_are_tried_until_only_right_ones_are_remembered() -> None:
-    losses = LocalLosses(UNTRAINED)
-    losses.parts([0.1, 12.0])
-    for _ in range(REMEMBERED):
-        assert losses.asks(0.01, 0.01)
-        losses.parts([0.1])
-    assert not losses.asks(0.01, 0.01)
+    losses = LossWeighting(UNTRAINED)
+    losses.weight_factors([0.1, 12.0])
+    for _ in range(HISTORY_LENGTH):
+        assert losses.should_evaluate(0.01, 0.01)
+        losses.weight_factors([0.1])
+    assert not losses.should_evaluate(0.01, 0.01)
 
 
 def test_while_no_model_is_good_yet_more_is_borne() -> None:
-    assert LocalLosses(UNTRAINED).parts([1.0, UNTRAINED + BORNE]) == [1, 1]
-    assert LocalLosses(UNTRAINED).parts([0.1, UNTRAINED + BORNE])[1] < 0.5
+    assert LossWeighting(UNTRAINED).weight_factors([1.0, UNTRAINED + LOSS_TOLERANCE]) == [1, 1]
+    assert LossWeighting(UNTRAINED).weight_factors([0.1, UNTRAINED + LOSS_TOLERANCE])[1] < 0.5
 
 
 def test_where_all_others_seem_wrong_they_count_in_full() -> None:
     """A node that alone knows a class: nobody has learned what its data say."""
-    losses = LocalLosses(UNTRAINED)
-    losses.parts([0.1])
-    found = [losses.parts([12.0, 8.0]) for _ in range(REMEMBERED)]
+    losses = LossWeighting(UNTRAINED)
+    losses.weight_factors([0.1])
+    found = [losses.weight_factors([12.0, 8.0]) for _ in range(HISTORY_LENGTH)]
     assert 0 < found[0][0] < found[0][1] < 0.2
     assert found[-1] == [1, 1]
 
 
 def test_losses_may_be_negative() -> None:
-    losses = LocalLosses(-1.0)
-    assert losses.asks(-20.0, -100.0)
-    assert not losses.asks(-95.0, -100.0)
-    assert losses.parts([-50.0, -1.0, 0.0]) == pytest.approx([1, 1, 0.25])
+    losses = LossWeighting(-1.0)
+    assert losses.should_evaluate(-20.0, -100.0)
+    assert not losses.should_evaluate(-95.0, -100.0)
+    assert losses.weight_factors([-50.0, -1.0, 0.0]) == pytest.approx([1, 1, 0.25])

@@ -21,8 +21,10 @@ from p2pnode.protocols.encoding.plain import Plain
 from p2pnode.protocols.encoding.tensors import Model, Role, schema_of, state_of
 from p2pnode.protocols.merging import RULES, rule_named
 from p2pnode.protocols.merging.aligned import Aligned
-from p2pnode.protocols.merging.base import BadInput, MergeRule
-from p2pnode.protocols.merging.mean import DecDiff, FedAvg, VarianceCorrected
+from p2pnode.protocols.merging.base import InvalidReceivedModel, MergeRule
+from p2pnode.protocols.merging.decdiff import DecDiff
+from p2pnode.protocols.merging.mean import FedAvg
+from p2pnode.protocols.merging.variance_corrected import VarianceCorrected
 from tests.support import merge_memory
 from tests.support.schemas import plain_bytes
 
@@ -62,20 +64,20 @@ def network(seed: int) -> nn.Sequential:
 def test_each_role_has_its_treatment(rule: MergeRule) -> None:
     modules = [network(seed) for seed in (1, 2, 3)]
     schema = schema_of(modules[0])
-    own, *others = (state_of(module) for module in modules)
-    merged = rule.merge(schema, own, 1, [(1, other) for other in others])
-    plain = FedAvg().merge(schema, own, 1, [(1, other) for other in others])
-    assert list(merged) == list(own)
+    local, *others = (state_of(module) for module in modules)
+    merged = rule.merge(schema, local, 1, [(1, other) for other in others])
+    plain = FedAvg().merge(schema, local, 1, [(1, other) for other in others])
+    assert list(merged) == list(local)
     for spec in schema.tensors:
         match spec.role:
             case Role.STATISTIC | Role.INTEGER:
-                assert torch.equal(merged[spec.name], own[spec.name])
-                assert not torch.equal(own[spec.name], others[0][spec.name])
+                assert torch.equal(merged[spec.name], local[spec.name])
+                assert not torch.equal(local[spec.name], others[0][spec.name])
             case Role.NORM:
                 assert torch.equal(merged[spec.name], plain[spec.name]) or rule.name not in MEANS
             case Role.WEIGHT if spec.numel == 1 and rule.name in MEANS:
                 assert float(merged[spec.name]) == pytest.approx(
-                    float(sum(m[spec.name] for m in (own, *others))) / 3
+                    float(sum(m[spec.name] for m in (local, *others))) / 3
                 )
             case Role.WEIGHT if spec.numel > 1:
                 assert torch.equal(merged[spec.name], plain[spec.name]) or rule.name != "FedAvg"
@@ -124,9 +126,9 @@ def test_each_tensor_is_loaded_once(rule: MergeRule) -> None:
     """
     modules = [network(seed) for seed in (1, 2, 3)]
     schema = schema_of(modules[0])
-    own, *others = (state_of(module) for module in modules)
+    local, *others = (state_of(module) for module in modules)
     lazy = [Counted(other) for other in others]
-    merged = rule.merge(schema, own, 1, [(1, model) for model in lazy])
+    merged = rule.merge(schema, local, 1, [(1, model) for model in lazy])
     adaptive = 2 * (len(lazy) + 1)
     most = {
         **dict.fromkeys(COMPARES, 2),
@@ -136,7 +138,7 @@ def test_each_tensor_is_loaded_once(rule: MergeRule) -> None:
     assert all(set(model.loads.values()) <= set(range(1, most + 1)) for model in lazy)
     blobs = [Plain().decode(schema, plain_bytes(schema, other)) for other in others]
     assert plain_bytes(schema, merged) == plain_bytes(
-        schema, rule.merge(schema, own, 1, [(1, blob) for blob in blobs])
+        schema, rule.merge(schema, local, 1, [(1, blob) for blob in blobs])
     )
 
 
@@ -191,15 +193,15 @@ def test_the_example_of_a_rule_works() -> None:
     example = ROOT / "examples" / "extensions" / "median.py"
     rule: MergeRule = runpy.run_path(str(example), run_name="median")["Median"]()
     schema = schema_of(network(1))
-    own, *others = (state_of(network(seed)) for seed in (1, 2, 3, 4))
+    local, *others = (state_of(network(seed)) for seed in (1, 2, 3, 4))
     for received in (others[:2], others):
-        merged = rule.merge(schema, own, 1, [(1, other) for other in received])
-        expected = np.median([model["0.weight"].numpy() for model in (own, *received)], axis=0)
+        merged = rule.merge(schema, local, 1, [(1, other) for other in received])
+        expected = np.median([model["0.weight"].numpy() for model in (local, *received)], axis=0)
         assert np.allclose(merged["0.weight"].numpy(), expected, rtol=1e-5, atol=1e-7)
-    with pytest.raises(BadInput, match="received model 1"):
+    with pytest.raises(InvalidReceivedModel, match="received model 1"):
         rule.merge(
             schema,
-            own,
+            local,
             1,
             [(1, others[0]), (1, {**others[1], "4.bias": torch.full((3,), math.nan)})],
         )

@@ -53,9 +53,9 @@ def models(count: int, seed: int) -> list[torch.Tensor]:
 
 
 def merged(name: str, values: list[torch.Tensor]) -> torch.Tensor:
-    own, *others = values
+    local, *others = values
     return rule_named(name).merge(
-        SCHEMA, {"t": own}, 1.0, [(1.0, {"t": other}) for other in others]
+        SCHEMA, {"t": local}, 1.0, [(1.0, {"t": other}) for other in others]
     )["t"]
 
 
@@ -91,17 +91,17 @@ def test_flag_aggregator_is_the_projection_on_the_subspace_that_least_squares_fi
     count: int,
 ) -> None:
     """The authors' program in a few lines: singular vectors of weighted directions, written out."""
-    own, *others = (value.double().flatten() for value in models(count, count))
-    others[0] = own - 5 * (others[0] - own)
-    away = torch.stack([other - own for other in others], 1)
+    local, *others = (value.double().flatten() for value in models(count, count))
+    others[0] = local - 5 * (others[0] - local)
+    away = torch.stack([other - local for other in others], 1)
     lengths = away.norm(dim=0)
     weights = torch.ones(count - 1, dtype=torch.float64)
     for _ in range(10):
         found = torch.linalg.svd(away / lengths * weights, full_matrices=False).U[:, : count // 2]
         weights = (1 - (found.T @ (away / lengths)).square().sum(0) + 1e-7) ** -0.25
     step = found @ found.T @ (away / lengths).sum(1) * lengths.median() / count
-    result = merged("FlagAggregator", [value.float().reshape(60, 9) for value in (own, *others)])
-    assert torch.allclose(result.double().flatten(), own + step, atol=1e-5)
+    result = merged("FlagAggregator", [value.float().reshape(60, 9) for value in (local, *others)])
+    assert torch.allclose(result.double().flatten(), local + step, atol=1e-5)
 
 
 def test_wfagg_merges_what_is_near_the_median_and_points_the_same_way() -> None:
@@ -109,11 +109,11 @@ def test_wfagg_merges_what_is_near_the_median_and_points_the_same_way() -> None:
     elsewhere.
     """
     schema = Schema((TensorSpec("t", (2,), torch.float32, Role.WEIGHT),))
-    own, *others = (
+    local, *others = (
         torch.tensor(value)
         for value in ([2.0, 1.0], [2.2, 1.0], [20.0, 10.0], [1.0, 1.9], [2.0, 0.8])
     )
     result = rule_named("WFAgg").merge(
-        schema, {"t": own}, 1.0, [(1.0, {"t": other}) for other in others]
+        schema, {"t": local}, 1.0, [(1.0, {"t": other}) for other in others]
     )["t"]
-    assert torch.allclose(result, (own + others[0] + others[3]) / 3)
+    assert torch.allclose(result, (local + others[0] + others[3]) / 3)

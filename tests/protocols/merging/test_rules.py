@@ -17,7 +17,8 @@ from torch import Tensor, nn
 from p2pnode.protocols.encoding.tensors import Role, Schema, TensorSpec
 from p2pnode.protocols.merging import RULES, rule_named
 from p2pnode.protocols.merging.base import MergeRule
-from p2pnode.protocols.merging.mean import FedAvg, VarianceCorrected, moments
+from p2pnode.protocols.merging.mean import FedAvg
+from p2pnode.protocols.merging.variance_corrected import VarianceCorrected, moments
 
 FLOATS = [torch.float32, torch.bfloat16, torch.float16, torch.float64]
 EPS = {dtype: torch.finfo(dtype).eps for dtype in FLOATS}
@@ -41,9 +42,9 @@ def one(
 
 def single(
     rule: MergeRule,
-    own: Tensor,
+    local: Tensor,
     received: Sequence[Tensor],
-    own_weight: float = 1,
+    local_weight: float = 1,
     their: Sequence[float] = (),
 ) -> Tensor:
     """Merge models of one tensor."""
@@ -51,7 +52,7 @@ def single(
         (weight, {"t": value})
         for weight, value in zip(their or [1.0] * len(received), received, strict=True)
     ]
-    return rule.merge(one(own.shape, own.dtype), {"t": own}, own_weight, pairs)["t"]
+    return rule.merge(one(local.shape, local.dtype), {"t": local}, local_weight, pairs)["t"]
 
 
 @st.composite
@@ -194,10 +195,10 @@ def test_scale_holds_for_1000_merges(dtype: torch.dtype) -> None:
     rng = torch.Generator().manual_seed(0)
     models = [(torch.randn(4096, generator=rng) * 0.05).to(dtype) for _ in range(4)]
     for turn in range(1000):
-        own, *others = (
+        local, *others = (
             models[(turn + i) % 4][torch.randperm(4096, generator=rng)] for i in range(3)
         )
-        models[turn % 4] = single(VarianceCorrected(), own, others, 1, [0.7, 0.4])
+        models[turn % 4] = single(VarianceCorrected(), local, others, 1, [0.7, 0.4])
     assert all(float(model.double().std()) == pytest.approx(0.05, rel=0.02) for model in models)
 
 
@@ -232,12 +233,12 @@ def test_variance_is_measured_at_any_scale(offset: float, scale: float, dtype: t
         ([1e-30, 0, 2e-30], [[3e-42, 1e-45, 0]]),  # denormals: measured in float64
     ],
 )
-def test_without_a_scale_the_mean_stays(own: list[float], received: list[list[float]]) -> None:
+def test_without_a_scale_the_mean_stays(local: list[float], received: list[list[float]]) -> None:
     for dtype in FLOATS:
-        tensors = [torch.tensor(values).to(dtype) for values in (own, *received)]
+        tensors = [torch.tensor(values).to(dtype) for values in (local, *received)]
         merged = single(VarianceCorrected(), tensors[0], tensors[1:])
         plain = single(FedAvg(), tensors[0], tensors[1:])
-        if own[0] > 1e-9:
+        if local[0] > 1e-9:
             assert torch.equal(merged, plain)
         assert torch.isfinite(merged).all()
 
@@ -340,15 +341,15 @@ def test_identical_models_are_a_fixed_point(
     rule: MergeRule, situation: tuple[list[Tensor], list[float]], count: int, data: st.DataObject
 ) -> None:
     """Bit for bit, whatever the weights."""
-    (own, *_), _ = situation
+    (local, *_), _ = situation
     merged = single(
         rule,
-        own,
-        [own.clone() for _ in range(count)],
+        local,
+        [local.clone() for _ in range(count)],
         data.draw(weights),
         [data.draw(weights) for _ in range(count)],
     )
-    assert torch.equal(merged, own)
+    assert torch.equal(merged, local)
 
 
 @each_mean
@@ -367,10 +368,10 @@ def test_tensors_of_one_element_and_of_none(rule: MergeRule, dtype: torch.dtype)
 
 def test_a_scale_of_one_but_for_rounding_is_one() -> None:
     """Shares that add up to 1 - 2e-16 must not pull the smallest elements to the mean."""
-    own = torch.tensor([1e-30, 1.0, 2.0, 3.0])
+    local = torch.tensor([1e-30, 1.0, 2.0, 3.0])
     for i in range(1, 200):
         assert torch.equal(
-            single(VarianceCorrected(), own, [own, own, own], 1, [1, 0.1 * i, 0.7]), own
+            single(VarianceCorrected(), local, [local, local, local], 1, [1, 0.1 * i, 0.7]), local
         )
 
 

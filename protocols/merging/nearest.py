@@ -1,0 +1,91 @@
+"""Merge rules that leave out the models that are farthest from the others.
+
+* `NearestNeighbors`: the mean of the local model and the received models nearest to it (MoNNA,
+  Farhadkhani et al. 2023, arXiv 2210.04064).
+* `MultiKrum`: the mean of the models with the nearest neighbors (Blanchard et al. 2017).
+* `WithoutFarthest`: any other rule, applied to all models but one.
+
+The weights that peers claim are ignored, except by the inner rule of `WithoutFarthest`. An invalid
+model is reported even if it is left out.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from p2pnode.protocols.encoding.tensors import (
+    Model,
+    Schema,
+    State,
+    check,
+)
+from p2pnode.protocols.merging.adaptive import Adaptive
+from p2pnode.protocols.merging.base import (
+    MergeRule,
+    Received,
+    attribute_errors_to,
+)
+from p2pnode.protocols.merging.robust import (
+    max_attackers,
+    mean_of_chosen,
+    num_kept,
+    pairwise_distances,
+    smallest_indices,
+    unweighted_models,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class NearestNeighbors:
+    """Plain mean without the farthest models: as many as may be by attackers, and at least one if
+    two or more were received.
+    """
+
+    name = "NearestNeighbors"
+
+    def merge(self, schema: Schema, local: Model, local_weight: float, received: Received) -> State:
+        """See `MergeRule.merge`."""
+        models = unweighted_models(local_weight, received)
+        distances = pairwise_distances(schema, local, models)[0, 1:].tolist()
+        return mean_of_chosen(
+            schema, local, models, [0, *smallest_indices(distances, num_kept(len(models)), first=1)]
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class MultiKrum:
+    """Plain mean without the models whose nearest neighbors are farthest: as many as may be by
+    attackers.
+    """
+
+    name = "MultiKrum"
+
+    def merge(self, schema: Schema, local: Model, local_weight: float, received: Received) -> State:
+        """See `MergeRule.merge`."""
+        models = unweighted_models(local_weight, received)
+        kept = len(models) + 1 - max_attackers(len(models) + 1)
+        nearest = pairwise_distances(schema, local, models).square().sort(dim=1).values[:, 1:kept]
+        return mean_of_chosen(
+            schema, local, models, smallest_indices(nearest.mean(1).tolist(), kept)
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class WithoutFarthest:
+    """Merge by `inner` without the farthest received model, where there are three or more."""
+
+    inner: MergeRule = field(default_factory=Adaptive)
+    name = "WithoutFarthest"
+
+    def merge(self, schema: Schema, local: Model, local_weight: float, received: Received) -> State:
+        """See `MergeRule.merge`."""
+        if len(received) < 3:
+            return self.inner.merge(schema, local, local_weight, received)
+        distances = pairwise_distances(schema, local, [model for _, model in received])[
+            0, 1:
+        ].tolist()
+        kept = smallest_indices(distances, len(distances) - 1)
+        (farthest,) = set(range(len(distances))).difference(kept)
+        with attribute_errors_to(farthest):
+            check(schema, received[farthest][1])
+        return self.inner.merge(schema, local, local_weight, [received[index] for index in kept])

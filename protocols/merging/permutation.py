@@ -1,0 +1,225 @@
+"""Permute a model's hidden units without changing what it computes.
+
+Only *chains* are supported: linear layers and convolutions in sequence, with biases, normalization,
+per-channel vectors and a flattening between them. Chains are recognized from the names, order and
+shapes in the schema. Those don't reveal a skip connection around a square layer or the groups of a
+group norm; `is_permutation_invariant` detects such cases if a module is available.
+
+Source: Ainsworth, Hayase and Srinivasa 2022 (*Git Re-Basin*), section 2 and its permutation specs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import lru_cache
+from itertools import pairwise
+
+import torch
+from torch import Tensor
+
+from p2pnode.protocols.encoding.tensors import (
+    LazyModel,
+    Model,
+    Role,
+    Schema,
+    TensorSpec,
+)
+
+Order = Tensor  # int64 (units,): the unit of the other model that takes each place
+# In layer names: signs of a branch.
+BRANCH_KEYWORDS = ("attn", "attention", "shortcut", "downsample", "residual", "skip")
+# Outputs of a model and of its reordered copy, over their norm: float32 sums in another order leave
+# about 1e-6.
+OUTPUT_TOLERANCE = 1e-3
+# Orders tried: one of two groups of two units keeps the groups together in a third of the cases.
+NUM_PERMUTATION_CHECKS = 4
+
+
+class NotAChain(ValueError):
+    """Schema that isn't a plain chain of layers; the text names the layer and the reason."""
+
+
+@dataclass(frozen=True, slots=True)
+class Axis:
+    """Dimension `dim` of tensor `name` that runs over the units of hidden layer `layer`, `spread`
+    neighbors a unit.
+    """
+
+    name: str
+    dim: int
+    layer: int
+    spread: int = 1
+
+
+@dataclass(frozen=True, slots=True)
+class Chain:
+    """Hidden layers by number from the input on: their widths, and the axes that run over each of
+    them.
+    """
+
+    widths: tuple[int, ...]
+    axes: tuple[Axis, ...]
+
+    def of(self, name: str) -> tuple[Axis, ...]:
+        """Return the axes of one tensor."""
+        return tuple(axis for axis in self.axes if axis.name == name)
+
+
+@lru_cache(maxsize=8)
+def chain_of(schema: Schema) -> Chain:
+    """Return the chain of a schema. Raise NotAChain."""
+    layers = [(_matrix(name, specs), specs) for name, specs in _grouped(schema).items()]
+    links = [matrix for matrix, _ in layers if matrix is not None]
+    if not links:
+        raise NotAChain("there is no layer with a weight matrix")
+    widths = [link.shape[0] for link in links]
+    spreads = [_spread(link, following) for link, following in pairwise(links)]
+    axes: list[Axis] = []
+    layer = -1  # the hidden layer whose units come out of the last link
+    for matrix, specs in layers:
+        if matrix is not None:
+            if layer >= 0:
+                axes.append(Axis(matrix.name, 1, layer, spreads[layer]))
+            layer += 1
+        if 0 <= layer < len(links) - 1:
+            axes += _outputs(specs, matrix, layer, widths[layer], spreads[layer])
+    return Chain(tuple(widths[:-1]), tuple(axes))
+
+
+def find_chain(schema: Schema) -> Chain | None:
+    """Return the chain of a schema; None where its layers are no chain."""
+    with suppress(NotAChain):
+        return chain_of(schema)
+    return None
+
+
+def reordered(chain: Chain, model: Model, orders: Sequence[Order]) -> Model:
+    """Return `model` with the units of each hidden layer in another order: it computes the same.
+
+    Tensors are made on access.
+    """
+    moved = {layer for layer, order in enumerate(orders) if moves(order)}
+
+    def make(name: str) -> Tensor:
+        value = model[name]
+        for axis in chain.of(name):
+            if axis.layer in moved:
+                value = take(value, axis, orders[axis.layer])
+        return value
+
+    return LazyModel(model, make)
+
+
+def is_permutation_invariant(
+    schema: Schema, model: Model, outputs: Callable[[Model], object]
+) -> bool:
+    """Return True if `model` computes the same with its hidden units in other orders.
+
+    `outputs`: its results for fixed inputs.
+
+    Finds what the schema can't show: skip connections, groups, ties. True where no unit can move.
+    False where the layers are no chain, or outputs aren't a tensor and can't be compared.
+    """
+    if (chain := find_chain(schema)) is None:
+        return False
+    expected = outputs(model)
+    if not isinstance(expected, Tensor):
+        return False
+
+    def change(other: Model) -> float:
+        found = outputs(other)
+        assert isinstance(found, Tensor), "as before"
+        return float((found.double() - expected.double()).norm())
+
+    rng = torch.Generator().manual_seed(0)
+    others = {
+        name: value.flatten()[torch.randperm(value.numel(), generator=rng)].view_as(value)
+        for name, value in model.items()
+    }
+    bound = OUTPUT_TOLERANCE * change(others)  # of the change that unrelated weights cause
+    for seed in range(NUM_PERMUTATION_CHECKS):
+        rng.manual_seed(seed)
+        orders = [torch.randperm(width, generator=rng) for width in chain.widths]
+        if not change(dict(reordered(chain, model, orders))) < bound:
+            return False
+    return True
+
+
+def take(value: Tensor, axis: Axis, order: Order) -> Tensor:
+    """Return `value` with the units along one of its axes in this order, as a copy."""
+    order = order.to(value.device)
+    if axis.spread > 1:
+        order = (
+            order[:, None] * axis.spread + torch.arange(axis.spread, device=value.device)
+        ).reshape(-1)
+    return value.index_select(axis.dim, order)
+
+
+def moves(order: Order) -> bool:
+    """Return True if `order` moves any unit."""
+    return not torch.equal(order, torch.arange(len(order)))
+
+
+def _grouped(schema: Schema) -> dict[str, list[TensorSpec]]:
+    """Return layers in the order of the schema, each with its tensors, without integers that belong
+    to no unit.
+    """
+    groups: dict[str, list[TensorSpec]] = {}
+    for spec in schema.tensors:
+        if spec.role is not Role.INTEGER or spec.numel > 1:
+            groups.setdefault(spec.name.rpartition(".")[0], []).append(spec)
+    return groups
+
+
+def _matrix(name: str, specs: Sequence[TensorSpec]) -> TensorSpec | None:
+    """Return the weight matrix of a linear layer or convolution; None for a layer of vectors.
+
+    Raise NotAChain for any other.
+    """
+    leaves = {spec.name.rpartition(".")[2] for spec in specs}
+    matrices = [spec for spec in specs if len(spec.shape) > 1]
+    if any(word in name.lower() for word in BRANCH_KEYWORDS):
+        raise NotAChain(f"'{name}' goes by the name of a branch")
+    if any(spec.role is Role.INTEGER for spec in specs) or not leaves <= {
+        "weight",
+        "bias",
+        "running_mean",
+        "running_var",
+    }:
+        raise NotAChain(f"'{name}' is no linear layer, convolution or normalisation")
+    if matrices and (
+        leaves - {"weight", "bias"} or matrices[0].role is not Role.WEIGHT or len(matrices) > 1
+    ):
+        raise NotAChain(f"'{name}' is no linear layer or convolution")
+    return matrices[0] if matrices else None
+
+
+def _spread(link: TensorSpec, following: TensorSpec) -> int:
+    """Return how many inputs of `following` each output of `link` feeds.
+
+    Raise NotAChain unless flattening explains it.
+    """
+    (out, _, *kernel) = link.shape
+    (_, inputs, *others) = following.shape
+    if not out or not inputs or inputs % out or (inputs != out and (not kernel or others)):
+        raise NotAChain(f"'{following.name}' doesn't take what '{link.name}' puts out")
+    return inputs // out
+
+
+def _outputs(
+    specs: Sequence[TensorSpec], matrix: TensorSpec | None, layer: int, width: int, spread: int
+) -> Iterator[Axis]:
+    """Yield the axes of a layer's tensors that run over its outputs, the units of hidden layer
+    `layer`.
+
+    Raise NotAChain.
+    """
+    for spec in specs:
+        if len(spec.shape) > 1 or spec.numel == width:
+            yield Axis(spec.name, 0, layer)
+        elif matrix is None and spread > 1 and spec.numel == width * spread:
+            yield Axis(spec.name, 0, layer, spread)
+        elif spec.numel != 1 or matrix is not None:
+            raise NotAChain(f"'{spec.name}' has {spec.numel} values for {width} units")
