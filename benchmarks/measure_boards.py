@@ -86,7 +86,7 @@ async def measure(name: str, seconds: float, directory: Path) -> str:
     )
     more: dict[str, Any] = {
         "mode": "sparse",
-        "measure_alone": False,
+        "evaluate_alone": False,
         "limits": "edge",
         "threads": 1,
         "checkpoint_every_s": 3600.0,

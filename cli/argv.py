@@ -17,11 +17,11 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import BinaryIO
 
-from p2pnode.errors import BEGINNING, ConfigError, redact
+from p2pnode.errors import INVITATION_START, ConfigError, redact
 
 # With the next arguments, up to a flag or an address; a directory "p2pnode-1" is none.
 _SECRET = re.compile(
-    BEGINNING.pattern + r"(?=[1-9A-HJ-NP-Za-km-z]{4})([^\0]+(?:\0(?![-/])[^\0]+)*)"
+    INVITATION_START.pattern + r"(?=[1-9A-HJ-NP-Za-km-z]{4})([^\0]+(?:\0(?![-/])[^\0]+)*)"
 )
 _FILE = re.compile(r"\.[a-z]{2,8}$")  # as follows the invitation of `tune`
 # indexes in /proc/self/stat, counted from 0 after the command's name
@@ -54,7 +54,7 @@ def hide_invitations() -> None:
         )
         if index and not is_join and redact(argument) != argument:
             # Else the error about a wrong argument would quote it.
-            sys.argv[index] = BEGINNING.split(argument)[0] + "p2pnode1…"
+            sys.argv[index] = INVITATION_START.split(argument)[0] + "p2pnode1…"
     if sys.platform.startswith("linux") and any(map(_SECRET.search, words)):
         _overwrite()
 
@@ -101,7 +101,7 @@ def _read_stdin(stdin: BinaryIO) -> tuple[str, ...]:
         text = plain_text(data)
         if found := pasted(text):
             return found
-        _, *begun = BEGINNING.split(text)
+        _, *begun = INVITATION_START.split(text)
         if text.startswith("/") or (
             begun and (not line.strip() or len(begun[-1]) > 2 * CHARACTERS_MAX)
         ):

@@ -40,7 +40,7 @@ from p2pnode.cli.demo_nodes import (
 from p2pnode.cli.options import AsJson, Dashboard
 from p2pnode.cli.render import Document, ExitStatus, Screen
 from p2pnode.config.config import DEFAULT_MERGE, MERGE_RULES, Config
-from p2pnode.config.invitation import AUTO, CREATED, LEARNING_MODES, OF_MODELS
+from p2pnode.config.invitation import AUTO, DEFAULT_MODE, LEARNING_MODES, MODELS_MODE
 from p2pnode.errors import ConfigError
 from p2pnode.network.access.key_file import create_swarm_ahead
 
@@ -138,7 +138,7 @@ def demo(
     With a page the nodes stay after that, until Ctrl-C.
     """
     if mode == AUTO:
-        mode = CREATED if merge == DEFAULT_MERGE else OF_MODELS.mode
+        mode = DEFAULT_MODE if merge == DEFAULT_MERGE else MODELS_MODE.mode
     plan = Plan(
         nodes, seconds, task, alpha, seed, mode, _target(mode, task, merge, target_accuracy)
     )
@@ -289,7 +289,9 @@ async def start(team: Team, at_once: int = NODES_MAX) -> None:
     config = first.config
     turn = asyncio.Semaphore(at_once)
     invitation = (
-        "" if config.open else create_swarm_ahead(config.data_dir, config.swarm, config.exchange())
+        ""
+        if config.open
+        else create_swarm_ahead(config.data_dir, config.swarm, config.swarm_mode())
     )
 
     async def start_and_join(node: DemoNode) -> None:

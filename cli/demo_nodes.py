@@ -24,7 +24,7 @@ from typing import Any, ClassVar
 
 from p2pnode.cli.render import UNKNOWN, Document, Screen, count, number, percent, size, table
 from p2pnode.config.config import Config
-from p2pnode.config.invitation import LEARNING_MODES, OF_MODELS
+from p2pnode.config.invitation import LEARNING_MODES, MODELS_MODE
 from p2pnode.config.loading import child_environment, commented_toml
 from p2pnode.errors import ConfigError, ControlError, NotRunning
 from p2pnode.monitoring.client import ask_async
@@ -268,7 +268,7 @@ class AccuracyTarget:
     task: str
     merge: str
     target: float
-    mode: str = OF_MODELS.mode
+    mode: str = MODELS_MODE.mode
 
     node_keys: ClassVar[tuple[str, ...]] = NODE_KEYS
     columns: ClassVar[tuple[str, ...]] = COLUMNS
@@ -276,7 +276,7 @@ class AccuracyTarget:
     @property
     def settings(self) -> Document:
         few = {"trainers": TRAINERS} if "trainers" in LEARNING_MODES[self.mode].keys else {}
-        return {"mode": self.mode, "merge": self.merge, "measure_alone": True, **few}
+        return {"mode": self.mode, "merge": self.merge, "evaluate_alone": True, **few}
 
     @property
     def headline(self) -> str:
@@ -342,7 +342,7 @@ class SharedModelTarget:
 
     @property
     def settings(self) -> Document:
-        return {"mode": self.mode, "measure_alone": self.accuracy is not None}
+        return {"mode": self.mode, "evaluate_alone": self.accuracy is not None}
 
     @property
     def headline(self) -> str:

@@ -24,7 +24,7 @@ from p2pnode.cli.render import ExitStatus
 from p2pnode.errors import (
     NO_WINDOWS,
     ConfigError,
-    ControlError,
+    DiskError,
     ErrorCode,
     NotRunning,
     P2PNodeError,
@@ -46,7 +46,7 @@ def main() -> NoReturn:
     for number in handled:
         signal.signal(number, _exit_at_once)
     hide_invitations()
-    from p2pnode.cli.verbs import application
+    from p2pnode.cli.commands import application
 
     # Takes a second on a small machine, long enough for a Ctrl-C.
     app = application("".join(sys.argv[1:2]))
@@ -130,7 +130,7 @@ def _end_threads(status: str | int | None) -> None:
 def explain(error: BaseException) -> tuple[ExitStatus, str]:
     """Return the exit status and the sentence for a command that raised `error`."""
     match error:
-        case ConfigError():
+        case ConfigError() | DiskError():
             return ExitStatus.BAD_INPUT, str(error)
         case NotRunning():
             return ExitStatus.NOT_RUNNING, str(error)
@@ -140,7 +140,7 @@ def explain(error: BaseException) -> tuple[ExitStatus, str]:
             ) or "the daemon did not answer in time; try again"
         case KeyboardInterrupt():
             return ExitStatus.INTERRUPTED, "stopped"
-        case ControlError():
+        case P2PNodeError():
             return ExitStatus.FAILED, str(error)
         case OSError():
             return ExitStatus.FAILED, f"{error}; P2PNODE_DEBUG=1 shows where"

@@ -4,7 +4,7 @@ Owns the flags of a daemon's start, its log on stderr and the address it prints.
 is `p2pnode.node.daemon`. Never prints a second answer: after the address everything is log.
 
 Flags hold for one run only: without `--shard-count` a node learns from all data, and without
-`--budget` it may use up a metered line. So settings of the last run that are missing in this one
+`--data-cap` it may use up a metered line. So settings of the last run that are missing in this one
 are logged before anything is sent. Logging never waits: a pipe that nobody reads, or a terminal
 after Ctrl-S, would stop the whole node.
 """
@@ -110,7 +110,7 @@ MaxDownload = Annotated[
     str | None,
     typer.Option(metavar="SIZE", help="Most that is received in a second, such as 1.5 MB."),
 ]
-Budget = Annotated[
+DataCap = Annotated[
     str | None,
     typer.Option(
         metavar="SIZE", help="Most that is sent and received in a day (UTC), such as 2 GB."
@@ -229,7 +229,7 @@ def run(
     relay: Relay = None,
     max_upload: MaxUpload = None,
     max_download: MaxDownload = None,
-    budget: Budget = None,
+    data_cap: DataCap = None,
     shard_index: ShardIndex = None,
     shard_count: ShardCount = None,
     track: Track = None,
@@ -263,7 +263,7 @@ def run(
         shard_count=shard_count,
         max_upload=max_upload,
         max_download=max_download,
-        budget=budget,
+        data_cap=data_cap,
     )
     sinks = (*(track or ()), *([f"prometheus:{metrics}"] if metrics else []))
     settings = replace(config_of_run, metrics=(*config_of_run.metrics, *sinks))

@@ -109,7 +109,7 @@ def _node(document: Document, directory: Path) -> Lines:
     yield (
         "traffic",
         f"{size(field('bytes_sent'))} sent, {size(field('bytes_received'))} "
-        f"received{_budget(field('budget'))}",
+        f"received{_data_cap(field('data_cap'))}",
     )
     if held := [f"{name} {size(rate)}/s" for name, rate in (field("rates") or {}).items() if rate]:
         yield "held to", ", ".join(held)
@@ -248,17 +248,17 @@ def _fetching(fetches: list[Document]) -> str:
     return f"{len(fetches)} models, {done} of {total} pieces, from {len(sources)} peers{waiting}"
 
 
-def _budget(budget: Document | None) -> str:
-    """Format the use of the daily budget."""
-    if not budget:
+def _data_cap(data_cap: Document | None) -> str:
+    """Format the use of the daily data cap."""
+    if not data_cap:
         return ""
     words = {
-        "no models": f": no models until {budget.get('until')}",
-        "spent": f": used up, silent until {budget.get('until')}",
+        "no models": f": no models until {data_cap.get('until')}",
+        "spent": f": used up, silent until {data_cap.get('until')}",
     }
     return (
-        f"; budget {size(budget.get('used'))} of {size(budget.get('limit'))} "
-        f"today{words.get(str(budget.get('state')), '')}"
+        f"; data cap {size(data_cap.get('used'))} of {size(data_cap.get('limit'))} "
+        f"today{words.get(str(data_cap.get('state')), '')}"
     )
 
 

@@ -13,38 +13,43 @@ from enum import StrEnum
 
 NO_WINDOWS = "it runs on Linux and macOS; on Windows, install it in WSL 2 (`wsl --install`)"
 
-_BETWEEN = r"[^0-9A-Za-z\0]*"
-_PREFIX = f"(?i:{_BETWEEN.join('p2pnode')}){_BETWEEN}"
-BEGINNING = re.compile(f"{_PREFIX}([1-9])")  # of an invitation, as it comes by mail or from a phone
-# Characters of an invitation: none follow the name of a directory "p2pnode-1".
-_FOUR = "[1-9A-HJ-NP-Za-km-z]{4}"
-_LIKE_AN_INVITATION = re.compile(  # also an invitation with a wrong character in it
-    rf"((?i:p2pnode)[1-9]|{_PREFIX}[1-9](?={_FOUR}))[^\s\"'`()\[\],;]{{16,}}"
+# Mail and chat programs change an invitation's case and insert separators. These patterns allow
+# for both.
+_SEPARATORS = r"[^0-9A-Za-z\0]*"
+_PREFIX = f"(?i:{_SEPARATORS.join('p2pnode')}){_SEPARATORS}"
+INVITATION_START = re.compile(f"{_PREFIX}([1-9])")  # The group is the format version.
+# Base58 characters directly after the prefix tell an invitation from a name like "p2pnode-1".
+_FOUR_BASE58 = "[1-9A-HJ-NP-Za-km-z]{4}"
+# Also matches an invitation that contains a wrong character.
+_INVITATION = re.compile(
+    rf"((?i:p2pnode)[1-9]|{_PREFIX}[1-9](?={_FOUR_BASE58}))[^\s\"'`()\[\],;]{{16,}}"
 )
-_FIRST_LINE = re.compile(f"(?i:p2pnode)[1-9]{_FOUR}|{_PREFIX}[1-9]…")
-# Without separators; a sentence has fewer digits and capitals.
-_MORE_LINES = re.compile(r"(?:[a-z]{0,9}[1-9A-Z]){8}")
+_FIRST_LINE = re.compile(f"(?i:p2pnode)[1-9]{_FOUR_BASE58}|{_PREFIX}[1-9]…")
+# The rest of a wrapped invitation, without separators. Prose has fewer digits and capitals.
+_CONTINUATION = re.compile(r"(?:[a-z]{0,9}[1-9A-Z]){8}")
 
 
 def redact(text: str) -> str:
-    """Return `text` with each invitation in it cut down to its beginning."""
-    text = _LIKE_AN_INVITATION.sub(r"\1…", text)
-    for first in _FIRST_LINE.finditer(text):
-        # Their end can't be found.
-        if _MORE_LINES.match(re.sub("[^0-9A-Za-z]+", "", text[first.end() :])):
-            return f"{text[: first.start()]}p2pnode1…"
+    """Return `text` with each invitation reduced to its prefix."""
+    text = _INVITATION.sub(r"\1…", text)
+    for start in _FIRST_LINE.finditer(text):
+        remainder = re.sub("[^0-9A-Za-z]+", "", text[start.end() :])
+        if _CONTINUATION.match(remainder):
+            # The end of a wrapped invitation can't be found, so drop the rest of the text.
+            return f"{text[: start.start()]}p2pnode1…"
     return text
 
 
-def nearest(name: str, names: Iterable[str]) -> str:
-    """Return a suggestion for a misspelled name, or nothing."""
-    near = difflib.get_close_matches(name, names, n=1)
-    return f" (did you mean '{near[0]}'?)" if near else ""
+def did_you_mean(name: str, names: Iterable[str]) -> str:
+    """Return a suggestion for a misspelled name, or an empty string if no name is close."""
+    matches = difflib.get_close_matches(name, names, n=1)
+    return f" (did you mean '{matches[0]}'?)" if matches else ""
 
 
 def first_line(error: Exception) -> str:
-    """Return the first line of a library's error, or its kind if it has no text."""
-    return (str(error).strip().splitlines() or [type(error).__name__])[0]
+    """Return the first line of an error's message, or the name of its type if it has none."""
+    lines = str(error).strip().splitlines()
+    return lines[0] if lines else type(error).__name__
 
 
 class ErrorCode(StrEnum):
@@ -64,7 +69,13 @@ class ErrorCode(StrEnum):
     NOT_RUNNING = "not-running"
 
     # Settings and invitations
-    TODO_0 = "todo-0"  # Replace this line with the codes of this section.
+    INVALID_ADDRESS = "invalid-address"  # Not a multiaddr, or one without a valid peer id.
+    UNKNOWN_PEER = "unknown-peer"  # Neither a member's name nor a peer id.
+    NOT_AN_INVITATION = "not-an-invitation"
+    DAMAGED_INVITATION = "damaged-invitation"  # Truncated or mistyped.
+    MALFORMED_INVITATION = "malformed-invitation"  # The checksum is right, but the content isn't.
+    EXPIRED_INVITATION = "expired-invitation"
+    NEWER_VERSION = "newer-version"  # An invitation or a file is from a newer p2pnode.
 
     # Tasks and their data
     TODO_1 = "todo-1"  # Replace this line with the codes of this section.
@@ -88,10 +99,24 @@ class ErrorCode(StrEnum):
     TODO_3 = "todo-3"  # Replace this line with the codes of this section.
 
     # Data directory and storage
-    TODO_4 = "todo-4"  # Replace this line with the codes of this section.
+    UNUSABLE_DATA_DIR = "unusable-data-dir"
+    DATA_DIR_IN_USE = "data-dir-in-use"
+    INSECURE_PERMISSIONS = "insecure-permissions"  # Other users can access a key or its directory.
+    DAMAGED_IDENTITY = "damaged-identity"
+    LEDGER_MISMATCH = "ledger-mismatch"  # The saved ledger is from another swarm or task.
+    DAMAGED_LEDGER = "damaged-ledger"
+    DISK_FAILURE = "disk-failure"
 
     # Node and command line
-    TODO_5 = "todo-5"  # Replace this line with the codes of this section.
+    INVALID_REQUEST = "invalid-request"  # A malformed request on the control socket.
+    REQUEST_FAILED = "request-failed"  # The daemon timed out or failed while it handled a request.
+    NODE_NOT_READY = "node-not-ready"  # The node is starting or stopping.
+    TRAINER_UNAVAILABLE = "trainer-unavailable"  # The training process doesn't start or respond.
+    MODEL_EXCEEDS_LIMITS = "model-exceeds-limits"
+    ALREADY_EXISTS = "already-exists"  # A command would overwrite a file or a directory.
+    CANNOT_RENEW = "cannot-renew"
+    SERVICE_NOT_INSTALLED = "service-not-installed"
+    DEMO_NODE_FAILED = "demo-node-failed"
 
     # Monitoring
     TODO_6 = "todo-6"  # Replace this line with the codes of this section.
@@ -119,13 +144,27 @@ class P2PNodeError(Exception):
         self.code = code
         self.subject = None if subject is None else redact(subject)
 
+    def __reduce__(self) -> tuple[object, ...]:
+        # The default calls `__init__` without the keyword arguments. Ray and multiprocessing use
+        # this method to pass an error to another process.
+        return _new_error, (type(self), self.args), self.__dict__
+
+
+def _new_error(cls: type[P2PNodeError], args: tuple[object, ...]) -> P2PNodeError:
+    return cls.__new__(cls, *args)
+
 
 class ConfigError(P2PNodeError):
     """The user's input is invalid. The command line exits with status 2."""
 
 
-class DiskError(ConfigError):
+class DiskError(P2PNodeError):
     """The disk is full, read-only or broken. Nothing has changed, and the caller may retry."""
+
+    def __init__(
+        self, message: str, *, code: ErrorCode = ErrorCode.DISK_FAILURE, subject: str | None = None
+    ) -> None:
+        super().__init__(message, code=code, subject=subject)
 
 
 class NotRunning(P2PNodeError):

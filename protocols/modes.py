@@ -40,7 +40,7 @@ class Mode:
         return self.trains == "models"
 
 
-_MERGES = frozenset({"merge", "encoding", "merge_tolerance", "local_steps", "measure_alone"})
+_MERGES = frozenset({"merge", "encoding", "merge_tolerance", "local_steps", "evaluate_alone"})
 _HERE = "p2pnode.protocols"
 MODES = {
     # Before each update.
@@ -58,7 +58,7 @@ MODES = {
         f"{_HERE}.ledger.mode:LedgerMode",
         f"{_HERE}.ledger.settings:SparseSettings",
         "sparse",
-        frozenset({"byzantine_max", "measure_alone"}),
+        frozenset({"byzantine_max", "evaluate_alone"}),
     ),
     "scalars": Mode(
         f"{_HERE}.ledger.mode:LedgerMode",

@@ -77,7 +77,7 @@ LONG = (
     "protocols/spsa/test_sums",
     "simulations/test_faults",
     "protocols/ledger/test_mode",
-    "p2pnode/node/test_data_budget",
+    "p2pnode/node/test_data_cap",
     *(
         "protocols/modest/test_rounds",
         "protocols/modest/test_misfortune",

@@ -169,7 +169,9 @@ class Linear:
         (self.blobs / tree.digest.hex()).write_bytes(self.weights.tobytes())
         return tree.digest, SIZE, tree.levels[0]
 
-    def write(self, path: Path, metadata: dict[str, str], failure: type[ConfigError]) -> bytes:
+    def write(
+        self, path: Path, metadata: dict[str, str], failure: type[ConfigError | DiskError]
+    ) -> bytes:
         data = save(
             {"weights": self.weights, "steps": np.array(self.steps)},
             {**metadata, "steps": str(self.steps)},

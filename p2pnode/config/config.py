@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, TypeVar, get_type_hints
 
 from p2pnode.config import invitation
-from p2pnode.config.invitation import AUTO, CREATED, OF_MODELS, Exchange
+from p2pnode.config.invitation import AUTO, DEFAULT_MODE, MODELS_MODE, SwarmMode
 from p2pnode.config.privacy import EXAMPLE, SAMPLES_MIN, Private, parse_private
 from p2pnode.config.units import Hours, Rates, format_size, parse_rate, parse_size, patience_s
 from p2pnode.errors import ConfigError
@@ -34,7 +34,7 @@ CYCLE_S = 0.5
 TEXT_CHARACTERS_MAX = 256
 LIST_ITEMS_MAX = 64  # longest list; people don't type more bootstraps
 # Bytes a day: one idle link alone takes 7 MB of probes and shuffles (measured: 77 bytes/s).
-BUDGET_MIN = 10_000_000
+DATA_CAP_MIN = 10_000_000
 MERGE_RULES = tuple(RULES)
 PRESETS: dict[str, Limits] = {"laptop": LAPTOP, "edge": EDGE}
 
@@ -164,7 +164,7 @@ class Config:
         "",
         "Most that is received in a second, such as 1.5 MB, all peers together. Empty: no limit.",
     )
-    budget: str = _key(
+    data_cap: str = _key(
         "",
         "Most that is sent and received in a day (UTC), such as 2 GB. Models stop near its end, "
         "all at it. Empty: none.",
@@ -273,12 +273,12 @@ class Config:
         low=0,
         high=1024,
     )
-    measure_alone: bool = _key(
+    evaluate_alone: bool = _key(
         False, "Also train a copy without exchange, to show what peers are worth. Doubles the work."
     )
     evaluate_every_s: float = _key(
         10.0,
-        "Seconds between two tests of the model; without measure_alone they take at most 3 % of "
+        "Seconds between two tests of the model; without evaluate_alone they take at most 3 % of "
         "the time.",
         low=0.1,
         high=86_400,
@@ -342,7 +342,7 @@ class Config:
             _check(key_of(f.name), value, f.metadata)
             object.__setattr__(self, f.name, value)
         self.check_used(self._chosen)
-        if not self._fitting(CREATED):
+        if not self._fitting(DEFAULT_MODE):
             raise ConfigError(
                 f"no mode uses all of {', '.join(map(key_of, self._chosen))}; leave some out"
             )
@@ -351,7 +351,7 @@ class Config:
                 f"shard_index is {self.shard_index}, but with shard_count {self.shard_count} the "
                 f"last part is {self.shard_count - 1}; count parts from 0"
             )
-        _ = self.rates, self.budget_bytes, self.hours
+        _ = self.rates, self.data_cap_bytes, self.hours
         for key in ("listen", "announce", "join", "via"):
             for address in getattr(self, key):
                 _check_address(key, address)
@@ -404,16 +404,16 @@ class Config:
             if all(one in users for users in self._chosen.values())
         ]
 
-    def exchange(self, creates: str = CREATED) -> Exchange:
+    def swarm_mode(self, creates: str = DEFAULT_MODE) -> SwarmMode:
         """Return what a swarm that this node creates exchanges.
 
         `creates`: the protocol unless a key needs another.
         """
         if self.mode != AUTO:
-            return Exchange(self.mode, self.byzantine_max)
+            return SwarmMode(self.mode, self.byzantine_max)
         if self.open or self.trainer != DEFAULT_TRAINER:
-            creates = OF_MODELS.mode
-        return Exchange(self._fitting(creates)[0], self.byzantine_max)
+            creates = MODELS_MODE.mode
+        return SwarmMode(self._fitting(creates)[0], self.byzantine_max)
 
     @property
     def mode_spec(self) -> Mode:
@@ -446,13 +446,13 @@ class Config:
         return Hours.parse(self.active) if self.active else None
 
     @property
-    def budget_bytes(self) -> int:
+    def data_cap_bytes(self) -> int:
         """Most bytes a day; 0: no limit. Raises ConfigError for an invalid or too small size."""
-        size = parse_size(self.budget, "budget") if self.budget else 0
-        if 0 < size < BUDGET_MIN:
+        size = parse_size(self.data_cap, "data_cap") if self.data_cap else 0
+        if 0 < size < DATA_CAP_MIN:
             raise ConfigError(
-                f"budget is {format_size(size)} a day, less than a member needs; give "
-                f"{format_size(BUDGET_MIN)} or more"
+                f"data_cap is {format_size(size)} a day, less than a member needs; give "
+                f"{format_size(DATA_CAP_MIN)} or more"
             )
         return size
 

@@ -35,7 +35,7 @@ from typing import NamedTuple
 
 import base58
 
-from p2pnode.errors import BEGINNING, ConfigError
+from p2pnode.errors import INVITATION_START, ConfigError
 from p2pnode.protocols.modes import LEARNING_MODES as LEARNING_MODES
 from p2pnode.protocols.wire.identity import KEY_BYTES, SIGNATURE_BYTES, PeerId, peer_text
 from p2pnode.protocols.wire.members import SKEW_S_MAX as SKEW_S_MAX
@@ -51,12 +51,12 @@ from p2pnode.protocols.wire.members import USES_MAX as USES_MAX
 
 
 AUTO = "auto"
-CREATED = "sparse"  # by default, where the model suits it
+DEFAULT_MODE = "sparse"  # by default, where the model suits it
 # With more, modest takes fewer bytes for the same accuracy (extrapolated: docs/figures/members.md).
 SPARSE_AUTHORS_MAX = 130
 
 
-class Exchange(NamedTuple):
+class SwarmMode(NamedTuple):
     """Config keys that are the same for all members.
 
     `mode`: a mode; `byzantine_max`: of sparse updates and scalars.
@@ -70,7 +70,7 @@ class Exchange(NamedTuple):
         return bytes([[*LEARNING_MODES].index(self.mode), self.byzantine_max])
 
     @classmethod
-    def decode(cls, data: bytes) -> Exchange:
+    def decode(cls, data: bytes) -> SwarmMode:
         """Return the keys in `data`, two bytes. Raises ValueError for an unknown mode."""
         number, byzantine_max = data
         if number >= len(LEARNING_MODES):
@@ -78,7 +78,7 @@ class Exchange(NamedTuple):
         return cls([*LEARNING_MODES][number], byzantine_max)
 
 
-OF_MODELS = Exchange("models")
+MODELS_MODE = SwarmMode("models")
 # values of `access` in a status; `access/policy.py` has the others
 OPEN = "open"
 BANNED = "banned by the members"
@@ -137,7 +137,7 @@ class Invitation:
     secret: bytes = field(default=b"", repr=False)
     uses: int = 0
     signature: bytes = field(default=b"", repr=False)
-    exchange: Exchange = OF_MODELS
+    swarm_mode: SwarmMode = MODELS_MODE
 
     @property
     def invite(self) -> Invite:
@@ -165,7 +165,7 @@ def encode(invitation: Invitation) -> str:
         )
     flags = _HAS_SECRET if invitation.secret else 0
     head = _HEAD.pack(
-        VERSION, flags, invitation.exchange.encode(), invitation.expires, invitation.swarm_id
+        VERSION, flags, invitation.swarm_mode.encode(), invitation.expires, invitation.swarm_id
     )
     if invitation.secret:
         head += _SECRET_PART.pack(
@@ -234,7 +234,7 @@ def plain_text(data: bytes) -> str:
 def pasted(text: str) -> tuple[str, ...]:
     """Return the whole invitations in `text`, as they were printed."""
     # PDFs have a letter for "fi".
-    _, *parts = BEGINNING.split(_ESCAPES.sub(" ", unicodedata.normalize("NFKC", text)))
+    _, *parts = INVITATION_START.split(_ESCAPES.sub(" ", unicodedata.normalize("NFKC", text)))
     found = dict[str, None]()
     for version, rest in zip(parts[::2], parts[1::2], strict=True):
         if version == PREFIX[-1] and (whole := next(filter(_body, _readings(rest)), None)):
@@ -276,7 +276,7 @@ def decode(text: str) -> Invitation:
     Raises ConfigError, one sentence, without any of the string.
     """
     body = _body(next(iter(pasted(text)), "").removeprefix(PREFIX))
-    versions = BEGINNING.findall(text)
+    versions = INVITATION_START.findall(text)
     if body is None and not versions:
         raise ConfigError(
             f"that is not an invitation; one begins with {PREFIX}, as `p2pnode invite` prints it"
@@ -306,7 +306,7 @@ def _read(body: bytes) -> Invitation:
             raise ValueError("too short")
         return part
 
-    _, flags, exchange, expires, swarm_id = _HEAD.unpack(take(_HEAD.size))
+    _, flags, swarm_mode, expires, swarm_id = _HEAD.unpack(take(_HEAD.size))
     seed = b""
     secret = b""
     uses = 0
@@ -333,7 +333,7 @@ def _read(body: bytes) -> Invitation:
         secret,
         uses,
         signature,
-        Exchange.decode(exchange),
+        SwarmMode.decode(swarm_mode),
     )
 
 
@@ -360,4 +360,4 @@ def date(seconds: float) -> str:
 
 def is_invitation(text: str) -> bool:
     """Return True if `text` is meant as an invitation, of any version, and not as a multiaddr."""
-    return not text.startswith("/") and BEGINNING.search(text) is not None
+    return not text.startswith("/") and INVITATION_START.search(text) is not None

@@ -27,7 +27,7 @@ from typing import Any
 
 import torch
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, DiskError
 from p2pnode.loop.model import LoopModel
 from p2pnode.loop.notices import notify
 from p2pnode.loop.sparse_sum import LoopSum
@@ -149,7 +149,7 @@ class LoopTrainer:
             while (request := self._connection.next_request()) is not None:
                 try:
                     self._connection.answer(self._answer(request))
-                except ConfigError as error:
+                except (ConfigError, DiskError) as error:
                     self._begin(error)
                     _settle(self.restored, error)
                     self._connection.fail(error)
@@ -176,7 +176,7 @@ class LoopTrainer:
         """Answer a request, and turn every error into a sentence."""
         try:
             return self.answer(request)
-        except ConfigError:
+        except (ConfigError, DiskError):
             raise
         except Exception as error:
             if not self._loop.ended:
@@ -187,7 +187,7 @@ class LoopTrainer:
                 f"the loop can't do {type(request).__name__}: {type(error).__name__}: {error}"
             ) from None
 
-    def _begin(self, error: ConfigError | None) -> None:
+    def _begin(self, error: ConfigError | DiskError | None) -> None:
         _settle(self.began, error)
         if error is None and self._sum is None:
             _settle(self.restored, None)
@@ -607,7 +607,7 @@ class LoopTrainer:
         return CheckpointResult(digest, size, self.steps, time.perf_counter() - began)
 
 
-def _settle(future: Future[None], error: ConfigError | None) -> None:
+def _settle(future: Future[None], error: ConfigError | DiskError | None) -> None:
     """Set a future's result or error, unless it has one."""
     if not future.done():
         future.set_result(None) if error is None else future.set_exception(error)

@@ -151,5 +151,5 @@ class Transport(ABC):
         the transport doesn't count bytes.
         """
         raise ConfigError(
-            "this transport doesn't count its bytes, so it can't hold a budget: leave budget out"
+            "this transport doesn't count its bytes, so it can't hold a budget: leave data_cap out"
         )

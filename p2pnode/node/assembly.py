@@ -28,7 +28,7 @@ from threading import Thread
 from typing import Any
 
 from p2pnode.config.config import DEFAULT_TRAINER, Config
-from p2pnode.config.invitation import AUTO, CREATED, OF_MODELS, Exchange
+from p2pnode.config.invitation import AUTO, DEFAULT_MODE, MODELS_MODE, SwarmMode
 from p2pnode.config.multiaddr import EVERY_IPV6, network_ips, with_ipv6
 from p2pnode.config.privacy import coarse, few_samples_warning
 from p2pnode.config.units import Rates, format_size
@@ -47,7 +47,7 @@ from p2pnode.network.discovery.sources import StaticAddresses
 from p2pnode.network.limits import TransportLimits
 from p2pnode.network.transport import OnEvent, Transport
 from p2pnode.node.checkpointing import CheckpointWriter, recover, verified
-from p2pnode.node.daily_limits import ActiveHours, DataBudget
+from p2pnode.node.daily_limits import ActiveHours, DailyDataCap
 from p2pnode.node.disk_writer import AccessWriter, DiskWriter, LedgerWriter
 from p2pnode.node.driver import Components, CoreDriver
 from p2pnode.node.history_writer import HistoryWriter
@@ -157,11 +157,13 @@ async def build_node(
     former = key_file.load(store.directory)
     # Between two loops nobody would add entries.
     waits_for_loops = task == CUSTOM_LOOP and overrides.trainer is None
-    access = join_or_create(config, store, OF_MODELS.mode if waits_for_loops else CREATED)
+    access = join_or_create(config, store, MODELS_MODE.mode if waits_for_loops else DEFAULT_MODE)
     # from here on `undo_join` must follow a failure
     access_writer = _follow(access, records, driver) if isinstance(access, Access) else None
     _look_for_members(access, addresses, identity)
-    creates = isinstance(access, Access) and access.is_alone and access.exchange.mode == CREATED
+    creates = (
+        isinstance(access, Access) and access.is_alone and access.swarm_mode.mode == DEFAULT_MODE
+    )
     # Its task may still choose another protocol.
     may_choose = creates and not waits_for_loops and config.mode == AUTO
     config = _settled(config, access, store, former)
@@ -192,13 +194,13 @@ async def build_node(
             config, store, overrides.transport, access, driver.on_transport_event
         )
         stack.push_async_callback(transport.stop)
-        data_budget = DataBudget(config.budget_bytes, records, transport, driver.post_event)
-        stack.push_async_callback(data_budget.save)
+        data_cap = DailyDataCap(config.data_cap_bytes, records, transport, driver.post_event)
+        stack.push_async_callback(data_cap.save)
         stack.push_async_callback(transport.stop)  # before the count is saved for the last time
         # While the training process starts.
         memory = await asyncio.to_thread(verified, store, blobs, memory)
         trainer, ready, is_new = await starting
-        if may_choose and ready.mode != CREATED:
+        if may_choose and ready.mode != DEFAULT_MODE:
             config = _with_mode(config, access, store, ready.mode)
         _check_trainer(config, ready, is_loop=task == CUSTOM_LOOP)
         # To which every signature is bound.
@@ -273,8 +275,8 @@ async def build_node(
         trainer,
         ready,
         transport,
-        data_budget,
-        ActiveHours(config.hours, data_budget.rest, jobs.rest),
+        data_cap,
+        ActiveHours(config.hours, data_cap.rest, jobs.rest),
         Uploads(blobs, transport, config.rates.upload),
         jobs,
         checkpoints,
@@ -360,7 +362,7 @@ def _settled(
     Raises ConfigError for a key without effect there.
     """
     try:
-        return replace(config, swarm=access.swarm, **access.exchange._asdict())
+        return replace(config, swarm=access.swarm, **access.swarm_mode._asdict())
     except ConfigError:
         undo_join(store, former, access)
         raise
@@ -371,15 +373,15 @@ def _with_mode(config: Config, access: Access | OpenAccess, store: Store, mode: 
 
     Raises ConfigError.
     """
-    exchange = Exchange(mode, config.byzantine_max)
+    swarm_mode = SwarmMode(mode, config.byzantine_max)
     if LEARNING_MODES[mode].exchanges_models:
-        exchange = OF_MODELS
+        swarm_mode = MODELS_MODE
         log.info(
             "this swarm exchanges models: for sparse updates the task would have to be without "
             "BatchNorm, in float32, and keep no layer at home"
         )
-    settle(store, access, exchange)
-    return replace(config, **exchange._asdict())
+    settle(store, access, swarm_mode)
+    return replace(config, **swarm_mode._asdict())
 
 
 def _look_for_members(
@@ -481,7 +483,7 @@ def trainer_settings(
         encoding=config.encoding,
         device=config.device,
         threads=threads_of(config),
-        measure_alone=config.measure_alone,
+        evaluate_alone=config.evaluate_alone,
         merge_tolerance=config.merge_tolerance,
         merge_momentum=config.merge_momentum
         if may_choose or "merge_momentum" in config.mode_spec.keys

@@ -148,7 +148,7 @@ async def _answer(node: Node, stop: Callable[[], None], request: dict[str, Any])
         case {"do": "pause" | "resume" as verb}:
             return {"paused": node.pause(verb == "pause")}
         case {"do": "diagnose", "addresses": list(addresses)}:
-            return {"traces": await node.walk(addresses)}
+            return {"traces": await node.trace_dials(addresses)}
         case {"do": "invite" | "allow" | "ban" | "came_with" | "renew" | "renewals"}:
             return node.admission.do(request)
         case {"do": "export" | "join" | "diagnose" as verb}:

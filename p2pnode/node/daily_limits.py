@@ -167,7 +167,7 @@ class DailyCount:
         return json.dumps({"day": self.day, "used": self.used(crossed)})
 
 
-class DataBudget:
+class DailyDataCap:
     """Budget of one node, enforced through its transport.
 
     `budget`: 0 for none. `clock`: seconds since 1970.

@@ -29,7 +29,7 @@ from p2pnode.network.fault_log import peer_fault, until_woken
 from p2pnode.network.reasons import LinkFailure
 from p2pnode.network.transport import Transport
 from p2pnode.node.checkpointing import CheckpointWriter
-from p2pnode.node.daily_limits import ActiveHours, DataBudget
+from p2pnode.node.daily_limits import ActiveHours, DailyDataCap
 from p2pnode.node.disk_writer import DiskWriter, LedgerWriter
 from p2pnode.node.history_writer import HistoryWriter
 from p2pnode.node.training_queue import TrainingQueue
@@ -100,7 +100,7 @@ class Components:
     trainer: Trainer
     ready: Ready
     transport: Transport
-    data_budget: DataBudget
+    data_cap: DailyDataCap
     active_hours: ActiveHours
     uploads: Uploads
     jobs: TrainingQueue

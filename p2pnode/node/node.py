@@ -132,7 +132,7 @@ class Node:
             parts.active_hours.run(),  # first: a node that rests from the start must begin nothing
             parts.jobs.run(self._publish),
             parts.discovery.run(),
-            parts.data_budget.run(),
+            parts.data_cap.run(),
             self._save_contacts_for_ever(parts),
             parts.metrics.run(lambda: measurements(parts, self.report(), driver.errors)),
             parts.history.run(lambda: figures_of(parts, self.report())),
@@ -332,7 +332,7 @@ class Node:
             self._driver.post_event(PauseModels(paused))
         return paused
 
-    async def walk(self, addresses: Sequence[str]) -> list[dict[str, Any]]:
+    async def trace_dials(self, addresses: Sequence[str]) -> list[dict[str, Any]]:
         """Trace the dial to each address (`DialTrace`). Raises ConfigError for an invalid request.
 
         Without addresses, trace the dials to the known join addresses and to the connected peers.

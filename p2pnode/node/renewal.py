@@ -55,13 +55,15 @@ def recreate(old: Path, settings: Config) -> Config:
         )
     with suppress(key_file.OldSwarm):
         if (ring := key_file.load(old)) is not None:
-            kept = ring.exchange._asdict() if settings.mode in (AUTO, ring.exchange.mode) else {}
+            kept = (
+                ring.swarm_mode._asdict() if settings.mode in (AUTO, ring.swarm_mode.mode) else {}
+            )
             settings = replace(settings, swarm=ring.swarm, **kept)
     with tempfile.TemporaryDirectory() as scratch, closing(Store(settings.data_dir)) as store:
         model = Path(scratch) / "model.safetensors"
         _export(old, model)
         try:
-            mode = join_or_create(settings, store).exchange.mode
+            mode = join_or_create(settings, store).swarm_mode.mode
             asked = replace(
                 trainer_settings(settings, settings.task, store, may_choose=False), mode=mode
             )

@@ -2,8 +2,8 @@
 
 Owns names and shapes, nothing live. To add a field to the status document,
 add a line to `status_document` or `_running_status`; parts with several figures of their own
-(`checkpoint`, `budget`, `metrics`, `discovery`, `nat`) return them from a method of theirs. Metric
-sinks get `measurements`.
+(`checkpoint`, `data_cap`, `metrics`, `discovery`, `nat`) return them from a method of theirs.
+Metric sinks get `measurements`.
 
 Fields about learning by a ledger (gradients, and bytes for each) are null where only models are
 exchanged.
@@ -249,7 +249,7 @@ def _running_status(parts: Components, driver: CoreDriver, report: NodeReport) -
         "fetches": [_fetch_row(one) for one in seen.fetching],
         "bulk": seen.bulk,
         "active": parts.active_hours.status(),
-        "budget": parts.data_budget.status(),
+        "data_cap": parts.data_cap.status(),
         "privacy": _privacy(
             seen.of(PrivacyBudgetStatus),
             parts.config.data_dir,

@@ -22,7 +22,7 @@ from pathlib import Path
 
 from p2pnode.config.config import CYCLE_S, Config
 from p2pnode.config.privacy import EPSILON_MAX, coarse
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, DiskError
 from p2pnode.node.checkpointing import CheckpointWriter
 from p2pnode.node.ledger_jobs import LedgerJob, LedgerJobs, why_in_vain
 from p2pnode.node.round_length import RoundLength
@@ -515,7 +515,7 @@ class TrainingQueue:
                     log_level_for(error), "the model can't be tested: %s", str(error) or repr(error)
                 )
             # Training the copy is part of the test.
-            share = 1.0 if self._config.measure_alone else TESTS_SHARE_MAX
+            share = 1.0 if self._config.evaluate_alone else TESTS_SHARE_MAX
             self._evaluate_at = self._due_again(began, self._config.evaluate_every_s, share, took_s)
             self._evaluate_idle_at = began + self._config.evaluate_every_s
             began = time.monotonic()
@@ -600,7 +600,7 @@ class TrainingQueue:
             await self._trainer.ask(
                 SaveModel(self.best.path, self._metadata() | self.best.told(score))
             )
-        except (ConfigError, TrainerError) as error:
+        except (ConfigError, DiskError, TrainerError) as error:
             if self.best.state == "ok":
                 log.log(
                     log_level_for(error),

@@ -25,7 +25,7 @@ from typing import Any
 
 import numpy as np
 
-from p2pnode.errors import ConfigError, NodeStartedByImport, nearest
+from p2pnode.errors import ConfigError, NodeStartedByImport, did_you_mean
 from p2pnode.tasks.task import Shard, Task, TaskFunction
 from p2pnode.tasks.user_errors import failure_location
 
@@ -61,7 +61,7 @@ def load_task(spec: str | TaskFunction) -> TaskFunction:
     for part in name.split("."):
         if not hasattr(found, part):
             raise ConfigError(
-                f"task '{spec}': {place} has no '{name}'{nearest(name, vars(found))}; name a "
+                f"task '{spec}': {place} has no '{name}'{did_you_mean(name, vars(found))}; name a "
                 "function in it."
             )
         found = getattr(found, part)
@@ -87,7 +87,7 @@ def place_and_name(spec: str) -> tuple[str, str]:
                 f"task '{spec}' names a file but no function; write {spec.rstrip(':')}:make_task."
             )
         raise ConfigError(
-            f"there is no built-in task '{spec}'{nearest(spec, BUILT_IN)}; take one of "
+            f"there is no built-in task '{spec}'{did_you_mean(spec, BUILT_IN)}; take one of "
             f"{', '.join(BUILT_IN)}, or name your own as module:function or path.py:function."
         )
     place = os.path.expanduser(place)  # a shell expands `~` only at the start of a word

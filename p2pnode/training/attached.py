@@ -18,7 +18,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, DiskError
 from p2pnode.protocols.ledger.settings import entry_code
 from p2pnode.storage.directory import socket_address
 from p2pnode.training.codec import LENGTH_BYTES, decode_answer, decode_frame, encode_request
@@ -191,7 +191,7 @@ class AttachedLoop:
                     Start(self._settings, self._blobs, last=last, is_private=self._is_private)
                 )
                 self._is_private = ready.spent is not None
-            except ConfigError as error:
+            except (ConfigError, DiskError) as error:
                 self._hang_up()
                 if not self._stays:
                     raise

@@ -169,7 +169,7 @@ class Learner:
         )
         self.merger = self._merger(rule, untrained_loss)
         self.isolated_baseline = (
-            self._isolated_baseline(model) if settings.measure_alone and first_order else None
+            self._isolated_baseline(model) if settings.evaluate_alone and first_order else None
         )
         handed = load_blob(model, self.schema, self.encoding, at)
         saved = open_checkpoint(settings, self.schema, self.warnings, needed=handed is None)
@@ -291,7 +291,7 @@ class Learner:
             id(value) for value in model.parameters() if value.requires_grad
         }:
             raise ConfigError(
-                "measure_alone needs a second model; make the model inside the task's function."
+                "evaluate_alone needs a second model; make the model inside the task's function."
             )
         placed(twin, self.device)
         load_state(twin.model, tensors.state_of(model))

@@ -72,7 +72,7 @@ class TrainerSettings:
 
     `task`: text for `loading.load_task`. `init_seed`: shared by all nodes that start from one
     model, None for an independent start. `merge`, `encoding`: names in `p2pnode.protocols`'
-    registries, or auto. `device`: auto, cpu or cuda. `measure_alone`: train a second copy without
+    registries, or auto. `device`: auto, cpu or cuda. `evaluate_alone`: train a second copy without
     exchange, for `Evaluation.alone_metric`. `merge_tolerance`: as of
     `p2pnode.protocols.merging.validation.ValidationCheck`, `merge_momentum`: as of
     `p2pnode.protocols.merging.merger`. `resume`: a file that `WriteCheckpoint` wrote, to go on
@@ -92,7 +92,7 @@ class TrainerSettings:
     encoding: str = "plain"
     device: str = "auto"
     threads: int = 1
-    measure_alone: bool = False
+    evaluate_alone: bool = False
     merge_tolerance: float = 1.5
     merge_momentum: float = 0.0
     resume: Path | None = None

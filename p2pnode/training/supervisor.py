@@ -29,7 +29,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, DiskError
 from p2pnode.protocols.ledger.settings import entry_code
 from p2pnode.protocols.wire.identity import LogId
 from p2pnode.storage.durable import temporary_of
@@ -287,7 +287,7 @@ class TrainingProcess:
         )
         try:
             ready = await self._ask(Start(settings, self._blobs, self._modules, last))
-        except ConfigError:
+        except (ConfigError, DiskError):
             await self._drop()
             raise
         if self._last is not None and ready.digest != self._last.digest:
@@ -317,7 +317,7 @@ class TrainingProcess:
             result = await self._ask(RestoreSum(snapshot, tuple(reached.items())))
             for part in split_ranges(spans, self._entry_bytes):
                 await self._ask(Apply(part))
-        except ConfigError:
+        except (ConfigError, DiskError):
             await self._drop()  # it must not go on with another sum
             raise
         if self._reached is None:

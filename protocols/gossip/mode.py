@@ -158,7 +158,7 @@ class GossipMode(LearningMode):
                 self._fetcher.on_have(link, digest, turn)
 
     def on_event(self, event: Event, turn: Turn) -> None:
-        """Handle a finished job of the training process, a change of the data budget, or a user's
+        """Handle a finished job of the training process, a change of the data cap, or a user's
         pause.
         """
         match event:

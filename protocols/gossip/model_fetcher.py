@@ -386,7 +386,7 @@ class ModelFetcher:
             self.pull(turn)
 
     def on_metered(self, turn: Turn) -> None:
-        """Resume fetches, or park them all, as the data budget allows."""
+        """Resume fetches, or park them all, as the data cap allows."""
         if self._server.bulk:
             self.pull(turn)
             return

@@ -18,7 +18,7 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from p2pnode.errors import ConfigError, nearest
+from p2pnode.errors import ConfigError, did_you_mean
 from p2pnode.protocols.encoding import ENCODINGS, PLAIN
 from p2pnode.protocols.learning_mode import ModeSettings
 from p2pnode.protocols.merging import RULES
@@ -170,7 +170,7 @@ def check_range(known: Field[Any], value: Any) -> None:
     if value not in words:
         listed = ", ".join(word or '""' for word in words)  # the empty one as TOML writes it
         raise ConfigError(
-            f"there is no {known.name} '{value}'{nearest(value, words)}; take one of {listed}."
+            f"there is no {known.name} '{value}'{did_you_mean(value, words)}; take one of {listed}."
         )
 
 
@@ -513,8 +513,8 @@ class Scenario(Faults):
         for key, value in self.limits.items():
             if key not in names:
                 raise ConfigError(
-                    f"there is no limit '{key}'{nearest(key, names)}; protocols/wire/limits.py "
-                    "lists them."
+                    f"there is no limit '{key}'{did_you_mean(key, names)}; "
+                    "protocols/wire/limits.py lists them."
                 )
             if isinstance(value, bool) or not isinstance(value, int | float):
                 raise ConfigError(f"limit {key} is {value!r}; give a number.")
@@ -608,7 +608,7 @@ def build(values: Values) -> Scenario:
     for key in values:
         if key not in known:
             raise ConfigError(
-                f"there is no scenario key '{key}'{nearest(key, known)}; "
+                f"there is no scenario key '{key}'{did_you_mean(key, known)}; "
                 "simulations/scenarios/scenario.py lists them."
             )
     return Scenario(**{key: typed(known[key], value) for key, value in values.items()})

@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 import typer
 
-from p2pnode.cli import main, render, verbs
+from p2pnode.cli import commands, main, render
 from p2pnode.cli.render import ExitStatus
 from p2pnode.config.invitation import Invitation, decode, encode
 from p2pnode.config.loading import load
@@ -82,7 +82,7 @@ def test_exit_statuses_are_documented() -> None:
 
 def test_every_verb_and_flag_is_documented() -> None:
     page = (ROOT / "docs/reference-cli.md").read_text("utf-8")
-    group = typer.main.get_command(verbs.application())
+    group = typer.main.get_command(commands.application())
     known = dict(group.commands)  # type: ignore[attr-defined]
     known |= {
         f"{name} {sub}": verb
@@ -127,7 +127,7 @@ def test_help_is_cheap() -> None:
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
     assert "demo" in done.stdout
     loaded = re.findall(r"^import time: .*\| +([\w.]+)$", done.stderr, flags=re.MULTILINE)
-    assert "p2pnode.cli.verbs" in loaded
+    assert "p2pnode.cli.commands" in loaded
     heavy = {"torch", "libp2p", "trio", "sklearn", "numpy", "sqlite3"}.intersection(loaded)
     assert not heavy, (
         "import them inside the functions that need them (tests/project/test_house_rules.py)"

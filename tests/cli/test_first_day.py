@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 from p2pnode.cli.render import ExitStatus
-from p2pnode.config.invitation import OF_MODELS, decode
+from p2pnode.config.invitation import MODELS_MODE, decode
 from p2pnode.network.access.key_file import create_swarm_ahead
 from p2pnode.node.control import Handler, control_server
 from p2pnode.storage.checkpoints import Checkpoint
@@ -136,7 +136,7 @@ def test_a_stop_that_could_not_save_is_no_success(alice: Path) -> None:
 
 
 def test_a_creator_at_rest_invites_so_many_and_bans(alice: Path) -> None:
-    create_swarm_ahead(alice, "greenhouse", OF_MODELS)
+    create_swarm_ahead(alice, "greenhouse", MODELS_MODE)
     bad_input(
         command("invite", "--data-dir", alice, "--uses", "0"),
         "admits from 1 to 1,000 nodes",

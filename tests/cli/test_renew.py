@@ -105,4 +105,4 @@ def test_auto_changes_to_modest_when_a_sparse_swarm_has_grown_too_large(
     run.renew(new, data_dir=old)
     ring = key_file.load(new)
     assert ring is not None
-    assert ring.exchange.mode == created
+    assert ring.swarm_mode.mode == created

@@ -25,18 +25,18 @@ def test_what_is_left_out_is_told_as_lines_of_a_config_file(tmp_path: Path) -> N
         plain,
         shard_count=2,
         shard_index=1,
-        budget="2 GB",
+        data_cap="2 GB",
         listen=("/ip4/127.0.0.1/tcp/0",),
         name="bob",
     )
     save_run_settings(told)
     assert dropped_settings(told) == []
-    assert dropped_settings(replace(told, budget="3 GB")) == [], "another choice is one, too"
+    assert dropped_settings(replace(told, data_cap="3 GB")) == [], "another choice is one, too"
     lines = dropped_settings(plain)
     assert tomllib.loads("\n".join(lines)) == {
         "name": "bob",
         "listen": ["/ip4/127.0.0.1/tcp/0"],
-        "budget": "2 GB",
+        "data_cap": "2 GB",
         "shard_index": 1,
         "shard_count": 2,
     }
@@ -52,7 +52,7 @@ def test_what_the_swarm_exchanges_need_not_be_said_again(tmp_path: Path) -> None
     assert dropped_settings(Config(data_dir=tmp_path, open=True)) == ['mode = "modest"']
 
 
-@pytest.mark.parametrize("text", ["", "[]", "3", "{", '{"budget": 3}'])
+@pytest.mark.parametrize("text", ["", "[]", "3", "{", '{"data_cap": 3}'])
 def test_a_damaged_note_is_nobodys_trouble(tmp_path: Path, text: str) -> None:
     (tmp_path / LAST_RUN_FILE).write_text(text)
     assert len(dropped_settings(Config(data_dir=tmp_path))) <= 1
@@ -62,11 +62,11 @@ def test_a_damaged_note_is_nobodys_trouble(tmp_path: Path, text: str) -> None:
 @pytest.mark.long
 def test_a_second_run_without_the_flags_of_the_first_says_so(tmp_path: Path) -> None:
     save_run_settings(Config(data_dir=tmp_path, shard_count=2))
-    with plain_daemon("--data-dir", tmp_path, *QUIET, "--set", "budget=2 GB") as daemon:
+    with plain_daemon("--data-dir", tmp_path, *QUIET, "--set", "data_cap=2 GB") as daemon:
         wait_for(lambda: state_of(tmp_path) == "running", "a running node")
         assert command("stop", "--data-dir", tmp_path).returncode == 0
         log = daemon.communicate()[1]
     assert "the last run here was told shard_count = 2, this one isn't" in log, log
     lines = dropped_settings(Config(data_dir=tmp_path))
-    assert any("budget" in line for line in lines), "the next one would be told of this one's"
+    assert any("data_cap" in line for line in lines), "the next one would be told of this one's"
     assert not any("mode" in line for line in lines), "which was settled, and not told"

@@ -29,7 +29,7 @@ from typing import Any
 import pytest
 import typer
 
-from p2pnode.cli import service, verbs
+from p2pnode.cli import commands, service
 from p2pnode.cli.render import ExitStatus
 from tests.support.commands import command
 from tests.support.processes import ROOT
@@ -147,6 +147,6 @@ def _command_lines() -> list[list[str]]:
 def test_the_command_lines_of_deploy_are_ones_that_p2pnode_knows() -> None:
     lines = _command_lines()
     assert len(lines) == 6, "unit, health check, image, and three nodes"
-    verb: Any = typer.main.get_command(verbs.application())
+    verb: Any = typer.main.get_command(commands.application())
     for name, *flags in lines:
         verb.commands[name].make_context(name, list(flags))  # raises for a flag that there isn't

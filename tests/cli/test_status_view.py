@@ -90,7 +90,7 @@ def test_status_stays_within_a_screen(peers: int) -> None:
         "seen_as": ["192.0.2.7:1", "192.0.2.8:2"],
         "relays": ["a", "b"],
     }
-    budget = {"used": 5_000_000, "limit": 20_000_000, "state": "free", "until": "2026-11-22"}
+    data_cap = {"used": 5_000_000, "limit": 20_000_000, "state": "free", "until": "2026-11-22"}
     fetches = [
         {"chunks": 3, "chunks_total": 10, "sources": ["a"], "parked": False},
         {"chunks": 1, "chunks_total": 10, "sources": [], "parked": True},
@@ -108,7 +108,7 @@ def test_status_stays_within_a_screen(peers: int) -> None:
         document(
             peers,
             nat=nat,
-            budget=budget,
+            data_cap=data_cap,
             fetches=fetches,
             discovery=sources,
             checkpoint=last,
@@ -130,7 +130,7 @@ def test_status_stays_within_a_screen(peers: int) -> None:
     assert (
         "behind a router or firewall, seen as 192.0.2.7:1, 192.0.2.8:2, reached by 2 relays" in text
     )
-    assert "budget 5 MB of 20 MB today" in text
+    assert "data cap 5 MB of 20 MB today" in text
     said = (
         "number 12, 7 s old, 1.23 MB; took 0.04 s, all of them 0.2 % of the time; 3 models "
         "carried for others"
@@ -153,17 +153,19 @@ def test_a_node_that_starts_says_only_what_it_knows() -> None:
 
 
 def test_a_metered_line_says_what_it_is_held_to_and_when_it_goes_on() -> None:
-    budget = {
+    data_cap = {
         "used": 9_600_000,
         "limit": 10_000_000,
         "state": "no models",
         "until": "2026-11-22T00:00:00Z",
     }
-    text = "\n".join(shown(document(budget=budget, rates={"upload": 200_000, "download": None})))
+    text = "\n".join(
+        shown(document(data_cap=data_cap, rates={"upload": 200_000, "download": None}))
+    )
     assert re.search(r"held to +upload 200 kB/s\n", text)
-    assert "budget 9.6 MB of 10 MB today: no models until 2026-11-22T00:00:00Z" in text
-    budget["state"] = "spent"
-    text = "\n".join(shown(document(budget=budget, rates={"upload": None, "download": None})))
+    assert "data cap 9.6 MB of 10 MB today: no models until 2026-11-22T00:00:00Z" in text
+    data_cap["state"] = "spent"
+    text = "\n".join(shown(document(data_cap=data_cap, rates={"upload": None, "download": None})))
     assert "today: used up, silent until 2026-11-22T00:00:00Z" in text
     assert "held to" not in text
     assert "held to" not in "\n".join(shown(document())), "nor with a daemon of another version"

@@ -212,7 +212,7 @@ def test_daemon_and_cli_import_no_heavy_library() -> None:
         "p2pnode.monitoring.client",
         "p2pnode.node.node",
         "p2pnode.node.daemon",
-        "p2pnode.cli.verbs",
+        "p2pnode.cli.commands",
     )
     script = (
         "import importlib, sys\n"

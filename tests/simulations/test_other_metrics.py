@@ -14,7 +14,7 @@ from torch import nn
 from torch.nn.functional import mse_loss
 from typer.testing import CliRunner
 
-from p2pnode.cli import verbs
+from p2pnode.cli import commands
 from p2pnode.tasks.task import Metric, Shard, Task
 
 ERROR = "tests.simulations.test_other_metrics:error"
@@ -49,7 +49,7 @@ def score(shard: Shard) -> Task:
 
 def simulate(*flags: str, changes: tuple[str, ...] = QUICK) -> str:
     given = [flag for change in (*changes, "target_accuracy=0") for flag in ("--set", change)]
-    done = CliRunner().invoke(verbs.application(), ["simulate", "quickstart", *given, *flags])
+    done = CliRunner().invoke(commands.application(), ["simulate", "quickstart", *given, *flags])
     assert done.exit_code == 0, done.output
     return done.stdout
 

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
-from p2pnode.cli import main, render, verbs
+from p2pnode.cli import commands, main, render
 from p2pnode.cli.plot import check_file
 from p2pnode.errors import ConfigError
 from p2pnode.simulations import seeds as cluster
@@ -315,7 +315,7 @@ def test_a_long_run_says_now_and_then_how_far_it_is(
     scenario_file: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(render, "PROGRESS_S", 0.0)
-    done = CliRunner().invoke(verbs.application(), ["simulate", scenario_file, "--json"])
+    done = CliRunner().invoke(commands.application(), ["simulate", scenario_file, "--json"])
     assert done.exit_code == 0, done.output
     assert json.loads(done.stdout)["scenario"] == "small", "the answer stays alone"
     assert "small: 3 of 6 virtual s\n" in done.stderr

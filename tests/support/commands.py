@@ -21,12 +21,12 @@ from pathlib import Path
 import pytest
 import typer.main
 
-from p2pnode.cli import main, verbs
+from p2pnode.cli import commands, main
 from tests.support.processes import ROOT, environment
 
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-verbs.application = cache(verbs.application)
-# Else each call makes all verbs again, which takes longer than most do.
+commands.application = cache(commands.application)
+# Else each call makes all commands again, which takes longer than most do.
 typer.main.get_command = cache(typer.main.get_command)
 
 

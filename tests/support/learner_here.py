@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, DiskError
 from p2pnode.protocols.ledger.settings import entry_code
 from p2pnode.training.entry_ranges import range_ends
 from p2pnode.training.errors import TrainerError
@@ -94,7 +94,7 @@ class LearnerHere:
             raise TrainerError("the trainer was stopped")
         try:
             return await asyncio.shield(asyncio.wrap_future(self._thread.submit(work)))
-        except ConfigError:
+        except (ConfigError, DiskError):
             raise
         except Exception as error:  # a process would crash
             raise TrainerError("".join(traceback.format_exception(error))) from None

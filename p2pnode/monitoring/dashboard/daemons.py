@@ -59,7 +59,7 @@ FIGURES = (
     "test_loss",
     "metric",
     "samples_per_second",
-    "budget",
+    "data_cap",
     "rates",
     "ledger_entries",
 )

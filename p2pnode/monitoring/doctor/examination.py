@@ -376,7 +376,7 @@ def credentials(
     invitation = targets.invitation
     if ring is None and invitation:
         ring = Keyring(
-            invitation.swarm, invitation.swarm_id, (), invitation, exchange=invitation.exchange
+            invitation.swarm, invitation.swarm_id, (), invitation, swarm_mode=invitation.swarm_mode
         )
     if ring is None or config.open:
         return seed, OpenAdmission(), config.swarm

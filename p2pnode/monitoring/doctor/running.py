@@ -19,9 +19,9 @@ STORED = {
     "best": "the best model",
     "history": "the history of measurements",
 }
-BUDGET_STATES = {
-    "no models": "the day's budget is nearly used up, so no models cross",
-    "spent": "the day's budget is used up, so nothing crosses",
+DATA_CAP_STATES = {
+    "no models": "the daily data cap is nearly used up, so no models cross",
+    "spent": "the daily data cap is used up, so nothing crosses",
 }
 
 Status = Mapping[str, Any]
@@ -32,10 +32,10 @@ def check_running(status: Status) -> Iterator[Finding]:
     yield from _check_parts(status)
     yield from _check_peers(status)
     yield from check_nat(status)
-    budget = status.get("budget") or {}
+    data_cap = status.get("data_cap") or {}
     active = status.get("active") or {}
-    if text := BUDGET_STATES.get(budget.get("state", "")):
-        yield warn("budget", f"{text} until {budget.get('until')}", "raise --budget, or wait")
+    if text := DATA_CAP_STATES.get(data_cap.get("state", "")):
+        yield warn("data cap", f"{text} until {data_cap.get('until')}", "raise --data-cap, or wait")
     if active.get("resting"):
         text = (
             f"outside of its hours ({active.get('hours')}) this node rests, until "

@@ -66,7 +66,7 @@ def address_string(access: Access, addresses: Sequence[str]) -> str:
     ring = access.keyring
     return encode(
         Invitation(
-            ring.swarm, ring.swarm_id, access.peer, _given(addresses), 0, exchange=ring.exchange
+            ring.swarm, ring.swarm_id, access.peer, _given(addresses), 0, swarm_mode=ring.swarm_mode
         )
     )
 

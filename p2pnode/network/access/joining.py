@@ -14,10 +14,10 @@ from dataclasses import replace
 from p2pnode.config.config import DEFAULT_SWARM, Config, check_join, command
 from p2pnode.config.invitation import (
     AUTO,
-    CREATED,
+    DEFAULT_MODE,
     NAME_BYTES_MAX,
-    Exchange,
     Invitation,
+    SwarmMode,
     check_time,
     decode,
     is_invitation,
@@ -33,10 +33,12 @@ from p2pnode.protocols.wire.messages import RecordKind
 from p2pnode.storage.store import Store
 
 
-def join_or_create(config: Config, store: Store, creates: str = CREATED) -> Access | OpenAccess:
+def join_or_create(
+    config: Config, store: Store, creates: str = DEFAULT_MODE
+) -> Access | OpenAccess:
     """Return the access of the node that `config` describes.
 
-    `creates`: see `Config.exchange`. Raises ConfigError.
+    `creates`: see `Config.swarm_mode`. Raises ConfigError.
     """
     invitations = [decode(text) for text in config.join if is_invitation(text)]
     plain = [text for text in config.join if not is_invitation(text)]
@@ -49,7 +51,7 @@ def join_or_create(config: Config, store: Store, creates: str = CREATED) -> Acce
             "this swarm is OPEN: whoever knows its name and trains the same model comes in, under "
             "any names, and nobody can be banned"
         )
-        return OpenAccess(config.swarm, tuple(plain), config.exchange(creates))
+        return OpenAccess(config.swarm, tuple(plain), config.swarm_mode(creates))
     invitation = _best(invitations)
     try:
         ring = key_file.load(store.directory)
@@ -68,11 +70,11 @@ def join_or_create(config: Config, store: Store, creates: str = CREATED) -> Acce
             f"{store.directory} belongs to swarm '{ring.swarm}', not '{config.swarm}'; leave "
             "--swarm out or choose another --data-dir"
         )
-    known = Exchange(ring.exchange.mode, config.byzantine_max or ring.exchange.byzantine_max)
+    known = SwarmMode(ring.swarm_mode.mode, config.byzantine_max or ring.swarm_mode.byzantine_max)
     if (
-        exchange := known if config.mode == AUTO else config.exchange()
-    ) != ring.exchange:  # the user's choice, for later invitations too
-        ring = replace(ring, exchange=exchange)
+        swarm_mode := known if config.mode == AUTO else config.swarm_mode()
+    ) != ring.swarm_mode:  # the user's choice, for later invitations too
+        ring = replace(ring, swarm_mode=swarm_mode)
         _save(store, ring)
     every = [*invitations, *([ring.invitation] if ring.invitation else [])]
     named = {one.peer for one in every} | {
@@ -158,14 +160,14 @@ def _invited(config: Config, ring: Keyring | None, invitation: Invitation, store
             ring.swarm,
         )
     check_time(invitation, time.time())
-    if config.mode not in (AUTO, invitation.exchange.mode):
+    if config.mode not in (AUTO, invitation.swarm_mode.mode):
         raise ConfigError(
-            f"the members of swarm '{invitation.swarm}' exchange {invitation.exchange.mode}, not "
+            f"the members of swarm '{invitation.swarm}' exchange {invitation.swarm_mode.mode}, not "
             f"{config.mode}; leave mode out"
         )
-    config.check_joins(invitation.swarm, invitation.exchange.mode)
+    config.check_joins(invitation.swarm, invitation.swarm_mode.mode)
     ring = Keyring(
-        invitation.swarm, invitation.swarm_id, (), invitation, exchange=invitation.exchange
+        invitation.swarm, invitation.swarm_id, (), invitation, swarm_mode=invitation.swarm_mode
     )
     _save(store, ring)
     return ring
@@ -182,7 +184,7 @@ def _created(config: Config, plain: Sequence[str], store: Store, creates: str) -
             f"swarm has {len(config.swarm.encode())} bytes; an invited swarm's name has at most "
             f"{NAME_BYTES_MAX}"
         )
-    ring = keyring.create_keyring(Identity(store.seed), config.swarm, config.exchange(creates))
+    ring = keyring.create_keyring(Identity(store.seed), config.swarm, config.swarm_mode(creates))
     _save(store, ring)
     log.info(
         "created swarm '%s'; others come in by invitation (%s)",
@@ -201,10 +203,10 @@ def _save(store: Store, ring: Keyring) -> None:
         ) from None
 
 
-def settle(store: Store, access: Access | OpenAccess, exchange: Exchange) -> None:
+def settle(store: Store, access: Access | OpenAccess, swarm_mode: SwarmMode) -> None:
     """Replace what a swarm without other members exchanges. Raises ConfigError."""
     assert isinstance(access, Access), "an open swarm has no creator"
-    access.settle(exchange)
+    access.settle(swarm_mode)
     _save(store, access.keyring)
 
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from p2pnode.config import invitation as invitations
 from p2pnode.config.invitation import (
-    Exchange,
+    SwarmMode,
 )
 from p2pnode.errors import ConfigError
 from p2pnode.network.access.keyring import KEYS_MAX, Key, Keyring, create_keyring
@@ -38,7 +38,7 @@ def save(directory: Path, ring: Keyring) -> None:
         "keys": [key.encode().hex() for key in ring.keys],
         "invitation": invitations.encode(ring.invitation) if ring.invitation else None,
         "created": ring.created.hex(),
-        "exchange": ring.exchange.encode().hex(),
+        "exchange": ring.swarm_mode.encode().hex(),
     }
     write_whole(directory / FILE, add_checksum(FILE, json.dumps(document)))
 
@@ -89,11 +89,11 @@ def _parse(document: dict[str, Any]) -> Keyring:
         or not (keys or invitation)
     ):
         raise ValueError("out of bounds")
-    exchange, created = (bytes.fromhex(document[key]) for key in ("exchange", "created"))
-    return Keyring(swarm, swarm_id, tuple(keys), invitation, created, Exchange.decode(exchange))
+    swarm_mode, created = (bytes.fromhex(document[key]) for key in ("exchange", "created"))
+    return Keyring(swarm, swarm_id, tuple(keys), invitation, created, SwarmMode.decode(swarm_mode))
 
 
-def create_swarm_ahead(directory: Path, swarm: str, exchange: Exchange) -> str:
+def create_swarm_ahead(directory: Path, swarm: str, swarm_mode: SwarmMode) -> str:
     """Found the swarm of a node before it runs, unless it has one, so that other nodes needn't wait
     for it.
 
@@ -103,6 +103,6 @@ def create_swarm_ahead(directory: Path, swarm: str, exchange: Exchange) -> str:
     ring = load(directory)
     identity = Identity(load_seed(directory))
     if ring is None or not ring.keys:
-        ring = create_keyring(identity, swarm, exchange)
+        ring = create_keyring(identity, swarm, swarm_mode)
         save(directory, ring)
     return invitations.encode(ring.invite(identity, (), int(time.time() + invitations.LIFE_S)))

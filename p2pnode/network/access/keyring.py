@@ -24,12 +24,12 @@ from dataclasses import dataclass, field, replace
 
 from p2pnode.config.invitation import (
     EXPIRY_BYTES,
-    OF_MODELS,
+    MODELS_MODE,
     SECRET_BYTES,
     SEED_BYTES,
     USES,
-    Exchange,
     Invitation,
+    SwarmMode,
 )
 from p2pnode.protocols.wire.identity import Identity, PeerId
 from p2pnode.protocols.wire.members import (
@@ -81,7 +81,7 @@ class Keyring:
 
     Without keys the node isn't let in yet, and `invitation` has the addresses to try.
 
-    `created`: on the creator, the number that the swarm's id is made with. `exchange`: what the
+    `created`: on the creator, the number that the swarm's id is made with. `swarm_mode`: what the
     members exchange.
     """
 
@@ -90,7 +90,7 @@ class Keyring:
     keys: tuple[Key, ...] = ()  # oldest first
     invitation: Invitation | None = None
     created: bytes = b""
-    exchange: Exchange = OF_MODELS
+    swarm_mode: SwarmMode = MODELS_MODE
 
     def plus(self, keys: Iterable[Key]) -> Keyring:
         """Return the keyring with more keys, the newest `KEYS_MAX` of all."""
@@ -145,7 +145,7 @@ class Keyring:
             self.secret(one.id, expires),
             uses,
             one.signature,
-            self.exchange,
+            self.swarm_mode,
         )
 
     def prove(self, key: bytes, role: bytes, prover: PeerId, verifier: PeerId) -> bytes:
@@ -162,12 +162,12 @@ class Keyring:
         return hmac.compare_digest(self.prove(key, role, prover, verifier), proof)
 
 
-def create_keyring(identity: Identity, swarm: str, exchange: Exchange = OF_MODELS) -> Keyring:
+def create_keyring(identity: Identity, swarm: str, swarm_mode: SwarmMode = MODELS_MODE) -> Keyring:
     """Found a swarm, with its first key."""
     key = Key(1, secrets.token_bytes(KEY_BYTES))
     number = secrets.token_bytes(INVITATION_KEY_BYTES)
     return Keyring(
-        swarm, swarm_id_of(identity.peer, number), (key,), created=number, exchange=exchange
+        swarm, swarm_id_of(identity.peer, number), (key,), created=number, swarm_mode=swarm_mode
     )
 
 

@@ -11,13 +11,13 @@ from itertools import chain
 
 from p2pnode.config.invitation import (
     EXPIRY_BYTES,
-    OF_MODELS,
+    MODELS_MODE,
     OPEN,
     SEED_BYTES,
     SKEW_S_MAX,
     USES_BYTES,
-    Exchange,
     Invitation,
+    SwarmMode,
 )
 from p2pnode.network.access.credentials import VERSION, Credentials, parse_credentials
 from p2pnode.network.access.keyring import (
@@ -66,11 +66,11 @@ class OpenAccess(OpenAdmission):
     allowed: tuple[PeerId, ...] = ()
 
     def __init__(
-        self, swarm: str, join: tuple[str, ...] = (), exchange: Exchange = OF_MODELS
+        self, swarm: str, join: tuple[str, ...] = (), swarm_mode: SwarmMode = MODELS_MODE
     ) -> None:
         self.swarm = swarm
         self.join = join
-        self.exchange = exchange
+        self.swarm_mode = swarm_mode
         self.roster = Roster()
 
     @property
@@ -121,14 +121,14 @@ class Access:
         return self.keyring.swarm
 
     @property
-    def exchange(self) -> Exchange:
+    def swarm_mode(self) -> SwarmMode:
         """Protocol and settings that the members exchange by."""
-        return self.keyring.exchange
+        return self.keyring.swarm_mode
 
-    def settle(self, exchange: Exchange) -> None:
+    def settle(self, swarm_mode: SwarmMode) -> None:
         """Replace what the members exchange. The caller saves it."""
         with self._lock:
-            self.keyring = replace(self.keyring, exchange=exchange)
+            self.keyring = replace(self.keyring, swarm_mode=swarm_mode)
 
     @property
     def tag(self) -> str:

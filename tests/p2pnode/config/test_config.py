@@ -35,7 +35,7 @@ SETTINGS: dict[str, st.SearchStrategy[Any]] = {
     "local_steps": st.integers(1, 1_000_000),
     "cycle_s": st.floats(0, 86_400),
     "alpha": st.floats(0, 1e6),
-    "measure_alone": st.booleans(),
+    "evaluate_alone": st.booleans(),
     "limits": st.sampled_from(["laptop", "edge"]),
     "mode": st.sampled_from(["auto", "models"]),
     "fan_out": st.integers(1, 32),
@@ -270,11 +270,11 @@ def test_a_wrong_environment_gives_one_sentence(
 
 
 def test_a_creator_exchanges_what_uses_all_that_is_set() -> None:
-    assert Config().exchange().mode == "sparse"
-    assert Config(byzantine_max=2).exchange("models") == ("sparse", 2)
-    assert Config(merge="FedAvg").exchange().mode == "models"
-    assert Config(merge="FedAvg", trainers=4).exchange().mode == "modest"
-    assert Config(run_s=1.0).exchange().mode == "scalars"
+    assert Config().swarm_mode().mode == "sparse"
+    assert Config(byzantine_max=2).swarm_mode("models") == ("sparse", 2)
+    assert Config(merge="FedAvg").swarm_mode().mode == "models"
+    assert Config(merge="FedAvg", trainers=4).swarm_mode().mode == "modest"
+    assert Config(run_s=1.0).swarm_mode().mode == "scalars"
     with pytest.raises(
         ConfigError,
         match=r"no mode uses all of modest\.trainers, models\.fan_out; leave some out",

@@ -48,8 +48,10 @@ WRONG = (
 
 @pytest.mark.parametrize("text", WRONG)
 def test_anything_else_is_one_sentence(text: str) -> None:
-    with pytest.raises(ConfigError, match=r"^budget is .*; write it like 200 kB, 1.5 MB or 2 GiB$"):
-        parse_size(text, "budget")
+    with pytest.raises(
+        ConfigError, match=r"^data_cap is .*; write it like 200 kB, 1.5 MB or 2 GiB$"
+    ):
+        parse_size(text, "data_cap")
 
 
 @pytest.mark.parametrize("text", ["200 kb", "200kbit", "10 Mb/s", "8 mbps"])

@@ -230,8 +230,8 @@ async def test_a_transport_that_cannot_hold_a_budget_is_stopped(tmp_path: Path) 
         set_data_cap = Transport.set_data_cap  # somebody's own, who left that out
 
     transport = Uncounted(MemoryNetwork(), bytes(32))
-    config = Config(data_dir=tmp_path / "a", open=True, mdns=False, budget="1GB")
-    with pytest.raises(ConfigError, match="leave budget out"):
+    config = Config(data_dir=tmp_path / "a", open=True, mdns=False, data_cap="1GB")
+    with pytest.raises(ConfigError, match="leave data_cap out"):
         await Node(config, make_task, lambda seed, admission: transport).start()
     assert not transport.listening
 

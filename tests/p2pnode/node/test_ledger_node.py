@@ -364,4 +364,4 @@ async def test_a_creator_exchanges_what_its_task_does_well(
             assert a.status()["mode"] == mode, f"start {times}"
             invitation = a.admission.invitation
             assert invitation is not None
-            assert decode(invitation).exchange.mode == mode, "who is invited does the same"
+            assert decode(invitation).swarm_mode.mode == mode, "who is invited does the same"

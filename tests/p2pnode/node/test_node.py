@@ -61,7 +61,7 @@ async def test_two_nodes_in_one_process_learn_from_each_other(
     # back.
     few = {"local_steps": 5}
     a, b = (
-        make(name, shard_index=index, measure_alone=True, **few) for index, name in enumerate("ab")
+        make(name, shard_index=index, evaluate_alone=True, **few) for index, name in enumerate("ab")
     )
     async with a, b:
         assert len(a.addresses) == 1
@@ -297,7 +297,7 @@ async def test_tests_and_merges_are_in_the_history_and_the_log(
 ) -> None:
     caplog.set_level(logging.INFO, "p2pnode.node.history_writer")
     monkeypatch.setattr(history_writer, "PAUSE_S", 0.05)
-    a, b = (make(name, shard_index=index, measure_alone=True) for index, name in enumerate("ab"))
+    a, b = (make(name, shard_index=index, evaluate_alone=True) for index, name in enumerate("ab"))
     async with a, b:
         await b.join(a.addresses[0])
         reader = Reader(a.config.data_dir)

@@ -114,7 +114,7 @@ def test_going_on_from_a_checkpoint_is_not_having_stopped(
     scramble()
     other = learner(directory / "other", task, shard_index=1, shard_count=2)
     peer.write_bytes(plain_bytes(other.schema, tensors.state_of(other.local.model, other.names)))
-    common = {"measure_alone": alone, "shard_count": 2}
+    common = {"evaluate_alone": alone, "shard_count": 2}
     straight = learner(directory / "straight", task, **common)
     act(straight, before, peer)
     straight.evaluate()  # the copy that stays alone catches up
@@ -169,7 +169,7 @@ def test_so_it_is_with_scalars(tmp_path: Path) -> None:
 
 
 def test_what_is_in_the_file_and_what_it_says_of_itself(tmp_path: Path) -> None:
-    node = learner(tmp_path, "tests.support.tasks:adam", measure_alone=True)
+    node = learner(tmp_path, "tests.support.tasks:adam", evaluate_alone=True)
     node.train(7)
     node.evaluate()
     path = tmp_path / "00000001.safetensors"

@@ -232,8 +232,8 @@ def test_words_are_few_and_tell_of_work_that_was_done(monkeypatch: pytest.Monkey
 async def test_killed_anywhere_and_resumed_anywhere_digits_come_out_the_same(
     make: Make, tmp_path: Path
 ) -> None:
-    straight = learner(tmp_path / "straight", "digits", measure_alone=True)
-    killed = make("digits", measure_alone=True)
+    straight = learner(tmp_path / "straight", "digits", evaluate_alone=True)
+    killed = make("digits", evaluate_alone=True)
     expected = [straight.train(15) for _ in range(3)]
     path = tmp_path / "00000001.safetensors"
     await killed.ask(Train(15))
@@ -244,7 +244,7 @@ async def test_killed_anywhere_and_resumed_anywhere_digits_come_out_the_same(
     assert killed.restarts == 1
     await killed.ask(WriteCheckpoint(path, {}))
     await killed.stop()
-    other = make("digits", "other", measure_alone=True, resume=path)
+    other = make("digits", "other", evaluate_alone=True, resume=path)
     ready = await other.start()
     assert (ready.steps, ready.warnings) == (30, ())
     found.append(await other.ask(Train(15)))

@@ -145,7 +145,7 @@ def test_four_nodes_learn_together_what_none_learns_alone(tmp_path: Path) -> Non
         "shard_seed": 3,
         "alpha": 0.3,
         "merge": "FedAvg",
-        "measure_alone": True,
+        "evaluate_alone": True,
     }
     nodes = [learner(tmp_path / str(index), shard_index=index, **shards) for index in range(4)]
     rng = np.random.default_rng(0)
@@ -399,11 +399,11 @@ def test_a_metric_that_a_batch_does_not_have_is_no_figure_and_is_named(tmp_path:
 
 
 def test_a_restarted_process_goes_on_and_the_lonely_copy_catches_up(tmp_path: Path) -> None:
-    first = learner(tmp_path, measure_alone=True, shard_count=4, alpha=0.3)
+    first = learner(tmp_path, evaluate_alone=True, shard_count=4, alpha=0.3)
     first.train(60)
     alone = first.evaluate().alone_metric
     second = learner(
-        tmp_path, at=(blob(first)[1], 60), measure_alone=True, shard_count=4, alpha=0.3
+        tmp_path, at=(blob(first)[1], 60), evaluate_alone=True, shard_count=4, alpha=0.3
     )
     assert second.tree.digest == first.tree.digest
     assert second.ready().steps == 60

@@ -116,8 +116,8 @@ function drawFacts(scene) {
   const facts = [];
   if (mine.length) facts.push(["Sent", size(sum("bytes_sent"))], ["Received", size(sum("bytes_received"))]);
   else if (scene.bytes != null) facts.push(["Moved", size(scene.bytes)]);
-  for (const { name, budget } of mine.filter((node) => node.budget?.limit)) {
-    facts.push([`Budget${mine.length > 1 ? ` of ${name}` : ""}`, `${size(budget.used)} of ${size(budget.limit)} today`]);
+  for (const { name, data_cap } of mine.filter((node) => node.data_cap?.limit)) {
+    facts.push([`Data cap${mine.length > 1 ? ` of ${name}` : ""}`, `${size(data_cap.used)} of ${size(data_cap.limit)} today`]);
   }
   facts.push(...ledgerFacts(scene.nodes.filter((node) => node.ledger)));
   keep($("sums"), facts, ([name]) => name, pair, (one, [name, value]) => {

@@ -94,9 +94,9 @@ def test_the_latest_word_about_a_member_counts() -> None:
 
 
 def test_the_worst_finding_comes_first_with_the_way_to_fix_it() -> None:
-    refused = status(BOB, "bob", budget={"state": "spent", "until": "00:00 UTC"})
+    refused = status(BOB, "bob", data_cap={"state": "spent", "until": "00:00 UTC"})
     failing = status(
-        CAROL, "carol", trainer={"state": "failing: no memory"}, budget={"state": "spent"}
+        CAROL, "carol", trainer={"state": "failing: no memory"}, data_cap={"state": "spent"}
     )
     found = scene({Path("/x/alice"): None, Path("b"): refused, Path("c"): failing})["findings"]
     assert [(one["node"], one["level"]) for one in found] == [

@@ -258,7 +258,7 @@ def test_what_a_daemon_says_of_its_parts() -> None:
         "errors": 1,
         "harmful": ["12D3KooWodd"],
         "discovery": [{"source": "mdns", "error": "OSError: no route"}],
-        "budget": {"state": "spent", "until": "midnight"},
+        "data_cap": {"state": "spent", "until": "midnight"},
         "active": {"hours": "08:00-18:00", "resting": True, "until": "08:00"},
         "ledger": {"held_back": "others are slower", "diverged": 2, "forked": ["12D3KooWliar"]},
         "nat": {"reachability": "private", "relays": [], "mapping": "differs", "relay_nodes": []},
@@ -271,7 +271,7 @@ def test_what_a_daemon_says_of_its_parts() -> None:
     says(named(findings, "members"), Level.WARN, "12D3KooWodd")
     says(named(findings, "errors"), Level.WARN, "1 internal errors")
     says(named(findings, "discovery"), Level.WARN, "by mdns fails", "no route")
-    says(named(findings, "budget"), Level.WARN, "nothing crosses until midnight")
+    says(named(findings, "data cap"), Level.WARN, "nothing crosses until midnight")
     says(named(findings, "active"), Level.WARN, "this node rests, until 08:00")
     ledger = [finding for finding in findings if finding.id == "ledger"]
     assert [finding.level for finding in ledger] == [Level.WARN, Level.FAIL, Level.WARN]

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pnode.config.invitation import OF_MODELS, decode
+from p2pnode.config.invitation import MODELS_MODE, decode
 from p2pnode.errors import ConfigError
 from p2pnode.network.access import key_file
 from p2pnode.network.access.key_file import OldSwarm, create_swarm_ahead
@@ -79,7 +79,7 @@ def test_a_file_of_an_older_version_says_what_to_do(tmp_path: Path) -> None:
 
 def test_a_swarm_created_ahead_is_the_one_that_its_first_node_runs(tmp_path: Path) -> None:
     directory = tmp_path / "node1"
-    one = decode(create_swarm_ahead(directory, "demo", OF_MODELS))
+    one = decode(create_swarm_ahead(directory, "demo", MODELS_MODE))
     ring = key_file.load(directory)
     assert ring is not None
     assert peer_text(one.peer) == peer_id(directory)
@@ -88,7 +88,7 @@ def test_a_swarm_created_ahead_is_the_one_that_its_first_node_runs(tmp_path: Pat
         ring.swarm_id,
         ring.secret(one.invite.id, one.expires),
     )
-    assert decode(create_swarm_ahead(directory, "demo", OF_MODELS)).swarm_id == ring.swarm_id, (
+    assert decode(create_swarm_ahead(directory, "demo", MODELS_MODE)).swarm_id == ring.swarm_id, (
         "a second time it is the same"
     )
 

@@ -16,7 +16,7 @@ import pytest
 
 from benchmarks.performance.given_model import RandomModelTrainer
 from p2pnode import Config, ConfigError, Node
-from p2pnode.config.invitation import BANNED, Exchange, decode, encode
+from p2pnode.config.invitation import BANNED, SwarmMode, decode, encode
 from p2pnode.errors import redact
 from p2pnode.network.access.key_file import load
 from p2pnode.network.access.offline import do_offline
@@ -178,7 +178,7 @@ async def test_nor_does_one_that_finds(make: Make, tmp_path: Path, trouble: str)
         store = Store(tmp_path / "bob")
         store.ledger.load(b"farm")
         store.close()
-    invitation = encode(replace(decode(invitation), exchange=Exchange("scalars")))
+    invitation = encode(replace(decode(invitation), swarm_mode=SwarmMode("scalars")))
     with pytest.raises(ConfigError, match=r"go back to that one|can't be used"):
         await make("bob", join=[invitation], mode="scalars").start()
     kept = load(tmp_path / "bob")

@@ -38,7 +38,7 @@ BUSY = (
     "--set",
     "threads=1",
     "--set",
-    "measure_alone=false",
+    "evaluate_alone=false",
 )
 DIRECT_S_MAX = 40.0  # on a machine that does much else; else 3
 BOTH_S_MAX = 60.0  # likewise; else 5

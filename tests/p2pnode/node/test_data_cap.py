@@ -1,4 +1,4 @@
-"""A day's budget: its arithmetic, what the disk keeps of it, and two transports that are held to
+"""A day's data_cap: its arithmetic, what the disk keeps of it, and two transports that are held to
 it.
 """
 
@@ -15,14 +15,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pnode.config.config import BUDGET_MIN, Config
+from p2pnode.config.config import DATA_CAP_MIN, Config
 from p2pnode.errors import ConfigError
 from p2pnode.network.reasons import LinkFailure
 from p2pnode.network.traffic import DataCap, Flow
 from p2pnode.network.transport import Transport
 from p2pnode.node import daily_limits as metering_module
 from p2pnode.node.assembly import _warn_if_slow
-from p2pnode.node.daily_limits import BULK_SHARE, DAY_S, NOTE, DailyCount, DataBudget
+from p2pnode.node.daily_limits import BULK_SHARE, DAY_S, NOTE, DailyCount, DailyDataCap
 from p2pnode.node.disk_writer import DiskWriter
 from p2pnode.protocols.api.events import BulkAllowed, DialFailed, Frame, PeerDown, PeerUp
 from tests.support.transports import Libp2pWorld, MemoryWorld, Node, World
@@ -111,21 +111,21 @@ def test_models_stop_before_everything_does() -> None:
 
 
 @pytest.mark.parametrize(
-    ("budget", "said"), [("lots", "no size"), ("9 MB", "10 MB or more"), ("2 Gb", "bits")]
+    ("data_cap", "said"), [("lots", "no size"), ("9 MB", "10 MB or more"), ("2 Gb", "bits")]
 )
-def test_budgets_that_can_t_be(budget: str, said: str) -> None:
+def test_budgets_that_can_t_be(data_cap: str, said: str) -> None:
     with pytest.raises(ConfigError, match=said):
-        Config(budget=budget)
+        Config(data_cap=data_cap)
 
 
 def test_rates_and_budgets_of_a_config() -> None:
-    config = Config(max_upload="200 kB", max_download="1.5MB/s", budget="2GiB")
-    assert (config.rates.upload, config.rates.download, config.budget_bytes) == (
+    config = Config(max_upload="200 kB", max_download="1.5MB/s", data_cap="2GiB")
+    assert (config.rates.upload, config.rates.download, config.data_cap_bytes) == (
         200_000,
         1_500_000,
         2 << 30,
     )
-    assert (Config().rates.upload, Config().rates.download, Config().budget_bytes) == (0, 0, 0)
+    assert (Config().rates.upload, Config().rates.download, Config().data_cap_bytes) == (0, 0, 0)
     slow = Config(max_download="20 kB").bounds
     assert slow.chunk_gap_s_max > Config().bounds.chunk_gap_s_max + 100, (
         "who is slow himself blames nobody for it"
@@ -135,7 +135,7 @@ def test_rates_and_budgets_of_a_config() -> None:
 
 
 def test_a_transport_that_counts_nothing_is_refused_with_a_sentence() -> None:
-    with pytest.raises(ConfigError, match="leave budget out"):
+    with pytest.raises(ConfigError, match="leave data_cap out"):
         Transport.set_data_cap(None, DataCap(1, 1), lambda flow: None)  # type: ignore[arg-type]
 
 
@@ -159,7 +159,7 @@ async def world(request: pytest.FixtureRequest) -> AsyncIterator[World]:
     await made.close()
 
 
-def used_of(metering: DataBudget) -> int:
+def used_of(metering: DailyDataCap) -> int:
     status = metering.status()
     assert status is not None
     used = status["used"]
@@ -167,7 +167,7 @@ def used_of(metering: DataBudget) -> int:
     return used
 
 
-def state_of(metering: DataBudget) -> str:
+def state_of(metering: DailyDataCap) -> str:
     return str((metering.status() or {})["state"])
 
 
@@ -177,7 +177,7 @@ def flood(one: Node, two: Node) -> None:
             a.transport.send(b.peer, CHUNK, bulk=True)
 
 
-async def until_state(metering: DataBudget, wanted: str, work: object = None) -> None:
+async def until_state(metering: DailyDataCap, wanted: str, work: object = None) -> None:
     async with asyncio.timeout(COME_S):
         while state_of(metering) != wanted:
             if callable(work):
@@ -188,13 +188,13 @@ async def until_state(metering: DataBudget, wanted: str, work: object = None) ->
 async def test_a_budget_is_used_up_and_not_more_and_the_next_day_goes_on(
     world: World, tmp_path: Path
 ) -> None:
-    budget = BUDGET_MIN
+    data_cap = DATA_CAP_MIN
     clock = Clock()
     fed = asyncio.Queue[BulkAllowed]()
     records = await DiskWriter.open(tmp_path / "node")
     one = await world.node(1)
     two = await world.node(2)
-    metering = DataBudget(budget, records, one.transport, fed.put_nowait, clock)
+    metering = DailyDataCap(data_cap, records, one.transport, fed.put_nowait, clock)
     await world.link(one, two)
     running = asyncio.create_task(metering.run())
     await until_state(metering, "no models", lambda: flood(one, two))
@@ -202,7 +202,7 @@ async def test_a_budget_is_used_up_and_not_more_and_the_next_day_goes_on(
     await one.next(PeerDown)
     assert "nearly used up" in one.all(PeerDown)[0].reason
     await asyncio.sleep(0.3)
-    assert BULK_SHARE * budget <= used_of(metering) <= 1.05 * budget
+    assert BULK_SHARE * data_cap <= used_of(metering) <= 1.05 * data_cap
 
     await world.link(two, one)  # talk goes on, models don't
     before = used_of(metering)
@@ -227,10 +227,10 @@ async def test_a_budget_is_used_up_and_not_more_and_the_next_day_goes_on(
     two.transport.dial(one.peer, one.transport.addresses)
     await two.next(DialFailed)
     await asyncio.sleep(0.2)
-    assert used_of(metering) <= 1.05 * budget
+    assert used_of(metering) <= 1.05 * data_cap
     status = metering.status()
     assert status is not None
-    assert (status["limit"], status["until"]) == (budget, "2024-10-05T00:00:00Z")
+    assert (status["limit"], status["until"]) == (data_cap, "2024-10-05T00:00:00Z")
 
     running.cancel()
     clock.now = 20_001 * DAY_S - 0.3
@@ -238,7 +238,7 @@ async def test_a_budget_is_used_up_and_not_more_and_the_next_day_goes_on(
     await asyncio.sleep(0)
     clock.now = 20_001 * DAY_S
     await until_state(metering, "free")
-    assert used_of(metering) < 0.05 * budget
+    assert used_of(metering) < 0.05 * data_cap
     await world.link(one, two)
     one.transport.send(two.peer, CHUNK, bulk=True)
     await two.until(lambda: Frame(one.peer, CHUNK) in two.events)
@@ -254,7 +254,7 @@ async def test_what_several_peers_have_under_way_fits_into_the_reserve(
 ) -> None:
     records = await DiskWriter.open(tmp_path / "node")
     one = await world.node(1)
-    metering = DataBudget(BUDGET_MIN, records, one.transport, lambda event: None, Clock())
+    metering = DailyDataCap(DATA_CAP_MIN, records, one.transport, lambda event: None, Clock())
     others = [await world.node(number) for number in (2, 3, 4, 5)]
     for other in others:
         await world.link(one, other)
@@ -266,17 +266,17 @@ async def test_what_several_peers_have_under_way_fits_into_the_reserve(
     await until_state(metering, "no models", crowd)
     await asyncio.sleep(0.5)
     assert state_of(metering) == "no models"
-    assert BULK_SHARE * BUDGET_MIN <= used_of(metering) < BUDGET_MIN
+    assert BULK_SHARE * DATA_CAP_MIN <= used_of(metering) < DATA_CAP_MIN
     await records.close()
 
 
 async def test_a_node_that_was_spent_stays_so_after_a_restart(world: World, tmp_path: Path) -> None:
     records = await DiskWriter.open(tmp_path / "node")
-    records.store.put_note(NOTE, json.dumps({"day": 20_000, "used": 2 * BUDGET_MIN}))
+    records.store.put_note(NOTE, json.dumps({"day": 20_000, "used": 2 * DATA_CAP_MIN}))
     one = await world.node(1)
     two = await world.node(2)
     fed: asyncio.Queue[BulkAllowed] = asyncio.Queue()
-    metering = DataBudget(BUDGET_MIN, records, one.transport, fed.put_nowait, Clock())
+    metering = DailyDataCap(DATA_CAP_MIN, records, one.transport, fed.put_nowait, Clock())
     await until_state(metering, "spent")
     two.transport.dial(one.peer, one.transport.addresses)
     await two.next(DialFailed)
@@ -294,7 +294,7 @@ async def test_the_count_is_on_the_disk_within_seconds(
     monkeypatch.setattr(metering_module, "SAVE_S", 0.05)
     records = await DiskWriter.open(tmp_path / "node")
     one, two = await world.pair()
-    metering = DataBudget(10 * BUDGET_MIN, records, one.transport, lambda event: None, Clock())
+    metering = DailyDataCap(10 * DATA_CAP_MIN, records, one.transport, lambda event: None, Clock())
     running = asyncio.create_task(metering.run())
     for _ in range(4):
         one.transport.send(two.peer, CHUNK, bulk=True)
@@ -308,5 +308,7 @@ async def test_the_count_is_on_the_disk_within_seconds(
     running.cancel()  # as a crash would end it: nothing is saved at the end
     await records.close()
     again = await DiskWriter.open(tmp_path / "node")
-    assert DailyCount.resume(10 * BUDGET_MIN, again.store.note(NOTE), NOON).used(0) >= kept["used"]
+    assert (
+        DailyCount.resume(10 * DATA_CAP_MIN, again.store.note(NOTE), NOON).used(0) >= kept["used"]
+    )
     await again.close()

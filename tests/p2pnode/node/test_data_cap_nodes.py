@@ -1,4 +1,4 @@
-"""A budget in a node that learns: models stop, the node stays, nobody is blamed, and the next day
+"""A data_cap in a node that learns: models stop, the node stays, nobody is blamed, and the next day
 it goes on.
 """
 
@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from p2pnode import Config, Node
-from p2pnode.config.config import BUDGET_MIN
+from p2pnode.config.config import DATA_CAP_MIN
 from p2pnode.node.daily_limits import BULK_SHARE, DAY_S
 from tests.support.learner_here import LearnerHere
 from tests.support.tasks import make_large_task
@@ -33,8 +33,8 @@ SETTINGS: dict[str, Any] = {
 }
 
 
-def budget(node: Node) -> dict[str, Any]:
-    found = node.status()["budget"]
+def data_cap(node: Node) -> dict[str, Any]:
+    found = node.status()["data_cap"]
     assert isinstance(found, dict)
     return found
 
@@ -43,20 +43,20 @@ def budget(node: Node) -> dict[str, Any]:
 async def test_a_day_s_budget_is_used_and_held(
     tmp_path: Path, record_property: Callable[[str, object], None]
 ) -> None:
-    metered = Config(**SETTINGS, data_dir=tmp_path / "a", budget="10 MB")
+    metered = Config(**SETTINGS, data_dir=tmp_path / "a", data_cap="10 MB")
     a = Node(metered, make_large_task, trainer=LearnerHere)
     b = Node(Config(**SETTINGS, data_dir=tmp_path / "b"), make_large_task, trainer=LearnerHere)
     async with b:
         async with a:
             await a.join(b.addresses[0])
-            assert (budget(a)["state"], b.status()["budget"]) == ("free", None)
-            await until(lambda: budget(a)["state"] == "no models")
+            assert (data_cap(a)["state"], b.status()["data_cap"]) == ("free", None)
+            await until(lambda: data_cap(a)["state"] == "no models")
             await until(lambda: a.status()["peers"] == 1)
             await asyncio.sleep(2)  # rounds go on, without models
-            used = budget(a)["used"]
-            record_property("used_of_budget", used / BUDGET_MIN)
-            assert 0.9 * BUDGET_MIN <= used <= 1.05 * BUDGET_MIN
-            assert budget(a)["state"] == "no models"
+            used = data_cap(a)["used"]
+            record_property("used_of_budget", used / DATA_CAP_MIN)
+            assert 0.9 * DATA_CAP_MIN <= used <= 1.05 * DATA_CAP_MIN
+            assert data_cap(a)["state"] == "no models"
             steps = a.status()["steps"]
             merges = a.status()["merges"]
             await until(lambda: a.status()["steps"] > steps)
@@ -66,16 +66,16 @@ async def test_a_day_s_budget_is_used_and_held(
                 assert node.status()["faults"] == {}
         a = Node(metered, make_large_task, trainer=LearnerHere)
         async with a:
-            assert budget(a)["used"] >= used, "a restart resets nothing"
+            assert data_cap(a)["used"] >= used, "a restart resets nothing"
             parts = a._parts
             assert parts is not None
             await until(lambda: a.status()["peers"] == 1)
-            assert budget(a)["state"] == "no models"
+            assert data_cap(a)["state"] == "no models"
             merges = a.status()["merges"]
             tomorrow = time.time() + DAY_S
-            parts.data_budget._clock = lambda: tomorrow
-            await until(lambda: budget(a)["state"] == "free")
-            assert budget(a)["used"] < (1 - BULK_SHARE) * BUDGET_MIN
+            parts.data_cap._clock = lambda: tomorrow
+            await until(lambda: data_cap(a)["state"] == "free")
+            assert data_cap(a)["used"] < (1 - BULK_SHARE) * DATA_CAP_MIN
             await until(lambda: a.status()["merges"] > merges + 1)
             assert a.status()["errors"] == 0
 
