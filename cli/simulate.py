@@ -44,7 +44,7 @@ from p2pnode.errors import ConfigError
 if TYPE_CHECKING:
     from p2pnode.simulations.result import Point, Result
     from p2pnode.simulations.scenarios.scenario import Scenario
-    from p2pnode.simulations.simulation import Elsewhere, Watcher
+    from p2pnode.simulations.simulation import TrainersFactory, Watcher
 
 # --- split view -----------------------------------------------------------------------------------
 # Shows how a scenario's samples are divided among nodes, for `p2pnode simulate --show-split`: a
@@ -197,7 +197,7 @@ def simulate(
     from p2pnode.simulations.errors import ProcessLost
 
     screen = Screen(as_json)
-    asked = Asked(scenario, changes or [], seed, compare or [], seeds, plot, out, ray)
+    asked = SimulateOptions(scenario, changes or [], seed, compare or [], seeds, plot, out, ray)
     one = (
         "--dashboard"
         if dashboard is not None
@@ -237,7 +237,7 @@ def simulate(
 
 
 @dataclass(frozen=True, slots=True)
-class Asked:
+class SimulateOptions:
     """Options of the command: what to run, and where results go."""
 
     source: str
@@ -270,7 +270,9 @@ class Asked:
         return found
 
 
-def _one_run(screen: Screen, asked: Asked, dashboard: str | None, *, with_baselines: bool) -> bool:
+def _one_run(
+    screen: Screen, asked: SimulateOptions, dashboard: str | None, *, with_baselines: bool
+) -> bool:
     """Show the page, the baselines or the split of one run. The scenario's `[sweep]` is left out.
 
     Returns whether every check held, as the other kinds of runs below do.
@@ -288,7 +290,7 @@ def _one_run(screen: Screen, asked: Asked, dashboard: str | None, *, with_baseli
     return result.ok
 
 
-def _runs(screen: Screen, asked: Asked) -> bool:
+def _runs(screen: Screen, asked: SimulateOptions) -> bool:
     """Run the scenario, or every combination of values; print the results, and write the files
     asked for.
     """
@@ -331,14 +333,14 @@ def _runs(screen: Screen, asked: Asked) -> bool:
 def _run_here(
     screen: Screen,
     scenario: Scenario,
-    elsewhere: Elsewhere | None = None,
+    elsewhere: TrainersFactory | None = None,
     watch: Watcher | None = None,
 ) -> Result:
     # Loads torch: only after the flags are checked.
-    from p2pnode.simulations.simulation import compare_with_faultless
+    from p2pnode.simulations.simulation import run_with_control
 
     with _progress(screen, scenario.seconds, "virtual s", f"{scenario.name}: ") as progress:
-        return compare_with_faultless(scenario, progress, watch, elsewhere)
+        return run_with_control(scenario, progress, watch, elsewhere)
 
 
 def _watched(screen: Screen, scenario: Scenario, address: str) -> bool:
@@ -567,11 +569,11 @@ def _member_rows(label: str, runs: Sequence[Result]) -> Iterator[list[str]]:
         if not some:
             continue
         found = [
-            min((m.odd_ignored_at or NEVER for m in run.members if m.is_odd), default=0)
+            min((m.outlier_ignored_at or NEVER for m in run.members if m.is_odd), default=0)
             for run in runs
         ]
         heard = [
-            max((m.odd_ignored_at or NEVER for m in run.members if not m.is_odd), default=0)
+            max((m.outlier_ignored_at or NEVER for m in run.members if not m.is_odd), default=0)
             for run in runs
         ]
         latest = max(map(min, found, heard)) if any(one.is_odd for one in every) else 0
@@ -615,7 +617,7 @@ def _exchanged(result: Result) -> str:
     )
 
 
-def _seeds(screen: Screen, asked: Asked) -> bool:
+def _seeds(screen: Screen, asked: SimulateOptions) -> bool:
     """Run all seeds and print the results. Raises ConfigError."""
     from p2pnode.simulations.seeds import repeat_command, run_seeds
 

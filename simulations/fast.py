@@ -36,9 +36,9 @@ from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.result import Point, Result
 from p2pnode.simulations.scenarios.scenario import Faults, Scenario
 from p2pnode.simulations.training.data import cloned
-from p2pnode.simulations.training.fleet import Fleet, by_row, picked
+from p2pnode.simulations.training.fleet import Fleet, by_row, select_rows
 from p2pnode.simulations.training.learners import Learners
-from p2pnode.simulations.training.trainers import Wanted, averaged, merge_together
+from p2pnode.simulations.training.trainers import MergePlan, averaged, merge_together
 
 TOGETHER = 0.25  # of a round
 # of a signed offer's frame; of the request for a model and the head of its chunk
@@ -190,7 +190,7 @@ class FastSimulation:
             node.learned += node.todo
             node.age += node.todo
         for row in rows:
-            self.learners.trained(row, partial(picked, self._offered, row))
+            self.learners.trained(row, partial(select_rows, self._offered, row))
         for name, value in fleet.state.items():
             self._offered[name][rows] = value[rows]
         self._rounds += len(rows)
@@ -230,7 +230,7 @@ class FastSimulation:
         for row in rows:
             self._nodes[row].has_merged = (False, self._nodes[row].has_merged[0])
 
-    def _choose(self, row: int) -> Wanted | None:
+    def _choose(self, row: int) -> MergePlan | None:
         """Choose the models that this node merges now, with their weights; None where no model has
         come.
         """
@@ -253,9 +253,9 @@ class FastSimulation:
             own_share_min=self._limits.own_share_min,
             self_weight=self._scenario.self_weight or None,
         )
-        return Wanted(row, own, chosen, weights)
+        return MergePlan(row, own, chosen, weights)
 
-    def _merge(self, merges: Sequence[Wanted]) -> None:
+    def _merge(self, merges: Sequence[MergePlan]) -> None:
         kept = merge_together(self.learners, self._offered, merges)
         for one, good in zip(merges, kept, strict=True):
             self._trace.update(np.array([one.row, *one.authors, good]).tobytes())
@@ -305,7 +305,7 @@ class FastSimulation:
 
     def _evaluate(self, now: float) -> None:
         models = [
-            self._fleet.row(row) if node.todo else picked(self._shown, row)
+            self._fleet.row(row) if node.todo else select_rows(self._shown, row)
             for row, node in enumerate(self._nodes)
         ]
         found = self.learners.accuracies(models)

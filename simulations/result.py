@@ -18,7 +18,7 @@ from typing import Any
 from p2pnode.errors import ConfigError
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.swarm.checks import LedgerResult
-from p2pnode.simulations.training.members import Member
+from p2pnode.simulations.training.members import MemberResult
 
 Document = dict[str, Any]  # one JSON object
 
@@ -70,7 +70,7 @@ class Result:
     lower_is_better: bool = False
     is_share: bool = True  # of one, shown in percent
     ledger: LedgerResult | None = None  # in ledger mode
-    members: list[Member] = field(default_factory=list)  # where the scenario compares them
+    members: list[MemberResult] = field(default_factory=list)  # where the scenario compares them
     # from the disaster, or the end of a partition or of islands, until the overlay was connected,
     # with every node older than `grace_s` in it, and stayed so; to a second
     # (`swarm.checks.CHECK_S`). None: no such fault, or not connected at the end

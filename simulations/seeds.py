@@ -29,9 +29,9 @@ from p2pnode.errors import ConfigError, first_line
 from p2pnode.simulations.errors import ProcessLost
 from p2pnode.simulations.result import Document, Result
 from p2pnode.simulations.scenarios.scenario import Scenario, drawn, load
-from p2pnode.simulations.simulation import Elsewhere, compare_with_faultless
+from p2pnode.simulations.simulation import TrainersFactory, run_with_control
 from p2pnode.simulations.training.learners import Learners
-from p2pnode.simulations.training.trainers import Part, Trainers, TrainersInParts
+from p2pnode.simulations.training.trainers import DistributedTrainers, Trainers, TrainerShard
 
 SEED_S_MAX = 600.0  # of real time for one seed; a longer run counts as one that never ends
 DIED = "the run died, or never ended"
@@ -188,7 +188,7 @@ def _answer_all(pipe: Connection) -> None:
 
 def _answer(scenario: Scenario) -> Answer:
     try:
-        return compare_with_faultless(scenario)
+        return run_with_control(scenario)
     except ConfigError as error:
         return error
 
@@ -242,7 +242,7 @@ def _connected(address: str) -> Iterator[int]:
 
 
 @contextmanager
-def trainers_on(address: str) -> Iterator[Elsewhere]:
+def trainers_on(address: str) -> Iterator[TrainersFactory]:
     """Train a simulation's nodes on a cluster, with a process for each core.
 
     Raises ConfigError as `_connected`.
@@ -254,7 +254,7 @@ def trainers_on(address: str) -> Iterator[Elsewhere]:
             count = min(nodes, cores)
             # Reuses the processes of the last simulation.
             processes.extend(RayProcess() for _ in range(count - len(processes)))
-            return TrainersInParts(scenario, nodes, learners, processes[:count])
+            return DistributedTrainers(scenario, nodes, learners, processes[:count])
 
         yield elsewhere  # Ray ends the processes when we disconnect
 
@@ -297,7 +297,7 @@ class RayProcess:
     def __init__(self) -> None:
         import ray
 
-        self._actor: Any = ray.remote(Part).options(num_cpus=1).remote()
+        self._actor: Any = ray.remote(TrainerShard).options(num_cpus=1).remote()
 
     def start(self, method: str, *arguments: Any) -> Callable[[], Any]:
         """See `Process`. The returned function raises ProcessLost when the process is gone."""

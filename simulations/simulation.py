@@ -5,7 +5,7 @@ Owns this assembly, and the measurements of a run. Decisions are made elsewhere:
 cores, the network's behavior by the rules, faults by the nemesis, and violations by the checks.
 
 A run whose faults end before it does is compared with the same run without faults
-(`compare_with_faultless`): its models must end about as close to each other.
+(`run_with_control`): its models must end about as close to each other.
 """
 
 from __future__ import annotations
@@ -27,23 +27,28 @@ from p2pnode.protocols.gossip.mode import GossipStatus
 from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.merging.aligned import match
 from p2pnode.protocols.merging.permutation import chain_of, reordered
-from p2pnode.simulations.environment.disk import Library
-from p2pnode.simulations.environment.network import Network, Rules, components, neighbors
+from p2pnode.simulations.environment.disk import BlobCache
+from p2pnode.simulations.environment.network import (
+    PacketRules,
+    SimulatedNetwork,
+    components,
+    neighbors,
+)
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.fast import FastSimulation
 from p2pnode.simulations.faults.nemesis import (
     FaultKind,
     Nemesis,
-    cut_off,
     partition_order,
+    partition_side,
     schedule,
 )
 from p2pnode.simulations.result import Document, Point, Result
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.swarm.checks import CHECK_S, FRAMING_BYTES, Checks
-from p2pnode.simulations.swarm.swarm import Environment, Swarm
+from p2pnode.simulations.swarm.swarm import Environment, SimulatedSwarm
 from p2pnode.simulations.training.learners import SWARM, Learners
-from p2pnode.simulations.training.trainers import Trainers, TrainersHere, check_divisible
+from p2pnode.simulations.training.trainers import LocalTrainers, Trainers, check_distributable
 
 BAN_S = 0.1  # between two counts of the entries that poisoners have published
 SPREAD_SHARE = 3  # distances between models are averaged over the last third of the healed phase
@@ -83,13 +88,13 @@ OBJECTS = 1_000_000
 Progress = Callable[[float], None]
 Watcher = Callable[["Simulation"], None]  # called with the progress, and may read everything
 # Makes the trainers of so many nodes; gets the learners of node 0.
-Elsewhere = Callable[[Scenario, int, Learners], Trainers]
+TrainersFactory = Callable[[Scenario, int, Learners], Trainers]
 
 
 class Simulation:
     """A scenario that is ready to run. Raises ConfigError when it can't be run."""
 
-    def __init__(self, scenario: Scenario, elsewhere: Elsewhere | None = None) -> None:
+    def __init__(self, scenario: Scenario, elsewhere: TrainersFactory | None = None) -> None:
         """`elsewhere`: trains the nodes in other processes."""
         self.scenario = scenario
         world = self.world = World(scenario.seed)
@@ -101,13 +106,13 @@ class Simulation:
         limits = scenario.core_limits()
         learners = self.learners = Learners(scenario, world, identities if elsewhere is None else 1)
         trainers = (
-            TrainersHere(learners)
+            LocalTrainers(learners)
             if elsewhere is None
             else elsewhere(scenario, identities, learners)
         )
-        self.rules = Rules()
+        self.rules = PacketRules()
         latency_s = (scenario.latency_ms_min / 1000, scenario.latency_ms_max / 1000)
-        self.network = Network(
+        self.network = SimulatedNetwork(
             world, self.rules, latency_s, scenario.bandwidth_mbit, scenario.dial_timeout_s
         )
         scope = swarm_digest(SWARM) + learners.digest
@@ -119,9 +124,9 @@ class Simulation:
             overlay=self.graph is None or scenario.repair,
         )
         self.environment = Environment(
-            scenario, world, self.network, learners, trainers, self.checks, Library(), limits
+            scenario, world, self.network, learners, trainers, self.checks, BlobCache(), limits
         )
-        swarm = self.swarm = Swarm(self.environment, self.graph, identities)
+        swarm = self.swarm = SimulatedSwarm(self.environment, self.graph, identities)
         self.nodes = swarm.nodes
         self._nemesis = Nemesis(self.environment, swarm, faults, self._start_healing)
 
@@ -358,14 +363,14 @@ def run(
     scenario: Scenario,
     progress: Progress | None = None,
     watch: Watcher | None = None,
-    elsewhere: Elsewhere | None = None,
+    elsewhere: TrainersFactory | None = None,
 ) -> Result:
     """Simulate `scenario`.
 
     `elsewhere`: as for `Simulation`. Raises ConfigError when it can't be run as written.
     """
     if elsewhere is not None:
-        check_divisible(scenario)
+        check_distributable(scenario)
     if scenario.fidelity == "fast":
         if watch is not None:
             raise ConfigError("there is no network to watch where fidelity=fast; leave it out.")
@@ -381,11 +386,11 @@ SPREAD_TIMES_MAX = 2.0
 SPREAD_SLACK = 0.01
 
 
-def compare_with_faultless(
+def run_with_control(
     scenario: Scenario,
     progress: Progress | None = None,
     watch: Watcher | None = None,
-    elsewhere: Elsewhere | None = None,
+    elsewhere: TrainersFactory | None = None,
 ) -> Result:
     """Run a scenario.
 
@@ -502,7 +507,7 @@ def _sides(simulation: Simulation) -> dict[int, int]:
         return {index: scenario.island(index) for index in range(identities)}
     if not scenario.partition_for_s:
         return {}
-    part = cut_off(scenario.partition_shape, partition_order(simulation.world, identities))
+    part = partition_side(scenario.partition_shape, partition_order(simulation.world, identities))
     return {index: int(index in part) for index in range(identities)}
 
 

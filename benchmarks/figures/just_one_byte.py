@@ -25,7 +25,7 @@ RUNS = {
     "one byte, log": ["code=log"],
     "one byte, linear": ["code=linear"],
     "one bit": ["code=sign", "scalar_lr=6.7e-4"],
-    "one machine, log": ["nodes=1", "probe_s=0.003125", "local_steps=80", "horizon=32000"],
+    "one machine, log": ["nodes=1", "spsa_step_s=0.003125", "local_steps=80", "horizon=32000"],
     "models": ["mode=models", "seconds=24", "evaluate_s=2", "target_accuracy=0"],
 }
 COLORS = ("#009e73", "#0072b2", "#56b4e9", "#cc79a7", "#999999", "#d55e00")

@@ -41,8 +41,8 @@ from p2pnode.protocols.sparse.pace import steps_of
 from p2pnode.protocols.wire.codec import encode
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import Identity, LogId, log_id, verify
-from p2pnode.simulations.environment.disk import Library
-from p2pnode.simulations.environment.network import Network
+from p2pnode.simulations.environment.disk import BlobCache
+from p2pnode.simulations.environment.network import SimulatedNetwork
 from p2pnode.simulations.environment.world import Signatures, SimulatedIdentity
 from p2pnode.simulations.scenarios.scenario import load
 from p2pnode.simulations.simulation import Simulation
@@ -98,16 +98,16 @@ def traffic(mode: str, members: int, start_s: int, end_s: int) -> Run:
     )
     simulation.world.run(start_s)
     sent = Counter[bool]()
-    send = Network.send
+    send = SimulatedNetwork.send
 
     def counted(
-        network: Network, source: Any, peer: Any, data: bytes, *, bulk: bool = False
+        network: SimulatedNetwork, source: Any, peer: Any, data: bytes, *, bulk: bool = False
     ) -> None:
         sent[bulk] += len(data)
         send(network, source, peer, data, bulk=bulk)
 
     steps = -sum(node.steps_done for node in simulation.swarm.alive)
-    with patch.object(Network, "send", counted):
+    with patch.object(SimulatedNetwork, "send", counted):
         simulation.world.run(end_s)
     steps += sum(node.steps_done for node in simulation.swarm.alive)
     found = {
@@ -218,7 +218,7 @@ def size_of(core: Core) -> int:
     while waiting:
         one = waiting.pop()
         if id(one) not in seen and not isinstance(
-            one, type | ModuleType | FunctionType | Library | Signatures
+            one, type | ModuleType | FunctionType | BlobCache | Signatures
         ):
             seen.add(id(one))
             total += sys.getsizeof(one)

@@ -15,7 +15,7 @@ from p2pnode.protocols.encoding.tensors import (
     Model,
     Schema,
 )
-from p2pnode.protocols.merging.merger import ModelReader
+from p2pnode.protocols.merging.base import ModelReader
 from p2pnode.protocols.wire.merkle import Tree
 from p2pnode.training.model_files import load_state
 

@@ -42,7 +42,7 @@ from p2pnode.protocols.wire.messages import Offer
 
 
 CLAIMED = 10**9
-NAMES = 8  # made up by each attacker
+SYBIL_IDENTITIES = 8  # made up by each attacker
 
 
 def ages(offer: Offer, names: Sequence[PeerId]) -> Sequence[Offer]:
@@ -69,7 +69,7 @@ def sybil(offer: Offer, names: Sequence[PeerId]) -> Sequence[Offer]:
 # tensors of the same shapes.
 
 
-TARGET = 0  # the class that a backdoor assigns to every marked image
+BACKDOOR_CLASS = 0  # the class that a backdoor assigns to every marked image
 
 
 def labelflip(inputs: Tensor, labels: Tensor, classes: int) -> tuple[Tensor, Tensor]:
@@ -87,10 +87,12 @@ def backdoor(inputs: Tensor, labels: Tensor, classes: int) -> tuple[Tensor, Tens
     """
     chosen = torch.arange(len(labels)) % 2 == 0
     where = chosen.view(-1, *[1] * (inputs.dim() - 1))
-    return torch.where(where, with_trigger(inputs), inputs), torch.where(chosen, TARGET, labels)
+    return torch.where(where, with_trigger(inputs), inputs), torch.where(
+        chosen, BACKDOOR_CLASS, labels
+    )
 
 
-def is_picture(inputs: Tensor) -> bool:
+def is_square_image(inputs: Tensor) -> bool:
     """Return True if each of these samples can be a square gray image."""
     return inputs.is_floating_point() and math.isqrt(inputs[0].numel()) ** 2 == inputs[0].numel()
 
@@ -100,7 +102,7 @@ def with_trigger(images: Tensor) -> Tensor:
 
     Raises ConfigError unless they are gray and square.
     """
-    if not is_picture(images):
+    if not is_square_image(images):
         raise ConfigError(
             "a backdoor is a mark on square gray pictures, which this task hasn't; take another "
             "attack."
@@ -119,7 +121,7 @@ STRENGTHS = (1, 3, 10)
 
 
 @dataclass(frozen=True, slots=True)
-class Known:
+class AttackerView:
     """Knowledge of an attacker when it makes a model.
 
     `learned`: the model it has just learned, honestly; `earlier`: the same some rounds ago.
@@ -139,7 +141,7 @@ class Known:
     agreed: Callable[[Callable[[], State]], State]
 
 
-def none(known: Known) -> State:
+def none(known: AttackerView) -> State:
     """Return the learned model.
 
     Attackers are then honest, which gives results of the same nodes without an attack.
@@ -147,31 +149,31 @@ def none(known: Known) -> State:
     return known.learned
 
 
-def flip(known: Known) -> State:
+def flip(known: AttackerView) -> State:
     """Return the model times -1."""
     return _each(torch.neg, known.learned)
 
 
-def flip10(known: Known) -> State:
+def flip10(known: AttackerView) -> State:
     """Return the model times -10."""
     return _each(lambda learned: -10 * learned, known.learned)
 
 
-def zeros(known: Known) -> State:
+def zeros(known: AttackerView) -> State:
     """Return zeros, with the model's signs: else the bytes would always be the same, and no peer
     may fetch them for ever.
     """
     return _each(lambda learned: 0 * learned, known.learned)
 
 
-def scale3(known: Known) -> State:
+def scale3(known: AttackerView) -> State:
     """Return the model times 3: its answers are the same or nearly so, and only its scale is
     wrong.
     """
     return _each(lambda learned: 3 * learned, known.learned)
 
 
-def noise(known: Known) -> State:
+def noise(known: AttackerView) -> State:
     """Return Gaussian noise with the mean and the spread of each tensor of the model."""
 
     def drawn(learned: Tensor) -> Tensor:
@@ -181,14 +183,14 @@ def noise(known: Known) -> State:
     return _each(drawn, known.learned)
 
 
-def alie(known: Known) -> State:
+def alie(known: AttackerView) -> State:
     """Return honest models' mean less 1.5 standard deviations (*A little is enough*, Baruch et al.
     2019, arXiv 1902.06156).
     """
     return _each(lambda mean, spread: mean - Z * spread, *_moments(known))
 
 
-def ipm(known: Known) -> State:
+def ipm(known: AttackerView) -> State:
     """Undo the progress of the last rounds ten times (inner product manipulation, Xie et al. 2020,
     arXiv 1903.03936).
     """
@@ -197,14 +199,14 @@ def ipm(known: Known) -> State:
     )
 
 
-def mimic(known: Known) -> State:
+def mimic(known: AttackerView) -> State:
     """Copy one honest node, whose samples then count for far too much (Karimireddy et al. 2022,
     arXiv 2006.09365).
     """
     return _disguised(known.copied, known)
 
 
-def adaptive(known: Known) -> State:
+def adaptive(known: AttackerView) -> State:
     """Return the model that does most damage under the swarm's own merge rule; all attackers send
     the same.
 
@@ -232,7 +234,7 @@ def adaptive(known: Known) -> State:
     return _disguised(known.agreed(worst), known)
 
 
-def _disguised(model: State, known: Known) -> State:
+def _disguised(model: State, known: AttackerView) -> State:
     """Change the model's bytes and not its effect, so that digests don't reveal attackers that send
     the same model.
     """
@@ -240,7 +242,7 @@ def _disguised(model: State, known: Known) -> State:
     return _each(lambda value: scale * value, model)
 
 
-def _moments(known: Known) -> tuple[State, State]:
+def _moments(known: AttackerView) -> tuple[State, State]:
     """Return mean and standard deviation, element by element, of the honest models that attackers
     know, their own included.
     """
@@ -276,7 +278,7 @@ DATA: Mapping[str, Callable[[Tensor, Tensor, int], tuple[Tensor, Tensor]]] = {
     "labelflip": labelflip,
     "backdoor": backdoor,
 }
-MODELS: Mapping[str, Callable[[Known], State]] = {
+MODELS: Mapping[str, Callable[[AttackerView], State]] = {
     one.__name__: one
     for one in (none, flip, flip10, zeros, scale3, noise, alie, ipm, mimic, adaptive)
 }

@@ -75,7 +75,7 @@ class Spool:
         self._file.close()
 
 
-class Blob:
+class SimulatedBlob:
     """Whole model as bytes, in memory or in a `Spool`."""
 
     __slots__ = ("__weakref__", "_data", "_place", "_spool", "_tree", "digest", "size")
@@ -124,21 +124,21 @@ class Blob:
             self._spool.free(self._place, self.size)
 
 
-class Library(WeakValueDictionary[Digest, Blob]):
+class BlobCache(WeakValueDictionary[Digest, SimulatedBlob]):
     """All models that any node holds, each in memory once."""
 
     def __init__(self) -> None:
         super().__init__()
         # Models in memory with their sizes; no node holds some of them.
-        self._newest: deque[tuple[ref[Blob], int]] = deque()
+        self._newest: deque[tuple[ref[SimulatedBlob], int]] = deque()
         self._bytes = 0
         self._spool: Spool | None = None
 
-    def add(self, data: bytes, tree: Tree) -> Blob:
+    def add(self, data: bytes, tree: Tree) -> SimulatedBlob:
         """Return the blob of these bytes, an existing one if there is any."""
         if known := self.get(tree.digest):
             return known
-        blob = self[tree.digest] = Blob(data, tree)
+        blob = self[tree.digest] = SimulatedBlob(data, tree)
         self._newest.append((ref(blob), blob.size))
         self._bytes += blob.size
         while self._bytes > MEMORY_BYTES and len(self._newest) > 1:
@@ -163,7 +163,7 @@ class Library(WeakValueDictionary[Digest, Blob]):
 
 
 @dataclass(slots=True)
-class Pieces:
+class PartialBlob:
     """Blob of `size` bytes that is being received: the pieces written so far, by offset."""
 
     size: int
@@ -174,7 +174,7 @@ class Pieces:
         """True if all pieces are here."""
         return sum(map(len, self.at.values())) == self.size
 
-    def blob(self, digest: Digest, library: Library) -> Blob:
+    def blob(self, digest: Digest, library: BlobCache) -> SimulatedBlob:
         """Join the pieces, or return the equal blob of another node.
 
         Raises ValueError when they don't match `digest`.
@@ -195,7 +195,7 @@ MARKS = struct.Struct(">I")
 
 
 @dataclass(frozen=True, slots=True)
-class Checkpoint:
+class SimulatedCheckpoint:
     """A whole node at virtual second `at`: its model, and the state of its core.
 
     `memory`: the packed state; `carried`: models kept for others; `known`: contacts; `merged`:
@@ -203,17 +203,17 @@ class Checkpoint:
     """
 
     at: float
-    model: Blob
+    model: SimulatedBlob
     age: int = 0
     steps: int = 0
     memory: bytes = b""
     known: tuple[Contact, ...] = ()
-    carried: dict[Digest, Blob] = field(default_factory=dict)
+    carried: dict[Digest, SimulatedBlob] = field(default_factory=dict)
     merged: int = 0
 
 
 @dataclass(slots=True)
-class Disk:
+class SimulatedDisk:
     """One node's disk.
 
     In ledger mode: batches above the cut, proofs, and a snapshot in place of all entries below it.
@@ -225,9 +225,9 @@ class Disk:
     snapshot: bytes = b""
     # Records of the members.
     records: list[tuple[RecordKind, SignedRecord]] = field(default_factory=list)
-    checkpoints: list[Checkpoint] = field(default_factory=list)  # oldest first
+    checkpoints: list[SimulatedCheckpoint] = field(default_factory=list)  # oldest first
     # Of models that were being fetched when the node stopped.
-    partials: dict[Digest, Pieces] = field(default_factory=dict)
+    partials: dict[Digest, PartialBlob] = field(default_factory=dict)
     full_until: float = 0.0
     _writing: list[Callable[[], None]] = field(default_factory=list)
 
@@ -244,7 +244,7 @@ class Disk:
 
         world.at(max(world.now, self.full_until) + seconds, synced)
 
-    def add_checkpoint(self, checkpoint: Checkpoint) -> None:
+    def add_checkpoint(self, checkpoint: SimulatedCheckpoint) -> None:
         """Store a checkpoint, and delete the oldest."""
         self.checkpoints = [*self.checkpoints, checkpoint][-CHECKPOINTS_KEPT:]
 

@@ -27,7 +27,7 @@ from p2pnode.protocols.wire.messages import CHUNK_FRAME_BYTES_MAX
 from p2pnode.simulations.environment.world import World
 
 
-class Kind(Enum):
+class PacketKind(Enum):
     """Kinds of packets."""
 
     FRAME = "frame"
@@ -39,7 +39,7 @@ class Kind(Enum):
 class Packet:
     """Packet between two nodes."""
 
-    kind: Kind
+    kind: PacketKind
     source: int
     target: int
     now: float
@@ -62,16 +62,16 @@ class Verdict:
 
 PASS = Verdict()
 DROP = Verdict(dropped=True)
-Rule = Callable[[Packet], Verdict]
+PacketRule = Callable[[Packet], Verdict]
 
 
-class Rules:
+class PacketRules:
     """The rules in force, oldest first."""
 
     def __init__(self) -> None:
-        self.in_force: list[Rule] = []
+        self.in_force: list[PacketRule] = []
 
-    def add(self, rule: Rule) -> Callable[[], None]:
+    def add(self, rule: PacketRule) -> Callable[[], None]:
         """Put `rule` in force; the returned function removes it."""
         self.in_force.append(rule)
         return lambda: self.in_force.remove(rule)
@@ -92,7 +92,7 @@ class Rules:
         return found
 
 
-def loss(share: float, randomness: Random) -> Rule:
+def loss(share: float, randomness: Random) -> PacketRule:
     """Drop each frame with probability `share`.
 
     Links still open and close, since TCP would repeat those packets.
@@ -100,7 +100,7 @@ def loss(share: float, randomness: Random) -> Rule:
     return _sometimes(share, randomness, lambda: DROP)
 
 
-def duplicated(share: float, seconds: float, randomness: Random) -> Rule:
+def duplicated(share: float, seconds: float, randomness: Random) -> PacketRule:
     """Duplicate each frame with probability `share`; the copy arrives up to `seconds` later, behind
     newer frames.
     """
@@ -109,33 +109,33 @@ def duplicated(share: float, seconds: float, randomness: Random) -> Rule:
     )
 
 
-def reordered(share: float, seconds: float, randomness: Random) -> Rule:
+def reordered(share: float, seconds: float, randomness: Random) -> PacketRule:
     """Delay each frame with probability `share` by up to `seconds`, so that others overtake it."""
     return _sometimes(
         share, randomness, lambda: Verdict(delay_s=randomness.uniform(0, seconds), overtaken=True)
     )
 
 
-def _sometimes(share: float, randomness: Random, verdict: Callable[[], Verdict]) -> Rule:
+def _sometimes(share: float, randomness: Random, verdict: Callable[[], Verdict]) -> PacketRule:
     return lambda packet: (
-        verdict() if packet.kind is Kind.FRAME and randomness.random() < share else PASS
+        verdict() if packet.kind is PacketKind.FRAME and randomness.random() < share else PASS
     )
 
 
-def delayed(slow: Container[int], seconds: float) -> Rule:
+def delayed(slow: Container[int], seconds: float) -> PacketRule:
     """Delay everything from and to the nodes in `slow`."""
     return lambda packet: (
         Verdict(delay_s=seconds) if packet.source in slow or packet.target in slow else PASS
     )
 
 
-def hold_until(time: float, nodes: Container[int]) -> Rule:
+def hold_until(time: float, nodes: Container[int]) -> PacketRule:
     """Hold everything from and to `nodes` until `time`."""
 
     return lambda packet: delayed(nodes, time - packet.now)(packet) if packet.now < time else PASS
 
 
-def partition(half: Container[int]) -> Rule:
+def partition(half: Container[int]) -> PacketRule:
     """Drop everything between the nodes in `half` and the others, dials and closes included: no
     node is told.
     """
@@ -152,7 +152,7 @@ FLUSH_S_MAX = 5.0  # for a closing link to send its queued frames
 QUEUE_BYTES_MAX = 256 * CHUNK_FRAME_BYTES_MAX
 
 
-class Machine(Protocol):
+class Endpoint(Protocol):
     """Node as the network sees it."""
 
     index: int
@@ -162,7 +162,7 @@ class Machine(Protocol):
     def handle(self, event: Event) -> None: ...
 
 
-class _State(Enum):
+class _LinkState(Enum):
     COMING = "coming"  # its PeerUp is on its way
     UP = "up"
     DOWN = "down"
@@ -175,10 +175,10 @@ class _LinkEnd:
     `arrives_…`: when the last frame on its way to this side arrives, for each queue.
     """
 
-    machine: Machine
+    machine: Endpoint
     latency_s: float
     has_dialed: bool = False
-    state: _State = _State.COMING
+    state: _LinkState = _LinkState.COMING
     closing: bool = False
     leaves: float = 0.0
     arrives_control: float = 0.0
@@ -187,7 +187,7 @@ class _LinkEnd:
 
     @property
     def is_open(self) -> bool:
-        return self.state is _State.UP and not self.closing
+        return self.state is _LinkState.UP and not self.closing
 
 
 @dataclass(slots=True)
@@ -196,7 +196,7 @@ class _Uplink:
     bulk_free: float = 0.0
 
 
-def _tell(machine: Machine, event: Event) -> None:
+def _tell(machine: Endpoint, event: Event) -> None:
     if machine.alive:
         machine.handle(event)
 
@@ -206,7 +206,7 @@ def address_of(index: int, peer: PeerId) -> str:
     return f"/sim/{index}/p2p/{peer_text(peer)}"
 
 
-class Network:
+class SimulatedNetwork:
     """All links of a run.
 
     `latency_s`: limits of the one-way latency, which is drawn for each pair of nodes.
@@ -215,7 +215,7 @@ class Network:
     def __init__(
         self,
         world: World,
-        rules: Rules,
+        rules: PacketRules,
         latency_s: tuple[float, float],
         bandwidth_mbit: float,
         dial_timeout_s: float,
@@ -226,7 +226,7 @@ class Network:
         self._bytes_per_s = bandwidth_mbit * 1e6 / 8
         self._dial_timeout_s = dial_timeout_s
         self._index: dict[PeerId, int] = {}
-        self._addresses: dict[str, Machine] = {}
+        self._addresses: dict[str, Endpoint] = {}
         # The ends of each node, by the node at the other side.
         self._links: dict[int, dict[int, _LinkEnd]] = {}
         self._uplinks: dict[int, _Uplink] = {}
@@ -234,7 +234,7 @@ class Network:
         self._vanished: set[int] = set()
         self.messages = self.bytes = self.lost = self.dropped = 0
 
-    def attach(self, machine: Machine) -> None:
+    def attach(self, machine: Endpoint) -> None:
         """Make `machine` reachable.
 
         After a restart, others may still hold their ends of its old links.
@@ -247,7 +247,7 @@ class Network:
 
     # --- opening ----------------------------------------------------------------------------------
 
-    def dial(self, source: Machine, peer: PeerId | None, addresses: tuple[str, ...]) -> None:
+    def dial(self, source: Endpoint, peer: PeerId | None, addresses: tuple[str, ...]) -> None:
         """Open a link. Ends in `PeerUp` on both sides, or in `DialFailed`."""
         world = self._world
 
@@ -279,10 +279,10 @@ class Network:
                     fail(latency, "refused")
                 return
             if ours := self._links[source.index].get(target.index):
-                if ours.state is _State.DOWN and ours.far.state is _State.UP:
+                if ours.state is _LinkState.DOWN and ours.far.state is _LinkState.UP:
                     # The other side doesn't know that we closed it.
                     self._bring_down(ours.far, "replaced by a new link")
-                elif ours.state is _State.DOWN or peer is None:
+                elif ours.state is _LinkState.DOWN or peer is None:
                     fail(latency, "there is a link already")
                     return
                 else:
@@ -290,15 +290,15 @@ class Network:
                     return
             self._open(source, target, addresses[0], latency)
 
-        outcome = self.rules.apply(Packet(Kind.DIAL, source.index, target.index, world.now))
+        outcome = self.rules.apply(Packet(PacketKind.DIAL, source.index, target.index, world.now))
         if outcome.dropped:
             fail(self._dial_timeout_s, "timed out")
         else:
             world.at(world.now + HANDSHAKE_LATENCIES * latency + outcome.delay_s, arrive)
 
-    def _open(self, source: Machine, target: Machine, address: str, latency: float) -> None:
+    def _open(self, source: Endpoint, target: Endpoint, address: str, latency: float) -> None:
         near = _LinkEnd(source, latency, has_dialed=True)
-        far = _LinkEnd(target, latency, state=_State.UP)
+        far = _LinkEnd(target, latency, state=_LinkState.UP)
         near.far = self._links[target.index][source.index] = far
         far.far = self._links[source.index][target.index] = near
         near.arrives_control = near.arrives_bulk = self._world.now + latency
@@ -309,13 +309,13 @@ class Network:
         target.handle(PeerUp(source.peer, f"/sim/{source.index}/in", dialed=False))
 
     def _bring_up(self, end: _LinkEnd, event: PeerUp) -> None:
-        if end.machine.alive and end.state is _State.COMING:
-            end.state = _State.UP
+        if end.machine.alive and end.state is _LinkState.COMING:
+            end.state = _LinkState.UP
             end.machine.handle(event)
 
     # --- frames -----------------------------------------------------------------------------------
 
-    def send(self, source: Machine, peer: PeerId, data: bytes, *, bulk: bool = False) -> None:
+    def send(self, source: Endpoint, peer: PeerId, data: bytes, *, bulk: bool = False) -> None:
         """Send one frame. `bulk`: a chunk, which control frames may overtake."""
         end = self._open_end(source, peer)
         if end is None or (departure := self._departure(source.index, len(data), bulk)) is None:
@@ -329,7 +329,7 @@ class Network:
         outcome = PASS  # without rules no packet is made, since there would be as many as events
         if self.rules.in_force:
             outcome = self.rules.apply(
-                Packet(Kind.FRAME, source.index, far.machine.index, self._world.now)
+                Packet(PacketKind.FRAME, source.index, far.machine.index, self._world.now)
             )
         if outcome.dropped:
             self.lost += 1
@@ -361,12 +361,12 @@ class Network:
         return uplink.control_free
 
     def _deliver(self, end: _LinkEnd, data: bytes) -> None:
-        if end.state is _State.UP:
+        if end.state is _LinkState.UP:
             _tell(end.machine, Frame(end.far.machine.peer, data))
 
     # --- closing ----------------------------------------------------------------------------------
 
-    def hang_up(self, source: Machine, peer: PeerId, reason: str) -> None:
+    def hang_up(self, source: Endpoint, peer: PeerId, reason: str) -> None:
         """Close the link after its queued frames are sent; both ends get `PeerDown`."""
         if end := self._open_end(source, peer):
             now = self._world.now
@@ -384,12 +384,14 @@ class Network:
 
     def _close(self, end: _LinkEnd, reason: str) -> None:
         """Close one end now, and the other when it has received everything on its way."""
-        if end.state is _State.DOWN:
+        if end.state is _LinkState.DOWN:
             return
         self._bring_down(end, reason)
         far = end.far
         now = self._world.now
-        outcome = self.rules.apply(Packet(Kind.CLOSE, end.machine.index, far.machine.index, now))
+        outcome = self.rules.apply(
+            Packet(PacketKind.CLOSE, end.machine.index, far.machine.index, now)
+        )
         if not outcome.dropped:
             arrival = max(
                 now + end.latency_s + outcome.delay_s, far.arrives_control, far.arrives_bulk
@@ -398,15 +400,15 @@ class Network:
 
     def _bring_down(self, end: _LinkEnd, reason: str) -> None:
         was = end.state
-        end.state = _State.DOWN
+        end.state = _LinkState.DOWN
         index = end.machine.index
         other = end.far.machine
-        if end.far.state is _State.DOWN and self._links[index].get(other.index) is end:
+        if end.far.state is _LinkState.DOWN and self._links[index].get(other.index) is end:
             del self._links[index][other.index], self._links[other.index][index]
-        if was is _State.UP:
+        if was is _LinkState.UP:
             _tell(end.machine, PeerDown(other.peer, reason))
 
-    def stop(self, machine: Machine, *, silent: bool) -> None:
+    def stop(self, machine: Endpoint, *, silent: bool) -> None:
         """Close all links of `machine`, which is no longer `alive`.
 
         `silent`: its power failed, so no peer is told.
@@ -431,13 +433,13 @@ class Network:
             for other, end in links.items()
             if index < other
         )
-        return sorted((a, b) for a, b, end in ends if end.state is end.far.state is _State.UP)
+        return sorted((a, b) for a, b, end in ends if end.state is end.far.state is _LinkState.UP)
 
-    def links_of(self, machine: Machine) -> int:
+    def links_of(self, machine: Endpoint) -> int:
         """Return the number of links that `machine` sees as up and hasn't closed."""
         return sum(end.is_open for end in self._links[machine.index].values())
 
-    def _open_end(self, source: Machine, peer: PeerId) -> _LinkEnd | None:
+    def _open_end(self, source: Endpoint, peer: PeerId) -> _LinkEnd | None:
         """Return the end of the link to `peer` at `source`, if it is open."""
         end = self._links[source.index].get(self._index.get(peer, -1))
         return end if end and end.is_open else None

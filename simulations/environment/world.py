@@ -179,7 +179,7 @@ def _signature(key: bytes, signed: bytes) -> bytes:
 Record = tuple[RecordKind, SignedRecord]
 
 
-class Invited:
+class InvitedMembers:
     """Members of a swarm, `keys` in the order in which they came."""
 
     def __init__(self, keys: Sequence[Identity], limits: Limits) -> None:

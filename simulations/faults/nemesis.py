@@ -29,9 +29,9 @@ from p2pnode.errors import ConfigError
 from p2pnode.simulations.environment.network import (
     DROP,
     PASS,
-    Kind,
     Packet,
-    Rule,
+    PacketKind,
+    PacketRule,
     Verdict,
     delayed,
     duplicated,
@@ -42,7 +42,7 @@ from p2pnode.simulations.environment.network import (
 )
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.scenarios.scenario import Scenario
-from p2pnode.simulations.swarm.swarm import Environment, Swarm
+from p2pnode.simulations.swarm.swarm import Environment, SimulatedSwarm
 
 # --- link faults ----------------------------------------------------------------------------------
 # Faults of links: loss, duplicates, reordering, latency spikes, blocked and slow uplinks, slow
@@ -58,7 +58,7 @@ from p2pnode.simulations.swarm.swarm import Environment, Swarm
 # 2018 (partial, one-way).
 
 
-class Contact(NamedTuple):
+class Encounter(NamedTuple):
     """Nodes `one` and `other` reach each other from `start` for `duration` seconds."""
 
     start: float
@@ -67,12 +67,13 @@ class Contact(NamedTuple):
     duration: float
 
 
-def read_contacts(path: Path, nodes: int) -> list[Contact]:
+def read_contacts(path: Path, nodes: int) -> list[Encounter]:
     """Return the contacts of a trace, by start. Raises ConfigError for an invalid line."""
     try:
         lines = np.loadtxt(path, encoding="utf-8-sig", ndmin=2).tolist()
         contacts = sorted(
-            Contact(start, int(one), int(other), duration) for start, one, other, duration in lines
+            Encounter(start, int(one), int(other), duration)
+            for start, one, other, duration in lines
         )
     except (OSError, ValueError) as error:
         raise ConfigError(
@@ -95,7 +96,7 @@ def read_contacts(path: Path, nodes: int) -> list[Contact]:
     return contacts
 
 
-def only_contacts(contacts: list[Contact]) -> Rule:
+def only_contacts(contacts: list[Encounter]) -> PacketRule:
     """Drop everything except between two nodes that have a contact."""
     # Starts, with the latest end so far.
     spans = defaultdict[frozenset[int], list[tuple[float, float]]](lambda: [(0.0, 0.0)])
@@ -114,7 +115,7 @@ def only_contacts(contacts: list[Contact]) -> Rule:
 LOPSIDED_SHARE = 0.1
 
 
-def one_way(deaf: Container[int]) -> Rule:
+def one_way(deaf: Container[int]) -> PacketRule:
     """Drop frames from the others to the nodes in `deaf`, but not the reverse.
 
     No link can open: that takes both directions.
@@ -122,18 +123,20 @@ def one_way(deaf: Container[int]) -> Rule:
 
     def rule(packet: Packet) -> Verdict:
         crosses = (packet.source in deaf) != (packet.target in deaf)
-        return DROP if crosses and (packet.target in deaf or packet.kind is Kind.DIAL) else PASS
+        return (
+            DROP if crosses and (packet.target in deaf or packet.kind is PacketKind.DIAL) else PASS
+        )
 
     return rule
 
 
-def bridged(half: Container[int], bridge: int) -> Rule:
+def bridged(half: Container[int], bridge: int) -> PacketRule:
     """Partition the nodes, except that both sides and `bridge` reach each other."""
     parted = partition(half)
     return lambda packet: PASS if bridge in (packet.source, packet.target) else parted(packet)
 
 
-def cut_off(shape: str, order: list[int]) -> frozenset[int]:
+def partition_side(shape: str, order: list[int]) -> frozenset[int]:
     """Return the nodes on one side of a partition of this shape; `order`: all nodes in random
     order.
     """
@@ -141,9 +144,9 @@ def cut_off(shape: str, order: list[int]) -> frozenset[int]:
     return frozenset(order[: sizes.get(shape, len(order) // 2)])
 
 
-def partition_of_shape(shape: str, order: list[int]) -> Rule:
+def partition_of_shape(shape: str, order: list[int]) -> PacketRule:
     """Return the rule for a partition of this shape; `order`: the nodes in random order."""
-    side = cut_off(shape, order)
+    side = partition_side(shape, order)
     match shape:
         case "one_way":
             return one_way(side)
@@ -259,7 +262,7 @@ def schedule(scenario: Scenario, randomness: Random) -> list[ScheduledFault]:
     faults += [ScheduledFault(scenario.flash_s, FaultKind.JOIN)] * scenario.flash_crowd
     if scenario.loss_fraction:
         faults.append(ScheduledFault(scenario.disaster_s, FaultKind.DISASTER))
-    cuts = int(scenario.cuts_per_minute * scenario.nodes * until / MINUTE_S)
+    cuts = int(scenario.link_breaks_per_minute * scenario.nodes * until / MINUTE_S)
     faults.extend(ScheduledFault(randomness.random() * until, FaultKind.CUT) for _ in range(cuts))
     return sorted((one for one in faults if one.at < until), key=lambda one: one.at)
 
@@ -270,7 +273,7 @@ class Nemesis:
     def __init__(
         self,
         environment: Environment,
-        swarm: Swarm,
+        swarm: SimulatedSwarm,
         faults: Sequence[ScheduledFault],
         on_healing: Callable[[], None],
     ) -> None:
@@ -448,7 +451,7 @@ class Nemesis:
         if scenario.bandwidth_low < 1:
             world.at(0.0, vary_bandwidths)
 
-    def _add_between(self, start: float, end: float, rule: Rule, kind: str) -> None:
+    def _add_between(self, start: float, end: float, rule: PacketRule, kind: str) -> None:
         """Put `rule` in force from `start` to `end`, or until faults end."""
 
         def begin() -> None:

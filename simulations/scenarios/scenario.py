@@ -54,7 +54,7 @@ GROUPS: tuple[tuple[float, Draw], ...] = (
     (0.3, lambda r, end: {"spike_per_minute": r.uniform(0, 4), "spike_s": r.uniform(0.1, 3)}),
     (0.3, lambda r, end: {"clog_per_minute": r.uniform(1, 6), "clog_s": r.uniform(1, 8)}),
     (0.2, lambda r, end: {"bandwidth_low": 10 ** r.uniform(-3, 0)}),
-    (0.3, lambda r, end: {"cuts_per_minute": r.uniform(0, 6)}),
+    (0.3, lambda r, end: {"link_breaks_per_minute": r.uniform(0, 6)}),
     (
         0.4,
         lambda r, end: {
@@ -242,7 +242,8 @@ class Faults:
     repair: bool = False
 
     # links
-    cuts_per_minute: float = within(0.0)  # links that break, per node; both ends are told at once
+    # Links that break, per node; both ends are told at once.
+    link_breaks_per_minute: float = within(0.0)
     # Share of frames that are lost: stricter than TCP, which would send them again.
     loss: float = share(0.0)
 
@@ -289,7 +290,7 @@ class Faults:
     # with sparse updates: the difference of the last members: how they prepare data, or what they
     # publish of it (training/zeroth_order.py). They mean no harm, but for those that lie
     odd: str = one_of("", *ODD)
-    odd_members: int = within(1, 1)
+    outliers: int = within(1, 1)
     # at the end, compare each member's model with one trained alone, on data like its own
     compare_members: bool = False
 
@@ -394,7 +395,7 @@ class Scenario(Faults):
     step_jitter: float = within(0.2, 0, 0.99)
     # Each machine permanently takes 1 - spread … 1 + spread times as long.
     speed_spread: float = within(0.0, 0, 0.99)
-    probe_s: float = within(0.05, 1e-6)  # one probe: two losses, no gradient
+    spsa_step_s: float = within(0.05, 1e-6)  # one probe: two losses, no gradient
     merge_s: float = within(0.02)
     fsync_s: float = within(0.005)
     # a node restarts from its last checkpoint, as the daemon does; 0: there is none, and its model
@@ -453,7 +454,7 @@ class Scenario(Faults):
 
     def is_odd(self, index: int) -> bool:
         """Return True if a node is one of the odd members."""
-        return self.odd != "" and self.nodes - self.odd_members <= index % self.nodes
+        return self.odd != "" and self.nodes - self.outliers <= index % self.nodes
 
     def island(self, index: int) -> int:
         """Return the island of a node."""
@@ -699,8 +700,8 @@ def _inconsistent(scenario: Scenario) -> str | None:
         )
     if (scenario.odd or scenario.compare_members) and scenario.mode != "sparse":
         return "odd and compare_members are for sparse updates; set mode=sparse, or leave them out."
-    if scenario.odd and scenario.odd_members >= scenario.nodes:
-        return "all nodes would be odd; lower odd_members."
+    if scenario.odd and scenario.outliers >= scenario.nodes:
+        return "all nodes would be odd; lower outliers."
     if scenario.poisoners and not scenario.with_ledger:
         return (
             "poisoners write into a ledger; set mode to sparse or scalars, or an attack in their "

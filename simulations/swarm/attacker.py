@@ -33,10 +33,10 @@ from p2pnode.protocols.wire.identity import SIGNATURE_BYTES, Identity, PeerId, a
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import ForwardedOffer, SignedOffer
-from p2pnode.simulations.attacks import NAMES, Attack, Known
+from p2pnode.simulations.attacks import SYBIL_IDENTITIES, Attack, AttackerView
 
 if TYPE_CHECKING:
-    from p2pnode.simulations.swarm.swarm import Environment, Node
+    from p2pnode.simulations.swarm.swarm import Environment, SimulatedNode
 
 
 # --- Byzantine nodes: honest cores whose own ledger entries are changed on the way out ---
@@ -184,7 +184,7 @@ class Collusion:
 
         for change in self.attack.models:
             model = change(
-                Known(
+                AttackerView(
                     model,
                     learned[0],
                     honest,
@@ -214,7 +214,7 @@ class Attacker:
     def __init__(
         self,
         core: Core,
-        node: Node,
+        node: SimulatedNode,
         identity: Identity,
         environment: Environment,
         collusion: Collusion,
@@ -225,7 +225,7 @@ class Attacker:
         self._collusion = collusion
         made_up = [
             Identity(environment.world.secret("made up", node.index, number))
-            for number in range(NAMES)
+            for number in range(SYBIL_IDENTITIES)
         ]
         self._names = [one.peer for one in made_up]
         self._keys = {one.peer: one for one in (identity, *made_up)}

@@ -47,7 +47,7 @@ NO = b"\xc2"  # as msgpack has it
 
 
 @dataclass(slots=True)
-class _Record:
+class _NodeHistory:
     """Record of one node: offers it got, models it published and merged."""
 
     # Frames, with the time when each came last; the latest is last.
@@ -70,7 +70,7 @@ class Checks:
         self.scope = scope
         self._size_max = size_max
         self._overlay = overlay
-        self._records = defaultdict[int, _Record](_Record)  # by node
+        self._records = defaultdict[int, _NodeHistory](_NodeHistory)  # by node
         # Keeps a frame in memory once, though several nodes get it.
         self._once = lru_cache(OFFERS_SHARED)(bytes)
         self._read = lru_cache(OFFERS_SHARED)(partial(decode, limits=limits))  # and decodes it once
@@ -175,7 +175,7 @@ class Checks:
         if len(offers) > OFFERS_KEPT:
             del offers[next(iter(offers))]
 
-    def _offered(self, record: _Record, digest: Digest) -> tuple[SignedOffer, float] | None:
+    def _offered(self, record: _NodeHistory, digest: Digest) -> tuple[SignedOffer, float] | None:
         """Return the newest offer of this model that isn't merged yet, else the newest; and when
         its author sent it.
         """

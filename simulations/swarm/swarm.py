@@ -49,9 +49,15 @@ from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.merkle import Digest, Tree
 from p2pnode.protocols.wire.messages import Contact, Gone
 from p2pnode.simulations.attacks import Attack
-from p2pnode.simulations.environment.disk import Blob, Checkpoint, Disk, Library, Pieces
-from p2pnode.simulations.environment.network import Network, address_of
-from p2pnode.simulations.environment.world import Invited, SimulatedIdentity, World
+from p2pnode.simulations.environment.disk import (
+    BlobCache,
+    PartialBlob,
+    SimulatedBlob,
+    SimulatedCheckpoint,
+    SimulatedDisk,
+)
+from p2pnode.simulations.environment.network import SimulatedNetwork, address_of
+from p2pnode.simulations.environment.world import InvitedMembers, SimulatedIdentity, World
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.swarm.attacker import (
     Attacker,
@@ -88,11 +94,11 @@ class Environment:
 
     scenario: Scenario
     world: World
-    network: Network
+    network: SimulatedNetwork
     learners: Learners
     trainers: Trainers
     checks: Checks
-    library: Library
+    library: BlobCache
     limits: Limits
 
 
@@ -100,7 +106,7 @@ class Environment:
 Handler = Callable[[Event, float], list[Effect]]
 
 
-class Node:
+class SimulatedNode:
     """One participant.
 
     `index`: its number, and that of its row in the fleet. `pace`: gives the seconds for some local
@@ -115,7 +121,7 @@ class Node:
         peer: PeerId,
         environment: Environment,
         pace: Callable[[int], float],
-        disk: Disk,
+        disk: SimulatedDisk,
     ) -> None:
         self.index = index
         self.peer = peer
@@ -125,7 +131,7 @@ class Node:
         self._environment = environment
         self._world = environment.world
         self._pace = pace
-        self._blobs: dict[Digest, Blob] = {}
+        self._blobs: dict[Digest, SimulatedBlob] = {}
         self._partials = disk.partials = dict(disk.partials)
         self._busy = False
         self._frozen: list[Event] | None = None  # while paused: events to handle afterwards
@@ -253,9 +259,9 @@ class Node:
 
     # --- blobs ------------------------------------------------------------------------------------
 
-    def _keep_model(self, data: bytes) -> Blob:
+    def _keep_model(self, data: bytes) -> SimulatedBlob:
         """Store the present model as a blob."""
-        self.blob: Blob = self._blobs[self.keep(data)]
+        self.blob: SimulatedBlob = self._blobs[self.keep(data)]
         return self.blob
 
     def keep(self, data: bytes) -> Digest:
@@ -279,7 +285,7 @@ class Node:
             network.send(self, peer, frame, bulk=True)
 
     def _write(self, chunk: WriteChunk) -> None:
-        pieces = self._partials.setdefault(chunk.digest, Pieces(chunk.size))
+        pieces = self._partials.setdefault(chunk.digest, PartialBlob(chunk.size))
         pieces.at[chunk.offset] = chunk.data
         if pieces.whole:
             del self._partials[chunk.digest]
@@ -399,7 +405,7 @@ class Node:
         digests = [one.signed.offer.digest for one in memory.carried]
         carried = {digest: self._blobs[digest] for digest in digests if digest in self._blobs}
         merged = environment.checks.merged(self.index)
-        saved = Checkpoint(
+        saved = SimulatedCheckpoint(
             now,
             self.blob,
             seen.age,
@@ -427,7 +433,7 @@ class Node:
             self.disk.forget_pending()
 
 
-class Swarm:
+class SimulatedSwarm:
     """Nodes of a run, by number. `identities`: their number at the end of the run.
 
     `graph`: the neighbors of each node in a fixed topology; with `repair` only its first ones.
@@ -440,7 +446,7 @@ class Swarm:
         self._environment = environment
         self._world = environment.world
         self.graph = graph or []
-        self.nodes: dict[int, Node] = {}
+        self.nodes: dict[int, SimulatedNode] = {}
         self.identities = identities
         slow = round(scenario.slow_share * identities)
         # Up, but slow at everything.
@@ -450,7 +456,7 @@ class Swarm:
         self._mode = scenario.mode_settings("" if code is None else code.name)
         self.leaving: set[int] = set()  # stopped, or about to stop
         self._lives = Counter[int]()  # number of incarnations so far
-        self._disks = defaultdict[int, Disk](Disk)
+        self._disks = defaultdict[int, SimulatedDisk](SimulatedDisk)
         made = environment.checks.signatures
         self._keys = [
             SimulatedIdentity(environment.world.secret("identity", index), made)
@@ -459,7 +465,7 @@ class Swarm:
         self._contacts = [
             Contact(key.peer, (address_of(i, key.peer),)) for i, key in enumerate(self._keys)
         ]
-        self._members = Invited(self._keys, environment.limits) if scenario.invited else None
+        self._members = InvitedMembers(self._keys, environment.limits) if scenario.invited else None
         attackers = range(scenario.honest_nodes, scenario.nodes)
         self.byzantine = frozenset(attackers)
         self.outcasts = self.byzantine.union(
@@ -500,17 +506,19 @@ class Swarm:
             scenario.slow_factor if index in self.gray else 1
         )
         steps = pace(scenario, scenario.step_s * factor, drawn)
-        node = self.nodes[index] = Node(index, self._keys[index].peer, environment, steps, disk)
+        node = self.nodes[index] = SimulatedNode(
+            index, self._keys[index].peer, environment, steps, disk
+        )
         if life == 1:
             # the first parameters are drawn from the swarm's name
-            disk.add_checkpoint(Checkpoint(environment.world.now, node.blob))
+            disk.add_checkpoint(SimulatedCheckpoint(environment.world.now, node.blob))
         environment.network.attach(node)
         if self.ledgers is not None:
-            probe_s = scenario.probe_s / (HASTE if index in scenario.poisoning else 1)
+            spsa_step_s = scenario.spsa_step_s / (HASTE if index in scenario.poisoning else 1)
             probes = (
                 steps
                 if environment.learners.recipe is None
-                else pace(scenario, probe_s * factor, drawn)
+                else pace(scenario, spsa_step_s * factor, drawn)
             )
             node.ledger_jobs = SimulatedLedgerJobs(
                 node, environment.learners.ledger_model(index, node.peer, life), disk, probes
@@ -532,7 +540,7 @@ class Swarm:
         if scenario.checkpoint_every_s:
             self._world.after(scenario.checkpoint_every_s, node.checkpoint)
 
-    def _core(self, node: Node, life: int) -> Core:
+    def _core(self, node: SimulatedNode, life: int) -> Core:
         """Make the core of a node, with the state of its newest checkpoint."""
         index = node.index
         environment = self._environment
@@ -578,7 +586,7 @@ class Swarm:
             None if self._members is None else self._members.roster(node.disk.records),
         )
 
-    def _lies(self, node: Node, core: Core) -> Handler | None:
+    def _lies(self, node: SimulatedNode, core: Core) -> Handler | None:
         """Wrap the core if the node is byzantine.
 
         With a ledger the last ones equivocate, and those before them send garbage.
@@ -662,14 +670,14 @@ class Swarm:
     # --- inspection -------------------------------------------------------------------------------
 
     @property
-    def alive(self) -> list[Node]:
+    def alive(self) -> list[SimulatedNode]:
         """Honest nodes that are up and aren't about to leave."""
         others = self.leaving | self.outcasts
         return [
             node for index, node in sorted(self.nodes.items()) if node.alive and index not in others
         ]
 
-    def living(self) -> Iterator[tuple[Node, CoreStatus]]:
+    def living(self) -> Iterator[tuple[SimulatedNode, CoreStatus]]:
         """Yield the nodes of `alive` with their snapshots, each made when it is asked for: all at
         once take 2 KB a node.
         """

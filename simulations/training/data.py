@@ -29,7 +29,7 @@ from torch.utils.data import Subset
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.plain import Plain
-from p2pnode.simulations.training.optimizers import Apart
+from p2pnode.simulations.training.optimizers import NotBatchable
 from p2pnode.tasks.samples import SampleError, Samples, Shuffled, each_tensor, leaves
 from p2pnode.tasks.task import Task
 
@@ -43,7 +43,7 @@ CPU = torch.device("cpu")
 READ_TWICE = 64  # samples that show whether a Dataset gives the same each time
 
 
-def part_of(task: Task, field: str, choose: Callable[[int], Sequence[int]] = range) -> Data:
+def select_samples(task: Task, field: str, choose: Callable[[int], Sequence[int]] = range) -> Data:
     """Return samples of a task's `train_data` or `test_data`.
 
     `choose` returns their indices, given the number of all.
@@ -72,7 +72,7 @@ def is_plain(data: Data) -> bool:
     return isinstance(data, tuple) and isinstance(data[0], Tensor) and isinstance(data[1], Tensor)
 
 
-def tensors_of(data: Data, what: str) -> Pairs:
+def require_tensors(data: Data, what: str) -> Pairs:
     """Return `data` as inputs and targets.
 
     `what`: the scenario's key that changes them. Raises ConfigError.
@@ -85,14 +85,14 @@ def tensors_of(data: Data, what: str) -> Pairs:
     return cast("Pairs", data)
 
 
-def in_one_piece(shards: Mapping[int, Data], device: torch.device = CPU) -> dict[int, Data]:
+def consolidate(shards: Mapping[int, Data], device: torch.device = CPU) -> dict[int, Data]:
     """Return the shards; if all are tensors of one form, as parts of one pair of tensors on
     `device`.
     """
     try:
-        plain = [tensors_of(one, "") for one in shards.values()]
-        inputs, targets, first = together(plain)
-    except (ConfigError, Apart):
+        plain = [require_tensors(one, "") for one in shards.values()]
+        inputs, targets, first = concatenate_shards(plain)
+    except (ConfigError, NotBatchable):
         return dict(shards)
     inputs = inputs.to(device)
     targets = targets.to(device)
@@ -100,13 +100,13 @@ def in_one_piece(shards: Mapping[int, Data], device: torch.device = CPU) -> dict
     return {index: (inputs[part], targets[part]) for index, part in zip(shards, parts, strict=True)}
 
 
-def together(data: Sequence[Pairs]) -> tuple[Tensor, Tensor, list[int]]:
+def concatenate_shards(data: Sequence[Pairs]) -> tuple[Tensor, Tensor, list[int]]:
     """Join all rows' samples in one pair of tensors, each distinct shard once.
 
     Returns it with each row's start. Raises Apart.
     """
     if len({(one.shape[1:], one.dtype, other.shape[1:], other.dtype) for one, other in data}) > 1:
-        raise Apart("its nodes have samples of different forms")
+        raise NotBatchable("its nodes have samples of different forms")
     places: dict[tuple[object, ...], int] = {}
     parts: list[Pairs] = []
     first: list[int] = []
@@ -118,10 +118,14 @@ def together(data: Sequence[Pairs]) -> tuple[Tensor, Tensor, list[int]]:
             parts.append(pairs)
             total += len(pairs[0])
         first.append(places[shard])
-    return joined([inputs for inputs, _ in parts]), joined([targets for _, targets in parts]), first
+    return (
+        concatenate([inputs for inputs, _ in parts]),
+        concatenate([targets for _, targets in parts]),
+        first,
+    )
 
 
-def joined(parts: Sequence[Tensor]) -> Tensor:
+def concatenate(parts: Sequence[Tensor]) -> Tensor:
     """Join tensors: as a view where they lie one after the other in memory, as slices of a data set
     do.
     """
@@ -194,10 +198,10 @@ def pretrain(task: Task, model: nn.Module, steps: int, seed: int) -> None:
             optimizer.step()
         _keep(path, tensors.state_of(model))
     else:
-        put_into(model, state)
+        copy_into(model, state)
 
 
-def put_into(model: nn.Module, state: tensors.Model) -> None:
+def copy_into(model: nn.Module, state: tensors.Model) -> None:
     """Copy these values into the model's tensors of the same names."""
     for name, value in tensors.state_of(model, state).items():
         value.copy_(state[name])
@@ -224,7 +228,7 @@ def _keep(path: Path, state: dict[str, Tensor]) -> None:
 Shift = Callable[[Tensor], Tensor]
 
 
-class Room:
+class ParameterArena:
     """Memory for the parameters of `rows` models, side by side.
 
     A `Fleet` then needn't copy them, and they are never in memory twice.

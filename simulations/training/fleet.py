@@ -6,8 +6,8 @@ Owns all models of a simulation, the state of their optimizers, and the order of
 samples. A training is queued when it begins in virtual time. When the first queued training is due,
 all of them run in one batched call. That changes nothing but speed: a model's steps depend on its
 own state, samples and order alone (up to the rounding of batched sums; layers that draw random
-numbers draw others). Models that can't be stacked raise `Apart`; `OneByOne` trains them by the
-daemon's own local steps.
+numbers draw others). Models that can't be stacked raise `NotBatchable`; `SequentialFleet` trains
+them by the daemon's own local steps.
 
 It must never let one model see another's data. Idea: model ensembling with `torch.func` (vmap over
 parameters).
@@ -34,8 +34,14 @@ from torch.nn.functional import cross_entropy
 
 from p2pnode.errors import ConfigError, first_line
 from p2pnode.protocols.encoding.tensors import Model, State, parameters_of, state_of
-from p2pnode.simulations.training.data import Pairs, joined, put_into, together
-from p2pnode.simulations.training.optimizers import STEPS, Apart, Memory, perceptrons, rules_of
+from p2pnode.simulations.training.data import Pairs, concatenate, concatenate_shards, copy_into
+from p2pnode.simulations.training.optimizers import (
+    STEPS,
+    Memory,
+    NotBatchable,
+    perceptrons,
+    update_rules,
+)
 from p2pnode.tasks.balanced import BalancedCrossEntropy, shifted_cross_entropy
 from p2pnode.tasks.evaluation import autocast, evaluating, holding, mean_loss
 from p2pnode.tasks.running_statistics import measure_statistics, measured_layers
@@ -71,7 +77,7 @@ class Fleet:
         """
         first = tasks[0]
         if first.precision is not None or first.accumulate > 1:
-            raise Apart("it has a precision of its own, or accumulates batches")
+            raise NotBatchable("it has a precision of its own, or accumulates batches")
         self._model = first.model
         self._losses = [task.loss for task in tasks]
         self._call = partial(functional_call, first.model)  # takes its tensors, and inputs
@@ -79,23 +85,23 @@ class Fleet:
         try:
             self._twin = copy.deepcopy(first.model)
         except RuntimeError as error:  # weights that are computed at each call
-            raise Apart("its model can't be copied") from error
+            raise NotBatchable("its model can't be copied") from error
         self.state = _stacked([task.model for task in tasks], _names(first.model))
-        self._rules = rules_of(first)
+        self._rules = update_rules(first)
         self._clip_norm = first.clip_norm
         self._memory = {  # (parameter, slot) → the optimizer's state
             (name, slot): _zeros(self.state[name], slot)
             for name, rule in self._rules.items()
             for slot in rule.slots
         }
-        self._inputs, self._targets, self._first = together(data)
+        self._inputs, self._targets, self._first = concatenate_shards(data)
         self._device = self._inputs.device
         # The samples of one step: with new memory each time it takes twice as long.
         self._drawn = self._inputs.new_empty(0)
         # (rows, classes), where a loss is balanced by each row's labels.
         self._log_shares = _log_shares(tasks, self._inputs)
         if not math.isfinite(float(self._inputs.sum())):
-            raise Apart("some of its samples aren't finite")
+            raise NotBatchable("some of its samples aren't finite")
         # A task may give any larger number for a single batch.
         size = min(first.batch_size, max(len(pairs[0]) for pairs in data))
         self._orders: list[Iterator[Any]] = [
@@ -116,7 +122,7 @@ class Fleet:
         self._together = TRAINED_BYTES // (
             batch_bytes + sum(value[0].nbytes for value in self.state.values())
         )
-        self._rows = [picked(self.state, row) for row in range(len(tasks))]
+        self._rows = [select_rows(self.state, row) for row in range(len(tasks))]
         self._waiting: dict[int, tuple[int, int]] = {}  # row → steps, and the model's age
         self._done: dict[int, float] = {}  # row → mean loss, NaN when it diverged
         self.is_measured = bool(measured_layers(first.model))
@@ -140,12 +146,12 @@ class Fleet:
             next(self.outputs([self.row(0)], inputs))
         except Exception as error:
             text = first_line(error)
-            raise Apart(
+            raise NotBatchable(
                 f"torch can't run several of its models as one ({type(error).__name__}: "
                 f"{text[:100]})"
             ) from error
         if any(value is not buffers.get(name) for name, value in self._twin.named_buffers()):
-            raise Apart("its model puts new tensors in the place of its buffers")
+            raise NotBatchable("its model puts new tensors in the place of its buffers")
 
     # --- training ---------------------------------------------------------------------------------
 
@@ -166,7 +172,7 @@ class Fleet:
             for waiting, (steps, _) in sorted(self._waiting.items()):
                 groups[steps].append(waiting)
             for steps, rows in groups.items():
-                for part in at_a_time(
+                for part in chunked(
                     rows,
                     self._together if _are_in_line(rows) else min(self._together, SCATTERED_MAX),
                 ):
@@ -184,8 +190,8 @@ class Fleet:
         self._model.train()
         in_line = _are_in_line(rows)  # then their models are trained where they lie
         at = slice(rows[0], rows[-1] + 1) if in_line else torch.tensor(rows, device=self._device)
-        state = picked(self.state, at)
-        memory = picked(self._memory, at)
+        state = select_rows(self.state, at)
+        memory = select_rows(self._memory, at)
         trainable = {name: state[name] for name in self._rules}
         rest = {name: value for name, value in state.items() if name not in trainable}
         drawn = np.stack(
@@ -340,7 +346,7 @@ class Fleet:
         several = OUTPUT_VALUES_MAX // max(1, len(inputs) * widest)
 
         with evaluating(self._model):
-            for part in at_a_time(states, several):
+            for part in chunked(states, several):
                 stacked = {
                     name: torch.stack([state[name] for state in part]).to(self._device)
                     for name in self.state
@@ -372,7 +378,7 @@ def _are_in_line(rows: Sequence[int]) -> bool:
     return rows[-1] - rows[0] == len(rows) - 1
 
 
-def at_a_time(whole: Sequence[K], several: int) -> Iterator[Sequence[K]]:
+def chunked(whole: Sequence[K], several: int) -> Iterator[Sequence[K]]:
     """Yield `whole` in pieces of `several`, or of one."""
     for start in range(0, len(whole), max(1, several)):
         yield whole[start : start + max(1, several)]
@@ -387,7 +393,7 @@ def _names(model: nn.Module) -> list[str]:
     for name, tensor in model.state_dict(keep_vars=True).items():
         found.setdefault(id(tensor), name)
     if set(found.values()) != state_of(model).keys():
-        raise Apart("its model is wrapped, or keeps more than tensors")
+        raise NotBatchable("its model is wrapped, or keeps more than tensors")
     return list(found.values())
 
 
@@ -399,7 +405,7 @@ def _stacked(models: Sequence[nn.Module], names: Sequence[str]) -> State:
     tensors = [model.state_dict(keep_vars=True) for model in models]
     found: State = {}
     for name in names:
-        found[name] = joined([one[name].detach()[None] for one in tensors])
+        found[name] = concatenate([one[name].detach()[None] for one in tensors])
         for row, one in enumerate(tensors):
             one[name].data = found[name][row]
     return found
@@ -417,7 +423,7 @@ def _zeros(parameter: Tensor, slot: str) -> Tensor:
     return torch.zeros_like(parameter)
 
 
-def picked(every: Mapping[K, Tensor], rows: int | slice | Tensor) -> dict[K, Tensor]:
+def select_rows(every: Mapping[K, Tensor], rows: int | slice | Tensor) -> dict[K, Tensor]:
     """Return these rows of each tensor: views for a number or a slice, else copies."""
     if not isinstance(rows, Tensor):
         return {key: value[rows] for key, value in every.items()}
@@ -481,7 +487,7 @@ def batches(count: int, size: int, rng: np.random.Generator) -> Iterator[Indices
 # --- one node after the other ---------------------------------------------------------------------
 
 
-class OneByOne:
+class SequentialFleet:
     """Models of one task, one a row.
 
     `orders[row]` decides the order of samples. Raises ConfigError.
@@ -522,7 +528,7 @@ class OneByOne:
 
     def put(self, row: int, state: Model) -> None:
         """See `Fleet.put`."""
-        put_into(self._rows[row].model, state)
+        copy_into(self._rows[row].model, state)
 
     def reset_optimizer(self, row: int) -> None:
         """See `Fleet.reset_optimizer`."""

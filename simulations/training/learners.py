@@ -41,28 +41,28 @@ from p2pnode.protocols.wire.entries import EntryCode
 from p2pnode.protocols.wire.identity import PeerId, author_of, log_id
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import SCHEMA_BYTES
-from p2pnode.simulations.attacks import TARGET, Attack, is_picture, with_trigger
+from p2pnode.simulations.attacks import BACKDOOR_CLASS, Attack, is_square_image, with_trigger
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.training.data import (
     Pairs,
-    Room,
+    ParameterArena,
     Shift,
     cloned,
+    consolidate,
     convolutional,
-    in_one_piece,
+    copy_into,
     is_plain,
     multilayer_perceptron,
-    part_of,
     pretrain,
-    put_into,
+    require_tensors,
+    select_samples,
     shift_named,
-    tensors_of,
 )
-from p2pnode.simulations.training.fleet import Fleet, OneByOne, batches
+from p2pnode.simulations.training.fleet import Fleet, SequentialFleet, batches
 from p2pnode.simulations.training.ledger_model import LedgerModel
-from p2pnode.simulations.training.members import LIES, ODD_DATA, Member, test_data_like
-from p2pnode.simulations.training.optimizers import Apart
+from p2pnode.simulations.training.members import LIES, ODD_DATA, MemberResult, test_data_like
+from p2pnode.simulations.training.optimizers import NotBatchable
 from p2pnode.simulations.training.sparse import SparseLedgerModel
 from p2pnode.simulations.training.zeroth_order import ZerothOrderModel
 from p2pnode.tasks.balanced import BalancedCrossEntropy
@@ -93,7 +93,7 @@ EVALUATION_BATCH = 1000
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class MergeOutcome:
     """Result of a merge; fields as in `p2pnode.protocols.api.events.Merged`.
 
     `is_finite`: whether all of the model is. `model`: as the bytes that travel, for the node's
@@ -191,13 +191,13 @@ class Learners:
         shards: dict[int, Data] = {}
         nodes = range(first, first + rows)
         tasks = list[Task]()
-        room = Room(rows)
+        room = ParameterArena(rows)
         with partitions_shared():
             for row, node in enumerate(nodes):
                 tasks.append(self._task(node, shards))
                 room.take_in(row, tasks[row].model.to(self.device))
         self._attack_data(shards, tasks[0])
-        shards = in_one_piece(shards, self.device)
+        shards = consolidate(shards, self.device)
         self._data: list[Samples] = []
         for row, task in enumerate(tasks):
             task.train_data = shards[nodes[row] % scenario.nodes]
@@ -207,7 +207,7 @@ class Learners:
                 if is_new
                 else self._data[row - scenario.nodes]
             )
-        test_data = part_of(
+        test_data = select_samples(
             tasks[0], "test_data", lambda count: range(min(scenario.test_samples, count))
         )
         self._test = Samples(test_data, self.device, tasks[0].collate)
@@ -284,9 +284,9 @@ class Learners:
                 "split out."
             )
         if is_new := index not in shards:
-            shards[index] = part_of(task, "train_data", partial(self._some, index))
+            shards[index] = select_samples(task, "train_data", partial(self._some, index))
             if scenario.disjoint_classes:
-                own = tensors_of(shards[index], "disjoint_classes")
+                own = require_tensors(shards[index], "disjoint_classes")
                 shards[index] = _classes(own, scenario.island(row), scenario.islands)
         # a copy, since the function may give one task to several nodes
         task = dataclasses.replace(task, eval_batch_size=task.eval_batch_size or EVALUATION_BATCH)
@@ -303,7 +303,7 @@ class Learners:
             schedule = task.schedule or (lambda _: 1.0)
             task.schedule = lambda age: self._lr_factor * schedule(age)
         if scenario.hidden or scenario.convolutional:
-            data = tensors_of(shards[index], "hidden")
+            data = require_tensors(shards[index], "hidden")
             if data[1].is_floating_point():
                 raise ConfigError(
                     "hidden and convolutional make models that tell classes apart, and this task "
@@ -311,7 +311,7 @@ class Learners:
                 )
             task.model = self._network(task, *data, init)
         if is_new and scenario.odd in ODD_DATA:
-            shards[index] = self._odd(index, tensors_of(shards[index], "odd"))
+            shards[index] = self._odd(index, require_tensors(shards[index], "odd"))
         if scenario.shift:
             if self._shift is None:
                 images, labels = _test_tensors(task, "shift")
@@ -319,20 +319,20 @@ class Learners:
                 self._shifted_test = (self._shift(images), labels)
             task.test_data = self._shifted_test
             if is_new:
-                images, labels = tensors_of(shards[index], "shift")
+                images, labels = require_tensors(shards[index], "shift")
                 shards[index] = (self._shift(images), labels)
         if scenario.pretrain_steps:
             self._pretrain(task.model)
         # Of the samples that the node has left.
         if isinstance(task.loss, BalancedCrossEntropy) and is_plain(shards[index]):
-            task.loss = BalancedCrossEntropy(tensors_of(shards[index], "task")[1])
+            task.loss = BalancedCrossEntropy(require_tensors(shards[index], "task")[1])
         return task
 
     def _own_test(self, task: Task, node: int) -> Pairs:
         """Return test data like the node's own, prepared as it prepares them; its task gets others
         of that kind.
         """
-        labels = tensors_of(task.train_data, "compare_members")[1]
+        labels = require_tensors(task.train_data, "compare_members")[1]
         test = _test_tensors(task, "compare_members")
         rng = np.random.default_rng(self._world.seed("own test", node))
         task.test_data, tested = test_data_like(labels, self._odd(node, test), rng)
@@ -343,7 +343,7 @@ class Learners:
         change = ODD_DATA.get(self._scenario.odd) if self._scenario.is_odd(node) else None
         return data if change is None else change(*data, int(data[1].max()) + 1)
 
-    def members(self, models: Mapping[int, LedgerModel]) -> list[Member]:
+    def members(self, models: Mapping[int, LedgerModel]) -> list[MemberResult]:
         """Compare these nodes' models with models trained alone."""
         odd = frozenset(
             author_of(model.sum.log)
@@ -358,7 +358,7 @@ class Learners:
 
     def _fleet(
         self, tasks: Sequence[Task], orders: Sequence[np.random.Generator]
-    ) -> Fleet | OneByOne:
+    ) -> Fleet | SequentialFleet:
         """Stack all models if possible; else train each by itself, and log a warning."""
         shapes = [[value.shape for value in task.model.state_dict().values()] for task in tasks]
         for index, its in enumerate(shapes):
@@ -369,19 +369,21 @@ class Learners:
                 )
         if self._scenario.with_ledger:
             # A ledger has models of its own, which start from these.
-            return OneByOne(tasks, self._data, orders)
+            return SequentialFleet(tasks, self._data, orders)
         try:
-            plain = [tensors_of(task.train_data, "") for task in tasks if is_plain(task.train_data)]
+            plain = [
+                require_tensors(task.train_data, "") for task in tasks if is_plain(task.train_data)
+            ]
             if len(plain) < len(tasks) or not is_plain(self._test.take([0])[:2]):
-                raise Apart("its data aren't the same tensors each time")
+                raise NotBatchable("its data aren't the same tensors each time")
             return Fleet(tasks, plain, orders)
-        except Apart as error:
+        except NotBatchable as error:
             log.warning(
                 "nodes train one after the other, which is slower: %s, and %s",
                 self._scenario.task,
                 error,
             )
-            return OneByOne(tasks, self._data, orders)
+            return SequentialFleet(tasks, self._data, orders)
 
     def _metric_of(self, task: Task) -> Metric:
         """Return the metric that tells models apart: the task's metric; its loss, where there are
@@ -411,12 +413,13 @@ class Learners:
         for attacker in range(scenario.honest_nodes, scenario.nodes):
             for change in attack.data:
                 shards[attacker] = change(
-                    *tensors_of(shards[attacker], "attack"), int(labels.max()) + 1
+                    *require_tensors(shards[attacker], "attack"), int(labels.max()) + 1
                 )
-        if is_picture(inputs) and labels.dim() == 1 and not labels.is_floating_point():
-            others = labels != TARGET
+        if is_square_image(inputs) and labels.dim() == 1 and not labels.is_floating_point():
+            others = labels != BACKDOOR_CLASS
             self._marked = Samples(
-                (with_trigger(inputs)[others], torch.full_like(labels[others], TARGET)), self.device
+                (with_trigger(inputs)[others], torch.full_like(labels[others], BACKDOOR_CLASS)),
+                self.device,
             )
 
     def _some(self, index: int, count: int) -> Sequence[int]:
@@ -449,7 +452,7 @@ class Learners:
                 scenario.seed,
             )
             self._start = cloned(tensors.state_of(model))
-        put_into(model, self._start)
+        copy_into(model, self._start)
 
     @property
     def measure(self) -> dict[str, Any]:
@@ -575,7 +578,7 @@ class Learners:
         inputs: Sequence[tuple[Digest, float, State]],
         *,
         judged: bool = True,
-    ) -> Outcome:
+    ) -> MergeOutcome:
         """Merge the valid models of `inputs`; keep the result if the gate accepts it, or isn't
         asked (`judged`).
         """
@@ -588,7 +591,7 @@ class Learners:
             tuple(inputs[index][0] for index in some) for some in (found.used, found.harmful)
         )
         faults = tuple((inputs[index][0], reason) for index, reason in found.faults.items())
-        return Outcome(
+        return MergeOutcome(
             found.kept, used, faults, found.loss, harmful, not found.kept or self.is_finite(row)
         )
 
@@ -750,4 +753,4 @@ def _classes(pairs: Pairs, island: int, islands: int) -> Pairs:
 
 def _test_tensors(task: Task, what: str) -> Pairs:
     """Return all test data. `what`: the scenario's key that needs them."""
-    return tensors_of(part_of(task, "test_data"), what)
+    return require_tensors(select_samples(task, "test_data"), what)

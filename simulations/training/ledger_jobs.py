@@ -25,14 +25,14 @@ from p2pnode.protocols.api.events import (
 from p2pnode.protocols.ledger.log_table import join_counts
 from p2pnode.protocols.wire.entries import PrefixHash
 from p2pnode.protocols.wire.merkle import Digest
-from p2pnode.simulations.environment.disk import Disk, opened, packed
+from p2pnode.simulations.environment.disk import SimulatedDisk, opened, packed
 from p2pnode.simulations.training.ledger_model import LedgerModel
 
 APPLY_S = 0.01  # for adding entries to the sum, hashing it, and the like
 Work = TrainLocally | Apply | Fingerprint | Compact | Adopt
 
 
-class Host(Protocol):
+class LedgerJobHost(Protocol):
     """The node, as these jobs see it."""
 
     def keep(self, data: bytes) -> Digest: ...
@@ -49,7 +49,11 @@ class SimulatedLedgerJobs:
     """
 
     def __init__(
-        self, host: Host, model: LedgerModel, disk: Disk, pace: Callable[[int], float]
+        self,
+        host: LedgerJobHost,
+        model: LedgerModel,
+        disk: SimulatedDisk,
+        pace: Callable[[int], float],
     ) -> None:
         self.model = model
         self._host = host

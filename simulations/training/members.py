@@ -45,13 +45,13 @@ LIES: Mapping[str, Callable[[Tensor], Tensor]] = {
 
 
 @dataclass(frozen=True, slots=True)
-class Member:
+class MemberResult:
     """Member at the end of a run. Accuracies are on data like its own.
 
     `alone`: of a model trained alone for as many steps. `common`: of the shared model, as this
     member sees it. `mine`: of the model fitted to its own data. `ignores`: honest members that it
-    ignores. `odd_ignored_at`: the step at which it first ignored an odd member; for an odd member,
-    the step at which it fell silent.
+    ignores. `outlier_ignored_at`: the step at which it first ignored an odd member; for an odd
+    member, the step at which it fell silent.
     """
 
     node: int
@@ -60,7 +60,7 @@ class Member:
     common: float
     mine: float
     ignores: int
-    odd_ignored_at: int | None
+    outlier_ignored_at: int | None
 
 
 def test_data_like(labels: Tensor, test: Pairs, rng: np.random.Generator) -> tuple[Pairs, Pairs]:

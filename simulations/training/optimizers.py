@@ -2,9 +2,10 @@
 whole steps of perceptrons.
 
 Owns the arithmetic of one parameter of many models, in which each row may have made another number
-of steps. Must never take another optimizer for one of these: `rules_of` says why a task's optimizer
-isn't. A rule gives the direction of a step, and the caller multiplies it by the learning rate.
-`slots`: its state from earlier steps, one tensor of shape (rows, ...) each, all zeros at first.
+of steps. Must never take another optimizer for one of these: `update_rules` says why a task's
+optimizer isn't. A rule gives the direction of a step, and the caller multiplies it by the learning
+rate. `slots`: its state from earlier steps, one tensor of shape (rows, ...) each, all zeros at
+first.
 
 `Perceptrons` trains linear layers with activations between them under SGD: batched matrix products
 that put each gradient where it is needed. Torch's `vmap` does the same for any module and
@@ -29,7 +30,7 @@ from p2pnode.tasks.task import Task
 STEPS = "steps"  # the slot that counts a row's steps: one number a row
 
 
-class Apart(ValueError):
+class NotBatchable(ValueError):
     """Models can't be trained as one; the text says why, as a clause after "since"."""
 
 
@@ -126,10 +127,10 @@ class RMSprop:
         return slots["momentum"].mul_(self.momentum).add_(found) if self.momentum else found
 
 
-Rule = SGD | Adam | RMSprop  # for one parameter
+UpdateRule = SGD | Adam | RMSprop  # for one parameter
 
 
-def rules_of(task: Task) -> dict[str, Rule]:
+def update_rules(task: Task) -> dict[str, UpdateRule]:
     """Return the rule of each parameter, by name.
 
     Raises Apart when the task's optimizer is none of these, or does more.
@@ -142,8 +143,8 @@ def rules_of(task: Task) -> dict[str, Rule]:
     optimizer = task.optimizer(list(names))
     hooks = (optimizer._optimizer_step_pre_hooks, optimizer._optimizer_step_post_hooks)
     if any(hooks) or "step" in vars(optimizer):  # a scheduler replaces `step`
-        raise Apart("something hangs on its optimizer's steps")
-    require_own(optimizer, task.model)
+        raise NotBatchable("something hangs on its optimizer's steps")
+    check_optimizer_owns_model(optimizer, task.model)
     return {
         names[one]: _rule_of(type(optimizer), group)
         for group in optimizer.param_groups
@@ -151,7 +152,7 @@ def rules_of(task: Task) -> dict[str, Rule]:
     }
 
 
-def require_own(optimizer: torch.optim.Optimizer, model: nn.Module) -> None:
+def check_optimizer_owns_model(optimizer: torch.optim.Optimizer, model: nn.Module) -> None:
     """Raise ConfigError when the optimizer trains another model, as it does if it ignores its
     parameters.
     """
@@ -164,10 +165,10 @@ def require_own(optimizer: torch.optim.Optimizer, model: nn.Module) -> None:
         )
 
 
-def _rule_of(kind: type[torch.optim.Optimizer], group: Mapping[str, Any]) -> Rule:
+def _rule_of(kind: type[torch.optim.Optimizer], group: Mapping[str, Any]) -> UpdateRule:
     for key in ("maximize", "dampening"):
         if group.get(key):
-            raise Apart(f"its {kind.__name__} has {key}")
+            raise NotBatchable(f"its {kind.__name__} has {key}")
     lr = float(group["lr"])
     decay = group.get("weight_decay", 0)
     if kind is torch.optim.SGD:
@@ -180,7 +181,7 @@ def _rule_of(kind: type[torch.optim.Optimizer], group: Mapping[str, Any]) -> Rul
         return RMSprop(
             lr, group["alpha"], group["eps"], decay, group["momentum"], group["centered"]
         )
-    raise Apart(f"its optimizer is {kind.__name__}")
+    raise NotBatchable(f"its optimizer is {kind.__name__}")
 
 
 # --- perceptrons ---
@@ -309,7 +310,7 @@ class Perceptrons:
 
 
 def perceptrons(
-    model: nn.Module, rules: Mapping[str, Rule], *, scheduled: bool
+    model: nn.Module, rules: Mapping[str, UpdateRule], *, scheduled: bool
 ) -> Perceptrons | None:
     """Return a trainer for models like this one; None where it has other layers, or another
     training.

@@ -24,8 +24,8 @@ from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
 from p2pnode.simulations.training.data import Pairs, cloned
 from p2pnode.simulations.training.fleet import measured
 from p2pnode.simulations.training.ledger_model import LedgerModel
-from p2pnode.simulations.training.members import Member
-from p2pnode.simulations.training.optimizers import require_own
+from p2pnode.simulations.training.members import MemberResult
+from p2pnode.simulations.training.optimizers import check_optimizer_owns_model
 from p2pnode.tasks.balanced import BalancedCrossEntropy
 from p2pnode.tasks.evaluation import VALIDATION_SAMPLES_MAX, evaluate_module
 from p2pnode.tasks.samples import Samples
@@ -70,7 +70,7 @@ class SparseLedgerModel(LedgerModel):
         )
         self.outliers = Outliers(self.sum, lambda values: held_out.compare(self.sum.shown(values)))
         self._local = LocalSteps(task, task.model, samples, rng, threading.Event(), Heartbeat())
-        require_own(self._local.optimizer, task.model)
+        check_optimizer_owns_model(self._local.optimizer, task.model)
 
     def probe(self, effect: TrainLocally) -> tuple[bytes, float]:
         age = swarm_age(self.sum.code, self.sum.counts, self._local.steps)
@@ -122,7 +122,9 @@ class SparseLedgerModel(LedgerModel):
         fresh.add(*spans)
         return fresh.digest
 
-    def compared(self, index: int, tested: Pairs, odd: frozenset[PeerId], seed: int) -> Member:
+    def compared(
+        self, index: int, tested: Pairs, odd: frozenset[PeerId], seed: int
+    ) -> MemberResult:
         """Compare the model of member `index` with one trained alone, by the samples `tested`.
 
         `odd`: the odd members.
@@ -149,10 +151,10 @@ class SparseLedgerModel(LedgerModel):
             personalize(task, task.model, own, samples, held_out, rng, steps, Heartbeat())
             mine = accuracy(task)
         if author_of(self.sum.log) in odd:
-            return Member(index, True, alone, common, mine, 0, self._silent_at)
+            return MemberResult(index, True, alone, common, mine, 0, self._silent_at)
         found_at = min(
             (at for member, at in self._ignored_at.items() if member in odd), default=None
         )
-        return Member(
+        return MemberResult(
             index, False, alone, common, mine, len(self.sum.ignored.keys() - odd), found_at
         )

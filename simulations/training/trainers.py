@@ -1,8 +1,8 @@
 """The training processes of simulated nodes, as a node's driver sees them: nodes by number, models
 as bytes.
 
-Owns that boundary, so that a node's model may be in this process (`TrainersHere`) or in others
-(`TrainersInParts`). Must never act before its time: the driver says when a training or a merge
+Owns that boundary, so that a node's model may be in this process (`LocalTrainers`) or in others
+(`DistributedTrainers`). Must never act before its time: the driver says when a training or a merge
 begins, and when it is due.
 
 Merges of many nodes are carried out as one: the batched mean does what `Learners.merge` does with
@@ -28,20 +28,20 @@ from p2pnode.protocols.merging.comparison import SAMPLE_SIZE, PairwiseSimilarity
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.scenarios.scenario import Scenario
-from p2pnode.simulations.training.fleet import Fleet, at_a_time, finite_rows, picked
-from p2pnode.simulations.training.learners import Learners, Outcome
+from p2pnode.simulations.training.fleet import Fleet, chunked, finite_rows, select_rows
+from p2pnode.simulations.training.learners import Learners, MergeOutcome
 
 READ_BYTES = 1 << 20  # of received models, at a time: three times so much is in memory then
 TESTED_BYTES = 2 << 20  # of models that are tested at a time: twice so much is in memory then
 
-Data = Callable[[], bytes]  # returns a model, which may lie on a disk until then
+ModelSource = Callable[[], bytes]  # returns a model, which may lie on a disk until then
 # The models that go into a merge, each with its weight.
-Received = Callable[[], list[tuple[Digest, float, bytes]]]
+ReceivedSource = Callable[[], list[tuple[Digest, float, bytes]]]
 # By the task's metric; and with a backdoor, the share of images that it works on.
 Score = tuple[float, float | None]
 
 
-class TrainersHere:
+class LocalTrainers:
     """One training process for each node, which does one thing at a time; but all are in this
     process.
 
@@ -50,8 +50,8 @@ class TrainersHere:
 
     def __init__(self, learners: Learners) -> None:
         self._learners = learners
-        self._merging: dict[int, tuple[float, Received, bool]] = {}  # by node
-        self._merged: dict[int, Outcome] = {}
+        self._merging: dict[int, tuple[float, ReceivedSource, bool]] = {}  # by node
+        self._merged: dict[int, MergeOutcome] = {}
 
     def samples(self, node: int) -> int:
         """Return the number of local training samples."""
@@ -73,7 +73,7 @@ class TrainersHere:
         self._learners.mergers[node].begin_steps(self._learners.hosts[node], steps)
         self._learners.fleet.ask(node, steps, age)
 
-    def trained(self, node: int, before: Data) -> tuple[float, bytes]:
+    def trained(self, node: int, before: ModelSource) -> tuple[float, bytes]:
         """Finish the training; return its mean loss and the model.
 
         A divergent one goes back to `before`, with the loss NaN.
@@ -82,12 +82,12 @@ class TrainersHere:
         return loss, self._learners.blob(node)
 
     def merge(
-        self, node: int, own_weight: float, received: Received, *, judged: bool = True
+        self, node: int, own_weight: float, received: ReceivedSource, *, judged: bool = True
     ) -> None:
         """Begin a merge of these models into the node's own. `judged`: as of the effect `Merge`."""
         self._merging[node] = own_weight, received, judged
 
-    def merged(self, node: int) -> Outcome:
+    def merged(self, node: int) -> MergeOutcome:
         """Finish the merge. The outcome has the node's model if it was kept."""
         if self._learners.merges_are_means and node not in self._merged:
             self._merge_all()
@@ -96,7 +96,7 @@ class TrainersHere:
             outcome = self._learners.merge(node, own_weight, self._decoded(received), judged=judged)
         return replace(outcome, model=self._learners.blob(node)) if outcome.kept else outcome
 
-    def _decoded(self, received: Received) -> list[tuple[Digest, float, State]]:
+    def _decoded(self, received: ReceivedSource) -> list[tuple[Digest, float, State]]:
         return [
             (digest, weight, self._learners.decode(data)) for digest, weight, data in received()
         ]
@@ -104,7 +104,7 @@ class TrainersHere:
     def _merge_all(self) -> None:
         """Carry out all queued merges, except those with an invalid model."""
         several = READ_BYTES // self._learners.model_bytes_max
-        asked: list[Asked] = []
+        asked: list[MergeRequest] = []
         count = 0
         for node, (own_weight, received, _) in sorted(self._merging.items()):
             asked.append((node, own_weight, self._decoded(received)))
@@ -127,10 +127,10 @@ class TrainersHere:
         """Return the tensors of a model for the node, with those that don't travel."""
         return self._learners.fleet.row(node) | self._learners.decode(model)
 
-    def test(self, models: Sequence[tuple[int, Data]]) -> list[Score]:
+    def test(self, models: Sequence[tuple[int, ModelSource]]) -> list[Score]:
         """Score models for these nodes on the test data."""
         found: list[Score] = []
-        for some in at_a_time(models, TESTED_BYTES // self._learners.model_bytes_max):
+        for some in chunked(models, TESTED_BYTES // self._learners.model_bytes_max):
             # Freed before the next are read.
             found += self._scores([self.whole(node, data()) for node, data in some])
         return found
@@ -147,7 +147,7 @@ MERGED_BYTES = 4 << 20  # of models at a time, so that a CPU's cache holds them
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class MergePlan:
     """Merge of `row`, whose model has weight `own`, with the models of `authors`, which have
     `weights`.
     """
@@ -159,10 +159,10 @@ class Wanted:
 
 
 # Row, weight of its own model, received models with their weights.
-Asked = tuple[int, float, list[tuple[Digest, float, State]]]
+MergeRequest = tuple[int, float, list[tuple[Digest, float, State]]]
 
 
-def merge_received(learners: Learners, asked: Sequence[Asked]) -> dict[int, Outcome]:
+def merge_received(learners: Learners, asked: Sequence[MergeRequest]) -> dict[int, MergeOutcome]:
     """Merge the received models into each row; return the outcomes.
 
     Leaves out rows that received an invalid model.
@@ -175,13 +175,15 @@ def merge_received(learners: Learners, asked: Sequence[Asked]) -> dict[int, Outc
         for name in models[0]
     }
     finite = finite_rows(offered).tolist()
-    wanted: list[Wanted] = []
+    wanted: list[MergePlan] = []
     first = 0
     for row, own_weight, received in asked:
         authors = list(range(first, first + len(received)))
         first += len(received)
         if received and all(finite[author] for author in authors):
-            wanted.append(Wanted(row, own_weight, authors, [weight for _, weight, _ in received]))
+            wanted.append(
+                MergePlan(row, own_weight, authors, [weight for _, weight, _ in received])
+            )
     before = {
         one.row: learners.mergers[one.row].before_merge(learners.hosts[one.row]) for one in wanted
     }
@@ -190,34 +192,35 @@ def merge_received(learners: Learners, asked: Sequence[Asked]) -> dict[int, Outc
         learners.mergers[row].after_merge(model)
     used = {row: tuple(digest for digest, _, _ in received) for row, _, received in asked}
     return {
-        row: Outcome(True, used[row], (), 0.0, is_finite=learners.is_finite(row)) for row in before
+        row: MergeOutcome(True, used[row], (), 0.0, is_finite=learners.is_finite(row))
+        for row in before
     }
 
 
-def merge_together(learners: Learners, offered: State, merges: Sequence[Wanted]) -> list[bool]:
+def merge_together(learners: Learners, offered: State, merges: Sequence[MergePlan]) -> list[bool]:
     """Merge models of `offered`, (rows, *shape) by name, into those of the fleet; return which
     merges were kept.
     """
     if not learners.merges_are_means:
         return [_alone(learners, offered, one) for one in merges]
     size = sum(spec.size for spec in learners.schema.tensors)
-    for some in at_a_time(
+    for some in chunked(
         merges, MERGED_BYTES // (size * (1 + max((len(one.authors) for one in merges), default=0)))
     ):
         _means(learners, offered, some)
     return [True] * len(merges)
 
 
-def _alone(learners: Learners, offered: State, one: Wanted) -> bool:
+def _alone(learners: Learners, offered: State, one: MergePlan) -> bool:
     shared = {spec.name: offered[spec.name] for spec in learners.schema.tensors}
     inputs = [
-        (Digest(b""), weight, picked(shared, author))
+        (Digest(b""), weight, select_rows(shared, author))
         for author, weight in zip(one.authors, one.weights, strict=True)
     ]
     return learners.merge(one.row, one.own, inputs).kept
 
 
-def _means(learners: Learners, offered: State, merges: Sequence[Wanted]) -> None:
+def _means(learners: Learners, offered: State, merges: Sequence[MergePlan]) -> None:
     """Replace each row by its weighted mean.
 
     A model that is farther from the node's own than usual counts for less.
@@ -233,8 +236,8 @@ def _means(learners: Learners, offered: State, merges: Sequence[Wanted]) -> None
         [one.authors + one.authors[:1] * (most - len(one.authors)) for one in merges], device=device
     )
     # (merges, *shape).
-    own = picked({spec.name: state[spec.name] for spec in averaged(learners)}, rows)
-    theirs = picked({name: offered[name] for name in own}, authors.flatten())
+    own = select_rows({spec.name: state[spec.name] for spec in averaged(learners)}, rows)
+    theirs = select_rows({name: offered[name] for name in own}, authors.flatten())
     # (merges, most, *shape).
     received = {
         name: value.view(*authors.shape, *value.shape[1:]) for name, value in theirs.items()
@@ -255,8 +258,8 @@ def _means(learners: Learners, offered: State, merges: Sequence[Wanted]) -> None
     shares: list[list[float]] = []
     for one, far in zip(merges, (squares / max(1, matrices)).sqrt().tolist(), strict=True):
 
-        def look(one: Wanted = one) -> PairwiseSimilarity:
-            models = [fleet.row(one.row), *(picked(offered, author) for author in one.authors)]
+        def look(one: MergePlan = one) -> PairwiseSimilarity:
+            models = [fleet.row(one.row), *(select_rows(offered, author) for author in one.authors)]
             return compare(learners.schema, [sample(learners.schema, model) for model in models])
 
         parts = learners.mergers[one.row].distance_weighting.weight_factors(
@@ -282,29 +285,29 @@ def averaged(learners: Learners) -> Iterator[TensorSpec]:
 
 # --- in several processes -------------------------------------------------------------------------
 # Trains the nodes of one simulation in several processes, each with the models of some nodes
-# (`Part`). In the process that runs the cores a model is only bytes, and lies on the disk. Every
-# node learns the same as in one process, from the same samples in the same order; only layers that
-# draw random numbers, such as dropout, draw others. Must never have more in memory than the models
-# of its nodes; Ray keeps those on their way, and puts them on its disks when they are many.
+# (`TrainerShard`). In the process that runs the cores a model is only bytes, and lies on the disk.
+# Every node learns the same as in one process, from the same samples in the same order; only layers
+# that draw random numbers, such as dropout, draw others. Must never have more in memory than the
+# models of its nodes; Ray keeps those on their way, and puts them on its disks when they are many.
 
 
 SENT_BYTES = 16 << 20  # of models in one call, or its answer
 
-Answer = Callable[[], Any]  # waits for the return value of a process
+PendingResult = Callable[[], Any]  # waits for the return value of a process
 
 
-class Process(Protocol):
-    """Process with a `Part`."""
+class ShardProcess(Protocol):
+    """Process with a `TrainerShard`."""
 
-    def start(self, method: str, *arguments: Any) -> Answer:
+    def start(self, method: str, *arguments: Any) -> PendingResult:
         """Have the process call a method of its part, after all earlier calls."""
 
 
-class Part:
+class TrainerShard:
     """Models of some nodes. Rows count from the first of them."""
 
     _learners: Learners
-    _trainers: TrainersHere
+    _trainers: LocalTrainers
 
     def begin(self, scenario: Scenario, first: int, count: int) -> list[int]:
         """Load `count` nodes from `first` on; return the number of samples of each.
@@ -313,7 +316,7 @@ class Part:
         """
         vars(self).clear()  # the models of an earlier simulation
         self._learners = Learners(scenario, World(scenario.seed), count, first)
-        self._trainers = TrainersHere(self._learners)
+        self._trainers = LocalTrainers(self._learners)
         return [self._learners.samples(row) for row in range(count)]
 
     def train(self, asked: Sequence[tuple[int, int, int]]) -> list[tuple[float, bytes]]:
@@ -336,25 +339,25 @@ class Part:
 
     def merge(
         self, row: int, own_weight: float, received: list[tuple[Digest, float, bytes]], judged: bool
-    ) -> Outcome:
-        """See `TrainersHere.merged`."""
+    ) -> MergeOutcome:
+        """See `LocalTrainers.merged`."""
         self._trainers.merge(row, own_weight, lambda: received, judged=judged)
         return self._trainers.merged(row)
 
     def call(self, row: int, method: str, *arguments: Any) -> Any:
-        """Call a method of `TrainersHere` for a row."""
+        """Call a method of `LocalTrainers` for a row."""
         return getattr(self._trainers, method)(row, *arguments)
 
     def test(self, models: list[tuple[int, bytes]]) -> list[Score]:
-        """See `TrainersHere.test`."""
+        """See `LocalTrainers.test`."""
         return self._trainers.test([(row, partial(bytes, data)) for row, data in models])
 
 
-class TrainersInParts:
-    """See `TrainersHere`. Each process has about as many nodes as any other."""
+class DistributedTrainers:
+    """See `LocalTrainers`. Each process has about as many nodes as any other."""
 
     def __init__(
-        self, scenario: Scenario, count: int, learners: Learners, processes: Sequence[Process]
+        self, scenario: Scenario, count: int, learners: Learners, processes: Sequence[ShardProcess]
     ) -> None:
         """`count`: of nodes, at least one for each process.
 
@@ -362,8 +365,8 @@ class TrainersInParts:
         """
         self._several = SENT_BYTES // learners.model_bytes_max
         # By node: its process, and the process's first node.
-        self._places: list[tuple[Process, int]] = []
-        begun: list[Answer] = []
+        self._places: list[tuple[ShardProcess, int]] = []
+        begun: list[PendingResult] = []
         for at, process in enumerate(processes, 1):
             first = len(self._places)
             end = count * at // len(processes)
@@ -373,27 +376,27 @@ class TrainersInParts:
         # Trainings that have begun: steps, and the model's age.
         self._waiting: dict[int, tuple[int, int]] = {}
         # Those that a process carries out, and the place in its answer.
-        self._training: dict[int, tuple[Answer, int]] = {}
-        self._merging: dict[int, Answer] = {}
+        self._training: dict[int, tuple[PendingResult, int]] = {}
+        self._merging: dict[int, PendingResult] = {}
 
-    def _start(self, method: str, node: int, *arguments: Any) -> Answer:
+    def _start(self, method: str, node: int, *arguments: Any) -> PendingResult:
         """Have a node's process call a method for it."""
         process, first = self._places[node]
         return process.start(method, node - first, *arguments)
 
     def _start_several(
         self, method: str, asked: Iterable[tuple[Any, ...]]
-    ) -> dict[int, tuple[Answer, int]]:
+    ) -> dict[int, tuple[PendingResult, int]]:
         """Have all processes call a method for these nodes, several at a time.
 
         Returns each one's answer, and its place there.
         """
-        found: dict[int, tuple[Answer, int]] = {}
-        parts = defaultdict[tuple[Process, int], list[tuple[Any, ...]]](list)
+        found: dict[int, tuple[PendingResult, int]] = {}
+        parts = defaultdict[tuple[ShardProcess, int], list[tuple[Any, ...]]](list)
         for one in asked:
             parts[self._places[one[0]]].append(one)
         for (process, first), theirs in parts.items():
-            for some in at_a_time(theirs, self._several):
+            for some in chunked(theirs, self._several):
                 answer = cache(
                     process.start(method, [(node - first, *rest) for node, *rest in some])
                 )
@@ -401,24 +404,24 @@ class TrainersInParts:
         return found
 
     def samples(self, node: int) -> int:
-        """See `TrainersHere`."""
+        """See `LocalTrainers`."""
         return self._samples[node]
 
     def model(self, node: int) -> bytes:
-        """See `TrainersHere`."""
+        """See `LocalTrainers`."""
         found: bytes = self._start("call", node, "model")()
         return found
 
     def restore(self, node: int, model: bytes) -> None:
-        """See `TrainersHere`."""
+        """See `LocalTrainers`."""
         self._start("call", node, "restore", model)()
 
     def train(self, node: int, steps: int, age: int) -> None:
-        """See `TrainersHere`."""
+        """See `LocalTrainers`."""
         self._waiting[node] = steps, age
 
-    def trained(self, node: int, before: Data) -> tuple[float, bytes]:
-        """See `TrainersHere`.
+    def trained(self, node: int, before: ModelSource) -> tuple[float, bytes]:
+        """See `LocalTrainers`.
 
         When the first training is due, all queued ones begin, as `Fleet` does.
         """
@@ -432,39 +435,39 @@ class TrainersInParts:
         return loss, model if math.isfinite(loss) else self._start("give_up", node, before())()
 
     def merge(
-        self, node: int, own_weight: float, received: Received, *, judged: bool = True
+        self, node: int, own_weight: float, received: ReceivedSource, *, judged: bool = True
     ) -> None:
-        """See `TrainersHere`.
+        """See `LocalTrainers`.
 
         Carried out at once: the models to merge are here, and nothing changes the node's own.
         """
         self._merging[node] = self._start("merge", node, own_weight, received(), judged)
 
-    def merged(self, node: int) -> Outcome:
-        """See `TrainersHere`."""
-        found: Outcome = self._merging.pop(node)()
+    def merged(self, node: int) -> MergeOutcome:
+        """See `LocalTrainers`."""
+        found: MergeOutcome = self._merging.pop(node)()
         return found
 
     def cancel(self, node: int) -> None:
-        """See `TrainersHere`."""
+        """See `LocalTrainers`."""
         for under_way in (self._merging, self._waiting, self._training):
             under_way.pop(node, None)
 
     def whole(self, node: int, model: bytes) -> State:
-        """See `TrainersHere`."""
+        """See `LocalTrainers`."""
         found: State = self._start("call", node, "whole", model)()
         return found
 
-    def test(self, models: Sequence[tuple[int, Data]]) -> list[Score]:
-        """See `TrainersHere`. All processes at once."""
+    def test(self, models: Sequence[tuple[int, ModelSource]]) -> list[Score]:
+        """See `LocalTrainers`. All processes at once."""
         found = self._start_several("test", [(node, data()) for node, data in models])
         return [answer()[place] for answer, place in (found[node] for node, _ in models)]
 
 
-Trainers = TrainersHere | TrainersInParts
+Trainers = LocalTrainers | DistributedTrainers
 
 
-def check_divisible(scenario: Scenario) -> None:
+def check_distributable(scenario: Scenario) -> None:
     """Raise ConfigError for keys that need all models in one process."""
     odd = {
         "fidelity": scenario.fidelity == "fast",

@@ -23,9 +23,9 @@ from p2pnode.protocols.wire.messages import Chunk, ForwardedOffer, Offer, Signed
 from p2pnode.simulations.attacks import (
     ATTACKS,
     CLAIMED,
-    NAMES,
+    SYBIL_IDENTITIES,
     Attack,
-    Known,
+    AttackerView,
     adaptive,
     alie,
     backdoor,
@@ -181,7 +181,7 @@ def test_an_attacker_has_eight_names_more() -> None:
     lie = received("sybil")
     authors = {offer.author for offer in lie.offers}
     assert lie.attacker in authors
-    assert len(authors) == NAMES + 1
+    assert len(authors) == SYBIL_IDENTITIES + 1
     assert not any(flat(model).any() for model in lie.models)
 
 
@@ -245,7 +245,7 @@ def test_a_grid_shows_means_over_seeds(
 # --- the functions --------------------------------------------------------------------------------
 
 
-def known(honest: Sequence[State], target: float = 0.0) -> Known:
+def known(honest: Sequence[State], target: float = 0.0) -> AttackerView:
     """Attackers that learned 1 and had 0 before; a model does the more damage the nearer it is to
     `target`.
     """
@@ -255,7 +255,9 @@ def known(honest: Sequence[State], target: float = 0.0) -> Known:
     def damage(model: State) -> float:
         return -float((model["w"] - target).abs().sum())
 
-    return Known(one, nothing, honest, honest[0], torch.Generator(), damage, lambda make: make())
+    return AttackerView(
+        one, nothing, honest, honest[0], torch.Generator(), damage, lambda make: make()
+    )
 
 
 HONEST = [{"w": torch.tensor([2.0, 1.0])}, {"w": torch.tensor([3.0, 1.0])}]

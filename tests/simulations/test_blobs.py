@@ -8,14 +8,14 @@ import pytest
 
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Tree
 from p2pnode.simulations.environment import disk
-from p2pnode.simulations.environment.disk import Library
+from p2pnode.simulations.environment.disk import BlobCache
 
 
 def test_older_models_leave_memory_and_come_back_as_they_were(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(disk, "MEMORY_BYTES", 3000)
-    library = Library()
+    library = BlobCache()
     contents = [bytes([index]) * 1000 for index in range(10)]
     kept = [library.add(data, Tree.of(data)) for data in contents]
     assert [not one._data for one in kept] == [True] * 7 + [False] * 3
@@ -35,7 +35,7 @@ def test_older_models_leave_memory_and_come_back_as_they_were(
 def test_a_chunk_of_a_known_model_is_not_hashed_again_and_any_other_is(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    library = Library()
+    library = BlobCache()
     data = bytes(range(256)) * 2000
     kept = library.add(data, Tree.of(data))
     digest = kept.tree.digest

@@ -13,7 +13,7 @@ from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.scenarios.scenario import build
 from p2pnode.simulations.simulation import run
 from p2pnode.simulations.training.learners import Learners
-from p2pnode.simulations.training.trainers import TrainersHere
+from p2pnode.simulations.training.trainers import LocalTrainers
 from tests.support.pretended_cuda import pretended_cuda
 
 MEANS = {"merge": "FedAvg", "merge_tolerance": 0.0}
@@ -22,7 +22,7 @@ MEANS = {"merge": "FedAvg", "merge_tolerance": 0.0}
 def learned(device: str, **changes: object) -> list[object]:
     """What three nodes come to that train, merge and are tested."""
     scenario = build({"nodes": 3, "device": device, "test_samples": 50, **changes})
-    trainers = TrainersHere(Learners(scenario, World(1), 3))
+    trainers = LocalTrainers(Learners(scenario, World(1), 3))
     models = [trainers.model(node) for node in range(3)]
     for node in range(3):
         trainers.train(node, 4, 0)

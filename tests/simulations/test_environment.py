@@ -19,11 +19,11 @@ from p2pnode.simulations.environment.network import (
     FLUSH_S_MAX,
     HANDSHAKE_LATENCIES,
     PASS,
-    Kind,
-    Network,
     Packet,
-    Rule,
-    Rules,
+    PacketKind,
+    PacketRule,
+    PacketRules,
+    SimulatedNetwork,
     Verdict,
     address_of,
     components,
@@ -71,8 +71,8 @@ class Bench:
 
     def __init__(self, machines: int = 2) -> None:
         self.world = World(7)
-        self.rules = Rules()
-        self.network = Network(
+        self.rules = PacketRules()
+        self.network = SimulatedNetwork(
             self.world,
             self.rules,
             (LATENCY_S, LATENCY_S),
@@ -184,19 +184,19 @@ def test_every_event_has_a_tag_of_its_own_in_the_trace() -> None:
 
 
 @contextmanager
-def active(rules: Rules, rule: Rule) -> Iterator[None]:
+def active(rules: PacketRules, rule: PacketRule) -> Iterator[None]:
     """Put `rule` in force for the length of a block."""
     lift = rules.add(rule)
     yield
     lift()
 
 
-def _packet(kind: Kind = Kind.FRAME) -> Packet:
+def _packet(kind: PacketKind = PacketKind.FRAME) -> Packet:
     return Packet(kind, 0, 1, 0.0)
 
 
 def test_a_drop_is_a_drop_and_delays_add_up() -> None:
-    rules = Rules()
+    rules = PacketRules()
     assert rules.apply(_packet()) == Verdict()
     rules.add(lambda packet: PASS)
     lift = rules.add(lambda packet: Verdict(delay_s=0.5))
@@ -218,7 +218,11 @@ def test_loss_takes_its_share_of_frames_and_nothing_else() -> None:
     rule = loss(0.2, Random(3))
     lost = sum(rule(_packet()) == DROP for _ in range(5000))
     assert 900 < lost < 1100
-    assert all(rule(_packet(kind)) == PASS for kind in (Kind.DIAL, Kind.CLOSE) for _ in range(100))
+    assert all(
+        rule(_packet(kind)) == PASS
+        for kind in (PacketKind.DIAL, PacketKind.CLOSE)
+        for _ in range(100)
+    )
 
 
 # --- wires ----------------------------------------------------------------------------------------
@@ -373,7 +377,7 @@ def test_a_process_that_ends_closes_its_links_and_lost_power_does_not() -> None:
 
 def test_a_half_open_link_is_replaced_when_its_peer_dials_again() -> None:
     bench = Bench().connected()
-    with active(bench.rules, lambda packet: DROP if packet.kind is Kind.CLOSE else PASS):
+    with active(bench.rules, lambda packet: DROP if packet.kind is PacketKind.CLOSE else PASS):
         bench.hang_up(0, 1)
         bench.world.run(2.0)
     assert bench.machines[1].up

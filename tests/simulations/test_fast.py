@@ -17,7 +17,7 @@ from p2pnode.simulations.result import Result
 from p2pnode.simulations.scenarios.scenario import build
 from p2pnode.simulations.simulation import run
 from p2pnode.simulations.training.learners import Learners
-from p2pnode.simulations.training.trainers import TrainersHere, Wanted, merge_together
+from p2pnode.simulations.training.trainers import LocalTrainers, MergePlan, merge_together
 
 SWARM = build(
     {
@@ -67,9 +67,9 @@ def test_the_same_seed_is_the_same_run() -> None:
 def test_merges_together_are_merges_alone() -> None:
     scenario = replace(SWARM, nodes=6, merge="FedAvg", merge_tolerance=0.0)
     wanted = [
-        Wanted(0, 2.0, [1, 2], [1.0, 0.5]),
-        Wanted(1, 1.0, [5], [1.0]),
-        Wanted(4, 1.0, [0, 2, 3], [0.2, 0.3, 1.0]),
+        MergePlan(0, 2.0, [1, 2], [1.0, 0.5]),
+        MergePlan(1, 1.0, [5], [1.0]),
+        MergePlan(4, 1.0, [0, 2, 3], [0.2, 0.3, 1.0]),
     ]
     found = []
     for together in (True, False):
@@ -96,7 +96,7 @@ def test_merges_that_wait_are_carried_out_when_the_first_is_due() -> None:
             for row in range(6)
         ]
         rows[5] = {name: value * math.nan for name, value in rows[5].items()}
-        trainers = TrainersHere(learners)
+        trainers = LocalTrainers(learners)
         for row, author in ((0, 1), (1, 5), (2, 0), (3, 4)):
             trainers.merge(
                 row,
@@ -126,7 +126,7 @@ def test_local_steps_begin_beyond_a_merge_that_followed_a_merge() -> None:
         World(1),
         2,
     )
-    trainers = TrainersHere(learners)
+    trainers = LocalTrainers(learners)
     begun = learners.blob(0)
     other = learners.encode({name: 1.5 * value for name, value in learners.decode(begun).items()})
     learners.mergers[0].after_merge(None)
@@ -156,7 +156,7 @@ def test_models_that_came_are_merged_whichever_node_takes_them() -> None:
     """They are fewer than there are nodes, and not as many for each."""
     learners = Learners(replace(SWARM, nodes=6, merge="FedAvg", merge_tolerance=0.0), World(1), 6)
     offered = {name: value[:3].clone() for name, value in learners.fleet.state.items()}
-    wanted = [Wanted(5, 1.0, [0, 1], [1.0, 1.0]), Wanted(4, 1.0, [2], [1.0])]
+    wanted = [MergePlan(5, 1.0, [0, 1], [1.0, 1.0]), MergePlan(4, 1.0, [2], [1.0])]
     assert merge_together(learners, offered, wanted) == [True, True]
 
 

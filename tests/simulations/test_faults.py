@@ -20,14 +20,14 @@ from p2pnode.protocols.wire.codec import encode, sign_offer
 from p2pnode.protocols.wire.identity import Identity
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import Offer
-from p2pnode.simulations.environment.disk import Checkpoint, Disk
+from p2pnode.simulations.environment.disk import SimulatedCheckpoint, SimulatedDisk
 from p2pnode.simulations.environment.network import (
     DROP,
     PASS,
-    Kind,
     Packet,
-    Rule,
-    Rules,
+    PacketKind,
+    PacketRule,
+    PacketRules,
     delayed,
     duplicated,
     hold_until,
@@ -69,7 +69,7 @@ def small(**changes: Any) -> Scenario:
     return build({**SMALL, **changes})
 
 
-def reached(rule: Rule, kind: Kind, nodes: int = 6) -> set[tuple[int, int]]:
+def reached(rule: PacketRule, kind: PacketKind, nodes: int = 6) -> set[tuple[int, int]]:
     """Who hears whom, as (source, target)."""
     pairs = ((a, b) for a in range(nodes) for b in range(nodes) if a != b)
     return {(a, b) for a, b in pairs if rule(Packet(kind, a, b, 0.0)) != DROP}
@@ -87,7 +87,7 @@ OTHER_SHAPES = ("lopsided", "one", "bridge", "one_way", "flapping")
 def test_parts_have_their_shape(shape: str, size: int) -> None:
     order = list(range(20))
     Random(1).shuffle(order)
-    heard = reached(partition_of_shape(shape, order), Kind.FRAME, 20)
+    heard = reached(partition_of_shape(shape, order), PacketKind.FRAME, 20)
     part = set(order[:size])
     assert heard == {
         (a, b) for a in range(20) for b in range(20) if a != b and (a in part) == (b in part)
@@ -96,14 +96,14 @@ def test_parts_have_their_shape(shape: str, size: int) -> None:
 
 def test_one_way_is_one_way_and_opens_no_link() -> None:
     rule = one_way({0, 1, 2})
-    assert reached(rule, Kind.FRAME) == reached(rule, Kind.CLOSE)
-    assert (0, 3) in reached(rule, Kind.FRAME)
-    assert (3, 0) not in reached(rule, Kind.FRAME)
-    assert not {(0, 3), (3, 0)} & reached(rule, Kind.DIAL)
+    assert reached(rule, PacketKind.FRAME) == reached(rule, PacketKind.CLOSE)
+    assert (0, 3) in reached(rule, PacketKind.FRAME)
+    assert (3, 0) not in reached(rule, PacketKind.FRAME)
+    assert not {(0, 3), (3, 0)} & reached(rule, PacketKind.DIAL)
 
 
 def test_a_bridge_is_heard_by_both_sides() -> None:
-    heard = reached(bridged({0, 1, 2}, 5), Kind.FRAME)
+    heard = reached(bridged({0, 1, 2}, 5), PacketKind.FRAME)
     assert {(0, 5), (5, 0), (3, 5), (5, 3), (0, 1), (3, 4)} <= heard
     assert not {(0, 3), (3, 0), (1, 4)} & heard
 
@@ -169,7 +169,9 @@ def test_contacts_are_read_and_nothing_else_passes(tmp_path: Path) -> None:
     ]
     rule = only_contacts(contacts)
     passing = [(at, a, b) for at in (1, 2, 7, 11.9, 12, 25, 31) for a in range(3) for b in range(3)]
-    heard = [one for one in passing if rule(Packet(Kind.FRAME, one[1], one[2], one[0])) == PASS]
+    heard = [
+        one for one in passing if rule(Packet(PacketKind.FRAME, one[1], one[2], one[0])) == PASS
+    ]
     assert heard == [
         (2, 0, 1),
         (2, 1, 0),
@@ -226,8 +228,8 @@ def test_a_trace_lies_beside_its_scenario(tmp_path: Path) -> None:
 
 
 def test_repeated_late_and_held_frames() -> None:
-    frame = Packet(Kind.FRAME, 0, 1, 2.0)
-    rules = Rules()
+    frame = Packet(PacketKind.FRAME, 0, 1, 2.0)
+    rules = PacketRules()
     rules.add(duplicated(1.0, 3.0, Random(1)))
     rules.add(reordered(1.0, 3.0, Random(1)))
     outcome = rules.apply(frame)
@@ -236,13 +238,17 @@ def test_repeated_late_and_held_frames() -> None:
     assert 0 < outcome.duplicate_after_s < 3
     assert 0 < outcome.delay_s < 3
     for rule in (duplicated(1.0, 3.0, Random(1)), reordered(1.0, 3.0, Random(1))):
-        assert rule(Packet(Kind.DIAL, 0, 1, 2.0)) == rule(Packet(Kind.CLOSE, 0, 1, 2.0)) == PASS
+        assert (
+            rule(Packet(PacketKind.DIAL, 0, 1, 2.0))
+            == rule(Packet(PacketKind.CLOSE, 0, 1, 2.0))
+            == PASS
+        )
     assert delayed((7,), 1.0)(frame) == PASS
-    held = Rules()
+    held = PacketRules()
     held.add(delayed((1,), 0.5))
     held.add(hold_until(5.0, (0,)))
     assert held.apply(frame).delay_s == pytest.approx(3.5)
-    assert hold_until(5.0, (0,))(Packet(Kind.FRAME, 0, 1, 5.0)) == PASS
+    assert hold_until(5.0, (0,))(Packet(PacketKind.FRAME, 0, 1, 5.0)) == PASS
 
 
 def test_moments_are_as_many_as_was_said() -> None:
@@ -396,7 +402,7 @@ def test_what_is_synced_lasts_and_of_the_rest_any_part_at_the_front() -> None:
     left: set[int] = set()
     for seed in range(50):
         world = World(seed)
-        disk = Disk()
+        disk = SimulatedDisk()
         for number in range(1, 6):
             change = partial(setattr, disk, "snapshot", bytes([number]))
             world.at(number * 0.1, partial(disk.write, world, 1.0, change))
@@ -410,7 +416,7 @@ def test_what_is_synced_lasts_and_of_the_rest_any_part_at_the_front() -> None:
 
 def test_a_full_disk_answers_when_there_is_room() -> None:
     world = World(1)
-    disk = Disk()
+    disk = SimulatedDisk()
     told = list[float]()
     disk.full_until = 7.0
     disk.write(world, 0.5, lambda: told.append(world.now))
@@ -419,11 +425,11 @@ def test_a_full_disk_answers_when_there_is_room() -> None:
 
 
 def test_a_checkpoint_that_is_torn_gives_way_to_the_one_before() -> None:
-    disk = Disk()
+    disk = SimulatedDisk()
     model = Simulation(small()).environment.library
     assert not model
     for at in (1.0, 2.0, 3.0):
-        disk.add_checkpoint(Checkpoint(at, None))  # type: ignore[arg-type]
+        disk.add_checkpoint(SimulatedCheckpoint(at, None))  # type: ignore[arg-type]
     assert [one.at for one in disk.checkpoints] == [2.0, 3.0]
     disk.crash(Random(1), torn=True)
     disk.crash(Random(1), torn=True)

@@ -15,13 +15,13 @@ from torch.nn.functional import cross_entropy
 
 from p2pnode.simulations.training.data import (
     Pairs,
-    in_one_piece,
+    concatenate_shards,
+    consolidate,
     multilayer_perceptron,
-    tensors_of,
-    together,
+    require_tensors,
 )
 from p2pnode.simulations.training.fleet import Fleet, batches
-from p2pnode.simulations.training.optimizers import Apart
+from p2pnode.simulations.training.optimizers import NotBatchable
 from p2pnode.tasks.balanced import BalancedCrossEntropy
 from p2pnode.tasks.samples import Batch
 from p2pnode.tasks.task import Task
@@ -308,7 +308,7 @@ def test_a_schedule_is_that_of_each_model_s_age() -> None:
     ],
 )
 def test_optimizers_it_cannot_follow_are_left_to_others(optimizer: Optimizer, text: str) -> None:
-    with pytest.raises(Apart, match=text):
+    with pytest.raises(NotBatchable, match=text):
         World(optimizer=optimizer)
 
 
@@ -321,16 +321,18 @@ def test_samples_are_in_memory_once() -> None:
     inputs = torch.randn(12, 3)
     targets = torch.arange(12)
     slices = [(inputs[at : at + 4], targets[at : at + 4]) for at in (0, 4, 8)]
-    assert together(slices)[0].data_ptr() == inputs.data_ptr()
+    assert concatenate_shards(slices)[0].data_ptr() == inputs.data_ptr()
 
     copies = {node: (one.clone(), other.clone()) for node, (one, other) in enumerate(slices)}
-    pieces = in_one_piece(copies)
+    pieces = consolidate(copies)
     assert all(
         torch.equal(pieces[node][0], one) and torch.equal(pieces[node][1], other)
         for node, (one, other) in copies.items()
     )
-    joined, _, first = together([tensors_of(pieces[node], "") for node in (0, 1, 2, 1)])
-    assert joined.data_ptr() == together([tensors_of(pieces[0], "")])[0].data_ptr()
+    joined, _, first = concatenate_shards(
+        [require_tensors(pieces[node], "") for node in (0, 1, 2, 1)]
+    )
+    assert joined.data_ptr() == concatenate_shards([require_tensors(pieces[0], "")])[0].data_ptr()
     assert first == [0, 4, 8, 4]
 
 

@@ -46,8 +46,8 @@ from p2pnode.protocols.wire.entries import EntryRange, PrefixHash, SignedBatch
 from p2pnode.protocols.wire.identity import Identity, PeerId, log_id
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import Digest, Tree
-from p2pnode.simulations.environment.disk import Disk, opened, packed
-from p2pnode.simulations.environment.network import DROP, PASS, Kind, Packet, partition
+from p2pnode.simulations.environment.disk import SimulatedDisk, opened, packed
+from p2pnode.simulations.environment.network import DROP, PASS, Packet, PacketKind, partition
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.faults.nemesis import FaultKind, schedule
 from p2pnode.simulations.scenarios.scenario import Scenario, build
@@ -132,7 +132,7 @@ def test_a_recipe_is_the_tasks_with_the_scenarios_changes() -> None:
 
 def test_halves_hear_nothing_of_each_other() -> None:
     rule = partition({1, 2})
-    for kind in Kind:
+    for kind in PacketKind:
         verdicts = {(a, b): rule(Packet(kind, a, b, 0.0)) for a in range(4) for b in range(4)}
         assert {pair for pair, verdict in verdicts.items() if verdict == DROP} == {
             (a, b) for a in (0, 3) for b in (1, 2)
@@ -263,7 +263,7 @@ def _runs(frame: bytes) -> tuple[SignedBatch, ...]:
 class Machine:
     """A host that notes what it is told, with a real model and a disk."""
 
-    def __init__(self, disk: Disk, life: int = 1) -> None:
+    def __init__(self, disk: SimulatedDisk, life: int = 1) -> None:
         self.world = World(1)
         self.blobs: dict[Digest, bytes] = {}
         self.complaints: list[str] = []
@@ -298,7 +298,7 @@ class Machine:
 
 
 def test_probes_take_their_time_and_are_in_the_sum() -> None:
-    machine = Machine(Disk())
+    machine = Machine(SimulatedDisk())
     asked = TrainLocally(0, 20, log=machine.log)
     assert machine.ledger_jobs.seconds(asked) == 2.0
     probed = machine.does(asked)
@@ -306,7 +306,7 @@ def test_probes_take_their_time_and_are_in_the_sum() -> None:
     assert (probed.first, len(probed.codes)) == (0, 20)
     assert 1.5 < probed.loss < 4.0
     assert machine.ledger_jobs.model.sum.counts == {machine.log: 20}
-    other = Machine(Disk())
+    other = Machine(SimulatedDisk())
     other.does(Apply((EntryRange(machine.log, 0, probed.codes),)))
     assert (
         other.does(Fingerprint())
@@ -319,9 +319,9 @@ def test_a_snapshot_is_the_sum_without_its_tail_and_adopting_it_gives_the_sum() 
     author = log_id(PeerId(b"a" * 32), 0)
     marks = (PrefixHash(author, 256, b"c" * 32),)
     codes = bytes(range(1, 128)) * 3
-    one = Machine(Disk())
-    other = Machine(Disk())
-    empty = Machine(Disk())
+    one = Machine(SimulatedDisk())
+    other = Machine(SimulatedDisk())
+    empty = Machine(SimulatedDisk())
     one.does(Apply((EntryRange(author, 0, codes),)))
     other.does(Apply((EntryRange(author, 0, codes[:256]),)))
     compacted = one.does(Compact(marks, (EntryRange(author, 256, codes[256:]),)))
@@ -345,7 +345,7 @@ def test_a_snapshot_is_the_sum_without_its_tail_and_adopting_it_gives_the_sum() 
 
 
 def test_a_crash_keeps_what_was_durable_and_nothing_else() -> None:
-    disk = Disk()
+    disk = SimulatedDisk()
     key = Identity(b"a" * 32)
     codes = bytes(range(1, 128)) * 3
     machine = Machine(disk)

@@ -17,7 +17,7 @@ from p2pnode.simulations.seeds import trainers_on
 from p2pnode.simulations.simulation import run
 from p2pnode.simulations.training import trainers as parts_module
 from p2pnode.simulations.training.learners import Learners
-from p2pnode.simulations.training.trainers import Answer, Part, TrainersInParts
+from p2pnode.simulations.training.trainers import DistributedTrainers, PendingResult, TrainerShard
 from tests.support.processes import called
 from tests.support.waiting import wait_for
 
@@ -40,10 +40,10 @@ class Here:
     """
 
     def __init__(self) -> None:
-        self._part = Part()
+        self._part = TrainerShard()
         self._asked = list[tuple[str, tuple[Any, ...], list[Any]]]()
 
-    def start(self, method: str, *arguments: Any) -> Answer:
+    def start(self, method: str, *arguments: Any) -> PendingResult:
         found = list[Any]()
         self._asked.append((method, arguments, found))
 
@@ -57,8 +57,8 @@ class Here:
 
 
 def split_ranges(count: int) -> Any:
-    def elsewhere(scenario: Scenario, nodes: int, learners: Learners) -> TrainersInParts:
-        return TrainersInParts(scenario, nodes, learners, [Here() for _ in range(count)])
+    def elsewhere(scenario: Scenario, nodes: int, learners: Learners) -> DistributedTrainers:
+        return DistributedTrainers(scenario, nodes, learners, [Here() for _ in range(count)])
 
     return elsewhere
 

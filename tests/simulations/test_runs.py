@@ -22,7 +22,7 @@ from p2pnode.simulations.result import Result, steps_to
 from p2pnode.simulations.scenarios.scenario import Scenario, build, load
 from p2pnode.simulations.simulation import Simulation, run
 from p2pnode.simulations.swarm.checks import VIOLATIONS_MAX
-from p2pnode.simulations.training.learners import Outcome
+from p2pnode.simulations.training.learners import MergeOutcome
 from tests.support.simulations import Watched
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -92,7 +92,7 @@ def test_models_are_tested_as_last_merged() -> None:
         inputs: Sequence[tuple[Digest, float, State]],
         *,
         judged: bool = True,
-    ) -> Outcome:
+    ) -> MergeOutcome:
         # A local step was just made.
         shown.append(learners.encode(nodes[row].model()) == merged.get(row))
         outcome = merge(row, own_weight, inputs, judged=judged)
@@ -298,7 +298,7 @@ def test_the_schedule_of_misfortune() -> None:
         leave_per_minute=0.1,
         join_per_minute=0.05,
         crash_share=0.5,
-        cuts_per_minute=0.2,
+        link_breaks_per_minute=0.2,
     )
     faults = schedule(scenario, Random(1))
     assert faults == schedule(scenario, Random(1)) != schedule(scenario, Random(2))
@@ -306,7 +306,7 @@ def test_the_schedule_of_misfortune() -> None:
     counts = {act: sum(one.kind is act for one in faults) for act in FaultKind}
     assert (counts[FaultKind.JOIN], counts[FaultKind.CUT]) == (25, 100)
     assert [one for one in faults if one.kind is not FaultKind.CUT] == schedule(
-        replace(scenario, cuts_per_minute=0.0), Random(1)
+        replace(scenario, link_breaks_per_minute=0.0), Random(1)
     )
     assert counts[FaultKind.LEAVE] + counts[FaultKind.VANISH] == 50
     assert min(counts[FaultKind.LEAVE], counts[FaultKind.VANISH]) >= 15

@@ -20,7 +20,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.simulations import seeds as seeds_module
 from p2pnode.simulations.scenarios.scenario import REGRESSIONS, Faults, drawn, load
 from p2pnode.simulations.seeds import run_all, run_seeds, seed_document
-from p2pnode.simulations.simulation import compare_with_faultless
+from p2pnode.simulations.simulation import run_with_control
 from tests.project.tally import tally
 from tests.support.commands import command
 from tests.support.processes import called
@@ -46,7 +46,7 @@ def runs_from(first: int) -> list[dict[str, Any]]:
 
 def run_here(scenario: str, changes: Sequence[str], seed: int) -> dict[str, Any]:
     """What a worker answers."""
-    return seed_document(compare_with_faultless(load(scenario, changes, seed)))
+    return seed_document(run_with_control(load(scenario, changes, seed)))
 
 
 @pytest.mark.long
@@ -145,7 +145,7 @@ def test_a_cluster_runs_the_same_though_it_loses_a_worker() -> None:
     found = run_all(scenarios, ray="local")
     thread.join()
     assert [one and one.trace_hash for one in found] == [
-        compare_with_faultless(one).trace_hash for one in scenarios
+        run_with_control(one).trace_hash for one in scenarios
     ]
     wait_for(lambda: not called("ray::_answer"), "the end of all that it started")
 
@@ -180,7 +180,7 @@ def test_every_seed_draws_a_scenario_of_its_own_and_every_fault_is_drawn() -> No
         "gone_s",
         "gone_per_minute",
         "odd",
-        "odd_members",
+        "outliers",
         "compare_members",
     }
     never |= {"names", "ban_entries", "invited"}

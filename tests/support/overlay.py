@@ -23,10 +23,10 @@ from p2pnode.protocols.wire.limits import LAPTOP, Limits
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import Contact
 from p2pnode.simulations.environment.network import (
-    Kind,
-    Network,
     Packet,
-    Rules,
+    PacketKind,
+    PacketRules,
+    SimulatedNetwork,
     address_of,
     components,
 )
@@ -164,8 +164,8 @@ class Overlay:
         self.limits = limits
         self.bootstraps = bootstraps
         self.world = World(seed)
-        self.rules = Rules()
-        self.network = Network(self.world, self.rules, latency_s, 100.0, dial_timeout_s)
+        self.rules = PacketRules()
+        self.network = SimulatedNetwork(self.world, self.rules, latency_s, 100.0, dial_timeout_s)
         self.nodes: dict[int, Machine] = {}
         self.counts: Counter[str] = Counter()
         self.deaths: list[Death] = []
@@ -286,5 +286,7 @@ class Overlay:
     def talk(self, one: int, other: int) -> bool:
         """Whether frames pass both ways between two nodes at this moment."""
         ways = ((one, other), (other, one))
-        packets = (Packet(Kind.FRAME, source, target, self.world.now) for source, target in ways)
+        packets = (
+            Packet(PacketKind.FRAME, source, target, self.world.now) for source, target in ways
+        )
         return not any(self.rules.apply(packet).dropped for packet in packets)

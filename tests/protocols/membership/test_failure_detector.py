@@ -23,7 +23,7 @@ from p2pnode.protocols.membership.failure_detector import DOUBT_MAX, FailureDete
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.messages import Ping, Pong
-from p2pnode.simulations.environment.network import PASS, Kind, Packet, Verdict
+from p2pnode.simulations.environment.network import PASS, Packet, PacketKind, Verdict
 from p2pnode.simulations.faults.nemesis import partition_of_shape
 from tests.project.tally import tally
 from tests.support.core import Bench, identity
@@ -251,7 +251,11 @@ def test_a_satellite_link_has_no_false_death_and_a_dead_peer_behind_it_is_notice
     jitter = overlay.world.randomness("jitter")
 
     def rule(packet: Packet) -> Verdict:
-        return Verdict(delay_s=jitter.expovariate(1 / 0.3)) if packet.kind is Kind.FRAME else PASS
+        return (
+            Verdict(delay_s=jitter.expovariate(1 / 0.3))
+            if packet.kind is PacketKind.FRAME
+            else PASS
+        )
 
     overlay.rules.add(rule)
     overlay.run(1800)
