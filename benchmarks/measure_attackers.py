@@ -72,7 +72,7 @@ def learn(
             gradient = common.probe(
                 step,
                 lambda: task.loss(task.model(inputs), targets),  # noqa: B023
-                materialise=False,
+                materialize=False,
             )
             codes += recipe.encode(
                 LIES[lie](gradient, recipe.scale) if index >= MEMBERS - attackers else gradient
@@ -97,7 +97,7 @@ def learn(
         for run in said:
             ledger.add(run, 0.0)
         common.add(*ledger.ranges_after(common.counts))
-    common.materialise()
+    common.materialize()
     test = Samples(task.test_data, torch.device("cpu"))
     right = 0
     with torch.no_grad():

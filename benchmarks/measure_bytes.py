@@ -26,15 +26,15 @@ Figures = dict[str, Any]
 
 
 async def measure(
-    run_entries: int, nodes: int, seconds: float, pace_s: float, probes: int, directory: Path
+    batch_entries: int, nodes: int, seconds: float, pace_s: float, probes: int, directory: Path
 ) -> str:
     """One swarm, from start to stop; a line of figures."""
     plan = Plan(
         nodes, seconds, "digits", 0.3, 0, "scalars", SharedModelTarget("digits", 1.0, "scalars")
     )
     more: Figures = {
-        "run_entries": run_entries,
-        "run_s": 3600.0,
+        "batch_entries": batch_entries,
+        "batch_wait_s": 3600.0,
         "cycle_s": pace_s,
         "local_steps": probes,
     }
@@ -59,7 +59,7 @@ async def measure(
         for now, then in zip(before, after, strict=True)
     )
     return (
-        f"runs of {run_entries}: {fmean(each):.2f} bytes per gradient and link ({min(each):.2f} "
+        f"runs of {batch_entries}: {fmean(each):.2f} bytes per gradient and link ({min(each):.2f} "
         f"to {max(each):.2f}), {nodes} nodes, {rate:.0f} gradients a second each, {seconds:.0f} s"
     )
 
@@ -84,12 +84,12 @@ def main() -> None:
     )
     parser.add_argument("--probes", type=int, default=20, help="in a row (local_steps)")
     args = parser.parse_args()
-    for run_entries in args.run_entries:
+    for batch_entries in args.batch_entries:
         with tempfile.TemporaryDirectory() as directory:
             print(
                 asyncio.run(
                     measure(
-                        run_entries,
+                        batch_entries,
                         args.nodes,
                         args.seconds,
                         args.pace,

@@ -69,7 +69,7 @@ class Node:
             gradient = self.spsa.probe(
                 step,
                 lambda: self.task.loss(self.task.model(inputs), targets),  # noqa: B023
-                materialise=False,
+                materialize=False,
             )
             code = self.spsa.recipe.encode(gradient)
             self.spsa.add(EntryRange(self.log, step, code))
@@ -78,7 +78,7 @@ class Node:
 
     def examine(self, steps: int) -> Point:
         """Loss and accuracy on the test data."""
-        self.spsa.materialise()
+        self.spsa.materialize()
         test = Samples(self.task.test_data, torch.device("cpu"))
         loss = 0.0
         right = 0
@@ -117,7 +117,7 @@ def learn(
         late = found
     for node in crowd:
         node.spsa.add(*late)
-        node.spsa.materialise()
+        node.spsa.materialize()
     return [*points, crowd[0].examine(rounds * probes)], crowd
 
 

@@ -59,7 +59,7 @@ def _config(given: argparse.Namespace, index: int, directory: Path) -> Config:
         mode=given.mode,
         **{
             key: getattr(given, key)
-            for key in ("local_steps", "run_entries")
+            for key in ("local_steps", "batch_entries")
             if key in LEARNING_MODES[given.mode].keys
         },
         cycle_s=given.cycle_s,

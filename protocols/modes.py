@@ -64,7 +64,7 @@ MODES = {
         f"{_HERE}.ledger.mode:LedgerMode",
         f"{_HERE}.ledger.settings:ScalarsSettings",
         "scalars",
-        frozenset({"byzantine_max", "local_steps", "run_entries", "run_s"}),
+        frozenset({"byzantine_max", "local_steps", "batch_entries", "batch_wait_s"}),
         uses_optimizer=False,
     ),
     "modest": Mode(

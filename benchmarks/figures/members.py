@@ -33,7 +33,7 @@ from p2pnode.protocols.api.effects import TrainLocally
 from p2pnode.protocols.api.events import Frame
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.ledger.equivocation import sign_batch
-from p2pnode.protocols.ledger.messages import Part, SignedBatches
+from p2pnode.protocols.ledger.messages import BatchesKind, SignedBatches
 from p2pnode.protocols.ledger.mode import LedgerMode
 from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.sparse.model import SparseModel
@@ -200,7 +200,9 @@ def add_guests(simulation: Simulation, code: SparseCode, guests: int, round_s: f
         batch = sign_batch(key, checks.scope, number, 1, payload)
         mode = node.core.mode(LedgerMode)
         assert mode is not None
-        node.handle(Frame(next(iter(mode.peer_states)), encode(SignedBatches((batch,), Part.NEWS))))
+        node.handle(
+            Frame(next(iter(mode.peer_states)), encode(SignedBatches((batch,), BatchesKind.NEWS)))
+        )
         world.after(round_s, partial(publish, key, host, number + 1))
 
     for guest in range(guests):
@@ -275,8 +277,8 @@ def limits(members: int) -> Run:
     1/32 of the defaults.
     """
     small = (
-        "frontier_contributors_max=10",
-        "frontier_positions_max=4",
+        "stable_vector_contributors_max=10",
+        "stable_vector_positions_max=4",
         f"ledger_bytes_max={2 << 20}",
     )
     with patch.object(LedgerChecks, "after"):

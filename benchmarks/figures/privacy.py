@@ -30,7 +30,7 @@ import torch
 from p2pnode.config.privacy import Private
 from p2pnode.protocols.api.jobs import TrainLocally
 from p2pnode.protocols.sparse.model import SparseModel
-from p2pnode.protocols.sparse.outliers import Comparison
+from p2pnode.protocols.sparse.outliers import ModelComparison
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.tasks.loading import make
@@ -98,7 +98,9 @@ class Swarm:
             for at, own in enumerate(trainers)
         ]
         self.learners = [
-            SparseLearner(own, local, b"", Path(), pace_s=PACE_S, compare=lambda _: Comparison(0.0))
+            SparseLearner(
+                own, local, b"", Path(), pace_s=PACE_S, compare=lambda _: ModelComparison(0.0)
+            )
             for own, local in zip(self.sums, trainers, strict=True)
         ]
 
@@ -121,7 +123,7 @@ class Swarm:
 
     def accuracy(self) -> float:
         """Return the shared model's test accuracy."""
-        with self.sums[0].shown(self.sums[0].everybodys()):
+        with self.sums[0].shown(self.sums[0].unfiltered_parameters()):
             return accuracy_of(self.trainers[0].task)
 
 

@@ -74,7 +74,7 @@ def by_entries(run: Attack, tasks: list[Task]) -> Iterator[tuple[Tensor, Tensor]
         for change, entry in zip(changes, entries, strict=True):
             places, values = map(torch.from_numpy, seen.code.integers(entry.codes, entry.first))
             change.index_add_(0, places, values * (UNIT / share_of(len(tasks))))
-        yield seen.everybodys(), changes
+        yield seen.unfiltered_parameters(), changes
 
 
 def by_averages(run: Attack, tasks: list[Task]) -> Iterator[tuple[Tensor, Tensor]]:

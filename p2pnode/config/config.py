@@ -196,13 +196,13 @@ class Config:
         low=0,
         high=99,
     )
-    run_entries: int = _key(
+    batch_entries: int = _key(
         256,
         "Gradients that are signed and sent together. The signature's 64 bytes are shared by them.",
         low=1,
         high=1024,
     )
-    run_s: float = _key(
+    batch_wait_s: float = _key(
         5.0, "Seconds that a gradient waits for others to be sent with. Guess.", low=0, high=3_600
     )
     merge: str = _key(

@@ -27,7 +27,7 @@ from p2pnode.loop.notices import notify
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.tensors import Schema, State
 from p2pnode.protocols.sparse.model import SECOND_MOMENTS, OptimizerState, SparseModel, is_adapter
-from p2pnode.protocols.sparse.outliers import Comparison
+from p2pnode.protocols.sparse.outliers import ModelComparison
 from p2pnode.protocols.wire.identity import PeerId, author_of, log_id
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.training.messages import EntryRequest, Fingerprint, TrainerSettings, TrainLocally
@@ -125,7 +125,7 @@ class LoopSum:
     def common(self) -> State:
         """Return copies of the shared model's parameters."""
         with self._lock:
-            return _parts(self._model, self._model.common())
+            return _parts(self._model, self._model.shared_parameters())
 
     def newest(self, fresh_s: float = 0.0) -> State | None:
         """Return the shared model; None if the loop's own is better: no other node has entries, or
@@ -258,12 +258,12 @@ class _LoopSteps:
         """Have the loop get the shared model: its own isn't finite."""
         self._diverged = not self.loop.ended  # a loop's end also ends a round without a loss
 
-    def compare(self, common: Tensor) -> Comparison:
+    def compare(self, common: Tensor) -> ModelComparison:
         """Compare the local model with `common` by their outputs for some inputs: the loop's loss
         function isn't known.
         """
         if self._allows is not None:  # peers would notice what the inputs have decided
-            return Comparison(0.0)
+            return ModelComparison(0.0)
         states = [
             _parts(self._sparse, values)
             for values in (self._sparse.base, self._sparse.local, common)
@@ -272,14 +272,14 @@ class _LoopSteps:
         try:
             twin = self.loop.between_steps(self.loop.twin)
             if twin is None:
-                return Comparison(0.0)
+                return ModelComparison(0.0)
             untrained, own, other = (_flat(twin(state)) for state in states)
         except Exception:  # a copy of a user's model may not work by itself
             log.debug("the shared model can't be compared with the loop's", exc_info=True)
-            return Comparison(0.0)
+            return ModelComparison(0.0)
         finally:
             self._lock.acquire()
-        return Comparison(
+        return ModelComparison(
             HALF * float((other - own).norm() / (untrained - own).norm().clamp(min=1e-9)) ** 2
         )
 

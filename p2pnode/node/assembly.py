@@ -123,7 +123,7 @@ def _ledger_jobs(
 ) -> LedgerJobs:
     ledger = core.mode(LedgerMode)
     entries = ledger.entries if ledger else tuple
-    snapshot = restored.snapshot if restored else None
+    snapshot = restored.ledger_checkpoint if restored else None
     name = lambda peer: name_of(core.status(time.monotonic()), peer)  # noqa: E731
     return LedgerJobs(trainer, blobs, driver.post_event, snapshot, entries, steps, name)
 

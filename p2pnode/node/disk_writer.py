@@ -203,13 +203,13 @@ class LedgerWriter:
             self._waiting.append(partial(self._store.log, self._batch))
         self._batch.append(effect)
 
-    def trim(self, effect: TrimLedger, snapshot: Snapshot) -> None:
+    def trim(self, effect: TrimLedger, ledger_checkpoint: Snapshot) -> None:
         """Write the effect at once, after all earlier ones.
 
-        `snapshot`: stands for the entries below the cut from then on.
+        `ledger_checkpoint`: stands for the compacted entries from then on.
         """
         self._batch = []
-        self._waiting.append(partial(self._store.trim, effect.cut, snapshot))
+        self._waiting.append(partial(self._store.trim, effect.vector, ledger_checkpoint))
         self._hurry.set()
 
     async def settle(self) -> None:

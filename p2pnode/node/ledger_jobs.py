@@ -1,8 +1,9 @@
-"""Jobs of learning by a ledger: probes, entries of others, fingerprints, snapshots.
+"""Jobs of learning by a ledger: probes, entries of others, fingerprints, ledger checkpoints.
 
-Owns the way from each of these effects to its event, and which snapshot stands for the entries that
-were compacted last. Jobs run one at a time, in the queue of `training_queue`. The caller handles
-failures, except for a full disk: then the core asks again later, and goes on learning.
+Owns the way from each of these effects to its event, and which ledger checkpoint stands for the
+entries that were compacted last. Jobs run one at a time, in the queue of `training_queue`. The
+caller handles failures, except for a full disk: then the core asks again later, and goes on
+learning.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, peer_text
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.storage.blobs import Blobs
-from p2pnode.storage.store import Snapshot, snapshot_path
+from p2pnode.storage.store import Snapshot, ledger_checkpoint_path
 from p2pnode.training.trainer import Trainer
 
 log = logging.getLogger(__name__)
@@ -40,8 +41,8 @@ LedgerJob = TrainLocally | Apply | Fingerprint | Compact | Adopt
 class LedgerJobs:
     """Runner of ledger jobs: carries them out with `trainer` and answers through `post_event`.
 
-    `snapshot`: stands for entries below the cut. `entries`: returns all above it, as the core has
-    them. `steps`: made so far.
+    `ledger_checkpoint`: stands for compacted entries. `entries`: returns all above it, as the core
+    has them. `steps`: made so far.
     """
 
     def __init__(
@@ -49,7 +50,7 @@ class LedgerJobs:
         trainer: Trainer,
         blobs: Blobs,
         post_event: Callable[[Event], None],
-        snapshot: Snapshot | None,
+        ledger_checkpoint: Snapshot | None,
         entries: Callable[[], tuple[EntryRange, ...]],
         steps: int = 0,
         name_of: Callable[[PeerId], str] = peer_text,
@@ -59,23 +60,23 @@ class LedgerJobs:
         self._blobs = blobs
         self._post_event = post_event
         self._entries = entries
-        self.snapshot = self._newest = snapshot
+        self.ledger_checkpoint = self._newest = ledger_checkpoint
         self._in_vain = 0  # probes in a row that made no entry
         self.made = TrainedLocally(0, b"", math.nan, 0.0, steps)  # the result of the last probe
         self.merges = 0  # times that entries of others were added to the model
 
     async def restore(self) -> None:
         """Give the training process the ledger's content, now and after each of its deaths; serve
-        the snapshot to peers.
+        the ledger checkpoint to peers.
 
         The node is up meanwhile, since there may be hours of entries to apply. Raises TrainerError,
         ConfigError.
         """
         result = await self._trainer.restore(
-            lambda: (self.snapshot[0] if self.snapshot else None, self._entries())
+            lambda: (self.ledger_checkpoint[0] if self.ledger_checkpoint else None, self._entries())
         )
-        if result.snapshot is not None:
-            self._blobs.own(result.snapshot.digest, result.snapshot.leaves)
+        if result.ledger_checkpoint is not None:
+            self._blobs.own(result.ledger_checkpoint.digest, result.ledger_checkpoint.leaves)
 
     async def do(self, job: LedgerJob) -> str:
         """Carry out `job`.
@@ -111,7 +112,7 @@ class LedgerJobs:
                 self._newest = job.digest, self._blobs.size(job.digest)
         self._post_event(done)
         if isinstance(done, Compacted | Adopted):
-            self._remove_refused_snapshot()
+            self._remove_refused_checkpoint()
         diverges = isinstance(job, TrainLocally) and self._in_vain >= PROBES_IN_VAIN
         return why_in_vain(self.made.trouble) if diverges else ""
 
@@ -121,22 +122,24 @@ class LedgerJobs:
         elif ignored is None and before is not None:
             log.info("updates of all members count again")
 
-    def _remove_refused_snapshot(self) -> None:
-        """Remove the snapshot that was made last if the core doesn't use it; the database never
-        names it.
+    def _remove_refused_checkpoint(self) -> None:
+        """Remove the ledger checkpoint that was made last if the core doesn't use it; the database
+        never names it.
         """
-        if self._newest is not None and self._newest != self.snapshot:
+        if self._newest is not None and self._newest != self.ledger_checkpoint:
             with suppress(OSError):
-                snapshot_path(self._blobs.directory.parent, self._newest[0]).unlink(missing_ok=True)
-            self._newest = self.snapshot
+                ledger_checkpoint_path(self._blobs.directory.parent, self._newest[0]).unlink(
+                    missing_ok=True
+                )
+            self._newest = self.ledger_checkpoint
 
     def accept_newest(self) -> Snapshot:
-        """Have the snapshot that was made or adopted last stand for everything below the cut;
+        """Have the ledger checkpoint that was made or adopted last stand for all compacted entries;
         return it.
         """
-        assert self._newest is not None, "a trim follows a snapshot"
-        self.snapshot = self._newest
-        return self.snapshot
+        assert self._newest is not None, "a trim follows a ledger checkpoint"
+        self.ledger_checkpoint = self._newest
+        return self.ledger_checkpoint
 
 
 def said_of(ignored: Ignored, name_of: Callable[[PeerId], str]) -> str:
@@ -144,14 +147,16 @@ def said_of(ignored: Ignored, name_of: Callable[[PeerId], str]) -> str:
     *others, last = [name_of(member) for member in ignored.members]
     names = f"{', '.join(others)} and {last}" if others else last
     text = "The shared model undoes what this node has learned."
-    if not (math.isnan(ignored.own) or math.isnan(ignored.common)):
-        common, own = (f"{100 * value:.0f} %" for value in (ignored.common, ignored.own))
+    if not (math.isnan(ignored.local_accuracy) or math.isnan(ignored.shared_accuracy)):
+        common, own = (
+            f"{100 * value:.0f} %" for value in (ignored.shared_accuracy, ignored.local_accuracy)
+        )
         text = f"The shared model was right for {common} of your data, yours for {own}."
     text += f" Updates of {names} work against yours, so this node ignores them"
-    asked = "prepare their data" if math.isnan(ignored.own) else "number the classes"
+    asked = "prepare their data" if math.isnan(ignored.local_accuracy) else "number the classes"
     return (
-        f"{text}{', learns alone and sends nothing' if ignored.is_alone else ''}. Do they {asked} "
-        "as you do?"
+        f"{text}{', learns alone and sends nothing' if ignored.is_isolated else ''}. Do they "
+        f"{asked} as you do?"
     )
 
 

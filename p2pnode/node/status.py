@@ -417,7 +417,7 @@ def _ignored(ignored: Ignored | None, seen: CoreStatus) -> dict[str, Any] | None
     members = [{"id": peer_text(peer), "name": name_of(seen, peer)} for peer in ignored.members]
     return {
         "members": members,
-        "alone": ignored.is_alone,
+        "alone": ignored.is_isolated,
         "text": said_of(ignored, lambda peer: name_of(seen, peer)),
     }
 
@@ -529,7 +529,7 @@ def scalar_status(parts: Components, seen: LedgerStatus | None) -> dict[str, Any
             "held_back": seen.held_back or None,
             "missing": seen.missing,
             "held": seen.held,
-            "cut": seen.cut_entries,
+            "cut": seen.compacted_entries,
             "epoch": seen.epoch,
             "forked": [peer_text(author) for author in seen.forked],
             "diverged": seen.diverged,

@@ -61,7 +61,7 @@ TABLES: Mapping[str, str] = {
         "NOT NULL"
     ),
     "allowed": f"{_PEER}, seen REAL NOT NULL",
-    # the cut is one value: a ledger with half a cut would apply gradients twice
+    # the version vector is one value: a ledger with half of it would apply gradients twice
     "ledger": (
         "id INTEGER PRIMARY KEY CHECK (id = 1), scope BLOB NOT NULL, snapshot BLOB, size INTEGER, "
         "cut BLOB NOT NULL"
@@ -240,28 +240,28 @@ def _legible(path: Path, table: str, lost: list[str]) -> Iterator[Row]:
         lost.append(table)
 
 
-SNAPSHOT_PREFIX = "snapshot-"
-MARK = struct.Struct(">40sQ32s")  # of a cut: log, count, chain
-# Of one row: several times `Limits.run_entries_max`; it bounds the rows to search.
-RUN_ENTRIES_MAX = 4096
+LEDGER_CHECKPOINT_PREFIX = "ledger-checkpoint-"
+MARK = struct.Struct(">40sQ32s")  # of a version vector: log, count, chain
+# Of one row: several times `Limits.batch_entries_max`; it bounds the rows to search.
+BATCH_ENTRIES_MAX = 4096
 
 Snapshot = tuple[Digest, int]
 
 
-def snapshot_path(directory: Path, digest: bytes) -> Path:
-    """Return the path of a snapshot: each has a name of its own, so that one commit of the database
-    decides which counts.
+def ledger_checkpoint_path(directory: Path, digest: bytes) -> Path:
+    """Return the path of a ledger checkpoint: each has a name of its own, so that one commit of the
+    database decides which counts.
     """
-    return directory / f"{SNAPSHOT_PREFIX}{digest.hex()[:32]}.safetensors"
+    return directory / f"{LEDGER_CHECKPOINT_PREFIX}{digest.hex()[:32]}.safetensors"
 
 
-def packed_cut(cut: Iterable[PrefixHash]) -> bytes:
-    """Return the marks of a cut as the database and snapshots have them."""
-    return b"".join(MARK.pack(mark.log, mark.count, mark.chain) for mark in cut)
+def pack_vector(vector: Iterable[PrefixHash]) -> bytes:
+    """Return a version vector as the database and ledger checkpoints have them."""
+    return b"".join(MARK.pack(prefix.log, prefix.count, prefix.chain) for prefix in vector)
 
 
-def cut_in(data: durable.Buffer) -> tuple[PrefixHash, ...]:
-    """Return the marks in a result of `packed_cut`."""
+def unpack_vector(data: durable.Buffer) -> tuple[PrefixHash, ...]:
+    """Return the prefix hashes in a result of `pack_vector`."""
     return tuple(starmap(PrefixHash, MARK.iter_unpack(data)))
 
 
@@ -272,7 +272,7 @@ class LedgerStore:
         self._db = db
         self._directory = directory
         self.scope = b""  # of the ledger in this database, once `load` has named it
-        self._counts: Digest | None = None  # the snapshot that the database names
+        self._counts: Digest | None = None  # the ledger checkpoint that the database names
 
     # --- reading ----------------------------------------------------------------------------------
 
@@ -290,7 +290,7 @@ class LedgerStore:
                 ):
                     self._db.execute(statement)
                 insert(self._db, "ledger", 1, scope, None, None, b"")
-        [(_, saved_scope, digest, size, cut)] = rows(self._db, "ledger")
+        [(_, saved_scope, digest, size, vector)] = rows(self._db, "ledger")
         if saved_scope != scope:
             raise ConfigError(
                 f"the ledger in {self._directory} is of another swarm, task or recipe; go back to "
@@ -298,21 +298,21 @@ class LedgerStore:
             )
         self.scope = scope
         self._counts = digest
-        runs = rows(self._db, "runs", "ORDER BY author, first")
+        batches = rows(self._db, "runs", "ORDER BY author, first")
         proofs = rows(self._db, "proofs", "ORDER BY signature")
         restored = SavedLedger(
-            cut=cut_in(cut),
-            runs=tuple(starmap(SignedBatch, runs)),
+            vector=unpack_vector(vector),
+            batches=tuple(starmap(SignedBatch, batches)),
             proofs=tuple(
                 EquivocationProof(SignedBatch(*row[:5]), SignedBatch(row[0], *row[5:]))
                 for row in proofs
             ),
-            snapshot=None if digest is None else (digest, size),
+            ledger_checkpoint=None if digest is None else (digest, size),
         )
         # Else the database may have been lost, and a copy of it may come back.
         if digest is not None:
-            for path in {*self._directory.glob(f"{SNAPSHOT_PREFIX}*")} - {
-                snapshot_path(self._directory, digest)
+            for path in {*self._directory.glob(f"{LEDGER_CHECKPOINT_PREFIX}*")} - {
+                ledger_checkpoint_path(self._directory, digest)
             }:
                 durable.unlink(path)
         return restored
@@ -320,10 +320,10 @@ class LedgerStore:
     def ends_of(self, author: PeerId) -> dict[LogId, int]:
         """Return how many entries of each log of an author are here."""
         ends = {
-            mark.log: mark.count
-            for *_, cut in rows(self._db, "ledger")
-            for mark in cut_in(cut)
-            if author_of(mark.log) == author
+            prefix.log: prefix.count
+            for *_, vector in rows(self._db, "ledger")
+            for prefix in unpack_vector(vector)
+            if author_of(prefix.log) == author
         }
         for log, first, count, *_ in rows(
             self._db, "runs", "WHERE substr(author, 1, 32) = ?", (author,)
@@ -340,7 +340,7 @@ class LedgerStore:
         """
         with self._db:
             for effect in batch:
-                for run in effect.runs:
+                for run in effect.batches:
                     insert(self._db, "runs", *_row(run))
                     self._forget_covered(run)
                 # The latest proof names the earliest step, and other peers need no more.
@@ -353,7 +353,7 @@ class LedgerStore:
         does: else overlaps would grow.
         """
         last = run.first + run.count
-        near = run.log, run.first - RUN_ENTRIES_MAX, last
+        near = run.log, run.first - BATCH_ENTRIES_MAX, last
         signed = "FROM runs WHERE author = ? AND first BETWEEN ? AND ? "
         reaching = self._db.execute(
             f"SELECT first, count {signed} AND first + count >= ? ORDER BY first + count, first "
@@ -366,26 +366,28 @@ class LedgerStore:
             (*near, reaching[0], last, *reaching, run.first, run.count),
         )
 
-    def trim(self, cut: tuple[PrefixHash, ...], snapshot: Snapshot) -> None:
-        """Have `snapshot` stand for everything below `cut` from now on.
+    def trim(self, vector: tuple[PrefixHash, ...], ledger_checkpoint: Snapshot) -> None:
+        """Have `ledger_checkpoint` stand for everything below `vector` from now on.
 
         Raises sqlite3.Error when that isn't durable.
         """
         with self._db:
-            insert(self._db, "ledger", 1, self.scope, *snapshot, packed_cut(cut))
+            insert(self._db, "ledger", 1, self.scope, *ledger_checkpoint, pack_vector(vector))
             self._db.executemany(
                 "DELETE FROM runs WHERE author = ? AND first + count <= ?",
-                [(mark.log, mark.count) for mark in cut],
+                [(prefix.log, prefix.count) for prefix in vector],
             )
             pasts = [
-                (log_id(author_of(mark.log), 0), mark.log) for mark in cut if is_past(mark.log)
+                (log_id(author_of(prefix.log), 0), prefix.log)
+                for prefix in vector
+                if is_past(prefix.log)
             ]
             self._db.executemany("DELETE FROM runs WHERE author BETWEEN ? AND ?", pasts)
         before = self._counts
-        self._counts = snapshot[0]
-        if before not in (None, snapshot[0]):
+        self._counts = ledger_checkpoint[0]
+        if before not in (None, ledger_checkpoint[0]):
             with suppress(OSError):  # the next start tries again
-                durable.unlink(snapshot_path(self._directory, before))
+                durable.unlink(ledger_checkpoint_path(self._directory, before))
 
 
 def _row(run: SignedBatch) -> tuple[LogId, int, int, bytes, bytes]:

@@ -228,9 +228,11 @@ class AttachedLoop:
 
     async def restore(self, history: LedgerContents) -> RestoreResult:
         """See `Trainer.restore`."""
-        snapshot, spans = history()
+        ledger_checkpoint, spans = history()
         size = entry_code(self._code).entry_bytes
-        result = await self.ask(RestoreSum(snapshot, tuple(range_ends(spans, size).items())))
+        result = await self.ask(
+            RestoreSum(ledger_checkpoint, tuple(range_ends(spans, size).items()))
+        )
         for part in split_ranges(spans, size):
             await self.ask(Apply(part))
         await self.ask(Fingerprint())  # marks the end of the entries

@@ -35,7 +35,7 @@ from p2pnode.protocols.merging.adaptive import Adaptive
 from p2pnode.protocols.merging.base import MergeRule
 from p2pnode.protocols.merging.merger import Merger, adapt_rule, is_sound, without_alignment
 from p2pnode.protocols.sparse.model import SparseModel
-from p2pnode.protocols.sparse.outliers import Comparison
+from p2pnode.protocols.sparse.outliers import ModelComparison
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.protocols.wire.merkle import Tree
 from p2pnode.storage.directory import SWARM_WEIGHTS_FILE
@@ -348,7 +348,7 @@ class Learner:
             scope = ledger_scope(settings.swarm, self.agreed)
             held_out = ValidationSet(self.task, model, self.test, _random(settings, 9))
             compare = lambda values: (  # noqa: E731
-                Comparison(0.0) if self.budget else held_out.compare(sparse.shown(values))
+                ModelComparison(0.0) if self.budget else held_out.compare(sparse.shown(values))
             )
             self.sparse = SparseLearner(
                 sparse, self.local, scope, self.blobs, beat, settings.cycle_s, compare=compare

@@ -78,7 +78,7 @@ class TrainerSettings:
     `p2pnode.protocols.merging.merger`. `resume`: a file that `WriteCheckpoint` wrote, to go on
     from. `mode`: models, sparse or scalars; or auto, which is sparse, and models where the task
     can't do that; `Ready.mode` has the choice. Except with models, `swarm` is the swarm's 16-byte
-    digest, `author` this node's id, and snapshots lie beside the directory of blobs.
+    digest, `author` this node's id, and ledger checkpoints lie beside the directory of blobs.
     `byzantine_max`, `cycle_s`, `private`: as of the daemon's keys.
     """
 
@@ -247,23 +247,23 @@ class SaveModel(Request[None]):
 
 @dataclass(frozen=True, slots=True)
 class RestoreResult:
-    """Restored state of a trainer: the `snapshot`, now also a blob, if there is one; and warnings
-    for people.
+    """Restored state of a trainer: the `ledger_checkpoint`, now also a blob, if there is one; and
+    warnings for people.
     """
 
-    snapshot: Compacted | None
+    ledger_checkpoint: Compacted | None
     warnings: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class RestoreSum(Request[RestoreResult]):
-    """Begin the sum from our own `snapshot`, or from a checkpoint of it; the entries above follow,
-    up to `ends` of each log.
+    """Begin the sum from our own `ledger_checkpoint`, or from a checkpoint of it; the entries above
+    follow, up to `ends` of each log.
 
-    Fails with ConfigError when the snapshot is gone or damaged.
+    Fails with ConfigError when the ledger checkpoint is gone or damaged.
     """
 
-    snapshot: Digest | None
+    ledger_checkpoint: Digest | None
     ends: tuple[tuple[LogId, int], ...]
 
 

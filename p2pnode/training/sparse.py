@@ -19,7 +19,7 @@ import numpy as np
 from torch import Tensor, nn
 
 from p2pnode.protocols.sparse.model import OptimizerState, SparseModel
-from p2pnode.protocols.sparse.outliers import Comparison, Outliers
+from p2pnode.protocols.sparse.outliers import ModelComparison, OutlierFilter
 from p2pnode.protocols.sparse.pace import steps_of, swarm_age
 from p2pnode.protocols.wire.identity import LogId
 from p2pnode.protocols.wire.merkle import Digest
@@ -71,7 +71,7 @@ class SparseLearner(SumLearner):
 
     `local`: trains the same model. `pace_s`: seconds between two rounds of entries, full of steps.
 
-    `compare`: as of `Outliers`.
+    `compare`: as of `OutlierFilter`.
     """
 
     def __init__(
@@ -83,12 +83,12 @@ class SparseLearner(SumLearner):
         beat: Callable[[], None] = lambda: None,
         pace_s: float = 0.0,
         *,
-        compare: Callable[[Tensor], Comparison],
+        compare: Callable[[Tensor], ModelComparison],
     ) -> None:
         super().__init__(model, scope, blobs, beat)
         self.model = model
         self.local = local
-        self.outliers = Outliers(model, compare)
+        self.outliers = OutlierFilter(model, compare)
         self._pace_s = pace_s
         self._step_s = math.inf
         self._idle = 0  # entries in a row without a step, as in a loop after its last step
@@ -116,15 +116,15 @@ class SparseLearner(SumLearner):
         if self._idle > IDLE_PASSES * code.slices * code.block // code.kept:
             count = 0
         if not (math.isfinite(loss) and self.model.is_finite):
-            self.model.materialise()
+            self.model.materialize()
             restore_buffers()
             self.local.give_up_round()
             loss = math.nan
             count = 0
         else:
-            self.outliers.look(self.local.steps)
+            self.outliers.check(self.local.steps)
         with self.outliers.publishing():
-            for step in range(first, first + (0 if self.outliers.is_silent else count)):
+            for step in range(first, first + (0 if self.outliers.is_muted else count)):
                 codes += self.model.publish(
                     step, authors, self.local.optimizer.state, job.size_max
                 ).codes
@@ -153,19 +153,19 @@ class SparseLearner(SumLearner):
         return {
             "sum": self.model.digest.hex(),
             "log": self.model.log.hex(),
-            **self.outliers.position(),
+            **self.outliers.state_dict(),
         }
 
     def _show(self) -> None:
         """Do nothing: entries move the local model as they come."""
 
-    def restore(self, snapshot: Digest | None, ends: dict[LogId, int]) -> RestoreResult:  # type: ignore[override]
+    def restore(self, ledger_checkpoint: Digest | None, ends: dict[LogId, int]) -> RestoreResult:  # type: ignore[override]
         """See `SumLearner.restore`.
 
         The local model is kept if it belongs to exactly the restored sum.
         """
         local = self.model.local.clone()
-        result = super().restore(snapshot, ends)
+        result = super().restore(ledger_checkpoint, ends)
         saved = self.saved or {}
         log = LogId(bytes.fromhex(saved.get("log", "")))
         if saved.get("sum") == self.model.digest.hex() and ends.get(
@@ -173,7 +173,7 @@ class SparseLearner(SumLearner):
         ) <= self.model.counts.get(log, 0):
             # Else entries published since then would be published again.
             self.model.local.copy_(local)
-        self.outliers.resume(saved, local)
+        self.outliers.load_state_dict(saved, local)
         return result
 
     def adopt(self, digest: Digest, path: Path) -> Any:

@@ -21,7 +21,7 @@ from p2pnode.protocols.wire.entries import PrefixHash
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.storage.durable import Buffer, write_whole
 from p2pnode.storage.safetensors import Entry, header_of
-from p2pnode.storage.store import MARK, cut_in, packed_cut
+from p2pnode.storage.store import MARK, pack_vector, unpack_vector
 
 SCOPE_BYTES = 16
 MARK_BYTES = MARK.size
@@ -50,13 +50,17 @@ class SumLayout:
         """Number of parameters."""
         return sum(math.prod(shape) for shape in self.shapes.values())
 
-    def header(self, marks: int, width: int) -> bytes:
-        """Return the file's header for so many marks, with `width` bytes for each parameter (4 or
-        8).
+    def header(self, prefixes: int, width: int) -> bytes:
+        """Return the file's header for so many prefix hashes, with `width` bytes for each parameter
+        (4 or 8).
         """
         sums = (Entry(f"sum.{name}", f"I{8 * width}", shape) for name, shape in self.shapes.items())
         return header_of(
-            [*sums, Entry("scope", "U8", (SCOPE_BYTES,)), Entry("cut", "U8", (marks, MARK_BYTES))]
+            [
+                *sums,
+                Entry("scope", "U8", (SCOPE_BYTES,)),
+                Entry("cut", "U8", (prefixes, MARK_BYTES)),
+            ]
         )
 
 
@@ -67,23 +71,25 @@ class SumFile:
     `values`: int32 or int64 in host memory, a view of the file.
     """
 
-    marks: tuple[PrefixHash, ...]
+    prefixes: tuple[PrefixHash, ...]
     values: Tensor
 
 
-def write_sum(path: Path, layout: SumLayout, marks: Sequence[PrefixHash], values: Tensor) -> None:
-    """Write `values` (as of `Sums.narrow`) as of `marks`: durable at `path`, or nothing changed.
+def write_sum(
+    path: Path, layout: SumLayout, prefixes: Sequence[PrefixHash], values: Tensor
+) -> None:
+    """Write `values` (as of `Sums.narrow`) as of `prefixes`: durable at `path`, or nothing changed.
 
     Raises OSError.
     """
-    ordered = sorted(marks, key=lambda mark: mark.log)
+    ordered = sorted(prefixes, key=lambda prefix: prefix.log)
 
     def pieces() -> Iterator[Buffer]:
         yield layout.header(len(ordered), values.element_size())
         for first in range(0, values.numel(), WRITE_BLOCK):
             yield values[first : first + WRITE_BLOCK].cpu().numpy().data
         yield layout.scope
-        yield packed_cut(ordered)
+        yield pack_vector(ordered)
 
     write_whole(path, pieces())
 
@@ -111,16 +117,16 @@ def read_sum(path: Path, layout: SumLayout) -> SumFile:
     end = 8 + length + sums_bytes
     if data[end : end + SCOPE_BYTES] != layout.scope:
         raise SumFileError("it is of another swarm, model or recipe")
-    marks = cut_in(data[end + SCOPE_BYTES :])
-    if any(one.log >= other.log for one, other in pairwise(marks)):
+    prefixes = unpack_vector(data[end + SCOPE_BYTES :])
+    if any(one.log >= other.log for one, other in pairwise(prefixes)):
         raise SumFileError("its authors aren't in order, each once")
-    for mark in marks:
-        if not 0 < mark.count <= STEPS_MAX:
-            raise SumFileError(f"{mark.count} entries of an author can't be a place in a log")
+    for prefix in prefixes:
+        if not 0 < prefix.count <= STEPS_MAX:
+            raise SumFileError(f"{prefix.count} entries of an author can't be a place in a log")
     values = torch.frombuffer(data[start:end], dtype=dtype)
     if dtype == torch.int64 and fits_int32(values):
         raise SumFileError("its numbers would fit in half the bytes")
-    return SumFile(marks, values)
+    return SumFile(prefixes, values)
 
 
 DIGEST_BYTES = 16

@@ -1,20 +1,20 @@
-"""Sum of a model's entries in the training process: entries in and out, snapshots for peers, a
-checkpoint of our own.
+"""Sum of a model's entries in the training process: entries in and out, ledger checkpoints for
+peers, a checkpoint of our own.
 
 Owns where the sum is kept. Each ledger mode has a subclass, which makes entries. Must never load a
 number from a file before all of the file was checked, or let an entry above a cut into its
-snapshot. Snapshots of peers come from strangers.
+ledger checkpoint. Ledger checkpoints of peers come from strangers.
 
-The parent's database decides which snapshot counts: each has a name of its own, and a snapshot
-stays until the next but one is made. A checkpoint is this process's own and only saves time: if it
-doesn't fit the state to restore, it isn't used.
+The parent's database decides which ledger checkpoint counts: each has a name of its own, and a
+ledger checkpoint stays until the next but one is made. A checkpoint is this process's own and only
+saves time: if it doesn't fit the state to restore, it isn't used.
 
-A sum file is safetensors with a header that follows from the model and the number of marks alone:
-the same state gives the same bytes and so the same digest (the library's own writer puts metadata
-in random order, and wants all in memory). Tensors: the sum of each parameter as int32 (all as int64
-where one needs that), `scope` (names the ledger) and `cut` (marks of 80 bytes: log, count as u64
-big-endian, chain; by author), both uint8. A stranger's file is refused unless it is, byte for byte,
-what this module would have written for its numbers.
+A sum file is safetensors with a header that follows from the model and the number of prefix hashes
+alone: the same state gives the same bytes and so the same digest (the library's own writer puts
+metadata in random order, and wants all in memory). Tensors: the sum of each parameter as int32 (all
+as int64 where one needs that), `scope` (names the ledger) and `cut` (prefix hashes of 80 bytes:
+log, count as u64 big-endian, chain; by author), both uint8. A stranger's file is refused unless it
+is, byte for byte, what this module would have written for its numbers.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import LogId
 from p2pnode.protocols.wire.merkle import Digest, Tree
 from p2pnode.storage.durable import rename, sync_directory, sync_file, unlink
-from p2pnode.storage.store import SNAPSHOT_PREFIX, snapshot_path
+from p2pnode.storage.store import LEDGER_CHECKPOINT_PREFIX, ledger_checkpoint_path
 from p2pnode.training.blob_files import map_blob, write_blob
 from p2pnode.training.messages import (
     Adopt,
@@ -63,7 +63,7 @@ CHECKPOINT_FILE = "sum.safetensors"
 
 # Of applying entries: the most that is lost when a node is stopped while it catches up (guess).
 CHECKPOINT_WORK_S = 120.0
-NEW_FILE = f"{SNAPSHOT_PREFIX}new.safetensors"  # until its digest is known
+NEW_FILE = f"{LEDGER_CHECKPOINT_PREFIX}new.safetensors"  # until its digest is known
 
 
 SummedModel = SpsaModel | SparseModel
@@ -72,7 +72,7 @@ SummedModel = SpsaModel | SparseModel
 class SumLearner:
     """Learner of a model that is a sum of entries.
 
-    `blobs`: for peers to fetch; snapshots and the checkpoint lie beside it.
+    `blobs`: for peers to fetch; ledger checkpoints and the checkpoint lie beside it.
 
     `scope`: 16 bytes that name the sum's ledger. `beat`: called after each entry that is made or
     added.
@@ -109,10 +109,10 @@ class SumLearner:
                 return Applied()
             case Fingerprint():
                 return Fingerprinted(self.digest)
-            case RestoreSum(snapshot, ends):
-                return self.restore(snapshot, dict(ends))
-            case Compact(cut, tail):
-                return self.compact(cut, tail)
+            case RestoreSum(ledger_checkpoint, ends):
+                return self.restore(ledger_checkpoint, dict(ends))
+            case Compact(vector, tail):
+                return self.compact(vector, tail)
             case Adopt(digest):
                 return self.adopt(digest, self.blobs / digest.hex())
         raise AssertionError(f"{type(request).__name__} has no answer here")
@@ -134,7 +134,7 @@ class SumLearner:
 
     def _show(self) -> None:
         """Update the parameters after entries have changed the sum."""
-        self._summed.materialise()
+        self._summed.materialize()
 
     def apply(self, add: Sequence[EntryRange], retract: Sequence[EntryRange]) -> None:
         """Take entries back, then add others.
@@ -158,11 +158,11 @@ class SumLearner:
         """
         self._unsaved_s = 0.0
         checksum = self._checksum()  # in the place of chains, which only the core knows
-        marks = [
+        prefixes = [
             PrefixHash(author, count, checksum) for author, count in self._summed.counts.items()
         ]
         with _writing(self.directory):
-            write_sum(self._checkpoint, self.layout, marks, self._summed.sums.narrow())
+            write_sum(self._checkpoint, self.layout, prefixes, self._summed.sums.narrow())
 
     def _checksum(self) -> bytes:
         """Return a checksum of the sum and of the counts of its entries: it reveals a flipped bit
@@ -174,41 +174,42 @@ class SumLearner:
         )
         return sha256(self._summed.digest + b"".join(counts)).digest()
 
-    def restore(self, snapshot: Digest | None, ends: Mapping[LogId, int]) -> RestoreResult:
-        """Begin from `snapshot`, or from the checkpoint if that fits it and reaches no further than
-        `ends`.
+    def restore(self, ledger_checkpoint: Digest | None, ends: Mapping[LogId, int]) -> RestoreResult:
+        """Begin from `ledger_checkpoint`, or from the checkpoint if that fits it and reaches no
+        further than `ends`.
 
         `ends`: how far the entries of each author go that will be applied afterwards. Raises
         ConfigError.
         """
         warnings: list[str] = []
-        kept, made = (None, None) if snapshot is None else self._open(snapshot)
+        kept, made = (None, None) if ledger_checkpoint is None else self._open(ledger_checkpoint)
         self._load(kept)
         saved = self._open_checkpoint(dict(self._summed.counts), ends, warnings)
         if saved is not None:
             self._load(saved)
-            if any(mark.chain != self._checksum() for mark in saved.marks):
+            if any(prefix.chain != self._checksum() for prefix in saved.prefixes):
                 warnings.append(f"{self._checkpoint} is damaged: entries are applied again")
                 self._load(kept)
-        self._summed.materialise()
+        self._summed.materialize()
         return RestoreResult(made, tuple(warnings))
 
-    def compact(self, cut: Sequence[PrefixHash], tail: Sequence[EntryRange]) -> Compacted:
-        """Make a snapshot of the sum as of `cut`: without `tail`, which is all above it.
+    def compact(self, vector: Sequence[PrefixHash], tail: Sequence[EntryRange]) -> Compacted:
+        """Make a ledger checkpoint of the sum as of `vector`: without `tail`, which is all above
+        it.
 
         Raises DiskError, with nothing changed.
 
         The tail is taken out of the sum and put back, both exactly, so there is no second sum. The
         parameters stay.
         """
-        cut = [mark for mark in cut if mark.count]
+        vector = [prefix for prefix in vector if prefix.count]
         self._summed.add(*tail)  # no work, except in a process that was started meanwhile
         self._summed.retract(*tail)
         try:
-            below = {mark.log: mark.count for mark in cut}
+            below = {prefix.log: prefix.count for prefix in vector}
             assert join_counts(self._summed.counts, below) == below, "the tail is all above the cut"
             with _writing(self.directory):
-                write_sum(self._new, self.layout, cut, self._summed.sums.narrow())
+                write_sum(self._new, self.layout, vector, self._summed.sums.narrow())
                 made = _described(self._new)
                 self._name_new(made.digest)
                 self._share_as_blob(made.digest)
@@ -218,7 +219,7 @@ class SumLearner:
             self._summed.add(*tail)
 
     def adopt(self, digest: Digest, path: Path) -> Adopted:
-        """Replace the sum by a peer's snapshot, whose bytes have that digest.
+        """Replace the sum by a peer's ledger checkpoint, whose bytes have that digest.
 
         Raises DiskError, with nothing changed.
         """
@@ -230,17 +231,18 @@ class SumLearner:
             try:
                 shutil.copyfile(path, self._new)
                 sync_file(self._new)
-                unlink(self._checkpoint)  # it may have entries that the snapshot's author never had
+                # It may have entries that the ledger checkpoint's author never had.
+                unlink(self._checkpoint)
                 self._name_new(digest)
             finally:
                 unlink(self._new)  # half a file takes up room on a full disk
         self._load(file)
-        self._summed.materialise()
-        return Adopted(file.marks, "")
+        self._summed.materialize()
+        return Adopted(file.prefixes, "")
 
     def _open(self, digest: Digest) -> tuple[SumFile, Compacted]:
-        """Open our own snapshot of that digest, and offer it to peers as a blob."""
-        path = snapshot_path(self.directory, digest)
+        """Open our own ledger checkpoint of that digest, and offer it to peers as a blob."""
+        path = ledger_checkpoint_path(self.directory, digest)
         try:
             file = read_sum(path, self.layout)
             made = _described(path)
@@ -249,16 +251,16 @@ class SumLearner:
             self._share_as_blob(digest)
         except (OSError, SumFileError) as error:
             raise ConfigError(
-                f"the snapshot {path} can't be used ({error}); put a copy of it back, or begin "
-                "again with a new data directory."
+                f"the ledger checkpoint {path} can't be used ({error}); put a copy of it back, or "
+                "begin again with a new data directory."
             ) from None
         return file, made
 
     def _open_checkpoint(
         self, least: Mapping[LogId, int], ends: Mapping[LogId, int], warnings: list[str]
     ) -> SumFile | None:
-        """Return the checkpoint if it has all of the snapshot and nothing that is no longer in the
-        ledger; else None.
+        """Return the checkpoint if it has all of the ledger checkpoint and nothing that is no
+        longer in the ledger; else None.
         """
         path = self._checkpoint
         try:
@@ -268,9 +270,9 @@ class SumLearner:
         except (OSError, SumFileError) as error:
             warnings.append(f"{path} isn't used ({error}): entries are applied again")
             return None
-        counts = {mark.log: mark.count for mark in file.marks}
+        counts = {prefix.log: prefix.count for prefix in file.prefixes}
         if not counts or any(counts.get(author, 0) < count for author, count in least.items()):
-            return None  # older than the snapshot
+            return None  # older than the ledger checkpoint
         if any(
             count > max(ends.get(author, 0), least.get(author, 0))
             for author, count in counts.items()
@@ -286,16 +288,18 @@ class SumLearner:
     def _load(self, file: SumFile | None) -> None:
         """Make the sum that of `file`; an empty one for None."""
         self._summed.sums.load(None if file is None else file.values)
-        self._summed.counts = {} if file is None else {mark.log: mark.count for mark in file.marks}
+        self._summed.counts = (
+            {} if file is None else {prefix.log: prefix.count for prefix in file.prefixes}
+        )
 
     def _name_new(self, digest: Digest) -> None:
-        """Give the new snapshot its final name. Raises OSError."""
-        rename(self._new, snapshot_path(self.directory, digest))
+        """Give the new ledger checkpoint its final name. Raises OSError."""
+        rename(self._new, ledger_checkpoint_path(self.directory, digest))
         sync_directory(self.directory)
 
     def _share_as_blob(self, digest: Digest) -> None:
-        """Make a snapshot a blob too. Raises OSError."""
-        path = snapshot_path(self.directory, digest)
+        """Make a ledger checkpoint a blob too. Raises OSError."""
+        path = ledger_checkpoint_path(self.directory, digest)
         blob = self.blobs / digest.hex()
         if blob.exists():
             return
@@ -305,9 +309,9 @@ class SumLearner:
             write_blob(self.blobs, [map_blob(path)])
 
 
-def _described(snapshot: Path) -> Compacted:
-    """Return digest, size and leaves of a snapshot."""
-    data = map_blob(snapshot)
+def _described(ledger_checkpoint: Path) -> Compacted:
+    """Return digest, size and leaves of a ledger checkpoint."""
+    data = map_blob(ledger_checkpoint)
     tree = Tree.of(data)
     return Compacted(tree.digest, len(data), leaves=tree.levels[0])
 

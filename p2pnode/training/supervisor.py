@@ -143,7 +143,7 @@ class TrainingProcess:
     async def restore(self, history: LedgerContents) -> RestoreResult:
         """See `Trainer.restore`. Entries that are in a checkpoint aren't applied again.
 
-        Raises ConfigError when the snapshot is gone or damaged.
+        Raises ConfigError when the ledger checkpoint is gone or damaged.
         """
         self._history = history
         return await self._turns.take(self._persist("restore", self._restore_again))
@@ -208,8 +208,8 @@ class TrainingProcess:
         directory = self._blobs.parent
         halves = [
             *directory.glob(".sum.*.tmp"),
-            *directory.glob(".snapshot-*.tmp"),
-            *directory.glob("snapshot-new.*"),
+            *directory.glob(".ledger-checkpoint-*.tmp"),
+            *directory.glob("ledger-checkpoint-new.*"),
         ]
         if path is not None:
             halves.append(temporary_of(path))
@@ -248,8 +248,8 @@ class TrainingProcess:
                 self._reached is not None and isinstance(request, TrainLocally)
             ):
                 self._reached[LogId(request.log)] = first + len(codes) // self._entry_bytes
-            case Adopted(cut=cut) if cut:
-                self._reached = {mark.log: mark.count for mark in cut}
+            case Adopted(vector=vector) if vector:
+                self._reached = {prefix.log: prefix.count for prefix in vector}
             case Applied() if isinstance(request, Apply) and self._reached is not None:
                 for span_log, end in range_ends(request.add, self._entry_bytes).items():
                     self._reached[span_log] = max(end, self._reached.get(span_log, 0))
@@ -309,12 +309,12 @@ class TrainingProcess:
         that.
         """
         assert self._history is not None, "restore has named it"
-        snapshot, spans = self._history()
+        ledger_checkpoint, spans = self._history()
         if self._reached is not None:
             spans = truncate_ranges(spans, self._reached, self._entry_bytes)
         try:
             reached = range_ends(spans, self._entry_bytes)
-            result = await self._ask(RestoreSum(snapshot, tuple(reached.items())))
+            result = await self._ask(RestoreSum(ledger_checkpoint, tuple(reached.items())))
             for part in split_ranges(spans, self._entry_bytes):
                 await self._ask(Apply(part))
         except (ConfigError, DiskError):

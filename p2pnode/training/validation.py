@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from p2pnode.protocols.sparse.outliers import Comparison
+from p2pnode.protocols.sparse.outliers import ModelComparison
 from p2pnode.tasks.balanced import BalancedCrossEntropy
 from p2pnode.tasks.evaluation import (
     autocast,
@@ -60,7 +60,7 @@ class ValidationSet:
         self._untrained = self._scores()[0]
         self._loss_max = self._untrained + abs(self._untrained)
 
-    def compare(self, showing: AbstractContextManager[None]) -> Comparison:
+    def compare(self, showing: AbstractContextManager[None]) -> ModelComparison:
         """Compare the present model with the model that `showing` puts in its place while
         entered.
         """
@@ -72,7 +72,7 @@ class ValidationSet:
         # Two standard errors.
         if common >= own - 2 * math.sqrt(max(0.0, own * (1 - own)) / self._count):
             undone = min(undone, 0.0)  # a model that is right as often undoes nothing
-        return Comparison(undone, own, common)
+        return ModelComparison(undone, own, common)
 
     def _undone(self, own: float, common: float) -> float:
         """Return the share of what was learned that is lost where the loss rises from `own` to

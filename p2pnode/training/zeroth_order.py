@@ -84,7 +84,7 @@ class ZerothOrderLearner(SumLearner):
             self._beat()
             if interrupt.is_set():
                 break
-        self.model.materialise()
+        self.model.materialize()
         if self.model.reach == REACH_MAX and codes:
             trouble = (
                 "the reward seldom changes with the model; give a finer one, or a larger batch_size"
@@ -114,7 +114,7 @@ class ZerothOrderLearner(SumLearner):
             return losses[-1]
 
         return self.model.probe(
-            step, loss, materialise=False, relative=bool(self.task.reward)
+            step, loss, materialize=False, relative=bool(self.task.reward)
         ), sum(losses) / 2
 
 

@@ -109,15 +109,15 @@ class AppendLedger:
     The core doesn't wait for it: peers can give back what a crash loses.
     """
 
-    runs: tuple[SignedBatch, ...]
+    batches: tuple[SignedBatch, ...]
     proofs: tuple[EquivocationProof, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class TrimLedger:
-    """Forget the batches below `cut`: a durable snapshot holds them."""
+    """Forget the batches below `vector`: a durable ledger checkpoint holds them."""
 
-    cut: tuple[PrefixHash, ...]
+    vector: tuple[PrefixHash, ...]
 
 
 class ReportKind(Enum):

@@ -203,15 +203,17 @@ class Merge(Request[Merged]):
 class Ignored:
     """Members whose updates a node ignores, because they undo what it learns.
 
-    `is_alone`: all other members are ignored, so the node learns alone and sends nothing. `own`,
-    `common`: the accuracy of the node's own model and of the common one on its data when they were
-    ignored; NaN if unknown.
+    Attributes:
+        members: The ignored members, sorted.
+        is_isolated: True if all other members are ignored, so that the node trains alone.
+        local_accuracy: Accuracy of the local model on local data when they were ignored, or NaN.
+        shared_accuracy: Accuracy of the shared model on the same data, or NaN.
     """
 
     members: tuple[PeerId, ...]
-    is_alone: bool
-    own: float = math.nan
-    common: float = math.nan
+    is_isolated: bool
+    local_accuracy: float = math.nan
+    shared_accuracy: float = math.nan
 
 
 @dataclass(frozen=True, slots=True)
@@ -281,7 +283,7 @@ class Fingerprint(Request[Fingerprinted]):
 
 @dataclass(frozen=True, slots=True)
 class Compacted:
-    """Result of a compaction: the snapshot is durable, and also blob `digest`.
+    """Result of a compaction: the ledger checkpoint is durable, and also blob `digest`.
 
     With a `reason`, nothing has changed.
     """
@@ -294,34 +296,34 @@ class Compacted:
 
 @dataclass(frozen=True, slots=True)
 class Compact(Request[Compacted]):
-    """Make a durable snapshot of the sum as it was at `cut`.
+    """Make a durable ledger checkpoint of the sum as it was at `vector`.
 
     `tail`: all entries in the sum above it, to be left out.
     """
 
-    cut: tuple[PrefixHash, ...]
+    vector: tuple[PrefixHash, ...]
     tail: tuple[EntryRange, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Adopted:
-    """Result of an adoption: the sum is now that of `cut`, durably.
+    """Result of an adoption: the sum is now that of `vector`, durably.
 
     With a `reason`, nothing has changed.
 
-    `again`: the snapshot isn't at fault (our disk is full), so another try may succeed.
+    `again`: the ledger checkpoint isn't at fault (our disk is full), so another try may succeed.
     """
 
-    cut: tuple[PrefixHash, ...]
+    vector: tuple[PrefixHash, ...]
     reason: str = ""
     again: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Adopt(Request[Adopted]):
-    """Replace our sum by that of snapshot `digest`, fetched and verified.
+    """Replace our sum by that of ledger checkpoint `digest`, fetched and verified.
 
-    Our entries above its cut are applied again afterwards.
+    Our entries above its checkpoint are applied again afterwards.
     """
 
     digest: Digest

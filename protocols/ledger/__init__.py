@@ -2,5 +2,5 @@
 that all nodes replicate.
 
 Owns the logs, their broadcast and repair, proofs against authors with two entries at one step, and
-compaction into snapshots.
+compaction into checkpoints.
 """

@@ -2,17 +2,17 @@
 batches that cover them.
 
 Owns all knowledge of a single log: its base (`base`: entries below it are compacted into a
-snapshot), its entries above it, their signatures, and the hashes of its prefixes. Must never decide
-about trust: the caller has unpacked and verified every batch. Pure data, no time.
+checkpoint), its entries above it, their signatures, and the hashes of its prefixes. Must never
+decide about trust: the caller has unpacked and verified every batch. Pure data, no time.
 
 A log is a contiguous prefix, so a number of entries and one hash name it. The hash chain has a link
 for every entry,
 
     chain(0) = SHA-256("p2pnode/1 log" | scope | log),    chain(n) = SHA-256(chain(n - 1) | entry n)
 
-The last 8 bytes of a link are replaced by the sum of the sizes of the entries so far: cuts and
-snapshots tell how much an author has contributed. One link in each block of entries is kept. Codes
-are canonical, so equal entries have equal chains, however they were divided into batches. Of
+The last 8 bytes of a link are replaced by the sum of the sizes of the entries so far: checkpoints
+and checkpoints tell how much an author has contributed. One link in each block of entries is kept.
+Codes are canonical, so equal entries have equal chains, however they were divided into batches. Of
 overlapping batches, only those needed to cover the entries are kept.
 
 Idea: append-only logs named by a prefix, as in Secure Scuttlebutt (Tarr et al. 2019); hash chains,
@@ -44,7 +44,7 @@ STEPS_MAX = (1 << 48) - 1
 # An author chooses what is hashed: two logs with the same 8-byte head take 2^32 tries, so minutes.
 HEAD_BYTES = 16
 LOG_CONTEXT = b"p2pnode/1 log\x00"
-RUN_BYTES = 240  # a batch beside its entries: 97 for the signature, the rest Python (tracemalloc)
+BATCH_BYTES = 240  # a batch beside its entries: 97 for the signature, the rest Python (tracemalloc)
 LOG_BYTES = 1024  # a log beside its batches and entries (tracemalloc)
 SIZE_BYTES = 8  # of the sum of all entries' sizes, at the end of a link
 # Largest sum of sizes: with the entries that may wait beyond it, sums stay within 63 bits.
@@ -54,7 +54,7 @@ Sizes = Callable[[bytes], Sequence[int]]  # as `EntryCode.sizes`
 
 
 @dataclass(frozen=True, slots=True)
-class Signed:
+class SignedRange:
     """One signature over entries `first` to `last - 1`."""
 
     first: int
@@ -80,14 +80,14 @@ class AuthorLog:
         self._width = width
         self._block = block
         self.base = self.start = 0
-        # By a cut: nothing above it counts, though its author is no attacker.
+        # By a checkpoint: nothing above it counts, though its author is no attacker.
         self.ended = is_past(log)
-        # From here on: two entries were signed at one step, or a cut ended it.
+        # From here on: two entries were signed at one step, or a checkpoint ended it.
         self._void: int | None = 0 if self.ended else None
         self.barred: int | None = None
         self._codes = bytearray()
         # By `first` and by `last`; each begins at the end of the ones before, or earlier.
-        self._runs: list[Signed] = []
+        self._batches: list[SignedRange] = []
         self._sizes = sizes
         # at `base` and each block after it, computed when needed
         self._chains = [
@@ -109,7 +109,7 @@ class AuthorLog:
     @property
     def end(self) -> int:
         """Number of signed entries, with void ones that share a batch with valid ones."""
-        return self._runs[-1].last if self._runs else self.base
+        return self._batches[-1].last if self._batches else self.base
 
     @property
     def count(self) -> int:
@@ -118,7 +118,7 @@ class AuthorLog:
 
     @property
     def limit(self) -> int:
-        """Largest number of entries that can ever count, unless a snapshot holds more."""
+        """Largest number of entries that can ever count, unless a checkpoint holds more."""
         return STEPS_MAX if self.void is None else max(self.void, self.base)
 
     @property
@@ -142,7 +142,7 @@ class AuthorLog:
         return (
             LOG_BYTES
             + len(self._codes)
-            + RUN_BYTES * len(self._runs)
+            + BATCH_BYTES * len(self._batches)
             + CHAIN_BYTES * len(self._chains)
         )
 
@@ -196,24 +196,24 @@ class AuthorLog:
         """Return the hash of the first `count` entries (16 bytes). ValueError as of `chain_at`."""
         return self.chain_at(count)[:HEAD_BYTES]
 
-    def mark(self, count: int) -> PrefixHash:
+    def prefix_hash(self, count: int) -> PrefixHash:
         """Return the prefix hash after `count` entries. ValueError as of `chain_at`."""
         return PrefixHash(self.id, count, self.chain_at(count))
 
     # --- batches ----------------------------------------------------------------------------------
 
-    def batches_from(self, first: int) -> Iterator[Signed]:
+    def batches_from(self, first: int) -> Iterator[SignedRange]:
         """Return the batches that hold the entries from `first` on, in order."""
-        at = bisect_right(self._runs, first, key=lambda run: run.last)
-        return iter(self._runs[at:])
+        at = bisect_right(self._batches, first, key=lambda batch: batch.last)
+        return iter(self._batches[at:])
 
     def difference(self, first: int, codes: bytes) -> int | None:
         """Return the first step at which `codes`, from step `first` on, differ from our signed
         entries; None if they agree.
         """
-        if not self._runs:
+        if not self._batches:
             return None
-        low = max(first, self._runs[0].first)
+        low = max(first, self._batches[0].first)
         high = min(first + len(codes) // self._width, self.end)
         theirs = codes[(low - first) * self._width : (high - first) * self._width]
         return (
@@ -227,18 +227,18 @@ class AuthorLog:
         entries.
         """
         last = first + len(codes) // self._width
-        assert first <= self.end < last, "a run that leaves a gap, or adds nothing"
+        assert first <= self.end < last, "a batch that leaves a gap, or adds nothing"
         if first < self.start:
             self._codes[:0] = codes[: (self.start - first) * self._width]
             self.start = first
         at = (first - self.start) * self._width
         self._codes[at : at + len(codes)] = codes
-        self._runs.append(Signed(first, last, signature))
+        self._batches.append(SignedRange(first, last, signature))
         while (
-            len(self._runs) > 1
-            and (self._runs[-3].last if len(self._runs) > 2 else self.base) >= first
+            len(self._batches) > 1
+            and (self._batches[-3].last if len(self._batches) > 2 else self.base) >= first
         ):
-            del self._runs[-2]  # the batches before and after it cover all its entries
+            del self._batches[-2]  # the batches before and after it cover all its entries
         self._shed()
 
     # --- our own entries --------------------------------------------------------------------------
@@ -279,31 +279,32 @@ class AuthorLog:
         if count is not None:
             self._drop_void()
 
-    def adopt(self, mark: PrefixHash) -> None:
-        """Begin at `mark`, which may be of another branch than ours, and keep our entries above it.
+    def adopt(self, prefix: PrefixHash) -> None:
+        """Begin at `prefix`, which may be of another branch than ours, and keep our entries above
+        it.
 
         ValueError below our base.
         """
-        if mark.count < self.base:
-            raise ValueError(f"a snapshot at {mark.count} of a log that begins at {self.base}")
-        self.base = mark.count
-        self._chains = [mark.chain]
-        self._runs = [run for run in self._runs if run.last > mark.count]
+        if prefix.count < self.base:
+            raise ValueError(f"a checkpoint at {prefix.count} of a log that begins at {self.base}")
+        self.base = prefix.count
+        self._chains = [prefix.chain]
+        self._batches = [batch for batch in self._batches if batch.last > prefix.count]
         self._shed()
         if self.void is not None:
             self._drop_void()
 
     def _shed(self) -> None:
         """Drop the entries below both the base and the first batch."""
-        first = min(self.base, self._runs[0].first) if self._runs else self.base
+        first = min(self.base, self._batches[0].first) if self._batches else self.base
         if first > self.start:
             del self._codes[: (first - self.start) * self._width]
         self.start = first
 
     def _drop_void(self) -> None:
         limit = max(self.void or 0, self.base)
-        while self._runs and self._runs[-1].first >= limit:
-            self._runs.pop()
+        while self._batches and self._batches[-1].first >= limit:
+            self._batches.pop()
         del self._codes[max(self.end - self.start, 0) * self._width :]
         del self._chains[(limit - self.base) // self._block + 1 :]
         self._shed()
@@ -327,7 +328,7 @@ def first_difference(one: bytes, other: bytes, first: int, width: int) -> int | 
 OVERHEAD_BYTES = 256  # of a waiting batch in memory, about
 
 
-class EarlyRuns:
+class EarlyBatches:
     """Batches that wait for the entries before them, by log and first step. `bytes_max`: of memory.
 
     The oldest are dropped first. Holds only batches that their author signed. Idea: the reassembly
@@ -335,23 +336,23 @@ class EarlyRuns:
     """
 
     def __init__(self, bytes_max: int) -> None:
-        self._runs: dict[tuple[LogId, int], SignedBatch] = {}
+        self._batches: dict[tuple[LogId, int], SignedBatch] = {}
         # By log: one with very many batches doesn't slow down the others.
         self._firsts: dict[LogId, set[int]] = {}
         self._bytes_max = bytes_max
         self.held = 0
 
-    def has(self, run: SignedBatch) -> bool:
+    def has(self, batch: SignedBatch) -> bool:
         """Return True if a batch with the same log and first step is held."""
-        return (run.log, run.first) in self._runs
+        return (batch.log, batch.first) in self._batches
 
-    def keep(self, run: SignedBatch) -> None:
+    def keep(self, batch: SignedBatch) -> None:
         """Keep a batch whose signature has been verified."""
-        self._runs[run.log, run.first] = run
-        self._firsts.setdefault(run.log, set()).add(run.first)
-        self.held += OVERHEAD_BYTES + len(run.payload)
+        self._batches[batch.log, batch.first] = batch
+        self._firsts.setdefault(batch.log, set()).add(batch.first)
+        self.held += OVERHEAD_BYTES + len(batch.payload)
         while self.held > self._bytes_max:
-            self.pop(*next(iter(self._runs)))
+            self.pop(*next(iter(self._batches)))
 
     def next_of(self, log: LogId, after: int) -> int | None:
         """Return the first step of this log's next batch after step `after`."""
@@ -359,63 +360,69 @@ class EarlyRuns:
 
     def pop(self, log: LogId, first: int) -> SignedBatch | None:
         """Remove and return the batch that begins at step `first`; None if there is none."""
-        run = self._runs.pop((log, first), None)
-        if run is not None:
-            self.held -= OVERHEAD_BYTES + len(run.payload)
+        batch = self._batches.pop((log, first), None)
+        if batch is not None:
+            self.held -= OVERHEAD_BYTES + len(batch.payload)
             self._firsts[log].discard(first)
             if not self._firsts[log]:
                 del self._firsts[log]
-        return run
+        return batch
 
 
-class Compared(Enum):
+class LogRelation(Enum):
     """Outcome of comparing a peer's row with our log."""
 
     SAME = "same"
     AHEAD = "ahead"  # the peer lacks entries that we have, or knows that they don't count
-    # The peer has entries that we lack: request batches from `Comparison.first` on.
+    # The peer has entries that we lack: request batches from `LogComparison.first` on.
     MISSING = "missing"
     UNKNOWN = "unknown"  # the same, of an unknown author: request them by tag, from 0 on
-    # The peer has another branch: request batches from `Comparison.first` on, and `add` will find a
-    # proof.
+    # The peer has another branch: request batches from `LogComparison.first` on, and `add` will
+    # find a proof.
     FORKED = "forked"
-    # The peer has compacted entries that we lack or have otherwise: we need its snapshot.
+    # The peer has compacted entries that we lack or have otherwise: we need its checkpoint.
     BELOW = "below"
 
 
 @dataclass(frozen=True, slots=True)
-class Comparison:
+class LogComparison:
     """Outcome of comparing a row with our log of that id (None: unknown).
 
     `first`: the step to request from.
     """
 
-    kind: Compared
+    kind: LogRelation
     log: LogId | None = None
     first: int = 0
 
 
-def compare(log: AuthorLog | None, row: AuthorSummary) -> Comparison:
+def compare(log: AuthorLog | None, row: AuthorSummary) -> LogComparison:
     """Compare a peer's row with `log`, our log of the same author; None: the author is unknown
     here.
     """
     if log is None:
-        return Comparison(
-            Compared.BELOW if row.base else Compared.UNKNOWN if row.count else Compared.SAME
+        return LogComparison(
+            LogRelation.BELOW
+            if row.base
+            else LogRelation.UNKNOWN
+            if row.count
+            else LogRelation.SAME
         )
     if row.base > log.count:
-        return Comparison(Compared.BELOW, log.id)
+        return LogComparison(LogRelation.BELOW, log.id)
     if row.count > log.count:
-        return Comparison(
-            Compared.AHEAD if log.count == log.limit else Compared.MISSING, log.id, log.count
+        return LogComparison(
+            LogRelation.AHEAD if log.count == log.limit else LogRelation.MISSING, log.id, log.count
         )
     if row.count < log.base:
-        return Comparison(Compared.AHEAD, log.id)
+        return LogComparison(LogRelation.AHEAD, log.id)
     ours = log.head(row.count)
     if ours == row.head:
-        return Comparison(Compared.SAME if row.count == log.count else Compared.AHEAD, log.id)
+        return LogComparison(
+            LogRelation.SAME if row.count == log.count else LogRelation.AHEAD, log.id
+        )
     # The peer's branch wins if it has compacted further, or as far and has the greater head
     yields = row.base > log.base or (
         row.base == log.base > 0 and row.count == log.count and row.head > ours
     )
-    return Comparison(Compared.BELOW if yields else Compared.FORKED, log.id, log.base)
+    return LogComparison(LogRelation.BELOW if yields else LogRelation.FORKED, log.id, log.base)

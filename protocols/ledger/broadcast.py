@@ -32,14 +32,14 @@ from dataclasses import replace
 
 from p2pnode.protocols.api.effects import ReportKind
 from p2pnode.protocols.api.turn import Turn
-from p2pnode.protocols.ledger.author_log import Compared
+from p2pnode.protocols.ledger.author_log import LogRelation
 from p2pnode.protocols.ledger.ledger import Ledger
 from p2pnode.protocols.ledger.messages import (
     BATCHES_HEADER_BYTES,
     ROWS_MAX,
+    BatchesKind,
     Equivocation,
     LedgerSummary,
-    Part,
     Prune,
     SignedBatches,
     VersionVector,
@@ -83,15 +83,15 @@ class Broadcast:
 
     # --- pushing ----------------------------------------------------------------------------------
 
-    def push_to_peers(self, run: SignedBatch, source: PeerLedgerState | None) -> None:
+    def push_to_peers(self, batch: SignedBatch, source: PeerLedgerState | None) -> None:
         """Queue a new batch for all peers that may lack it, to be sent when the turn ends."""
         self.news += 1
-        tag = self._ledger.tag(run.log)
+        tag = self._ledger.tag(batch.log)
         for peer_state in self._peer_states.values():
-            if peer_state is source or peer_state.theirs.get(tag, 0) >= run.first + run.count:
+            if peer_state is source or peer_state.theirs.get(tag, 0) >= batch.first + batch.count:
                 continue
             if tag in peer_state.eager:
-                peer_state.out.append(run)
+                peer_state.out.append(batch)
             elif tag not in peer_state.announced:
                 peer_state.announced[tag] = peer_state.to_announce[tag] = None
 
@@ -106,27 +106,33 @@ class Broadcast:
         for peer_state in self._peer_states.values():
             peer_state.compared = False
             peer_state.urgent = True
-            peer_state.vector_at = peer_state.said_at = NEVER
+            peer_state.vector_sent_at = peer_state.said_at = NEVER
 
     def on_batch(
-        self, peer_state: PeerLedgerState, run: SignedBatch, part: Part, *, new: bool, turn: Turn
+        self,
+        peer_state: PeerLedgerState,
+        batch: SignedBatch,
+        part: BatchesKind,
+        *,
+        new: bool,
+        turn: Turn,
     ) -> None:
         """Record that `peer_state` has sent this batch; `new`: it was new here."""
-        tag = self._ledger.tag(run.log)
-        ours = self.count(run.log)
-        peer_state.entry_bytes += batch_bytes(run)
-        if run.log not in self._ledger.ended:
-            peer_state.notes(tag, run.first + run.count, ours, self._limits)
-        if part is not Part.NEWS:
+        tag = self._ledger.tag(batch.log)
+        ours = self.count(batch.log)
+        peer_state.entry_bytes += batch_bytes(batch)
+        if batch.log not in self._ledger.ended:
+            peer_state.notes(tag, batch.first + batch.count, ours, self._limits)
+        if part is not BatchesKind.NEWS:
             return
         peer = peer_state.link.peer
         if new:
-            self._parents[run.log] = peer
+            self._parents[batch.log] = peer
             peer_state.pruned.pop(tag, None)
-        elif run.first + run.count <= ours:
+        elif batch.first + batch.count <= ours:
             self.copies += 1
             if (
-                self._parents.get(run.log, peer) != peer
+                self._parents.get(batch.log, peer) != peer
                 and turn.now >= peer_state.pruned.get(tag, -math.inf) + PRUNE_AGAIN_S
             ):
                 peer_state.pruned[tag] = turn.now
@@ -163,30 +169,30 @@ class Broadcast:
         The rest waits: other peers may bring them meanwhile.
         """
         peer_state.line.tick(turn.now)
-        runs = [run for run in peer_state.out if self._lacks(peer_state, run)]
-        count = peer_state.line.fitting(map(batch_bytes, runs))
-        peer_state.out = runs[count : count + self._limits.waiting_runs_max]
-        for group in split_into_frames(runs[:count], self._limits):
+        batches = [batch for batch in peer_state.out if self._lacks(peer_state, batch)]
+        count = peer_state.line.fitting(map(batch_bytes, batches))
+        peer_state.out = batches[count : count + self._limits.waiting_batches_max]
+        for group in split_into_frames(batches[:count], self._limits):
             if not peer_state.pushes.take(turn.now):
                 break
-            self.send_batches(peer_state, SignedBatches(group, Part.NEWS), turn)
+            self.send_batches(peer_state, SignedBatches(group, BatchesKind.NEWS), turn)
         if (token := peer_state.line.ping(turn.now)) is not None:
             turn.send(peer_state.link.peer, Ping(token))
 
-    def _lacks(self, peer_state: PeerLedgerState, run: SignedBatch) -> bool:
+    def _lacks(self, peer_state: PeerLedgerState, batch: SignedBatch) -> bool:
         """Return True if `peer_state` is to be pushed this batch, and isn't known to have it."""
-        tag = self._ledger.tag(run.log)
-        return peer_state.theirs.get(tag, 0) < run.first + run.count and tag in peer_state.eager
+        tag = self._ledger.tag(batch.log)
+        return peer_state.theirs.get(tag, 0) < batch.first + batch.count and tag in peer_state.eager
 
-    def send_batches(self, peer_state: PeerLedgerState, runs: SignedBatches, turn: Turn) -> None:
+    def send_batches(self, peer_state: PeerLedgerState, batches: SignedBatches, turn: Turn) -> None:
         """Send batches to a peer, and record that it has them."""
-        turn.send(peer_state.link.peer, runs)
-        size = BATCHES_HEADER_BYTES + FRAME_OVERHEAD_BYTES + sum(map(batch_bytes, runs.runs))
+        turn.send(peer_state.link.peer, batches)
+        size = BATCHES_HEADER_BYTES + FRAME_OVERHEAD_BYTES + sum(map(batch_bytes, batches.batches))
         peer_state.entry_bytes += size
         peer_state.line.sent(size)
-        for run in runs.runs:
-            tag = self._ledger.tag(run.log)
-            peer_state.notes(tag, run.first + run.count, self.count(run.log), self._limits)
+        for batch in batches.batches:
+            tag = self._ledger.tag(batch.log)
+            peer_state.notes(tag, batch.first + batch.count, self.count(batch.log), self._limits)
 
     def is_fed(self, log: LogId) -> bool:
         """Return True if a peer pushes this log's batches to us."""
@@ -316,7 +322,7 @@ class Broadcast:
             self._send_proofs(peer_state, summary.proofs, turn)
         if summary.ledger == self._ledger.digest:
             peer_state.compared = True
-            peer_state.lacks_snapshot = False
+            peer_state.lacks_checkpoint = False
             peer_state.ahead.clear()
             ours = self.count(self._ledger.own_log)
             tag = self._ledger.tag(self._ledger.own_log)
@@ -340,9 +346,9 @@ class Broadcast:
         )
         if (
             peer_state.entry_bytes * self._limits.vector_share >= cost
-            or turn.now >= peer_state.vector_at + gap_s
+            or turn.now >= peer_state.vector_sent_at + gap_s
         ):
-            peer_state.vector_at = turn.now
+            peer_state.vector_sent_at = turn.now
             peer_state.entry_bytes = 0.0
             self.send_versions(peer_state, rows, turn, answer=False)
 
@@ -362,25 +368,25 @@ class Broadcast:
             )
 
     def on_vector(self, peer_state: PeerLedgerState, vector: VersionVector, turn: Turn) -> bool:
-        """Compare a peer's rows with our ledger. Returns whether only its snapshot helps us."""
+        """Compare a peer's rows with our ledger. Returns whether only its checkpoint helps us."""
         below = False
         ahead = []
         for row in vector.rows:
             found = self._ledger.compare(row)
             ours = 0 if found.log is None else self.count(found.log)
             match found.kind:
-                case Compared.SAME:
+                case LogRelation.SAME:
                     peer_state.notes(row.tag, row.count, row.count, self._limits)
-                case Compared.MISSING | Compared.UNKNOWN:
+                case LogRelation.MISSING | LogRelation.UNKNOWN:
                     peer_state.notes(row.tag, row.count, ours, self._limits)
-                case Compared.FORKED:
+                case LogRelation.FORKED:
                     if len(peer_state.forked) < self._limits.ask_items_max:
                         peer_state.forked.setdefault(row.tag, found.first)
-                case Compared.BELOW:
+                case LogRelation.BELOW:
                     below = True
                     if len(peer_state.beyond) < self._limits.ledger_authors_max:
                         peer_state.beyond[row.tag] = row.base
-                case Compared.AHEAD:
+                case LogRelation.AHEAD:
                     peer_state.notes(row.tag, min(row.count, ours), ours, self._limits)
                     ahead.append(row.tag)
         if vector.answer:

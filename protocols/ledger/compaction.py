@@ -1,37 +1,40 @@
-"""Causally stable cuts, agreed on by gossip: entries that all nodes have needn't be kept one by
-one.
+"""Causally stable checkpoints, agreed on by gossip: entries that all nodes have needn't be kept one
+by one.
 
 Time is divided into *epochs*. In each, every node contributes once its number of entries of each
-log. The entries that all contributors have are the epoch's *frontier*: the smallest count of each
-log. Frontiers are merged whenever two are compared (the union of contributors, the minimum of
-counts), so they need no order. When all authors heard of within `away_s_max` have contributed, and
-the frontier hasn't changed for a while, entries below it are *cut*: compacted into a snapshot and
-forgotten. So a contributor never needs a snapshot. A node that was away for longer does.
+log. The entries that all contributors have are the epoch's *stable vector*: the smallest count of
+each log. Stable vectors are merged whenever two are compared (the union of contributors, the
+minimum of counts), so they need no order. When all authors heard of within `away_s_max` have
+contributed, and the stable vector hasn't changed for a while, entries below it are *checkpoint*:
+compacted into a checkpoint and forgotten. So a contributor never needs a checkpoint. A node that
+was away for longer does.
 
-Cuts must not cross: if each of two halves cut entries that the other lacks, neither could take the
-other's snapshot without losing its own entries, and they would stay apart for good. So a cut always
-needs contributions from more than half of all participants heard of within `gone_s_max`: of two
-cuts, one then has a contributor of the other. A half that is no majority keeps its entries one by
-one until half of `ledger_bytes_max`; then it measures no more, and loses nothing. The other half of
-the room is for the entries of the other nodes. A node that has used a quarter waits only for that
-majority.
+Checkpoints must not cross: if each of two halves checkpoint entries that the other lacks, neither
+could take the other's checkpoint without losing its own entries, and they would stay apart for
+good. So a checkpoint always needs contributions from more than half of all participants heard of
+within `gone_s_max`: of two checkpoints, one then has a contributor of the other. A half that is no
+majority keeps its entries one by one until half of `ledger_bytes_max`; then it measures no more,
+and loses nothing. The other half of the room is for the entries of the other nodes. A node that has
+used a quarter waits only for that majority.
 
-Owns the epoch, the frontier and its contributors. Frontiers aren't signed: an attacker can hold
-cuts back, or end an epoch without a node, which then returns by snapshot. An attacker that invents
-contributors can make cuts cross. It can't take entries from a node that is present: no node cuts
-entries that it doesn't hold itself, with the very hash that it holds.
+Owns the epoch, the stable vector and its contributors. Stable vectors aren't signed: an attacker
+can hold checkpoints back, or end an epoch without a node, which then returns by checkpoint. An
+attacker that invents contributors can make checkpoints cross. It can't take entries from a node
+that is present: no node checkpoints entries that it doesn't hold itself, with the very hash that it
+holds.
 
 Idea: causal stability (Baquero, Almeida, Shoker 2014); minimum by gossip (Kempe, Dobra, Gehrke
 2003).
 
-**Recovery by snapshot,** for new nodes and for nodes away for so long that peers have compacted the
-entries they lack.
+**Recovery by checkpoint,** for new nodes and for nodes away for so long that peers have compacted
+the entries they lack.
 
-Owns the requests for snapshots, the choice among offers, the fetch, and the snapshot that we serve
-ourselves. The snapshot offered by most of the asked peers is fetched, by the ordinary transfer of
-blobs, from all that offer it. It then replaces our sum, and our entries above its cut are added
-again, the unpublished ones too. A snapshot isn't signed: a node without one trusts the majority of
-the peers it has asked. Must never adopt a snapshot that would lose entries of ours.
+Owns the requests for checkpoints, the choice among offers, the fetch, and the checkpoint that we
+serve ourselves. The checkpoint offered by most of the asked peers is fetched, by the ordinary
+transfer of blobs, from all that offer it. It then replaces our sum, and our entries above its
+checkpoint are added again, the unpublished ones too. A checkpoint isn't signed: a node without one
+trusts the majority of the peers it has asked. Must never adopt a checkpoint that would lose entries
+of ours.
 
 Idea: state transfer behind a stable checkpoint (PBFT, Castro and Liskov 1999, §4.3).
 """
@@ -49,10 +52,10 @@ from p2pnode.protocols.learning_mode import ModeContext
 from p2pnode.protocols.ledger.author_log import HEAD_BYTES
 from p2pnode.protocols.ledger.ledger import Ledger
 from p2pnode.protocols.ledger.messages import (
+    LedgerCheckpointOffer,
+    LedgerCheckpointRequest,
     LogPosition,
-    SnapshotOffer,
-    SnapshotRequest,
-    StableFrontier,
+    StableVector,
 )
 from p2pnode.protocols.ledger.peer_state import PeerLedgerState
 from p2pnode.protocols.transfer.fetch import Requester
@@ -70,8 +73,8 @@ class Participants:
 
     A person can sign entries under a thousand keys, and an entry that changes next to nothing costs
     as little as any other. So everything that depends on the number of authors counts participants
-    only: the pace of entries, the share of each, the majority for a cut. The sum doesn't depend on
-    them.
+    only: the pace of entries, the share of each, the majority for a checkpoint. The sum doesn't
+    depend on them.
     """
 
     def __init__(self, ledger: Ledger, me: PeerId, entries: int, now: float) -> None:
@@ -105,9 +108,10 @@ class Participants:
         )
 
 
-# A cut of fewer than a quarter of the entries that start an epoch isn't worth a snapshot (guess).
+# A checkpoint of fewer than a quarter of the entries that start an epoch isn't worth a checkpoint
+# (guess).
 GAIN_SHARE = 4
-FULL_SHARE = 4  # once a quarter of the room is used, a majority is enough for a cut (guess)
+FULL_SHARE = 4  # once a quarter of the room is used, a majority is enough for a checkpoint (guess)
 LACKING_SHARE = 9  # of ten minutes, one without our contribution (guess)
 EXPIRED_S = 1.0  # added to a participant's time, so that it has surely expired
 # A message raises our epoch by at most this: the last epoch that a frame can name stays out of
@@ -118,7 +122,7 @@ EPOCH_LEAP = 1 << 16
 class Compaction:
     """Epochs of one node.
 
-    `peer_states`: by active peer; `members`: the peers that cuts wait for.
+    `peer_states`: by active peer; `members`: the peers that checkpoints wait for.
     """
 
     def __init__(
@@ -139,14 +143,14 @@ class Compaction:
         self._participants = participants
         self.epoch = 0
         self.behind = False  # we lack so many entries that we don't contribute yet
-        self._done = True  # this epoch's cut is made
-        self._frontier: dict[LogId, int] = {}
+        self._done = True  # this epoch's checkpoint is made
+        self._stable_vector: dict[LogId, int] = {}
         self.ours: dict[LogId, int] = {}  # our entries when we contributed
         # Old logs that all contributors have alike, joined.
         self.pasts: dict[PeerId, PrefixHash] = {}
         self._tags: dict[bytes, None] = {}  # contributors
         self._changed_at = self._done_at = self._now = now
-        # Nor do we before this time: we need a snapshot, on which others must agree.
+        # Nor do we before this time: we need a checkpoint, on which others must agree.
         self._lacks_until = -math.inf
         self.on_new_base()
 
@@ -155,69 +159,69 @@ class Compaction:
         """Number of entries that are held one by one."""
         return self._ledger.entries - self._below
 
-    def await_snapshot(self, now: float) -> None:
-        """Leave the next cut to the other nodes, so that their snapshots become equal; for a
-        bounded time.
+    def await_checkpoint(self, now: float) -> None:
+        """Leave the next checkpoint to the other nodes, so that their checkpoints become equal; for
+        a bounded time.
         """
-        if now >= self._lacks_until + LACKING_SHARE * self._limits.snapshot_again_s:
-            self._lacks_until = now + self._limits.snapshot_again_s
+        if now >= self._lacks_until + LACKING_SHARE * self._limits.checkpoint_retry_s:
+            self._lacks_until = now + self._limits.checkpoint_retry_s
 
     def on_new_base(self) -> None:
         """Take over the ledger's new base."""
         self._lacks_until = min(self._lacks_until, self._now)
-        self._bases = {mark.log: mark.count for mark in self._ledger.cut}
+        self._bases = {prefix.log: prefix.count for prefix in self._ledger.checkpoint_vector}
         self._below = sum(self._bases.values())
 
     # --- time -------------------------------------------------------------------------------------
 
     def tick(self, turn: Turn) -> tuple[PrefixHash, ...]:
-        """Begin an epoch, contribute, and send the frontier.
+        """Begin an epoch, contribute, and send the stable vector.
 
-        Returns the cut to be made now, if any.
+        Returns the checkpoint to be made now, if any.
         """
         self._now = turn.now
-        if self._may_begin and turn.now >= self._done_at + self._limits.cut_s_min:
+        if self._may_begin and turn.now >= self._done_at + self._limits.compaction_s_min:
             self._begin_epoch(self.epoch + 1, turn.now)
         self._contribute(turn.now)
-        cut: tuple[PrefixHash, ...] = ()
+        vector: tuple[PrefixHash, ...] = ()
         if (
             self._enough_contributed(turn.now)
-            and turn.now >= self._changed_at + 2 * self._limits.frontier_s
+            and turn.now >= self._changed_at + 2 * self._limits.stable_vector_s
         ):
             self._done = True
             self._done_at = turn.now
-            cut = self._cut_at(self._frontier)
+            vector = self._vector_to_compact(self._stable_vector)
         for peer_state in self._peer_states.values():
             if (
-                peer_state.frontier_stale
+                peer_state.needs_stable_vector
                 and self._tags
-                and turn.now >= peer_state.frontier_sent_at + self._limits.frontier_s
+                and turn.now >= peer_state.stable_vector_sent_at + self._limits.stable_vector_s
             ):
-                peer_state.frontier_stale = False
-                peer_state.frontier_sent_at = turn.now
+                peer_state.needs_stable_vector = False
+                peer_state.stable_vector_sent_at = turn.now
                 turn.send(
                     peer_state.link.peer,
-                    StableFrontier(self.epoch, tuple(self._tags), tuple(self._positions())),
+                    StableVector(self.epoch, tuple(self._tags), tuple(self._positions())),
                 )
-        return cut
+        return vector
 
     @property
     def deadline(self) -> float:
         """Earliest time at which `tick` has something to do."""
         times = [
-            peer_state.frontier_sent_at + self._limits.frontier_s
+            peer_state.stable_vector_sent_at + self._limits.stable_vector_s
             for peer_state in self._peer_states.values()
-            if peer_state.frontier_stale and self._tags
+            if peer_state.needs_stable_vector and self._tags
         ]
         if self._may_begin:
-            times.append(self._done_at + self._limits.cut_s_min)
+            times.append(self._done_at + self._limits.compaction_s_min)
         if not self._done:
             expiries = (
                 at + self._limits.away_s_max + EXPIRED_S for at in self._participants.heard.values()
             )
             times += [
                 at
-                for at in (self._changed_at + 2 * self._limits.frontier_s, *expiries)
+                for at in (self._changed_at + 2 * self._limits.stable_vector_s, *expiries)
                 if at > self._now
             ]
         return min(times, default=math.inf)
@@ -230,19 +234,21 @@ class Compaction:
 
     @property
     def _lacking(self) -> set[PeerId]:
-        """Peers that wait for a snapshot."""
-        return {peer for peer, one in self._peer_states.items() if one.lacks_snapshot}
+        """Peers that wait for a checkpoint."""
+        return {peer for peer, one in self._peer_states.items() if one.lacks_checkpoint}
 
     @property
     def _may_begin(self) -> bool:
         wanted = self.above > 0 and bool(self._lacking)
-        return self._done and (self.above >= self._limits.cut_entries_min or self._full or wanted)
+        return self._done and (
+            self.above >= self._limits.compaction_entries_min or self._full or wanted
+        )
 
     def _begin_epoch(self, epoch: int, now: float) -> None:
         self.epoch = epoch
         self._done = False
         self._changed_at = now
-        self._frontier = {}
+        self._stable_vector = {}
         self._tags = {}
         self.ours = {}
         self.pasts = {}
@@ -262,19 +268,19 @@ class Compaction:
         }
         self.ours = ours
         self.pasts = self._ledger.old(ours)
-        room = max(0, self._limits.frontier_positions_max - len(self.pasts))
+        room = max(0, self._limits.stable_vector_positions_max - len(self.pasts))
         most = sorted(
             (log for log in ours if not is_past(log)),
             key=lambda log: (bases.get(log, 0) - ours[log], log),
         )[:room]
-        self._frontier = {log: ours[log] for log in most}
+        self._stable_vector = {log: ours[log] for log in most}
         self._tags = {tag: None}
         self._changed(now)
 
     def _changed(self, now: float) -> None:
         self._changed_at = now
         for peer_state in self._peer_states.values():
-            peer_state.frontier_stale = True
+            peer_state.needs_stable_vector = True
 
     def _honest(self, peers: Set[PeerId]) -> set[PeerId]:
         return {one for one in peers if one in self._members}
@@ -299,23 +305,23 @@ class Compaction:
         )
         return self._full or all(tag(one) in self._tags for one in present)
 
-    def _cut_at(self, frontier: Mapping[LogId, int]) -> tuple[PrefixHash, ...]:
-        """Return the cut at `frontier`; empty if it is hardly above the last one."""
+    def _vector_to_compact(self, stable_vector: Mapping[LogId, int]) -> tuple[PrefixHash, ...]:
+        """Return the checkpoint at `stable_vector`; empty if it is hardly above the last one."""
         counts = self._ledger.counted()
         bases = self._bases
-        wanted = {log: min(count, counts.get(log, 0)) for log, count in frontier.items()}
+        wanted = {log: min(count, counts.get(log, 0)) for log, count in stable_vector.items()}
         gain = sum(max(0, count - bases.get(log, 0)) for log, count in wanted.items())
-        least = min(self._limits.cut_entries_min // GAIN_SHARE, self.above // 2)
-        if self._lacking:  # even with little gain: they get our snapshot
+        least = min(self._limits.compaction_entries_min // GAIN_SHARE, self.above // 2)
+        if self._lacking:  # even with little gain: they get our checkpoint
             least = 1
             gain = gain + sum(past.log not in bases for past in self.pasts.values())
-        return self._ledger.cut_at(wanted) if gain >= least > 0 else ()
+        return self._ledger.vector_at(wanted) if gain >= least > 0 else ()
 
-    # --- frontiers of peers -----------------------------------------------------------------------
+    # --- stable vectors of peers ------------------------------------------------------------------
 
     def _positions(self) -> list[LogPosition]:
         positions = []
-        for log, count in self._frontier.items():
+        for log, count in self._stable_vector.items():
             head = self._ledger.head_at(log, count)
             if head is not None:
                 positions.append(LogPosition(self._ledger.tag(log), count, head))
@@ -323,21 +329,23 @@ class Compaction:
             LogPosition(self._ledger.tag(past.log), past.count, past.chain[:HEAD_BYTES])
             for past in self.pasts.values()
         )
-        return [*pasts, *positions][: self._limits.frontier_positions_max]
+        return [*pasts, *positions][: self._limits.stable_vector_positions_max]
 
-    def on_frontier(self, peer_state: PeerLedgerState, theirs: StableFrontier, turn: Turn) -> None:
-        """Merge a peer's frontier into ours."""
+    def on_stable_vector(
+        self, peer_state: PeerLedgerState, theirs: StableVector, turn: Turn
+    ) -> None:
+        """Merge a peer's stable vector into ours."""
         if theirs.epoch > self.epoch:
             self._begin_epoch(min(theirs.epoch, self.epoch + EPOCH_LEAP), turn.now)
         if self._ledger.tag(peer_state.link.peer) in theirs.contributors:
-            peer_state.lacks_snapshot = False
+            peer_state.lacks_checkpoint = False
         if theirs.epoch < self.epoch:
-            peer_state.frontier_stale = True
+            peer_state.needs_stable_vector = True
         self._contribute(turn.now)
         if theirs.epoch != self.epoch or not self._tags:
             return
         tags = self._tags | dict.fromkeys(theirs.contributors)
-        if len(tags) > self._limits.frontier_contributors_max:
+        if len(tags) > self._limits.stable_vector_contributors_max:
             return
         known = {
             log: one
@@ -347,23 +355,24 @@ class Compaction:
         alike = {
             log: one.count
             for log, one in known.items()
-            if log in self._frontier and self._ledger.head_at(log, one.count) in (None, one.head)
+            if log in self._stable_vector
+            and self._ledger.head_at(log, one.count) in (None, one.head)
         }
         merged = {
             log: common
-            for log, count in self._frontier.items()
+            for log, count in self._stable_vector.items()
             if (common := min(count, alike.get(log, 0)))
         }
         pasts = self._common_pasts(
             {author_of(log): (log, one) for log, one in known.items() if is_past(log)}
         )
-        if len(tags) > len(self._tags) or (merged, pasts) != (self._frontier, self.pasts):
-            self._frontier = merged
+        if len(tags) > len(self._tags) or (merged, pasts) != (self._stable_vector, self.pasts):
+            self._stable_vector = merged
             self.pasts = pasts
             self._tags = tags
             self._changed(turn.now)
         ours = {one.tag: one for one in self._positions()}
-        peer_state.frontier_stale = (
+        peer_state.needs_stable_vector = (
             len(theirs.contributors) < len(tags)
             or {one.tag: one for one in theirs.positions} != ours
         )
@@ -390,11 +399,11 @@ class Compaction:
 
 
 TRIES_MAX = 4  # a request and its answer may be lost (guess)
-BAD_MAX = 8  # snapshots remembered that we couldn't use
+BAD_MAX = 8  # checkpoints remembered that we couldn't use
 
 
-class SnapshotSync(Requester):
-    """Snapshots of one node: `ours` is served; `wanted` is fetched, to be adopted.
+class CheckpointSync(Requester):
+    """Checkpoints of one node: `ours` is served; `wanted` is fetched, to be adopted.
 
     `tick` resumes a parked fetch.
     """
@@ -406,7 +415,7 @@ class SnapshotSync(Requester):
         peer_states: Mapping[PeerId, PeerLedgerState],
         arrived: Callable[[Turn], None],
     ) -> None:
-        """`arrived` is called when a wanted snapshot has been fetched."""
+        """`arrived` is called when a wanted checkpoint has been fetched."""
         self._arrived = arrived
         self._ledger = ledger
         self._limits = context.limits
@@ -414,14 +423,14 @@ class SnapshotSync(Requester):
         self._transfers = context.transfers
         self._server = context.server
         self._refs = context.refs
-        self.ours: SnapshotOffer | None = None
+        self.ours: LedgerCheckpointOffer | None = None
         self.wanted: Digest | None = None
         # Peers that were asked, and their offers.
-        self._asked: dict[PeerId, SnapshotOffer | None] = {}
+        self._asked: dict[PeerId, LedgerCheckpointOffer | None] = {}
         self._tries = 0  # requests left
         self.deadline = math.inf  # when `tick` chooses among the offers
         self._fetching: Digest | None = None  # until it is adopted
-        self._size = 0  # of that snapshot
+        self._size = 0  # of that checkpoint
         self._sources: list[PeerId] = []  # peers that have it
         self._had_at = -math.inf  # last time that an active peer had it
         self._bad: dict[Digest, None] = {}
@@ -429,20 +438,22 @@ class SnapshotSync(Requester):
     # --- ours -------------------------------------------------------------------------------------
 
     def serve(self, digest: Digest, size: int, turn: Turn) -> None:
-        """Serve this snapshot from now on, and release the last one."""
+        """Serve this checkpoint from now on, and release the last one."""
         old = self.ours
-        self.ours = SnapshotOffer(digest, size, sum(mark.count for mark in self._ledger.cut))
+        self.ours = LedgerCheckpointOffer(
+            digest, size, sum(prefix.count for prefix in self._ledger.checkpoint_vector)
+        )
         self._server.serve(digest, size, turn.now)
         if old is not None:
             self._server.stop_serving(old.digest, turn)
 
     def discard(self, digest: Digest, turn: Turn) -> None:
-        """Release a snapshot of ours that is of no use."""
+        """Release a checkpoint of ours that is of no use."""
         self._refs.keep(digest)
         self._refs.release(digest, turn)
 
     def on_request(self, link: Link, turn: Turn) -> None:
-        """Offer our snapshot, if there is one, to a peer that needs it."""
+        """Offer our checkpoint, if there is one, to a peer that needs it."""
         if self.ours is not None:
             turn.send(link.peer, self.ours)
 
@@ -450,29 +461,31 @@ class SnapshotSync(Requester):
 
     @property
     def busy(self) -> bool:
-        """Return True if a snapshot is being fetched or adopted."""
+        """Return True if a checkpoint is being fetched or adopted."""
         return self._fetching is not None or self.wanted is not None
 
     @property
     def needed(self) -> bool:
-        """Return True if we are known to lack entries that only a snapshot holds."""
+        """Return True if we are known to lack entries that only a checkpoint holds."""
         return self.busy or bool(self._asked)
 
-    def request_snapshot(self, turn: Turn) -> None:
-        """Ask all active peers for snapshots, unless their answers are awaited."""
+    def request_checkpoint(self, turn: Turn) -> None:
+        """Ask all active peers for checkpoints, unless their answers are awaited."""
         if not self._asked:
             self._tries = TRIES_MAX
             self._ask(turn)
 
     def _ask(self, turn: Turn) -> None:
         self._tries -= 1
-        self.deadline = turn.now + self._limits.snapshot_wait_s
+        self.deadline = turn.now + self._limits.checkpoint_offer_wait_s
         self._asked = dict.fromkeys(self._peer_states)
         for peer in self._peer_states:
-            turn.send(peer, SnapshotRequest())
+            turn.send(peer, LedgerCheckpointRequest())
 
-    def on_offer(self, link: Link, offer: SnapshotOffer, turn: Turn) -> None:
-        """Take a peer's offer as a vote, and as a further source of the snapshot being fetched."""
+    def on_offer(self, link: Link, offer: LedgerCheckpointOffer, turn: Turn) -> None:
+        """Take a peer's offer as a vote, and as a further source of the checkpoint being
+        fetched.
+        """
         if offer.digest == self._fetching and link.peer in self._peer_states:
             if link.peer not in self._sources:
                 self._sources.append(link.peer)
@@ -489,7 +502,7 @@ class SnapshotSync(Requester):
             self._choose(turn)
 
     def on_gone(self, peer: PeerId, digest: Digest) -> None:
-        """Drop a source that no longer has the snapshot."""
+        """Drop a source that no longer has the checkpoint."""
         if digest == self._fetching and peer in self._sources:
             self._sources.remove(peer)
 
@@ -500,7 +513,7 @@ class SnapshotSync(Requester):
             self._transfers.resume(digest, [peer], turn)
 
     def _choose(self, turn: Turn) -> None:
-        """Fetch the snapshot that most peers offer.
+        """Fetch the checkpoint that most peers offer.
 
         Without enough offers ask again, a few times at most.
         """
@@ -516,8 +529,8 @@ class SnapshotSync(Requester):
         self._asked = {}
         self.deadline = math.inf
         best = max(votes, key=lambda one: (votes[one], entries[one], one), default=None)
-        # More than half of the votes are enough; after the last request two, as cuts may differ for
-        # a while
+        # More than half of the votes are enough; after the last request two, as checkpoints may
+        # differ for a while
         if best is None or (2 * votes[best] <= asked and (self._tries or votes[best] < 2)):
             if self._tries:
                 self._ask(turn)
@@ -532,7 +545,7 @@ class SnapshotSync(Requester):
             self._fetching = None
         sources = [peer for peer, offer in offers.items() if (offer.digest, offer.size) == best]
         if self.ours is not None and digest == self.ours.digest:
-            return  # the peer that has compacted more is alone with its snapshot
+            return  # the peer that has compacted more is alone with its checkpoint
         if digest in self._transfers:
             return  # being fetched for another mode, or not available at present
         if digest in self._refs:
@@ -545,12 +558,12 @@ class SnapshotSync(Requester):
             self._size = size
             self._sources = sources
             self._transfers.fetch(
-                digest, size, self, sources, turn.now + self._limits.snapshot_fetch_s_max, 0, turn
+                digest, size, self, sources, turn.now + self._limits.checkpoint_fetch_s_max, 0, turn
             )
 
     def on_fetched(self, turn: Turn) -> None:
-        """Have the fetched snapshot adopted."""
-        assert self._fetching is not None, "a snapshot that nobody asked for"
+        """Have the fetched checkpoint adopted."""
+        assert self._fetching is not None, "a checkpoint that nobody asked for"
         self.wanted = self._fetching
         self._arrived(turn)
 
@@ -559,9 +572,9 @@ class SnapshotSync(Requester):
         self._fetching = None
 
     def adopted(self, reason: str, turn: Turn, *, replaced: bool) -> None:
-        """Serve the snapshot that has replaced our sum, or remember it as unusable (`reason`).
+        """Serve the checkpoint that has replaced our sum, or remember it as unusable (`reason`).
 
-        `replaced`: the sum is that of the snapshot; if there is a reason against it, ours must be
+        `replaced`: the sum is that of the checkpoint; if there is a reason against it, ours must be
         put back.
         """
         if self._fetching is None:  # ours has been put back
@@ -574,7 +587,7 @@ class SnapshotSync(Requester):
             self.serve(digest, self._size, turn)
         else:
             remember(self._bad, digest, None, BAD_MAX)
-            turn.report(ReportKind.TRANSFER_FAILED, None, f"a snapshot wasn't adopted: {reason}")
+            turn.report(ReportKind.TRANSFER_FAILED, None, f"a checkpoint wasn't adopted: {reason}")
         self._refs.release(digest, turn)
 
     # --- time -------------------------------------------------------------------------------------
@@ -594,9 +607,9 @@ class SnapshotSync(Requester):
             here = [peer for peer in self._sources if peer in self._peer_states]
             if here or not self._peer_states:
                 self._had_at = turn.now
-            elif turn.now >= self._had_at + self._limits.snapshot_again_s:
+            elif turn.now >= self._had_at + self._limits.checkpoint_retry_s:
                 self._had_at = turn.now
-                self.request_snapshot(turn)
+                self.request_checkpoint(turn)
             for peer in here if self._fetching in self._transfers.parked else ():
                 self._join(self._fetching, peer, turn)
         if turn.now >= self.deadline:

@@ -43,28 +43,31 @@ def sign_batch(
     )
 
 
-def check_batch(run: SignedBatch, scope: bytes, verify: Verify) -> None:
+def check_batch(batch: SignedBatch, scope: bytes, verify: Verify) -> None:
     """Raise RemoteError unless its author signed this very batch for `scope`."""
     if not verify(
-        author_of(run.log),
+        author_of(batch.log),
         BATCH_CONTEXT + scope,
-        _body(run.log, run.first, run.count, run.payload),
-        run.signature,
+        _body(batch.log, batch.first, batch.count, batch.payload),
+        batch.signature,
     ):
         raise RemoteError("batch with a wrong signature", PENALTY_SIGNATURE)
 
 
-def unpack_batch(run: SignedBatch, code: EntryCode, limits: Limits) -> bytes:
+def unpack_batch(batch: SignedBatch, code: EntryCode, limits: Limits) -> bytes:
     """Return the entries of a batch.
 
     RemoteError if no honest node would pass it on; all nodes refuse the same batches.
     """
-    if not 1 <= run.count <= limits.run_entries_max or not 0 <= run.first <= STEPS_MAX - run.count:
-        raise malformed(f"batch of {run.count} entries from step {run.first} on")
-    if is_past(run.log):
+    if (
+        not 1 <= batch.count <= limits.batch_entries_max
+        or not 0 <= batch.first <= STEPS_MAX - batch.count
+    ):
+        raise malformed(f"batch of {batch.count} entries from step {batch.first} on")
+    if is_past(batch.log):
         raise malformed("batch of several logs")
     try:
-        return code.unpack(run.payload, run.count)
+        return code.unpack(batch.payload, batch.count)
     except ValueError as error:
         raise malformed(f"batch whose payload holds no valid entries: {error}") from None
 

@@ -3,7 +3,7 @@ honest nodes after an exchange.
 
 Owns all logs, our own among them, and the proofs against logs with two entries at one step. Must
 never send, wait or apply entries, nor accept entries without their author's signature. The caller
-decides whether to trust a snapshot. Every fault in input from a stranger is a RemoteError against
+decides whether to trust a checkpoint. Every fault in input from a stranger is a RemoteError against
 its sender.
 
 For any order, division, repetition and overlap of the input:
@@ -13,7 +13,7 @@ For any order, division, repetition and overlap of the input:
   there.
 - Two ledgers with one `digest` have the same entries: it covers each log, its count and head (16
   bytes of a hash of all codes).
-- Applying a `Change`, its retractions first, keeps the sum equal to the entries of
+- Applying a `LedgerChange`, its retractions first, keeps the sum equal to the entries of
   `ranges_after({})`.
 
 **Forks.** Two signed batches of one log that differ at a common step are a proof. It needs no
@@ -24,24 +24,24 @@ proof disputes, the log's entries count up to
 
 and all entries above are void for ever. The first term falls, by whole blocks (or an author could
 have us roll back one entry a million times), the second rises; minimum and maximum don't depend on
-the order of arrival. `base` is *our own* base: entries below it are in a snapshot, and can't be
-told apart. Only a snapshot that we made or adopted moves it. If a peer's claim were enough, an
+the order of arrival. `base` is *our own* base: entries below it are in a checkpoint, and can't be
+told apart. Only a checkpoint that we made or adopted moves it. If a peer's claim were enough, an
 attacker could raise one half of a swarm to one branch of a fork and the other half to the other,
-for good. A peer has the snapshot that we need (BELOW) if it has compacted further than we have
+for good. A peer has the checkpoint that we need (BELOW) if it has compacted further than we have
 entries, or differs from us and has compacted further. So two nodes that know the same proofs and
 differ can tell from their rows which one lacks entries. The missing part is batches (MISSING), a
-snapshot (BELOW), or an earlier proof, which the batches of the other node contain (FORKED).
+checkpoint (BELOW), or an earlier proof, which the batches of the other node contain (FORKED).
 
-This relies on cuts that don't contradict each other, which the caller must ensure: of any two that
-honest nodes make, one has at least as many entries of *every* author as the other. Two halves of a
-swarm that each cut alone would break this; `compaction` requires more than half of the participants
-for a cut.
+This relies on checkpoints that don't contradict each other, which the caller must ensure: of any
+two that honest nodes make, one has at least as many entries of *every* author as the other. Two
+halves of a swarm that each checkpoint alone would break this; `compaction` requires more than half
+of the participants for a checkpoint.
 
 **Our own log.** Each start of a node begins a new one, so nothing has to be remembered of earlier
 starts, and a restored backup contradicts nothing. Our entries are unsigned at first (`own`), until
 `sign`: they are in the sum, but in nothing that is sent. Only where a running process is put back,
 as a virtual machine can be, may a peer know more of our present log than we do, or other entries.
-Then that log ends, and we begin another (`begin_log`). Cuts join the old logs of each author
+Then that log ends, and we begin another (`begin_log`). Checkpoints join the old logs of each author
 (`past`).
 
 Idea: version vectors of single-writer logs (Secure Scuttlebutt, Tarr et al. 2019); proofs of
@@ -58,15 +58,15 @@ from hashlib import sha256
 from p2pnode.protocols.api.token_buckets import TokenBuckets
 from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.ledger.author_log import (
+    BATCH_BYTES,
     HEAD_BYTES,
     LOG_BYTES,
-    RUN_BYTES,
     STEPS_MAX,
     AuthorLog,
-    Compared,
-    Comparison,
-    EarlyRuns,
-    Signed,
+    EarlyBatches,
+    LogComparison,
+    LogRelation,
+    SignedRange,
     compare,
 )
 from p2pnode.protocols.ledger.equivocation import (
@@ -75,7 +75,13 @@ from p2pnode.protocols.ledger.equivocation import (
     sign_batch,
     unpack_batch,
 )
-from p2pnode.protocols.ledger.log_table import DIGEST_BYTES, LOGS_KEPT, Gate, LogTable, SizedCode
+from p2pnode.protocols.ledger.log_table import (
+    DIGEST_BYTES,
+    LOGS_KEPT,
+    ByzantineBound,
+    LogTable,
+    SizedCode,
+)
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.entries import (
     AuthorSummary,
@@ -102,16 +108,16 @@ from p2pnode.protocols.wire.limits import Limits
 EVERYBODY = Roster()
 
 
-# Of one author between two cuts: a node that restarts every minute must not fill the table for all
-# (guess).
+# Of one author between two checkpoints: a node that restarts every minute must not fill the table
+# for all (guess).
 LOGS_MAX = 512
 OWN_SHARE = 1 / 16  # of the room for entries is kept for our own, which are never refused (guess)
 
 
 @dataclass(frozen=True, slots=True)
-class Change:
-    """Effect of new input: `retract` from the sum, then `add` to it; `runs` and `proof` are to be
-    logged.
+class LedgerChange:
+    """Effect of new input: `retract` from the sum, then `add` to it; `batches` and `proof` are to
+    be logged.
 
     `proof`: it ends a log, or ends it earlier than was known, and is to be forwarded.
     """
@@ -119,10 +125,10 @@ class Change:
     add: tuple[EntryRange, ...] = ()
     retract: tuple[EntryRange, ...] = ()
     proof: EquivocationProof | None = None
-    runs: tuple[SignedBatch, ...] = ()
+    batches: tuple[SignedBatch, ...] = ()
 
 
-NOTHING = Change()
+NOTHING = LedgerChange()
 
 
 class Ledger(LogTable):
@@ -137,8 +143,8 @@ class Ledger(LogTable):
         scope: bytes,
         code: EntryCode,
         limits: Limits,
-        marks: Iterable[PrefixHash] = (),
-        runs: Iterable[SignedBatch] = (),
+        prefixes: Iterable[PrefixHash] = (),
+        batches: Iterable[SignedBatch] = (),
         proofs: Iterable[EquivocationProof] = (),
         verify: Verify = verify,
         start: int = 0,
@@ -148,7 +154,7 @@ class Ledger(LogTable):
 
         `members`: the authors whose entries count.
 
-        `scope`: digests of swarm and schema, which signatures are bound to. `marks`, `runs`,
+        `scope`: digests of swarm and schema, which signatures are bound to. `prefixes`, `batches`,
         `proofs`: the logged ledger.
 
         Entries that the disk has altered are left out, and peers give them back. Raises ValueError
@@ -157,10 +163,12 @@ class Ledger(LogTable):
         super().__init__(scope, code, limits, log_id(author, start))
         self._verify = verify
         # None: no author may lie.
-        self._gate = Gate(code) if isinstance(code, SizedCode) and code.byzantine_max else None
+        self._bound = (
+            ByzantineBound(code) if isinstance(code, SizedCode) and code.byzantine_max else None
+        )
         self._members = members
         self._me = author
-        # As counted by the gate, and the number of changes at that time.
+        # As counted by the Byzantine bound, and the number of changes at that time.
         self._counted: tuple[int, dict[LogId, int]] = (-1, {})
         self._proofs: dict[LogId, EquivocationProof] = {}
         # Of these logs, the first step of the first disputed block.
@@ -168,26 +176,30 @@ class Ledger(LogTable):
         self._buckets = TokenBuckets[PeerId](
             limits.entries_per_s_max, limits.entries_burst_max, limits.ledger_authors_max
         )
-        self._early = EarlyRuns(limits.early_bytes_max)
+        self._early = EarlyBatches(limits.early_bytes_max)
         try:  # restore the logged ledger, without batches that leave a gap
-            self.adopt(marks)
+            self.adopt(prefixes)
             for proof in proofs:
                 if self._is_signed(proof.one) and self._is_signed(proof.other):
                     self._condemn(disputed_step(proof, self._code, self._limits), proof)
-            for run in sorted(
-                filter(self._is_signed, runs), key=lambda run: (run.log, run.first, -run.count)
+            for batch in sorted(
+                filter(self._is_signed, batches),
+                key=lambda batch: (batch.log, batch.first, -batch.count),
             ):
-                codes = unpack_batch(run, self._code, self._limits)
-                if self.is_over(run.log):
+                codes = unpack_batch(batch, self._code, self._limits)
+                if self.is_over(batch.log):
                     continue
-                log = self.enter(run.log)
-                step = log.difference(run.first, codes)
+                log = self.enter(batch.log)
+                step = log.difference(batch.first, codes)
                 if step is not None:
                     self._condemn(
-                        step, EquivocationProof(self._run(log, next(log.batches_from(step))), run)
+                        step,
+                        EquivocationProof(
+                            self._signed_batch(log, next(log.batches_from(step))), batch
+                        ),
                     )
-                elif run.first <= log.end < run.first + run.count and log.count < log.limit:
-                    self._extend(run, codes)
+                elif batch.first <= log.end < batch.first + batch.count and log.count < log.limit:
+                    self._extend(batch, codes)
         except RemoteError as error:
             raise ValueError(
                 f"the ledger that was kept doesn't fit this swarm: {error.reason}"
@@ -240,8 +252,8 @@ class Ledger(LogTable):
 
     @property
     def used_up(self) -> bool:
-        """Return True if this node has so many logs above the last cut that other nodes take no
-        more of them.
+        """Return True if this node has so many logs above the last checkpoint that other nodes take
+        no more of them.
         """
         return sum(log != self.own_log for log in self.logs_of(self._me)) >= LOGS_MAX
 
@@ -259,16 +271,16 @@ class Ledger(LogTable):
 
     def counted(self) -> dict[LogId, int]:
         """Return the number of those entries that are in the sum: all, unless they may have to wait
-        (`Gate`).
+        (`ByzantineBound`).
 
         Read only.
         """
-        if self._gate is None:
+        if self._bound is None:
             return self.counts()
         if self._counted[0] != self.changes:
             self._counted = (
                 self.changes,
-                {log: count for log, count in self._gate.counts(self).items() if count},
+                {log: count for log, count in self._bound.counts(self).items() if count},
             )
         return self._counted[1]
 
@@ -289,9 +301,9 @@ class Ledger(LogTable):
         if is_past(log) or self.is_over(log):
             return False
         return (
-            self._gate is None
+            self._bound is None
             or log == self.own_log
-            or self._gate.takes(first, self.counted().get(log, 0))
+            or self._bound.takes(first, self.counted().get(log, 0))
         )
 
     def next_early(self, log: LogId) -> int | None:
@@ -302,10 +314,10 @@ class Ledger(LogTable):
         """Return how many more entries of ours would count now, and the largest size of each (0:
         any).
         """
-        if self._gate is None:
+        if self._bound is None:
             return STEPS_MAX, 0
         waits = self.summed().get(self.own_log, 0) < self.next_step
-        more, size_max = self._gate.allowance(self.peek(self.own_log))
+        more, size_max = self._bound.allowance(self.peek(self.own_log))
         return 0 if waits else more, size_max
 
     def rows(self) -> tuple[AuthorSummary, ...]:
@@ -335,7 +347,7 @@ class Ledger(LogTable):
         """Return how many entries of each log of an author are here, signed and valid."""
         return {log: self[log].count for log in self.logs_of(author)}
 
-    def follow_members(self) -> Change:
+    def follow_members(self) -> LedgerChange:
         """Roll back entries that no longer count since members have changed.
 
         Peers send those that count again.
@@ -356,49 +368,57 @@ class Ledger(LogTable):
                             name, log.valid, kept[(log.valid - was) * self._code.entry_bytes :]
                         )
                     )
-        return Change(retract=tuple(back))
+        return LedgerChange(retract=tuple(back))
 
     # --- input from peers -------------------------------------------------------------------------
 
-    def add(self, run: SignedBatch, now: float) -> Change:
-        """Take the new entries of `run`, if it leaves no gap, and those of batches that came early
-        and now follow.
+    def add(self, batch: SignedBatch, now: float) -> LedgerChange:
+        """Take the new entries of `batch`, if it leaves no gap, and those of batches that came
+        early and now follow.
 
         Takes nothing if it leaves a gap, comes too fast, or has no room; its entries may be
         requested later. Raises RemoteError for a batch that no honest node would pass on.
         """
-        change = last = self._take(run, now)
-        while last.runs and (early := self._early.pop(run.log, self.peek(run.log).end)) is not None:
+        change = last = self._take(batch, now)
+        while (
+            last.batches
+            and (early := self._early.pop(batch.log, self.peek(batch.log).end)) is not None
+        ):
             last = self._take(early, now)
-            change = replace(change, add=change.add + last.add, runs=change.runs + last.runs)
+            change = replace(
+                change, add=change.add + last.add, batches=change.batches + last.batches
+            )
         return change
 
-    def _take(self, run: SignedBatch, now: float) -> Change:
-        codes = unpack_batch(run, self._code, self._limits)
-        if self.is_over(run.log):
+    def _take(self, batch: SignedBatch, now: float) -> LedgerChange:
+        codes = unpack_batch(batch, self._code, self._limits)
+        if self.is_over(batch.log):
             return NOTHING
-        log = self.peek(run.log)
-        last = run.first + run.count
-        if run.first > log.end:
-            if log.void is None and not self._early.has(run):
-                check_batch(run, self._scope, self._verify)
-                self._early.keep(run)
+        log = self.peek(batch.log)
+        last = batch.first + batch.count
+        if batch.first > log.end:
+            if log.void is None and not self._early.has(batch):
+                check_batch(batch, self._scope, self._verify)
+                self._early.keep(batch)
             return NOTHING
-        step = log.difference(run.first, codes)
+        step = log.difference(batch.first, codes)
         if step is None and (last <= log.end or log.count == log.limit):
             return NOTHING
-        if step is not None and self._knows(run.log, step):
+        if step is not None and self._knows(batch.log, step):
             return NOTHING
-        check_batch(run, self._scope, self._verify)
+        check_batch(batch, self._scope, self._verify)
         if step is not None:
             return self._condemn(
-                step, EquivocationProof(self._run(log, next(log.batches_from(step))), run)
+                step,
+                EquivocationProof(self._signed_batch(log, next(log.batches_from(step))), batch),
             )
-        if not self.takes(run.log, run.first) or not self._may_come(run.log, last - log.end, now):
+        if not self.takes(batch.log, batch.first) or not self._may_come(
+            batch.log, last - log.end, now
+        ):
             return NOTHING
-        return self._extend(run, codes)
+        return self._extend(batch, codes)
 
-    def convict(self, proof: EquivocationProof) -> Change:
+    def convict(self, proof: EquivocationProof) -> LedgerChange:
         """Accept a proof.
 
         Changes nothing if it adds nothing. Raises RemoteError if it proves nothing.
@@ -417,20 +437,21 @@ class Ledger(LogTable):
         check_batch(proof.other, self._scope, self._verify)
         return self._condemn(step, proof) if self._has_room(log) else NOTHING
 
-    def compare(self, row: AuthorSummary) -> Comparison:
+    def compare(self, row: AuthorSummary) -> LogComparison:
         """Compare a peer's row with our log."""
         name = self.log_of(row.tag)
         if not self._members.is_open and self.name_of(row.tag) is None:
-            return Comparison(Compared.SAME)  # the author is no member: its entries don't count
+            # The author is no member: its entries don't count.
+            return LogComparison(LogRelation.SAME)
         if name is None:
             return compare(None, row)
         if self.is_over(name):
-            return Comparison(Compared.AHEAD, name)
+            return LogComparison(LogRelation.AHEAD, name)
         if not is_past(name):
             return compare(self[name], row)
         past = self.past(name)
         same = past is not None and (past.count, past.chain[:HEAD_BYTES]) == (row.count, row.head)
-        return Comparison(Compared.SAME if same else Compared.BELOW, name)
+        return LogComparison(LogRelation.SAME if same else LogRelation.BELOW, name)
 
     def batches_from(
         self, name: LogId, first: int, bytes_max: int, last: int = STEPS_MAX
@@ -442,18 +463,18 @@ class Ledger(LogTable):
         valid ones, unsigned ones never.
         """
         log = self.get(name)
-        runs: list[SignedBatch] = []
+        batches: list[SignedBatch] = []
         if log is None or max(first, log.base) >= log.count:
             return ()
         for signed in log.batches_from(max(first, log.base)):
             if signed.first >= last:
                 break
-            run = self._run(log, signed)
-            bytes_max -= len(run.payload) + len(run.signature)
-            if runs and bytes_max < 0:
+            batch = self._signed_batch(log, signed)
+            bytes_max -= len(batch.payload) + len(batch.signature)
+            if batches and bytes_max < 0:
                 break
-            runs.append(run)
-        return tuple(runs)
+            batches.append(batch)
+        return tuple(batches)
 
     def ranges_after(self, counts: Mapping[LogId, int]) -> tuple[EntryRange, ...]:
         """Return all entries in the sum above these counts (0 for logs not named) and our bases,
@@ -469,14 +490,14 @@ class Ledger(LogTable):
 
     # --- our own entries --------------------------------------------------------------------------
 
-    def own(self, name: LogId, first: int, codes: bytes) -> Change:
+    def own(self, name: LogId, first: int, codes: bytes) -> LedgerChange:
         """Take entries made for our log `name`, already in the sum, to be signed later.
 
         Retracts them if that log has ended.
         """
         log = self.enter(self.own_log)
         if name != self.own_log:
-            return Change(retract=(EntryRange(name, first, codes),) if codes else ())
+            return LedgerChange(retract=(EntryRange(name, first, codes),) if codes else ())
         assert first == log.total, "one job at a time"
         with self.changing(self.own_log):
             log.append(codes)
@@ -488,23 +509,23 @@ class Ledger(LogTable):
         """
         log = self.get(self.own_log)
         started = start_of(self.own_log)
-        runs: list[SignedBatch] = []
+        batches: list[SignedBatch] = []
         while log is not None and log.end < min(upto, log.total):
             first = log.end
-            last = min(upto, log.total, log.end + min(entries_max, self._limits.run_entries_max))
+            last = min(upto, log.total, log.end + min(entries_max, self._limits.batch_entries_max))
             codes = log.codes(first, last)
-            run = sign_batch(
+            batch = sign_batch(
                 identity, self._scope, first, last - first, self._code.pack(codes), started
             )
             with self.changing(self.own_log):
-                log.extend(first, codes, run.signature)
-            runs.append(run)
+                log.extend(first, codes, batch.signature)
+            batches.append(batch)
         later = [log for log in self.logs_of(identity.peer) if log > self.own_log]
         if len(later) > LOGS_KEPT // 2 and not self.unpublished:
             self._begin_log()  # our clock was wrong: our log would soon pass for an old one
-        return tuple(runs)
+        return tuple(batches)
 
-    # --- cuts -------------------------------------------------------------------------------------
+    # --- checkpoints ------------------------------------------------------------------------------
 
     def head_at(self, name: LogId, count: int) -> bytes | None:
         """Return the head (16 bytes) of a log's first `count` entries; None where it is unknown."""
@@ -513,9 +534,9 @@ class Ledger(LogTable):
         return None
 
     @property
-    def cut(self) -> tuple[PrefixHash, ...]:
+    def checkpoint_vector(self) -> tuple[PrefixHash, ...]:
         """Cut at our base."""
-        return self.cut_at({})
+        return self.vector_at({})
 
     def past_at(self, newest: LogId, counts: Mapping[LogId, int]) -> PrefixHash | None:
         """Return an author's logs up to `newest`, joined at these counts; None where that isn't
@@ -526,9 +547,9 @@ class Ledger(LogTable):
         return None
 
     def join_old(
-        self, cut: Sequence[PrefixHash], pasts: Iterable[PrefixHash], counts: Mapping[LogId, int]
-    ) -> tuple[Change, tuple[PrefixHash, ...]]:
-        """Add `pasts`, on which the other nodes have agreed too, to a cut.
+        self, vector: Sequence[PrefixHash], pasts: Iterable[PrefixHash], counts: Mapping[LogId, int]
+    ) -> tuple[LedgerChange, tuple[PrefixHash, ...]]:
+        """Add `pasts`, on which the other nodes have agreed too, to a checkpoint.
 
         The joined logs take no more entries from now on.
 
@@ -538,7 +559,7 @@ class Ledger(LogTable):
         # Else a proof has come meanwhile.
         agreed = [past for past in pasts if self.past_at(past.log, counts) == past]
         back = list[EntryRange]()
-        joined = {mark.log: mark for mark in cut}
+        joined = {prefix.log: prefix for prefix in vector}
         for past in agreed:
             for name in self.logs_up_to(past.log):
                 joined.pop(name, None)
@@ -548,29 +569,32 @@ class Ledger(LogTable):
                         log.end_at(count)
             joined[past.log] = past
             self._pasts[author_of(past.log)] = past.log
-        return Change(retract=tuple(back)), tuple(joined[log] for log in sorted(joined))
+        return LedgerChange(retract=tuple(back)), tuple(joined[log] for log in sorted(joined))
 
-    def adopt(self, cut: Iterable[PrefixHash]) -> Change:
-        """Begin at the cut of a snapshot that has replaced the sum.
+    def adopt(self, vector: Iterable[PrefixHash]) -> LedgerChange:
+        """Begin at the checkpoint of a checkpoint that has replaced the sum.
 
         `add`: all our entries above it, unpublished ones too.
 
-        Our entries are kept, even where `cut` is of another branch. ValueError, and no change, for
-        a cut with a `refusal`.
+        Our entries are kept, even where `vector` is of another branch. ValueError, and no change,
+        for a checkpoint with a `refusal`.
         """
-        marks = tuple(cut)
-        if reason := self.refusal(marks):
-            raise ValueError(f"a snapshot that is {reason}")
-        if any(mark.log == self.own_log and mark.count > self.peek(mark.log).end for mark in marks):
+        prefixes = tuple(vector)
+        if reason := self.refusal(prefixes):
+            raise ValueError(f"a checkpoint that is {reason}")
+        if any(
+            prefix.log == self.own_log and prefix.count > self.peek(prefix.log).end
+            for prefix in prefixes
+        ):
             self._begin_log()
-        self._begin_at(marks)
+        self._begin_at(prefixes)
         if self.is_over(self.own_log):
             self._begin_log()
-        return Change(self.ranges_after({}))
+        return LedgerChange(self.ranges_after({}))
 
     # --- inside -----------------------------------------------------------------------------------
 
-    def _run(self, log: AuthorLog, signed: Signed) -> SignedBatch:
+    def _signed_batch(self, log: AuthorLog, signed: SignedRange) -> SignedBatch:
         payload = self._code.pack(log.codes(signed.first, signed.last))
         return SignedBatch(
             log.id, signed.first, signed.last - signed.first, payload, signed.signature
@@ -582,20 +606,20 @@ class Ledger(LogTable):
 
     def _may_come(self, log: LogId, fresh: int, now: float) -> bool:
         """Return True if there is room for so many more entries, and they don't come too fast."""
-        cost = LOG_BYTES * (log not in self) + RUN_BYTES + fresh * self._code.entry_bytes
+        cost = LOG_BYTES * (log not in self) + BATCH_BYTES + fresh * self._code.entry_bytes
         if not self._has_room(log) or self.held + cost > self._limits.ledger_bytes_max * (
             1 - OWN_SHARE
         ):
             return False
         return self._buckets.take(author_of(log), now, fresh)
 
-    def _extend(self, run: SignedBatch, codes: bytes) -> Change:
+    def _extend(self, batch: SignedBatch, codes: bytes) -> LedgerChange:
         """Take a verified batch that leaves no gap."""
-        back = self._begin_log() if run.log == self.own_log else ()
-        with self.changing(run.log) as log:
+        back = self._begin_log() if batch.log == self.own_log else ()
+        with self.changing(batch.log) as log:
             was = log.valid
-            log.extend(run.first, codes, run.signature)
-            return Change(log.span(was, max(was, log.valid)), back, runs=(run,))
+            log.extend(batch.first, codes, batch.signature)
+            return LedgerChange(log.span(was, max(was, log.valid)), back, batches=(batch,))
 
     def _begin_log(self, ours: bytes = b"") -> tuple[EntryRange, ...]:
         """End our log, and begin another above all that are known.
@@ -619,7 +643,7 @@ class Ledger(LogTable):
         """Return True if a known proof disputes this log at the block of `step` or before."""
         return log in self._disputed and step - step % self._code.log_block >= self._disputed[log]
 
-    def _condemn(self, step: int, proof: EquivocationProof) -> Change:
+    def _condemn(self, step: int, proof: EquivocationProof) -> LedgerChange:
         name = proof.one.log
         self._proofs[name] = proof
         self._disputed[name] = min(
@@ -627,7 +651,7 @@ class Ledger(LogTable):
         )
         if self.is_over(name):
             self.changes += 1
-            return Change(proof=proof)
+            return LedgerChange(proof=proof)
         with self.changing(name) as log:
             was = log.valid
             kept = log.codes(log.base, was)
@@ -635,13 +659,15 @@ class Ledger(LogTable):
         if proof.one.log == self.own_log:
             self._begin_log(kept)
         gone = kept[(log.count - log.base) * self._code.entry_bytes :]
-        return Change(retract=(EntryRange(log.id, log.count, gone),) if gone else (), proof=proof)
+        return LedgerChange(
+            retract=(EntryRange(log.id, log.count, gone),) if gone else (), proof=proof
+        )
 
-    def _is_signed(self, run: SignedBatch) -> bool:
-        """Return True if `run` is as its author signed it: a disk may alter it, and peers would
+    def _is_signed(self, batch: SignedBatch) -> bool:
+        """Return True if `batch` is as its author signed it: a disk may alter it, and peers would
         blame us for passing it on.
         """
         with suppress(RemoteError):
-            check_batch(run, self._scope, self._verify)
+            check_batch(batch, self._scope, self._verify)
             return True
         return False

@@ -1,11 +1,11 @@
 """Table of all logs, with totals over them: digest, rows, numbers of entries, memory.
 
 Owns those totals, which are updated as logs change and never counted again: with a thousand logs,
-one entry must stay cheap. Also owns the effect of a cut on the logs: it shortens them, and joins
-the old ones of an author. Must never decide which entries go into a log.
+one entry must stay cheap. Also owns the effect of a checkpoint on the logs: it shortens them, and
+joins the old ones of an author. Must never decide which entries go into a log.
 
-**Limits** on the entries of each author (`Gate`), for swarms whose members may lie. They follow
-from the ledger alone, so all nodes agree.
+**Limits** on the entries of each author (`ByzantineBound`), for swarms whose members may lie. They
+follow from the ledger alone, so all nodes agree.
 
 Of an entry its *size* is known: how much it adds, sign aside. An author's *total* after an entry is
 the sum of all its sizes so far. A bound on each size alone wouldn't do: honest steps get ever
@@ -21,8 +21,8 @@ Authors with a proof against them stand above all others in both ranks, which le
 for other attackers. Hence both limits only rise, with every entry and every proof. The order of
 arrival makes no difference: an entry waits here, and nothing is ever rolled back.
 
-Owns the two limits. Entries below a cut count whatever the limits are: they counted for all nodes
-that made the cut.
+Owns the two limits. Entries below a checkpoint count whatever the limits are: they counted for all
+nodes that made the checkpoint.
 
 Source: measured in the simulator, ALGORITHM.md; the idea of a bound from others' norms: Sun et al.
 2019, arXiv 1911.07963.
@@ -61,7 +61,7 @@ from p2pnode.protocols.wire.identity import (
 )
 from p2pnode.protocols.wire.limits import Limits
 
-# Of an author: an attacker's entries may wait for ever, and are never cut (guess).
+# Of an author: an attacker's entries may wait for ever, and are never checkpoint (guess).
 WAITING_BYTES_MAX = 1 << 20
 WAITING_MIN = 8  # entries, however large (guess)
 # An author with less room than this part of the least bound waits: tiny entries cost as many bytes
@@ -93,7 +93,7 @@ class _Seen:
         return self.gone[-1] if self.gone else self.below
 
 
-class Gate:
+class ByzantineBound:
     """Gate of one ledger.
 
     `room`: entries of an author that count at most. `bound`: the largest sum of their sizes.
@@ -177,29 +177,30 @@ class Gate:
             seen.gone.extend(self.gone(log.codes(have, log.count), seen.end))
 
 
-# Of an author: as many authors as can agree on a cut still fit the table (`ledger_authors_max`).
+# Of an author: as many authors as can agree on a checkpoint still fit the table
+# (`ledger_authors_max`).
 LOGS_KEPT = 8
 PAST_CONTEXT = b"p2pnode/1 past\x00"
 
 
-def join(marks: Sequence[PrefixHash]) -> PrefixHash:
+def join(prefixes: Sequence[PrefixHash]) -> PrefixHash:
     """Return the prefix hash that stands for these of one author, at least one, in the order of
     their logs.
 
     A node begins a new log at each start, so its old logs are joined into one prefix hash: the
     number of entries, the sum of their sizes and one hash. Joining in one step or in several gives
-    the same result, so nodes that joined at other cuts have the same digest. Idea: hash chains,
-    Haber and Stornetta 1991.
+    the same result, so nodes that joined at other checkpoints have the same digest. Idea: hash
+    chains, Haber and Stornetta 1991.
     """
-    count = marks[0].count
-    chain = marks[0].chain
-    for mark in marks[1:]:
-        size = min(GONE_MAX, size_before(chain) + size_before(mark.chain))
-        count = min(STEPS_MAX, count + mark.count)
-        chain = sha256(PAST_CONTEXT + chain + mark.chain).digest()[:-SIZE_BYTES] + size.to_bytes(
+    count = prefixes[0].count
+    chain = prefixes[0].chain
+    for prefix in prefixes[1:]:
+        size = min(GONE_MAX, size_before(chain) + size_before(prefix.chain))
+        count = min(STEPS_MAX, count + prefix.count)
+        chain = sha256(PAST_CONTEXT + chain + prefix.chain).digest()[:-SIZE_BYTES] + size.to_bytes(
             SIZE_BYTES, "big"
         )
-    return PrefixHash(past_id(marks[-1].log), count, chain)
+    return PrefixHash(past_id(prefixes[-1].log), count, chain)
 
 
 def join_counts(counts: Mapping[LogId, int], logs: Iterable[LogId]) -> dict[LogId, int]:
@@ -243,7 +244,7 @@ class LogTable(dict[LogId, AuthorLog]):
         # Newest joined log of each author: older logs take no more entries.
         self._pasts: dict[PeerId, LogId] = {}
         self._rows: dict[LogId, AuthorSummary] = {}
-        self._marks: dict[LogId, PrefixHash] = {}
+        self._final_prefixes: dict[LogId, PrefixHash] = {}
         self._stale: set[PeerId] = set()  # authors whose place isn't up to date
         self._ranked: list[PeerId] = []  # authors, sorted
         self._places: dict[PeerId, bytes] = {}  # the part of each in the digest's input
@@ -294,12 +295,14 @@ class LogTable(dict[LogId, AuthorLog]):
 
     def _forget_totals(self, log: LogId) -> None:
         self._rows.pop(log, None)
-        self._marks.pop(log, None)
+        self._final_prefixes.pop(log, None)
         self._stale.add(author_of(log))
         self._digest = None
 
     def tag(self, name: bytes) -> bytes:
-        """Return the short name of a log in rows and requests, or of an author in frontiers."""
+        """Return the short name of a log in rows and requests, or of an author in stable
+        vectors.
+        """
         number = name[KEY_BYTES + 1 :] or bytes(START_BYTES - 1)
         return sha256(self._scope + name[:KEY_BYTES]).digest()[:AUTHOR_BYTES] + number
 
@@ -322,17 +325,17 @@ class LogTable(dict[LogId, AuthorLog]):
         """Summarise a log as a row of a version vector."""
         found = self._rows.get(log.id)
         if found is None:
-            mark = self._mark(log.id)
+            prefix = self._final_prefix(log.id)
             found = self._rows[log.id] = AuthorSummary(
-                self.tag(log.id), log.base, mark.count, mark.chain[:HEAD_BYTES]
+                self.tag(log.id), log.base, prefix.count, prefix.chain[:HEAD_BYTES]
             )
         return found
 
-    def _mark(self, log: LogId) -> PrefixHash:
+    def _final_prefix(self, log: LogId) -> PrefixHash:
         """Return the prefix hash after all entries of a log that count."""
-        found = self._marks.get(log)
+        found = self._final_prefixes.get(log)
         if found is None:
-            found = self._marks[log] = self[log].mark(self[log].count)
+            found = self._final_prefixes[log] = self[log].prefix_hash(self[log].count)
         return found
 
     def past(self, newest: LogId, at: Mapping[LogId, int] | None = None) -> PrefixHash | None:
@@ -343,10 +346,10 @@ class LogTable(dict[LogId, AuthorLog]):
         """
         logs = self.logs_up_to(past_id(newest))
         if at is None:
-            marks = [self._mark(log) for log in logs if self[log].count]
+            prefixes = [self._final_prefix(log) for log in logs if self[log].count]
         else:
-            marks = [self[log].mark(at[log]) for log in logs if at.get(log)]
-        return join(marks) if marks else None
+            prefixes = [self[log].prefix_hash(at[log]) for log in logs if at.get(log)]
+        return join(prefixes) if prefixes else None
 
     def is_over(self, log: LogId) -> bool:
         """Return True if a log takes no more entries, since it is joined with others or about to
@@ -356,7 +359,7 @@ class LogTable(dict[LogId, AuthorLog]):
 
     def size_of(self, author: PeerId) -> int:
         """Return the sum of the sizes of all entries of `author` that count."""
-        return sum(size_before(self._mark(log).chain) for log in self.logs_of(author))
+        return sum(size_before(self._final_prefix(log).chain) for log in self.logs_of(author))
 
     @property
     def digest(self) -> bytes:
@@ -377,7 +380,7 @@ class LogTable(dict[LogId, AuthorLog]):
             ).digest()[:DIGEST_BYTES]
         return self._digest
 
-    # --- cuts -------------------------------------------------------------------------------------
+    # --- checkpoints ------------------------------------------------------------------------------
 
     def prefix_at(self, log: LogId, count: int) -> PrefixHash:
         """Return the prefix hash of a log after `count` entries.
@@ -385,32 +388,38 @@ class LogTable(dict[LogId, AuthorLog]):
         ValueError unless we have it above our base.
         """
         if log in self:
-            return self[log].mark(count)
+            return self[log].prefix_hash(count)
         if is_past(log) and (found := self.past(log)) is not None and found.count == count:
             return found
         raise ValueError("a mark of a log of which we have nothing")
 
-    def cut_at(self, counts: Mapping[LogId, int]) -> tuple[PrefixHash, ...]:
-        """Return the cut at these counts, sorted by log; at our base where `counts` is lower.
+    def vector_at(self, counts: Mapping[LogId, int]) -> tuple[PrefixHash, ...]:
+        """Return the checkpoint at these counts, sorted by log; at our base where `counts` is
+        lower.
 
         ValueError as `prefix_at`.
         """
         positions = (
             (log, max(counts.get(name, 0), log.base)) for name, log in sorted(self.items())
         )
-        return tuple(log.mark(count) for log, count in positions if count)
+        return tuple(log.prefix_hash(count) for log, count in positions if count)
 
-    def compact(self, cut: Sequence[PrefixHash]) -> None:
-        """Drop the entries below `cut`: a durable snapshot holds them now.
+    def compact(self, vector: Sequence[PrefixHash]) -> None:
+        """Drop the entries below `vector`: a durable checkpoint holds them now.
 
-        ValueError, and no change, for a cut of other entries.
+        ValueError, and no change, for a checkpoint of other entries.
 
-        A proof that came since the cut was made can cause this. Its snapshot is to be discarded.
+        A proof that came since the checkpoint was made can cause this. Its checkpoint is to be
+        discarded.
         """
-        rising = [mark for mark in cut if mark.log not in self or mark.count > self[mark.log].base]
-        for mark in rising:
-            if self.prefix_at(mark.log, mark.count) != mark:
-                raise ValueError(f"a cut at {mark.count} that isn't of our entries")
+        rising = [
+            prefix
+            for prefix in vector
+            if prefix.log not in self or prefix.count > self[prefix.log].base
+        ]
+        for prefix in rising:
+            if self.prefix_at(prefix.log, prefix.count) != prefix:
+                raise ValueError(f"a cut at {prefix.count} that isn't of our entries")
         self._begin_at(rising)
 
     def old(self, at: Mapping[LogId, int]) -> dict[PeerId, PrefixHash]:
@@ -440,16 +449,19 @@ class LogTable(dict[LogId, AuthorLog]):
         with self.changing(past.log) as log:
             log.adopt(past)
 
-    def refusal(self, cut: Sequence[PrefixHash]) -> str:
-        """Return the reason why a snapshot of this cut must not replace our sum, in a few words;
+    def refusal(self, vector: Sequence[PrefixHash]) -> str:
+        """Return the reason why a checkpoint of this cut must not replace our sum, in a few words;
         empty if it may.
         """
-        at = {mark.log: mark.count for mark in cut}
-        if any(not 0 < mark.count <= STEPS_MAX or len(mark.chain) != CHAIN_BYTES for mark in cut):
+        at = {prefix.log: prefix.count for prefix in vector}
+        if any(
+            not 0 < prefix.count <= STEPS_MAX or len(prefix.chain) != CHAIN_BYTES
+            for prefix in vector
+        ):
             return "impossible"
-        if any(size_before(mark.chain) > GONE_MAX for mark in cut):
+        if any(size_before(prefix.chain) > GONE_MAX for prefix in vector):
             return "of an author with an impossible sum of sizes"
-        if len(at) < len(cut):
+        if len(at) < len(vector):
             return "of two logs with one name"
         if len(at.keys() | self.keys()) > self._limits.ledger_authors_max:
             return "of more logs than there is room for"
@@ -465,11 +477,11 @@ class LogTable(dict[LogId, AuthorLog]):
             return "behind ours"
         return ""
 
-    def _begin_at(self, cut: Sequence[PrefixHash]) -> None:
-        """Begin at a cut of our own entries, or at one without a `refusal`."""
-        for mark in cut:
-            if is_past(mark.log):
-                self._replace(mark)
+    def _begin_at(self, vector: Sequence[PrefixHash]) -> None:
+        """Begin at a checkpoint of our own entries, or at one without a `refusal`."""
+        for prefix in vector:
+            if is_past(prefix.log):
+                self._replace(prefix)
             else:
-                with self.changing(mark.log) as log:
-                    log.adopt(mark)
+                with self.changing(prefix.log) as log:
+                    log.adopt(prefix)

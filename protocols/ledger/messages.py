@@ -39,7 +39,7 @@ _WANT = struct.Struct(f">{TAG_BYTES}s6s6s")
 _BATCH = struct.Struct(f">{LOG_ID_BYTES}s6sHH")
 _TAG = struct.Struct(f"{TAG_BYTES}s")
 _POSITION = struct.Struct(f">{TAG_BYTES}s6s16s")
-_FRONTIER = struct.Struct(">6sH")
+_STABLE_HEADER = struct.Struct(">6sH")
 _OFFER = struct.Struct(">32sQQ")
 _MORE = 1
 _ANSWER = 2
@@ -133,7 +133,7 @@ class BatchRequest(Message):
         )
 
 
-class Part(IntEnum):
+class BatchesKind(IntEnum):
     """Kind of a frame of batches."""
 
     NEWS = 0  # pushed
@@ -146,25 +146,25 @@ class Part(IntEnum):
 class SignedBatches(Message):
     """Signed batches, of any authors."""
 
-    runs: tuple[SignedBatch, ...]
-    part: Part
+    batches: tuple[SignedBatch, ...]
+    part: BatchesKind
 
     def pack(self) -> Iterable[Buffer]:
         yield bytes((self.part,))
-        for run in self.runs:
-            yield from _pack_batch(run)
+        for batch in self.batches:
+            yield from _pack_batch(batch)
 
     @classmethod
     def unpack(cls, data: memoryview, limits: Limits) -> Self:
-        part = _flags(data, max(Part), "frame of batches")
-        runs = []
+        part = _flags(data, max(BatchesKind), "frame of batches")
+        batches = []
         at = 1
         while at < len(data):
-            run, at = _unpack_batch(data, at, limits)
-            runs.append(run)
-        if not runs and part not in (Part.END, Part.FULL):
+            batch, at = _unpack_batch(data, at, limits)
+            batches.append(batch)
+        if not batches and part not in (BatchesKind.END, BatchesKind.FULL):
             raise malformed("frame of no batches")
-        return cls(tuple(runs), Part(part))
+        return cls(tuple(batches), BatchesKind(part))
 
 
 @message(20)
@@ -214,7 +214,7 @@ class LogPosition:
 
 
 @message(22)
-class StableFrontier(Message):
+class StableVector(Message):
     """Entries that all `contributors` (tags) have, in this epoch.
 
     No entry of an author without a position is common to all.
@@ -225,21 +225,21 @@ class StableFrontier(Message):
     positions: tuple[LogPosition, ...]
 
     def pack(self) -> Iterable[Buffer]:
-        yield _FRONTIER.pack(self.epoch.to_bytes(6), len(self.contributors))
+        yield _STABLE_HEADER.pack(self.epoch.to_bytes(6), len(self.contributors))
         yield from self.contributors
         for place in self.positions:
             yield _POSITION.pack(place.tag, place.count.to_bytes(6), place.head)
 
     @classmethod
     def unpack(cls, data: memoryview, limits: Limits) -> Self:
-        if len(data) < _FRONTIER.size:
-            raise malformed("frontier shorter than its header")
-        epoch, count = _FRONTIER.unpack_from(data)
-        end = _FRONTIER.size + count * TAG_BYTES
-        if not 1 <= count <= limits.frontier_contributors_max or end > len(data):
-            raise malformed("frontier with an impossible number of contributors")
-        tags = tuple(tag for (tag,) in _TAG.iter_unpack(data[_FRONTIER.size : end]))
-        found = _items(data[end:], _POSITION, limits.frontier_positions_max, "frontier")
+        if len(data) < _STABLE_HEADER.size:
+            raise malformed("stable vector shorter than its header")
+        epoch, count = _STABLE_HEADER.unpack_from(data)
+        end = _STABLE_HEADER.size + count * TAG_BYTES
+        if not 1 <= count <= limits.stable_vector_contributors_max or end > len(data):
+            raise malformed("stable vector with an impossible number of contributors")
+        tags = tuple(tag for (tag,) in _TAG.iter_unpack(data[_STABLE_HEADER.size : end]))
+        found = _items(data[end:], _POSITION, limits.stable_vector_positions_max, "stable vector")
         positions = tuple(
             LogPosition(tag, int.from_bytes(count), head) for tag, count, head in found
         )
@@ -247,22 +247,22 @@ class StableFrontier(Message):
 
 
 @message(23)
-class SnapshotRequest(Message):
-    """Request for an offer of the receiver's snapshot."""
+class LedgerCheckpointRequest(Message):
+    """Request for an offer of the receiver's checkpoint."""
 
     def pack(self) -> Iterable[Buffer]:
         return ()
 
     @classmethod
     def unpack(cls, data: memoryview, limits: Limits) -> Self:
-        _exactly(data, 0, "snapshot request")
+        _exactly(data, 0, "checkpoint request")
         return cls()
 
 
 @message(24)
-class SnapshotOffer(Message):
-    """Offer of a snapshot of a cut with `entries` entries below it: blob `digest` of `size`
-    bytes.
+class LedgerCheckpointOffer(Message):
+    """Offer of a checkpoint of a checkpoint with `entries` entries below it: blob `digest` of
+    `size` bytes.
     """
 
     digest: Digest
@@ -274,10 +274,10 @@ class SnapshotOffer(Message):
 
     @classmethod
     def unpack(cls, data: memoryview, limits: Limits) -> Self:
-        _exactly(data, _OFFER.size, "offer of a snapshot")
+        _exactly(data, _OFFER.size, "offer of a checkpoint")
         digest, size, entries = _OFFER.unpack(data)
         if not 1 <= size <= UINT_MAX or entries > UINT_MAX:
-            raise malformed("offer of an impossible snapshot")
+            raise malformed("offer of an impossible checkpoint")
         return cls(Digest(digest), size, entries)
 
 
@@ -288,31 +288,31 @@ LedgerMessage = (
     | SignedBatches
     | Prune
     | Equivocation
-    | StableFrontier
-    | SnapshotRequest
-    | SnapshotOffer
+    | StableVector
+    | LedgerCheckpointRequest
+    | LedgerCheckpointOffer
 )
 
 
-def batch_bytes(run: SignedBatch) -> int:
+def batch_bytes(batch: SignedBatch) -> int:
     """Return the number of bytes that a signed batch takes in a frame."""
-    return BATCH_OVERHEAD_BYTES + len(run.payload)
+    return BATCH_OVERHEAD_BYTES + len(batch.payload)
 
 
 def split_into_frames(
-    runs: Iterable[SignedBatch], limits: Limits
+    batches: Iterable[SignedBatch], limits: Limits
 ) -> Iterator[tuple[SignedBatch, ...]]:
-    """Yield `runs` in their order, in groups that each fit into a frame."""
+    """Yield `batches` in their order, in groups that each fit into a frame."""
     group: list[SignedBatch] = []
     room = limits.frame_bytes_max - BATCHES_HEADER_BYTES
     left = room
-    for run in runs:
-        size = batch_bytes(run)
+    for batch in batches:
+        size = batch_bytes(batch)
         if size > left:
             yield tuple(group)
             group = []
             left = room
-        group.append(run)
+        group.append(batch)
         left -= size
     if group:
         yield tuple(group)
@@ -334,7 +334,7 @@ def _unpack_batch(data: memoryview, at: int, limits: Limits) -> tuple[SignedBatc
     first = int.from_bytes(step)
     start = at + _BATCH.size
     end = start + size + SIGNATURE_BYTES
-    if not 1 <= count <= limits.run_entries_max or first + count > COUNT_MAX:
+    if not 1 <= count <= limits.batch_entries_max or first + count > COUNT_MAX:
         raise malformed("batch of an impossible length or place")
     if not 1 <= size <= max(CODE_BYTES_MAX * count, ENTRY_BYTES_MAX) or end > len(data):
         raise malformed("batch with a payload of an impossible size")

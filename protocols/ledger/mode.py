@@ -39,19 +39,19 @@ from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.learning_mode import LearningMode, ModeContext
 from p2pnode.protocols.ledger.broadcast import Broadcast
-from p2pnode.protocols.ledger.compaction import Compaction, Participants, SnapshotSync
-from p2pnode.protocols.ledger.ledger import LOGS_MAX, Change, Ledger
+from p2pnode.protocols.ledger.compaction import CheckpointSync, Compaction, Participants
+from p2pnode.protocols.ledger.ledger import LOGS_MAX, Ledger, LedgerChange
 from p2pnode.protocols.ledger.messages import (
+    BatchesKind,
     BatchRequest,
     Equivocation,
+    LedgerCheckpointOffer,
+    LedgerCheckpointRequest,
     LedgerMessage,
     LedgerSummary,
-    Part,
     Prune,
     SignedBatches,
-    SnapshotOffer,
-    SnapshotRequest,
-    StableFrontier,
+    StableVector,
     VersionVector,
 )
 from p2pnode.protocols.ledger.peer_state import PeerLedgerState, new_peer_state
@@ -119,8 +119,8 @@ class LedgerMode(LearningMode):
             context.scope,
             code,
             limits,
-            restored.cut,
-            restored.runs,
+            restored.vector,
+            restored.batches,
             restored.proofs,
             verify,
             context.start,
@@ -136,9 +136,9 @@ class LedgerMode(LearningMode):
         self.compaction = Compaction(
             self.ledger, me, limits, self.peer_states, self.participants, context.members, now
         )
-        self.snapshots = SnapshotSync(self.ledger, context, self.peer_states, self._after)
-        if restored.snapshot is not None:
-            self.snapshots.serve(*restored.snapshot, Turn(now))
+        self.checkpoints = CheckpointSync(self.ledger, context, self.peer_states, self._after)
+        if restored.ledger_checkpoint is not None:
+            self.checkpoints.serve(*restored.ledger_checkpoint, Turn(now))
         # The sum over new entries of the number of active peers: the denominator of bytes per
         # gradient.
         self.link_entries = 0
@@ -183,36 +183,38 @@ class LedgerMode(LearningMode):
         self._take(self.ledger.own(log, event.first, event.codes), None, turn)
 
     def _on_compacted(self, event: Compacted, turn: Turn) -> None:
-        """Drop the entries that a durable snapshot holds, and serve the snapshot."""
+        """Drop the entries that a durable checkpoint holds, and serve the checkpoint."""
         if event.reason:
             self.jobs.put_off(turn.now)
             return
-        cut = self.jobs.on_compacted()
+        vector = self.jobs.on_compacted()
         try:
-            self.ledger.compact(cut)
-        except ValueError:  # a proof against an author came meanwhile, below the cut
-            self.snapshots.discard(event.digest, turn)
+            self.ledger.compact(vector)
+        except ValueError:  # a proof against an author came meanwhile, below the checkpoint
+            self.checkpoints.discard(event.digest, turn)
         else:
             self.compaction.on_new_base()
-            turn.add(TrimLedger(cut))
-            self.snapshots.serve(event.digest, event.size, turn)
-            self.broadcast.on_fingerprint(*_fingerprint_of(cut, event.digest))
+            turn.add(TrimLedger(vector))
+            self.checkpoints.serve(event.digest, event.size, turn)
+            self.broadcast.on_fingerprint(*_fingerprint_of(vector, event.digest))
 
     def _on_adopted(self, event: Adopted, turn: Turn) -> None:
-        """Begin at the cut of the adopted snapshot, or reject the snapshot."""
+        """Begin at the checkpoint of the adopted checkpoint, or reject the checkpoint."""
         if event.again:
             self.jobs.put_off(turn.now)
             return
         reason = (
-            self.ledger.refusal(event.cut) if event.cut else event.reason or "no reason was given"
+            self.ledger.refusal(event.vector)
+            if event.vector
+            else event.reason or "no reason was given"
         )
-        self.jobs.on_adopted(event.cut)
+        self.jobs.on_adopted(event.vector)
         if not reason:
-            self.ledger.adopt(event.cut)
+            self.ledger.adopt(event.vector)
             self.compaction.on_new_base()
             self.broadcast.recompare_all()
-            turn.add(TrimLedger(event.cut))
-        self.snapshots.adopted(reason, turn, replaced=bool(event.cut))
+            turn.add(TrimLedger(event.vector))
+        self.checkpoints.adopted(reason, turn, replaced=bool(event.vector))
 
     def leave(self, turn: Turn) -> None:
         """Publish our last entries."""
@@ -228,7 +230,7 @@ class LedgerMode(LearningMode):
         if link.peer not in self.peer_states:
             peer_state = self.peer_states[link.peer] = new_peer_state(link, self._limits, turn.now)
             self.broadcast.push_own(peer_state)
-            self.snapshots.greet(peer_state, turn)
+            self.checkpoints.greet(peer_state, turn)
             self.broadcast.tick(turn)
 
     def objection(self, peer: PeerId) -> str:
@@ -248,7 +250,7 @@ class LedgerMode(LearningMode):
     def on_message(self, link: Link, message: Message, turn: Turn) -> None:
         """Process a peer's message. Raises RemoteError when it breaks the protocol."""
         if isinstance(message, Gone):
-            self.snapshots.on_gone(link.peer, message.digest)
+            self.checkpoints.on_gone(link.peer, message.digest)
             return
         self._forget_inactive()
         peer_state = self.peer_states.get(link.peer)
@@ -256,12 +258,12 @@ class LedgerMode(LearningMode):
             match message:
                 case Equivocation(proof):
                     self._take(self.ledger.convict(proof), peer_state, turn)
-                case SnapshotRequest():
-                    self.snapshots.on_request(link, turn)
+                case LedgerCheckpointRequest():
+                    self.checkpoints.on_request(link, turn)
                     if peer_state is not None:
-                        peer_state.lacks_snapshot = True
-                case SnapshotOffer():
-                    self.snapshots.on_offer(link, message, turn)
+                        peer_state.lacks_checkpoint = True
+                case LedgerCheckpointOffer():
+                    self.checkpoints.on_offer(link, message, turn)
                 case SignedBatches() if peer_state is None:
                     link.charge(turn.now, self._limits)
                 case _ if peer_state is not None:
@@ -275,9 +277,9 @@ class LedgerMode(LearningMode):
                 self.broadcast.on_summary(peer_state, message, turn)
             case VersionVector():
                 if self.broadcast.on_vector(peer_state, message, turn):
-                    self.compaction.await_snapshot(turn.now)
-                    if not self.snapshots.busy:
-                        self.snapshots.request_snapshot(turn)
+                    self.compaction.await_checkpoint(turn.now)
+                    if not self.checkpoints.busy:
+                        self.checkpoints.request_checkpoint(turn)
             case BatchRequest():
                 self.repair.on_request(peer_state, message, turn)
             case SignedBatches():
@@ -287,33 +289,33 @@ class LedgerMode(LearningMode):
                     peer_state.eager.pop(tag, None)
             case Pong(token):
                 peer_state.line.on_pong(token, turn.now)
-            case StableFrontier():
-                self.compaction.on_frontier(peer_state, message, turn)
+            case StableVector():
+                self.compaction.on_stable_vector(peer_state, message, turn)
 
     def _on_batches(self, peer_state: PeerLedgerState, message: SignedBatches, turn: Turn) -> None:
-        if message.part is not Part.NEWS and peer_state.due:
+        if message.part is not BatchesKind.NEWS and peer_state.due:
             peer_state.due -= 1
         else:
             peer_state.link.charge(turn.now, self._limits)
         gained = False
-        for run in message.runs:
-            change = self.ledger.add(run, turn.now)
-            new = bool(change.runs or change.proof)
+        for batch in message.batches:
+            change = self.ledger.add(batch, turn.now)
+            new = bool(change.batches or change.proof)
             gained = gained or new
             self._take(change, peer_state, turn)
-            self.broadcast.on_batch(peer_state, run, message.part, new=new, turn=turn)
-        if message.part is not Part.NEWS:
+            self.broadcast.on_batch(peer_state, batch, message.part, new=new, turn=turn)
+        if message.part is not BatchesKind.NEWS:
             self.repair.on_answer(peer_state, message, turn.now, gained=gained)
 
     # --- changes of the ledger --------------------------------------------------------------------
 
-    def _take(self, change: Change, source: PeerLedgerState | None, turn: Turn) -> None:
+    def _take(self, change: LedgerChange, source: PeerLedgerState | None, turn: Turn) -> None:
         """Pass on a change of the ledger: to the sum, the disk and the peers."""
         self.jobs.retract(change.retract)
-        for run in change.runs:
-            self._to_log.append(run)
-            self.broadcast.push_to_peers(run, source)
-            self.participants.note(author_of(run.log), turn.now)
+        for batch in change.batches:
+            self._to_log.append(batch)
+            self.broadcast.push_to_peers(batch, source)
+            self.participants.note(author_of(batch.log), turn.now)
         fresh = sum(len(span.codes) for span in change.add) // self._width
         self.link_entries += fresh * len(self.peer_states)
         if change.proof is not None:
@@ -335,7 +337,7 @@ class LedgerMode(LearningMode):
         self.repair.request_missing(turn)
         self._log(turn)
         self._weigh(turn.now)
-        self.jobs.adopt = self.snapshots.wanted
+        self.jobs.adopt = self.checkpoints.wanted
         self.jobs.step(turn)
 
     def _log(self, turn: Turn) -> None:
@@ -354,18 +356,20 @@ class LedgerMode(LearningMode):
             for peer_state in self.peer_states.values():
                 self.broadcast.push_own(peer_state)
         count = self.ledger.unpublished
-        size = self._settings.run_entries
+        size = self._settings.batch_entries
         now_or_never = (
             leaving
             or self.jobs.paused
-            or turn.now >= self._unpublished_since + self._settings.run_s
+            or turn.now >= self._unpublished_since + self._settings.batch_wait_s
         )
         if not now_or_never:
             count -= count % size
         if not count:
             return
         first = self.ledger.next_step - self.ledger.unpublished
-        self._take(Change(runs=self.ledger.sign(self._identity, first + count, size)), None, turn)
+        self._take(
+            LedgerChange(batches=self.ledger.sign(self._identity, first + count, size)), None, turn
+        )
         self.link_entries += count * len(self.peer_states)
         self._unpublished_since = self._said_at = turn.now
 
@@ -380,21 +384,21 @@ class LedgerMode(LearningMode):
         has_begun = self._said_at != float("-inf")
         return (
             not has_begun
-            or self.snapshots.busy
+            or self.checkpoints.busy
             or self.repair.usually_missing > self._limits.lag_entries_max
         )
 
     def _weigh(self, now: float) -> None:
         """Decide whether to measure: not while we lack many entries, but for a bounded time."""
         self._now = now
-        lags = self.snapshots.needed or self.repair.missing_entries > self._limits.lag_entries_max
+        lags = self.checkpoints.needed or self.repair.missing_entries > self._limits.lag_entries_max
         if not lags:
             self._lag_since = None
         elif self._lag_since is None and now >= self._lag_again:
             self._lag_since = now
             self._lag_again = now + LAG_SHARE * self._limits.lag_s_max
         listening = self._lag_since is not None and now < self._lag_since + self._limits.lag_s_max
-        self.compaction.behind = self.snapshots.busy or listening
+        self.compaction.behind = self.checkpoints.busy or listening
         self.jobs.held = bool(self._not_learning(now)) or self._model.is_held
         self.jobs.quiet = self._settings.steps_alone and (
             bool(self._no_room) or self._is_quiet(now)
@@ -461,11 +465,11 @@ class LedgerMode(LearningMode):
         node forwards about as many.
         """
         lines = [one.line for one in self.peer_states.values()]
-        everybodys = self.jobs.authors * self._settings.local_steps * self._width  # bytes
+        round_bytes = self.jobs.authors * self._settings.local_steps * self._width  # bytes
         carried = (now - self._said_at) * sum(line.bytes_per_s for line in lines)
         return (
             any(line.queued or line.is_late(now) for line in lines)
-            and carried < OTHER_TALK * everybodys
+            and carried < OTHER_TALK * round_bytes
         )
 
     def _is_under_way(self, now: float) -> bool:
@@ -486,11 +490,11 @@ class LedgerMode(LearningMode):
     def tick(self, turn: Turn) -> None:
         """Do everything that is due."""
         self._forget_inactive()
-        self.snapshots.tick(turn)
+        self.checkpoints.tick(turn)
         self.repair.tick(turn)
-        if not self.jobs.cut and (cut := self.compaction.tick(turn)):
-            change, self.jobs.cut = self.ledger.join_old(
-                cut, self.compaction.pasts.values(), self.compaction.ours
+        if not self.jobs.vector and (vector := self.compaction.tick(turn)):
+            change, self.jobs.vector = self.ledger.join_old(
+                vector, self.compaction.pasts.values(), self.compaction.ours
             )
             self._take(change, None, turn)
         self._after(turn)
@@ -503,20 +507,22 @@ class LedgerMode(LearningMode):
             self.jobs.deadline,
             self.broadcast.deadline,
             self.repair.deadline,
-            self.snapshots.deadline,
+            self.checkpoints.deadline,
         ]
-        if not self.jobs.cut:
+        if not self.jobs.vector:
             times.append(self.compaction.deadline)
-        if self._lag_since is not None and self.compaction.behind and not self.snapshots.busy:
+        if self._lag_since is not None and self.compaction.behind and not self.checkpoints.busy:
             times.append(self._lag_since + self._limits.lag_s_max)
         if self.ledger.unpublished:
-            times.append(self._unpublished_since + self._settings.run_s)
+            times.append(self._unpublished_since + self._settings.batch_wait_s)
         return min(times)
 
     # --- status -----------------------------------------------------------------------------------
 
     def entries(self) -> tuple[EntryRange, ...]:
-        """Return all entries above the cut; a restarted training process needs them first."""
+        """Return all entries above the checkpoint; a restarted training process needs them
+        first.
+        """
         return self.ledger.ranges_after({})
 
     def status(self) -> LedgerStatus:
@@ -550,10 +556,10 @@ class LedgerMode(LearningMode):
             settled=self.settled,
             forked=tuple(sorted({author_of(log) for log in ledger.ended})),
             diverged=broadcast.diverged,
-            cut_entries=ledger.entries - self.compaction.above,
+            compacted_entries=ledger.entries - self.compaction.above,
             epoch=self.compaction.epoch,
             link_entries=self.link_entries,
-            runs=broadcast.news,
+            batches=broadcast.news,
             copies=broadcast.copies,
         )
 
@@ -562,14 +568,14 @@ class LedgerMode(LearningMode):
         """Return True if nothing is pending, unpublished or known to be missing, and the last hash
         is of the present ledger.
         """
-        missing = self.snapshots.needed or self.repair.missing_entries
+        missing = self.checkpoints.needed or self.repair.missing_entries
         fresh = self.jobs.fingerprinted == self.ledger.digest
         return self.jobs.ready and not self.ledger.unpublished and not missing and fresh
 
 
-def _fingerprint_of(cut: Iterable[PrefixHash], snapshot: Digest) -> tuple[bytes, bytes]:
-    """Return digests of a cut and its snapshot, to be compared like a ledger and its state: equal
-    cuts make equal snapshots.
+def _fingerprint_of(vector: Iterable[PrefixHash], checkpoint: Digest) -> tuple[bytes, bytes]:
+    """Return digests of a checkpoint and its checkpoint, to be compared like a ledger and its
+    state: equal checkpoints make equal checkpoints.
     """
-    marks = (mark.log + mark.count.to_bytes(8, "big") + mark.chain for mark in cut)
-    return sha256(b"p2pnode/1 cut\x00" + b"".join(marks)).digest()[:16], snapshot[:16]
+    prefixes = (prefix.log + prefix.count.to_bytes(8, "big") + prefix.chain for prefix in vector)
+    return sha256(b"p2pnode/1 cut\x00" + b"".join(prefixes)).digest()[:16], checkpoint[:16]

@@ -32,7 +32,7 @@ LOST_S = 10.0  # added to four times the quickest: later, the pong counts as los
 TOKENS = 1 << 32
 
 
-class Line:
+class CongestionWindow:
     """Congestion window of the line to one peer. Times are seconds of the driver's clock.
 
     Once half of the window is used, a ping follows the entries. If its pong comes much later than
@@ -186,7 +186,7 @@ class PeerLedgerState:
     pruned: dict[bytes, float] = field(default_factory=dict)
     # Of these, to be told when the turn ends.
     to_prune: dict[bytes, None] = field(default_factory=dict)
-    line: Line = field(default_factory=Line)
+    line: CongestionWindow = field(default_factory=CongestionWindow)
     # New batches for it, sent when the turn ends, or the line has room.
     out: list[SignedBatch] = field(default_factory=list)
     # Authors to request from it, so that it pushes their batches again.
@@ -198,7 +198,7 @@ class PeerLedgerState:
     said_at: float = NEVER
     urgent: bool = True  # send it a summary at once
     graft: bool = False  # and ask it to push us the batches of all authors again
-    vector_at: float = NEVER
+    vector_sent_at: float = NEVER
     entry_bytes: float = 0.0  # of batches on this link since the last vector
     # Authors in the parts of a vector so far.
     named: dict[bytes, None] = field(default_factory=dict)
@@ -219,11 +219,11 @@ class PeerLedgerState:
     forked: dict[bytes, int] = field(default_factory=dict)
     # Authors of whom it has compacted entries that we lack, and its base.
     beyond: dict[bytes, int] = field(default_factory=dict)
-    # cuts
-    # It has requested a snapshot, and contributes to no cut before it has it.
-    lacks_snapshot: bool = False
-    frontier_stale: bool = True  # it may not know our frontier
-    frontier_sent_at: float = NEVER
+    # checkpoints
+    # It has requested a checkpoint, and contributes to no checkpoint before it has it.
+    lacks_checkpoint: bool = False
+    needs_stable_vector: bool = True  # it may not know our stable vector
+    stable_vector_sent_at: float = NEVER
 
     @property
     def trip_s(self) -> float:

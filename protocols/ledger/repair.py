@@ -23,8 +23,8 @@ from p2pnode.protocols.ledger.ledger import Ledger
 from p2pnode.protocols.ledger.messages import (
     BATCHES_HEADER_BYTES,
     COUNT_MAX,
+    BatchesKind,
     BatchRequest,
-    Part,
     SignedBatches,
     batch_bytes,
     split_into_frames,
@@ -221,7 +221,7 @@ class RangeRepair:
     # --- answers ----------------------------------------------------------------------------------
 
     def on_answer(
-        self, peer_state: PeerLedgerState, runs: SignedBatches, now: float, *, gained: bool
+        self, peer_state: PeerLedgerState, batches: SignedBatches, now: float, *, gained: bool
     ) -> None:
         """Process a frame of an answer; `gained`: it had new entries."""
         if peer_state.since != NEVER:
@@ -236,14 +236,14 @@ class RangeRepair:
         peer_state.patience = (
             now + self._patience_s(peer_state) if peer_state.due else now
         )  # an answer with more frames than allowed gets no more time
-        for run in runs.runs:
-            tag = self._ledger.tag(run.log)
+        for batch in batches.batches:
+            tag = self._ledger.tag(batch.log)
             # The next entries it lacks are requested at once.
             self._set_lacked(tag, self._our_count(tag), NEVER)
             if tag in peer_state.forked:
-                peer_state.forked[tag] = max(peer_state.forked[tag], run.first + run.count)
-        if runs.part is not Part.ANSWER:
-            self._finish_request(peer_state, whole=runs.part is Part.END)
+                peer_state.forked[tag] = max(peer_state.forked[tag], batch.first + batch.count)
+        if batches.part is not BatchesKind.ANSWER:
+            self._finish_request(peer_state, whole=batches.part is BatchesKind.END)
 
     def _finish_request(self, peer_state: PeerLedgerState, *, whole: bool) -> None:
         """End a request.
@@ -324,11 +324,12 @@ class RangeRepair:
             if row is not None and first < row.base:
                 compacted[tag] = row
                 continue
-            runs = self._ledger.batches_from(log, first, left, last)
-            found += runs
-            left -= sum(map(batch_bytes, runs))
+            batches = self._ledger.batches_from(log, first, left, last)
+            found += batches
+            left -= sum(map(batch_bytes, batches))
             full = full or bool(
-                runs and runs[-1].first + runs[-1].count < min(last, self._broadcast.count(log))
+                batches
+                and batches[-1].first + batches[-1].count < min(last, self._broadcast.count(log))
             )
         if compacted:
             self._broadcast.send_versions(
@@ -339,7 +340,7 @@ class RangeRepair:
             : self._limits.answer_frames_max
         ] or [()]
         for group in groups:
-            self._broadcast.send_batches(peer_state, SignedBatches(group, Part.ANSWER), turn)
+            self._broadcast.send_batches(peer_state, SignedBatches(group, BatchesKind.ANSWER), turn)
         self._broadcast.send_batches(
-            peer_state, SignedBatches(final, Part.FULL if full else Part.END), turn
+            peer_state, SignedBatches(final, BatchesKind.FULL if full else BatchesKind.END), turn
         )

@@ -19,7 +19,7 @@ SPARSE_PER_S_MAX = 50.0
 SPARSE_BURST_MAX = 10_000.0  # updates at once, after a long absence (guess: days)
 # Entries: a node that lacks more fetches them before it learns on (guess: a few rounds of a swarm).
 SPARSE_LAG_MAX = 64
-SUM_BYTES = 4  # of a parameter in a snapshot
+SUM_BYTES = 4  # of a parameter in a checkpoint
 
 
 def entry_code(name: str) -> EntryCode:
@@ -30,18 +30,18 @@ def entry_code(name: str) -> EntryCode:
 def limits_for(code: EntryCode, limits: Limits) -> Limits:
     """Return `limits` for a ledger of that code.
 
-    A log of sparse updates is soon larger than the snapshot that replaces it.
+    A log of sparse updates is soon larger than the checkpoint that replaces it.
     """
     if not isinstance(code, SparseCode):
         return limits
     return replace(
         limits,
-        run_entries_max=1,
+        batch_entries_max=1,
         entries_per_s_max=SPARSE_PER_S_MAX * code.slices,
         entries_burst_max=SPARSE_BURST_MAX,
         lag_entries_max=min(limits.lag_entries_max, SPARSE_LAG_MAX * code.slices),
-        cut_entries_min=min(
-            limits.cut_entries_min,
+        compaction_entries_min=min(
+            limits.compaction_entries_min,
             max(code.log_block, 2 * SUM_BYTES * code.parameters // code.entry_bytes),
         ),
     )
@@ -62,13 +62,18 @@ class ScalarsSettings:
     local_steps: int = 20
     cycle_s: float = 0.0  # least time between the starts of two rounds of probes
     # Entries signed together: 64 bytes of signature, so a quarter of a byte each.
-    run_entries: int = 256
-    run_s: float = 5.0  # an entry waits at most so long for others to be signed with it (guess)
+    batch_entries: int = 256
+    # An entry waits at most so long for others to be signed with it (guess).
+    batch_wait_s: float = 5.0
 
     def __post_init__(self) -> None:
-        if min(self.local_steps, self.run_entries) < 1 or min(self.cycle_s, self.run_s) < 0:
+        if (
+            min(self.local_steps, self.batch_entries) < 1
+            or min(self.cycle_s, self.batch_wait_s) < 0
+        ):
             raise ValueError(
-                "local_steps and run_entries must be at least 1, cycle_s and run_s not negative"
+                "local_steps and batch_entries must be at least 1, cycle_s and batch_wait_s not "
+                "negative"
             )
 
     def updates(self, authors: int, entries: int) -> int:
@@ -85,8 +90,8 @@ class SparseSettings:
 
     mode: ClassVar[str] = "sparse"
     steps_alone: ClassVar[bool] = True  # the next entry contains them
-    run_entries: ClassVar[int] = 1  # each is large enough to be published by itself, at once
-    run_s: ClassVar[float] = 0.0
+    batch_entries: ClassVar[int] = 1  # each is large enough to be published by itself, at once
+    batch_wait_s: ClassVar[float] = 0.0
 
     code: str = "sparse-1000"
     cycle_s: float = 0.0  # least time between the starts of two rounds of local steps

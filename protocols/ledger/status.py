@@ -31,9 +31,9 @@ class LedgerStatus:
     settled: bool
     forked: tuple[PeerId, ...]  # authors who signed two entries at one step of a log
     diverged: int  # times that a peer had another state for the same ledger
-    cut_entries: int  # compacted entries
+    compacted_entries: int  # compacted entries
     epoch: int
     # The sum over new entries of the number of active peers: the denominator of bytes per gradient.
     link_entries: int
-    runs: int  # batches that were new here, or our own
+    batches: int  # batches that were new here, or our own
     copies: int  # batches that were pushed here a second time

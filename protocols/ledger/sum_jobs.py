@@ -1,7 +1,7 @@
 """Jobs of the training process for the ledger mode, one at a time.
 
 Owns the order of jobs: apply all new entries to the sum at once; then measure a few of our own;
-then again. Now and then the sum is hashed, or compacted into a snapshot; a fetched snapshot
+then again. Now and then the sum is hashed, or compacted into a checkpoint; a fetched checkpoint
 replaces it. Knows how many entries of each log are in the sum, and takes the missing ones from the
 ledger, so there is no queue. Must never ask for a second job before the first is answered, nor for
 a probe at a step that has an entry.
@@ -55,13 +55,13 @@ class SumJobs:
         self.quiet = False  # learn, but make no entries now
         self.rounds = 0  # completed probe jobs
         self.probing_since = now  # time of the last request for probes
-        self.cut: tuple[PrefixHash, ...] = ()  # the cut to compact
-        self.adopt: Digest | None = None  # the snapshot to be adopted
+        self.vector: tuple[PrefixHash, ...] = ()  # the checkpoint to compact
+        self.adopt: Digest | None = None  # the checkpoint to be adopted
         # The ledger's digest when the sum was last hashed, and its hash.
         self.fingerprinted = self.state = bytes(16)
         self._fingerprinting = bytes(16)
         # Entries of each log that are in the sum.
-        self._counts = {mark.log: mark.count for mark in ledger.cut}
+        self._counts = {prefix.log: prefix.count for prefix in ledger.checkpoint_vector}
         self._probed = ledger.own_log  # the log of the entries being made
         self._retract: list[EntryRange] = []
         self._probe_next = False
@@ -71,7 +71,7 @@ class SumJobs:
         self._credit = CREDIT_MAX  # rounds that may begin early
         self._next_fingerprint = now + limits.fingerprint_s
         self._next_fingerprint_paused = now
-        self._files_after = -math.inf  # no snapshot job before this time
+        self._files_after = -math.inf  # no checkpoint job before this time
 
     # --- choosing a job ---------------------------------------------------------------------------
 
@@ -111,8 +111,8 @@ class SumJobs:
             self._ask(Adopt(self.adopt), turn)
         elif self._retract:
             self._apply(turn)
-        elif files and self._cut_ready:
-            self._ask(Compact(self.cut, self._tail()), turn)
+        elif files and self._can_compact:
+            self._ask(Compact(self.vector, self._tail()), turn)
         elif self._probe_next and self._may_probe(turn.now):
             self._probe(turn)
         elif self.pending:
@@ -159,33 +159,36 @@ class SumJobs:
         self._next_fingerprint_paused = now + self._limits.fingerprint_paused_s
 
     def on_compacted(self) -> tuple[PrefixHash, ...]:
-        """Note that the snapshot is durable. Returns its cut."""
+        """Note that the checkpoint is durable. Returns its checkpoint."""
         self._done(Compact)
-        cut = self.cut
-        self.cut = ()
-        self._counts = join_counts(self._counts, [mark.log for mark in cut])
-        return cut
+        vector = self.vector
+        self.vector = ()
+        self._counts = join_counts(self._counts, [prefix.log for prefix in vector])
+        return vector
 
     def put_off(self, now: float) -> None:
-        """Ask again later for a snapshot that can't be written to our disk now; learning goes
+        """Ask again later for a checkpoint that can't be written to our disk now; learning goes
         on.
         """
         self._done(Compact, Adopt)
-        self._files_after = now + self._limits.snapshot_again_s
+        self._files_after = now + self._limits.checkpoint_retry_s
 
     def waits(self, now: float) -> bool:
-        """Return True if our disk keeps a snapshot from being made or adopted."""
+        """Return True if our disk keeps a checkpoint from being made or adopted."""
         return now < self._files_after
 
-    def on_adopted(self, cut: tuple[PrefixHash, ...]) -> None:
-        """Begin at the cut of an adopted snapshot. An empty `cut`: the sum is unchanged."""
+    def on_adopted(self, vector: tuple[PrefixHash, ...]) -> None:
+        """Begin at the checkpoint of an adopted checkpoint.
+
+        An empty `vector`: the sum is unchanged.
+        """
         self._done(Adopt)
         self.adopt = None
-        self._probe_next = False  # our entries above the cut go back into the sum first
-        if cut:
-            self._counts = {mark.log: mark.count for mark in cut}
+        self._probe_next = False  # our entries above the checkpoint go back into the sum first
+        if vector:
+            self._counts = {prefix.log: prefix.count for prefix in vector}
             self._retract.clear()
-            self.cut = ()
+            self.vector = ()
 
     # --- inside -----------------------------------------------------------------------------------
 
@@ -252,23 +255,27 @@ class SumJobs:
         return self._next_fingerprint_paused if self.paused else self._next_fingerprint
 
     @property
-    def _cut_ready(self) -> bool:
-        """Return True if all entries below the cut are in the sum.
+    def _can_compact(self) -> bool:
+        """Return True if all entries below the checkpoint are in the sum.
 
-        A cut with entries that are void by now is dropped.
+        A checkpoint with entries that are void by now is dropped.
         """
         try:
-            same = all(self._ledger.prefix_at(mark.log, mark.count) == mark for mark in self.cut)
+            same = all(
+                self._ledger.prefix_at(prefix.log, prefix.count) == prefix for prefix in self.vector
+            )
         except ValueError:
             same = False
         if not same:
-            self.cut = ()
-        counts = join_counts(self._counts, [mark.log for mark in self.cut])
-        return bool(self.cut) and all(mark.count <= counts.get(mark.log, 0) for mark in self.cut)
+            self.vector = ()
+        counts = join_counts(self._counts, [prefix.log for prefix in self.vector])
+        return bool(self.vector) and all(
+            prefix.count <= counts.get(prefix.log, 0) for prefix in self.vector
+        )
 
     def _tail(self) -> tuple[EntryRange, ...]:
-        """Return the entries in the sum above the cut."""
-        at = {mark.log: mark.count for mark in self.cut}
+        """Return the entries in the sum above the checkpoint."""
+        at = {prefix.log: prefix.count for prefix in self.vector}
         tail = []
         for span in self._ledger.ranges_after(at):
             count = self._counts.get(span.log, 0) - span.first

@@ -88,7 +88,7 @@ class SparseModel(EntrySum):
         self.base = self.local.clone()
         # Ignored members, and how many entries of their logs still count here.
         self.ignored: dict[PeerId, dict[LogId, int]] = {}
-        self.apart: Tensor | None = None  # the sum of the other entries of ignored members
+        self.ignored_sum: Tensor | None = None  # the sum of the other entries of ignored members
         self.on_update: Callable[[EntryRange, Tensor, Tensor], None] = (
             lambda entries, places, changes: None
         )
@@ -112,28 +112,32 @@ class SparseModel(EntrySum):
         """Hash of the sum (16 bytes)."""
         return sha256(b"p2pnode/1 sparse" + self.sums.digest()).digest()[:STATE_BYTES]
 
-    def common(self, first: int = 0, last: int | None = None) -> Tensor:
+    def shared_parameters(self, first: int = 0, last: int | None = None) -> Tensor:
         """Return the shared model's parameters from `first` to before `last`, without updates of
         ignored members.
         """
-        found = self.everybodys(first, last)
-        return found if self.apart is None else found.sub_(self.apart[first:last])
+        found = self.unfiltered_parameters(first, last)
+        return found if self.ignored_sum is None else found.sub_(self.ignored_sum[first:last])
 
-    def everybodys(self, first: int = 0, last: int | None = None) -> Tensor:
+    def unfiltered_parameters(self, first: int = 0, last: int | None = None) -> Tensor:
         """Return the parameters from `first` to before `last` of base and sum: the same bits on all
         nodes.
         """
         return self.sums.values[first:last].to(torch.float32).mul_(UNIT).add_(self.base[first:last])
 
-    def beyond(self, places: Tensor) -> Tensor:
+    def local_progress(self, places: Tensor) -> Tensor:
         """Return how far the local model is from the common one at these places."""
-        common = self.base[places] + self.sums.values[places].to(torch.float32).mul_(UNIT)
+        shared_parameters = self.base[places] + self.sums.values[places].to(torch.float32).mul_(
+            UNIT
+        )
         return self.local[places] - (
-            common if self.apart is None else common.sub_(self.apart[places])
+            shared_parameters
+            if self.ignored_sum is None
+            else shared_parameters.sub_(self.ignored_sum[places])
         )
 
     def ignore(self, members: Iterable[PeerId]) -> None:
-        """Keep further updates of `members` out of the local model and of `common`.
+        """Keep further updates of `members` out of the local model and of `shared_parameters`.
 
         The sum still holds them.
         """
@@ -142,28 +146,32 @@ class SparseModel(EntrySum):
             for member in members
         }
         self.ignored |= logs
-        self.apart = torch.zeros_like(self.local) if self.apart is None else self.apart
+        self.ignored_sum = (
+            torch.zeros_like(self.local) if self.ignored_sum is None else self.ignored_sum
+        )
 
-    def ignore_nobody(self) -> None:
+    def clear_ignored(self) -> None:
         """Take over the updates of ignored members; the difference to the shared model stays."""
-        if self.apart is not None:
-            self.local.add_(self.apart)
+        if self.ignored_sum is not None:
+            self.local.add_(self.ignored_sum)
         self.ignored = {}
-        self.apart = None
+        self.ignored_sum = None
 
-    def go_own_way(self) -> None:
-        """Make the local model what `common` returns, while all other members are ignored."""
-        self.apart = self.everybodys().sub_(self.local)
+    def isolate(self) -> None:
+        """Make the local model what `shared_parameters` returns, while all other members are
+        ignored.
+        """
+        self.ignored_sum = self.unfiltered_parameters().sub_(self.local)
 
     @property
     def is_finite(self) -> bool:
         """Return True if every parameter of the local model is a finite number."""
         return bool(torch.stack(self.local.aminmax()).isfinite().all())
 
-    def materialise(self) -> None:
+    def materialize(self) -> None:
         """Set the local model to the common one; the difference is lost."""
         for first in range(0, len(self.local), SLICE):
-            self.local[first : first + SLICE] = self.common(first, first + SLICE)
+            self.local[first : first + SLICE] = self.shared_parameters(first, first + SLICE)
 
     @contextmanager
     def shown(self, values: Tensor | None = None) -> Iterator[None]:
@@ -171,7 +179,7 @@ class SparseModel(EntrySum):
 
         Borrows `values` meanwhile.
         """
-        other = self.common() if values is None else values
+        other = self.shared_parameters() if values is None else values
         self._swap(other)
         try:
             yield
@@ -191,14 +199,14 @@ class SparseModel(EntrySum):
         members, the local model.
         """
         local = self.local.clone()
-        learned = self.local - self.common()
+        learned = self.local - self.shared_parameters()
         yield
         if self.ignored:
             self.ignore([*self.ignored])
             self.local.copy_(local)
-            self.go_own_way()
+            self.isolate()
         else:
-            self.local.copy_(self.common().add_(learned))
+            self.local.copy_(self.shared_parameters().add_(learned))
 
     def _change(self, spans: Sequence[EntryRange], sign: int) -> None:
         for span in spans:
@@ -213,8 +221,8 @@ class SparseModel(EntrySum):
             self.sums.values.index_add_(0, places, (values * sign).to(self.sums.values.dtype))
             counted = self._counted(span) * self.code.values
             self.local.index_add_(0, places[:counted], changes[:counted])
-            if self.apart is not None:
-                self.apart.index_add_(0, places[counted:], changes[counted:])
+            if self.ignored_sum is not None:
+                self.ignored_sum.index_add_(0, places[counted:], changes[counted:])
             self.beat()
 
     def _counted(self, span: EntryRange) -> int:
@@ -240,11 +248,13 @@ class SparseModel(EntrySum):
         code = self.code
         share = share_of(authors)
         first, last = code.slice_of(step)
-        learned = self.common(first, last)
-        felt = self._felt(first, last, state or {})
+        learned = self.shared_parameters(first, last)
+        sensitivity = self._sensitivity(first, last, state or {})
         torch.sub(self.local[first:last], learned, out=learned)
         places = torch.from_numpy(
-            _largest(learned.abs() if felt is None else felt.mul_(learned).abs_(), code)
+            _largest(
+                learned.abs() if sensitivity is None else sensitivity.mul_(learned).abs_(), code
+            )
         ).to(self.device)
         starts = torch.arange(0, code.length, code.block, device=self.device)
         values = learned[places + starts[:, None]] * (share / UNIT)
@@ -276,7 +286,7 @@ class SparseModel(EntrySum):
         )
         return self.code.entry(*arrays)
 
-    def _felt(self, first: int, last: int, state: OptimizerState) -> Tensor | None:
+    def _sensitivity(self, first: int, last: int, state: OptimizerState) -> Tensor | None:
         """Return the loss's sensitivity to parameters `first` to before `last`, from their second
         moments; None if unknown.
         """

@@ -1,27 +1,28 @@
-"""Outliers: members whose updates undo what this node learns, such as one that numbers its classes
-differently. They are ignored.
+"""Ignore members whose updates undo what this node has learned.
 
-Owns that decision. It is this node's alone, needs no vote and sends nothing: ledger and sum stay
-the same on all nodes.
+The usual cause is a member with wrong labels; a malicious member looks the same. Each node
+decides for itself and sends no messages about it. The ledger still holds every update, so it
+stays identical on all nodes; only this node's own view of the model leaves some out.
 
-1. A node notes for each member whether its recent updates point in the direction of the node's own
-   learning.
-2. From its 50th step on, it ignores members whose updates point against its own, while those of
-   most others agree with it.
-3. The node compares the shared model with its own local model on its own data: from time to time,
-   and at once if a member sends
-nearly the opposite.
-4. If the shared model undoes more than half of what the own one has learned, all members are
-   ignored whose updates point against
-it. If it undoes a tenth, only members that send nearly the opposite are.
-5. If no other member is left, the node learns alone, sends nothing, and shows its own model.
-6. From time to time it tests the model of all members again, and returns once that no longer undoes
-   what it learned. A node that
-is alone sends updates for 50 steps before that, or two members that have ignored each other would
-never meet again.
+Two signals are used:
 
-Figures were chosen on other seeds than those quoted:
-docs/decisions/members-who-work-against-a-node-are-ignored.md.
+* **Similarity**: for each member, a moving cosine similarity between its updates and this
+  node's unpublished progress.
+* **Regression**: the fraction of this node's progress that the shared model loses, measured on
+  local data. 0 means that nothing is lost, and 1 means that everything is.
+
+After a warm-up, a member is ignored if any of these holds:
+
+1. Its similarity is clearly negative, while the median member's is positive.
+2. Its similarity is strongly negative, and the regression is above 10%.
+3. Its similarity is near zero or lower, and the regression stays above 50%. If that describes
+   most members, this node is the outlier and ignores all of them.
+
+A node that ignores everyone is *isolated*: it trains alone and stops publishing. Ignored members
+are retried with exponential backoff. An isolated node publishes for a short time before each
+retry, because two nodes that ignore each other could otherwise never reconcile.
+
+The thresholds are explained in docs/decisions/members-who-work-against-a-node-are-ignored.md.
 """
 
 from __future__ import annotations
@@ -40,233 +41,249 @@ from p2pnode.protocols.sparse.model import SparseModel
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
 
-LOOKS_FROM = 50  # steps: earlier, honest members may have more than half undone (measured)
-# between two comparisons: so many steps, or a tenth of all
-LOOK_STEPS = 25
-LOOK_SHARE = 10
-PATIENCE = 50  # steps after a member was ignored: the effect of its updates has to be unlearned
-# honest members have up to 0.17 undone at Dirichlet 0.1 (measured)
-UNDONE_MAX = 0.5
-UNDONE_SOME = 0.1
-MEMORY = 0.8  # share of the agreement that remains after each update (guess)
-# Cosine: a member that sends the opposite has about -0.6, an honest one never below -0.3
-# (measured).
-OPPOSITE = -0.45
-AGAINST = (
-    # Cosine of members that are ignored where the shared model undoes half; honest ones have 0.3 in
-    # the mean (measured).
-    0.05
-)
-# with 2 attackers of 20 they have -0.24 in the mean, and all honest members more than 0 (measured)
-AGREED = 0.15
-UNLIKE = 0.6
-UPDATES_MIN = 3  # of a member, before it is ignored for their cosine
-# comparisons in a row: one alone may be chance; after many, all others are ignored
-ALARMS_MIN = 2
-ALARMS_MAX = 4
-# Until a node tests the model of all members again; twice as long after each test in vain ….
-RETURN_STEPS = 500
-# … but not longer: a member that fixes its data comes back within the hour (guess).
-RETURN_STEPS_MAX = 8000
+# Schedule, in local optimizer steps.
+WARMUP_STEPS = 50  # Before this, even honest members can cause a severe regression.
+MIN_CHECK_INTERVAL = 25
+CHECK_INTERVAL_DIVISOR = 10  # Later checks are a tenth of the total step count apart.
+GRACE_STEPS = 50  # Time for the model to adjust after the set of members changes.
+INITIAL_RETRY_DELAY = 500
+MAX_RETRY_DELAY = 8000
+
+# Regression. Honest members caused up to 0.17 on very skewed data (Dirichlet alpha 0.1).
+MILD_REGRESSION = 0.1
+SEVERE_REGRESSION = 0.5
+MIN_FAILED_CHECKS = 2  # A single failed check may be noise.
+MAX_FAILED_CHECKS = 4  # After more than this many in a row, ignore everyone.
+
+# Similarity. Honest members averaged 0.3 and never fell below -0.3. A member that negates its
+# updates scored about -0.6.
+SIMILARITY_DECAY = 0.8  # Not tuned.
+MIN_UPDATES = 3  # Rules 1 and 2 wait for this many updates from a member.
+OPPOSED_SIMILARITY = -0.45
+UNHELPFUL_SIMILARITY = 0.05
+MIN_MEDIAN_SIMILARITY = 0.15
+DISSENT_FACTOR = 0.6
 
 
 @dataclass(frozen=True, slots=True)
-class Comparison:
-    """Accuracies of the node's `own` model and the `common` one on the node's data; NaN if unknown.
+class ModelComparison:
+    """How the shared model performs on local data, relative to the local model.
 
-    `undone`: the part of what the own model has learned that the common one has lost.
+    Attributes:
+        regression: Fraction of the local model's progress that the shared model loses. Above 1,
+            the shared model is worse than an untrained one.
+        local_accuracy: Accuracy of the local model, or NaN if the task has none.
+        shared_accuracy: Accuracy of the shared model, or NaN if the task has none.
     """
 
-    undone: float
-    own: float = math.nan
-    common: float = math.nan
+    regression: float
+    local_accuracy: float = math.nan
+    shared_accuracy: float = math.nan
 
 
 @dataclass(slots=True)
-class _Agreement:
-    """Agreement of a member's recent updates with our learning: their `product`, the `size` of
-    both, the number of `updates`.
-    """
+class _Similarity:
+    """Exponential moving cosine similarity between a member's updates and local progress."""
 
-    product: float = 0.0
-    size: float = 0.0
-    updates: int = 0
+    dot_product: float = 0.0
+    norm_product: float = 0.0
+    num_updates: int = 0
+
+    def add(self, progress: Tensor, update: Tensor) -> None:
+        norms = float(progress.norm() * update.norm())
+        self.dot_product = SIMILARITY_DECAY * self.dot_product + float(progress @ update)
+        self.norm_product = SIMILARITY_DECAY * self.norm_product + norms
+        self.num_updates += 1
 
     @property
     def cosine(self) -> float:
-        """Cosine of the two: 1 if they agree, and -1 if they are opposite."""
-        return self.product / max(self.size, 1e-30)
+        return self.dot_product / max(self.norm_product, 1e-30)
 
 
-def _opposite(members: Mapping[PeerId, _Agreement]) -> set[PeerId]:
-    """Return the members that send nearly the opposite of what is learned here."""
-    return {
-        member
-        for member, found in members.items()
-        if found.updates >= UPDATES_MIN and found.cosine < OPPOSITE
-    }
+def _find_dissenters(cosines: Mapping[PeerId, float]) -> set[PeerId]:
+    """Apply rule 1: find members that disagree with this node while the majority agrees."""
+    if len(cosines) < 2:
+        return set()
+    typical = median(cosines.values())
+    if typical <= MIN_MEDIAN_SIMILARITY:
+        return set()
+    return {member for member, cosine in cosines.items() if cosine < -DISSENT_FACTOR * typical}
 
 
-def _unlike(members: Mapping[PeerId, _Agreement]) -> set[PeerId]:
-    """Return the members that send some of the opposite, while most others agree with what is
-    learned here.
-    """
-    known = {
-        member: found.cosine for member, found in members.items() if found.updates >= UPDATES_MIN
-    }
-    usual = median(known.values()) if len(known) >= 2 else 0.0
-    return {
-        member for member, cosine in known.items() if usual > AGREED and cosine < -UNLIKE * usual
-    }
+class OutlierFilter:
+    """Decides which members' updates a `SparseModel` ignores.
 
+    Args:
+        model: The model to protect. The filter installs itself as its `on_update` callback.
+        compare: Evaluates a flat parameter vector against the local model, on local data.
 
-class Outliers:
-    """Choice of the members whose updates `model` ignores.
+    Example:
+        Once per round, after training and before publishing::
 
-    `compare`: tests it with the given parameters against its own.
+            outliers.check(steps)
+            with outliers.publishing():
+                if not outliers.is_muted:
+                    model.publish(...)
     """
 
-    def __init__(self, model: SparseModel, compare: Callable[[Tensor], Comparison]) -> None:
+    def __init__(self, model: SparseModel, compare: Callable[[Tensor], ModelComparison]) -> None:
         self._model = model
         self._compare = compare
-        self._members: dict[PeerId, _Agreement] = {}
-        # Updates seen of each log: a sum is sometimes taken apart and rebuilt.
-        self._weighed: dict[LogId, int] = {}
+        self._similarities: dict[PeerId, _Similarity] = {}
+        self._entries_seen: dict[LogId, int] = {}
         self._steps = 0
-        self._look_at = LOOKS_FROM
-        self._alarms = 0  # comparisons in a row by which the shared model undoes too much
-        self._wait = RETURN_STEPS
-        self._return_at = 0
-        self._found = Comparison(0.0)  # at the time a member was last ignored
-        model.on_update = self._weigh
+        self._next_check_step = WARMUP_STEPS
+        self._failed_checks = 0
+        self._retry_delay = INITIAL_RETRY_DELAY
+        self._retry_step = 0
+        self._evidence = ModelComparison(0.0)  # The comparison when a member was last ignored.
+        model.on_update = self._record_update
 
     @property
-    def is_alone(self) -> bool:
-        """Return True if all members that send updates are ignored."""
-        return bool(self._model.ignored) and self._members.keys() <= self._model.ignored.keys()
+    def is_isolated(self) -> bool:
+        """True if this node ignores every member that has sent an update."""
+        ignored = self._model.ignored
+        return bool(ignored) and self._similarities.keys() <= ignored.keys()
 
     @property
-    def is_silent(self) -> bool:
-        """Return True if this node sends nothing now."""
-        return self.is_alone and self._steps < self._return_at
+    def is_muted(self) -> bool:
+        """True if this node must not publish, because it is isolated and no retry is due."""
+        return self.is_isolated and self._steps < self._retry_step
 
     @property
     def ignored(self) -> Ignored | None:
-        """Ignored members, with the accuracies that led to it; None if there are none."""
-        members = tuple(sorted(self._model.ignored))
-        return (
-            Ignored(members, self.is_alone, self._found.own, self._found.common)
-            if members
-            else None
+        """The ignored members and the evidence against them, or None if there are none."""
+        if not self._model.ignored:
+            return None
+        return Ignored(
+            members=tuple(sorted(self._model.ignored)),
+            is_isolated=self.is_isolated,
+            local_accuracy=self._evidence.local_accuracy,
+            shared_accuracy=self._evidence.shared_accuracy,
         )
 
-    def _weigh(self, entries: EntryRange, places: Tensor, changes: Tensor) -> None:
-        member = author_of(entries.log)
-        end = entries.first + len(entries.codes) // self._model.width
-        if member == author_of(self._model.log) or end <= self._weighed.get(entries.log, 0):
-            return
-        self._weighed[entries.log] = end
-        learned = self._model.beyond(places)
-        agreement = self._members.setdefault(member, _Agreement())
-        agreement.product = MEMORY * agreement.product + float(learned @ changes)
-        agreement.size = MEMORY * agreement.size + float(learned.norm() * changes.norm())
-        agreement.updates += 1
+    def check(self, steps: int) -> None:
+        """Update the set of ignored members. This may evaluate the model on local data.
 
-    def look(self, steps: int) -> None:
-        """Decide which members to ignore.
-
-        Call it after local steps, before their updates. `steps`: all local steps so far.
+        Args:
+            steps: Total number of local optimizer steps so far.
         """
         self._steps = steps
-        model = self._model
-        others = {
-            member: found for member, found in self._members.items() if member not in model.ignored
-        }
-        if steps < LOOKS_FROM:
+        if steps < WARMUP_STEPS:
             return
-        opposite = _opposite(others)
-        unlike = _unlike(others)
-        is_due = steps >= self._look_at
-        against = set[PeerId]()
-        if others and (opposite or unlike or is_due):
-            found = self._compare(model.common())
-            against = self._against(others, opposite, found.undone, is_due=is_due)
-            if is_due:
-                self._look_at = steps + max(LOOK_STEPS, steps // LOOK_SHARE)
-        if against := against | unlike:
-            self._found = found
-            self._alarms = 0
-            model.ignore(against)
-            self._look_at = steps + PATIENCE
-            self._return_at = steps + self._wait
-        elif model.ignored and steps >= self._return_at + PATIENCE:
-            self._test_return(steps)
-
-    def _against(
-        self,
-        others: Mapping[PeerId, _Agreement],
-        opposite: set[PeerId],
-        undone: float,
-        *,
-        is_due: bool,
-    ) -> set[PeerId]:
-        """Return the members to ignore.
-
-        `is_due`: the comparison was due, not only caused by the members that are `opposite`.
-        """
-        if is_due:
-            # Worse than untrained: no chance.
-            self._alarms = self._alarms + 1 + (undone > 1) if undone > UNDONE_MAX else 0
-        if not is_due or self._alarms < ALARMS_MIN:
-            return opposite if undone > UNDONE_SOME else set()
-        against = {member for member, found in others.items() if found.cosine < AGAINST}
-        # This node's data are unlike those of all others.
-        is_odd = 2 * len(against) > len(others) or self._alarms > ALARMS_MAX
-        return {*others} if is_odd else against
-
-    def _test_return(self, steps: int) -> None:
-        self._wait = min(2 * self._wait, RETURN_STEPS_MAX)
-        self._return_at = steps + self._wait
-        if self._compare(self._model.everybodys()).undone <= UNDONE_MAX:
-            self._model.ignore_nobody()
-            self._members = {}
+        if outliers := self._find_outliers():
+            self._model.ignore(outliers)
+            self._failed_checks = 0
+            self._next_check_step = steps + GRACE_STEPS
+            self._retry_step = steps + self._retry_delay
+        elif self._model.ignored and steps >= self._retry_step + GRACE_STEPS:
+            self._retry_ignored_members()
 
     @contextmanager
     def publishing(self) -> Iterator[None]:
-        """Prepare the model for its updates, made inside the `with` block.
+        """Context in which to call `SparseModel.publish`.
 
-        While the node is alone, its updates contain the whole difference to the model of all
-        members.
+        An isolated node publishes its whole difference from the unfiltered shared model. Its
+        local model is restored on exit. For any other node this does nothing.
         """
-        if not self.is_alone:
+        if not self.is_isolated:
             yield
             return
-        local = self._model.local.clone()
-        self._model.apart = None
+        local_parameters = self._model.local.clone()
+        self._model.ignored_sum = None
         try:
             yield
         finally:
-            self._model.local.copy_(local)
-            self._model.go_own_way()
+            self._model.local.copy_(local_parameters)
+            self._model.isolate()
 
-    def position(self) -> Mapping[str, Any]:
-        """Return the state for a later process, as JSON."""
-        found = [
-            None if math.isnan(value) else value for value in (self._found.own, self._found.common)
-        ]
+    def state_dict(self) -> Mapping[str, Any]:
+        """Return JSON-serializable state for a checkpoint."""
+        accuracies = (self._evidence.local_accuracy, self._evidence.shared_accuracy)
         return {
             "ignored": [member.hex() for member in self._model.ignored],
-            "wait": self._wait,
-            "found": found,
+            "wait": self._retry_delay,
+            "found": [None if math.isnan(value) else value for value in accuracies],
         }
 
-    def resume(self, saved: Mapping[str, Any], local: Tensor) -> None:
-        """Restore `saved` and the local model of an earlier process, if that ignored members."""
-        if members := [PeerId(bytes.fromhex(member)) for member in saved.get("ignored", ())]:
-            own, common = (math.nan if value is None else float(value) for value in saved["found"])
-            self._wait = int(saved["wait"])
-            self._found = Comparison(0.0, own, common)
-            self._model.local.copy_(local)
-            self._model.ignore(members)
-            self._model.go_own_way()
-            self._members = {member: _Agreement() for member in members}
+    def load_state_dict(self, state: Mapping[str, Any], local_parameters: Tensor) -> None:
+        """Restore from a checkpoint. Does nothing if no members were ignored at the time.
+
+        Args:
+            state: A value returned by `state_dict`.
+            local_parameters: The flat local model from the same checkpoint.
+        """
+        members = [PeerId(bytes.fromhex(member)) for member in state.get("ignored", ())]
+        if not members:
+            return
+        local, shared = (math.nan if value is None else float(value) for value in state["found"])
+        self._evidence = ModelComparison(0.0, local, shared)
+        self._retry_delay = int(state["wait"])
+        self._similarities = {member: _Similarity() for member in members}
+        self._model.local.copy_(local_parameters)
+        self._model.ignore(members)
+        self._model.isolate()
+
+    def _record_update(self, entries: EntryRange, indices: Tensor, values: Tensor) -> None:
+        member = author_of(entries.log)
+        end = entries.first + len(entries.codes) // self._model.width
+        # Entries are replayed when the sum is rebuilt; count each only once.
+        if member == author_of(self._model.log) or end <= self._entries_seen.get(entries.log, 0):
+            return
+        self._entries_seen[entries.log] = end
+        similarity = self._similarities.setdefault(member, _Similarity())
+        similarity.add(self._model.local_progress(indices), values)
+
+    def _cosines(self, min_updates: int = 0) -> dict[PeerId, float]:
+        """Return the similarity of each member that is not ignored yet."""
+        return {
+            member: similarity.cosine
+            for member, similarity in self._similarities.items()
+            if member not in self._model.ignored and similarity.num_updates >= min_updates
+        }
+
+    def _find_outliers(self) -> set[PeerId]:
+        """Apply the three rules in the module docstring."""
+        cosines = self._cosines(MIN_UPDATES)
+        outliers = _find_dissenters(cosines)
+        opposed = {member for member, cosine in cosines.items() if cosine < OPPOSED_SIMILARITY}
+        is_due = self._steps >= self._next_check_step
+        if not (outliers or opposed or (is_due and self._cosines())):
+            return set()
+
+        comparison = self._compare(self._model.shared_parameters())
+        if is_due:
+            self._record_scheduled_check(comparison.regression)
+        if is_due and self._failed_checks >= MIN_FAILED_CHECKS:
+            outliers |= self._find_unhelpful()
+        elif comparison.regression > MILD_REGRESSION:
+            outliers |= opposed
+        if outliers:
+            self._evidence = comparison
+        return outliers
+
+    def _record_scheduled_check(self, regression: float) -> None:
+        if regression > 1:
+            self._failed_checks += 2  # Worse than an untrained model: that is not noise.
+        elif regression > SEVERE_REGRESSION:
+            self._failed_checks += 1
+        else:
+            self._failed_checks = 0
+        interval = max(MIN_CHECK_INTERVAL, self._steps // CHECK_INTERVAL_DIVISOR)
+        self._next_check_step = self._steps + interval
+
+    def _find_unhelpful(self) -> set[PeerId]:
+        """Apply rule 3: choose whom to ignore after a severe regression has persisted."""
+        cosines = self._cosines()
+        unhelpful = {member for member, cosine in cosines.items() if cosine < UNHELPFUL_SIMILARITY}
+        if 2 * len(unhelpful) > len(cosines) or self._failed_checks > MAX_FAILED_CHECKS:
+            return set(cosines)  # This node is the outlier.
+        return unhelpful
+
+    def _retry_ignored_members(self) -> None:
+        """Accept all members again if the unfiltered shared model has become good enough."""
+        self._retry_delay = min(2 * self._retry_delay, MAX_RETRY_DELAY)
+        self._retry_step = self._steps + self._retry_delay
+        if self._compare(self._model.unfiltered_parameters()).regression <= SEVERE_REGRESSION:
+            self._model.clear_ignored()
+            self._similarities = {}

@@ -135,7 +135,7 @@ class SpsaModel(EntrySum):
     """Model whose state is an integer sum of projected gradients.
 
     Not safe for use by two threads. Added and retracted entries change the parameters only after
-    `materialise`.
+    `materialize`.
     """
 
     reach = 1.0  # of a probe, in the recipe's epsilons
@@ -175,7 +175,7 @@ class SpsaModel(EntrySum):
     def rebase(self, base: Model) -> None:
         """Count the sum from `base` from now on, as for the constructor.
 
-        Changes the parameters only after `materialise`.
+        Changes the parameters only after `materialize`.
         """
         for name, live in self.live.items():
             given = base.get(name)
@@ -191,14 +191,14 @@ class SpsaModel(EntrySum):
         step: int,
         loss: Callable[[], Tensor | float],
         *,
-        materialise: bool = True,
+        materialize: bool = True,
         relative: bool = False,
     ) -> float:
         """Return the projected gradient at our `step`, from `loss` on both sides of the present
         state.
 
         `loss` runs in evaluation mode without autograd. The result isn't finite where the losses
-        aren't. `materialise=False` leaves the parameters on one side, for a caller that adds the
+        aren't. `materialize=False` leaves the parameters on one side, for a caller that adds the
         entry and probes on.
 
         `relative`: for a reward of unknown unit. Probes widen while both sides tie, and the
@@ -214,8 +214,8 @@ class SpsaModel(EntrySum):
             above = float(loss())
             self._make(key, -amount)
             below = float(loss())
-        if materialise:
-            self.materialise()
+        if materialize:
+            self.materialize()
         gradient = (above - below) / self.recipe.distance
         if relative:
             self.reach = min(max(self.reach * (NARROWER if gradient else WIDER), 1), REACH_MAX)
@@ -225,7 +225,7 @@ class SpsaModel(EntrySum):
                 gradient *= self.recipe.scale / CLIP / self._mean
         return gradient
 
-    def materialise(self) -> None:
+    def materialize(self) -> None:
         """Compute the parameters from base and sum."""
         self._make(b"", 0)
 

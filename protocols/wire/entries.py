@@ -111,13 +111,13 @@ class AuthorSummary:
 class SavedLedger:
     """Ledger that a node has kept across a restart.
 
-    `snapshot`: the blob that `cut` was compacted into and its size.
+    `ledger_checkpoint`: the blob that `vector` was compacted into and its size.
 
-    `runs`: all logged batches above the cut, in any order; those of our own without a signature
-    were never published.
+    `batches`: all logged batches above the checkpoint, in any order; those of our own without a
+    signature were never published.
     """
 
-    cut: tuple[PrefixHash, ...] = ()
-    runs: tuple[SignedBatch, ...] = ()
+    vector: tuple[PrefixHash, ...] = ()
+    batches: tuple[SignedBatch, ...] = ()
     proofs: tuple[EquivocationProof, ...] = ()
-    snapshot: tuple[Digest, int] | None = None
+    ledger_checkpoint: tuple[Digest, int] | None = None

@@ -203,10 +203,10 @@ class Limits:
 
     # ledger mode: the ledger
     # Signed together: four bytes each at most, so that a proof of two batches fits into a frame.
-    run_entries_max: int = 1024
+    batch_entries_max: int = 1024
     # Authors whose entries are kept: a bound on what strangers' keys can grow (guess).
     ledger_authors_max: int = 4096
-    # Of batches above the cut; at that, a node takes and measures no more (years of one's).
+    # Of batches above the checkpoint; at that, a node takes and measures no more (years of one's).
     ledger_bytes_max: int = 64 << 20
     # Of batches that came before their predecessor: 50 of the largest (guess).
     early_bytes_max: int = 1 << 18
@@ -234,7 +234,7 @@ class Limits:
     pushes_per_s_max: float = 40.0
     pushes_burst_max: float = 200.0
     # New batches that wait for the line to one peer; it requests the rest (guess).
-    waiting_runs_max: int = 1024
+    waiting_batches_max: int = 1024
     # A node that lacks more than this fetches them before it probes (guess: a few rounds of a
     # swarm).
     lag_entries_max: int = 4096
@@ -245,25 +245,26 @@ class Limits:
     # And so often at most while nothing is measured, so that people see nodes agree.
     fingerprint_paused_s: float = 1.0
 
-    # ledger mode: cuts and snapshots
-    # Entries above the cut that justify a new one: about the most that a newcomer has to apply.
-    cut_entries_min: int = 1 << 16
-    # An author silent for longer doesn't hold the cut back, and returns by snapshot (guess).
+    # ledger mode: compaction and checkpoints
+    # Entries above the checkpoint that justify a new one: about the most that a newcomer has to
+    # apply.
+    compaction_entries_min: int = 1 << 16
+    # An author silent for longer doesn't hold compaction back, and returns by checkpoint (guess).
     away_s_max: float = 3600.0
-    # A cut takes more than half of the authors heard of within this time: a week (guess).
+    # Compaction takes more than half of the authors heard of within this time: a week (guess).
     gone_s_max: float = 604_800.0
-    cut_s_min: float = 60.0  # between two cuts, however many entries come (guess)
-    # Between two frontiers sent to one peer; one unchanged for two of them counts (guess).
-    frontier_s: float = 5.0
-    frontier_positions_max: int = 136  # authors in a frontier: those with most to compact
-    # Contributors to a frontier; more authors than that can't agree on a cut.
-    frontier_contributors_max: int = 320
-    # For offers of snapshots, before the one that most peers have is taken.
-    snapshot_wait_s: float = 5.0
+    compaction_s_min: float = 60.0  # between two compactions, however many entries come (guess)
+    # Between two stable vectors sent to one peer; one unchanged for two of them counts (guess).
+    stable_vector_s: float = 5.0
+    stable_vector_positions_max: int = 136  # authors in a stable vector: those with most to compact
+    # Contributors to a stable vector; more authors than that can't agree on a checkpoint.
+    stable_vector_contributors_max: int = 320
+    # For offers of checkpoints, before the one that most peers have is taken.
+    checkpoint_offer_wait_s: float = 5.0
     # For fetching one: as long as a model may take (`fetch_s_max`).
-    snapshot_fetch_s_max: float = 21_600.0
+    checkpoint_fetch_s_max: float = 21_600.0
     # Until an adoption is tried again that our disk had no room for (guess: a person makes room).
-    snapshot_again_s: float = 60.0
+    checkpoint_retry_s: float = 60.0
 
     def __post_init__(self) -> None:
         for name in self.__match_args__:
@@ -284,15 +285,15 @@ class Limits:
             1 + self.shuffle_active_max + self.shuffle_passive_max
         ) * contact_bytes > self.frame_bytes_max:
             raise ValueError("a full shuffle does not fit into frame_bytes_max")
-        if 2 * (4 * self.run_entries_max + 110) > self.frame_bytes_max:
+        if 2 * (4 * self.batch_entries_max + 110) > self.frame_bytes_max:
             raise ValueError(
-                "a proof of two runs of run_entries_max does not fit into frame_bytes_max"
+                "a proof of two batches of batch_entries_max does not fit into frame_bytes_max"
             )
         if (
-            42 * self.frontier_positions_max + 20 * self.frontier_contributors_max + 16
+            42 * self.stable_vector_positions_max + 20 * self.stable_vector_contributors_max + 16
             > self.frame_bytes_max
         ):
-            raise ValueError("a full frontier does not fit into frame_bytes_max")
+            raise ValueError("a full stable vector does not fit into frame_bytes_max")
 
 
 LAPTOP = Limits()

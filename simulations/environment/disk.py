@@ -216,13 +216,14 @@ class SimulatedCheckpoint:
 class SimulatedDisk:
     """One node's disk.
 
-    In ledger mode: batches above the cut, proofs, and a snapshot in place of all entries below it.
+    In ledger mode: uncompacted batches, proofs, and a ledger checkpoint in place of all entries
+    below it.
     """
 
     # By author, first step and count.
-    runs: dict[tuple[LogId, int, int], SignedBatch] = field(default_factory=dict)
+    batches: dict[tuple[LogId, int, int], SignedBatch] = field(default_factory=dict)
     proofs: list[EquivocationProof] = field(default_factory=list)
-    snapshot: bytes = b""
+    ledger_checkpoint: bytes = b""
     # Records of the members.
     records: list[tuple[RecordKind, SignedRecord]] = field(default_factory=list)
     checkpoints: list[SimulatedCheckpoint] = field(default_factory=list)  # oldest first
@@ -268,9 +269,13 @@ class SimulatedDisk:
 
     def saved_ledger(self) -> SavedLedger:
         """Return the saved ledger for a restarting core in ledger mode."""
-        cut = opened(self.snapshot)[0] if self.snapshot else ()
-        named = (Tree.of(self.snapshot).digest, len(self.snapshot)) if self.snapshot else None
-        return SavedLedger(cut, tuple(self.runs.values()), tuple(self.proofs), named)
+        vector = opened(self.ledger_checkpoint)[0] if self.ledger_checkpoint else ()
+        named = (
+            (Tree.of(self.ledger_checkpoint).digest, len(self.ledger_checkpoint))
+            if self.ledger_checkpoint
+            else None
+        )
+        return SavedLedger(vector, tuple(self.batches.values()), tuple(self.proofs), named)
 
     def saved_state(self, now: float, limits: Limits) -> SavedState:
         """Return the core state of the newest checkpoint, aged by the time since then, without
@@ -293,27 +298,30 @@ class SimulatedDisk:
         return replace(memory, carried=carried, partials=tuple(halves))
 
 
-def packed(cut: tuple[PrefixHash, ...], values: bytes) -> bytes:
-    """Encode a snapshot: the cut's prefix hashes by author, then the sum.
+def packed(vector: tuple[PrefixHash, ...], values: bytes) -> bytes:
+    """Encode a ledger checkpoint: its prefix hashes by author, then the sum.
 
-    The same cut gives the same bytes on every node.
+    The same version vector gives the same bytes on every node.
     """
-    marks = sorted(cut, key=lambda mark: mark.log)
+    prefixes = sorted(vector, key=lambda prefix: prefix.log)
     return (
-        MARKS.pack(len(marks))
-        + b"".join(MARK.pack(one.log, one.count, one.chain) for one in marks)
+        MARKS.pack(len(prefixes))
+        + b"".join(MARK.pack(one.log, one.count, one.chain) for one in prefixes)
         + values
     )
 
 
 def opened(data: bytes) -> tuple[tuple[PrefixHash, ...], bytes]:
-    """Decode a snapshot into its cut and its sum. Raises ValueError when it is invalid."""
+    """Decode a ledger checkpoint into its version vector and its sum.
+
+    Raises ValueError when it is invalid.
+    """
     if len(data) < MARKS.size or len(data) < (
         end := MARKS.size + MARKS.unpack_from(data)[0] * MARK.size
     ):
-        raise ValueError("not a snapshot")
-    cut = tuple(
+        raise ValueError("not a ledger checkpoint")
+    vector = tuple(
         PrefixHash(LogId(log), count, chain)
         for log, count, chain in MARK.iter_unpack(data[MARKS.size : end])
     )
-    return cut, data[end:]
+    return vector, data[end:]

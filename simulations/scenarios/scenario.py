@@ -384,8 +384,8 @@ class Scenario(Faults):
     scale: float = within(0.0, 0, 1e9)
     schedule: str = ""
     horizon: int = within(0, 0, 2**48)
-    run_entries: int = within(256, 1)
-    run_s: float = within(5.0)
+    batch_entries: int = within(256, 1)
+    batch_wait_s: float = within(5.0)
     # Learning pauses so long before the end: then all ledgers must be equal; 0: never.
     quiet_s: float = within(0.0)
 

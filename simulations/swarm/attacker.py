@@ -23,7 +23,7 @@ from p2pnode.protocols.api.events import Event, Frame, Merged, Trained
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.ledger.equivocation import sign_batch
-from p2pnode.protocols.ledger.messages import Part, SignedBatches
+from p2pnode.protocols.ledger.messages import BatchesKind, SignedBatches
 from p2pnode.protocols.modest.mode import ModestMode
 from p2pnode.protocols.spsa.codes import UNIT
 from p2pnode.protocols.spsa.recipe import Recipe
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 
 
 # from a batch of the node's own, for a peer, to the frames sent instead
-Tampering = Callable[[PeerId, SignedBatch, Part], list[bytes]]
+Tampering = Callable[[PeerId, SignedBatch, BatchesKind], list[bytes]]
 
 GARBAGE_BYTES_MAX = 400
 FAR = 1 << 47  # a step that no author has reached
@@ -69,11 +69,13 @@ def handle_falsely(
             continue
         message = decode(effect.data, limits)
         assert isinstance(message, SignedBatches), "as its type says"
-        if others := tuple(run for run in message.runs if author_of(run.log) != me):
+        if others := tuple(batch for batch in message.batches if author_of(batch.log) != me):
             done.append(Send(effect.peer, encode(SignedBatches(others, message.part))))
-        for run in message.runs:
-            if author_of(run.log) == me:
-                done += [Send(effect.peer, data) for data in tamper(effect.peer, run, message.part)]
+        for batch in message.batches:
+            if author_of(batch.log) == me:
+                done += [
+                    Send(effect.peer, data) for data in tamper(effect.peer, batch, message.part)
+                ]
     return done
 
 
@@ -81,12 +83,14 @@ def equivocation(identity: Identity, scope: bytes, recipe: Recipe) -> Tampering:
     """Send every second peer, by its key, the negated entries."""
     rule = recipe.rule
 
-    def tamper(peer: PeerId, run: SignedBatch, part: Part) -> list[bytes]:
+    def tamper(peer: PeerId, batch: SignedBatch, part: BatchesKind) -> list[bytes]:
         if peer[0] % 2:
-            worth = rule.integers(rule.unpack(run.payload, run.count)).tolist()
+            worth = rule.integers(rule.unpack(batch.payload, batch.count)).tolist()
             payload = rule.pack(b"".join(rule.encode(-float(one), float(UNIT)) for one in worth))
-            run = sign_batch(identity, scope, run.first, run.count, payload, start_of(run.log))
-        return [encode(SignedBatches((run,), part))]
+            batch = sign_batch(
+                identity, scope, batch.first, batch.count, payload, start_of(batch.log)
+            )
+        return [encode(SignedBatches((batch,), part))]
 
     return tamper
 
@@ -103,17 +107,17 @@ def garbage(identity: Identity, scope: bytes, recipe: Recipe, randomness: Random
         "sign": b"\xff\xff",
     }[rule.name.partition("-")[0]]
 
-    def tamper(peer: PeerId, run: SignedBatch, part: Part) -> list[bytes]:
-        first = run.first
-        count = run.count
-        payload = run.payload
-        start = start_of(run.log)
+    def tamper(peer: PeerId, batch: SignedBatch, part: BatchesKind) -> list[bytes]:
+        first = batch.first
+        count = batch.count
+        payload = batch.payload
+        start = start_of(batch.log)
         meaningless = (nonsense * count)[: len(payload)]
         wild = (np.full(count, 1e30, ">f4").tobytes() * 4)[: len(payload)]
         noise = randomness.randbytes(randomness.randrange(GARBAGE_BYTES_MAX))
         wrong = ((first, meaningless), (first, wild), (first, payload * 2), (FAR, payload))
         lies = [sign_batch(identity, scope, step, count, codes, start) for step, codes in wrong]
-        lies.append(replace(run, signature=bytes(SIGNATURE_BYTES)))
+        lies.append(replace(batch, signature=bytes(SIGNATURE_BYTES)))
         frames = [
             *(encode(SignedBatches((lie,), part)) for lie in lies),
             bytes((VERSION, SignedBatches.TYPE)) + noise,
@@ -129,12 +133,12 @@ def under_other_names(identities: Sequence[Identity], scope: bytes) -> Tampering
     Attack*).
     """
 
-    def tamper(peer: PeerId, run: SignedBatch, part: Part) -> list[bytes]:
+    def tamper(peer: PeerId, batch: SignedBatch, part: BatchesKind) -> list[bytes]:
         others = (
-            sign_batch(one, scope, run.first, run.count, run.payload, start_of(run.log))
+            sign_batch(one, scope, batch.first, batch.count, batch.payload, start_of(batch.log))
             for one in identities
         )
-        return [encode(SignedBatches((one,), part)) for one in (run, *others)]
+        return [encode(SignedBatches((one,), part)) for one in (batch, *others)]
 
     return tamper
 

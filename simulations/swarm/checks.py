@@ -293,13 +293,13 @@ class LedgerChecks:
         """Check the effects of an event on honest node `who`, whose key is `peer`."""
         for effect in effects:
             match effect:
-                case AppendLedger(runs, _):
-                    for run in runs:
+                case AppendLedger(batches, _):
+                    for run in batches:
                         self._holds(who, run)
                 case Send(data=data) if data[1] == SignedBatches.TYPE and bytes(peer) in data:
                     message = decode(data, self._limits)
                     assert isinstance(message, SignedBatches), "as its type says"
-                    for run in message.runs:
+                    for run in message.batches:
                         if author_of(run.log) == peer:
                             self._entered(who, run)
 
@@ -308,8 +308,8 @@ class LedgerChecks:
 
         Other nodes may have entries that a crash has lost.
         """
-        self._held[who] = {mark.log: mark.count for mark in saved.cut}
-        for run in sorted(saved.runs, key=lambda run: run.first):
+        self._held[who] = {prefix.log: prefix.count for prefix in saved.vector}
+        for run in sorted(saved.batches, key=lambda run: run.first):
             if run.first <= self._held[who].get(run.log, 0):
                 self._holds(who, run)
 

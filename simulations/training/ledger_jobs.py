@@ -59,20 +59,20 @@ class SimulatedLedgerJobs:
         self._host = host
         self._disk = disk
         self._pace = pace
-        self.adopted = 0  # snapshots that replaced the sum
-        self._made = b""  # the newest snapshot compacted or adopted
-        if disk.snapshot:
-            self._host.keep(disk.snapshot)
-            self._load(disk.snapshot)
+        self.adopted = 0  # ledger checkpoints that replaced the sum
+        self._made = b""  # the newest ledger checkpoint compacted or adopted
+        if disk.ledger_checkpoint:
+            self._host.keep(disk.ledger_checkpoint)
+            self._load(disk.ledger_checkpoint)
 
-    def _load(self, snapshot: bytes) -> tuple[PrefixHash, ...]:
-        """Replace the sum by a snapshot's; return its cut.
+    def _load(self, ledger_checkpoint: bytes) -> tuple[PrefixHash, ...]:
+        """Replace the sum by a ledger checkpoint's; return its version vector.
 
         Raises ValueError when it isn't one of this model.
         """
-        cut, values = opened(snapshot)
-        self.model.adopt({mark.log: mark.count for mark in cut}, values)
-        return cut
+        vector, values = opened(ledger_checkpoint)
+        self.model.adopt({prefix.log: prefix.count for prefix in vector}, values)
+        return vector
 
     def seconds(self, effect: Work) -> float:
         """Return the time that a job takes."""
@@ -92,36 +92,36 @@ class SimulatedLedgerJobs:
                 return Applied()
             case Fingerprint():
                 return Fingerprinted(self.model.sum.digest)
-            case Compact(cut, tail):
+            case Compact(vector, tail):
                 counts, values = self.model.without(tail)
-                below = {mark.log: mark.count for mark in cut}
+                below = {prefix.log: prefix.count for prefix in vector}
                 if join_counts(counts, below) != below:
                     self._host.violated("S6", "compacts another sum than that of the cut")
-                self._made = packed(cut, values)
+                self._made = packed(vector, values)
                 return Compacted(self._host.keep(self._made), len(self._made))
             case Adopt(digest):
                 if (data := self._host.held(digest)) is None:
                     return Adopted((), "it isn't here")
                 try:
-                    cut = self._load(data)
+                    vector = self._load(data)
                 except ValueError as error:
                     return Adopted((), str(error))
                 self._made = data
                 self.adopted += 1
-                return Adopted(cut)
+                return Adopted(vector)
 
     def written(self, effect: AppendLedger | TrimLedger) -> None:
         """Change what is on the disk."""
         disk = self._disk
         match effect:
-            case AppendLedger(runs, proofs):
-                disk.runs.update({(run.log, run.first, run.count): run for run in runs})
+            case AppendLedger(batches, proofs):
+                disk.batches.update({(run.log, run.first, run.count): run for run in batches})
                 disk.proofs.extend(proofs)
-            case TrimLedger(cut):
-                floor = {mark.log: mark.count for mark in cut}
-                disk.snapshot = self._made
-                disk.runs = {
+            case TrimLedger(vector):
+                floor = {prefix.log: prefix.count for prefix in vector}
+                disk.ledger_checkpoint = self._made
+                disk.batches = {
                     key: run
-                    for key, run in disk.runs.items()
+                    for key, run in disk.batches.items()
                     if run.first + run.count > floor.get(run.log, 0)
                 }

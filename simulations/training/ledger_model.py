@@ -69,7 +69,10 @@ class LedgerModel(ABC):
         return found
 
     def adopt(self, counts: dict[LogId, int], values: bytes) -> None:
-        """Replace the sum by a snapshot's. Raises ValueError when it isn't one of this model."""
+        """Replace the sum by a ledger checkpoint's.
+
+        Raises ValueError when it isn't one of this model.
+        """
         parameters = self.sum.sums.values.numel()
         dtype = {4 * parameters: torch.int32, 8 * parameters: torch.int64}.get(len(values))
         if dtype is None:
@@ -78,4 +81,4 @@ class LedgerModel(ABC):
             )
         self.sum.sums.load(torch.frombuffer(bytearray(values), dtype=dtype))
         self.sum.counts = dict(counts)
-        self.sum.materialise()
+        self.sum.materialize()

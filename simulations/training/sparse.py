@@ -17,7 +17,7 @@ from p2pnode.protocols.api.effects import (
 )
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.sparse.model import SparseModel
-from p2pnode.protocols.sparse.outliers import Outliers
+from p2pnode.protocols.sparse.outliers import OutlierFilter
 from p2pnode.protocols.sparse.pace import steps_of, swarm_age
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
@@ -68,7 +68,9 @@ class SparseLedgerModel(LedgerModel):
         held_out = ValidationSet(
             task, task.model, Samples.of(task, "test_data", samples.device), rng
         )
-        self.outliers = Outliers(self.sum, lambda values: held_out.compare(self.sum.shown(values)))
+        self.outliers = OutlierFilter(
+            self.sum, lambda values: held_out.compare(self.sum.shown(values))
+        )
         self._local = LocalSteps(task, task.model, samples, rng, threading.Event(), Heartbeat())
         check_optimizer_owns_model(self._local.optimizer, task.model)
 
@@ -76,17 +78,17 @@ class SparseLedgerModel(LedgerModel):
         age = swarm_age(self.sum.code, self.sum.counts, self._local.steps)
         loss = self._local.learn(self.steps(effect), age)
         if not math.isfinite(loss):
-            self.sum.materialise()
+            self.sum.materialize()
             self._local.give_up_round()
             return b"", loss
         if self._lie is None:
             made = self._local.steps
-            self.outliers.look(made)
+            self.outliers.check(made)
             self._ignored_at = dict.fromkeys(self.sum.ignored, made) | self._ignored_at
-            if self._silent_at is None and self.outliers.is_silent:
+            if self._silent_at is None and self.outliers.is_muted:
                 self._silent_at = made
         authors = max(1, effect.authors - len(self.sum.ignored))
-        steps = range(effect.first, effect.first + (0 if self.outliers.is_silent else effect.count))
+        steps = range(effect.first, effect.first + (0 if self.outliers.is_muted else effect.count))
         with self.outliers.publishing():
             return b"".join([self._publish(step, authors, effect.size_max) for step in steps]), loss
 
@@ -96,11 +98,11 @@ class SparseLedgerModel(LedgerModel):
 
     def _publish(self, step: int, authors: int, size_max: int) -> bytes:
         if self._lie is not None:
-            learned = self.sum.local - self.sum.common()
-            self.sum.local.copy_(self.sum.common() + self._lie(learned))
+            learned = self.sum.local - self.sum.shared_parameters()
+            self.sum.local.copy_(self.sum.shared_parameters() + self._lie(learned))
         codes = self.sum.publish(step, authors, self._local.optimizer.state, size_max).codes
         if self._lie is not None:
-            self.sum.local.copy_(self.sum.common() + learned)
+            self.sum.local.copy_(self.sum.shared_parameters() + learned)
         return codes
 
     def without(self, tail: Sequence[EntryRange]) -> tuple[dict[LogId, int], bytes]:

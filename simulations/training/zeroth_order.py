@@ -53,7 +53,7 @@ class ZerothOrderModel(LedgerModel):
         for step in range(effect.first, effect.first + effect.count):
             inputs, targets, _ = self._samples.take(next(self._order))
             gradient = self.sum.probe(
-                step, loss, materialise=False, relative=bool(self._task.reward)
+                step, loss, materialize=False, relative=bool(self._task.reward)
             )
             if not math.isfinite(gradient):
                 break
@@ -66,13 +66,13 @@ class ZerothOrderModel(LedgerModel):
             code = recipe.encode(gradient)
             self.sum.add(EntryRange(self.sum.log, step, code))
             codes += code
-        self.sum.materialise()
+        self.sum.materialize()
         return codes, sum(losses) / max(1, len(losses))
 
     def change(self, add: Sequence[EntryRange], retract: Sequence[EntryRange]) -> None:
         """See `LedgerModel`."""
         super().change(add, retract)
-        self.sum.materialise()
+        self.sum.materialize()
 
     def digest_of(self, spans: Sequence[EntryRange]) -> bytes:
         """Return what `spsa.digest` would be if these were all the entries, added from nothing."""

@@ -18,10 +18,10 @@ import p2pnode.protocols.modes  # noqa: F401  every mode declares its messages
 from p2pnode.protocols.ledger.messages import (
     BatchRequest,
     Equivocation,
+    LedgerCheckpointOffer,
+    LedgerCheckpointRequest,
     SignedBatches,
-    SnapshotOffer,
-    SnapshotRequest,
-    StableFrontier,
+    StableVector,
     VersionVector,
 )
 from p2pnode.protocols.wire.codec import VERSION, encode
@@ -359,7 +359,7 @@ def _scalars() -> Iterator[tuple[str, bytes]]:
         "prune",
         "equivocation",
         "floor",
-        "snapshot offer",
+        "checkpoint offer",
     ):
         whole = encode(frames()[name])
         start, item = whole_after.get(name, (len(whole), 1))
@@ -372,7 +372,7 @@ def _scalars() -> Iterator[tuple[str, bytes]]:
             if not means_something and (name != "runs" or length not in _RUN_ENDS):
                 yield f"{name} truncated to {length}", whole[:length]
         yield f"{name} with trailing byte", whole + b"\x00"
-    yield "question for a snapshot with a byte", frame(SnapshotRequest.TYPE, b"\x00")
+    yield "question for a checkpoint with a byte", frame(LedgerCheckpointRequest.TYPE, b"\x00")
     yield "standing with flag 2", encode(frames()["standing"])[:-1] + b"\x02"
     for kind, flags in ((VersionVector, 4), (SignedBatches, 4), (VersionVector, 255)):
         yield f"{kind.__name__} with flags {flags}", frame(kind.TYPE, bytes((flags,)))
@@ -388,12 +388,12 @@ def _scalars() -> Iterator[tuple[str, bytes]]:
     for count, size in ((0, 0), (1, 0), (1, 19), (321, 321 * 20), (65_535, 60), (1, 20 + 137 * 42)):
         yield (
             f"floor of {count} in {size} bytes",
-            frame(StableFrontier.TYPE, bytes(6) + count.to_bytes(2, "big") + bytes(size)),
+            frame(StableVector.TYPE, bytes(6) + count.to_bytes(2, "big") + bytes(size)),
         )
     for size, entries in ((0, 1), (UINT_MAX + 1, 1), (1, UINT_MAX + 1), ((1 << 64) - 1, 0)):
         yield (
-            f"snapshot of {size} bytes and {entries} entries",
-            frame(SnapshotOffer.TYPE, OFFER.pack(KEY, size, entries)),
+            f"checkpoint of {size} bytes and {entries} entries",
+            frame(LedgerCheckpointOffer.TYPE, OFFER.pack(KEY, size, entries)),
         )
 
 
@@ -473,7 +473,7 @@ def heaviest() -> dict[str, bytes]:
         SignedBatches.TYPE, b"\x00" + (RUN.pack(KEY, 0, 0, 1, 1) + bytes(65)) * 114
     )
     found["floor of the most places"] = frame(
-        StableFrontier.TYPE, bytes(6) + b"\x01\x40" + bytes(320 * 20 + 136 * 42)
+        StableVector.TYPE, bytes(6) + b"\x01\x40" + bytes(320 * 20 + 136 * 42)
     )
     found["question for the most authors"] = frame(BatchRequest.TYPE, bytes(64 * 32))
     return found
@@ -502,8 +502,8 @@ def hostile() -> dict[str, bytes]:
         "prune",
         "equivocation",
         "floor",
-        "snapshot ask",
-        "snapshot offer",
+        "checkpoint ask",
+        "checkpoint offer",
     )
     for name in (*plain, "ban", "record marks", *scalars):
         for bit in range(8 * len(good[name])):

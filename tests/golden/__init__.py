@@ -10,16 +10,16 @@ from dataclasses import replace
 from pathlib import Path
 
 from p2pnode.protocols.ledger.messages import (
+    BatchesKind,
     BatchRequest,
     Equivocation,
+    LedgerCheckpointOffer,
+    LedgerCheckpointRequest,
     LedgerSummary,
     LogPosition,
-    Part,
     Prune,
     SignedBatches,
-    SnapshotOffer,
-    SnapshotRequest,
-    StableFrontier,
+    StableVector,
     VersionVector,
 )
 from p2pnode.protocols.modest.rounds import (
@@ -279,21 +279,21 @@ def _scalars() -> dict[str, Message]:
         "vector of nothing": VersionVector((), more=False, answer=True),
         "prune": Prune(tags),
         "equivocation": Equivocation(EquivocationProof(runs[1], runs[2])),
-        "floor": StableFrontier(
+        "floor": StableVector(
             1, tags, (LogPosition(tags[0], 256, heads[1]), LogPosition(tags[1], last, heads[2]))
         ),
-        "floor of nothing": StableFrontier(last, tags[:1], ()),
-        "snapshot ask": SnapshotRequest(),
-        "snapshot offer": SnapshotOffer(DIGEST, 1, 0),
-        "snapshot offer largest": SnapshotOffer(DIGEST, UINT_MAX, UINT_MAX),
+        "floor of nothing": StableVector(last, tags[:1], ()),
+        "checkpoint ask": LedgerCheckpointRequest(),
+        "checkpoint offer": LedgerCheckpointOffer(DIGEST, 1, 0),
+        "checkpoint offer largest": LedgerCheckpointOffer(DIGEST, UINT_MAX, UINT_MAX),
         "run largest": SignedBatches(
             (SignedBatch(log_id(PEER, (1 << 63) - 1), last - 1024, 1024, bytes(4096), bytes(64)),),
-            Part.NEWS,
+            BatchesKind.NEWS,
         ),
-        "runs": SignedBatches(runs, Part.NEWS),
-        "runs, and more": SignedBatches(runs[:1], Part.ANSWER),
-        "no runs": SignedBatches((), Part.END),
-        "runs, full": SignedBatches(runs[1:], Part.FULL),
+        "runs": SignedBatches(runs, BatchesKind.NEWS),
+        "runs, and more": SignedBatches(runs[:1], BatchesKind.ANSWER),
+        "no runs": SignedBatches((), BatchesKind.END),
+        "runs, full": SignedBatches(runs[1:], BatchesKind.FULL),
     }
     for value in (0, 1, 255, 256, (1 << 32) - 1, 1 << 32, last):
         named[f"ask {value}"] = BatchRequest(tuple((tag, value, last) for tag in tags))

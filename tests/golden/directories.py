@@ -39,7 +39,7 @@ SETTINGS: dict[str, Any] = {
 def make_node(directory: Path, mode: str, network: MemoryNetwork, **more: Any) -> Node:
     """A node as those that made the directories."""
     own = {
-        "ledger": {"local_steps": 5, "run_entries": 16, "run_s": 0.3},
+        "ledger": {"local_steps": 5, "batch_entries": 16, "batch_wait_s": 0.3},
         "models": {"local_steps": 5},
     }.get(mode, {})
     config = Config(**SETTINGS, **own, mode=mode, data_dir=directory, name=directory.name, **more)

@@ -338,8 +338,8 @@ def test_machines_that_fail_break_no_promise_and_get_well(mode: str, bad: dict[s
         "scalar_lr": 1e-3,
         "epsilon": 1e-3,
         "scale": 4.0,
-        "run_entries": 8,
-        "run_s": 2.0,
+        "batch_entries": 8,
+        "batch_wait_s": 2.0,
         "quiet_s": 12.0,
     }
     result = run(small(**bad, **scalars, mode=mode, seconds=36.0, heal_s=20.0))
@@ -404,13 +404,13 @@ def test_what_is_synced_lasts_and_of_the_rest_any_part_at_the_front() -> None:
         world = World(seed)
         disk = SimulatedDisk()
         for number in range(1, 6):
-            change = partial(setattr, disk, "snapshot", bytes([number]))
+            change = partial(setattr, disk, "ledger_checkpoint", bytes([number]))
             world.at(number * 0.1, partial(disk.write, world, 1.0, change))
         world.run(1.25)
-        assert disk.snapshot == bytes([2])
+        assert disk.ledger_checkpoint == bytes([2])
         disk.crash(Random(seed), torn=False)
         world.run(9.0)
-        left.add(disk.snapshot[0])
+        left.add(disk.ledger_checkpoint[0])
     assert left == {2, 3, 4, 5}
 
 

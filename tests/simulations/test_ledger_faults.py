@@ -38,7 +38,7 @@ from p2pnode.protocols.api.settings import swarm_digest
 from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.ledger.equivocation import sign_batch
 from p2pnode.protocols.ledger.ledger import Ledger
-from p2pnode.protocols.ledger.messages import Part, SignedBatches
+from p2pnode.protocols.ledger.messages import BatchesKind, SignedBatches
 from p2pnode.protocols.spsa.codes import CODES
 from p2pnode.protocols.spsa.recipe import Recipe
 from p2pnode.protocols.wire.codec import decode, encode
@@ -223,8 +223,8 @@ def test_an_equivocator_signs_two_things_of_each_step(code: str) -> None:
     heard = [
         one
         for key in (b"a" * 32, b"b" * 32)
-        for frame in tamper(PeerId(key), run, Part.NEWS)
-        for one in _runs(frame)
+        for frame in tamper(PeerId(key), run, BatchesKind.NEWS)
+        for one in _batches(frame)
     ]
     assert len(heard) == 2
     changes = [ledger.add(one, 0.0) for one in heard]
@@ -242,19 +242,19 @@ def test_rubbish_is_refused(code: str) -> None:
     refused = taken = 0
     for _ in range(200):
         ledger = Ledger(Identity(b"o" * 32).peer, SCOPE, recipe.rule, LAPTOP)
-        for frame in tamper(PeerId(b"a" * 32), run, Part.NEWS):
+        for frame in tamper(PeerId(b"a" * 32), run, BatchesKind.NEWS):
             try:
-                taken += sum(bool(ledger.add(one, 0.0).add) for one in _runs(frame))
+                taken += sum(bool(ledger.add(one, 0.0).add) for one in _batches(frame))
             except RemoteError:
                 refused += 1
     assert refused > 100
     assert taken == 0 or code != "float32", "where most bytes mean something, some rubbish does"
 
 
-def _runs(frame: bytes) -> tuple[SignedBatch, ...]:
+def _batches(frame: bytes) -> tuple[SignedBatch, ...]:
     message = decode(frame, LAPTOP)
     assert isinstance(message, SignedBatches)
-    return message.runs
+    return message.batches
 
 
 # --- a node's training process and disk -----------------------------------------------------------
@@ -317,28 +317,28 @@ def test_probes_take_their_time_and_are_in_the_sum() -> None:
 
 def test_a_snapshot_is_the_sum_without_its_tail_and_adopting_it_gives_the_sum() -> None:
     author = log_id(PeerId(b"a" * 32), 0)
-    marks = (PrefixHash(author, 256, b"c" * 32),)
+    prefixes = (PrefixHash(author, 256, b"c" * 32),)
     codes = bytes(range(1, 128)) * 3
     one = Machine(SimulatedDisk())
     other = Machine(SimulatedDisk())
     empty = Machine(SimulatedDisk())
     one.does(Apply((EntryRange(author, 0, codes),)))
     other.does(Apply((EntryRange(author, 0, codes[:256]),)))
-    compacted = one.does(Compact(marks, (EntryRange(author, 256, codes[256:]),)))
-    assert compacted == other.does(Compact(marks, ()))
+    compacted = one.does(Compact(prefixes, (EntryRange(author, 256, codes[256:]),)))
+    assert compacted == other.does(Compact(prefixes, ()))
     assert isinstance(compacted, Compacted)
     assert (one.complaints, one.ledger_jobs.model.sum.counts) == ([], {author: 381})
     data = one.blobs[compacted.digest]
-    assert opened(data)[0] == marks
+    assert opened(data)[0] == prefixes
     assert packed(*opened(data)) == data
     empty.keep(data)
-    assert empty.does(Adopt(compacted.digest)) == Adopted(marks)
+    assert empty.does(Adopt(compacted.digest)) == Adopted(prefixes)
     empty.does(Apply((EntryRange(author, 256, codes[256:]),)))
     assert empty.ledger_jobs.model.sum.digest == one.ledger_jobs.model.sum.digest
     assert empty.does(Adopt(Digest(bytes(32)))) == Adopted((), "it isn't here")
     assert empty.does(Adopt(empty.keep(data[:-4]))).reason.startswith("a sum of")  # type: ignore[union-attr]
     assert empty.ledger_jobs.model.sum.digest == one.ledger_jobs.model.sum.digest
-    one.does(Compact(marks, ()))
+    one.does(Compact(prefixes, ()))
     assert one.complaints == ["S6 compacts another sum than that of the cut"]
     one.does(Apply((EntryRange(author, 500, b"\x01"),)))
     assert one.complaints[1].startswith("S6 is told to apply what can't be")
@@ -356,19 +356,19 @@ def test_a_crash_keeps_what_was_durable_and_nothing_else() -> None:
     machine.writes(AppendLedger((high,)))
     disk.forget_pending()  # as a node does when it stops
     machine.world.run(machine.world.now + 10.0)
-    assert disk.saved_ledger().runs == (low,)
+    assert disk.saved_ledger().batches == (low,)
     machine = Machine(disk, life=2)
     machine.does(Apply((EntryRange(low.log, 0, codes[:256]),)))
     machine.does(Compact((PrefixHash(low.log, 256, b"c" * 32),), ()))
     machine.does(AppendLedger((high,)))
     machine.does(TrimLedger((PrefixHash(low.log, 256, b"c" * 32),)))
     restored = disk.saved_ledger()
-    assert restored.runs == (high,)
-    assert restored.cut == (PrefixHash(low.log, 256, b"c" * 32),)
+    assert restored.batches == (high,)
+    assert restored.vector == (PrefixHash(low.log, 256, b"c" * 32),)
     again = Machine(disk, life=3)
     assert again.ledger_jobs.model.sum.digest == machine.ledger_jobs.model.sum.digest
-    assert restored.snapshot is not None
-    assert again.held(restored.snapshot[0]) == disk.snapshot
+    assert restored.ledger_checkpoint is not None
+    assert again.held(restored.ledger_checkpoint[0]) == disk.ledger_checkpoint
 
 
 # --- checks ---------------------------------------------------------------------------------------
@@ -392,7 +392,7 @@ class Watched:
 
     def says(self, who: int, run: SignedBatch) -> list[str]:
         before = len(self.checks.violations)
-        frame = encode(SignedBatches((run,), Part.NEWS))
+        frame = encode(SignedBatches((run,), BatchesKind.NEWS))
         self.record.after(who, self.keys[who].peer, [Send(PeerId(b"x" * 32), frame)])
         return self.checks.violations[before:]
 

@@ -41,8 +41,8 @@ SMALL = {
     "mode": "scalars",
     "local_steps": 10,
     "spsa_step_s": 0.02,
-    "run_entries": 64,
-    "run_s": 2.0,
+    "batch_entries": 64,
+    "batch_wait_s": 2.0,
     "quiet_s": 8.0,
 }
 
@@ -189,9 +189,14 @@ def test_halves_that_both_learned_become_one_with_nothing_lost(seed: int) -> Non
 @pytest.mark.long
 def test_a_newcomer_returns_by_snapshot_and_nothing_is_lost() -> None:
     """Ledgers are cut again and again; who joins late, or was off for long, gets what is below the
-    cut as a blob.
+    checkpoint as a blob.
     """
-    limits = {"cut_entries_min": 256, "cut_s_min": 10.0, "frontier_s": 1.0, "snapshot_wait_s": 1.0}
+    limits = {
+        "compaction_entries_min": 256,
+        "compaction_s_min": 10.0,
+        "stable_vector_s": 1.0,
+        "checkpoint_offer_wait_s": 1.0,
+    }
     churn = {
         "flash_crowd": 1,
         "flash_s": 28.0,
@@ -200,7 +205,7 @@ def test_a_newcomer_returns_by_snapshot_and_nothing_is_lost() -> None:
         "return_s": 10.0,
         "heal_s": 30.0,
     }
-    slow = {"hidden": [4], "local_steps": 8, "cycle_s": 0.4, "run_entries": 32}
+    slow = {"hidden": [4], "local_steps": 8, "cycle_s": 0.4, "batch_entries": 32}
     simulation = Simulation(
         small(nodes=4, seconds=60.0, quiet_s=12.0, limits=limits, **slow, **churn)
     )
@@ -210,7 +215,7 @@ def test_a_newcomer_returns_by_snapshot_and_nothing_is_lost() -> None:
     cuts = [
         node.core.status(60.0).of(LedgerStatus) for node in simulation.nodes.values() if node.alive
     ]
-    assert all(one is not None and one.cut_entries > 1000 for one in cuts)
+    assert all(one is not None and one.compacted_entries > 1000 for one in cuts)
     late = [node.ledger_jobs for node in simulation.nodes.values() if node.index >= 4]
     assert any(jobs is not None and jobs.adopted for jobs in late)
 

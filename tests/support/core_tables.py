@@ -153,17 +153,17 @@ def ledger_tables(core: Core) -> dict[str, tuple[int, int]]:
         "asked": (most("asked"), limits.ask_items_max),
         "beyond": (most("beyond"), authors),
         "forked": (most("forked"), limits.ask_items_max),
-        "out": (most("out"), limits.waiting_runs_max),
+        "out": (most("out"), limits.waiting_batches_max),
         "to prune": (most("to_prune"), 0),
         "asked of all": (len(scalars.repair._asked), limits.ask_items_max * limits.active_view_max),
         "lacked": (len(scalars.repair._lacked), authors),
         "early bytes": (scalars.ledger._early.held, limits.early_bytes_max),
         "parents": (len(scalars.broadcast._parents), authors),
         "heard": (len(scalars.participants.heard), authors),
-        "floor": (len(scalars.compaction._frontier), limits.frontier_positions_max),
-        "contributors": (len(scalars.compaction._tags), limits.frontier_contributors_max),
-        "snapshot questions": (len(scalars.snapshots._asked), limits.links_max),
-        "bad snapshots": (len(scalars.snapshots._bad), 8),
+        "floor": (len(scalars.compaction._stable_vector), limits.stable_vector_positions_max),
+        "contributors": (len(scalars.compaction._tags), limits.stable_vector_contributors_max),
+        "snapshot questions": (len(scalars.checkpoints._asked), limits.links_max),
+        "bad snapshots": (len(scalars.checkpoints._bad), 8),
     }
 
 

@@ -71,11 +71,12 @@ class LearnerHere:
         return answer
 
     async def restore(self, history: LedgerContents) -> RestoreResult:
-        (snapshot, spans) = history()
+        (ledger_checkpoint, spans) = history()
         ready = await self.ask(Start(self._settings, self._blobs))
         result = await self.ask(
             RestoreSum(
-                snapshot, tuple(range_ends(spans, entry_code(ready.code).entry_bytes).items())
+                ledger_checkpoint,
+                tuple(range_ends(spans, entry_code(ready.code).entry_bytes).items()),
             )
         )
         await self.ask(Apply(spans))

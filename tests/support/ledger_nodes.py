@@ -23,7 +23,7 @@ LEDGER = tuple(
     EntryRange(author, 0, bytes((5 * i + n) % 127 + 1 for i in range(300 + 100 * n)))
     for n, author in enumerate(AUTHORS)
 )
-CUT = (PrefixHash(AUTHORS[1], 256, b"c" * 32), PrefixHash(AUTHORS[3], 512, b"d" * 32))
+VECTOR = (PrefixHash(AUTHORS[1], 256, b"c" * 32), PrefixHash(AUTHORS[3], 512, b"d" * 32))
 TAIL = (
     LEDGER[0],
     EntryRange(AUTHORS[1], 256, LEDGER[1].codes[256:]),

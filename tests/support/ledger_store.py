@@ -33,8 +33,10 @@ def reopened(directory: Path) -> SavedLedger:
         store.close()
 
 
-def wrote(directory: Path, *runs: SignedBatch, proofs: tuple[EquivocationProof, ...] = ()) -> None:
+def wrote(
+    directory: Path, *batches: SignedBatch, proofs: tuple[EquivocationProof, ...] = ()
+) -> None:
     store = Store(directory)
     store.ledger.load(SCOPE)
-    store.ledger.log([AppendLedger(runs, proofs)])
+    store.ledger.log([AppendLedger(batches, proofs)])
     store.close()

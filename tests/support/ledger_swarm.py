@@ -88,7 +88,7 @@ def ledger_core(
 
 
 def signed(author: int, first: int, codes: bytes, start: int = 0) -> SignedBatch:
-    """A run as node `author` would sign it."""
+    """A batch as node `author` would sign it."""
     return sign_batch(
         identity(author), SCOPE, first, len(codes), code_named(CODE).pack(codes), start
     )
@@ -111,14 +111,14 @@ def some_codes(count: int, seed: object) -> bytes:
 class Disk:
     """What survives a crash."""
 
-    runs: list[SignedBatch] = field(default_factory=list)
+    batches: list[SignedBatch] = field(default_factory=list)
     proofs: list[EquivocationProof] = field(default_factory=list)
-    cut: tuple[PrefixHash, ...] = ()
-    snapshot: tuple[Digest, int] | None = None
-    base: dict[Key, int] = field(default_factory=dict)  # the snapshot's sum
+    vector: tuple[PrefixHash, ...] = ()
+    checkpoint: tuple[Digest, int] | None = None
+    base: dict[Key, int] = field(default_factory=dict)  # the checkpoint's sum
 
     def restored(self) -> SavedLedger:
-        return SavedLedger(self.cut, tuple(self.runs), tuple(self.proofs), self.snapshot)
+        return SavedLedger(self.vector, tuple(self.batches), tuple(self.proofs), self.checkpoint)
 
 
 def counts_of(entries: dict[Key, int]) -> dict[LogId, int]:
@@ -188,7 +188,7 @@ class LedgerSwarm(Swarm):
         self.sent: dict[tuple[int, int], int] = {}
         self.said: dict[Key, int] = {}  # every entry that was ever said, by author and step
         self.attackers: set[int] = set()
-        self._passed_on: set[bytes] = set()  # signatures of runs that were looked at
+        self._passed_on: set[bytes] = set()  # signatures of batches that were looked at
         # How a ledger stood after so many changes.
         self._stood: dict[tuple[LogId, int], tuple[object, ...]] = {}
         self.apart: dict[int, int] = {}  # which side of a partition a node is on
@@ -309,14 +309,14 @@ class LedgerSwarm(Swarm):
         """No honest node says two things at one step of a log."""
         message = decode(data, LAPTOP)
         assert isinstance(message, SignedBatches)
-        for run in message.runs:
-            if run.signature in self._passed_on:
+        for batch in message.batches:
+            if batch.signature in self._passed_on:
                 continue
-            self._passed_on.add(run.signature)
-            codes = code_named(CODE).unpack(run.payload, run.count)
-            for step, code in enumerate(codes, run.first):
-                if self._number.get(author_of(run.log)) not in self.attackers:
-                    assert self.said.setdefault((run.log, step), code) == code, (
+            self._passed_on.add(batch.signature)
+            codes = code_named(CODE).unpack(batch.payload, batch.count)
+            for step, code in enumerate(codes, batch.first):
+                if self._number.get(author_of(batch.log)) not in self.attackers:
+                    assert self.said.setdefault((batch.log, step), code) == code, (
                         "two bytes for one step"
                     )
 
@@ -358,19 +358,19 @@ class LedgerSwarm(Swarm):
                 self._job(number, count * PROBE_S, ev.TrainedLocally(first, codes, 1.0))
             case fx.Fingerprint():
                 self._job(number, LATENCY_S, ev.Fingerprinted(trainer.state))
-            case fx.AppendLedger(runs, proofs):
-                disk.runs += runs
+            case fx.AppendLedger(batches, proofs):
+                disk.batches += batches
                 disk.proofs += proofs
-            case fx.Compact(cut, tail):
-                self._compact(number, cut, tail)
-            case fx.TrimLedger(cut):
-                at = {mark.log: mark.count for mark in cut}
+            case fx.Compact(vector, tail):
+                self._compact(number, vector, tail)
+            case fx.TrimLedger(vector):
+                at = {prefix.log: prefix.count for prefix in vector}
                 pasts = {author_of(log): log for log in at if is_past(log)}
-                disk.runs = [
-                    run
-                    for run in disk.runs
-                    if run.first + run.count > at.get(run.log, 0)
-                    and run.log > pasts.get(author_of(run.log), b"")
+                disk.batches = [
+                    batch
+                    for batch in disk.batches
+                    if batch.first + batch.count > at.get(batch.log, 0)
+                    and batch.log > pasts.get(author_of(batch.log), b"")
                 ]
             case fx.Adopt(digest):
                 self._adopt(number, digest)
@@ -378,7 +378,7 @@ class LedgerSwarm(Swarm):
                 super()._carry_out(number, effect)
 
     def _compact(
-        self, number: int, cut: tuple[PrefixHash, ...], tail: tuple[EntryRange, ...]
+        self, number: int, vector: tuple[PrefixHash, ...], tail: tuple[EntryRange, ...]
     ) -> None:
         trainer = self.trainers[number]
         disk = self.disks[number]
@@ -386,36 +386,42 @@ class LedgerSwarm(Swarm):
         for span in tail:
             for step in range(span.first, span.first + len(span.codes)):
                 assert below.pop((span.log, step)) == span.codes[step - span.first]
-        marks = {mark.log: mark.count for mark in cut}
-        assert join_counts(counts_of(below), marks) == marks, (
-            "a snapshot holds all below its cut, and nothing else"
+        prefixes = {prefix.log: prefix.count for prefix in vector}
+        assert join_counts(counts_of(below), prefixes) == prefixes, (
+            "a checkpoint holds all below its cut, and nothing else"
         )
         # It takes two chunks.
-        data = repr((cut, codes_by_log(below))).encode().ljust(CHUNK_BYTES + 1)
+        data = repr((vector, codes_by_log(below))).encode().ljust(CHUNK_BYTES + 1)
         tree = Tree.of(data)
         self.blobs[number][tree.digest] = data
         self._trees[tree.digest] = tree
-        disk.cut = cut
+        disk.vector = vector
         disk.base = below
-        disk.snapshot = (tree.digest, len(data))
+        disk.checkpoint = (tree.digest, len(data))
         self._job(number, 0.1, ev.Compacted(tree.digest, len(data)))
 
     def _adopt(self, number: int, digest: Digest) -> None:
         trainer = self.trainers[number]
         disk = self.disks[number]
         data = self.blobs[number][digest]
-        cut, held = eval(data.decode(), {"PrefixHash": PrefixHash})
+        vector, held = eval(data.decode(), {"PrefixHash": PrefixHash})
         below = {(author, step): code for author, codes in held for step, code in enumerate(codes)}
         trainer.sum = dict(below)
         trainer.counts = counts_of(below)
-        disk.cut = cut
+        disk.vector = vector
         disk.base = below
-        disk.snapshot = (digest, len(data))
-        self._job(number, 0.1, ev.Adopted(cut))
+        disk.checkpoint = (digest, len(data))
+        self._job(number, 0.1, ev.Adopted(vector))
 
 
 def small(limits: Limits = LAPTOP, **changes: Any) -> Limits:
-    """Limits with which cuts come soon."""
+    """Limits with which checkpoints come soon."""
     return replace(
-        limits, **{"cut_entries_min": 2048, "cut_s_min": 5.0, "frontier_s": 1.0, **changes}
+        limits,
+        **{
+            "compaction_entries_min": 2048,
+            "compaction_s_min": 5.0,
+            "stable_vector_s": 1.0,
+            **changes,
+        },
     )

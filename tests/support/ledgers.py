@@ -3,7 +3,7 @@ entries, without a network.
 
 A `Replica` applies what its ledger says to a real `Sums`, as a training process does (a count per
 author of what is in it, so that nothing is ever added twice), keeps a disk from which it can be
-restored, and makes and adopts snapshots.
+restored, and makes and adopts checkpoints.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from dataclasses import dataclass, field, replace
 from torch import Tensor
 
 from p2pnode.protocols.errors import RemoteError
-from p2pnode.protocols.ledger.author_log import Compared
+from p2pnode.protocols.ledger.author_log import LogRelation
 from p2pnode.protocols.ledger.equivocation import sign_batch
-from p2pnode.protocols.ledger.ledger import Change, Ledger
+from p2pnode.protocols.ledger.ledger import Ledger, LedgerChange
 from p2pnode.protocols.spsa.codes import code_named
 from p2pnode.protocols.spsa.directions import direction_key
 from p2pnode.protocols.spsa.recipe import Recipe
@@ -56,7 +56,7 @@ def codes_of(number: int, first: int, last: int, seed: int = 0) -> bytes:
 
 
 def run_of(number: int, first: int, codes: bytes, start: int = 0) -> SignedBatch:
-    """A signed run of author `number`."""
+    """A signed batch of author `number`."""
     return sign_batch(
         identity(number),
         SCOPE,
@@ -69,16 +69,16 @@ def run_of(number: int, first: int, codes: bytes, start: int = 0) -> SignedBatch
 
 @dataclass
 class Disk:
-    """What survives the replica. Runs below the cut are trimmed."""
+    """What survives the replica. Runs below the checkpoint are trimmed."""
 
-    cut: tuple[PrefixHash, ...] = ()
-    runs: list[SignedBatch] = field(default_factory=list)
+    vector: tuple[PrefixHash, ...] = ()
+    batches: list[SignedBatch] = field(default_factory=list)
     proofs: list[EquivocationProof] = field(default_factory=list)
 
 
 @dataclass
 class Snapshot:
-    cut: tuple[PrefixHash, ...]
+    vector: tuple[PrefixHash, ...]
     sums: Sums
 
 
@@ -94,11 +94,11 @@ class Replica:
         self.sums = Sums(PARAMETERS)
         self.counts = dict[LogId, int]()
         self.disk = Disk()
-        self.snapshot: Snapshot | None = None
+        self.checkpoint: Snapshot | None = None
 
     # --- the sum ----------------------------------------------------------------------------------
 
-    def take(self, change: Change) -> None:
+    def take(self, change: LedgerChange) -> None:
         """Log and apply what has changed, as a training process does."""
         for span in change.retract:
             last = span.first + len(span.codes)
@@ -116,7 +116,7 @@ class Replica:
             assert span.first <= count, "a gap"
             self._put(self.sums, EntryRange(span.log, count, span.codes[count - span.first :]), 1)
             self.counts[span.log] = max(count, span.first + len(span.codes))
-        self.disk.runs += change.runs
+        self.disk.batches += change.batches
         self.disk.proofs += [change.proof] if change.proof else []
 
     @staticmethod
@@ -131,7 +131,7 @@ class Replica:
         """The sum holds what the ledger says, no more and no less."""
         in_sum = {author: count for author, count in self.counts.items() if count}
         above = {span.log: span.first + len(span.codes) for span in self.ledger.ranges_after({})}
-        bases = {mark.log: mark.count for mark in self.ledger.cut}
+        bases = {prefix.log: prefix.count for prefix in self.ledger.checkpoint_vector}
         assert in_sum == bases | above
         assert self.ledger.entries == sum(self.ledger.counts().values())
         assert self.ledger.unpublished == self.ledger.next_step - self.ledger.counts().get(
@@ -140,9 +140,9 @@ class Replica:
 
     # --- what it does -----------------------------------------------------------------------------
 
-    def hear(self, *runs: SignedBatch) -> None:
-        for run in runs:
-            self.take(self.ledger.add(run, now=0.0))
+    def hear(self, *batches: SignedBatch) -> None:
+        for batch in batches:
+            self.take(self.ledger.add(batch, now=0.0))
 
     def probe(self, codes: bytes) -> None:
         """Measure entries: they are in the sum at once, then in the ledger and on disk."""
@@ -153,34 +153,36 @@ class Replica:
         self.take(self.ledger.own(log, first, codes))
 
     def say(self, upto: int, entries_max: int) -> tuple[SignedBatch, ...]:
-        runs = self.ledger.sign(self.identity, upto, entries_max)
-        self.disk.runs += runs
-        return runs
+        batches = self.ledger.sign(self.identity, upto, entries_max)
+        self.disk.batches += batches
+        return batches
 
-    def compact(self, cut: Sequence[PrefixHash]) -> None:
-        """As a training process makes a snapshot: a copy of the sum without its tail."""
+    def compact(self, vector: Sequence[PrefixHash]) -> None:
+        """As a training process makes a checkpoint: a copy of the sum without its tail."""
         sums = sum_of(self.sums.values)
-        for span in self.ledger.ranges_after({mark.log: mark.count for mark in cut}):
+        for span in self.ledger.ranges_after({prefix.log: prefix.count for prefix in vector}):
             self._put(sums, span, -1)
-        self.ledger.compact(cut)
-        self._found(Snapshot(tuple(cut), sums))
+        self.ledger.compact(vector)
+        self._found(Snapshot(tuple(vector), sums))
 
-    def adopt(self, snapshot: Snapshot) -> bool:
-        if self.ledger.refusal(snapshot.cut):
+    def adopt(self, checkpoint: Snapshot) -> bool:
+        if self.ledger.refusal(checkpoint.vector):
             return False
-        self.sums = sum_of(snapshot.sums.values)
-        self.counts = {mark.log: mark.count for mark in snapshot.cut}
-        self.take(self.ledger.adopt(snapshot.cut))
-        self._found(snapshot)
+        self.sums = sum_of(checkpoint.sums.values)
+        self.counts = {prefix.log: prefix.count for prefix in checkpoint.vector}
+        self.take(self.ledger.adopt(checkpoint.vector))
+        self._found(checkpoint)
         return True
 
-    def _found(self, snapshot: Snapshot) -> None:
-        """A snapshot is durable, and what it holds is trimmed from the disk."""
-        below = {mark.log: mark.count for mark in snapshot.cut}
-        self.snapshot = snapshot
-        self.disk.cut = snapshot.cut
-        self.disk.runs = [
-            run for run in self.disk.runs if run.first + run.count > below.get(run.log, 0)
+    def _found(self, checkpoint: Snapshot) -> None:
+        """A checkpoint is durable, and what it holds is trimmed from the disk."""
+        below = {prefix.log: prefix.count for prefix in checkpoint.vector}
+        self.checkpoint = checkpoint
+        self.disk.vector = checkpoint.vector
+        self.disk.batches = [
+            batch
+            for batch in self.disk.batches
+            if batch.first + batch.count > below.get(batch.log, 0)
         ]
 
     def restart(self) -> None:
@@ -188,7 +190,7 @@ class Replica:
         said.
         """
         self.starts += 1
-        saved = self.disk.cut, self.disk.runs, self.disk.proofs
+        saved = self.disk.vector, self.disk.batches, self.disk.proofs
         restored = Ledger(self.peer, SCOPE, RECIPE.rule, self.limits, *saved, start=self.starts)
         assert (restored.digest, restored.proofs_digest, restored.entries) == (
             self.ledger.digest,
@@ -197,9 +199,9 @@ class Replica:
         )
         assert restored.unpublished == restored.next_step == 0
         self.ledger = restored
-        self.sums = sum_of(self.snapshot.sums.values) if self.snapshot else Sums(PARAMETERS)
-        self.counts = {mark.log: mark.count for mark in self.disk.cut}
-        self.take(Change(restored.ranges_after({})))
+        self.sums = sum_of(self.checkpoint.sums.values) if self.checkpoint else Sums(PARAMETERS)
+        self.counts = {prefix.log: prefix.count for prefix in self.disk.vector}
+        self.take(LedgerChange(restored.ranges_after({})))
 
     def ask(self, other: Replica) -> bool:
         """Learn from what another says of its proofs and rows; whether there was something."""
@@ -210,10 +212,10 @@ class Replica:
             seen = self.ledger.compare(row)
             log = other.ledger.log_of(row.tag)
             assert log is not None
-            if seen.kind in (Compared.MISSING, Compared.UNKNOWN, Compared.FORKED):
+            if seen.kind in (LogRelation.MISSING, LogRelation.UNKNOWN, LogRelation.FORKED):
                 self.hear(*other.ledger.batches_from(log, seen.first, FULL))
-            elif seen.kind is Compared.BELOW and other.snapshot is not None:
-                self.adopt(other.snapshot)
+            elif seen.kind is LogRelation.BELOW and other.checkpoint is not None:
+                self.adopt(other.checkpoint)
         return self.state != before
 
     @property
@@ -221,14 +223,16 @@ class Replica:
         return (
             self.ledger.digest,
             self.ledger.proofs_digest,
-            self.ledger.cut,
+            self.ledger.checkpoint_vector,
             self.ledger.unpublished,
         )
 
     def agrees(self, other: Replica) -> bool:
         """Whether rows and proofs say that there is nothing to ask."""
         kinds = {self.ledger.compare(row).kind for row in other.ledger.rows()}
-        return kinds <= {Compared.SAME} and self.ledger.proofs_digest == other.ledger.proofs_digest
+        return (
+            kinds <= {LogRelation.SAME} and self.ledger.proofs_digest == other.ledger.proofs_digest
+        )
 
 
 def meet_until_quiet(replicas: Sequence[Replica]) -> int:
@@ -253,15 +257,15 @@ ALICE, BOB, EVE = (log_id(identity(number).peer, 0) for number in range(2, 5))
 
 
 def ledger_of(
-    *runs: SignedBatch, limits: Limits = LAPTOP, code: str = "linear", author: int = 1
+    *batches: SignedBatch, limits: Limits = LAPTOP, code: str = "linear", author: int = 1
 ) -> Ledger:
     ledger = Ledger(identity(author).peer, SCOPE, code_named(code), limits)
-    for run in runs:
-        ledger.add(run, now=0.0)
+    for batch in batches:
+        ledger.add(batch, now=0.0)
     return ledger
 
 
-def run(number: int, first: int, last: int, seed: int = 0, start: int = 0) -> SignedBatch:
+def batch(number: int, first: int, last: int, seed: int = 0, start: int = 0) -> SignedBatch:
     return run_of(number, first, codes_of(number, first, last, seed), start)
 
 
@@ -279,7 +283,7 @@ def fault(call: Callable[..., object], *arguments: object) -> RemoteError:
 
 
 def other(first: int, last: int, step: int) -> SignedBatch:
-    """A run of ALICE that says something else at `step`."""
+    """A batch of ALICE that says something else at `step`."""
     codes = bytearray(codes_of(2, first, last))
     codes[step - first] ^= 1
     return run_of(2, first, bytes(codes))

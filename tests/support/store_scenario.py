@@ -89,9 +89,9 @@ def checkpoint(store: Store, carried: Iterable[bytes], ack: Ack) -> None:
     ack("checkpoint", (number, [one.signed.offer.digest for one in kept]))
 
 
-def log_runs(ledger: LedgerStore, runs: tuple[SignedBatch, ...], ack: Ack) -> None:
-    ledger.log([AppendLedger(runs)])
-    for run in runs:
+def log_runs(ledger: LedgerStore, batches: tuple[SignedBatch, ...], ack: Ack) -> None:
+    ledger.log([AppendLedger(batches)])
+    for run in batches:
         ack("run", run)
 
 
@@ -153,12 +153,12 @@ def first_day(directory: Path, ack: Ack, insist: Insist = plainly) -> None:
     ack("banned", BANNED)
     insist(lambda: checkpoint(store, [b"first" * 300, b"second" * 300], ack))
     insist(lambda: log_runs(store.ledger, (run_of(me, 20, 236),), ack))
-    cut = (
+    vector = (
         PrefixHash(log_id(me, 0), 256, b"c" * 32),
         PrefixHash(log_id(OTHER.peer, 0), 256, b"d" * 32),
     )
-    insist(lambda: store.ledger.trim(cut, (Digest(b"n" * 32), 1000)))
-    ack("cut", cut)
+    insist(lambda: store.ledger.trim(vector, (Digest(b"n" * 32), 1000)))
+    ack("cut", vector)
     insist(lambda: store.put_note("listen port", "4001"))
     insist(lambda: checkpoint(store, [b"second" * 300], ack))
     insist(
@@ -191,11 +191,11 @@ class Told:
 
     def __init__(self) -> None:
         self.last: dict[str, Any] = {}
-        self.runs: list[SignedBatch] = []
+        self.batches: list[SignedBatch] = []
 
     def take(self, what: str, told: Any) -> None:
         if what == "run":
-            self.runs.append(told)
+            self.batches.append(told)
         else:
             self.last[what] = told
 
@@ -229,14 +229,14 @@ class Told:
 
     def _of_ledger(self, store: Store) -> Iterable[str]:
         restored = store.ledger.load(SCOPE)
-        if "cut" in self.last and restored.cut != self.last["cut"]:
+        if "cut" in self.last and restored.vector != self.last["cut"]:
             yield "the cut is lost"
-        below = {mark.log: mark.count for mark in restored.cut}
-        for run in self.runs:
+        below = {prefix.log: prefix.count for prefix in restored.vector}
+        for run in self.batches:
             end = run.first + run.count
             if end > below.get(run.log, 0) and not any(
                 one.log == run.log and one.first <= run.first and end <= one.first + one.count
-                for one in restored.runs
+                for one in restored.batches
             ):
                 yield f"steps {run.first} to {end} are lost"
 

@@ -218,8 +218,8 @@ def test_the_data_directory_is_found(tmp_path: Path) -> None:
             'mode = "bytes"',
             "mode is 'bytes'; choose from auto, models, sparse, scalars, modest",
         ),
-        ("scalars.run_entries = 0", "scalars.run_entries is 0; it must be from 1 to 1,024"),
-        ("scalars.run_s = -1.0", "scalars.run_s is -1.0; it must be from 0 to 3,600"),
+        ("scalars.batch_entries = 0", "scalars.batch_entries is 0; it must be from 1 to 1,024"),
+        ("scalars.batch_wait_s = -1.0", "scalars.batch_wait_s is -1.0; it must be from 0 to 3,600"),
         ('limits = "huge"', "limits is 'huge'; choose from laptop, edge"),
         ("shard_index = 4\nshard_count = 4", "the last part is 3; count parts from 0"),
         ("swarm = ", "is no TOML"),
@@ -274,7 +274,7 @@ def test_a_creator_exchanges_what_uses_all_that_is_set() -> None:
     assert Config(byzantine_max=2).swarm_mode("models") == ("sparse", 2)
     assert Config(merge="FedAvg").swarm_mode().mode == "models"
     assert Config(merge="FedAvg", trainers=4).swarm_mode().mode == "modest"
-    assert Config(run_s=1.0).swarm_mode().mode == "scalars"
+    assert Config(batch_wait_s=1.0).swarm_mode().mode == "scalars"
     with pytest.raises(
         ConfigError,
         match=r"no mode uses all of modest\.trainers, models\.fan_out; leave some out",

@@ -115,7 +115,7 @@ class Loop:
     @property
     def common(self) -> torch.Tensor:
         assert self.trainer._sum is not None
-        return self.trainer._sum.common()["weight"]
+        return self.trainer._sum.shared_parameters()["weight"]
 
 
 @pytest.fixture

@@ -52,7 +52,7 @@ def make(tmp_path: Path) -> Callable[..., Node]:
 
     def make_node(name: str, task: Any = make_task, process: bool = False, **settings: Any) -> Node:
         if (chosen := settings.get("mode", "scalars")) == "scalars":
-            settings = {"local_steps": 10, "run_entries": 64, "run_s": 0.3, **settings}
+            settings = {"local_steps": 10, "batch_entries": 64, "batch_wait_s": 0.3, **settings}
         elif chosen == "models":
             settings = {"local_steps": 10, **settings}
         config = Config(
@@ -173,7 +173,7 @@ async def test_nodes_learn_an_adapter_by_dense_entries_and_end_with_the_same_bit
 
 async def test_what_was_never_said_survives_a_clean_stop(make: Callable[..., Node]) -> None:
     """A lone node's entries are nowhere else. 0.3 s."""
-    quiet = {"run_entries": 1024, "run_s": 60.0}
+    quiet = {"batch_entries": 1024, "batch_wait_s": 60.0}
     async with make("a", **quiet) as a:
         await until(lambda: a.status()["ledger"]["unsaid"] > 20)
         made = a.status()["ledger"]["own_steps"]
@@ -211,11 +211,11 @@ async def test_a_snapshot_serves_newcomers_restarts_and_new_training_processes(
     """`process`: whether one of them has a training process, which is killed."""
     small = replace(
         LAPTOP,
-        cut_entries_min=512,
-        cut_s_min=0.5,
-        frontier_s=0.2,
+        compaction_entries_min=512,
+        compaction_s_min=0.5,
+        stable_vector_s=0.2,
         summary_s=1.0,
-        snapshot_wait_s=0.3,
+        checkpoint_offer_wait_s=0.3,
     )
     monkeypatch.setitem(PRESETS, "laptop", small)
     quick = {"cycle_s": 0.0, "mode": mode} | ({} if mode == "sparse" else {"local_steps": 40})
@@ -248,17 +248,23 @@ async def test_a_snapshot_serves_newcomers_restarts_and_new_training_processes(
             await a.join(b.addresses[0])
             await until(lambda: same((a, b)))
             assert a._parts is not None
-            snapshot = a._parts.jobs.ledger_jobs.snapshot
-            assert snapshot is not None
-            assert a._parts.blobs.size(snapshot[0]) == snapshot[1] > 0, (
+            ledger_checkpoint = a._parts.jobs.ledger_jobs.ledger_checkpoint
+            assert ledger_checkpoint is not None
+            assert a._parts.blobs.size(ledger_checkpoint[0]) == ledger_checkpoint[1] > 0, (
                 "a restarted node serves it too"
             )
-    files = [path.name for path in (tmp_path / "a").iterdir() if path.name.startswith("snapshot-")]
+    files = [
+        path.name
+        for path in (tmp_path / "a").iterdir()
+        if path.name.startswith("ledger-checkpoint-")
+    ]
     assert 1 <= len(files) <= 2, "old ones are not kept for ever"
     db = sqlite3.connect(tmp_path / "a" / STATE_FILE)
     kept = db.execute("SELECT sum(count) FROM runs").fetchone()[0]
     db.close()
-    assert kept < a.status()["ledger_entries"], "the disk doesn't keep what the snapshot holds"
+    assert kept < a.status()["ledger_entries"], (
+        "the disk doesn't keep what the ledger checkpoint holds"
+    )
 
 
 @pytest.mark.long

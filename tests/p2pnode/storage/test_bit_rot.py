@@ -131,9 +131,9 @@ def view(directory: Path) -> tuple[View, list[str]]:
             "notes": {store.note("listen port")},
             "banned": set(roster.banned),
             "members": set(roster.members),
-            "runs": set(restored.runs),
-            "cut": set(restored.cut),
-            "snapshot": {restored.snapshot},
+            "runs": set(restored.batches),
+            "cut": set(restored.vector),
+            "snapshot": {restored.ledger_checkpoint},
             "checkpoint": newest.number if newest else 0,
             "model": sha256(store.checkpoints.path(newest.number).read_bytes()).digest()
             if newest

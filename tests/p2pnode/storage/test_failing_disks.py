@@ -30,12 +30,12 @@ from p2pnode.storage import durable
 from p2pnode.storage import store as store_module
 from p2pnode.storage.blobs import Blobs
 from p2pnode.storage.directory import InUseError
-from p2pnode.storage.store import STATE_FILE, Store, snapshot_path
+from p2pnode.storage.store import STATE_FILE, Store, ledger_checkpoint_path
 from p2pnode.training.messages import Request, Train, Trained
 from tests.support.checkpoints import Desk, desk, model  # noqa: F401 - a fixture
-from tests.support.ledger_nodes import AUTHORS, CUT, LEDGER, ME, TAIL, full, learner, of
+from tests.support.ledger_nodes import AUTHORS, LEDGER, ME, TAIL, VECTOR, full, learner, of
 from tests.support.ledger_store import SCOPE, reopened, wrote
-from tests.support.ledgers import ledger_of, other, run
+from tests.support.ledgers import batch, ledger_of, other
 from tests.support.waiting import COME_S
 
 ONE = Digest(b"1" * 32)
@@ -202,7 +202,7 @@ async def test_what_was_fixed_is_said_though_the_node_does_not_start(
 
 def test_after_a_restart_the_earliest_lie_is_told(tmp_path: Path) -> None:
     """A later one voids less: who hears of that alone never comes to the same ledger."""
-    ledger = ledger_of(run(2, 0, 1000))
+    ledger = ledger_of(batch(2, 0, 1000))
     proofs = []
     for step in (999, 700, 300, 3):
         change = ledger.add(other(0, 1000, step), 0.0)
@@ -220,11 +220,11 @@ def test_runs_that_overlap_take_no_more_room_than_in_memory(tmp_path: Path) -> N
     store.ledger.load(SCOPE)
     for last in range(1, 100):
         for first in (0, max(0, last - 50)):
-            store.ledger.log([fx.AppendLedger(ledger.add(run(2, first, last), 0.0).runs)])
+            store.ledger.log([fx.AppendLedger(ledger.add(batch(2, first, last), 0.0).batches)])
     store.close()
     restored = reopened(tmp_path / "node")
-    assert len(restored.runs) <= 3
-    assert ledger_of(*restored.runs).digest == ledger.digest
+    assert len(restored.batches) <= 3
+    assert ledger_of(*restored.batches).digest == ledger.digest
 
 
 def test_the_snapshot_that_the_database_names_stays(tmp_path: Path) -> None:
@@ -232,19 +232,19 @@ def test_the_snapshot_that_the_database_names_stays(tmp_path: Path) -> None:
     store = Store(tmp_path / "node")
     node = full(tmp_path / "node")
     store.ledger.load(SCOPE)
-    made = [of(node).compact(CUT, TAIL)]
-    store.ledger.trim(CUT, (made[0].digest, made[0].size))
-    cut = (*CUT, PrefixHash(AUTHORS[2], 256, b"e" * 32))
+    made = [of(node).compact(VECTOR, TAIL)]
+    store.ledger.trim(VECTOR, (made[0].digest, made[0].size))
+    vector = (*VECTOR, PrefixHash(AUTHORS[2], 256, b"e" * 32))
     tail = tuple(EntryRange(s.log, 256, s.codes[256:]) if s.log == AUTHORS[2] else s for s in TAIL)
-    made.append(of(node).compact(cut, tail))
-    last = (PrefixHash(ME, 256, b"f" * 32), *cut)
+    made.append(of(node).compact(vector, tail))
+    last = (PrefixHash(ME, 256, b"f" * 32), *vector)
     made.append(of(node).compact(last, [EntryRange(ME, 256, LEDGER[0].codes[256:]), *tail[1:]]))
-    assert of(learner(tmp_path / "node")).restore(made[0].digest, {}).snapshot == made[0]
+    assert of(learner(tmp_path / "node")).restore(made[0].digest, {}).ledger_checkpoint == made[0]
     store.ledger.trim(last, (made[2].digest, made[2].size))
     store.ledger.load(SCOPE)
     store.close()
-    assert list((tmp_path / "node").glob("snapshot*")) == [
-        snapshot_path(tmp_path / "node", made[2].digest)
+    assert list((tmp_path / "node").glob("ledger-checkpoint*")) == [
+        ledger_checkpoint_path(tmp_path / "node", made[2].digest)
     ]
 
 
@@ -262,10 +262,18 @@ async def test_a_test_that_finds_no_process_does_not_end_learning() -> None:
     fed: list[Any] = []
     trainer: Any = SimpleNamespace(ask=ask)
     unused: Any = SimpleNamespace(own=lambda *_: None)
-    snapshot: Any = lambda: SimpleNamespace(age=0)  # noqa: E731
+    ledger_checkpoint: Any = lambda: SimpleNamespace(age=0)  # noqa: E731
     ready: Any = SimpleNamespace(batch_size=1, digest=ONE, size=1, steps=0, spent=None)
     jobs = TrainingQueue(
-        Config(mode="models"), trainer, ready, unused, unused, fed.append, snapshot, unused, unused
+        Config(mode="models"),
+        trainer,
+        ready,
+        unused,
+        unused,
+        fed.append,
+        ledger_checkpoint,
+        unused,
+        unused,
     )
     running = asyncio.create_task(jobs.run())
     for _ in range(2):

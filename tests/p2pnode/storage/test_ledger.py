@@ -24,7 +24,7 @@ from tests.support.ledger_store import directory as directory
 from tests.support.waiting import COME_S, until
 
 OTHER, LATER = (log_id(Identity(b"o" * 32).peer, start << 32) for start in (1, 9))
-SNAPSHOT = (Digest(b"n" * 32), 1000)
+LEDGER_CHECKPOINT = (Digest(b"n" * 32), 1000)
 
 
 def test_a_fresh_directory_has_an_empty_ledger(directory: Path) -> None:
@@ -32,13 +32,13 @@ def test_a_fresh_directory_has_an_empty_ledger(directory: Path) -> None:
 
 
 def test_runs_and_proofs_come_back_as_they_were(directory: Path) -> None:
-    runs = [run_of(OTHER, 0, 256), run_of(OTHER, 200, 76), run_of(OTHER, 270, 100)]
+    batches = [run_of(OTHER, 0, 256), run_of(OTHER, 200, 76), run_of(OTHER, 270, 100)]
     proof = EquivocationProof(run_of(OTHER, 0, 5), run_of(OTHER, 0, 9, b"y" * 64, fill=8))
-    wrote(directory, *runs, proofs=(proof, proof))
-    wrote(directory, *runs, proofs=(proof,))
+    wrote(directory, *batches, proofs=(proof, proof))
+    wrote(directory, *batches, proofs=(proof,))
     restored = reopened(directory)
-    assert (sorted(restored.runs, key=lambda run: run.first + run.count), restored.proofs) == (
-        runs,
+    assert (sorted(restored.batches, key=lambda run: run.first + run.count), restored.proofs) == (
+        batches,
         (proof,),
     )
 
@@ -58,16 +58,16 @@ def test_a_trim_leaves_the_tail_and_says_what_stands_for_the_rest(directory: Pat
             )
         ]
     )
-    cut = (PrefixHash(OTHER, 256, b"d" * 32), PrefixHash(LATER, 256, b"c" * 32))
+    vector = (PrefixHash(OTHER, 256, b"d" * 32), PrefixHash(LATER, 256, b"c" * 32))
     store.ledger.trim((PrefixHash(OTHER, 1, b"b" * 32),), (Digest(b"0" * 32), 5))
-    store.ledger.trim(cut, SNAPSHOT)
+    store.ledger.trim(vector, LEDGER_CHECKPOINT)
     store.close()
     restored = reopened(directory)
-    assert set(restored.cut) == set(cut)
-    assert set(restored.runs) == {run_of(LATER, 256, 20), run_of(OTHER, 200, 100)}, (
+    assert set(restored.vector) == set(vector)
+    assert set(restored.batches) == {run_of(LATER, 256, 20), run_of(OTHER, 200, 100)}, (
         "a run across the cut stays whole"
     )
-    assert restored.snapshot == SNAPSHOT
+    assert restored.ledger_checkpoint == LEDGER_CHECKPOINT
 
 
 def test_a_trim_forgets_the_runs_of_joined_logs(directory: Path) -> None:
@@ -79,9 +79,9 @@ def test_a_trim_forgets_the_runs_of_joined_logs(directory: Path) -> None:
     )
     store = Store(directory)
     store.ledger.load(SCOPE)
-    store.ledger.trim((PrefixHash(past_id(OTHER), 9, b"d" * 32),), SNAPSHOT)
+    store.ledger.trim((PrefixHash(past_id(OTHER), 9, b"d" * 32),), LEDGER_CHECKPOINT)
     store.close()
-    assert {run.log for run in reopened(directory).runs} == {
+    assert {run.log for run in reopened(directory).batches} == {
         LATER,
         log_id(Identity(b"a" * 32).peer, 1),
     }
@@ -108,10 +108,10 @@ class Slow(LedgerStore):
 
     def log(self, batch: Sequence[AppendLedger]) -> None:
         super().log(batch)
-        self.written.append([run.first for one in batch for run in one.runs])
+        self.written.append([run.first for one in batch for run in one.batches])
 
-    def trim(self, cut: tuple[PrefixHash, ...], snapshot: tuple[Digest, int]) -> None:
-        super().trim(cut, snapshot)
+    def trim(self, vector: tuple[PrefixHash, ...], ledger_checkpoint: tuple[Digest, int]) -> None:
+        super().trim(vector, ledger_checkpoint)
         self.written.append("trim")
 
 
@@ -126,7 +126,7 @@ async def test_what_comes_within_a_minute_is_written_together(
     work = asyncio.create_task(writer.run())
     for first in range(5):
         writer.log(AppendLedger((run_of(OTHER, first, 1),)))
-    writer.trim(TrimLedger((PrefixHash(OTHER, 256, b"c" * 32),)), SNAPSHOT)
+    writer.trim(TrimLedger((PrefixHash(OTHER, 256, b"c" * 32),)), LEDGER_CHECKPOINT)
     for first in range(256, 259):
         writer.log(AppendLedger((run_of(OTHER, first, 1),)))
     assert store.written == []
@@ -142,4 +142,4 @@ async def test_what_comes_within_a_minute_is_written_together(
     work.cancel()
     await asyncio.gather(work, return_exceptions=True)
     await records.close()
-    assert {run.first for run in reopened(directory).runs} == {256, 257, 258, 259}
+    assert {run.first for run in reopened(directory).batches} == {256, 257, 258, 259}

@@ -322,10 +322,10 @@ async def test_a_sum_that_finds_no_room_changes_nothing(make: Make, tmp_path: Pa
     giver = learner(tmp_path / "two", LARGE, mode="scalars")
     assert giver.ledger is not None
     span = EntryRange(OTHER, 0, bytes(i % 127 + 1 for i in range(300)))
-    cut = (PrefixHash(OTHER, 256, b"c" * 32),)
+    vector = (PrefixHash(OTHER, 256, b"c" * 32),)
     tail = (EntryRange(OTHER, 256, span.codes[256:]),)
     giver.ledger.apply([span], [])
-    made = giver.ledger.compact(cut, tail)
+    made = giver.ledger.compact(vector, tail)
     await trainer.start()
     await trainer.restore(lambda: (None, (span,)))
     before = await trainer.ask(Fingerprint())
@@ -334,7 +334,7 @@ async def test_a_sum_that_finds_no_room_changes_nothing(make: Make, tmp_path: Pa
     room(trainer, made.size // 2)
     for _ in range(2):
         with pytest.raises(DiskError, match="the sum can't be kept in"):
-            await trainer.ask(Compact(cut, tail))
+            await trainer.ask(Compact(vector, tail))
         with pytest.raises(DiskError, match="the sum can't be kept in"):
             await trainer.ask(Adopt(made.digest))
         with pytest.raises(DiskError):
@@ -342,7 +342,7 @@ async def test_a_sum_that_finds_no_room_changes_nothing(make: Make, tmp_path: Pa
         assert await trainer.ask(Fingerprint()) == before
     assert names_in(tmp_path / "one") == {"blobs"}
     room(trainer, 1 << 30)
-    assert await trainer.ask(Compact(cut, tail)) == made
+    assert await trainer.ask(Compact(vector, tail)) == made
     assert (await trainer.ask(Adopt(made.digest))).reason == ""
     assert trainer.pid == pid
     await trainer.ask(WriteCheckpoint(tmp_path / "c.safetensors", {}))

@@ -73,7 +73,7 @@ def test_a_loss_of_ones_own_is_called_as_in_tests(loss: Any) -> None:
     task, test = trained(loss=loss)
     held_out = ValidationSet(task, task.model, test, np.random.default_rng(0))
     found = held_out.compare(being(task.model, 50.0))
-    assert np.isfinite(found.undone)
+    assert np.isfinite(found.regression)
     inputs, targets = task.train_data  # type: ignore[misc]
     loss(task.model(inputs), targets).backward()
 
@@ -92,7 +92,7 @@ def test_a_model_that_undoes_everything_is_noticed_whatever_the_metric(
         optimizer.zero_grad()
         cross_entropy(task.model(inputs), targets).backward()
         optimizer.step()
-    assert held_out.compare(being(task.model, 50.0)).undone > 0.5
+    assert held_out.compare(being(task.model, 50.0)).regression > 0.5
 
 
 def test_the_model_for_a_node_is_the_one_that_is_right_most_often() -> None:

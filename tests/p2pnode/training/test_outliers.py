@@ -13,7 +13,7 @@ import pytest
 import torch
 
 from p2pnode.protocols.sparse.model import SparseModel
-from p2pnode.protocols.sparse.outliers import Comparison, Outliers
+from p2pnode.protocols.sparse.outliers import ModelComparison, OutlierFilter
 from p2pnode.protocols.sparse.pace import steps_of
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, author_of, log_id
@@ -57,7 +57,7 @@ class Member:
         self.lies = lies
         self.entries = 0
         self.sparse = SparseModel(task.model, log_id(PeerId(bytes([index]) * 32), 0))
-        self.outliers = Outliers(self.sparse, lambda values: self.compare(values))
+        self.outliers = OutlierFilter(self.sparse, lambda values: self.compare(values))
         self.learns(task)
 
     def learns(self, task: Task) -> None:
@@ -83,12 +83,12 @@ class Member:
         authors = members - len(self.sparse.ignored)
         self.local.learn(steps_of(self.sparse.code, authors, self.entries), self.local.steps)
         if self.lies:
-            learned = self.sparse.local - self.sparse.common()
+            learned = self.sparse.local - self.sparse.shared_parameters()
             self.sparse.local.sub_(2 * learned)
             return self._published(authors)
-        self.outliers.look(self.local.steps)
+        self.outliers.check(self.local.steps)
         with self.outliers.publishing():
-            return None if self.outliers.is_silent else self._published(authors)
+            return None if self.outliers.is_muted else self._published(authors)
 
     def _published(self, authors: int) -> EntryRange:
         self.entries += 1
@@ -124,12 +124,12 @@ def test_who_numbers_classes_differently_learns_alone_until_that_is_fixed() -> N
         Member(index, task_of(index, 3, shift=not index)) for index in range(3)
     ]
     learn(members, 30)
-    assert odd.outliers.is_silent
+    assert odd.outliers.is_muted
     assert odd.ignores == {1, 2}
     found = odd.outliers.ignored
     assert found is not None
-    assert found.is_alone
-    assert found.common < 0.5 < found.own
+    assert found.is_isolated
+    assert found.shared_accuracy < 0.5 < found.local_accuracy
     assert min(one.accuracy for one in members) > 0.9
     assert all(one.ignores <= {0} for one in others)
     odd.learns(task_of(0, 3))
@@ -175,7 +175,7 @@ def test_a_restart_and_a_snapshot_leave_the_own_model_to_who_is_alone() -> None:
     again = Member(0, task_of(0, 3, shift=1))
     again.sparse.sums.load(odd.sparse.sums.values.clone())
     again.sparse.counts = dict(odd.sparse.counts)
-    again.outliers.resume(odd.outliers.position(), local)
+    again.outliers.load_state_dict(odd.outliers.state_dict(), local)
     assert again.outliers.ignored == odd.outliers.ignored
     assert again.accuracy == odd.accuracy > 0.9
     with again.sparse.replacing_sum():
@@ -187,7 +187,7 @@ def test_a_restart_and_a_snapshot_leave_the_own_model_to_who_is_alone() -> None:
 
 def test_what_cannot_be_compared_is_no_reason_to_ignore_anybody() -> None:
     model = Member(0, task_of(0, 2)).sparse
-    outliers = Outliers(model, lambda values: Comparison(0.0))
-    outliers.look(1000)
+    outliers = OutlierFilter(model, lambda values: ModelComparison(0.0))
+    outliers.check(1000)
     assert outliers.ignored is None
-    assert not outliers.is_silent
+    assert not outliers.is_muted

@@ -152,7 +152,7 @@ def test_a_restart_goes_on_with_what_wasnt_published_unless_it_is_of_another_sum
     lost.sparse.restore(None, {entries.log: 4})
     take((lost,), (entries,))
     assert lost.sparse.digest == a.sparse.digest
-    assert torch.equal(lost.sparse.model.local, lost.sparse.model.common()), (
+    assert torch.equal(lost.sparse.model.local, lost.sparse.model.shared_parameters()), (
         "it would publish the others' work, turned round"
     )
 
@@ -167,7 +167,9 @@ def test_what_was_published_since_the_checkpoint_isnt_published_again(tmp_path: 
     again.sparse.restore(None, {first.log: 5})
     take((again,), (more,))
     assert again.sparse.digest == a.ledger.digest  # type: ignore[union-attr]
-    assert torch.allclose(again.sparse.model.local, again.sparse.model.common(), atol=1e-6)
+    assert torch.allclose(
+        again.sparse.model.local, again.sparse.model.shared_parameters(), atol=1e-6
+    )
 
 
 def test_a_sum_that_doesnt_fit_the_ledger_is_never_looked_at_again(tmp_path: Path) -> None:
@@ -211,7 +213,7 @@ def test_nothing_that_others_publish_ends_training(tmp_path: Path) -> None:
     a = learner(tmp_path, "a")
     take((a,), (largest(a, b"x", 2000),))
     assert a.sparse is not None
-    assert a.sparse.model.common().max() > 128, "more than an int32 holds"
+    assert a.sparse.model.shared_parameters().max() > 128, "more than an int32 holds"
     result = a.probe(TrainLocally(0, 1))
     assert result.codes
     assert not result.trouble

@@ -1,5 +1,5 @@
-"""The sum as a file: what peers hand each other as a snapshot is checked to the last byte that can
-be.
+"""The sum as a file: what peers hand each other as a ledger checkpoint is checked to the last byte
+that can be.
 """
 
 from __future__ import annotations
@@ -13,17 +13,17 @@ from hypothesis import strategies as st
 from safetensors import safe_open
 
 from p2pnode.protocols.wire.merkle import Digest, Tree
-from p2pnode.storage.store import snapshot_path
+from p2pnode.storage.store import ledger_checkpoint_path
 from p2pnode.training.learner import Learner
 from p2pnode.training.sum_file import MARK_BYTES, SumFileError, SumLayout, read_sum, write_sum
-from tests.support.ledger_nodes import BELOW, CUT, LEDGER, TAIL, full, learner, of
+from tests.support.ledger_nodes import BELOW, LEDGER, TAIL, VECTOR, full, learner, of
 
 
 def test_a_snapshot_is_safetensors(tmp_path: Path) -> None:
     node = learner(tmp_path)
     of(node).apply(BELOW, [])
-    made = of(node).compact(CUT, [])
-    with safe_open(snapshot_path(tmp_path, made.digest), framework="pt") as file:
+    made = of(node).compact(VECTOR, [])
+    with safe_open(ledger_checkpoint_path(tmp_path, made.digest), framework="pt") as file:
         found = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118 - not a mapping
     assert sorted(found) == [
         "cut",
@@ -44,10 +44,10 @@ def change(data: bytes, at: float, new: bytes) -> bytes:
 
 @pytest.fixture(scope="module")
 def adopting(tmp_path_factory: pytest.TempPathFactory) -> tuple[Learner, bytes, Path]:
-    """A node with entries, a good snapshot, and a place for bad ones."""
+    """A node with entries, a good ledger checkpoint, and a place for bad ones."""
     directory = tmp_path_factory.mktemp("adopting")
     giver = full(directory / "giver")
-    made = of(giver).compact(CUT, TAIL)
+    made = of(giver).compact(VECTOR, TAIL)
     return (
         full(directory / "taker"),
         (directory / "giver" / "blobs" / made.digest.hex()).read_bytes(),
@@ -75,7 +75,7 @@ def test_no_malformed_snapshot_gets_in(
     counts = dict(of(node).model.counts)
     result = of(node).adopt(Tree.of(data).digest, path)
     if result.reason:
-        assert result.cut == ()
+        assert result.vector == ()
         assert of(node).model.digest == before
         assert of(node).model.counts == counts
         assert (len(data) != len(good)) or data != good
@@ -83,9 +83,11 @@ def test_no_malformed_snapshot_gets_in(
         header = int.from_bytes(good[:8], "little") + 8
         assert data[:header] == good[:header]
         assert len(data) == len(good)
-        assert of(node).model.counts == {mark.log: mark.count for mark in result.cut}
-        assert all(mark.count % 256 == 0 < mark.count for mark in result.cut)
-        assert [mark.log for mark in result.cut] == sorted({mark.log for mark in result.cut})
+        assert of(node).model.counts == {prefix.log: prefix.count for prefix in result.vector}
+        assert all(prefix.count % 256 == 0 < prefix.count for prefix in result.vector)
+        assert [prefix.log for prefix in result.vector] == sorted(
+            {prefix.log for prefix in result.vector}
+        )
         of(node).restore(None, {})
         of(node).apply(LEDGER, ())
 
@@ -99,12 +101,12 @@ def test_noise_is_no_snapshot(adopting: tuple[Learner, bytes, Path], data: bytes
     for some in (data, good[:8] + data, len(data).to_bytes(8, "little") + data, b"\xff" * 8 + data):
         path.write_bytes(some)
         result = of(node).adopt(Digest(bytes(32)), path)
-        assert result.cut == ()
+        assert result.vector == ()
         assert result.reason
 
 
 def test_what_is_not_of_our_ledger_is_refused(tmp_path: Path) -> None:
-    made = of(full(tmp_path / "giver")).compact(CUT, TAIL)
+    made = of(full(tmp_path / "giver")).compact(VECTOR, TAIL)
     blob = tmp_path / "giver" / "blobs" / made.digest.hex()
     for name, more in (
         ("swarm", {"swarm": bytes(16)}),

@@ -19,13 +19,13 @@ from p2pnode.protocols.spsa.sums import GROUP
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import PeerId, log_id, past_id
 from p2pnode.protocols.wire.merkle import Tree
-from p2pnode.storage.store import snapshot_path
+from p2pnode.storage.store import ledger_checkpoint_path
 from p2pnode.training.learner import Learner
 from p2pnode.training.messages import TrainLocally
 from p2pnode.training.sum_learner import CHECKPOINT_FILE
 from p2pnode.training.watchdog import Heartbeat
 from tests.project.tally import tally
-from tests.support.ledger_nodes import AUTHORS, CUT, LEDGER, ME, TAIL, full, learner, of, state
+from tests.support.ledger_nodes import AUTHORS, LEDGER, ME, TAIL, VECTOR, full, learner, of, state
 
 FLIPS = int(os.environ.get("P2PNODE_BIT_FLIPS", "20"))
 
@@ -120,7 +120,7 @@ def test_a_batch_ends_at_a_gradient_that_is_not_finite(tmp_path: Path) -> None:
     assert of(node).model.counts == {ME: 7}
     assert of(node).model.digest != began
     kept = state(node)
-    of(node).model.materialise()
+    of(node).model.materialize()
     assert state(node) == kept  # the probe that failed left nothing behind
 
 
@@ -150,7 +150,7 @@ def test_a_night_of_entries_gives_signs_of_life(
 def test_a_snapshot_and_its_tail_are_all_entries(tmp_path: Path) -> None:
     one = full(tmp_path / "one")
     before = state(one)
-    made = of(one).compact(CUT, TAIL)
+    made = of(one).compact(VECTOR, TAIL)
     assert state(one) == before
     assert of(one).model.digest == of(full(tmp_path / "direct")).model.digest
     blob = tmp_path / "one" / "blobs" / made.digest.hex()
@@ -160,17 +160,17 @@ def test_a_snapshot_and_its_tail_are_all_entries(tmp_path: Path) -> None:
     assert len(data) == made.size
     newcomer = learner(tmp_path / "new", author=AUTHORS[2][:32])
     of(newcomer).restore(None, {})
-    assert of(newcomer).adopt(made.digest, blob).cut == CUT
+    assert of(newcomer).adopt(made.digest, blob).vector == VECTOR
     of(newcomer).apply(TAIL, [])
     assert of(newcomer).model.digest == of(one).model.digest
     assert state(newcomer) == before
     again = learner(tmp_path / "new", author=AUTHORS[2][:32])  # after a restart
-    assert of(again).restore(made.digest, {}).snapshot == made
+    assert of(again).restore(made.digest, {}).ledger_checkpoint == made
     of(again).apply(TAIL, [])
     assert state(again) == before
-    # The same cut by somebody else: the same bytes.
+    # The same checkpoint by somebody else: the same bytes.
     other = full(tmp_path / "other", author=AUTHORS[3][:32])
-    assert of(other).compact(CUT[::-1], TAIL[::-1]) == made
+    assert of(other).compact(VECTOR[::-1], TAIL[::-1]) == made
 
 
 def test_a_snapshot_joins_the_old_logs_of_an_author(tmp_path: Path) -> None:
@@ -179,23 +179,24 @@ def test_a_snapshot_joins_the_old_logs_of_an_author(tmp_path: Path) -> None:
     of(one).apply([EntryRange(log, 0, b"\x40" * 5) for log in logs], ())
     before = state(one)
     tail = [EntryRange(logs[3], 2, b"\x40" * 3)]
-    cut = (PrefixHash(past_id(logs[2]), 15, b"p" * 32), PrefixHash(logs[3], 2, b"c" * 32))
-    made = of(one).compact(cut, tail)
+    vector = (PrefixHash(past_id(logs[2]), 15, b"p" * 32), PrefixHash(logs[3], 2, b"c" * 32))
+    made = of(one).compact(vector, tail)
     of(one).apply([EntryRange(logs[3], 5, b"\x40")], ())
-    assert of(one).compact(cut, [EntryRange(logs[3], 2, b"\x40" * 4)]) == made, (
+    assert of(one).compact(vector, [EntryRange(logs[3], 2, b"\x40" * 4)]) == made, (
         "and they stay joined"
     )
     newcomer = learner(tmp_path / "new", author=AUTHORS[2][:32])
     assert (
-        of(newcomer).adopt(made.digest, tmp_path / "one" / "blobs" / made.digest.hex()).cut == cut
+        of(newcomer).adopt(made.digest, tmp_path / "one" / "blobs" / made.digest.hex()).vector
+        == vector
     )
     of(newcomer).apply(tail, ())
     assert state(newcomer) == before
 
 
 def test_a_damaged_snapshot_of_our_own_is_said(tmp_path: Path) -> None:
-    made = of(full(tmp_path)).compact(CUT, TAIL)
-    path = snapshot_path(tmp_path, made.digest)
+    made = of(full(tmp_path)).compact(VECTOR, TAIL)
+    path = ledger_checkpoint_path(tmp_path, made.digest)
     data = bytearray(path.read_bytes())
     data[-200] ^= 1  # one number of the sum
     path.write_bytes(data)
@@ -229,13 +230,15 @@ def test_a_flipped_bit_in_a_checkpoint_is_noticed_or_has_no_effect(tmp_path: Pat
     tally("bit rot", 0, FLIPS + 1, left="sum", noticed=noticed, no_effect=FLIPS + 1 - noticed)
 
 
-@pytest.mark.parametrize("snapshot", [False, True])
-def test_a_checkpoint_spares_work_and_decides_nothing(tmp_path: Path, snapshot: bool) -> None:
+@pytest.mark.parametrize("ledger_checkpoint", [False, True])
+def test_a_checkpoint_spares_work_and_decides_nothing(
+    tmp_path: Path, ledger_checkpoint: bool
+) -> None:
     node = full(tmp_path)
-    made = of(node).compact(CUT, TAIL).digest if snapshot else None
+    made = of(node).compact(VECTOR, TAIL).digest if ledger_checkpoint else None
     node.checkpoint(tmp_path / "model.safetensors", {})
     ends = {span.log: len(span.codes) for span in LEDGER}
-    spans = TAIL if snapshot else LEDGER
+    spans = TAIL if ledger_checkpoint else LEDGER
     again = learner(tmp_path)
     assert of(again).restore(made, ends).warnings == ()
     assert of(again).model.counts == ends  # there's nothing to be applied
@@ -256,19 +259,21 @@ def test_a_checkpoint_spares_work_and_decides_nothing(tmp_path: Path, snapshot: 
     # An entry that was lost, or void since.
     [warning] = of(again).restore(made, {**ends, AUTHORS[2]: 499}).warnings
     assert "no longer knows" in warning
-    assert of(again).model.counts == ({mark.log: mark.count for mark in CUT} if snapshot else {})
+    assert of(again).model.counts == (
+        {prefix.log: prefix.count for prefix in VECTOR} if ledger_checkpoint else {}
+    )
     assert not path.exists(), "once others stand at those steps, it would look like ours"
     assert of(again).restore(made, ends).warnings == ()
 
 
 def test_adopting_leaves_no_checkpoint_behind(tmp_path: Path) -> None:
-    """It may hold entries that the snapshot's author never had."""
+    """It may hold entries that the ledger checkpoint's author never had."""
     giver = full(tmp_path / "giver")
     taker = full(tmp_path / "taker")
-    made = of(giver).compact(CUT, TAIL)
+    made = of(giver).compact(VECTOR, TAIL)
     taker.checkpoint(tmp_path / "taker" / "model.safetensors", {})
     of(taker).adopt(made.digest, tmp_path / "giver" / "blobs" / made.digest.hex())
-    assert of(taker).model.counts == {mark.log: mark.count for mark in CUT}
+    assert of(taker).model.counts == {prefix.log: prefix.count for prefix in VECTOR}
     again = learner(tmp_path / "taker")
     of(again).restore(made.digest, {span.log: len(span.codes) for span in LEDGER})
     assert state(again) == state(taker)

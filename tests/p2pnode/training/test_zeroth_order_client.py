@@ -19,7 +19,7 @@ from p2pnode.errors import ConfigError
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.protocols.wire.merkle import Digest
-from p2pnode.storage.store import snapshot_path
+from p2pnode.storage.store import ledger_checkpoint_path
 from p2pnode.training.entry_ranges import (
     PART_BYTES_MAX,
     PART_SPANS_MAX,
@@ -74,11 +74,11 @@ def entries(author: PeerId, first: int, count: int) -> EntryRange:
 class Ledger:
     """What the parent knows: all that must be in the sum of any child."""
 
-    snapshot: Digest | None = None
+    ledger_checkpoint: Digest | None = None
     spans: list[EntryRange] = field(default_factory=list)
 
     def history(self) -> tuple[Digest | None, tuple[EntryRange, ...]]:
-        return self.snapshot, tuple(self.spans)
+        return self.ledger_checkpoint, tuple(self.spans)
 
 
 def make_settings(task: str, mode: str = "scalars") -> TrainerSettings:
@@ -131,7 +131,7 @@ async def test_killed_in_the_middle_of_a_probe_it_goes_on_with_the_same_sum(
     ledger = Ledger()
     ready = await trainer.start()
     assert (ready.code, len(ready.schema_digest)) == ("log", 16)
-    assert (await trainer.restore(ledger.history)).snapshot is None
+    assert (await trainer.restore(ledger.history)).ledger_checkpoint is None
     first = await trainer.ask(TrainLocally(0, 10, log=ME))
     assert (len(first.codes), math.isfinite(first.loss)) == (10, True)
     ledger.spans = [EntryRange(ME, 0, first.codes), entries(OTHER, 0, 700)]
@@ -155,15 +155,15 @@ async def test_killed_in_the_middle_of_a_probe_it_goes_on_with_the_same_sum(
 async def test_a_killed_process_still_makes_the_snapshot_it_was_asked_for(
     trainer: TrainingProcess, tmp_path: Path
 ) -> None:
-    """By then the parent knows of entries that the snapshot mustn't hold; and one that it must was
-    lost with the process.
+    """By then the parent knows of entries that the ledger checkpoint mustn't hold; and one that it
+    must was lost with the process.
     """
-    cut = (PrefixHash(OTHER, 512, b"c" * 32),)
+    vector = (PrefixHash(OTHER, 512, b"c" * 32),)
     tail = (entries(ME, 0, 3), entries(OTHER, 512, 188))
     ledger = Ledger(None, [entries(ME, 0, 3), entries(OTHER, 0, 700)])
     await trainer.start()
     await trainer.restore(ledger.history)
-    made = await trainer.ask(Compact(cut, tail))
+    made = await trainer.ask(Compact(vector, tail))
     before = await trainer.ask(Fingerprint())
     ledger.spans = [
         entries(ME, 0, 2),
@@ -174,10 +174,10 @@ async def test_a_killed_process_still_makes_the_snapshot_it_was_asked_for(
         kill(trainer)
         if idle:  # it died before that, and a new one was made for something else
             await trainer.ask(EvaluateModel())
-        assert await trainer.ask(Compact(cut, tail)) == made
+        assert await trainer.ask(Compact(vector, tail)) == made
         assert await trainer.ask(Fingerprint()) == before
     assert trainer.restarts == 2
-    assert (tmp_path / "blobs" / made.digest.hex()).read_bytes() == snapshot_path(
+    assert (tmp_path / "blobs" / made.digest.hex()).read_bytes() == ledger_checkpoint_path(
         tmp_path, made.digest
     ).read_bytes()
 
@@ -194,26 +194,26 @@ async def test_a_snapshot_is_adopted_or_refused(trainer: TrainingProcess, tmp_pa
         tmp_path, entries(ME, 0, 5), entries(OTHER, 0, 256)
     )
     adopted = await trainer.ask(Adopt(made.digest))
-    assert (adopted.cut, adopted.reason) == ((PrefixHash(OTHER, 256, b"c" * 32),), "")
+    assert (adopted.vector, adopted.reason) == ((PrefixHash(OTHER, 256, b"c" * 32),), "")
     assert await trainer.ask(Fingerprint()) == expected(tmp_path, entries(OTHER, 0, 256))
     (tmp_path / "blobs" / bytes(32).hex()).write_bytes(b"junk" * 100)
     refused = await trainer.ask(Adopt(Digest(bytes(32))))
-    assert refused.cut == ()
+    assert refused.vector == ()
     assert "sum of this model" in refused.reason
-    ledger.snapshot = Digest(bytes(32))
+    ledger.ledger_checkpoint = Digest(bytes(32))
     ledger.spans = []
     kill(trainer)
     with pytest.raises(ConfigError, match="put a copy of it back"):
         await trainer.ask(Fingerprint())
     # fixed
-    ledger.snapshot = made.digest
+    ledger.ledger_checkpoint = made.digest
     ledger.spans = [entries(OTHER, 256, 10)]
     assert await trainer.ask(Fingerprint()) == expected(tmp_path, entries(OTHER, 0, 256)), (
         "as before: more comes when asked for"
     )
     await trainer.ask(Apply((entries(OTHER, 256, 10),)))
     assert await trainer.ask(Fingerprint()) == expected(tmp_path, entries(OTHER, 0, 266))
-    assert (await trainer.restore(ledger.history)).snapshot == made
+    assert (await trainer.restore(ledger.history)).ledger_checkpoint == made
 
 
 @pytest.mark.long

@@ -1,4 +1,4 @@
-"""One author's log: what covers what, hashes of prefixes, and what is left after cuts and
+"""One author's log: what covers what, hashes of prefixes, and what is left after checkpoints and
 convictions.
 """
 
@@ -42,12 +42,12 @@ def linked(link: bytes, codes: bytes) -> bytes:
     return link
 
 
-def log_of(*runs: tuple[int, int], width: int = 1) -> AuthorLog:
+def log_of(*batches: tuple[int, int], width: int = 1) -> AuthorLog:
     """A log of CODES (each repeated `width` times) in these runs, each from `first` to before
     `last`.
     """
     log = AuthorLog(SCOPE, ME, width, BLOCK, sizes)
-    for first, last in runs:
+    for first, last in batches:
         log.extend(first, wide(first, last, width), b"%064d" % last)
     return log
 
@@ -57,7 +57,7 @@ def wide(first: int, last: int, width: int = 1) -> bytes:
 
 
 def ranges(log: AuthorLog, first: int = 0) -> list[tuple[int, int]]:
-    return [(run.first, run.last) for run in log.batches_from(first)]
+    return [(batch.first, batch.last) for batch in log.batches_from(first)]
 
 
 # --- hashes ---------------------------------------------------------------------------------------
@@ -69,7 +69,7 @@ def test_chain_and_head_are_what_is_written_down() -> None:
     for block in range(2):
         assert log.chain_at(BLOCK * block) == chain
         chain = linked(chain, CODES[BLOCK * block : BLOCK * (block + 1)])
-    assert log.mark(512) == PrefixHash(ME, 512, chain)
+    assert log.prefix_hash(512) == PrefixHash(ME, 512, chain)
     assert log.head(600) == linked(chain, CODES[512:600])[:HEAD_BYTES]
     assert log.head(512) == chain[:HEAD_BYTES]
     assert size_before(log.chain_at(600)) == sum(CODES[:600])
@@ -86,7 +86,7 @@ def test_heads_depend_on_entries_and_not_on_runs(width: int) -> None:
 def test_heads_above_a_cut_stay_what_they_were() -> None:
     log = log_of((0, 250), (250, 700), (700, 1100))
     whole = log_of((0, 1100))
-    log.adopt(log.mark(512))
+    log.adopt(log.prefix_hash(512))
     assert [log.head(n) for n in range(512, 1101)] == [whole.head(n) for n in range(512, 1101)]
     assert log.chain_at(1024) == whole.chain_at(1024)
     for count in (511, 1101):
@@ -141,12 +141,12 @@ def test_a_run_that_holds_others_takes_their_place() -> None:
 
 def test_a_run_across_the_cut_stays_whole() -> None:
     log = log_of((0, 200), (200, 300), (300, 400))
-    log.adopt(log.mark(256))
+    log.adopt(log.prefix_hash(256))
     assert (log.base, log.start, log.end) == (256, 200, 400)
     assert ranges(log, 256) == [(200, 300), (300, 400)]
     assert log.codes(200, 400) == CODES[200:400]
     empty = AuthorLog(SCOPE, ME, 1, BLOCK, sizes)
-    empty.adopt(log.mark(256))
+    empty.adopt(log.prefix_hash(256))
     empty.extend(200, CODES[200:300], b"s")
     assert (empty.start, empty.end, empty.head(300)) == (200, 300, log.head(300))
 
@@ -179,7 +179,7 @@ def test_a_conviction_ends_the_log_at_a_block() -> None:
 
 def test_what_is_compacted_stays_after_a_conviction() -> None:
     log = log_of((0, 900))
-    log.adopt(log.mark(512))
+    log.adopt(log.prefix_hash(512))
     log.condemn(10)
     assert (log.base, log.count, log.limit) == (512, 512, 512)
     log.adopt(PrefixHash(ME, 768, b"c" * 32))
@@ -191,7 +191,7 @@ def test_a_snapshot_keeps_what_is_above_it(count: int) -> None:
     log = log_of((0, 600))
     whole = log_of((0, 1100))
     log.append(CODES[600:1100])
-    log.adopt(whole.mark(count))
+    log.adopt(whole.prefix_hash(count))
     assert (log.base, log.end, log.total) == (count, max(count, 600), 1100)
     assert log.codes(count, 1100) == CODES[count:1100]
     assert log.head(log.end) == whole.head(log.end)
@@ -209,7 +209,7 @@ def test_a_snapshot_of_another_log_goes_on_from_there() -> None:
 def test_memory_is_given_back() -> None:
     log = log_of(*((first, first + 100) for first in range(0, 1100, 100)))
     full = log.held
-    log.adopt(log.mark(1024))
+    log.adopt(log.prefix_hash(1024))
     assert log.held < full - 1000
     log.condemn(0)
     log.adopt(PrefixHash(ME, 2048, b"c" * 32))

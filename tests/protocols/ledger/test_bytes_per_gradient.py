@@ -22,7 +22,9 @@ def test_bytes_of_a_gradient(
 
     `python -m pytest -s tests/protocols/ledger/test_bytes_per_gradient.py` prints the figures.
     """
-    swarm = LedgerSwarm({i: ledger_core(i, run_entries=size, run_s=60.0) for i in range(nodes)})
+    swarm = LedgerSwarm(
+        {i: ledger_core(i, batch_entries=size, batch_wait_s=60.0) for i in range(nodes)}
+    )
     swarm.join()
     swarm.run(20 if size == 256 else 5)
     before = swarm.statuses()

@@ -1,5 +1,5 @@
-"""Cuts and snapshots: what everybody has is forgotten, who was away comes back, and no attacker can
-take anything from anybody.
+"""Checkpoints and checkpoints: what everybody has is forgotten, who was away comes back, and no
+attacker can take anything from anybody.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.ledger.messages import (
+    LedgerCheckpointOffer,
     LogPosition,
-    SnapshotOffer,
-    StableFrontier,
+    StableVector,
     VersionVector,
 )
 from p2pnode.protocols.ledger.settings import ScalarsSettings
@@ -32,7 +32,10 @@ LIMITS = small()
 
 def swarm_of(count: int, *, limits: Any = LIMITS, **options: Any) -> LedgerSwarm:
     swarm = LedgerSwarm(
-        {i: ledger_core(i, limits=limits, run_entries=32, run_s=1.0) for i in range(count)},
+        {
+            i: ledger_core(i, limits=limits, batch_entries=32, batch_wait_s=1.0)
+            for i in range(count)
+        },
         **options,
     )
     swarm.join()
@@ -52,13 +55,13 @@ def test_what_everybody_has_is_cut_and_nobody_who_contributed_needs_a_snapshot()
     for _ in range(6):
         swarm.run(10)
         held.append(max(one.held for one in swarm.statuses()))
-    assert all(one.cut_entries > 3000 for one in swarm.statuses()), swarm.statuses()
+    assert all(one.compacted_entries > 3000 for one in swarm.statuses()), swarm.statuses()
     assert max(held[3:]) < 2 * max(held[:3]), "memory is bounded"
-    assert all(len(disk.runs) < 2000 for disk in swarm.disks.values()), "and so is the disk"
+    assert all(len(disk.batches) < 2000 for disk in swarm.disks.values()), "and so is the disk"
     assert swarm.counts["Adopt"] == 0
     swarm.pause()
     swarm.settle(60)
-    digests = {disk.snapshot for disk in swarm.disks.values()}
+    digests = {disk.checkpoint for disk in swarm.disks.values()}
     assert len(digests) <= 2, "all cut alike, but for one who may be a cut behind"
     assert not any("DIVERGED" in key or "FAILED" in key for key in swarm.counts), swarm.counts
 
@@ -67,13 +70,13 @@ def test_what_everybody_has_is_cut_and_nobody_who_contributed_needs_a_snapshot()
 def test_who_was_away_for_too_long_returns_by_snapshot_and_brings_what_he_made_alone() -> None:
     limits = replace(LIMITS, away_s_max=20.0)
     swarm = LedgerSwarm(
-        {i: ledger_core(i, limits=limits, run_entries=32, run_s=1.0) for i in range(4)}
+        {i: ledger_core(i, limits=limits, batch_entries=32, batch_wait_s=1.0) for i in range(4)}
     )
     swarm.join()
     swarm.run(10)
     swarm.part((0, 1, 2), (3,))
     swarm.run(50)
-    assert all(swarm.status(i).cut_entries > 1000 for i in (0, 1, 2))
+    assert all(swarm.status(i).compacted_entries > 1000 for i in (0, 1, 2))
     own = swarm.status(3).own_steps
     assert own > ledger(swarm, 0).counts()[log_of(3)] + 500, "nobody has heard it"
     swarm.heal()
@@ -87,7 +90,7 @@ def test_who_was_away_for_too_long_returns_by_snapshot_and_brings_what_he_made_a
 
 
 def test_after_a_snapshot_our_own_entries_are_in_the_sum_before_we_make_more() -> None:
-    """A node that learned alone after a restart has a log of which no snapshot holds anything."""
+    """A node that learned alone after a restart has a log of which no checkpoint holds anything."""
     mode = ledger_mode(ledger_core(0))
     jobs = mode.jobs
     code = some_codes(8, "ours")
@@ -103,11 +106,11 @@ def test_after_a_snapshot_our_own_entries_are_in_the_sum_before_we_make_more() -
     mode.ledger.add(signed(1, 0, some_codes(8, "theirs")), 1.0)
     assert isinstance(asked(1.0), fx.Apply)
     jobs.on_applied()
-    jobs.adopt = digest_of("snapshot")
+    jobs.adopt = digest_of("checkpoint")
     assert isinstance(asked(2.0), fx.Adopt)
-    cut = (PrefixHash(log_of(2), 256, bytes(32)),)
-    jobs.on_adopted(cut)
-    mode.ledger.adopt(cut)
+    vector = (PrefixHash(log_of(2), 256, bytes(32)),)
+    jobs.on_adopted(vector)
+    mode.ledger.adopt(vector)
     effect = asked(3.0)
     assert isinstance(effect, fx.Apply)
     assert {span.log for span in effect.add} == {log_of(0), log_of(1)}
@@ -117,15 +120,15 @@ def test_a_newcomer_fetches_a_snapshot_then_the_tail() -> None:
     swarm = swarm_of(5)
     swarm.crash(4)
     swarm.run(40)
-    assert swarm.status(0).cut_entries > 1000
-    swarm.restart(4, limits=LIMITS, run_entries=32, run_s=1.0)
+    assert swarm.status(0).compacted_entries > 1000
+    swarm.restart(4, limits=LIMITS, batch_entries=32, batch_wait_s=1.0)
     began = swarm.now
-    while not swarm.disks[4].cut and swarm.now < began + 30:
+    while not swarm.disks[4].vector and swarm.now < began + 30:
         swarm.run(0.5)
     assert swarm.counts["Adopt"] == 1
     swarm.pause()
     swarm.settle(60)
-    assert swarm.status(4).cut_entries > 1000
+    assert swarm.status(4).compacted_entries > 1000
 
 
 def test_a_restart_from_a_snapshot() -> None:
@@ -134,12 +137,12 @@ def test_a_restart_from_a_snapshot() -> None:
     swarm.pause()
     swarm.settle(30)
     before = swarm.status(1)
-    assert before.cut_entries > 0
+    assert before.compacted_entries > 0
     swarm.crash(1)
-    swarm.restart(1, limits=LIMITS, run_entries=32, run_s=1.0)
+    swarm.restart(1, limits=LIMITS, batch_entries=32, batch_wait_s=1.0)
     swarm.at(swarm.now, 1, ev.Pause(True))
     swarm.settle(20)
-    assert swarm.status(1).cut_entries == before.cut_entries
+    assert swarm.status(1).compacted_entries == before.compacted_entries
     assert swarm.counts["Adopt"] == 0
 
 
@@ -149,11 +152,11 @@ def test_a_lying_floor_takes_nothing_from_anybody() -> None:
     swarm.run(20)
     tags = tuple(ledger(swarm, 0).tag(log_of(i)) for i in range(4))
     lies = [
-        StableFrontier(5, tags, tuple(LogPosition(tag, 1 << 40, bytes(16)) for tag in tags)),
-        StableFrontier(5, tags, tuple(LogPosition(tag, 256, bytes(16)) for tag in tags)),
-        StableFrontier((1 << 48) - 1, tags, ()),
-        StableFrontier(6, (bytes(20),), (LogPosition(bytes(20), 256, bytes(16)),)),
-        StableFrontier(1, tuple(bytes([i, i // 256]) * 8 for i in range(256)), ()),
+        StableVector(5, tags, tuple(LogPosition(tag, 1 << 40, bytes(16)) for tag in tags)),
+        StableVector(5, tags, tuple(LogPosition(tag, 256, bytes(16)) for tag in tags)),
+        StableVector((1 << 48) - 1, tags, ()),
+        StableVector(6, (bytes(20),), (LogPosition(bytes(20), 256, bytes(16)),)),
+        StableVector(1, tuple(bytes([i, i // 256]) * 8 for i in range(256)), ()),
     ]
     for round_ in range(6):
         for at, lie in enumerate(lies):
@@ -170,14 +173,14 @@ def test_a_lying_floor_takes_nothing_from_anybody() -> None:
 
 @pytest.mark.long
 def test_a_swarm_that_is_full_cuts_without_those_who_are_away() -> None:
-    limits = replace(LIMITS, cut_entries_min=1 << 30, ledger_bytes_max=100_000)
+    limits = replace(LIMITS, compaction_entries_min=1 << 30, ledger_bytes_max=100_000)
     swarm = swarm_of(4, limits=limits)
     swarm.run(5)
     swarm.crash(3)
     for _ in range(10):
         swarm.run(10)
         assert max(one.held for one in swarm.statuses()) <= 1.1 * limits.ledger_bytes_max
-    assert all(swarm.status(i).cut_entries > 0 for i in (0, 1, 2))
+    assert all(swarm.status(i).compacted_entries > 0 for i in (0, 1, 2))
 
 
 @pytest.mark.long
@@ -186,17 +189,19 @@ def test_halves_that_are_apart_for_long_lose_nothing(full: bool) -> None:
     limits = replace(
         LIMITS,
         away_s_max=20.0,
-        **({"ledger_bytes_max": 60_000, "cut_entries_min": 1 << 30} if full else {}),
+        **({"ledger_bytes_max": 60_000, "compaction_entries_min": 1 << 30} if full else {}),
     )
     swarm = LedgerSwarm(
-        {i: ledger_core(i, limits=limits, run_entries=32, run_s=1.0) for i in range(4)}
+        {i: ledger_core(i, limits=limits, batch_entries=32, batch_wait_s=1.0) for i in range(4)}
     )
     swarm.join()
     swarm.run(10)
-    before = [one.cut_entries for one in swarm.statuses()]
+    before = [one.compacted_entries for one in swarm.statuses()]
     swarm.part((0, 1), (2, 3))
     swarm.run(50)
-    assert [one.cut_entries for one in swarm.statuses()] == before, "neither half is more than half"
+    assert [one.compacted_entries for one in swarm.statuses()] == before, (
+        "neither half is more than half"
+    )
     swarm.heal()
     swarm.run(40)
     swarm.pause()
@@ -205,7 +210,7 @@ def test_halves_that_are_apart_for_long_lose_nothing(full: bool) -> None:
     assert swarm.status(0).entries == len(swarm.said), (
         "what either half has learned is in the sum of all"
     )
-    assert all(one.cut_entries > 0 for one in swarm.statuses()), "and together they cut again"
+    assert all(one.compacted_entries > 0 for one in swarm.statuses()), "and together they cut again"
 
 
 @pytest.mark.long
@@ -213,7 +218,7 @@ def test_a_snapshot_that_cannot_be_used_is_not_asked_for_again() -> None:
     swarm = swarm_of(4)
     swarm.crash(3)
     swarm.run(40)
-    swarm.restart(3, limits=LIMITS, run_entries=32, run_s=1.0)
+    swarm.restart(3, limits=LIMITS, batch_entries=32, batch_wait_s=1.0)
     swarm._adopt = lambda number, digest: swarm._job(
         number, 0.1, ev.Adopted((), "it isn't of our schema")
     )  # type: ignore[method-assign]
@@ -230,9 +235,9 @@ def test_a_disk_without_room_for_snapshots_keeps_nobody_from_learning() -> None:
     """Neither one's own, nor one that is to be adopted: both are asked for again, now and then,
     until there is room.
     """
-    limits = replace(LIMITS, away_s_max=20.0, snapshot_again_s=15.0)
+    limits = replace(LIMITS, away_s_max=20.0, checkpoint_retry_s=15.0)
     swarm = LedgerSwarm(
-        {i: ledger_core(i, limits=limits, run_entries=32, run_s=1.0) for i in range(4)}
+        {i: ledger_core(i, limits=limits, batch_entries=32, batch_wait_s=1.0) for i in range(4)}
     )
     swarm.join()
     compact = swarm._compact
@@ -240,12 +245,12 @@ def test_a_disk_without_room_for_snapshots_keeps_nobody_from_learning() -> None:
     full = {0}
     asked = [0] * 4
 
-    def compacting(number: int, cut: Any, tail: Any) -> None:
+    def compacting(number: int, vector: Any, tail: Any) -> None:
         asked[number] += 1
         if number in full:
             swarm._job(number, 0.1, ev.Compacted(Digest(b""), 0, "no room"))
         else:
-            compact(number, cut, tail)
+            compact(number, vector, tail)
 
     def adopting(number: int, digest: Digest) -> None:
         asked[number] += 1
@@ -265,29 +270,34 @@ def test_a_disk_without_room_for_snapshots_keeps_nobody_from_learning() -> None:
     swarm.run(90)
     assert 3 <= asked[0] - before <= 7, "every 15 s"
     assert swarm.status(0).own_steps > steps + 500, "and it measures meanwhile"
-    assert (swarm.status(0).cut_entries, swarm.status(1).cut_entries > 1000) == (0, True)
+    assert (swarm.status(0).compacted_entries, swarm.status(1).compacted_entries > 1000) == (
+        0,
+        True,
+    )
     full.discard(0)
     swarm.run(20)
-    assert swarm.status(0).cut_entries > 1000
+    assert swarm.status(0).compacted_entries > 1000
     swarm.heal()
     steps = swarm.status(3).own_steps
     swarm.run(40)
     assert asked[3] >= 1
-    assert swarm.status(3).cut_entries == 0
-    assert swarm.status(3).own_steps > steps, "who can't adopt a snapshot yet goes on too"
+    assert swarm.status(3).compacted_entries == 0
+    assert swarm.status(3).own_steps > steps, "who can't adopt a checkpoint yet goes on too"
     full.clear()
     swarm.run(40)
-    assert all(status.cut_entries > 1000 for status in swarm.statuses())
+    assert all(status.compacted_entries > 1000 for status in swarm.statuses())
     swarm.pause()
     swarm.settle(60)
     assert swarm.status(0).entries == len(swarm.said), "nothing was lost"
     assert not any("TRANSFER_FAILED" in key for key in swarm.counts), (
-        "no snapshot was blamed for our disk"
+        "no checkpoint was blamed for our disk"
     )
 
 
 def test_a_snapshot_that_nobody_has_any_more_gives_way_to_a_newer_one() -> None:
-    """Its sources have made the next cut, as they do when our link to them breaks for a while."""
+    """Its sources have made the next checkpoint, as they do when our link to them breaks for a
+    while.
+    """
     size = 3 * CHUNK_BYTES
     bench = Bench(scalars=ScalarsSettings("log"), models=False)
     bench.tick()
@@ -302,7 +312,7 @@ def test_a_snapshot_that_nobody_has_any_more_gives_way_to_a_newer_one() -> None:
                 ),
             )
         for number in (1, 2):
-            bench.say(number, SnapshotOffer(digest_of(name, size), size, 256))
+            bench.say(number, LedgerCheckpointOffer(digest_of(name, size), size, 256))
 
     offered("old")
     bench.chunk(1, "old", 0, size)
@@ -332,7 +342,7 @@ def test_a_peer_comes_back_in_the_middle_of_a_snapshot_where_models_are_exchange
             (AuthorSummary(bytes(range(20)), 256, 512, bytes(16)),), more=False, answer=True
         ),
     )
-    bench.say(1, SnapshotOffer(digest_of("cut", size), size, 256))
+    bench.say(1, LedgerCheckpointOffer(digest_of("cut", size), size, 256))
     bench.chunk(1, "cut", 0, size)
     bench.down(1)
     before = len(bench.all)
@@ -342,11 +352,11 @@ def test_a_peer_comes_back_in_the_middle_of_a_snapshot_where_models_are_exchange
     )
     bench.chunk(1, "cut", 1, size)
     bench.chunk(1, "cut", 2, size)
-    assert bench.ledger.snapshots.wanted == digest_of("cut", size)
+    assert bench.ledger.checkpoints.wanted == digest_of("cut", size)
 
 
-def offer_a_snapshot(bench: Bench, name: str, size: int) -> None:
-    """Peer 1 has compacted what the node lacks, and both peers have this snapshot."""
+def offer_checkpoint(bench: Bench, name: str, size: int) -> None:
+    """Peer 1 has compacted what the node lacks, and both peers have this checkpoint."""
     bench.say(
         1,
         VersionVector(
@@ -354,18 +364,18 @@ def offer_a_snapshot(bench: Bench, name: str, size: int) -> None:
         ),
     )
     for number in (1, 2):
-        bench.say(number, SnapshotOffer(digest_of(name, size), size, 256))
+        bench.say(number, LedgerCheckpointOffer(digest_of(name, size), size, 256))
 
 
 def test_half_a_snapshot_is_no_model() -> None:
-    """Whoever offers a snapshot as a model, while it is on its way here, must not have us merge
+    """Whoever offers a checkpoint as a model, while it is on its way here, must not have us merge
     what isn't whole.
     """
     size = 3 * CHUNK_BYTES
     bench = Bench(scalars=ScalarsSettings("log"), size=size)
     bench.tick()
     bench.befriend(1, 2)
-    offer_a_snapshot(bench, "cut", size)
+    offer_checkpoint(bench, "cut", size)
     bench.chunk(1, "cut", 0, size)
     bench.say(2, offer_of(2, 1, "cut", size=size))
     assert bench.gossip.models_ready == 0
@@ -379,23 +389,23 @@ def test_half_a_model_is_no_snapshot() -> None:
     bench.befriend(1, 2)
     bench.say(1, offer_of(1, 1, "model", size=size))
     bench.chunk(1, "model", 0, size)
-    offer_a_snapshot(bench, "model", size)
-    assert bench.ledger.snapshots.wanted is None
+    offer_checkpoint(bench, "model", size)
+    assert bench.ledger.checkpoints.wanted is None
 
 
 @pytest.mark.long
 def test_a_disk_of_before_the_last_cut_forks_nobody() -> None:
-    """Peers hold what the node has signed since, the first of it in a snapshot; until it has that,
-    it signs nothing.
+    """Peers hold what the node has signed since, the first of it in a checkpoint; until it has
+    that, it signs nothing.
     """
-    options = {"limits": LIMITS, "run_entries": 32, "run_s": 1.0}
+    options = {"limits": LIMITS, "batch_entries": 32, "batch_wait_s": 1.0}
     swarm = swarm_of(4)
     swarm.run(20)
     disk = swarm.disks[3]
-    old = replace(disk, runs=list(disk.runs))
+    old = replace(disk, batches=list(disk.batches))
     blobs = dict(swarm.blobs[3])
-    cut = disk.cut
-    while swarm.disks[3].cut == cut:
+    vector = disk.vector
+    while swarm.disks[3].vector == vector:
         swarm.run(0.5)
     swarm.run(3)
     swarm.crash(3)
@@ -424,7 +434,7 @@ def test_a_snapshot_may_take_as_long_as_a_model() -> None:
             (AuthorSummary(bytes(range(20)), 256, 512, bytes(16)),), more=False, answer=True
         ),
     )
-    bench.say(1, SnapshotOffer(tree.digest, len(data), 256))
+    bench.say(1, LedgerCheckpointOffer(tree.digest, len(data), 256))
     for frame in blob_frames(tree.digest, data, tree, 0, 130):
         for _ in range(8):
             bench.wait(4.0)
@@ -432,4 +442,4 @@ def test_a_snapshot_may_take_as_long_as_a_model() -> None:
         bench.raw(1, frame)
         for _ in Bench.of(fx.Fingerprint, bench.last):
             bench.do(ev.Fingerprinted(bytes(16)))
-    assert bench.ledger.snapshots.wanted == tree.digest
+    assert bench.ledger.checkpoints.wanted == tree.digest

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from p2pnode.protocols.ledger.ledger import Change
+from p2pnode.protocols.ledger.ledger import LedgerChange
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash, SignedBatch
 from p2pnode.protocols.wire.identity import LogId, PeerId
 from tests.support.ledgers import (
@@ -51,17 +51,17 @@ class Program:
 
 
 def splits(number: int, length: int, program: Program) -> list[SignedBatch]:
-    """An author's whole log in runs of chosen lengths, some of which overlap."""
-    runs = []
+    """An author's whole log in batches of chosen lengths, some of which overlap."""
+    batches = []
     last = 0
     while last < length:
         first = max(0, last - program.choose(4))
         last = min(length, max(first + LENGTHS[program.choose(len(LENGTHS))], last + 1))
-        runs.append(run_of(number, first, codes_of(number, first, last)))
-    return runs
+        batches.append(run_of(number, first, codes_of(number, first, last)))
+    return batches
 
 
-def common_cut(replicas: list[Replica]) -> dict[LogId, int]:
+def stable_counts(replicas: list[Replica]) -> dict[LogId, int]:
     """What all of them have of each log, and the same."""
     counts = {}
     for log in {log for replica in replicas for log in replica.ledger.logs}:
@@ -71,13 +71,13 @@ def common_cut(replicas: list[Replica]) -> dict[LogId, int]:
     return counts
 
 
-def in_line(cut: tuple[PrefixHash, ...], cuts: list[tuple[PrefixHash, ...]]) -> bool:
+def in_line(vector: tuple[PrefixHash, ...], cuts: list[tuple[PrefixHash, ...]]) -> bool:
     """Whether of this cut and any other one is ahead, and both are of the same logs: what a swarm
     has to hold.
     """
-    here = {mark.log: mark for mark in cut}
+    here = {prefix.log: prefix for prefix in vector}
     for other in cuts:
-        there = {mark.log: mark for mark in other}
+        there = {prefix.log: prefix for prefix in other}
         signs = {_count(here, author) - _count(there, author) for author in here | there}
         shared = here.keys() & there.keys()
         clash = any(
@@ -89,8 +89,8 @@ def in_line(cut: tuple[PrefixHash, ...], cuts: list[tuple[PrefixHash, ...]]) -> 
     return True
 
 
-def _count(marks: dict[PeerId, PrefixHash], author: PeerId) -> int:
-    return marks[author].count if author in marks else 0
+def _count(prefixes: dict[PeerId, PrefixHash], author: PeerId) -> int:
+    return prefixes[author].count if author in prefixes else 0
 
 
 @FULLY
@@ -101,11 +101,11 @@ def test_any_order_any_split_any_repetition_gives_the_same_bits(data: bytes) -> 
         number: LENGTHS[program.choose(len(LENGTHS))] + program.choose(2) * 240
         for number in AUTHORS
     }
-    runs = [
-        run
+    batches = [
+        batch
         for number in AUTHORS
         for _ in range(2)
-        for run in splits(number, lengths[number], program)
+        for batch in splits(number, lengths[number], program)
     ]
     replicas = [Replica(number) for number in REPLICAS]
     while not program.over:
@@ -114,27 +114,27 @@ def test_any_order_any_split_any_repetition_gives_the_same_bits(data: bytes) -> 
             case 0:
                 replica.restart()
             case 1:
-                replica.compact(replica.ledger.cut_at(common_cut(replicas)))
+                replica.compact(replica.ledger.vector_at(stable_counts(replicas)))
             case 2 | 3:
-                snapshot = replicas[program.choose(len(replicas))].snapshot
+                checkpoint = replicas[program.choose(len(replicas))].checkpoint
                 assert (
-                    snapshot is None
-                    or replica.adopt(snapshot)
-                    or replica.ledger.refusal(snapshot.cut) == "behind ours"
+                    checkpoint is None
+                    or replica.adopt(checkpoint)
+                    or replica.ledger.refusal(checkpoint.vector) == "behind ours"
                 )
             case 4 | 5 | 6:
                 number = AUTHORS[program.choose(len(AUTHORS))]
-                replica.hear(*(run for run in runs if run.log == log_of(number)))
+                replica.hear(*(batch for batch in batches if batch.log == log_of(number)))
             case _:
-                replica.hear(runs[program.choose(len(runs))])
+                replica.hear(batches[program.choose(len(batches))])
     for replica in replicas:
-        for run in sorted(runs, key=lambda run: run.first):
-            replica.hear(run)
+        for batch in sorted(batches, key=lambda batch: batch.first):
+            replica.hear(batch)
         assert replica.ledger.entries == sum(lengths.values())
     check_equal(replicas)
     whole = Replica(9)
     whole.take(
-        Change(
+        LedgerChange(
             tuple(
                 EntryRange(log_of(number), 0, codes_of(number, 0, lengths[number]))
                 for number in AUTHORS
@@ -145,7 +145,7 @@ def test_any_order_any_split_any_repetition_gives_the_same_bits(data: bytes) -> 
 
 
 def lie(replica: Replica, number: int, program: Program) -> SignedBatch:
-    """A run of an attacker that goes on where a replica has ended, or goes back; one of a few
+    """A batch of an attacker that goes on where a replica has ended, or goes back; one of a few
     versions from some step on.
     """
     length = LENGTHS[program.choose(len(LENGTHS))]
@@ -170,10 +170,10 @@ def test_whatever_attackers_sign_all_end_with_the_same_and_no_honest_entry_is_lo
     signed: defaultdict[LogId, bytes] = defaultdict(bytes)
 
     def say(replica: Replica, upto: int, entries_max: int) -> None:
-        runs = replica.say(upto, entries_max)
-        said[replica.peer] += runs
-        for run in runs:
-            signed[run.log] += RECIPE.rule.unpack(run.payload, run.count)
+        batches = replica.say(upto, entries_max)
+        said[replica.peer] += batches
+        for batch in batches:
+            signed[batch.log] += RECIPE.rule.unpack(batch.payload, batch.count)
 
     cuts: list[tuple[PrefixHash, ...]] = []
     while not program.over:
@@ -183,10 +183,12 @@ def test_whatever_attackers_sign_all_end_with_the_same_and_no_honest_entry_is_lo
                 replica.restart()
             case 1 | 6:
                 present = replicas[: 2 + program.choose(2)]
-                cut = replica.ledger.cut_at(common_cut(present)) if replica in present else ()
-                if cut and in_line(cut, cuts):
-                    replica.compact(cut)
-                    cuts.append(cut)
+                vector = (
+                    replica.ledger.vector_at(stable_counts(present)) if replica in present else ()
+                )
+                if vector and in_line(vector, cuts):
+                    replica.compact(vector)
+                    cuts.append(vector)
             case 2:
                 replica.ask(replicas[program.choose(len(replicas))])
             case 3:
@@ -207,7 +209,9 @@ def test_whatever_attackers_sign_all_end_with_the_same_and_no_honest_entry_is_lo
     for log, codes in signed.items():
         assert replicas[0].ledger.counts().get(log, 0) == len(codes)
         for replica in replicas:
-            base = {mark.log: mark.count for mark in replica.ledger.cut}.get(log, 0)
+            base = {prefix.log: prefix.count for prefix in replica.ledger.checkpoint_vector}.get(
+                log, 0
+            )
             held = b"".join(
                 span.codes for span in replica.ledger.ranges_after({}) if span.log == log
             )

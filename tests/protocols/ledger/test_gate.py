@@ -14,7 +14,7 @@ from torch import nn
 from p2pnode.protocols.ledger import log_table
 from p2pnode.protocols.ledger.author_log import GONE_MAX, SIZE_BYTES
 from p2pnode.protocols.ledger.equivocation import sign_batch
-from p2pnode.protocols.ledger.ledger import Change, Ledger
+from p2pnode.protocols.ledger.ledger import Ledger, LedgerChange
 from p2pnode.protocols.ledger.settings import limits_for
 from p2pnode.protocols.sparse.code import LEVELS, SparseCode
 from p2pnode.protocols.spsa.model import SpsaModel
@@ -41,7 +41,7 @@ def entry(level: int) -> bytes:
     return CODE.entry(places, levels, levels, nothing, nothing)
 
 
-def runs(author: int, levels: Sequence[int]) -> list[SignedBatch]:
+def batches(author: int, levels: Sequence[int]) -> list[SignedBatch]:
     """A log of entries of these levels."""
     return [
         sign_batch(identity(author), SCOPE, step, 1, CODE.pack(entry(level)))
@@ -61,7 +61,7 @@ def fill(made: Ledger, batches: Iterable[SignedBatch]) -> None:
     now = LATER
     while True:
         now += LATER
-        rest = [run for run in left if not made.add(run, now).runs]
+        rest = [batch for batch in left if not made.add(batch, now).batches]
         if len(rest) == len(left):
             return
         left = rest
@@ -74,8 +74,8 @@ def counted(made: Ledger) -> list[int]:
 
 
 def test_what_is_larger_than_others_entries_waits_and_all_after_it() -> None:
-    honest = [runs(author, [FIRST - 1, FIRST + 1, FIRST + 2]) for author in (1, 2, 3)]
-    attacker = runs(4, [FIRST - 1, HIGHEST, FIRST - 1])
+    honest = [batches(author, [FIRST - 1, FIRST + 1, FIRST + 2]) for author in (1, 2, 3)]
+    attacker = batches(4, [FIRST - 1, HIGHEST, FIRST - 1])
     assert counted(ledger(*honest[0], *attacker)) == [1, 0, 0, 1, 0, 0]
     assert counted(ledger(*honest[0], *honest[1], *attacker)) == [3, 3, 0, 1, 0, 0]
     assert counted(ledger(*honest[0], *honest[1], *honest[2], *attacker)) == [3, 3, 3, 1, 0, 0]
@@ -83,11 +83,11 @@ def test_what_is_larger_than_others_entries_waits_and_all_after_it() -> None:
 
 def test_who_makes_more_entries_than_others_waits_for_them(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_table, "WAITING_BYTES_MAX", 100 * (CODE.entry_bytes + SIZE_BYTES))
-    many = runs(1, [SMALL] * 40)
-    few = [runs(author, [SMALL] * 16) for author in (2, 3)]
+    many = batches(1, [SMALL] * 40)
+    few = [batches(author, [SMALL] * 16) for author in (2, 3)]
     assert counted(ledger(*many))[0] == 8
     assert counted(ledger(*many, *few[0], *few[1])) == [28, 16, 16, 0, 0, 0]
-    endless = ledger(*runs(1, [SMALL] * 150))
+    endless = ledger(*batches(1, [SMALL] * 150))
     assert endless.entries == 8 + 100, "no more is kept of it"
 
 
@@ -98,13 +98,13 @@ def test_neither_order_nor_cuts_nor_attackers_leave_a_trace(seed: int) -> None:
     """1 s each: six authors, of whom two try everything, one of them with two logs."""
     draw = random.Random(seed)
     honest = [
-        runs(
+        batches(
             author, [min(HIGHEST, FIRST - 2 + step // 3) for step in range(draw.randrange(20, 40))]
         )
         for author in (1, 2, 3, 4)
     ]
     attackers = [
-        runs(author, [draw.choice([0, FIRST, HIGHEST]) for _ in range(60)]) for author in (5, 6)
+        batches(author, [draw.choice([0, FIRST, HIGHEST]) for _ in range(60)]) for author in (5, 6)
     ]
     other = sign_batch(identity(6), SCOPE, 17, 1, CODE.pack(entry(draw.randrange(1, 200))))
     proof = EquivocationProof(attackers[1][17], other)
@@ -125,9 +125,9 @@ def test_neither_order_nor_cuts_nor_attackers_leave_a_trace(seed: int) -> None:
     assert found[0] == found[1] == found[2]
     assert found[0][:4] == [len(log) for log in honest]
     assert ledgers[0].digest == ledgers[1].digest
-    cut = ledgers[0].cut_at({identity(author).peer: 16 for author in (1, 2, 3, 4)})
-    ledgers[0].compact(cut)
-    again = Ledger(PeerId(bytes(32)), SCOPE, CODE, LIMITS, ledgers[0].cut)
+    vector = ledgers[0].vector_at({identity(author).peer: 16 for author in (1, 2, 3, 4)})
+    ledgers[0].compact(vector)
+    again = Ledger(PeerId(bytes(32)), SCOPE, CODE, LIMITS, ledgers[0].checkpoint_vector)
     fill(again, said())
     again.convict(proof)
     assert counted(ledgers[0]) == counted(again) == found[0], (
@@ -137,12 +137,12 @@ def test_neither_order_nor_cuts_nor_attackers_leave_a_trace(seed: int) -> None:
 
 def test_a_proof_lowers_no_limit_and_leaves_one_place_less_for_attackers() -> None:
     high = FIRST + 4
-    logs = [runs(author, [high]) for author in (1, 2, 3)]
+    logs = [batches(author, [high]) for author in (1, 2, 3)]
     made = ledger(*logs[0], *logs[1], *logs[2])
     assert counted(made) == [1, 1, 1, 0, 0, 0]
-    made.convict(EquivocationProof(logs[2][0], runs(3, [FIRST])[0]))
+    made.convict(EquivocationProof(logs[2][0], batches(3, [FIRST])[0]))
     assert counted(made) == [1, 1, 0, 0, 0, 0], "what it let through stays"
-    fill(made, runs(4, [HIGHEST]))
+    fill(made, batches(4, [HIGHEST]))
     assert counted(made) == [1, 1, 0, 0, 0, 0], "a second attacker is still kept out"
 
 
@@ -151,7 +151,7 @@ def test_a_newcomer_gets_all_of_logs_that_need_each_other(monkeypatch: pytest.Mo
     """Each author's later entries are larger than its first, and there are more than may wait."""
     monkeypatch.setattr(log_table, "WAITING_BYTES_MAX", 50 * (CODE.entry_bytes + SIZE_BYTES))
     logs = [
-        runs(author, [min(HIGHEST, FIRST + step // 20) for step in range(300)])
+        batches(author, [min(HIGHEST, FIRST + step // 20) for step in range(300)])
         for author in (1, 2, 3)
     ]
     made = Ledger(PeerId(bytes(32)), SCOPE, CODE, LIMITS)
@@ -177,7 +177,7 @@ def test_our_own_entries_pass_the_same_gate() -> None:
     assert left == 0, "in the sum, unsigned ones too"
     assert spare == CODE.size_min - sum(CODE.sizes(entry(SMALL) * 8))
     made.sign(me, 8, 1)
-    fill(made, [run for author in (1, 2) for run in runs(author, [SMALL] * 4)])
+    fill(made, [batch for author in (1, 2) for batch in batches(author, [SMALL] * 4)])
     assert made.allowance()[0] == 5
 
 
@@ -185,8 +185,8 @@ def test_who_has_moved_the_model_as_far_as_counts_waits_for_others() -> None:
     """An attacker could else take the largest entry of a young model for ever, while those of
     others become small.
     """
-    honest = [runs(author, [FIRST - 1, *[SMALL] * 16]) for author in (1, 2, 3)]
-    attacker = runs(4, [FIRST - 1] * 17)
+    honest = [batches(author, [FIRST - 1, *[SMALL] * 16]) for author in (1, 2, 3)]
+    attacker = batches(4, [FIRST - 1] * 17)
     assert counted(ledger(*honest[0], *honest[1], *honest[2], *attacker)) == [17, 17, 17, 2, 0, 0]
     made = Ledger(identity(9).peer, SCOPE, CODE, LIMITS)
     made.own(made.own_log, 0, entry(FIRST - 1))
@@ -205,16 +205,21 @@ def test_no_snapshot_says_that_an_author_has_gone_so_far_that_its_next_entry_is_
     """
     made = ledger()
     (author, *others) = (log_of(number) for number in range(1, 5))
-    cut = tuple(
+    vector = tuple(
         PrefixHash(one, CODE.log_block, bytes(24) + gone.to_bytes(SIZE_BYTES, "big"))
         for one in sorted((author, *others))
     )
-    assert bool(made.refusal(cut)) == refused
+    assert bool(made.refusal(vector)) == refused
     if not refused:
-        made.adopt(cut)
+        made.adopt(vector)
         levels = [HIGHEST] * (2 * CODE.log_block)
         fill(
-            made, [run for number in range(1, 5) for run in runs(number, levels)[CODE.log_block :]]
+            made,
+            [
+                batch
+                for number in range(1, 5)
+                for batch in batches(number, levels)[CODE.log_block :]
+            ],
         )
         assert made.counted()[author] == CODE.log_block
 
@@ -226,7 +231,7 @@ FEW = 50 * SCALARS.rule.size_max  # type: ignore[attr-defined]
 
 
 def said(author: int, gradients: Sequence[float], draw: random.Random) -> list[SignedBatch]:
-    """A log of these gradients in runs of any length."""
+    """A log of these gradients in batches of any length."""
     codes = b"".join(map(SCALARS.encode, gradients))
     found = []
     first = 0
@@ -242,24 +247,24 @@ class Node:
     does.
     """
 
-    def __init__(self, *runs: SignedBatch, proofs: Sequence[EquivocationProof] = ()) -> None:
+    def __init__(self, *batches: SignedBatch, proofs: Sequence[EquivocationProof] = ()) -> None:
         self.ledger = Ledger(
-            PeerId(bytes(32)), SCOPE, SCALARS.rule, LAPTOP, runs=runs, proofs=proofs
+            PeerId(bytes(32)), SCOPE, SCALARS.rule, LAPTOP, batches=batches, proofs=proofs
         )
         self.model = SpsaModel(nn.Linear(9, 5), SCALARS, SWARM, log_id(PeerId(bytes(32)), 0))
-        self.take(Change())
+        self.take(LedgerChange())
 
-    def take(self, change: Change) -> bool:
+    def take(self, change: LedgerChange) -> bool:
         self.model.retract(*change.retract)
         self.model.add(*self.ledger.ranges_after(self.model.counts))
-        return bool(change.runs)
+        return bool(change.batches)
 
     def hear(self, batches: Iterable[SignedBatch]) -> None:
         """Again and again until nothing is new."""
         left = list(batches)
-        while len(rest := [run for run in left if not self.take(self.ledger.add(run, 0.0))]) < len(
-            left
-        ):
+        while len(
+            rest := [batch for batch in left if not self.take(self.ledger.add(batch, 0.0))]
+        ) < len(left):
             left = rest
 
 
@@ -309,7 +314,7 @@ def test_sums_of_scalars_are_equal_whatever_order_runs_and_restarts(
             bytes([1 + SCALARS.rule.unpack(forked.payload, forked.count)[0] % 9]),
         ),
     )
-    batches = [run for log in (*honest, *attackers) for run in log]
+    batches = [batch for log in (*honest, *attackers) for batch in log]
     nodes = [Node() for _ in range(3)]
     for node in nodes:
         draw.shuffle(batches)
@@ -318,7 +323,9 @@ def test_sums_of_scalars_are_equal_whatever_order_runs_and_restarts(
         node.hear(batches)
     first = nodes[0]
     logged = [
-        run for author in first.ledger.logs for run in first.ledger.batches_from(author, 0, 1 << 40)
+        batch
+        for author in first.ledger.logs
+        for batch in first.ledger.batches_from(author, 0, 1 << 40)
     ]
     nodes.append(Node(*logged, proofs=first.ledger.proofs))
     assert (
@@ -329,8 +336,8 @@ def test_sums_of_scalars_are_equal_whatever_order_runs_and_restarts(
     assert all(first.model.counts[log[0].log] == log[-1].first + log[-1].count for log in honest)
     assert first.model.counts[attackers[0][0].log] < 1000
     blocks = {author: count // 256 * 256 for author, count in first.ledger.counted().items()}
-    first.ledger.compact(first.ledger.cut_at(blocks))
-    first.take(Change())
+    first.ledger.compact(first.ledger.vector_at(blocks))
+    first.take(LedgerChange())
     assert first.ledger.counted() == nodes[1].ledger.counted(), (
         "a cut tells how far authors had gone below it"
     )

@@ -17,16 +17,16 @@ from p2pnode.protocols.api.links import LinkState
 from p2pnode.protocols.ledger.equivocation import sign_batch
 from p2pnode.protocols.ledger.messages import (
     COUNT_MAX,
+    BatchesKind,
     BatchRequest,
     Equivocation,
+    LedgerCheckpointOffer,
+    LedgerCheckpointRequest,
     LedgerSummary,
     LogPosition,
-    Part,
     Prune,
     SignedBatches,
-    SnapshotOffer,
-    SnapshotRequest,
-    StableFrontier,
+    StableVector,
     VersionVector,
     split_into_frames,
 )
@@ -44,7 +44,7 @@ from tests.support.core_tables import check_tables
 from tests.support.ledger_swarm import signed, small, some_codes
 
 AUTHORS = 60
-SETTINGS = ScalarsSettings("log", run_entries=16, run_s=0.5)
+SETTINGS = ScalarsSettings("log", batch_entries=16, batch_wait_s=0.5)
 
 
 def bench_of(limits: Limits = LAPTOP) -> Bench:
@@ -83,15 +83,15 @@ class Attackers:
             else draw.choice((0, *[300, 4000, 1 << 40] * 7))
         )
         codes = some_codes(draw.choice((1, 16, 40)), draw.random())
-        run = signed(author, first, codes)
+        batch = signed(author, first, codes)
         if first == self.counts[author]:
             self.counts[author] += len(codes)
         match draw.randrange(12):
             case 0:
-                return replace(run, signature=bytes(64))
+                return replace(batch, signature=bytes(64))
             case 1:
-                return replace(run, payload=draw.randbytes(len(run.payload)))
-        return run
+                return replace(batch, payload=draw.randbytes(len(batch.payload)))
+        return batch
 
     def message(self) -> Message:
         draw = self.draw
@@ -135,18 +135,20 @@ class Attackers:
                     LogPosition(self.tag(), self.number(), draw.randbytes(16))
                     for _ in range(draw.randrange(20))
                 )
-                return StableFrontier(
+                return StableVector(
                     self.number(), tuple(self.tag() for _ in range(1 + draw.randrange(30))), places
                 )
             case 6:
                 return draw.choice(
                     (
-                        SnapshotRequest(),
-                        SnapshotOffer(Digest(draw.randbytes(32)), 1 + self.number(), self.number()),
+                        LedgerCheckpointRequest(),
+                        LedgerCheckpointOffer(
+                            Digest(draw.randbytes(32)), 1 + self.number(), self.number()
+                        ),
                     )
                 )
         return SignedBatches(
-            tuple(self.run() for _ in range(1 + draw.randrange(4))), draw.choice(list(Part))
+            tuple(self.run() for _ in range(1 + draw.randrange(4))), draw.choice(list(BatchesKind))
         )
 
 
@@ -185,7 +187,7 @@ def test_every_table_stays_within_its_limit_whatever_attackers_say(limits: Limit
         penalty_half_life_s=0.1,
         ledger_authors_max=40,
         ledger_bytes_max=200_000,
-        cut_entries_min=512,
+        compaction_entries_min=512,
     )
     bench = bench_of(tight)
     attackers = Attackers(bench, 1)
@@ -224,7 +226,7 @@ def test_who_forges_a_signature_or_a_proof_is_blamed_and_who_relays_a_fork_is_no
     bench.say(
         1,
         SignedBatches(
-            (replace(signed(9, 0, some_codes(16, "a")), signature=bytes(64)),), Part.NEWS
+            (replace(signed(9, 0, some_codes(16, "a")), signature=bytes(64)),), BatchesKind.NEWS
         ),
     )
     assert bench.score(1) == PENALTY_SIGNATURE
@@ -232,7 +234,7 @@ def test_who_forges_a_signature_or_a_proof_is_blamed_and_who_relays_a_fork_is_no
     bench.say(2, Equivocation(EquivocationProof(same, same)))
     assert bench.score(2) > 0
     for codes in ("a", "b"):
-        bench.say(3, SignedBatches((signed(9, 0, some_codes(16, codes)),), Part.NEWS))
+        bench.say(3, SignedBatches((signed(9, 0, some_codes(16, codes)),), BatchesKind.NEWS))
     assert bench.score(3) == 0
     status = bench.ledger.status()
     assert status is not None
@@ -265,20 +267,20 @@ def test_proofs_beyond_the_rate_limit_are_sent_after_the_next_summaries() -> Non
 def test_a_gap_is_asked_for_and_what_came_behind_it_is_kept() -> None:
     bench = bench_of()
     bench.befriend(1, 2)
-    runs = [signed(9, 16 * i, some_codes(16, i)) for i in range(4)]
-    bench.say(1, SignedBatches((runs[0],), Part.NEWS))
+    batches = [signed(9, 16 * i, some_codes(16, i)) for i in range(4)]
+    bench.say(1, SignedBatches((batches[0],), BatchesKind.NEWS))
     assert [type(one) for one in bench.said(2)] == [VersionVector], (
         "it is told of a new author, and may ask"
     )
-    bench.say(2, SignedBatches((runs[0],), Part.NEWS))
+    bench.say(2, SignedBatches((batches[0],), BatchesKind.NEWS))
     assert [type(one) for one in bench.said(2)] == [Prune]
-    bench.say(1, SignedBatches((runs[1],), Part.NEWS))
+    bench.say(1, SignedBatches((batches[1],), BatchesKind.NEWS))
     assert not bench.said(2), "once"
-    bench.say(1, SignedBatches((runs[3],), Part.NEWS))
+    bench.say(1, SignedBatches((batches[3],), BatchesKind.NEWS))
     (ask,) = bench.said(1)
     assert isinstance(ask, BatchRequest)
     assert [places for _, *places in ask.wants] == [[32, 48]]
-    bench.say(1, SignedBatches((runs[2],), Part.END))
+    bench.say(1, SignedBatches((batches[2],), BatchesKind.END))
     assert not bench.said(1)
     status = bench.ledger.status()
     assert status is not None
@@ -288,7 +290,7 @@ def test_a_gap_is_asked_for_and_what_came_behind_it_is_kept() -> None:
 def test_what_a_third_has_sooner_is_asked_for_only_if_it_does_not_come_by_itself() -> None:
     bench = bench_of()
     bench.befriend(1, 2)
-    bench.say(1, SignedBatches((signed(9, 0, some_codes(16, 0)),), Part.NEWS))
+    bench.say(1, SignedBatches((signed(9, 0, some_codes(16, 0)),), BatchesKind.NEWS))
     row = AuthorSummary(bench.ledger.ledger.tag(log_of(9)), 0, 32, bytes(16))
     bench.say(2, VersionVector((row,), more=False, answer=True))
     assert not [one for one in bench.said(2) if isinstance(one, BatchRequest)], (
@@ -310,7 +312,9 @@ def test_a_question_is_answered_in_pieces_that_the_line_carries_and_un_prunes() 
 
     for i in range(400):
         bench.say(
-            1, SignedBatches((signed(9, 1024 * i, some_codes(1024, i)),), Part.NEWS), after=0.02
+            1,
+            SignedBatches((signed(9, 1024 * i, some_codes(1024, i)),), BatchesKind.NEWS),
+            after=0.02,
         )
         pong()
     scalars = bench.ledger
@@ -319,13 +323,13 @@ def test_a_question_is_answered_in_pieces_that_the_line_carries_and_un_prunes() 
     bench.say(2, BatchRequest(((tag, 1024 * 400, COUNT_MAX),)))
     pong()
     bench.say(2, Prune((tag,)))
-    bench.say(1, SignedBatches((signed(9, 1024 * 400, some_codes(16, "x")),), Part.NEWS))
+    bench.say(1, SignedBatches((signed(9, 1024 * 400, some_codes(16, "x")),), BatchesKind.NEWS))
     assert not bench.said(2)
     frames = []
     for _ in range(12):
         bench.say(2, BatchRequest(((tag, 0, COUNT_MAX), (bytes(20), 0, COUNT_MAX))), after=0.1)
         parts = [one.part for one in bench.said(2) if isinstance(one, SignedBatches)]
-        assert parts == [Part.ANSWER] * (len(parts) - 1) + [Part.FULL]
+        assert parts == [BatchesKind.ANSWER] * (len(parts) - 1) + [BatchesKind.FULL]
         frames.append(len(parts))
         pong(after=20.0)
     assert 8 <= frames[0] <= LAPTOP.answer_frames_max, "as much as a quick line carries"
@@ -333,7 +337,9 @@ def test_a_question_is_answered_in_pieces_that_the_line_carries_and_un_prunes() 
     for _ in range(12):
         bench.say(2, BatchRequest(((tag, 0, 1),)), after=1.0)
         pong()
-    bench.say(1, SignedBatches((signed(9, 1024 * 400 + 16, some_codes(16, "y")),), Part.NEWS))
+    bench.say(
+        1, SignedBatches((signed(9, 1024 * 400 + 16, some_codes(16, "y")),), BatchesKind.NEWS)
+    )
     assert [type(one) for one in bench.said(2)] == [SignedBatches]
     effects = [bench.say(2, BatchRequest(((tag, 0, COUNT_MAX),))) for _ in range(100)]
     assert sum(map(len, effects)) < 60 * LAPTOP.answer_frames_max, "nobody makes us talk all day"
@@ -353,7 +359,7 @@ def test_claims_that_nobody_honours_are_soon_forgotten() -> None:
     status = bench.ledger.status()
     assert status is not None
     assert status.missing == 1 << 40
-    bench.say(1, SignedBatches((), Part.END), after=0.1)
+    bench.say(1, SignedBatches((), BatchesKind.END), after=0.1)
     status = bench.ledger.status()
     assert status is not None
     assert status.missing == 0
@@ -362,7 +368,11 @@ def test_claims_that_nobody_honours_are_soon_forgotten() -> None:
 
 @pytest.mark.parametrize(
     "answer",
-    [Ping(1), SignedBatches((), Part.END), SignedBatches((signed(8, 5, b"a"),), Part.ANSWER)],
+    [
+        Ping(1),
+        SignedBatches((), BatchesKind.END),
+        SignedBatches((signed(8, 5, b"a"),), BatchesKind.ANSWER),
+    ],
 )
 def test_who_says_that_it_has_more_of_our_own_log_and_never_gives_it_does_not_stop_us(
     answer: Message,
@@ -397,13 +407,15 @@ def test_who_answers_drop_by_drop_keeps_nobody_else_from_answering() -> None:
     for _ in range(40):
         for number in (1, 2):
             bench.say(number, claim)
-        bench.say(1, SignedBatches((signed(8, 0, some_codes(1, "a")),), Part.ANSWER), after=0.9)
+        bench.say(
+            1, SignedBatches((signed(8, 0, some_codes(1, "a")),), BatchesKind.ANSWER), after=0.9
+        )
         bench.tick()
     assert any(isinstance(one, BatchRequest) for one in bench.said(2, bench.all))
 
 
 def test_no_question_or_claim_of_a_member_keeps_a_node_busy() -> None:
-    """A frame that named authors again and again made us pack all their runs, or hash them, as
+    """A frame that named authors again and again made us pack all their batches, or hash them, as
     often: for 2 s.
     """
     code = SparseCode(2000)
@@ -413,9 +425,9 @@ def test_no_question_or_claim_of_a_member_keeps_a_node_busy() -> None:
     places = np.arange(code.kept)[None]
     levels = np.zeros(1, np.int64)
     payload = code.pack(code.entry(places, levels, levels, 0 * places, 0 * places))
-    runs = [sign_batch(identity(9), SCOPE, step, 1, payload) for step in range(799)]
-    for group in split_into_frames(runs, LAPTOP):
-        bench.say(1, SignedBatches(group, Part.NEWS), after=0.02)
+    batches = [sign_batch(identity(9), SCOPE, step, 1, payload) for step in range(799)]
+    for group in split_into_frames(batches, LAPTOP):
+        bench.say(1, SignedBatches(group, BatchesKind.NEWS), after=0.02)
     tag = bench.ledger.ledger.tag(identity(9).peer)
     for _ in range(30):  # it answers quickly, so it may be sent much at a time
         bench.say(2, BatchRequest(((tag, 0, COUNT_MAX),)), after=0.1)

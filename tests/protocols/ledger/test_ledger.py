@@ -14,9 +14,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from p2pnode.protocols.errors import RemoteError
-from p2pnode.protocols.ledger.author_log import OVERHEAD_BYTES, STEPS_MAX, Compared
+from p2pnode.protocols.ledger.author_log import OVERHEAD_BYTES, STEPS_MAX, LogRelation
 from p2pnode.protocols.ledger.equivocation import sign_batch
-from p2pnode.protocols.ledger.ledger import NOTHING, Change, Ledger
+from p2pnode.protocols.ledger.ledger import NOTHING, Ledger, LedgerChange
 from p2pnode.protocols.spsa.codes import code_named
 from p2pnode.protocols.wire.codec import PENALTY_SIGNATURE
 from p2pnode.protocols.wire.entries import EntryRange, EquivocationProof, PrefixHash, SignedBatch
@@ -29,6 +29,7 @@ from tests.support.ledgers import (
     EVE,
     FULL,
     SCOPE,
+    batch,
     codes_of,
     fault,
     forged,
@@ -36,7 +37,6 @@ from tests.support.ledgers import (
     ledger_of,
     log_of,
     other,
-    run,
 )
 
 # --- what is taken --------------------------------------------------------------------------------
@@ -44,28 +44,28 @@ from tests.support.ledgers import (
 
 def test_a_run_is_taken_once_and_only_what_is_new_of_it() -> None:
     ledger = ledger_of()
-    first = run(2, 0, 10)
-    assert ledger.add(first, 0.0) == Change(
-        add=(EntryRange(ALICE, 0, codes_of(2, 0, 10)),), runs=(first,)
+    first = batch(2, 0, 10)
+    assert ledger.add(first, 0.0) == LedgerChange(
+        add=(EntryRange(ALICE, 0, codes_of(2, 0, 10)),), batches=(first,)
     )
     assert ledger.add(first, 0.0) is NOTHING
-    assert ledger.add(run(2, 3, 9), 0.0) is NOTHING
-    assert ledger.add(run(2, 11, 20), 0.0) is NOTHING  # a gap
-    assert ledger.add(run(3, 1, 20), 0.0) is NOTHING
-    assert ledger.add(run(2, 5, 12), 0.0).add == (EntryRange(ALICE, 10, codes_of(2, 10, 12)),)
+    assert ledger.add(batch(2, 3, 9), 0.0) is NOTHING
+    assert ledger.add(batch(2, 11, 20), 0.0) is NOTHING  # a gap
+    assert ledger.add(batch(3, 1, 20), 0.0) is NOTHING
+    assert ledger.add(batch(2, 5, 12), 0.0).add == (EntryRange(ALICE, 10, codes_of(2, 10, 12)),)
     assert ledger.counts() == {ALICE: 12}
     assert ledger.entries == 12
 
 
 def test_what_comes_before_its_predecessor_is_taken_with_it() -> None:
     ledger = ledger_of()
-    first = run(2, 0, 10)
-    second = run(2, 10, 20)
-    third = run(2, 20, 30)
+    first = batch(2, 0, 10)
+    second = batch(2, 10, 20)
+    third = batch(2, 20, 30)
     for early in (third, second, second):
         assert ledger.add(early, 0.0) is NOTHING
     change = ledger.add(first, 0.0)
-    assert change.runs == (first, second, third)
+    assert change.batches == (first, second, third)
     assert b"".join(span.codes for span in change.add) == codes_of(2, 0, 30)
     assert ledger.counts() == {ALICE: 30}
     assert ledger.add(third, 0.0) is NOTHING
@@ -76,33 +76,33 @@ def test_what_came_early_and_is_passed_by_leaves_no_gap() -> None:
     way.
     """
     ledger = ledger_of()
-    ledger.add(run(2, 10, 20), 0.0)
+    ledger.add(batch(2, 10, 20), 0.0)
     assert ledger.next_early(ALICE) == 10
-    ledger.add(run(2, 0, 12), 0.0)
+    ledger.add(batch(2, 0, 12), 0.0)
     assert ledger.next_early(ALICE) is None
 
 
 def test_only_so_much_is_kept_of_what_comes_too_early_and_nothing_that_is_forged() -> None:
     ledger = ledger_of(limits=replace(LAPTOP, early_bytes_max=2 * (OVERHEAD_BYTES + 10)))
     assert (
-        fault(ledger.add, replace(run(2, 10, 20), signature=bytes(64)), 0.0).penalty
+        fault(ledger.add, replace(batch(2, 10, 20), signature=bytes(64)), 0.0).penalty
         == PENALTY_SIGNATURE
     )
     for at in (10, 20, 30):
-        ledger.add(run(2, at, at + 10), 0.0)
-    assert len(ledger.add(run(2, 0, 10), 0.0).runs) == 1, "the oldest had to go"
-    assert len(ledger.add(run(2, 10, 20), 0.0).runs) == 3
+        ledger.add(batch(2, at, at + 10), 0.0)
+    assert len(ledger.add(batch(2, 0, 10), 0.0).batches) == 1, "the oldest had to go"
+    assert len(ledger.add(batch(2, 10, 20), 0.0).batches) == 3
 
 
 @pytest.mark.parametrize(
     "bad",
     [
-        replace(run(2, 0, 10), payload=b"\x80" * 10),  # a code that `linear` doesn't have
-        replace(run(2, 0, 10), count=11),
-        replace(run(2, 0, 10), count=0),
-        replace(run(2, 0, 10), first=-1),
-        replace(run(2, 0, 10), first=STEPS_MAX),
-        run(2, 0, LAPTOP.run_entries_max + 1),
+        replace(batch(2, 0, 10), payload=b"\x80" * 10),  # a code that `linear` doesn't have
+        replace(batch(2, 0, 10), count=11),
+        replace(batch(2, 0, 10), count=0),
+        replace(batch(2, 0, 10), first=-1),
+        replace(batch(2, 0, 10), first=STEPS_MAX),
+        batch(2, 0, LAPTOP.batch_entries_max + 1),
     ],
 )
 def test_nonsense_is_a_fault_of_who_passes_it_on(bad: SignedBatch) -> None:
@@ -114,12 +114,12 @@ def test_nonsense_is_a_fault_of_who_passes_it_on(bad: SignedBatch) -> None:
 @pytest.mark.parametrize(
     "bad",
     [
-        forged(run(2, 0, 10)),
-        replace(run(2, 0, 10), log=BOB),
-        replace(run(2, 10, 20), first=0),
-        replace(run(2, 0, 10), signature=b""),
-        replace(run(2, 0, 10), log=LogId(b"\xfe" * 40)),
-        replace(run(2, 0, 10), payload=codes_of(2, 0, 9) + b"\1"),
+        forged(batch(2, 0, 10)),
+        replace(batch(2, 0, 10), log=BOB),
+        replace(batch(2, 10, 20), first=0),
+        replace(batch(2, 0, 10), signature=b""),
+        replace(batch(2, 0, 10), log=LogId(b"\xfe" * 40)),
+        replace(batch(2, 0, 10), payload=codes_of(2, 0, 9) + b"\1"),
         sign_batch(identity(2), b"another swarm's scope, 32 bytes.", 0, 10, codes_of(2, 0, 10)),
     ],
 )
@@ -167,12 +167,12 @@ def test_what_is_no_number_ends_its_authors_log_everywhere(value: float) -> None
 def test_no_run_raises_anything_but_a_remote_error(
     payload: bytes, first: int, count: int, signature: bytes, author: int
 ) -> None:
-    ledger = ledger_of(run(2, 0, 20))
+    ledger = ledger_of(batch(2, 0, 20))
     before = (ledger.digest, ledger.held, ledger.logs)
     bad = SignedBatch(log_of(author), first, count, payload, signature)
     for call in (
         lambda: ledger.add(bad, 0.0),
-        lambda: ledger.convict(EquivocationProof(bad, run(2, 0, 20))),
+        lambda: ledger.convict(EquivocationProof(bad, batch(2, 0, 20))),
     ):
         with suppress(RemoteError):
             assert call() is NOTHING
@@ -184,48 +184,50 @@ def test_no_run_raises_anything_but_a_remote_error(
 
 def test_an_author_has_a_rate_and_what_is_over_it_may_come_later() -> None:
     ledger = ledger_of(limits=replace(LAPTOP, entries_per_s_max=10.0, entries_burst_max=50))
-    assert ledger.add(run(2, 0, 50), 100.0).add
-    assert ledger.add(run(2, 50, 60), 100.0) is NOTHING
-    assert ledger.add(run(3, 0, 10), 100.0).add  # somebody else's is another
-    assert ledger.add(run(2, 50, 60), 100.9) is NOTHING
-    assert ledger.add(run(2, 50, 60), 101.0).add
-    assert ledger.add(run(2, 60, 110), 1000.0).add  # never more than the burst
-    assert ledger.add(run(2, 110, 111), 1000.0) is NOTHING
-    assert ledger.add(run(2, 110, 111), 0.0) is NOTHING  # a clock that goes back gives nothing
+    assert ledger.add(batch(2, 0, 50), 100.0).add
+    assert ledger.add(batch(2, 50, 60), 100.0) is NOTHING
+    assert ledger.add(batch(3, 0, 10), 100.0).add  # somebody else's is another
+    assert ledger.add(batch(2, 50, 60), 100.9) is NOTHING
+    assert ledger.add(batch(2, 50, 60), 101.0).add
+    assert ledger.add(batch(2, 60, 110), 1000.0).add  # never more than the burst
+    assert ledger.add(batch(2, 110, 111), 1000.0) is NOTHING
+    assert ledger.add(batch(2, 110, 111), 0.0) is NOTHING  # a clock that goes back gives nothing
 
 
 def test_there_is_room_for_so_many_authors_and_so_many_bytes() -> None:
-    ledger = ledger_of(run(2, 0, 10), run(3, 0, 10), limits=replace(LAPTOP, ledger_authors_max=2))
-    assert ledger.add(run(4, 0, 10), 0.0) is NOTHING
-    assert ledger.convict(EquivocationProof(run(4, 0, 10), run(4, 0, 10, seed=1))) is NOTHING
+    ledger = ledger_of(
+        batch(2, 0, 10), batch(3, 0, 10), limits=replace(LAPTOP, ledger_authors_max=2)
+    )
+    assert ledger.add(batch(4, 0, 10), 0.0) is NOTHING
+    assert ledger.convict(EquivocationProof(batch(4, 0, 10), batch(4, 0, 10, seed=1))) is NOTHING
     assert ledger.logs == tuple(sorted((ALICE, BOB)))
-    assert ledger.add(run(2, 10, 20), 0.0).add
+    assert ledger.add(batch(2, 10, 20), 0.0).add
     assert ledger.refusal((PrefixHash(EVE, 256, b"c" * 32),))
     full = ledger_of(
-        run(2, 0, 700),
-        run(2, 700, 1000),
-        run(2, 1000, 1005),
+        batch(2, 0, 700),
+        batch(2, 700, 1000),
+        batch(2, 1000, 1005),
         limits=replace(LAPTOP, ledger_bytes_max=2950),
     )
     assert full.counts() == {ALICE: 1000}
     assert full.held <= 2950
-    assert full.add(run(2, 1000, 1010), 0.0) is NOTHING
+    assert full.add(batch(2, 1000, 1010), 0.0) is NOTHING
     full.compact((full.prefix_at(ALICE, 768),))
-    assert full.add(run(2, 1000, 1010), 0.0).add
+    assert full.add(batch(2, 1000, 1010), 0.0).add
     # Our own have been measured, and are never refused.
     assert not full.own(full.own_log, 0, b"\1" * 9000).retract
 
 
 def test_held_follows_what_is_held() -> None:
     ledger = ledger_of(
-        *(run(number, first, first + 100) for number in (2, 3) for first in range(0, 1000, 100))
+        *(batch(number, first, first + 100) for number in (2, 3) for first in range(0, 1000, 100))
     )
     assert 2000 < ledger.held < 2 * 1024 + 2000 + 20 * 400 + 500
     before = ledger.held
-    ledger.compact(ledger.cut_at({ALICE: 768, BOB: 768}))
+    ledger.compact(ledger.vector_at({ALICE: 768, BOB: 768}))
     assert ledger.held < before - 1200
-    ledger.convict(EquivocationProof(run(2, 0, 10), run(2, 0, 10, seed=1)))
-    ledger.convict(EquivocationProof(run(3, 0, 10), run(3, 0, 10, seed=1)))
+    ledger.convict(EquivocationProof(batch(2, 0, 10), batch(2, 0, 10, seed=1)))
+    ledger.convict(EquivocationProof(batch(3, 0, 10), batch(3, 0, 10, seed=1)))
     assert ledger.held < 3000
     assert ledger.entries == 2 * 768
 
@@ -233,50 +235,50 @@ def test_held_follows_what_is_held() -> None:
 # --- rows -----------------------------------------------------------------------------------------
 
 
-def seen(ours: Ledger, theirs: Ledger, author: LogId = ALICE) -> tuple[Compared, int]:
+def seen(ours: Ledger, theirs: Ledger, author: LogId = ALICE) -> tuple[LogRelation, int]:
     row = theirs.row(author)
     assert row is not None
     found = ours.compare(row)
     assert (
-        found.log == (author if found.kind is not Compared.UNKNOWN else None)
+        found.log == (author if found.kind is not LogRelation.UNKNOWN else None)
         or ours.row(author) is None
     )
     return found.kind, found.first
 
 
 def test_rows_tell_who_lacks_what() -> None:
-    short = ledger_of(run(2, 0, 300))
-    long = ledger_of(run(2, 0, 600))
-    none = ledger_of(run(3, 0, 5))
-    assert seen(short, short) == (Compared.SAME, 0)
-    assert seen(short, long) == (Compared.MISSING, 300)
-    assert seen(long, short) == (Compared.AHEAD, 0)
-    assert seen(none, long) == (Compared.UNKNOWN, 0)
+    short = ledger_of(batch(2, 0, 300))
+    long = ledger_of(batch(2, 0, 600))
+    none = ledger_of(batch(3, 0, 5))
+    assert seen(short, short) == (LogRelation.SAME, 0)
+    assert seen(short, long) == (LogRelation.MISSING, 300)
+    assert seen(long, short) == (LogRelation.AHEAD, 0)
+    assert seen(none, long) == (LogRelation.UNKNOWN, 0)
     forked = ledger_of(other(0, 300, 20))
-    assert seen(short, forked) == (Compared.FORKED, 0)
-    assert seen(long, forked) == (Compared.FORKED, 0)
-    assert seen(forked, long) == (Compared.MISSING, 300)  # what comes will tell
-    long.compact(long.cut_at({ALICE: 512}))
-    assert seen(short, long) == (Compared.BELOW, 0)
-    assert seen(none, long) == (Compared.BELOW, 0)
-    assert seen(long, short) == (Compared.AHEAD, 0)  # it has to come to us
-    assert seen(ledger_of(run(2, 0, 512)), long) == (Compared.MISSING, 512)
-    assert seen(ledger_of(run(2, 0, 600)), long) == (Compared.SAME, 0)
+    assert seen(short, forked) == (LogRelation.FORKED, 0)
+    assert seen(long, forked) == (LogRelation.FORKED, 0)
+    assert seen(forked, long) == (LogRelation.MISSING, 300)  # what comes will tell
+    long.compact(long.vector_at({ALICE: 512}))
+    assert seen(short, long) == (LogRelation.BELOW, 0)
+    assert seen(none, long) == (LogRelation.BELOW, 0)
+    assert seen(long, short) == (LogRelation.AHEAD, 0)  # it has to come to us
+    assert seen(ledger_of(batch(2, 0, 512)), long) == (LogRelation.MISSING, 512)
+    assert seen(ledger_of(batch(2, 0, 600)), long) == (LogRelation.SAME, 0)
 
 
 def test_of_two_logs_that_differ_the_one_that_is_in_a_snapshot_goes_first() -> None:
-    cut = ledger_of(run(2, 0, 600))
+    vector = ledger_of(batch(2, 0, 600))
     loose = ledger_of(other(0, 600, 100))
-    cut.compact(cut.cut_at({ALICE: 256}))
-    assert seen(cut, loose) == (Compared.FORKED, 256)
-    assert seen(loose, cut) == (Compared.BELOW, 0)
+    vector.compact(vector.vector_at({ALICE: 256}))
+    assert seen(vector, loose) == (LogRelation.FORKED, 256)
+    assert seen(loose, vector) == (LogRelation.BELOW, 0)
     both = ledger_of(other(0, 600, 100))
-    both.compact(both.cut_at({ALICE: 256}))
-    assert {seen(cut, both)[0], seen(both, cut)[0]} == {Compared.FORKED, Compared.BELOW}
+    both.compact(both.vector_at({ALICE: 256}))
+    assert {seen(vector, both)[0], seen(both, vector)[0]} == {LogRelation.FORKED, LogRelation.BELOW}
 
 
 def test_a_row_with_a_lie_changes_nothing() -> None:
-    ledger = ledger_of(run(2, 0, 600))
+    ledger = ledger_of(batch(2, 0, 600))
     before = ledger.digest
     row = ledger.row(ALICE)
     assert row is not None
@@ -286,32 +288,32 @@ def test_a_row_with_a_lie_changes_nothing() -> None:
         replace(row, base=599),
     ):
         ledger.compare(lie)
-    assert (ledger.digest, ledger.cut, ledger.counts()) == (before, (), {ALICE: 600})
+    assert (ledger.digest, ledger.checkpoint_vector, ledger.counts()) == (before, (), {ALICE: 600})
 
 
 def test_runs_are_served_from_a_step_on_in_bounded_bytes() -> None:
-    runs = [run(2, first, first + 100) for first in range(0, 1000, 100)]
-    ledger = ledger_of(*runs)
-    assert ledger.batches_from(ALICE, 250, FULL) == tuple(runs[2:])
-    assert ledger.batches_from(ALICE, 200, 2 * 164) == tuple(runs[2:4])
-    assert ledger.batches_from(ALICE, 200, 1) == (runs[2],)
+    batches = [batch(2, first, first + 100) for first in range(0, 1000, 100)]
+    ledger = ledger_of(*batches)
+    assert ledger.batches_from(ALICE, 250, FULL) == tuple(batches[2:])
+    assert ledger.batches_from(ALICE, 200, 2 * 164) == tuple(batches[2:4])
+    assert ledger.batches_from(ALICE, 200, 1) == (batches[2],)
     assert ledger.batches_from(ALICE, 1000, FULL) == ledger.batches_from(BOB, 0, FULL) == ()
-    ledger.compact(ledger.cut_at({ALICE: 512}))
-    assert ledger.batches_from(ALICE, 0, FULL) == tuple(runs[5:])
+    ledger.compact(ledger.vector_at({ALICE: 512}))
+    assert ledger.batches_from(ALICE, 0, FULL) == tuple(batches[5:])
 
 
 @pytest.mark.parametrize("code", ["linear", "log", "sign", "float32"])
 def test_runs_leave_as_they_came_in_any_code(code: str) -> None:
     rule = code_named(code)
     codes = b"".join(rule.encode(((step * 37) % 101 - 50) / 50, 1.0) for step in range(1000))
-    runs = []
+    batches = []
     at = 0
     for size in (1, 7, 8, 9, 255, 256, 257, 207):
         piece = codes[at * rule.entry_bytes : (at + size) * rule.entry_bytes]
-        runs.append(sign_batch(identity(2), SCOPE, at, size, rule.pack(piece)))
+        batches.append(sign_batch(identity(2), SCOPE, at, size, rule.pack(piece)))
         at += size
-    ledger = ledger_of(*runs, code=code)
-    assert ledger.batches_from(ALICE, 0, FULL) == tuple(runs)
+    ledger = ledger_of(*batches, code=code)
+    assert ledger.batches_from(ALICE, 0, FULL) == tuple(batches)
     assert ledger.ranges_after({}) == (EntryRange(ALICE, 0, codes),)
     once = sign_batch(identity(2), SCOPE, 0, 1000, rule.pack(codes))
     assert ledger_of(once, code=code).digest == ledger.digest

@@ -11,13 +11,15 @@ from p2pnode.protocols.ledger.peer_state import (
     QUEUE_S,
     ROUND_TRIP_S_MAX,
     WINDOW_FIRST,
-    Line,
+    CongestionWindow,
 )
 
 RUN = 600  # bytes
 
 
-def carried(line: Line, bytes_per_s: float, trip_s: float, seconds: float) -> tuple[float, float]:
+def carried(
+    line: CongestionWindow, bytes_per_s: float, trip_s: float, seconds: float
+) -> tuple[float, float]:
     """Send all that may be sent for so long.
 
     The bytes a second, and the longest queue in seconds, of the last half.
@@ -47,13 +49,13 @@ def carried(line: Line, bytes_per_s: float, trip_s: float, seconds: float) -> tu
     ("bytes_per_s", "trip_s"), [(1_000, 1.6), (8_000, 1.6), (8_000, 0.05), (1_000_000, 0.2)]
 )
 def test_a_line_is_used_and_no_long_queue_grows(bytes_per_s: float, trip_s: float) -> None:
-    used, queue_s = carried(Line(), bytes_per_s, trip_s, 60)
+    used, queue_s = carried(CongestionWindow(), bytes_per_s, trip_s, 60)
     assert used > 0.4 * bytes_per_s
     assert queue_s < 3
 
 
 def test_a_line_that_gets_better_or_slower_is_found_out() -> None:
-    line = Line()
+    line = CongestionWindow()
     carried(line, 8_000, 0.2, 30)
     used, _ = carried(line, 100_000, 0.2, 30)
     assert used > 50_000
@@ -62,7 +64,7 @@ def test_a_line_that_gets_better_or_slower_is_found_out() -> None:
 
 
 def test_what_is_never_answered_holds_a_line_up_for_a_while_only() -> None:
-    line = Line()
+    line = CongestionWindow()
     assert line.fitting([RUN] * 100) == WINDOW_FIRST // RUN
     line.sent(WINDOW_FIRST)
     assert line.ping(0.0) is not None
@@ -74,7 +76,7 @@ def test_what_is_never_answered_holds_a_line_up_for_a_while_only() -> None:
 
 
 def test_a_pong_that_comes_after_it_counted_as_lost_tells_of_the_queue_it_stood_in() -> None:
-    line = Line()
+    line = CongestionWindow()
     line.sent(WINDOW_FIRST)
     token = line.ping(0.0)
     assert token is not None
@@ -88,14 +90,14 @@ def test_a_pong_that_comes_after_it_counted_as_lost_tells_of_the_queue_it_stood_
 
 
 def test_a_run_that_is_larger_than_the_window_goes_alone() -> None:
-    line = Line()
+    line = CongestionWindow()
     assert line.fitting([100 * WINDOW_FIRST, RUN]) == 1
     line.sent(100 * WINDOW_FIRST)
     assert not line.fitting([RUN])
 
 
 def test_one_large_run_that_took_long_tells_what_a_line_carries() -> None:
-    line = Line()
+    line = CongestionWindow()
     line.sent(32_000)
     token = line.ping(0.0)
     assert token is not None

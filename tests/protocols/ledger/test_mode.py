@@ -15,7 +15,7 @@ import pytest
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.ledger import ledger
-from p2pnode.protocols.ledger.messages import Part, SignedBatches
+from p2pnode.protocols.ledger.messages import BatchesKind, SignedBatches
 from p2pnode.protocols.ledger.mode import FORKS_MAX
 from p2pnode.protocols.wire.codec import encode
 from p2pnode.protocols.wire.identity import PeerId, start_of
@@ -42,7 +42,7 @@ def test_a_swarm_has_one_ledger_and_one_state() -> None:
 
 @pytest.mark.long
 def test_a_fifth_of_all_frames_vanishes() -> None:
-    swarm = swarm_of(6, loss=0.2, run_entries=32)
+    swarm = swarm_of(6, loss=0.2, batch_entries=32)
     swarm.run(30)
     swarm.pause()
     swarm.settle(60)
@@ -76,18 +76,18 @@ def trace_of_a_run() -> str:
     """A hash over every effect of a small swarm that loses frames, is cut in two, and has an
     attacker.
     """
-    swarm = swarm_of(5, loss=0.1, run_entries=16, run_s=0.5)
+    swarm = swarm_of(5, loss=0.1, batch_entries=16, batch_wait_s=0.5)
     swarm.trace = []
     swarm.run(5)
     swarm.part((0, 1), (2, 3, 4))
     swarm.attackers.add(9)
     swarm._number[identity(9).peer] = 9
     for number, name in ((0, "a"), (2, "b")):
-        run = signed(9, 0, some_codes(16, name))
+        batch = signed(9, 0, some_codes(16, name))
         swarm.at(
             swarm.now,
             number,
-            ev.Frame(identity(number + 1).peer, encode(SignedBatches((run,), Part.NEWS))),
+            ev.Frame(identity(number + 1).peer, encode(SignedBatches((batch,), BatchesKind.NEWS))),
         )
     swarm.run(5)
     swarm.heal()
@@ -97,7 +97,7 @@ def trace_of_a_run() -> str:
 
 @pytest.mark.long
 def test_same_seed_same_effects_whatever_the_hash_seed() -> None:
-    def run(hash_seed: str) -> str:
+    def batch(hash_seed: str) -> str:
         environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
         done = subprocess.run(
             [sys.executable, "-c", TRACE],
@@ -109,11 +109,11 @@ def test_same_seed_same_effects_whatever_the_hash_seed() -> None:
         )
         return done.stdout.strip()
 
-    assert run("4242") == trace_of_a_run()  # which has a hash seed of its own
+    assert batch("4242") == trace_of_a_run()  # which has a hash seed of its own
 
 
 def test_nobody_probes_while_paused_and_everything_is_said() -> None:
-    swarm = swarm_of(3, run_s=1000.0, run_entries=100_000)
+    swarm = swarm_of(3, batch_wait_s=1000.0, batch_entries=100_000)
     swarm.run(10)
     assert all(one.unpublished > 100 for one in swarm.statuses())
     swarm.pause()
@@ -132,7 +132,7 @@ def test_nobody_probes_while_paused_and_everything_is_said() -> None:
 
 
 def test_whoever_leaves_says_what_it_has_first() -> None:
-    swarm = swarm_of(3, run_s=1000.0, run_entries=100_000)
+    swarm = swarm_of(3, batch_wait_s=1000.0, batch_entries=100_000)
     swarm.run(10)
     mine = swarm.status(2).own_steps
     swarm.at(swarm.now, 2, ev.Leave())
@@ -146,14 +146,14 @@ def test_whoever_leaves_says_what_it_has_first() -> None:
 @pytest.mark.parametrize("seed", range(2))
 def test_crashes_at_any_moment_never_make_two_entries_of_one_step(seed: int) -> None:
     """The harness asserts it for every frame that is sent."""
-    swarm = swarm_of(4, seed=seed, run_entries=16, run_s=0.5)
+    swarm = swarm_of(4, seed=seed, batch_entries=16, batch_wait_s=0.5)
     draw = random.Random(seed)
     for _ in range(15):
         number = draw.randrange(4)
         swarm.run(draw.uniform(0.1, 2.0))
         swarm.crash(number)
         swarm.run(draw.uniform(0.0, 2.0))
-        swarm.restart(number, run_entries=16, run_s=0.5)
+        swarm.restart(number, batch_entries=16, batch_wait_s=0.5)
     swarm.run(5)
     swarm.pause()
     swarm.settle(60)
@@ -182,11 +182,11 @@ def test_a_restart_needs_nobody() -> None:
 
 def test_who_starts_without_end_uses_up_its_own_room_alone(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ledger, "LOGS_MAX", 2)
-    swarm = swarm_of(3, run_entries=16, run_s=0.5)
+    swarm = swarm_of(3, batch_entries=16, batch_wait_s=0.5)
     for _ in range(3):
         swarm.run(10)
         swarm.crash(2)
-        swarm.restart(2, run_entries=16, run_s=0.5)
+        swarm.restart(2, batch_entries=16, batch_wait_s=0.5)
     steps = swarm.status(0).own_steps
     swarm.run(20)
     assert "it has started" in swarm.status(2).held_back
@@ -198,18 +198,18 @@ def test_who_starts_without_end_uses_up_its_own_room_alone(monkeypatch: pytest.M
 def put_back_an_old_disk(swarm: LedgerSwarm) -> None:
     """Node 2 is off, and its disk is of ten seconds before it went."""
     swarm.run(10)
-    old = list(swarm.disks[2].runs)
+    old = list(swarm.disks[2].batches)
     swarm.run(10)
     swarm.crash(2)
-    swarm.disks[2].runs = old
+    swarm.disks[2].batches = old
 
 
 def test_a_disk_that_was_rolled_back_forks_nobody() -> None:
     """Each start begins a new log; the harness watches for a second byte."""
-    swarm = swarm_of(4, run_entries=16, run_s=0.5)
+    swarm = swarm_of(4, batch_entries=16, batch_wait_s=0.5)
     put_back_an_old_disk(swarm)
     swarm.run(1)
-    swarm.restart(2, run_entries=16, run_s=0.5)
+    swarm.restart(2, batch_entries=16, batch_wait_s=0.5)
     swarm.run(15)
     swarm.pause()
     swarm.settle(30)
@@ -219,16 +219,16 @@ def test_a_disk_that_was_rolled_back_forks_nobody() -> None:
 @pytest.mark.long
 def test_who_learns_alone_from_an_old_disk_contradicts_nobody() -> None:
     """Peers that are away have later entries of it, from before it was put back."""
-    swarm = swarm_of(3, run_entries=16, run_s=0.5)
+    swarm = swarm_of(3, batch_entries=16, batch_wait_s=0.5)
     put_back_an_old_disk(swarm)
     swarm.part((0, 1), (2,))
-    swarm.restart(2, run_entries=16, run_s=0.5)
+    swarm.restart(2, batch_entries=16, batch_wait_s=0.5)
     swarm.run(5)
     swarm.at(swarm.now, 2, ev.Pause(True))
     swarm.run(2)
     swarm.crash(2)
     swarm.heal()
-    swarm.restart(2, run_entries=16, run_s=0.5)
+    swarm.restart(2, batch_entries=16, batch_wait_s=0.5)
     swarm.run(15)
     swarm.pause()
     swarm.settle(30)
@@ -245,11 +245,11 @@ def test_nobody_measures_faster_than_peers_take() -> None:
 
 
 def test_catching_up_is_fast(record_property: Callable[[str, object], None]) -> None:
-    """100,000 entries of eight authors, in runs of 256, from one peer over a link of 10 ms."""
+    """100,000 entries of eight authors, in batches of 256, from one peer over a link of 10 ms."""
     disk = Disk()
     for author in range(10, 18):
         for first in range(0, 12_544, 256):
-            disk.runs.append(signed(author, first, some_codes(256, (author, first))))
+            disk.batches.append(signed(author, first, some_codes(256, (author, first))))
     cores = {0: ledger_core(0, restored=disk.restored()), 1: ledger_core(1)}
     swarm = LedgerSwarm(cores, disks={0: disk, 1: Disk()})
     swarm.pause()
@@ -268,7 +268,7 @@ def test_catching_up_by_runs_of_16_on_a_link_that_loses_a_fifth_is_no_flood() ->
     disk = Disk()
     for author in range(10, 14):
         for first in range(0, 4096, 16):
-            disk.runs.append(signed(author, first, some_codes(16, (author, first))))
+            disk.batches.append(signed(author, first, some_codes(16, (author, first))))
     cores = {0: ledger_core(0, restored=disk.restored()), 1: ledger_core(1), 2: ledger_core(2)}
     swarm = LedgerSwarm(cores, disks={0: disk, 1: Disk(), 2: Disk()}, loss=0.2)
     swarm.pause()
@@ -284,12 +284,12 @@ def test_catching_up_by_runs_of_16_on_a_link_that_loses_a_fifth_is_no_flood() ->
 
 def test_who_comes_back_asks_each_for_its_own_entries() -> None:
     """Once all it lacked came from the first that it met."""
-    swarm = swarm_of(4, run_entries=16, run_s=0.5)
+    swarm = swarm_of(4, batch_entries=16, batch_wait_s=0.5)
     swarm.run(5)
     swarm.crash(3)
     swarm.run(20)
     before = dict(swarm.sent)
-    swarm.restart(3, run_entries=16, run_s=0.5)
+    swarm.restart(3, batch_entries=16, batch_wait_s=0.5)
     swarm.pause()
     swarm.settle(30)
     sent = [swarm.sent[number, 3] - before.get((number, 3), 0) for number in range(3)]
@@ -317,7 +317,7 @@ def test_catching_up_over_a_thin_line_asks_for_nothing_again_that_is_on_its_way(
     disk = Disk()
     for author in range(10, 14):
         for first in range(0, 30_720, 256):
-            disk.runs.append(signed(author, first, some_codes(256, author)))
+            disk.batches.append(signed(author, first, some_codes(256, author)))
     swarm = ThinLine(
         {0: ledger_core(0, restored=disk.restored()), 1: ledger_core(1)}, disks={0: disk, 1: Disk()}
     )
@@ -334,21 +334,25 @@ def test_catching_up_over_a_thin_line_asks_for_nothing_again_that_is_on_its_way(
 
 @pytest.mark.long
 def test_a_log_with_two_things_at_one_step_ends_there_for_all() -> None:
-    swarm = swarm_of(6, run_entries=16, run_s=0.5)
+    swarm = swarm_of(6, batch_entries=16, batch_wait_s=0.5)
     swarm.attackers.add(5)
     swarm.run(8)
     one, other = (signed(9, 0, some_codes(700, name)) for name in "ab")
     swarm.attackers.add(9)
     swarm._number[identity(9).peer] = 9
-    for number, run in ((0, one), (1, other)):  # node 5 passes on what node 9 has said
+    for number, batch in ((0, one), (1, other)):  # node 5 passes on what node 9 has said
         swarm.at(
-            swarm.now, number, ev.Frame(identity(5).peer, encode(SignedBatches((run,), Part.NEWS)))
+            swarm.now,
+            number,
+            ev.Frame(identity(5).peer, encode(SignedBatches((batch,), BatchesKind.NEWS))),
         )
     for number, codes in ((2, "c"), (3, "d")):
         first = ledger_mode(swarm.cores[number]).ledger.counts()[log_of(5)]
-        run = signed(5, first, some_codes(300, codes))
+        batch = signed(5, first, some_codes(300, codes))
         swarm.at(
-            swarm.now, number, ev.Frame(identity(5).peer, encode(SignedBatches((run,), Part.NEWS)))
+            swarm.now,
+            number,
+            ev.Frame(identity(5).peer, encode(SignedBatches((batch,), BatchesKind.NEWS))),
         )
     swarm.run(10)
     swarm.pause()
@@ -369,7 +373,7 @@ def test_a_node_whose_log_forks_begins_another_and_goes_on() -> None:
 
     Only who forks again and again is shut out.
     """
-    swarm = swarm_of(3, run_entries=16, run_s=0.5)
+    swarm = swarm_of(3, batch_entries=16, batch_wait_s=0.5)
     swarm.run(10)
     swarm.attackers.add(2)
     first = ledger_mode(swarm.cores[0]).ledger.counts()[log_of(2)] - 16
@@ -379,7 +383,7 @@ def test_a_node_whose_log_forks_begins_another_and_goes_on() -> None:
         0,
         ev.Frame(
             identity(1).peer,
-            encode(SignedBatches((signed(2, first, some_codes(16, "x")),), Part.NEWS)),
+            encode(SignedBatches((signed(2, first, some_codes(16, "x")),), BatchesKind.NEWS)),
         ),
     )
     swarm.run(3)
@@ -410,15 +414,19 @@ def test_another_state_for_the_same_ledger_is_reported_loudly() -> None:
 
 
 def test_who_forks_again_and_again_is_shut_out() -> None:
-    swarm = swarm_of(3, run_entries=16, run_s=0.5)
+    swarm = swarm_of(3, batch_entries=16, batch_wait_s=0.5)
     swarm.attackers.add(2)
     swarm.run(5)
     for seed in range(FORKS_MAX):
         swarm.run(5)
         log = ledger_mode(swarm.cores[2]).ledger.own_log
         first = ledger_mode(swarm.cores[0]).ledger.counts()[log] - 16
-        run = signed(2, first, some_codes(16, seed), start_of(log))
-        swarm.at(swarm.now, 0, ev.Frame(identity(1).peer, encode(SignedBatches((run,), Part.NEWS))))
+        batch = signed(2, first, some_codes(16, seed), start_of(log))
+        swarm.at(
+            swarm.now,
+            0,
+            ev.Frame(identity(1).peer, encode(SignedBatches((batch,), BatchesKind.NEWS))),
+        )
     swarm.run(3)
     for number in (0, 1):
         assert identity(2).peer not in swarm.cores[number]._links

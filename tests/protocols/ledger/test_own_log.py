@@ -1,5 +1,5 @@
-"""Our own log, before and after disasters, and cuts: what a ledger forgets, and what it takes from
-snapshots.
+"""Our own log, before and after disasters, and checkpoints: what a ledger forgets, and what it
+takes from checkpoints.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from p2pnode.protocols.ledger.equivocation import sign_batch
-from p2pnode.protocols.ledger.ledger import Change, Ledger
+from p2pnode.protocols.ledger.ledger import Ledger, LedgerChange
 from p2pnode.protocols.wire.entries import EntryRange, EquivocationProof, PrefixHash, SignedBatch
 from p2pnode.protocols.wire.identity import start_of
 from p2pnode.protocols.wire.limits import LAPTOP
@@ -22,13 +22,13 @@ from tests.support.ledgers import (
     RECIPE,
     SCOPE,
     Replica,
+    batch,
     check_equal,
     codes_of,
     identity,
     ledger_of,
     meet_until_quiet,
     other,
-    run,
     run_of,
 )
 
@@ -39,7 +39,7 @@ def test_our_own_are_seen_by_nobody_until_they_are_signed() -> None:
     ledger = ledger_of()
     codes = codes_of(1, 0, 2500)
     mine = ledger.own_log
-    assert ledger.own(mine, 0, codes) == Change()
+    assert ledger.own(mine, 0, codes) == LedgerChange()
     assert (ledger.next_step, ledger.unpublished, ledger.entries, ledger.rows()) == (
         2500,
         2500,
@@ -49,21 +49,21 @@ def test_our_own_are_seen_by_nobody_until_they_are_signed() -> None:
     assert ledger.digest == ledger_of().digest
     assert ledger.batches_from(mine, 0, FULL) == ()
     assert ledger.ranges_after({}) == (EntryRange(mine, 0, codes),)
-    runs = ledger.sign(identity(1), 600, 256)
-    assert [(one.first, one.count) for one in runs] == [(0, 256), (256, 256), (512, 88)]
+    batches = ledger.sign(identity(1), 600, 256)
+    assert [(one.first, one.count) for one in batches] == [(0, 256), (256, 256), (512, 88)]
     assert (ledger.next_step, ledger.unpublished, ledger.entries) == (2500, 1900, 600)
-    assert ledger_of(*runs, author=9).digest == ledger.digest
+    assert ledger_of(*batches, author=9).digest == ledger.digest
     assert ledger.sign(identity(1), 600, 256) == ()
-    # No run above run_entries_max.
+    # No run above batch_entries_max.
     assert sum(one.count for one in ledger.sign(identity(1), 9999, 5000)) == 1900
 
 
 def restored(
-    runs: tuple[SignedBatch, ...],
-    marks: tuple[PrefixHash, ...] = (),
+    batches: tuple[SignedBatch, ...],
+    prefixes: tuple[PrefixHash, ...] = (),
     proofs: tuple[EquivocationProof, ...] = (),
 ) -> Ledger:
-    return Ledger(ME, SCOPE, RECIPE.rule, LAPTOP, marks, runs, proofs, start=99)
+    return Ledger(ME, SCOPE, RECIPE.rule, LAPTOP, prefixes, batches, proofs, start=99)
 
 
 def test_a_restored_backup_contradicts_nothing() -> None:
@@ -74,11 +74,11 @@ def test_a_restored_backup_contradicts_nothing() -> None:
     friend = Replica(5)
     node.probe(codes_of(1, 0, 100))
     node.say(100, 100)
-    backup = list(node.disk.runs)
+    backup = list(node.disk.batches)
     node.probe(codes_of(1, 100, 150))
     node.say(150, 25)
     friend.ask(node)
-    node.disk.runs = backup
+    node.disk.batches = backup
     node.ledger = restored(tuple(backup))
     node.restart()
     node.probe(codes_of(1, 0, 70, seed=3))
@@ -123,7 +123,7 @@ def test_a_fork_ends_one_log_and_not_its_author() -> None:
     node.hear(sign_batch(identity(1), SCOPE, 0, 20, codes_of(1, 0, 20, seed=1), start_of(log)))
     assert (node.ledger.ended, node.ledger.forks(ME), node.ledger.next_step) == ((log,), 1, 0)
     late = EntryRange(log, 300, b"\1\2")  # made meanwhile
-    assert node.ledger.own(log, 300, late.codes) == Change(retract=(late,))
+    assert node.ledger.own(log, 300, late.codes) == LedgerChange(retract=(late,))
     node.probe(codes_of(1, 0, 50))
     node.say(50, 50)
     meet_until_quiet([node, friend])
@@ -148,25 +148,25 @@ def test_the_digest_is_that_of_a_ledger_that_was_made_at_once() -> None:
     """
     ledger = ledger_of()
     seen = set()
-    runs = [run(number, 0, 20 + number) for number in (9, 2, 7, 5, 3, 8, 4, 6)]
-    for one in runs:
+    batches = [batch(number, 0, 20 + number) for number in (9, 2, 7, 5, 3, 8, 4, 6)]
+    for one in batches:
         ledger.add(one, 0.0)
         seen.add(ledger.digest)
     for attacker in (5, 9, 2):
-        ledger.convict(EquivocationProof(run(attacker, 0, 5), run(attacker, 0, 5, seed=1)))
+        ledger.convict(EquivocationProof(batch(attacker, 0, 5), batch(attacker, 0, 5, seed=1)))
         seen.add(ledger.digest)
     assert len(seen) == 11
     assert (
         ledger.digest
-        == ledger_of(*(one for one in reversed(runs) if one.log in ledger.counts())).digest
+        == ledger_of(*(one for one in reversed(batches) if one.log in ledger.counts())).digest
     )
     assert len(ledger.counts()) == 5
 
 
 def test_a_disk_that_contradicts_itself() -> None:
     # The rest can be had again.
-    assert restored((run(2, 0, 10), run(2, 20, 30))).counts() == {ALICE: 10}
-    assert restored((replace(run(2, 0, 10), payload=b"\x01" * 10),)).counts() == {}, (
+    assert restored((batch(2, 0, 10), batch(2, 20, 30))).counts() == {ALICE: 10}
+    assert restored((replace(batch(2, 0, 10), payload=b"\x01" * 10),)).counts() == {}, (
         "what the disk has altered is left out"
     )
     with pytest.raises(ValueError, match="fit"):
@@ -174,66 +174,69 @@ def test_a_disk_that_contradicts_itself() -> None:
     with pytest.raises(ValueError, match="two logs"):
         restored((), (PrefixHash(ALICE, 256, bytes(32)), PrefixHash(ALICE, 256, b"b" + bytes(31))))
     with pytest.raises(ValueError, match="contradict"):
-        restored((), (), (EquivocationProof(run(2, 0, 10), run(2, 0, 10)),))
+        restored((), (), (EquivocationProof(batch(2, 0, 10), batch(2, 0, 10)),))
     # Both signed: that is a proof.
-    assert restored((run(2, 0, 20), other(0, 20, 3))).ended == (ALICE,)
+    assert restored((batch(2, 0, 20), other(0, 20, 3))).ended == (ALICE,)
 
 
-# --- cuts -----------------------------------------------------------------------------------------
+# --- checkpoints ----------------------------------------------------------------------------------
 
 
 def test_a_cut_must_be_of_our_entries_when_it_is_made() -> None:
-    ledger = ledger_of(run(2, 0, 600), run(3, 0, 600))
-    cut = ledger.cut_at({ALICE: 512, BOB: 256})
-    assert [mark.count for mark in sorted(cut, key=lambda mark: -mark.count)] == [512, 256]
+    ledger = ledger_of(batch(2, 0, 600), batch(3, 0, 600))
+    vector = ledger.vector_at({ALICE: 512, BOB: 256})
+    assert [prefix.count for prefix in sorted(vector, key=lambda prefix: -prefix.count)] == [
+        512,
+        256,
+    ]
     before = ledger.digest
     for bad in (
-        (*cut, PrefixHash(EVE, 256, b"c" * 32)),
-        (replace(cut[0], chain=b"c" * 32),),
-        (replace(cut[0], count=768),),
+        (*vector, PrefixHash(EVE, 256, b"c" * 32)),
+        (replace(vector[0], chain=b"c" * 32),),
+        (replace(vector[0], count=768),),
     ):
         with pytest.raises(ValueError, match=r"mark|cut"):
             ledger.compact(bad)
-    assert ledger.cut == ()
-    ledger.compact(cut)
-    ledger.compact(cut)  # no change
-    assert (ledger.cut, ledger.digest, ledger.entries) == (cut, before, 1200)
-    late = ledger.cut_at({ALICE: 512, BOB: 512})
+    assert ledger.checkpoint_vector == ()
+    ledger.compact(vector)
+    ledger.compact(vector)  # no change
+    assert (ledger.checkpoint_vector, ledger.digest, ledger.entries) == (vector, before, 1200)
+    late = ledger.vector_at({ALICE: 512, BOB: 512})
     ledger.add(run_of(3, 590, b"\1" * 10), 0.0)
     ledger.compact(late)
-    ledger = ledger_of(run(2, 0, 600))
-    late = ledger.cut_at({ALICE: 512})
+    ledger = ledger_of(batch(2, 0, 600))
+    late = ledger.vector_at({ALICE: 512})
     ledger.add(other(0, 600, 300), 0.0)
-    # A proof came while the snapshot was made.
+    # A proof came while the checkpoint was made.
     with pytest.raises(ValueError, match="no mark at 512"):
         ledger.compact(late)
 
 
 def test_snapshots_ahead_behind_unknown_and_of_another_log() -> None:
-    far = ledger_of(run(2, 0, 1000), run(3, 0, 1000))
-    far.compact(far.cut_at({ALICE: 768, BOB: 256}))
-    node = ledger_of(run(2, 0, 900), run(4, 0, 20))
+    far = ledger_of(batch(2, 0, 1000), batch(3, 0, 1000))
+    far.compact(far.vector_at({ALICE: 768, BOB: 256}))
+    node = ledger_of(batch(2, 0, 900), batch(4, 0, 20))
     node.own(node.own_log, 0, b"\5\6")
-    change = node.adopt(far.cut)
+    change = node.adopt(far.checkpoint_vector)
     assert set(change.add) == {
         EntryRange(ALICE, 768, codes_of(2, 768, 900)),
         EntryRange(EVE, 0, codes_of(4, 0, 20)),
         EntryRange(node.own_log, 0, b"\5\6"),
     }
     assert node.counts() == {ALICE: 900, BOB: 256, EVE: 20}
-    behind = ledger_of(run(2, 0, 1000))
-    behind.compact(behind.cut_at({ALICE: 512}))
-    assert node.refusal(behind.cut) == node.refusal(()) == "behind ours"
+    behind = ledger_of(batch(2, 0, 1000))
+    behind.compact(behind.vector_at({ALICE: 512}))
+    assert node.refusal(behind.checkpoint_vector) == node.refusal(()) == "behind ours"
     with pytest.raises(ValueError, match="behind ours"):
-        node.adopt(behind.cut)
-    assert node.refusal((*far.cut, far.cut[0]))
-    assert node.refusal((replace(far.cut[0], count=-1),))
-    assert node.refusal((replace(far.cut[0], chain=b""),))
-    attacker = ledger_of(other(0, 1000, 100), run(3, 0, 256))
-    assert attacker.refusal(far.cut) == ""
+        node.adopt(behind.checkpoint_vector)
+    assert node.refusal((*far.checkpoint_vector, far.checkpoint_vector[0]))
+    assert node.refusal((replace(far.checkpoint_vector[0], count=-1),))
+    assert node.refusal((replace(far.checkpoint_vector[0], chain=b""),))
+    attacker = ledger_of(other(0, 1000, 100), batch(3, 0, 256))
+    assert attacker.refusal(far.checkpoint_vector) == ""
     # The swarm has settled on the other log; what was said after that is the same.
-    attacker.adopt(far.cut)
-    meet = ledger_of(run(2, 0, 1000), run(3, 0, 256))
+    attacker.adopt(far.checkpoint_vector)
+    meet = ledger_of(batch(2, 0, 1000), batch(3, 0, 256))
     assert attacker.digest == meet.digest
 
 
@@ -241,20 +244,20 @@ def test_our_own_log_in_a_snapshot_that_knows_more_of_it_than_we_do() -> None:
     node = ledger_of()
     node.own(node.own_log, 0, codes_of(1, 0, 100))
     past = ledger_of(sign_batch(identity(1), SCOPE, 0, 600, codes_of(1, 0, 600)), author=9)
-    past.compact(past.cut_at(past.counts()))
-    assert node.adopt(past.cut).add == ()
+    past.compact(past.vector_at(past.counts()))
+    assert node.adopt(past.checkpoint_vector).add == ()
     assert (node.next_step, node.unpublished, node.digest) == (0, 0, past.digest), "a new log"
 
 
 @pytest.mark.parametrize("seed", range(3))
 def test_deep_forks_below_the_cuts_of_some(seed: int) -> None:
     """One has compacted what another then learns to be a lie, a third knows neither: all end with
-    the snapshot's.
+    the checkpoint's.
     """
     replicas = [Replica(number) for number in (5, 6, 7)]
     for replica in replicas[:2]:
-        replica.hear(run(2, 0, 1000), run(3, 0, 300))
-    replicas[0].compact(replicas[0].ledger.cut_at({ALICE: 768}))
+        replica.hear(batch(2, 0, 1000), batch(3, 0, 300))
+    replicas[0].compact(replicas[0].ledger.vector_at({ALICE: 768}))
     replicas[(1, 2, 0)[seed]].hear(other(0, 900, 10))
     replicas[2].hear(other(0, 40, 30))
     meet_until_quiet(replicas)

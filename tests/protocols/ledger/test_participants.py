@@ -1,5 +1,5 @@
 """Made-up names that contribute next to nothing have no weight: not in the pace, not in shares, not
-in cuts.
+in checkpoints.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def filled(made_up_entries: int) -> tuple[Ledger, Participants]:
             for step in range(count):
                 assert ledger.add(
                     sign_batch(identity(author), SCOPE, step, 1, CODE.pack(entry(level))), 0.0
-                ).runs
+                ).batches
     return ledger, Participants(ledger, identity(ME).peer, 1, 0.0)
 
 
@@ -80,9 +80,11 @@ def test_they_make_nobody_slower_and_hold_no_cut_back() -> None:
     ]
 
     compaction = Compaction(ledger, identity(ME).peer, LIMITS, {}, participants, EVERYBODY, 0.0)
-    compaction.tick(Turn(LIMITS.cut_s_min))
+    compaction.tick(Turn(LIMITS.compaction_s_min))
     assert compaction.epoch == 1
     # They say so in frames, which need cores.
     compaction._tags |= dict.fromkeys(map(ledger.tag, peers(HONEST)))
-    cut = compaction.tick(Turn(2 * LIMITS.cut_s_min))
-    assert sum(mark.count for mark in cut) > 400, "entries of made-up names are forgotten too"
+    vector = compaction.tick(Turn(2 * LIMITS.compaction_s_min))
+    assert sum(prefix.count for prefix in vector) > 400, (
+        "entries of made-up names are forgotten too"
+    )

@@ -15,63 +15,63 @@ from p2pnode.protocols.wire.entries import PrefixHash
 from p2pnode.protocols.wire.identity import START_BITS, LogId, author_of, is_past
 from tests.support.core import ledger_mode, log_of
 from tests.support.ledger_swarm import Disk, LedgerSwarm, ledger_core, small
-from tests.support.ledgers import ledger_of, run
+from tests.support.ledgers import batch, ledger_of
 
 OPTIONS = {
-    "limits": small(cut_entries_min=512, cut_s_min=3.0, away_s_max=20.0),
-    "run_entries": 8,
-    "run_s": 0.5,
+    "limits": small(compaction_entries_min=512, compaction_s_min=3.0, away_s_max=20.0),
+    "batch_entries": 8,
+    "batch_wait_s": 0.5,
 }
 FLAPPING = 2  # the node that starts most often
 BOARD = author_of(log_of(FLAPPING))
 
 
-def marks(count: int) -> list[PrefixHash]:
+def prefixes(count: int) -> list[PrefixHash]:
     return [
         PrefixHash(log_of(1, start), start, bytes([start]) * 32) for start in range(1, count + 1)
     ]
 
 
 def test_marks_joined_one_by_one_are_those_joined_at_once() -> None:
-    found = join(marks(5))
-    assert found == reduce(lambda past, mark: join([past, mark]), marks(5))
+    found = join(prefixes(5))
+    assert found == reduce(lambda past, prefix: join([past, prefix]), prefixes(5))
     assert (found.count, is_past(found.log)) == (15, True)
     assert log_of(1, 5) < found.log < log_of(1, 6), "logs in their order"
-    assert found != join(marks(5)[::-1])
-    counts = {mark.log: mark.count for mark in marks(6)} | {log_of(2): 7}
+    assert found != join(prefixes(5)[::-1])
+    counts = {prefix.log: prefix.count for prefix in prefixes(6)} | {log_of(2): 7}
     assert join_counts(counts, [found.log]) == {found.log: 15, log_of(1, 6): 6, log_of(2): 7}
 
 
 def test_a_ledger_with_joined_logs_is_the_same_and_takes_no_more_of_them() -> None:
     starts = range(LOGS_KEPT + 5)
-    runs = [run(2, 0, 10 + start, start=start) for start in starts]
-    one = ledger_of(*runs, author=3)
-    other = ledger_of(*runs, author=4)
-    everything = one.cut_at(one.counts())
+    batches = [batch(2, 0, 10 + start, start=start) for start in starts]
+    one = ledger_of(*batches, author=3)
+    other = ledger_of(*batches, author=4)
+    everything = one.vector_at(one.counts())
     pasts = one.old(one.counts())
     assert pasts == other.old(other.counts())
-    change, cut = one.join_old(everything, pasts.values(), one.counts())
-    assert (change, len(cut)) == (NOTHING, LOGS_KEPT + 1)
-    one.compact(cut)
-    assert (one.cut, one.digest, one.entries) == (cut, other.digest, other.entries)
-    assert (len(one.logs), one.size_of(author_of(runs[0].log))) == (
-        len(cut),
-        other.size_of(author_of(runs[0].log)),
+    change, vector = one.join_old(everything, pasts.values(), one.counts())
+    assert (change, len(vector)) == (NOTHING, LOGS_KEPT + 1)
+    one.compact(vector)
+    assert (one.checkpoint_vector, one.digest, one.entries) == (vector, other.digest, other.entries)
+    assert (len(one.logs), one.size_of(author_of(batches[0].log))) == (
+        len(vector),
+        other.size_of(author_of(batches[0].log)),
     )
     for ledger, rows in ((one, other.rows()), (other, one.rows())):
         assert {ledger.compare(row).kind.value for row in rows} <= {"same", "ahead"}, (
             "nobody asks for anything"
         )
-    late = run(2, 0, 50)
-    assert other.add(late, 0.0).runs, "it isn't joined there yet"
-    assert not one.add(late, 0.0).runs
+    late = batch(2, 0, 50)
+    assert other.add(late, 0.0).batches, "it isn't joined there yet"
+    assert not one.add(late, 0.0).batches
     assert [
         other.compare(row).kind.value
         for row in one.rows()
         if is_past(other.log_of(row.tag) or late.log)
     ] == ["below"]
-    assert other.refusal(cut) == ""
-    other.adopt(cut)
+    assert other.refusal(vector) == ""
+    other.adopt(vector)
     assert (other.digest, other.entries) == (one.digest, one.entries)
     assert one.old(one.counts()) == pasts, "and nothing more is to be joined"
 
@@ -103,7 +103,7 @@ def a_life_of_restarts(seed: int, starts: int, *, disasters: bool) -> LedgerSwar
                 swarm.disks[number], newest[number] = backups[number]
             if draw.random() < 0.2:
                 backups[number] = (
-                    replace(disk, runs=list(disk.runs), proofs=list(disk.proofs)),
+                    replace(disk, batches=list(disk.batches), proofs=list(disk.proofs)),
                     newest[number],
                 )
         second = max(clock + turn, (newest[number] >> START_BITS) + 1)

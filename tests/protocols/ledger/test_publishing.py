@@ -142,7 +142,7 @@ def test_a_peer_that_lacks_our_entries_and_never_asks_silences_us_for_a_while_on
 
 
 def test_what_one_peer_says_that_we_lack_stops_nobody_who_has_begun() -> None:
-    """Of our own log, of others', or in a snapshot.
+    """Of our own log, of others', or in a checkpoint.
 
     A claim took a node a minute, and answers in drops hours.
     """

@@ -73,7 +73,7 @@ def test_a_gpu_gives_the_same_bits() -> None:
     here.add(*entries)
     there.add(*entries[1:])
     assert here.digest == there.digest
-    assert torch.equal(here.common(), there.common().cpu())
+    assert torch.equal(here.shared_parameters(), there.shared_parameters().cpu())
     for node in (here, there):
         assert node.retract(*entries[4:7]) == 3
     assert here.digest == there.digest
@@ -86,16 +86,20 @@ def test_what_was_published_is_everybodys_and_the_rest_stays_ours() -> None:
     entry = node.publish(0, 8)
     places, values = (torch.from_numpy(each) for each in node.code.integers(entry.codes))
     moved = torch.zeros_like(base).index_add_(0, places, values * UNIT)
-    assert torch.equal(node.common(), base + moved)
+    assert torch.equal(node.shared_parameters(), base + moved)
     assert values.abs().max() * UNIT == pytest.approx(0.01 * share_of(8), rel=0.1)
     left = torch.zeros_like(base).index_add_(0, places, values * UNIT / share_of(8))
     assert torch.allclose(
-        node.local - node.common(), torch.linspace(-1, 1, len(base)) / 100 - left, atol=1e-6
+        node.local - node.shared_parameters(),
+        torch.linspace(-1, 1, len(base)) / 100 - left,
+        atol=1e-6,
     )
     other = SparseModel(network(), AUTHORS[1])
     other.add(entry)
-    assert torch.equal(other.common(), node.common())
-    assert torch.equal(other.local, other.common()), "who has learned nothing has the shared model"
+    assert torch.equal(other.shared_parameters(), node.shared_parameters())
+    assert torch.equal(other.local, other.shared_parameters()), (
+        "who has learned nothing has the shared model"
+    )
 
 
 def test_parameters_stay_the_modules_own() -> None:
@@ -158,13 +162,13 @@ def test_a_sum_never_wraps_to_the_other_sign() -> None:
     one, other = (SparseModel(network(), AUTHORS[0]) for _ in range(2))
     start = one.digest
     one.add(far)
-    assert (one.common() - other.common()).max() > 200
-    assert one.common().min() > -1, "and not on the other side"
+    assert (one.shared_parameters() - other.shared_parameters()).max() > 200
+    assert one.shared_parameters().min() > -1, "and not on the other side"
     one.add(back)
     other.add(back)
     other.add(far)
     assert one.digest == other.digest
-    assert torch.equal(one.common(), other.common())
+    assert torch.equal(one.shared_parameters(), other.shared_parameters())
     one.retract(far)
     one.retract(back)
     assert one.digest == start

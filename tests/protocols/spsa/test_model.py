@@ -96,7 +96,7 @@ def test_parameters_are_base_plus_sum_rounded_once(dtype: torch.dtype, device: s
     model = net(dtype, device)
     one = spsa(model)
     one.add(*LEDGER)
-    one.materialise()
+    one.materialize()
     count = one.sums.values.numel()
     total = torch.zeros(count, dtype=torch.int64)
     for span in LEDGER:
@@ -134,7 +134,7 @@ def test_a_probe_leaves_no_trace(dtype: torch.dtype, device: str) -> None:
     model = net(dtype, device)
     one = spsa(model)
     one.add(*LEDGER)
-    one.materialise()
+    one.materialize()
     state = bits(model.state_dict())
     total = one.sums.values.clone()
     for step in range(30, 33):
@@ -160,7 +160,7 @@ def test_no_probe_of_any_state_leaves_a_trace(
         nn.utils.vector_to_parameters(torch.tensor(base, dtype=dtype), model.parameters())
     one = spsa(model, Recipe(lr=0.01, epsilon=epsilon, scale=4.0))
     one.sums.values.copy_(torch.tensor(total, dtype=torch.int32))
-    one.materialise()
+    one.materialize()
     before = bits(one.live)
     sides = []
     one.probe(step, lambda: float(len(sides.append(bits(one.live)) or sides)))
@@ -257,7 +257,7 @@ def test_taking_everything_back_is_exact_and_leaves_nothing_behind() -> None:
     with pytest.raises(ValueError, match="left behind"):
         one.retract(EntryRange(AUTHORS[0], 0, LEDGER[0].codes[:10]))
     assert one.retract(*LEDGER) == 48
-    one.materialise()
+    one.materialize()
     assert (one.digest, one.counts, bits(model.state_dict())) == (empty, {}, before)
 
 
@@ -283,10 +283,10 @@ def test_a_learning_model_learns() -> None:
     losses = []
     for step in range(300):
         gradient = one.probe(
-            step, lambda: nn.functional.mse_loss(model(x), x @ truth), materialise=False
+            step, lambda: nn.functional.mse_loss(model(x), x @ truth), materialize=False
         )
         one.add(EntryRange(AUTHORS[0], step, one.recipe.encode(gradient)))
-        one.materialise()
+        one.materialize()
         losses.append(float(nn.functional.mse_loss(model(x), x @ truth).detach()))
     assert losses[-1] < losses[0] / 100
     assert list(trainable(model)) == ["weight", "bias"]

@@ -284,17 +284,19 @@ BINARY: dict[type[m.Message], st.SearchStrategy[m.Message]] = {
     ledger.SignedBatches: st.builds(
         ledger.SignedBatches,
         st.lists(batches, min_size=1, max_size=20).map(tuple),
-        st.sampled_from(ledger.Part),
+        st.sampled_from(ledger.BatchesKind),
     ),
     ledger.Prune: st.builds(ledger.Prune, st.lists(tags, min_size=1, max_size=64).map(tuple)),
     ledger.Equivocation: st.builds(
         ledger.Equivocation, st.builds(EquivocationProof, batches, batches)
     ),
-    ledger.StableFrontier: st.builds(
-        ledger.StableFrontier, counts, st.lists(tags, min_size=1, max_size=30).map(tuple), places
+    ledger.StableVector: st.builds(
+        ledger.StableVector, counts, st.lists(tags, min_size=1, max_size=30).map(tuple), places
     ),
-    ledger.SnapshotRequest: st.just(ledger.SnapshotRequest()),
-    ledger.SnapshotOffer: st.builds(ledger.SnapshotOffer, digests, st.integers(1, UINT_MAX), uints),
+    ledger.LedgerCheckpointRequest: st.just(ledger.LedgerCheckpointRequest()),
+    ledger.LedgerCheckpointOffer: st.builds(
+        ledger.LedgerCheckpointOffer, digests, st.integers(1, UINT_MAX), uints
+    ),
 }
 anything = st.one_of(
     *(BINARY[kind] if kind in BINARY else values(kind) for kind in m.MESSAGES.values())
