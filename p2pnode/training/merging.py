@@ -80,7 +80,7 @@ def merge_files(
             continue  # lost on our side, no peer's fault
         except ValueError as error:  # ModelError is one; so is mmap's error for an empty file
             faults.append((digest, str(error)))
-    found = merger.merge(host, own_weight, models, judged=judged)
+    found = merger.merge(host, own_weight, models, validate=judged)
     faults += [(digests[index], reason) for index, reason in found.faults.items()]
     used, harmful = (
         tuple(digests[index] for index in some) for some in (found.used, found.harmful)
