@@ -312,7 +312,6 @@ def _checkpoint(document: Document) -> str:
     else.
     """
     last = document.get("checkpoint") or {}
-    carried = (document.get("outbox") or {}).get("models")
     parts = []
     if last.get("number"):
         parts.append(
@@ -322,8 +321,6 @@ def _checkpoint(document: Document) -> str:
             f"took {number(last.get('seconds'), 2)} s, all of them {percent(last.get('share'))} "
             "of the time"
         )
-    if carried:
-        parts.append(f"{count(carried)} models carried for others")
     if written := document.get("bytes_written"):
         parts.append(f"{size(written)} written to disk since the start")
     return "; ".join(parts)

@@ -20,9 +20,9 @@ from typing import ClassVar, Protocol
 
 from p2pnode.protocols.api.events import Event
 from p2pnode.protocols.api.links import Link
-from p2pnode.protocols.api.saved_state import ModelState, SavedState
+from p2pnode.protocols.api.model_state import ModelState
+from p2pnode.protocols.api.saved_state import SavedState
 from p2pnode.protocols.api.turn import Randomness, Turn
-from p2pnode.protocols.membership.isolation import IsolationTimer
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.transfer.transfers import BlobRefs, BlobServer, Transfers
 from p2pnode.protocols.wire.identity import Identity, PeerId
@@ -40,7 +40,7 @@ class ModeContext:
     that this node trains on. `start`: number of this start of the node, higher than that of any
     earlier start, as far as the node knows. `model_bytes_max`: the largest size of a model of this
     schema. `active`: the peers to exchange messages with. `members`: the authors whose models and
-    entries count. `isolation`: for how long the node was short of peers. `saved`: the state of the
+    entries count. `saved`: the state of the
     last core; its ages are those of `now` (seconds of the driver's clock).
     """
 
@@ -52,7 +52,6 @@ class ModeContext:
     randomness: Randomness
     active: Mapping[PeerId, Link]
     members: Roster
-    isolation: IsolationTimer
     saved: SavedState
     now: float
     start: int

@@ -1,5 +1,4 @@
-"""The figure of `data_mule` and `pairwise`: accuracy over time with no path at any single moment,
-and what carrying adds.
+"""The figure of `data_mule` and `pairwise`: accuracy over time with no path at any single moment.
 
 Run from the repository's root (a minute or two on a quiet core):
 
@@ -30,15 +29,12 @@ CARRIER = 10
 PEOPLE = 8
 SLOT_S = 20
 TALK_S = 15
-NO_CARRYING = "limits.carry_bytes_max=1"
 RUNS = {
     "one connected swarm": ("data_mule", ["contacts="]),
     "two villages, one carrier": ("data_mule", []),
-    "the same, models aren't carried": ("data_mule", [NO_CARRYING]),
     "two villages, no carrier": ("data_mule", ["contacts={apart}"]),
     "eight people, connected": ("pairwise", ["contacts="]),
     "eight people who meet in pairs": ("pairwise", []),
-    "the same, models aren't carried ": ("pairwise", [NO_CARRYING]),
 }
 COLORS = ("#999999", "#0072b2", "#56b4e9", "#d55e00")
 

@@ -56,7 +56,8 @@ from p2pnode.node.status import installed_version, name_of
 from p2pnode.node.training_queue import TrainingQueue, threads_of
 from p2pnode.node.uploads import Uploads
 from p2pnode.protocols.api.events import Admit
-from p2pnode.protocols.api.saved_state import ModelState, SavedState
+from p2pnode.protocols.api.model_state import ModelState
+from p2pnode.protocols.api.saved_state import SavedState
 from p2pnode.protocols.api.settings import CoreSettings, swarm_digest
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.encoding import with_encoding
@@ -149,9 +150,7 @@ async def build_node(
     identity = Identity(records.store.seed)
     # Also when the node doesn't start: the next start no longer has them.
     stack.callback(store.log_warnings)
-    blobs = Blobs(
-        config.data_dir / "blobs", config.bounds.fetch_bytes_max + config.bounds.carry_bytes_max
-    )
+    blobs = Blobs(config.data_dir / "blobs", config.bounds.fetch_bytes_max)
     memory = await _recover(store, blobs, config)
     stack.callback(_empty_quietly, blobs)
     former = key_file.load(store.directory)
@@ -198,7 +197,7 @@ async def build_node(
         stack.push_async_callback(data_cap.save)
         stack.push_async_callback(transport.stop)  # before the count is saved for the last time
         # While the training process starts.
-        memory = await asyncio.to_thread(verified, store, blobs, memory)
+        memory = await asyncio.to_thread(verified, blobs, memory)
         trainer, ready, is_new = await starting
         if may_choose and ready.mode != DEFAULT_MODE:
             config = _with_mode(config, access, store, ready.mode)
@@ -245,7 +244,6 @@ async def build_node(
         schema,
         driver.snapshot,
         lambda: core.saved_state(time.monotonic()),
-        memory.carried,
     )
     best = BestModel(
         store.directory, ready.metric, lower_is_better=ready.lower_is_better, schema=schema

@@ -282,7 +282,6 @@ def _running_status(parts: Components, driver: CoreDriver, report: NodeReport) -
             "best": parts.jobs.best.state,
         },
         "checkpoint": parts.checkpoints.status(),
-        "outbox": {"models": parts.checkpoints.carried},
         "metrics": parts.metrics.status(),
         "discovery": [*parts.discovery.status(now), _told_by_peers(seen.passive_count)],
         "nat": parts.transport.nat_status() or None,

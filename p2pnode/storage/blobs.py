@@ -3,7 +3,7 @@
 Owns the directory `blobs`: models of the trainer (to be served) and of peers (to be merged), until
 the core discards them. Only partly fetched models outlive the process: `<digest>.leaves` has the
 hashes of the verified chunks of `<digest>.part`, and after a restart a chunk counts if it still has
-its hash. Carried models come back from the outbox. Never holds a model in memory: chunks go to a
+its hash. Never holds a model in memory: chunks go to a
 file, and are read from it. Never takes more than `bytes_max` from peers.
 """
 
@@ -95,29 +95,6 @@ class Blobs:
             return ()
         self._partial[digest] = _Partial(size, leaves)
         return tuple(offset // CHUNK_BYTES for offset in leaves)
-
-    def adopt(self, digest: Digest, size: int, source: Path) -> bool:
-        """Link the file `source` as a whole blob.
-
-        Return False if it has another digest or size, or there is no room.
-
-        Raises OSError when it can't be read.
-        """
-        if self.has(digest):
-            return True
-        with source.open("rb") as file:
-            if os.fstat(file.fileno()).st_size != size or self.bytes_held + size > self._bytes_max:
-                return False
-            tree = Tree.of_leaves(
-                [leaf_of(file.read(CHUNK_BYTES)) for _ in range(chunk_count(size))]
-            )
-        if tree.digest != digest:
-            return False
-        self.path(digest).unlink(missing_ok=True)
-        os.link(source, self.path(digest))
-        self._whole[digest] = size
-        self._trees[digest] = tree
-        return True
 
     def path(self, digest: Digest) -> Path:
         """Return the path of a whole blob."""

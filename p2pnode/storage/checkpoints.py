@@ -1,22 +1,21 @@
-"""Checkpoints on disk, and the models of others that belong to them.
+"""Checkpoints on disk.
 
-Owns the directory `checkpoints`, and the directory `outbox`: hard links to models that are carried
-for absent peers. The training process writes the files. A checkpoint counts once there is a note
-beside it; until then the one before it does. The newest two are kept. Never takes a file for sound
-whose size and SHA-256 aren't those in its note, and deletes none: an unreadable file is put aside.
+Owns the directory `checkpoints`. The training process writes the files. A checkpoint counts once
+there is a note beside it; until then the one before it does. The newest two are kept. Never takes a
+file for sound whose size and SHA-256 aren't those in its note, and deletes none: an unreadable file
+is put aside.
 """
 
 from __future__ import annotations
 
 import json
 import shutil
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from hashlib import file_digest
 from pathlib import Path
 
-from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.storage import durable
 from p2pnode.storage.durable import add_checksum, remove_checksum, replacing, temporary_of, unlink
 from p2pnode.storage.safetensors import extract, read_header
@@ -105,7 +104,6 @@ def export_best(directory: Path, out: Path) -> int:
 
 
 DIRECTORY = "checkpoints"
-OUTBOX = "outbox"
 KEPT = 2  # the newest, and the one before it in case the newest is unreadable
 DIRECTORY_MODE = 0o700
 _SUFFIX = ".safetensors"
@@ -140,13 +138,11 @@ class Checkpoints:
     def __init__(self, directory: Path, warnings: list[str]) -> None:
         """Find the newest sound checkpoint. Raises OSError."""
         self.directory = directory / DIRECTORY
-        self.outbox = directory / OUTBOX
         self._remarks = warnings
         self._unreadable = 0
-        for one in (self.directory, self.outbox):
-            if not one.exists():
-                durable.make_directory(one, DIRECTORY_MODE)
-                durable.sync_directory(directory)
+        if not self.directory.exists():
+            durable.make_directory(self.directory, DIRECTORY_MODE)
+            durable.sync_directory(directory)
         self._number = max(map(_number, self.directory.iterdir()), default=0)
         self.newest = next(self._sound(), None)
         if self._unreadable:
@@ -196,23 +192,6 @@ class Checkpoints:
         self.newest = checkpoint
         with suppress(OSError):  # leftover files do no harm; the next commit tries again
             self._tidy()
-
-    # --- the outbox -------------------------------------------------------------------------------
-
-    def keep(self, digests: Iterable[Digest]) -> None:
-        """Make new links in the outbox durable. Raises OSError."""
-        new = [self.outbox / digest.hex() for digest in digests]
-        for path in new:
-            durable.sync_file(path)
-        if new:
-            durable.sync_directory(self.outbox)
-
-    def prune(self, wanted: Iterable[Digest]) -> None:
-        """Remove all models that aren't `wanted` by a checkpoint."""
-        names = {digest.hex() for digest in wanted}
-        for path in self.outbox.iterdir():
-            if path.name not in names:
-                durable.unlink(path)
 
     # --- inside -----------------------------------------------------------------------------------
 

@@ -67,9 +67,6 @@ class Link:
     merges: int = 0  # of its models that were merged
     # Models of other authors that it has whole, oldest first.
     haves: dict[Digest, None] = field(default_factory=dict)
-    # Models that we carry and have offered it at this meeting.
-    forwarded: dict[Digest, None] = field(default_factory=dict)
-    isolation_told: bool = False  # it was told that we were apart from others
     fetched: float | None = None  # when a chunk from it was kept
     served: float | None = None  # when it last requested chunks that we have
     merged: float | None = None  # when a model of its was merged

@@ -37,7 +37,8 @@ from p2pnode.protocols.api.events import (
     Tick,
 )
 from p2pnode.protocols.api.links import Link, LinkState, new_link
-from p2pnode.protocols.api.saved_state import EMPTY_SAVED_STATE, ModelState, SavedState
+from p2pnode.protocols.api.model_state import ModelState
+from p2pnode.protocols.api.saved_state import EMPTY_SAVED_STATE, SavedState
 from p2pnode.protocols.api.settings import CoreSettings, swarm_digest
 from p2pnode.protocols.api.turn import Randomness, Turn
 from p2pnode.protocols.core.status import CoreStatus, fetch_status, peer_status
@@ -45,7 +46,6 @@ from p2pnode.protocols.errors import OtherVersion, RemoteError
 from p2pnode.protocols.learning_mode import ModeContext
 from p2pnode.protocols.membership.handshake import Handshake
 from p2pnode.protocols.membership.hyparview import Membership
-from p2pnode.protocols.membership.isolation import IsolationTimer
 from p2pnode.protocols.membership.peer_scores import PeerScores
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.membership.roster_sync import SHUT_OUT, UNINVITED, RosterSync
@@ -140,7 +140,6 @@ class Core:
         )
         self._membership.addresses = self._sayable(addresses)
         self._handshake = Handshake(settings, self._membership)
-        self._isolation = IsolationTimer(limits, now - saved.apart_s)
         self._model = replace(model)
         self._refs.keep(model.digest)
         scope = swarm_digest(settings.swarm) + settings.schema
@@ -153,7 +152,6 @@ class Core:
             randomness,
             self._membership.active,
             self._roster.roster,
-            self._isolation,
             saved,
             now,
             model.sequence,
@@ -207,8 +205,6 @@ class Core:
             turn.add(Discard(self._left_over.pop()))
         self._about_peers = type(event) not in self._not_about_peers
         self._dispatch(event, turn)
-        if self._about_peers:
-            self._isolation.look(self._short, turn.now)
         self.deadline = self._next_deadline(now)
         if now >= self.deadline:
             self._about_peers = now >= self._peers_due
@@ -313,18 +309,6 @@ class Core:
                 )
                 self._membership.on_link_refused(link, turn.now)
         self._membership.tick(turn)
-        self._isolation.look(self._short, turn.now)
-
-    @property
-    def _short(self) -> bool:
-        """Return True if we have fewer peers than we want, though there are others that we can't
-        reach.
-        """
-        active = len(self._membership.active)
-        wanted = self._limits.active_view_min
-        if self._settings.neighbors is not None:
-            return active < min(wanted, len(self._settings.neighbors))
-        return not active or (active < wanted and bool(self._membership.passive))
 
     def _idle(self, link: Link) -> bool:
         """Return True if a link is of no use yet: not greeted, with no active peer, or with an
@@ -546,7 +530,6 @@ class Core:
             known=membership.address_book.known,
             banned=tuple(self._roster.roster.banned),
             health=membership.failure_detector.health,
-            apart_s=self._isolation.lasting_s(now),
             faults=dict(self._faults),
             digest=model.digest,
             age=model.age,
@@ -567,7 +550,7 @@ class Core:
 
         Request the checkpoint first.
         """
-        state = SavedState(scores=self._scores.memory(now), apart_s=self._isolation.lasting_s(now))
+        state = SavedState(scores=self._scores.memory(now))
         for mode in self._modes:
             state = mode.save(state, now)
         return state

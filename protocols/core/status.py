@@ -64,7 +64,6 @@ class CoreStatus:
     known: tuple[Contact, ...]  # contacts worth remembering across a restart
     banned: tuple[PeerId, ...]
     health: int
-    apart_s: float  # how long we have been short of peers; 0 if only briefly
     faults: dict[str, int]
     digest: bytes  # of the node's model, and its history: see `ModelState`
     age: int

@@ -1,5 +1,4 @@
-"""Gossip learning: fetch the models of random peers, merge them by weight, train a few steps, and
-offer what came of it.
+"""Gossip learning: train, offer the model to random peers, and merge the models that they offer.
 
-Owns rounds, offers and models carried for nodes that are away. `merging` merges them.
+This package decides when and with whom. The merge rules are in `p2pnode.protocols.merging`.
 """

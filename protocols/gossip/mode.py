@@ -3,7 +3,6 @@ beside their training.
 
 Offers are small and signed. A node pulls the models it wants while training goes on. `rounds`
 decides when to train, merge and offer. `model_fetcher` decides which models are fetched and merged.
-`store_and_forward` keeps models for nodes that are away.
 
 Owns the check of every offer, and connects the parts. Must never merge the same (author, sequence)
 twice (`MergedVersions`), nor take an offer that its author didn't sign, or whose author is no
@@ -32,17 +31,13 @@ from p2pnode.protocols.gossip.offers import (
 )
 from p2pnode.protocols.gossip.rounds import Phase, Rounds
 from p2pnode.protocols.gossip.settings import GossipSettings
-from p2pnode.protocols.gossip.store_and_forward import StoreAndForward
 from p2pnode.protocols.learning_mode import LearningMode, ModeContext
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.messages import (
-    ForwardedOffer,
     Gone,
     Have,
     Message,
     SignedOffer,
-    Want,
-    WasIsolated,
 )
 
 
@@ -68,7 +63,6 @@ class GossipStatus:
     merges_refused: int = 0  # not kept
     models_ready: int = 0  # fetched, waiting for the next merge
     offers_known: int = 0  # not fetched yet
-    carried: int = 0  # stored for nodes that are away
     harmful: tuple[PeerId, ...] = ()  # authors whose models repeatedly cause refused merges
     paused: bool = False
     participation: Participation | None = None
@@ -77,9 +71,7 @@ class GossipStatus:
 class GossipMode(LearningMode):
     """Gossip learning of one node (a `LearningMode`)."""
 
-    messages: frozenset[type] = frozenset(
-        {SignedOffer, ForwardedOffer, WasIsolated, Want, Gone, Have}
-    )
+    messages: frozenset[type] = frozenset({SignedOffer, Gone, Have})
     events: frozenset[type] = frozenset({Trained, Merged, BulkAllowed, PauseModels})
 
     def __init__(self, settings: GossipSettings, context: ModeContext) -> None:
@@ -87,17 +79,9 @@ class GossipMode(LearningMode):
         self._context = context
         self._limits = context.limits
         self._merged = MergedVersions(context.limits)
-        self._store_and_forward = StoreAndForward(context)
-        self._fetcher = ModelFetcher(
-            context, self._merged, self._store_and_forward, settings.merge_inputs_max
-        )
-        self._rounds = Rounds(settings, context, self._fetcher, self._store_and_forward)
-        self._leaving = False
+        self._fetcher = ModelFetcher(context, self._merged, settings.merge_inputs_max)
+        self._rounds = Rounds(settings, context, self._fetcher)
         self._merged.restore(context.saved.merged)
-        for carried in context.saved.carried:
-            if self._is_good(carried.signed):
-                self._store_and_forward.restore(carried, context.now)
-                self._fetcher.restore_ready(carried, context.now)
         for partial in context.saved.partials:
             if self._is_good(partial.signed):
                 self._fetcher.restore_partial(partial, context.now)
@@ -107,7 +91,6 @@ class GossipMode(LearningMode):
     def peer_active(self, link: Link, turn: Turn) -> None:
         """Offer models to the peer, and resume fetches that its broken link interrupted."""
         self._rounds.offer_to(link, turn, pull=False)
-        self._store_and_forward.greet(link, turn)
         self._fetcher.greet(link, turn)
 
     def peer_lost(self, peer: PeerId, turn: Turn) -> None:
@@ -119,10 +102,9 @@ class GossipMode(LearningMode):
         self._fetcher.pull(turn)
 
     def exclude(self, peer: PeerId, turn: Turn) -> None:
-        """Stop merging and carrying the peer's models."""
+        """Stop merging the peer's models."""
         self._fetcher.candidates.pop(peer, None)
         self._fetcher.drop(peer, turn)
-        self._store_and_forward.exclude(peer, turn)
         self._rounds.own.harm.pop(peer, None)
         self._rounds.ages.exclude(peer)
 
@@ -141,17 +123,9 @@ class GossipMode(LearningMode):
                     )
                 if message.pull:
                     self._rounds.asked(link, turn)
-                self._on_offer(link, message, 0.0, turn)
+                self._on_offer(link, message, turn)
                 self._merged.hand_back(link, message.offer, turn)
                 self._rounds.ages.hear(link.peer, message.offer.age)
-            case ForwardedOffer(signed, age_s):
-                check_claims(signed.offer, self._context)
-                if age_s < self._limits.carry_s_max:
-                    self._on_offer(link, signed, float(age_s), turn)
-            case WasIsolated():
-                self._store_and_forward.on_isolated(link, message, turn)
-            case Want(digest):
-                self._store_and_forward.wanted(link.peer, digest)
             case Gone(digest):
                 self._fetcher.on_gone(link, digest, turn)
             case Have(digest):
@@ -172,45 +146,38 @@ class GossipMode(LearningMode):
                 self._rounds.paused = self._fetcher.paused = paused
                 self.tick(turn)
 
-    def _on_offer(self, link: Link, signed: SignedOffer, age_s: float, turn: Turn) -> None:
+    def _on_offer(self, link: Link, signed: SignedOffer, turn: Turn) -> None:
         """Record an offer, if it is new. Raise RemoteError when its author didn't sign it."""
         offer = signed.offer
-        if offer.author == self._context.identity.peer or offer.author not in self._context.members:
+        if offer.author not in self._context.members:
             return
         news = self._fetcher.is_news(offer)
         equivocates = self._merged.equivocates(offer)
         if news or equivocates:  # else checking the signature is wasted time
             check_author(signed, self._context)
-        self._store_and_forward.offered(link.peer, offer)
         if equivocates:
             turn.faults.append((offer.author, RemoteError(EQUIVOCATED, PENALTY_EQUIVOCATED)))
             self._merged.record_equivocation(signed)
-            self._store_and_forward.exclude(offer.author, turn)
             self._fetcher.drop(offer.author, turn, offer.sequence)
             self._fetcher.pull(turn)
         elif news:
             self._merged.signed(offer)
             link.offers += 1
-            self._fetcher.consider(KnownOffer(signed, turn.now, age_s, [link.peer], turn.now), turn)
+            self._fetcher.consider(KnownOffer(signed, turn.now, 0.0, [link.peer], turn.now), turn)
 
     # --- time -------------------------------------------------------------------------------------
 
     @property
     def deadline(self) -> float:
         """Return when `tick` has something to do at the earliest (seconds)."""
-        return min(self._rounds.deadline, self._fetcher.deadline, self._store_and_forward.deadline)
+        return min(self._rounds.deadline, self._fetcher.deadline)
 
     def tick(self, turn: Turn) -> None:
         """Drop old models, fetch new ones while there is room, and begin the next round when it is
         time.
         """
-        self._store_and_forward.tick(turn)
         self._fetcher.pull(turn)
         self._rounds.tick(turn)
-
-    def leave(self, turn: Turn) -> None:
-        """Save all carried models for the next start. Peers already have the newest offer."""
-        self._leaving = True
 
     # --- looking in -------------------------------------------------------------------------------
 
@@ -225,17 +192,15 @@ class GossipMode(LearningMode):
             own.merges_refused,
             len(fetcher.ready),
             len(fetcher.candidates),
-            len(self._store_and_forward),
             own.harm.harmful,
             rounds.paused,
         )
 
     def save(self, state: SavedState, now: float) -> SavedState:
-        """Add merged versions, carried models and partial fetches to `state`."""
+        """Add merged versions and partial fetches to `state`."""
         return replace(
             state,
             merged=self._merged.saved,
-            carried=self._store_and_forward.saved(now, leaving=self._leaving),
             partials=self._fetcher.partials(now),
         )
 

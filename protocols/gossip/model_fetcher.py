@@ -29,10 +29,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from p2pnode.protocols.api.links import Link
-from p2pnode.protocols.api.saved_state import Carried, Partial
+from p2pnode.protocols.api.saved_state import Partial
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.gossip.offers import KnownOffer, MergedVersions, OfferTable
-from p2pnode.protocols.gossip.store_and_forward import StoreAndForward
 from p2pnode.protocols.learning_mode import ModeContext
 from p2pnode.protocols.transfer.fetch import Fetch, Requester
 from p2pnode.protocols.wire.identity import PeerId
@@ -82,7 +81,6 @@ class ModelFetcher:
         self,
         context: ModeContext,
         merged: MergedVersions,
-        store_and_forward: StoreAndForward,
         merge_inputs_max: int,
     ) -> None:
         self._limits = context.limits
@@ -92,7 +90,6 @@ class ModelFetcher:
         self._server = context.server
         self._refs = context.refs
         self._merged = merged
-        self._store_and_forward = store_and_forward
         self._ready_max = min(self._limits.models_ready_max, merge_inputs_max)
         # For an offer to wait for its fetch, and a model for its merge.
         self._patience_s = self._limits.offer_age_s_max
@@ -248,7 +245,7 @@ class ModelFetcher:
         return now - candidate.since <= self._patience_s and not self._stale(candidate, now)
 
     def _stale(self, candidate: KnownOffer, now: float) -> bool:
-        return candidate.age(now) >= self._limits.carry_s_max
+        return candidate.age(now) >= self._limits.model_age_s_max
 
     def _busy(self) -> set[PeerId]:
         """Return the authors of the models being fetched."""
@@ -276,10 +273,9 @@ class ModelFetcher:
         elif offer.digest in self._refs:
             self.candidates.pop(offer.author, None)
             self._keep(candidate, turn)
-            self._store_and_forward.take(candidate, turn)
         elif self._transfers.room_for(offer.size, self._whole_bytes):
             self.candidates.pop(offer.author, None)
-            stale = candidate.at - candidate.age_s + self._limits.carry_s_max
+            stale = candidate.at - candidate.age_s + self._limits.model_age_s_max
             for peer in (peer for peer, link in self._active.items() if offer.digest in link.haves):
                 candidate.add(peer)
             request = ModelRequest(self, candidate, turn.now)
@@ -318,10 +314,9 @@ class ModelFetcher:
             elif len(self.ready) >= self._ready_max:  # it was parked, and others took its place
                 self._release(next(iter(self.ready)), turn)
             self._keep(fetched, turn)
-        self._store_and_forward.take(fetched, turn)
+            for link in self._active.values():
+                self._tell(link, fetched.offer, turn)
         self._refs.release(fetched.offer.digest, turn)  # the fetch's own reference
-        for link in self._active.values():
-            self._tell(link, fetched.offer, turn)
         self.pull(turn)
 
     def _keep(self, fetched: KnownOffer, turn: Turn) -> None:
@@ -375,7 +370,6 @@ class ModelFetcher:
         interrupted.
         """
         here = {ready.offer.digest: ready.offer for ready in self.ready.values()}
-        here |= {offer.digest: offer for offer in self._store_and_forward.offers}
         for offer in list(here.values())[: self._limits.haves_max]:
             self._tell(link, offer, turn)
         resumed = [
@@ -408,7 +402,7 @@ class ModelFetcher:
         self._chosen_at = turn.now
         # During a very long round models may wait longer
         self._patience_s = min(
-            self._limits.carry_s_max,
+            self._limits.model_age_s_max,
             max(self._limits.offer_age_s_max, ROUNDS_FRESH * self._between_s),
         )
         chosen = tuple(map(self._use, authors))
@@ -432,23 +426,18 @@ class ModelFetcher:
 
     # --- over restarts ----------------------------------------------------------------------------
 
-    def restore_ready(self, carried: Carried, now: float) -> None:
-        """Restore a carried model, in case it wasn't merged before the restart."""
-        if self.is_news(carried.signed.offer) and len(self.ready) < self._ready_max:
-            self._keep(_remembered(carried, now), Turn(now))
-
     def restore_partial(self, partial: Partial, now: float) -> None:
         """Restore a partial model, to be continued by its author or another source."""
         offer = partial.signed.offer
         if (
             not self.is_news(offer)
             or offer.digest in self._parked
-            or partial.age_s >= self._limits.carry_s_max
+            or partial.age_s >= self._limits.model_age_s_max
         ):
             return
         request = ModelRequest(self, _remembered(partial, now), now)
         self._transfers.restore(
-            offer, request, partial.chunks, now - partial.age_s + self._limits.carry_s_max, now
+            offer, request, partial.chunks, now - partial.age_s + self._limits.model_age_s_max, now
         )
 
     def partials(self, now: float) -> tuple[Partial, ...]:
@@ -461,7 +450,7 @@ class ModelFetcher:
         )
 
 
-def _remembered(one: Carried | Partial, now: float) -> KnownOffer:
+def _remembered(one: Partial, now: float) -> KnownOffer:
     """Return the offer of a saved model."""
     return KnownOffer(one.signed, now, one.age_s, [], now)
 

@@ -31,7 +31,6 @@ from __future__ import annotations
 
 import math
 import struct
-from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
@@ -95,22 +94,15 @@ class OfferTable(dict[PeerId, KnownOffer]):
         super().__init__()
         self._limits = limits
 
-    def note(self, told: KnownOffer) -> None:
-        """Record an offer with one source, unless a newer one of its author is known."""
-        offer = told.offer
-        known = self.get(offer.author)
-        if known is not None and known.offer.sequence > offer.sequence:
+    def note(self, new: KnownOffer) -> None:
+        """Record an offer, unless a newer one from its author is known."""
+        author = new.offer.author
+        known = self.get(author)
+        if known is not None and (
+            known.offer.sequence > new.offer.sequence or known.offer.digest == new.offer.digest
+        ):
             return
-        if known is not None and known.offer.digest == offer.digest:
-            known.add(told.sources[0])
-            known.age_s = min(known.age_s, told.age_s)
-            return
-        self.pop(offer.author, None)
-        self[offer.author] = told
-        if len(self) > self._limits.offers_max:
-            counts = Counter(candidate.sources[0] for candidate in self.values())
-            greedy = max(counts, key=lambda peer: (counts[peer], peer))
-            del self[next(a for a, c in self.items() if c.sources[0] == greedy)]
+        remember(self, author, new, self._limits.offers_max)
 
     def keep(self, wanted: Callable[[KnownOffer], bool]) -> None:
         """Forget all offers but the `wanted` ones."""

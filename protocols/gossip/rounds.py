@@ -31,7 +31,6 @@ from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.gossip.model_fetcher import ModelFetcher
 from p2pnode.protocols.gossip.offers import LearnedModel
 from p2pnode.protocols.gossip.settings import GossipSettings
-from p2pnode.protocols.gossip.store_and_forward import StoreAndForward
 from p2pnode.protocols.gossip.weights import HeardAges, merge_weights
 from p2pnode.protocols.learning_mode import ModeContext
 from p2pnode.protocols.wire.messages import Offer, SignedOffer
@@ -67,7 +66,6 @@ class Rounds:
         settings: GossipSettings,
         context: ModeContext,
         fetcher: ModelFetcher,
-        store_and_forward: StoreAndForward,
     ) -> None:
         self._settings = settings
         self._context = context
@@ -75,7 +73,6 @@ class Rounds:
         self._model = context.model
         self._active = context.active
         self._fetcher = fetcher
-        self._store_and_forward = store_and_forward
         self.phase = Phase.RESTING
         self.paused = False
         self.own = LearnedModel(context)
@@ -176,8 +173,6 @@ class Rounds:
             )
             self._learned = 0
         self._fetcher.merged(inputs, turn)
-        for digest, _ in event.faults:
-            self._store_and_forward.drop(digest, turn)
         self._fetcher.pull(turn)
         if self._settings.trains_continuously or self.paused or self._model.is_held:
             self._rest(turn)

@@ -483,7 +483,7 @@ class LedgerMode(LearningMode):
         """Return True if we have just started and compared no ledgers yet: an entry made now may
         repeat others' updates.
         """
-        return now < self._born + self._limits.apart_s_min and not any(
+        return now < self._born + self._limits.startup_grace_s and not any(
             one.compared for one in self.peer_states.values()
         )
 

@@ -114,7 +114,7 @@ class Relay:
         here = self._context
         known = self._models.get(offer.digest)
         if known is None:
-            if offer.author not in here.members or age_s >= self._limits.carry_s_max:
+            if offer.author not in here.members or age_s >= self._limits.model_age_s_max:
                 return
             if len(self._models) >= self.room - (0 if needed else ROOM_KEPT):
                 return

@@ -100,7 +100,7 @@ class BlobServer:
         self._limits = limits
         self._refs = refs
         self._items: dict[Digest, _Item] = {}
-        # Others' models that wait for a merge, or are carried.
+        # Others' models that wait for a merge.
         self._shared: dict[Digest, _Item] = {}
         # The own model that each reader requested last, and until when.
         self._reading: dict[PeerId, tuple[Digest, float]] = {}

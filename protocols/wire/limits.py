@@ -138,6 +138,8 @@ class Limits:
     # where these take longer. A fetch may take longer as long as it moves, but then others take its
     # place (guess).
     offer_age_s_max: float = 600.0
+    # A model is stale this long after it first left its author, downtime included (guess).
+    model_age_s_max: float = 259_200.0
     fetch_s_max: float = 21_600.0  # a fetch in progress, however slow: 170 MB at 64 kbit/s (guess)
     fetches_max: int = 4  # models fetched at once: memory is reserved only for these
     fetch_bytes_max: int = 4 << 30  # and this much in all
@@ -172,19 +174,6 @@ class Limits:
     # Fetches given up, or sources that are silent, whose last chunks may still come.
     late_fetches_max: int = 256
     models_ready_max: int = 8  # fetched and waiting for the next merge
-
-    # carrying: models kept for absent peers
-    carry_models_max: int = 16  # the newest of so many authors: two full meetings (guess)
-    carry_bytes_max: int = 1 << 30  # of disk for them in all
-    # Age of a carried model, with all carriers together; then it is stale: three days (guess).
-    carry_s_max: float = 259_200.0
-    carry_offers_max: int = 8  # offered at one meeting: as many as a peer can have ready at once
-    # A model is forwarded to so many that reach each other; gossip does the rest (spray and wait:
-    # L).
-    carry_copies_max: int = 5
-    # Short of peers for so long is a separation: twice what a lost link takes to be replaced
-    # (guess).
-    apart_s_min: float = 10.0
 
     # MoDeST
     trainers_max: int = 64  # in one round, as far as a node counts them: six times the usual sample
@@ -239,6 +228,8 @@ class Limits:
     # swarm).
     lag_entries_max: int = 4096
     lag_s_max: float = 60.0  # but not for longer (guess)
+    # After a start, wait this long for a peer's ledger: twice the time to replace a link (guess).
+    startup_grace_s: float = 10.0
     company_s: float = 60.0  # an author silent for longer doesn't keep others from hurrying (guess)
     # The sum is hashed so often: a pass over it, so far below a thousandth of the time.
     fingerprint_s: float = 60.0
@@ -311,7 +302,5 @@ EDGE = replace(
     fetch_bytes_max=128 << 20,
     window_chunks=4,
     serve_models_max=4,
-    carry_models_max=4,
-    carry_bytes_max=128 << 20,
     ledger_bytes_max=16 << 20,
 )

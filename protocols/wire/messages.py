@@ -279,11 +279,10 @@ class SignedOffer(Message):
 
 @message(25)
 class ForwardedOffer(Message):
-    """Offer that the sender carries for its author, who may be out of the receiver's reach,
-    together with the model.
+    """Another author's offer, relayed along a MoDeST round. Other modes ignore it.
 
-    `age_s`: whole seconds since the first peer other than its author had it, as reported by its
-    carriers.
+    Attributes:
+        age_s: Whole seconds since the model left its author, as reported by the relaying peers.
     """
 
     signed: SignedOffer
@@ -296,15 +295,6 @@ class ForwardedOffer(Message):
     def unpack(cls, data: memoryview, limits: Limits) -> Self:
         body, signature, age_s = _FORWARDED_FRAME.unpack(data, limits)
         return cls(SignedOffer.parse(body, signature, False, limits), age_s)
-
-
-@message(26)
-class WasIsolated(Message):
-    """Notice that the sender was short of peers for the last `seconds`: earlier offers to the
-    receiver may be news to it.
-    """
-
-    seconds: int
 
 
 @message(29)

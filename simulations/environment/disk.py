@@ -198,7 +198,7 @@ MARKS = struct.Struct(">I")
 class SimulatedCheckpoint:
     """A whole node at virtual second `at`: its model, and the state of its core.
 
-    `memory`: the packed state; `carried`: models kept for others; `known`: contacts; `merged`:
+    `memory`: the packed state; `known`: contacts; `merged`:
     number of merges that `checks` had counted.
     """
 
@@ -208,7 +208,6 @@ class SimulatedCheckpoint:
     steps: int = 0
     memory: bytes = b""
     known: tuple[Contact, ...] = ()
-    carried: dict[Digest, SimulatedBlob] = field(default_factory=dict)
     merged: int = 0
 
 
@@ -294,8 +293,7 @@ class SimulatedDisk:
                         half, chunks=tuple(sorted(offset // CHUNK_BYTES for offset in pieces.at))
                     )
                 )
-        carried = tuple(one for one in memory.carried if one.signed.offer.digest in saved.carried)
-        return replace(memory, carried=carried, partials=tuple(halves))
+        return replace(memory, partials=tuple(halves))
 
 
 def packed(vector: tuple[PrefixHash, ...], values: bytes) -> bytes:

@@ -226,7 +226,7 @@ class Checks:
                 f"merges {digest.hex()[:8]} of {offer.size} bytes; a model has at most "
                 f"{self._size_max}",
             )
-        if (age_s := self._world.now - at) > self._limits.carry_s_max:
+        if (age_s := self._world.now - at) > self._limits.model_age_s_max:
             self.violated(who, "S1", f"merges {digest.hex()[:8]}, {age_s:.0f} s on its way")
         if (offer.author, offer.sequence) in record.merged:
             self.violated(who, "S2", f"merges sequence number {offer.sequence} of one author twice")

@@ -35,7 +35,8 @@ from p2pnode.protocols.api.effects import (
     WriteChunk,
 )
 from p2pnode.protocols.api.events import BanPeers, Event, Join, Leave, Merged, Pause, Tick, Trained
-from p2pnode.protocols.api.saved_state import ModelState, encode_saved_state
+from p2pnode.protocols.api.model_state import ModelState
+from p2pnode.protocols.api.saved_state import encode_saved_state
 from p2pnode.protocols.api.settings import CoreSettings
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.core.status import CoreStatus
@@ -141,8 +142,6 @@ class SimulatedNode:
         self._ticks = 0
         self._shown = self._keep_model(environment.trainers.model(index))
         self._is_merged = False
-        if disk.checkpoints:
-            self._blobs.update(disk.checkpoints[-1].carried)
         self.ledger_jobs: SimulatedLedgerJobs | None = None  # in ledger mode
         self.core: Core
         self._handle: Handler
@@ -304,7 +303,6 @@ class SimulatedNode:
         held = (
             limits.serve_models_max
             + limits.models_ready_max
-            + limits.carry_models_max
             + self._environment.scenario.merge_inputs_max
         )
         # The present model, and the next one.
@@ -402,8 +400,6 @@ class SimulatedNode:
         now = self._world.now
         seen = self.core.status(now)
         memory = self.core.saved_state(now)
-        digests = [one.signed.offer.digest for one in memory.carried]
-        carried = {digest: self._blobs[digest] for digest in digests if digest in self._blobs}
         merged = environment.checks.merged(self.index)
         saved = SimulatedCheckpoint(
             now,
@@ -412,7 +408,6 @@ class SimulatedNode:
             seen.steps,
             encode_saved_state(memory),
             seen.known,
-            carried,
             merged,
         )
         self._write_to_disk(partial(self.disk.add_checkpoint, saved))

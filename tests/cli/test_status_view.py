@@ -112,7 +112,6 @@ def test_status_stays_within_a_screen(peers: int) -> None:
             fetches=fetches,
             discovery=sources,
             checkpoint=last,
-            outbox={"models": 3},
         )
     )
     assert len(lines) <= status_view.SCREEN_LINES
@@ -131,10 +130,7 @@ def test_status_stays_within_a_screen(peers: int) -> None:
         "behind a router or firewall, seen as 192.0.2.7:1, 192.0.2.8:2, reached by 2 relays" in text
     )
     assert "data cap 5 MB of 20 MB today" in text
-    said = (
-        "number 12, 7 s old, 1.23 MB; took 0.04 s, all of them 0.2 % of the time; 3 models "
-        "carried for others"
-    )
+    said = "number 12, 7 s old, 1.23 MB; took 0.04 s, all of them 0.2 % of the time"
     assert re.search(rf"checkpoint +{re.escape(said)}", text), text
 
 

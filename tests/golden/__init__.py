@@ -86,7 +86,6 @@ from p2pnode.protocols.wire.messages import (
     RecordVersionVector,
     Shuffle,
     Want,
-    WasIsolated,
 )
 
 FILE = Path(__file__).with_name("frames.txt")
@@ -146,9 +145,8 @@ def frames() -> dict[str, Message]:
         named[f"want {value}"] = Want(DIGEST, value, INDEX_MAX - value)
     named["have"] = Have(DIGEST)
     for value in (0, UINT_MAX):
-        carried = sign_offer(KEY, SCOPE, Offer(KEY.peer, 7, 8, 9, DIGEST, 10), pull=False)
-        named[f"brought after {value}"] = ForwardedOffer(carried, value)
-        named[f"away for {value}"] = WasIsolated(value)
+        relayed = sign_offer(KEY, SCOPE, Offer(KEY.peer, 7, 8, 9, DIGEST, 10), pull=False)
+        named[f"brought after {value}"] = ForwardedOffer(relayed, value)
     named["identity in use"] = IdentityInUse()
     return named | _scalars() | _presence() | _rounds() | _members()
 

@@ -132,7 +132,7 @@ def test_it_goes_on_after_a_restart(mode: str) -> None:
     """What it saves survives as bytes, and is rolled back."""
     swarm = swarm_in(mode)
     swarm.run(5)
-    saved = swarm.cores[0].memory(swarm.now)
+    saved = swarm.cores[0].saved_state(swarm.now)
     merged = any(
         number == 0 and isinstance(effect, fx.Merge) for _, number, effect in swarm.trace or ()
     )
@@ -146,7 +146,7 @@ def test_it_goes_on_after_a_restart(mode: str) -> None:
     begun = again.handle(ev.Tick(), swarm.now)
     assert again.deadline > swarm.now
     assert begun or mode not in LEARNING_MODES or again.handle(ev.Tick(), again.deadline)
-    assert again.memory(swarm.now).merged == saved.merged, "none of it is merged again"
+    assert again.saved_state(swarm.now).merged == saved.merged, "none of it is merged again"
 
 
 @pytest.mark.long

@@ -4,7 +4,6 @@ belong to it.
 
 from __future__ import annotations
 
-import os
 import random
 from collections.abc import AsyncIterator
 from hashlib import sha256
@@ -15,7 +14,7 @@ import pytest
 
 from p2pnode.node.checkpointing import CheckpointWriter
 from p2pnode.node.disk_writer import DiskWriter
-from p2pnode.protocols.api.saved_state import EMPTY_SAVED_STATE, Carried, SavedState
+from p2pnode.protocols.api.saved_state import EMPTY_SAVED_STATE
 from p2pnode.protocols.wire.codec import sign_offer
 from p2pnode.protocols.wire.identity import Identity
 from p2pnode.protocols.wire.merkle import Tree
@@ -37,28 +36,10 @@ class Desk:
             records, self.blobs, "ab" * 32, lambda: self.seen, lambda: self.memory
         )
 
-    def carry(self, *sizes: int) -> list[Tree]:
-        """Have models of these sizes, and carry them."""
-        trees = []
-        for size in sizes:
-            data, tree = model(size, seed=size)
-            for index, leaf in enumerate(tree.levels[0]):
-                self.blobs.write(
-                    tree.digest, size, index << 18, data[index << 18 : (index + 1) << 18], leaf
-                )
-            trees.append(tree)
-        self.memory = SavedState(
-            carried=tuple(Carried(offer_of(t, s), 1.0) for t, s in zip(trees, sizes, strict=True))
-        )
-        return trees
-
     async def checkpoint(self, content: bytes = b"content") -> None:
         path = self.keeper.begin()
         path.write_bytes(content)
         await self.keeper.commit(sha256(content).digest(), len(content), 7)
-
-    def outbox(self) -> set[str]:
-        return set(os.listdir(self.records.store.checkpoints.outbox))
 
 
 @pytest.fixture

@@ -21,9 +21,9 @@ from typing import Any
 
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
+from p2pnode.protocols.api.model_state import ModelState
 from p2pnode.protocols.api.saved_state import (
     EMPTY_SAVED_STATE,
-    ModelState,
     SavedState,
     after_downtime,
     decode_saved_state,
@@ -137,9 +137,12 @@ def offer_of(
     return sign_offer(key, SCOPE, Offer(key.peer, sequence, age, samples, digest, size), pull)
 
 
-def carried(signed: SignedOffer, age_s: int = 0) -> ForwardedOffer:
-    """An offer as somebody else than its author brings it."""
-    return ForwardedOffer(signed, age_s)
+def bench_with(*peers: int, **options: Any) -> Bench:
+    """A core that has begun to train, with these active peers."""
+    bench = Bench(**options)
+    bench.tick()
+    bench.befriend(*peers)
+    return bench
 
 
 SWARM_ID = swarm_id_of(identity(0).peer, bytes(INVITATION_KEY_BYTES))
@@ -310,10 +313,12 @@ class Bench:
         return self.raw(number, encode(message), after)
 
     def offer(self, messenger: int, signed: SignedOffer, after: float = 0.0) -> list[fx.Effect]:
-        """Node `messenger` offers a model, of its own or of somebody whom it carries it for."""
+        """Node `messenger` offers a model, or relays another author's as in MoDeST."""
         return self.say(
             messenger,
-            signed if signed.offer.author == identity(messenger).peer else carried(signed),
+            signed
+            if signed.offer.author == identity(messenger).peer
+            else ForwardedOffer(signed, 0),
             after,
         )
 
@@ -338,6 +343,11 @@ class Bench:
         tree = Tree.of(data)
         (frame,) = blob_frames(tree.digest, data, tree, index, 1)
         return self.raw(number, frame)
+
+    def deliver(self, author: int, sequence: int = 1) -> None:
+        """Node `author` offers a model and sends its only chunk."""
+        self.say(author, offer_of(author, sequence))
+        self.chunk(author, (author, sequence))
 
     def train(self, name: object, size: int = SIZE) -> list[fx.Effect]:
         """The training cycle that the core asked for is done."""

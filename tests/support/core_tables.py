@@ -26,7 +26,6 @@ def tables(core: Core) -> dict[str, tuple[int, int]]:
         + limits.serve_models_max
         + 2
     )
-    held += limits.carry_models_max
     per_link = limits.links_max + limits.fetches_max
     return {
         "links": (len(core._links), limits.links_max),
@@ -52,11 +51,7 @@ def tables(core: Core) -> dict[str, tuple[int, int]]:
         "served": (len(core._server._items), limits.serve_models_max),
         "lent": (
             len(core._server._shared),
-            max(2 * limits.models_ready_max + limits.carry_models_max, limits.passing_models_max),
-        ),
-        "offered at a meeting": (
-            max((len(link.forwarded) for link in core._links.values()), default=0),
-            limits.carry_offers_max,
+            max(2 * limits.models_ready_max, limits.passing_models_max),
         ),
         "lines": (len(transfers._lines), limits.links_max),
         "doubts": (len(transfers._doubts), limits.late_fetches_max),
@@ -103,7 +98,6 @@ def gossip_tables(core: Core) -> dict[str, tuple[int, int]]:
     if gossip is None:
         return {}
     fetcher = gossip._fetcher
-    carried = list(gossip._store_and_forward._models.values())
     fetch_bytes = sum(
         one.size for one in (*core._transfers.fetching.values(), *core._transfers.parked.values())
     )
@@ -116,12 +110,6 @@ def gossip_tables(core: Core) -> dict[str, tuple[int, int]]:
         "merged": (len(gossip._merged.saved), limits.authors_max),
         "signed numbers": (gossip._merged.numbers_signed, limits.authors_max),
         "harm": (len(gossip._rounds.own.harm), limits.scores_max),
-        "carried": (len(carried), limits.carry_models_max),
-        "carried bytes": (sum(one.offer.size for one in carried), limits.carry_bytes_max),
-        "known to have what is carried": (
-            max((len(one.has) for one in carried), default=0),
-            limits.serve_readers_max,
-        ),
     }
 
 

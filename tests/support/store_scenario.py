@@ -8,7 +8,6 @@ told through `ack`.
 
 from __future__ import annotations
 
-import os
 import random
 import sqlite3
 import time
@@ -21,18 +20,16 @@ from p2pnode.errors import ConfigError
 from p2pnode.network.access import key_file, keyring
 from p2pnode.network.access.joining import load_roster
 from p2pnode.network.access.policy import AccessChange
-from p2pnode.node.checkpointing import recover, verified
 from p2pnode.protocols.api.effects import AppendLedger, StoreRecord
-from p2pnode.protocols.api.saved_state import Carried, SavedState, encode_saved_state
-from p2pnode.protocols.wire.codec import sign_offer, sign_record
+from p2pnode.protocols.api.saved_state import SavedState, encode_saved_state
+from p2pnode.protocols.wire.codec import sign_record
 from p2pnode.protocols.wire.entries import PrefixHash, SignedBatch
 from p2pnode.protocols.wire.identity import Identity, PeerId, log_id
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.members import MEMBERSHIP_DECODERS, Admission, sign_ticket
-from p2pnode.protocols.wire.merkle import Digest, Tree
-from p2pnode.protocols.wire.messages import Contact, Offer, RecordKind, SignedRecord
+from p2pnode.protocols.wire.merkle import Digest
+from p2pnode.protocols.wire.messages import Contact, RecordKind, SignedRecord
 from p2pnode.storage import durable
-from p2pnode.storage.blobs import Blobs
 from p2pnode.storage.checkpoints import Checkpoint
 from p2pnode.storage.store import LedgerStore, Store
 
@@ -49,31 +46,13 @@ def run_of(author: PeerId, first: int, count: int) -> SignedBatch:
     )
 
 
-def put_file(path: Path, data: bytes) -> None:
-    """As a driver writes a blob: not synced."""
-    fd = durable.open_file(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
-    durable.put(fd, data, 0)
-    os.close(fd)
-
-
-def checkpoint(store: Store, carried: Iterable[bytes], ack: Ack) -> None:
+def checkpoint(store: Store, ack: Ack) -> None:
     """What the training process and `CheckpointWriter` do, one after the other."""
     number, path = store.checkpoints.next()
     content = b"".join(
         number.to_bytes(4, "big") + random.Random(n).randbytes(700) for n in range(3)
     )
     durable.write_whole(path, (content[:1000], content[1000:]))
-    kept = []
-    for data in carried:
-        tree = Tree.of(data)
-        offer = Offer(OTHER.peer, number, 10, 5, tree.digest, len(data))
-        kept.append(Carried(sign_offer(OTHER, b"scope", offer, pull=False), 1.0))
-        place = store.checkpoints.outbox / tree.digest.hex()
-        if not place.exists():
-            blob = store.directory / f"blob-{tree.digest.hex()[:8]}"
-            put_file(blob, data)
-            durable.link(blob, place)
-            store.checkpoints.keep([tree.digest])
     row = Checkpoint(
         number,
         sha256(content).digest(),
@@ -83,10 +62,10 @@ def checkpoint(store: Store, carried: Iterable[bytes], ack: Ack) -> None:
         5 * number,
         "ab" * 32,
         time.time(),
-        encode_saved_state(SavedState(carried=tuple(kept))),
+        encode_saved_state(SavedState()),
     )
     store.checkpoints.commit(row)
-    ack("checkpoint", (number, [one.signed.offer.digest for one in kept]))
+    ack("checkpoint", number)
 
 
 def log_runs(ledger: LedgerStore, batches: tuple[SignedBatch, ...], ack: Ack) -> None:
@@ -140,7 +119,7 @@ def first_day(directory: Path, ack: Ack, insist: Insist = plainly) -> None:
     ack("keys", ring.keys)
     insist(lambda: store.ledger.load(SCOPE))
     insist(lambda: log_runs(store.ledger, (run_of(me, 0, 20), run_of(OTHER.peer, 0, 256)), ack))
-    insist(lambda: checkpoint(store, [b"first" * 300], ack))
+    insist(lambda: checkpoint(store, ack))
     insist(
         lambda: store.remember(
             [Contact(OTHER.peer, ("/ip4/192.0.2.1/tcp/1",))], {OTHER.peer: "/ip4/192.0.2.1/tcp/1"}
@@ -151,7 +130,7 @@ def first_day(directory: Path, ack: Ack, insist: Insist = plainly) -> None:
     [ban] = load_roster(store, ring).ban(us, [BANNED], b"")
     insist(lambda: store.keep(record_of(RecordKind.BAN, ban)))
     ack("banned", BANNED)
-    insist(lambda: checkpoint(store, [b"first" * 300, b"second" * 300], ack))
+    insist(lambda: checkpoint(store, ack))
     insist(lambda: log_runs(store.ledger, (run_of(me, 20, 236),), ack))
     vector = (
         PrefixHash(log_id(me, 0), 256, b"c" * 32),
@@ -160,12 +139,7 @@ def first_day(directory: Path, ack: Ack, insist: Insist = plainly) -> None:
     insist(lambda: store.ledger.trim(vector, (Digest(b"n" * 32), 1000)))
     ack("cut", vector)
     insist(lambda: store.put_note("listen port", "4001"))
-    insist(lambda: checkpoint(store, [b"second" * 300], ack))
-    insist(
-        lambda: store.checkpoints.prune(
-            [Tree.of(b"first" * 300).digest, Tree.of(b"second" * 300).digest]
-        )
-    )
+    insist(lambda: checkpoint(store, ack))
     store.close()
 
 
@@ -173,7 +147,7 @@ def second_day(directory: Path, ack: Ack, insist: Insist = plainly) -> Store:
     """Another start, and no clean stop: the process dies in the midst of it. The store is open."""
     store: Store = insist(lambda: Store(directory))
     insist(lambda: store.ledger.load(SCOPE))
-    insist(lambda: checkpoint(store, [], ack))
+    insist(lambda: checkpoint(store, ack))
     ring = key_file.load(directory)
     assert ring is not None
     more = ring.plus([ring.new_key()])
@@ -242,16 +216,9 @@ class Told:
 
     def _of_models(self, store: Store) -> Iterable[str]:
         newest = store.checkpoints.newest
-        number, carried = self.last.get("checkpoint", (0, []))
+        number = self.last.get("checkpoint", 0)
         if (newest.number if newest else 0) < number:
             yield f"checkpoint {number} is lost; the newest is {newest.number if newest else None}"
-        blobs = Blobs(store.directory / "blobs", 1 << 30)
-        memory = verified(store, blobs, recover(store, blobs, LAPTOP))
-        here = [one.signed.offer.digest for one in memory.carried]
-        if newest and newest.number == number and here != carried:
-            yield "a model that was carried is lost"
-        if any("dropped" in warning for warning in store.warnings):
-            yield "a model of a checkpoint that counts isn't there"
 
     @staticmethod
     def _of_use(store: Store) -> Iterable[str]:

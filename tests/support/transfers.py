@@ -9,7 +9,7 @@ from p2pnode.protocols.transfer.transfers import blob_frames
 from p2pnode.protocols.wire.codec import decode
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Tree
-from p2pnode.protocols.wire.messages import Chunk, Ping, Want
+from p2pnode.protocols.wire.messages import Chunk, Have, Ping, Want
 from tests.support.core import Bench, blob, digest_of, offer_of
 
 CHUNKS = 6
@@ -27,7 +27,7 @@ def fetching(*sources: int, window: int = 4, **limits: float) -> Bench:
     bench.tick()
     bench.befriend(*sources)
     for number in sources:
-        bench.offer(number, offer_of(1, 1, "big", size=BIG))
+        bench.say(number, offer_of(1, 1, "big", size=BIG) if number == 1 else Have(DIGEST))
     return bench
 
 

@@ -4,45 +4,12 @@ doesn't any more.
 
 from __future__ import annotations
 
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from p2pnode.protocols.api.saved_state import decode_saved_state
-from p2pnode.protocols.wire.limits import LAPTOP
 from tests.support.checkpoints import Desk
 from tests.support.checkpoints import desk as desk
-
-
-async def test_models_that_are_carried_are_linked_and_go_with_the_last_checkpoint_that_has_them(
-    desk: Desk,
-) -> None:
-    one, two = desk.carry(10, 20)
-    await desk.checkpoint()
-    assert desk.outbox() == {one.digest.hex(), two.digest.hex()}
-    assert desk.keeper.carried == 2
-    desk.memory = replace(desk.memory, carried=desk.memory.carried[1:])
-    desk.blobs.discard(one.digest)
-    await desk.checkpoint()
-    assert desk.outbox() == {one.digest.hex(), two.digest.hex()}, "the checkpoint before has it"
-    await desk.checkpoint()
-    assert desk.outbox() == {two.digest.hex()}
-    newest = desk.records.store.checkpoints.newest
-    assert newest is not None
-    assert decode_saved_state(newest.memory, LAPTOP).carried == desk.memory.carried
-
-
-async def test_what_was_discarded_meanwhile_is_not_carried_on(desk: Desk) -> None:
-    one, two = desk.carry(10, 20)
-    desk.blobs.discard(two.digest)
-    await desk.checkpoint()
-    assert desk.outbox() == {one.digest.hex()}
-    newest = desk.records.store.checkpoints.newest
-    assert newest is not None
-    assert [c.signed.offer.digest for c in decode_saved_state(newest.memory, LAPTOP).carried] == [
-        one.digest
-    ]
 
 
 async def test_a_disk_that_refuses_leaves_the_checkpoint_before(

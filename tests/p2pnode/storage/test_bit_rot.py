@@ -116,7 +116,7 @@ def view(directory: Path) -> tuple[View, list[str]]:
     store = Store(directory)
     try:
         blobs = Blobs(directory / "blobs", 1 << 30)
-        memory = verified(store, blobs, recover(store, blobs, LAPTOP))
+        memory = verified(blobs, recover(store, blobs, LAPTOP))
         ring = key_file.load(directory)
         newest = store.checkpoints.newest
         roster = load_roster(store, ring) if ring else Roster()
@@ -138,10 +138,6 @@ def view(directory: Path) -> tuple[View, list[str]]:
             "model": sha256(store.checkpoints.path(newest.number).read_bytes()).digest()
             if newest
             else b"",
-            "carried": {
-                sha256(blobs.path(one.signed.offer.digest).read_bytes()).digest()
-                for one in memory.carried
-            },
             "halves": {(one.signed, one.chunks) for one in memory.partials},
         }
         return found, store.warnings
@@ -163,7 +159,7 @@ def fate(
     if wrong := [name for name in sets if not found[name] - {None} <= whole[name]]:
         return (
             f"WRONG: {wrong}"
-            if not may_forget or {"seed", "keys", "carried", "halves"} & set(wrong)
+            if not may_forget or {"seed", "keys", "halves"} & set(wrong)
             else "altered"
         )
     same = all(found[name] == whole[name] for name in (*sets, "checkpoint"))

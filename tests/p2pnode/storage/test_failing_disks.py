@@ -98,17 +98,6 @@ async def test_a_checkpoint_that_does_not_count_leaves_no_file(
     assert set(os.listdir(desk.records.store.checkpoints.directory)) == names
 
 
-async def test_without_links_there_are_checkpoints(
-    desk: Desk,  # noqa: F811
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """FAT and exFAT have none; a full btrfs has no room for one."""
-    desk.carry(10)
-    monkeypatch.setattr(durable, "link", full_disk)
-    await desk.checkpoint()
-    assert (desk.keeper.status()["number"], desk.keeper.carried) == (1, 0)
-
-
 # --- the state ------------------------------------------------------------------------------------
 
 

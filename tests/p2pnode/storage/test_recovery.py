@@ -1,4 +1,4 @@
-"""Checkpoints, models that are carried, halves of models: what the next process goes on from, also
+"""Checkpoints, halves of models: what the next process goes on from, also
 where something is damaged.
 """
 
@@ -19,7 +19,7 @@ from safetensors.numpy import load_file
 from safetensors.numpy import save as saved_as_bytes
 
 from p2pnode.node.checkpointing import recover, verified
-from p2pnode.protocols.api.saved_state import Carried, Partial, SavedState, encode_saved_state
+from p2pnode.protocols.api.saved_state import Partial, SavedState, encode_saved_state
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Digest
 from p2pnode.storage.blobs import Blobs
@@ -56,7 +56,7 @@ def checkpoint(
 
 
 def recovered(store: Store, blobs: Blobs) -> SavedState:
-    return verified(store, blobs, recover(store, blobs, LAPTOP))
+    return verified(blobs, recover(store, blobs, LAPTOP))
 
 
 def opened(directory: Path) -> Store:
@@ -197,51 +197,20 @@ def test_the_model_of_a_stopped_node_is_exported_from_the_newest_that_is_sound(
     assert load_file(out)["w"].tolist() == [1.0] * 3
 
 
-# --- what is carried, and halves ------------------------------------------------------------------
+# --- partly fetched models ------------------------------------------------------------------------
 
 
-def test_a_carried_model_is_there_again_and_as_old_as_it_is(directory: Path) -> None:
-    data, tree = model(2 * CHUNK_BYTES + 5)
-    damaged, other = model(1000, seed=2)
-    gone = model(1000, seed=3)[1]
+@pytest.mark.parametrize(("downtime_s", "age_s"), [(3600, 3640), (-3600, 40)])
+def test_partial_model_ages_by_the_downtime_but_never_gets_younger(
+    directory: Path, downtime_s: float, age_s: float
+) -> None:
+    _, tree = model(10)
     store = Store(directory)
-    for bytes_, one in ((data, tree), (damaged, other)):
-        (store.checkpoints.outbox / one.digest.hex()).write_bytes(bytes_)
-    flip(store.checkpoints.outbox / other.digest.hex())
-    every = [(tree, len(data)), (other, 1000), (gone, 1000)]
-    carried = tuple(Carried(offer_of(one, size), 40.0) for one, size in every)
-    checkpoint(store, b"content", SavedState(carried=carried), created=time.time() - 3600)
+    state = SavedState(partials=(Partial(offer_of(tree, 10), 40.0, ()),))
+    checkpoint(store, b"content", state, created=time.time() - downtime_s)
     store.close()
-    store = opened(directory)
-    blobs = Blobs(directory / "blobs", 1 << 30)
-    memory = recovered(store, blobs)
-    assert [one.signed for one in memory.carried] == [carried[0].signed]
-    assert 3640 <= memory.carried[0].age_s < 3700
-    assert len(store.warnings) == 2
-    with blobs.frames(tree.digest, 0, 3) as frames:
-        assert frames is not None
-        assert len(list(frames)) == 3
-    blobs.discard(tree.digest)
-    assert (store.checkpoints.outbox / tree.digest.hex()).read_bytes() == data
-    assert list(blobs.directory.iterdir()) == [], (
-        "a file with another name isn't kept to be written over"
-    )
-
-
-def test_a_clock_that_went_back_makes_nothing_younger(directory: Path) -> None:
-    data, tree = model(10)
-    store = Store(directory)
-    (store.checkpoints.outbox / tree.digest.hex()).write_bytes(data)
-    checkpoint(
-        store,
-        b"content",
-        SavedState(carried=(Carried(offer_of(tree, 10), 40.0),)),
-        created=time.time() + 3600,
-    )
-    store.close()
-    assert (
-        recovered(opened(directory), Blobs(directory / "blobs", 1 << 30)).carried[0].age_s == 40.0
-    )
+    [partial] = recover(opened(directory), Blobs(directory / "blobs", 1 << 30), LAPTOP).partials
+    assert age_s <= partial.age_s < age_s + 60
 
 
 def test_of_half_a_model_the_chunks_that_are_whole_come_back(directory: Path) -> None:

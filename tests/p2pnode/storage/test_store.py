@@ -151,7 +151,7 @@ def test_records_of_members_are_bounded_and_none_that_counts_is_forgotten(
 
 def test_a_damaged_state_is_put_aside_and_learning_goes_on(directory: Path) -> None:
     store = Store(directory)
-    checkpoint(store, [], lambda *_: None)
+    checkpoint(store, lambda *_: None)
     newest = store.checkpoints.newest
     store.close()
     damaged = b"not a database" * 500

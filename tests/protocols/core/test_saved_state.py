@@ -14,8 +14,7 @@ from hypothesis import strategies as st
 
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api.saved_state import (
-    MEMORY_BYTES_MAX,
-    Carried,
+    SAVED_STATE_BYTES_MAX,
     Partial,
     SavedState,
     decode_saved_state,
@@ -30,18 +29,16 @@ from tests.support.core_tables import check_tables
 
 CHUNKS = 11
 OFFER = offer_of(1, 5, size=10 * CHUNK_BYTES + 1)
-ROOMY = replace(LAPTOP, parked_fetches_max=64, carry_models_max=64)
+ROOMY = replace(LAPTOP, parked_fetches_max=64)
 
 peers = st.binary(min_size=32, max_size=32).map(PeerId)
 amounts = st.floats(0, 1e12)
 chunks = st.sets(st.integers(0, CHUNKS - 1)).map(sorted).map(tuple)
 memories = st.builds(
     SavedState,
-    st.lists(st.just(OFFER)).map(tuple),
-    st.lists(st.tuples(peers, amounts)).map(tuple),
-    st.lists(st.builds(Carried, st.just(OFFER), amounts)).map(tuple),
-    st.lists(st.builds(Partial, st.just(OFFER), amounts, chunks)).map(tuple),
-    amounts,
+    merged=st.lists(st.just(OFFER)).map(tuple),
+    scores=st.lists(st.tuples(peers, amounts)).map(tuple),
+    partials=st.lists(st.builds(Partial, st.just(OFFER), amounts, chunks)).map(tuple),
 )
 
 
@@ -56,24 +53,23 @@ def test_the_largest_one_fits() -> None:
     signed = replace(signed, offer=replace(signed.offer, size=LAPTOP.model_bytes_max))
     peer = signed.offer.author
     full = SavedState(
-        (signed,) * LAPTOP.authors_max,
-        ((peer, 1e300),) * LAPTOP.scores_max,
-        (Carried(signed, 1e300),) * LAPTOP.carry_models_max,
-        (Partial(signed, 1e300, tuple(range(LAPTOP.model_bytes_max // CHUNK_BYTES))),)
+        merged=(signed,) * LAPTOP.authors_max,
+        scores=((peer, 1e300),) * LAPTOP.scores_max,
+        partials=(Partial(signed, 1e300, tuple(range(LAPTOP.model_bytes_max // CHUNK_BYTES))),)
         * LAPTOP.parked_fetches_max,
     )
-    assert len(encode_saved_state(full)) <= MEMORY_BYTES_MAX
+    assert len(encode_saved_state(full)) <= SAVED_STATE_BYTES_MAX
 
 
 def test_of_a_table_that_is_too_long_the_newest_rows_stay() -> None:
     heard = tuple(offer_of(number, number) for number in range(9))
-    carried = tuple(Carried(OFFER, float(number)) for number in range(9))
+    partials = tuple(Partial(OFFER, float(number), ()) for number in range(9))
     seen = decode_saved_state(
-        encode_saved_state(SavedState(heard, (), carried)),
-        replace(LAPTOP, authors_max=3, carry_models_max=2),
+        encode_saved_state(SavedState(merged=heard, partials=partials)),
+        replace(LAPTOP, authors_max=3, parked_fetches_max=2),
     )
     assert [one.offer.sequence for one in seen.merged] == [6, 7, 8]
-    assert [one.age_s for one in seen.carried] == [7.0, 8.0]
+    assert [one.age_s for one in seen.partials] == [7.0, 8.0]
 
 
 @given(memories, st.data())
@@ -93,7 +89,7 @@ def test_damaged_bytes_are_a_value_error_or_another_memory(
 def test_bytes_that_lack_an_end_or_have_two(memory: SavedState, data: st.DataObject) -> None:
     good = encode_saved_state(memory)
     for bad in (good[: data.draw(st.integers(0, len(good) - 1))], good + b"\x00"):
-        with pytest.raises(ValueError, match="memory"):
+        with pytest.raises(ValueError, match="saved state"):
             decode_saved_state(bad, LAPTOP)
 
 
@@ -102,33 +98,32 @@ def test_bytes_that_lack_an_end_or_have_two(memory: SavedState, data: st.DataObj
     [
         None,
         [],
-        [1, [], [], 0.0],
-        [2, [], [], [], []],
-        [True, [], [], [], [], 0.0],
-        [1, [], [], [], {}],
-        [1, [[b"", OFFER.signature]], [], [], [], 0.0],
-        [1, [[OFFER.body, b""]], [], [], [], 0.0],
-        [1, [[OFFER.body]], [], [], [], 0.0],
-        [1, [7], [], [], []],
-        [1, [], [[b"x" * 32, float("nan")]], [], [], 0.0],
-        [1, [], [[b"x" * 32, -1.0]], [], []],
-        [1, [], [], [[b"", OFFER.signature, 0.0]], [], 0.0],
-        [1, [], [], [[OFFER.body, b"", 0.0]], []],
-        [1, [], [], [[OFFER.body, OFFER.signature, float("inf")]], [], 0.0],
-        [1, [], [], [], [[OFFER.body, OFFER.signature, 0.0, b"\x00\x08"]]],
-        [1, [], [], [], [[OFFER.body, OFFER.signature, 0.0, [1]]], 0.0],
-        [1, [], [], [], [], -1.0],
-        [1, [], [], [], [], 0],
+        [2, [], [], []],
+        [1, [], [], [], []],
+        [True, [], [], [], []],
+        [2, [], [], [], {}],
+        [2, [[b"", OFFER.signature]], [], [], []],
+        [2, [[OFFER.body, b""]], [], [], []],
+        [2, [[OFFER.body]], [], [], []],
+        [2, [7], [], [], []],
+        [2, [], [[b"x" * 32, float("nan")]], [], []],
+        [2, [], [[b"x" * 32, -1.0]], [], []],
+        [2, [], [[b"x" * 32, 0]], [], []],
+        [2, [], [], [[b"", OFFER.signature, 0.0, b""]], []],
+        [2, [], [], [[OFFER.body, b"", 0.0, b""]], []],
+        [2, [], [], [[OFFER.body, OFFER.signature, float("inf"), b""]], []],
+        [2, [], [], [[OFFER.body, OFFER.signature, 0.0, bytes([0, 8])]], []],
+        [2, [], [], [[OFFER.body, OFFER.signature, 0.0, [1]]], []],
     ],
 )
 def test_what_isnt_a_memory(tables: object) -> None:
-    with pytest.raises(ValueError, match="memory"):
+    with pytest.raises(ValueError, match="saved state"):
         decode_saved_state(msgpack.packb(tables), LAPTOP)
 
 
 def test_more_bytes_than_any_has() -> None:
-    with pytest.raises(ValueError, match="bytes"):
-        decode_saved_state(bytes(MEMORY_BYTES_MAX + 1), LAPTOP)
+    with pytest.raises(ValueError, match=str(SAVED_STATE_BYTES_MAX + 1)):
+        decode_saved_state(bytes(SAVED_STATE_BYTES_MAX + 1), LAPTOP)
 
 
 # --- what it is good for --------------------------------------------------------------------------
@@ -150,10 +145,9 @@ def test_what_was_merged_before_a_restart_is_not_merged_after_it() -> None:
     bench.restart(3600.0)
     bench.tick()
     bench.befriend(1, 2)
-    for messenger in (1, 2):
-        bench.offer(messenger, offer_of(1, 5))
-        bench.offer(messenger, offer_of(1, 4))
-        assert not [m for m in bench.said(messenger) if isinstance(m, Want)]
+    for sequence in (5, 4):
+        bench.say(1, offer_of(1, sequence))
+        assert not [m for m in bench.said(1) if isinstance(m, Want)]
     assert not merged(bench, "b")
     bench.say(1, offer_of(1, 6))
     bench.chunk(1, (1, 6))
@@ -186,6 +180,8 @@ def test_a_memory_keeps_to_its_limits() -> None:
     few = replace(LAPTOP, authors_max=3, scores_max=2)
     rows = [PeerId(bytes([number] * 32)) for number in range(9)]
     heard = tuple(offer_of(number, 1) for number in range(9))
-    core = make_core(0, limits=few, memory=SavedState(heard, tuple((p, 9.0) for p in rows)))
+    core = make_core(
+        0, limits=few, memory=SavedState(merged=heard, scores=tuple((p, 9.0) for p in rows))
+    )
     check_tables(core)
     assert core.saved_state(0.0).merged == heard[-3:]

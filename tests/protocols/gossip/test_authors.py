@@ -1,22 +1,17 @@
-"""Whose models count: each member's as its own, whoever brings them; and who spoils merges again
-and again.
-"""
+"""Whose models are accepted, and how authors of harmful models are reported."""
 
 from __future__ import annotations
-
-import pytest
 
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.gossip.offers import PENALTY_BAD_OFFER
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import RecordKind, Records, Want
-from tests.support.carrying import fetch, together
 from tests.support.core import (
     SIZE,
     Bench,
     admission,
-    carried,
+    bench_with,
     digest_of,
     identity,
     offer_of,
@@ -31,41 +26,37 @@ def merged(effects: list[fx.Effect]) -> set[Digest]:
     return {one.digest for merge in Bench.of(fx.Merge, effects) for one in merge.inputs}
 
 
-def test_each_member_counts_as_itself_whoever_brings_its_model() -> None:
-    bench = together(1, roster=roster_of(1, 50, 51))
-    for author in (1, 50, 51):
-        fetch(bench, 1, author)
-    assert merged(bench.train("mine")) == {digest_of((author, 1)) for author in (1, 50, 51)}
-
-
-def test_of_who_is_no_member_nothing_is_taken() -> None:
-    bench = together(ATTACKER, HONEST, roster=roster_of(ATTACKER, HONEST))
-    bench.say(ATTACKER, carried(offer_of(50, 1)))
-    assert (bench.gossip.offers_known, bench.score(ATTACKER)) == (0, 0), (
-        "it may know of somebody whom we don't know yet"
-    )
-    assert not [one for one in bench.said(ATTACKER) if isinstance(one, Want)]
+def test_offer_from_allowed_non_member_is_ignored_until_its_admission() -> None:
+    bench = bench_with(HONEST, roster=roster_of(HONEST))
+    bench.do(ev.Allow(identity(50).peer))
+    bench.befriend(50)
+    bench.say(50, offer_of(50, 1))
+    assert (bench.gossip.offers_known, bench.score(50)) == (0, 0)
+    assert not [message for message in bench.said(50) if isinstance(message, Want)]
     bench.say(HONEST, Records(RecordKind.ADMISSION, (admission(50, at=9),), b""))
-    bench.say(ATTACKER, carried(offer_of(50, 1)))
-    assert [one.digest for one in bench.said(ATTACKER) if isinstance(one, Want)] == [
-        digest_of((50, 1))
-    ]
+    bench.say(50, offer_of(50, 1))
+    assert Want(digest_of((50, 1)), 0, 1) in bench.said(50)
+
+
+def test_relayed_offer_is_ignored() -> None:
+    bench = bench_with(ATTACKER)
+    assert not bench.offer(ATTACKER, offer_of(HONEST, 1))
+    assert bench.gossip.offers_known == 0
 
 
 def test_who_offers_somebody_elses_model_as_its_own_is_at_fault() -> None:
-    bench = together(ATTACKER, HONEST)
+    bench = bench_with(ATTACKER, HONEST)
     bench.say(ATTACKER, offer_of(HONEST, 1))
     assert bench.score(ATTACKER) == PENALTY_BAD_OFFER
     assert bench.gossip.offers_known == 0
 
 
-@pytest.mark.parametrize("messenger", [ATTACKER, HONEST], ids=["by itself", "by somebody else"])
-def test_who_spoils_merges_again_and_again_is_named(messenger: int) -> None:
-    bench = together(ATTACKER, HONEST, roster=roster_of(ATTACKER, HONEST))
+def test_who_spoils_merges_again_and_again_is_named() -> None:
+    bench = bench_with(ATTACKER, HONEST, roster=roster_of(ATTACKER, HONEST))
     for number in range(1, 4):
         assert not bench.gossip.harmful
-        fetch(bench, messenger, ATTACKER, number)
-        fetch(bench, HONEST, HONEST, number)
+        bench.deliver(ATTACKER, number)
+        bench.deliver(HONEST, number)
         assert len(merged(bench.train(number))) == 2
         good = digest_of((HONEST, number))
         bad = digest_of((ATTACKER, number))
@@ -79,9 +70,9 @@ def test_who_spoils_merges_again_and_again_is_named(messenger: int) -> None:
 
 
 def test_who_spoils_a_merge_now_and_then_is_not() -> None:
-    bench = together(HONEST)
+    bench = bench_with(HONEST)
     for number in range(1, 13):
-        fetch(bench, HONEST, HONEST, number)
+        bench.deliver(HONEST, number)
         bench.train(number)
         digests = (digest_of((HONEST, number)),)
         bad = number % 2 == 0

@@ -21,6 +21,7 @@ from tests.support.core import (
     SIZE,
     Bench,
     Swarm,
+    bench_with,
     digest_of,
     gossip_mode,
     identity,
@@ -41,22 +42,11 @@ def wants(bench: Bench, number: int) -> list[Want]:
     return [m for m in bench.said(number) if isinstance(m, Want)]
 
 
-def bench_with(*friends: int, **options: object) -> Bench:
-    """A core that trains, with these active peers."""
-    bench = Bench(**options)
-    bench.tick()
-    bench.befriend(*friends)
-    return bench
-
-
 def receive(bench: Bench, author: int, sequence: int, name: object = None, **more: object) -> None:
     """An offer of `author`, and the model it names."""
     bench.say(author, offer_of(author, sequence, name, **more))
     if wants(bench, author):
         bench.chunk(author, (author, sequence) if name is None else name)
-
-
-NO_CARRYING = replace(LAPTOP, carry_bytes_max=1)  # a model that was merged is kept for nobody
 
 
 # --- S2: never the same (author, sequence) twice --------------------------------------------------
@@ -143,7 +133,7 @@ def test_a_model_that_we_have_already_is_no_news() -> None:
 
 
 def test_two_authors_of_one_model() -> None:
-    bench = bench_with(1, 2, limits=NO_CARRYING)
+    bench = bench_with(1, 2)
     bench.say(1, offer_of(1, 1, "same"))
     bench.say(2, offer_of(2, 1, "same"))
     bench.chunk(1, "same")
@@ -326,7 +316,7 @@ def test_models_are_fetched_for_the_next_merge_and_no_further() -> None:
 
 
 def test_a_merge_that_is_not_kept_changes_nothing() -> None:
-    bench = bench_with(1, limits=NO_CARRYING)
+    bench = bench_with(1)
     receive(bench, 1, 1, age=1000)
     assert merges(bench.train("a"))
     effects = bench.do(ev.Merged(digest_of("a"), SIZE, False, ()))
@@ -342,7 +332,7 @@ def test_a_merge_that_is_not_kept_changes_nothing() -> None:
 
 
 def test_stale_models_are_not_merged() -> None:
-    bench = bench_with(1, 2, limits=NO_CARRYING)
+    bench = bench_with(1, 2)
     receive(bench, 1, 1)
     bench.say(2, offer_of(2, 1))
     bench.wait(LAPTOP.offer_age_s_max + 1)
@@ -363,19 +353,18 @@ def test_where_rounds_take_very_long_what_came_in_one_is_fresh() -> None:
 
 
 def test_stale_offers_are_forgotten_and_authors_too() -> None:
-    bench = bench_with(1, limits=replace(LAPTOP, fetches_max=1, authors_max=3))
+    bench = bench_with(1, 50, limits=replace(LAPTOP, fetches_max=1, authors_max=3))
     for author in (1, 50):
-        bench.offer(1, offer_of(author, 1))
+        bench.say(author, offer_of(author, 1))
     assert bench.gossip.offers_known == 1
     bench.now += LAPTOP.offer_age_s_max + 1
     bench.say(1, Ping(1))
     assert bench.gossip.offers_known == 0
     for author in range(60, 70):
-        receive(bench, 1, author)
-        bench.offer(1, offer_of(author, 1))
-        bench.chunk(1, (author, 1))
+        bench.open(author)
+        bench.deliver(author)
         bench.round(author)
-        assert len(gossip_mode(bench.core)._merged.saved) <= 3
+        assert len(bench.core.saved_state(bench.now).merged) <= 3
 
 
 def test_cycles_keep_their_distance_and_settings_are_checked() -> None:
@@ -431,41 +420,23 @@ def test_rounds_grow_with_the_model_but_quick_steps_fill_their_time() -> None:
     assert set(steps_asked_for(0.001, GossipSettings(cycle_s=1.0), 100)[1:]) == {20}
 
 
-def test_one_peer_can_not_push_everybody_else_out_of_the_table() -> None:
-    bench = bench_with(1, 2, limits=replace(LAPTOP, fetches_max=1))
-    bench.say(2, offer_of(2, 1))
-    bench.offer(2, offer_of(50, 1))
-    for attacker in range(1000, 1200):
-        bench.offer(1, offer_of(attacker, 1), after=0.1)
-    assert bench.gossip.offers_known <= LAPTOP.offers_max
-    assert identity(50).peer in gossip_mode(bench.core)._fetcher.candidates, (
-        "the one with most offers makes room"
-    )
-
-
-def test_sources_come_and_go() -> None:
-    bench = bench_with(1, 2, 3, limits=replace(LAPTOP, fetches_max=1))
-    bench.say(3, offer_of(3, 1))
-    for carrier in (1, 2, 1):
-        bench.offer(carrier, offer_of(9, 4))
-    bench.down(1)
-    assert bench.gossip.offers_known == 1
-    bench.chunk(3, (3, 1))
-    assert [w.digest for w in wants(bench, 2)] == [digest_of((9, 4))]
-    bench.down(2)
-    seen = bench.core.status(0)
-    assert (seen.fetches, bench.gossip.offers_known, bench.gossip.models_ready) == (0, 0, 1)
-    assert not gossip_mode(bench.core)._fetcher._fetching
+def test_offer_table_is_bounded_and_forgets_offers_of_lost_peers() -> None:
+    bench = bench_with(1, 2, 3, 4, 5, limits=replace(LAPTOP, fetches_max=1, offers_max=3))
+    for author in range(1, 6):
+        bench.say(author, offer_of(author, 1))
+    assert bench.gossip.offers_known == 3
+    bench.down(5)
+    assert bench.gossip.offers_known == 2
 
 
 def test_a_fetch_that_fails_by_a_bad_chunk_frees_its_place_at_once() -> None:
-    bench = bench_with(1, 2)
+    bench = bench_with(1, 2, limits=replace(LAPTOP, fetches_max=1))
     bench.say(1, offer_of(1, 1))
     bench.raw(1, b"\x01\x0c" + digest_of((1, 1)) + bytes(5) + bytes(SIZE))
     assert bench.score(1) > 0
     assert not gossip_mode(bench.core)._fetcher._fetching
-    bench.offer(2, offer_of(1, 1))
-    assert wants(bench, 2), "another has it"
+    bench.say(2, offer_of(2, 1))
+    assert wants(bench, 2)
 
 
 def resting(**settings: object) -> Bench:
@@ -517,7 +488,7 @@ def test_what_was_offered_before_the_last_merge_waits_for_something_fresher() ->
 
 @pytest.mark.long
 def test_hundreds_of_rounds_of_one_core() -> None:
-    bench = bench_with(1, 2, limits=NO_CARRYING)
+    bench = bench_with(1, 2)
     held: set[bytes] = {digest_of("initial")}
     bound = LAPTOP.serve_models_max + LAPTOP.models_ready_max + 2
     for sequence in range(1, 301):

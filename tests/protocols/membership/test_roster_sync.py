@@ -150,10 +150,10 @@ def test_nothing_of_a_banned_author_is_merged() -> None:
     bench = bench_with(1, VICTIM, limits=replace(LAPTOP, fetches_max=1))
     bench.say(VICTIM, offer_of(VICTIM, 1))
     bench.chunk(VICTIM, (VICTIM, 1))
-    bench.offer(1, offer_of(VICTIM, 2))
+    bench.say(VICTIM, offer_of(VICTIM, 2))
     assert bench.gossip.models_ready == 1
     bench.do(ev.BanPeers((OUT,), SECRET))
-    bench.offer(1, offer_of(VICTIM, 3))
+    bench.say(VICTIM, offer_of(VICTIM, 3))
     seen = bench.core.status(0)
     assert (bench.gossip.models_ready, bench.gossip.offers_known, seen.fetches) == (0, 0, 0)
     assert fx.Discard(digest_of((VICTIM, 1))) in bench.all

@@ -12,13 +12,21 @@ from p2pnode.protocols.transfer.fetch import LinkSpeed
 from p2pnode.protocols.transfer.transfers import PENALTY_STALLED
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Digest, chunk_count
-from p2pnode.protocols.wire.messages import Gone, Ping, Want
-from tests.support.core import Bench, carried, digest_of, offer_of
+from p2pnode.protocols.wire.messages import Gone, Have, Ping, Want
+from tests.support.core import Bench, digest_of, offer_of
 
 SLOW_CHUNK_S = CHUNK_BYTES / (64_000 / 8)  # 32.8 s at 64 kbit/s
 DELAY_S = 0.8
 CHUNKS = 20
 SIZE = CHUNKS * CHUNK_BYTES - 1000
+
+
+def leave_model_with(bench: Bench, source: int, author: int, size: int) -> None:
+    """Start a fetch from `author`, who then disconnects and leaves `source` to deliver it."""
+    bench.open(author)
+    bench.say(author, offer_of(author, 1, size=size))
+    bench.say(source, Have(digest_of((author, 1), size)))
+    bench.down(author)
 
 
 class Slow:
@@ -72,9 +80,9 @@ def test_a_thin_line_gets_a_model_through_that_fixed_deadlines_would_drop() -> N
     bench.tick()
     bench.befriend(1)
     names: dict[Digest, object] = {digest_of((n, 1), SIZE): (n, 1) for n in (1, 2, 8, 9)}
-    for author in (1, 2, 8, 9):
-        signed = offer_of(author, 1, size=SIZE)
-        bench.say(1, signed if author == 1 else carried(signed, 100))
+    bench.say(1, offer_of(1, 1, size=SIZE))
+    for author in (2, 8, 9):
+        leave_model_with(bench, 1, author, SIZE)
     assert bench.core.status(bench.now).fetches == 4
     line = Slow(bench, names, SLOW_CHUNK_S, 1)
     line.run(1e5)
@@ -121,7 +129,7 @@ def test_a_dead_source_on_a_fast_line_is_noticed_in_seconds_and_another_goes_on(
     seen = bench.core.status(bench.now)
     assert (seen.fetches, seen.parked) == (0, 1), "its place is free again"
     assert bench.score(1) == 0, "nobody is blamed for a few seconds"
-    bench.say(2, carried(offer_of(1, 1, size=SIZE), 0))
+    bench.say(2, Have(digest_of((1, 1), SIZE)))
     assert [(w.first, w.count) for w in bench.said(2) if isinstance(w, Want)] == [(10, 10)]
     alive(bench, LAPTOP.chunk_gap_s_max, 1, 2)
     assert bench.score(1) == pytest.approx(PENALTY_STALLED, rel=0.1), "but for a minute"
@@ -183,7 +191,7 @@ def test_time_we_slept_is_nobodys_silence(asleep_s: float) -> None:
     comes what lay in the socket.
     """
     bench = fast(2)
-    bench.say(2, carried(offer_of(1, 1, size=SIZE), 0))
+    bench.say(2, Have(digest_of((1, 1), SIZE)))
     bench.tick(asleep_s)
     assert bench.core.status(bench.now).fetches == 1
     for index in range(10, CHUNKS):
@@ -225,8 +233,8 @@ def test_one_peer_that_offers_models_of_many_authors_keeps_nobody_else_out() -> 
     bench = Bench()
     bench.tick()
     bench.befriend(1, 2)
-    for author in range(10, 30):
-        bench.offer(1, offer_of(author, 1))
+    for author in range(10, 10 + LAPTOP.fetches_max):
+        leave_model_with(bench, 1, author, 1000)
     assert bench.core.status(bench.now).fetches == LAPTOP.fetches_max
     bench.say(2, offer_of(2, 1))
     assert [m.digest for m in bench.said(2) if isinstance(m, Want)] == [digest_of((2, 1))]
@@ -242,8 +250,9 @@ def test_one_peer_that_offers_models_of_many_authors_keeps_nobody_else_out() -> 
 def test_who_passes_on_a_model_and_drips_does_not_keep_its_author_out() -> None:
     bench = Bench(size=SIZE)
     bench.tick()
-    bench.befriend(1, 2)
-    bench.offer(1, offer_of(2, 1, size=SIZE))
+    bench.befriend(1)
+    leave_model_with(bench, 1, 2, SIZE)
+    bench.befriend(2)
     bench.say(2, offer_of(2, 2, size=SIZE))
     assert [m.digest for m in bench.said(2) if isinstance(m, Want)] == [digest_of((2, 1), SIZE)], (
         "it may have it still"

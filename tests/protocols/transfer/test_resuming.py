@@ -21,7 +21,7 @@ from p2pnode.protocols.wire.codec import decode
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import LAPTOP, Limits
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Tree, leaf
-from p2pnode.protocols.wire.messages import Chunk, Gone, SignedOffer, Want
+from p2pnode.protocols.wire.messages import Chunk, Gone, Have, SignedOffer, Want
 from tests.support.core import Bench, digest_of, identity, offer_of
 from tests.support.transfers import BIG, CHUNKS, DIGEST, asked, chunk, fetching, pass_time, send
 
@@ -46,7 +46,7 @@ def test_without_a_source_what_is_here_stays_and_goes_on_with_whoever_offers_it(
     assert [(one.chunks, one.sources, one.parked) for one in seen.fetching] == [(1, (), True)]
     assert fx.Discard(DIGEST) not in bench.all
     bench.befriend(2)
-    bench.offer(2, offer_of(1, 1, "big", size=BIG))
+    bench.say(2, Have(DIGEST))
     assert asked(bench, 2) == [1, 2, 3, 4], "not the first"
     for index in (1, 2, 3, 4, 5):
         assert send(bench, 2, index)
@@ -128,8 +128,8 @@ def test_two_halves_of_one_author_are_finished_one_after_the_other() -> None:
     bench.say(1, Gone(digest_of("newer", BIG)))
     assert bench.core.status(bench.now).parked == 2
     bench.befriend(2, 3)
-    bench.offer(2, offer_of(1, 1, "big", size=BIG))
-    bench.offer(3, offer_of(1, 2, "newer", size=BIG))
+    bench.say(2, Have(DIGEST))
+    bench.say(3, Have(digest_of("newer", BIG)))
     for index in range(1, CHUNKS):
         assert send(bench, 2, index)
     seen = bench.core.status(bench.now)
@@ -175,7 +175,7 @@ def test_what_is_parked_counts_and_gives_way_to_what_is_fresh_oldest_first() -> 
 
 
 def test_only_so_many_are_parked_and_not_for_ever() -> None:
-    bench = Bench(size=BIG, limits=replace(LAPTOP, parked_fetches_max=2, carry_s_max=600.0))
+    bench = Bench(size=BIG, limits=replace(LAPTOP, parked_fetches_max=2, model_age_s_max=600.0))
     bench.tick()
     for number in (1, 2, 3):
         bench.befriend(number)
@@ -201,7 +201,7 @@ def test_no_source_is_asked_for_more_than_it_may_be_however_often_its_link_break
     assert len(asked(bench, 1, bench.all)) == CHUNKS * LAPTOP.serve_factor_max
     assert bench.core.status(bench.now).parked == 1
     bench.befriend(2)
-    bench.offer(2, offer_of(1, 1, "big", size=BIG))
+    bench.say(2, Have(DIGEST))
     for index in range(2, CHUNKS):
         assert send(bench, 2, index)
 

@@ -270,7 +270,7 @@ def test_who_says_that_it_is_gone_is_not_asked_again_for_another_author() -> Non
 
 
 def test_who_has_fetched_it_says_so_and_serves_it_until_it_is_merged() -> None:
-    bench = fetching(1, have_chunks_min=CHUNKS, carry_bytes_max=1)
+    bench = fetching(1, have_chunks_min=CHUNKS)
     bench.befriend(2, 3)
     bench.say(2, Have(DIGEST))
     for number, index in ((1, 0), (1, 1), (1, 2), (1, 3), (2, 4), (1, 5)):
